@@ -20,6 +20,7 @@ use world::{DiskError, ETag, Instant, World};
 
 use crate::chunk::Superblock;
 use crate::log::{ChunkState, Log, Open, Spare, Volume};
+use crate::paving::Paving;
 use crate::record::{INTENTS_MAX, TEXT_BYTES_MAX, VolumeState};
 use crate::watermark::Watermark;
 use crate::{CacheError, Epoch, Id, PageRange, Seq};
@@ -287,10 +288,7 @@ struct Shared<W: World> {
     chunks_ahead: std::cell::Cell<usize>,
     /// Unpublished bytes that nobody may publish, and until when that is taken for true.
     stranded: std::cell::Cell<(Instant, u64)>,
-    /// The last write was a long one.
-    is_long: std::cell::Cell<bool>,
-    /// When the file grew last.
-    grown_at: std::cell::Cell<Option<Instant>>,
+    paving: RefCell<Paving>,
     /// State records that wait for room: without them nothing is published, and no room is made.
     states_waiting: std::cell::Cell<u32>,
     /// The file may grow to here: the configured size, what a full disk left, or a little more where

@@ -23,6 +23,7 @@ mod golden;
 mod image;
 mod index;
 mod log;
+mod paving;
 mod record;
 mod recover;
 mod rhythm;

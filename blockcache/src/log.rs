@@ -255,6 +255,7 @@ pub(crate) struct Staged {
     pub(crate) buf: Buf,
     pub(crate) at: u64,
     pub(crate) chunk: ChunkNo,
+    pub(crate) first_page: u32,
     pub(crate) end_page: u32,
     pub(crate) last_lsn: u64,
 }
@@ -560,6 +561,7 @@ impl Log {
         self.staged.push_back(Staged {
             at: self.byte_of(building.chunk, building.first_page),
             chunk: building.chunk,
+            first_page: building.first_page,
             end_page: building.first_page + building.pages,
             last_lsn: building.last_lsn,
             buf: building.buf,

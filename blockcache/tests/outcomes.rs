@@ -10,7 +10,7 @@ use blockcache::{
 use bytes::Bytes;
 use futures_util::future::join;
 use world::sim::{Crash, DiskFaults, HostId, Odds, Sim, SimConfig, SimWorld};
-use world::{Blocks, Buf, DiskErrorKind, ETag, File, OpenMode, World};
+use world::{Buf, DiskErrorKind, ETag, File, OpenMode, World};
 
 const PAGE: usize = 4096;
 const CHUNK: u64 = 64 * 1024;
@@ -785,7 +785,7 @@ fn a_foreign_file_is_refused_and_left_alone() {
             .open(Path::new(LOG), OpenMode::Create)
             .await
             .expect("made");
-        file.grow(1 << 20, Blocks::Written).await.expect("room");
+        file.grow(1 << 20).await.expect("room");
         let (_, written) = file.write_at(0, Buf::copy_of(&[b'x'; 8192])).await;
         written.expect("sound");
     });
@@ -831,7 +831,7 @@ fn a_log_cut_short_is_refused() {
             .open(Path::new(LOG), OpenMode::Create)
             .await
             .expect("made");
-        file.grow(8192, Blocks::Written).await.expect("room");
+        file.grow(8192).await.expect("room");
         let (_, written) = file.write_at(4096, Buf::copy_of(&superblock)).await;
         written.expect("sound");
     });

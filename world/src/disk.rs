@@ -14,17 +14,6 @@ pub enum OpenMode {
     Create,
 }
 
-/// What a file gets behind its old end when it grows. It reads as zeros either way.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Blocks {
-    /// Written once, so that later writes in place change no metadata, and to persist them costs
-    /// the least. Takes as long as the device needs for so many bytes.
-    Written,
-    /// Only reserved, which is done at once; the first persist after a write to them costs more.
-    /// Where a file system cannot, it is as above.
-    Reserved,
-}
-
 /// A file opened read-write with an exclusive lock that ends with the process: a second opener,
 /// also in another process, gets [`DiskErrorKind::Busy`].
 pub trait File: Clone + std::fmt::Debug + 'static {
@@ -49,8 +38,9 @@ pub trait File: Clone + std::fmt::Debug + 'static {
     fn size(&self) -> impl Future<Output = Result<u64, DiskError>>;
 
     /// Grows the file to `to` bytes with blocks of its own, so that no write in place finds the disk
-    /// full. A full disk is [`DiskErrorKind::Full`] and leaves the length as it was.
-    fn grow(&self, to: u64, blocks: Blocks) -> impl Future<Output = Result<(), DiskError>>;
+    /// full. They read as zeros and are only reserved: the first persist after a write to one costs the file system a change
+    /// of its own map. A full disk is [`DiskErrorKind::Full`] and leaves the length as it was.
+    fn grow(&self, to: u64) -> impl Future<Output = Result<(), DiskError>>;
 
     /// Drops what the page cache holds of the file and no write-back is to come for, so that reads
     /// see what the device holds also where a failed write-back left other bytes in memory (protocol

@@ -23,7 +23,7 @@ use std::future::Future;
 use std::path::Path;
 
 pub use buf::Buf;
-pub use disk::{Blocks, DiskError, DiskErrorKind, File, OpenMode};
+pub use disk::{DiskError, DiskErrorKind, File, OpenMode};
 pub use net::{Address, Listener, Peer, Stream};
 pub use store::{ETag, Listed, Object, Store, StoreError, StoreErrorKind};
 pub use time::{Instant, UnixTime};

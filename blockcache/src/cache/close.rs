@@ -7,7 +7,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use world::{Blocks, Buf, DiskError, DiskErrorKind, File, OpenMode, World};
+use world::{Buf, DiskError, DiskErrorKind, File, OpenMode, World};
 
 use super::{Cache, CacheConfig, Reader};
 use crate::CacheError;
@@ -62,7 +62,7 @@ impl<W: World> Cache<W> {
         let file = shared.world.open(&path, OpenMode::Create).await?;
         let need = (PAGE + image.len()) as u64;
         if file.size().await? < need {
-            file.grow(need, Blocks::Reserved).await?;
+            file.grow(need).await?;
         }
         let mut at = PAGE as u64;
         for piece in image.chunks(PIECE_BYTES) {

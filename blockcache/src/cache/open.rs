@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 use world::sync::Notify;
-use world::{Blocks, Buf, DiskError, DiskErrorKind, File, OpenMode, World};
+use world::{Buf, DiskError, DiskErrorKind, File, OpenMode, World};
 
 use super::close::remember;
 use super::reader::{READS_MAX, Reader};
@@ -373,9 +373,8 @@ impl<W: World> Shared<W> {
             writers_at_bound: Cell::new(0),
             is_full: Cell::new(false),
             chunks_ahead: Cell::new(READY_CHUNKS_MIN),
-            is_long: Cell::new(false),
             stranded: Cell::default(),
-            grown_at: Cell::new(None),
+            paving: RefCell::default(),
             open_fills: RefCell::new(None),
             sealing_fills: RefCell::new(VecDeque::new()),
             is_remembered: Cell::new(false),
@@ -483,7 +482,7 @@ async fn create<W: World>(
         forgot: false,
     };
     if file.size().await? < SUPERBLOCK_BYTES {
-        file.grow(SUPERBLOCK_BYTES, Blocks::Written).await?;
+        file.grow(SUPERBLOCK_BYTES).await?;
     }
     write_superblock(file, &superblock).await?;
     tracing::info!(dir = %config.dir.display(), cache = %superblock.cache, format = FORMAT, "created a cache");

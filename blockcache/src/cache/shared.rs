@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use world::{DiskError, File, World};
 
-use super::tasks::{READY_CHUNKS_LONG_MAX, READY_CHUNKS_MAX, READY_CHUNKS_MIN, READY_SHARE};
+use super::tasks::{READY_CHUNKS_MAX, READY_CHUNKS_MIN, READY_SHARE};
 use super::{Patch, Shared};
 use crate::index::{Base, Found, Overlay, Position, covered};
 use crate::log::{Log, Spare};
@@ -119,20 +119,10 @@ impl<W: World> Shared<W> {
         self.chunks_ahead.set(self.chunks_ahead.get().max(more));
     }
 
-    /// Chunks that are to be ready now.
-    pub(super) fn ahead(&self) -> usize {
-        let ahead = self.chunks_ahead.get();
-        if self.is_long.get() {
-            ahead.min(READY_CHUNKS_LONG_MAX)
-        } else {
-            ahead
-        }
-    }
-
     /// Whether it is time to prepare chunks: as many as are kept, at once, as each time costs a flush of
     /// the disk.
     pub(super) fn is_low(&self) -> bool {
-        let (log, ahead) = (self.log.borrow(), self.ahead());
+        let (log, ahead) = (self.log.borrow(), self.chunks_ahead.get());
         let enough = if ahead > READY_CHUNKS_MIN {
             ahead / 2
         } else {

@@ -10,31 +10,25 @@
 //! All end when the log stops (promise 8).
 
 use std::rc::Rc;
-use std::time::Duration;
 
-use world::{Blocks, Buf, DiskError, DiskErrorKind, File, World};
+use world::{Buf, DiskError, DiskErrorKind, File, World};
 
 use super::open::{put_superblock, write_superblock};
 use super::relocate::{is_held_by_cuts, lacks_room};
 use super::{Cache, Shared, Spare};
 use crate::chunk::{ChunkKind, Superblock, Trailer, open_footer};
 use crate::index::Position;
-use crate::log::{Chunk, ChunkNo, ChunkState, Log, Sealing};
+use crate::log::{Chunk, ChunkNo, ChunkState, Log, Sealing, Staged};
 use crate::record::{PAGE, Record};
 use crate::{CacheError, Id, PageRange};
 
 /// Ready write chunks that the reclaimer keeps ahead of the writers, at first and at most. A start reads them wholly.
 pub(super) const READY_CHUNKS_MIN: usize = 3;
 pub(super) const READY_CHUNKS_MAX: usize = 16;
-/// For long writes, at most: what they leave behind has no zeros yet, as a rule, which the next client's flushes pay for.
-pub(super) const READY_CHUNKS_LONG_MAX: usize = 8;
 /// Of a log of so many chunks one more may be kept ready: what is ready holds nothing.
 pub(super) const READY_SHARE: u64 = 48;
 /// Chunks that the file grows by at once, at least.
 const GROW_CHUNKS_MIN: usize = 4;
-/// A file that grows again so soon has no time for zeros: the writes need all that the disk takes, and each fdatasync would
-/// wait for the zeros before it. The first flush of each place costs more then; who flushes after each write does not get here.
-const ZEROS_PAUSE: Duration = Duration::from_millis(500);
 /// Chunks that the file may have beyond its configured size, where nothing could be published without
 /// them. Each start ends a chunk, so this is also about how many crashes a log bears that is full and
 /// whose store is down. At the bound it waits for a larger `cache.disk_size_gb`.
@@ -73,6 +67,9 @@ async fn committer<W: World>(shared: Rc<Shared<W>>) {
             let Some(staged) = shared.log.borrow_mut().take_staged() else {
                 break;
             };
+            if let Err(error) = shared.pave(&staged).await {
+                return shared.stop(error).await;
+            }
             let (chunk, end_page, lsn) = (staged.chunk, staged.end_page, staged.last_lsn);
             let (buf, written) = shared.file.write_at(staged.at, staged.buf).await;
             if let Err(error) = written {
@@ -100,6 +97,7 @@ async fn flusher<W: World>(shared: Rc<Shared<W>>) {
             let round = shared.persists_started.get() + 1;
             shared.persists_started.set(round);
             shared.persisting.set(covered);
+            shared.paving.borrow_mut().persists();
             if let Err(error) = shared.file.persist().await {
                 return shared.stop(error).await;
             }
@@ -149,7 +147,8 @@ async fn reclaimer<W: World>(shared: Rc<Shared<W>>) {
             shared.chunks_wanted.set(0);
             continue;
         }
-        loop {
+        // Not until all are ready: beside a busy writer that is never, and each chunk would have a flush of its own.
+        while shared.is_low() {
             match shared.reclaim_once().await {
                 Ok(true) => is_failing = false,
                 Ok(false) => break,
@@ -218,6 +217,27 @@ impl<W: World> Shared<W> {
         }
     }
 
+    /// Writes zeros where these bytes and the next ones go, if that pays. Only the committer may, and before it writes
+    /// them: then nothing lies there yet, and the chunk's footer waits for them.
+    async fn pave(&self, next: &Staged) -> Result<(), DiskError> {
+        let (pages, chunk_pages) = (
+            next.first_page..next.end_page,
+            self.log.borrow().chunk_pages,
+        );
+        let Some(zeros) = self
+            .paving
+            .borrow_mut()
+            .before(next.chunk, pages, chunk_pages)
+        else {
+            return Ok(());
+        };
+        let at = self.log.borrow().byte_of(next.chunk, zeros.start);
+        self.file
+            .write_at(at, Buf::zeroed(zeros.len() * PAGE))
+            .await
+            .1
+    }
+
     /// The next full chunk that is to have its footer.
     fn take_sealing(&self) -> Option<Sealing> {
         let mut log = self.log.borrow_mut();
@@ -255,6 +275,7 @@ impl<W: World> Shared<W> {
         let (_, written) = self.file.write_at(at, Buf::copy_of(&footer)).await;
         written?;
         self.log.borrow_mut().chunk_mut(sealing.chunk).state = ChunkState::Sealed;
+        self.paving.borrow_mut().sealed(sealing.chunk);
         Ok(())
     }
 
@@ -263,7 +284,7 @@ impl<W: World> Shared<W> {
         self.check()?;
         let (wanted, fills_wanted) = {
             let log = self.log.borrow();
-            let target = self.ahead().max(self.chunks_wanted.get());
+            let target = self.chunks_ahead.get().max(self.chunks_wanted.get());
             (
                 target.saturating_sub(log.ready.len()),
                 log.ready_fills.is_none(),
@@ -291,14 +312,8 @@ impl<W: World> Shared<W> {
         if self.grow().await? {
             return Ok(true);
         }
-        let victim = victim(&self.log.borrow());
-        #[cfg(feature = "planted")]
-        let victim = match self.config.planted {
-            Some(super::Planted::EvictionOrder) => newest_clean(&self.log.borrow()),
-            _ => victim,
-        };
-        match victim {
-            Some(victim) => self.evict(victim).await.map(|()| true),
+        match self.victim() {
+            Some(first) => self.evict_from(first, wanted).await.map(|()| true),
             // The sealer wakes the reclaimer.
             None if self.chunks_wanted.get() > 0 && self.seal_now() => Ok(false),
             // Somebody waits, and nothing may go: perhaps because of a few old records at the end.
@@ -310,6 +325,25 @@ impl<W: World> Shared<W> {
             }
             None => Ok(false),
         }
+    }
+
+    fn victim(&self) -> Option<ChunkNo> {
+        #[cfg(feature = "planted")]
+        if self.config.planted == Some(super::Planted::EvictionOrder) {
+            return newest_clean(&self.log.borrow());
+        }
+        victim(&self.log.borrow())
+    }
+
+    /// Evicts a chunk, and more that may go, up to `count`: their new lives share the flushes that one would cost.
+    async fn evict_from(self: &Rc<Self>, first: ChunkNo, count: usize) -> Result<(), CacheError> {
+        self.evict(first).await?;
+        for _ in 1..count.min(PREPARE_CHUNKS_MAX) {
+            self.world.yield_now().await;
+            let Some(next) = self.victim() else { break };
+            self.evict(next).await?;
+        }
+        Ok(())
     }
 
     fn free_chunks(&self, count: usize) -> Vec<ChunkNo> {
@@ -374,20 +408,12 @@ impl<W: World> Shared<W> {
         };
         let start = crate::chunk::SUPERBLOCK_BYTES + u64::from(count) * chunk_bytes;
         let room = self.size_limit.get().saturating_sub(start) / chunk_bytes;
-        let more = GROW_CHUNKS_MIN.max(self.ahead() / 2);
+        let more = GROW_CHUNKS_MIN.max(self.chunks_ahead.get() / 2);
         let mut more = u32::try_from(room.min(more as u64)).expect("READY_CHUNKS_MAX at most");
         if more == 0 {
             return Ok(false);
         }
-        let now = self.world.now();
-        let blocks = match self.grown_at.replace(Some(now)) {
-            Some(last) if now - last < ZEROS_PAUSE => Blocks::Reserved,
-            _ => Blocks::Written,
-        };
-        let grow = |more: u32| {
-            self.file
-                .grow(start + u64::from(more) * chunk_bytes, blocks)
-        };
+        let grow = |more: u32| self.file.grow(start + u64::from(more) * chunk_bytes);
         let mut grown = grow(more).await;
         if more > 1
             && grown
@@ -402,6 +428,7 @@ impl<W: World> Shared<W> {
             Ok(()) => {
                 let mut log = self.log.borrow_mut();
                 log.chunks.extend((0..more).map(|_| Chunk::free()));
+                self.paving.borrow_mut().reserved(count..count + more);
                 Ok(true)
             }
             Err(error) if error.kind == DiskErrorKind::Full => {

@@ -18,9 +18,6 @@ use crate::{
     CacheError, Epoch, Id, PAGE_BYTES, PageNo, PageRange, SECTOR_BYTES, Seq, VolumeCounts,
 };
 
-/// A write of so many pages is one of many in a row, as a rule: a copy, an image, a backup.
-const LONG_WRITE_PAGES: u64 = 64;
-
 impl<W: World> CacheVolume<W> {
     pub fn id(&self) -> Id {
         self.id
@@ -40,7 +37,6 @@ impl<W: World> CacheVolume<W> {
             "a write of {len} bytes is over the limit"
         );
         let pages = PageRange::touched_by(at, len).pages();
-        self.shared().is_long.set(pages >= LONG_WRITE_PAGES);
         let turn = self.admit(pages).await?;
         // No await from here to the end of the append: all pieces of a write are in one cut or none.
         let appended = {

@@ -17,8 +17,8 @@ use world::exec::Executor;
 use world::store::Part;
 use world::sync::watch;
 use world::{
-    Address, Blocks, Buf, DiskError, ETag, File, Instant, Listed, Listener, Object, OpenMode, Peer,
-    Store, StoreError, Stream, UnixTime, World,
+    Address, Buf, DiskError, ETag, File, Instant, Listed, Listener, Object, OpenMode, Peer, Store,
+    StoreError, Stream, UnixTime, World,
 };
 
 use super::{Limits, Server};
@@ -142,7 +142,7 @@ impl File for Never {
         match *self {}
     }
 
-    async fn grow(&self, _to: u64, _blocks: Blocks) -> Result<(), DiskError> {
+    async fn grow(&self, _to: u64) -> Result<(), DiskError> {
         match *self {}
     }
 

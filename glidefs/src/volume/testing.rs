@@ -12,8 +12,8 @@ use bytes::Bytes;
 use world::exec::{Executor, yield_now};
 use world::store::Part;
 use world::{
-    Address, Blocks, Buf, DiskError, ETag, File, Instant, Listed, Listener, Object, OpenMode, Peer,
-    Store, StoreError, StoreErrorKind, Stream, UnixTime, World,
+    Address, Buf, DiskError, ETag, File, Instant, Listed, Listener, Object, OpenMode, Peer, Store,
+    StoreError, StoreErrorKind, Stream, UnixTime, World,
 };
 
 #[derive(Clone, Debug)]
@@ -126,7 +126,7 @@ impl File for None {
     async fn size(&self) -> Result<u64, DiskError> {
         match *self {}
     }
-    async fn grow(&self, _to: u64, _blocks: Blocks) -> Result<(), DiskError> {
+    async fn grow(&self, _to: u64) -> Result<(), DiskError> {
         match *self {}
     }
     async fn forget_cached(&self) -> Result<(), DiskError> {

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::task::{Context, Waker};
 
 use crate::buf::PAGE_BYTES;
-use crate::{Blocks, Buf, DiskErrorKind, File, OpenMode, World};
+use crate::{Buf, DiskErrorKind, File, OpenMode, World};
 
 /// Files in `dir`, which must be empty or absent, keep what is written, in full, and belong to one
 /// opener.
@@ -125,17 +125,13 @@ async fn growth<W: World>(world: &W, path: &Path) {
     let file = create(world, path).await;
     write(&file, 0, &[1; 5000]).await;
     let to = 5 * 1024 * 1024 + 4096;
-    file.grow(to, Blocks::Written)
-        .await
-        .expect("there is space");
+    file.grow(to).await.expect("there is space");
     assert_eq!(file.size().await, Ok(to));
     assert_eq!(&*read(&file, 4990, 20).await, [[1; 10], [0; 10]].concat());
     assert_eq!(&*read(&file, to - 4096, 4096).await, [0; 4096]);
     write(&file, to - 4096, &[2; 4096]).await;
     file.persist().await.expect("persisted");
-    file.grow(to + 4096, Blocks::Reserved)
-        .await
-        .expect("there is space");
+    file.grow(to + 4096).await.expect("there is space");
     assert_eq!(&*read(&file, to - 4096, 4096).await, [2; 4096]);
     assert_eq!(file.size().await, Ok(to + 4096));
 }
@@ -177,11 +173,11 @@ async fn many<W: World>(world: &W, path: &Path) {
 /// persist, neither loses a byte to the other nor makes it fail.
 async fn neighbours<W: World>(world: &W, path: &Path) {
     const PLACES: u64 = 24;
-    const LONG_BYTES: usize = 256 << 10;
+    const LONG_BYTES: usize = 512 << 10;
     const PLACE: usize = LONG_BYTES + PAGE_BYTES;
     const PLACE_BYTES: u64 = PLACE as u64;
     let file = create(world, path).await;
-    file.grow(PLACES * PLACE_BYTES, Blocks::Reserved)
+    file.grow(PLACES * PLACE_BYTES)
         .await
         .expect("there is space");
     for round in 1..=3_u8 {

@@ -31,7 +31,7 @@ use rustix::io::{Errno, ReadWriteFlags};
 use super::shard::Shard;
 use crate::exec::yield_now;
 use crate::sync::Semaphore;
-use crate::{Blocks, Buf, DiskError, DiskErrorKind, File, OpenMode};
+use crate::{Buf, DiskError, DiskErrorKind, File, OpenMode};
 
 /// Bytes of zeros written at once while a file grows; other tasks run in between.
 const GROW_PIECE_BYTES: u64 = 1 << 20;
@@ -185,7 +185,7 @@ impl LinuxFile {
     }
 
     /// Allocates `from..to`, which holds zeros then.
-    async fn allocate(&self, from: u64, to: u64, blocks: Blocks) -> Result<(), Errno> {
+    async fn allocate(&self, from: u64, to: u64) -> Result<(), Errno> {
         let fd = &self.open.fd;
         // The new length first, where the file system can promise the space: a direct write beyond the
         // end of a file holds off every other write until it is done. Where it cannot, the length grows
@@ -194,9 +194,9 @@ impl LinuxFile {
         let allocated = rustix::fs::fallocate(fd, FallocateFlags::empty(), from, to - from);
         drop(alone);
         match allocated {
-            Ok(()) if blocks == Blocks::Reserved => return Ok(()),
+            Ok(()) => return Ok(()),
             // The writes below find out whether there is space.
-            Ok(()) | Err(Errno::OPNOTSUPP) => {}
+            Err(Errno::OPNOTSUPP) => {}
             Err(errno) => return Err(errno),
         }
         let mut zeros = Buf::zeroed(usize::try_from(GROW_PIECE_BYTES.min(to - from)).unwrap_or(0));
@@ -273,12 +273,12 @@ impl File for LinuxFile {
         self.len()
     }
 
-    async fn grow(&self, to: u64, blocks: Blocks) -> Result<(), DiskError> {
+    async fn grow(&self, to: u64) -> Result<(), DiskError> {
         let from = self.len()?;
         if to <= from {
             return Ok(());
         }
-        let Err(errno) = self.allocate(from, to, blocks).await else {
+        let Err(errno) = self.allocate(from, to).await else {
             return Ok(());
         };
         // Also frees what was allocated behind the end. If even this fails, the length is wrong

@@ -19,7 +19,7 @@ use super::faults::{DiskFaults, FileState, PendingWrite, part_of};
 use super::trace::fingerprint;
 use super::{Sim, SimWorld, Spread};
 use crate::sync::oneshot;
-use crate::{Blocks, Buf, DiskError, DiskErrorKind, File, OpenMode};
+use crate::{Buf, DiskError, DiskErrorKind, File, OpenMode};
 
 type Shared = Rc<RefCell<FileState>>;
 
@@ -346,7 +346,7 @@ impl File for SimFile {
         Ok(self.opening.perform(self.disk_spread(), effect).await)
     }
 
-    async fn grow(&self, to: u64, _blocks: Blocks) -> Result<(), DiskError> {
+    async fn grow(&self, to: u64) -> Result<(), DiskError> {
         let opening = Rc::clone(&self.opening);
         opening.world.begin().await;
         let effect = move |_: &Sim| opening.grow(to);

@@ -14,9 +14,7 @@ use bytes::Bytes;
 use super::*;
 use crate::net::{Listener, Stream};
 use crate::store::{Part, RETRY_AFTER_MAX};
-use crate::{
-    Address, Blocks, Buf, DiskErrorKind, ETag, File, OpenMode, Store, StoreErrorKind, World,
-};
+use crate::{Address, Buf, DiskErrorKind, ETag, File, OpenMode, Store, StoreErrorKind, World};
 
 const LOG: &str = "/cache/log";
 
@@ -379,13 +377,8 @@ fn a_full_disk_says_so_and_leaves_the_length() {
         let host = sim.host("a");
         sim.set_disk_bytes_max(host, 8192);
         let file = open(&sim.process(host)).await;
-        file.grow(8192, Blocks::Written)
-            .await
-            .expect("as large as the disk");
-        let error = file
-            .grow(8193, Blocks::Reserved)
-            .await
-            .expect_err("larger than the disk");
+        file.grow(8192).await.expect("as large as the disk");
+        let error = file.grow(8193).await.expect_err("larger than the disk");
         assert_eq!(error.kind, DiskErrorKind::Full);
         let (_, written) = file.write_at(8000, Buf::zeroed(512)).await;
         assert_eq!(written.expect_err("no room").kind, DiskErrorKind::Full);
