@@ -59,6 +59,8 @@ pub struct CacheConfig {
     pub dirty_bytes_max: u64,
     /// The same for one volume.
     pub volume_dirty_bytes_max: u64,
+    /// About so much of the log stays in memory at most.
+    pub memory_bytes_max: u64,
     /// The size of a chunk in a log that does not exist yet; none: chosen by the size.
     pub chunk_bytes: Option<u32>,
     /// A rule broken on purpose, for the simulation to find.
@@ -96,6 +98,7 @@ impl CacheConfig {
             size_bytes_max,
             dirty_bytes_max: size_bytes_max / 2,
             volume_dirty_bytes_max: size_bytes_max / 4,
+            memory_bytes_max: u64::MAX,
             chunk_bytes: None,
             #[cfg(feature = "planted")]
             planted: None,

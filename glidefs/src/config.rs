@@ -92,6 +92,8 @@ pub struct CacheSettings {
     pub size_bytes: u64,
     /// Unpublished bytes of all exports together, at which writers wait.
     pub dirty_bytes_max: u64,
+    /// Of the cache, in the page cache of the kernel.
+    pub memory_bytes_max: u64,
     /// Threads that serve exports, each with its part of the cache.
     pub shards: usize,
 }
@@ -198,6 +200,9 @@ impl Config {
                 dir: data.join("cache"),
                 size_bytes: bytes_from_gib(CACHE_GB_DEFAULT),
                 dirty_bytes_max: bytes_from_gib(CACHE_GB_DEFAULT * DIRTY_SHARE_DEFAULT),
+                memory_bytes_max: bytes_from_gib(memory_gb_default(
+                    CACHE_GB_DEFAULT * DIRTY_SHARE_DEFAULT,
+                )),
                 shards: 1,
             },
             storage: StorageSettings {
@@ -312,12 +317,19 @@ pub(crate) const SHARD_CACHE_BYTES_MAX: u64 = 16_368 << 30;
 /// More than that many threads that never wait are of no use on any machine.
 const SHARDS_MAX: u64 = 64;
 
+/// All that may be unpublished, or a sync that is behind would have to read from the disk too. A small cache stays in
+/// memory wholly.
+fn memory_gb_default(dirty_max_gb: f64) -> f64 {
+    dirty_max_gb.max(1.0)
+}
+
 fn read_cache(source: &mut Source<'_>) -> Option<CacheSettings> {
     let dir = source.string("cache.dir").filter(|dir| !dir.is_empty());
     let sizes = SIZE_GB_MIN..=SIZE_GB_MAX;
     let size = source
         .number("cache.disk_size_gb", sizes.clone())
         .unwrap_or(CACHE_GB_DEFAULT);
+    let memory = source.number("cache.memory_size_gb", sizes.clone());
     let dirty = source.number("cache.dirty_max_gb", sizes);
     let shards = source.integer("cache.shards", 1..=SHARDS_MAX);
     if dirty.is_some_and(|dirty| dirty > size * DIRTY_SHARE_MAX) {
@@ -349,10 +361,12 @@ fn read_cache(source: &mut Source<'_>) -> Option<CacheSettings> {
             "name a folder on a local SSD, as in dir = \"/var/cache/glidefs\" under [cache]",
         );
     }
+    let dirty = dirty.unwrap_or(size * DIRTY_SHARE_DEFAULT);
     Some(CacheSettings {
         dir: PathBuf::from(dir?),
         size_bytes: bytes_from_gib(size),
-        dirty_bytes_max: bytes_from_gib(dirty.unwrap_or(size * DIRTY_SHARE_DEFAULT)),
+        dirty_bytes_max: bytes_from_gib(dirty),
+        memory_bytes_max: bytes_from_gib(memory.unwrap_or(memory_gb_default(dirty))),
         shards: usize::try_from(shards).expect("few"),
     })
 }

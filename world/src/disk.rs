@@ -21,7 +21,7 @@ pub trait File: Clone + std::fmt::Debug + 'static {
     /// [`DiskErrorKind::Short`]. The buffer comes back either way.
     fn read_at(&self, at: u64, buf: Buf) -> impl Future<Output = (Buf, Result<(), DiskError>)>;
 
-    /// Fills `into` from `at` if that needs no waiting (the bytes are in the page cache), else
+    /// Fills `into` from `at` if that needs no waiting (the bytes are known to be in the page cache), else
     /// returns false and leaves `into` in any state. Any error is false too: the caller goes on
     /// with [`File::read_at`], which says what is wrong.
     fn read_now(&self, at: u64, into: &mut [u8]) -> bool;
@@ -33,6 +33,10 @@ pub trait File: Clone + std::fmt::Debug + 'static {
     /// Makes every write that returned before this call survive a power cut (fdatasync).
     /// An error is final for what was written: it must not be retried (promise 8).
     fn persist(&self) -> impl Future<Output = Result<(), DiskError>>;
+
+    /// From here on about so many bytes of it stay in memory at most. Changes how long reads take, and nothing that they
+    /// give: a world without such memory has nothing to do.
+    fn bound_memory(&self, _bytes_max: u64) {}
 
     /// The length in bytes.
     fn size(&self) -> impl Future<Output = Result<u64, DiskError>>;

@@ -10,6 +10,7 @@
 mod disk;
 mod heap;
 mod net;
+mod resident;
 mod ring;
 mod shard;
 mod spin;

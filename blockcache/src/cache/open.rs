@@ -85,6 +85,8 @@ impl<W: World> Cache<W> {
         if !fresh {
             cache.report();
         }
+        // Not before: a start compares what memory holds with what the device has (rule 8).
+        file.bound_memory(cache.shared.config.memory_bytes_max);
         cache.start_log();
         cache.first_chunks().await?;
         cache.start_reclaimer();

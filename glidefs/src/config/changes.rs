@@ -36,11 +36,12 @@ impl Config {
     }
 }
 
-fn in_cache(ours: &CacheSettings, theirs: &CacheSettings) -> [Compared; 4] {
+fn in_cache(ours: &CacheSettings, theirs: &CacheSettings) -> [Compared; 5] {
     let CacheSettings {
         dir,
         size_bytes,
         dirty_bytes_max,
+        memory_bytes_max,
         shards,
     } = ours;
     [
@@ -49,6 +50,10 @@ fn in_cache(ours: &CacheSettings, theirs: &CacheSettings) -> [Compared; 4] {
         (
             "cache.dirty_max_gb",
             *dirty_bytes_max == theirs.dirty_bytes_max,
+        ),
+        (
+            "cache.memory_size_gb",
+            *memory_bytes_max == theirs.memory_bytes_max,
         ),
         ("cache.shards", *shards == theirs.shards),
     ]

@@ -57,6 +57,7 @@ fn the_sample_of_the_product_description_loads_as_written() {
     assert_eq!(config.cache.dir, Path::new("/var/cache/glidefs"));
     assert_eq!(config.cache.size_bytes, 100 << 30);
     assert_eq!(config.cache.dirty_bytes_max, 50 << 30);
+    assert_eq!(config.cache.memory_bytes_max, 50 << 30);
     assert_eq!(config.storage.url.to_string(), "s3://my-bucket/vms");
     let password = config.storage.password.expect("set");
     assert_eq!(password.reveal(), "correct horse");
@@ -387,7 +388,11 @@ type Table = BTreeMap<&'static str, BTreeMap<&'static str, &'static str>>;
 
 /// With some keys of the store, each of this value.
 fn table(keys: &[&'static str], value: &'static str) -> Table {
-    let dir = [("dir", "\"/c\""), ("dirty_max_gb", "5.0")];
+    let dir = [
+        ("dir", "\"/c\""),
+        ("dirty_max_gb", "5.0"),
+        ("memory_size_gb", "2.5"),
+    ];
     let nbd = [("unix_socket", "\"/n\""), ("address", "\"127.0.0.1:3\"")];
     BTreeMap::from([
         ("cache", BTreeMap::from(dir)),
@@ -410,10 +415,11 @@ fn parse_table(table: &Table) -> Config {
 }
 
 /// Each key that exists, changed alone.
-const CHANGES: [(&str, &str, &str); 34] = [
+const CHANGES: [(&str, &str, &str); 35] = [
     ("cache", "dir", "\"/d\""),
     ("cache", "disk_size_gb", "11.0"),
     ("cache", "dirty_max_gb", "4.0"),
+    ("cache", "memory_size_gb", "2.0"),
     ("cache", "shards", "2"),
     ("storage", "url", "\"file:///t\""),
     ("storage", "encryption_password", "\"new\""),

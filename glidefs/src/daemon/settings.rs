@@ -115,6 +115,7 @@ pub(super) fn shard(config: &Config, folder: &Path, of: usize) -> ShardConfig {
     let part = |bytes: u64| bytes / u64::try_from(of).expect("few");
     let mut cache = CacheConfig::new(folder, part(config.cache.size_bytes));
     cache.dirty_bytes_max = part(config.cache.dirty_bytes_max);
+    cache.memory_bytes_max = part(config.cache.memory_bytes_max);
     // One export may use most of the room for dirty data; the rest is for the others.
     cache.volume_dirty_bytes_max = cache.dirty_bytes_max / 4 * 3;
     let uploads = SyncConfig::default();

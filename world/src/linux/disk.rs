@@ -1,6 +1,6 @@
 //! Files on Linux.
 //!
-//! What the page cache holds is read inline; everything else that waits for the device goes through
+//! What the page cache is known to hold ([`Resident`]) is read inline; everything else goes through
 //! the ring. Short writes are plain `pwrite` calls: they only copy into the page cache, and a file system
 //! that would make a ring write wait hands it to a kernel worker, which costs more than the copy.
 //! The price: when the kernel throttles dirty pages, the whole shard waits with the writer.
@@ -20,14 +20,17 @@
 //! that, the cached pages are dropped by `posix_fadvise` before a normal read, which is best effort:
 //! pages that are dirty or in use stay.
 
+use std::cell::{Cell, RefCell};
 use std::io::IoSliceMut;
+use std::ops::Range;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::{Path, PathBuf};
-use std::rc::Rc;
+use std::rc::{Rc, Weak};
 
 use rustix::fs::{FallocateFlags, FlockOperation, Mode, OFlags};
 use rustix::io::{Errno, ReadWriteFlags};
 
+use super::resident::Resident;
 use super::shard::Shard;
 use crate::exec::yield_now;
 use crate::sync::Semaphore;
@@ -59,6 +62,9 @@ struct Open {
     /// Held by a long write, and by who changes the length: the kernel lets that wait for direct writes in flight, with
     /// this whole thread, and some (6.6) end such a write on the thread that waits.
     changes: Semaphore,
+    resident: RefCell<Resident>,
+    /// A task drops what is beyond the bound of the memory.
+    is_shedding: Cell<bool>,
 }
 
 /// How to read and write past the page cache.
@@ -112,6 +118,8 @@ impl LinuxFile {
             fd: Rc::new(fd),
             device,
             changes: Semaphore::new(1),
+            resident: RefCell::new(Resident::new()),
+            is_shedding: Cell::new(false),
         };
         Ok(Self {
             shard: Rc::clone(shard),
@@ -135,6 +143,16 @@ impl LinuxFile {
         match rustix::fs::fstat(&self.open.fd) {
             Ok(stat) => Ok(u64::try_from(stat.st_size).unwrap_or(0)),
             Err(errno) => self.failed("measure")(errno),
+        }
+    }
+
+    /// These bytes are in the page cache now; others go for them if it holds too many.
+    fn used(&self, bytes: Range<u64>) {
+        let mut resident = self.open.resident.borrow_mut();
+        resident.used(bytes);
+        if resident.is_over() && !self.open.is_shedding.replace(true) {
+            let shedding = shed(Rc::clone(&self.shard), Rc::downgrade(&self.open));
+            self.shard.executor.spawn(shedding);
         }
     }
 
@@ -228,26 +246,37 @@ impl LinuxFile {
 
 impl File for LinuxFile {
     async fn read_at(&self, at: u64, mut buf: Buf) -> (Buf, Result<(), DiskError>) {
-        self.shard.take_turns().await;
         if self.read_now(at, &mut buf) {
+            self.shard.take_turns().await;
             return (buf, Ok(()));
         }
-        self.read_by_ring(&self.open.fd, at, buf).await
+        let (buf, outcome) = self.read_by_ring(&self.open.fd, at, buf).await;
+        if outcome.is_ok() {
+            self.used(span(at, &buf));
+        }
+        (buf, outcome)
     }
 
     fn read_now(&self, at: u64, into: &mut [u8]) -> bool {
+        // To ask is not free: the kernel begins to read what it lacks, and tells the device of each read by itself.
+        if !self.open.resident.borrow().has(span(at, into)) {
+            return false;
+        }
         let mut filled = 0;
         while filled < into.len() {
             let from = at.saturating_add(bytes(filled));
             let mut target = [IoSliceMut::new(&mut into[filled..])];
             let flags = ReadWriteFlags::NOWAIT;
             match rustix::io::preadv2(&self.open.fd, &mut target, from, flags) {
-                Ok(0) => return false,
-                Ok(count) => filled += count,
+                Ok(count @ 1..) => filled += count,
                 Err(Errno::INTR) => {}
-                Err(_) => return false,
+                Ok(0) | Err(_) => {
+                    self.open.resident.borrow_mut().missed(span(at, into));
+                    return false;
+                }
             }
         }
+        self.used(span(at, into));
         true
     }
 
@@ -257,16 +286,24 @@ impl File for LinuxFile {
         {
             let _alone = self.open.changes.acquire().await;
             let (buf, outcome) = self.write_by_ring(fd, at, buf).await;
+            self.open.resident.borrow_mut().bypassed(span(at, &buf));
             return (buf, outcome.or_else(self.failed("write")));
         }
         self.shard.take_turns().await;
         let outcome = pwrite_all(&self.open.fd, at, &buf).or_else(self.failed("write"));
+        if outcome.is_ok() {
+            self.used(span(at, &buf));
+        }
         (buf, outcome)
     }
 
     async fn persist(&self) -> Result<(), DiskError> {
         let outcome = self.shard.ring.fdatasync(&self.open.fd).await;
         outcome.or_else(self.failed("persist"))
+    }
+
+    fn bound_memory(&self, bytes_max: u64) {
+        self.open.resident.borrow_mut().bound(bytes_max);
     }
 
     async fn size(&self) -> Result<u64, DiskError> {
@@ -317,6 +354,24 @@ impl File for LinuxFile {
             }
         }
     }
+}
+
+/// Drops pages until the file is within its bound. It does not keep a file open, and locked, that all others have closed.
+async fn shed(shard: Rc<Shard>, open: Weak<Open>) {
+    let next = || {
+        let open = open.upgrade()?;
+        let victim = open.resident.borrow_mut().victim();
+        open.is_shedding.set(victim.is_some());
+        Some((Rc::clone(&open.fd), victim?))
+    };
+    while let Some((fd, victim)) = next() {
+        // Best effort: what stays the kernel takes when it needs the memory.
+        let _dropped = shard.ring.drop_cached(&fd, victim).await;
+    }
+}
+
+fn span(at: u64, content: &[u8]) -> Range<u64> {
+    at..at.saturating_add(bytes(content.len()))
 }
 
 /// Whether a write is one that goes past the page cache.

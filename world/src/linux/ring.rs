@@ -275,6 +275,24 @@ impl Ring {
         result.map(|_zero| ())
     }
 
+    /// Has the page cache drop what it holds of these bytes and need not write any more.
+    pub(crate) async fn drop_cached(
+        &self,
+        fd: &Rc<OwnedFd>,
+        bytes: Range<u64>,
+    ) -> Result<(), Errno> {
+        let held = Held {
+            fd: Some(Rc::clone(fd)),
+            ..Held::default()
+        };
+        let len = (bytes.end - bytes.start).cast_signed();
+        let entry = opcode::Fadvise::new(types::Fd(fd.as_raw_fd()), len, libc::POSIX_FADV_DONTNEED)
+            .offset(bytes.start)
+            .build();
+        let (_, result) = self.start(entry, held)?.await;
+        result.map(|_zero| ())
+    }
+
     /// Whether a thread of the kernel works for this ring that must not be kept from the processor: it begins where the
     /// operation was handed over.
     pub(crate) fn is_persisting(&self) -> bool {

@@ -1,0 +1,195 @@
+//! Which pages of a file the page cache holds, as far as its one user can tell, and which go at the bound. Pure.
+//!
+//! Only a guess, on which no byte depends: the kernel takes pages back without a word, and keeps those of the process
+//! before. It serves two ends. A read of what is not there goes to the ring, together with others, and does not ring the
+//! device by itself. And a log that is only written does not push everything else out of the machine's memory.
+//!
+//! Stretches go by second chance (Corbató: "A paging experiment with the Multics system", 1968). One read of each page
+//! earns none: that is what a sync does, just before nobody needs them any more.
+
+use std::collections::VecDeque;
+use std::ops::Range;
+
+use crate::buf::PAGE_BYTES;
+
+const PAGE: u64 = PAGE_BYTES as u64;
+const WORD_PAGES: u64 = u64::BITS as u64;
+const WORDS: usize = 8;
+/// What goes at once: 2 MiB, the largest piece of the page cache, so that none lies across two.
+const STRETCH_PAGES: u64 = WORD_PAGES * WORDS as u64;
+
+#[derive(Debug)]
+pub(super) struct Resident {
+    stretches: Vec<Stretch>,
+    /// Those that hold pages, the next to be looked at first.
+    clock: VecDeque<usize>,
+    pages: u64,
+    pages_max: u64,
+}
+
+#[derive(Clone, Debug, Default)]
+struct Stretch {
+    /// A bit for each page that came into memory: what counts for the bound.
+    held: [u64; WORDS],
+    /// Those of them that were seen since the kernel was last found to have taken some.
+    seen: [u64; WORDS],
+    /// Pages that were read again since its last chance.
+    hits: u32,
+    is_in_clock: bool,
+}
+
+impl Resident {
+    /// Of a file of which nothing is known, and all may stay.
+    pub(super) fn new() -> Self {
+        Self {
+            stretches: Vec::new(),
+            clock: VecDeque::new(),
+            pages: 0,
+            pages_max: u64::MAX,
+        }
+    }
+
+    pub(super) fn bound(&mut self, bytes_max: u64) {
+        self.pages_max = bytes_max / PAGE;
+    }
+
+    /// Whether a read of these bytes is likely to need no device.
+    pub(super) fn has(&self, bytes: Range<u64>) -> bool {
+        words(bytes).all(|(number, word, mask)| {
+            self.stretches
+                .get(number)
+                .is_some_and(|it| it.seen[word] & mask == mask)
+        })
+    }
+
+    /// They were read or written through the page cache.
+    pub(super) fn used(&mut self, bytes: Range<u64>) {
+        for (number, word, mask) in words(bytes) {
+            if self.stretches.len() <= number {
+                self.stretches.resize_with(number + 1, Stretch::default);
+            }
+            let stretch = &mut self.stretches[number];
+            self.pages += u64::from((mask & !stretch.held[word]).count_ones());
+            stretch.hits = stretch
+                .hits
+                .saturating_add((mask & stretch.held[word]).count_ones());
+            stretch.held[word] |= mask;
+            stretch.seen[word] |= mask;
+            if !std::mem::replace(&mut stretch.is_in_clock, true) {
+                self.clock.push_back(number);
+            }
+        }
+    }
+
+    /// They were written past the page cache, which drops what it had there.
+    pub(super) fn bypassed(&mut self, bytes: Range<u64>) {
+        for (number, word, mask) in words(bytes) {
+            if let Some(stretch) = self.stretches.get_mut(number) {
+                self.pages -= u64::from((mask & stretch.held[word]).count_ones());
+                stretch.held[word] &= !mask;
+                stretch.seen[word] &= !mask;
+            }
+        }
+    }
+
+    /// Some of them were not there after all, so their neighbours are in doubt as well.
+    pub(super) fn missed(&mut self, bytes: Range<u64>) {
+        for (number, _, _) in words(bytes) {
+            if let Some(stretch) = self.stretches.get_mut(number) {
+                stretch.seen = [0; WORDS];
+            }
+        }
+    }
+
+    pub(super) fn is_over(&self) -> bool {
+        self.pages > self.pages_max
+    }
+
+    /// The bytes that are to go next, and count as gone; none within the bound.
+    pub(super) fn victim(&mut self) -> Option<Range<u64>> {
+        // Once around at most: each that is spared has used its chance.
+        while self.is_over() {
+            let number = self.clock.pop_front()?;
+            let stretch = &mut self.stretches[number];
+            let held: u32 = stretch.held.iter().map(|word| word.count_ones()).sum();
+            if std::mem::take(&mut stretch.hits) > held {
+                self.clock.push_back(number);
+                continue;
+            }
+            *stretch = Stretch::default();
+            self.pages -= u64::from(held);
+            let start = number as u64 * STRETCH_PAGES * PAGE;
+            return Some(start..start + STRETCH_PAGES * PAGE);
+        }
+        None
+    }
+}
+
+/// The pages that the bytes touch: stretch, word of it, and bits of that.
+fn words(bytes: Range<u64>) -> impl Iterator<Item = (usize, usize, u64)> {
+    let (first, end) = match bytes.is_empty() {
+        true => (0, 0),
+        false => (bytes.start / PAGE, bytes.end.div_ceil(PAGE)),
+    };
+    (first / WORD_PAGES..end.div_ceil(WORD_PAGES)).map(move |word| {
+        let base = word * WORD_PAGES;
+        let (from, to) = (first.saturating_sub(base), (end - base).min(WORD_PAGES));
+        let mask = u64::MAX >> (WORD_PAGES - (to - from)) << from;
+        let word = usize::try_from(word).expect("this runs on 64-bit machines");
+        (word / WORDS, word % WORDS, mask)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const STRETCH: u64 = STRETCH_PAGES * PAGE;
+
+    fn stretch(number: u64) -> Range<u64> {
+        number * STRETCH..(number + 1) * STRETCH
+    }
+
+    #[test]
+    fn pages_are_known_one_by_one() {
+        let mut resident = Resident::new();
+        resident.used(63 * PAGE + 1..600 * PAGE + 1);
+        resident.bypassed(100 * PAGE..130 * PAGE);
+        for page in 0..2000 {
+            let is_there = (63..100).contains(&page) || (130..601).contains(&page);
+            assert_eq!(
+                resident.has(page * PAGE..(page + 1) * PAGE),
+                is_there,
+                "{page}"
+            );
+        }
+        assert_eq!(resident.pages, 37 + 471);
+        assert!(!resident.has(99 * PAGE..101 * PAGE));
+    }
+
+    #[test]
+    fn what_is_read_again_and_again_outlives_what_a_sync_read_once() {
+        let mut resident = Resident::new();
+        resident.bound(2 * STRETCH);
+        for number in [0, 0, 0, 1, 1] {
+            resident.used(stretch(number));
+        }
+        assert_eq!(resident.victim(), None);
+        resident.used(stretch(2));
+        assert_eq!(
+            [resident.victim(), resident.victim()],
+            [Some(stretch(1)), None]
+        );
+        assert!(resident.has(stretch(0)) && !resident.has(stretch(1)));
+    }
+
+    #[test]
+    fn what_is_in_doubt_counts_for_the_bound_still() {
+        let mut resident = Resident::new();
+        resident.used(stretch(0));
+        resident.missed(0..PAGE);
+        assert!(!resident.has(9 * PAGE..10 * PAGE));
+        resident.bound(STRETCH / 2);
+        assert_eq!(resident.victim(), Some(stretch(0)));
+    }
+}
