@@ -30,6 +30,7 @@ mod cut;
 mod fills;
 mod fork;
 mod open;
+mod pages;
 mod reader;
 mod relocate;
 mod shared;
@@ -292,6 +293,8 @@ struct Shared<W: World> {
     /// Unpublished bytes that nobody may publish, and until when that is taken for true.
     stranded: std::cell::Cell<(Instant, u64)>,
     paving: RefCell<Paving>,
+    /// For reads from the disk.
+    spare_pages: RefCell<Vec<world::Buf>>,
     /// State records that wait for room: without them nothing is published, and no room is made.
     states_waiting: std::cell::Cell<u32>,
     /// The file may grow to here: the configured size, what a full disk left, or a little more where

@@ -13,7 +13,7 @@ use crate::chunk::{ChunkKind, FooterBuilder, Superblock, is_sound, sealed_page};
 use crate::codec::{Put, Take, crc32c};
 use crate::index::{Overlay, Position, VolumeIndex};
 use crate::log::{Chunk, ChunkNo, ChunkState, Dirty, FillAt, Log, Run, Volume, Written};
-use crate::record::{PAGE, Record};
+use crate::record::{PAGE, PAGE_U32, RECORD_PAGES_MAX, Record};
 use crate::recover::{Outcome, Plan};
 use crate::{Id, PageRange};
 
@@ -349,8 +349,8 @@ impl Log {
         volume.dirty = VecDeque::with_capacity(usize::try_from(count).ok()?.min(most));
         for _ in 0..count {
             let record = self.take_dirty(take, &moment)?;
-            volume.dirty_bytes += u64::from(record.log_bytes);
-            self.dirty_bytes += u64::from(record.log_bytes);
+            volume.dirty_bytes += record.log_bytes();
+            self.dirty_bytes += record.log_bytes();
             self.chunk_mut(record.chunk).dirty += 1;
             volume.dirty.push_back(record);
         }
@@ -365,7 +365,7 @@ impl Log {
         let seq = take.seq()?;
         let what = match take.u8()? {
             PAGES => Written::Pages {
-                pages: take_pages(take)?,
+                pages: take_pages(take).filter(|it| it.pages() <= RECORD_PAGES_MAX)?,
                 at: self.take_position(take)?,
             },
             SECTORS => Written::Sectors {
@@ -382,9 +382,9 @@ impl Log {
         };
         Some(Dirty {
             seq,
-            what,
+            packed: what.pack(),
             chunk: self.take_chunk_no(take)?,
-            log_bytes: take.u32()?,
+            log_pages: u16::try_from(take.u32()? / PAGE_U32).ok()?,
             since: moment(take.u64()?)?,
             moved: take.u8()? != 0,
         })
@@ -422,7 +422,7 @@ fn put_volume(out: &mut Vec<u8>, volume: &Volume) {
     put_count(out, volume.dirty.len());
     for record in &volume.dirty {
         out.put_u64(record.seq.0);
-        match record.what {
+        match record.what() {
             Written::Pages { pages, at } => {
                 out.put_u8(PAGES);
                 put_pages(out, pages);
@@ -440,7 +440,7 @@ fn put_volume(out: &mut Vec<u8>, volume: &Volume) {
             }
         }
         out.put_u32(record.chunk);
-        out.put_u32(record.log_bytes);
+        out.put_u32(u32::from(record.log_pages) * PAGE_U32);
         out.put_u64(record.since.as_nanos());
         out.put_u8(u8::from(record.moved));
     }
@@ -499,9 +499,9 @@ mod tests {
             volume.last = seq;
             volume.dirty.push_back(Dirty {
                 seq,
-                what,
+                packed: what.pack(),
                 chunk: 0,
-                log_bytes: 4096,
+                log_pages: 1,
                 since: NOW,
                 moved: seq == Seq(5),
             });

@@ -11,6 +11,8 @@ mod image;
 use std::collections::BTreeMap;
 use std::ops::Range;
 
+use smallvec::SmallVec;
+
 use crate::extents::{Cover, ExtentMap};
 use crate::{PageNo, PageRange, Seq};
 
@@ -59,6 +61,9 @@ pub(crate) enum Found {
         overlays: Vec<Overlay>,
     },
 }
+
+/// Runs in order of address. Most reads find one, which needs no memory of its own.
+pub(crate) type Runs = SmallVec<[(PageRange, Found); 1]>;
 
 #[derive(Clone, Copy, Debug)]
 struct ZeroedAt(Seq);
@@ -274,8 +279,8 @@ impl VolumeIndex {
 
     /// Runs in order that cover `pages`. Zeros at or below `published` are the store's business by
     /// now: the map says so, or something newer.
-    pub(crate) fn lookup(&self, pages: PageRange, published: Seq) -> Vec<(PageRange, Found)> {
-        let mut runs = Vec::new();
+    pub(crate) fn lookup(&self, pages: PageRange, published: Seq) -> Runs {
+        let mut runs = Runs::new();
         let mut partials = self.partials.range(pages.start.0..pages.end.0);
         let mut at = pages.start.0;
         loop {
@@ -298,6 +303,15 @@ impl VolumeIndex {
         }
     }
 
+    /// The pages from `start` on, as far as a look-up of them meets so many regions; to [`u64::MAX`] if there are no more.
+    pub(crate) fn stretch(&self, start: PageNo, regions: usize) -> PageRange {
+        let behind = self.regions.range(start.0 / REGION_PAGES..).nth(regions);
+        PageRange::new(
+            start.0,
+            behind.map_or(u64::MAX, |(key, _)| key * REGION_PAGES),
+        )
+    }
+
     fn base(&self, page: u64, published: Seq) -> Base {
         match self.slot(page) {
             0 if self.zeroed(PageNo(page), published) => Base::Zero,
@@ -311,7 +325,7 @@ impl VolumeIndex {
     }
 
     /// Runs of a range without partial pages.
-    fn plain_runs(&self, pages: PageRange, published: Seq, runs: &mut Vec<(PageRange, Found)>) {
+    fn plain_runs(&self, pages: PageRange, published: Seq, runs: &mut Runs) {
         let mut at = pages.start.0;
         while at < pages.end.0 {
             let key = at / REGION_PAGES;
@@ -336,13 +350,7 @@ impl VolumeIndex {
         }
     }
 
-    fn region_runs(
-        &self,
-        region: &Region,
-        pages: PageRange,
-        published: Seq,
-        runs: &mut Vec<(PageRange, Found)>,
-    ) {
+    fn region_runs(&self, region: &Region, pages: PageRange, published: Seq, runs: &mut Runs) {
         let mut start = pages.start.0;
         let last = slot_of(pages.end.0 - 1) + 1;
         while start < pages.end.0 {
@@ -369,7 +377,7 @@ impl VolumeIndex {
     }
 
     /// Pages that are not in the log: zeros or absent.
-    fn unlogged_runs(&self, pages: PageRange, published: Seq, runs: &mut Vec<(PageRange, Found)>) {
+    fn unlogged_runs(&self, pages: PageRange, published: Seq, runs: &mut Runs) {
         let mut at = pages.start.0;
         for (range, zero) in self.zeros.overlapping(pages) {
             if zero.0 <= published {
@@ -549,7 +557,7 @@ fn slot_of(page: u64) -> usize {
 }
 
 /// Adds a run, joined with the one before where they are of one kind and follow each other.
-fn push(runs: &mut Vec<(PageRange, Found)>, pages: PageRange, found: Found) {
+fn push(runs: &mut Runs, pages: PageRange, found: Found) {
     if let Some((before, kind)) = runs.last_mut()
         && before.end == pages.start
     {

@@ -24,6 +24,7 @@ mod image;
 mod index;
 mod log;
 mod paving;
+mod reach;
 mod record;
 mod recover;
 mod rhythm;

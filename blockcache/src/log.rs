@@ -11,6 +11,7 @@
 //! (`oldest_live`) tells a start which chunks count.
 
 mod append;
+mod dirty;
 mod together;
 mod volume;
 
@@ -23,10 +24,12 @@ use world::{Buf, Instant};
 
 use crate::cache::{FillKey, VolumeCounts};
 use crate::chunk::{ChunkHeader, ChunkKind, FooterBuilder, SUPERBLOCK_BYTES, footer_cost};
-use crate::index::{Overlay, Position, VolumeIndex};
+use crate::index::{Position, VolumeIndex};
 use crate::record::{BATCH_HEAD_BYTES, BatchHead, Loss, PAGE, Record, VolumeState, seal_batch};
 use crate::rhythm::Rhythm;
-use crate::{CacheError, Id, PageNo, PageRange, Seq};
+use crate::{CacheError, Id, Seq};
+
+pub(crate) use dirty::{Dirty, Written};
 
 /// Pages of one staging buffer: the largest single write to the disk.
 const STAGE_PAGES: u32 = 512;
@@ -119,37 +122,6 @@ impl Chunk {
             self.crcs.resize(first + crcs.len(), 0);
         }
         self.crcs[first..first + crcs.len()].copy_from_slice(crcs);
-    }
-}
-
-/// A record that the store does not hold yet.
-#[derive(Clone, Debug)]
-pub(crate) struct Dirty {
-    pub(crate) seq: Seq,
-    pub(crate) what: Written,
-    pub(crate) chunk: ChunkNo,
-    pub(crate) log_bytes: u32,
-    /// Of its write, and of no other: see [`Log::moment`]. Of what a start found, several may have one together.
-    pub(crate) since: Instant,
-    /// Taken along from a chunk that had to go: what was written after it may lie before it.
-    pub(crate) moved: bool,
-}
-
-/// What a record wrote, and where the bytes are.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Written {
-    Pages { pages: PageRange, at: Position },
-    Sectors { page: PageNo, overlay: Overlay },
-    Zeros { pages: PageRange },
-}
-
-impl Written {
-    /// The pages that it touched.
-    pub(crate) fn pages(&self) -> PageRange {
-        match *self {
-            Self::Pages { pages, .. } | Self::Zeros { pages } => pages,
-            Self::Sectors { page, .. } => PageRange::new(page.0, page.0 + 1),
-        }
     }
 }
 
@@ -711,10 +683,10 @@ impl Log {
             // The chunk of a newer write of the same page may go before the one that this record was
             // moved to, and then an old page would be read (rule 1). The store has it now.
             if record.moved {
-                volume.unpoint(record.what);
+                volume.unpoint(record.what());
             }
-            volume.dirty_bytes -= u64::from(record.log_bytes);
-            self.dirty_bytes -= u64::from(record.log_bytes);
+            volume.dirty_bytes -= record.log_bytes();
+            self.dirty_bytes -= record.log_bytes();
             self.chunks[record.chunk as usize].dirty -= 1;
             self.relocated = 0;
         }
@@ -741,8 +713,8 @@ impl Log {
         // What they are made of is lost, and must not be published as if it were not.
         volume.state.forks.retain(|fork| fork.cut <= kept);
         while let Some(record) = volume.dirty.pop_back_if(|record| record.seq > kept) {
-            volume.dirty_bytes -= u64::from(record.log_bytes);
-            self.dirty_bytes -= u64::from(record.log_bytes);
+            volume.dirty_bytes -= record.log_bytes();
+            self.dirty_bytes -= record.log_bytes();
             self.chunks[record.chunk as usize].dirty -= 1;
         }
         self.relocated = 0;

@@ -223,26 +223,26 @@ impl Place {
             let last_missing = stamp.seq.0.saturating_sub(1);
             volume.damage = Some(format!("writes {expected} to {last_missing} are missing"));
         }
-        let log_bytes = match what {
-            Written::Pages { pages, .. } => u32::try_from(pages.bytes()).expect("one record"),
-            Written::Sectors { .. } => crate::record::PAGE_U32,
-            Written::Zeros { .. } => crate::record::PAGE_U32,
+        let log_pages = match what {
+            Written::Pages { pages, .. } => u16::try_from(pages.pages()).expect("one record"),
+            Written::Sectors { .. } | Written::Zeros { .. } => 1,
         };
+        let log_bytes = u64::from(log_pages) * crate::PAGE_BYTES;
         let chunk = self.no;
         let since = match self.moved {
             true => moments.of_copy(volume),
             false => moments.of_record(volume, stamp.seq, what.pages()),
         };
-        volume.dirty.push_back(Dirty {
+        volume.push_dirty(Dirty {
             seq: stamp.seq,
-            what,
+            packed: what.pack(),
             chunk,
-            log_bytes,
+            log_pages,
             since,
             moved: self.moved,
         });
-        volume.dirty_bytes += u64::from(log_bytes);
-        log.dirty_bytes += u64::from(log_bytes);
+        volume.dirty_bytes += log_bytes;
+        log.dirty_bytes += log_bytes;
         log.chunk_mut(chunk).dirty += 1;
     }
 }

@@ -137,7 +137,7 @@ fn a_cut_of_a_fork_stays_while_its_parent_writes_and_publishes() {
         };
         assert_eq!(missing.expect("readable"), vec![gone]);
         // It goes on in steps up to the cut, and not behind it.
-        let first = publish(&world, &vm, 20).await.expect("dirty");
+        let first = publish(&world, &vm, 2).await.expect("dirty");
         assert!(first < cut_seq, "{first}");
         expect_cut(&cut, 50..100).await;
         let again = vm.cut_for_fork(cut_seq).await.expect("taken");

@@ -58,8 +58,8 @@ pub struct SyncConfig {
     pub blocks_per_batch: u32,
     /// Between two writes of one root: some stores limit how often one object may change (rule 29).
     pub publish_interval_min: Duration,
-    /// Extents in one cut, from which on its memory is bounded: some 300 bytes for each, until the cut
-    /// is in the map. What more is dirty goes with the next cut, at once.
+    /// Extents in one cut, of which neighbours within a frame are one. Bounds its memory until it is in the map: some 300
+    /// bytes for each, and what the index of the cache takes for its pages. What more is dirty goes with the next cut, at once.
     pub cut_extents_max: usize,
     /// Segments of one export on their way at a time.
     pub uploads_max: usize,

@@ -5,6 +5,7 @@
 use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::fmt;
+use std::ops::ControlFlow;
 use std::rc::Rc;
 
 use world::{ETag, World};
@@ -12,13 +13,15 @@ use world::{ETag, World};
 use super::fork::Newer;
 use super::together::{End, NewIntent};
 use super::{CacheVolume, Missing, Shared};
-use crate::extents::{Cover, ExtentMap};
-use crate::index::{Base, FULL_MASK, Overlay, Position, covered, prune};
-use crate::log::{Log, Written};
+use crate::index::{Base, FULL_MASK, Found, Runs, VolumeIndex, covered};
+use crate::log::{Chunk, Dirty, Log};
+use crate::reach::Reach;
 use crate::{CacheError, Id, PAGE_BYTES, PageNo, PageRange, Seq};
 
 /// Dirty records that a cut goes through between two yields.
 const STEP: usize = 1024;
+/// Regions of its index whose extents are listed between two.
+const STEP_REGIONS: usize = 16;
 
 /// The immutable content of a cut: what changed since the last published one. It may outlive its publish: what it
 /// holds stays as it is. But chunks go in their order, so as long as it lives nothing behind the oldest chunk that it
@@ -27,7 +30,8 @@ pub struct Cut<W: World> {
     pub seq: Seq,
     /// In order of address, disjoint.
     pub extents: Vec<CutExtent>,
-    pieces: ExtentMap<Piece>,
+    /// Of its records alone.
+    index: VolumeIndex,
     pub(super) volume: CacheVolume<W>,
     /// What was written since: [`Cut::read_all`] goes by it.
     pub(super) newer: RefCell<Newer>,
@@ -69,38 +73,17 @@ pub enum CutContent {
     Zero,
 }
 
-/// Where the pages of an extent are.
-#[derive(Clone, Debug)]
-enum Piece {
-    Log(Position),
-    Zero,
-    /// One page.
-    Overlaid {
-        base: Base,
-        overlays: Vec<Overlay>,
-    },
-}
-
-impl Cover for Piece {
-    fn skip(&self, pages: u64) -> Self {
-        match self {
-            Self::Log(at) => Self::Log(Position(at.0 + pages)),
-            Self::Zero => Self::Zero,
-            Self::Overlaid { .. } => self.clone(),
-        }
-    }
-}
-
-impl Piece {
-    fn content(&self) -> CutContent {
-        match self {
-            Self::Log(_) => CutContent::Data,
-            Self::Zero => CutContent::Zero,
-            Self::Overlaid {
+impl CutContent {
+    /// None: the cut does not hold the pages.
+    fn of(found: &Found) -> Option<Self> {
+        match found {
+            Found::Absent => None,
+            Found::Zero => Some(Self::Zero),
+            Found::Overlaid {
                 base: Base::Absent,
                 overlays,
-            } if covered(overlays) != FULL_MASK => CutContent::Partial,
-            Self::Overlaid { .. } => CutContent::Data,
+            } if covered(overlays) != FULL_MASK => Some(Self::Partial),
+            Found::Log(_) | Found::Overlaid { .. } => Some(Self::Data),
         }
     }
 }
@@ -159,8 +142,12 @@ impl<W: World> CacheVolume<W> {
         }
         // Looked for without holding what it reads: an intent waits for room in the log, and
         // what is held cannot make room.
-        let (_, end) = self.replay(None, end, extents_max).await?;
-        Ok(Some(End::At(end)))
+        let add =
+            |reach: &mut Reach, record: &Dirty, _: &mut Chunk| reach.add(record.seq, record.what());
+        let reach = self
+            .fold(None, end, || Reach::new(extents_max), add)
+            .await?;
+        Ok(reach.end().map(End::At))
     }
 
     /// The cut at `seq` once more, with the extents that it had. For one that was dropped because it
@@ -176,8 +163,9 @@ impl<W: World> CacheVolume<W> {
     /// `after` these hold something else in a cut at `until`, and all others the same. Both are unpublished: `after` is
     /// at or above the last published cut.
     pub async fn rewritten(&self, after: Seq, until: Seq) -> Result<Vec<PageRange>, CacheError> {
-        let (replayed, _) = self.replay(Some(after), until, usize::MAX).await?;
-        Ok(replayed.pieces.iter().map(|(pages, _)| pages).collect())
+        let (index, _) = self.replay(Some(after), until).await?;
+        let extents = self.extents(&index).await;
+        Ok(extents.iter().map(|extent| extent.pages).collect())
     }
 
     /// Makes an intent to publish everything written so far durable, or everything up to where a fork begins that no
@@ -235,7 +223,7 @@ impl<W: World> CacheVolume<W> {
 
     pub(super) async fn pieces(&self, seq: Seq) -> Result<Cut<W>, CacheError> {
         let shared = &self.cache.shared;
-        let (replayed, _) = self.replay(None, seq, usize::MAX).await?;
+        let (index, held) = self.replay(None, seq).await?;
         // Records that were moved just before may be on their way to the kernel still.
         let lsn = shared.log.borrow().next_lsn - 1;
         shared.commit_wanted.notify_one();
@@ -245,69 +233,103 @@ impl<W: World> CacheVolume<W> {
             let volume = log.volumes.get(&self.id);
             volume.map(|volume| volume.state.valid_lsn)
         };
-        let Replayed { pieces, held, .. } = replayed;
-        let extents = pieces
-            .iter()
-            .map(|(pages, piece)| CutExtent {
-                pages,
-                content: piece.content(),
-            })
-            .collect();
+        let extents = self.extents(&index).await;
         Ok(Cut {
             seq,
             extents,
-            pieces,
+            index,
             newer: RefCell::new(Newer::since(seq, valid_lsn)),
             volume: self.clone(),
             _held: held,
         })
     }
 
-    /// Replays the dirty records up to `until` in small steps, or to the end of the write with which
-    /// there are `extents_max` extents: all, or those behind `after`. Returns where it ended, too.
+    /// What an index holds. Neighbours are one extent, wherever they lie in the log.
+    async fn extents(&self, index: &VolumeIndex) -> Vec<CutExtent> {
+        let mut extents: Vec<CutExtent> = Vec::new();
+        let mut stretch = index.stretch(PageNo(0), STEP_REGIONS);
+        loop {
+            for (pages, found) in index.lookup(stretch, Seq(0)) {
+                let Some(content) = CutContent::of(&found) else {
+                    continue;
+                };
+                let is_whole = content != CutContent::Partial;
+                match extents.last_mut() {
+                    Some(last)
+                        if is_whole && last.content == content && last.pages.end == pages.start =>
+                    {
+                        last.pages.end = pages.end;
+                    }
+                    _ => extents.push(CutExtent { pages, content }),
+                }
+            }
+            if stretch.end.0 == u64::MAX {
+                return extents;
+            }
+            stretch = index.stretch(stretch.end, STEP_REGIONS);
+            self.cache.shared.world.yield_now().await;
+        }
+    }
+
+    /// What the dirty records up to `until` come to, all or those behind `after`, and the chunks that they lie in.
     async fn replay(
         &self,
         after: Option<Seq>,
         until: Seq,
-        extents_max: usize,
-    ) -> Result<(Replayed<W>, Seq), CacheError> {
-        let shared = &self.cache.shared;
+    ) -> Result<(VolumeIndex, Held<W>), CacheError> {
+        let begin = || {
+            let held = Held {
+                shared: Rc::clone(&self.cache.shared),
+                chunks: BTreeSet::new(),
+            };
+            (VolumeIndex::default(), held)
+        };
+        let replayed = self.fold(after, until, begin, |(index, held), record, chunk| {
+            record.what().apply(index, record.seq);
+            if held.chunks.insert(record.chunk) {
+                chunk.cuts += 1;
+            }
+            ControlFlow::Continue(())
+        });
+        replayed.await
+    }
+
+    /// Goes through the same records in small steps, each with its chunk, until `add` has enough.
+    async fn fold<T>(
+        &self,
+        after: Option<Seq>,
+        until: Seq,
+        begin: impl Fn() -> T,
+        add: impl Fn(&mut T, &Dirty, &mut Chunk) -> ControlFlow<()>,
+    ) -> Result<T, CacheError> {
         let published = || self.state().map_or(until, |state| state.published);
+        let first = |from: Seq| after.unwrap_or(from).max(from).next();
         let mut from = published();
-        let mut replayed = Replayed::new(shared);
-        let begin = |from: Seq| after.unwrap_or(from).max(from).next();
-        let mut next = begin(from);
+        let (mut sum, mut next) = (begin(), first(from));
         while next <= until {
             // A fork's cut is taken while others are published. What it has so far may be older than what the store
             // has now, so it begins anew; there is less to go through each time.
             if published() != from {
                 from = published();
-                (replayed, next) = (Replayed::new(shared), begin(from));
+                (sum, next) = (begin(), first(from));
                 continue;
             }
-            let before = next;
-            next = self.replay_step(&mut replayed, next, until, extents_max)?;
-            if next == before {
-                break;
+            match self.fold_step(next, until, |record, chunk| add(&mut sum, record, chunk))? {
+                ControlFlow::Continue(left) => next = left,
+                ControlFlow::Break(()) => break,
             }
-            shared.world.yield_now().await;
+            self.cache.shared.world.yield_now().await;
         }
-        let is_full = replayed.pieces.len() >= extents_max;
-        if next <= until && !is_full {
-            // Its records were dropped meanwhile.
-            return Err(CacheError::UnknownVolume(self.id));
-        }
-        Ok((replayed, Seq(next.0 - 1)))
+        Ok(sum)
     }
 
-    /// Replays some of the dirty records `next..=until`; returns the first that is left.
-    fn replay_step(
+    /// Shows some of the dirty records `first..=until`; goes on with the first that is left.
+    fn fold_step(
         &self,
-        replayed: &mut Replayed<W>,
-        mut next: Seq,
+        first: Seq,
         until: Seq,
-        extents_max: usize,
-    ) -> Result<Seq, CacheError> {
+        mut add: impl FnMut(&Dirty, &mut Chunk) -> ControlFlow<()>,
+    ) -> Result<ControlFlow<(), Seq>, CacheError> {
         let mut log = self.cache.shared.log.borrow_mut();
         let Log {
             volumes, chunks, ..
@@ -315,77 +337,26 @@ impl<W: World> CacheVolume<W> {
         let volume = volumes
             .get(&self.id)
             .ok_or(CacheError::UnknownVolume(self.id))?;
-        let first = volume
+        let oldest = volume
             .dirty
             .front()
             .map_or(until.next(), |record| record.seq);
         // Dense seqs make the list an array.
-        let skip = usize::try_from(next.0.saturating_sub(first.0)).unwrap_or(usize::MAX);
-        for record in volume.dirty.iter().skip(skip).take(STEP) {
-            let what = record.what;
-            let is_full = replayed.pieces.len() >= extents_max;
-            if record.seq > until || is_full && !replayed.goes_on(&what) {
-                break;
-            }
+        let skip = usize::try_from(first.0.saturating_sub(oldest.0)).unwrap_or(usize::MAX);
+        let some = volume.dirty.iter().skip(skip).take(STEP);
+        let mut next = first;
+        for record in some.take_while(|record| record.seq <= until) {
             assert_eq!(record.seq, next, "dirty records are dense");
-            add(&mut replayed.pieces, what);
-            replayed.last = Some(what);
-            let held = &mut replayed.held;
-            if held.chunks.insert(record.chunk) {
-                chunks[record.chunk as usize].cuts += 1;
+            if add(record, &mut chunks[record.chunk as usize]).is_break() {
+                return Ok(ControlFlow::Break(()));
             }
             next = next.next();
         }
-        Ok(next)
-    }
-}
-
-/// What a run of dirty records comes to.
-struct Replayed<W: World> {
-    pieces: ExtentMap<Piece>,
-    held: Held<W>,
-    /// The newest record.
-    last: Option<Written>,
-}
-
-impl<W: World> Replayed<W> {
-    fn new(shared: &Rc<Shared<W>>) -> Self {
-        Self {
-            pieces: ExtentMap::default(),
-            held: Held {
-                shared: Rc::clone(shared),
-                chunks: BTreeSet::new(),
-            },
-            last: None,
+        if next == first {
+            // Its records were dropped meanwhile.
+            return Err(CacheError::UnknownVolume(self.id));
         }
-    }
-
-    /// The next record may be a piece of the same write, which is in one cut or none. Pieces follow
-    /// one another in the volume; records that a start found do not tell more. Where somebody writes
-    /// small requests one behind the other this takes them all, up to the next step aside.
-    fn goes_on(&self, next: &Written) -> bool {
-        let last = self.last.as_ref();
-        last.is_some_and(|last| last.pages().end == next.pages().start)
-    }
-}
-
-/// The newer record wins; sectors lie on whatever the cut has below.
-fn add(pieces: &mut ExtentMap<Piece>, what: Written) {
-    match what {
-        Written::Pages { pages, at } => pieces.insert(pages, Piece::Log(at)),
-        Written::Zeros { pages } => pieces.insert(pages, Piece::Zero),
-        Written::Sectors { page, overlay } => {
-            let (base, mut overlays) = match pieces.get(page) {
-                None => (Base::Absent, Vec::new()),
-                Some(Piece::Log(at)) => (Base::Log(at), Vec::new()),
-                Some(Piece::Zero) => (Base::Zero, Vec::new()),
-                Some(Piece::Overlaid { base, overlays }) => (base, overlays),
-            };
-            overlays.push(overlay);
-            prune(&mut overlays);
-            let one = PageRange::new(page.0, page.0 + 1);
-            pieces.insert(one, Piece::Overlaid { base, overlays });
-        }
+        Ok(ControlFlow::Continue(next))
     }
 }
 
@@ -402,12 +373,9 @@ impl<W: World> Cut<W> {
             pages.bytes(),
             "one buffer for the whole range"
         );
-        let mut missing = Vec::new();
-        for (run, piece) in self.pieces.overlapping(pages) {
-            self.read_piece(run, piece, part(pages, run, out), &mut missing)
-                .await?;
-        }
-        Ok(missing)
+        let mut runs = self.index.lookup(pages, Seq(0));
+        runs.retain(|(_, found)| *found != Found::Absent);
+        self.read_runs(pages, &runs, out).await
     }
 
     /// The same, and what the cut does not hold is missing too.
@@ -417,49 +385,25 @@ impl<W: World> Cut<W> {
         out: &mut [u8],
         missing: &mut Vec<Missing>,
     ) -> Result<(), CacheError> {
-        let mut at = pages.start;
-        let absent = |start: PageNo, end: PageNo, missing: &mut Vec<Missing>| {
-            if start < end {
-                missing.push(Missing {
-                    pages: PageRange { start, end },
-                    patches: Vec::new(),
-                });
-            }
-        };
-        for (run, piece) in self.pieces.overlapping(pages) {
-            absent(at, run.start, missing);
-            self.read_piece(run, piece, part(pages, run, out), missing)
-                .await?;
-            at = run.end;
-        }
-        absent(at, pages.end, missing);
+        let runs = self.index.lookup(pages, Seq(0));
+        missing.extend(self.read_runs(pages, &runs, out).await?);
         Ok(())
     }
 
-    async fn read_piece(
+    async fn read_runs(
         &self,
-        run: PageRange,
-        piece: Piece,
-        into: &mut [u8],
-        missing: &mut Vec<Missing>,
-    ) -> Result<(), CacheError> {
-        match piece {
-            Piece::Zero => into.fill(0),
-            Piece::Log(at) => self.shared().read_log(at, into).await?,
-            Piece::Overlaid { base, overlays } => {
-                let shared = self.shared();
-                let patches = shared
-                    .overlay_patches(run.start, base, &overlays, into)
-                    .await?;
-                if let Some(patches) = patches {
-                    missing.push(Missing {
-                        pages: run,
-                        patches,
-                    });
-                }
-            }
-        }
-        Ok(())
+        pages: PageRange,
+        runs: &Runs,
+        out: &mut [u8],
+    ) -> Result<Vec<Missing>, CacheError> {
+        let shared = self.shared();
+        let read = async |pages: PageRange, found: &Found, into: &mut [u8]| {
+            let patches = shared.read_found(pages, found, into).await?;
+            Ok(Vec::from_iter(
+                patches.map(|patches| Missing { pages, patches }),
+            ))
+        };
+        shared.read_runs(pages, runs, out, read).await
     }
 }
 

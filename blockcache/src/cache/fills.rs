@@ -128,7 +128,7 @@ impl<W: World> Cache<W> {
             log.chunk_mut(chunk).pins += 1;
             let pins = Pins {
                 shared: std::rc::Rc::clone(&self.shared),
-                chunks: vec![chunk],
+                chunks: smallvec::smallvec![chunk],
             };
             (found, at, pins)
         };

@@ -278,8 +278,7 @@ impl<W: World> Cut<W> {
                 }
                 Piece::Index(run, found) => {
                     let into = part(pages, run, out);
-                    let read = self.volume.read_run(run, &found, into, &mut missing);
-                    read.await?;
+                    missing.extend(self.volume.read_run(run, &found, into).await?);
                 }
             }
         }
@@ -347,7 +346,7 @@ impl<W: World> Cut<W> {
             if record.seq != newer.seq.next() {
                 return false;
             }
-            newer.pages.insert(record.what.pages(), Written);
+            newer.pages.insert(record.what().pages(), Written);
             newer.seq = record.seq;
         }
         newer.seq == volume.last

@@ -57,7 +57,7 @@ impl<W: World> Shared<W> {
             let Some(now) = volume.and_then(|volume| volume.dirty_at(record.seq)) else {
                 continue;
             };
-            if now.chunk != source || now.what != record.what {
+            if now.chunk != source || now.what() != record.what() {
                 continue;
             }
             let again = again(&log, id, &record);
@@ -78,7 +78,7 @@ impl<W: World> Shared<W> {
         record: &Dirty,
         reader: &Reader<'_, W>,
     ) -> Buf {
-        let (at, pages) = match record.what {
+        let (at, pages) = match record.what() {
             Written::Pages { pages, at } => (at, pages.pages()),
             Written::Sectors { overlay, .. } => (overlay.at, 1),
             Written::Zeros { .. } => return Buf::zeroed(0),
@@ -86,7 +86,7 @@ impl<W: World> Shared<W> {
         self.log.borrow_mut().chunk_mut(source).pins += 1;
         let _pins = Pins {
             shared: Rc::clone(self),
-            chunks: vec![source],
+            chunks: smallvec::smallvec![source],
         };
         let len = usize::try_from(pages * PAGE_BYTES).expect("one record");
         let (mut buf, read) = self.file.read_at(at.0 * PAGE_BYTES, Buf::zeroed(len)).await;
@@ -167,7 +167,7 @@ pub(super) fn lacks_room(log: &Log) -> bool {
 
 /// What the unpublished records of a chunk take elsewhere.
 fn pages_of(log: &Log, chunk: ChunkNo) -> u64 {
-    let pages = |(_, record): &(Id, Dirty)| match record.what {
+    let pages = |(_, record): &(Id, Dirty)| match record.what() {
         Written::Pages { pages, .. } => pages.pages(),
         Written::Sectors { .. } => 1,
         Written::Zeros { .. } => 0,
@@ -199,7 +199,7 @@ fn again(log: &Log, volume: Id, record: &Dirty) -> Record {
         let count = usize::try_from(pages).expect("one record");
         log.chunk(chunk).crcs[first..first + count].into()
     };
-    match record.what {
+    match record.what() {
         Written::Pages { pages, at } => Record::Write {
             stamp,
             start: pages.start,

@@ -1,19 +1,17 @@
-//! What the tasks of a cache do together: room, flushes, the stop, look-ups and checked reads.
+//! What the tasks of a cache do together: room, flushes, the stop and look-ups.
 
-use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
 
-use bytes::Bytes;
-use world::{DiskError, File, World};
+use smallvec::{SmallVec, smallvec};
+use world::{DiskError, World};
 
+use super::Shared;
 use super::tasks::{READY_CHUNKS_MAX, READY_CHUNKS_MIN, READY_SHARE};
-use super::{Patch, Shared};
-use crate::index::{Base, Found, Overlay, Position, covered};
-use crate::log::{Log, Spare};
-use crate::record::PAGE;
+use crate::index::{Base, Found, Position, Runs};
+use crate::log::{ChunkState, Spare};
 use crate::watermark::Watermark;
-use crate::{CacheError, Id, PAGE_BYTES, PageNo, PageRange};
+use crate::{CacheError, Id, PageRange};
 
 /// How long the sum of what is stranded is taken for true: it is one over all volumes, and asked for by each write.
 const STRANDED_LOOK_EVERY: Duration = Duration::from_millis(10);
@@ -28,17 +26,19 @@ pub(super) enum Look {
 /// Keeps chunks from being reused while bytes are read from them.
 pub(super) struct Pins<W: World> {
     pub(super) shared: Rc<Shared<W>>,
-    pub(super) chunks: Vec<u32>,
+    pub(super) chunks: SmallVec<[u32; 4]>,
 }
 
 impl<W: World> Drop for Pins<W> {
     fn drop(&mut self) {
         let mut log = self.shared.log.borrow_mut();
-        for chunk in &self.chunks {
-            log.chunk_mut(*chunk).pins -= 1;
+        for no in &self.chunks {
+            let chunk = log.chunk_mut(*no);
+            chunk.pins -= 1;
+            if chunk.state == ChunkState::Evicting {
+                self.shared.unpinned.notify_waiters();
+            }
         }
-        drop(log);
-        self.shared.unpinned.notify_waiters();
     }
 }
 
@@ -215,24 +215,20 @@ impl<W: World> Shared<W> {
     }
 
     /// Looks pages up, pins the chunks, and says whether some of them are not written yet.
-    pub(super) fn look_up(
-        self: &Rc<Self>,
-        id: Id,
-        pages: PageRange,
-    ) -> (Vec<(PageRange, Found)>, Pins<W>, bool) {
+    pub(super) fn look_up(self: &Rc<Self>, id: Id, pages: PageRange) -> (Runs, Pins<W>, bool) {
         let mut log = self.log.borrow_mut();
         let runs = match log.volumes.get(&id) {
             Some(volume) => volume.index.lookup(pages, volume.state.published),
-            None => vec![(pages, Found::Absent)],
+            None => smallvec![(pages, Found::Absent)],
         };
-        let mut chunks = Vec::new();
+        let mut chunks = SmallVec::new();
         let mut staged = false;
         for (run, found) in &runs {
             let mut touch = |at: Position, count: u64| {
-                for (chunk, end_page) in chunks_of(&log, at, count) {
-                    staged |= end_page > log.chunk(chunk).written;
-                    chunks.push(chunk);
-                }
+                // A run lies in one chunk: the footer of that and the header of the next are between two.
+                let (chunk, page) = log.place_of(at);
+                staged |= u64::from(page) + count > u64::from(log.chunk(chunk).written);
+                chunks.push(chunk);
             };
             match found {
                 Found::Log(at) => touch(*at, run.pages()),
@@ -259,66 +255,6 @@ impl<W: World> Shared<W> {
         )
     }
 
-    /// Reads consecutive pages of the log and checks each (rule 4).
-    pub(super) async fn read_log(&self, at: Position, into: &mut [u8]) -> Result<(), CacheError> {
-        let byte = at.0 * PAGE_BYTES;
-        if !self.file.read_now(byte, into) {
-            let (buf, read) = self
-                .file
-                .read_at(byte, world::Buf::zeroed(into.len()))
-                .await;
-            read?;
-            into.copy_from_slice(&buf);
-        }
-        let log = self.log.borrow();
-        for (n, page) in into.chunks_exact(PAGE).enumerate() {
-            let at = Position(at.0 + n as u64);
-            let (chunk, page_no) = log.place_of(at);
-            let expected = log.chunk(chunk).crcs.get(page_no as usize);
-            if expected != Some(&crate::codec::page_crc(page)) {
-                let what = "a page does not have the checksum it was written with";
-                return Err(CacheError::Damaged {
-                    at: at.0 * PAGE_BYTES,
-                    what,
-                });
-            }
-        }
-        Ok(())
-    }
-
-    /// Puts a page together from its base and newer sectors. Where the store must give the base,
-    /// returns the sectors as patches.
-    pub(super) async fn overlay_patches(
-        &self,
-        page: PageNo,
-        base: Base,
-        overlays: &[Overlay],
-        into: &mut [u8],
-    ) -> Result<Option<Vec<Patch>>, CacheError> {
-        let complete = covered(overlays) == crate::index::FULL_MASK;
-        match base {
-            _ if complete => {}
-            Base::Zero => into.fill(0),
-            Base::Log(at) => self.read_log(at, into).await?,
-            Base::Absent => {}
-        }
-        let mut patches = Vec::new();
-        for overlay in overlays {
-            let mut sectors = vec![0; PAGE];
-            self.read_log(overlay.at, &mut sectors).await?;
-            for run in mask_runs(overlay.mask) {
-                into[run.clone()].copy_from_slice(&sectors[run.clone()]);
-                let at = page.byte() + run.start as u64;
-                patches.push(Patch {
-                    at,
-                    bytes: Bytes::copy_from_slice(&sectors[run]),
-                });
-            }
-        }
-        let needs_base = !complete && base == Base::Absent;
-        Ok(needs_base.then_some(patches))
-    }
-
     /// Forgets published dirty records in small steps, so that no request waits behind a long list.
     pub(super) fn sweep(self: &Rc<Self>, id: Id) {
         const STEP: usize = 1024;
@@ -332,31 +268,4 @@ impl<W: World> Shared<W> {
             shared.space_wanted.notify_one();
         });
     }
-}
-
-/// The chunks that consecutive pages of the log lie in (one, as a record never crosses), with the
-/// end page in it.
-fn chunks_of(log: &Log, at: Position, count: u64) -> Vec<(u32, u32)> {
-    let (mut chunks, mut from) = (Vec::new(), at.0);
-    while from < at.0 + count {
-        let (chunk, page) = log.place_of(Position(from));
-        let left = u64::from(log.chunk_pages - page);
-        let here = left.min(at.0 + count - from);
-        chunks.push((chunk, page + u32::try_from(here).expect("within a chunk")));
-        from += here;
-    }
-    chunks
-}
-
-/// The bytes of a page that a sector mask covers, as runs.
-fn mask_runs(mask: u8) -> Vec<Range<usize>> {
-    let mut runs: Vec<Range<usize>> = Vec::new();
-    for sector in (0..8).filter(|sector| mask >> sector & 1 == 1) {
-        let bytes = sector * 512..(sector + 1) * 512;
-        match runs.last_mut() {
-            Some(last) if last.end == bytes.start => last.end = bytes.end,
-            _ => runs.push(bytes),
-        }
-    }
-    runs
 }

@@ -218,7 +218,7 @@ impl<W: World> CacheVolume<W> {
             "one buffer for the whole range"
         );
         let shared = self.shared();
-        let runs = loop {
+        let (runs, _pins) = loop {
             let (runs, pins, staged) = shared.look_up(self.id, pages);
             if !staged {
                 break (runs, pins);
@@ -229,16 +229,9 @@ impl<W: World> CacheVolume<W> {
             shared.commit_wanted.notify_one();
             shared.reached(&shared.committed, lsn).await?;
         };
-        let (runs, pins) = runs;
-        let mut missing = Vec::new();
-        for (run, found) in runs {
-            let from = usize::try_from((run.start.0 - pages.start.0) * PAGE_BYTES).expect("in out");
-            let len = usize::try_from(run.bytes()).expect("in out");
-            let into = &mut out[from..from + len];
-            self.read_run(run, &found, into, &mut missing).await?;
-        }
-        drop(pins);
-        Ok(missing)
+        let read =
+            async |run, found: &Found, into: &mut [u8]| self.read_run(run, found, into).await;
+        shared.read_runs(pages, &runs, out, read).await
     }
 
     pub(super) async fn read_run(
@@ -246,29 +239,13 @@ impl<W: World> CacheVolume<W> {
         run: PageRange,
         found: &Found,
         into: &mut [u8],
-        missing: &mut Vec<Missing>,
-    ) -> Result<(), CacheError> {
-        match found {
-            Found::Zero => into.fill(0),
-            Found::Absent => missing.push(Missing {
-                pages: run,
-                patches: Vec::new(),
-            }),
-            Found::Log(at) => {
-                let read = self.shared().read_log(*at, into).await;
-                if read.as_ref().is_err_and(is_decay) && run.pages() > 1 {
-                    return self.read_apart(run, *at, into, missing).await;
-                }
-                missing.extend(self.or_of_the_store(run, read.map(|()| None))?);
+    ) -> Result<Vec<Missing>, CacheError> {
+        match (self.shared().read_found(run, found, into).await, found) {
+            (Err(error), Found::Log(at)) if is_decay(&error) && run.pages() > 1 => {
+                Box::pin(self.read_apart(run, *at, into)).await
             }
-            Found::Overlaid { base, overlays } => {
-                let shared = self.shared();
-                let patches = shared.overlay_patches(run.start, *base, overlays, into);
-                let patches = patches.await;
-                missing.extend(self.or_of_the_store(run, patches)?);
-            }
+            (read, _) => Ok(Vec::from_iter(self.or_of_the_store(run, read)?)),
         }
-        Ok(())
     }
 
     /// Page by page: of those that are published the store has what the disk has lost, also where one beside them is not.
@@ -277,8 +254,8 @@ impl<W: World> CacheVolume<W> {
         run: PageRange,
         at: Position,
         into: &mut [u8],
-        missing: &mut Vec<Missing>,
-    ) -> Result<(), CacheError> {
+    ) -> Result<Vec<Missing>, CacheError> {
+        let mut missing = Vec::new();
         let page_bytes = usize::try_from(PAGE_BYTES).expect("4096");
         for (number, into) in (0..).zip(into.chunks_mut(page_bytes)) {
             let start = run.start.0 + number;
@@ -286,7 +263,7 @@ impl<W: World> CacheVolume<W> {
             let page = PageRange::new(start, start + 1);
             missing.extend(self.or_of_the_store(page, read.map(|()| None))?);
         }
-        Ok(())
+        Ok(missing)
     }
 
     /// What is missing after a read of the log. Of pages that are published the store holds the same bytes: decay of the SSD
@@ -331,7 +308,7 @@ impl<W: World> CacheVolume<W> {
             .iter()
             .filter(|record| record.seq > volume.state.published);
         volume.damage.is_none()
-            && !unpublished.any(|record| record.what.pages().overlap(pages).is_some())
+            && !unpublished.any(|record| record.what().pages().overlap(pages).is_some())
     }
 
     /// What is known of the range, as runs in order that cover it.
@@ -388,7 +365,7 @@ impl<W: World> CacheVolume<W> {
         let at = byte / PAGE_BYTES;
         let log = self.shared().log.borrow();
         let mut dirty = log.volumes.get(&self.id)?.dirty.iter().rev();
-        dirty.find_map(|record| match record.what {
+        dirty.find_map(|record| match record.what() {
             Written::Pages { pages, at: first } => {
                 let place = at.checked_sub(first.0)?;
                 (place < pages.pages()).then(|| PageNo(pages.start.0 + place))

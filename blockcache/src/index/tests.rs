@@ -139,7 +139,7 @@ fn zeroing_two_tebibytes_costs_what_is_held_not_what_is_covered() {
     index.zero(PageRange::new(0, 1 << 29), Seq(2));
     assert!(index.memory_bytes() < 1024, "{}", index.memory_bytes());
     let all = PageRange::new(0, 1 << 29);
-    assert_eq!(index.lookup(all, Seq(0)), vec![(all, Found::Zero)]);
+    assert_eq!(index.lookup(all, Seq(0))[..], [(all, Found::Zero)]);
 }
 
 #[test]
@@ -163,12 +163,12 @@ fn pages_that_are_scattered_cost_little_each_and_dense_ones_a_table() {
     let page = index.memory_bytes() / end;
     assert!(page <= 8, "{page} bytes for each of many pages");
     assert_eq!(
-        index.lookup(all, Seq(0)),
-        vec![(all, Found::Log(Position(1 << 30)))]
+        index.lookup(all, Seq(0))[..],
+        [(all, Found::Log(Position(1 << 30)))]
     );
     index.evict_positions(&((1 << 30)..(1 << 31)));
     assert_eq!(index.memory_bytes(), 0);
-    assert_eq!(index.lookup(all, Seq(0)), vec![(all, Found::Absent)]);
+    assert_eq!(index.lookup(all, Seq(0))[..], [(all, Found::Absent)]);
 }
 
 proptest! {

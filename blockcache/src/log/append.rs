@@ -155,9 +155,9 @@ impl Log {
         self.chunk_mut(chunk).dirty += 1;
         let volume = self.volumes.get_mut(&stamp.volume).expect("it is dirty");
         volume.last_lsn = lsn;
-        let what = volume.repoint(moved.what, to);
+        let what = volume.repoint(moved.what(), to);
         let entry = volume.dirty_at(stamp.seq).expect("the caller has it");
-        (entry.what, entry.chunk, entry.moved) = (what, chunk, true);
+        (entry.packed, entry.chunk, entry.moved) = (what.pack(), chunk, true);
     }
 
     fn stamp(&self, id: Id) -> Stamp {
@@ -185,7 +185,7 @@ impl Log {
         if self.superseded_is_free
             && let Written::Pages { pages: by, .. } = what
         {
-            let superseded = volume.dirty.iter_mut().filter(|old| match old.what {
+            let superseded = volume.dirty.iter_mut().filter(|old| match old.what() {
                 Written::Pages { pages, .. } => pages.overlap(by) == Some(pages),
                 Written::Sectors { .. } | Written::Zeros { .. } => false,
             });
@@ -195,11 +195,11 @@ impl Log {
                 old.chunk = chunk;
             }
         }
-        volume.dirty.push_back(Dirty {
+        volume.push_dirty(Dirty {
             seq: stamp.seq,
-            what,
+            packed: what.pack(),
             chunk,
-            log_bytes,
+            log_pages: u16::try_from(log_pages).expect("one record"),
             since: now,
             moved: false,
         });

@@ -1,6 +1,7 @@
 //! The log in memory: where appends go, and that room which was granted is there.
 
 use super::*;
+use crate::PageRange;
 use crate::index::{Base, Found};
 use crate::record::{Crcs, Stamp};
 use crate::{ForkBase, PendingFork};
@@ -178,7 +179,7 @@ fn move_all(log: &mut Log) {
             epoch: crate::Epoch(1),
             seq: record.seq,
         };
-        let (again, pages) = match record.what {
+        let (again, pages) = match record.what() {
             Written::Pages { pages, .. } => {
                 let (start, crcs) = (pages.start, Crcs::from_slice(&[0]));
                 (Record::Write { stamp, start, crcs }, 1)

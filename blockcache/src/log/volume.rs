@@ -1,6 +1,6 @@
 //! What the records of one volume come to: which is the newest for each page, and up to where they count.
 
-use super::{Dirty, Log, Volume, Written};
+use super::{DIRTY_KEPT_MIN, Dirty, Log, Volume, Written};
 use crate::Seq;
 use crate::index::{Overlay, Position, VolumeIndex};
 
@@ -16,6 +16,15 @@ impl Log {
 }
 
 impl Volume {
+    /// Adds the newest unpublished record. The list grows by a quarter: a ring touches all the memory that it has.
+    pub(crate) fn push_dirty(&mut self, record: Dirty) {
+        if self.dirty.len() == self.dirty.capacity() {
+            self.dirty
+                .reserve_exact((self.dirty.len() / 4).max(DIRTY_KEPT_MIN));
+        }
+        self.dirty.push_back(record);
+    }
+
     /// An unpublished record; none if it is not in the list (any more).
     pub(crate) fn dirty_at(&mut self, seq: Seq) -> Option<&mut Dirty> {
         let index = self.dirty.binary_search_by_key(&seq, |record| record.seq);
@@ -77,7 +86,7 @@ impl Volume {
     pub(crate) fn rebuild_index(&mut self, kept: Seq) {
         self.index = VolumeIndex::default();
         let dirty = self.dirty.iter().filter(|record| record.seq <= kept);
-        let dirty: Vec<(Written, Seq)> = dirty.map(|d| (d.what, d.seq)).collect();
+        let dirty: Vec<(Written, Seq)> = dirty.map(|d| (d.what(), d.seq)).collect();
         dirty
             .into_iter()
             .for_each(|(what, seq)| self.apply(what, seq));
@@ -85,10 +94,6 @@ impl Volume {
 
     /// The newest record wins.
     pub(crate) fn apply(&mut self, what: Written, seq: Seq) {
-        match what {
-            Written::Pages { pages, at } => self.index.write(pages, at),
-            Written::Sectors { page, overlay } => self.index.write_partial(page, overlay),
-            Written::Zeros { pages } => self.index.zero(pages, seq),
-        }
+        what.apply(&mut self.index, seq);
     }
 }

@@ -88,6 +88,6 @@ fn goes_on(volume: &Volume, seq: Seq, pages: PageRange) -> bool {
     };
     let mut forks = volume.state.forks.iter();
     before.seq.next() == seq
-        && before.what.pages().end == pages.start
+        && before.what().pages().end == pages.start
         && !forks.any(|fork| fork.cut == before.seq)
 }

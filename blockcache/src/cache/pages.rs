@@ -1,0 +1,153 @@
+//! Reading pages of a running log, each checked (rule 4): from memory at once, from the disk side by side.
+
+use std::ops::Range;
+
+use bytes::Bytes;
+use futures_util::{StreamExt, TryStreamExt, stream};
+use smallvec::SmallVec;
+use world::{Buf, File, World};
+
+use super::{Missing, Patch, Shared};
+use crate::codec::page_crc;
+use crate::index::{Base, Found, Overlay, Position, Runs, covered};
+use crate::record::PAGE;
+use crate::{CacheError, PAGE_BYTES, PageNo, PageRange};
+
+/// Runs of one read that wait for the disk at a time. Pages that were written at random are a run each.
+const WAITING_RUNS_MAX: usize = 16;
+/// Buffers of one page that are kept for the next read from the disk.
+const SPARE_PAGES_MAX: usize = 256;
+
+impl<W: World> Shared<W> {
+    /// Fills the parts of `out`, which holds `pages`, that belong to `runs`; returns what is missing, in order of address.
+    /// `read` is asked for each run that is not in memory, or not sound there.
+    pub(super) async fn read_runs(
+        &self,
+        pages: PageRange,
+        runs: &Runs,
+        mut out: &mut [u8],
+        read: impl AsyncFn(PageRange, &Found, &mut [u8]) -> Result<Vec<Missing>, CacheError>,
+    ) -> Result<Vec<Missing>, CacheError> {
+        let len = |from: PageNo, to: PageNo| usize::try_from(to.0 - from.0).expect("in out") * PAGE;
+        let mut waiting = SmallVec::<[_; 1]>::new();
+        let mut at = pages.start;
+        for (run, found) in runs {
+            let into;
+            (into, out) = out[len(at, run.start)..].split_at_mut(len(run.start, run.end));
+            at = run.end;
+            if !matches!(found, Found::Log(at) if self.read_log_now(*at, into)) {
+                waiting.push((*run, found, into));
+            }
+        }
+        // Boxed, or each request would carry the memory for waiting.
+        match &mut waiting[..] {
+            [] => Ok(Vec::new()),
+            [(run, found, into)] => Box::pin(read(*run, found, into)).await,
+            several => {
+                let reads = stream::iter(several).map(|(run, found, into)| read(*run, found, into));
+                Box::pin(reads.buffered(WAITING_RUNS_MAX).try_concat()).await
+            }
+        }
+    }
+
+    /// Reads one run. Where the store must give its pages, returns what is to be put on top of them.
+    pub(super) async fn read_found(
+        &self,
+        run: PageRange,
+        found: &Found,
+        into: &mut [u8],
+    ) -> Result<Option<Vec<Patch>>, CacheError> {
+        match found {
+            Found::Zero => into.fill(0),
+            Found::Log(at) => self.read_log(*at, into).await?,
+            Found::Absent => return Ok(Some(Vec::new())),
+            Found::Overlaid { base, overlays } => {
+                return Box::pin(self.overlay_patches(run.start, *base, overlays, into)).await;
+            }
+        }
+        Ok(None)
+    }
+
+    fn read_log_now(&self, at: Position, into: &mut [u8]) -> bool {
+        self.file.read_now(at.0 * PAGE_BYTES, into) && self.check_pages(at, into).is_ok()
+    }
+
+    /// Reads consecutive pages of the log.
+    pub(super) async fn read_log(&self, at: Position, into: &mut [u8]) -> Result<(), CacheError> {
+        let byte = at.0 * PAGE_BYTES;
+        if !self.file.read_now(byte, into) {
+            let is_page = into.len() == PAGE;
+            let spare = self.spare_pages.borrow_mut().pop_if(|_| is_page);
+            let buf = spare.unwrap_or_else(|| Buf::zeroed(into.len()));
+            let (buf, read) = self.file.read_at(byte, buf).await;
+            read?;
+            into.copy_from_slice(&buf);
+            let mut spares = self.spare_pages.borrow_mut();
+            if is_page && spares.len() < SPARE_PAGES_MAX {
+                spares.push(buf);
+            }
+        }
+        self.check_pages(at, into)
+    }
+
+    fn check_pages(&self, first: Position, pages: &[u8]) -> Result<(), CacheError> {
+        let log = self.log.borrow();
+        for (at, page) in (first.0..).zip(pages.chunks_exact(PAGE)) {
+            let (chunk, page_no) = log.place_of(Position(at));
+            if log.chunk(chunk).crcs.get(page_no as usize) != Some(&page_crc(page)) {
+                let what = "a page does not have the checksum it was written with";
+                return Err(CacheError::Damaged {
+                    at: at * PAGE_BYTES,
+                    what,
+                });
+            }
+        }
+        Ok(())
+    }
+
+    /// Puts a page together from its base and newer sectors. Where the store must give the base,
+    /// returns the sectors as patches.
+    async fn overlay_patches(
+        &self,
+        page: PageNo,
+        base: Base,
+        overlays: &[Overlay],
+        into: &mut [u8],
+    ) -> Result<Option<Vec<Patch>>, CacheError> {
+        let complete = covered(overlays) == crate::index::FULL_MASK;
+        match base {
+            _ if complete => {}
+            Base::Zero => into.fill(0),
+            Base::Log(at) => self.read_log(at, into).await?,
+            Base::Absent => {}
+        }
+        let mut patches = Vec::new();
+        for overlay in overlays {
+            let mut sectors = vec![0; PAGE];
+            self.read_log(overlay.at, &mut sectors).await?;
+            for run in mask_runs(overlay.mask) {
+                into[run.clone()].copy_from_slice(&sectors[run.clone()]);
+                let at = page.byte() + run.start as u64;
+                patches.push(Patch {
+                    at,
+                    bytes: Bytes::copy_from_slice(&sectors[run]),
+                });
+            }
+        }
+        let needs_base = !complete && base == Base::Absent;
+        Ok(needs_base.then_some(patches))
+    }
+}
+
+/// The bytes of a page that a sector mask covers, as runs.
+fn mask_runs(mask: u8) -> Vec<Range<usize>> {
+    let mut runs: Vec<Range<usize>> = Vec::new();
+    for sector in (0..8).filter(|sector| mask >> sector & 1 == 1) {
+        let bytes = sector * 512..(sector + 1) * 512;
+        match runs.last_mut() {
+            Some(last) if last.end == bytes.start => last.end = bytes.end,
+            _ => runs.push(bytes),
+        }
+    }
+    runs
+}
