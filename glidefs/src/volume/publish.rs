@@ -252,7 +252,7 @@ impl<W: World> Volume<W> {
         let cut = root.content.cut_seq;
         // Work on the map may have taken the tail in meanwhile; nobody else makes it longer.
         if self.must_fold(base, &new) {
-            let extents = self.tail_with(&shape.tail, &new, cut);
+            let extents = self.tail_with(&shape.tail, &new);
             let all = shape.tail.iter().copied();
             let all = all.chain(new.iter().map(|new| new.in_tail(cut)));
             let all: Vec<TailSegment> = all.collect();
@@ -343,13 +343,10 @@ impl<W: World> Volume<W> {
     }
 
     /// Everything that these segments of the tail and then the new ones say.
-    fn tail_with(&self, kept: &[TailSegment], new: &[&Uploaded], cut: u64) -> Vec<Extent> {
-        let mut tail = self.inner.state.borrow().tail.clone();
-        tail.keep(|id| kept.iter().any(|segment| segment.id() == id.0));
-        for segment in new {
-            tail.push(segment.in_tail(cut), &segment.extents);
-        }
-        tail.extents()
+    fn tail_with(&self, kept: &[TailSegment], new: &[&Uploaded]) -> Vec<Extent> {
+        let tail = &self.inner.state.borrow().tail;
+        let new: Vec<&[Extent]> = new.iter().map(|segment| &*segment.extents).collect();
+        tail.with(|id| kept.iter().any(|segment| segment.id() == id.0), &new)
     }
 
     /// What is needed to install a root that is in the store. Reads what this handle lacks, which

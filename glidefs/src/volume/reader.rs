@@ -162,6 +162,14 @@ fn opened(
     open.collect()
 }
 
+/// Some plain bytes of a frame whose stored bytes are here.
+#[derive(Debug)]
+pub(crate) struct FramePart {
+    pub(crate) target: Target,
+    pub(crate) stored: Bytes,
+    pub(crate) wanted: Range<usize>,
+}
+
 /// Reads objects of some volumes.
 #[derive(Clone, Debug)]
 pub(crate) struct Reader<W: World> {
@@ -225,6 +233,39 @@ impl<W: World> Reader<W> {
         let opening = move || sealed::open(&target, &data_keys, &stored);
         let opened = self.bucket.world().compute(opening).await;
         opened.map_err(|what| VolumeError::damaged(&key, what))
+    }
+
+    /// The same for many parts of frames, each with its own outcome. A frame is opened once for all its parts that follow
+    /// one another, and all by one piece of work: to hand a page to another thread costs more than to open it.
+    pub(crate) async fn open_parts(
+        &self,
+        parts: Vec<Result<FramePart, VolumeError>>,
+    ) -> Vec<Result<Vec<u8>, VolumeError>> {
+        let addressed = parts.into_iter().map(|part| {
+            let part = part?;
+            Ok((
+                self.volumes.address(part.target.kind, part.target.object)?,
+                part,
+            ))
+        });
+        let parts: Vec<Result<_, VolumeError>> = addressed.collect();
+        let opening = move || {
+            let mut last: Option<(Target, Vec<u8>)> = None;
+            let opened = parts.into_iter().map(|part| {
+                let (Address { key, data_keys }, part) = part?;
+                let damaged = |what| VolumeError::damaged(&key, what);
+                let plain = match last.take() {
+                    Some((target, plain)) if target == part.target => plain,
+                    _ => sealed::open(&part.target, &data_keys, &part.stored).map_err(damaged)?,
+                };
+                // A copy: a page that is left of a frame would keep the memory of all of it.
+                let wanted = plain.get(part.wanted).map(<[u8]>::to_vec);
+                last = Some((part.target, plain));
+                wanted.ok_or_else(|| damaged("it is shorter than the map says"))
+            });
+            opened.collect()
+        };
+        self.bucket.world().compute(opening).await
     }
 
     /// The plain bytes of an object's index.

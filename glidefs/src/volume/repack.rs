@@ -28,7 +28,7 @@ use super::compact::{Cursor, MergeInput, READ_AHEAD_BYTES};
 use super::extent::{Extent, FRAME_PAGES_MAX, ObjectName};
 use super::ledger::{Entry, Ledger, ObjectId};
 use super::merge::{Step, decide};
-use super::reader::Reader;
+use super::reader::{FramePart, Reader};
 use super::runs::{Edit, MergePlan, Run};
 use super::sealed::{Frame, Hash, Kind, Target};
 use super::segment::plain_len;
@@ -376,8 +376,14 @@ async fn read<W: World>(
 ) -> Result<Vec<PlainFrame>, VolumeError> {
     let mut frames: Vec<(PageRange, Vec<u8>)> = Vec::new();
     let is_there = |it: &&Extent| it.spot.is_some_and(|it| bodies.contains_key(&it.segment));
-    for extent in extents.iter().filter(is_there) {
-        let bytes = Box::pin(pages_of(reader, bodies, extent)).await;
+    let mut extents: Vec<&Extent> = extents.iter().filter(is_there).collect();
+    // By frame, so that each is opened once; then by address again.
+    extents.sort_by_key(|extent| extent.spot.map(|spot| (spot.segment, spot.number)));
+    let parts = extents.iter().map(|extent| part_of(reader, bodies, extent));
+    let opened = reader.open_parts(parts.collect()).await;
+    let mut opened: Vec<_> = extents.into_iter().zip(opened).collect();
+    opened.sort_by_key(|(extent, _)| extent.start());
+    for (extent, bytes) in opened {
         let Some(bytes) = or_noted(bytes, unreadable)? else {
             continue;
         };
@@ -400,12 +406,12 @@ async fn read<W: World>(
     Ok(frames.collect())
 }
 
-/// The bytes of an extent, cut out of the frame that holds them.
-async fn pages_of<W: World>(
+/// Where the bytes of an extent are in the frame that holds them.
+fn part_of<W: World>(
     reader: &Reader<W>,
     bodies: &Bodies,
     extent: &Extent,
-) -> Result<Vec<u8>, VolumeError> {
+) -> Result<FramePart, VolumeError> {
     let spot = extent.spot.expect("only data is left of a segment");
     let pages = spot.frame_range(extent.pages.start);
     let target = Target {
@@ -435,11 +441,12 @@ async fn pages_of<W: World>(
         let end = from.checked_add(stored).filter(|end| *end <= body.len())?;
         Some(body.slice(from..end))
     });
-    let plain = reader.open(target, stored.ok_or_else(short)?).await?;
     let page = usize::try_from(PAGE_BYTES).expect("4096");
     let skip = usize::from(spot.skip) * page;
     let len = usize::try_from(extent.pages.bytes()).expect("at most a frame");
-    // A copy: a page that is left of a frame would keep the memory of all of it, and a segment of such took 70 MB.
-    let pages = plain.get(skip..).and_then(|plain| plain.get(..len));
-    pages.map(<[u8]>::to_vec).ok_or_else(short)
+    Ok(FramePart {
+        target,
+        stored: stored.ok_or_else(short)?,
+        wanted: skip..skip + len,
+    })
 }

@@ -331,6 +331,10 @@ pub(crate) fn open(
         let mut opened = stored.to_vec();
         let key = object_key(key, target.object.id);
         if let Some(packed) = key.open(frame.number, &about, &mut opened) {
+            if frame.codec == codec::RAW && packed.len() == plain_len {
+                opened.truncate(plain_len);
+                return Ok(opened);
+            }
             return codec::decompress(frame.codec, packed, plain_len);
         }
     }

@@ -99,18 +99,67 @@ impl Tail {
     /// Drops the segments that are not `kept`, and what only they said. Only the oldest may go:
     /// what lies under a younger one is gone already, and is in the run that took their place.
     pub(crate) fn keep(&mut self, kept: impl Fn(Id) -> bool) {
-        let gone = self
-            .segments
-            .iter()
-            .take_while(|(_, s)| !kept(Id(s.id())))
-            .count();
+        let (gone, from) = self.first_kept(kept);
         if gone == 0 {
             return;
         }
         self.segments.drain(..gone);
-        let from = self.segments.first().map_or(self.next, |(order, _)| *order);
         self.extents.retain(|piece| piece.order >= from);
     }
+
+    /// Its extents as they would be after [`Tail::keep`] and a [`Tail::push`] of each of `new`. Without a second tree, which
+    /// for a large cut kept the shard from its clients for tens of milliseconds.
+    pub(crate) fn with(&self, kept: impl Fn(Id) -> bool, new: &[&[Extent]]) -> Vec<Extent> {
+        let (_, from) = self.first_kept(kept);
+        let old = self.extents.iter().filter(|(_, piece)| piece.order >= from);
+        let old = old.map(|(pages, piece)| Extent {
+            pages,
+            spot: piece.spot,
+        });
+        // The segments of one cut follow one another.
+        let cuts = new.chunk_by(|a, b| {
+            a.last()
+                .zip(b.first())
+                .is_some_and(|(a, b)| a.end() <= b.start())
+        });
+        cuts.fold(old.collect(), covered)
+    }
+
+    /// How many segments are before the first that is kept, and the order of that.
+    fn first_kept(&self, kept: impl Fn(Id) -> bool) -> (usize, u64) {
+        let gone = self
+            .segments
+            .iter()
+            .take_while(|(_, it)| !kept(Id(it.id())))
+            .count();
+        (
+            gone,
+            self.segments
+                .get(gone)
+                .map_or(self.next, |(order, _)| *order),
+        )
+    }
+}
+
+/// `over`, and what it leaves of `under`. Both are disjoint and in order of address, and so is the result.
+fn covered(under: Vec<Extent>, over: &[&[Extent]]) -> Vec<Extent> {
+    let mut all = Vec::with_capacity(under.len() + over.iter().map(|it| it.len()).sum::<usize>());
+    let mut over = over.iter().copied().flatten().peekable();
+    for old in under {
+        let mut from = old.start().max(all.last().map_or(0, Extent::end));
+        while let Some(new) = over.next_if(|new| new.start() < old.end()) {
+            if from < new.start() {
+                all.push(old.part(from, new.start()));
+            }
+            all.push(*new);
+            from = from.max(new.end());
+        }
+        if from < old.end() {
+            all.push(old.part(from, old.end()));
+        }
+    }
+    all.extend(over);
+    all
 }
 
 #[cfg(test)]
@@ -183,6 +232,23 @@ mod tests {
     }
 
     proptest! {
+        #[test]
+        fn what_it_would_be_with_more_segments_is_what_it_becomes(
+            writes in prop::collection::vec((0_u64..60, 1_u8..20, any::<bool>()), 1..30),
+            (old, fold) in (0_usize..30, 0_u8..8),
+        ) {
+            let numbered = (0..).zip(writes);
+            let all: Vec<_> = numbered.map(|(number, (start, pages, zero))| (number, [extent(number, start, pages, zero)])).collect();
+            let (old, new) = all.split_at(old.min(all.len()));
+            let mut tail = Tail::default();
+            old.iter().for_each(|(number, extents)| tail.push(reference(*number), extents));
+            let lists: Vec<&[Extent]> = new.iter().map(|(_, extents)| &extents[..]).collect();
+            let foreseen = tail.with(|id| id.0[0] >= fold, &lists);
+            tail.keep(|id| id.0[0] >= fold);
+            new.iter().for_each(|(number, extents)| tail.push(reference(*number), extents));
+            prop_assert_eq!(foreseen, tail.extents());
+        }
+
         #[test]
         fn later_segments_cover_earlier_ones_and_folding_takes_only_what_was_folded(
             writes in prop::collection::vec((0_u64..60, 1_u8..9, any::<bool>()), 1..30),
