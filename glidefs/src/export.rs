@@ -464,7 +464,8 @@ impl<W: World> Export<W> {
         let end = self.size_bytes.get().div_ceil(PAGE_BYTES);
         self.ahead.follow(pages, end, miss_pages > 0);
         if miss_pages > 0 {
-            self.read_store(&missing, pages, &mut out).await?;
+            // Boxed, or each request would carry the memory for it.
+            Box::pin(self.read_store(&missing, pages, &mut out)).await?;
         }
         self.count(|io| {
             io.reads += 1;

@@ -309,16 +309,10 @@ impl<W: World, E: Exports> Server<W, E> {
         let mut fill = pin!(line.fill(stream, &self.spares));
         let mut send = pin!(line.send(stream));
         let mut stop = pin!(stopped(self.stop.clone()));
-        let mut linger = pin!(async {
-            line.until_only_unsent().await;
-            self.world.sleep(self.limits.linger_timeout).await;
-        });
-        let mut orphaned = pin!(async {
-            line.until_client_gone().await;
-            self.world.sleep(self.limits.orphan_timeout).await;
-        });
+        let mut given_up = pin!(line.given_up(&self.world));
         let mut look_again = pin!(line.look_again(&self.world));
         let is_answered = poll_fn(|cx| {
+            line.renew_quantum();
             for turn in 0..TURNS_MAX {
                 let before = line.turn.get();
                 line.start(&begin);
@@ -327,7 +321,7 @@ impl<W: World, E: Exports> Server<W, E> {
                 if send.as_mut().poll(cx).is_ready() {
                     return Poll::Ready(true);
                 }
-                if linger.as_mut().poll(cx).is_ready() || orphaned.as_mut().poll(cx).is_ready() {
+                if given_up.as_mut().poll(cx).is_ready() {
                     return Poll::Ready(false);
                 }
                 // Once a poll is enough: its waker wakes the task.
@@ -340,6 +334,9 @@ impl<W: World, E: Exports> Server<W, E> {
                     line.end_by(end);
                 }
                 if line.turn.get() == before {
+                    if line.has_put_off() {
+                        break;
+                    }
                     return Poll::Pending;
                 }
             }
@@ -348,14 +345,11 @@ impl<W: World, E: Exports> Server<W, E> {
         })
         .await;
         // One that waits for an answer asks again by another connection.
-        let is_answered = is_answered && !line.owes.get();
-        let is_left = is_answered && self.hands_over.get() && line.is_stopped();
-        let lasting = device.lasting().filter(|_| is_left);
-        let rest = match lasting {
-            Some(_) => line.rest(fill).await,
+        let is_left = is_answered && !line.owes.get() && self.hands_over.get() && line.is_stopped();
+        let handed = match device.lasting().filter(|_| is_left) {
+            Some(lasting) => line.rest(fill).await.map(|rest| (lasting, rest)),
             None => None,
         };
-        let handed = lasting.zip(rest);
         let handed = handed.map(|(lasting, rest)| Handed::new(name, lasting, features, rest));
         (parted(&*device, line.end.take()), handed)
     }

@@ -15,8 +15,9 @@ use super::{LinuxConfig, LinuxWorld};
 use crate::Instant;
 use crate::exec::{Executor, yield_now};
 
-/// Tasks polled between two looks at the kernel's answers: bounds how long an answer waits.
-const TASKS_PER_TURN_MAX: u32 = 128;
+/// How long tasks are polled between two looks at the kernel's answers. A request of a quiet client is not seen for as long,
+/// and for the rest of the poll that is under way.
+const TURN_MAX: Duration = Duration::from_micros(50);
 /// System calls that one task may make in a row without letting others run. A peer that always has
 /// more to read would otherwise keep the shard for itself.
 const CALLS_PER_POLL_MAX: u32 = 32;
@@ -97,9 +98,10 @@ impl Shard {
     }
 
     fn run_tasks(&self) {
-        for _ in 0..TASKS_PER_TURN_MAX {
+        let until = now() + TURN_MAX;
+        loop {
             self.calls_left.set(CALLS_PER_POLL_MAX);
-            if !self.executor.run_next() {
+            if !self.executor.run_next() || now() >= until {
                 break;
             }
         }

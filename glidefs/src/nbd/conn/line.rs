@@ -18,6 +18,7 @@ use crate::nbd::inbox::{self, Inbox, Request, Spares};
 use crate::nbd::pool::{Part, Share};
 use crate::nbd::request::Reply;
 use crate::nbd::wire::{RequestHeader, command};
+use crate::race::race;
 
 /// Replies gathered into one write: two parts each, and the system takes 1024 parts.
 pub(super) const GATHERED_REPLIES_MAX: usize = 512;
@@ -26,10 +27,22 @@ const GATHERED_BYTES_MAX: usize = 4 << 20;
 /// Until requests that wait for memory that other connections hold are looked at again.
 pub(super) const CROWDED_PAUSE: Duration = Duration::from_millis(5);
 
+/// What a connection reads before the others have their turn: so many bytes, of which a request counts for some at least.
+/// Some 100 to 300 µs of work, and enough for the system calls to be shared. The client has the first answers meanwhile.
+///
+/// Only reads are put off. Writes give way by themselves, as they wait for the log; and one that began later than it could
+/// might land on what its client has written by another connection since, or be lost with the goodbye behind it.
+const QUANTUM_BYTES: u64 = 512 << 10;
+const REQUEST_COST_BYTES_MIN: u64 = 16 << 10;
+
 /// The state of a transmission, shared by what one task does in turns.
 pub(super) struct Line<F> {
     pub(super) inbox: RefCell<Inbox>,
     pub(super) working: RefCell<FuturesUnordered<F>>,
+    /// Reads that have their room, and wait for the next quantum.
+    put_off: RefCell<VecDeque<Request>>,
+    /// What is left of this one; none while it lets the others go first.
+    quantum_bytes: Cell<Option<u64>>,
     pub(super) replies: RefCell<VecDeque<Reply>>,
     /// Requests started and not yet answered on the socket, and the payload that they hold, with that of one that
     /// is on its way in.
@@ -57,6 +70,8 @@ impl<F: Future<Output = Worked>> Line<F> {
         Self {
             inbox: RefCell::new(Inbox::new(rest)),
             working: RefCell::default(),
+            put_off: RefCell::default(),
+            quantum_bytes: Cell::new(None),
             replies: RefCell::default(),
             requests: Cell::new(0),
             payload,
@@ -105,9 +120,38 @@ impl<F: Future<Output = Worked>> Line<F> {
         self.changed();
     }
 
-    /// Starts every request that has come in whole and for which there is room.
+    /// A poll of the task begins. One that spent its quantum stood in line again before those whose requests came during
+    /// its turn, so it sits one out.
+    pub(super) fn renew_quantum(&self) {
+        let is_spent = self.quantum_bytes.get() == Some(0) && self.has_put_off();
+        self.quantum_bytes.set((!is_spent).then_some(QUANTUM_BYTES));
+    }
+
+    pub(super) fn has_put_off(&self) -> bool {
+        !self.put_off.borrow().is_empty()
+    }
+
+    /// Whether a read may begin in this poll, which it counts for then.
+    fn takes_quantum(&self, header: &RequestHeader) -> bool {
+        let Some(left @ 1..) = self.quantum_bytes.get() else {
+            return false;
+        };
+        let cost = inbox::occupied_bytes(header).max(REQUEST_COST_BYTES_MIN);
+        self.quantum_bytes.set(Some(left.saturating_sub(cost)));
+        true
+    }
+
+    /// Starts every request that has come in whole and for which there is room; reads as far as the quantum goes.
     pub(super) fn start(&self, begin: &impl Fn(Request) -> F) {
-        let mut inbox = self.inbox.borrow_mut();
+        let (mut inbox, mut put_off) = (self.inbox.borrow_mut(), self.put_off.borrow_mut());
+        while let Some(request) = put_off.pop_front_if(|it| self.takes_quantum(&it.header)) {
+            self.working.borrow_mut().push(begin(request));
+            self.changed();
+        }
+        if put_off.is_empty() {
+            // A client that falls idle leaves no memory behind.
+            put_off.shrink_to_fit();
+        }
         while self.is_serving() {
             match inbox.next(|header| self.takes_room(header)) {
                 Ok(None) => return,
@@ -116,7 +160,13 @@ impl<F: Future<Output = Worked>> Line<F> {
                 }
                 Ok(Some(request)) => {
                     self.requests.set(self.requests.get() + 1);
-                    self.working.borrow_mut().push(begin(request));
+                    if request.header.command == command::READ
+                        && !self.takes_quantum(&request.header)
+                    {
+                        put_off.push_back(request);
+                    } else {
+                        self.working.borrow_mut().push(begin(request));
+                    }
                     self.changed();
                 }
                 Err(violation) => self.end_by(End::Violation(violation)),
@@ -220,11 +270,25 @@ impl<F: Future<Output = Worked>> Line<F> {
 
     /// Nothing is in flight and nothing more will be started.
     pub(super) fn is_worked_off(&self) -> bool {
-        !self.is_serving() && self.working.borrow().is_empty()
+        !self.is_serving() && self.working.borrow().is_empty() && !self.has_put_off()
+    }
+
+    /// Returns once a connection that ends has waited long enough: for its client to take the last answers, or for the
+    /// requests of one that has gone.
+    pub(super) async fn given_up(&self, world: &impl World) {
+        let lingered = async {
+            self.until_only_unsent().await;
+            world.sleep(self.limits.linger_timeout).await;
+        };
+        let orphaned = async {
+            self.until_client_gone().await;
+            world.sleep(self.limits.orphan_timeout).await;
+        };
+        race(lingered, orphaned).await;
     }
 
     /// Returns once only the client can hold up the end of the connection.
-    pub(super) async fn until_only_unsent(&self) {
+    async fn until_only_unsent(&self) {
         poll_fn(|_| {
             if self.is_worked_off() {
                 Poll::Ready(())
@@ -236,7 +300,7 @@ impl<F: Future<Output = Worked>> Line<F> {
     }
 
     /// Returns once the connection ends by its client: only a server that stops has one that waits.
-    pub(super) async fn until_client_gone(&self) {
+    async fn until_client_gone(&self) {
         poll_fn(|_| match *self.end.borrow() {
             None | Some(End::Stopped) => Poll::Pending,
             Some(_) => Poll::Ready(()),
