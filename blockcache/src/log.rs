@@ -34,7 +34,7 @@ pub(crate) use dirty::{Dirty, Written};
 /// Pages of one staging buffer: the largest single write to the disk.
 const STAGE_PAGES: u32 = 512;
 /// Staging buffers kept for reuse.
-const SPARE_BUFS_MAX: usize = 8;
+const SPARE_BUFS_MAX: usize = 6;
 /// Dirty records for which a volume keeps room.
 const DIRTY_KEPT_MIN: usize = 8;
 /// Bytes appended and not yet handed to the kernel, at which writers wait.
@@ -281,6 +281,8 @@ pub(crate) struct Log {
     staged: VecDeque<Staged>,
     staged_pages: u32,
     spare: Vec<Buf>,
+    /// Where each record is encoded.
+    descriptor: Vec<u8>,
 }
 
 /// What an append did.
@@ -321,6 +323,7 @@ impl Log {
             staged: VecDeque::new(),
             staged_pages: 0,
             spare: Vec::new(),
+            descriptor: Vec::new(),
         }
     }
 
@@ -487,10 +490,11 @@ impl Log {
             "the data is that of the record"
         );
         let first = u32::from(batch.used == BATCH_HEAD_BYTES);
-        let mut descriptor = Vec::with_capacity(record.encoded_len());
-        record.encode(&mut descriptor);
+        let descriptor = &mut self.descriptor;
+        descriptor.clear();
+        record.encode(descriptor);
         let header_at = batch.at + batch.used;
-        building.buf[header_at..header_at + descriptor.len()].copy_from_slice(&descriptor);
+        building.buf[header_at..header_at + descriptor.len()].copy_from_slice(descriptor);
         batch.used += descriptor.len();
         let data_at = building.pages as usize * PAGE;
         building.buf[data_at..data_at + data.len()].copy_from_slice(data);

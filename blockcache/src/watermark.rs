@@ -31,20 +31,15 @@ impl Watermark {
     /// Raises the mark and wakes who waits for it or less; not after the break: what was noted then as
     /// the last that was answered stays the last.
     pub(crate) fn advance(&self, to: u64) {
-        let woken: Vec<Waker> = {
-            let mut state = self.state.borrow_mut();
-            if state.broken {
-                return;
-            }
-            state.value = state.value.max(to);
-            let value = state.value;
-            state
-                .waiters
-                .extract_if(.., |(target, _)| *target <= value)
-                .map(|(_, w)| w)
-                .collect()
-        };
-        woken.into_iter().for_each(Waker::wake);
+        let mut state = self.state.borrow_mut();
+        if state.broken {
+            return;
+        }
+        let value = state.value.max(to);
+        state.value = value;
+        // Under the borrow: a wake only queues its task.
+        let due = state.waiters.extract_if(.., |(target, _)| *target <= value);
+        due.for_each(|(_, waker)| waker.wake());
     }
 
     /// Wakes everybody, for good.

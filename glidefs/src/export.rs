@@ -64,7 +64,7 @@ use world::World;
 
 use crate::control::IoDocument;
 use crate::device::{Fua, IoError, PREFETCH_HELD_BYTES};
-use crate::memory;
+use crate::memory::Payload;
 use crate::sync::backoff::Backoff;
 use crate::volume::{Limits, RootView, Volume};
 use ahead::Ahead;
@@ -449,10 +449,10 @@ impl<W: World> Export<W> {
             self.firsts.touch(pages, self.world.now());
         }
         // Filled wholly, by the cache and the store, or dropped.
-        let mut out = memory::take(index(pages.bytes()));
+        let mut out = Payload::take(index(pages.bytes()));
         let missing = match &self.local {
             Some(local) => {
-                let read = local.read(pages, &mut out).await;
+                let read = local.read(pages, out.bytes_mut()).await;
                 read.map_err(|error| self.cache_failed(&error))?
             }
             None => vec![Missing {
@@ -465,7 +465,7 @@ impl<W: World> Export<W> {
         self.ahead.follow(pages, end, miss_pages > 0);
         if miss_pages > 0 {
             // Boxed, or each request would carry the memory for it.
-            Box::pin(self.read_store(&missing, pages, &mut out)).await?;
+            Box::pin(self.read_store(&missing, pages, out.bytes_mut())).await?;
         }
         self.count(|io| {
             io.reads += 1;
@@ -474,7 +474,7 @@ impl<W: World> Export<W> {
             io.hit_pages += pages.pages() - miss_pages;
         });
         let skip = index(at - pages.start.byte());
-        Ok(memory::share(out).slice(skip..skip + index(len)))
+        Ok(out.share().slice(skip..skip + index(len)))
     }
 
     pub(crate) async fn write(&self, at: u64, data: Bytes, fua: Fua) -> Result<(), IoError> {

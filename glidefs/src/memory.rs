@@ -1,13 +1,17 @@
-//! Memory of long requests, used again and again. New memory of that size costs its zeros, and the kernel the search
+//! Memory of requests, used again and again. New memory costs its zeros, and for a long one the kernel the search
 //! for its pages: a fifth of the time of such a read, and more of a write.
 //!
 //! What is in it is whatever the last request left, perhaps of another client. Who takes it fills all of it, or drops it.
 
 use std::cell::RefCell;
+use std::collections::VecDeque;
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
+use world::buf::PAGE_BYTES;
 
-/// Shorter requests have memory from the heap, which is as fast.
+/// Single pages that are kept, for each thread.
+const PAGES_MAX: usize = 128;
+/// Requests between a page and this have memory from the heap: they are of too many sizes.
 const BYTES_MIN: usize = 64 << 10;
 /// Longer ones are rare.
 const BYTES_MAX: usize = 1 << 20;
@@ -17,6 +21,66 @@ const KEPT_MAX: usize = 8;
 thread_local! {
     /// The newest last.
     static KEPT: RefCell<Vec<Vec<u8>>> = const { RefCell::new(Vec::new()) };
+    /// The newest last. They are here while they are in use, too: to hear of the end of that would cost an allocation.
+    static PAGES: RefCell<VecDeque<Bytes>> = const { RefCell::new(VecDeque::new()) };
+}
+
+/// Memory for the bytes of one request.
+#[derive(Debug)]
+pub(crate) enum Payload {
+    Page(BytesMut),
+    Other(Vec<u8>),
+}
+
+impl Payload {
+    /// So many bytes, of whatever value.
+    pub(crate) fn take(len: usize) -> Self {
+        if len != PAGE_BYTES {
+            return Self::Other(take(len));
+        }
+        // The newest is in the processor's cache; the oldest is the likeliest to be free.
+        let free = PAGES.with_borrow_mut(|pages| {
+            let is_free = |page: &mut Bytes| page.is_unique();
+            pages
+                .pop_back_if(is_free)
+                .or_else(|| pages.pop_front_if(is_free))
+        });
+        Self::Page(free.map_or_else(|| BytesMut::zeroed(len), BytesMut::from))
+    }
+
+    pub(crate) fn bytes_mut(&mut self) -> &mut [u8] {
+        match self {
+            Self::Page(page) => page,
+            Self::Other(memory) => memory,
+        }
+    }
+
+    /// As [`share`].
+    pub(crate) fn share(self) -> Bytes {
+        let mut page = match self {
+            Self::Page(page) => page,
+            Self::Other(memory) => return share(memory),
+        };
+        // Only a part that was split off keeps its count of users from one use to the next.
+        let page = page.split().freeze();
+        PAGES.with_borrow_mut(|pages| {
+            if pages.len() == PAGES_MAX {
+                pages.pop_front();
+            }
+            pages.push_back(page.clone());
+        });
+        page
+    }
+}
+
+/// A copy, in such memory if it is of one page.
+pub(crate) fn copy_of(bytes: &[u8]) -> Bytes {
+    if bytes.len() != PAGE_BYTES {
+        return Bytes::copy_from_slice(bytes);
+    }
+    let mut payload = Payload::take(bytes.len());
+    payload.bytes_mut().copy_from_slice(bytes);
+    payload.share()
 }
 
 /// So many bytes, of whatever value.
@@ -69,6 +133,21 @@ fn is_kept(len: usize) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_page_is_used_again_but_not_under_who_holds_a_part_of_it() {
+        let first = copy_of(&[1; PAGE_BYTES]);
+        let (place, part) = (first.as_ptr(), first.slice(5..9));
+        drop(first);
+        let _second = copy_of(&[2; PAGE_BYTES]);
+        assert_eq!(part[..], [1; 4]);
+        drop(part);
+        assert_eq!(copy_of(&[3; PAGE_BYTES]).as_ptr(), place);
+        let _many: Vec<Bytes> = (0..2 * PAGES_MAX)
+            .map(|_| copy_of(&[4; PAGE_BYTES]))
+            .collect();
+        assert_eq!(PAGES.with_borrow(VecDeque::len), PAGES_MAX);
+    }
 
     #[test]
     fn memory_comes_back_once_nobody_holds_a_part_of_it() {

@@ -189,9 +189,6 @@ impl<W: World> CacheVolume<W> {
     async fn commit(&self, appended: crate::log::Appended) -> Result<Seq, CacheError> {
         let shared = self.shared();
         shared.commit_wanted.notify_one();
-        if let Some(volume) = shared.log.borrow().volumes.get(&self.id) {
-            volume.dirtied.notify_waiters();
-        }
         if self.pressed() {
             shared.dirty_grown.notify_waiters();
         }
@@ -574,7 +571,9 @@ impl<W: World> Drop for Turn<W> {
         } else {
             known.turns.retain(|number| *number != self.number);
         }
-        known.turned.notify_waiters();
+        if !known.turns.is_empty() {
+            known.turned.notify_waiters();
+        }
     }
 }
 

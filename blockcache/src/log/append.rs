@@ -75,7 +75,7 @@ impl Log {
         now: Instant,
     ) -> Appended {
         let skip = usize::try_from(from - page.byte()).expect("within a page");
-        let mut whole = vec![0; PAGE];
+        let mut whole = [0; PAGE];
         whole[skip..skip + data.len()].copy_from_slice(data);
         let mask = sector_mask(skip, data.len());
         self.make_room(46, 0, 1);
@@ -177,6 +177,9 @@ impl Log {
         let log_bytes = log_pages * PAGE_U32;
         self.dirty_bytes += u64::from(log_bytes);
         let volume = self.volumes.get_mut(&stamp.volume).expect("attached");
+        if volume.last <= volume.state.published {
+            volume.dirtied.notify_waiters();
+        }
         volume.apply(what, stamp.seq);
         volume.last = stamp.seq;
         volume.last_lsn = lsn;

@@ -175,7 +175,7 @@ impl Inbox {
             self.size = Size::Small;
         }
         if let Some(payload) = rest.get(..length) {
-            let payload = Bytes::copy_from_slice(payload);
+            let payload = memory::copy_of(payload);
             self.at += REQUEST_HEADER_BYTES + length;
             return Ok(Some(Request { header, payload }));
         }

@@ -214,9 +214,10 @@ async fn perform<D: BlockDevice>(device: &D, operation: Operation) -> Result<Ans
         Operation::Write { at, data, fua } => done(device.write(at, data, fua).await),
         Operation::Zero { at, len, fua } => done(device.zero(at, len, fua).await),
         Operation::Flush => done(device.flush().await),
-        Operation::Prefetch { at, len } => done(device.prefetch(at, len).await),
+        // Rare, and each request would carry the memory for them.
+        Operation::Prefetch { at, len } => done(Box::pin(device.prefetch(at, len)).await),
         Operation::Status { at, len, runs_max } => {
-            let runs = device.status(at, len, runs_max).await?;
+            let runs = Box::pin(device.status(at, len, runs_max)).await?;
             Ok(Answer::Status(whole_runs(runs, len, runs_max)))
         }
         Operation::Nothing => Ok(Answer::Done),
