@@ -290,8 +290,6 @@ pub(crate) struct Log {
 pub(crate) struct Appended {
     pub(crate) seq: Seq,
     pub(crate) lsn: u64,
-    /// The client will flush next, as it did before.
-    pub(crate) is_flushed_next: bool,
 }
 
 impl Log {

@@ -1,7 +1,7 @@
 //! Whether a flush is about to come. Pure.
 //!
 //! A database that commits writes its log and flushes it, again and again. Who has done so a while will do it once more: the
-//! disk can begin as soon as the write is answered, while the answer and the flush are on their way. Only where one volume is
+//! disk can begin as soon as the kernel has the write, while the answer and the flush are on their way. Only where one volume is
 //! at work: of several, each would have the disk for itself, where one flush could serve them all.
 
 use crate::Id;
@@ -22,10 +22,14 @@ pub(crate) struct Rhythm {
 }
 
 impl Rhythm {
-    /// A record was appended. Whether a flush follows, as far as one can tell.
-    pub(crate) fn wrote(&mut self, volume: Id) -> bool {
+    /// A record was appended.
+    pub(crate) fn wrote(&mut self, volume: Id) {
         self.is_about(volume);
         self.records = self.records.saturating_add(1);
+    }
+
+    /// Whether a flush follows the newest record, as far as one can tell.
+    pub(crate) fn is_due(&self) -> bool {
         self.rounds >= ROUNDS_MIN && self.records == self.usual
     }
 
@@ -56,9 +60,14 @@ mod tests {
 
     const ONE: Id = Id([1; 16]);
 
+    fn is_due_after(rhythm: &mut Rhythm, volume: Id) -> bool {
+        rhythm.wrote(volume);
+        rhythm.is_due()
+    }
+
     /// What is said of each record of a round that ends with a flush.
     fn round(rhythm: &mut Rhythm, records: u32) -> Vec<bool> {
-        let said = (0..records).map(|_| rhythm.wrote(ONE)).collect();
+        let said = (0..records).map(|_| is_due_after(rhythm, ONE)).collect();
         rhythm.flushed(ONE);
         said
     }
@@ -88,7 +97,7 @@ mod tests {
     #[test]
     fn who_never_flushes_is_not_counted_on() {
         let mut rhythm = Rhythm::default();
-        assert!((0..1000).all(|_| !rhythm.wrote(ONE)));
+        assert!((0..1000).all(|_| !is_due_after(&mut rhythm, ONE)));
     }
 
     #[test]
@@ -96,7 +105,7 @@ mod tests {
         let mut rhythm = Rhythm::default();
         for _ in 0..20 {
             assert_eq!(round(&mut rhythm, 1), [false]);
-            assert!(!rhythm.wrote(Id([2; 16])));
+            assert!(!is_due_after(&mut rhythm, Id([2; 16])));
             rhythm.flushed(Id([2; 16]));
         }
     }

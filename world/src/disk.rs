@@ -1,6 +1,7 @@
 //! The disk seam: files that are read and written at offsets, and made durable by one call.
 
 use std::future::Future;
+use std::ops::Range;
 use std::path::PathBuf;
 
 use crate::Buf;
@@ -33,6 +34,10 @@ pub trait File: Clone + std::fmt::Debug + 'static {
     /// Makes every write that returned before this call survive a power cut (fdatasync).
     /// An error is final for what was written: it must not be retried (promise 8).
     fn persist(&self) -> impl Future<Output = Result<(), DiskError>>;
+
+    /// A persist is about to come: the device may begin with these bytes, which were written. Promises nothing; what goes
+    /// wrong is told by that persist.
+    fn expect_persist(&self, _bytes: Range<u64>) {}
 
     /// From here on about so many bytes of it stay in memory at most. Changes how long reads take, and nothing that they
     /// give: a world without such memory has nothing to do.

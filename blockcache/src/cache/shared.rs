@@ -1,10 +1,11 @@
 //! What the tasks of a cache do together: room, flushes, the stop and look-ups.
 
+use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
 
 use smallvec::{SmallVec, smallvec};
-use world::{DiskError, World};
+use world::{DiskError, File, World};
 
 use super::Shared;
 use super::tasks::{READY_CHUNKS_MAX, READY_CHUNKS_MIN, READY_SHARE};
@@ -180,11 +181,15 @@ impl<W: World> Shared<W> {
         Ok(())
     }
 
-    /// Begins with an fdatasync that nobody has asked for yet. Not beside another: whoever comes meanwhile would have to
-    /// wait for both.
-    pub(super) fn persist_early(&self) {
-        let started = self.persists_started.get();
-        if self.persists_done.value() == started && self.persists_wanted.get() <= started {
+    /// Begins with an fdatasync that nobody has asked for yet, if a flush is about to follow these bytes. Not beside
+    /// another: whoever comes meanwhile would have to wait for both.
+    pub(super) fn persist_early(&self, written: Range<u64>) {
+        let (log, started) = (self.log.borrow(), self.persists_started.get());
+        let is_idle =
+            self.persists_done.value() == started && self.persists_wanted.get() <= started;
+        if is_idle && log.rhythm.is_due() && !log.is_building() {
+            // Before the answer: a client on the same core takes it from us as soon as it has that.
+            self.file.expect_persist(written);
             self.persists_wanted.set(started + 1);
             self.persist_wanted.notify_one();
         }

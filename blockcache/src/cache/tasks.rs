@@ -71,12 +71,14 @@ async fn committer<W: World>(shared: Rc<Shared<W>>) {
                 return shared.stop(error).await;
             }
             let (chunk, end_page, lsn) = (staged.chunk, staged.end_page, staged.last_lsn);
+            let bytes = staged.at..staged.at + staged.buf.len() as u64;
             let (buf, written) = shared.file.write_at(staged.at, staged.buf).await;
             if let Err(error) = written {
                 return shared.stop(error).await;
             }
             shared.log.borrow_mut().written(chunk, end_page, buf);
             shared.committed.advance(lsn);
+            shared.persist_early(bytes);
             if !shared.log.borrow().sealing.is_empty() {
                 shared.seal_wanted.notify_one();
             }

@@ -193,9 +193,6 @@ impl<W: World> CacheVolume<W> {
             shared.dirty_grown.notify_waiters();
         }
         shared.reached(&shared.committed, appended.lsn).await?;
-        if appended.is_flushed_next {
-            shared.persist_early();
-        }
         Ok(appended.seq)
     }
 

@@ -206,10 +206,10 @@ impl Log {
             since: now,
             moved: false,
         });
+        self.rhythm.wrote(stamp.volume);
         Appended {
             seq: stamp.seq,
             lsn,
-            is_flushed_next: self.rhythm.wrote(stamp.volume),
         }
     }
 }

@@ -302,6 +302,10 @@ impl File for LinuxFile {
         outcome.or_else(self.failed("persist"))
     }
 
+    fn expect_persist(&self, bytes: Range<u64>) {
+        super::ring::begin_write_back(&self.open.fd, bytes);
+    }
+
     fn bound_memory(&self, bytes_max: u64) {
         self.open.resident.borrow_mut().bound(bytes_max);
     }

@@ -566,6 +566,19 @@ impl Drop for Operation<'_> {
     }
 }
 
+/// Sends these bytes of the page cache on their way to the device, and does not wait for it. Not by the ring, which would
+/// wake a thread for it: that takes as long as there is to gain.
+pub(super) fn begin_write_back(fd: &OwnedFd, bytes: Range<u64>) {
+    let (at, len) = (
+        bytes.start.cast_signed(),
+        (bytes.end - bytes.start).cast_signed(),
+    );
+    // With none of the flags that wait: those would be told of an error in place of the next fdatasync (promise 8).
+    // SAFETY: the descriptor is open while it is borrowed, and no memory of the process is named.
+    let _begun =
+        unsafe { libc::sync_file_range(fd.as_raw_fd(), at, len, libc::SYNC_FILE_RANGE_WRITE) };
+}
+
 /// Answers are processed on this thread when it asks for them, without interrupting it; kernels
 /// before 6.1 do not know how, and get a plain ring.
 fn new_uring() -> io::Result<IoUring> {
