@@ -5,8 +5,10 @@ use std::fmt::{self, Write as _};
 use anyhow::{Context as _, Result};
 use serde::Serialize;
 
+use crate::marks::Mark;
+use crate::marks::Wanted::{AtLeast, AtMost};
 use crate::target::Target;
-use glidefs_benches::fio::{self, CROWD, FLOOD, Measured, QUIET, Shape};
+use glidefs_benches::fio::{self, CROWD, FLOOD, Measured, QUIET, READ_FLOOD, Shape, Workload};
 
 /// Exports at once.
 const CROWDS: [usize; 3] = [1, 4, 16];
@@ -19,6 +21,8 @@ pub(crate) const NAME: &str = "exports at once";
 #[derive(Debug, Serialize)]
 pub(crate) struct Crowds {
     together: Vec<Together>,
+    /// A client that asks for little.
+    alone: Measured,
     quiet: Vec<Quiet>,
 }
 
@@ -31,18 +35,37 @@ struct Together {
     p99_us: f64,
 }
 
-/// A client that asks for little, alone and beside a flood.
+/// The same beside a flood.
 #[derive(Debug, Serialize)]
 struct Quiet {
-    target: &'static str,
-    alone: Measured,
+    flood: &'static str,
+    /// The flood is on another export.
     flooded: Measured,
+    /// It is on another server, which does nothing: what it costs to share the cores with it.
+    beside_null: Measured,
 }
 
-/// The control has one export: there the quiet client and the flood share it.
+impl Crowds {
+    pub(crate) fn marks(&self) -> Vec<Mark> {
+        let together = self.together.iter().skip(1).map(|it| {
+            Mark::new(
+                format!("{} {NAME}: IOPS to one", it.exports),
+                AtLeast(1.0),
+                it.iops / self.together[0].iops,
+            )
+        });
+        let quiet = self.quiet.iter().map(|it| {
+            let measure = format!("a quiet client beside {}: p99 to alone", it.flood);
+            let times = |it: &Measured| it.p99_us / self.alone.p99_us;
+            Mark::new(measure, AtMost(2.0), times(&it.flooded)).beside_null(times(&it.beside_null))
+        });
+        together.chain(quiet).collect()
+    }
+}
+
 pub(crate) fn measure(
     glidefs: &Target,
-    control: &Target,
+    null: &Target,
     seconds: u64,
     runs: usize,
 ) -> Result<Crowds> {
@@ -67,15 +90,27 @@ pub(crate) fn measure(
             found.push(summed(exports, &fio::run_together(&clients, &shape)?));
             glidefs.settle_exports(&names())?;
         }
-        found.sort_by(|a, b| a.iops.total_cmp(&b.iops));
-        together.push(found.swap_remove(runs / 2));
+        together.push(fio::median_by(found, |it| it.iops));
     }
-    let one = control.uri.clone();
-    let quiet = vec![
-        quiet(glidefs, [&uris[0], &uris[1]], &shape, runs)?,
-        quiet(control, [&one, &one], &shape, runs)?,
-    ];
-    Ok(Crowds { together, quiet })
+    let beside = |flood: Option<(&String, &Workload)>| {
+        let mut clients = vec![(uris[0].clone(), &QUIET)];
+        clients.extend(flood.map(|(uri, flood)| (uri.clone(), flood)));
+        quiet(glidefs, &clients, &shape, runs)
+    };
+    let alone = beside(None)?;
+    let quiet = [&READ_FLOOD, &FLOOD].into_iter().map(|flood| {
+        Ok(Quiet {
+            flood: flood.name,
+            flooded: beside(Some((&uris[1], flood)))?,
+            beside_null: beside(Some((&null.uri, flood)))?,
+        })
+    });
+    let quiet = quiet.collect::<Result<_>>()?;
+    Ok(Crowds {
+        together,
+        alone,
+        quiet,
+    })
 }
 
 fn names() -> Vec<String> {
@@ -94,26 +129,23 @@ fn summed(exports: usize, clients: &[Measured]) -> Together {
     }
 }
 
-fn quiet(target: &Target, uris: [&String; 2], shape: &Shape, runs: usize) -> Result<Quiet> {
-    let [quiet, flood] = uris.map(Clone::clone);
-    let alone = [(quiet.clone(), &QUIET)];
-    let flooded = [(quiet, &QUIET), (flood, &FLOOD)];
-    let measured = |clients: &[_]| {
-        let mut found = Vec::new();
-        for _ in 0..runs {
-            let first = fio::run_together(clients, shape)?.into_iter().next();
-            found.push(first.context("the quiet client")?);
-            target.settle_exports(&names())?;
-        }
-        found.sort_by(|a: &Measured, b| a.p99_us.total_cmp(&b.p99_us));
-        anyhow::Ok(found.swap_remove(runs / 2))
-    };
-    let (alone, flooded) = (measured(&alone)?, measured(&flooded)?);
-    Ok(Quiet {
-        target: target.name,
-        alone,
-        flooded,
-    })
+/// What the first of the clients finds. What they read is in memory.
+fn quiet(
+    glidefs: &Target,
+    clients: &[(String, &Workload)],
+    shape: &Shape,
+    runs: usize,
+) -> Result<Measured> {
+    let mut found = Vec::new();
+    for _ in 0..runs {
+        clients
+            .iter()
+            .try_for_each(|(uri, _)| fio::warm(uri, shape))?;
+        let first = fio::run_together(clients, shape)?.into_iter().next();
+        found.push(first.context("the quiet client")?);
+        glidefs.settle_exports(&names())?;
+    }
+    Ok(fio::median_by(found, |it| it.p99_us))
 }
 
 impl fmt::Display for Crowds {
@@ -136,22 +168,14 @@ impl fmt::Display for Crowds {
         }
         writeln!(
             text,
-            "\n| {}, on | p50 / p99 µs alone | while another floods | p99 to alone |",
+            "\n| {}, p50 / p99 µs, beside | alone | on another export | on a server that does nothing |",
             QUIET.name
         )?;
         writeln!(text, "|---|---:|---:|---:|")?;
-        for Quiet {
-            target,
-            alone,
-            flooded,
-        } in &self.quiet
-        {
-            let ratio = flooded.p99_us / alone.p99_us;
-            writeln!(
-                text,
-                "| {target} | {:.0} / {:.0} | {:.0} / {:.0} | {ratio:.2} |",
-                alone.p50_us, alone.p99_us, flooded.p50_us, flooded.p99_us
-            )?;
+        for it in &self.quiet {
+            let all = [&self.alone, &it.flooded, &it.beside_null];
+            let all = all.map(|it| format!("{:.0} / {:.0}", it.p50_us, it.p99_us));
+            writeln!(text, "| {} | {} |", it.flood, all.join(" | "))?;
         }
         f.write_str(&text)
     }

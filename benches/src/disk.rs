@@ -1,4 +1,4 @@
-//! What the disk gives without us, and what is left of it behind a server: reads of what is not in memory, and flushes of one
+//! What the disk gives without us, and what is left of it behind a server: reads of what is not in memory, copies, and flushes of one
 //! client and of many.
 
 use std::fmt::{self, Write as _};
@@ -8,42 +8,74 @@ use anyhow::{Context as _, Result};
 use glidefs_tests::site::text;
 use serde::Serialize;
 
+use crate::marks::Mark;
+use crate::marks::Wanted::{AtLeast, AtMost};
 use crate::target::{NBDKIT_FILE, Target};
-use glidefs_benches::fio::{self, FLUSHED, Measured, ONCE, Shape};
+use glidefs_benches::fio::{self, COPY, FLUSHED, Measured, ONCE, READ_IN_ORDER, Shape, Workload};
 use glidefs_benches::process;
 
 /// What `--only` selects it by.
 pub(crate) const NAME: &str = "beside the disk";
 /// Clients at once, each on an export of its own; the control has one for all.
-const CLIENTS: [usize; 3] = [1, 16, 64];
+const CLIENTS: [usize; 2] = [16, 64];
 /// Of each client's export.
 const REGION_MIB: u64 = 16;
 
 #[derive(Debug, Serialize)]
 pub(crate) struct BesideDisk {
-    /// None without the right to empty the page cache.
-    cold: Option<Cold>,
-    flushed: Flushed,
+    loads: Vec<Load>,
     crowds: Vec<Crowd>,
 }
 
-/// Random reads, each of another page, none of which is in memory.
+/// Requests a second of one load.
 #[derive(Debug, Serialize)]
-struct Cold {
-    raw: Measured,
-    /// By a server that has nothing to read: more cannot come through NBD here.
-    null: Measured,
-    glidefs: Measured,
+struct Load {
+    name: &'static str,
+    /// To a file, without any server.
+    raw: f64,
+    /// To a server that does nothing.
+    null: f64,
+    glidefs: f64,
 }
 
-/// A write and a flush, again and again.
-#[derive(Debug, Serialize)]
-struct Flushed {
-    /// To a file, without any server.
-    raw: Measured,
-    /// To a server that does nothing.
-    null: Measured,
-    glidefs: Measured,
+impl Load {
+    fn mark(&self) -> Mark {
+        let Self {
+            name,
+            raw,
+            null,
+            glidefs,
+        } = *self;
+        if name == ONCE.name {
+            Mark::new(format!("{name}: to the disk"), AtLeast(0.8), glidefs / raw)
+                .beside_null(null / raw)
+        } else if name == FLUSHED.name {
+            let measure = format!("{name}: to the disk behind a server that does nothing");
+            Mark::new(measure, AtLeast(1.0), glidefs * (1.0 / raw + 1.0 / null))
+        } else {
+            let measure = format!("{name}: to the slower of disk and loopback");
+            Mark::new(measure, AtLeast(0.8), glidefs / raw.min(null))
+        }
+    }
+}
+
+impl BesideDisk {
+    pub(crate) fn marks(&self) -> Vec<Mark> {
+        let mut marks: Vec<Mark> = self.loads.iter().map(Load::mark).collect();
+        marks.extend(self.crowds.iter().map(|it| {
+            let measure = format!("write + flush of {} clients: to {NBDKIT_FILE}", it.clients);
+            Mark::new(measure, AtLeast(4.0), it.glidefs_iops / it.file_iops)
+                .beside_null(it.null_iops / it.file_iops)
+        }));
+        marks.extend(self.crowds.last().map(|it| {
+            let measure = format!(
+                "flushes of the device for one of each of {} clients",
+                it.clients
+            );
+            Mark::new(measure, AtMost(2.0), it.clients as f64 / it.shared_by)
+        }));
+        marks
+    }
 }
 
 #[derive(Debug, Serialize)]
@@ -58,49 +90,57 @@ struct Crowd {
     shared_by: f64,
 }
 
-/// `folder` is on the disk; `file` is the control of that name.
+/// `folder` is on the disk; `file` and `null` are the controls of those names.
 pub(crate) fn measure(
-    (glidefs, file): (&Target, &Target),
+    [glidefs, file, null]: [&Target; 3],
     folder: &Path,
     shape: &Shape,
     runs: usize,
 ) -> Result<BesideDisk> {
     let image = folder.join("raw.img");
     fio::fill_file(text(&image), shape)?;
-    let null = Target::nbdkit_null(folder, shape.region_mib)?;
-    let median = |one: &mut dyn FnMut() -> Result<Measured>| {
-        let found = (0..runs).map(|_| one()).collect::<Result<Vec<_>>>()?;
-        anyhow::Ok(fio::median(found))
+    let one = |workload: &Workload| {
+        let raw = fio::run_on_file(text(&image), workload, shape)?.iops;
+        let null = fio::run(&null.uri, workload, shape)?.iops;
+        if workload.name == ONCE.name {
+            process::forget_pages()?;
+        } else if workload.reads() {
+            fio::warm(&glidefs.uri, shape)?;
+        }
+        let ours = fio::run(&glidefs.uri, workload, shape)?.iops;
+        glidefs.settle()?;
+        anyhow::Ok(Load {
+            name: workload.name,
+            raw,
+            null,
+            glidefs: ours,
+        })
     };
-    let cold = match process::forget_pages() {
-        Err(_not_root) => None,
-        Ok(()) => Some(Cold {
-            raw: median(&mut || {
-                process::forget_pages()?;
-                fio::run_on_file(text(&image), &ONCE, shape)
-            })?,
-            null: median(&mut || fio::run(&null.uri, &ONCE, shape))?,
-            glidefs: median(&mut || {
-                glidefs.settle()?;
-                process::forget_pages()?;
-                fio::run(&glidefs.uri, &ONCE, shape)
-            })?,
-        }),
-    };
-    let flushed = Flushed {
-        raw: median(&mut || fio::run_on_file(text(&image), &FLUSHED, shape))?,
-        null: median(&mut || fio::run(&null.uri, &FLUSHED, shape))?,
-        glidefs: median(&mut || fio::run(&glidefs.uri, &FLUSHED, shape))?,
-    };
-    let crowds = crowds(glidefs, [file, &null], shape.seconds)?;
-    Ok(BesideDisk {
-        cold,
-        flushed,
-        crowds,
-    })
+    // As the file is, whatever was written to it before.
+    fio::fill(&glidefs.uri, shape)?;
+    glidefs.settle()?;
+    let mut workloads = vec![READ_IN_ORDER, FLUSHED, COPY];
+    match process::forget_pages() {
+        Ok(()) => workloads.insert(0, ONCE),
+        Err(_not_root) => {
+            crate::progress("  reads of what is not in memory are left out: they need root");
+        }
+    }
+    let mut loads = Vec::new();
+    for workload in &workloads {
+        let found = (0..runs).map(|_| one(workload)).collect::<Result<_>>()?;
+        loads.push(fio::median_by(found, |it: &Load| it.glidefs / it.raw));
+    }
+    let crowds = crowds(glidefs, [file, null], shape.seconds, runs)?;
+    Ok(BesideDisk { loads, crowds })
 }
 
-fn crowds(glidefs: &Target, controls: [&Target; 2], seconds: u64) -> Result<Vec<Crowd>> {
+fn crowds(
+    glidefs: &Target,
+    controls: [&Target; 2],
+    seconds: u64,
+    runs: usize,
+) -> Result<Vec<Crowd>> {
     let shape = Shape {
         region_mib: REGION_MIB,
         seconds,
@@ -138,7 +178,13 @@ fn crowds(glidefs: &Target, controls: [&Target; 2], seconds: u64) -> Result<Vec<
             shared_by: writes / flushes,
         })
     };
-    CLIENTS.into_iter().map(crowd).collect()
+    let median = |clients| {
+        let found = (0..runs).map(|_| crowd(clients)).collect::<Result<_>>()?;
+        Ok(fio::median_by(found, |it: &Crowd| {
+            it.glidefs_iops / it.file_iops
+        }))
+    };
+    CLIENTS.into_iter().map(median).collect()
 }
 
 impl fmt::Display for BesideDisk {
@@ -146,32 +192,16 @@ impl fmt::Display for BesideDisk {
         let mut text = String::new();
         writeln!(
             text,
-            "| {NAME} | raw | a server that does nothing | GlideFS | to raw |"
+            "| {NAME}, a second | raw | a server that does nothing | GlideFS |"
         )?;
-        writeln!(text, "|---|---:|---:|---:|---:|")?;
-        match &self.cold {
-            Some(Cold { raw, null, glidefs }) => writeln!(
+        writeln!(text, "|---|---:|---:|---:|")?;
+        for it in &self.loads {
+            writeln!(
                 text,
-                "| {} | {:.0} | {:.0} | {:.0} | {:.2} |",
-                ONCE.name,
-                raw.iops,
-                null.iops,
-                glidefs.iops,
-                glidefs.iops / raw.iops
-            )?,
-            None => writeln!(text, "| {} | not without root | | | |", ONCE.name)?,
+                "| {} | {:.0} | {:.0} | {:.0} |",
+                it.name, it.raw, it.null, it.glidefs
+            )?;
         }
-        let Flushed { raw, null, glidefs } = &self.flushed;
-        let behind = 1.0 / (1.0 / raw.iops + 1.0 / null.iops);
-        writeln!(
-            text,
-            "| {}; raw is the disk ({:.0}) behind that server | {behind:.0} | {:.0} | {:.0} | {:.2} |",
-            FLUSHED.name,
-            raw.iops,
-            null.iops,
-            glidefs.iops,
-            glidefs.iops / behind
-        )?;
         writeln!(
             text,
             "\n| {} of each of | {NBDKIT_FILE} | a server that does nothing | GlideFS | to {NBDKIT_FILE} | p99 µs | flushes for one of the device |",

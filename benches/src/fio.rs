@@ -26,6 +26,7 @@ pub struct Workload {
     iops_max: Option<u32>,
     /// No page twice, and over when all were read.
     is_once: bool,
+    ends_flushed: bool,
 }
 
 const fn workload(
@@ -42,22 +43,35 @@ const fn workload(
         flush_every: 0,
         iops_max: None,
         is_once: false,
+        ends_flushed: false,
     }
 }
 
 /// Reads come first, so that they see the region as it was filled.
 const WORKLOADS: [Workload; 9] = [
-    workload("sequential read 1 MiB, depth 8", "read", "1m", 8),
-    workload(RANDOM_READ_DEEP, "randread", "4k", 64),
-    workload("random read 4 KiB, depth 1", "randread", "4k", 1),
-    workload(RANDOM_WRITE_DEEP, "randwrite", "4k", 64),
-    workload("random write 4 KiB, depth 1", "randwrite", "4k", 1),
+    READ_IN_ORDER,
+    READ_FLOOD,
+    workload(RANDOM_READ_ONE, "randread", "4k", 1),
+    FLOOD,
+    workload(RANDOM_WRITE_ONE, "randwrite", "4k", 1),
     workload("mix 70/30 4 KiB, depth 64", "randrw", "4k", 64),
     workload("mix 70/30 4 KiB, depth 1", "randrw", "4k", 1),
     FLUSHED,
-    workload("sequential write 1 MiB, depth 8", "write", "1m", 8),
+    WRITE_IN_ORDER,
 ];
 
+pub const READ_IN_ORDER: Workload = workload("sequential read 1 MiB, depth 8", "read", "1m", 8);
+const WRITE_IN_ORDER: Workload = workload("sequential write 1 MiB, depth 8", "write", "1m", 8);
+/// The same, timed until it is durable: a disk takes seconds of writes into a cache of its own.
+pub const COPY: Workload = Workload {
+    ends_flushed: true,
+    ..workload(
+        "sequential write 1 MiB, depth 8, a flush at the end",
+        "write",
+        "1m",
+        8,
+    )
+};
 pub const FLUSHED: Workload = Workload {
     flush_every: 1,
     ..workload(WRITE_FLUSH, "randwrite", "4k", 1)
@@ -91,14 +105,21 @@ pub const GUESTS: Workload = Workload {
 };
 /// Somebody who asks for all that there is.
 pub const FLOOD: Workload = workload(RANDOM_WRITE_DEEP, "randwrite", "4k", 64);
+pub const READ_FLOOD: Workload = workload(RANDOM_READ_DEEP, "randread", "4k", 64);
 
 pub const RANDOM_READ_DEEP: &str = "random read 4 KiB, depth 64";
 pub const RANDOM_WRITE_DEEP: &str = "random write 4 KiB, depth 64";
-pub const WRITE_FLUSH: &str = "write + flush 4 KiB, depth 1";
+pub const RANDOM_READ_ONE: &str = "random read 4 KiB, depth 1";
+pub const RANDOM_WRITE_ONE: &str = "random write 4 KiB, depth 1";
+const WRITE_FLUSH: &str = "write + flush 4 KiB, depth 1";
 
 impl Workload {
     pub fn all() -> &'static [Self] {
         &WORKLOADS
+    }
+
+    pub fn reads(&self) -> bool {
+        !self.rw.ends_with("write")
     }
 
     /// The same, asked no faster.
@@ -138,10 +159,33 @@ impl Measured {
 }
 
 /// The run with the median rate: its latencies belong together.
-pub fn median(mut results: Vec<Measured>) -> Measured {
-    assert!(!results.is_empty(), "every workload ran at least once");
-    results.sort_by(|a, b| a.iops.total_cmp(&b.iops));
-    results.swap_remove(results.len() / 2)
+pub fn median(results: Vec<Measured>) -> Measured {
+    median_by(results, |it| it.iops)
+}
+
+/// The run of which this figure is the median.
+pub fn median_by<T>(mut runs: Vec<T>, figure: impl Fn(&T) -> f64) -> T {
+    assert!(!runs.is_empty(), "every workload ran at least once");
+    runs.sort_by(|a, b| figure(a).total_cmp(&figure(b)));
+    runs.swap_remove(runs.len() / 2)
+}
+
+/// Reads the whole region once, so that it is in memory.
+pub fn warm(uri: &str, shape: &Shape) -> Result<()> {
+    let once = Workload {
+        is_once: true,
+        ..READ_IN_ORDER
+    };
+    // To fio, no end in time.
+    run(
+        uri,
+        &once,
+        &Shape {
+            seconds: 0,
+            ..*shape
+        },
+    )
+    .map(drop)
 }
 
 /// Writes the whole region by 1 MiB, as an image is written.
@@ -183,7 +227,7 @@ pub fn fill_file(path: &str, shape: &Shape) -> Result<()> {
     run_fio(&arguments).map(drop)
 }
 
-/// On a file, without a server: reads past the page cache, writes through it.
+/// On a file, without a server: past the page cache, but for writes that are flushed one by one.
 pub fn run_on_file(path: &str, workload: &Workload, shape: &Shape) -> Result<Measured> {
     let mut arguments = vec!["--name=run".to_owned(), format!("--filename={path}")];
     arguments.extend(match workload.flush_every {
@@ -243,6 +287,9 @@ fn load(workload: &Workload, shape: &Shape) -> Vec<String> {
     if !workload.is_once {
         // Pages may repeat and the order is free: a bitmap of pages would cost fio more than the request.
         arguments.extend(["--time_based=1", "--norandommap=1"].map(str::to_owned));
+    }
+    if workload.ends_flushed {
+        arguments.push("--end_fsync=1".to_owned());
     }
     if let Some(iops) = workload.iops_max {
         arguments.push(format!("--rate_iops={iops}"));

@@ -17,6 +17,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
+use bytes::Bytes;
 use glidefs_tests::s3::Counts;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -62,7 +63,7 @@ struct Shared {
 #[derive(Clone, Debug)]
 struct Object {
     /// None: only its length is known.
-    body: Option<Arc<[u8]>>,
+    body: Option<Bytes>,
     len: usize,
     etag: String,
 }
@@ -83,14 +84,14 @@ struct Request {
 #[derive(Debug, Default)]
 struct Body {
     len: usize,
-    kept: Option<Vec<u8>>,
+    kept: Option<Bytes>,
 }
 
 #[derive(Debug)]
 struct Answer {
     status: &'static str,
     headers: String,
-    body: Vec<u8>,
+    body: Bytes,
     /// Of a HEAD: the length of what is not sent.
     len: usize,
 }
@@ -250,7 +251,7 @@ impl Shared {
         }
         let version = self.versions.fetch_add(1, Ordering::SeqCst);
         let object = Object {
-            body: request.body.kept.as_deref().map(Arc::from),
+            body: request.body.kept.clone(),
             len: request.body.len,
             etag: format!("\"{version:032x}\""),
         };
@@ -289,12 +290,12 @@ fn get(objects: &BTreeMap<String, Object>, request: &Request) -> Answer {
         return Answer::error("501 Not Implemented", "SegmentsAreNotKept");
     };
     let Some(range) = &request.range else {
-        return Answer::with_body("200 OK", body.to_vec()).with_etag(&object.etag);
+        return Answer::with_body("200 OK", body.clone()).with_etag(&object.etag);
     };
     let Some((start, end)) = bounds(range, body.len()) else {
         return Answer::error("416 Range Not Satisfiable", "InvalidRange");
     };
-    let mut answer = Answer::with_body("206 Partial Content", body[start..end].to_vec());
+    let mut answer = Answer::with_body("206 Partial Content", body.slice(start..end));
     let len = body.len();
     let last = end - 1;
     write!(
@@ -391,9 +392,10 @@ impl Request {
         );
         let is_small = self.body.len <= KEPT_SEGMENT_BYTES_MAX;
         if keep == Keep::All || is_small || !self.path.contains("/seg/") {
-            let mut body = vec![0; self.body.len];
-            stream.read_exact(&mut body)?;
-            self.body.kept = Some(body);
+            let mut body = Vec::with_capacity(self.body.len);
+            stream.take(self.body.len as u64).read_to_end(&mut body)?;
+            ensure!(body.len() == self.body.len, "a body was cut short");
+            self.body.kept = Some(body.into());
             return Ok(());
         }
         let mut left = self.body.len;
@@ -417,7 +419,8 @@ impl Answer {
         Self::with_body(status, Vec::new())
     }
 
-    fn with_body(status: &'static str, body: Vec<u8>) -> Self {
+    fn with_body(status: &'static str, body: impl Into<Bytes>) -> Self {
+        let body = body.into();
         Self {
             status,
             headers: String::new(),
@@ -454,7 +457,7 @@ mod tests {
         let request = Request::read(&mut stream, &mut [0; 64], shared.keep);
         let request = request.expect("well formed").expect("one request");
         let answer = shared.answer(&request);
-        (answer.head(), answer.body)
+        (answer.head(), answer.body.to_vec())
     }
 
     #[test]

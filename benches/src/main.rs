@@ -6,12 +6,15 @@
 //! Deliberately absent: building anything, and verdicts on single numbers — only ratios to the
 //! controls of the same run carry over to another machine.
 
+mod cold;
 mod crowd;
 mod disk;
+mod limits;
+mod marks;
 mod report;
 mod target;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
 use clap::Parser;
@@ -32,6 +35,9 @@ struct Arguments {
     /// Length of one run, in seconds.
     #[arg(long, default_value_t = 5)]
     seconds: u64,
+    /// The same of GlideFS at random writes of depth 64: long enough for many syncs.
+    #[arg(long, default_value_t = 60)]
+    sustained_seconds: u64,
     /// Runs of each workload on each target; the median counts.
     #[arg(long, default_value_t = 3)]
     runs: usize,
@@ -63,8 +69,13 @@ fn main() -> Result<()> {
     }
     if arguments.quick {
         (arguments.region_mib, arguments.seconds, arguments.runs) = (256, 2, 1);
+        arguments.sustained_seconds = 10;
     }
     ensure!(arguments.runs > 0, "at least one run");
+    ensure!(
+        arguments.region_mib >= 128,
+        "`--region-mib` is at least 128"
+    );
     ensure!(
         tool::are_here(&["fio", "nbdkit", "qemu-nbd"]),
         "install fio, nbdkit and qemu-utils"
@@ -78,9 +89,30 @@ fn main() -> Result<()> {
 }
 
 #[expect(clippy::disallowed_methods, reason = "the result goes to a real file")]
-fn write_json(path: &std::path::Path, report: &Report) -> Result<()> {
+fn write_json(path: &Path, report: &Report) -> Result<()> {
     let text = serde_json::to_string_pretty(report)?;
     std::fs::write(path, text).with_context(|| format!("writing {}", path.display()))
+}
+
+impl Arguments {
+    fn shape(&self) -> Shape {
+        Shape {
+            region_mib: self.region_mib,
+            seconds: self.seconds,
+        }
+    }
+
+    /// Whether a part is measured; says so if it is.
+    fn begins(&self, name: &str) -> bool {
+        let is_wanted = self
+            .only
+            .as_ref()
+            .is_none_or(|only| name.contains(only.as_str()));
+        if is_wanted {
+            progress(name);
+        }
+        is_wanted
+    }
 }
 
 fn measure(arguments: &Arguments) -> Result<Report> {
@@ -91,75 +123,89 @@ fn measure(arguments: &Arguments) -> Result<Report> {
         .tempdir_in(&arguments.folder)?;
     let folder = folder.path().canonicalize()?;
     let mut report = Report::new(&format!(
-        "region {} MiB, {} s a run, median of {}",
-        arguments.region_mib, arguments.seconds, arguments.runs
+        "region {} MiB, {} s a run ({} s of random writes at depth 64 on GlideFS), median of {}",
+        arguments.region_mib, arguments.seconds, arguments.sustained_seconds, arguments.runs
     ))?;
-    let shape = Shape {
-        region_mib: arguments.region_mib,
-        seconds: arguments.seconds,
-    };
-    let mut targets = vec![
-        Target::nbdkit_memory(&folder, shape.region_mib)?,
-        Target::nbdkit_file(&folder, shape.region_mib)?,
-        Target::qemu_nbd(&folder, shape.region_mib)?,
-        Target::glidefs(&folder, shape.region_mib, arguments.cache_gb)?,
-    ];
-    for target in &mut targets {
-        progress(&format!("filling {}", target.name));
-        fio::fill(&target.uri, &shape)?;
-        target.settle()?;
+    if arguments.begins(cold::NAME) {
+        report.cold = Some(cold::measure(
+            &folder,
+            arguments.region_mib / 2,
+            arguments.runs,
+        )?);
     }
-    for workload in Workload::all() {
-        let skip = |only: &String| !workload.name.contains(only.as_str());
-        if arguments.only.as_ref().is_some_and(skip) {
-            continue;
-        }
-        for row in measure_one(workload, &mut targets, &shape, arguments.runs)? {
-            report.rows.push(row);
-        }
-    }
-    let [memory, file, _, glidefs] = &targets[..] else {
-        unreachable!("there are four");
-    };
-    let is_wanted = |name: &str| {
-        let only = arguments.only.as_ref();
-        only.is_none_or(|only| name.contains(only.as_str()))
-    };
-    if is_wanted(disk::NAME) {
-        progress(disk::NAME);
-        let found = disk::measure((glidefs, file), &folder, &shape, arguments.runs)?;
-        report.set_beside_disk(found);
-    }
-    if is_wanted(crowd::NAME) {
-        progress(crowd::NAME);
-        let found = crowd::measure(glidefs, memory, arguments.seconds, arguments.runs)?;
-        report.set_crowds(found);
-    }
-    for target in &targets {
-        report.add_memory(target.name, process::peak_memory_bytes(target.pid())?);
-    }
-    for target in &targets {
-        if let Some(bytes) = target.cache_used_bytes()? {
-            report.set_cache_used(bytes);
-        }
+    if arguments.only.as_deref() != Some(cold::NAME) {
+        measure_warm(arguments, &folder, &mut report)?;
     }
     report.finish()?;
     Ok(report)
 }
 
+/// All loads on one server, whose cache has what they ask for.
+fn measure_warm(arguments: &Arguments, folder: &Path, report: &mut Report) -> Result<()> {
+    let (shape, runs) = (arguments.shape(), arguments.runs);
+    let targets = [
+        Target::nbdkit_null(folder, shape.region_mib)?,
+        Target::nbdkit_memory(folder, shape.region_mib)?,
+        Target::nbdkit_file(folder, shape.region_mib)?,
+        Target::qemu_nbd(folder, shape.region_mib)?,
+        Target::glidefs(folder, shape.region_mib, arguments.cache_gb)?,
+        Target::glidefs_sleeping(folder, shape.region_mib, arguments.cache_gb)?,
+    ];
+    for target in &targets {
+        progress(&format!("filling {}", target.name));
+        fio::fill(&target.uri, &shape)?;
+        target.settle()?;
+    }
+    let [null, memory, file, qemu, glidefs, sleeping] = &targets;
+    for workload in Workload::all()
+        .iter()
+        .filter(|it| arguments.begins(it.name))
+    {
+        let mut targets = vec![memory, file, qemu, glidefs];
+        match workload.name {
+            fio::RANDOM_READ_DEEP | fio::RANDOM_WRITE_DEEP => targets.insert(0, null),
+            fio::RANDOM_READ_ONE | fio::RANDOM_WRITE_ONE => targets.push(sleeping),
+            _ => {}
+        }
+        report
+            .rows
+            .extend(measure_one(workload, &targets, arguments)?);
+    }
+    if arguments.begins(disk::NAME) {
+        report.beside_disk = Some(disk::measure([glidefs, file, null], folder, &shape, runs)?);
+    }
+    if arguments.begins(crowd::NAME) {
+        report.crowds = Some(crowd::measure(glidefs, null, shape.seconds, runs)?);
+    }
+    if arguments.begins(limits::NAME) {
+        report.limits = limits::measure(glidefs)?;
+    }
+    for target in &targets {
+        report.add_memory(target.name, process::peak_memory_bytes(target.pid())?);
+    }
+    report.cache_used_bytes = glidefs.cache_used_bytes()?;
+    Ok(())
+}
+
 /// Targets take turns within each repetition, so that a slow minute of the machine meets all.
 fn measure_one(
     workload: &Workload,
-    targets: &mut [Target],
-    shape: &Shape,
-    runs: usize,
+    targets: &[&Target],
+    arguments: &Arguments,
 ) -> Result<Vec<Row>> {
     let mut measured: Vec<Vec<Measured>> = targets.iter().map(|_| Vec::new()).collect();
-    for run in 1..=runs {
-        for (target, results) in targets.iter_mut().zip(&mut measured) {
-            progress(&format!("{} on {}, run {run}", workload.name, target.name));
+    for run in 1..=arguments.runs {
+        for (target, results) in targets.iter().zip(&mut measured) {
+            progress(&format!("  on {}, run {run}", target.name));
+            let mut shape = arguments.shape();
+            if (workload.name, target.name) == (fio::RANDOM_WRITE_DEEP, target::GLIDEFS) {
+                shape.seconds = arguments.sustained_seconds;
+            }
+            if run == 1 && workload.reads() {
+                fio::warm(&target.uri, &shape)?;
+            }
             let before = process::cpu_seconds(target.pid())?;
-            let mut result = fio::run(&target.uri, workload, shape).with_context(|| {
+            let mut result = fio::run(&target.uri, workload, &shape).with_context(|| {
                 format!("{} on {}\n{}", workload.name, target.name, target.log())
             })?;
             result.cpu_seconds = process::cpu_seconds(target.pid())? - before;

@@ -7,37 +7,41 @@ use anyhow::Result;
 use glidefs_benches::conditions::Conditions;
 use serde::Serialize;
 
+use crate::cold;
 use crate::crowd::Crowds;
 use crate::disk::BesideDisk;
-use crate::target::{GLIDEFS, NBDKIT_FILE, NBDKIT_MEMORY};
-use glidefs_benches::fio::{Measured, RANDOM_READ_DEEP, RANDOM_WRITE_DEEP, WRITE_FLUSH};
+use crate::marks::Mark;
+use crate::marks::Wanted::{self, AtLeast, AtMost};
+use crate::target::{GLIDEFS, GLIDEFS_SLEEPING, NBDKIT_FILE, NBDKIT_MEMORY, NBDKIT_NULL};
+use glidefs_benches::fio::{
+    Measured, RANDOM_READ_DEEP, RANDOM_READ_ONE, RANDOM_WRITE_DEEP, RANDOM_WRITE_ONE,
+};
 
-/// A ratio to a control that the product sets itself.
-struct Mark {
-    workload: &'static str,
-    control: &'static str,
-    ratio_min: f64,
-}
+/// Something that a run tells, with its name.
+type Figure = (&'static str, fn(&Measured) -> f64);
 
-const MARKS: [Mark; 3] = [
-    Mark {
-        workload: RANDOM_WRITE_DEEP,
-        control: NBDKIT_FILE,
-        ratio_min: 2.0,
-    },
-    Mark {
-        workload: RANDOM_READ_DEEP,
-        control: NBDKIT_FILE,
-        ratio_min: 0.7,
-    },
-    Mark {
-        workload: WRITE_FLUSH,
-        control: NBDKIT_FILE,
-        ratio_min: 0.6,
-    },
+const IOPS: Figure = ("IOPS", |it| it.iops);
+const FOR_A_CORE: Figure = ("IOPS for a server core", Measured::iops_per_core);
+const P50: Figure = ("p50", |it| it.p50_us);
+
+/// Ratios that the product sets itself: of a workload's figure on a server, to that on a control.
+const RATIOS: [(&str, Figure, [&str; 2], Wanted); 10] = [
+    (RANDOM_READ_DEEP, IOPS, TO_MEMORY, AtLeast(1.1)),
+    (RANDOM_READ_DEEP, FOR_A_CORE, TO_MEMORY, AtLeast(1.1)),
+    (RANDOM_WRITE_DEEP, IOPS, TO_MEMORY, AtLeast(1.1)),
+    (RANDOM_WRITE_DEEP, FOR_A_CORE, TO_MEMORY, AtLeast(1.1)),
+    (RANDOM_WRITE_DEEP, IOPS, TO_FILE, AtLeast(4.0)),
+    (RANDOM_WRITE_DEEP, FOR_A_CORE, TO_FILE, AtLeast(4.0)),
+    (RANDOM_READ_ONE, P50, TO_MEMORY, AtMost(1.1)),
+    (RANDOM_WRITE_ONE, P50, TO_MEMORY, AtMost(1.1)),
+    (RANDOM_READ_ONE, P50, SLEEPING_TO_MEMORY, AtMost(1.6)),
+    (RANDOM_WRITE_ONE, P50, SLEEPING_TO_MEMORY, AtMost(1.6)),
 ];
+const TO_MEMORY: [&str; 2] = [GLIDEFS, NBDKIT_MEMORY];
+const TO_FILE: [&str; 2] = [GLIDEFS, NBDKIT_FILE];
+const SLEEPING_TO_MEMORY: [&str; 2] = [GLIDEFS_SLEEPING, NBDKIT_MEMORY];
 
-/// Memory of GlideFS beside the index of what its cache holds: the fourth mark.
+/// Memory of GlideFS beside the index of what its cache holds.
 const MEMORY_BYTES_MAX: u64 = 100_000_000;
 /// Memory of the index per page of 4 KiB in the cache: a position and a checksum.
 const INDEX_BYTES_PER_PAGE: u64 = 8;
@@ -50,9 +54,15 @@ pub(crate) struct Report {
     pub(crate) rows: Vec<Row>,
     peak_memory_bytes: BTreeMap<String, u64>,
     /// Of GlideFS's cache, at its end: never less than at any time before.
-    cache_used_bytes: u64,
-    crowds: Option<Crowds>,
-    beside_disk: Option<BesideDisk>,
+    pub(crate) cache_used_bytes: u64,
+    pub(crate) crowds: Option<Crowds>,
+    pub(crate) beside_disk: Option<BesideDisk>,
+    #[serde(skip)]
+    pub(crate) cold: Option<cold::Report>,
+    #[serde(skip)]
+    pub(crate) limits: Vec<Mark>,
+    /// Of all parts, once they are measured.
+    marks: Vec<Mark>,
 }
 
 #[derive(Debug, Serialize)]
@@ -71,6 +81,9 @@ impl Report {
             cache_used_bytes: 0,
             crowds: None,
             beside_disk: None,
+            cold: None,
+            limits: Vec::new(),
+            marks: Vec::new(),
         })
     }
 
@@ -78,19 +91,29 @@ impl Report {
         self.peak_memory_bytes.insert(target.to_owned(), bytes);
     }
 
-    pub(crate) fn set_cache_used(&mut self, bytes: u64) {
-        self.cache_used_bytes = bytes;
-    }
-
-    pub(crate) fn set_crowds(&mut self, crowds: Crowds) {
-        self.crowds = Some(crowds);
-    }
-
-    pub(crate) fn set_beside_disk(&mut self, found: BesideDisk) {
-        self.beside_disk = Some(found);
-    }
-
     pub(crate) fn finish(&mut self) -> Result<()> {
+        let ratios =
+            RATIOS
+                .into_iter()
+                .filter_map(|(workload, figure, [target, control], wanted)| {
+                    let ratio = |target| self.ratio(workload, figure, [target, control]);
+                    let mark = Mark::new(
+                        format!("{workload}: {} of {target} to {control}", figure.0),
+                        wanted,
+                        ratio(target)?,
+                    );
+                    Some(match ratio(NBDKIT_NULL) {
+                        Some(null) => mark.beside_null(null),
+                        None => mark,
+                    })
+                });
+        self.marks = ratios
+            .chain(self.beside_disk.iter().flat_map(BesideDisk::marks))
+            .chain(self.cold.iter().flat_map(cold::Report::marks))
+            .chain(self.crowds.iter().flat_map(Crowds::marks))
+            .chain(self.limits.iter().cloned())
+            .chain(self.memory_mark())
+            .collect();
         self.conditions.end()
     }
 
@@ -120,44 +143,29 @@ impl Report {
         if let Some(beside) = &self.beside_disk {
             write!(text, "\n{beside}")?;
         }
-        writeln!(text, "\n| mark | wanted | found | |\n|---|---:|---:|---|")?;
-        for mark in &MARKS {
-            let Some(ratio) = self.ratio(mark.workload, GLIDEFS, mark.control) else {
-                continue;
-            };
-            let verdict = if ratio >= mark.ratio_min {
-                "reached"
-            } else {
-                "missed"
-            };
-            let (name, control, min) = (mark.workload, mark.control, mark.ratio_min);
-            writeln!(
-                text,
-                "| {name}, to {control} | {min:.2} | {ratio:.2} | {verdict} |"
-            )?;
+        if let Some(cold) = &self.cold {
+            write!(text, "\n{}", cold.markdown())?;
         }
-        self.write_memory(text)
+        writeln!(text, "\n{}", Mark::HEAD)?;
+        self.marks
+            .iter()
+            .try_for_each(|mark| writeln!(text, "{mark}"))
     }
 
     /// What the cache holds is not in the process: it is the kernel's page cache. Its index is.
-    fn write_memory(&self, text: &mut String) -> std::fmt::Result {
-        let Some(bytes) = self.peak_memory_bytes.get(GLIDEFS) else {
-            return Ok(());
-        };
+    fn memory_mark(&self) -> Option<Mark> {
+        let megabytes = |bytes: u64| (bytes / 1_000_000) as f64;
         let index = self.cache_used_bytes / 4096 * INDEX_BYTES_PER_PAGE;
-        let verdict = if *bytes <= MEMORY_BYTES_MAX + index {
-            "reached"
-        } else {
-            "missed"
-        };
-        writeln!(
-            text,
-            "| peak memory, MB (100, and {} of index for a cache of {} MB) | {} | {} | {verdict} |",
-            index / 1_000_000,
-            self.cache_used_bytes / 1_000_000,
-            (MEMORY_BYTES_MAX + index) / 1_000_000,
-            bytes / 1_000_000,
-        )
+        let measure = format!(
+            "peak memory, MB (100, and the index of {} MB of cache)",
+            megabytes(self.cache_used_bytes)
+        );
+        let found = megabytes(*self.peak_memory_bytes.get(GLIDEFS)?);
+        Some(Mark::new(
+            measure,
+            AtMost(megabytes(MEMORY_BYTES_MAX + index)),
+            found,
+        ))
     }
 
     fn write_row(&self, text: &mut String, row: &Row) -> std::fmt::Result {
@@ -168,7 +176,7 @@ impl Report {
         let memory = self.peak_memory_bytes.get(&row.target);
         let memory = memory.map_or_else(String::new, |bytes| (bytes >> 20).to_string());
         let ratio = |control| {
-            let ratio = self.ratio(&row.workload, &row.target, control);
+            let ratio = self.ratio(&row.workload, IOPS, [&row.target, control]);
             ratio.map_or_else(String::new, |ratio| format!("{ratio:.2}"))
         };
         writeln!(
@@ -186,13 +194,18 @@ impl Report {
         )
     }
 
-    fn ratio(&self, workload: &str, target: &str, control: &str) -> Option<f64> {
-        let iops = |name: &str| {
+    fn ratio(
+        &self,
+        workload: &str,
+        (_, figure): Figure,
+        [target, control]: [&str; 2],
+    ) -> Option<f64> {
+        let of = |name: &str| {
             let mut rows = self.rows.iter();
             let row = rows.find(|row| row.workload == workload && row.target == name)?;
-            Some(row.measured.iops)
+            Some(figure(&row.measured))
         };
-        Some(iops(target)? / iops(control).filter(|iops| *iops > 0.0)?)
+        Some(of(target)? / of(control)?)
     }
 }
 
@@ -216,21 +229,26 @@ mod tests {
         }
     }
 
+    fn finished(report: &mut Report) -> String {
+        report.finish().expect("this machine has facts");
+        report.markdown()
+    }
+
     #[test]
     fn marks_are_judged_by_ratio() {
         let mut report = Report::new("a test").expect("this machine has facts");
         report.rows = vec![row(NBDKIT_FILE, 100.0), row(GLIDEFS, 150.0)];
-        assert!(report.markdown().contains("| 2.00 | 1.50 | missed |"));
-        report.rows[1].measured.iops = 200.0;
-        assert!(report.markdown().contains("| 2.00 | 2.00 | reached |"));
+        assert!(finished(&mut report).contains("| ≥ 4 | 1.50 | **missed** |"));
+        report.rows[1].measured.iops = 400.0;
+        assert!(finished(&mut report).contains("| ≥ 4 | 4.00 | reached |"));
     }
 
     #[test]
     fn memory_is_judged_without_the_index_of_the_cache() {
         let mut report = Report::new("a test").expect("this machine has facts");
         report.add_memory(GLIDEFS, 130_000_000);
-        assert!(report.markdown().contains("| 100 | 130 | missed |"));
-        report.set_cache_used(18 << 30);
-        assert!(report.markdown().contains("| 137 | 130 | reached |"));
+        assert!(finished(&mut report).contains("| ≤ 100 | 130.00 | **missed** |"));
+        report.cache_used_bytes = 18 << 30;
+        assert!(finished(&mut report).contains("| ≤ 137 | 130.00 | reached |"));
     }
 }

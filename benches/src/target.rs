@@ -4,13 +4,18 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use glidefs_benches::store::Endpoint;
+use glidefs_benches::store::{Endpoint, SYNC_DELAY_MS};
+use glidefs_benches::{clock, process};
 use glidefs_tests::server::{Server, Settings, wait_until};
 use glidefs_tests::site::text;
 use glidefs_tests::tool::Background;
 
 const EXPORT: &str = "bench";
 const START_WAIT_MAX: Duration = Duration::from_secs(20);
+/// A server rests if it takes no more than a tick of the processor in so long; it is waited for so many times.
+const REST: Duration = Duration::from_millis(300);
+const REST_CPU_SECONDS_MAX: f64 = 0.015;
+const RESTS_MAX: u32 = 400;
 
 /// A server under load.
 #[derive(Debug)]
@@ -42,7 +47,7 @@ impl Target {
     /// The protocol alone, and nothing is kept.
     pub(crate) fn nbdkit_null(folder: &Path, region_mib: u64) -> Result<Self> {
         let size = format!("{region_mib}M");
-        Self::control(folder, "nbdkit null", &|socket| {
+        Self::control(folder, NBDKIT_NULL, &|socket| {
             nbdkit(socket, &["null", &size])
         })
     }
@@ -92,14 +97,34 @@ impl Target {
 
     /// The real binary, encrypted, before a store that takes as little of the machine as one can, as it is another one.
     pub(crate) fn glidefs(folder: &Path, region_mib: u64, cache_gb: f64) -> Result<Self> {
+        Self::ours(GLIDEFS, &folder.join("spins"), (region_mib, cache_gb), None)
+    }
+
+    /// The same, and it sleeps as soon as it has no request.
+    pub(crate) fn glidefs_sleeping(folder: &Path, region_mib: u64, cache_gb: f64) -> Result<Self> {
+        Self::ours(
+            GLIDEFS_SLEEPING,
+            &folder.join("sleeps"),
+            (region_mib, cache_gb),
+            Some(0),
+        )
+    }
+
+    fn ours(
+        name: &'static str,
+        folder: &Path,
+        (region_mib, cache_gb): (u64, f64),
+        spin_us: Option<u32>,
+    ) -> Result<Self> {
         let store = Endpoint::lean(&[])?;
         let mut settings = Settings::new(store.store("bench"), &folder.join("cache"));
         settings.disk_size_gb = cache_gb;
         settings.auto_create_size_gb = Some(f64::from(u32::try_from(region_mib)?) / 1024.0);
-        settings.sync_delay_ms = 8000;
+        settings.sync_delay_ms = SYNC_DELAY_MS.into();
+        settings.spin_us = spin_us;
         let server = Server::start(&folder.join("node"), &settings)?;
         Ok(Self {
-            name: GLIDEFS,
+            name,
             uri: server.unix_uri(EXPORT),
             process: Process::Glidefs {
                 server: Box::new(server),
@@ -130,33 +155,43 @@ impl Target {
 
     /// The same for other exports.
     pub(crate) fn settle_exports(&self, names: &[String]) -> Result<()> {
+        let Process::Glidefs { server, .. } = &self.process else {
+            // What a control left in the page cache would go to the disk in another one's turn.
+            rustix::fs::sync();
+            return Ok(());
+        };
+        names
+            .iter()
+            .try_for_each(|name| server.drain(name).map(drop))?;
+        // Space in the store is given back behind the drain.
+        for _ in 0..RESTS_MAX {
+            let before = process::cpu_seconds(self.pid())?;
+            clock::sleep(REST);
+            if process::cpu_seconds(self.pid())? - before < REST_CPU_SECONDS_MAX {
+                return Ok(());
+            }
+        }
+        bail!("{} does not come to rest\n{}", self.name, self.log())
+    }
+
+    pub(crate) fn server(&self) -> Result<&Server> {
         match &self.process {
-            Process::Control(_) => Ok(()),
-            Process::Glidefs { server, .. } => names
-                .iter()
-                .try_for_each(|name| server.drain(name).map(drop)),
+            Process::Control(_) => bail!("{} is a control", self.name),
+            Process::Glidefs { server, .. } => Ok(server),
         }
     }
 
     /// How often GlideFS has flushed the device since its start.
     pub(crate) fn device_flushes(&self) -> Result<f64> {
-        let Process::Glidefs { server, .. } = &self.process else {
-            bail!("{} does not tell", self.name);
-        };
-        let meters = server.ask("GET", "/api/metrics", None)?.json()?;
+        let meters = self.server()?.ask("GET", "/api/metrics", None)?.json()?;
         let flushes = meters["cache"]["persists"].as_f64();
         flushes.context("the server tells its numbers")
     }
 
-    /// Of a server that has a cache of its own.
-    pub(crate) fn cache_used_bytes(&self) -> Result<Option<u64>> {
-        match &self.process {
-            Process::Control(_) => Ok(None),
-            Process::Glidefs { server, .. } => {
-                let bytes = server.numbers()?["cache_used_bytes"].as_u64();
-                Ok(Some(bytes.context("the server tells its numbers")?))
-            }
-        }
+    /// Of GlideFS.
+    pub(crate) fn cache_used_bytes(&self) -> Result<u64> {
+        let bytes = self.server()?.numbers()?["cache_used_bytes"].as_u64();
+        bytes.context("the server tells its numbers")
     }
 
     pub(crate) fn log(&self) -> String {
@@ -170,6 +205,8 @@ impl Target {
 pub(crate) const NBDKIT_MEMORY: &str = "nbdkit memory";
 pub(crate) const NBDKIT_FILE: &str = "nbdkit file";
 pub(crate) const GLIDEFS: &str = "glidefs";
+pub(crate) const GLIDEFS_SLEEPING: &str = "glidefs, `spin_us = 0`";
+pub(crate) const NBDKIT_NULL: &str = "nbdkit null";
 
 /// In the foreground: its process id is the server's.
 fn nbdkit(socket: &str, plugin: &[&str]) -> Result<Background> {

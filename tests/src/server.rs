@@ -49,6 +49,8 @@ pub struct Settings {
     pub sync_delay_ms: u64,
     /// None: the default of the product.
     pub compression: Option<String>,
+    /// The same.
+    pub spin_us: Option<u32>,
     /// Where the keys of an S3 store are, in the files of [`keys::Keys::write`]. None: in the config.
     pub keys_dir: Option<PathBuf>,
     /// What the process finds in its environment beside ours.
@@ -69,6 +71,7 @@ impl Settings {
             auto_create_size_gb: Some(1.0),
             sync_delay_ms: 200,
             compression: None,
+            spin_us: None,
             keys_dir: None,
             environment: Vec::new(),
             wrapper: Vec::new(),
@@ -98,6 +101,9 @@ impl Settings {
         writeln!(text, "address = \"{nbd}\"")?;
         if let Some(size) = self.auto_create_size_gb {
             writeln!(text, "auto_create_size_gb = {size:?}")?;
+        }
+        if let Some(spin_us) = self.spin_us {
+            writeln!(text, "spin_us = {spin_us}")?;
         }
         writeln!(text, "sync_delay_ms = {}\n", self.sync_delay_ms)?;
         writeln!(text, "[servers.api]\naddress = \"{api}\"")?;

@@ -1,25 +1,26 @@
-//! `glidefs-bench-read`: how fast a server reads what only the store has.
+//! How fast a server reads, and writes over, what only the store has.
 //!
 //! A volume is written by one server and read by others, each with an empty cache, before a store that answers after a
 //! latency and sends at the rate of one connection. Read in order the whole volume is, at random one page of each of some
 //! frames. Right before each the same bytes are asked of the store by plain sockets: ratios to that decide. And a guest wakes: it
-//! reads what it read first on the node before. Deliberately absent: what is in the cache already (the main bench has it).
+//! reads what it read first on the node before.
 
 mod control;
 mod report;
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
-use clap::{Parser, value_parser};
-use glidefs_benches::conditions::Conditions;
-use glidefs_benches::lean::{self, Keep};
-use glidefs_benches::store::Endpoint;
+use glidefs_benches::store::{Endpoint, SYNC_DELAY_MS};
 use glidefs_benches::{clock, process};
 use glidefs_tests::pages::Filler;
 use glidefs_tests::server::{Server, Settings};
 
-use report::{InOrder, Model, Random, Report, Wake};
+pub(crate) use report::Report;
+use report::{InOrder, Model, Random, Wake, Writes};
+
+/// What `--only` selects it by.
+pub(crate) const NAME: &str = "cold";
 
 const EXPORT: &str = "image";
 /// Given up by each node that had it, with a note of what was read first.
@@ -41,76 +42,54 @@ const BOOT_DEPTH: usize = 8;
 /// The store of the mark for a wake.
 const WAKE_LATENCY_MS: u32 = 40;
 
-/// Cold reads from a far store.
-#[derive(Debug, Parser)]
-struct Arguments {
-    /// Size of the volume, in MiB.
-    #[arg(long, default_value_t = 512, value_parser = value_parser!(u32).range(64..))]
-    mib: u32,
-    /// Runs of each; medians count.
-    #[arg(long, default_value_t = 3, value_parser = value_parser!(u32).range(1..))]
-    runs: u32,
-    /// From a request to the first byte of its answer.
-    #[arg(long, default_value_t = 30)]
-    latency_ms: u32,
-    /// Of one connection.
-    #[arg(long, default_value_t = 100, value_parser = value_parser!(u32).range(1..))]
-    mb_per_second: u32,
-    /// Where caches go: the disk that is used.
-    #[arg(long, default_value = ".")]
-    folder: PathBuf,
-    /// Be the store.
-    #[arg(long, hide = true)]
-    endpoint: bool,
-}
+/// The store of the others: from a request to the first byte of its answer, and what one connection gives.
+const LATENCY_MS: u32 = 30;
+const MB_PER_SECOND: u32 = 100;
+/// Lengths of writes to cold pages, and how many of each.
+const WRITE_BYTES: [usize; 2] = [4096, 512];
+const WRITES: u64 = 2000;
 
-#[expect(clippy::print_stdout, reason = "the table is the result")]
-fn main() -> Result<()> {
-    let arguments = Arguments::parse();
-    if arguments.endpoint {
-        return lean::serve(None, Keep::All);
-    }
-    println!("{}", measure(&arguments)?.markdown());
-    Ok(())
-}
-
-fn measure(arguments: &Arguments) -> Result<Report> {
-    let folder = tempfile::Builder::new()
-        .prefix("glidefs-bench-read")
-        .tempdir_in(&arguments.folder)?;
-    let folder = folder.path().canonicalize()?;
+/// Of a volume of so many MiB, with caches in `folder`.
+pub(crate) fn measure(folder: &Path, mib: u64, runs: usize) -> Result<Report> {
     let far = Far::start()?;
-    let bytes = u64::from(arguments.mib) * MIB;
-    far.write_image(&folder, EXPORT, bytes)?;
-    far.write_image(&folder, GUEST, bytes)?;
-    far.store.steer("delay_ms", arguments.latency_ms)?;
-    far.store.steer("mb_per_second", arguments.mb_per_second)?;
-    let model = Model {
-        latency: f64::from(arguments.latency_ms) / 1e3,
-        rate: f64::from(arguments.mb_per_second) * 1e6,
+    let bytes = mib * MIB;
+    // Each server's cache goes with it, and so does what the kernel had yet to write of it.
+    let node = || tempfile::tempdir_in(folder);
+    far.write_image(node()?.path(), EXPORT, bytes)?;
+    far.write_image(node()?.path(), GUEST, bytes)?;
+    far.store.steer("delay_ms", LATENCY_MS)?;
+    far.store.steer("mb_per_second", MB_PER_SECOND)?;
+    let mut report = Report::new(Model {
+        latency: f64::from(LATENCY_MS) / 1e3,
+        rate: f64::from(MB_PER_SECOND) * 1e6,
         parallel: PARALLEL,
         span_bytes: SPAN_BYTES,
-    };
-    let (mib, runs) = (arguments.mib, arguments.runs);
-    let conditions = Conditions::begin(format!("{mib} MiB, medians of {runs} runs"))?;
-    let mut report = Report::new(conditions, model);
+    });
     for run in 0..runs {
+        for len in WRITE_BYTES {
+            report.writes.push(far.write(
+                node()?.path(),
+                &format!("fork-{run}-{len}"),
+                bytes,
+                len,
+            )?);
+        }
+    }
+    for _ in 0..runs {
         for reader in READERS {
-            let cache = folder.join(format!("in-order-{run}-{}", reader.0));
             report
                 .in_order
-                .push(far.read_in_order(&cache, bytes, reader)?);
+                .push(far.read_in_order(node()?.path(), bytes, reader)?);
         }
-        let cache = folder.join(format!("random-{run}"));
-        report.random.push(far.read_at_random(&cache, bytes)?);
+        report
+            .random
+            .push(far.read_at_random(node()?.path(), bytes)?);
     }
     far.store.steer("delay_ms", WAKE_LATENCY_MS)?;
-    far.wake(&folder.join("first-wake"), bytes)?;
-    for run in 0..runs {
-        let cache = folder.join(format!("wake-{run}"));
-        report.wakes.push(far.wake(&cache, bytes)?);
+    far.wake(node()?.path(), bytes)?;
+    for _ in 0..runs {
+        report.wakes.push(far.wake(node()?.path(), bytes)?);
     }
-    report.finish()?;
     Ok(report)
 }
 
@@ -135,13 +114,14 @@ impl Far {
     fn server(&self, folder: &Path, bytes: u64) -> Result<Server> {
         let mut settings = Settings::new(self.store.store(PREFIX), &folder.join("cache"));
         settings.disk_size_gb = 4.0;
+        settings.sync_delay_ms = SYNC_DELAY_MS.into();
         settings.auto_create_size_gb = Some(bytes as f64 / (1024 * MIB) as f64);
         Server::start(&folder.join("node"), &settings)
     }
 
     /// Pages that begin with their own place; the rest of them no compression makes smaller.
     fn write_image(&self, folder: &Path, name: &str, bytes: u64) -> Result<()> {
-        let server = self.server(&folder.join(format!("writer-{name}")), bytes)?;
+        let server = self.server(folder, bytes)?;
         let mut client = server.connect(name)?;
         let mut filler = Filler::new(1);
         for start in (0..bytes).step_by(usize::try_from(MIB)?) {
@@ -218,9 +198,42 @@ impl Far {
             kib: (got_bytes_after - got_bytes) as f64 / reads / 1024.0,
         })
     }
-}
 
-impl Far {
+    /// To pages of a new fork that only the store has, and in turns with them to one that is here. Over before a sync begins.
+    fn write(&self, folder: &Path, name: &str, bytes: u64, len: usize) -> Result<Writes> {
+        let server = self.server(folder, bytes)?;
+        let fork = serde_json::json!({ "name": name });
+        server.ask_for_success("POST", &format!("/api/exports/{EXPORT}/fork"), Some(&fork))?;
+        let mut client = server.connect(name)?;
+        let page = [7; PAGE_BYTES as usize];
+        client.write(0, &page)?;
+        let requests = || {
+            let counts = self.store.counts()?;
+            anyhow::Ok(
+                ["get", "head", "put", "list"]
+                    .iter()
+                    .filter_map(|it| counts.get(*it))
+                    .sum::<u64>(),
+            )
+        };
+        let before = requests()?;
+        let apart = bytes / u64::from(PAGE_BYTES) / (WRITES + 1) * u64::from(PAGE_BYTES);
+        let (mut cold, mut hot) = (Vec::new(), Vec::new());
+        for number in 1..=WRITES {
+            for (at, seconds) in [(number * apart, &mut cold), (0, &mut hot)] {
+                let (written, took) = clock::timed(|| client.write(at, &page[..len]));
+                written?;
+                seconds.push(took);
+            }
+        }
+        Ok(Writes {
+            len,
+            cold,
+            hot,
+            requests: requests()? - before,
+        })
+    }
+
     /// On a node that has nothing of it. What it reads is recorded for the next one.
     fn wake(&self, folder: &Path, bytes: u64) -> Result<Wake> {
         let server = self.server(folder, bytes)?;

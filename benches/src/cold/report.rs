@@ -2,8 +2,9 @@
 
 use std::fmt::Write as _;
 
-use anyhow::Result;
-use glidefs_benches::conditions::Conditions;
+use super::{READERS, WAKE_LATENCY_MS, WRITE_BYTES};
+use crate::marks::Mark;
+use crate::marks::Wanted::{AtLeast, AtMost};
 
 /// What the store is made to give.
 #[derive(Clone, Copy, Debug)]
@@ -61,8 +62,19 @@ pub(crate) struct Wake {
     pub(crate) overhead: f64,
 }
 
+/// Writes of one length, with the seconds that each took.
+#[derive(Clone, Debug)]
+pub(crate) struct Writes {
+    pub(crate) len: usize,
+    pub(crate) cold: Vec<f64>,
+    pub(crate) hot: Vec<f64>,
+    /// To the store, meanwhile.
+    pub(crate) requests: u64,
+}
+
+#[derive(Debug)]
 pub(crate) struct Report {
-    conditions: Conditions,
+    pub(crate) writes: Vec<Writes>,
     model: Model,
     pub(crate) in_order: Vec<InOrder>,
     pub(crate) random: Vec<Random>,
@@ -70,9 +82,9 @@ pub(crate) struct Report {
 }
 
 impl Report {
-    pub(crate) fn new(conditions: Conditions, model: Model) -> Self {
+    pub(crate) fn new(model: Model) -> Self {
         Self {
-            conditions,
+            writes: Vec::new(),
             model,
             in_order: Vec::new(),
             random: Vec::new(),
@@ -80,13 +92,59 @@ impl Report {
         }
     }
 
-    pub(crate) fn finish(&mut self) -> Result<()> {
-        self.conditions.end()
+    pub(crate) fn marks(&self) -> Vec<Mark> {
+        let requests: u64 = self.writes.iter().map(|it| it.requests).sum();
+        let mut marks = vec![Mark::new(
+            "writes to cold blocks: requests to the store",
+            AtMost(0.0),
+            requests as f64,
+        )];
+        marks.extend(WRITE_BYTES.map(|len| {
+            let runs = self.writes.iter().filter(|it| it.len == len);
+            let found = median(runs.map(|it| quantile(&it.cold, 0.99) / quantile(&it.hot, 0.99)));
+            Mark::new(
+                format!("write of {len} bytes to a cold block: p99 to hot"),
+                AtMost(2.0),
+                found,
+            )
+        }));
+        marks.extend(READERS.map(|(len, depth)| {
+            let runs = self.in_order.iter().filter(|it| it.len == len);
+            let measure = format!(
+                "cold sequential read {} KiB, depth {depth}: to the model of the store",
+                len >> 10
+            );
+            Mark::new(
+                measure,
+                AtLeast(0.8),
+                median(runs.map(|it| it.rate)) / self.model.ceiling(),
+            )
+        }));
+        let random =
+            median(self.random.iter().map(|it| quantile(&it.seconds, 0.5))) / self.model.latency;
+        let wake = |value: fn(&Wake) -> f64| median(self.wakes.iter().map(value));
+        let first = wake(|it| it.first_seconds) * 1e3 / f64::from(WAKE_LATENCY_MS);
+        let rest = [
+            ("cold random read 4 KiB: p50, in round trips", 1.1, random),
+            ("wake: time to the first byte, in round trips", 2.0, first),
+            (
+                "wake: a boot set of 10 MiB, ms",
+                150.0,
+                wake(|it| it.all_seconds) * 1e3,
+            ),
+            (
+                "wake: bytes fetched to bytes read",
+                1.2,
+                wake(|it| it.overhead),
+            ),
+        ];
+        marks.extend(rest.map(|(measure, max, found)| Mark::new(measure, AtMost(max), found)));
+        marks
     }
 
     pub(crate) fn markdown(&self) -> String {
         let model = &self.model;
-        let mut text = self.conditions.to_string();
+        let mut text = String::new();
         writeln!(
             text,
             "Store: {:.0} ms, {:.0} MB/s a connection; {} GETs of {} MiB at a time can give {:.0} MB/s.\n",
@@ -97,24 +155,18 @@ impl Report {
             model.ceiling() / 1e6
         )
         .expect("a String");
-        text.push_str("| cold, in order | MB/s | plain GETs, MB/s | to them (0.8 wanted) | to the model | GETs | bytes got / wanted | CPU s | peak memory, MB |\n");
+        text.push_str("| cold, in order | MB/s | plain GETs, MB/s | to them | to the model | GETs | bytes got / wanted | CPU s | peak memory, MB |\n");
         text.push_str("|---|---:|---:|---:|---:|---:|---:|---:|---:|\n");
-        let mut kinds: Vec<(u32, usize)> = Vec::new();
-        for run in &self.in_order {
-            if !kinds.contains(&(run.len, run.depth)) {
-                kinds.push((run.len, run.depth));
-            }
-        }
-        for kind in kinds {
+        for kind in READERS {
             text.push_str(&self.row(kind));
         }
-        text.push_str("\n| cold, at random | p50 ms | p99 ms | plain GET of a frame, p50 ms | round trips, p50 (1.1 wanted) | GETs a read | KiB a read |\n");
+        text.push_str("\n| cold, at random | p50 ms | p99 ms | plain GET of a frame, p50 ms | round trips, p50 | GETs a read | KiB a read |\n");
         text.push_str("|---|---:|---:|---:|---:|---:|---:|\n");
         let of = |value: fn(&Random) -> f64| median(self.random.iter().map(value));
         let p50 = of(|run| quantile(&run.seconds, 0.5));
         writeln!(
             text,
-            "| 4 KiB, depth 1 | {:.2} | {:.2} | {:.2} | **{:.2}** | {:.2} | {:.0} |",
+            "| 4 KiB, depth 1 | {:.2} | {:.2} | {:.2} | {:.2} | {:.2} | {:.0} |",
             p50 * 1e3,
             of(|run| quantile(&run.seconds, 0.99)) * 1e3,
             of(|run| quantile(&run.control, 0.5)) * 1e3,
@@ -130,7 +182,7 @@ impl Report {
     fn wake(&self) -> String {
         let of = |value: fn(&Wake) -> f64| median(self.wakes.iter().map(value));
         format!(
-            "\n| wake elsewhere, store at 40 ms | first page, ms (80 wanted) | 10 MiB that it read last time, ms (150 wanted) | GETs | bytes got / wanted (1.2 wanted) |\n|---|---:|---:|---:|---:|\n| from connecting on | {:.0} | {:.0} | {:.0} | {:.2} |\n",
+            "\n| wake elsewhere, store at 40 ms | first page, ms | 10 MiB that it read last time, ms | GETs | bytes got / wanted |\n|---|---:|---:|---:|---:|\n| from connecting on | {:.0} | {:.0} | {:.0} | {:.2} |\n",
             of(|wake| wake.first_seconds) * 1e3,
             of(|wake| wake.all_seconds) * 1e3,
             of(|wake| wake.gets as f64),
@@ -145,7 +197,7 @@ impl Report {
         };
         let of = |value: fn(&InOrder) -> f64| median(runs().map(value));
         format!(
-            "| {} KiB, depth {depth} | {:.0} | {:.0} | **{:.2}** | {:.2} | {:.0} | {:.2} | {:.2} | {:.0} |\n",
+            "| {} KiB, depth {depth} | {:.0} | {:.0} | {:.2} | {:.2} | {:.0} | {:.2} | {:.2} | {:.0} |\n",
             len >> 10,
             of(|run| run.rate) / 1e6,
             of(|run| run.control_rate) / 1e6,
