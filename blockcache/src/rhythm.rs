@@ -19,6 +19,7 @@ pub(crate) struct Rhythm {
     usual: u32,
     /// Rounds in a row that were as long as that.
     rounds: u32,
+    is_due: bool,
 }
 
 impl Rhythm {
@@ -26,11 +27,12 @@ impl Rhythm {
     pub(crate) fn wrote(&mut self, volume: Id) {
         self.is_about(volume);
         self.records = self.records.saturating_add(1);
+        self.is_due = self.rounds >= ROUNDS_MIN && self.records == self.usual;
     }
 
-    /// Whether a flush follows the newest record, as far as one can tell.
-    pub(crate) fn is_due(&self) -> bool {
-        self.rounds >= ROUNDS_MIN && self.records == self.usual
+    /// Whether a flush follows the newest record, as far as one can tell. Says so once.
+    pub(crate) fn take_due(&mut self) -> bool {
+        std::mem::take(&mut self.is_due)
     }
 
     /// A client asked for a flush.
@@ -62,7 +64,7 @@ mod tests {
 
     fn is_due_after(rhythm: &mut Rhythm, volume: Id) -> bool {
         rhythm.wrote(volume);
-        rhythm.is_due()
+        rhythm.take_due()
     }
 
     /// What is said of each record of a round that ends with a flush.

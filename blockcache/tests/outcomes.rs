@@ -925,3 +925,49 @@ fn a_bounded_cut_ends_between_two_writes() {
         assert_eq!(cuts, [(end, 3 + 62), (last, 1)]);
     });
 }
+
+/// Small commits have zeros written ahead of them, in the chunk that they are in.
+#[test]
+fn zeros_ahead_of_commits_take_none_that_was_flushed() {
+    for commits in 17..80 {
+        let (sim, host) = sim(commits);
+        on(&sim, host, |world| async move {
+            let cache = open(world.clone()).await.expect("opens");
+            let volume = cache.attach(opened(Seq(0))).await.expect("attaches");
+            for n in 0..commits {
+                write(&volume, n..n + 1).await;
+                volume.flush().await.expect("sound");
+            }
+            write(&volume, commits..commits + 2).await;
+        });
+        sim.crash(host, Crash::Power);
+        on(&sim, host, |world| async move {
+            let cache = open(world).await.expect("opens");
+            let volume = cache.volume(Id([1; 16])).expect("known");
+            assert_eq!(volume.state().expect("known").damage, None);
+            expect(&volume, 0..commits).await;
+        });
+        sim.end();
+    }
+}
+
+#[test]
+fn a_region_that_was_written_at_random_is_one_extent_of_one_cut() {
+    let (sim, host) = sim(1);
+    on(&sim, host, |world| async move {
+        let cache = open(world.clone()).await.expect("opens");
+        let volume = cache.attach(opened(Seq(0))).await.expect("attaches");
+        for n in (0..64).map(|n| n * 27 % 64) {
+            write(&volume, n..n + 1).await;
+        }
+        let cut = volume.cut(Id([5; 16]), ETag("v".into()), None, 10).await;
+        let cut = cut.expect("sound").expect("dirty");
+        assert_eq!((cut.seq, cut.extents.len()), (Seq(64), 1));
+        volume.write(0, page(99)).await.expect("room");
+        let mut out = vec![0; 64 * PAGE];
+        let missing = cut.read(cut.extents[0].pages, &mut out).await;
+        assert_eq!(missing.expect("readable"), []);
+        assert!(out == (0..64).flat_map(page).collect::<Vec<u8>>());
+    });
+    sim.end();
+}

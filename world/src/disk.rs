@@ -47,7 +47,7 @@ pub trait File: Clone + std::fmt::Debug + 'static {
     fn size(&self) -> impl Future<Output = Result<u64, DiskError>>;
 
     /// Grows the file to `to` bytes with blocks of its own, so that no write in place finds the disk
-    /// full. They read as zeros and are only reserved: the first persist after a write to one costs the file system a change
+    /// full. They read as zeros and may be only reserved: the first persist after a write to one costs the file system a change
     /// of its own map. A full disk is [`DiskErrorKind::Full`] and leaves the length as it was.
     fn grow(&self, to: u64) -> impl Future<Output = Result<(), DiskError>>;
 

@@ -63,6 +63,50 @@ fn disk_on_a_tmpfs() {
 }
 
 #[test]
+fn what_is_beyond_the_bound_leaves_the_page_cache_and_is_read_from_the_disk() {
+    use rustix::fs::{Advice, Mode, OFlags};
+    use rustix::io::{ReadWriteFlags, preadv2};
+
+    const PIECE: usize = 256 << 10;
+    let folder = disk_folder();
+    let path = folder.path().join("file");
+    shard(|world, _| async move {
+        let file = world.open(&path, OpenMode::Create).await.expect("created");
+        file.bound_memory(4 << 20);
+        let pieces = || (0..).step_by(PIECE).zip(1..=32_u8);
+        for (at, stamp) in pieces() {
+            let (_, written) = file.write_at(at, Buf::copy_of(&vec![stamp; PIECE])).await;
+            written.expect("writable");
+            file.persist().await.expect("sound");
+        }
+        // The kernel itself is asked, for another page each time: to ask brings it back.
+        let fd = rustix::fs::open(&path, OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty())
+            .expect("there");
+        rustix::fs::fadvise(&fd, 0, None, Advice::Random).expect("a file");
+        let is_cached = |page: u64| {
+            preadv2(
+                &fd,
+                &mut [std::io::IoSliceMut::new(&mut [0])],
+                page * 4096,
+                ReadWriteFlags::NOWAIT,
+            )
+            .is_ok()
+        };
+        for page in (0..).take_while(|page| is_cached(*page)) {
+            assert!(page < 1000, "the first pages stay in memory");
+            world.sleep(std::time::Duration::from_millis(20)).await;
+        }
+        for (at, stamp) in pieces() {
+            let (buf, read) = file.read_at(at, Buf::zeroed(PIECE)).await;
+            assert!(
+                read.is_ok() && buf.iter().all(|byte| *byte == stamp),
+                "at {at}"
+            );
+        }
+    });
+}
+
+#[test]
 fn a_full_disk_leaves_the_length_as_it_was() {
     // A tmpfs refuses at once what it can never hold; a disk would be filled first.
     let Ok(folder) = tempfile::tempdir_in("/dev/shm") else {

@@ -33,6 +33,8 @@ const CHUNKS_MIN: u64 = 64;
 const CHUNKS_LEAST: u64 = 8;
 /// The largest [`CacheConfig::size_bytes_max`] that is used: the longest log, but for what it may grow beyond that.
 pub const CACHE_BYTES_MAX: u64 = LOG_PAGES_MAX * PAGE as u64 - (16 << 30);
+/// Well above what is written between two flushes of the disk: such pages cannot be dropped yet, and would stay for good.
+const MEMORY_BYTES_MIN: u64 = 16 * CHUNK_BYTES_MAX;
 /// The code of an input/output error.
 const EIO: i32 = 5;
 /// How often, and how long apart, a folder that is in use is tried again.
@@ -86,7 +88,7 @@ impl<W: World> Cache<W> {
             cache.report();
         }
         // Not before: a start compares what memory holds with what the device has (rule 8).
-        file.bound_memory(cache.shared.config.memory_bytes_max);
+        file.bound_memory(cache.shared.config.memory_bytes_max.max(MEMORY_BYTES_MIN));
         cache.start_log();
         cache.first_chunks().await?;
         cache.start_reclaimer();

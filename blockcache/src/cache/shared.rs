@@ -123,13 +123,17 @@ impl<W: World> Shared<W> {
     /// Whether it is time to prepare chunks: as many as are kept, at once, as each time costs a flush of
     /// the disk.
     pub(super) fn is_low(&self) -> bool {
+        self.is_low_for_writes() || self.log.borrow().ready_fills.is_none()
+    }
+
+    pub(super) fn is_low_for_writes(&self) -> bool {
         let (log, ahead) = (self.log.borrow(), self.chunks_ahead.get());
         let enough = if ahead > READY_CHUNKS_MIN {
             ahead / 2
         } else {
             ahead
         };
-        log.ready.len() < enough.max(self.chunks_wanted.get()) || log.ready_fills.is_none()
+        log.ready.len() < enough.max(self.chunks_wanted.get())
     }
 
     /// Waits until a state record fits. It may use a chunk that writers leave.
@@ -184,10 +188,10 @@ impl<W: World> Shared<W> {
     /// Begins with an fdatasync that nobody has asked for yet, if a flush is about to follow these bytes. Not beside
     /// another: whoever comes meanwhile would have to wait for both.
     pub(super) fn persist_early(&self, written: Range<u64>) {
-        let (log, started) = (self.log.borrow(), self.persists_started.get());
+        let (mut log, started) = (self.log.borrow_mut(), self.persists_started.get());
         let is_idle =
             self.persists_done.value() == started && self.persists_wanted.get() <= started;
-        if is_idle && log.rhythm.is_due() && !log.is_building() {
+        if !log.is_building() && log.rhythm.take_due() && is_idle {
             // Before the answer: a client on the same core takes it from us as soon as it has that.
             self.file.expect_persist(written);
             self.persists_wanted.set(started + 1);

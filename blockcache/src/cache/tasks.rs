@@ -286,7 +286,10 @@ impl<W: World> Shared<W> {
         self.check()?;
         let (wanted, fills_wanted) = {
             let log = self.log.borrow();
-            let target = self.chunks_ahead.get().max(self.chunks_wanted.get());
+            let target = match self.is_low_for_writes() {
+                true => self.chunks_ahead.get().max(self.chunks_wanted.get()),
+                false => 0,
+            };
             (
                 target.saturating_sub(log.ready.len()),
                 log.ready_fills.is_none(),

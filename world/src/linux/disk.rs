@@ -26,17 +26,18 @@ use std::ops::Range;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::rc::{Rc, Weak};
+use std::time::Duration;
 
 use rustix::fs::{FallocateFlags, FlockOperation, Mode, OFlags};
 use rustix::io::{Errno, ReadWriteFlags};
 
 use super::resident::Resident;
-use super::shard::Shard;
+use super::shard::{self, Shard};
 use crate::exec::yield_now;
 use crate::sync::Semaphore;
 use crate::{Buf, DiskError, DiskErrorKind, File, OpenMode};
 
-/// Bytes of zeros written at once while a file grows; other tasks run in between.
+/// Bytes of zeros written at once while a file grows where blocks cannot be reserved; other tasks run in between.
 const GROW_PIECE_BYTES: u64 = 1 << 20;
 /// What offsets and lengths of a direct transfer are multiples of.
 const DIRECT_ALIGN: u64 = 4096;
@@ -44,6 +45,8 @@ const DIRECT_ALIGN: u64 = 4096;
 /// small writes that one client has in flight: those are read soon, and must not wait while the
 /// device flushes.
 const DIRECT_WRITE_BYTES_MIN: usize = 512 << 10;
+/// A device that takes longer for an fdatasync is busy, or so slow that a head start of microseconds is nothing.
+const QUICK_PERSIST_MAX: Duration = Duration::from_millis(1);
 /// Bytes of one pwrite: what the kernel moves at most in one call.
 const WRITE_BYTES_MAX: usize = 0x7fff_f000;
 
@@ -65,6 +68,8 @@ struct Open {
     resident: RefCell<Resident>,
     /// A task drops what is beyond the bound of the memory.
     is_shedding: Cell<bool>,
+    /// The last fdatasync took [`QUICK_PERSIST_MAX`] at most.
+    persists_quickly: Cell<bool>,
 }
 
 /// How to read and write past the page cache.
@@ -120,6 +125,7 @@ impl LinuxFile {
             changes: Semaphore::new(1),
             resident: RefCell::new(Resident::new()),
             is_shedding: Cell::new(false),
+            persists_quickly: Cell::new(false),
         };
         Ok(Self {
             shard: Rc::clone(shard),
@@ -298,12 +304,19 @@ impl File for LinuxFile {
     }
 
     async fn persist(&self) -> Result<(), DiskError> {
+        let began = shard::now();
         let outcome = self.shard.ring.fdatasync(&self.open.fd).await;
+        self.open
+            .persists_quickly
+            .set(shard::now().since(began) <= QUICK_PERSIST_MAX);
         outcome.or_else(self.failed("persist"))
     }
 
     fn expect_persist(&self, bytes: Range<u64>) {
-        super::ring::begin_write_back(&self.open.fd, bytes);
+        // The whole shard would wait for a device whose queue is full.
+        if self.open.persists_quickly.get() && !self.shard.ring.is_reading() {
+            super::ring::begin_write_back(&self.open.fd, bytes);
+        }
     }
 
     fn bound_memory(&self, bytes_max: u64) {

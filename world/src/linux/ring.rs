@@ -37,8 +37,8 @@ use crate::sync::{OwnedSemaphorePermit, Semaphore};
 const SUBMISSIONS_MAX: u32 = 1024;
 /// Answers that fit into the shared queue; the kernel keeps what does not fit.
 const COMPLETIONS_MAX: u32 = 4096;
-/// Disk operations in flight; further callers wait. Polls do not count: each open socket has at
-/// most two, and an idle one must not keep a disk operation from starting.
+/// Reads of the disk in flight; further callers wait. Polls do not count: each open socket has at
+/// most two. Nor do writes and fdatasyncs: a file has one of each, which must not wait behind a reader.
 const DISK_OPERATIONS_MAX: usize = 1024;
 /// Bytes of one read or write: what the kernel moves at most in one call.
 const TRANSFER_BYTES_MAX: usize = 0x7fff_f000;
@@ -236,7 +236,6 @@ impl Ring {
         buf: Buf,
         range: Range<usize>,
     ) -> (Buf, Result<usize, Errno>) {
-        let permit = self.disk_permit().await;
         let source = &buf[range];
         let Ok(len) = u32::try_from(source.len().min(TRANSFER_BYTES_MAX)) else {
             unreachable!("TRANSFER_BYTES_MAX fits 32 bits")
@@ -247,7 +246,7 @@ impl Ring {
         let held = Held {
             fd: Some(Rc::clone(fd)),
             buf,
-            permit,
+            permit: None,
         };
         match self.start(entry, held) {
             Ok(operation) => {
@@ -260,11 +259,9 @@ impl Ring {
 
     /// Makes all completed writes to the file durable.
     pub(crate) async fn fdatasync(&self, fd: &Rc<OwnedFd>) -> Result<(), Errno> {
-        let permit = self.disk_permit().await;
         let held = Held {
             fd: Some(Rc::clone(fd)),
-            buf: Buf::default(),
-            permit,
+            ..Held::default()
         };
         let entry = opcode::Fsync::new(types::Fd(fd.as_raw_fd()))
             .flags(types::FsyncFlags::DATASYNC)
@@ -297,6 +294,11 @@ impl Ring {
     /// operation was handed over.
     pub(crate) fn is_persisting(&self) -> bool {
         self.persists.get() > 0
+    }
+
+    /// Whether reads of the disk are in flight.
+    pub(crate) fn is_reading(&self) -> bool {
+        self.disk_operations.available_permits() < DISK_OPERATIONS_MAX
     }
 
     async fn disk_permit(&self) -> Option<OwnedSemaphorePermit> {
@@ -566,8 +568,8 @@ impl Drop for Operation<'_> {
     }
 }
 
-/// Sends these bytes of the page cache on their way to the device, and does not wait for it. Not by the ring, which would
-/// wake a thread for it: that takes as long as there is to gain.
+/// Sends these bytes of the page cache on their way to the device. Waits for a place in its queue, and not for its answer.
+/// Not by the ring, which would wake a thread for it: that takes as long as there is to gain.
 pub(super) fn begin_write_back(fd: &OwnedFd, bytes: Range<u64>) {
     let (at, len) = (
         bytes.start.cast_signed(),

@@ -559,6 +559,24 @@ fn half_a_request_harms_nobody() {
 }
 
 #[test]
+fn a_flood_of_reads_is_answered_in_turns_and_puts_off_no_write_or_goodbye() {
+    let house = House::new();
+    let client = plain(&house);
+    let mut bytes: Vec<u8> = (0..100)
+        .flat_map(|cookie| ask(command::READ, 0, cookie, 0, 512))
+        .collect();
+    bytes.extend(write(100, 4096, &[7; 512]));
+    bytes.extend(ask(command::DISC, 0, 101, 0, 0));
+    let read = |cookie| [ok(cookie), vec![0; 512]].concat();
+    let answers = (0..32)
+        .map(read)
+        .chain([ok(100)])
+        .chain((32..100).map(read));
+    assert!(client.talk(&bytes) == answers.flatten().collect::<Vec<u8>>());
+    assert!(client.is_closed());
+}
+
+#[test]
 fn goodbye_waits_for_what_is_in_flight() {
     let house = House::new();
     let client = plain(&house);
