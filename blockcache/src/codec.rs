@@ -57,6 +57,16 @@ pub(crate) trait Put {
     }
 }
 
+/// Fills it from the front.
+impl Put for &mut [u8] {
+    fn put(&mut self, bytes: &[u8]) {
+        let front = self.split_off_mut(..bytes.len());
+        front
+            .expect("the caller has made room")
+            .copy_from_slice(bytes);
+    }
+}
+
 impl Put for Vec<u8> {
     fn put(&mut self, bytes: &[u8]) {
         self.extend_from_slice(bytes);

@@ -439,14 +439,13 @@ pub(crate) struct BatchHead {
 
 /// Completes a header page whose descriptors stand at `BATCH_HEAD_BYTES..used`.
 pub(crate) fn seal_batch(page: &mut [u8], used: usize, head: BatchHead, life: Id) {
-    let mut fixed = Vec::with_capacity(BATCH_HEAD_BYTES);
+    let mut fixed = &mut page[..BATCH_HEAD_BYTES];
     fixed.put_u32(BATCH_MAGIC);
     fixed.put_u32(0);
     fixed.put_u64(head.lsn);
     fixed.put_u64(head.durable_lsn);
     fixed.put_u32(head.data_pages);
     fixed.put_u32(u32::try_from(used).expect("within one page"));
-    page[..BATCH_HEAD_BYTES].copy_from_slice(&fixed);
     page[used..PAGE].fill(0);
     let crc = crc32c(&[&life.0, &page[8..PAGE]]);
     page[4..8].copy_from_slice(&crc.to_le_bytes());

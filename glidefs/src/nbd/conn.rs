@@ -4,7 +4,8 @@
 //! requests that have come in, works on those in flight, and moves bytes in both directions. They
 //! share [`Line`], and since one task polls them all, a change to it needs no waker: it counts a
 //! turn, and the task goes round again until nothing changes. A request that the device answers at
-//! once is read, worked on and answered in three turns of one poll.
+//! once is read, worked on and answered in three turns of one poll. A connection that reads much
+//! gives way to the others after each quantum (`line.rs`).
 //!
 //! ```text
 //! serving --DISC, EOF, error, violation, stop--> ending --all answered and sent--> closed
@@ -19,6 +20,7 @@
 //! the same guest with a new process. It is dropped before it counts: a device appends a write in
 //! one step, or not at all.
 
+mod flight;
 mod line;
 
 use std::cell::{Cell, RefCell};
@@ -311,6 +313,7 @@ impl<W: World, E: Exports> Server<W, E> {
         let mut stop = pin!(stopped(self.stop.clone()));
         let mut given_up = pin!(line.given_up(&self.world));
         let mut look_again = pin!(line.look_again(&self.world));
+        let mut shrink = pin!(line.shrink(&self.world));
         let is_answered = poll_fn(|cx| {
             line.renew_quantum();
             for turn in 0..TURNS_MAX {
@@ -337,7 +340,7 @@ impl<W: World, E: Exports> Server<W, E> {
                     if line.has_put_off() {
                         break;
                     }
-                    return Poll::Pending;
+                    return shrink.as_mut().poll(cx).map(|never| match never {});
                 }
             }
             cx.waker().wake_by_ref();

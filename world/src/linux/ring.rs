@@ -331,7 +331,7 @@ impl Ring {
     /// Hands what was queued to the kernel and collects what it has answered. With nothing
     /// collected it waits for an answer: for ever (`None`), or for so long.
     pub(crate) fn turn(&self, timeout: Option<Duration>) -> io::Result<()> {
-        let (woken, released) = {
+        let (mut woken, released) = {
             let mut inner = self.inner.borrow_mut();
             let timeout = if inner.woken.is_empty() {
                 timeout
@@ -348,7 +348,9 @@ impl Ring {
                 std::mem::take(&mut inner.released),
             )
         };
-        woken.into_iter().for_each(Waker::wake);
+        woken.drain(..).for_each(Waker::wake);
+        // Its memory serves the next turn. A wake only queues its task, so nothing was collected meanwhile.
+        self.inner.borrow_mut().woken = woken;
         drop(released);
         Ok(())
     }

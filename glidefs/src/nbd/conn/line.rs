@@ -9,10 +9,11 @@ use std::pin::{Pin, pin};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use futures_util::stream::{FuturesUnordered, Stream as _};
+use smallvec::SmallVec;
 use world::{Stream, World};
 
 use super::End;
+use super::flight::Flight;
 use crate::nbd::Limits;
 use crate::nbd::inbox::{self, Inbox, Request, Spares};
 use crate::nbd::pool::{Part, Share};
@@ -35,15 +36,22 @@ pub(super) const CROWDED_PAUSE: Duration = Duration::from_millis(5);
 const QUANTUM_BYTES: u64 = 512 << 10;
 const REQUEST_COST_BYTES_MIN: u64 = 16 << 10;
 
+/// So long a connection keeps the memory of a burst for the next one: a thousand idle clients must not hold what each
+/// once needed. That of a few requests it keeps for good.
+pub(super) const BURST_KEPT: Duration = Duration::from_millis(100);
+const REQUESTS_KEPT: usize = 4;
+
 /// The state of a transmission, shared by what one task does in turns.
 pub(super) struct Line<F> {
     pub(super) inbox: RefCell<Inbox>,
-    pub(super) working: RefCell<FuturesUnordered<F>>,
+    pub(super) working: RefCell<Flight<F>>,
     /// Reads that have their room, and wait for the next quantum.
     put_off: RefCell<VecDeque<Request>>,
     /// What is left of this one; none while it lets the others go first.
     quantum_bytes: Cell<Option<u64>>,
     pub(super) replies: RefCell<VecDeque<Reply>>,
+    /// Empty: the memory of the replies that were sent last.
+    sent: RefCell<Vec<Reply>>,
     /// Requests started and not yet answered on the socket, and the payload that they hold, with that of one that
     /// is on its way in.
     pub(super) requests: Cell<usize>,
@@ -69,10 +77,11 @@ impl<F: Future<Output = Worked>> Line<F> {
     pub(super) fn new(rest: Vec<u8>, payload: Share, limits: Limits) -> Self {
         Self {
             inbox: RefCell::new(Inbox::new(rest)),
-            working: RefCell::default(),
+            working: RefCell::new(Flight::new()),
             put_off: RefCell::default(),
             quantum_bytes: Cell::new(None),
             replies: RefCell::default(),
+            sent: RefCell::default(),
             requests: Cell::new(0),
             payload,
             is_crowded: Cell::new(false),
@@ -123,6 +132,7 @@ impl<F: Future<Output = Worked>> Line<F> {
     /// A poll of the task begins. One that spent its quantum stood in line again before those whose requests came during
     /// its turn, so it sits one out.
     pub(super) fn renew_quantum(&self) {
+        self.working.borrow_mut().resume();
         let is_spent = self.quantum_bytes.get() == Some(0) && self.has_put_off();
         self.quantum_bytes.set((!is_spent).then_some(QUANTUM_BYTES));
     }
@@ -144,13 +154,14 @@ impl<F: Future<Output = Worked>> Line<F> {
     /// Starts every request that has come in whole and for which there is room; reads as far as the quantum goes.
     pub(super) fn start(&self, begin: &impl Fn(Request) -> F) {
         let (mut inbox, mut put_off) = (self.inbox.borrow_mut(), self.put_off.borrow_mut());
+        let begin = |request| {
+            self.working
+                .borrow_mut()
+                .begin(begin(request), |it| self.queue(it));
+        };
         while let Some(request) = put_off.pop_front_if(|it| self.takes_quantum(&it.header)) {
-            self.working.borrow_mut().push(begin(request));
+            begin(request);
             self.changed();
-        }
-        if put_off.is_empty() {
-            // A client that falls idle leaves no memory behind.
-            put_off.shrink_to_fit();
         }
         while self.is_serving() {
             match inbox.next(|header| self.takes_room(header)) {
@@ -165,7 +176,7 @@ impl<F: Future<Output = Worked>> Line<F> {
                     {
                         put_off.push_back(request);
                     } else {
-                        self.working.borrow_mut().push(begin(request));
+                        begin(request);
                     }
                     self.changed();
                 }
@@ -194,43 +205,61 @@ impl<F: Future<Output = Worked>> Line<F> {
     /// What other connections hold they give back without telling this one.
     pub(super) async fn look_again(&self, world: &impl World) -> Infallible {
         loop {
-            poll_fn(|_| match self.is_crowded.get() {
-                true => Poll::Ready(()),
-                false => Poll::Pending,
-            })
-            .await;
+            until(|| self.is_crowded.get()).await;
             world.sleep(CROWDED_PAUSE).await;
             self.is_crowded.set(false);
             self.changed();
         }
     }
 
-    /// Works on the requests in flight and queues the replies of those that are done. The queue is
-    /// bounded by the requests in flight.
-    pub(super) fn work(&self, cx: &mut Context<'_>) {
-        let mut working = self.working.borrow_mut();
-        while let Poll::Ready(Some(worked)) = Pin::new(&mut *working).poll_next(cx) {
-            let (bytes, part) = worked.held;
-            self.payload.release(bytes, part);
-            if let Some(reply) = worked.reply {
-                self.payload.hold(body_bytes(&reply), Part::Answer);
-                self.replies.borrow_mut().push_back(reply);
-                self.changed();
-            } else {
-                self.requests.set(self.requests.get() - 1);
-                self.owes.set(true);
-                self.end_by(End::Stopped);
-            }
+    /// Works on the requests in flight.
+    pub(super) fn work(&self, cx: &Context<'_>) {
+        self.working.borrow_mut().work(cx, |it| self.queue(it));
+    }
+
+    /// Queues the reply of a request that is done. The queue is bounded by the requests in flight.
+    fn queue(&self, worked: Worked) {
+        let (bytes, part) = worked.held;
+        self.payload.release(bytes, part);
+        if let Some(reply) = worked.reply {
+            self.payload.hold(body_bytes(&reply), Part::Answer);
+            self.replies.borrow_mut().push_back(reply);
+            self.changed();
+        } else {
+            self.requests.set(self.requests.get() - 1);
+            self.owes.set(true);
+            self.end_by(End::Stopped);
         }
+    }
+
+    /// Gives the memory of a burst back, at the first moment without a request that is [`BURST_KEPT`] behind it.
+    pub(super) async fn shrink(&self, world: &impl World) -> Infallible {
+        loop {
+            until(|| self.capacity() > REQUESTS_KEPT).await;
+            world.sleep(BURST_KEPT).await;
+            until(|| self.requests.get() == 0).await;
+            self.working.borrow_mut().shrink();
+            drop((self.put_off.take(), self.replies.take(), self.sent.take()));
+        }
+    }
+
+    /// For how many requests it has memory.
+    pub(super) fn capacity(&self) -> usize {
+        let waiting = self
+            .put_off
+            .borrow()
+            .capacity()
+            .max(self.replies.borrow().capacity());
+        waiting.max(self.working.borrow().capacity())
     }
 
     /// Writes the replies, all that are ready at once. When nobody listens any more they are
     /// dropped, so that what is still in flight can end.
     pub(super) async fn send(&self, stream: &impl Stream) {
         let mut is_heard = true;
-        while let Some(batch) = self.gather().await {
+        while let Some(mut batch) = self.gather().await {
             if is_heard {
-                let mut parts = Vec::with_capacity(2 * batch.len());
+                let mut parts = SmallVec::<[_; 2 * REQUESTS_KEPT]>::with_capacity(2 * batch.len());
                 for reply in &batch {
                     parts.push(IoSlice::new(reply.head()));
                     if !reply.body.is_empty() {
@@ -242,23 +271,24 @@ impl<F: Future<Output = Worked>> Line<F> {
                     self.end_by(End::Broken(error));
                 }
             }
-            for reply in batch {
+            for reply in batch.drain(..) {
                 self.payload.release(body_bytes(&reply), Part::Answer);
                 self.requests.set(self.requests.get() - 1);
             }
+            self.sent.replace(batch);
             self.changed();
         }
     }
 
-    /// Waits for replies and takes them, with the memory of their queue: a client that falls idle
-    /// leaves none behind. None: there will be no more.
-    pub(super) async fn gather(&self) -> Option<VecDeque<Reply>> {
+    /// Waits for replies and takes them. None: there will be no more.
+    pub(super) async fn gather(&self) -> Option<Vec<Reply>> {
         poll_fn(|_| {
             let mut replies = self.replies.borrow_mut();
             let count = gathered(&replies);
             if count > 0 {
-                let later = replies.split_off(count);
-                Poll::Ready(Some(std::mem::replace(&mut *replies, later)))
+                let mut batch = self.sent.take();
+                batch.extend(replies.drain(..count));
+                Poll::Ready(Some(batch))
             } else if self.is_worked_off() {
                 Poll::Ready(None)
             } else {
@@ -277,35 +307,16 @@ impl<F: Future<Output = Worked>> Line<F> {
     /// requests of one that has gone.
     pub(super) async fn given_up(&self, world: &impl World) {
         let lingered = async {
-            self.until_only_unsent().await;
+            // Only the client can hold up the end from here on.
+            until(|| self.is_worked_off()).await;
             world.sleep(self.limits.linger_timeout).await;
         };
         let orphaned = async {
-            self.until_client_gone().await;
+            // Only a server that stops has a client that waits.
+            until(|| !self.is_serving() && !self.is_stopped()).await;
             world.sleep(self.limits.orphan_timeout).await;
         };
         race(lingered, orphaned).await;
-    }
-
-    /// Returns once only the client can hold up the end of the connection.
-    async fn until_only_unsent(&self) {
-        poll_fn(|_| {
-            if self.is_worked_off() {
-                Poll::Ready(())
-            } else {
-                Poll::Pending
-            }
-        })
-        .await;
-    }
-
-    /// Returns once the connection ends by its client: only a server that stops has one that waits.
-    async fn until_client_gone(&self) {
-        poll_fn(|_| match *self.end.borrow() {
-            None | Some(End::Stopped) => Poll::Pending,
-            Some(_) => Poll::Ready(()),
-        })
-        .await;
     }
 
     /// Reads into the inbox until the client closes or breaks the connection.
@@ -352,6 +363,17 @@ impl<F: Future<Output = Worked>> Line<F> {
         })
         .await
     }
+}
+
+/// Waits for something of the line. It needs no waker: the task goes round again after each change.
+fn until(holds: impl Fn() -> bool) -> impl Future<Output = ()> {
+    poll_fn(move |_| {
+        if holds() {
+            Poll::Ready(())
+        } else {
+            Poll::Pending
+        }
+    })
 }
 
 /// The memory of a request while it is worked on, and what it is for.

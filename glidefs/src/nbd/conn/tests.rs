@@ -1,12 +1,11 @@
 //! A client's view of the whole server: bytes in, bytes out.
 
-use std::collections::VecDeque;
 use std::task::{Context, Waker};
 use std::time::Duration;
 
 use proptest::prelude::*;
 
-use super::line::{CROWDED_PAUSE, GATHERED_REPLIES_MAX};
+use super::line::{BURST_KEPT, CROWDED_PAUSE, GATHERED_REPLIES_MAX};
 use super::*;
 use crate::device::{Access, IoError, RunKind};
 use crate::nbd::ORPHAN_TIMEOUT;
@@ -294,7 +293,7 @@ fn reply_to(house: &House, command: u16, length: u32) -> Reply {
 }
 
 /// The replies that go out next.
-fn gather(line: &Line<std::future::Ready<Worked>>) -> VecDeque<Reply> {
+fn gather(line: &Line<std::future::Ready<Worked>>) -> Vec<Reply> {
     let mut cx = Context::from_waker(Waker::noop());
     match pin!(line.gather()).poll(&mut cx) {
         Poll::Ready(Some(batch)) => batch,
@@ -313,7 +312,18 @@ fn a_burst_of_answers_leaves_in_bounded_writes_and_leaves_no_memory_behind() {
         .extend(vec![short; GATHERED_REPLIES_MAX + 9]);
     assert_eq!(gather(&line).len(), GATHERED_REPLIES_MAX);
     assert_eq!(gather(&line).len(), 9);
-    assert_eq!(line.replies.borrow().capacity(), 0);
+    let world = TestWorld::new();
+    let mut shrink = pin!(line.shrink(&world));
+    for is_kept in [true, false] {
+        assert!(
+            shrink
+                .as_mut()
+                .poll(&mut Context::from_waker(Waker::noop()))
+                .is_pending()
+        );
+        assert_eq!(line.capacity() > 0, is_kept);
+        world.advance(BURST_KEPT);
+    }
     let long = reply_to(&house, command::READ, 3 * MIB);
     line.replies.borrow_mut().extend(vec![long; 5]);
     let batches = [(); 3].map(|()| gather(&line).len());
