@@ -25,8 +25,9 @@ use crate::volume::{FrameRef, Source, Volume, VolumeError, in_place, together};
 
 /// Look-ups of one read: each one but the last met a map that changed under it.
 const LOOKS_MAX: u32 = 8;
-/// Requests whose frames are on their way to the SSD, of one export; what comes beyond that is not kept.
-const FILLS_MAX: usize = 16;
+/// Pages that are on their way to the SSD, of one export; what comes beyond that is not kept, and so is missing from the
+/// next boot object.
+const FILL_PAGES_MAX: u32 = 8192;
 /// Frames of one request that are checked and decoded at a time.
 const OPENED_MAX: usize = 4;
 /// How often and how long what one request has brought waits for room in the fill cache.
@@ -143,7 +144,7 @@ impl<W: World> Frames<W> {
             joined: RefCell::default(),
             place: turns.newcomer(),
             turns,
-            fills: Semaphore::new(FILLS_MAX),
+            fills: Semaphore::new(FILL_PAGES_MAX as usize),
         })
     }
 
@@ -333,7 +334,9 @@ impl<W: World> Frames<W> {
                     let _turn = frames.turns.turn(frames.place).await;
                     Box::pin(frames.fetch(&volume, &span)).await;
                 }
-                if let Ok(_slot) = frames.fills.try_acquire() {
+                let pages: u64 = span.iter().map(|(frame, _)| frame.pages.pages()).sum();
+                let pages = u32::try_from(pages).unwrap_or(u32::MAX).min(FILL_PAGES_MAX);
+                if let Ok(_room) = frames.fills.try_acquire_many(pages) {
                     frames.keep_all(&span).await;
                 }
                 frames.forget(&span);

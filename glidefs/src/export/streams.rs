@@ -15,8 +15,8 @@ use blockcache::{PAGE_BYTES, PageRange};
 
 /// Readers that are followed at a time.
 const STREAMS_MAX: usize = 8;
-/// What is fetched ahead of a reader at most. A store that answers after 50 ms gives 330 MB/s so.
-const WINDOW_PAGES_MAX: u64 = (16 << 20) / PAGE_BYTES;
+/// What is fetched ahead of a reader at most. A store that answers after 50 ms gives 500 MB/s so.
+const WINDOW_PAGES_MAX: u64 = (24 << 20) / PAGE_BYTES;
 /// What is fetched at a time: at most so much, for the first of it is wanted soon; and at least a frame, which is the least that
 /// comes: who reads a few pages in two steps would cost ten times that.
 pub(crate) const PIECE_PAGES_MAX: u64 = (2 << 20) / PAGE_BYTES;
@@ -128,7 +128,7 @@ impl Stream {
     }
 
     fn piece(&self, window_max: u64, end: u64) -> Option<PageRange> {
-        let window = self.window().min(window_max);
+        let window = self.window().min(window_max).min(WINDOW_PAGES_MAX);
         let from = self.ahead.max(self.next);
         let to = (self.next + window).min(end);
         let lacking = to.checked_sub(from).filter(|pages| *pages > 0)?;
@@ -148,7 +148,7 @@ mod tests {
     /// What is fetched for a read, all at once.
     fn read(streams: &mut Streams, start: u64, pages: u64, end: u64) -> Vec<PageRange> {
         streams.follow(PageRange::new(start, start + pages));
-        let pieces = std::iter::from_fn(|| streams.next(WINDOW_PAGES_MAX, end));
+        let pieces = std::iter::from_fn(|| streams.next(u64::MAX, end));
         pieces.collect()
     }
 
@@ -227,7 +227,7 @@ mod tests {
     fn requests_that_overtake_each_other_are_one_reader() {
         let mut streams = Streams::default();
         let mut fetched = 0;
-        for eight in 0..20 {
+        for eight in 0..30 {
             for place in [1, 0, 3, 2, 7, 5, 6, 4] {
                 fetched += count(&read(&mut streams, (eight * 8 + place) * 32, 32, END));
             }

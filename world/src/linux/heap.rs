@@ -3,7 +3,7 @@
     target_env = "gnu",
     expect(
         unsafe_code,
-        reason = "one setting of the C library, which no crate offers as a safe call"
+        reason = "settings of the C library, which no crate offers as a safe call"
     )
 )]
 
@@ -11,6 +11,10 @@
 /// made for each read and each part of a segment; below a segment.
 #[cfg(target_env = "gnu")]
 const MAPPED_BYTES_MIN: i32 = 256 * 1024;
+/// So much may be free at the end of a heap. With the 128 KiB that glibc keeps once the bound above is set, the heap
+/// shrinks and grows again for each frame: a sixth of the processor time of a cold read.
+#[cfg(target_env = "gnu")]
+const FREE_BYTES_MAX: i32 = 4 << 20;
 
 /// Gives every buffer of 256 KiB or more a mapping of its own from now on. To be called before there are
 /// threads.
@@ -20,8 +24,12 @@ const MAPPED_BYTES_MIN: i32 = 256 * 1024;
 /// (`docs/decisions/0014-large-buffers.md`). Other C libraries do no such thing.
 pub fn return_large_buffers() {
     #[cfg(target_env = "gnu")]
-    // SAFETY: sets a number inside the C library, which takes its own lock; no memory is touched.
-    let done = unsafe { libc::mallopt(libc::M_MMAP_THRESHOLD, MAPPED_BYTES_MIN) };
-    #[cfg(target_env = "gnu")]
-    debug_assert_eq!(done, 1, "the C library takes bounds up to 32 MiB");
+    for (setting, bytes) in [
+        (libc::M_MMAP_THRESHOLD, MAPPED_BYTES_MIN),
+        (libc::M_TRIM_THRESHOLD, FREE_BYTES_MAX),
+    ] {
+        // SAFETY: sets a number inside the C library, which takes its own lock; no memory is touched.
+        let done = unsafe { libc::mallopt(setting, bytes) };
+        debug_assert_eq!(done, 1, "the C library takes bounds up to 32 MiB");
+    }
 }

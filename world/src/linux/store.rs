@@ -12,6 +12,7 @@
 //! GCS and Azure run through the same code as S3 and are not tested.
 
 mod cloud;
+mod downloads;
 mod failure;
 mod files;
 mod keys;

@@ -21,6 +21,7 @@ use object_store::{
 };
 use url::Url;
 
+use super::downloads::Downloads;
 use super::failure::{Access, Failure, http_status};
 use super::keys::RenewedKeys;
 use super::retry_after::Connector;
@@ -39,6 +40,7 @@ pub(super) struct Cloud {
     bare_etags: AtomicBool,
     /// An answer named the version of an object beside its ETag.
     keeps_versions: AtomicBool,
+    downloads: Arc<Downloads>,
 }
 
 /// What names the version of an object.
@@ -84,6 +86,7 @@ impl Cloud {
             },
             bare_etags: AtomicBool::new(false),
             keeps_versions: AtomicBool::new(false),
+            downloads: Downloads::new(),
         })
     }
 
@@ -118,7 +121,7 @@ impl Cloud {
         };
         let result = self.store.get_opts(path, options).await?;
         let (meta, range) = (result.meta.clone(), result.range.clone());
-        let bytes = result.bytes().await?;
+        let bytes = self.downloads.body(result).await?;
         Ok(Answer { meta, range, bytes })
     }
 
