@@ -29,6 +29,7 @@ mod close;
 mod cut;
 mod fills;
 mod fork;
+mod indexing;
 mod open;
 mod pages;
 mod reader;
@@ -41,7 +42,7 @@ mod volume;
 pub use cut::{Cut, CutContent, CutExtent};
 pub use fork::{ForkBase, NewFork, PendingFork};
 pub use open::CACHE_BYTES_MAX;
-pub(crate) use reader::{Reader, is_fill, recovered};
+pub(crate) use reader::{READS_MAX, Reader, is_fill, recovered};
 pub use together::{CutPart, NewIntent};
 
 /// The largest single write; a client's request is at most this long.
@@ -62,6 +63,8 @@ pub struct CacheConfig {
     pub volume_dirty_bytes_max: u64,
     /// About so much of the log stays in memory at most.
     pub memory_bytes_max: u64,
+    /// So long a start indexes published pages before it serves: until then each would cost a request to the store.
+    pub index_wait: Duration,
     /// The size of a chunk in a log that does not exist yet; none: chosen by the size.
     pub chunk_bytes: Option<u32>,
     /// A rule broken on purpose, for the simulation to find.
@@ -100,6 +103,7 @@ impl CacheConfig {
             dirty_bytes_max: size_bytes_max / 2,
             volume_dirty_bytes_max: size_bytes_max / 4,
             memory_bytes_max: u64::MAX,
+            index_wait: Duration::from_millis(100),
             chunk_bytes: None,
             #[cfg(feature = "planted")]
             planted: None,
@@ -232,6 +236,8 @@ pub struct CacheStats {
     pub throttled: u64,
     /// The last process left its index at its end, and the start did not have to read the log.
     pub is_remembered: bool,
+    /// The start has yet to index some of what the store holds too.
+    pub is_indexing: bool,
     /// Writes that wait now.
     pub writers_waiting: u32,
     /// The file could not grow to its size: the disk is full.
@@ -305,6 +311,9 @@ struct Shared<W: World> {
     open_fills: RefCell<Option<Open>>,
     sealing_fills: RefCell<VecDeque<Open>>,
     is_remembered: std::cell::Cell<bool>,
+    /// Nothing is left of the backlog of the start.
+    is_indexed: std::cell::Cell<bool>,
+    indexed: Notify,
     /// Chunks of the last run that hold nothing: prepared first.
     unused: RefCell<Vec<u32>>,
     /// Volumes that were opened or given up since the start, where that had forgotten something: what is known of them now is all.
@@ -395,6 +404,7 @@ impl<W: World> Cache<W> {
             evictions: counters.evictions,
             throttled: counters.throttled,
             is_remembered: self.shared.is_remembered.get(),
+            is_indexing: !self.shared.is_indexed.get(),
             writers_waiting: self.shared.writers_waiting.get(),
             disk_full: self.shared.disk_full.get(),
             stopped: self

@@ -7,6 +7,7 @@
 //! instead: with tables alone, pages scattered over a large volume cost 2 KiB each.
 
 mod image;
+mod older;
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -241,21 +242,29 @@ pub(crate) struct VolumeIndex {
     totals: Totals,
     partials: BTreeMap<u64, Vec<Overlay>>,
     zeros: ExtentMap<ZeroedAt>,
+    /// While older records are still to come ([`older`]): what was zeroed since them, published or not.
+    hidden: Option<ExtentMap<ZeroedAt>>,
 }
 
 impl VolumeIndex {
     /// Whole pages were written; they lie one after the other from `at`.
     pub(crate) fn write(&mut self, pages: PageRange, at: Position) {
         for (key, part) in by_region(pages) {
-            let region = self.regions.entry(key).or_insert_with(|| {
-                self.totals.add(&Region::EMPTY);
-                Region::EMPTY
-            });
-            self.totals.remove(region);
-            region.fill(slots_of(part), at.0 + (part.start.0 - pages.start.0));
-            self.totals.add(region);
+            let first = at.0 + (part.start.0 - pages.start.0);
+            self.add_to(key, |region| region.fill(slots_of(part), first));
         }
         self.clear_partials(pages);
+    }
+
+    /// Adds pages to a region, which is made if there is none.
+    fn add_to(&mut self, key: u64, add: impl FnOnce(&mut Region)) {
+        let region = self.regions.entry(key).or_insert_with(|| {
+            self.totals.add(&Region::EMPTY);
+            Region::EMPTY
+        });
+        self.totals.remove(region);
+        add(region);
+        self.totals.add(region);
     }
 
     /// Some sectors of a page were written. Older overlays that are wholly covered go, so a page
@@ -270,6 +279,9 @@ impl VolumeIndex {
     pub(crate) fn zero(&mut self, pages: PageRange, seq: Seq) {
         self.clear(pages);
         self.zeros.insert(pages, ZeroedAt(seq));
+        if let Some(hidden) = &mut self.hidden {
+            hidden.insert(pages, ZeroedAt(seq));
+        }
     }
 
     /// Pages of which the log has the bytes, whole ones.

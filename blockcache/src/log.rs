@@ -119,6 +119,9 @@ impl Chunk {
     pub(crate) fn set_crcs(&mut self, first_page: u32, crcs: &[u32]) {
         let first = usize::try_from(first_page).expect("a page number fits");
         if self.crcs.len() < first + crcs.len() {
+            // Never more than a chunk has pages: by itself the list may grow to nearly twice that.
+            self.crcs
+                .reserve_exact((first + crcs.len()).next_power_of_two() - self.crcs.len());
             self.crcs.resize(first + crcs.len(), 0);
         }
         self.crcs[first..first + crcs.len()].copy_from_slice(crcs);

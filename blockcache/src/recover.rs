@@ -7,21 +7,25 @@
 //! 3. Chunks are replayed in order. A chunk without a footer is scanned batch by batch; the first
 //!    hole in the batch numbers is the torn tail, and nothing behind it counts (rules 3, 4), unless
 //!    something proves that it had been durable: then it is damage too.
+//! 4. Chunks before the first unpublished record, and fills, are left to the [`Backlog`]: nothing waits for them.
 
+use futures_util::{StreamExt, stream};
 use world::{Instant, World};
 
-use crate::cache::{Reader, is_fill};
+use crate::cache::{READS_MAX, Reader, is_fill};
 use crate::chunk::{ChunkHeader, FooterBuilder};
-use crate::index::Overlay;
-use crate::log::{ChunkNo, Dirty, FillAt, Log, Volume, Written};
+use crate::index::{Overlay, Position};
+use crate::log::{ChunkNo, Dirty, Log, Volume, Written};
 use crate::record::{Record, Stamp};
 use crate::{CacheError, Id, PageRange};
 
 mod accept;
+mod backlog;
 mod moments;
 mod moved;
 
 use accept::Accepting;
+pub(crate) use backlog::Backlog;
 use moments::Moments;
 
 /// One chunk as its header tells.
@@ -116,6 +120,7 @@ pub(crate) struct Outcome {
     pub(crate) damaged: bool,
     /// And it may have been all that was known of a volume.
     pub(crate) forgot: bool,
+    pub(crate) backlog: Backlog,
 }
 
 /// Replays the chunks of a plan into an empty log: first what is known of the volumes, whose newest
@@ -128,8 +133,11 @@ pub(crate) async fn replay<W: World>(
     now: Instant,
 ) -> Result<Outcome, CacheError> {
     let mut accepting = Accepting::new(plan, known);
-    for (no, header) in &plan.writes {
-        accepting.offer(log, reader, *no, *header).await?;
+    let footers = stream::iter(&plan.writes)
+        .map(|chunk| async move { (*chunk, reader.footer(chunk.0, chunk.1.life).await) });
+    let mut footers = footers.buffered(READS_MAX);
+    while let Some((chunk, footer)) = footers.next().await {
+        accepting.offer(log, reader, chunk, footer?).await?;
     }
     let last = accepting.last_ordinal();
     let missing = plan.missing(last).max(accepting.headless);
@@ -147,6 +155,10 @@ pub(crate) async fn replay<W: World>(
         accepting.adopt_nameless(log);
     }
     let durable_lsn = accepting.tail.durable;
+    // Who is harmed by a loss is told from all his records.
+    if !lost.tail && lost.chunk.is_none() {
+        accepting.put_off_published(log);
+    }
     let mut moments = Moments::new(now);
     let mut outcome = accepting.install(log, reader, &mut moments).await?;
     outcome.next_ordinal = plan.live_from.max(last.max(missing.unwrap_or(0)) + 1);
@@ -167,33 +179,9 @@ struct Place {
 
 impl Place {
     fn replay(self, log: &mut Log, moments: &mut Moments, page: u32, record: &Record) {
-        let at = log.position(self.no, page);
-        let (stamp, what) = match record {
-            Record::State(_) | Record::Moved(_) => return,
-            Record::Fill { key, crcs } => {
-                let pages = u32::try_from(crcs.len()).expect("bounded by the parser");
-                log.fills.insert(*key, FillAt { at, pages });
-                return;
-            }
-            Record::Write { stamp, start, crcs } => {
-                let pages = PageRange::new(start.0, start.0 + crcs.len() as u64);
-                (stamp, Written::Pages { pages, at })
-            }
-            Record::Partial {
-                stamp,
-                page: of,
-                mask,
-                ..
-            } => (
-                stamp,
-                Written::Sectors {
-                    page: *of,
-                    overlay: Overlay { at, mask: *mask },
-                },
-            ),
-            Record::Zero { stamp, pages } => (stamp, Written::Zeros { pages: *pages }),
-        };
-        self.replay_write(log, moments, *stamp, what);
+        if let Some((stamp, what)) = written(record, log.position(self.no, page)) {
+            self.replay_write(log, moments, stamp, what);
+        }
     }
 
     /// Without a state record the volume was dropped from the log's knowledge.
@@ -245,6 +233,25 @@ impl Place {
         log.dirty_bytes += log_bytes;
         log.chunk_mut(chunk).dirty += 1;
     }
+}
+
+/// What a client's record wrote, whose data lies at `at`. None of any other record.
+fn written(record: &Record, at: Position) -> Option<(Stamp, Written)> {
+    let what = match *record {
+        Record::State(_) | Record::Moved(_) | Record::Fill { .. } => return None,
+        Record::Write {
+            start, ref crcs, ..
+        } => {
+            let pages = PageRange::new(start.0, start.0 + crcs.len() as u64);
+            Written::Pages { pages, at }
+        }
+        Record::Partial { page, mask, .. } => Written::Sectors {
+            page,
+            overlay: Overlay { at, mask },
+        },
+        Record::Zero { pages, .. } => Written::Zeros { pages },
+    };
+    Some((record.stamp()?, what))
 }
 
 /// What is not there any more although it was durable once.

@@ -306,6 +306,9 @@ pub struct CacheDocument {
     pub index_bytes: u64,
     /// The disk is full, so the cache stays smaller than it may be.
     pub disk_full: bool,
+    /// A start after a crash has yet to index published pages; reads of them go to the store meanwhile.
+    #[serde(default)]
+    pub indexing: bool,
 }
 
 /// One export with all that is counted of it.

@@ -65,6 +65,7 @@ use world::World;
 use crate::control::IoDocument;
 use crate::device::{Fua, IoError, PREFETCH_HELD_BYTES};
 use crate::memory::Payload;
+use crate::race::{First, race};
 use crate::sync::backoff::Backoff;
 use crate::volume::{Limits, RootView, Volume};
 use ahead::Ahead;
@@ -450,6 +451,8 @@ impl<W: World> Export<W> {
         }
         // Filled wholly, by the cache and the store, or dropped.
         let mut out = Payload::take(index(pages.bytes()));
+        // Before the look-up: the index may be complete by the time that the disk has answered.
+        let indexing = self.local.as_ref().filter(|local| !local.is_indexed());
         let missing = match &self.local {
             Some(local) => {
                 let read = local.read(pages, out.bytes_mut()).await;
@@ -465,7 +468,12 @@ impl<W: World> Export<W> {
         self.ahead.follow(pages, end, miss_pages > 0);
         if miss_pages > 0 {
             // Boxed, or each request would carry the memory for it.
-            Box::pin(self.read_store(&missing, pages, out.bytes_mut())).await?;
+            match indexing {
+                None => Box::pin(self.read_store(&missing, pages, out.bytes_mut())).await?,
+                Some(local) => {
+                    Box::pin(self.read_early(local, &missing, pages, out.bytes_mut())).await?;
+                }
+            }
         }
         self.count(|io| {
             io.reads += 1;
@@ -555,6 +563,29 @@ impl<W: World> Export<W> {
         match &self.local {
             Some(local) => local.known(pages),
             None => vec![(pages, Known::Absent)],
+        }
+    }
+
+    /// Reads what a cache misses that is still being indexed: from the store, unless the index is there first. A guest whose
+    /// pages the log holds must not wait for the end of an outage (rule 14).
+    async fn read_early(
+        &self,
+        local: &CacheVolume<W>,
+        missing: &[Missing],
+        whole: PageRange,
+        out: &mut [u8],
+    ) -> Result<(), IoError> {
+        let fetch = Box::pin(self.read_store(missing, whole, out));
+        match race(fetch, local.indexed()).await {
+            // What the store has lost the log may have.
+            First::Left(Err(IoError::Io)) | First::Right(()) => local.indexed().await,
+            First::Left(outcome) => return outcome,
+        }
+        self.may_read()?;
+        let missing = local.read(whole, out).await;
+        match &missing.map_err(|error| self.cache_failed(&error))?[..] {
+            [] => Ok(()),
+            missing => Box::pin(self.read_store(missing, whole, out)).await,
         }
     }
 

@@ -10,6 +10,7 @@
 
 mod cold;
 mod groups;
+mod indexing;
 mod keys;
 mod prepare;
 mod renew;

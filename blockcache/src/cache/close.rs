@@ -33,7 +33,8 @@ impl<W: World> Cache<W> {
     pub async fn close(&self) -> Result<(), CacheError> {
         self.flush().await?;
         for _ in 0..LOOKS_MAX {
-            if !self.shared.log.borrow().may_have_image() {
+            // What an image lacks the next start would never look for.
+            if !self.shared.is_indexed.get() || !self.shared.log.borrow().may_have_image() {
                 return Ok(());
             }
             let image = self.shared.log.borrow_mut().image();

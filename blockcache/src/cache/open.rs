@@ -20,7 +20,7 @@ use crate::image::Remembered;
 use crate::index::LOG_PAGES_MAX;
 use crate::log::{Chunk, Log, Run, Sealing, Spare, Volume};
 use crate::record::{PAGE, PAGE_U32};
-use crate::recover::{Known, Outcome, Plan, plan, replay};
+use crate::recover::{Backlog, Known, Outcome, Plan, plan, replay};
 use crate::watermark::Watermark;
 use crate::{CacheError, Id};
 
@@ -76,19 +76,17 @@ impl<W: World> Cache<W> {
         let plan = plan(scans, superblock.oldest_live);
         let remembered = remember(&world, &config, &reader, (&superblock, &plan));
         let remembered = Box::pin(remembered).await;
-        if remembered.is_none() {
-            reader.bring_footers(&plan).await;
-        }
         let shared = Shared::new(world, file.clone(), config, superblock);
         let cache = Self {
             shared: Rc::new(shared),
         };
-        Box::pin(cache.recover(&reader, (plan, remembered), count)).await?;
+        let backlog = Box::pin(cache.recover(&reader, (plan, remembered), count)).await?;
         if !fresh {
             cache.report();
         }
         // Not before: a start compares what memory holds with what the device has (rule 8).
         file.bound_memory(cache.shared.config.memory_bytes_max.max(MEMORY_BYTES_MIN));
+        Box::pin(cache.shared.begin_indexing(backlog)).await;
         cache.start_log();
         cache.first_chunks().await?;
         cache.start_reclaimer();
@@ -125,10 +123,10 @@ impl<W: World> Cache<W> {
         reader: &Reader<'_, W>,
         (plan, remembered): (Plan, Option<Remembered>),
         count: u64,
-    ) -> Result<(), CacheError> {
+    ) -> Result<Backlog, CacheError> {
         let shared = &self.shared;
         let count = usize::try_from(count).expect("bounded");
-        let (mut log, outcome) = match remembered {
+        let (mut log, mut outcome) = match remembered {
             Some(Remembered {
                 mut log, outcome, ..
             }) => {
@@ -153,13 +151,14 @@ impl<W: World> Cache<W> {
         *shared.log.borrow_mut() = log;
         shared.committed.advance(outcome.accepted_lsn);
         shared.durable.advance(outcome.accepted_lsn);
+        let backlog = std::mem::take(&mut outcome.backlog);
         let settled = Box::pin(self.settle(reader, outcome)).await;
         if let Err(CacheError::Disk(error)) = &settled {
             // The kernel tells of a failed write-back once. The next start must not take what is in memory for what the
             // device has (rule 8).
             shared.stop(error.clone()).await;
         }
-        settled
+        settled.map(|()| backlog)
     }
 
     /// Makes what was found durable, and seals chunks without a footer.
@@ -383,6 +382,8 @@ impl<W: World> Shared<W> {
             open_fills: RefCell::new(None),
             sealing_fills: RefCell::new(VecDeque::new()),
             is_remembered: Cell::new(false),
+            is_indexed: Cell::new(false),
+            indexed: Notify::new(),
             unused: RefCell::new(Vec::new()),
             settled: RefCell::default(),
             remembers: Cell::default(),

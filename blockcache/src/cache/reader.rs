@@ -3,7 +3,6 @@
 use std::cell::Cell;
 use std::time::Duration;
 
-use futures_util::{StreamExt, stream};
 use world::{Buf, DiskErrorKind, File, Instant, World};
 
 use crate::chunk::{
@@ -13,11 +12,11 @@ use crate::codec::page_crc;
 use crate::image::Place;
 use crate::log::{Chunk, ChunkState};
 use crate::record::{PAGE, Record, is_decayed, open_batch, records};
-use crate::recover::{ChunkScan, Plan};
+use crate::recover::ChunkScan;
 use crate::{CacheError, Id};
 
-/// Bytes of a footer that are read at first.
-const FOOTER_READ_BYTES: usize = 64 * 1024;
+/// Bytes of a footer that are read at first: all of it where writes were long.
+const FOOTER_READ_BYTES: usize = 16 * 1024;
 /// How long a start, or a move of records, tries to read what the disk does not give, and how often.
 const PATIENCE: Duration = Duration::from_secs(5);
 const READ_PAUSE: Duration = Duration::from_millis(250);
@@ -25,7 +24,7 @@ const READ_PAUSE: Duration = Duration::from_millis(250);
 const READS_LATE: u32 = 4;
 const READ_PAUSE_LATE: Duration = Duration::from_millis(5);
 /// Reads at a time: a start waits for thousands, and a device answers many as soon as one.
-pub(super) const READS_MAX: usize = 32;
+pub(crate) const READS_MAX: usize = 32;
 
 /// Reads chunks at start, and pages that are moved.
 pub(crate) struct Reader<'a, W: World> {
@@ -147,21 +146,6 @@ impl<W: World> Reader<'_, W> {
             no,
             header: ChunkHeader::decode(&page),
         })
-    }
-
-    /// Has the footers of all chunks that count in memory, so that the replay, which reads them one by one and twice, does
-    /// not wait for the device each time. What cannot be read is the replay's to judge.
-    pub(super) async fn bring_footers(&self, plan: &Plan) {
-        if self.from_device {
-            return;
-        }
-        let chunks = plan.writes.iter().chain(&plan.fills);
-        let reads = stream::iter(chunks).map(|(no, _)| async move {
-            let len = self.first_of_footer();
-            let end = self.start(*no) + self.chunk_bytes;
-            drop(self.read(end - len as u64, len).await);
-        });
-        reads.buffer_unordered(READS_MAX).collect::<()>().await;
     }
 
     fn first_of_footer(&self) -> usize {

@@ -8,7 +8,6 @@
 //! published: what is full then is full of unpublished records, and moving them again would wear the
 //! disk out for nothing.
 
-use std::cell::Cell;
 use std::rc::Rc;
 
 use world::{Buf, File, World};
@@ -42,13 +41,7 @@ impl<W: World> Shared<W> {
         );
         self.log.borrow_mut().relocated += 1;
         // A disk that is away for a moment must not cost what it holds: what is moved as lost stays lost.
-        let reader = Reader {
-            world: &self.world,
-            file: &self.file,
-            chunk_bytes: self.log.borrow().chunk_bytes(),
-            from_device: false,
-            patient_until: Cell::default(),
-        };
+        let reader = self.reader();
         for (id, record) in records {
             let data = self.raw_pages(source, &record, &reader).await;
             let mut log = self.log.borrow_mut();

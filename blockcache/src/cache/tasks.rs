@@ -496,7 +496,11 @@ impl<W: World> Shared<W> {
             (log.chunk(victim).kind, log.chunk(victim).life)
         };
         let batches = self.read_footer(victim, life).await;
-        self.carry_states(victim).await?;
+        // Fills know nothing of volumes. And the backlog of a start may have freed one of theirs meanwhile: to carry
+        // states may prepare that very chunk for writes, which would be freed below with them.
+        if kind == ChunkKind::Writes {
+            self.carry_states(victim).await?;
+        }
         {
             let mut log = self.log.borrow_mut();
             match batches {

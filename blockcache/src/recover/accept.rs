@@ -1,16 +1,16 @@
 //! Which chunks and batches count, one chunk after the other; then their records, in order.
 
-use std::collections::BTreeMap;
-
 use world::World;
 
+use super::backlog::Writers;
 use super::moved::Moved;
 use super::{Known, Moments, Outcome, Place, Plan};
 use crate::cache::{Reader, recovered};
 use crate::chunk::{Batch, ChunkHeader, FooterBuilder};
+use crate::index::VolumeIndex;
 use crate::log::{ChunkNo, Log, Volume};
 use crate::record::{Record, VolumeState};
-use crate::{CacheError, Epoch, Id, Seq};
+use crate::{CacheError, Id, Seq};
 
 /// A chunk that counts.
 struct Accepted {
@@ -27,8 +27,7 @@ pub(super) struct Accepting<'a> {
     outcome: Outcome,
     pub(super) tail: Tail,
     moved: Moved,
-    /// Whose writes were met, and in what epoch.
-    writers: BTreeMap<Id, Epoch>,
+    writers: Writers,
     /// The ordinal of the last chunk that was offered.
     before: u64,
     /// The last chunk whose first batches are lost.
@@ -62,7 +61,7 @@ impl<'a> Accepting<'a> {
             outcome: Outcome::default(),
             tail,
             moved: Moved::default(),
-            writers: BTreeMap::new(),
+            writers: Writers::default(),
             before: plan.live_from.saturating_sub(1),
             headless: None,
         }
@@ -72,13 +71,13 @@ impl<'a> Accepting<'a> {
         self.accepted.last().map_or(0, |chunk| chunk.header.ordinal)
     }
 
-    /// The next write chunk of the plan.
+    /// The next write chunk of the plan, and what its footer says.
     pub(super) async fn offer<W: World>(
         &mut self,
         log: &mut Log,
         reader: &Reader<'_, W>,
-        no: ChunkNo,
-        header: ChunkHeader,
+        (no, header): (ChunkNo, ChunkHeader),
+        footer: Option<Vec<Batch>>,
     ) -> Result<(), CacheError> {
         let accepted_lsn = self.outcome.accepted_lsn.max(header.accepted_lsn);
         self.outcome.accepted_lsn = accepted_lsn;
@@ -89,7 +88,7 @@ impl<'a> Accepting<'a> {
             Before::Chunk
         };
         self.before = header.ordinal;
-        let (batches, footer) = match reader.footer(no, header.life).await? {
+        let (batches, footer) = match footer {
             // Written only after its records, and all before them, were durable.
             Some(batches) => {
                 let last = batches.last().map_or(0, |batch| batch.lsn);
@@ -118,14 +117,7 @@ impl<'a> Accepting<'a> {
         self.outcome.accepted_lsn = self.outcome.accepted_lsn.max(so_far);
         learn_states(log, no, &batches);
         self.moved.learn(no, &batches);
-        let records = batches.iter().flat_map(|batch| &batch.records);
-        // Also of copies: of a volume nothing else may be left.
-        let stamps = records.filter_map(|record| match record {
-            Record::Moved(copied) => copied.stamp(),
-            record => record.stamp(),
-        });
-        self.writers
-            .extend(stamps.map(|stamp| (stamp.volume, stamp.epoch)));
+        self.writers.learn(header.ordinal, &batches);
         self.accepted.push(Accepted {
             no,
             header,
@@ -155,7 +147,7 @@ impl<'a> Accepting<'a> {
     /// Volumes whose writes are here and of which nothing else is known: what was known went with a lost
     /// chunk. They are kept under their ids, damaged, until somebody accepts the loss.
     pub(super) fn adopt_nameless(&self, log: &mut Log) {
-        for (&id, &epoch) in &self.writers {
+        for (id, epoch) in self.writers.epochs() {
             if log.volumes.contains_key(&id) {
                 continue;
             }
@@ -181,7 +173,20 @@ impl<'a> Accepting<'a> {
         }
     }
 
-    /// Puts the records of everything accepted into the log, and the frames.
+    /// Leaves the chunks before the first that has an unpublished record, or no footer, to the backlog.
+    pub(super) fn put_off_published(&mut self, log: &mut Log) {
+        let first = self.writers.first_unpublished(log);
+        let may_wait = |chunk: &&Accepted| chunk.header.ordinal < first && chunk.scanned.is_none();
+        let count = self.accepted.iter().take_while(may_wait).count();
+        for chunk in self.accepted.drain(..count) {
+            self.outcome.backlog.push(log, chunk.no, &chunk.header);
+        }
+        for volume in log.volumes.values_mut() {
+            volume.index = VolumeIndex::awaiting_older();
+        }
+    }
+
+    /// Puts the records of what was accepted and not put off into the log.
     pub(super) async fn install<W: World>(
         mut self,
         log: &mut Log,
@@ -213,16 +218,7 @@ impl<'a> Accepting<'a> {
         }
         self.moved.replay_rest(log, moments);
         for (no, header) in &self.plan.fills {
-            // Without a footer it is empty space: frames are fetched again.
-            if let Some(batches) = reader.footer(*no, header.life).await? {
-                *log.chunk_mut(*no) = recovered(header, header.ordinal, 1);
-                install(
-                    log,
-                    moments,
-                    &mut Moved::default(),
-                    (*no, batches.as_slice()),
-                );
-            }
+            self.outcome.backlog.push(log, *no, header);
         }
         Ok(self.outcome)
     }
@@ -290,6 +286,17 @@ impl Tail {
     }
 }
 
+/// Which pages of a chunk were written, and their checksums.
+pub(super) fn learn_pages(log: &mut Log, no: ChunkNo, batches: &[Batch]) {
+    let chunk = log.chunk_mut(no);
+    if let Some(last) = batches.last() {
+        chunk.written = last.page + last.pages();
+    }
+    for (page, record) in batches.iter().flat_map(Batch::placed) {
+        chunk.set_crcs(page, record.crcs());
+    }
+}
+
 /// Puts the records of one chunk into the log, in their order.
 pub(super) fn install(
     log: &mut Log,
@@ -297,12 +304,9 @@ pub(super) fn install(
     moved: &mut Moved,
     (no, batches): (ChunkNo, &[Batch]),
 ) {
-    if let Some(last) = batches.last() {
-        log.chunk_mut(no).written = last.page + last.pages();
-    }
+    learn_pages(log, no, batches);
     for batch in batches {
         for (page, record) in batch.placed() {
-            log.chunk_mut(no).set_crcs(page, record.crcs());
             let place = Place {
                 no,
                 lsn: batch.lsn,

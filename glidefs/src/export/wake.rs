@@ -188,7 +188,8 @@ pub(crate) async fn lay_out<W: World>(
     export: &Rc<Export<W>>,
 ) -> Option<BootObject> {
     let volume = export.frames().volume()?;
-    if export.firsts.in_order().is_empty() {
+    // What is not indexed yet would be left out as if it were evicted.
+    if export.firsts.in_order().is_empty() || !export.local()?.is_indexed() {
         return None;
     }
     let (done, laid) = oneshot::channel();

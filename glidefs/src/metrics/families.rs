@@ -268,6 +268,11 @@ pub(super) const SERVER_GAUGES: &[Row<MetersDocument, f64>] = &[
         |m| float(m.cache.index_bytes),
     ),
     (
+        "glidefs_cache_indexing",
+        "1 while a start indexes published pages; reads of them go to the store meanwhile",
+        |m| f64::from(u8::from(m.cache.indexing)),
+    ),
+    (
         "glidefs_cache_kept_frames",
         "Frames from the store that the cache keeps",
         |m| float(m.cache.kept_frames),

@@ -38,6 +38,7 @@ pub(super) fn meters<W: World>(registry: &Registry<W>) -> MetersDocument {
             kept_frames: usage.fills,
             index_bytes: usage.index_bytes,
             disk_full: usage.disk_full,
+            indexing: usage.is_indexing,
         },
         store: site.shelf.meter().snapshot(),
         exports: exports

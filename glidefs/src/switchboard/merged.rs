@@ -84,6 +84,7 @@ fn caches(sum: CacheDocument, next: &CacheDocument) -> CacheDocument {
         kept_frames: sum.kept_frames + next.kept_frames,
         index_bytes: sum.index_bytes + next.index_bytes,
         disk_full: sum.disk_full || next.disk_full,
+        indexing: sum.indexing || next.indexing,
     }
 }
 

@@ -266,6 +266,9 @@ impl Stage {
         let size = 64 * 1024 + s.chunks * u64::from(s.chunk_bytes);
         let mut cache = CacheConfig::new("/cache", size);
         cache.chunk_bytes = Some(s.chunk_bytes);
+        if self.sim.seed() % 2 == 1 {
+            cache.index_wait = Duration::ZERO;
+        }
         cache.volume_dirty_bytes_max = size / 8 * s.dirty_eighths;
         cache.dirty_bytes_max = cache.dirty_bytes_max.max(cache.volume_dirty_bytes_max);
         let bucket = BucketConfig {

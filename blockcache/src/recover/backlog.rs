@@ -1,0 +1,149 @@
+//! Chunks that a start need not index before it serves, as the store has all that is in them. Pure.
+//!
+//! ```text
+//!  oldest                          first unpublished record          end
+//!    | evicted -->     <-- backlog | replayed before anything is served | new writes -->
+//! ```
+//!
+//! They come newest first, so what is not indexed yet is as if it had been evicted (rule 1), and is read from the store.
+//! Eviction goes on meanwhile; where the two meet, the backlog is done (`docs/decisions/0034-serving-while-indexing.md`).
+
+use std::collections::{BTreeMap, VecDeque};
+
+use super::accept::learn_pages;
+use super::written;
+use crate::cache::recovered;
+use crate::chunk::{Batch, ChunkHeader, ChunkKind};
+use crate::log::{Chunk, ChunkNo, ChunkState, FillAt, Log};
+use crate::record::{Record, VolumeState};
+use crate::{Epoch, Id, Seq};
+
+#[derive(Debug, Default)]
+pub(crate) struct Backlog {
+    /// With their lives. Of each kind the newest last.
+    chunks: Vec<(ChunkNo, Id, ChunkKind)>,
+    /// A chunk of writes was left out: older ones would show pages that it has replaced.
+    has_gap: bool,
+}
+
+impl Backlog {
+    /// A chunk that is newer than those of its kind so far. From here on it takes its room in the log.
+    pub(super) fn push(&mut self, log: &mut Log, no: ChunkNo, header: &ChunkHeader) {
+        *log.chunk_mut(no) = recovered(header, header.ordinal, 1);
+        self.chunks.push((no, header.life, header.kind));
+    }
+
+    /// What is left, in the order in which it is to be indexed.
+    pub(crate) fn left(&self) -> impl ExactSizeIterator<Item = (ChunkNo, Id)> {
+        self.chunks.iter().rev().map(|(no, life, _)| (*no, *life))
+    }
+
+    /// Indexes the next one by what its footer says, if it has one.
+    pub(crate) fn index_next(&mut self, log: &mut Log, footer: Option<&[Batch]>) {
+        let (no, life, kind) = self.chunks.pop().expect("its footer was read");
+        let is_here = log.chunk(no).state == ChunkState::Sealed && log.chunk(no).life == life;
+        match (kind, footer.filter(|_| is_here)) {
+            (ChunkKind::Writes, Some(batches)) if !self.has_gap => index(log, no, batches),
+            (ChunkKind::Writes, _) => self.has_gap = true,
+            (ChunkKind::Fills, Some(batches)) => index(log, no, batches),
+            // Without a footer it is empty space: frames are fetched again.
+            (ChunkKind::Fills, None) if is_here => *log.chunk_mut(no) = Chunk::free(),
+            (ChunkKind::Fills, None) => {}
+        }
+    }
+}
+
+fn index(log: &mut Log, no: ChunkNo, batches: &[Batch]) {
+    learn_pages(log, no, batches);
+    let mut records = Vec::new();
+    for batch in batches.iter().rev() {
+        records.extend(batch.placed());
+        while let Some((page, record)) = records.pop() {
+            let at = log.position(no, page);
+            if let Record::Fill { key, crcs } = record {
+                let pages = u32::try_from(crcs.len()).expect("bounded by the parser");
+                log.fills.entry(*key).or_insert(FillAt { at, pages });
+            } else if let Some((stamp, what)) = written(record, at)
+                && let Some(volume) = log.volumes.get_mut(&stamp.volume)
+                && volume.state.counts(batch.lsn, stamp.seq)
+            {
+                volume.index.add_older(what, stamp.seq);
+            }
+        }
+    }
+}
+
+/// Whose writes were met, as the log is read in order.
+#[derive(Debug, Default)]
+pub(super) struct Writers(BTreeMap<Id, Writer>);
+
+#[derive(Debug)]
+struct Writer {
+    epoch: Epoch,
+    /// From the first chunk on that no state record has said to be published.
+    chunks: VecDeque<Newest>,
+}
+
+/// Of the records of one volume in one chunk.
+#[derive(Clone, Copy, Debug)]
+struct Newest {
+    ordinal: u64,
+    lsn: u64,
+    seq: Seq,
+}
+
+impl Newest {
+    fn is_settled(&self, state: &VolumeState) -> bool {
+        self.seq <= state.published || self.lsn < state.valid_lsn
+    }
+}
+
+impl Writers {
+    /// The next chunk that counts.
+    pub(super) fn learn(&mut self, ordinal: u64, batches: &[Batch]) {
+        for Batch { lsn, records, .. } in batches {
+            for record in records {
+                self.meet(ordinal, *lsn, record);
+            }
+        }
+    }
+
+    fn meet(&mut self, ordinal: u64, lsn: u64, record: &Record) {
+        // Also of copies: of a volume nothing else may be left.
+        if let Record::Moved(copied) = record {
+            self.meet(ordinal, lsn, copied);
+        } else if let Record::State(state) = record
+            && let Some(writer) = self.0.get_mut(&state.id)
+        {
+            while writer
+                .chunks
+                .pop_front_if(|it| it.is_settled(state))
+                .is_some()
+            {}
+        } else if let Some(stamp) = record.stamp() {
+            let new = || Writer {
+                epoch: stamp.epoch,
+                chunks: VecDeque::new(),
+            };
+            let writer = self.0.entry(stamp.volume).or_insert_with(new);
+            writer.epoch = stamp.epoch;
+            let before = writer.chunks.pop_back_if(|it| it.ordinal == ordinal);
+            let seq = before.map_or(stamp.seq, |it| it.seq.max(stamp.seq));
+            writer.chunks.push_back(Newest { ordinal, lsn, seq });
+        }
+    }
+
+    /// Of the last record of each.
+    pub(super) fn epochs(&self) -> impl Iterator<Item = (Id, Epoch)> {
+        self.0.iter().map(|(id, writer)| (*id, writer.epoch))
+    }
+
+    /// The ordinal before which no chunk has an unpublished record of a volume that the log knows.
+    pub(super) fn first_unpublished(&self, log: &Log) -> u64 {
+        let firsts = self.0.iter().filter_map(|(id, writer)| {
+            let state = &log.volumes.get(id)?.state;
+            writer.chunks.iter().find(|it| !it.is_settled(state))
+        });
+        firsts.map(|it| it.ordinal).min().unwrap_or(u64::MAX)
+    }
+}
