@@ -121,7 +121,7 @@ pub(crate) fn measure(
     glidefs.settle()?;
     let mut workloads = vec![READ_IN_ORDER, FLUSHED, COPY];
     match process::forget_pages() {
-        Ok(()) => workloads.insert(0, ONCE),
+        Ok(()) => workloads.insert(1, ONCE),
         Err(_not_root) => {
             crate::progress("  reads of what is not in memory are left out: they need root");
         }

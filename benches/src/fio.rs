@@ -24,7 +24,7 @@ pub struct Workload {
     flush_every: u32,
     /// The client asks no faster.
     iops_max: Option<u32>,
-    /// No page twice, and over when all were read.
+    /// No page twice, and over when all had their turn.
     is_once: bool,
     ends_flushed: bool,
 }
@@ -62,8 +62,10 @@ const WORKLOADS: [Workload; 9] = [
 
 pub const READ_IN_ORDER: Workload = workload("sequential read 1 MiB, depth 8", "read", "1m", 8);
 const WRITE_IN_ORDER: Workload = workload("sequential write 1 MiB, depth 8", "write", "1m", 8);
-/// The same, timed until it is durable: a disk takes seconds of writes into a cache of its own.
+/// The same, timed until it is durable: a disk takes seconds of writes into a cache of its own. And each byte once,
+/// or that cache would spare it all but the last round.
 pub const COPY: Workload = Workload {
+    is_once: true,
     ends_flushed: true,
     ..workload(
         "sequential write 1 MiB, depth 8, a flush at the end",
@@ -193,11 +195,14 @@ pub fn fill(uri: &str, shape: &Shape) -> Result<()> {
     run_fio(&filling(uri, shape)).map(drop)
 }
 
-/// The same with data of which a store keeps little.
-pub fn fill_thinly(uri: &str, shape: &Shape) -> Result<()> {
+/// The same with data of which a store keeps little; `at_random`: page by page, in no order.
+pub fn fill_thinly(uri: &str, shape: &Shape, at_random: bool) -> Result<()> {
     let mut arguments = filling(uri, shape);
     let thin = ["--refill_buffers=1", "--buffer_compress_percentage=95"];
     arguments.extend(thin.map(str::to_owned));
+    if at_random {
+        arguments.extend(["--rw=randwrite", "--bs=4k", "--iodepth=64"].map(str::to_owned));
+    }
     run_fio(&arguments).map(drop)
 }
 

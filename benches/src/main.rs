@@ -183,6 +183,7 @@ fn measure_warm(arguments: &Arguments, folder: &Path, report: &mut Report) -> Re
     for target in &targets {
         report.add_memory(target.name, process::peak_memory_bytes(target.pid())?);
     }
+    report.dirty_bytes = glidefs.dirty_bytes_max.get();
     report.cache_used_bytes = glidefs.cache_used_bytes()?;
     Ok(())
 }

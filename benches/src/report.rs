@@ -45,6 +45,8 @@ const SLEEPING_TO_MEMORY: [&str; 2] = [GLIDEFS_SLEEPING, NBDKIT_MEMORY];
 const MEMORY_BYTES_MAX: u64 = 100_000_000;
 /// Memory of the index per page of 4 KiB in the cache: a position and a checksum.
 const INDEX_BYTES_PER_PAGE: u64 = 8;
+/// And of each write that is not published; of a page at least.
+const INDEX_BYTES_PER_WRITE: u64 = 40;
 
 /// All that one run found.
 #[derive(Debug, Serialize)]
@@ -55,6 +57,8 @@ pub(crate) struct Report {
     peak_memory_bytes: BTreeMap<String, u64>,
     /// Of GlideFS's cache, at its end: never less than at any time before.
     pub(crate) cache_used_bytes: u64,
+    /// The most of it that a load left unpublished.
+    pub(crate) dirty_bytes: u64,
     pub(crate) crowds: Option<Crowds>,
     pub(crate) beside_disk: Option<BesideDisk>,
     #[serde(skip)]
@@ -79,6 +83,7 @@ impl Report {
             rows: Vec::new(),
             peak_memory_bytes: BTreeMap::new(),
             cache_used_bytes: 0,
+            dirty_bytes: 0,
             crowds: None,
             beside_disk: None,
             cold: None,
@@ -155,10 +160,12 @@ impl Report {
     /// What the cache holds is not in the process: it is the kernel's page cache. Its index is.
     fn memory_mark(&self) -> Option<Mark> {
         let megabytes = |bytes: u64| (bytes / 1_000_000) as f64;
-        let index = self.cache_used_bytes / 4096 * INDEX_BYTES_PER_PAGE;
+        let index = self.cache_used_bytes / 4096 * INDEX_BYTES_PER_PAGE
+            + self.dirty_bytes / 4096 * INDEX_BYTES_PER_WRITE;
         let measure = format!(
-            "peak memory, MB (100, and the index of {} MB of cache)",
-            megabytes(self.cache_used_bytes)
+            "peak memory, MB (100, and the index of {} MB of cache, {} MB of it dirty)",
+            megabytes(self.cache_used_bytes),
+            megabytes(self.dirty_bytes)
         );
         let found = megabytes(*self.peak_memory_bytes.get(GLIDEFS)?);
         Some(Mark::new(

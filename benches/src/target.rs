@@ -1,5 +1,6 @@
 //! The servers that are compared. Each serves one region on a unix socket of its own.
 
+use std::cell::Cell;
 use std::path::Path;
 use std::time::Duration;
 
@@ -23,6 +24,8 @@ pub(crate) struct Target {
     pub(crate) name: &'static str,
     pub(crate) uri: String,
     process: Process,
+    /// The most that any load left unpublished.
+    pub(crate) dirty_bytes_max: Cell<u64>,
 }
 
 #[derive(Debug)]
@@ -91,6 +94,7 @@ impl Target {
         Ok(Self {
             name,
             uri: format!("nbd+unix:///{EXPORT}?socket={}", socket.display()),
+            dirty_bytes_max: Cell::new(0),
             process: Process::Control(process),
         })
     }
@@ -126,6 +130,7 @@ impl Target {
         Ok(Self {
             name,
             uri: server.unix_uri(EXPORT),
+            dirty_bytes_max: Cell::new(0),
             process: Process::Glidefs {
                 server: Box::new(server),
                 _store: store,
@@ -160,6 +165,10 @@ impl Target {
             rustix::fs::sync();
             return Ok(());
         };
+        let dirty_bytes = server.numbers()?["dirty_bytes"]
+            .as_u64()
+            .context("the server tells its numbers")?;
+        self.dirty_bytes_max.update(|max| max.max(dirty_bytes));
         names
             .iter()
             .try_for_each(|name| server.drain(name).map(drop))?;

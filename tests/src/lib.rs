@@ -19,6 +19,7 @@ pub mod corrupt;
 pub mod crashpoints;
 pub mod databases;
 pub mod endpoint;
+pub mod endurance;
 pub mod faults;
 pub mod filesystems;
 pub mod forks;

@@ -1,11 +1,13 @@
 //! `glidefs-bench-long`: what shows only after an hour, or with a cache that is full.
 //!
-//! *load* runs one mixed load, window after window: memory and latency should be those of the first. *full* fills a cache,
+//! *load* runs one mixed load, window after window: memory and latency should be those of the first. *simulated* does the
+//! same with 10^9 operations in the simulated world. *full* fills a cache,
 //! kills the server and times the next start. Deliberately absent: controls, as nothing is compared but a server with
 //! itself.
 
 mod full;
 mod load;
+mod simulated;
 
 use std::path::{Path, PathBuf};
 
@@ -42,11 +44,22 @@ enum Part {
         #[arg(long, default_value_t = 4096, value_parser = value_parser!(u64).range(64..))]
         mib: u64,
     },
+    /// The same in the simulated world.
+    Simulated {
+        /// Of operations.
+        #[arg(long, default_value_t = 1000, value_parser = value_parser!(u32).range(1..))]
+        millions: u32,
+        #[arg(long, default_value_t = 1)]
+        seed: u64,
+    },
     /// How long a start takes with a full cache.
     Full {
         /// Of the cache, in GiB; nine tenths of it are filled. The disk needs as much.
         #[arg(long, default_value_t = 64, value_parser = value_parser!(u64).range(2..))]
         gib: u64,
+        /// Fill it by writes of 4 KiB at random, and not of 1 MiB in order.
+        #[arg(long)]
+        random: bool,
     },
 }
 
@@ -77,7 +90,8 @@ fn main() -> Result<()> {
             )?
             .to_string()
         }
-        Part::Full { gib } => full::measure(&folder, gib)?.to_string(),
+        Part::Simulated { millions, seed } => simulated::measure(seed, millions)?,
+        Part::Full { gib, random } => full::measure(&folder, gib, random)?.to_string(),
     };
     conditions.end()?;
     println!("{conditions}\n{found}");
