@@ -4,16 +4,9 @@ use std::collections::BTreeMap;
 
 use crate::{PageNo, PageRange};
 
-/// A value that covers a range and can be cut.
-pub trait Cover: Clone {
-    /// The value of the same range without its first `pages` pages.
-    #[must_use]
-    fn skip(&self, pages: u64) -> Self;
-}
-
 /// Disjoint ranges in order, each with a value.
 #[derive(Clone, Debug)]
-pub struct ExtentMap<V> {
+pub(crate) struct ExtentMap<V> {
     /// Start -> (end, value).
     extents: BTreeMap<u64, (u64, V)>,
 }
@@ -26,9 +19,9 @@ impl<V> Default for ExtentMap<V> {
     }
 }
 
-impl<V: Cover> ExtentMap<V> {
+impl<V: Copy> ExtentMap<V> {
     /// Puts `value` over `range`; whatever was there before is cut away.
-    pub fn insert(&mut self, range: PageRange, value: V) {
+    pub(crate) fn insert(&mut self, range: PageRange, value: V) {
         if range.is_empty() {
             return;
         }
@@ -37,14 +30,14 @@ impl<V: Cover> ExtentMap<V> {
     }
 
     /// Clears a range; extents that reach beyond it keep their other parts.
-    pub fn remove(&mut self, range: PageRange) {
+    pub(crate) fn remove(&mut self, range: PageRange) {
         let (start, end) = (range.start.0, range.end.0);
-        if let Some((&first, (first_end, value))) = self.extents.range_mut(..start).next_back()
+        if let Some((_, (first_end, value))) = self.extents.range_mut(..start).next_back()
             && *first_end > start
         {
             let old_end = std::mem::replace(first_end, start);
             if old_end > end {
-                let rest = value.skip(end - first);
+                let rest = *value;
                 self.extents.insert(end, (old_end, rest));
             }
         }
@@ -52,13 +45,16 @@ impl<V: Cover> ExtentMap<V> {
             let at_end = *at_end;
             let (_, value) = self.extents.remove(&at).expect("the key was just seen");
             if at_end > end {
-                self.extents.insert(end, (at_end, value.skip(end - at)));
+                self.extents.insert(end, (at_end, value));
             }
         }
     }
 
     /// The extents that meet `range`, cut to it, in order.
-    pub fn overlapping(&self, range: PageRange) -> impl Iterator<Item = (PageRange, V)> + '_ {
+    pub(crate) fn overlapping(
+        &self,
+        range: PageRange,
+    ) -> impl Iterator<Item = (PageRange, V)> + '_ {
         let (start, end) = (range.start.0, range.end.0);
         let before = self
             .extents
@@ -69,43 +65,24 @@ impl<V: Cover> ExtentMap<V> {
             .into_iter()
             .chain(self.extents.range(start..end))
             .map(move |(&at, (at_end, value))| {
-                let from = at.max(start);
-                (
-                    PageRange::new(from, (*at_end).min(end)),
-                    value.skip(from - at),
-                )
+                (PageRange::new(at.max(start), (*at_end).min(end)), *value)
             })
     }
 
     /// The extent that holds a page.
-    pub fn get(&self, page: PageNo) -> Option<V> {
+    pub(crate) fn get(&self, page: PageNo) -> Option<V> {
         self.overlapping(PageRange::new(page.0, page.0 + 1))
             .next()
             .map(|(_, value)| value)
     }
 
-    /// All extents in order.
-    pub fn iter(&self) -> impl Iterator<Item = (PageRange, &V)> {
-        self.extents
-            .iter()
-            .map(|(&start, (end, value))| (PageRange::new(start, *end), value))
-    }
-
     /// Keeps the extents for which `keep` says so.
-    pub fn retain(&mut self, keep: impl Fn(&V) -> bool) {
+    pub(crate) fn retain(&mut self, keep: impl Fn(&V) -> bool) {
         self.extents.retain(|_, (_, value)| keep(value));
     }
 
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.extents.len()
-    }
-
-    pub fn is_empty(&self) -> bool {
-        self.extents.is_empty()
-    }
-
-    pub fn clear(&mut self) {
-        self.extents.clear();
     }
 }
 
@@ -115,39 +92,23 @@ mod tests {
 
     use super::*;
 
-    /// A value that knows which page it was inserted for, so that a wrong cut shows.
-    #[derive(Clone, Debug, PartialEq)]
-    struct Stamp {
-        write: usize,
-        offset: u64,
-    }
-
-    impl Cover for Stamp {
-        fn skip(&self, pages: u64) -> Self {
-            Self {
-                write: self.write,
-                offset: self.offset + pages,
-            }
-        }
-    }
-
     proptest! {
         #[test]
         fn newest_insert_wins_on_every_page(
             steps in prop::collection::vec((0_u64..60, 0_u64..20, any::<bool>()), 1..60)
         ) {
             let mut map = ExtentMap::default();
-            let mut model: Vec<Option<Stamp>> = vec![None; 100];
+            let mut model: Vec<Option<usize>> = vec![None; 100];
             for (write, (start, len, insert)) in steps.into_iter().enumerate() {
                 let range = PageRange::new(start, start + len);
                 if insert {
-                    map.insert(range, Stamp { write, offset: 0 });
+                    map.insert(range, write);
                 } else {
                     map.remove(range);
                 }
                 for page in start..start + len {
                     let slot = usize::try_from(page).expect("small");
-                    model[slot] = insert.then_some(Stamp { write, offset: page - start });
+                    model[slot] = insert.then_some(write);
                 }
             }
             for (slot, expected) in model.iter().enumerate() {

@@ -14,7 +14,7 @@ use std::ops::Range;
 
 use smallvec::SmallVec;
 
-use crate::extents::{Cover, ExtentMap};
+use crate::extents::ExtentMap;
 use crate::{PageNo, PageRange, Seq};
 
 const REGION_PAGES: u64 = 512;
@@ -68,12 +68,6 @@ pub(crate) type Runs = SmallVec<[(PageRange, Found); 1]>;
 
 #[derive(Clone, Copy, Debug)]
 struct ZeroedAt(Seq);
-
-impl Cover for ZeroedAt {
-    fn skip(&self, _pages: u64) -> Self {
-        *self
-    }
-}
 
 struct Region {
     slots: Slots,

@@ -39,6 +39,5 @@ pub use cache::{
     Opened, Patch, PendingFork, VolumeCounts, WRITE_BYTES_MAX,
 };
 pub use error::CacheError;
-pub use extents::{Cover, ExtentMap};
 pub use record::FORKS_MAX;
 pub use types::{Epoch, Id, PAGE_BYTES, PageNo, PageRange, SECTOR_BYTES, Seq};

@@ -16,7 +16,7 @@ use world::World;
 use super::cut::part;
 use super::relocate::is_held_by_cuts;
 use super::{Cache, CacheVolume, Cut, Missing, VOLUMES_MAX};
-use crate::extents::{Cover, ExtentMap};
+use crate::extents::ExtentMap;
 use crate::index::Found;
 use crate::log::{Log, Volume};
 use crate::record::{FORKS_MAX, TEXT_BYTES_MAX, VolumeState};
@@ -64,12 +64,6 @@ pub(super) struct Newer {
 
 #[derive(Clone, Copy, Debug)]
 struct Written;
-
-impl Cover for Written {
-    fn skip(&self, _pages: u64) -> Self {
-        Self
-    }
-}
 
 impl Newer {
     pub(super) fn since(seq: Seq, valid_lsn: Option<u64>) -> Self {

@@ -1,38 +1,68 @@
 //! The youngest part of the map: the segments that the root names one by one, as one extent map in
 //! memory, later ones over earlier ones.
+//!
+//! Each open volume has one, with up to tens of thousands of extents, also while it is idle. So it is a sorted array of
+//! small pieces: it changes by whole segments, which are sorted too, and a tree took four times the memory.
 
-use blockcache::{Cover, ExtentMap, Id, PageRange};
+use std::ops::Range;
+
+use blockcache::{Id, PageRange};
 
 use super::extent::{Extent, Spot};
-use super::root::TailSegment;
+use super::root::{TAIL_SEGMENTS_MAX, TailSegment};
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Tail {
-    /// Oldest first, each with its place in the order of all segments this handle has seen.
-    segments: Vec<(u64, TailSegment)>,
-    extents: ExtentMap<Piece>,
-    next: u64,
+    /// Oldest first.
+    segments: Vec<TailSegment>,
+    /// Disjoint, in order of address.
+    pieces: Vec<Piece>,
 }
 
+/// An [`Extent`] without the name of its segment.
 #[derive(Clone, Copy, Debug)]
 struct Piece {
-    spot: Option<Spot>,
-    /// The segment that said so. A zero names none, so this cannot be read from the spot.
-    order: u64,
+    pages: PageRange,
+    /// Which of the segments said so.
+    segment: u8,
+    /// None of them: the pages are zero, and the other fields of a [`Spot`] mean nothing.
+    frame_pages: u8,
+    skip: u8,
+    codec: u8,
+    number: u32,
+    offset: u32,
+    stored: u32,
+    hash: [u8; 16],
 }
 
-impl Cover for Piece {
-    fn skip(&self, pages: u64) -> Self {
+// `docs/performance.md` says so.
+const _: () = assert!(size_of::<Piece>() == 48);
+const _: () = assert!(TAIL_SEGMENTS_MAX <= u8::MAX as usize);
+
+impl Piece {
+    fn new(extent: &Extent, segment: u8) -> Self {
+        let spot = extent.spot.as_ref();
         Self {
-            spot: self.spot.map(|spot| spot.skip_pages(pages)),
-            order: self.order,
+            pages: extent.pages,
+            segment,
+            frame_pages: spot.map_or(0, |it| it.frame_pages),
+            skip: spot.map_or(0, |it| it.skip),
+            codec: spot.map_or(0, |it| it.codec),
+            number: spot.map_or(0, |it| it.number),
+            offset: spot.map_or(0, |it| it.offset),
+            stored: spot.map_or(0, |it| it.stored),
+            hash: spot.map_or([0; 16], |it| it.hash),
         }
+    }
+
+    fn is_zero(&self) -> bool {
+        self.frame_pages == 0
     }
 }
 
 impl Tail {
     pub(crate) fn segments(&self) -> impl Iterator<Item = &TailSegment> {
-        self.segments.iter().map(|(_, segment)| segment)
+        self.segments.iter()
     }
 
     pub(crate) fn holds(&self, segment: Id) -> bool {
@@ -40,122 +70,147 @@ impl Tail {
     }
 
     pub(crate) fn extents_count(&self) -> usize {
-        self.extents.len()
+        self.pieces.len()
     }
 
     /// Of the volume, not of the store: what lies under it may be nothing.
     pub(crate) fn trimmed_bytes(&self) -> u64 {
-        let zeros = self
-            .extents
-            .iter()
-            .filter(|(_, piece)| piece.spot.is_none());
-        zeros.map(|(pages, _)| pages.bytes()).sum()
+        let zeros = self.pieces.iter().filter(|piece| piece.is_zero());
+        zeros.map(|piece| piece.pages.bytes()).sum()
     }
 
     /// Everything, in order of address.
     pub(crate) fn extents(&self) -> Vec<Extent> {
-        let all = self.extents.iter();
-        all.map(|(pages, piece)| Extent {
-            pages,
-            spot: piece.spot,
-        })
-        .collect()
+        self.pieces.iter().map(|it| self.extent(it)).collect()
     }
 
     /// What is left of one of its segments: data that no later one covers, in order of address.
     pub(crate) fn of_segment(&self, segment: Id) -> Vec<Extent> {
-        let all = self.extents.iter();
-        let own = all.filter_map(|(pages, piece)| {
-            let spot = piece.spot.filter(|spot| spot.segment.id == segment)?;
-            Some(Extent {
-                pages,
-                spot: Some(spot),
-            })
-        });
-        own.collect()
+        let all = self.pieces.iter().map(|it| self.extent(it));
+        all.filter(|it| it.spot.is_some_and(|spot| spot.segment.id == segment))
+            .collect()
     }
 
     /// What it says of the pages, in order of address, cut to them.
     pub(crate) fn within(&self, pages: PageRange) -> Vec<Extent> {
-        let met = self.extents.overlapping(pages);
-        met.map(|(pages, piece)| Extent {
-            pages,
-            spot: piece.spot,
-        })
-        .collect()
+        let met = self.pieces[self.meeting(pages)].iter().filter_map(|piece| {
+            let part = piece.pages.overlap(pages)?;
+            Some(self.extent(piece).part(part.start.0, part.end.0))
+        });
+        met.collect()
     }
 
-    /// Adds the next segment over all that is there.
+    /// Adds the next segment over all that is there. Its extents are disjoint and in order of address.
     pub(crate) fn push(&mut self, segment: TailSegment, extents: &[Extent]) {
-        let order = self.next;
-        self.next += 1;
-        self.segments.push((order, segment));
-        for extent in extents {
-            let spot = extent.spot;
-            self.extents.insert(extent.pages, Piece { spot, order });
-        }
+        assert!(
+            extents.is_sorted_by(|a, b| a.end() <= b.start()),
+            "a segment's index is in order"
+        );
+        let number = u8::try_from(self.segments.len()).expect("a root names few segments");
+        self.segments.push(segment);
+        let Some((first, last)) = extents.first().zip(extents.last()) else {
+            return;
+        };
+        let met = self.meeting(PageRange::new(first.start(), last.end()));
+        let all = covered(
+            &self.pieces[met.clone()],
+            extents.iter().map(|it| Piece::new(it, number)),
+            |piece| piece.pages,
+            |piece, start, end| Piece::new(&self.extent(piece).part(start, end), piece.segment),
+        );
+        self.pieces
+            .reserve_exact(all.len().saturating_sub(met.len()));
+        self.pieces.splice(met, all);
     }
 
     /// Drops the segments that are not `kept`, and what only they said. Only the oldest may go:
     /// what lies under a younger one is gone already, and is in the run that took their place.
     pub(crate) fn keep(&mut self, kept: impl Fn(Id) -> bool) {
-        let (gone, from) = self.first_kept(kept);
+        let gone = self.first_kept(kept);
         if gone == 0 {
             return;
         }
-        self.segments.drain(..gone);
-        self.extents.retain(|piece| piece.order >= from);
+        self.segments.drain(..usize::from(gone));
+        self.pieces.retain(|piece| piece.segment >= gone);
+        for piece in &mut self.pieces {
+            piece.segment -= gone;
+        }
+        self.pieces.shrink_to_fit();
     }
 
-    /// Its extents as they would be after [`Tail::keep`] and a [`Tail::push`] of each of `new`. Without a second tree, which
-    /// for a large cut kept the shard from its clients for tens of milliseconds.
+    /// Its extents as they would be after [`Tail::keep`] and a [`Tail::push`] of each of `new`, however many those are.
     pub(crate) fn with(&self, kept: impl Fn(Id) -> bool, new: &[&[Extent]]) -> Vec<Extent> {
-        let (_, from) = self.first_kept(kept);
-        let old = self.extents.iter().filter(|(_, piece)| piece.order >= from);
-        let old = old.map(|(pages, piece)| Extent {
-            pages,
-            spot: piece.spot,
-        });
+        let from = self.first_kept(kept);
+        let old = self.pieces.iter().filter(|piece| piece.segment >= from);
+        let old: Vec<Extent> = old.map(|it| self.extent(it)).collect();
         // The segments of one cut follow one another.
         let cuts = new.chunk_by(|a, b| {
             a.last()
                 .zip(b.first())
                 .is_some_and(|(a, b)| a.end() <= b.start())
         });
-        cuts.fold(old.collect(), covered)
+        cuts.fold(old, |under, cut| {
+            let over = cut.iter().copied().flatten().copied();
+            covered(&under, over, |it| it.pages, Extent::part)
+        })
     }
 
-    /// How many segments are before the first that is kept, and the order of that.
-    fn first_kept(&self, kept: impl Fn(Id) -> bool) -> (usize, u64) {
-        let gone = self
-            .segments
-            .iter()
-            .take_while(|(_, it)| !kept(Id(it.id())))
-            .count();
-        (
-            gone,
-            self.segments
-                .get(gone)
-                .map_or(self.next, |(order, _)| *order),
-        )
+    /// How many segments are before the first that is kept.
+    fn first_kept(&self, kept: impl Fn(Id) -> bool) -> u8 {
+        let gone = self.segments().take_while(|it| !kept(Id(it.id())));
+        u8::try_from(gone.count()).expect("a root names few segments")
+    }
+
+    /// Which pieces have some of these pages.
+    fn meeting(&self, pages: PageRange) -> Range<usize> {
+        let first = self
+            .pieces
+            .partition_point(|it| it.pages.end <= pages.start);
+        first..first + self.pieces[first..].partition_point(|it| it.pages.start < pages.end)
+    }
+
+    fn extent(&self, piece: &Piece) -> Extent {
+        let spot = (!piece.is_zero()).then(|| Spot {
+            segment: self.segments[usize::from(piece.segment)].object.name(),
+            number: piece.number,
+            offset: piece.offset,
+            stored: piece.stored,
+            codec: piece.codec,
+            skip: piece.skip,
+            frame_pages: piece.frame_pages,
+            hash: piece.hash,
+        });
+        Extent {
+            pages: piece.pages,
+            spot,
+        }
     }
 }
 
-/// `over`, and what it leaves of `under`. Both are disjoint and in order of address, and so is the result.
-fn covered(under: Vec<Extent>, over: &[&[Extent]]) -> Vec<Extent> {
-    let mut all = Vec::with_capacity(under.len() + over.iter().map(|it| it.len()).sum::<usize>());
-    let mut over = over.iter().copied().flatten().peekable();
+/// `over`, and what it leaves of `under`. Both are disjoint and in order of address, and so is the result. `part` is as
+/// [`Extent::part`].
+fn covered<T: Copy>(
+    under: &[T],
+    over: impl Iterator<Item = T> + Clone,
+    pages: impl Fn(&T) -> PageRange,
+    part: impl Fn(&T, u64, u64) -> T,
+) -> Vec<T> {
+    let (start, end) = (|it: &T| pages(it).start.0, |it: &T| pages(it).end.0);
+    let mut all = Vec::with_capacity(under.len() + over.clone().count());
+    let mut over = over.peekable();
     for old in under {
-        let mut from = old.start().max(all.last().map_or(0, Extent::end));
-        while let Some(new) = over.next_if(|new| new.start() < old.end()) {
-            if from < new.start() {
-                all.push(old.part(from, new.start()));
+        let mut from = start(old).max(all.last().map_or(0, end));
+        while let Some(new) = over.next_if(|new| start(new) < end(old)) {
+            if from < start(&new) {
+                all.push(part(old, from, start(&new)));
             }
-            all.push(*new);
-            from = from.max(new.end());
+            all.push(new);
+            from = from.max(end(&new));
         }
-        if from < old.end() {
-            all.push(old.part(from, old.end()));
+        if from == start(old) {
+            all.push(*old);
+        } else if from < end(old) {
+            all.push(part(old, from, end(old)));
         }
     }
     all.extend(over);
@@ -197,13 +252,13 @@ mod tests {
                 epoch: Epoch(1),
                 id: Id([segment; 16]),
             },
-            number: 0,
-            offset: 0,
-            stored: 1,
-            codec: 0,
+            number: 5,
+            offset: 4,
+            stored: 3,
+            codec: 2,
             skip: 0,
             frame_pages: pages,
-            hash: [0; 16],
+            hash: [segment; 16],
         };
         Extent {
             pages: PageRange::new(start, start + u64::from(pages)),
@@ -251,29 +306,33 @@ mod tests {
 
         #[test]
         fn later_segments_cover_earlier_ones_and_folding_takes_only_what_was_folded(
-            writes in prop::collection::vec((0_u64..60, 1_u8..9, any::<bool>()), 1..30),
+            segments in prop::collection::vec(prop::collection::vec((0_u64..9, 1_u8..9, any::<bool>()), 0..5), 1..30),
             fold in 0_usize..30,
         ) {
             let mut tail = Tail::default();
             let mut model: Model = vec![None; 70];
             let mut younger: Model = vec![None; 70];
-            for (number, &(start, pages, zero)) in writes.iter().enumerate() {
-                let segment = u8::try_from(number).expect("few");
-                let extent = extent(segment, start, pages, zero);
-                tail.push(reference(segment), &[extent]);
-                for page in 0..u64::from(pages) {
-                    let at = usize::try_from(start + page).expect("small");
-                    let value = if zero { (None, 0) } else { (Some(segment), page) };
-                    model[at] = Some(value);
-                    if number >= fold {
-                        younger[at] = Some(value);
+            for (segment, writes) in (0..).zip(&segments) {
+                let mut extents: Vec<Extent> = Vec::new();
+                for &(gap, pages, zero) in writes {
+                    let start = extents.last().map_or(0, Extent::end) + gap;
+                    extents.push(extent(segment, start, pages, zero));
+                    for page in 0..u64::from(pages) {
+                        let at = usize::try_from(start + page).expect("small");
+                        model[at] = Some(if zero { (None, 0) } else { (Some(segment), page) });
+                        younger[at] = model[at].filter(|_| usize::from(segment) >= fold);
                     }
+                }
+                tail.push(reference(segment), &extents);
+                for extent in extents {
+                    let last = extent.part(extent.end() - 1, extent.end());
+                    prop_assert_eq!(tail.within(last.pages), [last]);
                 }
             }
             prop_assert_eq!(read(&tail, 70), model);
             tail.keep(|id| usize::from(id.0[0]) >= fold);
             prop_assert_eq!(read(&tail, 70), younger);
-            prop_assert_eq!(tail.segments().count(), writes.len().saturating_sub(fold));
+            prop_assert_eq!(tail.segments().count(), segments.len().saturating_sub(fold));
         }
     }
 }
