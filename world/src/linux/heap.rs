@@ -22,14 +22,24 @@ const FREE_BYTES_MAX: i32 = 4 << 20;
 /// By itself glibc raises that bound to the largest buffer that was ever freed, and then keeps segments
 /// of some MiB on the heaps of several threads: that was half of all memory
 /// (`docs/decisions/0014-large-buffers.md`). Other C libraries do no such thing.
+///
+/// There is a heap for each core, where glibc allows eight: threads that compute come and go, and what is free on the
+/// heap of one is of no use to the others.
 pub fn return_large_buffers() {
     #[cfg(target_env = "gnu")]
-    for (setting, bytes) in [
+    for (setting, value) in [
         (libc::M_MMAP_THRESHOLD, MAPPED_BYTES_MIN),
         (libc::M_TRIM_THRESHOLD, FREE_BYTES_MAX),
+        (libc::M_ARENA_MAX, cores()),
     ] {
         // SAFETY: sets a number inside the C library, which takes its own lock; no memory is touched.
-        let done = unsafe { libc::mallopt(setting, bytes) };
+        let done = unsafe { libc::mallopt(setting, value) };
         debug_assert_eq!(done, 1, "the C library takes bounds up to 32 MiB");
     }
+}
+
+#[cfg(target_env = "gnu")]
+fn cores() -> i32 {
+    let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
+    i32::try_from(cores).unwrap_or(i32::MAX)
 }
