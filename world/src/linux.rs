@@ -7,6 +7,7 @@
 //! Deliberately absent: threads of its own (the caller starts them), tokio in the data path, any
 //! reading of configuration.
 
+mod coalesce;
 mod disk;
 mod heap;
 mod net;

@@ -64,7 +64,8 @@ pub trait Stream: fmt::Debug + 'static {
     fn let_go(self) -> io::Result<Self::Loose>;
 
     /// Appends what has arrived to `into`, at most its spare capacity (which must not be zero).
-    /// Returns how many bytes; 0 means that the peer has closed, none that nothing has arrived.
+    /// Returns how many bytes; 0 means that the peer has closed, none that nothing has arrived, or that it is left to
+    /// gather until [`Stream::readable`] returns.
     fn read_now(&self, into: &mut Vec<u8>) -> impl Future<Output = io::Result<Option<usize>>>;
 
     /// Waits until [`Stream::read_now`] has more to say than that nothing has arrived. It holds no

@@ -30,6 +30,7 @@ pub async fn net<W: World>(world: W, address: &Address) {
     Box::pin(waits_without_a_buffer(&world, &listener)).await;
     Box::pin(left_behind(&world, &listener)).await;
     Box::pin(slow_reader(&world, &listener)).await;
+    Box::pin(answers_unread(&world, &listener)).await;
     Box::pin(both_directions(&world, &listener)).await;
     Box::pin(shutdown_wakes(&world, &listener)).await;
     Box::pin(many(&world, &listener)).await;
@@ -61,6 +62,29 @@ async fn receive<S: Stream>(stream: &S, len: usize) -> Vec<u8> {
         assert_ne!(count, 0, "the peer closed after {} bytes", got.len());
     }
     got
+}
+
+/// A client that asks and does not read the answers is heard all the same, and either side learns of the other's end.
+async fn answers_unread<W: World>(world: &W, listener: &W::Listener) {
+    let asked: Vec<u8> = (0..100).collect();
+    for client_leaves in [true, false] {
+        let (client, server) = pair(world, listener).await;
+        let mut heard = Vec::with_capacity(2 * asked.len());
+        for byte in &asked {
+            send(&client, &[*byte]).await;
+            assert_eq!(server.read(&mut heard).await.expect("received"), 1);
+            send(&server, &[*byte]).await;
+        }
+        assert_eq!(heard, asked);
+        assert_eq!(receive(&client, asked.len()).await, asked);
+        let (leaves, stays) = if client_leaves {
+            (client, server)
+        } else {
+            (server, client)
+        };
+        drop(leaves);
+        assert!(matches!(stays.read(&mut heard).await, Ok(0) | Err(_)));
+    }
 }
 
 /// To another shard, which is this one here.

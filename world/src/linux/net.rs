@@ -2,10 +2,12 @@
 //! try again.
 //!
 //! Unix sockets get larger buffers than the system's default, so that a deep queue of requests
-//! crosses in few system calls. TCP sockets send without delay.
+//! crosses in few system calls. And where their peer is behind with reading, requests gather before they are read
+//! ([`Coalescing`]). TCP sockets send without delay.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::ffi::OsStr;
+use std::fmt;
 use std::fs;
 use std::io::{self, IoSlice};
 use std::net::SocketAddr;
@@ -13,9 +15,11 @@ use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
+use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
+use futures_util::future::{Either, LocalBoxFuture, select};
 use nix::sys::socket::getsockopt;
 use nix::sys::socket::sockopt::PeerCredentials;
 use rustix::buffer::spare_capacity;
@@ -27,7 +31,9 @@ use rustix::net::{
     SocketType, sockopt,
 };
 
+use super::coalesce::{self, Coalescing};
 use super::disk::folder_of;
+use super::ring::has_unread;
 use super::shard::{self, Shard};
 use crate::{Address, Listener, Peer, Stream};
 
@@ -261,13 +267,23 @@ async fn pause(shard: &Shard) {
 }
 
 /// A connection.
-#[derive(Debug)]
 pub struct LinuxStream {
     shard: Rc<Shard>,
     fd: Rc<OwnedFd>,
     peer: Peer,
     /// What had arrived before the end stays readable for the kernel, but not for us.
     ended: Cell<bool>,
+    coalescing: RefCell<Coalescing>,
+    /// The wait for the peer's end. Kept from one pause to the next: to cancel it would cost each a system call.
+    hang_up: Cell<Option<LocalBoxFuture<'static, ()>>>,
+}
+
+impl fmt::Debug for LinuxStream {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("LinuxStream")
+            .field("peer", &self.peer)
+            .finish_non_exhaustive()
+    }
 }
 
 impl LinuxStream {
@@ -281,6 +297,25 @@ impl LinuxStream {
             fd: Rc::new(loose.fd),
             peer: loose.peer,
             ended: Cell::new(false),
+            coalescing: RefCell::new(Coalescing::new()),
+            hang_up: Cell::new(None),
+        }
+    }
+
+    /// Lets requests gather, unless the peer closes: it may send its last write again by another connection, and newer
+    /// ones behind that, which the one in this socket must not land on.
+    async fn gather(&self) {
+        let hang_up = self.hang_up.take().unwrap_or_else(|| {
+            let (shard, fd) = (Rc::clone(&self.shard), Rc::clone(&self.fd));
+            Box::pin(async move { hung_up(&shard, &fd).await })
+        });
+        let pause = pin!(
+            self.shard
+                .timers
+                .sleep_until(shard::now() + coalesce::PAUSE)
+        );
+        if let Either::Right(((), hang_up)) = select(hang_up, pause).await {
+            self.hang_up.set(Some(hang_up));
         }
     }
 
@@ -291,6 +326,11 @@ impl LinuxStream {
         };
         Self::new(shard, fd)
     }
+}
+
+async fn hung_up(shard: &Shard, fd: &Rc<OwnedFd>) {
+    // A socket that cannot be asked is of no use either.
+    let _told = shard.ring.ready(fd, PollFlags::RDHUP).await;
 }
 
 async fn connect_unix(shard: &Rc<Shard>, path: &Path) -> io::Result<OwnedFd> {
@@ -384,8 +424,15 @@ impl Stream for LinuxStream {
             if self.ended.get() {
                 return Ok(Some(0));
             }
+            let mut coalescing = self.coalescing.borrow_mut();
+            if coalescing.is_due() {
+                return Ok(None);
+            }
             match rustix::io::read(&self.fd, spare_capacity(into)) {
-                Ok(count) => return Ok(Some(count)),
+                Ok(count) => {
+                    coalescing.received(count, into.len() < into.capacity());
+                    return Ok(Some(count));
+                }
                 Err(Errno::AGAIN) => return Ok(None),
                 Err(Errno::INTR) => {}
                 Err(errno) => return Err(errno.into()),
@@ -394,15 +441,24 @@ impl Stream for LinuxStream {
     }
 
     async fn readable(&self) -> io::Result<()> {
+        if self.coalescing.borrow_mut().pauses() {
+            self.gather().await;
+            return Ok(());
+        }
         Ok(self.shard.ring.ready(&self.fd, PollFlags::IN).await?)
     }
 
     async fn left(&self) {
-        // A socket that cannot be asked is of no use either.
-        let _told = self.shard.ring.ready(&self.fd, PollFlags::RDHUP).await;
+        hung_up(&self.shard, &self.fd).await;
     }
 
     async fn write_all(&self, parts: &mut [IoSlice<'_>]) -> io::Result<()> {
+        // Of TCP the kernel knows what was not acknowledged, which says nothing about the reader.
+        if !matches!(self.peer, Peer::Host(_)) {
+            let bytes = parts.iter().map(|part| part.len()).sum();
+            let mut coalescing = self.coalescing.borrow_mut();
+            coalescing.sends(bytes, || has_unread(&self.fd));
+        }
         let mut rest = parts;
         // Empty parts in front would look like "nothing was sent".
         IoSlice::advance_slices(&mut rest, 0);

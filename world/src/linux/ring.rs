@@ -38,7 +38,7 @@ const SUBMISSIONS_MAX: u32 = 1024;
 /// Answers that fit into the shared queue; the kernel keeps what does not fit.
 const COMPLETIONS_MAX: u32 = 4096;
 /// Reads of the disk in flight; further callers wait. Polls do not count: each open socket has at
-/// most two. Nor do writes and fdatasyncs: a file has one of each, which must not wait behind a reader.
+/// most three. Nor do writes and fdatasyncs: a file has one of each, which must not wait behind a reader.
 const DISK_OPERATIONS_MAX: usize = 1024;
 /// Bytes of one read or write: what the kernel moves at most in one call.
 const TRANSFER_BYTES_MAX: usize = 0x7fff_f000;
@@ -581,6 +581,14 @@ pub(super) fn begin_write_back(fd: &OwnedFd, bytes: Range<u64>) {
     // SAFETY: the descriptor is open while it is borrowed, and no memory of the process is named.
     let _begun =
         unsafe { libc::sync_file_range(fd.as_raw_fd(), at, len, libc::SYNC_FILE_RANGE_WRITE) };
+}
+
+/// Whether the peer of a unix socket has yet to read some of what was sent (`SIOCOUTQ`); no, if the kernel does not say.
+pub(super) fn has_unread(fd: &OwnedFd) -> bool {
+    let mut bytes: libc::c_int = 0;
+    // SAFETY: the descriptor is open while it is borrowed, and this request writes one `int`.
+    let failed = unsafe { libc::ioctl(fd.as_raw_fd(), libc::TIOCOUTQ, &raw mut bytes) };
+    failed == 0 && bytes > 0
 }
 
 /// Answers are processed on this thread when it asks for them, without interrupting it; kernels

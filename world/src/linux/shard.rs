@@ -122,7 +122,13 @@ impl Shard {
         if spin.window().is_zero() || !self.look_out(began, spin.window())? {
             self.sleep()?;
         }
-        spin.learn(now().since(began));
+        // A timer is no reason to look out: nobody waits for the microseconds that it is late by.
+        let has_work = self.executor.ready_count() > 0;
+        spin.learn(if has_work {
+            now().since(began)
+        } else {
+            Duration::MAX
+        });
         self.spin.set(spin);
         Ok(())
     }
