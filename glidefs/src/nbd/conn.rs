@@ -5,7 +5,7 @@
 //! share [`Line`], and since one task polls them all, a change to it needs no waker: it counts a
 //! turn, and the task goes round again until nothing changes. A request that the device answers at
 //! once is read, worked on and answered in three turns of one poll. A connection that reads much
-//! gives way to the others after each quantum (`line.rs`).
+//! gives way to the others after each quantum (`quantum.rs`).
 //!
 //! ```text
 //! serving --DISC, EOF, error, violation, stop--> ending --all answered and sent--> closed
@@ -22,6 +22,7 @@
 
 mod flight;
 mod line;
+mod quantum;
 
 use std::cell::{Cell, RefCell};
 use std::convert::Infallible;

@@ -38,6 +38,8 @@ pub(super) struct Pool {
 struct Held {
     sent_bytes: Cell<u64>,
     answer_bytes: Cell<u64>,
+    /// Requests that were given room, ever.
+    requests: Cell<u64>,
 }
 
 /// What one connection holds, which it gives back with its end.
@@ -105,6 +107,19 @@ impl Share {
             || held + bytes <= pool.min_bytes
             || self.own.bytes() + held + bytes <= free
             || part == Part::Answer && answers <= ANSWERS_MIN_BYTES
+    }
+
+    /// A request is given room, and holds so much from here on.
+    pub(super) fn admit(&self, bytes: u64, part: Part) {
+        for held in [&*self.of_export, &self.pool.held] {
+            held.requests.update(|requests| requests + 1);
+        }
+        self.hold(bytes, part);
+    }
+
+    /// Grows with each request to another export.
+    pub(super) fn requests_of_others(&self) -> u64 {
+        self.pool.held.requests.get() - self.of_export.requests.get()
     }
 
     pub(super) fn hold(&self, bytes: u64, part: Part) {

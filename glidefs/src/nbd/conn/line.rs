@@ -14,6 +14,7 @@ use world::{Stream, World};
 
 use super::End;
 use super::flight::Flight;
+use super::quantum::Quantum;
 use crate::nbd::Limits;
 use crate::nbd::inbox::{self, Inbox, Request, Spares};
 use crate::nbd::pool::{Part, Share};
@@ -28,14 +29,6 @@ const GATHERED_BYTES_MAX: usize = 4 << 20;
 /// Until requests that wait for memory that other connections hold are looked at again.
 pub(super) const CROWDED_PAUSE: Duration = Duration::from_millis(5);
 
-/// What a connection reads before the others have their turn: so many bytes, of which a request counts for some at least.
-/// Some 100 to 300 µs of work, and enough for the system calls to be shared. The client has the first answers meanwhile.
-///
-/// Only reads are put off. Writes give way by themselves, as they wait for the log; and one that began later than it could
-/// might land on what its client has written by another connection since, or be lost with the goodbye behind it.
-const QUANTUM_BYTES: u64 = 512 << 10;
-const REQUEST_COST_BYTES_MIN: u64 = 16 << 10;
-
 /// So long a connection keeps the memory of a burst for the next one: a thousand idle clients must not hold what each
 /// once needed. That of a few requests it keeps for good.
 pub(super) const BURST_KEPT: Duration = Duration::from_millis(100);
@@ -47,8 +40,7 @@ pub(super) struct Line<F> {
     pub(super) working: RefCell<Flight<F>>,
     /// Reads that have their room, and wait for the next quantum.
     put_off: RefCell<VecDeque<Request>>,
-    /// What is left of this one; none while it lets the others go first.
-    quantum_bytes: Cell<Option<u64>>,
+    quantum: RefCell<Quantum>,
     pub(super) replies: RefCell<VecDeque<Reply>>,
     /// Empty: the memory of the replies that were sent last.
     sent: RefCell<Vec<Reply>>,
@@ -79,7 +71,7 @@ impl<F: Future<Output = Worked>> Line<F> {
             inbox: RefCell::new(Inbox::new(rest)),
             working: RefCell::new(Flight::new()),
             put_off: RefCell::default(),
-            quantum_bytes: Cell::new(None),
+            quantum: RefCell::new(Quantum::new(payload.requests_of_others())),
             replies: RefCell::default(),
             sent: RefCell::default(),
             requests: Cell::new(0),
@@ -129,12 +121,12 @@ impl<F: Future<Output = Worked>> Line<F> {
         self.changed();
     }
 
-    /// A poll of the task begins. One that spent its quantum stood in line again before those whose requests came during
-    /// its turn, so it sits one out.
+    /// A poll of the task begins.
     pub(super) fn renew_quantum(&self) {
         self.working.borrow_mut().resume();
-        let is_spent = self.quantum_bytes.get() == Some(0) && self.has_put_off();
-        self.quantum_bytes.set((!is_spent).then_some(QUANTUM_BYTES));
+        let of_others = self.payload.requests_of_others();
+        let mut quantum = self.quantum.borrow_mut();
+        quantum.renew(self.has_put_off(), of_others);
     }
 
     pub(super) fn has_put_off(&self) -> bool {
@@ -143,12 +135,8 @@ impl<F: Future<Output = Worked>> Line<F> {
 
     /// Whether a read may begin in this poll, which it counts for then.
     fn takes_quantum(&self, header: &RequestHeader) -> bool {
-        let Some(left @ 1..) = self.quantum_bytes.get() else {
-            return false;
-        };
-        let cost = inbox::occupied_bytes(header).max(REQUEST_COST_BYTES_MIN);
-        self.quantum_bytes.set(Some(left.saturating_sub(cost)));
-        true
+        let bytes = inbox::occupied_bytes(header);
+        self.quantum.borrow_mut().takes(bytes)
     }
 
     /// Starts every request that has come in whole and for which there is room; reads as far as the quantum goes.
@@ -195,7 +183,7 @@ impl<F: Future<Output = Worked>> Line<F> {
         }
         let has_room = self.payload.has_room(bytes, part);
         if has_room {
-            self.payload.hold(bytes, part);
+            self.payload.admit(bytes, part);
         } else {
             self.is_crowded.set(true);
         }
