@@ -3,11 +3,16 @@
 //! A database that commits writes its log and flushes it, again and again. Who has done so a while will do it once more: the
 //! disk can begin as soon as the kernel has the write, while the answer and the flush are on their way. Only where one volume is
 //! at work: of several, each would have the disk for itself, where one flush could serve them all.
+//!
+//! And where that is all that the shard has done for long, it may wait for the disk itself ([`Rhythm::is_alone`]).
 
 use crate::Id;
 
 /// Rounds of the same length before the next one is counted on.
 const ROUNDS_MIN: u32 = 4;
+/// Such rounds without a read before nobody else is thought to come: some 50 ms. Who comes less often than that waits for
+/// one flush of the disk at most.
+const ALONE_ROUNDS_MIN: u32 = 256;
 
 /// How many records a volume appends from one flush to the next.
 #[derive(Clone, Copy, Debug, Default)]
@@ -19,6 +24,8 @@ pub(crate) struct Rhythm {
     usual: u32,
     /// Rounds in a row that were as long as that.
     rounds: u32,
+    /// Those of them since the last read.
+    alone_rounds: u32,
     is_due: bool,
 }
 
@@ -35,14 +42,27 @@ impl Rhythm {
         std::mem::take(&mut self.is_due)
     }
 
+    /// Pages were asked for or kept, of whatever volume.
+    pub(crate) fn read(&mut self) {
+        self.alone_rounds = 0;
+    }
+
+    /// Whether nothing but the commits of one volume has happened for long, and the next flush is for one of those.
+    pub(crate) fn is_alone(&self) -> bool {
+        self.alone_rounds >= ALONE_ROUNDS_MIN && self.records == self.usual
+    }
+
     /// A client asked for a flush.
     pub(crate) fn flushed(&mut self, volume: Id) {
         self.is_about(volume);
         match std::mem::take(&mut self.records) {
             // Nothing was written since the last: this one waits for nothing.
             0 => {}
-            records if records == self.usual => self.rounds = self.rounds.saturating_add(1),
-            records => (self.usual, self.rounds) = (records, 0),
+            records if records == self.usual => {
+                self.rounds = self.rounds.saturating_add(1);
+                self.alone_rounds = self.alone_rounds.saturating_add(1);
+            }
+            records => (self.usual, self.rounds, self.alone_rounds) = (records, 0, 0),
         }
     }
 
@@ -94,6 +114,27 @@ mod tests {
         assert_eq!(round(&mut rhythm, 3), [true, false, false]);
         assert_eq!(round(&mut rhythm, 1), [false]);
         assert_eq!(round(&mut rhythm, 3), [false, false, false]);
+    }
+
+    #[test]
+    fn who_commits_is_alone_until_anything_else_happens() {
+        let others: [fn(&mut Rhythm); 3] =
+            [Rhythm::read, |it| it.wrote(Id([2; 16])), |it| it.wrote(ONE)];
+        for other in others {
+            let mut rhythm = Rhythm::default();
+            for _ in 0..=ALONE_ROUNDS_MIN {
+                rhythm.wrote(ONE);
+                assert!(!rhythm.is_alone());
+                rhythm.flushed(ONE);
+            }
+            rhythm.wrote(ONE);
+            assert!(rhythm.is_alone());
+            other(&mut rhythm);
+            assert!(!rhythm.is_alone());
+            rhythm.flushed(ONE);
+            rhythm.wrote(ONE);
+            assert!(!rhythm.is_alone(), "it has to be shown anew");
+        }
     }
 
     #[test]

@@ -35,6 +35,12 @@ pub trait File: Clone + std::fmt::Debug + 'static {
     /// An error is final for what was written: it must not be retried (promise 8).
     fn persist(&self) -> impl Future<Output = Result<(), DiskError>>;
 
+    /// The same for who expects nobody else to need the shard meanwhile: a quick device is waited for by the shard's own
+    /// thread, which spares two threads to wake each other.
+    fn persist_in_place(&self) -> impl Future<Output = Result<(), DiskError>> {
+        self.persist()
+    }
+
     /// A persist is about to come: the device may begin with these bytes, which were written. Promises nothing; what goes
     /// wrong is told by that persist.
     fn expect_persist(&self, _bytes: Range<u64>) {}

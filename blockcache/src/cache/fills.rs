@@ -121,6 +121,7 @@ impl<W: World> Cache<W> {
     pub async fn filled(&self, key: FillKey, pages: Range<u32>, out: &mut [u8]) -> bool {
         let (found, at, pins) = {
             let mut log = self.shared.log.borrow_mut();
+            log.rhythm.read();
             let Some((found, at)) = log.find_fill(key, &pages) else {
                 return false;
             };
@@ -146,11 +147,13 @@ impl<W: World> Cache<W> {
 impl<W: World> Shared<W> {
     /// Finds a place for a frame and builds its batch. The chunk is pinned until it is written.
     fn place_fill(&self, key: FillKey, data: &[u8]) -> Option<(ChunkNo, u32, Buf)> {
-        let crcs = data.chunks_exact(PAGE).map(page_crc).collect();
+        // The checksums come once there is a place: who finds none asks again.
+        let crcs = data.chunks_exact(PAGE).map(|_| 0).collect();
         let record = Record::Fill { key, crcs };
         let used = BATCH_HEAD_BYTES + record.encoded_len();
         let pages = u32::try_from(record.data_pages()).expect("bounded by the caller");
         let mut log = self.log.borrow_mut();
+        log.rhythm.read();
         let chunk_pages = log.chunk_pages;
         let fits = |open: &Open| {
             open.next_page + 1 + pages + open.footer.pages_with(footer_cost(used)) <= chunk_pages
@@ -176,6 +179,8 @@ impl<W: World> Shared<W> {
         let place = open.as_mut().filter(|open| fits(open))?;
         let (chunk, page) = (place.chunk, place.next_page);
         place.next_page += 1 + pages;
+        let crcs = data.chunks_exact(PAGE).map(page_crc).collect();
+        let record = Record::Fill { key, crcs };
         let mut buf = Buf::zeroed((1 + pages as usize) * PAGE);
         let mut descriptor = Vec::new();
         record.encode(&mut descriptor);

@@ -226,6 +226,7 @@ impl<W: World> Shared<W> {
     /// Looks pages up, pins the chunks, and says whether some of them are not written yet.
     pub(super) fn look_up(self: &Rc<Self>, id: Id, pages: PageRange) -> (Runs, Pins<W>, bool) {
         let mut log = self.log.borrow_mut();
+        log.rhythm.read();
         let runs = match log.volumes.get(&id) {
             Some(volume) => volume.index.lookup(pages, volume.state.published),
             None => smallvec![(pages, Found::Absent)],

@@ -100,7 +100,12 @@ async fn flusher<W: World>(shared: Rc<Shared<W>>) {
             shared.persists_started.set(round);
             shared.persisting.set(covered);
             shared.paving.borrow_mut().persists();
-            if let Err(error) = shared.file.persist().await {
+            let is_alone = shared.log.borrow().rhythm.is_alone();
+            let persisted = match is_alone {
+                true => shared.file.persist_in_place().await,
+                false => shared.file.persist().await,
+            };
+            if let Err(error) = persisted {
                 return shared.stop(error).await;
             }
             shared.counters.borrow_mut().persists += 1;

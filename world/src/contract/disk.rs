@@ -129,8 +129,11 @@ async fn growth<W: World>(world: &W, path: &Path) {
     assert_eq!(file.size().await, Ok(to));
     assert_eq!(&*read(&file, 4990, 20).await, [[1; 10], [0; 10]].concat());
     assert_eq!(&*read(&file, to - 4096, 4096).await, [0; 4096]);
-    write(&file, to - 4096, &[2; 4096]).await;
-    file.persist().await.expect("persisted");
+    // Several: a world may wait in place only for a device that it has found quick.
+    for _ in 0..8 {
+        write(&file, to - 4096, &[2; 4096]).await;
+        file.persist_in_place().await.expect("persisted");
+    }
     file.grow(to + 4096).await.expect("there is space");
     assert_eq!(&*read(&file, to - 4096, 4096).await, [2; 4096]);
     assert_eq!(file.size().await, Ok(to + 4096));

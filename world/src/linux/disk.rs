@@ -35,7 +35,7 @@ use super::resident::Resident;
 use super::shard::{self, Shard};
 use crate::exec::yield_now;
 use crate::sync::Semaphore;
-use crate::{Buf, DiskError, DiskErrorKind, File, OpenMode};
+use crate::{Buf, DiskError, DiskErrorKind, File, Instant, OpenMode};
 
 /// Bytes of zeros written at once while a file grows where blocks cannot be reserved; other tasks run in between.
 const GROW_PIECE_BYTES: u64 = 1 << 20;
@@ -152,6 +152,18 @@ impl LinuxFile {
         }
     }
 
+    /// Whether the shard's own thread may go to the device: all its exports would wait for one that is slow or busy.
+    fn is_quick(&self) -> bool {
+        let is_busy = self.shard.ring.is_reading() || self.open.changes.available_permits() == 0;
+        self.open.persists_quickly.get() && !is_busy
+    }
+
+    fn persisted(&self, began: Instant, outcome: Result<(), Errno>) -> Result<(), DiskError> {
+        let took = shard::now().since(began);
+        self.open.persists_quickly.set(took <= QUICK_PERSIST_MAX);
+        outcome.or_else(self.failed("persist"))
+    }
+
     /// These bytes are in the page cache now; others go for them if it holds too many.
     fn used(&self, bytes: Range<u64>) {
         let mut resident = self.open.resident.borrow_mut();
@@ -256,6 +268,11 @@ impl File for LinuxFile {
             self.shard.take_turns().await;
             return (buf, Ok(()));
         }
+        if let Device::Direct(fd) = &self.open.device
+            && !self.open.resident.borrow_mut().admits(span(at, &buf))
+        {
+            return self.read_by_ring(fd, at, buf).await;
+        }
         let (buf, outcome) = self.read_by_ring(&self.open.fd, at, buf).await;
         if outcome.is_ok() {
             self.used(span(at, &buf));
@@ -305,16 +322,19 @@ impl File for LinuxFile {
 
     async fn persist(&self) -> Result<(), DiskError> {
         let began = shard::now();
-        let outcome = self.shard.ring.fdatasync(&self.open.fd).await;
-        self.open
-            .persists_quickly
-            .set(shard::now().since(began) <= QUICK_PERSIST_MAX);
-        outcome.or_else(self.failed("persist"))
+        self.persisted(began, self.shard.ring.fdatasync(&self.open.fd).await)
+    }
+
+    async fn persist_in_place(&self) -> Result<(), DiskError> {
+        if !self.is_quick() {
+            return self.persist().await;
+        }
+        let began = shard::now();
+        self.persisted(began, rustix::fs::fdatasync(&self.open.fd))
     }
 
     fn expect_persist(&self, bytes: Range<u64>) {
-        // The whole shard would wait for a device whose queue is full.
-        if self.open.persists_quickly.get() && !self.shard.ring.is_reading() {
+        if self.is_quick() {
             super::ring::begin_write_back(&self.open.fd, bytes);
         }
     }

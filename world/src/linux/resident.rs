@@ -6,6 +6,10 @@
 //!
 //! Stretches go by second chance (Corbató: "A paging experiment with the Multics system", 1968). One read of each page
 //! earns none: that is what a sync does, just before nobody needs them any more.
+//!
+//! At the bound a single page comes in only when it is asked for again (the doorkeeper of Einziger, Friedman, Manes:
+//! "TinyLFU", 2017). Else who reads at random over more than fits would push out what others read often, and pay for
+//! a place in the page cache with each read.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -25,6 +29,8 @@ pub(super) struct Resident {
     clock: VecDeque<usize>,
     pages: u64,
     pages_max: u64,
+    /// Pages that were turned away since the last were forgotten.
+    refusals: u64,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -33,6 +39,8 @@ struct Stretch {
     held: [u64; WORDS],
     /// Those of them that were seen since the kernel was last found to have taken some.
     seen: [u64; WORDS],
+    /// Those that were asked for, and turned away.
+    refused: [u64; WORDS],
     /// Pages that were read again since its last chance.
     hits: u32,
     is_in_clock: bool,
@@ -46,6 +54,7 @@ impl Resident {
             clock: VecDeque::new(),
             pages: 0,
             pages_max: u64::MAX,
+            refusals: 0,
         }
     }
 
@@ -62,13 +71,33 @@ impl Resident {
         })
     }
 
+    /// Whether these bytes, which need the device, are to be read through the page cache. No only for one whole page.
+    pub(super) fn admits(&mut self, bytes: Range<u64>) -> bool {
+        let is_page = bytes.start.is_multiple_of(PAGE) && bytes.end - bytes.start == PAGE;
+        // Room is made a stretch at a time.
+        let is_full = self.pages + STRETCH_PAGES > self.pages_max;
+        let Some((number, word, mask)) = words(bytes).next().filter(|_| is_page && is_full) else {
+            return true;
+        };
+        // One that comes again after more others than there is room for would not have stayed.
+        if self.refusals >= self.pages_max {
+            self.refusals = 0;
+            for stretch in &mut self.stretches {
+                stretch.refused = [0; WORDS];
+            }
+        }
+        let stretch = stretch(&mut self.stretches, number);
+        // One that is only in doubt may be dirty: a direct read would have it written first, and hold up writes meanwhile.
+        stretch.refused[word] ^= mask & !stretch.held[word];
+        let is_refused = stretch.refused[word] & mask & !stretch.held[word] != 0;
+        self.refusals += u64::from(is_refused);
+        !is_refused
+    }
+
     /// They were read or written through the page cache.
     pub(super) fn used(&mut self, bytes: Range<u64>) {
         for (number, word, mask) in words(bytes) {
-            if self.stretches.len() <= number {
-                self.stretches.resize_with(number + 1, Stretch::default);
-            }
-            let stretch = &mut self.stretches[number];
+            let stretch = stretch(&mut self.stretches, number);
             self.pages += u64::from((mask & !stretch.held[word]).count_ones());
             stretch.hits = stretch
                 .hits
@@ -123,6 +152,13 @@ impl Resident {
         }
         None
     }
+}
+
+fn stretch(stretches: &mut Vec<Stretch>, number: usize) -> &mut Stretch {
+    if stretches.len() <= number {
+        stretches.resize_with(number + 1, Stretch::default);
+    }
+    &mut stretches[number]
 }
 
 /// The pages that the bytes touch: stretch, word of it, and bits of that.
@@ -181,6 +217,24 @@ mod tests {
             [Some(stretch(1)), None]
         );
         assert!(resident.has(stretch(0)) && !resident.has(stretch(1)));
+    }
+
+    #[test]
+    fn at_the_bound_a_page_comes_in_when_it_is_asked_for_again_soon() {
+        let page = |number: u64| number * PAGE..(number + 1) * PAGE;
+        let mut resident = Resident::new();
+        resident.bound(2 * STRETCH);
+        resident.used(stretch(0));
+        assert!(resident.admits(page(5000)), "there is room");
+        resident.used(stretch(1));
+        assert!(!resident.admits(page(5000)) && resident.admits(page(5000)));
+        resident.missed(page(0));
+        assert!(resident.admits(page(1)), "it has its place");
+        assert!(resident.admits(stretch(9)) && resident.admits(1..PAGE + 1));
+        for _round in 0..3 {
+            let mut scan = 6000..6000 + 5 * STRETCH_PAGES;
+            assert!(!scan.any(|number| resident.admits(page(number))));
+        }
     }
 
     #[test]
