@@ -16,7 +16,7 @@ use std::time::Duration;
 use blockcache::{Cache, CacheError, FillKey, PAGE_BYTES, PageRange};
 use bytes::Bytes;
 use futures_util::StreamExt;
-use world::sync::{Notify, Semaphore};
+use world::sync::{Notify, Semaphore, SemaphorePermit};
 use world::{StoreErrorKind, World};
 
 use super::base::Base;
@@ -30,9 +30,10 @@ const LOOKS_MAX: u32 = 8;
 const FILL_PAGES_MAX: u32 = 8192;
 /// Frames of one request that are checked and decoded at a time.
 const OPENED_MAX: usize = 4;
-/// How often and how long what one request has brought waits for room in the fill cache.
-const WAITS_MAX: u32 = 50;
-const ROOM_PAUSE: Duration = Duration::from_millis(20);
+/// How often and how long what one request has brought waits for room in the fill cache. Room is one flush of the disk
+/// away, and read-ahead keeps its turn meanwhile: so the pauses are short.
+const WAITS_MAX: u32 = 500;
+const ROOM_PAUSE: Duration = Duration::from_millis(2);
 
 /// Where an export reads what its cache does not hold.
 #[derive(Debug)]
@@ -332,7 +333,7 @@ impl<W: World> Frames<W> {
             self.world.spawn(async move {
                 {
                     let _turn = frames.turns.turn(frames.place).await;
-                    Box::pin(frames.fetch(&volume, &span)).await;
+                    Box::pin(frames.fetch(&volume, &span, None)).await;
                 }
                 let pages: u64 = span.iter().map(|(frame, _)| frame.pages.pages()).sum();
                 let pages = u32::try_from(pages).unwrap_or(u32::MAX).min(FILL_PAGES_MAX);
@@ -355,9 +356,15 @@ impl<W: World> Frames<W> {
     /// Fetches frames as they lie in their object before anybody has asked for them, as far as they are lacking still.
     /// Returns once they are in the fill cache, or need not be any more: how many bytes came, none if the store failed.
     pub(super) async fn bring(&self, volume: &Volume<W>, mut near: Vec<FrameRef>) -> Option<u64> {
+        let ends = near.first().zip(near.last());
+        let stored_bytes = ends.map_or(0, |(first, last)| {
+            last.bytes.end.saturating_sub(first.bytes.start)
+        });
+        // Before they are announced: a reader must not stand in this line.
+        let asking = self.turns.ask_ahead(stored_bytes).await;
         near.retain(|frame| self.lacks(frame));
         let span = self.announce(near.into_iter());
-        Box::pin(self.fetch(volume, &span)).await;
+        Box::pin(self.fetch(volume, &span, Some(asking))).await;
         self.keep_all(&span).await;
         self.forget(&span);
         let bytes = span.iter().map(|(frame, fetch)| {
@@ -379,10 +386,11 @@ impl<W: World> Frames<W> {
         span.collect()
     }
 
-    /// Gets neighbours by one request, and gives each to those who wait for it.
-    async fn fetch(&self, volume: &Volume<W>, span: &Span) {
+    /// Gets neighbours by one request, and gives each to those who wait for it. `asking` is held until the answer has come.
+    async fn fetch(&self, volume: &Volume<W>, span: &Span, asking: Option<SemaphorePermit<'_>>) {
         let near: Vec<FrameRef> = span.iter().map(|(frame, _)| frame.clone()).collect();
         let stored = volume.span(&near).await;
+        drop(asking);
         let opening = span.iter().map(|(frame, fetch)| {
             let (near, stored) = (&near, &stored);
             async move {

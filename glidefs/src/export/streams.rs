@@ -15,8 +15,9 @@ use blockcache::{PAGE_BYTES, PageRange};
 
 /// Readers that are followed at a time.
 const STREAMS_MAX: usize = 8;
-/// What is fetched ahead of a reader at most. A store that answers after 50 ms gives 500 MB/s so.
-const WINDOW_PAGES_MAX: u64 = (24 << 20) / PAGE_BYTES;
+/// What is fetched ahead of a reader at most. More than can be under way ([`super::turns`]): pieces come in any order, and
+/// while he waits for one, those behind it that are here must not keep the next from being asked for.
+const WINDOW_PAGES_MAX: u64 = (40 << 20) / PAGE_BYTES;
 /// What is fetched at a time: at most so much, for the first of it is wanted soon; and at least a frame, which is the least that
 /// comes: who reads a few pages in two steps would cost ten times that.
 pub(crate) const PIECE_PAGES_MAX: u64 = (2 << 20) / PAGE_BYTES;

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 use std::sync::Arc;
 
-use world::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
+use world::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit, oneshot};
 
 /// Fetches of a shard in flight. With those of read-ahead well below what one client of the store sends at a time, so
 /// that uploads find room.
@@ -17,13 +17,17 @@ const FETCHES_MAX: usize = 128;
 /// Of them, those of one export.
 const OF_EXPORT_MAX: usize = 32;
 /// Pieces that are read ahead at a time, by all exports.
-const AHEAD_MAX: usize = 12;
+const AHEAD_MAX: usize = 16;
+/// Of them, bytes that are asked for and have not come: a store that answers after 50 ms gives 500 MB/s so. The other pieces
+/// are being opened and kept, for which the line need not stand still.
+const AHEAD_ASKED_BYTES_MAX: u32 = 24 << 20;
 
 /// The turns of a shard.
 #[derive(Debug)]
 pub(crate) struct Turns {
     line: RefCell<Line<oneshot::Sender<Turn>>>,
     ahead: Arc<Semaphore>,
+    ahead_asked: Semaphore,
 }
 
 /// The right to one fetch, until it is dropped.
@@ -38,6 +42,7 @@ impl Turns {
         Rc::new(Self {
             line: RefCell::new(Line::default()),
             ahead: Arc::new(Semaphore::new(AHEAD_MAX)),
+            ahead_asked: Semaphore::new(AHEAD_ASKED_BYTES_MAX as usize),
         })
     }
 
@@ -60,6 +65,15 @@ impl Turns {
     pub(crate) async fn ahead(&self) -> OwnedSemaphorePermit {
         let turn = Arc::clone(&self.ahead).acquire_owned().await;
         turn.expect("never closed")
+    }
+
+    /// A request of such a piece, until its answer has come.
+    pub(crate) async fn ask_ahead(&self, bytes: u64) -> SemaphorePermit<'_> {
+        let bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
+        let turn = self
+            .ahead_asked
+            .acquire_many(bytes.min(AHEAD_ASKED_BYTES_MAX));
+        turn.await.expect("never closed")
     }
 
     fn serve(self: &Rc<Self>) {
