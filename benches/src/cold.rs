@@ -29,7 +29,7 @@ const PREFIX: &str = "read";
 const MIB: u64 = 1 << 20;
 const PAGE_BYTES: u32 = 4096;
 const FRAME_BYTES: u64 = 128 << 10;
-/// What the product has under way for one reader in order: its window in requests of this size.
+/// What the product has asked for at most, for readers in order: so many requests of this size.
 const SPAN_BYTES: u64 = 2 << 20;
 const PARALLEL: usize = 12;
 /// How clients read in order: bytes of a request, and requests at a time. The second is a kernel's own read-ahead.

@@ -17,6 +17,9 @@ use crate::process;
 pub const SYNC_DELAY_MS: u32 = 8000;
 /// Where both kinds count, and are steered.
 pub(crate) const CONTROL_PATH: &str = "/test-control/faults";
+/// The next object comes where a deleted one was. To find new pages for each took the endpoint as much of the cores that it
+/// shares with the server as the server needs to seal them.
+const KEEPS_ITS_MEMORY: &str = "GLIBC_TUNABLES=glibc.malloc.arena_max=1:glibc.malloc.mmap_max=0:glibc.malloc.trim_threshold=0xffffffffff";
 
 /// How many requests of each kind were answered, and bytes.
 pub type Counts = BTreeMap<String, u64>;
@@ -41,8 +44,8 @@ impl Endpoint {
     /// [`lean`](crate::lean), by this very program, which is told so by `--endpoint` and these arguments.
     pub fn lean(arguments: &[&str]) -> Result<Self> {
         let own = std::env::current_exe()?;
-        let arguments = [&["--endpoint"], arguments].concat();
-        let mut talk = Talk::start(text(&own), &arguments)?;
+        let arguments = [&[KEEPS_ITS_MEMORY, text(&own), "--endpoint"], arguments].concat();
+        let mut talk = Talk::start("env", &arguments)?;
         let address = talk.hear()?.parse()?;
         Ok(Self { talk, address })
     }

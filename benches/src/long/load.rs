@@ -27,6 +27,7 @@ pub(crate) struct Found {
 }
 
 struct Window {
+    number: u64,
     measured: Measured,
     memory: Memory,
     dirty_bytes: u64,
@@ -43,23 +44,26 @@ pub(crate) fn measure(folder: &Path, plan: Plan) -> Result<Found> {
     };
     progress("filling");
     fio::fill(&server.unix_uri(EXPORT), &shape)?;
+    progress(&format!("{} windows of {} s", plan.windows, plan.seconds));
     let mut windows = Vec::new();
     for number in 1..=plan.windows {
-        progress(&format!("window {number} of {}", plan.windows));
         let before = process::cpu_seconds(server.pid())?;
         process::reset_peak_memory(server.pid())?;
         let measured = fio::run(&server.unix_uri(EXPORT), &GUESTS.at_most(plan.rate), &shape);
         let mut measured = measured.with_context(|| server.log_tail())?;
         measured.cpu_seconds = process::cpu_seconds(server.pid())? - before;
         let numbers = server.numbers()?;
-        let number = |name: &str| numbers[name].as_u64().with_context(|| name.to_owned());
-        windows.push(Window {
+        let count = |name: &str| numbers[name].as_u64().with_context(|| name.to_owned());
+        let window = Window {
+            number,
             measured,
             memory: process::memory(server.pid())?,
-            dirty_bytes: number("dirty_bytes")?,
-            cache_used_bytes: number("cache_used_bytes")?,
+            dirty_bytes: count("dirty_bytes")?,
+            cache_used_bytes: count("cache_used_bytes")?,
             load_average: process::load_average()?,
-        });
+        };
+        progress(&window.to_string());
+        windows.push(window);
     }
     Ok(Found { windows })
 }
@@ -71,23 +75,27 @@ impl fmt::Display for Found {
             "| {} | requests | a second | for a server core | p50 / p99 µs | heap, MB | peak, MB | cache used, MB | dirty, MB | load average |\n|---|---:|---:|---:|---:|---:|---:|---:|---:|---:|",
             GUESTS.name
         )?;
+        self.windows.iter().try_for_each(|it| writeln!(f, "{it}"))
+    }
+}
+
+impl fmt::Display for Window {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let megabytes = |bytes: u64| bytes / 1_000_000;
-        for (number, it) in (1..).zip(&self.windows) {
-            writeln!(
-                f,
-                "| window {number} | {:.0} | {:.0} | {:.0} | {:.0} / {:.0} | {} | {} | {} | {} | {} |",
-                it.measured.requests,
-                it.measured.iops,
-                it.measured.iops_per_core(),
-                it.measured.p50_us,
-                it.measured.p99_us,
-                megabytes(it.memory.anonymous_bytes),
-                megabytes(it.memory.peak_bytes),
-                megabytes(it.cache_used_bytes),
-                megabytes(it.dirty_bytes),
-                it.load_average,
-            )?;
-        }
-        Ok(())
+        write!(
+            f,
+            "| window {} | {:.0} | {:.0} | {:.0} | {:.0} / {:.0} | {} | {} | {} | {} | {} |",
+            self.number,
+            self.measured.requests,
+            self.measured.iops,
+            self.measured.iops_per_core(),
+            self.measured.p50_us,
+            self.measured.p99_us,
+            megabytes(self.memory.anonymous_bytes),
+            megabytes(self.memory.peak_bytes),
+            megabytes(self.cache_used_bytes),
+            megabytes(self.dirty_bytes),
+            self.load_average,
+        )
     }
 }
