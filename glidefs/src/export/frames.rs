@@ -419,6 +419,8 @@ impl<W: World> Frames<W> {
             let Some(bytes) = fetch.bytes() else {
                 continue;
             };
+            // A frame goes into the page cache without waiting: all of a request in a row would keep hits out for milliseconds.
+            self.world.yield_now().await;
             while !self.keep(frame, &bytes).await && !fetch.is_read.get() && waits < WAITS_MAX {
                 waits += 1;
                 self.world.sleep(ROOM_PAUSE).await;
