@@ -22,8 +22,8 @@ pub struct Workload {
     depth: u32,
     /// A flush after so many writes; 0: none.
     flush_every: u32,
-    /// The client asks no faster.
-    iops_max: Option<u32>,
+    /// The client asks for no more reads, and no more writes, in a second. fio then goes by these and not by the mix.
+    iops_max: Option<[u32; 2]>,
     /// No page twice, and over when all had their turn.
     is_once: bool,
     ends_flushed: bool,
@@ -92,8 +92,13 @@ pub const ONCE: Workload = Workload {
 pub const CROWD: Workload = workload("random write 4 KiB, depth 16", "randwrite", "4k", 16);
 /// Somebody who asks for little.
 pub const QUIET: Workload = Workload {
-    iops_max: Some(500),
-    ..workload("mix 70/30 4 KiB, 500 a second", "randrw", "4k", 1)
+    iops_max: Some([500, 500]),
+    ..workload(
+        "500 reads and 500 writes of 4 KiB a second",
+        "randrw",
+        "4k",
+        1,
+    )
 };
 /// As guests that live long: of all sizes, with a flush now and then.
 pub const GUESTS: Workload = Workload {
@@ -124,11 +129,11 @@ impl Workload {
         !self.rw.ends_with("write")
     }
 
-    /// The same, asked no faster.
+    /// The same mix, with no more requests in a second.
     #[must_use]
     pub fn at_most(self, iops: Option<u32>) -> Self {
         Self {
-            iops_max: iops,
+            iops_max: iops.map(|all| [7, 3].map(|tenths| all.div_ceil(10) * tenths)),
             ..self
         }
     }
@@ -296,8 +301,8 @@ fn load(workload: &Workload, shape: &Shape) -> Vec<String> {
     if workload.ends_flushed {
         arguments.push("--end_fsync=1".to_owned());
     }
-    if let Some(iops) = workload.iops_max {
-        arguments.push(format!("--rate_iops={iops}"));
+    if let Some([reads, writes]) = workload.iops_max {
+        arguments.push(format!("--rate_iops={reads},{writes}"));
     }
     arguments
 }
