@@ -129,7 +129,7 @@ impl Workload {
         !self.rw.ends_with("write")
     }
 
-    /// The same mix, with no more requests in a second.
+    /// The same mix, with no more requests in a second. Of several sizes fio counts each as so many of the smallest.
     #[must_use]
     pub fn at_most(self, iops: Option<u32>) -> Self {
         Self {

@@ -37,7 +37,7 @@ enum Part {
         minutes: u64,
         #[arg(long, default_value_t = 12, value_parser = value_parser!(u64).range(2..=600))]
         windows: u64,
-        /// Requests in a second at most; without it as many as go.
+        /// Pages of 4 KiB in a second at most; without it as many as go.
         #[arg(long, value_parser = value_parser!(u32).range(1..))]
         rate: Option<u32>,
         /// Of the volume.
