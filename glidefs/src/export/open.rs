@@ -411,7 +411,15 @@ impl<W: World> Site<W> {
                 // Another creator may have won, and our own lost answer may have been a success:
                 // the root says which.
                 match bucket.root(name).await {
-                    Ok(Some(_)) => Ok(Attempted::Raced),
+                    Ok(Some(root)) => {
+                        // The next attempt takes it: a second write of a root that was just written (rule 29).
+                        if root.nonce == nonce {
+                            self.world
+                                .sleep(self.config.sync.publish_interval_min)
+                                .await;
+                        }
+                        Ok(Attempted::Raced)
+                    }
                     Ok(None) | Err(_) => Err(failed(error)),
                 }
             }

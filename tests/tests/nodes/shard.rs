@@ -2932,6 +2932,10 @@ fn a_root_is_never_written_twice_within_the_interval_of_its_store() {
                 loop {
                     let root = clock.object("nbd/vm/root");
                     if root != before {
+                        // Here, so that the trace ends with it.
+                        let apart = seen.borrow().last().map(|last| clock.now().since(*last));
+                        let is_soon = |apart| apart + Duration::from_millis(20) <= interval;
+                        assert!(!apart.is_some_and(is_soon), "{apart:?}");
                         seen.borrow_mut().push(clock.now());
                         before = root;
                     }
@@ -2955,10 +2959,6 @@ fn a_root_is_never_written_twice_within_the_interval_of_its_store() {
             }
             let writes = writes.borrow();
             assert!(writes.len() > 10, "{} writes", writes.len());
-            for pair in writes.windows(2) {
-                let apart = pair[1].since(pair[0]);
-                assert!(apart + Duration::from_millis(20) > interval, "{apart:?}");
-            }
         });
     }
 }
