@@ -19,7 +19,7 @@ use world::sync::Notify;
 use world::{DiskError, ETag, Instant, World};
 
 use crate::chunk::Superblock;
-use crate::log::{ChunkState, Log, Open, Spare, Volume};
+use crate::log::{ChunkState, FillAt, Log, Open, Spare, Volume};
 use crate::paving::Paving;
 use crate::record::{INTENTS_MAX, TEXT_BYTES_MAX, VolumeState};
 use crate::watermark::Watermark;
@@ -34,6 +34,7 @@ mod open;
 mod pages;
 mod reader;
 mod relocate;
+mod second_chance;
 mod shared;
 mod tasks;
 mod together;
@@ -49,6 +50,8 @@ pub use together::{CutPart, NewIntent};
 pub const WRITE_BYTES_MAX: u64 = 32 * 1024 * 1024;
 /// Volumes that one log can know.
 const VOLUMES_MAX: usize = 65_536;
+/// Memory for each kept frame, in a tree whose nodes are two thirds full.
+const FILL_INDEX_BYTES: u64 = (size_of::<FillKey>() + size_of::<FillAt>()) as u64 * 3 / 2;
 
 /// How large, where, how much may be dirty.
 #[derive(Clone, Debug)]
@@ -232,6 +235,8 @@ pub struct CacheStats {
     /// fdatasync calls and chunks evicted since the start.
     pub persists: u64,
     pub evictions: u64,
+    /// Published pages that were appended again since the start, so that they stay.
+    pub copied_pages: u64,
     /// Writes that had to wait or were delayed because of the dirty bound or a full log.
     pub throttled: u64,
     /// The last process left its index at its end, and the start did not have to read the log.
@@ -267,6 +272,8 @@ struct Shared<W: World> {
     failed: RefCell<Option<DiskError>>,
     counters: RefCell<Counters>,
     committed: Watermark,
+    /// The last of those batches that somebody would miss.
+    answered_lsn: std::cell::Cell<u64>,
     durable: Watermark,
     /// The flusher's rounds: a waiter needs one that starts after it came.
     persists_started: std::cell::Cell<u64>,
@@ -288,6 +295,10 @@ struct Shared<W: World> {
     dirty_freed: Notify,
     dirty_grown: Notify,
     unpinned: Notify,
+    /// To the copier: chunks have begun a new life, so others are nearer to their end.
+    turned: Notify,
+    /// [`Cache::close`] was called, and no client has written since.
+    is_closed: std::cell::Cell<bool>,
     /// Writers that wait now.
     writers_waiting: std::cell::Cell<u32>,
     /// Those of them that are at a dirty bound.
@@ -326,6 +337,7 @@ struct Shared<W: World> {
 struct Counters {
     persists: u64,
     evictions: u64,
+    copied_pages: u64,
     throttled: u64,
 }
 
@@ -376,6 +388,11 @@ impl<W: World> Cache<W> {
         volumes
     }
 
+    /// Whether a write waits for room now: who can do without should not take any.
+    pub fn has_waiting_writers(&self) -> bool {
+        self.shared.writers_waiting.get() > 0
+    }
+
     pub fn stats(&self) -> CacheStats {
         let log = self.shared.log.borrow();
         let counters = *self.shared.counters.borrow();
@@ -388,11 +405,12 @@ impl<W: World> Cache<W> {
             size_bytes: self.shared.config.size_bytes_max,
             used_bytes: used as u64 * log.chunk_bytes(),
             dirty_bytes: log.dirty_bytes,
-            index_bytes: log
-                .volumes
-                .values()
-                .map(|volume| volume.index.memory_bytes())
-                .sum::<u64>()
+            index_bytes: log.fills.len() as u64 * FILL_INDEX_BYTES
+                + log
+                    .volumes
+                    .values()
+                    .map(|volume| volume.index.memory_bytes())
+                    .sum::<u64>()
                 + log
                     .chunks
                     .iter()
@@ -402,6 +420,7 @@ impl<W: World> Cache<W> {
             fills: log.fills.len() as u64,
             persists: counters.persists,
             evictions: counters.evictions,
+            copied_pages: counters.copied_pages,
             throttled: counters.throttled,
             is_remembered: self.shared.is_remembered.get(),
             is_indexing: !self.shared.is_indexed.get(),

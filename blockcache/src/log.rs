@@ -25,7 +25,9 @@ use world::{Buf, Instant};
 use crate::cache::{FillKey, VolumeCounts};
 use crate::chunk::{ChunkHeader, ChunkKind, FooterBuilder, SUPERBLOCK_BYTES, footer_cost};
 use crate::index::{Position, VolumeIndex};
-use crate::record::{BATCH_HEAD_BYTES, BatchHead, Loss, PAGE, Record, VolumeState, seal_batch};
+use crate::record::{
+    BATCH_HEAD_BYTES, BatchHead, Loss, PAGE, Record, Stamp, VolumeState, seal_batch,
+};
 use crate::rhythm::Rhythm;
 use crate::{CacheError, Id, Seq};
 
@@ -96,6 +98,8 @@ pub(crate) struct Chunk {
     pub(crate) pins: u32,
     /// Cuts that will read from it: the same, but for long, so nobody waits for them.
     pub(crate) cuts: u32,
+    /// A client has read from it in this life, and this run of the server.
+    pub(crate) is_read: bool,
     /// The CRC of each data page, by page of the chunk.
     pub(crate) crcs: Vec<u32>,
 }
@@ -112,6 +116,7 @@ impl Chunk {
             dirty: 0,
             pins: 0,
             cuts: 0,
+            is_read: false,
             crcs: Vec::new(),
         }
     }
@@ -233,6 +238,8 @@ pub(crate) struct Staged {
     pub(crate) first_page: u32,
     pub(crate) end_page: u32,
     pub(crate) last_lsn: u64,
+    /// The last batch up to here that has more than copies, which nobody would miss; 0: none of this run.
+    pub(crate) needed_lsn: u64,
 }
 
 /// A chunk whose footer is due once its records are durable.
@@ -279,6 +286,8 @@ pub(crate) struct Log {
     /// Rule 2 is broken on purpose.
     #[cfg(feature = "planted")]
     pub(crate) superseded_is_free: bool,
+    /// As [`Staged::needed_lsn`], of all that was placed.
+    needed_lsn: u64,
     batch: Option<OpenBatch>,
     building: Option<Building>,
     staged: VecDeque<Staged>,
@@ -319,6 +328,7 @@ impl Log {
             last_moment: Instant::default(),
             rhythm: Rhythm::default(),
             relocated: 0,
+            needed_lsn: 0,
             batch: None,
             building: None,
             staged: VecDeque::new(),
@@ -490,6 +500,9 @@ impl Log {
             pages as usize * PAGE,
             "the data is that of the record"
         );
+        if record.stamp().is_none_or(|stamp| stamp.seq != Stamp::COPY) {
+            self.needed_lsn = batch.lsn;
+        }
         let first = u32::from(batch.used == BATCH_HEAD_BYTES);
         let descriptor = &mut self.descriptor;
         descriptor.clear();
@@ -541,6 +554,7 @@ impl Log {
             first_page: building.first_page,
             end_page: building.first_page + building.pages,
             last_lsn: building.last_lsn,
+            needed_lsn: self.needed_lsn,
             buf: building.buf,
         });
     }

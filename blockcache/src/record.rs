@@ -63,6 +63,12 @@ pub(crate) struct Stamp {
     pub(crate) seq: Seq,
 }
 
+impl Stamp {
+    /// The seq of published pages that were appended again. No write has it, and it is published whatever a start knows of the
+    /// volume: so a copy is never taken for a write that is missing.
+    pub(crate) const COPY: Seq = Seq(0);
+}
+
 /// One descriptor. Its data pages, if any, follow in the batch in order of the descriptors.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Record {

@@ -196,7 +196,10 @@ impl Place {
         }
         let volume = log.volumes.get_mut(&stamp.volume).expect("it counts");
         volume.apply(what, stamp.seq);
-        volume.last_lsn = volume.last_lsn.max(self.lsn);
+        // What was appended again does not say that nothing was written in between: it must not vouch for a lost chunk.
+        if !self.moved && stamp.seq != Stamp::COPY {
+            volume.last_lsn = volume.last_lsn.max(self.lsn);
+        }
         volume.last = volume.last.max(stamp.seq);
         let published = volume.state.published;
         if stamp.seq <= published {

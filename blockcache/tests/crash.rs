@@ -1,7 +1,7 @@
 //! The cache against a model, through process crashes and power cuts, by seed.
 //!
 //! One volume on one host: random writes of whole sectors, zeros, flushes, cuts that are "published"
-//! into an image (the store as this test knows it), evictions forced by a small log, then a crash at
+//! into an image (the store as this test knows it), evictions and copies forced by a small log, then a crash at
 //! a random operation, or an end in order, which a start must remember as it was, again and again. A second volume is written once and never published, so its
 //! records are taken along whenever their chunk has to go. After each start the recovered seq must cover everything that
 //! was promised, and the content must be exactly the model at that seq: a prefix, never a mix.
@@ -47,6 +47,7 @@ struct Model {
     flushed: Seq,
     publishes: u32,
     evictions: u64,
+    copied_pages: u64,
     /// Starts that found the index of the process before.
     remembered: u32,
 }
@@ -62,6 +63,7 @@ impl Model {
             flushed: Seq(0),
             publishes: 0,
             evictions: 0,
+            copied_pages: 0,
             remembered: 0,
         }
     }
@@ -230,6 +232,7 @@ async fn step(
         }
     }
     model.borrow_mut().evictions = cache.stats().evictions;
+    model.borrow_mut().copied_pages = cache.stats().copied_pages;
     Ok(())
 }
 
@@ -313,6 +316,7 @@ async fn publisher(world: SimWorld, volume: CacheVolume<SimWorld>, model: Rc<Ref
 struct Met {
     publishes: u32,
     evictions: u64,
+    copied_pages: u64,
     remembered: u32,
 }
 
@@ -343,7 +347,7 @@ async fn scenario(sim: Sim) -> Met {
     let host = sim.host("node");
     let model = Rc::new(RefCell::new(Model::new()));
     let written = Rc::new(Cell::new(false));
-    let mut evictions = 0;
+    let (mut evictions, mut copied_pages) = (0, 0);
     for _ in 0..ROUNDS {
         let power = sim.chance(|chance| chance.one_in(2));
         let how = if power { Crash::Power } else { Crash::Process };
@@ -378,11 +382,13 @@ async fn scenario(sim: Sim) -> Met {
             model.answered = model.flushed;
         }
         model.evictions = 0;
+        copied_pages += std::mem::take(&mut model.copied_pages);
     }
     let model = model.borrow();
     Met {
         publishes: model.publishes,
         evictions,
+        copied_pages,
         remembered: model.remembered,
     }
 }
@@ -447,11 +453,12 @@ fn content_is_an_exact_prefix_after_every_crash() {
         let (met, _) = run(seed);
         all.publishes += met.publishes;
         all.evictions += met.evictions;
+        all.copied_pages += met.copied_pages;
         all.remembered += met.remembered;
     }
     let publishes = u64::from(all.publishes);
     assert!(publishes > SEEDS && all.evictions > SEEDS, "{all:?}");
-    assert!(all.remembered > 20, "{all:?}");
+    assert!(all.remembered > 20 && all.copied_pages > 1000, "{all:?}");
 }
 
 #[test]

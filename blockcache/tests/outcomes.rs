@@ -483,6 +483,55 @@ fn an_unreadable_chunk_with_unpublished_writes_is_damage() {
     }
 }
 
+/// The last write of a volume is in a chunk that is lost. Behind it stands something of that volume all the same: an older
+/// write, which was moved or copied there.
+#[test]
+fn what_was_appended_again_does_not_vouch_for_a_chunk_that_is_lost() {
+    for is_published in [false, true] {
+        let (sim, host) = sim(1);
+        on(&sim, host, move |world| async move {
+            let cache = open(world.clone()).await.expect("opens");
+            let still = cache.attach(opened(Seq(0))).await.expect("attaches");
+            let busy = Opened {
+                id: Id([2; 16]),
+                name: "busy".into(),
+                nonce: Id([2; 16]),
+                ..opened(Seq(0))
+            };
+            let busy = cache.attach(busy).await.expect("attaches");
+            write(&still, 77..78).await;
+            if is_published {
+                publish(&world, &still).await;
+            }
+            expect(&still, 77..78).await;
+            for round in 0..1000 {
+                write(&busy, 0..3).await;
+                publish(&world, &busy).await;
+                world.sleep(Duration::from_millis(50)).await;
+                match round {
+                    // So that what is known of it is not in the first chunk, and is not written again when that goes.
+                    10 => still.resized(2 << 30),
+                    15 => write(&still, 78..79).await,
+                    _ if cache.stats().evictions > 2 => break,
+                    _ => {}
+                }
+            }
+            expect(&still, 77..79).await;
+            cache.flush().await.expect("sound");
+        });
+        sim.crash(host, Crash::Process);
+        let header = find(&sim, host, &page(78)) / CHUNK * CHUNK;
+        scribble(&sim, host, header, vec![0xff; PAGE]);
+        on(&sim, host, move |world| async move {
+            let cache = open(world).await.expect("the others go on");
+            let attached = cache.attach(opened(Seq(0))).await;
+            let is_told = matches!(attached, Err(CacheError::VolumeDamaged { .. }));
+            assert!(is_told, "published: {is_published}");
+        });
+        sim.end();
+    }
+}
+
 /// A young log has one chunk, and no footer that would say what was in it.
 #[test]
 fn a_first_batch_that_is_lost_is_damage_and_no_empty_log() {

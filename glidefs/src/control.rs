@@ -296,6 +296,9 @@ pub struct MetersDocument {
 pub struct CacheDocument {
     /// Chunks of the log that were evicted.
     pub evicted_chunks: u64,
+    /// Published pages of 4 KiB that were appended to the log again, so that they stay.
+    #[serde(default)]
+    pub copied_pages: u64,
     /// Calls of fdatasync, each for all who waited for one.
     pub persists: u64,
     pub throttled_writes: u64,

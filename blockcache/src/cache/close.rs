@@ -31,6 +31,7 @@ impl<W: World> Cache<W> {
     /// Makes everything durable, and the next start quick if nothing is written from here on. The handle stays usable.
     /// Fails if the log has stopped.
     pub async fn close(&self) -> Result<(), CacheError> {
+        self.shared.is_closed.set(true);
         self.flush().await?;
         for _ in 0..LOOKS_MAX {
             // What an image lacks the next start would never look for.

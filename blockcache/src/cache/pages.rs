@@ -90,7 +90,7 @@ impl<W: World> Shared<W> {
         self.check_pages(at, into)
     }
 
-    fn check_pages(&self, first: Position, pages: &[u8]) -> Result<(), CacheError> {
+    pub(super) fn check_pages(&self, first: Position, pages: &[u8]) -> Result<(), CacheError> {
         let log = self.log.borrow();
         for (at, page) in (first.0..).zip(pages.chunks_exact(PAGE)) {
             let (chunk, page_no) = log.place_of(Position(at));

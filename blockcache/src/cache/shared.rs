@@ -218,6 +218,7 @@ impl<W: World> Shared<W> {
         self.committed.break_off();
         self.durable.break_off();
         self.persists_done.break_off();
+        self.turned.notify_one();
         for waiters in [&self.space_freed, &self.dirty_freed, &self.dirty_grown] {
             waiters.notify_waiters();
         }
@@ -251,9 +252,11 @@ impl<W: World> Shared<W> {
                 Found::Zero | Found::Absent => {}
             }
         }
-        chunks
-            .iter()
-            .for_each(|chunk| log.chunk_mut(*chunk).pins += 1);
+        for no in &chunks {
+            let chunk = log.chunk_mut(*no);
+            chunk.pins += 1;
+            chunk.is_read = true;
+        }
         drop(log);
         (
             runs,

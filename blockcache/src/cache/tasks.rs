@@ -1,11 +1,12 @@
-//! The background of a cache: four tasks, each with one duty.
+//! The background of a cache: five tasks, each with one duty.
 //!
 //! - *committer*: hands staged bytes to the kernel, in order;
 //! - *flusher*: one fdatasync at a time, for everybody who asked before it was submitted. Nobody else
 //!   asks for one while the log runs: the kernel tells of an error once, so of two at a time one may
 //!   succeed although the other has lost its data;
 //! - *sealer*: writes the footer of a full chunk once its records are durable (rule 4);
-//! - *reclaimer*: keeps chunks ready: free ones, new ones while the file may grow, evicted ones.
+//! - *reclaimer*: keeps chunks ready: free ones, new ones while the file may grow, evicted ones;
+//! - *copier*: appends published pages that are in use again, ahead of the reclaimer (`second_chance.rs`).
 //!
 //! All end when the log stops (promise 8).
 
@@ -15,6 +16,7 @@ use world::{Buf, DiskError, DiskErrorKind, File, World};
 
 use super::open::{put_superblock, write_superblock};
 use super::relocate::{is_held_by_cuts, lacks_room};
+use super::second_chance::copier;
 use super::{Cache, Shared, Spare};
 use crate::chunk::{ChunkKind, Superblock, Trailer, open_footer};
 use crate::index::Position;
@@ -54,6 +56,7 @@ impl<W: World> Cache<W> {
     pub(super) fn start_reclaimer(&self) {
         let reclaimer = reclaimer(Rc::clone(&self.shared));
         self.shared.world.spawn(reclaimer);
+        self.shared.world.spawn(copier(Rc::clone(&self.shared)));
     }
 }
 
@@ -77,6 +80,7 @@ async fn committer<W: World>(shared: Rc<Shared<W>>) {
                 return shared.stop(error).await;
             }
             shared.log.borrow_mut().written(chunk, end_page, buf);
+            shared.answered_lsn.set(staged.needed_lsn);
             shared.committed.advance(lsn);
             shared.persist_early(bytes);
             if !shared.log.borrow().sealing.is_empty() {
@@ -191,7 +195,7 @@ impl<W: World> Shared<W> {
         let page = self.next_superblock(|superblock| {
             superblock.stopped = true;
             // What was answered, flushed or not, is what the next start must account for.
-            superblock.answered_lsn = self.committed.value();
+            superblock.answered_lsn = self.answered_lsn.get().max(self.durable.value());
         });
         if write_superblock(&self.file, &page).await.is_ok() {
             tracing::warn!("the next start will read the log from the device");
@@ -403,6 +407,7 @@ impl<W: World> Shared<W> {
         free.iter()
             .for_each(|&no| self.log.borrow_mut().prepared(no));
         self.space_freed.notify_waiters();
+        self.turned.notify_one();
         Ok(())
     }
 
@@ -540,7 +545,7 @@ impl<W: World> Shared<W> {
         Ok(())
     }
 
-    async fn read_footer(
+    pub(super) async fn read_footer(
         &self,
         no: ChunkNo,
         life: Id,

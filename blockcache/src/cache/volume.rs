@@ -96,6 +96,7 @@ impl<W: World> CacheVolume<W> {
     /// were first polled, so that a stalled one never lands on top of its own repetition.
     async fn admit(&self, pages: u64) -> Result<Turn<W>, CacheError> {
         let shared = self.shared();
+        shared.is_closed.set(false);
         let turn = Turn::take(self);
         let mut delayed = false;
         let mut throttled = None;

@@ -1,10 +1,10 @@
-//! Appending: clients' writes as records, what is known of volumes, and records that are moved.
+//! Appending: clients' writes as records, what is known of volumes, records that are moved, and copies.
 
 use world::Instant;
 
 use super::{Appended, Dirty, Log, Written};
 use crate::codec::page_crc;
-use crate::index::Overlay;
+use crate::index::{Overlay, Position};
 use crate::record::{PAGE, PAGE_U32, RECORD_PAGES_MAX, Record, Stamp};
 use crate::{Id, PageNo, PageRange};
 
@@ -50,16 +50,47 @@ impl Log {
         data: &[u8],
         now: Instant,
     ) -> (Appended, u64) {
+        let stamp = self.stamp(id);
+        let (pages, at, log_pages) = self.place_pages(stamp, start, data);
+        let written = Written::Pages { pages, at };
+        (self.note(stamp, written, log_pages, now), pages.bytes())
+    }
+
+    /// Appends published pages again, which must be the newest of their addresses; returns where they are, of which the index
+    /// is not told. The caller has checked that there is room.
+    pub(crate) fn append_copy(
+        &mut self,
+        id: Id,
+        mut start: PageNo,
+        mut data: &[u8],
+    ) -> Vec<(PageRange, Position)> {
+        let stamp = Stamp {
+            seq: Stamp::COPY,
+            ..self.stamp(id)
+        };
+        let mut placed = Vec::new();
+        while !data.is_empty() {
+            let (pages, at, _) = self.place_pages(stamp, start, data);
+            placed.push((pages, at));
+            start = pages.end;
+            data = &data[usize::try_from(pages.bytes()).expect("one record")..];
+        }
+        placed
+    }
+
+    /// Places one record of the first pages of `data`; returns which, where, and the log pages that it cost.
+    fn place_pages(
+        &mut self,
+        stamp: Stamp,
+        start: PageNo,
+        data: &[u8],
+    ) -> (PageRange, Position, u32) {
         let wanted = (data.len() / PAGE) as u64;
         let pages = self.make_room(49, 4, wanted.min(RECORD_PAGES_MAX));
         let data = &data[..usize::try_from(pages).expect("at most 256") * PAGE];
         let crcs = data.chunks_exact(PAGE).map(page_crc).collect();
-        let stamp = self.stamp(id);
-        let record = Record::Write { stamp, start, crcs };
-        let (at, log_pages) = self.place(&record, data);
-        let range = PageRange::new(start.0, start.0 + pages);
-        let written = Written::Pages { pages: range, at };
-        (self.note(stamp, written, log_pages, now), range.bytes())
+        let (at, log_pages) = self.place(&Record::Write { stamp, start, crcs }, data);
+        (PageRange::new(start.0, start.0 + pages), at, log_pages)
     }
 
     #[expect(

@@ -317,6 +317,11 @@ pub(super) const SERVER_COUNTERS: &[Row<MetersDocument, f64>] = &[
         |m| float(m.cache.evicted_chunks),
     ),
     (
+        "glidefs_cache_copied_pages",
+        "Published pages of 4 KiB that were written to the log again, so that they stay in the cache",
+        |m| float(m.cache.copied_pages),
+    ),
+    (
         "glidefs_cache_persists",
         "Calls of fdatasync, each for all flushes that waited for one",
         |m| float(m.cache.persists),

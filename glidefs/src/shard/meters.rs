@@ -32,6 +32,7 @@ pub(super) fn meters<W: World>(registry: &Registry<W>) -> MetersDocument {
         server: server(registry),
         cache: CacheDocument {
             evicted_chunks: usage.evictions,
+            copied_pages: usage.copied_pages,
             persists: usage.persists,
             throttled_writes: usage.throttled,
             writers_waiting: u64::from(usage.writers_waiting),

@@ -78,6 +78,7 @@ pub(super) fn meters(of_each: Vec<MetersDocument>) -> MetersDocument {
 fn caches(sum: CacheDocument, next: &CacheDocument) -> CacheDocument {
     CacheDocument {
         evicted_chunks: sum.evicted_chunks + next.evicted_chunks,
+        copied_pages: sum.copied_pages + next.copied_pages,
         persists: sum.persists + next.persists,
         throttled_writes: sum.throttled_writes + next.throttled_writes,
         writers_waiting: sum.writers_waiting + next.writers_waiting,
