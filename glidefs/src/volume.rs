@@ -78,14 +78,15 @@ mod testing;
 mod tests;
 mod tidy;
 mod wake;
+mod warmth;
 mod writer;
 
-use std::cell::RefCell;
+use std::cell::{OnceCell, RefCell};
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::rc::Rc;
 
-use blockcache::{Epoch, Id, PageRange, Seq};
+use blockcache::{Cache, Epoch, Id, PageRange, Seq};
 use bytes::Bytes;
 use world::sync::Semaphore;
 use world::{ETag, UnixTime, World};
@@ -117,7 +118,7 @@ pub enum Planted {
 }
 
 pub use audit::Audit;
-pub(crate) use boot::{BOOT_BYTES_MAX, BootIndex, BootPart, Laid, skipped};
+pub(crate) use boot::{BOOT_BYTES_MAX, BootIndex, BootPart, Laid};
 pub use bucket::{Bucket, BucketConfig, FoundName, Looked, Prefix, versions_hint};
 pub use codec::Compression;
 pub use collect::{Collected, Deletes};
@@ -258,6 +259,8 @@ struct Inner<W: World> {
     tidying: Semaphore,
     /// What the guest read first last time, on its way.
     wake: RefCell<Option<Rc<Wake<W>>>>,
+    /// Where its frames are kept, if it is served.
+    cache: OnceCell<Cache<W>>,
 }
 
 /// Names that were given out.
@@ -426,6 +429,7 @@ impl<W: World> Volume<W> {
             fresh: Fresh::default(),
             tidying: Semaphore::new(1),
             wake: RefCell::default(),
+            cache: OnceCell::new(),
         };
         Self {
             inner: Rc::new(inner),

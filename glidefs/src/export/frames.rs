@@ -137,6 +137,9 @@ impl<W: World> Frames<W> {
         base: Option<Rc<Base<W>>>,
         turns: Rc<Turns>,
     ) -> Rc<Self> {
+        if let Some(volume) = &volume {
+            volume.is_kept_in(&cache);
+        }
         Rc::new(Self {
             world,
             cache,
@@ -165,6 +168,7 @@ impl<W: World> Frames<W> {
 
     /// The store has answered at last.
     pub(crate) fn set_volume(&self, volume: Volume<W>) {
+        volume.is_kept_in(&self.cache);
         let before = self.volume.replace(Some(volume));
         assert!(before.is_none(), "an export's volume is set once");
     }

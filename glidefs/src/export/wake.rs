@@ -25,7 +25,7 @@ use super::warm::half_of_room;
 use super::{Export, Role, apply_patches};
 use crate::race::{First, race};
 use crate::volume::{
-    BootIndex, BootObject, BootPart, Extent, Laid, ObjectRef, Volume, VolumeError, skipped,
+    BootIndex, BootObject, BootPart, Extent, Laid, ObjectRef, Volume, VolumeError,
 };
 
 /// Tries to put one part into the cache, and how long room may take to be made in between.
@@ -135,23 +135,23 @@ impl<W: World> Waking<'_, W> {
     }
 
     fn has(&self, part: &BootPart) -> bool {
-        let is_kept = key(&part.extent).is_some_and(|key| {
+        let is_kept = part.extent.fill_key().is_some_and(|key| {
             let cache = &self.site.cache;
-            cache.keeps_part(key, &skipped(&part.extent))
+            cache.keeps_part(key, &part.extent.in_frame())
         });
         let known = self.export.known(part.extent.pages);
         is_kept || known.iter().all(|(_, known)| *known != Known::Absent)
     }
 
     async fn keep(&self, part: &BootPart, bytes: &Bytes) -> Option<()> {
-        let (key, pages) = (key(&part.extent)?, skipped(&part.extent));
+        let (key, pages) = (part.extent.fill_key()?, part.extent.in_frame());
         let cache = &self.site.cache;
         for _try in 0..KEEPS_MAX {
             if self.export.stops() || self.export.role() == Role::Closed {
                 return None;
             }
             // Who writes needs the room more.
-            if cache.stats().writers_waiting > 0 {
+            if cache.has_waiting_writers() {
                 return None;
             }
             cache.fill_part(key, pages.clone(), bytes).await;
@@ -170,15 +170,6 @@ async fn keep_index<W: World>(cache: &Cache<W>, object: &ObjectRef, stored: &Byt
     let stored = &stored[..index(u64::from(object.stored))];
     padded[..stored.len()].copy_from_slice(stored);
     cache.fill(index_key(Id(object.id)), &padded).await;
-}
-
-/// The frame that an extent is of.
-fn key(extent: &Extent) -> Option<FillKey> {
-    let spot = extent.spot.as_ref()?;
-    Some(FillKey {
-        object: spot.segment.id,
-        frame: spot.number,
-    })
 }
 
 /// Lays out what the guest of an export read first, when nothing is written to it any more and all of it is published.
@@ -266,12 +257,12 @@ async fn laid_out<W: World>(
 
 /// The bytes of some pages of one frame, if they are here: in the log, or kept.
 async fn here<W: World>(site: &Site<W>, export: &Export<W>, extent: &Extent) -> Option<Bytes> {
-    let (pages, frame) = (extent.pages, key(extent)?);
+    let (pages, frame) = (extent.pages, extent.fill_key()?);
     let mut out = vec![0; index(pages.bytes())];
     let missing = export.local()?.read(pages, &mut out).await.ok()?;
     for part in &missing {
         let skip =
-            skipped(extent).start + u32::try_from(part.pages.start.0 - pages.start.0).ok()?;
+            extent.in_frame().start + u32::try_from(part.pages.start.0 - pages.start.0).ok()?;
         let end = skip + u32::try_from(part.pages.pages()).ok()?;
         let into = &mut out[place(pages, part.pages)];
         if !site.cache.filled(frame, skip..end, into).await {

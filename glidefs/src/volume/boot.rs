@@ -193,7 +193,7 @@ impl BootIndex {
         let all = self.extents().enumerate();
         let mut found = all.filter(|(_, extent)| {
             extent.spot.is_some_and(|spot| {
-                let has = skipped(extent);
+                let has = extent.in_frame();
                 let is_of_frame = spot.segment.id == segment && spot.number == number;
                 is_of_frame && has.start <= pages.start && pages.end <= has.end
             })
@@ -218,13 +218,6 @@ impl BootIndex {
             hash: Hash::Half(placed.short_hash()),
         }
     }
-}
-
-/// The pages of its frame that an extent has; none if it has no frame.
-pub(crate) fn skipped(extent: &Extent) -> Range<u32> {
-    let skip = extent.spot.map_or(0, |spot| u32::from(spot.skip));
-    let pages = extent.spot.map_or(0, |_| extent.pages.pages());
-    skip..skip + u32::try_from(pages).expect("a frame has few pages")
 }
 
 fn part(

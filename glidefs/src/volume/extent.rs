@@ -1,6 +1,8 @@
 //! One entry of the map: some pages, and where their bytes are.
 
-use blockcache::{Epoch, Id, PageNo, PageRange};
+use std::ops::Range;
+
+use blockcache::{Epoch, FillKey, Id, PageNo, PageRange};
 
 /// Pages in one frame at most (rule 27).
 pub(crate) const FRAME_PAGES_MAX: u64 = 32;
@@ -56,6 +58,21 @@ impl Extent {
 
     pub(crate) fn end(&self) -> u64 {
         self.pages.end.0
+    }
+
+    /// Under which its frame is kept in the fill cache. None of zeros.
+    pub(crate) fn fill_key(&self) -> Option<FillKey> {
+        self.spot.map(|spot| FillKey {
+            object: spot.segment.id,
+            frame: spot.number,
+        })
+    }
+
+    /// Its pages, counted from the first of its frame; none of zeros.
+    pub(crate) fn in_frame(&self) -> Range<u32> {
+        let skip = self.spot.map_or(0, |spot| u32::from(spot.skip));
+        let pages = self.spot.map_or(0, |_| self.pages.pages());
+        skip..skip + u32::try_from(pages).expect("a frame has few pages")
     }
 
     /// The part of the extent in `start..end`, which must lie within it and hold a page.

@@ -180,7 +180,9 @@ impl<W: World> Volume<W> {
                 if frames.is_empty() {
                     continue;
                 }
+                let warm = self.warm_among(&frames, chunk);
                 let uploaded = Box::pin(self.upload(frames)).await?;
+                Box::pin(self.keep(warm, &uploaded)).await;
                 moved.extents.extend(uploaded.extents.iter().copied());
                 moved.uploads.push(uploaded);
             }

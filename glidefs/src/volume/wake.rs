@@ -21,7 +21,7 @@ use futures_util::future::{join, join_all};
 use world::World;
 use world::sync::{Notify, OwnedSemaphorePermit};
 
-use super::boot::{self, BOOT_BYTES_MAX, BootIndex, BootPart, Laid, PARTS_MAX, SaidBy, skipped};
+use super::boot::{self, BOOT_BYTES_MAX, BootIndex, BootPart, Laid, PARTS_MAX, SaidBy};
 use super::bucket::Bucket;
 use super::extent::Extent;
 use super::name::object_key;
@@ -348,7 +348,7 @@ impl<W: World> Volume<W> {
         let part = index.find(frame.segment, frame.number, &pages)?;
         let bytes = wake.part(&index, &part).await?;
         let page = |number: u32| usize::try_from(u64::from(number) * blockcache::PAGE_BYTES).ok();
-        let from = page(pages.start - skipped(&part.extent).start)?;
+        let from = page(pages.start - part.extent.in_frame().start)?;
         let to = from + page(pages.end - pages.start)?;
         bytes.get(from..to).map(|_| bytes.slice(from..to))
     }
@@ -392,7 +392,7 @@ impl<W: World> Volume<W> {
         let has = |extent: &Extent| match &extent.spot {
             None => true,
             Some(spot) => {
-                let pages = skipped(extent);
+                let pages = extent.in_frame();
                 index.find(spot.segment.id, spot.number, &pages).is_some()
             }
         };

@@ -9,7 +9,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use glidefs::control::{ExportDocument, MetersDocument, Request};
+use glidefs::control::{ExportDocument, GcDocument, MetersDocument, Request};
 use glidefs::device::{Access, BlockDevice, Fua};
 use glidefs::shard::Drain;
 use world::World;
@@ -232,4 +232,31 @@ fn few_reads_are_asked_for_twice_and_the_same_ones_each_time() {
         })
     };
     assert_eq!(read(5), read(5));
+}
+
+/// A guest that woke here has read its disk, and overwrites half of it: the other half moves to new segments.
+#[test]
+fn what_was_fetched_is_not_fetched_again_after_it_was_repacked() {
+    const BYTES: u64 = 8 * MIB;
+    simulate(9, |sim| async move {
+        let (b, device) = cold(&sim, BYTES).await;
+        check(&device, 0, BYTES).await;
+        for at in (0..BYTES).step_by(64 << 10) {
+            let written = device.write(at, noise(at, 32 << 10), Fua::No).await;
+            written.expect("written");
+        }
+        b.ask(NAME, Request::Drain).await.expect("drained");
+        let collecting = b
+            .control
+            .ask(|reply| Request::Gc(GcDocument::default(), reply));
+        collecting.await.expect("begun");
+        sim.sleep(Duration::from_secs(60)).await;
+        let stored = export(&b).await.stored_bytes;
+        assert!(stored < BYTES / 10 * 11, "it was repacked: {stored}");
+        let before = meters(&b).await.store.received_bytes;
+        check(&device, 0, BYTES).await;
+        // The map is new.
+        let fetched = meters(&b).await.store.received_bytes - before;
+        assert!(fetched < FRAME, "{fetched} bytes");
+    });
 }
