@@ -59,6 +59,8 @@ const QUIET: &str = "rustls_platform_verifier=off";
 const EDGE_THREADS: usize = 2;
 /// How long requests of the API in flight are given at the end.
 const EDGE_END_WAIT_MAX: Duration = Duration::from_millis(500);
+/// About as often as a sync comes, which leaves some MB free on the heap.
+const HEAP_TRIM_EVERY: Duration = Duration::from_secs(10);
 
 /// Upgrades that are asked for at a time; the first that is carried out ends the process.
 const UPGRADES_ASKED_MAX: usize = 4;
@@ -102,6 +104,15 @@ pub(crate) fn run(
                 After::Replaced(_) => unreachable!("handled above"),
             })
         }
+    }
+}
+
+/// Never ends.
+#[expect(clippy::disallowed_methods, reason = "edge: real time")]
+async fn keep_heap_small() {
+    loop {
+        tokio::time::sleep(HEAP_TRIM_EVERY).await;
+        world::linux::return_free_pages();
     }
 }
 
@@ -152,6 +163,7 @@ async fn serve(
         ));
     }
     spawn(reloads);
+    spawn(keep_heap_small());
     let (go, mut going) = watch::channel(false);
     let answering = successor.clone();
     spawn(answering.answer(upgrades_asked, control.clone(), go));

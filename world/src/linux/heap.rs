@@ -1,9 +1,9 @@
-//! The heap of the process: large buffers go back to the kernel when they are freed.
+//! The heap of the process: large buffers go back to the kernel when they are freed, small ones when it is asked for.
 #![cfg_attr(
     target_env = "gnu",
     expect(
         unsafe_code,
-        reason = "settings of the C library, which no crate offers as a safe call"
+        reason = "the heap of the C library, which no crate offers as a safe call"
     )
 )]
 
@@ -35,6 +35,16 @@ pub fn return_large_buffers() {
         // SAFETY: sets a number inside the C library, which takes its own lock; no memory is touched.
         let done = unsafe { libc::mallopt(setting, value) };
         debug_assert_eq!(done, 1, "the C library takes bounds up to 32 MiB");
+    }
+}
+
+/// Gives the free pages in the middle of the heaps back to the kernel: by itself glibc only shortens a heap, so a process
+/// keeps what its busiest moment took. Who allocates meanwhile waits, some milliseconds for each 10 MB: to be called seldom.
+pub fn return_free_pages() {
+    #[cfg(target_env = "gnu")]
+    // SAFETY: takes the locks of the heaps, and touches only memory that is free.
+    unsafe {
+        libc::malloc_trim(0);
     }
 }
 
