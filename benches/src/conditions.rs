@@ -5,7 +5,7 @@ use std::fmt;
 use anyhow::Result;
 use serde::Serialize;
 
-use crate::process;
+use crate::process::{self, Ticks};
 
 /// The machine, what was asked of it, and what else it did.
 #[derive(Debug, Serialize)]
@@ -14,6 +14,10 @@ pub struct Conditions {
     conditions: String,
     load_before: String,
     load_after: String,
+    /// Of the cores' time, by the host of a virtual machine. Above a few, latencies are the host's.
+    stolen_percent: u64,
+    #[serde(skip)]
+    began: Ticks,
 }
 
 impl Conditions {
@@ -24,12 +28,15 @@ impl Conditions {
             conditions: conditions.into(),
             load_before: process::load_average()?,
             load_after: String::new(),
+            stolen_percent: 0,
+            began: Ticks::now()?,
         })
     }
 
     /// It is over.
     pub fn end(&mut self) -> Result<()> {
         self.load_after = process::load_average()?;
+        self.stolen_percent = Ticks::now()?.stolen_percent(self.began);
         Ok(())
     }
 }
@@ -40,6 +47,11 @@ impl fmt::Display for Conditions {
         let (before, after) = (&self.load_before, &self.load_after);
         writeln!(f, "Machine: {}.", self.machine)?;
         writeln!(f, "Conditions: {}.", self.conditions)?;
-        writeln!(f, "Load average: {before} before, {after} after.")
+        write!(f, "Load average: {before} before, {after} after. ")?;
+        writeln!(
+            f,
+            "The host took {} % of the cores' time.",
+            self.stolen_percent
+        )
     }
 }

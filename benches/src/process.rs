@@ -222,6 +222,35 @@ pub fn load_average() -> Result<String> {
     Ok(load.split(' ').take(3).collect::<Vec<_>>().join(" "))
 }
 
+/// Time of all cores since the machine began, in ticks of its clock.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Ticks {
+    all: u64,
+    /// A core had work, and the host of the virtual machine ran something else.
+    stolen: u64,
+}
+
+impl Ticks {
+    pub fn now() -> Result<Self> {
+        Self::parse(&read("/proc/stat")?).context("the first line of /proc/stat")
+    }
+
+    fn parse(stat: &str) -> Option<Self> {
+        // What follows, the time of guests, is in the first two as well.
+        let fields = stat.lines().next()?.split_whitespace().skip(1).take(8);
+        let ticks: Vec<u64> = fields.map(|it| it.parse().ok()).collect::<Option<_>>()?;
+        Some(Self {
+            all: ticks.iter().sum(),
+            stolen: *ticks.get(7)?,
+        })
+    }
+
+    /// Of the time since then.
+    pub fn stolen_percent(self, before: Self) -> u64 {
+        (self.stolen - before.stolen) * 100 / (self.all - before.all).max(1)
+    }
+}
+
 fn read(path: &str) -> Result<String> {
     std::fs::read_to_string(path).with_context(|| format!("reading {path}"))
 }
@@ -244,6 +273,13 @@ mod tests {
         assert_eq!((thread.name, thread.nice), ("edge (2)", 5));
         assert!((thread.seconds - 3.5).abs() < 1e-9);
         assert!(super::thread("42 (cut off) S 1 2").is_none());
+    }
+
+    #[test]
+    fn stolen_time_is_a_share_of_all() {
+        let ticks = Ticks::parse("cpu  10 0 10 50 5 0 0 25 7 0\ncpu0 1\n").expect("whole");
+        assert_eq!(ticks.stolen_percent(Ticks::default()), 25);
+        assert!(Ticks::parse("cpu  1 2\n").is_none());
     }
 
     #[test]

@@ -67,6 +67,13 @@ impl Endpoint {
         }
     }
 
+    /// For a server before it, encrypted, whose cache is in `folder`.
+    pub fn settings(&self, prefix: &str, folder: &Path) -> Settings {
+        let mut settings = Settings::new(self.store(prefix), &folder.join("cache"));
+        settings.sync_delay_ms = SYNC_DELAY_MS.into();
+        settings
+    }
+
     /// Sets one of `delay_ms` and `mb_per_second`.
     pub fn steer(&self, what: &str, value: u32) -> Result<()> {
         self.control("POST", &format!("?{what}={value}")).map(drop)
@@ -92,7 +99,6 @@ impl Endpoint {
 /// The endpoint of the tests, and settings for a server before it, encrypted, whose cache is in `folder` too.
 pub fn start(folder: &Path, prefix: &str) -> Result<(Endpoint, Settings)> {
     let endpoint = Endpoint::of_the_tests(&folder.join("store"))?;
-    let mut settings = Settings::new(endpoint.store(prefix), &folder.join("cache"));
-    settings.sync_delay_ms = u64::from(SYNC_DELAY_MS);
+    let settings = endpoint.settings(prefix, folder);
     Ok((endpoint, settings))
 }

@@ -5,9 +5,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use glidefs_benches::store::{Endpoint, SYNC_DELAY_MS};
+use glidefs_benches::store::Endpoint;
 use glidefs_benches::{clock, process};
-use glidefs_tests::server::{Server, Settings, wait_until};
+use glidefs_tests::server::{Server, wait_until};
 use glidefs_tests::site::text;
 use glidefs_tests::tool::Background;
 
@@ -121,10 +121,9 @@ impl Target {
         spin_us: Option<u32>,
     ) -> Result<Self> {
         let store = Endpoint::lean(&[])?;
-        let mut settings = Settings::new(store.store("bench"), &folder.join("cache"));
+        let mut settings = store.settings("bench", folder);
         settings.disk_size_gb = cache_gb;
         settings.auto_create_size_gb = Some(f64::from(u32::try_from(region_mib)?) / 1024.0);
-        settings.sync_delay_ms = SYNC_DELAY_MS.into();
         settings.spin_us = spin_us;
         let server = Server::start(&folder.join("node"), &settings)?;
         Ok(Self {
@@ -192,7 +191,7 @@ impl Target {
 
     /// How often GlideFS has flushed the device since its start.
     pub(crate) fn device_flushes(&self) -> Result<f64> {
-        let meters = self.server()?.ask("GET", "/api/metrics", None)?.json()?;
+        let meters = self.server()?.meters()?;
         let flushes = meters["cache"]["persists"].as_f64();
         flushes.context("the server tells its numbers")
     }

@@ -263,6 +263,11 @@ impl Server {
         self.ask_for_success("GET", "/api/server", None)
     }
 
+    /// All that it counts: `GET /api/metrics`.
+    pub fn meters(&self) -> Result<Value> {
+        self.ask_for_success("GET", "/api/metrics", None)
+    }
+
     /// Everything answered so far is in the store after this.
     pub fn drain(&self, name: &str) -> Result<Value> {
         self.ask_for_success("POST", &format!("/api/exports/{name}/drain"), None)

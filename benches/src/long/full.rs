@@ -6,10 +6,11 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use glidefs_benches::fio::{self, FLOOD, Measured, ONCE, Shape};
+use glidefs_benches::store::Endpoint;
 use glidefs_benches::{clock, process};
 use glidefs_tests::server::{Server, wait_until};
 
-use crate::{EXPORT, begin, progress};
+use crate::{EXPORT, progress, settings};
 
 /// Written at random after the region is filled, so that the index is as finely cut as in use.
 const SCATTER_SECONDS: u64 = 20;
@@ -34,7 +35,8 @@ pub(crate) struct Found {
 
 pub(crate) fn measure(folder: &Path, gib: u64, at_random: bool) -> Result<Found> {
     let region_mib = gib * 1024 * 9 / 10;
-    let (_store, settings) = begin(folder, gib, region_mib)?;
+    let store = Endpoint::of_the_tests(&folder.join("store"))?;
+    let settings = settings(&store, folder, gib, region_mib);
     let node = folder.join("node");
     let mut server = Server::start(&node, &settings)?;
     let shape = |seconds| Shape {
@@ -56,9 +58,7 @@ pub(crate) fn measure(folder: &Path, gib: u64, at_random: bool) -> Result<Found>
     let (page, first_page_seconds) =
         clock::timed(|| server.connect(EXPORT)?.read(region_mib << 19, PAGE_BYTES));
     page?;
-    let meter = |name: &str| {
-        anyhow::Ok(server.ask("GET", "/api/metrics", None)?.json()?["cache"][name].take())
-    };
+    let meter = |name: &str| anyhow::Ok(server.meters()?["cache"][name].take());
     let is_indexed = || meter("indexing").is_ok_and(|it| it != true);
     ensure!(
         wait_until(INDEX_WAIT_MAX, is_indexed),

@@ -14,7 +14,8 @@ use std::path::{Path, PathBuf};
 use anyhow::Result;
 use clap::{Parser, Subcommand, value_parser};
 use glidefs_benches::conditions::Conditions;
-use glidefs_benches::store::{self, Endpoint};
+use glidefs_benches::lean::{self, Keep};
+use glidefs_benches::store::Endpoint;
 use glidefs_tests::server::Settings;
 
 const EXPORT: &str = "long";
@@ -61,11 +62,17 @@ enum Part {
         #[arg(long)]
         random: bool,
     },
+    /// Be the store.
+    #[command(long_flag = "endpoint", hide = true)]
+    Endpoint,
 }
 
 #[expect(clippy::print_stdout, reason = "the table is the result")]
 fn main() -> Result<()> {
     let arguments = Arguments::parse();
+    if let Part::Endpoint = arguments.part {
+        return lean::serve(None, Keep::All);
+    }
     let folder = tempfile::Builder::new()
         .prefix("glidefs-bench-long")
         .tempdir_in(&arguments.folder)?;
@@ -92,18 +99,19 @@ fn main() -> Result<()> {
         }
         Part::Simulated { millions, seed } => simulated::measure(seed, millions)?,
         Part::Full { gib, random } => full::measure(&folder, gib, random)?.to_string(),
+        Part::Endpoint => unreachable!("served above"),
     };
     conditions.end()?;
     println!("{conditions}\n{found}");
     Ok(())
 }
 
-/// A store of its own process, and what a server before it is told.
-fn begin(folder: &Path, cache_gib: u64, volume_mib: u64) -> Result<(Endpoint, Settings)> {
-    let (store, mut settings) = store::start(folder, "long")?;
+/// What a server before the store is told.
+fn settings(store: &Endpoint, folder: &Path, cache_gib: u64, volume_mib: u64) -> Settings {
+    let mut settings = store.settings("long", folder);
     settings.disk_size_gb = cache_gib as f64;
     settings.auto_create_size_gb = Some(volume_mib as f64 / 1024.0);
-    Ok((store, settings))
+    settings
 }
 
 #[expect(

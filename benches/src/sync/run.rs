@@ -316,7 +316,7 @@ fn drain(server: &Server, exports: &[String]) -> Result<Vec<f64>> {
 }
 
 fn counted(server: &Server, endpoint: &Endpoint) -> Result<Counted> {
-    let metrics = server.ask("GET", "/api/metrics", None)?.json()?;
+    let metrics = server.meters()?;
     let store = &metrics["store"];
     let requests = store["requests"].as_array().context("requests by kind")?;
     let (mut puts, mut others) = (0, 0);
