@@ -89,6 +89,21 @@ fn records_have_these_bytes() {
 }
 
 #[test]
+fn a_copy_is_a_write_with_seq_0() {
+    let copy = Record::Write {
+        stamp: Stamp {
+            seq: Stamp::COPY,
+            ..stamp()
+        },
+        start: PageNo(0x1122),
+        crcs: Crcs::from_slice(&[0xdead_beef]),
+    };
+    let stamp = format!("{}02010000000000000000000000000000", "aa".repeat(16));
+    let bytes = format!("01{stamp}221100000000000001000000efbeadde");
+    assert_eq!(descriptor(&copy), bytes);
+}
+
+#[test]
 fn a_state_record_has_these_bytes() {
     let state = Record::State(Box::new(VolumeState {
         id: Id([0xaa; 16]),

@@ -16,7 +16,7 @@
 //! knows where a root lies.
 //!
 //! Deciding is pure (`merge.rs`, `runs.rs`, `tail.rs`, all formats); acting is `bucket.rs`, `home.rs`, `members.rs`,
-//! `publish.rs`, `lookup.rs`, `compact.rs`. Deliberately absent: any cache of data (blockcache),
+//! `publish.rs`, `lookup.rs`, `compact.rs`. Deliberately absent: any cache of data (blockcache; `warmth.rs` only feeds it),
 //! any clock that decides, deletion of anything.
 
 mod aside;

@@ -109,7 +109,7 @@ impl<W: World> Shared<W> {
         }
     }
 
-    /// False if the chunk is gone, or is not worth another step.
+    /// False if the chunk is gone or cannot be read, or the log has stopped.
     async fn copy_step(self: &Rc<Self>, source: Source, step: &[Stretch]) -> bool {
         loop {
             if self.check().is_err() || !is_here(&self.log.borrow(), source) {

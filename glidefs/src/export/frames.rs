@@ -138,7 +138,7 @@ impl<W: World> Frames<W> {
         turns: Rc<Turns>,
     ) -> Rc<Self> {
         if let Some(volume) = &volume {
-            volume.is_kept_in(&cache);
+            volume.keep_frames_in(&cache);
         }
         Rc::new(Self {
             world,
@@ -168,7 +168,7 @@ impl<W: World> Frames<W> {
 
     /// The store has answered at last.
     pub(crate) fn set_volume(&self, volume: Volume<W>) {
-        volume.is_kept_in(&self.cache);
+        volume.keep_frames_in(&self.cache);
         let before = self.volume.replace(Some(volume));
         assert!(before.is_none(), "an export's volume is set once");
     }

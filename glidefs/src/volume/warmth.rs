@@ -17,7 +17,7 @@ const ROOM_PAUSE: Duration = Duration::from_millis(2);
 
 impl<W: World> Volume<W> {
     /// Where its frames are kept. The first call counts.
-    pub(crate) fn is_kept_in(&self, cache: &Cache<W>) {
+    pub(crate) fn keep_frames_in(&self, cache: &Cache<W>) {
         self.inner.cache.get_or_init(|| cache.clone());
     }
 
