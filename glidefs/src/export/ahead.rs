@@ -17,7 +17,7 @@ use world::{Instant, World};
 
 use super::frames::Frames;
 use super::meter::Meter;
-use super::streams::{PIECE_PAGES_MAX, Streams};
+use super::streams::{SPLIT_PAGES_MIN, Streams};
 use super::turns::Turns;
 use super::warm::half_of_room;
 use crate::volume::{FrameRef, Source, Volume, VolumeError, in_place, together};
@@ -26,7 +26,7 @@ use crate::volume::{FrameRef, Source, Volume, VolumeError, in_place, together};
 const READS_MAX: usize = 4;
 /// After it was stopped by the cache or the store.
 const REST: Duration = Duration::from_millis(500);
-/// So far behind a whole piece the map is looked at.
+/// So far behind a piece of a long window the map is looked at.
 const MAP_AHEAD_PAGES: u64 = (32 << 20) / PAGE_BYTES;
 
 /// The read-ahead of one export.
@@ -171,7 +171,7 @@ impl<W: World> Ahead<W> {
 /// Has the map read that a reader who goes on will need, or each of its leaves would hold him up for a round trip.
 async fn look_far<W: World>(volume: &Volume<W>, piece: PageRange, end: u64) {
     let far = piece.end.0 + MAP_AHEAD_PAGES;
-    if piece.pages() == PIECE_PAGES_MAX && far < end {
+    if piece.pages() > SPLIT_PAGES_MIN && far < end {
         // Best effort: who needs it will hear what is wrong.
         drop(volume.lookup(PageRange::new(far, far + 1)).await);
     }

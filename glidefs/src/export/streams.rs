@@ -5,8 +5,8 @@
 //!    |-- was read --|-- was fetched --|-- next piece --|
 //! ```
 //!
-//! The window is as long as what was read in order before it, up to [`WINDOW_PAGES_MAX`]: it doubles as a reader goes on, and
-//! never more is fetched in vain than was read. A read that continues nothing has no window, so whoever reads at random
+//! The window is as long as what was read in order before it, and twice as long once that is more than a guest's small files
+//! are, up to [`WINDOW_PAGES_MAX`]: it doubles as a reader goes on, and no more than that is fetched in vain. A read that continues nothing has no window, so whoever reads at random
 //! gets what he asks for and no more.
 //!
 //! Several readers are followed at a time; the one heard of longest ago makes room for a new one.
@@ -18,10 +18,16 @@ const STREAMS_MAX: usize = 8;
 /// What is fetched ahead of a reader at most. More than can be under way ([`super::turns`]): pieces come in any order, and
 /// while he waits for one, those behind it that are here must not keep the next from being asked for.
 const WINDOW_PAGES_MAX: u64 = (40 << 20) / PAGE_BYTES;
+/// Who has read more in order is trusted with twice as much: a round trip less until the window is full.
+const TRUSTED_PAGES: u64 = (1 << 20) / PAGE_BYTES;
 /// What is fetched at a time: at most so much, for the first of it is wanted soon; and at least a frame, which is the least that
 /// comes: who reads a few pages in two steps would cost ten times that.
-pub(crate) const PIECE_PAGES_MAX: u64 = (2 << 20) / PAGE_BYTES;
+const PIECE_PAGES_MAX: u64 = (2 << 20) / PAGE_BYTES;
 const PIECE_PAGES_MIN: u64 = 32;
+/// A window that is still short comes in so many pieces: side by side they are here sooner than by one connection. But not in
+/// shorter ones than this, for which the request takes longer than the bytes.
+const PIECES: u64 = 8;
+pub(crate) const SPLIT_PAGES_MIN: u64 = (512 << 10) / PAGE_BYTES;
 /// Requests of one reader that may come in another order than they were made in.
 const DISORDER: u64 = 8;
 
@@ -121,10 +127,10 @@ impl Stream {
     fn window(&self) -> u64 {
         let span = self.next - self.begun;
         let is_dense = self.pages * 4 > span * 3;
-        if self.is_proved && is_dense {
-            self.pages.min(span)
-        } else {
-            0
+        match self.pages.min(span) {
+            _ if !self.is_proved || !is_dense => 0,
+            read @ ..=TRUSTED_PAGES => read,
+            read => 2 * read,
         }
     }
 
@@ -134,9 +140,10 @@ impl Stream {
         let to = (self.next + window).min(end);
         let lacking = to.checked_sub(from).filter(|pages| *pages > 0)?;
         // Large pieces, but for the last one of the export.
-        let worth = (window / 2).clamp(PIECE_PAGES_MIN, PIECE_PAGES_MAX);
+        let most = (window / PIECES).clamp(SPLIT_PAGES_MIN, PIECE_PAGES_MAX);
+        let worth = (window / 2).clamp(PIECE_PAGES_MIN, most);
         let is_worth_it = lacking >= worth || to == end;
-        is_worth_it.then(|| PageRange::new(from, from + lacking.min(PIECE_PAGES_MAX)))
+        is_worth_it.then(|| PageRange::new(from, from + lacking.min(most)))
     }
 }
 
@@ -171,14 +178,32 @@ mod tests {
                     ahead = piece.end.0;
                 }
                 let window = ahead.saturating_sub(at + len);
-                assert!(window <= at + len, "{window} at {at}");
+                let times = if at + len > TRUSTED_PAGES { 2 } else { 1 };
+                assert!(window <= times * (at + len), "{window} at {at}");
                 widest = widest.max(window);
                 if at > 2 * WINDOW_PAGES_MAX {
                     assert!(window >= WINDOW_PAGES_MAX - PIECE_PAGES_MAX, "{window}");
                 }
             }
-            assert_eq!(widest, WINDOW_PAGES_MAX);
+            assert!((WINDOW_PAGES_MAX - PIECE_PAGES_MAX..=WINDOW_PAGES_MAX).contains(&widest));
         }
+    }
+
+    /// As before a far store: he reads what was asked for, and then waits.
+    #[test]
+    fn the_window_is_full_after_few_round_trips_of_several_requests_each() {
+        let (mut streams, mut at, mut ahead) = (Streams::default(), 0, 0);
+        let mut requests = Vec::new();
+        while ahead < at + WINDOW_PAGES_MAX - PIECE_PAGES_MAX {
+            let (here, mut pieces) = (ahead, Vec::new());
+            while at <= here {
+                pieces.extend(read(&mut streams, at, 256, END));
+                at += 256;
+            }
+            ahead = pieces.last().map_or(at, |piece| piece.end.0);
+            requests.push(pieces.len());
+        }
+        assert!(requests.len() <= 5 && requests[1] == 8, "{requests:?}");
     }
 
     #[test]
@@ -216,12 +241,12 @@ mod tests {
                 assert!(pieces.iter().all(|it| it.start.0 >> 20 == reader));
             }
         }
-        streams.follow(PageRange::new(3200, 7200));
+        streams.follow(PageRange::new(3200, 10_000));
         streams.follow(PageRange::new((1 << 20) + 3200, (1 << 20) + 3232));
         let first = streams
             .next(WINDOW_PAGES_MAX, END)
             .expect("he has caught up");
-        assert_eq!(first.start.0, 7200);
+        assert_eq!(first.start.0, 10_000);
     }
 
     #[test]

@@ -12,22 +12,27 @@ use object_store::GetResult;
 
 /// From what the heap gives a mapping of its own up to a piece of read-ahead.
 const LONG_BYTES: RangeInclusive<usize> = (256 << 10)..=(2 << 20);
-const SPARES_MAX: usize = 4;
+/// Memory is of so many sizes: a short answer must not keep what a long one has touched.
+const SIZES: usize = 4;
+const SIZE_STEP_BYTES: usize = *LONG_BYTES.end() / SIZES;
+/// Of each size.
+const SPARES_MAX: usize = 3;
 
 pub(super) struct Downloads {
-    spares: ArrayQueue<Vec<u8>>,
+    spares: [ArrayQueue<Vec<u8>>; SIZES],
     in_use: AtomicUsize,
 }
 
 struct Download {
     bytes: Vec<u8>,
+    size: usize,
     of: Arc<Downloads>,
 }
 
 impl Downloads {
     pub(super) fn new() -> Arc<Self> {
         Arc::new(Self {
-            spares: ArrayQueue::new(SPARES_MAX),
+            spares: std::array::from_fn(|_| ArrayQueue::new(SPARES_MAX)),
             in_use: AtomicUsize::new(0),
         })
     }
@@ -35,21 +40,23 @@ impl Downloads {
     /// The body of an answer. Whether it is as long as announced is the caller's to check.
     pub(super) async fn body(self: &Arc<Self>, answer: GetResult) -> object_store::Result<Bytes> {
         let len = usize::try_from(answer.range.end.saturating_sub(answer.range.start));
-        if !len.is_ok_and(|len| LONG_BYTES.contains(&len)) {
+        let Some(len) = len.ok().filter(|len| LONG_BYTES.contains(len)) else {
             return answer.bytes().await;
-        }
-        let (mut download, mut pieces) = (self.begin(), answer.into_stream());
+        };
+        let (mut download, mut pieces) = (self.begin(len), answer.into_stream());
         while let Some(piece) = pieces.try_next().await? {
             download.bytes.extend_from_slice(&piece);
         }
         Ok(Bytes::from_owner(download))
     }
 
-    fn begin(self: &Arc<Self>) -> Download {
+    fn begin(self: &Arc<Self>, len: usize) -> Download {
         self.in_use.fetch_add(1, Ordering::SeqCst);
-        let new = || Vec::with_capacity(*LONG_BYTES.end());
+        let size = (len - 1) / SIZE_STEP_BYTES;
+        let new = || Vec::with_capacity((size + 1) * SIZE_STEP_BYTES);
         Download {
-            bytes: self.spares.pop().unwrap_or_else(new),
+            bytes: self.spares[size].pop().unwrap_or_else(new),
+            size,
             of: Arc::clone(self),
         }
     }
@@ -65,9 +72,11 @@ impl Drop for Download {
     fn drop(&mut self) {
         self.bytes.clear();
         // An error: there are enough.
-        drop(self.of.spares.push(std::mem::take(&mut self.bytes)));
+        drop(self.of.spares[self.size].push(std::mem::take(&mut self.bytes)));
         if self.of.in_use.fetch_sub(1, Ordering::SeqCst) == 1 {
-            while self.of.spares.pop().is_some() {}
+            for spares in &self.of.spares {
+                while spares.pop().is_some() {}
+            }
         }
     }
 }
@@ -78,14 +87,17 @@ mod tests {
 
     #[test]
     fn memory_is_used_again_empty_and_goes_with_the_last_download() {
+        let (short, long) = LONG_BYTES.into_inner();
         let downloads = Downloads::new();
-        let (other, mut first) = (downloads.begin(), downloads.begin());
+        let spares = || downloads.spares.iter().map(ArrayQueue::len).sum::<usize>();
+        let (other, mut first) = (downloads.begin(short), downloads.begin(long));
         first.bytes.push(7);
         drop(first);
-        assert_eq!(downloads.spares.len(), 1);
-        let second = downloads.begin();
-        assert!(second.bytes.is_empty() && downloads.spares.is_empty());
-        drop((other, second));
-        assert!(downloads.spares.is_empty());
+        let shorter = downloads.begin(short);
+        assert_eq!(spares(), 1, "it is for a long one");
+        let second = downloads.begin(long - 1);
+        assert!(second.bytes.is_empty() && second.bytes.capacity() >= long && spares() == 0);
+        drop((other, shorter, second));
+        assert_eq!(spares(), 0);
     }
 }
