@@ -170,9 +170,12 @@ impl Far {
     /// One page of each frame of every second MiB, in an order without neighbours.
     fn read_at_random(&self, folder: &Path, bytes: u64) -> Result<Random> {
         let frames = bytes / FRAME_BYTES;
-        let ranges = control::ranges(self.store.address(), PREFIX, FRAME_BYTES)?;
-        let some: Vec<_> = ranges.iter().step_by(16).cloned().collect();
-        let control = control::latencies(self.store.address(), &some)?;
+        let plain = |len: u64| {
+            let ranges = control::ranges(self.store.address(), PREFIX, len)?;
+            let some = ranges.into_iter().step_by(usize::try_from(4 * MIB / len)?);
+            control::latencies(self.store.address(), &some.collect::<Vec<_>>())
+        };
+        let (control, round_trips) = (plain(FRAME_BYTES)?, plain(PAGE_BYTES.into())?);
         let server = self.server(folder, bytes)?;
         let mut client = server.connect(EXPORT)?;
         client.read(0, PAGE_BYTES)?;
@@ -194,6 +197,7 @@ impl Far {
         Ok(Random {
             seconds,
             control,
+            round_trips,
             gets: (gets_after - gets) as f64 / reads,
             kib: (got_bytes_after - got_bytes) as f64 / reads / 1024.0,
         })

@@ -44,10 +44,18 @@ pub(crate) struct InOrder {
 #[derive(Clone, Debug)]
 pub(crate) struct Random {
     pub(crate) seconds: Vec<f64>,
+    /// Plain GETs of a frame, and of a page: the second is what a round trip takes, as the endpoint oversleeps.
     pub(crate) control: Vec<f64>,
+    pub(crate) round_trips: Vec<f64>,
     /// For each read.
     pub(crate) gets: f64,
     pub(crate) kib: f64,
+}
+
+impl Random {
+    fn in_round_trips(&self) -> f64 {
+        quantile(&self.seconds, 0.5) / quantile(&self.round_trips, 0.5)
+    }
 }
 
 /// From a client that connects to what it reads first.
@@ -120,8 +128,7 @@ impl Report {
                 median(runs.map(|it| it.rate)) / self.model.ceiling(),
             )
         }));
-        let random =
-            median(self.random.iter().map(|it| quantile(&it.seconds, 0.5))) / self.model.latency;
+        let random = median(self.random.iter().map(Random::in_round_trips));
         let wake = |value: fn(&Wake) -> f64| median(self.wakes.iter().map(value));
         // No more requests than this can have waited for each other. The rest of the time is in the table.
         let first_ms = wake(|it| it.first_seconds) * 1e3;
@@ -163,17 +170,18 @@ impl Report {
         for kind in READERS {
             text.push_str(&self.row(kind));
         }
-        text.push_str("\n| cold, at random | p50 ms | p99 ms | plain GET of a frame, p50 ms | round trips, p50 | GETs a read | KiB a read |\n");
-        text.push_str("|---|---:|---:|---:|---:|---:|---:|\n");
+        text.push_str("\n| cold, at random | p50 ms | p99 ms | plain GET of a frame, p50 ms | of a page: a round trip | round trips, p50 | GETs a read | KiB a read |\n");
+        text.push_str("|---|---:|---:|---:|---:|---:|---:|---:|\n");
         let of = |value: fn(&Random) -> f64| median(self.random.iter().map(value));
         let p50 = of(|run| quantile(&run.seconds, 0.5));
         writeln!(
             text,
-            "| 4 KiB, depth 1 | {:.2} | {:.2} | {:.2} | {:.2} | {:.2} | {:.0} |",
+            "| 4 KiB, depth 1 | {:.2} | {:.2} | {:.2} | {:.2} | {:.2} | {:.2} | {:.0} |",
             p50 * 1e3,
             of(|run| quantile(&run.seconds, 0.99)) * 1e3,
             of(|run| quantile(&run.control, 0.5)) * 1e3,
-            p50 / model.latency,
+            of(|run| quantile(&run.round_trips, 0.5)) * 1e3,
+            of(Random::in_round_trips),
             of(|run| run.gets),
             of(|run| run.kib),
         )
