@@ -310,6 +310,8 @@ struct Shared<W: World> {
     /// Unpublished bytes that nobody may publish, and until when that is taken for true.
     stranded: std::cell::Cell<(Instant, u64)>,
     paving: RefCell<Paving>,
+    /// In which the last fill was written.
+    spare_fill: std::cell::Cell<world::Buf>,
     /// For reads from the disk.
     spare_pages: RefCell<Vec<world::Buf>>,
     /// State records that wait for room: without them nothing is published, and no room is made.

@@ -12,6 +12,7 @@
 
 mod append;
 mod dirty;
+mod staging;
 mod together;
 mod volume;
 
@@ -23,20 +24,16 @@ use world::sync::Notify;
 use world::{Buf, Instant};
 
 use crate::cache::{FillKey, VolumeCounts};
-use crate::chunk::{ChunkHeader, ChunkKind, FooterBuilder, SUPERBLOCK_BYTES, footer_cost};
+use crate::chunk::{ChunkHeader, ChunkKind, FooterBuilder, SUPERBLOCK_BYTES};
 use crate::index::{Position, VolumeIndex};
-use crate::record::{
-    BATCH_HEAD_BYTES, BatchHead, Loss, PAGE, Record, Stamp, VolumeState, seal_batch,
-};
+use crate::record::{Loss, PAGE, VolumeState};
 use crate::rhythm::Rhythm;
 use crate::{CacheError, Id, Seq};
 
 pub(crate) use dirty::{Dirty, Written};
+pub(crate) use staging::Staged;
+use staging::{Building, OpenBatch};
 
-/// Pages of one staging buffer: the largest single write to the disk.
-const STAGE_PAGES: u32 = 512;
-/// Staging buffers kept for reuse.
-const SPARE_BUFS_MAX: usize = 6;
 /// Dirty records for which a volume keeps room.
 const DIRTY_KEPT_MIN: usize = 8;
 /// Bytes appended and not yet handed to the kernel, at which writers wait.
@@ -210,38 +207,6 @@ pub(crate) struct Open {
     pub(crate) footer: FooterBuilder,
 }
 
-#[derive(Debug)]
-struct OpenBatch {
-    lsn: u64,
-    /// Page of the chunk, and byte in the staging buffer, of the header.
-    page: u32,
-    at: usize,
-    used: usize,
-    data_pages: u32,
-}
-
-#[derive(Debug)]
-struct Building {
-    buf: Buf,
-    chunk: ChunkNo,
-    first_page: u32,
-    pages: u32,
-    last_lsn: u64,
-}
-
-/// Bytes on their way to the disk.
-#[derive(Debug)]
-pub(crate) struct Staged {
-    pub(crate) buf: Buf,
-    pub(crate) at: u64,
-    pub(crate) chunk: ChunkNo,
-    pub(crate) first_page: u32,
-    pub(crate) end_page: u32,
-    pub(crate) last_lsn: u64,
-    /// The last batch up to here that has more than copies, which nobody would miss; 0: none of this run.
-    pub(crate) needed_lsn: u64,
-}
-
 /// A chunk whose footer is due once its records are durable.
 #[derive(Debug)]
 pub(crate) struct Sealing {
@@ -370,246 +335,6 @@ impl Log {
             u32::try_from(chunk).expect("a chunk number"),
             u32::try_from(page).expect("below 2^32"),
         )
-    }
-
-    /// Whether a write of so many pages fits without waiting, beside what is spared.
-    pub(crate) fn has_room(&self, pages: u64, spare: Spare) -> bool {
-        self.staged_pages < STAGED_PAGES_MAX && self.would_fit(pages, spare)
-    }
-
-    /// The same once all that is on its way to the disk is there.
-    pub(crate) fn would_fit(&self, pages: u64, spare: Spare) -> bool {
-        // With fewer ready ones than are spared, the open one was one of these: it is for whom it was opened.
-        let open = self.open.as_ref();
-        let open = open.filter(|_| self.ready.len() >= spare.chunks());
-        let open = open.map_or(0, |open| {
-            let used = self
-                .batch
-                .as_ref()
-                .map_or(0, |batch| footer_cost(batch.used));
-            u64::from(self.chunk_pages - open.next_page)
-                .saturating_sub(u64::from(open.footer.pages_with(used)) + 4)
-        });
-        let ready = u64::try_from(self.ready.len().saturating_sub(spare.chunks())).unwrap_or(0);
-        let usable = u64::from(self.chunk_pages) * 15 / 16 - 4;
-        // A header page per batch; a batch holds at least 64 pages when a write is that long.
-        let need = pages + pages / 32 + 4;
-        need <= open + ready * usable
-    }
-
-    /// How many ready chunks a write of so many pages may need.
-    pub(crate) fn chunks_for(&self, pages: u64) -> usize {
-        let usable = u64::from(self.chunk_pages) * 15 / 16 - 4;
-        usize::try_from((pages + pages / 32 + 4).div_ceil(usable)).unwrap_or(usize::MAX)
-    }
-
-    /// Makes a batch current that takes a descriptor of `fixed + each * pages` bytes and `pages`
-    /// data pages, or fewer pages but at least one; says how many.
-    fn make_room(&mut self, fixed: usize, each: usize, pages: u64) -> u64 {
-        loop {
-            if let Some(fit) = self.fit(fixed, each, pages) {
-                return fit;
-            }
-            self.close_batch();
-            if !self.chunk_fits(fixed + each, pages.min(1)) {
-                self.roll();
-            }
-            self.begin_batch(pages.min(1));
-        }
-    }
-
-    /// Pages that fit the current batch; none if not even one (or the bare descriptor) does.
-    fn fit(&self, fixed: usize, each: usize, pages: u64) -> Option<u64> {
-        let (batch, open) = (self.batch.as_ref()?, self.open.as_ref()?);
-        let building = self.building.as_ref()?;
-        let header = (PAGE - batch.used).checked_sub(fixed)?;
-        if pages == 0 {
-            let footer = open.footer.pages_with(footer_cost(batch.used + fixed));
-            return (open.next_page + footer <= self.chunk_pages).then_some(0);
-        }
-        let by_header = header.checked_div(each).map_or(pages, |fit| fit as u64);
-        let used = batch.used + fixed + each * usize::try_from(pages).expect("at most 256");
-        let footer = open.footer.pages_with(footer_cost(used.min(PAGE)));
-        let by_chunk = u64::from(self.chunk_pages.saturating_sub(open.next_page + footer));
-        let by_stage = u64::from(STAGE_PAGES - building.pages);
-        let fit = pages.min(by_header).min(by_chunk).min(by_stage);
-        match fit {
-            // The footer of a shorter record may be a page less.
-            0 if pages > 1 => self.fit(fixed, each, 1),
-            0 => None,
-            fit => Some(fit),
-        }
-    }
-
-    /// Whether the open chunk takes a new batch with such a record.
-    fn chunk_fits(&self, descriptor: usize, pages: u64) -> bool {
-        let begun = self.batch.as_ref();
-        let begun = begun.map_or(0, |batch| footer_cost(batch.used));
-        self.open.as_ref().is_some_and(|open| {
-            let footer = open
-                .footer
-                .pages_with(begun + footer_cost(BATCH_HEAD_BYTES + descriptor));
-            u64::from(open.next_page) + 1 + pages + u64::from(footer) <= u64::from(self.chunk_pages)
-        })
-    }
-
-    /// Begins a batch in the open chunk, which has room for it and for a record of so many pages.
-    fn begin_batch(&mut self, pages: u64) {
-        if self
-            .building
-            .as_ref()
-            .is_some_and(|b| u64::from(STAGE_PAGES - b.pages) < 1 + pages)
-        {
-            self.stage();
-        }
-        let open = self.open.as_mut().expect("it fits");
-        let building = self.building.get_or_insert_with(|| Building {
-            buf: self
-                .spare
-                .pop()
-                .unwrap_or_else(|| Buf::zeroed(STAGE_PAGES as usize * PAGE)),
-            chunk: open.chunk,
-            first_page: open.next_page,
-            pages: 0,
-            last_lsn: 0,
-        });
-        let lsn = self.next_lsn;
-        self.next_lsn += 1;
-        self.batch = Some(OpenBatch {
-            lsn,
-            page: open.next_page,
-            at: building.pages as usize * PAGE,
-            used: BATCH_HEAD_BYTES,
-            data_pages: 0,
-        });
-        building.pages += 1;
-        building.last_lsn = lsn;
-        open.next_page += 1;
-        self.staged_pages += 1;
-    }
-
-    /// Writes a record into the current batch; returns where its data went and the log pages that
-    /// it cost (the first record of a batch pays for the header).
-    fn place(&mut self, record: &Record, data: &[u8]) -> (Position, u32) {
-        let batch = self.batch.as_mut().expect("room was made");
-        let building = self.building.as_mut().expect("room was made");
-        let open = self.open.as_mut().expect("room was made");
-        let pages = u32::try_from(record.data_pages()).expect("at most 256");
-        assert_eq!(
-            data.len(),
-            pages as usize * PAGE,
-            "the data is that of the record"
-        );
-        if record.stamp().is_none_or(|stamp| stamp.seq != Stamp::COPY) {
-            self.needed_lsn = batch.lsn;
-        }
-        let first = u32::from(batch.used == BATCH_HEAD_BYTES);
-        let descriptor = &mut self.descriptor;
-        descriptor.clear();
-        record.encode(descriptor);
-        let header_at = batch.at + batch.used;
-        building.buf[header_at..header_at + descriptor.len()].copy_from_slice(descriptor);
-        batch.used += descriptor.len();
-        let data_at = building.pages as usize * PAGE;
-        building.buf[data_at..data_at + data.len()].copy_from_slice(data);
-        building.pages += pages;
-        batch.data_pages += pages;
-        let (chunk, page) = (open.chunk, open.next_page);
-        open.next_page += pages;
-        self.staged_pages += pages;
-        if pages > 0 {
-            self.chunk_mut(chunk).set_crcs(page, record.crcs());
-        }
-        (self.position(chunk, page), pages + first)
-    }
-
-    fn close_batch(&mut self) {
-        let Some(batch) = self.batch.take() else {
-            return;
-        };
-        let building = self.building.as_mut().expect("a batch is in a buffer");
-        let open = self.open.as_mut().expect("a batch is in a chunk");
-        let life = self.chunks[open.chunk as usize].life;
-        let head = BatchHead {
-            lsn: batch.lsn,
-            durable_lsn: self.durable_lsn,
-            data_pages: batch.data_pages,
-        };
-        let page = &mut building.buf[batch.at..batch.at + PAGE];
-        open.footer
-            .add(batch.lsn, batch.page, &page[BATCH_HEAD_BYTES..batch.used]);
-        seal_batch(page, batch.used, head, life);
-    }
-
-    /// Moves what was built to the disk's queue.
-    fn stage(&mut self) {
-        self.close_batch();
-        let Some(mut building) = self.building.take() else {
-            return;
-        };
-        building.buf.set_len(building.pages as usize * PAGE);
-        self.staged.push_back(Staged {
-            at: self.byte_of(building.chunk, building.first_page),
-            chunk: building.chunk,
-            first_page: building.first_page,
-            end_page: building.first_page + building.pages,
-            last_lsn: building.last_lsn,
-            needed_lsn: self.needed_lsn,
-            buf: building.buf,
-        });
-    }
-
-    /// Goes on in the next ready chunk.
-    fn roll(&mut self) {
-        self.stage();
-        if let Some(open) = self.open.take() {
-            self.chunk_mut(open.chunk).state = ChunkState::Sealing;
-            let last_lsn = self.next_lsn - 1;
-            self.sealing.push_back(Sealing {
-                chunk: open.chunk,
-                footer: open.footer,
-                last_lsn,
-            });
-        }
-        let chunk = self
-            .ready
-            .pop_front()
-            .expect("the caller has checked that there is room");
-        let age = self.next_age;
-        self.next_age += 1;
-        let entry = self.chunk_mut(chunk);
-        entry.state = ChunkState::Open;
-        entry.age = age;
-        entry.written = 1;
-        entry.crcs.clear();
-        self.open = Some(Open {
-            chunk,
-            next_page: 1,
-            footer: FooterBuilder::default(),
-        });
-    }
-
-    /// Whether there is anything that the kernel does not have.
-    pub(crate) fn is_building(&self) -> bool {
-        self.batch.is_some() || self.building.is_some() || self.staged_pages > 0
-    }
-
-    /// The next bytes for the disk, in order.
-    pub(crate) fn take_staged(&mut self) -> Option<Staged> {
-        if self.staged.is_empty() {
-            self.stage();
-        }
-        self.staged.pop_front()
-    }
-
-    /// The bytes of [`Log::take_staged`] are in the kernel's hands.
-    pub(crate) fn written(&mut self, chunk: ChunkNo, end_page: u32, mut buf: Buf) {
-        self.staged_pages -= u32::try_from(buf.len() / PAGE).expect("a staging buffer");
-        self.chunk_mut(chunk).written = end_page;
-        if self.spare.len() < SPARE_BUFS_MAX {
-            buf.set_len(buf.capacity());
-            self.spare.push(buf);
-        }
     }
 
     /// Takes a free chunk into a new life; the header is to be written and made durable before

@@ -3,6 +3,9 @@
 //! The file grows by blocks that are only reserved. An fdatasync after the first write to such a block also changes the
 //! file system's map, which a long copy does not notice and which is a third of a small commit. Zeros for all would halve
 //! what the disk takes of a copy. So they are written for those who gain: a stretch at a time, just ahead of small commits.
+//!
+//! Short appends that nobody flushes gain from zeros of another kind. Each would have the page cache find its pages one by
+//! one, which is four fifths of the call. Short stretches of zeros have it find many at once, in large pieces.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -15,6 +18,11 @@ const STRETCH_PAGES: u32 = 256;
 const SMALL_PAGES_MAX: u32 = 24;
 /// Small rounds in a row before more are counted on. More than an open or a sync makes.
 const ROUNDS_MIN: u32 = 16;
+/// Pages of a stretch for the page cache: no long write, which would go past it.
+const CACHED_STRETCH_PAGES_MAX: u32 = 64;
+/// So many such stretches are appended without an fdatasync before zeros are: those that are left over when one comes go to
+/// the device for nothing.
+const UNFLUSHED_STRETCHES_MIN: u32 = 8;
 
 /// Which blocks of the file were never written, and whether that matters now.
 #[derive(Debug, Default)]
@@ -24,6 +32,10 @@ pub(crate) struct Paving {
     /// Written since the last fdatasync began.
     pages: u32,
     small_rounds: u32,
+    /// Those of `pages` since the last append that was not short. A long one would wait for the zeros to be written.
+    short_pages: u32,
+    /// Up to where the page cache was given zeros last.
+    cached: (ChunkNo, u32),
 }
 
 impl Paving {
@@ -39,6 +51,7 @@ impl Paving {
 
     /// An fdatasync begins.
     pub(crate) fn persists(&mut self) {
+        self.short_pages = 0;
         self.small_rounds = match std::mem::take(&mut self.pages) {
             0..=SMALL_PAGES_MAX => self.small_rounds.saturating_add(1),
             _ => 0,
@@ -53,10 +66,40 @@ impl Paving {
         pages: Range<u32>,
         chunk_pages: u32,
     ) -> Option<Range<u32>> {
-        self.pages = self.pages.saturating_add(pages.end - pages.start);
-        if self.small_rounds < ROUNDS_MIN || self.pages > SMALL_PAGES_MAX {
-            return None;
+        let (count, stretch) = (pages.end - pages.start, cached_stretch(chunk_pages));
+        self.pages = self.pages.saturating_add(count);
+        self.short_pages = match count < 2 * stretch {
+            true => self.short_pages.saturating_add(count),
+            false => 0,
+        };
+        if self.small_rounds >= ROUNDS_MIN && self.pages <= SMALL_PAGES_MAX {
+            self.for_device(chunk, pages, chunk_pages)
+        } else if self.short_pages > UNFLUSHED_STRETCHES_MIN * stretch {
+            self.for_page_cache(chunk, pages, chunk_pages)
+        } else {
+            None
         }
+    }
+
+    /// The stretch in which these pages end, unless it has its zeros.
+    fn for_page_cache(
+        &mut self,
+        chunk: ChunkNo,
+        pages: Range<u32>,
+        chunk_pages: u32,
+    ) -> Option<Range<u32>> {
+        let stretch = cached_stretch(chunk_pages);
+        let end = pages.end.next_multiple_of(stretch);
+        let is_new = std::mem::replace(&mut self.cached, (chunk, end)) != (chunk, end);
+        (is_new && pages.end < end).then(|| pages.start.max(end - stretch)..end.min(chunk_pages))
+    }
+
+    fn for_device(
+        &mut self,
+        chunk: ChunkNo,
+        pages: Range<u32>,
+        chunk_pages: u32,
+    ) -> Option<Range<u32>> {
         let paved = self
             .reserved
             .get_mut(&chunk)
@@ -69,6 +112,11 @@ impl Paving {
         };
         Some(start..*paved)
     }
+}
+
+/// In proportion, or small chunks would be sealed, and flushed for that, before any got zeros.
+fn cached_stretch(chunk_pages: u32) -> u32 {
+    (chunk_pages / 32).clamp(3, CACHED_STRETCH_PAGES_MAX)
 }
 
 #[cfg(test)]
@@ -99,6 +147,28 @@ mod tests {
         assert_eq!(zeroed(&mut paving, 3), [49..305, 305..561, 561..1024]);
         paving.sealed(0);
         assert_eq!(zeroed(&mut paving, 3), []);
+    }
+
+    /// Appends of these lengths, again and again, that nobody flushes; what is zeroed meanwhile.
+    fn zeroed_unflushed(lengths: &[u32]) -> Vec<Range<u32>> {
+        let (mut paving, mut at, mut zeroed) = (Paving::default(), 1, Vec::new());
+        for pages in lengths.iter().cycle() {
+            if at + pages >= CHUNK_PAGES {
+                break;
+            }
+            let zeros = paving.before(0, at..at + pages, CHUNK_PAGES);
+            zeroed.extend(zeros.inspect(|zeros| assert!(zeros.start >= at, "over records")));
+            at += pages;
+        }
+        zeroed
+    }
+
+    #[test]
+    fn short_appends_find_their_pages_once_nobody_has_flushed_for_a_while() {
+        let zeroed = zeroed_unflushed(&[2]);
+        assert_eq!(zeroed[..2], [257..288, 288..320]);
+        assert_eq!((zeroed.len(), zeroed[23].end), (24, CHUNK_PAGES));
+        assert_eq!(zeroed_unflushed(&[2, 2, 2, 64]), [], "among long ones");
     }
 
     #[test]

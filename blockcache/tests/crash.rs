@@ -50,6 +50,8 @@ struct Model {
     copied_pages: u64,
     /// Starts that found the index of the process before.
     remembered: u32,
+    /// A flush follows one write in so many.
+    flush_one_in: u64,
 }
 
 impl Model {
@@ -65,6 +67,7 @@ impl Model {
             evictions: 0,
             copied_pages: 0,
             remembered: 0,
+            flush_one_in: 4,
         }
     }
 
@@ -218,7 +221,7 @@ async fn step(
                 volume.write(at * 512, Bytes::from(data)).await?
             };
             model.borrow_mut().answered = seq;
-            if chance.one_in(4) {
+            if chance.one_in(model.borrow().flush_one_in) {
                 let before = seq;
                 volume.flush().await?;
                 model.borrow_mut().flushed = before;
@@ -346,6 +349,10 @@ async fn work(
 async fn scenario(sim: Sim) -> Met {
     let host = sim.host("node");
     let model = Rc::new(RefCell::new(Model::new()));
+    // Where flushes are rare the log writes zeros ahead of itself.
+    if sim.chance(|chance| chance.one_in(3)) {
+        model.borrow_mut().flush_one_in = 100;
+    }
     let written = Rc::new(Cell::new(false));
     let (mut evictions, mut copied_pages) = (0, 0);
     for _ in 0..ROUNDS {

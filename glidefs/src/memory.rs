@@ -5,9 +5,10 @@
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
+use std::ops::Range;
 
 use bytes::{Bytes, BytesMut};
-use world::buf::PAGE_BYTES;
+use world::buf::{PAGE_BYTES, to_next_page};
 
 /// Single pages that are kept, for each thread.
 const PAGES_MAX: usize = 128;
@@ -83,20 +84,59 @@ pub(crate) fn copy_of(bytes: &[u8]) -> Bytes {
     payload.share()
 }
 
+/// Memory that a long payload is appended to. It begins at a page, from where a disk takes it without a copy.
+#[derive(Debug)]
+pub(crate) struct Arrival {
+    /// With room for all of it, and perhaps for some more.
+    pub(crate) memory: Vec<u8>,
+    /// Where the payload begins and ends in it.
+    pub(crate) place: Range<usize>,
+}
+
+impl Arrival {
+    pub(crate) fn new(len: usize) -> Self {
+        let mut memory = with_page_more(len);
+        let start = to_next_page(&memory);
+        memory.truncate(start);
+        let place = start..start + len;
+        Self { memory, place }
+    }
+
+    pub(crate) fn arrived(&self) -> &[u8] {
+        &self.memory[self.place.start..]
+    }
+
+    /// Once all has arrived; as [`share`].
+    pub(crate) fn share(self) -> Bytes {
+        share(self.memory).slice(self.place)
+    }
+}
+
 /// So many bytes, of whatever value.
-pub(crate) fn take(len: usize) -> Vec<u8> {
-    let kept = is_kept(len).then(|| {
-        KEPT.with_borrow_mut(|kept| {
-            let at = kept.iter().rposition(|memory| memory.len() == len)?;
-            Some(kept.remove(at))
-        })
+fn take(len: usize) -> Vec<u8> {
+    if len < BYTES_MIN {
+        return vec![0; len];
+    }
+    let mut memory = with_page_more(len);
+    memory.truncate(len);
+    memory
+}
+
+/// The same and a page more, so that reads and writes of one length have the same memory.
+fn with_page_more(len: usize) -> Vec<u8> {
+    let capacity = len + PAGE_BYTES;
+    let kept = KEPT.with_borrow_mut(|kept| {
+        let at = kept.iter().rposition(|it| it.capacity() == capacity)?;
+        Some(kept.remove(at))
     });
-    kept.flatten().unwrap_or_else(|| vec![0; len])
+    let mut memory = kept.unwrap_or_else(|| vec![0; capacity]);
+    memory.resize(capacity, 0);
+    memory
 }
 
 /// Shares what was taken and filled. It comes back when nobody holds a part of it any more.
-pub(crate) fn share(memory: Vec<u8>) -> Bytes {
-    if is_kept(memory.len()) {
+fn share(memory: Vec<u8>) -> Bytes {
+    if is_kept(memory.capacity().saturating_sub(PAGE_BYTES)) {
         Bytes::from_owner(Shared(memory))
     } else {
         memory.into()
@@ -164,6 +204,19 @@ mod tests {
         assert_ne!(shorter.as_ptr(), place, "another size");
         let again = take(BYTES_MAX);
         assert_eq!((again.as_ptr(), again.len()), (place, BYTES_MAX));
+    }
+
+    #[test]
+    fn a_payload_arrives_at_a_page_and_without_growing() {
+        for len in [BYTES_MIN + 512, BYTES_MAX, BYTES_MAX, 2 * BYTES_MAX] {
+            let mut arrival = Arrival::new(len);
+            assert!(arrival.arrived().is_empty());
+            let place = arrival.arrived().as_ptr();
+            arrival.memory.extend_from_slice(&vec![5; len]);
+            let bytes = arrival.share();
+            assert!(bytes == vec![5; len] && bytes.as_ptr() == place);
+            assert!(place.addr().is_multiple_of(PAGE_BYTES));
+        }
     }
 
     #[test]

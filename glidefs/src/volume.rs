@@ -139,7 +139,7 @@ pub use name::VolumeName;
 pub use publish::Published;
 pub use purge::Purged;
 pub(crate) use reading::{RENEW_AFTER, ReadPin};
-pub(crate) use recent::{in_place, together};
+pub(crate) use recent::{in_place, openings, together};
 pub use renew::{DataKeyView, NewDataKey, Renewal};
 pub use repack::Repacked;
 pub use restore::Restore;

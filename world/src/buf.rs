@@ -6,27 +6,30 @@
 use std::fmt;
 use std::ops::{Deref, DerefMut};
 
-use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
+use bytes::Bytes;
 
 /// The unit of the disk, of the log and of the index.
 pub const PAGE_BYTES: usize = 4096;
 
-#[derive(Clone, FromBytes, IntoBytes, Immutable, KnownLayout)]
-#[repr(C, align(4096))]
-struct Page([u8; PAGE_BYTES]);
-
 /// A page-aligned buffer of a fixed capacity and a length within it.
-#[derive(Clone, Default)]
+#[derive(Default)]
 pub struct Buf {
-    pages: Vec<Page>,
+    /// Ends with the last page.
+    memory: Vec<u8>,
+    /// Where the first page begins in it.
+    start: usize,
     len: usize,
 }
 
 impl Buf {
-    /// A buffer of `len` zero bytes.
+    /// A buffer of `len` zero bytes. Of a long one only those pages take memory that are written to: the heap has zeros
+    /// without touching them, but not of a type that is aligned by itself.
     pub fn zeroed(len: usize) -> Self {
-        let pages = vec![Page([0; PAGE_BYTES]); len.div_ceil(PAGE_BYTES)];
-        Self { pages, len }
+        let capacity = len.next_multiple_of(PAGE_BYTES);
+        let mut memory = vec![0; capacity + PAGE_BYTES];
+        let start = to_next_page(&memory);
+        memory.truncate(start + capacity);
+        Self { memory, start, len }
     }
 
     /// A buffer holding a copy of `bytes`.
@@ -38,7 +41,7 @@ impl Buf {
 
     /// How long the buffer may become.
     pub fn capacity(&self) -> usize {
-        self.pages.len() * PAGE_BYTES
+        self.memory.len() - self.start
     }
 
     /// Changes the length; bytes that come into view are whatever was there before.
@@ -50,19 +53,56 @@ impl Buf {
         );
         self.len = len;
     }
+
+    /// Copies into it what stands in for parts of it.
+    pub fn settle(&mut self, loans: &[Loan]) {
+        for loan in loans {
+            self[loan.at..][..loan.bytes.len()].copy_from_slice(&loan.bytes);
+        }
+    }
+
+    /// What it would hold after [`Buf::settle`], in pieces that are not empty.
+    pub(crate) fn pieces<'a>(&'a self, loans: &'a [Loan]) -> impl Iterator<Item = &'a [u8]> {
+        let ends = loans.iter().map(|loan| loan.at + loan.bytes.len());
+        let lent = loans.iter().map(|loan| (loan.at, &loan.bytes[..]));
+        let starts = std::iter::once(0).chain(ends);
+        let pairs = starts.zip(lent.chain([(self.len, &[][..])]));
+        let pieces = pairs.flat_map(|(start, (end, lent))| [&self[start..end], lent]);
+        pieces.filter(|piece| !piece.is_empty())
+    }
+}
+
+/// Bytes from where this memory begins to the next beginning of a page; none if it is one.
+pub fn to_next_page(memory: &[u8]) -> usize {
+    memory.as_ptr().addr().wrapping_neg() % PAGE_BYTES
+}
+
+/// Bytes that stand in for a part of a [`Buf`], so that they reach the disk from where they are.
+#[derive(Clone, Debug)]
+pub struct Loan {
+    /// The first byte of the buffer that they stand in for.
+    pub at: usize,
+    pub bytes: Bytes,
+}
+
+/// Not byte for byte: other memory has its first page elsewhere.
+impl Clone for Buf {
+    fn clone(&self) -> Self {
+        Self::copy_of(self)
+    }
 }
 
 impl Deref for Buf {
     type Target = [u8];
 
     fn deref(&self) -> &[u8] {
-        &self.pages.as_slice().as_bytes()[..self.len]
+        &self.memory[self.start..][..self.len]
     }
 }
 
 impl DerefMut for Buf {
     fn deref_mut(&mut self) -> &mut [u8] {
-        &mut self.pages.as_mut_slice().as_mut_bytes()[..self.len]
+        &mut self.memory[self.start..][..self.len]
     }
 }
 

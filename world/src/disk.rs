@@ -4,7 +4,7 @@ use std::future::Future;
 use std::ops::Range;
 use std::path::PathBuf;
 
-use crate::Buf;
+use crate::{Buf, Loan};
 
 /// How to open a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,6 +30,18 @@ pub trait File: Clone + std::fmt::Debug + 'static {
     /// Writes the whole of `buf` at `at`. When it returns, the bytes outlive the process (they are
     /// in the kernel's hands), but not a power cut.
     fn write_at(&self, at: u64, buf: Buf) -> impl Future<Output = (Buf, Result<(), DiskError>)>;
+
+    /// The same with other bytes in the place of some of `buf`, which holds anything there afterwards. The loans are in
+    /// order, within `buf`, and do not overlap. One that begins at a page of the memory need not be copied.
+    fn write_lent_at(
+        &self,
+        at: u64,
+        mut buf: Buf,
+        loans: &[Loan],
+    ) -> impl Future<Output = (Buf, Result<(), DiskError>)> {
+        buf.settle(loans);
+        self.write_at(at, buf)
+    }
 
     /// Makes every write that returned before this call survive a power cut (fdatasync).
     /// An error is final for what was written: it must not be retried (promise 8).

@@ -22,7 +22,7 @@ use std::fmt::Debug;
 use std::future::Future;
 use std::path::Path;
 
-pub use buf::Buf;
+pub use buf::{Buf, Loan};
 pub use disk::{DiskError, DiskErrorKind, File, OpenMode};
 pub use net::{Address, Listener, Peer, Stream};
 pub use store::{ETag, Listed, Object, Store, StoreError, StoreErrorKind};

@@ -5,8 +5,10 @@
 //! frame is at hand, some pages of it are kept as if they were a frame, whose number says which ([`FillKey::part`]).
 
 use std::ops::{Range, RangeInclusive};
+use std::time::Duration;
 
-use world::{Buf, File, World};
+use bytes::Bytes;
+use world::{Buf, File, Loan, World};
 
 use super::shared::Pins;
 use super::{Cache, FillKey, Shared};
@@ -22,12 +24,14 @@ const PAGE_BITS: u32 = 5;
 const PAGES_MAX: u32 = 1 << PAGE_BITS;
 /// Frames of one object whose parts can be kept.
 const PARTED_FRAMES_MAX: u32 = PART >> (2 * PAGE_BITS);
+/// Room for fills is one flush of the disk away, and read-ahead keeps its turn meanwhile: so the pauses are short.
+const ROOM_PAUSE: Duration = Duration::from_millis(2);
 
 const _: () = assert!(PAGES_MAX as u64 <= RECORD_PAGES_MAX);
 
 impl FillKey {
     /// The key of some pages of the frame. None: they are none, or too many, or the number of the frame is too large.
-    fn part(self, pages: &Range<u32>) -> Option<Self> {
+    pub fn part(self, pages: &Range<u32>) -> Option<Self> {
         let is_part = pages.start < pages.end && pages.end <= PAGES_MAX;
         (is_part && self.frame < PARTED_FRAMES_MAX).then(|| {
             let pages = pages.start << PAGE_BITS | (pages.end - 1);
@@ -68,21 +72,31 @@ impl Log {
 impl<W: World> Cache<W> {
     /// Keeps decoded frame bytes (a multiple of 4 KiB, at most 128 KiB) under (object, frame).
     /// Best effort: where no chunk is at hand, it is dropped.
-    pub async fn fill(&self, key: FillKey, data: &[u8]) {
+    pub async fn fill(&self, key: FillKey, data: &Bytes) {
+        self.fill_once(key, data).await;
+    }
+
+    /// Whether it was dropped for want of room alone. One that the disk refused would take another place with each try.
+    async fn fill_once(&self, key: FillKey, data: &Bytes) -> bool {
         let shared = &self.shared;
         let pages = (data.len() / PAGE) as u64;
         if !data.len().is_multiple_of(PAGE) || pages == 0 || pages > RECORD_PAGES_MAX {
-            return;
+            return false;
         }
         if shared.failed.borrow().is_some() || shared.log.borrow().fills.contains_key(&key) {
-            return;
+            return false;
         }
         let Some((chunk, page, buf)) = shared.place_fill(key, data) else {
             shared.space_wanted.notify_one();
-            return;
+            return true;
         };
         let at = shared.log.borrow().byte_of(chunk, page);
-        let (_, written) = shared.file.write_at(at, buf).await;
+        let frame = [Loan {
+            at: PAGE,
+            bytes: data.clone(),
+        }];
+        let (buf, written) = shared.file.write_lent_at(at, buf, &frame).await;
+        shared.spare_fill.set(buf);
         let mut log = shared.log.borrow_mut();
         let entry = log.chunk_mut(chunk);
         entry.pins -= 1;
@@ -95,15 +109,25 @@ impl<W: World> Cache<W> {
         }
         drop(log);
         shared.unpinned.notify_waiters();
+        false
     }
 
-    /// The same of some pages of a frame: `data` is theirs alone.
-    pub async fn fill_part(&self, key: FillKey, pages: Range<u32>, data: &[u8]) {
-        if let Some(part) = key.part(&pages)
-            && data.len() == pages.len() * PAGE
-        {
-            self.fill(part, data).await;
+    /// As [`Cache::fill`], but where no chunk is at hand it waits for one to be made: while there is `patience`, which that uses up, and
+    /// until the caller `gives_up`. Whether the frame is here then.
+    pub async fn fill_within(
+        &self,
+        key: FillKey,
+        data: &Bytes,
+        patience: &mut Duration,
+        gives_up: impl Fn() -> bool,
+    ) -> bool {
+        // A frame goes into the page cache without waiting: many in a row would keep clients out for milliseconds.
+        self.shared.world.yield_now().await;
+        while self.fill_once(key, data).await && !patience.is_zero() && !gives_up() {
+            *patience = patience.saturating_sub(ROOM_PAUSE);
+            self.shared.world.sleep(ROOM_PAUSE).await;
         }
+        self.keeps(key)
     }
 
     /// Whether a frame is here, as far as is known without reading it.
@@ -145,7 +169,7 @@ impl<W: World> Cache<W> {
 }
 
 impl<W: World> Shared<W> {
-    /// Finds a place for a frame and builds its batch. The chunk is pinned until it is written.
+    /// Finds a place for a frame and builds its batch, but for the data. The chunk is pinned until it is written.
     fn place_fill(&self, key: FillKey, data: &[u8]) -> Option<(ChunkNo, u32, Buf)> {
         // The checksums come once there is a place: who finds none asks again.
         let crcs = data.chunks_exact(PAGE).map(|_| 0).collect();
@@ -181,7 +205,11 @@ impl<W: World> Shared<W> {
         place.next_page += 1 + pages;
         let crcs = data.chunks_exact(PAGE).map(page_crc).collect();
         let record = Record::Fill { key, crcs };
-        let mut buf = Buf::zeroed((1 + pages as usize) * PAGE);
+        let mut buf = self.spare_fill.take();
+        if buf.capacity() < PAGE + data.len() {
+            buf = Buf::zeroed(PAGE + data.len());
+        }
+        buf.set_len(PAGE + data.len());
         let mut descriptor = Vec::new();
         record.encode(&mut descriptor);
         buf[BATCH_HEAD_BYTES..used].copy_from_slice(&descriptor);
@@ -192,7 +220,6 @@ impl<W: World> Shared<W> {
             data_pages: pages,
         };
         seal_batch(&mut buf, used, head, log.chunk(chunk).life);
-        buf[PAGE..].copy_from_slice(data);
         let Record::Fill { crcs, .. } = &record else {
             unreachable!("made above")
         };

@@ -39,10 +39,10 @@ impl<W: World> Shared<W> {
                 waiting.push((*run, found, into));
             }
         }
-        // Boxed, or each request would carry the memory for waiting.
         match &mut waiting[..] {
             [] => Ok(Vec::new()),
-            [(run, found, into)] => Box::pin(read(*run, found, into)).await,
+            [(run, found, into)] => read(*run, found, into).await,
+            // Boxed, or each request would carry the memory for it.
             several => {
                 let reads = stream::iter(several).map(|(run, found, into)| read(*run, found, into));
                 Box::pin(reads.buffered(WAITING_RUNS_MAX).try_concat()).await

@@ -61,6 +61,7 @@ impl<W: World> Cache<W> {
 }
 
 async fn committer<W: World>(shared: Rc<Shared<W>>) {
+    let mut zeros = Buf::default();
     loop {
         shared.commit_wanted.notified().await;
         loop {
@@ -70,12 +71,13 @@ async fn committer<W: World>(shared: Rc<Shared<W>>) {
             let Some(staged) = shared.log.borrow_mut().take_staged() else {
                 break;
             };
-            if let Err(error) = shared.pave(&staged).await {
+            if let Err(error) = shared.pave(&staged, &mut zeros).await {
                 return shared.stop(error).await;
             }
             let (chunk, end_page, lsn) = (staged.chunk, staged.end_page, staged.last_lsn);
             let bytes = staged.at..staged.at + staged.buf.len() as u64;
-            let (buf, written) = shared.file.write_at(staged.at, staged.buf).await;
+            let (at, loans) = (staged.at, staged.loans);
+            let (buf, written) = shared.file.write_lent_at(at, staged.buf, &loans).await;
             if let Err(error) = written {
                 return shared.stop(error).await;
             }
@@ -229,8 +231,8 @@ impl<W: World> Shared<W> {
     }
 
     /// Writes zeros where these bytes and the next ones go, if that pays. Only the committer may, and before it writes
-    /// them: then nothing lies there yet, and the chunk's footer waits for them.
-    async fn pave(&self, next: &Staged) -> Result<(), DiskError> {
+    /// them: then nothing lies there yet, and the chunk's footer waits for them. `kept` holds nothing but zeros.
+    async fn pave(&self, next: &Staged, kept: &mut Buf) -> Result<(), DiskError> {
         let (pages, chunk_pages) = (
             next.first_page..next.end_page,
             self.log.borrow().chunk_pages,
@@ -243,10 +245,14 @@ impl<W: World> Shared<W> {
             return Ok(());
         };
         let at = self.log.borrow().byte_of(next.chunk, zeros.start);
-        self.file
-            .write_at(at, Buf::zeroed(zeros.len() * PAGE))
-            .await
-            .1
+        let len = zeros.len() * PAGE;
+        if kept.capacity() < len {
+            *kept = Buf::zeroed(len);
+        }
+        kept.set_len(len);
+        let written;
+        (*kept, written) = self.file.write_at(at, std::mem::take(kept)).await;
+        written
     }
 
     /// The next full chunk that is to have its footer.

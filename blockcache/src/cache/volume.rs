@@ -59,7 +59,7 @@ impl<W: World> CacheVolume<W> {
             let last = (at + len) / PAGE_BYTES * PAGE_BYTES;
             let sectors = |log: &mut Log, from: u64, to: u64| {
                 let zeros = vec![0; usize::try_from(to - from).expect("within a page")];
-                log.append_write(self.id, from, &zeros, now)
+                log.append_write(self.id, from, &zeros.into(), now)
             };
             if first > last || first >= end {
                 sectors(&mut log, at, end)

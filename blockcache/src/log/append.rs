@@ -1,5 +1,6 @@
 //! Appending: clients' writes as records, what is known of volumes, records that are moved, and copies.
 
+use bytes::Bytes;
 use world::Instant;
 
 use super::{Appended, Dirty, Log, Written};
@@ -15,7 +16,7 @@ impl Log {
         &mut self,
         volume: Id,
         at: u64,
-        data: &[u8],
+        data: &Bytes,
         now: Instant,
     ) -> Appended {
         let end = at + data.len() as u64;
@@ -34,26 +35,15 @@ impl Log {
                 from = to;
             } else {
                 let to = end / PAGE as u64 * PAGE as u64;
-                let (done, taken) = self.append_pages(volume, page, slice(from, to), now);
-                appended = Some(done);
-                from += taken;
+                // As many whole pages as one record takes here.
+                let stamp = self.stamp(volume);
+                let (pages, at, log_pages) =
+                    self.place_pages(stamp, page, slice(from, to), Some(data));
+                appended = Some(self.note(stamp, Written::Pages { pages, at }, log_pages, now));
+                from += pages.bytes();
             }
         }
         appended.expect("a write is not empty")
-    }
-
-    /// Appends as many whole pages as one record takes here; returns the bytes taken.
-    fn append_pages(
-        &mut self,
-        id: Id,
-        start: PageNo,
-        data: &[u8],
-        now: Instant,
-    ) -> (Appended, u64) {
-        let stamp = self.stamp(id);
-        let (pages, at, log_pages) = self.place_pages(stamp, start, data);
-        let written = Written::Pages { pages, at };
-        (self.note(stamp, written, log_pages, now), pages.bytes())
     }
 
     /// Appends published pages again, which must be the newest of their addresses; returns where they are, of which the index
@@ -70,7 +60,7 @@ impl Log {
         };
         let mut placed = Vec::new();
         while !data.is_empty() {
-            let (pages, at, _) = self.place_pages(stamp, start, data);
+            let (pages, at, _) = self.place_pages(stamp, start, data, None);
             placed.push((pages, at));
             start = pages.end;
             data = &data[usize::try_from(pages.bytes()).expect("one record")..];
@@ -84,12 +74,13 @@ impl Log {
         stamp: Stamp,
         start: PageNo,
         data: &[u8],
+        owner: Option<&Bytes>,
     ) -> (PageRange, Position, u32) {
         let wanted = (data.len() / PAGE) as u64;
         let pages = self.make_room(49, 4, wanted.min(RECORD_PAGES_MAX));
         let data = &data[..usize::try_from(pages).expect("at most 256") * PAGE];
         let crcs = data.chunks_exact(PAGE).map(page_crc).collect();
-        let (at, log_pages) = self.place(&Record::Write { stamp, start, crcs }, data);
+        let (at, log_pages) = self.place_lent(&Record::Write { stamp, start, crcs }, data, owner);
         (PageRange::new(start.0, start.0 + pages), at, log_pages)
     }
 

@@ -3,7 +3,7 @@
 use super::*;
 use crate::PageRange;
 use crate::index::{Base, Found};
-use crate::record::{Crcs, Stamp};
+use crate::record::{Crcs, Record, Stamp};
 use crate::{ForkBase, PendingFork};
 
 const VOLUME: Id = Id([7; 16]);
@@ -36,7 +36,7 @@ fn appends_go_on_in_the_open_chunk_after_all_was_handed_out() {
             log.has_room(1, Spare::None),
             "50 batches of 2 pages fit one chunk"
         );
-        log.append_write(VOLUME, 0, &[1; PAGE], Instant::default());
+        log.append_write(VOLUME, 0, &vec![1; PAGE].into(), Instant::default());
         hand_out(&mut log);
     }
     assert_eq!((log.ready.len(), log.sealing.len()), (1, 0));
@@ -53,7 +53,7 @@ fn room_that_was_granted_is_there() {
         }
         let bytes = usize::try_from(pages).expect("small") * PAGE;
         let at = 512 * (round % 8);
-        log.append_write(VOLUME, at, &vec![1; bytes], Instant::default());
+        log.append_write(VOLUME, at, &vec![1; bytes].into(), Instant::default());
         if round % 3 != 0 {
             hand_out(&mut log);
         }
@@ -69,7 +69,7 @@ fn room_that_was_granted_is_there() {
 fn a_chunk_that_the_reclaimer_has_opened_is_not_filled_by_writers() {
     let mut log = log(3);
     assert!(log.has_room(1, Spare::States));
-    log.append_write(VOLUME, 0, &[1; PAGE], Instant::default());
+    log.append_write(VOLUME, 0, &vec![1; PAGE].into(), Instant::default());
     assert!(log.has_room(1, Spare::States), "it is theirs");
     // With the last records of the reclaimer the next one is opened.
     log.roll();
@@ -87,14 +87,19 @@ fn a_chunk_that_the_reclaimer_has_opened_is_not_filled_by_writers() {
 fn a_moved_record_is_forgotten_once_it_is_published() {
     let mut log = log(4);
     let one = PageRange::new(0, 1);
-    log.append_write(VOLUME, 0, &[1; PAGE], Instant::default());
+    log.append_write(VOLUME, 0, &vec![1; PAGE].into(), Instant::default());
     publish(&mut log, 1);
-    log.append_write(VOLUME, 512, &[2; 512], Instant::default());
-    log.append_write(VOLUME, PAGE as u64, &[3; PAGE], Instant::default());
+    log.append_write(VOLUME, 512, &vec![2; 512].into(), Instant::default());
+    log.append_write(
+        VOLUME,
+        PAGE as u64,
+        &vec![3; PAGE].into(),
+        Instant::default(),
+    );
     move_all(&mut log);
     let found = log.volumes[&VOLUME].index.lookup(one, Seq(1)).remove(0).1;
     assert!(matches!(found, Found::Overlaid { .. }), "{found:?}");
-    log.append_write(VOLUME, 1024, &[4; 512], Instant::default());
+    log.append_write(VOLUME, 1024, &vec![4; 512].into(), Instant::default());
     publish(&mut log, 3);
     let index = &log.volumes[&VOLUME].index;
     let found = index.lookup(one, Seq(3)).remove(0).1;
@@ -113,7 +118,12 @@ fn a_volume_that_is_clean_again_keeps_no_room_for_what_was_dirty() {
     for round in 0..2 {
         let before = log.volumes[&VOLUME].last.0;
         for page in 0..80 {
-            log.append_write(VOLUME, page * 4096, &[1; PAGE], Instant::default());
+            log.append_write(
+                VOLUME,
+                page * 4096,
+                &vec![1; PAGE].into(),
+                Instant::default(),
+            );
             hand_out(&mut log);
         }
         assert!(log.volumes[&VOLUME].dirty.capacity() >= 80);
@@ -134,7 +144,12 @@ fn a_volume_that_is_clean_again_keeps_no_room_for_what_was_dirty() {
 fn a_loss_that_is_accepted_ends_the_forks_that_are_made_of_it() {
     let mut log = log(4);
     for n in 0..3 {
-        log.append_write(VOLUME, n * PAGE as u64, &[1; PAGE], Instant::default());
+        log.append_write(
+            VOLUME,
+            n * PAGE as u64,
+            &vec![1; PAGE].into(),
+            Instant::default(),
+        );
     }
     let volume = log.volumes.get_mut(&VOLUME).expect("known");
     volume.dirty.remove(1);

@@ -15,25 +15,25 @@ use std::time::Duration;
 
 use blockcache::{Cache, CacheError, FillKey, PAGE_BYTES, PageRange};
 use bytes::Bytes;
-use futures_util::StreamExt;
+use futures_util::{StreamExt, stream};
 use world::sync::{Notify, Semaphore, SemaphorePermit};
 use world::{StoreErrorKind, World};
 
 use super::base::Base;
 use super::turns::Turns;
-use crate::volume::{FrameRef, Source, Volume, VolumeError, in_place, together};
+use crate::volume::{FrameRef, Source, Volume, VolumeError, in_place, openings, together};
 
 /// Look-ups of one read: each one but the last met a map that changed under it.
 const LOOKS_MAX: u32 = 8;
 /// Pages that are on their way to the SSD, of one export; what comes beyond that is not kept, and so is missing from the
 /// next boot object.
 const FILL_PAGES_MAX: u32 = 8192;
-/// Frames of one request that are checked and decoded at a time.
-const OPENED_MAX: usize = 4;
-/// How often and how long what one request has brought waits for room in the fill cache. Room is one flush of the disk
-/// away, and read-ahead keeps its turn meanwhile: so the pauses are short.
-const WAITS_MAX: u32 = 500;
-const ROOM_PAUSE: Duration = Duration::from_millis(2);
+/// Parts of one request that are checked and decoded at a time.
+const OPENED_MAX: usize = 2;
+/// Frames of a request that failed which are asked for by themselves at a time.
+const APART_MAX: usize = 4;
+/// How long what one request has brought waits for room in the fill cache.
+const ROOM_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// Where an export reads what its cache does not hold.
 #[derive(Debug)]
@@ -270,13 +270,6 @@ impl<W: World> Frames<W> {
         self.cache.keeps(key(frame))
     }
 
-    /// Puts a frame that was fetched into the fill cache. False where no room is ready for it; some is made meanwhile.
-    pub(crate) async fn keep(&self, frame: &FrameRef, bytes: &Bytes) -> bool {
-        let key = key(frame);
-        self.cache.fill(key, bytes).await;
-        self.cache.keeps(key)
-    }
-
     async fn kept(&self, piece: &Piece, part: &mut [u8]) -> bool {
         match piece.pages() {
             Some(pages) => self.cache.filled(key(&piece.frame), pages, part).await,
@@ -395,40 +388,47 @@ impl<W: World> Frames<W> {
         let near: Vec<FrameRef> = span.iter().map(|(frame, _)| frame.clone()).collect();
         let stored = volume.span(&near).await;
         drop(asking);
-        let opening = span.iter().map(|(frame, fetch)| {
-            let (near, stored) = (&near, &stored);
-            async move {
-                let result = match stored {
-                    Ok(stored) => volume.frame_of(near, stored, frame).await,
-                    // An object that was cut short lacks its last frames only.
-                    Err(VolumeError::Damaged { .. }) if near.len() > 1 => volume.fetch(frame).await,
-                    Err(error) => Err(error.clone()),
-                };
-                if result.is_err() {
-                    // The next read tries anew.
-                    self.joined.borrow_mut().remove(&key(frame));
-                }
-                fetch.finish(result);
+        let finish = |(frame, fetch): &(FrameRef, Rc<Joined>), result: Result<_, _>| {
+            if result.is_err() {
+                // The next read tries anew.
+                self.joined.borrow_mut().remove(&key(frame));
             }
-        });
-        let opening = futures_util::stream::iter(opening).buffer_unordered(OPENED_MAX);
-        opening.collect::<()>().await;
+            fetch.finish(result);
+        };
+        match &stored {
+            Ok(stored) => {
+                let open = async |some: Range<usize>| {
+                    let opened = volume.opened(&near, stored, &near[some.clone()]).await;
+                    for (it, result) in span[some].iter().zip(opened) {
+                        finish(it, result);
+                    }
+                };
+                let parts = stream::iter(openings(&near));
+                parts.for_each_concurrent(OPENED_MAX, open).await;
+            }
+            // An object that was cut short lacks its last frames only.
+            Err(VolumeError::Damaged { .. }) if near.len() > 1 => {
+                let fetch = async |it: &(FrameRef, _)| finish(it, volume.fetch(&it.0).await);
+                stream::iter(span)
+                    .for_each_concurrent(APART_MAX, fetch)
+                    .await;
+            }
+            Err(error) => span.iter().for_each(|it| finish(it, Err(error.clone()))),
+        }
     }
 
     /// Puts what was fetched into the fill cache. Where no room is ready some is made, and meanwhile it stays in memory:
-    /// until it was read to its end, or for [`WAITS_MAX`] pauses of all together.
+    /// until it was read to its end, or for [`ROOM_WAIT_MAX`] all together.
     async fn keep_all(&self, span: &Span) {
-        let mut waits = 0;
+        let mut patience = ROOM_WAIT_MAX;
         for (frame, fetch) in span {
             let Some(bytes) = fetch.bytes() else {
                 continue;
             };
-            // A frame goes into the page cache without waiting: all of a request in a row would keep hits out for milliseconds.
-            self.world.yield_now().await;
-            while !self.keep(frame, &bytes).await && !fetch.is_read.get() && waits < WAITS_MAX {
-                waits += 1;
-                self.world.sleep(ROOM_PAUSE).await;
-            }
+            let (cache, is_read) = (&self.cache, || fetch.is_read.get());
+            cache
+                .fill_within(key(frame), &bytes, &mut patience, is_read)
+                .await;
         }
     }
 
@@ -479,7 +479,7 @@ impl Joined {
     }
 }
 
-fn key(frame: &FrameRef) -> FillKey {
+pub(super) fn key(frame: &FrameRef) -> FillKey {
     FillKey {
         object: frame.segment,
         frame: frame.number,

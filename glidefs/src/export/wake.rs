@@ -28,9 +28,8 @@ use crate::volume::{
     BootIndex, BootObject, BootPart, Extent, Laid, ObjectRef, Volume, VolumeError,
 };
 
-/// Tries to put one part into the cache, and how long room may take to be made in between.
-const KEEPS_MAX: u32 = 20;
-const ROOM_PAUSE: Duration = Duration::from_millis(50);
+/// How long one part waits for room in the cache.
+const ROOM_WAIT_MAX: Duration = Duration::from_secs(1);
 /// So long a detach waits for the boot object; then it goes on without.
 const LAY_OUT_MAX: Duration = Duration::from_secs(3);
 /// A guest that reads less than this share of what the boot object has did not begin: somebody had a look.
@@ -145,22 +144,20 @@ impl<W: World> Waking<'_, W> {
 
     async fn keep(&self, part: &BootPart, bytes: &Bytes) -> Option<()> {
         let (key, pages) = (part.extent.fill_key()?, part.extent.in_frame());
-        let cache = &self.site.cache;
-        for _try in 0..KEEPS_MAX {
-            if self.export.stops() || self.export.role() == Role::Closed {
-                return None;
-            }
-            // Who writes needs the room more.
-            if cache.has_waiting_writers() {
-                return None;
-            }
-            cache.fill_part(key, pages.clone(), bytes).await;
-            if cache.keeps_part(key, &pages) {
-                return Some(());
-            }
-            self.site.world.sleep(ROOM_PAUSE).await;
+        let key = key
+            .part(&pages)
+            .filter(|_| bytes.len() as u64 == part.extent.pages.bytes())?;
+        let (cache, export, mut patience) = (&self.site.cache, &self.export, ROOM_WAIT_MAX);
+        // Who writes needs the room more.
+        let gives_up =
+            || export.stops() || export.role() == Role::Closed || cache.has_waiting_writers();
+        if gives_up() {
+            return None;
         }
-        None
+        // The guest may fetch its whole frame meanwhile.
+        let is_over = || gives_up() || self.has(part);
+        let is_kept = cache.fill_within(key, bytes, &mut patience, is_over).await;
+        (is_kept || self.has(part)).then_some(())
     }
 }
 
@@ -169,7 +166,7 @@ async fn keep_index<W: World>(cache: &Cache<W>, object: &ObjectRef, stored: &Byt
     let mut padded = vec![0; index(len)];
     let stored = &stored[..index(u64::from(object.stored))];
     padded[..stored.len()].copy_from_slice(stored);
-    cache.fill(index_key(Id(object.id)), &padded).await;
+    cache.fill(index_key(Id(object.id)), &padded.into()).await;
 }
 
 /// Lays out what the guest of an export read first, when nothing is written to it any more and all of it is published.

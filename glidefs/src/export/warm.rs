@@ -24,7 +24,7 @@ use world::World;
 use super::site::Site;
 use super::{Export, Role};
 use crate::control::{WarmDocument, WarmState};
-use crate::volume::{FrameRef, Volume, VolumeError, together};
+use crate::volume::{FrameRef, Volume, VolumeError, openings, together};
 
 /// Requests of all warm-ups under way at a time; further ones wait their turn.
 pub(crate) const READS_MAX: usize = 2;
@@ -35,9 +35,8 @@ pub(crate) const BYTES_DEFAULT: u64 = 256 << 20;
 const LEAF_WORTH_BYTES: u64 = 2 << 20;
 /// Requests that fail, each after several attempts. Then it is over, until somebody prepares again.
 const FAILURES_MAX: u32 = 4;
-/// Tries to put one frame into the cache, and how long room may take to be made in between.
-const KEEPS_MAX: u32 = 20;
-const ROOM_PAUSE: Duration = Duration::from_millis(50);
+/// How long one frame waits for room in the cache.
+const ROOM_WAIT_MAX: Duration = Duration::from_secs(1);
 /// Before it is looked again whether clients still wait for room.
 const BUSY_PAUSE: Duration = Duration::from_millis(200);
 
@@ -277,35 +276,38 @@ impl<W: World> Warming<'_, W> {
             Ok(span) => span,
             Err(error) => return Ok(Err(error)),
         };
-        for frame in batch {
-            if self.is_over() {
-                return Err(Stop::Over);
-            }
-            // A reader may have been faster.
-            if !self.export.frames().keeps(frame) {
-                match Box::pin(self.volume.frame_of(batch, &span, frame)).await {
+        for some in openings(batch).map(|some| &batch[some]) {
+            let opened = Box::pin(self.volume.opened(batch, &span, some)).await;
+            for (frame, bytes) in some.iter().zip(opened) {
+                if self.is_over() {
+                    return Err(Stop::Over);
+                }
+                match bytes {
+                    // A reader may have been faster.
+                    _ if self.export.frames().keeps(frame) => {}
                     Ok(bytes) => self.keep(frame, &bytes).await?,
                     Err(error) => return Ok(Err(error)),
                 }
+                self.has(frame);
             }
-            self.has(frame);
         }
         Ok(Ok(()))
     }
 
     async fn keep(&self, frame: &FrameRef, bytes: &Bytes) -> Result<(), Stop> {
-        for _try in 0..KEEPS_MAX {
-            if self.export.frames().keep(frame, bytes).await {
-                let len = frame.pages.bytes();
-                self.export.count(|io| io.warmed_bytes += len);
-                return Ok(());
-            }
-            self.site.world.sleep(ROOM_PAUSE).await;
-            if self.is_over() {
-                return Err(Stop::Over);
-            }
+        let (key, mut patience) = (super::frames::key(frame), ROOM_WAIT_MAX);
+        let kept = self
+            .site
+            .cache
+            .fill_within(key, bytes, &mut patience, || self.is_over());
+        match kept.await {
+            true => self
+                .export
+                .count(|io| io.warmed_bytes += frame.pages.bytes()),
+            false if self.is_over() => return Err(Stop::Over),
+            false => return Err(no_room()),
         }
-        Err(no_room())
+        Ok(())
     }
 
     /// Waits until no client waits for room in the cache.

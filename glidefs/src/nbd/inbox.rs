@@ -17,7 +17,7 @@ use bytes::Bytes;
 
 use super::wire::{self, REQUEST_HEADER_BYTES, RequestHeader, Violation};
 use crate::device::PREFETCH_HELD_BYTES;
-use crate::memory;
+use crate::memory::{self, Arrival};
 
 /// The usual receive buffer: little of a large payload lands in it, from where it has to be copied.
 const SMALL_BUFFER_BYTES: usize = 16 << 10;
@@ -79,7 +79,7 @@ enum Size {
 enum Partial {
     Large {
         header: RequestHeader,
-        payload: Vec<u8>,
+        payload: Arrival,
     },
     Skipped {
         header: RequestHeader,
@@ -179,8 +179,7 @@ impl Inbox {
             self.at += REQUEST_HEADER_BYTES + length;
             return Ok(Some(Request { header, payload }));
         }
-        let mut payload = memory::take(length);
-        payload.clear();
+        let payload = Arrival::new(length);
         self.partial = Some(Partial::Large { header, payload });
         self.at += REQUEST_HEADER_BYTES;
         Ok(None)
@@ -198,7 +197,7 @@ impl Inbox {
             None => Vec::new(),
             Some(Partial::Large { header, payload }) => {
                 let mut begun = header.encode().to_vec();
-                begun.extend_from_slice(payload);
+                begun.extend_from_slice(payload.arrived());
                 begun
             }
             Some(Partial::Skipped { .. }) => return None,
@@ -211,10 +210,10 @@ impl Inbox {
     fn finish_partial(&mut self) -> Option<Request> {
         let unread = &self.buffer[self.at..];
         let (taken, is_whole) = match self.partial.as_mut()? {
-            Partial::Large { header, payload } => {
-                let missing = length_in_memory(header.length) - payload.len();
+            Partial::Large { payload, .. } => {
+                let missing = payload.place.end - payload.memory.len();
                 let taken = missing.min(unread.len());
-                payload.extend_from_slice(&unread[..taken]);
+                payload.memory.extend_from_slice(&unread[..taken]);
                 (taken, taken == missing)
             }
             Partial::Skipped { left, .. } => {
@@ -231,7 +230,7 @@ impl Inbox {
         match self.partial.take()? {
             Partial::Large { header, payload } => Some(Request {
                 header,
-                payload: memory::share(payload),
+                payload: payload.share(),
             }),
             Partial::Skipped { header, .. } => Some(Request {
                 header,
@@ -264,7 +263,7 @@ impl Inbox {
         let is_filled = std::mem::take(&mut self.is_filled);
         if let Some(Partial::Large { payload, .. }) = &mut self.partial {
             self.lent = Some(Lent::Payload);
-            return std::mem::take(payload);
+            return std::mem::take(&mut payload.memory);
         }
         self.lent = Some(Lent::Buffer);
         let mut rest = std::mem::take(&mut self.buffer);
@@ -326,16 +325,16 @@ impl Inbox {
     }
 
     fn put_payload(&mut self, mut read: Vec<u8>) {
-        let Some(Partial::Large { header, payload }) = &mut self.partial else {
+        let Some(Partial::Large { payload, .. }) = &mut self.partial else {
             unreachable!("a payload is lent only while one is partial");
         };
-        // The allocator may give more capacity than was asked for, and the socket may fill it.
-        let length = length_in_memory(header.length);
-        if read.len() > length {
-            self.buffer.extend_from_slice(&read[length..]);
-            read.truncate(length);
+        // There may be room behind it, which the socket fills with what comes next.
+        let end = payload.place.end;
+        if read.len() > end {
+            self.buffer.extend_from_slice(&read[end..]);
+            read.truncate(end);
         }
-        *payload = read;
+        payload.memory = read;
     }
 }
 

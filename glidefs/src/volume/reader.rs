@@ -258,6 +258,9 @@ impl<W: World> Reader<W> {
                     Some((target, plain)) if target == part.target => plain,
                     _ => sealed::open(&part.target, &data_keys, &part.stored).map_err(damaged)?,
                 };
+                if part.wanted == (0..plain.len()) {
+                    return Ok(plain);
+                }
                 // A copy: a page that is left of a frame would keep the memory of all of it.
                 let wanted = plain.get(part.wanted).map(<[u8]>::to_vec);
                 last = Some((part.target, plain));

@@ -5,6 +5,7 @@
 //! Absent: how much of it is worth having, and where it is put.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 use std::rc::Rc;
 
 use blockcache::{Id, PageRange};
@@ -12,7 +13,7 @@ use bytes::Bytes;
 use world::World;
 
 use super::leaf::LeafRow;
-use super::reader::Reader;
+use super::reader::{FramePart, Reader};
 use super::runs::Run;
 use super::sealed::Kind;
 use super::{Extent, FrameRef, Source, Volume, VolumeError, source, target};
@@ -21,6 +22,8 @@ use super::{Extent, FrameRef, Source, Volume, VolumeError, source, target};
 const READ_BYTES_MAX: u64 = 2 << 20;
 /// Bytes between two frames that are read along: cheaper than a request.
 const GAP_BYTES_MAX: u64 = 64 << 10;
+/// Plain bytes that are opened by one piece of work: a third of a millisecond. To hand it to a thread takes a tenth of that.
+const OPENING_BYTES_MAX: u64 = 512 << 10;
 
 /// A way through what a volume holds.
 #[derive(Debug)]
@@ -75,22 +78,29 @@ impl<W: World> Volume<W> {
             .await
     }
 
-    /// One of the frames of such bytes, checked and decoded.
-    pub(crate) async fn frame_of(
+    /// Some of the frames of such bytes, each checked and decoded: by one piece of work, so one of [`openings`].
+    pub(crate) async fn opened(
         &self,
         frames: &[FrameRef],
         span: &Bytes,
-        frame: &FrameRef,
-    ) -> Result<Bytes, VolumeError> {
+        some: &[FrameRef],
+    ) -> Vec<Result<Bytes, VolumeError>> {
         let reader = self.reader(&self.inner.state.borrow());
-        let target = target(&reader, frame);
         let start = ends(frames).map_or(0, |(first, _)| first.bytes.start);
         let place = |at: u64| usize::try_from(at.checked_sub(start)?).ok();
-        let range = place(frame.bytes.start).zip(place(frame.bytes.end));
-        let range = range.filter(|(from, to)| from <= to && *to <= span.len());
-        let (from, to) = range.expect("a frame lies in the bytes of its neighbours");
-        let plain = reader.open(target, span.slice(from..to)).await?;
-        Ok(Bytes::from(plain))
+        let parts = some.iter().map(|frame| {
+            let range = place(frame.bytes.start).zip(place(frame.bytes.end));
+            let range = range.filter(|(from, to)| from <= to && *to <= span.len());
+            let (from, to) = range.expect("a frame lies in the bytes of its neighbours");
+            let target = target(&reader, frame);
+            Ok(FramePart {
+                target,
+                stored: span.slice(from..to),
+                wanted: 0..target.frame.plain as usize,
+            })
+        });
+        let opened = reader.open_parts(parts.collect()).await.into_iter();
+        opened.map(|plain| plain.map(Bytes::from)).collect()
     }
 }
 
@@ -189,6 +199,18 @@ pub(crate) fn together(frames: &[FrameRef]) -> usize {
     near.count().max(1)
 }
 
+/// Frames in the parts that are opened at once, by their places.
+pub(crate) fn openings(frames: &[FrameRef]) -> impl Iterator<Item = Range<usize>> {
+    let mut end = 0;
+    std::iter::from_fn(move || {
+        let (start, mut bytes) = (end, 0);
+        while let Some(frame) = frames.get(end).filter(|_| bytes < OPENING_BYTES_MAX) {
+            (end, bytes) = (end + 1, bytes + frame.pages.bytes());
+        }
+        (start < end).then_some(start..end)
+    })
+}
+
 /// The frame with which such bytes begin, and where they end.
 fn ends(frames: &[FrameRef]) -> Option<(&FrameRef, u64)> {
     let end = frames.iter().map(|frame| frame.bytes.end).max()?;
@@ -212,6 +234,13 @@ mod tests {
             codec: 0,
             hash: [0; 16],
         }
+    }
+
+    #[test]
+    fn each_frame_is_opened_once_and_small_ones_many_at_a_time() {
+        let pages: Vec<FrameRef> = (0..300).map(|n| frame(1, n << 12, 1 << 12)).collect();
+        assert!(openings(&pages).eq([0..128, 128..256, 256..300]));
+        assert_eq!(openings(&[]).count(), 0);
     }
 
     #[test]

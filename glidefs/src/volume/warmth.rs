@@ -11,9 +11,8 @@ use world::World;
 use super::extent::Extent;
 use super::{FrameContent, PlainFrame, Uploaded, Volume};
 
-/// How often and how long the frames of one segment wait for room in the fill cache, which is one flush of the disk away.
-const WAITS_MAX: u32 = 100;
-const ROOM_PAUSE: Duration = Duration::from_millis(2);
+/// How long the frames of one segment wait for room in the fill cache.
+const ROOM_WAIT_MAX: Duration = Duration::from_millis(200);
 
 impl<W: World> Volume<W> {
     /// Where its frames are kept. The first call counts.
@@ -47,10 +46,10 @@ impl<W: World> Volume<W> {
 
     /// Puts frames of a segment into the fill cache. Best effort.
     pub(super) async fn keep(&self, warm: Vec<PlainFrame>, segment: &Uploaded) {
-        let (Some(cache), world) = (self.inner.cache.get(), self.inner.bucket.world()) else {
+        let Some(cache) = self.inner.cache.get() else {
             return;
         };
-        let mut waits = 0;
+        let mut patience = ROOM_WAIT_MAX;
         for frame in warm {
             let found = segment
                 .extents
@@ -59,17 +58,10 @@ impl<W: World> Volume<W> {
             let (Some(key), FrameContent::Data(bytes)) = (key, &frame.content) else {
                 continue;
             };
-            // A frame goes into the page cache without waiting: all in a row would keep clients out for milliseconds.
-            world.yield_now().await;
-            cache.fill(key, bytes).await;
-            while !cache.keeps(key) {
-                // Who writes needs the room more.
-                if waits == WAITS_MAX || cache.has_waiting_writers() {
-                    return;
-                }
-                waits += 1;
-                world.sleep(ROOM_PAUSE).await;
-                cache.fill(key, bytes).await;
+            // Who writes needs the room more.
+            let gives_up = || cache.has_waiting_writers();
+            if !cache.fill_within(key, bytes, &mut patience, gives_up).await {
+                return;
             }
         }
     }

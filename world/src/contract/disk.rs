@@ -4,8 +4,10 @@ use std::future::Future;
 use std::path::Path;
 use std::task::{Context, Waker};
 
+use bytes::Bytes;
+
 use crate::buf::PAGE_BYTES;
-use crate::{Buf, DiskErrorKind, File, OpenMode, World};
+use crate::{Buf, DiskErrorKind, File, Loan, OpenMode, World};
 
 /// Files in `dir`, which must be empty or absent, keep what is written, in full, and belong to one
 /// opener.
@@ -16,6 +18,8 @@ pub async fn disk<W: World>(world: W, dir: &Path) {
     Box::pin(growth(&world, &dir.join("growth"))).await;
     Box::pin(many(&world, &dir.join("many"))).await;
     Box::pin(neighbours(&world, &dir.join("neighbours"))).await;
+    Box::pin(over_zeros(&world, &dir.join("over-zeros"))).await;
+    Box::pin(lent(&world, &dir.join("lent"))).await;
     Box::pin(given_up(&world, &dir.join("given-up"))).await;
 }
 
@@ -207,6 +211,78 @@ async fn neighbours<W: World>(world: &W, path: &Path) {
             assert!(found[..LONG_BYTES].iter().all(|byte| *byte == round));
             assert_eq!(found[LONG_BYTES..][..512], [round + 100; 512]);
             assert_eq!(found[PLACE - 512..], [round + 200; 512]);
+        }
+    }
+}
+
+/// As a log appends: zeros, short writes into them, a long one that begins inside them, and all the while others read what
+/// is before it, and persist.
+async fn over_zeros<W: World>(world: &W, path: &Path) {
+    const PLACES: u8 = 16;
+    const PLACE_PAGES: usize = 192;
+    let byte = |page: usize| (page * PAGE_BYTES) as u64;
+    let file = create(world, path).await;
+    let grown = file.grow(byte(usize::from(PLACES) * PLACE_PAGES)).await;
+    grown.expect("there is space");
+    for place in 0..PLACES {
+        let first = usize::from(place) * PLACE_PAGES;
+        let (short, long) = (
+            [place + 1; 2 * PAGE_BYTES],
+            vec![place + 101; 130 * PAGE_BYTES],
+        );
+        write(&file, byte(first), &vec![0; 64 * PAGE_BYTES]).await;
+        write(&file, byte(first), &short).await;
+        let appends = async {
+            write(&file, byte(first + 2), &long).await;
+            write(&file, byte(first + 132), &short).await;
+        };
+        let others = async {
+            assert!(*read(&file, byte(first), short.len()).await == short);
+            file.persist().await.expect("persisted");
+        };
+        futures_util::future::join(appends, others).await;
+        file.persist().await.expect("persisted");
+        let wanted = [&short[..], &long, &short].concat();
+        assert!(*read(&file, byte(first), wanted.len()).await == wanted);
+        let (found, outcome) = file
+            .read_device_at(byte(first), Buf::zeroed(wanted.len()))
+            .await;
+        assert!(outcome.is_ok() && *found == wanted, "place {place}");
+    }
+}
+
+/// What is lent is written in its place: in short writes and long ones, wherever it lies in memory, in however many loans.
+async fn lent<W: World>(world: &W, path: &Path) {
+    const AT: u64 = 3 * PAGE_BYTES as u64;
+    let file = create(world, path).await;
+    let mut numbers = vec![0; 300 * PAGE_BYTES];
+    let aligned = numbers.as_ptr().align_offset(PAGE_BYTES);
+    for (byte, number) in numbers[aligned..].iter_mut().zip((0..=250).cycle()) {
+        *byte = number;
+    }
+    let lender = Bytes::from(numbers);
+    // Pages of the buffer, and the first page and the pages of each loan.
+    let shapes = [
+        (5, vec![(1, 2), (4, 1)]),
+        (200, vec![(1, 199)]),
+        (300, vec![(0, 100), (100, 50), (170, 129)]),
+        (1300, (0..600).map(|number| (2 * number + 1, 1)).collect()),
+    ];
+    for (own, (pages, places)) in (251..=255).zip(shapes) {
+        for skip in [aligned, aligned + 1] {
+            let mut wanted = vec![own; pages * PAGE_BYTES];
+            let buf = Buf::copy_of(&wanted);
+            let loan = |&(first, pages): &(usize, usize)| {
+                let (at, len) = (first * PAGE_BYTES, pages * PAGE_BYTES);
+                let bytes = lender.slice(skip..skip + len);
+                wanted[at..at + len].copy_from_slice(&bytes);
+                Loan { at, bytes }
+            };
+            let loans: Vec<Loan> = places.iter().map(loan).collect();
+            let (_, written) = file.write_lent_at(AT, buf, &loans).await;
+            written.expect("writable");
+            let found = read(&file, AT, wanted.len()).await;
+            assert!(*found == wanted[..], "{pages} pages, lent from byte {skip}");
         }
     }
 }

@@ -21,7 +21,7 @@
 //! pages that are dirty or in use stay.
 
 use std::cell::{Cell, RefCell};
-use std::io::IoSliceMut;
+use std::io::{IoSlice, IoSliceMut};
 use std::ops::Range;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::{Path, PathBuf};
@@ -31,11 +31,11 @@ use std::time::Duration;
 use rustix::fs::{FallocateFlags, FlockOperation, Mode, OFlags};
 use rustix::io::{Errno, ReadWriteFlags};
 
-use super::resident::Resident;
+use super::resident::{Resident, Use};
 use super::shard::{self, Shard};
 use crate::exec::yield_now;
 use crate::sync::Semaphore;
-use crate::{Buf, DiskError, DiskErrorKind, File, Instant, OpenMode};
+use crate::{Buf, DiskError, DiskErrorKind, File, Instant, Loan, OpenMode};
 
 /// Bytes of zeros written at once while a file grows where blocks cannot be reserved; other tasks run in between.
 const GROW_PIECE_BYTES: u64 = 1 << 20;
@@ -49,6 +49,8 @@ const DIRECT_WRITE_BYTES_MIN: usize = 512 << 10;
 const QUICK_PERSIST_MAX: Duration = Duration::from_millis(1);
 /// Bytes of one pwrite: what the kernel moves at most in one call.
 const WRITE_BYTES_MAX: usize = 0x7fff_f000;
+/// Loans of one call: with what is between them, the kernel's IOV_MAX of 1024 pieces at most.
+const LOANS_MAX: usize = 511;
 
 /// An open, locked file. A cheap handle.
 #[derive(Clone, Debug)]
@@ -165,9 +167,9 @@ impl LinuxFile {
     }
 
     /// These bytes are in the page cache now; others go for them if it holds too many.
-    fn used(&self, bytes: Range<u64>) {
+    fn used(&self, bytes: Range<u64>, by: Use) {
         let mut resident = self.open.resident.borrow_mut();
-        resident.used(bytes);
+        resident.used(bytes, by);
         if resident.is_over() && !self.open.is_shedding.replace(true) {
             let shedding = shed(Rc::clone(&self.shard), Rc::downgrade(&self.open));
             self.shard.executor.spawn(shedding);
@@ -218,6 +220,27 @@ impl LinuxFile {
             }
         }
         (buf, Ok(()))
+    }
+
+    /// The same with loans: from where they are if the device takes them so, and all in one write; else by a copy.
+    async fn write_lent_by_ring(
+        &self,
+        fd: &Rc<OwnedFd>,
+        at: u64,
+        mut buf: Buf,
+        loans: &[Loan],
+    ) -> (Buf, Result<(), Errno>) {
+        if (1..=LOANS_MAX).contains(&loans.len()) && buf.pieces(loans).all(is_aligned) {
+            let outcome;
+            (buf, outcome) = self.shard.ring.write_lent(fd, at, buf, loans).await;
+            match outcome {
+                Ok(count) if count == buf.len() => return (buf, Ok(())),
+                Ok(_) | Err(Errno::INTR | Errno::AGAIN) => {}
+                Err(errno) => return (buf, Err(errno)),
+            }
+        }
+        buf.settle(loans);
+        self.write_by_ring(fd, at, buf).await
     }
 
     /// Allocates `from..to`, which holds zeros then.
@@ -275,7 +298,7 @@ impl File for LinuxFile {
         }
         let (buf, outcome) = self.read_by_ring(&self.open.fd, at, buf).await;
         if outcome.is_ok() {
-            self.used(span(at, &buf));
+            self.used(span(at, &buf), Use::Read);
         }
         (buf, outcome)
     }
@@ -299,23 +322,32 @@ impl File for LinuxFile {
                 }
             }
         }
-        self.used(span(at, into));
+        self.used(span(at, into), Use::Read);
         true
     }
 
     async fn write_at(&self, at: u64, buf: Buf) -> (Buf, Result<(), DiskError>) {
+        self.write_lent_at(at, buf, &[]).await
+    }
+
+    async fn write_lent_at(
+        &self,
+        at: u64,
+        buf: Buf,
+        loans: &[Loan],
+    ) -> (Buf, Result<(), DiskError>) {
         if is_long(at, &buf)
             && let Device::Direct(fd) = &self.open.device
         {
             let _alone = self.open.changes.acquire().await;
-            let (buf, outcome) = self.write_by_ring(fd, at, buf).await;
+            let (buf, outcome) = self.write_lent_by_ring(fd, at, buf, loans).await;
             self.open.resident.borrow_mut().bypassed(span(at, &buf));
             return (buf, outcome.or_else(self.failed("write")));
         }
         self.shard.take_turns().await;
-        let outcome = pwrite_all(&self.open.fd, at, &buf).or_else(self.failed("write"));
+        let outcome = pwrite_pieces(&self.open.fd, at, &buf, loans).or_else(self.failed("write"));
         if outcome.is_ok() {
-            self.used(span(at, &buf));
+            self.used(span(at, &buf), Use::Write);
         }
         (buf, outcome)
     }
@@ -417,6 +449,11 @@ fn is_long(at: u64, buf: &Buf) -> bool {
     is_whole && buf.len() >= DIRECT_WRITE_BYTES_MIN
 }
 
+/// Whether a device takes these bytes from where they are.
+fn is_aligned(piece: &[u8]) -> bool {
+    bytes(piece.as_ptr().addr() | piece.len()).is_multiple_of(DIRECT_ALIGN)
+}
+
 fn is_empty(fd: &OwnedFd) -> bool {
     rustix::fs::fstat(fd).is_ok_and(|stat| stat.st_size == 0)
 }
@@ -483,6 +520,21 @@ pub(super) fn pwrite_all(fd: &OwnedFd, mut at: u64, mut rest: &[u8]) -> Result<(
             Err(Errno::INTR) => {}
             Err(errno) => return Err(errno),
         }
+    }
+    Ok(())
+}
+
+/// Writes a buffer with its loans through the page cache, by one call where the kernel takes it all.
+fn pwrite_pieces(fd: &OwnedFd, mut at: u64, buf: &Buf, loans: &[Loan]) -> Result<(), Errno> {
+    let mut done = 0;
+    if (1..=LOANS_MAX).contains(&loans.len()) {
+        let pieces: Vec<IoSlice<'_>> = buf.pieces(loans).map(IoSlice::new).collect();
+        done = rustix::io::retry_on_intr(|| rustix::io::pwritev(fd, &pieces, at))?;
+    }
+    for piece in buf.pieces(loans) {
+        let skipped = done.min(piece.len());
+        pwrite_all(fd, at.saturating_add(bytes(skipped)), &piece[skipped..])?;
+        (done, at) = (done - skipped, at.saturating_add(bytes(piece.len())));
     }
     Ok(())
 }

@@ -33,6 +33,13 @@ pub(super) struct Resident {
     refusals: u64,
 }
 
+/// A write earns no chance: the log writes zeros first, and over what it has evicted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Use {
+    Read,
+    Write,
+}
+
 #[derive(Clone, Debug, Default)]
 struct Stretch {
     /// A bit for each page that came into memory: what counts for the bound.
@@ -94,14 +101,15 @@ impl Resident {
         !is_refused
     }
 
-    /// They were read or written through the page cache.
-    pub(super) fn used(&mut self, bytes: Range<u64>) {
+    /// They went through the page cache.
+    pub(super) fn used(&mut self, bytes: Range<u64>, by: Use) {
         for (number, word, mask) in words(bytes) {
             let stretch = stretch(&mut self.stretches, number);
             self.pages += u64::from((mask & !stretch.held[word]).count_ones());
-            stretch.hits = stretch
-                .hits
-                .saturating_add((mask & stretch.held[word]).count_ones());
+            if by == Use::Read {
+                let again = (mask & stretch.held[word]).count_ones();
+                stretch.hits = stretch.hits.saturating_add(again);
+            }
             stretch.held[word] |= mask;
             stretch.seen[word] |= mask;
             if !std::mem::replace(&mut stretch.is_in_clock, true) {
@@ -189,7 +197,7 @@ mod tests {
     #[test]
     fn pages_are_known_one_by_one() {
         let mut resident = Resident::new();
-        resident.used(63 * PAGE + 1..600 * PAGE + 1);
+        resident.used(63 * PAGE + 1..600 * PAGE + 1, Use::Read);
         resident.bypassed(100 * PAGE..130 * PAGE);
         for page in 0..2000 {
             let is_there = (63..100).contains(&page) || (130..601).contains(&page);
@@ -207,11 +215,14 @@ mod tests {
     fn what_is_read_again_and_again_outlives_what_a_sync_read_once() {
         let mut resident = Resident::new();
         resident.bound(2 * STRETCH);
-        for number in [0, 0, 0, 1, 1] {
-            resident.used(stretch(number));
+        for number in [0, 1, 1] {
+            resident.used(stretch(number), Use::Write);
+        }
+        for number in [0, 0, 1] {
+            resident.used(stretch(number), Use::Read);
         }
         assert_eq!(resident.victim(), None);
-        resident.used(stretch(2));
+        resident.used(stretch(2), Use::Read);
         assert_eq!(
             [resident.victim(), resident.victim()],
             [Some(stretch(1)), None]
@@ -224,9 +235,9 @@ mod tests {
         let page = |number: u64| number * PAGE..(number + 1) * PAGE;
         let mut resident = Resident::new();
         resident.bound(2 * STRETCH);
-        resident.used(stretch(0));
+        resident.used(stretch(0), Use::Read);
         assert!(resident.admits(page(5000)), "there is room");
-        resident.used(stretch(1));
+        resident.used(stretch(1), Use::Read);
         assert!(!resident.admits(page(5000)) && resident.admits(page(5000)));
         resident.missed(page(0));
         assert!(resident.admits(page(1)), "it has its place");
@@ -240,7 +251,7 @@ mod tests {
     #[test]
     fn what_is_in_doubt_counts_for_the_bound_still() {
         let mut resident = Resident::new();
-        resident.used(stretch(0));
+        resident.used(stretch(0), Use::Read);
         resident.missed(0..PAGE);
         assert!(!resident.has(9 * PAGE..10 * PAGE));
         resident.bound(STRETCH / 2);

@@ -30,8 +30,8 @@ use io_uring::{IoUring, opcode, squeue, types};
 use rustix::event::{EventfdFlags, PollFlags};
 use rustix::io::Errno;
 
-use crate::Buf;
 use crate::sync::{OwnedSemaphorePermit, Semaphore};
+use crate::{Buf, Loan};
 
 /// Operations that fit into one batch to the kernel; more are handed over in several.
 const SUBMISSIONS_MAX: u32 = 1024;
@@ -96,12 +96,15 @@ impl Doorbell {
 #[derive(Debug, Default)]
 #[expect(
     dead_code,
-    reason = "the file and the permit are only kept, and then dropped"
+    reason = "all but the buffer is only kept, and then dropped"
 )]
 struct Held {
     fd: Option<Rc<OwnedFd>>,
     buf: Buf,
     permit: Option<OwnedSemaphorePermit>,
+    loans: Vec<Loan>,
+    /// They point into `buf` and `loans`.
+    pieces: Vec<libc::iovec>,
 }
 
 /// One more, as long as it lives.
@@ -218,14 +221,9 @@ impl Ring {
             fd: Some(Rc::clone(fd)),
             buf,
             permit,
+            ..Held::default()
         };
-        match self.start(entry, held) {
-            Ok(operation) => {
-                let (buf, result) = operation.await;
-                (buf, result.map(|count| usize::try_from(count).unwrap_or(0)))
-            }
-            Err(errno) => (Buf::default(), Err(errno)),
-        }
+        transferred(self.start(entry, held)).await
     }
 
     /// Writes these bytes of `buf`; returns how many were taken.
@@ -246,15 +244,40 @@ impl Ring {
         let held = Held {
             fd: Some(Rc::clone(fd)),
             buf,
-            permit: None,
+            ..Held::default()
         };
-        match self.start(entry, held) {
-            Ok(operation) => {
-                let (buf, result) = operation.await;
-                (buf, result.map(|count| usize::try_from(count).unwrap_or(0)))
-            }
-            Err(errno) => (Buf::default(), Err(errno)),
-        }
+        transferred(self.start(entry, held)).await
+    }
+
+    /// Writes `buf` with its loans; returns how many bytes were taken.
+    pub(crate) async fn write_lent(
+        &self,
+        fd: &Rc<OwnedFd>,
+        at: u64,
+        buf: Buf,
+        loans: &[Loan],
+    ) -> (Buf, Result<usize, Errno>) {
+        // Before they are pointed to: it is these that stay alive.
+        let loans = loans.to_vec();
+        let pieces = buf.pieces(&loans).map(|piece| libc::iovec {
+            iov_base: piece.as_ptr().cast_mut().cast(),
+            iov_len: piece.len(),
+        });
+        let pieces: Vec<libc::iovec> = pieces.collect();
+        let Ok(count) = u32::try_from(pieces.len()) else {
+            return (buf, Err(Errno::INVAL));
+        };
+        let entry = opcode::Writev::new(types::Fd(fd.as_raw_fd()), pieces.as_ptr(), count)
+            .offset(at)
+            .build();
+        let held = Held {
+            fd: Some(Rc::clone(fd)),
+            buf,
+            permit: None,
+            loans,
+            pieces,
+        };
+        transferred(self.start(entry, held)).await
     }
 
     /// Makes all completed writes to the file durable.
@@ -567,6 +590,17 @@ impl Drop for Operation<'_> {
                 drop(slot);
             }
         }
+    }
+}
+
+/// The buffer of a read or write, and how many bytes it has moved.
+async fn transferred(started: Result<Operation<'_>, Errno>) -> (Buf, Result<usize, Errno>) {
+    match started {
+        Ok(operation) => {
+            let (buf, result) = operation.await;
+            (buf, result.map(|count| usize::try_from(count).unwrap_or(0)))
+        }
+        Err(errno) => (Buf::default(), Err(errno)),
     }
 }
 

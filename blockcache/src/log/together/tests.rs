@@ -26,7 +26,7 @@ fn log(chunks: ChunkNo) -> Log {
 /// A write of so many bytes from the middle of a page on, so that it has several records. Its last one is returned.
 fn write(log: &mut Log, volume: Id, bytes: usize, clock: u64) -> Seq {
     let moment = log.moment(Instant::from_nanos(clock));
-    let appended = log.append_write(volume, 2048, &vec![1; bytes], moment);
+    let appended = log.append_write(volume, 2048, &vec![1; bytes].into(), moment);
     while let Some(staged) = log.take_staged() {
         log.written(staged.chunk, staged.end_page, staged.buf);
     }

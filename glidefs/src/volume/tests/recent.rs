@@ -23,8 +23,8 @@ fn the_newest_comes_first_and_each_frame_that_is_to_be_seen_once() {
                     let (batch, next) = rest.split_at(together(rest));
                     rest = next;
                     let span = volume.span(batch).await.expect("there");
-                    for frame in batch {
-                        let plain = volume.frame_of(batch, &span, frame).await;
+                    let opened = volume.opened(batch, &span, batch).await;
+                    for (frame, plain) in batch.iter().zip(opened) {
                         found.push((frame.pages.start.0, plain.expect("whole")));
                     }
                 }
