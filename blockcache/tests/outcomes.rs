@@ -1003,16 +1003,21 @@ fn zeros_ahead_of_commits_take_none_that_was_flushed() {
 /// So have short appends that nobody flushes.
 #[test]
 fn zeros_ahead_of_short_appends_take_none_that_was_answered() {
-    for writes in 20..100 {
+    // Each new chunk costs a flush, so in small ones there would be no zeros.
+    let config = || CacheConfig {
+        chunk_bytes: Some(1 << 20),
+        ..CacheConfig::new("/cache", 32 << 20)
+    };
+    for writes in (20..200).step_by(7) {
         let (sim, host) = sim(writes);
         on(&sim, host, |world| async move {
-            let cache = open(world.clone()).await.expect("opens");
+            let cache = Cache::open(world, config()).await.expect("opens");
             let volume = cache.attach(opened(Seq(0))).await.expect("attaches");
             write(&volume, 0..writes).await;
         });
         sim.crash(host, Crash::Process);
         on(&sim, host, |world| async move {
-            let cache = open(world).await.expect("opens");
+            let cache = Cache::open(world, config()).await.expect("opens");
             let volume = cache.volume(Id([1; 16])).expect("known");
             assert_eq!(volume.state().expect("known").damage, None);
             expect(&volume, 0..writes).await;
