@@ -25,7 +25,7 @@ const STILL: Id = Id([8; 16]);
 const STILL_NONCE: Id = Id([9; 16]);
 const STILL_PAGES: u64 = 8;
 const ROUNDS: u32 = 6;
-const SEEDS: u64 = 60;
+const SEEDS: u64 = 90;
 
 type Image = Vec<u8>;
 
@@ -50,8 +50,8 @@ struct Model {
     copied_pages: u64,
     /// Starts that found the index of the process before.
     remembered: u32,
-    /// A flush follows one write in so many.
-    flush_one_in: u64,
+    /// Flushes are rare, and chunks so large that they cost few: then the log writes zeros ahead of itself.
+    is_lazy: bool,
 }
 
 impl Model {
@@ -67,7 +67,7 @@ impl Model {
             evictions: 0,
             copied_pages: 0,
             remembered: 0,
-            flush_one_in: 4,
+            is_lazy: false,
         }
     }
 
@@ -81,10 +81,11 @@ impl Model {
     }
 }
 
-fn config() -> CacheConfig {
+fn config(is_lazy: bool) -> CacheConfig {
+    let times = if is_lazy { 8 } else { 1 };
     CacheConfig {
-        chunk_bytes: Some(64 * 1024),
-        ..CacheConfig::new("/cache", 1_500_000)
+        chunk_bytes: Some(times * 64 * 1024),
+        ..CacheConfig::new("/cache", u64::from(times) * 1_500_000)
     }
 }
 
@@ -93,7 +94,8 @@ async fn open(
     world: SimWorld,
     model: &Rc<RefCell<Model>>,
 ) -> Result<(Cache<SimWorld>, CacheVolume<SimWorld>), CacheError> {
-    let cache = Cache::open(world, config()).await?;
+    let config = config(model.borrow().is_lazy);
+    let cache = Cache::open(world, config).await?;
     let (nonce, published) = (model.borrow().store_nonce, model.borrow().store_cut);
     if let Some(local) = cache.volumes().iter().find(|local| local.id == VOLUME) {
         let known = local.nonce == nonce || local.intents.iter().any(|i| i.nonce == nonce);
@@ -221,7 +223,7 @@ async fn step(
                 volume.write(at * 512, Bytes::from(data)).await?
             };
             model.borrow_mut().answered = seq;
-            if chance.one_in(model.borrow().flush_one_in) {
+            if chance.one_in(if model.borrow().is_lazy { 100 } else { 4 }) {
                 let before = seq;
                 volume.flush().await?;
                 model.borrow_mut().flushed = before;
@@ -349,10 +351,7 @@ async fn work(
 async fn scenario(sim: Sim) -> Met {
     let host = sim.host("node");
     let model = Rc::new(RefCell::new(Model::new()));
-    // Where flushes are rare the log writes zeros ahead of itself.
-    if sim.chance(|chance| chance.one_in(3)) {
-        model.borrow_mut().flush_one_in = 100;
-    }
+    model.borrow_mut().is_lazy = sim.chance(|chance| chance.one_in(3));
     let written = Rc::new(Cell::new(false));
     let (mut evictions, mut copied_pages) = (0, 0);
     for _ in 0..ROUNDS {

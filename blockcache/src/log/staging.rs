@@ -12,7 +12,7 @@ use crate::record::{BATCH_HEAD_BYTES, BatchHead, PAGE, Record, Stamp, seal_batch
 const STAGE_PAGES: u32 = 512;
 /// Staging buffers kept for reuse.
 const SPARE_BUFS_MAX: usize = 6;
-/// Of a client's write so much in one record goes to the disk from where it is. Less is copied faster than it is kept track of.
+/// Of a client's write so much in one record goes to the disk from where it is. Less is copied: its memory serves the next request at once.
 const LENT_BYTES_MIN: usize = 64 << 10;
 
 #[derive(Debug)]

@@ -6,8 +6,8 @@
 //! ```
 //!
 //! The window is as long as what was read in order before it, and twice as long once that is more than a guest's small files
-//! are, up to [`WINDOW_PAGES_MAX`]: it doubles as a reader goes on, and no more than that is fetched in vain. A read that continues nothing has no window, so whoever reads at random
-//! gets what he asks for and no more.
+//! are, up to [`WINDOW_PAGES_MAX`]: it doubles as a reader goes on, and no more than that is fetched in vain.
+//! A read that continues nothing has no window, so whoever reads at random gets what he asks for and no more.
 //!
 //! Several readers are followed at a time; the one heard of longest ago makes room for a new one.
 

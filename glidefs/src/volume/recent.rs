@@ -22,7 +22,7 @@ use super::{Extent, FrameRef, Source, Volume, VolumeError, source, target};
 const READ_BYTES_MAX: u64 = 2 << 20;
 /// Bytes between two frames that are read along: cheaper than a request.
 const GAP_BYTES_MAX: u64 = 64 << 10;
-/// Plain bytes that are opened by one piece of work: a third of a millisecond. To hand it to a thread takes a tenth of that.
+/// Plain bytes that are opened by one piece of work: four long frames. To hand a page to a thread costs more than to open it.
 const OPENING_BYTES_MAX: u64 = 512 << 10;
 
 /// A way through what a volume holds.
