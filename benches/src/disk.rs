@@ -33,6 +33,9 @@ struct Load {
     name: &'static str,
     /// To a file, without any server.
     raw: f64,
+    /// Of a copy: the same to blocks that were not written of late, as a log's are. A disk with a large cache takes the others
+    /// in place of what it has yet to write.
+    raw_elsewhere: Option<f64>,
     /// To a server that does nothing.
     null: f64,
     glidefs: f64,
@@ -45,6 +48,7 @@ impl Load {
             raw,
             null,
             glidefs,
+            ..
         } = *self;
         if name == ONCE.name {
             Mark::new(format!("{name}: to the disk"), AtLeast(0.8), glidefs / raw)
@@ -99,7 +103,7 @@ pub(crate) fn measure(
 ) -> Result<BesideDisk> {
     let image = folder.join("raw.img");
     fio::fill_file(text(&image), shape)?;
-    let one = |workload: &Workload| {
+    let one = |workload: &Workload, run: usize| {
         let raw = fio::run_on_file(text(&image), workload, shape)?.iops;
         let null = fio::run(&null.uri, workload, shape)?.iops;
         if workload.name == ONCE.name {
@@ -109,9 +113,14 @@ pub(crate) fn measure(
         }
         let ours = fio::run(&glidefs.uri, workload, shape)?.iops;
         glidefs.settle()?;
+        let elsewhere = (workload.name == COPY.name).then(|| {
+            let new = folder.join(format!("raw-{run}.img"));
+            fio::run_on_file(text(&new), workload, shape)
+        });
         anyhow::Ok(Load {
             name: workload.name,
             raw,
+            raw_elsewhere: elsewhere.transpose()?.map(|it| it.iops),
             null,
             glidefs: ours,
         })
@@ -128,7 +137,9 @@ pub(crate) fn measure(
     }
     let mut loads = Vec::new();
     for workload in &workloads {
-        let found = (0..runs).map(|_| one(workload)).collect::<Result<_>>()?;
+        let found = (0..runs)
+            .map(|run| one(workload, run))
+            .collect::<Result<_>>()?;
         loads.push(fio::median_by(found, |it: &Load| it.glidefs / it.raw));
     }
     let crowds = crowds(glidefs, [file, null], shape.seconds, runs)?;
@@ -192,14 +203,19 @@ impl fmt::Display for BesideDisk {
         let mut text = String::new();
         writeln!(
             text,
-            "| {NAME}, a second | raw | a server that does nothing | GlideFS |"
+            "| {NAME}, a second | raw | raw, to a new file | a server that does nothing | GlideFS |"
         )?;
-        writeln!(text, "|---|---:|---:|---:|")?;
+        writeln!(text, "|---|---:|---:|---:|---:|")?;
         for it in &self.loads {
+            let elsewhere = it.raw_elsewhere.map(|iops| format!("{iops:.0}"));
             writeln!(
                 text,
-                "| {} | {:.0} | {:.0} | {:.0} |",
-                it.name, it.raw, it.null, it.glidefs
+                "| {} | {:.0} | {} | {:.0} | {:.0} |",
+                it.name,
+                it.raw,
+                elsewhere.unwrap_or_default(),
+                it.null,
+                it.glidefs
             )?;
         }
         writeln!(

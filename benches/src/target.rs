@@ -13,10 +13,11 @@ use glidefs_tests::tool::Background;
 
 const EXPORT: &str = "bench";
 const START_WAIT_MAX: Duration = Duration::from_secs(20);
-/// A server rests if it takes no more than a tick of the processor in so long; it is waited for so many times.
-const REST: Duration = Duration::from_millis(300);
+/// A server rests if it takes no more than a tick of the processor in so long; it is waited for so many times. Longer than the second
+/// that it waits between two passes of repacking, which would go on in the next run, also in a control's.
+const REST: Duration = Duration::from_millis(1200);
 const REST_CPU_SECONDS_MAX: f64 = 0.015;
-const RESTS_MAX: u32 = 400;
+const RESTS_MAX: u32 = 150;
 
 /// A server under load.
 #[derive(Debug)]
