@@ -38,8 +38,11 @@ const SUBMISSIONS_MAX: u32 = 1024;
 /// Answers that fit into the shared queue; the kernel keeps what does not fit.
 const COMPLETIONS_MAX: u32 = 4096;
 /// Reads of the disk in flight; further callers wait. Polls do not count: each open socket has at
-/// most three. Nor do writes and fdatasyncs: a file has one of each, which must not wait behind a reader.
+/// most three. Nor do writes and fdatasyncs: a file has few, which must not wait behind a reader.
 const DISK_OPERATIONS_MAX: usize = 1024;
+/// So many of those are only counted: the semaphore at which the others wait takes a lock for each.
+const COUNTED_READS_MAX: usize = DISK_OPERATIONS_MAX / 2;
+const QUEUED_READS_MAX: usize = DISK_OPERATIONS_MAX - COUNTED_READS_MAX;
 /// Bytes of one read or write: what the kernel moves at most in one call.
 const TRANSFER_BYTES_MAX: usize = 0x7fff_f000;
 
@@ -101,10 +104,18 @@ impl Doorbell {
 struct Held {
     fd: Option<Rc<OwnedFd>>,
     buf: Buf,
-    permit: Option<OwnedSemaphorePermit>,
+    permit: Option<Permit>,
     loans: Vec<Loan>,
     /// They point into `buf` and `loans`.
     pieces: Vec<libc::iovec>,
+}
+
+/// For one read of the disk.
+#[derive(Debug)]
+#[expect(dead_code, reason = "only kept, and then dropped")]
+enum Permit {
+    Counted(Rc<()>),
+    Queued(OwnedSemaphorePermit),
 }
 
 /// One more, as long as it lives.
@@ -149,7 +160,9 @@ enum Waiter {
 /// The ring of one shard thread.
 pub(crate) struct Ring {
     inner: RefCell<Inner>,
-    disk_operations: Arc<Semaphore>,
+    /// Each read that is counted holds it.
+    counted_reads: Rc<()>,
+    queued_reads: Arc<Semaphore>,
     doorbell: Arc<Doorbell>,
     /// Files that the kernel makes durable now.
     persists: Cell<u32>,
@@ -182,7 +195,8 @@ impl Ring {
         };
         Ok(Self {
             inner: RefCell::new(inner),
-            disk_operations: Arc::new(Semaphore::new(DISK_OPERATIONS_MAX)),
+            counted_reads: Rc::default(),
+            queued_reads: Arc::new(Semaphore::new(QUEUED_READS_MAX)),
             doorbell,
             persists: Cell::new(0),
         })
@@ -321,13 +335,17 @@ impl Ring {
 
     /// Whether reads of the disk are in flight.
     pub(crate) fn is_reading(&self) -> bool {
-        self.disk_operations.available_permits() < DISK_OPERATIONS_MAX
+        Rc::strong_count(&self.counted_reads) > 1
+            || self.queued_reads.available_permits() < QUEUED_READS_MAX
     }
 
-    async fn disk_permit(&self) -> Option<OwnedSemaphorePermit> {
-        let semaphore = Arc::clone(&self.disk_operations);
+    async fn disk_permit(&self) -> Option<Permit> {
+        if Rc::strong_count(&self.counted_reads) <= COUNTED_READS_MAX {
+            return Some(Permit::Counted(Rc::clone(&self.counted_reads)));
+        }
         // The semaphore is never closed; an error would only lift the bound.
-        semaphore.acquire_owned().await.ok()
+        let queued = Box::pin(Arc::clone(&self.queued_reads).acquire_owned());
+        queued.await.ok().map(Permit::Queued)
     }
 
     /// Queues an operation. `held` keeps alive whatever `entry` points to.

@@ -46,8 +46,7 @@ fn a_dropped_read_keeps_its_buffer_until_the_kernel_has_answered() {
         ring.turn(None).expect("the ring works");
     }
     assert_eq!(Rc::strong_count(&reader), 1);
-    let permits = ring.disk_operations.available_permits();
-    assert_eq!(permits, DISK_OPERATIONS_MAX);
+    assert!(!ring.is_reading());
 }
 
 #[test]
