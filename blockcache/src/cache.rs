@@ -310,6 +310,7 @@ struct Shared<W: World> {
     /// Unpublished bytes that nobody may publish, and until when that is taken for true.
     stranded: std::cell::Cell<(Instant, u64)>,
     paving: RefCell<Paving>,
+    filling: fills::Filling,
     /// In which the last fill was written.
     spare_fill: std::cell::Cell<world::Buf>,
     /// For reads from the disk.

@@ -5,23 +5,27 @@
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
-use std::ops::Range;
+use std::ops::RangeInclusive;
 
 use bytes::{Bytes, BytesMut};
-use world::buf::{PAGE_BYTES, to_next_page};
+use world::Buf;
+use world::buf::PAGE_BYTES;
 
 /// Single pages that are kept, for each thread.
 const PAGES_MAX: usize = 128;
-/// Requests between a page and this have memory from the heap: they are of too many sizes.
-const BYTES_MIN: usize = 64 << 10;
-/// Longer ones are rare.
-const BYTES_MAX: usize = 1 << 20;
+/// Requests between a page and these have memory from the heap: they are of too many sizes. Longer ones are rare.
+const KEPT_BYTES: RangeInclusive<usize> = (64 << 10)..=(1 << 20);
 /// Pieces that wait for their next use, for each thread. A client has that many long requests in flight.
 const KEPT_MAX: usize = 8;
+/// Such requests have a slot in a huge page while one is free: of those a few make a write that goes past the page cache.
+const SLOT_BYTES: RangeInclusive<usize> = (256 << 10)..=(1 << 20);
+const SLOTS_MAX: usize = 10;
 
 thread_local! {
     /// The newest last.
-    static KEPT: RefCell<Vec<Vec<u8>>> = const { RefCell::new(Vec::new()) };
+    static KEPT: RefCell<Vec<Buf>> = const { RefCell::new(Vec::new()) };
+    /// Those that are free, the newest last.
+    static SLOTS: RefCell<Vec<Buf>> = RefCell::new(slots());
     /// The newest last. They are here while they are in use, too: to hear of the end of that would cost an allocation.
     static PAGES: RefCell<VecDeque<Bytes>> = const { RefCell::new(VecDeque::new()) };
 }
@@ -30,14 +34,18 @@ thread_local! {
 #[derive(Debug)]
 pub(crate) enum Payload {
     Page(BytesMut),
+    Long(Long),
     Other(Vec<u8>),
 }
 
 impl Payload {
     /// So many bytes, of whatever value.
     pub(crate) fn take(len: usize) -> Self {
+        if len >= *KEPT_BYTES.start() {
+            return Self::Long(Long::take(len));
+        }
         if len != PAGE_BYTES {
-            return Self::Other(take(len));
+            return Self::Other(vec![0; len]);
         }
         // The newest is in the processor's cache; the oldest is the likeliest to be free.
         let free = PAGES.with_borrow_mut(|pages| {
@@ -52,15 +60,17 @@ impl Payload {
     pub(crate) fn bytes_mut(&mut self) -> &mut [u8] {
         match self {
             Self::Page(page) => page,
+            Self::Long(memory) => &mut memory.buf,
             Self::Other(memory) => memory,
         }
     }
 
-    /// As [`share`].
+    /// Shares what was taken and filled. It comes back when nobody holds a part of it any more.
     pub(crate) fn share(self) -> Bytes {
         let mut page = match self {
             Self::Page(page) => page,
-            Self::Other(memory) => return share(memory),
+            Self::Long(memory) => return Bytes::from_owner(memory),
+            Self::Other(memory) => return memory.into(),
         };
         // Only a part that was split off keeps its count of users from one use to the next.
         let page = page.split().freeze();
@@ -84,90 +94,107 @@ pub(crate) fn copy_of(bytes: &[u8]) -> Bytes {
     payload.share()
 }
 
-/// Memory that a long payload is appended to. It begins at a page, from where a disk takes it without a copy.
-#[derive(Debug)]
+/// Memory that a long payload arrives in. It begins at a page, from where a disk takes it without a copy.
+#[derive(Debug, Default)]
 pub(crate) struct Arrival {
-    /// With room for all of it, and perhaps for some more.
-    pub(crate) memory: Vec<u8>,
-    /// Where the payload begins and ends in it.
-    pub(crate) place: Range<usize>,
+    memory: Long,
+    arrived: usize,
 }
 
 impl Arrival {
     pub(crate) fn new(len: usize) -> Self {
-        let mut memory = with_page_more(len);
-        let start = to_next_page(&memory);
-        memory.truncate(start);
-        let place = start..start + len;
-        Self { memory, place }
+        let memory = Long::take(len);
+        Self { memory, arrived: 0 }
     }
 
     pub(crate) fn arrived(&self) -> &[u8] {
-        &self.memory[self.place.start..]
+        &self.memory.buf[..self.arrived]
     }
 
-    /// Once all has arrived; as [`share`].
-    pub(crate) fn share(self) -> Bytes {
-        share(self.memory).slice(self.place)
+    /// Where the rest goes; [`Arrival::advance`] says how much of it has.
+    pub(crate) fn missing(&mut self) -> &mut [u8] {
+        &mut self.memory.buf[self.arrived..]
     }
-}
 
-/// So many bytes, of whatever value.
-fn take(len: usize) -> Vec<u8> {
-    if len < BYTES_MIN {
-        return vec![0; len];
+    pub(crate) fn advance(&mut self, count: usize) {
+        assert!(count <= self.missing().len(), "more than was announced");
+        self.arrived += count;
     }
-    let mut memory = with_page_more(len);
-    memory.truncate(len);
-    memory
-}
 
-/// The same and a page more, so that reads and writes of one length have the same memory.
-fn with_page_more(len: usize) -> Vec<u8> {
-    let capacity = len + PAGE_BYTES;
-    let kept = KEPT.with_borrow_mut(|kept| {
-        let at = kept.iter().rposition(|it| it.capacity() == capacity)?;
-        Some(kept.remove(at))
-    });
-    let mut memory = kept.unwrap_or_else(|| vec![0; capacity]);
-    memory.resize(capacity, 0);
-    memory
-}
+    /// Takes as many of these bytes as are missing, and says how many.
+    pub(crate) fn append(&mut self, bytes: &[u8]) -> usize {
+        let count = bytes.len().min(self.missing().len());
+        self.missing()[..count].copy_from_slice(&bytes[..count]);
+        self.advance(count);
+        count
+    }
 
-/// Shares what was taken and filled. It comes back when nobody holds a part of it any more.
-fn share(memory: Vec<u8>) -> Bytes {
-    if is_kept(memory.capacity().saturating_sub(PAGE_BYTES)) {
-        Bytes::from_owner(Shared(memory))
-    } else {
-        memory.into()
+    /// As [`Payload::share`].
+    pub(crate) fn share(mut self) -> Bytes {
+        assert!(self.missing().is_empty(), "the rest is another request's");
+        Bytes::from_owner(self.memory)
     }
 }
 
-struct Shared(Vec<u8>);
+/// Of a long request. It goes back to where it came from when it is dropped.
+#[derive(Debug, Default)]
+pub(crate) struct Long {
+    buf: Buf,
+    is_slot: bool,
+}
 
-impl AsRef<[u8]> for Shared {
+impl Long {
+    /// So many bytes, of whatever value.
+    fn take(len: usize) -> Self {
+        let slot = SLOT_BYTES
+            .contains(&len)
+            .then(|| SLOTS.with_borrow_mut(Vec::pop));
+        let slot = slot.flatten();
+        let is_slot = slot.is_some();
+        let kept = || {
+            KEPT.with_borrow_mut(|kept| {
+                let capacity = len.next_multiple_of(PAGE_BYTES);
+                let at = kept.iter().rposition(|it| it.capacity() == capacity)?;
+                Some(kept.remove(at))
+            })
+        };
+        let mut buf = slot.or_else(kept).unwrap_or_else(|| Buf::zeroed(len));
+        buf.set_len(len);
+        Self { buf, is_slot }
+    }
+}
+
+impl AsRef<[u8]> for Long {
     fn as_ref(&self) -> &[u8] {
-        &self.0
+        &self.buf
     }
 }
 
-impl Drop for Shared {
+impl Drop for Long {
     fn drop(&mut self) {
-        let memory = std::mem::take(&mut self.0);
+        let buf = std::mem::take(&mut self.buf);
         // An error: the thread ends, and its memory with it.
-        let _kept = KEPT.try_with(|kept| {
-            let mut kept = kept.borrow_mut();
-            if kept.len() == KEPT_MAX {
-                // The one that was not used for the longest time.
-                kept.remove(0);
-            }
-            kept.push(memory);
-        });
+        if self.is_slot {
+            let _kept = SLOTS.try_with(|slots| slots.borrow_mut().push(buf));
+        } else if KEPT_BYTES.contains(&buf.len()) {
+            let _kept = KEPT.try_with(|kept| {
+                let mut kept = kept.borrow_mut();
+                if kept.len() == KEPT_MAX {
+                    // The one that was not used for the longest time.
+                    kept.remove(0);
+                }
+                kept.push(buf);
+            });
+        }
     }
 }
 
-fn is_kept(len: usize) -> bool {
-    (BYTES_MIN..=BYTES_MAX).contains(&len)
+/// The first last: as few huge pages are touched as can be.
+fn slots() -> Vec<Buf> {
+    let len = *SLOT_BYTES.end();
+    let mut slots: Vec<Buf> = Buf::contiguous(SLOTS_MAX * len).split(len).collect();
+    slots.reverse();
+    slots
 }
 
 #[cfg(test)]
@@ -189,47 +216,55 @@ mod tests {
         assert_eq!(PAGES.with_borrow(VecDeque::len), PAGES_MAX);
     }
 
-    #[test]
-    fn memory_comes_back_once_nobody_holds_a_part_of_it() {
-        let mut long = take(BYTES_MAX);
-        long.fill(7);
-        let (place, bytes) = (long.as_ptr(), share(long));
-        assert_eq!(bytes[BYTES_MAX - 2..], [7, 7]);
-        let part = bytes.slice(5..9);
-        drop(bytes);
-        let meanwhile = take(BYTES_MAX);
-        assert_ne!(meanwhile.as_ptr(), place, "it is in use");
-        drop(part);
-        let shorter = take(BYTES_MIN);
-        assert_ne!(shorter.as_ptr(), place, "another size");
-        let again = take(BYTES_MAX);
-        assert_eq!((again.as_ptr(), again.len()), (place, BYTES_MAX));
+    fn shared(len: usize) -> Bytes {
+        Payload::take(len).share()
     }
 
     #[test]
-    fn a_payload_arrives_at_a_page_and_without_growing() {
-        for len in [BYTES_MIN + 512, BYTES_MAX, BYTES_MAX, 2 * BYTES_MAX] {
+    fn memory_comes_back_once_nobody_holds_a_part_of_it() {
+        for len in [*KEPT_BYTES.start(), *SLOT_BYTES.end()] {
+            let mut long = Payload::take(len);
+            long.bytes_mut().fill(7);
+            let bytes = long.share();
+            assert_eq!(bytes[len - 2..], [7, 7]);
+            let (place, part) = (bytes.as_ptr(), bytes.slice(5..9));
+            drop(bytes);
+            let meanwhile = shared(len);
+            assert_ne!(meanwhile.as_ptr(), place, "it is in use");
+            drop(part);
+            let other = shared(128 << 10);
+            assert_ne!(other.as_ptr(), place, "another size");
+            let again = shared(len);
+            assert_eq!((again.as_ptr(), again.len()), (place, len));
+        }
+    }
+
+    #[test]
+    fn a_payload_arrives_at_a_page_and_takes_no_more_than_was_announced() {
+        let (short, long) = SLOT_BYTES.into_inner();
+        for len in [(64 << 10) + 512, long, short + 512, 2 * long] {
             let mut arrival = Arrival::new(len);
             assert!(arrival.arrived().is_empty());
-            let place = arrival.arrived().as_ptr();
-            arrival.memory.extend_from_slice(&vec![5; len]);
+            assert_eq!(arrival.append(&[5; 3]), 3);
+            assert_eq!(arrival.append(&vec![5; len]), len - 3);
             let bytes = arrival.share();
-            assert!(bytes == vec![5; len] && bytes.as_ptr() == place);
-            assert!(place.addr().is_multiple_of(PAGE_BYTES));
+            assert!(bytes == vec![5; len]);
+            assert!(bytes.as_ptr().addr().is_multiple_of(PAGE_BYTES));
         }
     }
 
     #[test]
     fn no_more_is_kept_than_said_and_the_newest() {
-        for len in [BYTES_MAX, BYTES_MIN] {
-            let many: Vec<Bytes> = (0..2 * KEPT_MAX).map(|_| share(take(len))).collect();
+        let (short, long) = KEPT_BYTES.into_inner();
+        for len in [long, short] {
+            let many: Vec<Bytes> = (0..SLOTS_MAX + 2 * KEPT_MAX).map(|_| shared(len)).collect();
             drop(many);
         }
-        drop(share(take(BYTES_MAX + 1)));
-        drop(share(take(BYTES_MIN - 1)));
+        drop((shared(long + 1), shared(short - 1)));
+        assert_eq!(SLOTS.with_borrow(Vec::len), SLOTS_MAX);
         KEPT.with_borrow(|kept| {
             assert_eq!(kept.len(), KEPT_MAX);
-            assert!(kept.iter().all(|memory| memory.len() == BYTES_MIN));
+            assert!(kept.iter().all(|memory| memory.len() == short));
         });
     }
 }

@@ -6,7 +6,7 @@
 use std::fmt;
 use std::ops::{Deref, DerefMut};
 
-use bytes::Bytes;
+use bytes::{Buf as _, Bytes, BytesMut};
 
 /// The unit of the disk, of the log and of the index.
 pub const PAGE_BYTES: usize = 4096;
@@ -14,10 +14,8 @@ pub const PAGE_BYTES: usize = 4096;
 /// A page-aligned buffer of a fixed capacity and a length within it.
 #[derive(Default)]
 pub struct Buf {
-    /// Ends with the last page.
-    memory: Vec<u8>,
-    /// Where the first page begins in it.
-    start: usize,
+    /// Whole pages.
+    memory: BytesMut,
     len: usize,
 }
 
@@ -26,10 +24,26 @@ impl Buf {
     /// without touching them, but not of a type that is aligned by itself.
     pub fn zeroed(len: usize) -> Self {
         let capacity = len.next_multiple_of(PAGE_BYTES);
-        let mut memory = vec![0; capacity + PAGE_BYTES];
-        let start = to_next_page(&memory);
-        memory.truncate(start + capacity);
-        Self { memory, start, len }
+        let mut memory = BytesMut::zeroed(capacity + PAGE_BYTES);
+        memory.advance(memory.as_ptr().addr().wrapping_neg() % PAGE_BYTES);
+        memory.truncate(capacity);
+        Self { memory, len }
+    }
+
+    /// The same for long writes: in huge pages, if the kernel has any to give. Dear to make, and takes memory 2 MiB at a time:
+    /// to be kept.
+    pub fn contiguous(len: usize) -> Self {
+        let memory = crate::linux::contiguous(len.next_multiple_of(PAGE_BYTES));
+        Self { memory, len }
+    }
+
+    /// All its memory as buffers of `len` bytes, which are whole pages. It goes with the last of them.
+    pub fn split(mut self, len: usize) -> impl Iterator<Item = Self> {
+        assert!(len.is_multiple_of(PAGE_BYTES), "{len} bytes are no pages");
+        (0..self.capacity() / len).map(move |_| Self {
+            memory: self.memory.split_to(len),
+            len,
+        })
     }
 
     /// A buffer holding a copy of `bytes`.
@@ -41,7 +55,7 @@ impl Buf {
 
     /// How long the buffer may become.
     pub fn capacity(&self) -> usize {
-        self.memory.len() - self.start
+        self.memory.len()
     }
 
     /// Changes the length; bytes that come into view are whatever was there before.
@@ -72,17 +86,14 @@ impl Buf {
     }
 }
 
-/// Bytes from where this memory begins to the next beginning of a page; none if it is one.
-pub fn to_next_page(memory: &[u8]) -> usize {
-    memory.as_ptr().addr().wrapping_neg() % PAGE_BYTES
-}
-
 /// Bytes that stand in for a part of a [`Buf`], so that they reach the disk from where they are.
 #[derive(Clone, Debug)]
 pub struct Loan {
     /// The first byte of the buffer that they stand in for.
     pub at: usize,
     pub bytes: Bytes,
+    /// The length of the write that they are a part of, of which the rest may go by other calls.
+    pub whole_bytes: usize,
 }
 
 /// Not byte for byte: other memory has its first page elsewhere.
@@ -96,13 +107,13 @@ impl Deref for Buf {
     type Target = [u8];
 
     fn deref(&self) -> &[u8] {
-        &self.memory[self.start..][..self.len]
+        &self.memory[..self.len]
     }
 }
 
 impl DerefMut for Buf {
     fn deref_mut(&mut self) -> &mut [u8] {
-        &mut self.memory[self.start..][..self.len]
+        &mut self.memory[..self.len]
     }
 }
 

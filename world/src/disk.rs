@@ -6,6 +6,11 @@ use std::path::PathBuf;
 
 use crate::{Buf, Loan};
 
+/// A write of so many bytes goes past the page cache. More than a kept frame with its header, and than the
+/// small writes that one client has in flight: those are read soon, and must not wait while the
+/// device flushes. Nothing else may be written right beside one that is under way (`docs/decisions/0024-long-writes.md`).
+pub const LONG_WRITE_BYTES_MIN: usize = 512 << 10;
+
 /// How to open a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OpenMode {

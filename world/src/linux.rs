@@ -30,6 +30,7 @@ use std::time::Duration;
 use tokio::runtime::Handle;
 
 pub use disk::LinuxFile;
+pub(crate) use heap::contiguous;
 pub use heap::{return_free_pages, return_large_buffers};
 pub use net::{Door, LinuxListener, LinuxStream, LooseStream};
 pub use shard::run;

@@ -68,6 +68,14 @@ pub trait Stream: fmt::Debug + 'static {
     /// gather until [`Stream::readable`] returns.
     fn read_now(&self, into: &mut Vec<u8>) -> impl Future<Output = io::Result<Option<usize>>>;
 
+    /// The same over the first bytes of `into`, which must not be empty.
+    async fn read_now_over(&self, into: &mut [u8]) -> io::Result<Option<usize>> {
+        let mut arrived = Vec::with_capacity(into.len());
+        let count = self.read_now(&mut arrived).await?;
+        into[..arrived.len()].copy_from_slice(&arrived);
+        Ok(count)
+    }
+
     /// Waits until [`Stream::read_now`] has more to say than that nothing has arrived. It holds no
     /// memory for what will come, so one that waits for days costs little; given up half-way, it
     /// loses nothing. It may return too early, so the caller looks and waits again.

@@ -38,7 +38,7 @@ use std::time::Duration;
 pub use chance::{Chance, Odds, Spread};
 pub use clock::Sleep;
 pub use disk::{DiskImage, SimFile};
-pub use faults::{DiskFaults, SECTOR_BYTES};
+pub use faults::{DiskFaults, LongWrites, SECTOR_BYTES};
 pub use hosts::{Call, Crash, HostId, Pid};
 pub use net::{BACKLOG_MAX, STREAM_BYTES_MAX, SimListener, SimStream};
 pub use process::SimWorld;

@@ -1,17 +1,22 @@
 //! Kept frames: immutable pieces of the store, by (object, frame), never by LBA, so nothing has to be
 //! invalidated and all forks of an image share them. Best effort: losing one costs a fetch.
 //!
-//! Fills have chunks of their own, written straight to the kernel; each frame is a batch by itself. Where not all of a
+//! Fills have chunks of their own, written straight to the kernel; each frame is a batch by itself, also where several
+//! go by one write. Where not all of a
 //! frame is at hand, some pages of it are kept as if they were a frame, whose number says which ([`FillKey::part`]).
 
 use std::ops::{Range, RangeInclusive};
+use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use world::disk::LONG_WRITE_BYTES_MIN;
+use world::sync::{Semaphore, SemaphorePermit};
 use world::{Buf, File, Loan, World};
 
 use super::shared::Pins;
 use super::{Cache, FillKey, Shared};
+use crate::PAGE_BYTES;
 use crate::chunk::{ChunkKind, FooterBuilder, footer_cost};
 use crate::codec::page_crc;
 use crate::index::Position;
@@ -26,8 +31,37 @@ const PAGES_MAX: u32 = 1 << PAGE_BITS;
 const PARTED_FRAMES_MAX: u32 = PART >> (2 * PAGE_BITS);
 /// Room for fills is one flush of the disk away, and read-ahead keeps its turn meanwhile: so the pauses are short.
 const ROOM_PAUSE: Duration = Duration::from_millis(2);
+/// Of frames that are written together: one huge page.
+const TOGETHER_BYTES_MAX: usize = 2 << 20;
+/// Writes of one frame that may be under way.
+const SINGLES_MAX: u32 = 256;
 
 const _: () = assert!(PAGES_MAX as u64 <= RECORD_PAGES_MAX);
+
+/// Whose turn it is to write fills. A write of several frames may be a long one, beside which no other may be.
+#[derive(Debug)]
+pub(super) struct Filling {
+    turns: Semaphore,
+    /// Passed by one write of several at a time, or each single frame would stand in line behind them all.
+    gate: Semaphore,
+}
+
+impl Filling {
+    pub(super) fn new() -> Self {
+        Self {
+            turns: Semaphore::new(SINGLES_MAX as usize),
+            gate: Semaphore::new(1),
+        }
+    }
+
+    async fn turn(&self, frames: usize) -> [Option<SemaphorePermit<'_>>; 2] {
+        let (passed, turns) = match frames {
+            ..=1 => (None, 1),
+            _ => (self.gate.acquire().await.ok(), SINGLES_MAX),
+        };
+        [self.turns.acquire_many(turns).await.ok(), passed]
+    }
+}
 
 impl FillKey {
     /// The key of some pages of the frame. None: they are none, or too many, or the number of the frame is too large.
@@ -55,6 +89,13 @@ impl FillKey {
 }
 
 impl Log {
+    fn fits_fill(&self, open: &Open, (key, data): &(FillKey, Bytes)) -> bool {
+        let crcs = data.chunks_exact(PAGE).map(|_| 0).collect();
+        let used = BATCH_HEAD_BYTES + Record::Fill { key: *key, crcs }.encoded_len();
+        let footer = open.footer.pages_with(footer_cost(used));
+        open.next_page + 1 + pages_of(data) + footer <= self.chunk_pages
+    }
+
     /// Where some pages of a frame lie, and under which key: that of the frame, or of a part that has them all.
     fn find_fill(&self, key: FillKey, pages: &Range<u32>) -> Option<(FillKey, Position)> {
         let at = |fill: &FillAt, skip: u32| Position(fill.at.0 + u64::from(skip));
@@ -73,43 +114,7 @@ impl<W: World> Cache<W> {
     /// Keeps decoded frame bytes (a multiple of 4 KiB, at most 128 KiB) under (object, frame).
     /// Best effort: where no chunk is at hand, it is dropped.
     pub async fn fill(&self, key: FillKey, data: &Bytes) {
-        self.fill_once(key, data).await;
-    }
-
-    /// Whether it was dropped for want of room alone. One that the disk refused would take another place with each try.
-    async fn fill_once(&self, key: FillKey, data: &Bytes) -> bool {
-        let shared = &self.shared;
-        let pages = (data.len() / PAGE) as u64;
-        if !data.len().is_multiple_of(PAGE) || pages == 0 || pages > RECORD_PAGES_MAX {
-            return false;
-        }
-        if shared.failed.borrow().is_some() || shared.log.borrow().fills.contains_key(&key) {
-            return false;
-        }
-        let Some((chunk, page, buf)) = shared.place_fill(key, data) else {
-            shared.space_wanted.notify_one();
-            return true;
-        };
-        let at = shared.log.borrow().byte_of(chunk, page);
-        let frame = [Loan {
-            at: PAGE,
-            bytes: data.clone(),
-        }];
-        let (buf, written) = shared.file.write_lent_at(at, buf, &frame).await;
-        shared.spare_fill.set(buf);
-        let mut log = shared.log.borrow_mut();
-        let entry = log.chunk_mut(chunk);
-        entry.pins -= 1;
-        // A chunk that is being evicted has forgotten its frames already, this one was not among
-        // them, and soon its space holds something else.
-        if written.is_ok() && entry.state != ChunkState::Evicting {
-            let at = log.position(chunk, page + 1);
-            let pages = u32::try_from(pages).expect("bounded above");
-            log.fills.insert(key, FillAt { at, pages });
-        }
-        drop(log);
-        shared.unpinned.notify_waiters();
-        false
+        self.shared.fill_some(&[(key, data.clone())]).await;
     }
 
     /// As [`Cache::fill`], but where no chunk is at hand it waits for one to be made: while there is `patience`, which that uses up, and
@@ -121,13 +126,37 @@ impl<W: World> Cache<W> {
         patience: &mut Duration,
         gives_up: impl Fn() -> bool,
     ) -> bool {
+        self.fill_all(&[(key, data.clone())], patience, gives_up)
+            .await;
+        self.keeps(key)
+    }
+
+    /// The same of several, by as few writes as can be. Those are long ones, and leave nothing in memory: for frames that are
+    /// not read again soon. So they wait for no room that a writer waits for, nor for any once the cache is closed.
+    pub async fn fill_together(&self, frames: &[(FillKey, Bytes)], mut patience: Duration) {
+        let shared = &self.shared;
+        let gives_up = || shared.writers_waiting.get() > 0 || shared.is_closed.get();
+        self.fill_all(frames, &mut patience, gives_up).await;
+    }
+
+    async fn fill_all(
+        &self,
+        mut frames: &[(FillKey, Bytes)],
+        patience: &mut Duration,
+        gives_up: impl Fn() -> bool,
+    ) {
         // A frame goes into the page cache without waiting: many in a row would keep clients out for milliseconds.
         self.shared.world.yield_now().await;
-        while self.fill_once(key, data).await && !patience.is_zero() && !gives_up() {
-            *patience = patience.saturating_sub(ROOM_PAUSE);
-            self.shared.world.sleep(ROOM_PAUSE).await;
+        while !frames.is_empty() {
+            match self.shared.fill_some(frames).await {
+                0 if patience.is_zero() || gives_up() => return,
+                0 => {
+                    *patience = patience.saturating_sub(ROOM_PAUSE);
+                    self.shared.world.sleep(ROOM_PAUSE).await;
+                }
+                done => frames = &frames[done..],
+            }
         }
-        self.keeps(key)
     }
 
     /// Whether a frame is here, as far as is known without reading it.
@@ -143,20 +172,15 @@ impl<W: World> Cache<W> {
     /// Copies pages `pages` (relative to the frame) of a kept frame into `out`; false if the frame
     /// is not here, or no longer what it was.
     pub async fn filled(&self, key: FillKey, pages: Range<u32>, out: &mut [u8]) -> bool {
-        let (found, at, pins) = {
+        let (found, at, chunk) = {
             let mut log = self.shared.log.borrow_mut();
             log.rhythm.read();
             let Some((found, at)) = log.find_fill(key, &pages) else {
                 return false;
             };
-            let (chunk, _) = log.place_of(at);
-            log.chunk_mut(chunk).pins += 1;
-            let pins = Pins {
-                shared: std::rc::Rc::clone(&self.shared),
-                chunks: smallvec::smallvec![chunk],
-            };
-            (found, at, pins)
+            (found, at, log.place_of(at).0)
         };
+        let pins = Pins::of(&self.shared, chunk);
         let read = self.shared.read_log(at, out).await;
         drop(pins);
         if let Err(error) = read {
@@ -169,21 +193,79 @@ impl<W: World> Cache<W> {
 }
 
 impl<W: World> Shared<W> {
-    /// Finds a place for a frame and builds its batch, but for the data. The chunk is pinned until it is written.
-    fn place_fill(&self, key: FillKey, data: &[u8]) -> Option<(ChunkNo, u32, Buf)> {
-        // The checksums come once there is a place: who finds none asks again.
-        let crcs = data.chunks_exact(PAGE).map(|_| 0).collect();
-        let record = Record::Fill { key, crcs };
-        let used = BATCH_HEAD_BYTES + record.encoded_len();
-        let pages = u32::try_from(record.data_pages()).expect("bounded by the caller");
+    /// Writes the first frames, as many as lie in one chunk and one buffer. Returns how many are done with, which is none for want of
+    /// room alone: one that the disk refused would take another place with each try.
+    async fn fill_some(self: &Rc<Self>, frames: &[(FillKey, Bytes)]) -> usize {
+        let _turn = self.filling.turn(frames.len()).await;
+        let wanted = frames.iter().take_while(|it| self.wants(it));
+        let lens = wanted.scan(0, |len, (_, data)| {
+            *len += PAGE + data.len();
+            (*len <= TOGETHER_BYTES_MAX).then_some(*len)
+        });
+        let Some((last, len)) = lens.enumerate().last() else {
+            return 1;
+        };
+        let Some((chunk, page)) = self.room_for_fill(&frames[0]) else {
+            self.space_wanted.notify_one();
+            return 0;
+        };
+        let _pins = Pins::of(self, chunk);
+        let (mut buf, mut loans, mut end) = (self.fill_buffer(len), Vec::new(), 0);
+        for frame @ (_, data) in &frames[..=last] {
+            if !self.place_fill(frame, &mut buf[end..end + PAGE]) {
+                break;
+            }
+            loans.push(Loan {
+                at: end + PAGE,
+                bytes: data.clone(),
+                whole_bytes: data.len(),
+            });
+            end += PAGE + data.len();
+        }
+        buf.set_len(end);
+        let first = self.log.borrow().position(chunk, page).0;
+        let at = first * PAGE_BYTES;
+        let (buf, written) = self.file.write_lent_at(at, buf, &loans).await;
+        let spare = self.spare_fill.take();
+        self.spare_fill
+            .set(std::cmp::max_by_key(spare, buf, Buf::capacity));
+        let mut log = self.log.borrow_mut();
+        // A chunk that is being evicted has forgotten its frames already, these were not among
+        // them, and soon its space holds something else.
+        if written.is_ok() && log.chunk(chunk).state != ChunkState::Evicting {
+            for ((key, data), loan) in frames.iter().zip(&loans) {
+                let at = Position(first + (loan.at / PAGE) as u64);
+                let pages = pages_of(data);
+                log.fills.insert(*key, FillAt { at, pages });
+            }
+        }
+        loans.len()
+    }
+
+    fn wants(&self, (key, data): &(FillKey, Bytes)) -> bool {
+        let pages = (data.len() / PAGE) as u64;
+        let is_frame = data.len().is_multiple_of(PAGE) && (1..=RECORD_PAGES_MAX).contains(&pages);
+        is_frame && self.failed.borrow().is_none() && !self.log.borrow().fills.contains_key(key)
+    }
+
+    fn fill_buffer(&self, len: usize) -> Buf {
+        let mut buf = self.spare_fill.take();
+        if buf.capacity() < len {
+            buf = match len {
+                LONG_WRITE_BYTES_MIN.. => Buf::contiguous(TOGETHER_BYTES_MAX),
+                _ => Buf::zeroed(len),
+            };
+        }
+        buf.set_len(len);
+        buf
+    }
+
+    /// Where this frame goes, in the next chunk if need be.
+    fn room_for_fill(&self, frame: &(FillKey, Bytes)) -> Option<(ChunkNo, u32)> {
         let mut log = self.log.borrow_mut();
         log.rhythm.read();
-        let chunk_pages = log.chunk_pages;
-        let fits = |open: &Open| {
-            open.next_page + 1 + pages + open.footer.pages_with(footer_cost(used)) <= chunk_pages
-        };
         let mut open = self.open_fills.borrow_mut();
-        if !open.as_ref().is_some_and(fits) {
+        if !open.as_ref().is_some_and(|open| log.fits_fill(open, frame)) {
             let next = log.ready_fills.take()?;
             self.space_wanted.notify_one();
             if let Some(full) = open.take() {
@@ -200,33 +282,34 @@ impl<W: World> Shared<W> {
                 footer: FooterBuilder::default(),
             });
         }
-        let place = open.as_mut().filter(|open| fits(open))?;
-        let (chunk, page) = (place.chunk, place.next_page);
-        place.next_page += 1 + pages;
+        let open = open.as_ref().filter(|open| log.fits_fill(open, frame))?;
+        Some((open.chunk, open.next_page))
+    }
+
+    /// Gives a frame the next pages of the open chunk, and builds the header of its batch; false if it does not fit there.
+    fn place_fill(&self, frame @ (key, data): &(FillKey, Bytes), header: &mut [u8]) -> bool {
+        let (mut log, mut open) = (self.log.borrow_mut(), self.open_fills.borrow_mut());
+        let Some(open) = open.as_mut().filter(|open| log.fits_fill(open, frame)) else {
+            return false;
+        };
+        let (page, pages) = (open.next_page, pages_of(data));
+        open.next_page += 1 + pages;
         let crcs = data.chunks_exact(PAGE).map(page_crc).collect();
-        let record = Record::Fill { key, crcs };
-        let mut buf = self.spare_fill.take();
-        if buf.capacity() < PAGE + data.len() {
-            buf = Buf::zeroed(PAGE + data.len());
-        }
-        buf.set_len(PAGE + data.len());
+        let record = Record::Fill { key: *key, crcs };
         let mut descriptor = Vec::new();
         record.encode(&mut descriptor);
-        buf[BATCH_HEAD_BYTES..used].copy_from_slice(&descriptor);
-        place.footer.add(u64::from(page), page, &descriptor);
+        let used = BATCH_HEAD_BYTES + descriptor.len();
+        header[BATCH_HEAD_BYTES..used].copy_from_slice(&descriptor);
+        open.footer.add(u64::from(page), page, &descriptor);
         let head = BatchHead {
             lsn: u64::from(page),
             durable_lsn: 0,
             data_pages: pages,
         };
-        seal_batch(&mut buf, used, head, log.chunk(chunk).life);
-        let Record::Fill { crcs, .. } = &record else {
-            unreachable!("made above")
-        };
-        let entry = log.chunk_mut(chunk);
-        entry.set_crcs(page + 1, crcs);
-        entry.pins += 1;
-        Some((chunk, page, buf))
+        let chunk = log.chunk_mut(open.chunk);
+        seal_batch(header, used, head, chunk.life);
+        chunk.set_crcs(page + 1, record.crcs());
+        true
     }
 
     /// Hands a full chunk to the sealer. Its footer needs no wait for its data: what a power cut
@@ -236,6 +319,10 @@ impl<W: World> Shared<W> {
         queue.push_back(full);
         self.seal_wanted.notify_one();
     }
+}
+
+fn pages_of(frame: &[u8]) -> u32 {
+    u32::try_from(frame.len() / PAGE).expect("a frame that is wanted")
 }
 
 #[cfg(test)]

@@ -381,6 +381,7 @@ impl<W: World> Shared<W> {
             chunks_ahead: Cell::new(READY_CHUNKS_MIN),
             stranded: Cell::default(),
             paving: RefCell::default(),
+            filling: super::fills::Filling::new(),
             spare_fill: Cell::default(),
             spare_pages: RefCell::default(),
             open_fills: RefCell::new(None),

@@ -76,11 +76,7 @@ impl<W: World> Shared<W> {
             Written::Sectors { overlay, .. } => (overlay.at, 1),
             Written::Zeros { .. } => return Buf::zeroed(0),
         };
-        self.log.borrow_mut().chunk_mut(source).pins += 1;
-        let _pins = Pins {
-            shared: Rc::clone(self),
-            chunks: smallvec::smallvec![source],
-        };
+        let _pins = Pins::of(self, source);
         let len = usize::try_from(pages * PAGE_BYTES).expect("one record");
         let (mut buf, read) = self.file.read_at(at.0 * PAGE_BYTES, Buf::zeroed(len)).await;
         if read.is_err() {

@@ -124,11 +124,7 @@ impl<W: World> Shared<W> {
                 self.turned.notified().await;
                 continue;
             }
-            self.log.borrow_mut().chunk_mut(source.0).pins += 1;
-            let pins = Pins {
-                shared: Rc::clone(self),
-                chunks: smallvec::smallvec![source.0],
-            };
+            let pins = Pins::of(self, source.0);
             let buf = Buf::zeroed(usize::try_from(pages).expect("one step") * PAGE);
             let (buf, read) = self.file.read_at(from.0 * PAGE_BYTES, buf).await;
             if read.is_err() {

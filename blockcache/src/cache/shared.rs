@@ -26,8 +26,18 @@ pub(super) enum Look {
 
 /// Keeps chunks from being reused while bytes are read from them.
 pub(super) struct Pins<W: World> {
-    pub(super) shared: Rc<Shared<W>>,
-    pub(super) chunks: SmallVec<[u32; 4]>,
+    shared: Rc<Shared<W>>,
+    chunks: SmallVec<[u32; 4]>,
+}
+
+impl<W: World> Pins<W> {
+    pub(super) fn of(shared: &Rc<Shared<W>>, chunk: crate::log::ChunkNo) -> Self {
+        shared.log.borrow_mut().chunk_mut(chunk).pins += 1;
+        Self {
+            shared: Rc::clone(shared),
+            chunks: smallvec![chunk],
+        }
+    }
 }
 
 impl<W: World> Drop for Pins<W> {

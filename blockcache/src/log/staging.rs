@@ -12,7 +12,7 @@ use crate::record::{BATCH_HEAD_BYTES, BatchHead, PAGE, Record, Stamp, seal_batch
 const STAGE_PAGES: u32 = 512;
 /// Staging buffers kept for reuse.
 const SPARE_BUFS_MAX: usize = 6;
-/// Of a client's write so much in one record goes to the disk from where it is. Less is copied: its memory serves the next request at once.
+/// A client's write of so much goes to the disk from where it is. Less is copied: its memory serves the next request at once.
 const LENT_BYTES_MIN: usize = 64 << 10;
 
 #[derive(Debug)]
@@ -201,10 +201,11 @@ impl Log {
         building.buf[header_at..header_at + descriptor.len()].copy_from_slice(descriptor);
         batch.used += descriptor.len();
         let data_at = building.pages as usize * PAGE;
-        match owner.filter(|_| data.len() >= LENT_BYTES_MIN) {
+        match owner.filter(|owner| owner.len() >= LENT_BYTES_MIN) {
             Some(owner) => building.loans.push(Loan {
                 at: data_at,
                 bytes: owner.slice_ref(data),
+                whole_bytes: owner.len(),
             }),
             None => building.buf[data_at..data_at + data.len()].copy_from_slice(data),
         }

@@ -4,7 +4,7 @@
 //! needs a frame that is under way waits for the request that brings it, and for no other. What cannot be read of one
 //! frame fails nobody who reads its neighbours. Fetches wait their turn ([`Turns`]); what is here already waits for none
 //! of them. A fetched frame goes into the fill cache behind the reader's back, best effort, and is served from memory
-//! until it is there. Absent: retries (the reader decides how long it is worth waiting), and what will be read next
+//! until it is there; what is read ahead waits a little for its reader first. Absent: retries (the reader decides how long it is worth waiting), and what will be read next
 //! ([`super::ahead`]).
 
 use std::cell::{Cell, RefCell};
@@ -16,11 +16,13 @@ use std::time::Duration;
 use blockcache::{Cache, CacheError, FillKey, PAGE_BYTES, PageRange};
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
+use world::disk::LONG_WRITE_BYTES_MIN;
 use world::sync::{Notify, Semaphore, SemaphorePermit};
 use world::{StoreErrorKind, World};
 
 use super::base::Base;
 use super::turns::Turns;
+use crate::race::{First, race};
 use crate::volume::{FrameRef, Source, Volume, VolumeError, in_place, openings, together};
 
 /// Look-ups of one read: each one but the last met a map that changed under it.
@@ -34,6 +36,8 @@ const OPENED_MAX: usize = 2;
 const APART_MAX: usize = 4;
 /// How long what one request has brought waits for room in the fill cache.
 const ROOM_WAIT_MAX: Duration = Duration::from_secs(1);
+/// How long what was read ahead waits in memory for its reader, who may be waiting for a piece before it.
+const READER_WAIT_MAX: Duration = Duration::from_millis(100);
 
 /// Where an export reads what its cache does not hold.
 #[derive(Debug)]
@@ -56,7 +60,8 @@ pub(crate) struct Frames<W: World> {
 #[derive(Debug, Default)]
 struct Joined {
     result: RefCell<Option<Result<Bytes, VolumeError>>>,
-    done: Notify,
+    /// Of the result, and of `is_read`.
+    changed: Notify,
     /// Somebody has read it to its end.
     is_read: Cell<bool>,
 }
@@ -351,8 +356,12 @@ impl<W: World> Frames<W> {
     }
 
     /// Fetches frames as they lie in their object before anybody has asked for them, as far as they are lacking still.
-    /// Returns once they are in the fill cache, or need not be any more: how many bytes came, none if the store failed.
-    pub(super) async fn bring(&self, volume: &Volume<W>, mut near: Vec<FrameRef>) -> Option<u64> {
+    /// Returns once they take no memory that has no other bound: how many bytes came, none if the store failed.
+    pub(super) async fn bring(
+        self: &Rc<Self>,
+        volume: &Volume<W>,
+        mut near: Vec<FrameRef>,
+    ) -> Option<u64> {
         let ends = near.first().zip(near.last());
         let stored_bytes = ends.map_or(0, |(first, last)| {
             last.bytes.end.saturating_sub(first.bytes.start)
@@ -362,13 +371,42 @@ impl<W: World> Frames<W> {
         near.retain(|frame| self.lacks(frame));
         let span = self.announce(near.into_iter());
         Box::pin(self.fetch(volume, &span, Some(asking))).await;
-        self.keep_all(&span).await;
-        self.forget(&span);
         let bytes = span.iter().map(|(frame, fetch)| {
             let is_here = fetch.bytes().is_some();
             is_here.then(|| frame.pages.bytes())
         });
-        bytes.sum()
+        let bytes: Option<u64> = bytes.sum();
+        let long = bytes.filter(|bytes| index(*bytes) >= LONG_WRITE_BYTES_MIN);
+        if let Some(room) = long.and_then(|bytes| self.turns.hold_ahead(bytes)) {
+            let frames = Rc::clone(self);
+            self.world.spawn(async move {
+                Box::pin(frames.keep_behind_reader(&span)).await;
+                frames.forget(&span);
+                drop(room);
+            });
+        } else {
+            self.keep_all(&span).await;
+            self.forget(&span);
+        }
+        bytes
+    }
+
+    /// A reader who is close behind has them from where they are, and the page cache is spared what he is done with: its
+    /// pages would cost more than to fetch and open the frames. For one who is not, they are kept as all others.
+    async fn keep_behind_reader(&self, span: &Span) {
+        let read = async {
+            for (_, fetch) in span {
+                fetch.read().await;
+            }
+        };
+        if let First::Right(()) = race(read, self.world.sleep(READER_WAIT_MAX)).await {
+            return self.keep_all(span).await;
+        }
+        let frames = span
+            .iter()
+            .filter_map(|(frame, fetch)| Some((key(frame), fetch.bytes()?)));
+        let frames: Vec<_> = frames.collect();
+        self.cache.fill_together(&frames, ROOM_WAIT_MAX).await;
     }
 
     /// From here on others wait for these frames.
@@ -447,7 +485,7 @@ impl<W: World> Frames<W> {
 impl Joined {
     fn finish(&self, result: Result<Bytes, VolumeError>) {
         *self.result.borrow_mut() = Some(result);
-        self.done.notify_waiters();
+        self.changed.notify_waiters();
     }
 
     /// None if it was not fetched.
@@ -458,7 +496,7 @@ impl Joined {
     async fn wait(&self) -> Result<Bytes, VolumeError> {
         loop {
             // Made before the look: a result that comes in between wakes it.
-            let done = self.done.notified();
+            let done = self.changed.notified();
             if let Some(result) = self.result.borrow().clone() {
                 return result;
             }
@@ -474,8 +512,16 @@ impl Joined {
         part.copy_from_slice(found.ok_or_else(|| short_frame(&piece.frame))?);
         if to == bytes.len() {
             self.is_read.set(true);
+            self.changed.notify_waiters();
         }
         Ok(())
+    }
+
+    /// Waits until somebody has read it to its end.
+    async fn read(&self) {
+        while !self.is_read.get() {
+            self.changed.notified().await;
+        }
     }
 }
 

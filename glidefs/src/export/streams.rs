@@ -7,7 +7,8 @@
 //!
 //! The window is as long as what was read in order before it, and twice as long once that is more than a guest's small files
 //! are, up to [`WINDOW_PAGES_MAX`]: it doubles as a reader goes on, and no more than that is fetched in vain.
-//! A read that continues nothing has no window, so whoever reads at random gets what he asks for and no more.
+//! A read that continues nothing has no window, so whoever reads at random gets what he asks for and no more. Only a long one
+//! from the first page on is taken for the beginning of a copy.
 //!
 //! Several readers are followed at a time; the one heard of longest ago makes room for a new one.
 
@@ -46,7 +47,7 @@ struct Stream {
     next: u64,
     /// Pages read since `begun`.
     pages: u64,
-    /// Was continued: one read by itself is no order.
+    /// Was continued: one read by itself is no order, but for a long one from the first page on, as copies begin.
     is_proved: bool,
     /// Up to here it was fetched, or begun to be.
     ahead: u64,
@@ -69,7 +70,7 @@ impl Streams {
             begun: read.start.0,
             next: read.end.0,
             pages: read.pages(),
-            is_proved: false,
+            is_proved: read.start.0 == 0 && read.pages() >= SPLIT_PAGES_MIN,
             ahead: read.end.0,
             seen,
         };
@@ -203,7 +204,7 @@ mod tests {
             ahead = pieces.last().map_or(at, |piece| piece.end.0);
             requests.push(pieces.len());
         }
-        assert!(requests.len() <= 5 && requests[1] == 8, "{requests:?}");
+        assert!(requests.len() <= 4 && requests[0] > 0, "{requests:?}");
     }
 
     #[test]
@@ -216,6 +217,12 @@ mod tests {
             fetched += count(&read(&mut streams, (at >> 32) % END, 1, END));
         }
         assert!(fetched <= 10, "{fetched} pages of 10,000 reads");
+    }
+
+    #[test]
+    fn only_a_long_read_of_the_first_pages_is_an_order_by_itself() {
+        let ahead = |start, pages| count(&read(&mut Streams::default(), start, pages, END));
+        assert_eq!([ahead(0, 256), ahead(0, 32), ahead(256, 256)], [256, 0, 0]);
     }
 
     #[test]

@@ -21,6 +21,8 @@ const AHEAD_MAX: usize = 16;
 /// Of them, bytes that are asked for and have not come: a store that answers after 50 ms gives 500 MB/s so. The other pieces
 /// are being opened and kept, for which the line need not stand still.
 const AHEAD_ASKED_BYTES_MAX: u32 = 24 << 20;
+/// Bytes that have come, and wait in memory for their readers without a turn.
+const AHEAD_HELD_BYTES_MAX: usize = 16 << 20;
 
 /// The turns of a shard.
 #[derive(Debug)]
@@ -28,6 +30,7 @@ pub(crate) struct Turns {
     line: RefCell<Line<oneshot::Sender<Turn>>>,
     ahead: Arc<Semaphore>,
     ahead_asked: Semaphore,
+    ahead_held: Arc<Semaphore>,
 }
 
 /// The right to one fetch, until it is dropped.
@@ -43,6 +46,7 @@ impl Turns {
             line: RefCell::new(Line::default()),
             ahead: Arc::new(Semaphore::new(AHEAD_MAX)),
             ahead_asked: Semaphore::new(AHEAD_ASKED_BYTES_MAX as usize),
+            ahead_held: Arc::new(Semaphore::new(AHEAD_HELD_BYTES_MAX)),
         })
     }
 
@@ -74,6 +78,14 @@ impl Turns {
             .ahead_asked
             .acquire_many(bytes.min(AHEAD_ASKED_BYTES_MAX));
         turn.await.expect("never closed")
+    }
+
+    /// Room for its bytes until they are read; none if there is none now.
+    pub(crate) fn hold_ahead(&self, bytes: u64) -> Option<OwnedSemaphorePermit> {
+        let bytes = u32::try_from(bytes).ok()?;
+        Arc::clone(&self.ahead_held)
+            .try_acquire_many_owned(bytes)
+            .ok()
     }
 
     fn serve(self: &Rc<Self>) {

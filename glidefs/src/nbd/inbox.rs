@@ -87,6 +87,15 @@ enum Partial {
     },
 }
 
+/// Memory to read into.
+#[derive(Debug)]
+pub(super) enum Room {
+    /// With spare capacity.
+    Buffer(Vec<u8>),
+    /// Of which something is missing.
+    Payload(Arrival),
+}
+
 /// Which memory is out for reading.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Lent {
@@ -211,10 +220,7 @@ impl Inbox {
         let unread = &self.buffer[self.at..];
         let (taken, is_whole) = match self.partial.as_mut()? {
             Partial::Large { payload, .. } => {
-                let missing = payload.place.end - payload.memory.len();
-                let taken = missing.min(unread.len());
-                payload.memory.extend_from_slice(&unread[..taken]);
-                (taken, taken == missing)
+                (payload.append(unread), payload.missing().is_empty())
             }
             Partial::Skipped { left, .. } => {
                 let missing = usize::try_from(*left).unwrap_or(usize::MAX);
@@ -244,26 +250,26 @@ impl Inbox {
         matches!(self.waits, Waits::Room) && self.buffer.len() - self.at >= AHEAD_BYTES_MAX
     }
 
-    /// Memory with spare capacity to read into, or none as long as reading would not help.
-    pub(super) fn lend(&mut self, spares: &mut Spares) -> Option<Vec<u8>> {
+    /// None as long as reading would not help.
+    pub(super) fn lend(&mut self, spares: &mut Spares) -> Option<Room> {
         assert!(self.lent.is_none(), "one read at a time");
         match self.waits {
             Waits::Look => None,
             Waits::Room if self.is_full() => None,
             Waits::Room => {
                 self.lent = Some(Lent::Ahead);
-                Some(spares.take(Size::Large))
+                Some(Room::Buffer(spares.take(Size::Large)))
             }
             Waits::Bytes => Some(self.lend_for_bytes(spares)),
         }
     }
 
-    fn lend_for_bytes(&mut self, spares: &mut Spares) -> Vec<u8> {
+    fn lend_for_bytes(&mut self, spares: &mut Spares) -> Room {
         self.drop_taken();
         let is_filled = std::mem::take(&mut self.is_filled);
         if let Some(Partial::Large { payload, .. }) = &mut self.partial {
             self.lent = Some(Lent::Payload);
-            return std::mem::take(&mut payload.memory);
+            return Room::Payload(std::mem::take(payload));
         }
         self.lent = Some(Lent::Buffer);
         let mut rest = std::mem::take(&mut self.buffer);
@@ -276,39 +282,41 @@ impl Inbox {
             Size::Large => rest.capacity() >= LARGE_BUFFER_BYTES,
         };
         if fits {
-            return rest;
+            return Room::Buffer(rest);
         }
         // What is left is less than one short request, so this always leaves spare capacity.
         let mut buffer = spares.take(self.size);
         buffer.append(&mut rest);
         spares.give(rest);
-        buffer
+        Room::Buffer(buffer)
     }
 
     /// Takes back what [`Inbox::lend`] gave, with what was read appended.
-    pub(super) fn put(&mut self, mut read: Vec<u8>, spares: &mut Spares) {
-        match self.lent.take().expect("only what was lent comes back") {
-            Lent::Buffer => {
-                self.is_filled = read.len() == read.capacity();
-                self.buffer = read;
-            }
-            Lent::Ahead => {
+    pub(super) fn put(&mut self, room: Room, spares: &mut Spares) {
+        let lent = self.lent.take().expect("only what was lent comes back");
+        match room {
+            Room::Buffer(mut read) if lent == Lent::Ahead => {
                 self.drop_taken();
                 self.buffer.append(&mut read);
                 spares.give(read);
             }
-            Lent::Payload => self.put_payload(read),
+            Room::Buffer(read) => {
+                self.is_filled = read.len() == read.capacity();
+                self.buffer = read;
+            }
+            Room::Payload(read) => self.put_payload(read),
         }
         self.waits = Waits::Look;
     }
 
     /// Takes back what [`Inbox::lend`] gave, as nothing had arrived. The next bytes may be days away:
     /// until then a buffer is kept only where much of a request lies in it.
-    pub(super) fn put_unread(&mut self, lent: Vec<u8>, spares: &mut Spares) {
-        match self.lent.take().expect("only what was lent comes back") {
-            Lent::Buffer => self.buffer = lent,
-            Lent::Ahead => spares.give(lent),
-            Lent::Payload => self.put_payload(lent),
+    pub(super) fn put_unread(&mut self, room: Room, spares: &mut Spares) {
+        let lent = self.lent.take().expect("only what was lent comes back");
+        match room {
+            Room::Buffer(buffer) if lent == Lent::Ahead => spares.give(buffer),
+            Room::Buffer(buffer) => self.buffer = buffer,
+            Room::Payload(payload) => self.put_payload(payload),
         }
         let rest = &self.buffer[self.at..];
         if rest.len() <= REST_BYTES_MAX && self.buffer.capacity() > REST_BYTES_MAX {
@@ -324,17 +332,11 @@ impl Inbox {
         self.at = 0;
     }
 
-    fn put_payload(&mut self, mut read: Vec<u8>) {
+    fn put_payload(&mut self, read: Arrival) {
         let Some(Partial::Large { payload, .. }) = &mut self.partial else {
             unreachable!("a payload is lent only while one is partial");
         };
-        // There may be room behind it, which the socket fills with what comes next.
-        let end = payload.place.end;
-        if read.len() > end {
-            self.buffer.extend_from_slice(&read[end..]);
-            read.truncate(end);
-        }
-        payload.memory = read;
+        *payload = read;
     }
 }
 

@@ -184,6 +184,31 @@ fn who_reads_in_order_waits_for_the_store_at_the_beginning_alone() {
     });
 }
 
+/// One who is close behind the read-ahead, and one who is far behind: their frames are kept in different ways.
+#[test]
+fn what_was_read_in_order_is_here_whatever_the_pace_of_its_reader() {
+    for pause in [Duration::ZERO, Duration::from_millis(200)] {
+        simulate(3, move |sim| async move {
+            let (b, device) = cold(&sim, 32 * MIB).await;
+            let long_writes = || sim.long_writes(b.world.host()).count;
+            let opened = long_writes();
+            for at in (0..32).map(|number| number * MIB) {
+                check(&device, at, MIB).await;
+                sim.sleep(pause).await;
+            }
+            sim.sleep(Duration::from_secs(2)).await;
+            let long = long_writes() - opened;
+            assert_eq!(long >= 8, pause.is_zero(), "{long} long writes");
+            let before = sim.store_stats().gets;
+            // What was waited for is not kept where no room is ready: so not from the beginning.
+            for at in (2..32).rev().map(|number| number * MIB) {
+                check(&device, at, MIB).await;
+            }
+            assert_eq!(sim.store_stats().gets, before, "with pauses of {pause:?}");
+        });
+    }
+}
+
 #[test]
 fn what_is_here_waits_for_nothing_that_is_not() {
     simulate(4, |sim| async move {

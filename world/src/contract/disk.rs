@@ -269,14 +269,19 @@ async fn lent<W: World>(world: &W, path: &Path) {
         (1300, (0..600).map(|number| (2 * number + 1, 1)).collect()),
     ];
     for (own, (pages, places)) in (251..=255).zip(shapes) {
-        for skip in [aligned, aligned + 1] {
-            let mut wanted = vec![own; pages * PAGE_BYTES];
+        // Each by itself, and as the end of a long write.
+        for (skip, more_bytes) in [(aligned, 0), (aligned + 1, 0), (aligned, 1 << 20)] {
+            let mut wanted = vec![own - u8::from(more_bytes > 0); pages * PAGE_BYTES];
             let buf = Buf::copy_of(&wanted);
             let loan = |&(first, pages): &(usize, usize)| {
                 let (at, len) = (first * PAGE_BYTES, pages * PAGE_BYTES);
                 let bytes = lender.slice(skip..skip + len);
                 wanted[at..at + len].copy_from_slice(&bytes);
-                Loan { at, bytes }
+                Loan {
+                    at,
+                    whole_bytes: len + more_bytes,
+                    bytes,
+                }
             };
             let loans: Vec<Loan> = places.iter().map(loan).collect();
             let (_, written) = file.write_lent_at(AT, buf, &loans).await;

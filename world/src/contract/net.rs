@@ -28,6 +28,7 @@ pub async fn net<W: World>(world: W, address: &Address) {
 
     Box::pin(bytes_and_ends(&world, &listener)).await;
     Box::pin(waits_without_a_buffer(&world, &listener)).await;
+    Box::pin(reads_over(&world, &listener)).await;
     Box::pin(left_behind(&world, &listener)).await;
     Box::pin(slow_reader(&world, &listener)).await;
     Box::pin(answers_unread(&world, &listener)).await;
@@ -62,6 +63,24 @@ async fn receive<S: Stream>(stream: &S, len: usize) -> Vec<u8> {
         assert_ne!(count, 0, "the peer closed after {} bytes", got.len());
     }
     got
+}
+
+/// What does not fit stays for the next read, and what is behind the bytes that came is left as it is.
+async fn reads_over<W: World>(world: &W, listener: &W::Listener) {
+    let (client, server) = pair(world, listener).await;
+    send(&client, b"abcde").await;
+    for (wanted, len) in [(b"abc", 3), (b"de.", 2)] {
+        let (mut room, mut filled) = (*b"...", 0);
+        while filled < len {
+            let read = server.read_now_over(&mut room[filled..]).await;
+            match read.expect("received") {
+                Some(0) => panic!("the peer is still there"),
+                Some(count) => filled += count,
+                None => server.readable().await.expect("waited"),
+            }
+        }
+        assert_eq!((&room, filled), (wanted, len));
+    }
 }
 
 /// A client that asks and does not read the answers is heard all the same, and either side learns of the other's end.

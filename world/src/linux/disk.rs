@@ -33,6 +33,7 @@ use rustix::io::{Errno, ReadWriteFlags};
 
 use super::resident::{Resident, Use};
 use super::shard::{self, Shard};
+use crate::disk::LONG_WRITE_BYTES_MIN;
 use crate::exec::yield_now;
 use crate::sync::Semaphore;
 use crate::{Buf, DiskError, DiskErrorKind, File, Instant, Loan, OpenMode};
@@ -41,12 +42,10 @@ use crate::{Buf, DiskError, DiskErrorKind, File, Instant, Loan, OpenMode};
 const GROW_PIECE_BYTES: u64 = 1 << 20;
 /// What offsets and lengths of a direct transfer are multiples of.
 const DIRECT_ALIGN: u64 = 4096;
-/// A write of so many bytes goes past the page cache. More than a kept frame with its header, and than the
-/// small writes that one client has in flight: those are read soon, and must not wait while the
-/// device flushes.
-const DIRECT_WRITE_BYTES_MIN: usize = 512 << 10;
 /// A device that takes longer for an fdatasync is busy, or so slow that a head start of microseconds is nothing.
 const QUICK_PERSIST_MAX: Duration = Duration::from_millis(1);
+/// Long writes to one file at a time: what a client waits for must not stand behind frames that are kept.
+const LONG_WRITES_MAX: u32 = 2;
 /// Bytes of one pwrite: what the kernel moves at most in one call.
 const WRITE_BYTES_MAX: usize = 0x7fff_f000;
 /// Loans of one call: with what is between them, the kernel's IOV_MAX of 1024 pieces at most.
@@ -64,7 +63,7 @@ struct Open {
     path: PathBuf,
     fd: Rc<OwnedFd>,
     device: Device,
-    /// Held by a long write, and by who changes the length: the kernel lets that wait for direct writes in flight, with
+    /// A long write holds one permit, and who changes the length all: the kernel lets that wait for direct writes in flight, with
     /// this whole thread, and some (6.6) end such a write on the thread that waits.
     changes: Semaphore,
     resident: RefCell<Resident>,
@@ -124,7 +123,7 @@ impl LinuxFile {
             path: path.to_path_buf(),
             fd: Rc::new(fd),
             device,
-            changes: Semaphore::new(1),
+            changes: Semaphore::new(LONG_WRITES_MAX as usize),
             resident: RefCell::new(Resident::new()),
             is_shedding: Cell::new(false),
             persists_quickly: Cell::new(false),
@@ -156,7 +155,8 @@ impl LinuxFile {
 
     /// Whether the shard's own thread may go to the device: all its exports would wait for one that is slow or busy.
     fn is_quick(&self) -> bool {
-        let is_busy = self.shard.ring.is_reading() || self.open.changes.available_permits() == 0;
+        let is_writing = self.open.changes.available_permits() < LONG_WRITES_MAX as usize;
+        let is_busy = self.shard.ring.is_reading() || is_writing;
         self.open.persists_quickly.get() && !is_busy
     }
 
@@ -249,7 +249,7 @@ impl LinuxFile {
         // The new length first, where the file system can promise the space: a direct write beyond the
         // end of a file holds off every other write until it is done. Where it cannot, the length grows
         // with the zeros, so that a growth that is given up half-way leaves no range without space.
-        let alone = self.open.changes.acquire().await;
+        let alone = self.open.changes.acquire_many(LONG_WRITES_MAX).await;
         let allocated = rustix::fs::fallocate(fd, FallocateFlags::empty(), from, to - from);
         drop(alone);
         match allocated {
@@ -336,10 +336,10 @@ impl File for LinuxFile {
         buf: Buf,
         loans: &[Loan],
     ) -> (Buf, Result<(), DiskError>) {
-        if is_long(at, &buf)
+        if is_long(at, &buf, loans)
             && let Device::Direct(fd) = &self.open.device
         {
-            let _alone = self.open.changes.acquire().await;
+            let _turn = self.open.changes.acquire().await;
             let (buf, outcome) = self.write_lent_by_ring(fd, at, buf, loans).await;
             self.open.resident.borrow_mut().bypassed(span(at, &buf));
             return (buf, outcome.or_else(self.failed("write")));
@@ -389,7 +389,7 @@ impl File for LinuxFile {
         };
         // Also frees what was allocated behind the end. If even this fails, the length is wrong
         // but harmless: the bytes behind the old end are zeros, and the caller hears of the failure.
-        let _alone = self.open.changes.acquire().await;
+        let _alone = self.open.changes.acquire_many(LONG_WRITES_MAX).await;
         if let Err(error) = rustix::fs::ftruncate(&self.open.fd, from) {
             tracing::warn!(path = %self.open.path.display(), %error, "cannot restore the length");
         }
@@ -443,10 +443,11 @@ fn span(at: u64, content: &[u8]) -> Range<u64> {
     at..at.saturating_add(bytes(content.len()))
 }
 
-/// Whether a write is one that goes past the page cache.
-fn is_long(at: u64, buf: &Buf) -> bool {
+/// Whether a write is one that goes past the page cache. The short end of a long one does too: it would cost more than the rest.
+fn is_long(at: u64, buf: &Buf, loans: &[Loan]) -> bool {
     let is_whole = at.is_multiple_of(DIRECT_ALIGN) && bytes(buf.len()).is_multiple_of(DIRECT_ALIGN);
-    is_whole && buf.len() >= DIRECT_WRITE_BYTES_MIN
+    let wholes = loans.iter().map(|loan| loan.whole_bytes);
+    is_whole && wholes.fold(buf.len(), usize::max) >= LONG_WRITE_BYTES_MIN
 }
 
 /// Whether a device takes these bytes from where they are.
@@ -556,4 +557,24 @@ fn disk_error(operation: &'static str, path: &Path, errno: Errno) -> DiskError {
 /// Lengths in memory are lengths on disk.
 fn bytes(len: usize) -> u64 {
     u64::try_from(len).unwrap_or(u64::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn whole_pages_of_a_long_write_go_past_the_page_cache_however_few() {
+        let (short, long) = (Buf::zeroed(8192), Buf::zeroed(LONG_WRITE_BYTES_MIN));
+        let of = |whole_bytes| {
+            [Loan {
+                at: 4096,
+                bytes: vec![0; 4096].into(),
+                whole_bytes,
+            }]
+        };
+        assert!(is_long(0, &long, &[]) && !is_long(512, &long, &[]));
+        assert!(is_long(0, &short, &of(LONG_WRITE_BYTES_MIN)));
+        assert!(!is_long(0, &short, &of(LONG_WRITE_BYTES_MIN - 1)));
+    }
 }

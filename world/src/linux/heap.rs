@@ -1,11 +1,13 @@
 //! The heap of the process: large buffers go back to the kernel when they are freed, small ones when it is asked for.
-#![cfg_attr(
-    target_env = "gnu",
-    expect(
-        unsafe_code,
-        reason = "the heap of the C library, which no crate offers as a safe call"
-    )
+#![expect(
+    unsafe_code,
+    reason = "the heap of the C library and advice on its pages, which no crate offers as a safe call"
 )]
+
+use bytes::{Buf as _, BytesMut};
+
+/// A huge page, where pages are of 4 KiB.
+const HUGE_PAGE_BYTES: usize = 2 << 20;
 
 /// Smaller buffers come from the heap. Above the largest frame of a volume (128 KiB), of which one is
 /// made for each read and each part of a segment; below a segment.
@@ -46,6 +48,20 @@ pub fn return_free_pages() {
     unsafe {
         libc::malloc_trim(0);
     }
+}
+
+/// So many zeros, from the beginning of a page, that lie together in the machine's memory if the kernel has huge pages to give. A
+/// device takes them as one piece, where it has a piece for each 4 KiB of other memory (`docs/decisions/0038-huge-pages.md`).
+/// They take memory 2 MiB at a time, as they are written to.
+pub(crate) fn contiguous(len: usize) -> BytesMut {
+    let whole = len.next_multiple_of(HUGE_PAGE_BYTES);
+    let mut memory = BytesMut::zeroed(whole + HUGE_PAGE_BYTES);
+    memory.advance(memory.as_ptr().addr().wrapping_neg() % HUGE_PAGE_BYTES);
+    let advice = rustix::mm::Advice::LinuxHugepage;
+    // SAFETY: the range is within `memory`, and this advice changes no byte of it. Without it all is right and slower.
+    let _advised = unsafe { rustix::mm::madvise(memory.as_mut_ptr().cast(), whole, advice) };
+    memory.truncate(len);
+    memory
 }
 
 #[cfg(target_env = "gnu")]

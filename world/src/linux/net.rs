@@ -302,6 +302,35 @@ impl LinuxStream {
         }
     }
 
+    /// [`Stream::read_now`] by a call that has room for so many bytes.
+    async fn receive(
+        &self,
+        room: usize,
+        mut read: impl FnMut() -> Result<usize, Errno>,
+    ) -> io::Result<Option<usize>> {
+        assert!(room > 0, "no room to read into");
+        loop {
+            self.shard.take_turns().await;
+            if self.ended.get() {
+                return Ok(Some(0));
+            }
+            let mut coalescing = self.coalescing.borrow_mut();
+            if coalescing.is_due() {
+                return Ok(None);
+            }
+            match read() {
+                Ok(count) => {
+                    coalescing.received(count, count < room);
+                    self.shard.moved(count);
+                    return Ok(Some(count));
+                }
+                Err(Errno::AGAIN) => return Ok(None),
+                Err(Errno::INTR) => {}
+                Err(errno) => return Err(errno.into()),
+            }
+        }
+    }
+
     /// Lets requests gather, unless the peer closes: it may send its last write again by another connection, and newer
     /// ones behind that, which the one in this socket must not land on.
     async fn gather(&self) {
@@ -418,26 +447,15 @@ impl Stream for LinuxStream {
     }
 
     async fn read_now(&self, into: &mut Vec<u8>) -> io::Result<Option<usize>> {
-        assert!(into.len() < into.capacity(), "no room to read into");
-        loop {
-            self.shard.take_turns().await;
-            if self.ended.get() {
-                return Ok(Some(0));
-            }
-            let mut coalescing = self.coalescing.borrow_mut();
-            if coalescing.is_due() {
-                return Ok(None);
-            }
-            match rustix::io::read(&self.fd, spare_capacity(into)) {
-                Ok(count) => {
-                    coalescing.received(count, into.len() < into.capacity());
-                    return Ok(Some(count));
-                }
-                Err(Errno::AGAIN) => return Ok(None),
-                Err(Errno::INTR) => {}
-                Err(errno) => return Err(errno.into()),
-            }
-        }
+        let room = into.capacity() - into.len();
+        let read = || rustix::io::read(&self.fd, spare_capacity(into));
+        self.receive(room, read).await
+    }
+
+    async fn read_now_over(&self, into: &mut [u8]) -> io::Result<Option<usize>> {
+        let room = into.len();
+        self.receive(room, || rustix::io::read(&self.fd, &mut *into))
+            .await
     }
 
     async fn readable(&self) -> io::Result<()> {
@@ -467,7 +485,10 @@ impl Stream for LinuxStream {
             let batch = &rest[..rest.len().min(PARTS_MAX)];
             let mut control = SendAncillaryBuffer::default();
             match rustix::net::sendmsg(&self.fd, batch, &mut control, SendFlags::NOSIGNAL) {
-                Ok(count) => IoSlice::advance_slices(&mut rest, count),
+                Ok(count) => {
+                    self.shard.moved(count);
+                    IoSlice::advance_slices(&mut rest, count);
+                }
                 Err(Errno::AGAIN) => self.shard.ring.ready(&self.fd, PollFlags::OUT).await?,
                 Err(Errno::INTR) => {}
                 Err(errno) => return Err(errno.into()),

@@ -171,6 +171,11 @@ impl Shard {
         turned
     }
 
+    /// One call has moved so many bytes through a socket.
+    pub(crate) fn moved(&self, bytes: usize) {
+        self.spin.update(|spin| spin.moved(bytes));
+    }
+
     /// To be awaited before a system call that may succeed at once again and again.
     pub(crate) async fn take_turns(&self) {
         if self.calls_left.get() == 0 {

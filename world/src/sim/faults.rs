@@ -34,6 +34,7 @@ use std::rc::Rc;
 
 use super::chance::{Chance, Odds};
 use crate::buf::PAGE_BYTES;
+use crate::disk::LONG_WRITE_BYTES_MIN;
 
 /// What a power cut leaves whole.
 pub const SECTOR_BYTES: u64 = 512;
@@ -157,6 +158,14 @@ pub(super) struct PendingWrite {
     pub(super) buf: crate::Buf,
 }
 
+/// Writes that Linux would take past the page cache by their length ([`LONG_WRITE_BYTES_MIN`]).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct LongWrites {
+    pub count: u64,
+    /// How often one was under way together with a write right beside it.
+    pub neighbours: u64,
+}
+
 /// A file: its faces, and what is on the way to them.
 #[derive(Clone, Debug, Default)]
 pub(super) struct FileState {
@@ -171,6 +180,7 @@ pub(super) struct FileState {
     changes: u64,
     pending: BTreeMap<u64, PendingWrite>,
     submitted: u64,
+    pub(super) long_writes: LongWrites,
     /// Pages that the kernel shows otherwise than the device and holds for clean.
     lost: BTreeSet<u64>,
     /// Who has it open: the number of the opening, and the process.
@@ -214,6 +224,14 @@ impl FileState {
     }
 
     pub(super) fn submit(&mut self, write: PendingWrite) -> u64 {
+        let is_long = |it: &PendingWrite| it.buf.len() >= LONG_WRITE_BYTES_MIN;
+        let end = |it: &PendingWrite| it.at.saturating_add(it.buf.len() as u64);
+        let mut beside = self
+            .pending
+            .values()
+            .filter(|it| end(it) == write.at || it.at == end(&write));
+        self.long_writes.count += u64::from(is_long(&write));
+        self.long_writes.neighbours += u64::from(beside.any(|it| is_long(it) || is_long(&write)));
         self.submitted += 1;
         self.pending.insert(self.submitted, write);
         self.submitted

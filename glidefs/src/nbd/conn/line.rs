@@ -16,7 +16,7 @@ use super::End;
 use super::flight::Flight;
 use super::quantum::Quantum;
 use crate::nbd::Limits;
-use crate::nbd::inbox::{self, Inbox, Request, Spares};
+use crate::nbd::inbox::{self, Inbox, Request, Room, Spares};
 use crate::nbd::pool::{Part, Share};
 use crate::nbd::request::Reply;
 use crate::nbd::wire::{RequestHeader, command};
@@ -310,20 +310,27 @@ impl<F: Future<Output = Worked>> Line<F> {
     /// Reads into the inbox until the client closes or breaks the connection.
     pub(super) async fn fill(&self, stream: &impl Stream, spares: &RefCell<Spares>) -> End {
         loop {
-            let Some(mut buffer) = self.lent(stream, spares).await else {
+            let Some(mut room) = self.lent(stream, spares).await else {
                 return End::Vanished;
             };
-            match stream.read_now(&mut buffer).await {
+            let read = match &mut room {
+                Room::Buffer(buffer) => stream.read_now(buffer).await,
+                Room::Payload(payload) => {
+                    let read = stream.read_now_over(payload.missing()).await;
+                    read.inspect(|count| payload.advance(count.unwrap_or(0)))
+                }
+            };
+            match read {
                 Ok(Some(0)) => return End::Vanished,
                 Ok(Some(_)) => {
                     let mut inbox = self.inbox.borrow_mut();
-                    inbox.put(buffer, &mut spares.borrow_mut());
+                    inbox.put(room, &mut spares.borrow_mut());
                     self.changed();
                     continue;
                 }
                 Ok(None) => {
                     let mut inbox = self.inbox.borrow_mut();
-                    inbox.put_unread(buffer, &mut spares.borrow_mut());
+                    inbox.put_unread(room, &mut spares.borrow_mut());
                 }
                 Err(error) => return End::Broken(error),
             }
@@ -339,7 +346,7 @@ impl<F: Future<Output = Worked>> Line<F> {
         &self,
         stream: &impl Stream,
         spares: &RefCell<Spares>,
-    ) -> Option<Vec<u8>> {
+    ) -> Option<Room> {
         let mut left = pin!(stream.left());
         poll_fn(|cx| {
             let mut inbox = self.inbox.borrow_mut();

@@ -29,6 +29,25 @@ fn bytes_of(requests: &[Request]) -> Vec<u8> {
     bytes
 }
 
+/// As a socket: gives what fits of so many bytes, and says how many.
+fn receive(room: &mut Room, rest: &mut &[u8], count_max: usize) -> usize {
+    let some = &rest[..count_max.min(rest.len())];
+    let count = match room {
+        Room::Buffer(buffer) => {
+            assert!(buffer.len() < buffer.capacity(), "lent a full buffer");
+            let count = some.len().min(buffer.capacity() - buffer.len());
+            buffer.extend_from_slice(&some[..count]);
+            count
+        }
+        Room::Payload(payload) => {
+            assert!(!payload.missing().is_empty(), "lent a whole payload");
+            payload.append(some)
+        }
+    };
+    *rest = &rest[count..];
+    count
+}
+
 /// Reads the stream in the pieces that a socket might give, and takes what comes out.
 fn run(inbox: &mut Inbox, stream: &[u8], pieces: &[usize]) -> Result<Vec<Request>, Violation> {
     run_with(inbox, &mut Spares::default(), stream, pieces)
@@ -54,15 +73,11 @@ fn run_with(
         let mut buffer = inbox
             .lend(spares)
             .expect("everything there was has been looked at");
-        let spare = buffer.capacity() - buffer.len();
-        assert!(spare > 0, "lent a full buffer");
-        let count = spare.min(rest.len()).min(*pieces.next().expect("a cycle"));
+        let count = receive(&mut buffer, &mut rest, *pieces.next().expect("a cycle"));
         if count == 0 {
             inbox.put_unread(buffer, spares);
             continue;
         }
-        buffer.extend_from_slice(&rest[..count]);
-        rest = &rest[count..];
         inbox.put(buffer, spares);
     }
 }
@@ -177,16 +192,13 @@ proptest! {
         let mut inbox = Inbox::new(Vec::new());
         let mut spares = Spares::default();
         let mut out = Vec::new();
-        let mut lent: Option<Vec<u8>> = None;
+        let mut lent: Option<Room> = None;
         // At the end there is always room, and always something that has arrived.
         let rooms = rooms.into_iter().chain(std::iter::repeat_n((true, true), 200));
         for (has_room, has_arrived) in rooms {
             if let Some(mut buffer) = lent.take() {
                 if has_arrived {
-                    let spare = buffer.capacity() - buffer.len();
-                    let count = spare.min(rest.len()).min(50_000);
-                    buffer.extend_from_slice(&rest[..count]);
-                    rest = &rest[count..];
+                    receive(&mut buffer, &mut rest, 50_000);
                     inbox.put(buffer, &mut spares);
                 } else {
                     inbox.put_unread(buffer, &mut spares);
@@ -217,9 +229,7 @@ fn reading_ahead_of_a_request_without_room_is_bounded() {
         let Some(mut buffer) = inbox.lend(&mut spares) else {
             break;
         };
-        let count = (buffer.capacity() - buffer.len()).min(rest.len());
-        buffer.extend_from_slice(&rest[..count]);
-        rest = &rest[count..];
+        receive(&mut buffer, &mut rest, usize::MAX);
         inbox.put(buffer, &mut spares);
     }
     let read = stream.len() - rest.len();
@@ -267,20 +277,6 @@ fn a_payload_that_was_promised_and_not_sent_takes_no_memory() {
     );
     fall_idle(&mut inbox, &mut spares);
     assert_eq!(inbox.buffer.capacity(), REQUEST_HEADER_BYTES);
-}
-
-#[test]
-fn a_socket_that_fills_more_than_the_payload_is_cut_off() {
-    let requests = [write(100_000, 1), write(512, 2)];
-    let stream = bytes_of(&requests);
-    let mut inbox = Inbox::new(stream[..REQUEST_HEADER_BYTES].to_vec());
-    assert_eq!(inbox.next(|_| true), Ok(None));
-    let mut spares = Spares::default();
-    let mut payload = inbox.lend(&mut spares).expect("the payload is missing");
-    payload.extend_from_slice(&stream[REQUEST_HEADER_BYTES..]);
-    inbox.put(payload, &mut spares);
-    assert_eq!(inbox.next(|_| true), Ok(Some(requests[0].clone())));
-    assert_eq!(inbox.next(|_| true), Ok(Some(requests[1].clone())));
 }
 
 /// A thousand idle connections must not hold what each of them once needed, nor what one needs.

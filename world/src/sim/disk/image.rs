@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
 use super::Shared;
-use crate::sim::faults::{DiskFaults, FileState, Pages};
+use crate::sim::faults::{DiskFaults, FileState, LongWrites, Pages};
 use crate::sim::{Chance, Crash, HostId, Pid, Sim};
 
 /// All files of a disk, as a copying program saw them.
@@ -35,6 +35,21 @@ impl Sim {
 
     pub fn set_disk_bytes_max(&self, host: HostId, bytes_max: u64) {
         self.with_host(host, |host| host.disk.bytes_max = bytes_max);
+    }
+
+    /// To all files of a host, so far.
+    pub fn long_writes(&self, host: HostId) -> LongWrites {
+        self.with_host(host, |host| {
+            let each = host
+                .disk
+                .files
+                .values()
+                .map(|file| file.borrow().long_writes);
+            each.fold(LongWrites::default(), |sum, it| LongWrites {
+                count: sum.count + it.count,
+                neighbours: sum.neighbours + it.neighbours,
+            })
+        })
     }
 
     /// The files of a host and their lengths.
