@@ -204,7 +204,8 @@ mod tests {
             ahead = pieces.last().map_or(at, |piece| piece.end.0);
             requests.push(pieces.len());
         }
-        assert!(requests.len() <= 4 && requests[0] > 0, "{requests:?}");
+        assert!(requests.len() <= 4, "{requests:?}");
+        assert!(requests[0] == 2 && requests[1] >= 8, "{requests:?}");
     }
 
     #[test]
