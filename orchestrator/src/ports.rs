@@ -21,7 +21,7 @@ use tokio::time::Instant;
 use crate::api::Node;
 use crate::client::{Stream, watch_over};
 use crate::model::{Generation, Name, NodeId};
-use crate::raft::AskError;
+use crate::raft::{AskError, Replica};
 use crate::state::{Command, Phase, State, Vm, Wanted};
 
 /// For a machine to run, from the moment when somebody comes. It goes on to wake behind that.
@@ -72,26 +72,35 @@ impl Turn {
 
 /// For as long as the process runs.
 pub(crate) async fn serve(node: &Node, on: IpAddr) {
+    let listens = |listener, way| tokio::spawn(listen(node.clone(), listener, way));
+    keep_open(node.cluster.known(), on, listens).await;
+}
+
+/// Listens at a port as soon as this node knows of it: a machine may run some milliseconds later, and who is told so comes at once.
+async fn keep_open(
+    known: &Replica,
+    on: IpAddr,
+    listens: impl Fn(TcpListener, Way) -> JoinHandle<()>,
+) {
     let mut open: BTreeMap<NonZeroU16, (Way, JoinHandle<()>)> = BTreeMap::new();
-    let mut changes = node.cluster.known().changes();
+    let mut changes = known.changes();
     loop {
-        let wanted = node.cluster.known().look(ways);
-        open.retain(|port, (way, listens)| {
-            let stays = wanted.get(port) == Some(way) && !listens.is_finished();
-            if !stays {
-                // Connections that are open go on.
-                listens.abort();
-            }
-            stays
+        let (wanted, digest) = known.look(|state| (ways(state), state.ports_digest()));
+        let ended = open.extract_if(.., |port, (way, listens)| {
+            wanted.get(port) != Some(way) || listens.is_finished()
         });
+        for (_, (_, listens)) in ended.collect::<Vec<_>>() {
+            // Connections that are open go on. The port may lead elsewhere now, and is free only once the task is gone.
+            listens.abort();
+            listens.await.ok();
+        }
         for (port, way) in wanted {
             if open.contains_key(&port) {
                 continue;
             }
             match TcpListener::bind((on, port.get())).await {
                 Ok(listener) => {
-                    let listens = tokio::spawn(listen(node.clone(), listener, way.clone()));
-                    open.insert(port, (way, listens));
+                    open.insert(port, (way.clone(), listens(listener, way)));
                 }
                 Err(error) => {
                     tracing::warn!(machine = %way.vm, %on, %port, %error, "cannot listen at its port: nobody comes in by this node");
@@ -99,10 +108,8 @@ pub(crate) async fn serve(node: &Node, on: IpAddr) {
             }
         }
         // A cluster at work changes all the time, and its ports seldom.
-        tokio::time::sleep(PAUSE).await;
-        tokio::time::timeout(LOOK_EVERY, changes.changed())
-            .await
-            .ok();
+        let others = changes.wait_for(|_| known.look(State::ports_digest) != digest);
+        tokio::time::timeout(LOOK_EVERY, others).await.ok();
     }
 }
 
@@ -240,6 +247,46 @@ mod tests {
     use futures_util::FutureExt as _;
 
     use super::*;
+    use crate::state::Request;
+
+    /// Time stands still here, so a pause behind a look would never end.
+    #[tokio::test(start_paused = true)]
+    async fn ports_follow_their_machines_without_a_pause() {
+        let here = IpAddr::from([127, 0, 2, 1]);
+        let free = [(); 2].map(|()| std::net::TcpListener::bind((here, 0)).expect("a free port"));
+        let [first, second] = free.map(|it| it.local_addr().expect("bound").port());
+        let known = Replica::of(State::default());
+        let (opened, mut ways) = tokio::sync::mpsc::channel(4);
+        let mut keeper = std::pin::pin!(keep_open(&known, here, |listener, way| {
+            let port = listener.local_addr().expect("bound").port();
+            opened.try_send((port, way.to.get())).expect("room");
+            tokio::spawn(async move {
+                let _open = listener;
+                std::future::pending().await
+            })
+        }));
+        let spec = |name: &str, listen: u16, to: u16| {
+            let ports = [serde_json::json!({"listen": listen, "to": to})];
+            let spec = serde_json::json!({"name": name, "kernel": "/k", "ports": ports});
+            serde_json::from_value(spec).expect("a machine")
+        };
+        let began = Instant::now();
+        for (name, listen, to) in [("a", first, 80), ("b", second, 80), ("a", first, 81)] {
+            let spec = spec(name, listen, to);
+            let command = match to {
+                80 => Command::Create { spec },
+                _ => Command::Change { spec },
+            };
+            let (id, at_ms) = (None, 7);
+            let done = known.change(|state| state.apply(&Request { id, at_ms, command }));
+            done.expect("accepted");
+            tokio::select! {
+                () = &mut keeper => unreachable!("it never ends"),
+                way = ways.recv() => assert_eq!(way, Some((listen, to))),
+            }
+            assert_eq!(began.elapsed(), Duration::ZERO, "{name} to {to}");
+        }
+    }
 
     #[test]
     fn only_the_first_of_a_generation_holds_up_the_others() {

@@ -638,6 +638,11 @@ impl State {
         self.on(node).chain(leaving)
     }
 
+    /// Changes when a port comes, goes or leads elsewhere. It means nothing to another process.
+    pub(crate) fn ports_digest(&self) -> u64 {
+        self.index.ports_digest
+    }
+
     /// Whose disk this is.
     pub(crate) fn owner(&self, disk: &Name) -> Option<&Vm> {
         self.vms.get(self.index.disks.get(disk)?)

@@ -32,6 +32,13 @@ pub struct Replica {
 }
 
 impl Replica {
+    pub(crate) fn of(state: State) -> Self {
+        Self {
+            revision: watch::Sender::new(state.revision),
+            state: RwLock::new(state),
+        }
+    }
+
     /// Looks at the state. Nothing changes meanwhile, so it must be short.
     pub fn look<T>(&self, look: impl FnOnce(&State) -> T) -> T {
         look(&self.state.read().unwrap_or_else(PoisonError::into_inner))
@@ -42,7 +49,7 @@ impl Replica {
         self.revision.subscribe()
     }
 
-    fn change<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
+    pub(crate) fn change<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
         let mut state = self.state.write().unwrap_or_else(PoisonError::into_inner);
         let outcome = change(&mut state);
         let revision = state.revision;
@@ -103,10 +110,7 @@ impl Machine {
         let (meta, state) = stand.map_or_else(Default::default, |it| (it.meta, it.state));
         Ok(Self {
             log,
-            replica: Arc::new(Replica {
-                revision: watch::Sender::new(state.revision),
-                state: RwLock::new(state),
-            }),
+            replica: Arc::new(Replica::of(state)),
             applied: meta.last_log_id,
             membership: meta.last_membership,
         })

@@ -2,10 +2,11 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::num::NonZeroU16;
 
 use super::{Node, Vm};
-use crate::model::{Name, NodeId, Resources, VmSpec};
+use crate::model::{Name, NodeId, Port, Resources, VmSpec};
 
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Index {
@@ -19,6 +20,8 @@ pub(super) struct Index {
     /// Whose a disk is.
     pub(super) disks: BTreeMap<Name, Name>,
     pub(super) ports: BTreeMap<NonZeroU16, Name>,
+    /// Of all ports and where they lead.
+    pub(super) ports_digest: u64,
     pub(super) labels: BTreeMap<(Name, Name), BTreeSet<Name>>,
     /// Machines that a node is to be found for.
     pub(super) waiting: BTreeSet<Name>,
@@ -69,6 +72,7 @@ impl Index {
         }
         for port in ports {
             self.ports.remove(&port.listen);
+            self.ports_digest ^= digest(name, *port);
         }
         for (key, value) in labels {
             let label = (key.clone(), value.clone());
@@ -103,6 +107,7 @@ impl Index {
         }
         for port in &vm.spec.ports {
             self.ports.insert(port.listen, name.clone());
+            self.ports_digest ^= digest(name, *port);
         }
         for (key, value) in &vm.spec.labels {
             let known = self.labels.entry((key.clone(), value.clone()));
@@ -133,6 +138,12 @@ impl Index {
         let taken = self.taken.get(&node).map_or(0, |it| it.memory_mb);
         Some((has.saturating_sub(taken), Reverse(node)))
     }
+}
+
+fn digest(vm: &Name, port: Port) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    (vm.as_str(), port.listen, port.to).hash(&mut hasher);
+    hasher.finish()
 }
 
 /// One node, or two while it moves.
