@@ -4,7 +4,10 @@
 //! disk can begin as soon as the kernel has the write, while the answer and the flush are on their way. Only where one volume is
 //! at work: of several, each would have the disk for itself, where one flush could serve them all.
 //!
-//! And where that is all that the shard has done for long, it may wait for the disk itself ([`Rhythm::is_alone`]).
+//! Several share their flushes still, but the disk can have each write meanwhile, so that little is left for the flush
+//! ([`Rhythm::is_crowd`]).
+//!
+//! And where one volume's commits are all that the shard has done for long, it may wait for the disk itself ([`Rhythm::is_alone`]).
 
 use crate::Id;
 
@@ -13,6 +16,10 @@ const ROUNDS_MIN: u32 = 4;
 /// Such rounds without a read before nobody else is thought to come: some 50 ms. Who comes less often than that waits for
 /// one flush of the disk at most.
 const ALONE_ROUNDS_MIN: u32 = 256;
+/// Records for each flush of a client up to which all are taken for commits. With more, the device would be told too often.
+const COMMIT_RECORDS_MAX: u32 = 3;
+/// How far flushes can be ahead of that, in records; from half of it on more are counted on.
+const CREDIT_MAX: u32 = 64;
 
 /// How many records a volume appends from one flush to the next.
 #[derive(Clone, Copy, Debug, Default)]
@@ -27,12 +34,15 @@ pub(crate) struct Rhythm {
     /// Those of them since the last read.
     alone_rounds: u32,
     is_due: bool,
+    /// Of all volumes: flushes add to it, and records take from it.
+    credit: u32,
 }
 
 impl Rhythm {
     /// A record was appended.
     pub(crate) fn wrote(&mut self, volume: Id) {
         self.is_about(volume);
+        self.credit = self.credit.saturating_sub(1);
         self.records = self.records.saturating_add(1);
         self.is_due = self.rounds >= ROUNDS_MIN && self.records == self.usual;
     }
@@ -40,6 +50,11 @@ impl Rhythm {
     /// Whether a flush follows the newest record, as far as one can tell. Says so once.
     pub(crate) fn take_due(&mut self) -> bool {
         std::mem::take(&mut self.is_due)
+    }
+
+    /// Whether nearly every record is flushed soon, though nobody can tell after which one.
+    pub(crate) fn is_crowd(&self) -> bool {
+        self.credit >= CREDIT_MAX / 2 && self.rounds < ROUNDS_MIN
     }
 
     /// Pages were asked for or kept, of whatever volume.
@@ -55,6 +70,7 @@ impl Rhythm {
     /// A client asked for a flush.
     pub(crate) fn flushed(&mut self, volume: Id) {
         self.is_about(volume);
+        self.credit = CREDIT_MAX.min(self.credit + COMMIT_RECORDS_MAX);
         match std::mem::take(&mut self.records) {
             // Nothing was written since the last: this one waits for nothing.
             0 => {}
@@ -70,6 +86,7 @@ impl Rhythm {
         if self.volume != volume {
             *self = Self {
                 volume,
+                credit: self.credit,
                 ..Self::default()
             };
         }
@@ -151,5 +168,24 @@ mod tests {
             assert!(!is_due_after(&mut rhythm, Id([2; 16])));
             rhythm.flushed(Id([2; 16]));
         }
+    }
+
+    #[test]
+    fn several_that_commit_are_a_crowd_until_one_floods_or_is_left_alone() {
+        let commit = |rhythm: &mut Rhythm, records: u32| {
+            for volume in (1..=4).cycle().take(100).map(|it| Id([it; 16])) {
+                (0..records).for_each(|_| rhythm.wrote(volume));
+                rhythm.flushed(volume);
+            }
+            rhythm.is_crowd()
+        };
+        let mut rhythm = Rhythm::default();
+        assert!(commit(&mut rhythm, 2));
+        assert!(!commit(&mut rhythm, COMMIT_RECORDS_MAX + 1));
+        assert!(commit(&mut rhythm, 1));
+        (0..CREDIT_MAX).for_each(|_| rhythm.wrote(ONE));
+        assert!(!rhythm.is_crowd(), "beside a flood");
+        (0..100).for_each(|_| drop(round(&mut rhythm, 2)));
+        assert!(!rhythm.is_crowd(), "the disk waits for the last of a round");
     }
 }

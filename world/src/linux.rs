@@ -11,6 +11,7 @@ mod coalesce;
 mod disk;
 mod heap;
 mod net;
+mod outbox;
 mod resident;
 mod ring;
 mod shard;

@@ -163,6 +163,7 @@ impl LinuxFile {
     fn persisted(&self, began: Instant, outcome: Result<(), Errno>) -> Result<(), DiskError> {
         let took = shard::now().since(began);
         self.open.persists_quickly.set(took <= QUICK_PERSIST_MAX);
+        self.open.resident.borrow_mut().persisted();
         outcome.or_else(self.failed("persist"))
     }
 
@@ -291,8 +292,13 @@ impl File for LinuxFile {
             self.shard.take_turns().await;
             return (buf, Ok(()));
         }
+        let is_busy = self.shard.ring.is_reading_much();
         if let Device::Direct(fd) = &self.open.device
-            && !self.open.resident.borrow_mut().admits(span(at, &buf))
+            && !self
+                .open
+                .resident
+                .borrow_mut()
+                .admits(span(at, &buf), is_busy)
         {
             return self.read_by_ring(fd, at, buf).await;
         }

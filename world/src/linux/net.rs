@@ -3,7 +3,7 @@
 //!
 //! Unix sockets get larger buffers than the system's default, so that a deep queue of requests
 //! crosses in few system calls. And where their peer is behind with reading, requests gather before they are read
-//! ([`Coalescing`]). TCP sockets send without delay.
+//! ([`Coalescing`]). TCP sockets send without delay. Short messages to many peers go together ([`super::outbox`]).
 
 use std::cell::{Cell, RefCell};
 use std::ffi::OsStr;
@@ -471,15 +471,28 @@ impl Stream for LinuxStream {
     }
 
     async fn write_all(&self, parts: &mut [IoSlice<'_>]) -> io::Result<()> {
+        let bytes = parts.iter().map(|part| part.len()).sum();
         // Of TCP the kernel knows what was not acknowledged, which says nothing about the reader.
         if !matches!(self.peer, Peer::Host(_)) {
-            let bytes = parts.iter().map(|part| part.len()).sum();
             let mut coalescing = self.coalescing.borrow_mut();
             coalescing.sends(bytes, || has_unread(&self.fd));
         }
         let mut rest = parts;
         // Empty parts in front would look like "nothing was sent".
         IoSlice::advance_slices(&mut rest, 0);
+        let Shard {
+            outbox,
+            ring,
+            executor,
+            ..
+        } = &*self.shard;
+        if outbox.takes(bytes, executor.ready_count()) {
+            match outbox.send(ring, &self.fd, rest).await {
+                Ok(count) => IoSlice::advance_slices(&mut rest, count),
+                Err(Errno::AGAIN | Errno::INTR) => {}
+                Err(errno) => return Err(errno.into()),
+            }
+        }
         while !rest.is_empty() {
             self.shard.take_turns().await;
             let batch = &rest[..rest.len().min(PARTS_MAX)];

@@ -43,6 +43,8 @@ const DISK_OPERATIONS_MAX: usize = 1024;
 /// So many of those are only counted: the semaphore at which the others wait takes a lock for each.
 const COUNTED_READS_MAX: usize = DISK_OPERATIONS_MAX / 2;
 const QUEUED_READS_MAX: usize = DISK_OPERATIONS_MAX - COUNTED_READS_MAX;
+/// A device takes about as long for a page as a shard for so many.
+const MANY_READS_MIN: usize = 16;
 /// Bytes of one read or write: what the kernel moves at most in one call.
 const TRANSFER_BYTES_MAX: usize = 0x7fff_f000;
 
@@ -294,6 +296,22 @@ impl Ring {
         transferred(self.start(entry, held)).await
     }
 
+    /// Sends as much of `buf` as the socket takes without waiting; returns how many bytes that were.
+    pub(crate) async fn send(&self, fd: &Rc<OwnedFd>, buf: Buf) -> (Buf, Result<usize, Errno>) {
+        let Ok(len) = u32::try_from(buf.len()) else {
+            return (buf, Err(Errno::MSGSIZE));
+        };
+        let entry = opcode::Send::new(types::Fd(fd.as_raw_fd()), buf.as_ptr(), len)
+            .flags(libc::MSG_NOSIGNAL | libc::MSG_DONTWAIT)
+            .build();
+        let held = Held {
+            fd: Some(Rc::clone(fd)),
+            buf,
+            ..Held::default()
+        };
+        transferred(self.start(entry, held)).await
+    }
+
     /// Makes all completed writes to the file durable.
     pub(crate) async fn fdatasync(&self, fd: &Rc<OwnedFd>) -> Result<(), Errno> {
         let held = Held {
@@ -337,6 +355,11 @@ impl Ring {
     pub(crate) fn is_reading(&self) -> bool {
         Rc::strong_count(&self.counted_reads) > 1
             || self.queued_reads.available_permits() < QUEUED_READS_MAX
+    }
+
+    /// Whether so many are in flight that the processor is their limit, and not the time that the device takes for one.
+    pub(crate) fn is_reading_much(&self) -> bool {
+        Rc::strong_count(&self.counted_reads) > MANY_READS_MIN
     }
 
     async fn disk_permit(&self) -> Option<Permit> {

@@ -8,6 +8,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::outbox::Outbox;
 use super::ring::{Doorbell, Ring};
 use super::spin::Spin;
 use super::timers::Timers;
@@ -31,6 +32,7 @@ const COMPUTE_NICE: i32 = 5;
 pub(crate) struct Shard {
     pub(crate) executor: Executor,
     pub(crate) ring: Ring,
+    pub(super) outbox: Outbox,
     pub(crate) timers: Timers,
     pub(crate) config: LinuxConfig,
     doorbell: Arc<Doorbell>,
@@ -89,6 +91,7 @@ impl Shard {
         Ok(Self {
             executor: Executor::new(move || bell.ring()),
             ring: Ring::new(Arc::clone(&doorbell))?,
+            outbox: Outbox::default(),
             timers: Timers::default(),
             config,
             doorbell,
@@ -110,6 +113,7 @@ impl Shard {
 
     /// Hands operations to the kernel and takes its answers; waits if no task is ready.
     fn wait(&self) -> io::Result<()> {
+        self.outbox.leaves();
         if self.executor.ready_count() > 0 {
             return self.ring.turn(Some(Duration::ZERO));
         }
