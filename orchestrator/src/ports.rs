@@ -33,7 +33,7 @@ const CLIENT_ASKED_EVERY: Duration = Duration::from_secs(60);
 const CLIENT_QUESTIONS: u32 = 5;
 /// At least: a port that another program has may be free by then.
 const LOOK_EVERY: Duration = Duration::from_secs(5);
-/// After a failure to accept, as of too many open files.
+/// After a failure to accept, as of too many open files, and after the first to listen.
 const PAUSE: Duration = Duration::from_millis(200);
 
 /// Where a port leads.
@@ -84,6 +84,7 @@ async fn keep_open(
 ) {
     let mut open: BTreeMap<NonZeroU16, (Way, JoinHandle<()>)> = BTreeMap::new();
     let mut changes = known.changes();
+    let mut retry = PAUSE;
     loop {
         let (wanted, digest) = known.look(|state| (ways(state), state.ports_digest()));
         let ended = open.extract_if(.., |port, (way, listens)| {
@@ -94,6 +95,7 @@ async fn keep_open(
             listens.abort();
             listens.await.ok();
         }
+        let count = wanted.len();
         for (port, way) in wanted {
             if open.contains_key(&port) {
                 continue;
@@ -107,9 +109,14 @@ async fn keep_open(
                 }
             }
         }
+        let pause;
+        (pause, retry) = match open.len() == count {
+            true => (LOOK_EVERY, PAUSE),
+            false => (retry, LOOK_EVERY.min(2 * retry)),
+        };
         // A cluster at work changes all the time, and its ports seldom.
         let others = changes.wait_for(|_| known.look(State::ports_digest) != digest);
-        tokio::time::timeout(LOOK_EVERY, others).await.ok();
+        tokio::time::timeout(pause, others).await.ok();
     }
 }
 
@@ -262,7 +269,7 @@ mod tests {
             opened.try_send((port, way.to.get())).expect("room");
             tokio::spawn(async move {
                 let _open = listener;
-                std::future::pending().await
+                std::future::pending::<()>().await;
             })
         }));
         let spec = |name: &str, listen: u16, to: u16| {

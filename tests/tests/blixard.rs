@@ -157,9 +157,11 @@ fn a_machine_that_rests_goes_on_when_somebody_comes() -> Result<()> {
         let door = (Cluster::address(1 - on), port).into();
         http::ask(door, "GET", path, None)
     };
-    // The guest boots still.
+    // The other node has heard of it, and the guest boots still.
+    cluster.ask(1 - on, &["vm", "show", "web"])?;
     let boots = get("/boots")?;
     ensure!(boots.status == 200, "{boots:?}");
+    cluster.wait_for_shell(on, "web", 1)?;
     let sum = write(&cluster)?;
     cluster.say(0, "web", "echo $$ >/run/known")?;
     let known = cluster.say(0, "web", "cat /run/known")?;
@@ -363,7 +365,14 @@ fn a_machine_outlives_the_loss_of_its_node() -> Result<()> {
         let door = (cluster.hosts()?.address(by), 8080).into();
         Ok(http::ask(door, "GET", "/boots", None)?.body.lines().count())
     };
+    // It answers by its port before its shell hears anything.
+    let mut lives = [0; 3];
+    let mut wait_for_shell = |cluster: &Cluster, on: usize| {
+        lives[on] += 1;
+        cluster.wait_for_shell(on, "web", lives[on])
+    };
     ensure!(boots(&cluster, first)? == 1, "it has booted before");
+    wait_for_shell(&cluster, first)?;
     let sum = write(&cluster)?;
     let history = use_api(&cluster, 3)?;
 
@@ -374,6 +383,7 @@ fn a_machine_outlives_the_loss_of_its_node() -> Result<()> {
     ensure!(boots(&cluster, by)? == 2, "it did not wake");
     let second = node_of(&cluster.ask(by, &["vm", "show", "web"])?["node"])?;
     ensure!(second != first, "nobody hears that node");
+    wait_for_shell(&cluster, second)?;
     ensure!(cluster.say(by, "web", SUM)? == sum, "its disk is another");
     cluster.hosts()?.join_again(first)?;
     let is_back = |cluster: &Cluster, by: usize| {
@@ -390,6 +400,7 @@ fn a_machine_outlives_the_loss_of_its_node() -> Result<()> {
     ensure!(held == "paused", "two run: {held}");
     // What it wrote of its last boot may not have been published.
     ensure!(boots(&cluster, third)? > 0, "it did not boot");
+    wait_for_shell(&cluster, third)?;
     cluster.hosts()?.join_again(second)?;
     let left = || std::fs::read_dir(cluster.data(second).join("vms")).map_or(1, Iterator::count);
     ensure!(wait_until(PATIENCE, || left() == 0), "it is there still");
@@ -397,6 +408,7 @@ fn a_machine_outlives_the_loss_of_its_node() -> Result<()> {
     cluster.lose(third);
     let fourth = runs_elsewhere(&cluster, third)?;
     ensure!(boots(&cluster, fourth)? > 0, "it did not boot");
+    wait_for_shell(&cluster, fourth)?;
     ensure!(
         cluster.say(fourth, "web", SUM)? == sum,
         "its disk is another"
