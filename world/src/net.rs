@@ -98,6 +98,12 @@ pub trait Stream: fmt::Debug + 'static {
     /// Writes all parts, in order.
     fn write_all(&self, parts: &mut [IoSlice<'_>]) -> impl Future<Output = io::Result<()>>;
 
+    /// The same, and it may wait a moment to go with what others write. Given up even then, it may be written: not for who gives up on
+    /// what the peer would act on.
+    fn write_batched(&self, parts: &mut [IoSlice<'_>]) -> impl Future<Output = io::Result<()>> {
+        self.write_all(parts)
+    }
+
     /// Ends both directions; pending and later reads return 0 or an error, writes an error.
     fn shutdown(&self);
 

@@ -71,6 +71,8 @@ struct Open {
     is_shedding: Cell<bool>,
     /// The last fdatasync took [`QUICK_PERSIST_MAX`] at most.
     persists_quickly: Cell<bool>,
+    /// When the one began that is under way.
+    persists_since: Cell<Option<Instant>>,
 }
 
 /// How to read and write past the page cache.
@@ -127,6 +129,7 @@ impl LinuxFile {
             resident: RefCell::new(Resident::new()),
             is_shedding: Cell::new(false),
             persists_quickly: Cell::new(false),
+            persists_since: Cell::new(None),
         };
         Ok(Self {
             shard: Rc::clone(shard),
@@ -157,14 +160,19 @@ impl LinuxFile {
     fn is_quick(&self) -> bool {
         let is_writing = self.open.changes.available_permits() < LONG_WRITES_MAX as usize;
         let is_busy = self.shard.ring.is_reading() || is_writing;
-        self.open.persists_quickly.get() && !is_busy
+        // One that hangs never says how long it took.
+        let since = self.open.persists_since.get();
+        let is_late = since.is_some_and(|began| shard::now().since(began) > QUICK_PERSIST_MAX);
+        self.open.persists_quickly.get() && !is_busy && !is_late
     }
 
     fn persisted(&self, began: Instant, outcome: Result<(), Errno>) -> Result<(), DiskError> {
         let took = shard::now().since(began);
         self.open.persists_quickly.set(took <= QUICK_PERSIST_MAX);
+        self.open.persists_since.set(None);
+        outcome.or_else(self.failed("persist"))?;
         self.open.resident.borrow_mut().persisted();
-        outcome.or_else(self.failed("persist"))
+        Ok(())
     }
 
     /// These bytes are in the page cache now; others go for them if it holds too many.
@@ -360,6 +368,7 @@ impl File for LinuxFile {
 
     async fn persist(&self) -> Result<(), DiskError> {
         let began = shard::now();
+        self.open.persists_since.set(Some(began));
         self.persisted(began, self.shard.ring.fdatasync(&self.open.fd).await)
     }
 

@@ -331,6 +331,37 @@ impl LinuxStream {
         }
     }
 
+    /// These are about to be sent. Returns how many bytes they have.
+    fn sends(&self, parts: &[IoSlice<'_>]) -> usize {
+        let bytes = parts.iter().map(|part| part.len()).sum();
+        // Of TCP the kernel knows what was not acknowledged, which says nothing about the reader.
+        if !matches!(self.peer, Peer::Host(_)) {
+            let mut coalescing = self.coalescing.borrow_mut();
+            coalescing.sends(bytes, || has_unread(&self.fd));
+        }
+        bytes
+    }
+
+    async fn send(&self, mut rest: &mut [IoSlice<'_>]) -> io::Result<()> {
+        // Empty parts in front would look like "nothing was sent".
+        IoSlice::advance_slices(&mut rest, 0);
+        while !rest.is_empty() {
+            self.shard.take_turns().await;
+            let batch = &rest[..rest.len().min(PARTS_MAX)];
+            let mut control = SendAncillaryBuffer::default();
+            match rustix::net::sendmsg(&self.fd, batch, &mut control, SendFlags::NOSIGNAL) {
+                Ok(count) => {
+                    self.shard.moved(count);
+                    IoSlice::advance_slices(&mut rest, count);
+                }
+                Err(Errno::AGAIN) => self.shard.ring.ready(&self.fd, PollFlags::OUT).await?,
+                Err(Errno::INTR) => {}
+                Err(errno) => return Err(errno.into()),
+            }
+        }
+        Ok(())
+    }
+
     /// Lets requests gather, unless the peer closes: it may send its last write again by another connection, and newer
     /// ones behind that, which the one in this socket must not land on.
     async fn gather(&self) {
@@ -471,43 +502,20 @@ impl Stream for LinuxStream {
     }
 
     async fn write_all(&self, parts: &mut [IoSlice<'_>]) -> io::Result<()> {
-        let bytes = parts.iter().map(|part| part.len()).sum();
-        // Of TCP the kernel knows what was not acknowledged, which says nothing about the reader.
-        if !matches!(self.peer, Peer::Host(_)) {
-            let mut coalescing = self.coalescing.borrow_mut();
-            coalescing.sends(bytes, || has_unread(&self.fd));
-        }
-        let mut rest = parts;
-        // Empty parts in front would look like "nothing was sent".
-        IoSlice::advance_slices(&mut rest, 0);
-        let Shard {
-            outbox,
-            ring,
-            executor,
-            ..
-        } = &*self.shard;
-        if outbox.takes(bytes, executor.ready_count()) {
-            match outbox.send(ring, &self.fd, rest).await {
-                Ok(count) => IoSlice::advance_slices(&mut rest, count),
+        self.sends(parts);
+        self.send(parts).await
+    }
+
+    async fn write_batched(&self, mut parts: &mut [IoSlice<'_>]) -> io::Result<()> {
+        let (shard, bytes) = (&self.shard, self.sends(parts));
+        if shard.outbox.takes(bytes, shard.executor.ready_count()) {
+            match shard.outbox.send(&shard.ring, &self.fd, parts).await {
+                Ok(count) => IoSlice::advance_slices(&mut parts, count),
                 Err(Errno::AGAIN | Errno::INTR) => {}
                 Err(errno) => return Err(errno.into()),
             }
         }
-        while !rest.is_empty() {
-            self.shard.take_turns().await;
-            let batch = &rest[..rest.len().min(PARTS_MAX)];
-            let mut control = SendAncillaryBuffer::default();
-            match rustix::net::sendmsg(&self.fd, batch, &mut control, SendFlags::NOSIGNAL) {
-                Ok(count) => {
-                    self.shard.moved(count);
-                    IoSlice::advance_slices(&mut rest, count);
-                }
-                Err(Errno::AGAIN) => self.shard.ring.ready(&self.fd, PollFlags::OUT).await?,
-                Err(Errno::INTR) => {}
-                Err(errno) => return Err(errno.into()),
-            }
-        }
-        Ok(())
+        self.send(parts).await
     }
 
     fn shutdown(&self) {

@@ -72,8 +72,10 @@ impl Outbox {
 mod tests {
     use std::os::unix::net::UnixStream;
 
+    use futures_util::FutureExt as _;
+
     use super::*;
-    use crate::linux::{LinuxConfig, LooseStream, run};
+    use crate::linux::{LinuxConfig, LinuxStream, LinuxWorld, LooseStream, run};
     use crate::{Stream, World};
 
     #[test]
@@ -87,31 +89,52 @@ mod tests {
         assert!(!outbox.takes(16, 0));
     }
 
+    fn on_a_shard<T: 'static>(main: impl AsyncFnOnce(LinuxWorld) -> T + 'static) -> T {
+        let edge = tokio::runtime::Builder::new_current_thread().build();
+        let edge = edge.expect("a runtime");
+        let config = LinuxConfig::new(edge.handle().clone(), 1);
+        run(config, |world| async move { main(world).await }).expect("io_uring is available")
+    }
+
+    /// With as little room as the kernel allows.
+    fn pair(world: &LinuxWorld) -> [LinuxStream; 2] {
+        let pair = <[UnixStream; 2]>::from(UnixStream::pair().expect("sockets"));
+        pair.map(|socket| {
+            socket.set_nonblocking(true).expect("a socket");
+            let same = socket.try_clone().expect("a descriptor");
+            let loose = LooseStream::new(socket.into()).expect("a socket");
+            rustix::net::sockopt::set_socket_send_buffer_size(same, 1).expect("the least");
+            world.take_up(loose).expect("a stream")
+        })
+    }
+
+    /// Or a handshake that is stopped would tell its client of an export, and then close.
+    #[test]
+    fn a_plain_write_does_not_wait_for_others() {
+        on_a_shard(async |world| {
+            let [writer, _reader] = pair(&world);
+            (0..TASKS_MIN).for_each(|_| world.spawn(async {}));
+            let parts = || [IoSlice::new(b"go")];
+            assert!(writer.write_all(&mut parts()).now_or_never().is_some());
+            assert!(writer.write_batched(&mut parts()).now_or_never().is_none());
+        });
+    }
+
     /// Their peers read nothing until the sockets are full, so some messages are taken in part, or not at all.
     #[test]
     fn all_that_a_crowd_sends_arrives_in_order_and_a_peer_that_left_is_an_error() {
-        const PEERS: u8 = 4 * TASKS_MIN as u8;
+        const PEERS: u8 = 16;
         const MESSAGES: usize = 40;
         let message = |peer: u8, number: usize| -> Vec<u8> {
             let len = MESSAGE_BYTES_MAX - number % 2 * 8000;
             let bytes = (0..len).map(|at| (at + number).to_le_bytes()[0] ^ peer);
             bytes.collect()
         };
-        let edge = tokio::runtime::Builder::new_current_thread().build();
-        let edge = edge.expect("a runtime");
-        let config = LinuxConfig::new(edge.handle().clone(), 1);
-        let ran = run(config, |world| async move {
+        let spares = on_a_shard(async move |world| {
             let mut readers = Vec::new();
             let (ended, mut ends) = crate::sync::channel(PEERS.into());
             for peer in 0..PEERS {
-                let pair = <[UnixStream; 2]>::from(UnixStream::pair().expect("sockets"));
-                let [writer, reader] = pair.map(|socket| {
-                    socket.set_nonblocking(true).expect("a socket");
-                    let same = socket.try_clone().expect("a descriptor");
-                    let loose = LooseStream::new(socket.into()).expect("a socket");
-                    rustix::net::sockopt::set_socket_send_buffer_size(same, 1).expect("the least");
-                    world.take_up(loose)
-                });
+                let [writer, reader] = pair(&world);
                 readers.extend((peer > 0).then_some((peer, reader)));
                 let ended = ended.clone();
                 world.spawn(async move {
@@ -120,7 +143,7 @@ mod tests {
                             let message = message(peer, number);
                             let (head, body) = message.split_at(16);
                             let mut parts = [head, &[], body].map(IoSlice::new);
-                            writer.write_all(&mut parts).await?;
+                            writer.write_batched(&mut parts).await?;
                         }
                         std::io::Result::Ok(())
                     };
@@ -139,9 +162,6 @@ mod tests {
             }
             world.shard.outbox.spares.borrow().len()
         });
-        assert!(
-            ran.expect("io_uring is available") > 1,
-            "none went together"
-        );
+        assert!(spares > 1, "none went together");
     }
 }

@@ -135,7 +135,7 @@ impl Resident {
         }
     }
 
-    /// A persist has ended.
+    /// A persist has succeeded.
     pub(super) fn persisted(&mut self) {
         self.persists += 1;
     }

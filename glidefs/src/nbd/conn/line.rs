@@ -254,7 +254,7 @@ impl<F: Future<Output = Worked>> Line<F> {
                         parts.push(IoSlice::new(&reply.body));
                     }
                 }
-                if let Err(error) = stream.write_all(&mut parts).await {
+                if let Err(error) = stream.write_batched(&mut parts).await {
                     is_heard = false;
                     self.end_by(End::Broken(error));
                 }
