@@ -170,9 +170,7 @@ impl LinuxFile {
         let took = shard::now().since(began);
         self.open.persists_quickly.set(took <= QUICK_PERSIST_MAX);
         self.open.persists_since.set(None);
-        outcome.or_else(self.failed("persist"))?;
-        self.open.resident.borrow_mut().persisted();
-        Ok(())
+        outcome.or_else(self.failed("persist"))
     }
 
     /// These bytes are in the page cache now; others go for them if it holds too many.
@@ -300,13 +298,8 @@ impl File for LinuxFile {
             self.shard.take_turns().await;
             return (buf, Ok(()));
         }
-        let is_busy = self.shard.ring.is_reading_much();
         if let Device::Direct(fd) = &self.open.device
-            && !self
-                .open
-                .resident
-                .borrow_mut()
-                .admits(span(at, &buf), is_busy)
+            && !self.open.resident.borrow_mut().admits(span(at, &buf))
         {
             return self.read_by_ring(fd, at, buf).await;
         }

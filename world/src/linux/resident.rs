@@ -9,8 +9,7 @@
 //!
 //! At the bound a single page comes in only when it is asked for again (the doorkeeper of Einziger, Friedman, Manes:
 //! "TinyLFU", 2017). Else who reads at random over more than fits would push out what others read often, and pay for
-//! a place in the page cache with each read. So it is below the bound while the processor is the limit: that place is a
-//! sixth of such a read, and more where the memory is new.
+//! a place in the page cache with each read.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -32,8 +31,6 @@ pub(super) struct Resident {
     pages_max: u64,
     /// Pages that were turned away since the last were forgotten.
     refusals: u64,
-    /// How often the file was made durable.
-    persists: u64,
 }
 
 /// A write earns no chance: the log writes zeros first, and over what it has evicted.
@@ -53,8 +50,6 @@ struct Stretch {
     refused: [u64; WORDS],
     /// Pages that were read again since its last chance.
     hits: u32,
-    /// From so many persists on none of its pages waits to be written.
-    clean_from: u64,
     is_in_clock: bool,
 }
 
@@ -67,7 +62,6 @@ impl Resident {
             pages: 0,
             pages_max: u64::MAX,
             refusals: 0,
-            persists: 0,
         }
     }
 
@@ -85,13 +79,11 @@ impl Resident {
     }
 
     /// Whether these bytes, which need the device, are to be read through the page cache. No only for one whole page.
-    /// `is_busy`: many other reads are in flight.
-    pub(super) fn admits(&mut self, bytes: Range<u64>, is_busy: bool) -> bool {
+    pub(super) fn admits(&mut self, bytes: Range<u64>) -> bool {
         let is_page = bytes.start.is_multiple_of(PAGE) && bytes.end - bytes.start == PAGE;
         // Room is made a stretch at a time.
         let is_full = self.pages + STRETCH_PAGES > self.pages_max;
-        let is_asked = is_page && (is_full || is_busy);
-        let Some((number, word, mask)) = words(bytes).next().filter(|_| is_asked) else {
+        let Some((number, word, mask)) = words(bytes).next().filter(|_| is_page && is_full) else {
             return true;
         };
         // One that comes again after more others than there is room for would not have stayed.
@@ -102,14 +94,9 @@ impl Resident {
             }
         }
         let stretch = stretch(&mut self.stretches, number);
-        // One that is only in doubt has its place. And it may be dirty: a direct read would have it written first, and hold up
-        // writes meanwhile.
-        let may_be_dirty = self.persists < stretch.clean_from;
-        if stretch.held[word] & mask != 0 && (may_be_dirty || !is_busy) {
-            return true;
-        }
-        stretch.refused[word] ^= mask;
-        let is_refused = stretch.refused[word] & mask != 0;
+        // One that is only in doubt may be dirty: a direct read would have it written first, and hold up writes meanwhile.
+        stretch.refused[word] ^= mask & !stretch.held[word];
+        let is_refused = stretch.refused[word] & mask & !stretch.held[word] != 0;
         self.refusals += u64::from(is_refused);
         !is_refused
     }
@@ -119,13 +106,9 @@ impl Resident {
         for (number, word, mask) in words(bytes) {
             let stretch = stretch(&mut self.stretches, number);
             self.pages += u64::from((mask & !stretch.held[word]).count_ones());
-            match by {
-                Use::Read => {
-                    let again = (mask & stretch.held[word]).count_ones();
-                    stretch.hits = stretch.hits.saturating_add(again);
-                }
-                // One may be under way that began before.
-                Use::Write => stretch.clean_from = self.persists + 2,
+            if by == Use::Read {
+                let again = (mask & stretch.held[word]).count_ones();
+                stretch.hits = stretch.hits.saturating_add(again);
             }
             stretch.held[word] |= mask;
             stretch.seen[word] |= mask;
@@ -133,11 +116,6 @@ impl Resident {
                 self.clock.push_back(number);
             }
         }
-    }
-
-    /// A persist has succeeded.
-    pub(super) fn persisted(&mut self) {
-        self.persists += 1;
     }
 
     /// They were written past the page cache, which drops what it had there.
@@ -258,30 +236,16 @@ mod tests {
         let mut resident = Resident::new();
         resident.bound(2 * STRETCH);
         resident.used(stretch(0), Use::Read);
-        assert!(resident.admits(page(5000), false), "there is room");
+        assert!(resident.admits(page(5000)), "there is room");
         resident.used(stretch(1), Use::Read);
-        assert!(!resident.admits(page(5000), false) && resident.admits(page(5000), false));
+        assert!(!resident.admits(page(5000)) && resident.admits(page(5000)));
         resident.missed(page(0));
-        assert!(resident.admits(page(1), false), "it has its place");
-        assert!(resident.admits(stretch(9), false) && resident.admits(1..PAGE + 1, false));
+        assert!(resident.admits(page(1)), "it has its place");
+        assert!(resident.admits(stretch(9)) && resident.admits(1..PAGE + 1));
         for _round in 0..3 {
             let mut scan = 6000..6000 + 5 * STRETCH_PAGES;
-            assert!(!scan.any(|number| resident.admits(page(number), false)));
+            assert!(!scan.any(|number| resident.admits(page(number))));
         }
-    }
-
-    #[test]
-    fn among_many_reads_it_is_so_below_the_bound_but_not_for_what_may_be_dirty() {
-        let mut resident = Resident::new();
-        let mut twice = |at: u64| [(); 2].map(|()| resident.admits(at..at + PAGE, true));
-        assert_eq!(twice(STRETCH), [false, true]);
-        resident.used(stretch(0), Use::Write);
-        resident.missed(0..PAGE);
-        for _ in 0..2 {
-            assert!(resident.admits(0..PAGE, true), "it may be dirty");
-            resident.persisted();
-        }
-        assert!(!resident.admits(0..PAGE, true) && resident.admits(0..PAGE, true));
     }
 
     #[test]

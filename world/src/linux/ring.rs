@@ -43,8 +43,6 @@ const DISK_OPERATIONS_MAX: usize = 1024;
 /// So many of those are only counted: the semaphore at which the others wait takes a lock for each.
 const COUNTED_READS_MAX: usize = DISK_OPERATIONS_MAX / 2;
 const QUEUED_READS_MAX: usize = DISK_OPERATIONS_MAX - COUNTED_READS_MAX;
-/// A device takes about as long for a page as a shard for so many.
-const MANY_READS_MIN: usize = 16;
 /// Bytes of one read or write: what the kernel moves at most in one call.
 const TRANSFER_BYTES_MAX: usize = 0x7fff_f000;
 
@@ -355,11 +353,6 @@ impl Ring {
     pub(crate) fn is_reading(&self) -> bool {
         Rc::strong_count(&self.counted_reads) > 1
             || self.queued_reads.available_permits() < QUEUED_READS_MAX
-    }
-
-    /// Whether so many are in flight that the processor is their limit, and not the time that the device takes for one.
-    pub(crate) fn is_reading_much(&self) -> bool {
-        Rc::strong_count(&self.counted_reads) > MANY_READS_MIN
     }
 
     async fn disk_permit(&self) -> Option<Permit> {
