@@ -410,16 +410,18 @@ impl<W: World> Site<W> {
             Err(error) => {
                 // Another creator may have won, and our own lost answer may have been a success:
                 // the root says which.
-                match bucket.root(name).await {
-                    Ok(Some(root)) => {
-                        // The next attempt takes it: a second write of a root that was just written (rule 29).
-                        if root.nonce == nonce {
-                            self.world
-                                .sleep(self.config.sync.publish_interval_min)
-                                .await;
-                        }
-                        Ok(Attempted::Raced)
-                    }
+                let root = bucket.root(name).await;
+                let may_be_ours = match &root {
+                    Ok(root) => root.as_ref().is_some_and(|it| it.nonce == nonce),
+                    Err(_) => true,
+                };
+                // The next attempt takes it: a second write of a root that was just written (rule 29).
+                if may_be_ours {
+                    let interval = self.config.sync.publish_interval_min;
+                    self.world.sleep(interval).await;
+                }
+                match root {
+                    Ok(Some(_)) => Ok(Attempted::Raced),
                     Ok(None) | Err(_) => Err(failed(error)),
                 }
             }

@@ -2925,23 +2925,7 @@ fn a_root_is_never_written_twice_within_the_interval_of_its_store() {
             let mut slow = config(None);
             slow.exports.sync.publish_interval_min = interval;
             let mut node = start_with(&sim, sim.host("a"), slow.clone()).await;
-            let writes = Rc::new(RefCell::new(Vec::new()));
-            let (seen, clock) = (Rc::clone(&writes), sim.clone());
-            sim.spawn(async move {
-                let mut before = None;
-                loop {
-                    let root = clock.object("nbd/vm/root");
-                    if root != before {
-                        // Here, so that the trace ends with it.
-                        let apart = seen.borrow().last().map(|last| clock.now().since(*last));
-                        let is_soon = |apart| apart + Duration::from_millis(20) <= interval;
-                        assert!(!apart.is_some_and(is_soon), "{apart:?}");
-                        seen.borrow_mut().push(clock.now());
-                        before = root;
-                    }
-                    clock.sleep(Duration::from_millis(10)).await;
-                }
-            });
+            let writes = writes_of_the_root(&sim, interval);
             for round in 1..=20 {
                 let device = connect_patiently(&sim, &node).await;
                 write(&device, 1, round).await;
@@ -2961,6 +2945,59 @@ fn a_root_is_never_written_twice_within_the_interval_of_its_store() {
             assert!(writes.len() > 10, "{} writes", writes.len());
         });
     }
+}
+
+/// The same where the store falls silent as it creates the root, so that nobody knows whether it has.
+#[test]
+fn a_root_that_may_have_been_created_is_left_alone_for_the_interval() {
+    let interval = Duration::from_secs(90);
+    for seed in 610..630 {
+        simulate(seed, |sim| async move {
+            let mut slow = config(None);
+            slow.exports.sync.publish_interval_min = interval;
+            let node = start_with(&sim, sim.host("a"), slow).await;
+            let (writes, weather) = (writes_of_the_root(&sim, interval), sim.clone());
+            sim.spawn(async move {
+                weather.set_store_faults(StoreFaults {
+                    lost_answer: Odds::one_in(3),
+                    ..StoreFaults::default()
+                });
+                while weather.object("nbd/vm/root").is_none() {
+                    weather.sleep(Duration::from_millis(1)).await;
+                }
+                weather.set_store_faults(StoreFaults::default());
+                weather.set_store_outage(None, true);
+                weather.sleep(interval / 2).await;
+                weather.set_store_outage(None, false);
+            });
+            let device = connect_patiently(&sim, &node).await;
+            write(&device, 1, 1).await;
+            sim.sleep(3 * interval).await;
+            assert!(writes.borrow().len() > 1);
+        });
+    }
+}
+
+/// When the root of `vm` changes from here on; fails the run where that is twice within the interval.
+fn writes_of_the_root(sim: &Sim, interval: Duration) -> Rc<RefCell<Vec<world::Instant>>> {
+    let writes = Rc::new(RefCell::new(Vec::new()));
+    let (seen, clock) = (Rc::clone(&writes), sim.clone());
+    sim.spawn(async move {
+        let mut before = None;
+        loop {
+            let root = clock.object("nbd/vm/root");
+            if root != before {
+                // Here, so that the trace ends with it.
+                let apart = seen.borrow().last().map(|last| clock.now().since(*last));
+                let is_soon = |apart| apart + Duration::from_millis(20) <= interval;
+                assert!(!apart.is_some_and(is_soon), "{apart:?}");
+                seen.borrow_mut().push(clock.now());
+                before = root;
+            }
+            clock.sleep(Duration::from_millis(10)).await;
+        }
+    });
+    writes
 }
 
 async fn start_patiently(sim: &Sim) -> Node {
