@@ -685,7 +685,8 @@ fn local(volume: &Volume, now: Instant) -> LocalVolume {
 /// How long the oldest unpublished write has waited.
 fn dirty_age(volume: &Volume, now: Instant) -> Duration {
     let published = volume.state.published;
-    let mut dirty = volume.dirty.iter();
-    let first = dirty.find(|record| record.seq > published);
+    // Not one by one: a million may wait for the sweep.
+    let first = volume.dirty.partition_point(|it| it.seq <= published);
+    let first = volume.dirty.get(first);
     first.map_or(Duration::ZERO, |record| now.since(record.since))
 }
