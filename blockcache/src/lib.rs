@@ -16,6 +16,7 @@ mod budget;
 mod cache;
 mod chunk;
 mod codec;
+mod company;
 mod error;
 mod extents;
 #[cfg(test)]
@@ -28,6 +29,7 @@ mod reach;
 mod record;
 mod recover;
 mod rhythm;
+mod turns;
 mod types;
 mod watermark;
 

@@ -25,9 +25,11 @@ use world::{Buf, Instant};
 
 use crate::cache::{FillKey, VolumeCounts};
 use crate::chunk::{ChunkHeader, ChunkKind, FooterBuilder, SUPERBLOCK_BYTES};
+use crate::company::{Company, Lead};
 use crate::index::{Position, VolumeIndex};
 use crate::record::{Loss, PAGE, VolumeState};
 use crate::rhythm::Rhythm;
+use crate::turns::Turns;
 use crate::{CacheError, Id, Seq};
 
 pub(crate) use dirty::{Dirty, Written};
@@ -152,11 +154,9 @@ pub(crate) struct Volume {
     pub(crate) fenced: bool,
     /// To who waits for the first unpublished write.
     pub(crate) dirtied: Rc<Notify>,
-    /// Writers that were not appended yet, in the order in which they came.
-    pub(crate) turns: VecDeque<u64>,
-    pub(crate) next_turn: u64,
-    /// To writers that wait for those before them.
-    pub(crate) turned: Rc<Notify>,
+    pub(crate) turns: Rc<Turns>,
+    /// Worth nothing once the kernel has `last_lsn`.
+    pub(crate) lead: Lead,
     pub(crate) counts: VolumeCounts,
 }
 
@@ -184,9 +184,8 @@ impl Volume {
             rolls_back: false,
             fenced: false,
             dirtied: Rc::default(),
-            turns: VecDeque::new(),
-            next_turn: 0,
-            turned: Rc::default(),
+            turns: Rc::default(),
+            lead: Lead::default(),
             counts: VolumeCounts::default(),
         }
     }
@@ -245,6 +244,7 @@ pub(crate) struct Log {
     /// Of the newest write, or of the start.
     last_moment: Instant,
     pub(crate) rhythm: Rhythm,
+    pub(crate) company: Company,
     /// Chunks whose unpublished records were moved since anybody got room or anything was published:
     /// once around the log wins all that there is to win.
     pub(crate) relocated: usize,
@@ -292,6 +292,7 @@ impl Log {
             dirty_bytes: 0,
             last_moment: Instant::default(),
             rhythm: Rhythm::default(),
+            company: Company::default(),
             relocated: 0,
             needed_lsn: 0,
             batch: None,

@@ -531,14 +531,19 @@ impl<W: World> Volume<W> {
         Ok(Bytes::from(plain))
     }
 
+    /// For a segment whose frames are about to be read.
+    pub(crate) fn loan(&self) -> Loan {
+        self.inner.bucket.bodies().lend()
+    }
+
     /// Compresses and seals frames as one segment. The frames must be disjoint, and within
     /// [`SEGMENT_ENTRIES_MAX`] and [`SEGMENT_BYTES_MAX`].
-    pub(crate) async fn seal(&self, frames: Vec<PlainFrame>) -> (Sealed, Loan) {
+    pub(crate) async fn seal(&self, frames: Vec<PlainFrame>, loan: Loan) -> (Sealed, Loan) {
         assert!(!frames.is_empty(), "a segment without frames");
         let maker = self.maker(&self.inner.state.borrow());
         let (name, compression) = (maker.fresh_name(), maker.compression());
         let key = maker.key();
-        let (room, loan) = self.inner.bucket.bodies().lend();
+        let room = loan.room();
         let sealing = move || segment::seal(name, key.as_ref(), compression, frames, room);
         (self.inner.bucket.world().compute(sealing).await, loan)
     }
@@ -561,7 +566,7 @@ impl<W: World> Volume<W> {
 
     /// Both, one after the other.
     pub async fn upload(&self, frames: Vec<PlainFrame>) -> Result<Uploaded, VolumeError> {
-        let sealed = self.seal(frames).await;
+        let sealed = self.seal(frames, self.loan()).await;
         self.put(sealed).await
     }
 

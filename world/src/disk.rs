@@ -62,6 +62,9 @@ pub trait File: Clone + std::fmt::Debug + 'static {
     /// wrong is told by that persist.
     fn expect_persist(&self, _bytes: Range<u64>) {}
 
+    /// These bytes are about to be read for somebody who waits: if they are in memory, others leave it before them.
+    fn expect_read(&self, _bytes: Range<u64>) {}
+
     /// From here on about so many bytes of it stay in memory at most. Changes how long reads take, and nothing that they
     /// give: a world without such memory has nothing to do.
     fn bound_memory(&self, _bytes_max: u64) {}

@@ -56,6 +56,12 @@ pub trait World: Clone + Debug + 'static {
     /// Lets every other task that is ready run before the caller goes on.
     fn yield_now(&self) -> impl Future<Output = ()>;
 
+    /// The same before a step of long work, of which a shard takes one at a time. Unless it `is_urgent`, it goes on when the shard
+    /// has nothing else to do, or has had nothing but other work for long. Changes how long things take, and nothing else.
+    fn yield_to_clients(&self, _is_urgent: bool) -> impl Future<Output = ()> {
+        self.yield_now()
+    }
+
     /// Runs work that only computes (compression, hashing, sealing) away from the shard, so that it
     /// never delays a request. In simulation it runs in place.
     fn compute<T: Send + 'static>(

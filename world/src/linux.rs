@@ -7,6 +7,7 @@
 //! Deliberately absent: threads of its own (the caller starts them), tokio in the data path, any
 //! reading of configuration.
 
+mod background;
 mod coalesce;
 mod disk;
 mod heap;
@@ -128,6 +129,10 @@ impl World for LinuxWorld {
 
     fn yield_now(&self) -> impl Future<Output = ()> {
         exec::yield_now()
+    }
+
+    fn yield_to_clients(&self, is_urgent: bool) -> impl Future<Output = ()> {
+        self.shard.yield_to_clients(is_urgent)
     }
 
     async fn compute<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {

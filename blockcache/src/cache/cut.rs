@@ -378,7 +378,7 @@ impl<W: World> Cut<W> {
         self.read_runs(pages, &runs, out).await
     }
 
-    /// The same, and what the cut does not hold is missing too.
+    /// The same for a client of a fork, and what the cut does not hold is missing too.
     pub(super) async fn read_or_miss(
         &self,
         pages: PageRange,
@@ -386,6 +386,11 @@ impl<W: World> Cut<W> {
         missing: &mut Vec<Missing>,
     ) -> Result<(), CacheError> {
         let runs = self.index.lookup(pages, Seq(0));
+        for (run, found) in &runs {
+            if let Found::Log(at) = found {
+                self.shared().expect_read(*at, run.pages());
+            }
+        }
         missing.extend(self.read_runs(pages, &runs, out).await?);
         Ok(())
     }

@@ -181,6 +181,7 @@ impl<W: World> Cache<W> {
             (found, at, log.place_of(at).0)
         };
         let pins = Pins::of(&self.shared, chunk);
+        self.shared.expect_read(at, pages.len() as u64);
         let read = self.shared.read_log(at, out).await;
         drop(pins);
         if let Err(error) = read {

@@ -68,6 +68,12 @@ impl<W: World> Shared<W> {
         Ok(None)
     }
 
+    /// A client is about to read so many pages.
+    pub(super) fn expect_read(&self, at: Position, pages: u64) {
+        let bytes = at.0 * PAGE_BYTES..(at.0 + pages) * PAGE_BYTES;
+        self.file.expect_read(bytes);
+    }
+
     fn read_log_now(&self, at: Position, into: &mut [u8]) -> bool {
         self.file.read_now(at.0 * PAGE_BYTES, into) && self.check_pages(at, into).is_ok()
     }

@@ -252,6 +252,7 @@ impl<W: World> Shared<W> {
                 let (chunk, page) = log.place_of(at);
                 staged |= u64::from(page) + count > u64::from(log.chunk(chunk).written);
                 chunks.push(chunk);
+                self.expect_read(at, count);
             };
             match found {
                 Found::Log(at) => touch(*at, run.pages()),

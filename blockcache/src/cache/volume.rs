@@ -12,8 +12,10 @@ use super::{
     CacheVolume, Known, LocalVolume, Missing, Patch, Shared, WRITE_BYTES_MAX, dirty_age, local,
 };
 use crate::budget::{self, Verdict};
+use crate::company::Lead;
 use crate::index::{Found, Position};
 use crate::log::{Log, Spare, Volume, Written};
+use crate::turns::Turn;
 use crate::{
     CacheError, Epoch, Id, PAGE_BYTES, PageNo, PageRange, SECTOR_BYTES, Seq, VolumeCounts,
 };
@@ -90,14 +92,14 @@ impl<W: World> CacheVolume<W> {
         self.shared().flush_to(lsn).await
     }
 
-    /// Waits for those who came before, for the dirty budget, then for room in the log. When it
+    /// Waits for those who came before, for the dirty budget, for room in the log, and in company for its own volume. When it
     /// returns, an append of so many pages succeeds without waiting, if nothing is awaited before
     /// it. The turn is kept until after the append: writes take effect in the order in which they
     /// were first polled, so that a stalled one never lands on top of its own repetition.
-    async fn admit(&self, pages: u64) -> Result<Turn<W>, CacheError> {
+    async fn admit(&self, pages: u64) -> Result<Turn, CacheError> {
         let shared = self.shared();
         shared.is_closed.set(false);
-        let turn = Turn::take(self);
+        let turn = self.take_turn()?;
         let mut delayed = false;
         let mut throttled = None;
         let since = |throttled: &mut Option<Instant>| {
@@ -109,17 +111,22 @@ impl<W: World> CacheVolume<W> {
                 return Err(CacheError::Fenced);
             }
             let verdict = self.verdict(pages * PAGE_BYTES);
+            if verdict != Verdict::Go {
+                since(&mut throttled);
+            }
             match verdict {
                 Verdict::After(delay) if !delayed => {
                     delayed = true;
-                    since(&mut throttled);
                     shared.dirty_grown.notify_waiters();
                     shared.world.sleep(delay).await;
                     continue;
                 }
-                _ if turn.waits().await => continue,
+                _ if turn.waits().await => {
+                    // Delays overlap. One that began only now would be added to those of all before it.
+                    delayed = true;
+                    continue;
+                }
                 Verdict::Wait => {
-                    since(&mut throttled);
                     let _at_bound = Waiting::new(&shared.writers_at_bound);
                     shared.dirty_grown.notify_waiters();
                     shared.waiting(shared.dirty_freed.notified()).await;
@@ -128,6 +135,11 @@ impl<W: World> CacheVolume<W> {
                 Verdict::Go | Verdict::After(_) => {}
             }
             if shared.log.borrow().has_room(pages, Spare::States) {
+                if let Err(lsn) = self.take_lead(pages) {
+                    shared.commit_wanted.notify_one();
+                    shared.reached(&shared.committed, lsn).await?;
+                    continue;
+                }
                 shared.log.borrow_mut().relocated = 0;
                 break;
             }
@@ -152,6 +164,31 @@ impl<W: World> CacheVolume<W> {
             shared.space_wanted.notify_one();
         }
         Ok(turn)
+    }
+
+    fn take_turn(&self) -> Result<Turn, CacheError> {
+        self.shared().check()?;
+        let mut log = self.shared().log.borrow_mut();
+        log.company.asked(self.id);
+        let volume = log.volumes.get(&self.id).ok_or(CacheError::Fenced)?;
+        Ok(volume.turns.take())
+    }
+
+    /// Counts a write that is appended next, or says which batch the kernel must have first.
+    fn take_lead(&self, pages: u64) -> Result<(), u64> {
+        let shared = self.shared();
+        let log = &mut *shared.log.borrow_mut();
+        let Some(volume) = log.volumes.get_mut(&self.id) else {
+            return Ok(());
+        };
+        if shared.committed.value() >= volume.last_lsn {
+            volume.lead = Lead::default();
+        }
+        if !log.company.admits(volume.lead) {
+            return Err(volume.last_lsn);
+        }
+        volume.lead = volume.lead.and(pages);
+        Ok(())
     }
 
     fn verdict(&self, bytes: u64) -> Verdict {
@@ -213,6 +250,7 @@ impl<W: World> CacheVolume<W> {
             "one buffer for the whole range"
         );
         let shared = self.shared();
+        shared.log.borrow_mut().company.asked(self.id);
         let (runs, _pins) = loop {
             let (runs, pins, staged) = shared.look_up(self.id, pages);
             if !staged {
@@ -516,62 +554,6 @@ impl<W: World> CacheVolume<W> {
                     let (dirty, max) = shared.publishable(Look::Recent);
                     budget::pressed(dirty, max)
                 })
-    }
-}
-
-/// A writer's place among those of its volume; given up when it is dropped.
-struct Turn<W: World> {
-    volume: CacheVolume<W>,
-    number: u64,
-}
-
-impl<W: World> Turn<W> {
-    fn take(volume: &CacheVolume<W>) -> Self {
-        let mut log = volume.shared().log.borrow_mut();
-        let number = log.volumes.get_mut(&volume.id).map_or(0, |known| {
-            let number = known.next_turn;
-            known.next_turn += 1;
-            known.turns.push_back(number);
-            number
-        });
-        drop(log);
-        Self {
-            volume: volume.clone(),
-            number,
-        }
-    }
-
-    /// False if nobody is before. Otherwise waits until somebody before has gone, and returns true.
-    async fn waits(&self) -> bool {
-        let turned = {
-            let log = self.volume.shared().log.borrow();
-            let Some(known) = log.volumes.get(&self.volume.id) else {
-                return false;
-            };
-            if known.turns.front() == Some(&self.number) {
-                return false;
-            }
-            Rc::clone(&known.turned)
-        };
-        turned.notified().await;
-        true
-    }
-}
-
-impl<W: World> Drop for Turn<W> {
-    fn drop(&mut self) {
-        let mut log = self.volume.shared().log.borrow_mut();
-        let Some(known) = log.volumes.get_mut(&self.volume.id) else {
-            return;
-        };
-        if known.turns.front() == Some(&self.number) {
-            known.turns.pop_front();
-        } else {
-            known.turns.retain(|number| *number != self.number);
-        }
-        if !known.turns.is_empty() {
-            known.turned.notify_waiters();
-        }
     }
 }
 

@@ -64,6 +64,14 @@ impl<W: World> Member<W> {
             || self.must_grow()
     }
 
+    /// Whether the sync may leave the shard to its clients no longer: somebody waits for it, or the next one is due. Else a
+    /// neighbour who keeps the shard busy would let the store fall behind a quick writer, however much it can take (promise 3).
+    fn is_urgent(&self) -> bool {
+        let state = self.state();
+        let is_late = state.dirty_age >= 2 * self.site.config.sync.delay;
+        is_late || !self.is_writable() || self.is_ordered(&state)
+    }
+
     fn must_grow(&self) -> bool {
         // By the same measure as the change that will come of it: an order of which none comes would be given for ever.
         match self.export.root() {
@@ -251,8 +259,9 @@ impl<W: World> Member<W> {
         packing: SemaphorePermit<'_>,
     ) -> Result<Uploaded, SyncError> {
         let volume = self.volume();
+        let loan = volume.loan();
         let (frames, bytes) = self.read(cut, plan).await?;
-        let sealed = Box::pin(volume.seal(frames)).await;
+        let sealed = Box::pin(volume.seal(frames, loan)).await;
         drop(packing);
         let asked = self.site.world.now();
         let uploaded = Box::pin(volume.put(sealed)).await;
@@ -285,9 +294,10 @@ impl<W: World> Member<W> {
         cut: &Cut<W>,
         plan: &SegmentPlan,
     ) -> Result<(Vec<PlainFrame>, u64), SyncError> {
+        let is_urgent = self.is_urgent();
         let groups = stream::iter(groups(&plan.frames)).then(async |group| {
             // What the page cache holds is read without waiting: clients are served in between.
-            self.site.world.yield_now().await;
+            self.site.world.yield_to_clients(is_urgent).await;
             group
         });
         let reads = groups.map(|group| self.read_group(cut, group));

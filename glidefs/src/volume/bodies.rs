@@ -25,16 +25,20 @@ pub(crate) struct Loan {
 }
 
 impl Bodies {
-    /// For one segment: an empty buffer, which has room if there was a spare one.
-    pub(crate) fn lend(self: &Rc<Self>) -> (Vec<u8>, Loan) {
+    /// A segment is under way, from when its pages are read: a near store has answered before the next one is sealed.
+    pub(crate) fn lend(self: &Rc<Self>) -> Loan {
         self.under_way.update(|count| count + 1);
-        let room = self.spares.borrow_mut().pop().unwrap_or_default();
         let of = Rc::clone(self);
-        (room, Loan { of })
+        Loan { of }
     }
 }
 
 impl Loan {
+    /// An empty buffer, which has room if there was a spare one.
+    pub(crate) fn room(&self) -> Vec<u8> {
+        self.of.spares.borrow_mut().pop().unwrap_or_default()
+    }
+
     /// The segment is in the store. Its body is of use again if nobody else has a part of it any more.
     pub(crate) fn give_back(self, body: Bytes) {
         let Ok(body) = body.try_into_mut() else {
@@ -62,7 +66,9 @@ impl Drop for Loan {
 mod tests {
     use super::*;
 
-    fn sent(mut room: Vec<u8>, loan: Loan) -> *const u8 {
+    fn sent(loan: Loan) -> *const u8 {
+        let mut room = loan.room();
+        assert!(room.is_empty());
         room.extend_from_slice(&[7; 100]);
         let at = room.as_ptr();
         let body = Bytes::from(room);
@@ -75,13 +81,10 @@ mod tests {
     #[test]
     fn the_next_segment_is_made_where_another_was_while_one_is_under_way() {
         let bodies = Rc::new(Bodies::default());
-        let (_, other) = bodies.lend();
-        let (room, loan) = bodies.lend();
-        let before = sent(room, loan);
-        let (room, loan) = bodies.lend();
-        assert!(room.is_empty());
-        assert_eq!(room.as_ptr(), before);
-        sent(room, loan);
+        let other = bodies.lend();
+        let before = sent(bodies.lend());
+        assert_eq!(bodies.spares.borrow()[0].as_ptr(), before);
+        assert_eq!(sent(bodies.lend()), before);
         assert_eq!(bodies.spares.borrow().len(), 1);
         drop(other);
         assert!(bodies.spares.borrow().is_empty(), "kept for nobody");
@@ -90,8 +93,8 @@ mod tests {
     #[test]
     fn a_body_that_somebody_still_reads_is_left_to_him() {
         let bodies = Rc::new(Bodies::default());
-        let (_, _other) = bodies.lend();
-        let (_, loan) = bodies.lend();
+        let _other = bodies.lend();
+        let loan = bodies.lend();
         let body = Bytes::from(vec![7; 100]);
         let reader = body.clone();
         loan.give_back(body);
@@ -102,14 +105,14 @@ mod tests {
     #[test]
     fn what_is_kept_has_bounds() {
         let bodies = Rc::new(Bodies::default());
-        let (_, _other) = bodies.lend();
+        let _other = bodies.lend();
         let loans: Vec<_> = (0..2 * SPARES_MAX).map(|_| bodies.lend()).collect();
-        for (_, loan) in loans {
+        for loan in loans {
             loan.give_back(Bytes::from(vec![7; 100]));
         }
         assert_eq!(bodies.spares.borrow().len(), SPARES_MAX);
         bodies.spares.take();
-        let (_, loan) = bodies.lend();
+        let loan = bodies.lend();
         loan.give_back(Bytes::from(vec![7; SPARE_BYTES_MAX + 1]));
         assert!(bodies.spares.borrow().is_empty());
     }

@@ -31,7 +31,7 @@ use std::time::Duration;
 use rustix::fs::{FallocateFlags, FlockOperation, Mode, OFlags};
 use rustix::io::{Errno, ReadWriteFlags};
 
-use super::resident::{Resident, Use};
+use super::resident::Resident;
 use super::shard::{self, Shard};
 use crate::disk::LONG_WRITE_BYTES_MIN;
 use crate::exec::yield_now;
@@ -174,9 +174,9 @@ impl LinuxFile {
     }
 
     /// These bytes are in the page cache now; others go for them if it holds too many.
-    fn used(&self, bytes: Range<u64>, by: Use) {
+    fn used(&self, bytes: Range<u64>) {
         let mut resident = self.open.resident.borrow_mut();
-        resident.used(bytes, by);
+        resident.used(bytes);
         if resident.is_over() && !self.open.is_shedding.replace(true) {
             let shedding = shed(Rc::clone(&self.shard), Rc::downgrade(&self.open));
             self.shard.executor.spawn(shedding);
@@ -305,7 +305,7 @@ impl File for LinuxFile {
         }
         let (buf, outcome) = self.read_by_ring(&self.open.fd, at, buf).await;
         if outcome.is_ok() {
-            self.used(span(at, &buf), Use::Read);
+            self.used(span(at, &buf));
         }
         (buf, outcome)
     }
@@ -329,7 +329,7 @@ impl File for LinuxFile {
                 }
             }
         }
-        self.used(span(at, into), Use::Read);
+        self.used(span(at, into));
         true
     }
 
@@ -354,7 +354,7 @@ impl File for LinuxFile {
         self.shard.take_turns().await;
         let outcome = pwrite_pieces(&self.open.fd, at, &buf, loans).or_else(self.failed("write"));
         if outcome.is_ok() {
-            self.used(span(at, &buf), Use::Write);
+            self.used(span(at, &buf));
         }
         (buf, outcome)
     }
@@ -377,6 +377,10 @@ impl File for LinuxFile {
         if self.is_quick() {
             super::ring::begin_write_back(&self.open.fd, bytes);
         }
+    }
+
+    fn expect_read(&self, bytes: Range<u64>) {
+        self.open.resident.borrow_mut().wanted(bytes);
     }
 
     fn bound_memory(&self, bytes_max: u64) {

@@ -4,8 +4,8 @@
 //! before. It serves two ends. A read of what is not there goes to the ring, together with others, and does not ring the
 //! device by itself. And a log that is only written does not push everything else out of the machine's memory.
 //!
-//! Stretches go by second chance (Corbató: "A paging experiment with the Multics system", 1968). One read of each page
-//! earns none: that is what a sync does, just before nobody needs them any more.
+//! Stretches go by second chance (Corbató: "A paging experiment with the Multics system", 1968). A client earns it, by wanting
+//! a page that is there. A sync does not: it reads pages just before nobody needs them any more.
 //!
 //! At the bound a single page comes in only when it is asked for again (the doorkeeper of Einziger, Friedman, Manes:
 //! "TinyLFU", 2017). Else who reads at random over more than fits would push out what others read often, and pay for
@@ -33,13 +33,6 @@ pub(super) struct Resident {
     refusals: u64,
 }
 
-/// A write earns no chance: the log writes zeros first, and over what it has evicted.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Use {
-    Read,
-    Write,
-}
-
 #[derive(Clone, Debug, Default)]
 struct Stretch {
     /// A bit for each page that came into memory: what counts for the bound.
@@ -48,8 +41,8 @@ struct Stretch {
     seen: [u64; WORDS],
     /// Those that were asked for, and turned away.
     refused: [u64; WORDS],
-    /// Pages that were read again since its last chance.
-    hits: u32,
+    /// Since its last chance.
+    is_wanted: bool,
     is_in_clock: bool,
 }
 
@@ -102,18 +95,23 @@ impl Resident {
     }
 
     /// They went through the page cache.
-    pub(super) fn used(&mut self, bytes: Range<u64>, by: Use) {
+    pub(super) fn used(&mut self, bytes: Range<u64>) {
         for (number, word, mask) in words(bytes) {
             let stretch = stretch(&mut self.stretches, number);
             self.pages += u64::from((mask & !stretch.held[word]).count_ones());
-            if by == Use::Read {
-                let again = (mask & stretch.held[word]).count_ones();
-                stretch.hits = stretch.hits.saturating_add(again);
-            }
             stretch.held[word] |= mask;
             stretch.seen[word] |= mask;
             if !std::mem::replace(&mut stretch.is_in_clock, true) {
                 self.clock.push_back(number);
+            }
+        }
+    }
+
+    /// A client is about to read them.
+    pub(super) fn wanted(&mut self, bytes: Range<u64>) {
+        for (number, word, mask) in words(bytes) {
+            if let Some(stretch) = self.stretches.get_mut(number) {
+                stretch.is_wanted |= mask & stretch.held[word] != 0;
             }
         }
     }
@@ -148,11 +146,11 @@ impl Resident {
         while self.is_over() {
             let number = self.clock.pop_front()?;
             let stretch = &mut self.stretches[number];
-            let held: u32 = stretch.held.iter().map(|word| word.count_ones()).sum();
-            if std::mem::take(&mut stretch.hits) > held {
+            if std::mem::take(&mut stretch.is_wanted) {
                 self.clock.push_back(number);
                 continue;
             }
+            let held: u32 = stretch.held.iter().map(|word| word.count_ones()).sum();
             *stretch = Stretch::default();
             self.pages -= u64::from(held);
             let start = number as u64 * STRETCH_PAGES * PAGE;
@@ -197,7 +195,7 @@ mod tests {
     #[test]
     fn pages_are_known_one_by_one() {
         let mut resident = Resident::new();
-        resident.used(63 * PAGE + 1..600 * PAGE + 1, Use::Read);
+        resident.used(63 * PAGE + 1..600 * PAGE + 1);
         resident.bypassed(100 * PAGE..130 * PAGE);
         for page in 0..2000 {
             let is_there = (63..100).contains(&page) || (130..601).contains(&page);
@@ -212,22 +210,33 @@ mod tests {
     }
 
     #[test]
-    fn what_is_read_again_and_again_outlives_what_a_sync_read_once() {
+    fn what_a_client_reads_now_and_then_outlives_what_a_flood_writes_and_its_sync_reads() {
         let mut resident = Resident::new();
-        resident.bound(2 * STRETCH);
-        for number in [0, 1, 1] {
-            resident.used(stretch(number), Use::Write);
+        resident.bound(3 * STRETCH);
+        resident.used(stretch(0));
+        for number in 1..20 {
+            resident.wanted(number * PAGE..(number + 1) * PAGE);
+            resident.used(stretch(number));
+            resident.used(stretch(number));
+            assert_ne!(resident.victim(), Some(stretch(0)));
         }
-        for number in [0, 0, 1] {
-            resident.used(stretch(number), Use::Read);
-        }
-        assert_eq!(resident.victim(), None);
-        resident.used(stretch(2), Use::Read);
-        assert_eq!(
-            [resident.victim(), resident.victim()],
-            [Some(stretch(1)), None]
-        );
-        assert!(resident.has(stretch(0)) && !resident.has(stretch(1)));
+        let victims = (20..26).map(|number| {
+            resident.used(stretch(number));
+            resident.victim()
+        });
+        let gone: Vec<_> = victims.collect();
+        assert!(gone.contains(&Some(stretch(0))), "nobody reads it any more");
+    }
+
+    #[test]
+    fn a_first_read_earns_no_chance() {
+        let mut resident = Resident::new();
+        resident.bound(STRETCH);
+        resident.used(0..PAGE);
+        resident.wanted(PAGE..STRETCH);
+        resident.used(PAGE..STRETCH);
+        resident.used(stretch(1));
+        assert_eq!(resident.victim(), Some(stretch(0)));
     }
 
     #[test]
@@ -235,9 +244,9 @@ mod tests {
         let page = |number: u64| number * PAGE..(number + 1) * PAGE;
         let mut resident = Resident::new();
         resident.bound(2 * STRETCH);
-        resident.used(stretch(0), Use::Read);
+        resident.used(stretch(0));
         assert!(resident.admits(page(5000)), "there is room");
-        resident.used(stretch(1), Use::Read);
+        resident.used(stretch(1));
         assert!(!resident.admits(page(5000)) && resident.admits(page(5000)));
         resident.missed(page(0));
         assert!(resident.admits(page(1)), "it has its place");
@@ -251,7 +260,7 @@ mod tests {
     #[test]
     fn what_is_in_doubt_counts_for_the_bound_still() {
         let mut resident = Resident::new();
-        resident.used(stretch(0), Use::Read);
+        resident.used(stretch(0));
         resident.missed(0..PAGE);
         assert!(!resident.has(9 * PAGE..10 * PAGE));
         resident.bound(STRETCH / 2);

@@ -2,12 +2,13 @@
 
 use std::cell::{Cell, RefCell};
 use std::fmt;
-use std::future::Future;
+use std::future::{Future, poll_fn};
 use std::io;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::background::Background;
 use super::outbox::Outbox;
 use super::ring::{Doorbell, Ring};
 use super::spin::Spin;
@@ -38,6 +39,7 @@ pub(crate) struct Shard {
     doorbell: Arc<Doorbell>,
     calls_left: Cell<u32>,
     spin: Cell<Spin>,
+    background: RefCell<Background>,
 }
 
 /// Runs a shard on the calling thread until the future that `main` makes has completed; then ends
@@ -97,6 +99,7 @@ impl Shard {
             doorbell,
             calls_left: Cell::new(0),
             spin: Cell::new(spin),
+            background: RefCell::default(),
         })
     }
 
@@ -114,6 +117,15 @@ impl Shard {
     /// Hands operations to the kernel and takes its answers; waits if no task is ready.
     fn wait(&self) -> io::Result<()> {
         self.outbox.leaves();
+        if !self.background.borrow().is_empty() {
+            // First: requests that have come make their tasks ready.
+            self.ring.turn(Some(Duration::ZERO))?;
+            let is_idle = self.executor.ready_count() == 0;
+            if let Some(next) = self.background.borrow_mut().call(now(), is_idle) {
+                next.wake();
+            }
+            return Ok(());
+        }
         if self.executor.ready_count() > 0 {
             return self.ring.turn(Some(Duration::ZERO));
         }
@@ -178,6 +190,12 @@ impl Shard {
     /// One call has moved so many bytes through a socket.
     pub(crate) fn moved(&self, bytes: usize) {
         self.spin.update(|spin| spin.moved(bytes));
+    }
+
+    /// [`crate::World::yield_to_clients`].
+    pub(crate) async fn yield_to_clients(&self, is_urgent: bool) {
+        let ticket = self.background.borrow_mut().ticket(is_urgent);
+        poll_fn(|cx| self.background.borrow_mut().poll(ticket, cx.waker())).await;
     }
 
     /// To be awaited before a system call that may succeed at once again and again.
@@ -259,6 +277,30 @@ mod tests {
         });
         assert_eq!(output.expect("io_uring is available"), 7);
         assert!(dropped.get());
+    }
+
+    #[test]
+    fn work_that_can_wait_ends_on_a_shard_that_is_never_idle_and_behind_one_that_was_given_up() {
+        use futures_util::FutureExt as _;
+
+        let edge = edge();
+        for is_busy in [false, true] {
+            let config = LinuxConfig::new(edge.handle().clone(), 1);
+            let ended = run(config, |world| async move {
+                if is_busy {
+                    world.spawn(async {
+                        loop {
+                            yield_now().await;
+                        }
+                    });
+                }
+                for _ in 0..10 {
+                    assert!(world.yield_to_clients(false).now_or_never().is_none());
+                    world.yield_to_clients(false).await;
+                }
+            });
+            ended.expect("io_uring is available");
+        }
     }
 
     #[test]

@@ -1,0 +1,82 @@
+//! How far one volume's writes may be ahead of the disk while others are in use. Pure.
+//!
+//! The log is one line: a write is answered when all before it are with the kernel. So a client with a deep queue would have
+//! each write of a neighbour wait for the whole of it. In company it stands in that line with a few, and the rest waits
+//! before it (`docs/decisions/0041-clients-first.md`).
+
+use crate::Id;
+
+/// Requests of one volume in a row behind which it is alone: a good tenth of a second of a flood, in which a neighbour's
+/// next is likely to come.
+const ALONE_AFTER: u32 = 16 << 10;
+/// Short writes in the line.
+const WRITES_MAX: u64 = 8;
+/// Pages of a short write, on average. Of longer ones a deep queue makes one long write, which costs less than its parts.
+const SHORT_PAGES_MAX: u64 = 3;
+
+/// Whether several volumes are in use.
+#[derive(Debug, Default)]
+pub(crate) struct Company {
+    last: Option<Id>,
+    requests_left: u32,
+}
+
+/// What a volume has appended since the kernel last had all of it.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Lead {
+    writes: u64,
+    pages: u64,
+}
+
+impl Company {
+    /// A client reads or writes.
+    pub(crate) fn asked(&mut self, volume: Id) {
+        self.requests_left = match self.last.replace(volume) {
+            Some(last) if last != volume => ALONE_AFTER,
+            _ => self.requests_left.saturating_sub(1),
+        };
+    }
+
+    /// Whether a volume with this lead may append once more.
+    pub(crate) fn admits(&self, lead: Lead) -> bool {
+        let are_short = lead.pages <= SHORT_PAGES_MAX * lead.writes;
+        self.requests_left == 0 || lead.writes < WRITES_MAX || !are_short
+    }
+}
+
+impl Lead {
+    /// With one more write.
+    pub(crate) fn and(self, pages: u64) -> Self {
+        Self {
+            writes: self.writes + 1,
+            pages: self.pages + pages,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const FLOOD: Id = Id([1; 16]);
+
+    /// Writes of so many pages that are let into the line, of a hundred.
+    fn admitted(company: &Company, pages: u64) -> usize {
+        let leads = std::iter::successors(Some(Lead::default()), |it| Some(it.and(pages)));
+        leads.take(100).take_while(|it| company.admits(*it)).count()
+    }
+
+    #[test]
+    fn few_short_writes_stand_in_line_for_a_while_after_a_request_of_another_volume() {
+        let mut company = Company::default();
+        company.asked(FLOOD);
+        assert_eq!(admitted(&company, 1), 100);
+        company.asked(Id([2; 16]));
+        for _ in 0..ALONE_AFTER {
+            company.asked(FLOOD);
+            assert_eq!([1, 4].map(|pages| admitted(&company, pages)), [8, 100]);
+        }
+        company.asked(FLOOD);
+        assert_eq!(admitted(&company, 1), 100);
+    }
+}

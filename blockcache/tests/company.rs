@@ -1,0 +1,69 @@
+//! A deep queue of short writes beside a neighbour: who waits for whom, and what is there afterwards.
+
+use blockcache::{Cache, CacheConfig, CacheVolume, Epoch, Id, Opened, PageRange, Seq};
+use bytes::Bytes;
+use futures_util::future::{join, join_all};
+use world::World;
+use world::sim::{Crash, Sim, SimConfig, SimWorld};
+
+const PAGE: usize = 4096;
+const DEPTH: u8 = 200;
+
+/// The flood's volume, and the neighbour's.
+async fn volumes(world: &SimWorld) -> [CacheVolume<SimWorld>; 2] {
+    let config = CacheConfig::new("/cache", 256 << 20);
+    let cache = Cache::open(world.clone(), config).await.expect("opens");
+    let attach = async |id: u8| {
+        let opened = Opened {
+            id: Id([id; 16]),
+            name: format!("vm-{id}"),
+            size_bytes: 1 << 30,
+            epoch: Epoch(1),
+            nonce: Id([id; 16]),
+            published: Seq(0),
+        };
+        cache.attach(opened).await.expect("attaches")
+    };
+    [attach(1).await, attach(2).await]
+}
+
+async fn write(volume: &CacheVolume<SimWorld>, stamp: u8) -> Seq {
+    let written = volume.write(0, Bytes::from(vec![stamp; PAGE])).await;
+    written.expect("room")
+}
+
+async fn stamp(volume: &CacheVolume<SimWorld>) -> u8 {
+    let mut page = vec![0; PAGE];
+    let missing = volume.read(PageRange::new(0, 1), &mut page).await;
+    assert_eq!(missing.expect("readable"), []);
+    page[0]
+}
+
+#[test]
+fn a_neighbour_waits_for_few_writes_of_a_flood_which_keep_their_order_over_a_kill() {
+    for seed in 0..20 {
+        let sim = Sim::new(seed, SimConfig::default());
+        let host = sim.host("node");
+        let flooded = sim.block_on(host, |world| async move {
+            let [busy, quiet] = volumes(&world).await;
+            write(&quiet, 1).await;
+            let flood = join_all((1..=DEPTH).map(async |stamp| {
+                assert_eq!(write(&busy, stamp).await, Seq(stamp.into()));
+            }));
+            let neighbour = async {
+                world.yield_now().await;
+                write(&quiet, 2).await;
+                let ahead = busy.state().expect("attached").last;
+                assert!(ahead < Seq((DEPTH / 4).into()), "behind {ahead}");
+            };
+            join(flood, neighbour).await;
+        });
+        flooded.expect("nobody waits for ever").expect("lives");
+        sim.crash(host, Crash::Process);
+        let found = sim.block_on(host, |world| async move {
+            let [busy, quiet] = volumes(&world).await;
+            [stamp(&busy).await, stamp(&quiet).await]
+        });
+        assert_eq!(found.expect("opens").expect("lives"), [DEPTH, 2]);
+    }
+}

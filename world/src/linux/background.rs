@@ -1,0 +1,99 @@
+//! Work of a shard that can wait: it gets the time that clients leave, and a share where they leave none.
+//!
+//! Tasks take turns, and a request needs three of them: to be read, to be written, to be answered. Beside a sync that takes
+//! one between each two, a client is left with a fifth of the shard (`docs/decisions/0041-clients-first.md`).
+
+use std::collections::VecDeque;
+use std::task::{Poll, Waker};
+use std::time::Duration;
+
+use crate::Instant;
+
+/// From the beginning of one step to that of the next on a shard that is never idle. A step of a sync takes a quarter of that.
+const PAUSE_MAX: Duration = Duration::from_micros(600);
+
+/// Steps that wait, which go on one at a time in the order in which they came.
+#[derive(Debug, Default)]
+pub(super) struct Background {
+    /// Of the tickets from `called` on. One that was given up keeps its place, and is called in vain.
+    waiting: VecDeque<Waker>,
+    /// All tickets below this may go on.
+    called: usize,
+    /// None below this waits for a pause: the last of them is urgent.
+    hurried: usize,
+    due: Instant,
+}
+
+impl Background {
+    /// The place behind all others.
+    pub(super) fn ticket(&mut self, is_urgent: bool) -> usize {
+        let ticket = self.called + self.waiting.len();
+        self.waiting.push_back(Waker::noop().clone());
+        if is_urgent {
+            self.hurried = ticket + 1;
+        }
+        ticket
+    }
+
+    /// Ready once the ticket was called, which wakes the last waker that it was polled with.
+    pub(super) fn poll(&mut self, ticket: usize, waker: &Waker) -> Poll<()> {
+        let Some(place) = ticket.checked_sub(self.called) else {
+            return Poll::Ready(());
+        };
+        self.waiting[place].clone_from(waker);
+        Poll::Pending
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.waiting.is_empty()
+    }
+
+    /// Who is to go on now. `is_idle`: no task is ready.
+    pub(super) fn call(&mut self, now: Instant, is_idle: bool) -> Option<Waker> {
+        let is_due = is_idle || now >= self.due || self.called < self.hurried;
+        let next = self.waiting.pop_front_if(|_| is_due)?;
+        self.called += 1;
+        self.due = now + PAUSE_MAX;
+        Some(next)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn is_called(background: &mut Background, ticket: usize) -> bool {
+        background.poll(ticket, Waker::noop()).is_ready()
+    }
+
+    #[test]
+    fn a_busy_shard_takes_one_step_after_each_pause_and_an_idle_one_all_in_their_order() {
+        let (mut background, start) = (Background::default(), Instant::default());
+        let tickets = [(); 4].map(|()| background.ticket(false));
+        let mut called_at = |now, is_idle| {
+            background.call(now, is_idle);
+            let called = tickets.iter();
+            called
+                .take_while(|it| is_called(&mut background, **it))
+                .count()
+        };
+        assert_eq!(called_at(start, false), 1);
+        assert_eq!(called_at(start + PAUSE_MAX / 2, false), 1);
+        assert_eq!(called_at(start + 9 * PAUSE_MAX, false), 2);
+        assert_eq!(called_at(start + 9 * PAUSE_MAX, false), 2, "none is owed");
+        assert_eq!(called_at(start + 9 * PAUSE_MAX, true), 3);
+        assert_eq!(called_at(start + 9 * PAUSE_MAX, true), 4);
+        assert!(background.is_empty());
+    }
+
+    #[test]
+    fn an_urgent_step_waits_for_no_pause_of_its_own_or_of_those_before_it() {
+        let mut background = Background::default();
+        let tickets = [false, false, true, false].map(|it| background.ticket(it));
+        for _ in tickets {
+            background.call(Instant::default(), false);
+        }
+        let called = tickets.map(|it| is_called(&mut background, it));
+        assert_eq!(called, [true, true, true, false]);
+    }
+}
