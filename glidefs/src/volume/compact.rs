@@ -22,7 +22,7 @@ use super::runs::{
 };
 use super::sealed::Kind;
 use super::writer::{Maker, RunWriter, Written, Zeros};
-use super::{Hold, Now, Uploaded, Volume, VolumeError};
+use super::{Hold, Now, Volume, VolumeError};
 
 /// A smaller leaf is carried over only where it is alone in its slot: else leaves would crumble.
 const CARRY_ENTRIES_MIN: usize = LEAF_ENTRIES_MAX / 4;
@@ -185,28 +185,38 @@ impl<W: World> Volume<W> {
             return Ok(());
         };
         let reader = self.reader(&self.inner.state.borrow());
-        let input = MergeInput::default();
-        let merged = self.merged(&reader, &plan, input, &[]);
-        let Written { run, tally } = Box::pin(merged).await?;
-        let inputs = plan.inputs.iter().map(|run| run.id).collect();
-        self.finished(Edit::Merge {
-            inputs,
-            output: run,
-            tally,
-        });
-        Ok(())
+        Box::pin(self.merge_with(&reader, &plan, MergeInput::default(), &[])).await
+    }
+
+    /// [`Volume::merge_with`] of all runs, if there are any. The caller has taken them.
+    pub(crate) async fn merge_all(
+        &self,
+        reader: &Reader<W>,
+        runs: &[Rc<Run>],
+        input: MergeInput,
+        uploads: &[TailSegment],
+    ) -> Result<(), VolumeError> {
+        let Some(bottom) = runs.last() else {
+            return Ok(());
+        };
+        let plan = MergePlan {
+            inputs: runs.to_vec(),
+            level: bottom.level,
+            bottom: true,
+        };
+        Box::pin(self.merge_with(reader, &plan, input, uploads)).await
     }
 
     /// Merges runs, with what was moved for it into these segments. If it fails, no edit will ever bring them, nor what
     /// was written of the run: all of it is given back. Else each try would leave as much in the store as it moved, until
     /// the volume is given up.
-    pub(crate) async fn merged(
+    async fn merge_with(
         &self,
         reader: &Reader<W>,
         plan: &MergePlan,
         input: MergeInput,
-        uploads: &[Uploaded],
-    ) -> Result<Written, VolumeError> {
+        uploads: &[TailSegment],
+    ) -> Result<(), VolumeError> {
         let maker = self.maker(&self.inner.state.borrow());
         let made = Rc::clone(&maker.made);
         let aside = &self.inner.aside;
@@ -214,10 +224,17 @@ impl<W: World> Volume<W> {
         if written.is_err() {
             Box::pin(self.give_back(&made, uploads)).await;
         }
-        written
+        let Written { run, mut tally } = written?;
+        tally.takes_in(uploads);
+        self.finished(Edit::Merge {
+            inputs: plan.inputs.iter().map(|run| run.id).collect(),
+            output: run,
+            tally,
+        });
+        Ok(())
     }
 
-    pub(crate) fn finished(&self, edit: Edit) {
+    fn finished(&self, edit: Edit) {
         let mut state = self.inner.state.borrow_mut();
         // A publish may have folded the same segments meanwhile: then this is garbage.
         if state.shape().0.apply(&edit) {
@@ -499,7 +516,7 @@ impl<'a, W: World> Cursor<'a, W> {
         {
             self.next_part += 1;
             let nodes = self.reader.bucket.nodes();
-            let directory = nodes.directory(self.reader, part).await?;
+            let directory = nodes.directory_in_passing(self.reader, part).await?;
             let from = self.from;
             let rows = directory.leaves.iter().copied();
             self.rows.extend(rows.filter(|row| row.pages.end.0 > from));

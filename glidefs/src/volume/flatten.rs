@@ -30,10 +30,9 @@ use super::pins::Cleans;
 use super::reader::Reader;
 use super::repack::{Moved, PAGES_MAX, walk};
 use super::root::{NamedVolume, Root, State};
-use super::runs::{Edit, Map, MergePlan, Run};
+use super::runs::{Map, Run};
 use super::tidy::Tidy;
-use super::writer::Written;
-use super::{Hold, Now, Uploaded, Volume, VolumeError, retry};
+use super::{Hold, Now, Volume, VolumeError, retry};
 
 /// What one pass did.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -201,14 +200,14 @@ impl<W: World> Volume<W> {
                 ..MergeInput::default()
             };
             if !uploads.is_empty() {
-                Box::pin(self.merge_all(&reader, map, input, &uploads)).await?;
+                Box::pin(self.merge_all(&reader, &map.runs, input, &uploads)).await?;
             }
             if let Some(error) = failure {
                 return Err(error);
             }
             goes_to(next);
             return Ok(Flattened {
-                moved_bytes: uploads.iter().map(Uploaded::bytes).sum(),
+                moved_bytes: uploads.iter().map(|it| it.object.bytes).sum(),
                 ..more()
             });
         }
@@ -224,7 +223,7 @@ impl<W: World> Volume<W> {
                 stale_volumes: chosen.iter().copied().map(Id).collect(),
                 ..MergeInput::default()
             };
-            Box::pin(self.merge_all(&reader, map, input, &[])).await?;
+            Box::pin(self.merge_all(&reader, &map.runs, input, &[])).await?;
             self.inner.state.borrow_mut().flattening.is_merged = true;
             return Ok(more());
         }
@@ -232,33 +231,6 @@ impl<W: World> Volume<W> {
         state.flattening.is_merged = false;
         state.flattening.unnamed = std::mem::take(&mut state.flattening.chosen);
         Ok(more())
-    }
-
-    async fn merge_all(
-        &self,
-        reader: &Reader<W>,
-        map: &Map,
-        input: MergeInput,
-        uploads: &[Uploaded],
-    ) -> Result<(), VolumeError> {
-        let Some(bottom) = map.runs.last() else {
-            return Ok(());
-        };
-        let plan = MergePlan {
-            inputs: map.runs.clone(),
-            level: bottom.level,
-            bottom: true,
-        };
-        let merged = self.merged(reader, &plan, input, uploads);
-        let Written { run, mut tally } = Box::pin(merged).await?;
-        let new = uploads.iter().map(|uploaded| uploaded.in_tail(0));
-        tally.takes_in(&new.collect::<Vec<_>>());
-        self.finished(Edit::Merge {
-            inputs: map.runs.iter().map(|run| run.id).collect(),
-            output: run,
-            tally,
-        });
-        Ok(())
     }
 
     /// Finds out who needs the volumes that the map does not name any more. The root that says so is published.

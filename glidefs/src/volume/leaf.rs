@@ -324,7 +324,7 @@ impl Directory {
     }
 
     pub(crate) fn bytes(&self) -> usize {
-        size_of::<Self>() + self.leaves.len() * size_of::<LeafRow>()
+        size_of::<Self>() + self.leaves.capacity() * size_of::<LeafRow>()
     }
 
     /// The leaves that meet the pages.

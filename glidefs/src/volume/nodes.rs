@@ -54,20 +54,30 @@ impl Nodes {
         reader: &Reader<W>,
         part: &Part,
     ) -> Result<Rc<Directory>, VolumeError> {
-        let reference = &part.directory;
-        let key = (Id(reference.id), INDEX_FRAME, short(&reference.hash));
+        let key = directory_key(part);
         let _landing = match self.seen(key).await {
             Ok(Node::Directory(directory)) => return Ok(directory),
             Ok(Node::Leaf(_)) => unreachable!("leaves have other frame numbers"),
             Err(landing) => landing,
         };
-        let bytes = reader.index(Kind::MapPart, reference).await?;
-        let directory = Directory::parse(part.pages(), &bytes)
-            .map_err(|what| reader.damaged(Kind::MapPart, reference.name(), what))?;
-        let directory = Rc::new(directory);
+        let directory = read_directory(reader, part).await?;
         let node = Node::Directory(Rc::clone(&directory));
         self.kept.borrow_mut().put(key, node, directory.bytes());
         Ok(directory)
+    }
+
+    /// The same for who walks through a whole run, and it is not kept. Most such runs are about to be replaced: a volume that
+    /// is only written would fill the whole bound with dead directories.
+    pub(crate) async fn directory_in_passing<W: World>(
+        &self,
+        reader: &Reader<W>,
+        part: &Part,
+    ) -> Result<Rc<Directory>, VolumeError> {
+        let kept = self.kept.borrow_mut().get(directory_key(part));
+        match kept {
+            Some(Node::Directory(directory)) => Ok(directory),
+            _ => read_directory(reader, part).await,
+        }
     }
 
     pub(crate) async fn leaf<W: World>(
@@ -119,6 +129,22 @@ impl Drop for Landing<'_> {
             flight.close();
         }
     }
+}
+
+fn directory_key(part: &Part) -> Key {
+    let reference = &part.directory;
+    (Id(reference.id), INDEX_FRAME, short(&reference.hash))
+}
+
+/// Reads a directory past the cache.
+async fn read_directory<W: World>(
+    reader: &Reader<W>,
+    part: &Part,
+) -> Result<Rc<Directory>, VolumeError> {
+    let bytes = reader.index(Kind::MapPart, &part.directory).await?;
+    let directory = Directory::parse(part.pages(), &bytes)
+        .map_err(|what| reader.damaged(Kind::MapPart, part.directory.name(), what))?;
+    Ok(Rc::new(directory))
 }
 
 /// Reads a leaf past the cache.

@@ -29,18 +29,19 @@ use super::extent::{Extent, FRAME_PAGES_MAX, ObjectName};
 use super::ledger::{Entry, Ledger, ObjectId};
 use super::merge::{Step, decide};
 use super::reader::{FramePart, Reader};
-use super::runs::{Edit, MergePlan, Run};
+use super::root::TailSegment;
+use super::runs::Run;
 use super::sealed::{Frame, Hash, Kind, Target};
 use super::segment::plain_len;
 use super::tidy::Tidy;
-use super::writer::{Written, Zeros};
-use super::{FrameContent, Hold, PlainFrame, Uploaded, Volume, VolumeError};
+use super::writer::Zeros;
+use super::{FrameContent, Hold, PlainFrame, Volume, VolumeError};
 
 /// A segment of which more than this is live, in percent, is never a victim.
 const LIVE_PERCENT_MAX: u64 = 90;
 /// A part of the map of which less than this is live, in percent, is written anew.
 const PART_PERCENT_MAX: u64 = 50;
-/// Pages that one pass moves at most: 512 MiB. Bounds its memory (60 bytes for each extent), and how long folds wait. Few in
+/// Pages that one pass moves at most: 512 MiB. Bounds its memory (about 100 bytes for each extent), and how long folds wait. Few in
 /// unit tests, which are to need several.
 pub(crate) const PAGES_MAX: u64 = if cfg!(test) { 64 } else { 128 << 10 };
 /// And this share of what is live: until the victims are deleted, it is in the store twice.
@@ -67,7 +68,8 @@ pub struct Repacked {
 pub(crate) struct Moved {
     /// In order of address.
     pub(crate) extents: Vec<Extent>,
-    pub(crate) uploads: Vec<Uploaded>,
+    /// Which hold them.
+    pub(crate) uploads: Vec<TailSegment>,
     /// Why it is not all.
     pub(crate) failure: Option<VolumeError>,
 }
@@ -103,10 +105,7 @@ impl<W: World> Volume<W> {
             return Ok(Repacked::default());
         };
         let victims = choose(&reader, &ledger, tidy).await?;
-        let Some(bottom) = runs.last() else {
-            return Ok(Repacked::default());
-        };
-        if victims.segments.is_empty() && victims.parts.is_empty() {
+        if runs.is_empty() || victims.segments.is_empty() && victims.parts.is_empty() {
             return Ok(Repacked::default());
         }
         let left = scan(&reader, &runs, &victims.segments).await?;
@@ -118,32 +117,19 @@ impl<W: World> Volume<W> {
         if let (Some(error), true) = (&failure, uploads.is_empty()) {
             return Err(error.clone());
         }
-        let plan = MergePlan {
-            inputs: runs.clone(),
-            level: bottom.level,
-            bottom: true,
-        };
         let input = MergeInput {
             moved: extents,
             stale_parts: victims.parts,
             ..MergeInput::default()
         };
-        let merged = self.merged(&reader, &plan, input, &uploads);
-        let Written { run, mut tally } = Box::pin(merged).await?;
-        let new = uploads.iter().map(|uploaded| uploaded.in_tail(0));
-        tally.takes_in(&new.collect::<Vec<_>>());
-        self.finished(Edit::Merge {
-            inputs: runs.iter().map(|run| run.id).collect(),
-            output: run,
-            tally,
-        });
+        Box::pin(self.merge_all(&reader, &runs, input, &uploads)).await?;
         if let Some(error) = failure {
             return Err(error);
         }
         Ok(Repacked {
             victims: victims.segments.len() as u64,
             victim_bytes: victims.segments.iter().map(|it| it.bytes).sum(),
-            moved_bytes: uploads.iter().map(Uploaded::bytes).sum(),
+            moved_bytes: uploads.iter().map(|it| it.object.bytes).sum(),
             goes_on: victims.goes_on,
         })
     }
@@ -174,6 +160,8 @@ impl<W: World> Volume<W> {
             let names: BTreeSet<ObjectName> = group.iter().map(|(name, _)| *name).collect();
             let in_group = |extent: &mut Extent| matches!(&extent.spot, Some(it) if names.contains(&it.segment));
             let extents: Vec<Extent> = left.extract_if(.., in_group).collect();
+            // What has moved takes its place.
+            left.shrink_to_fit();
             let bodies = Box::pin(bodies(reader, group, &mut unreadable)).await?;
             for chunk in segments(&extents) {
                 let frames = Box::pin(read(reader, &bodies, chunk, &mut unreadable)).await?;
@@ -184,7 +172,7 @@ impl<W: World> Volume<W> {
                 let uploaded = Box::pin(self.upload(frames)).await?;
                 Box::pin(self.keep(warm, &uploaded)).await;
                 moved.extents.extend(uploaded.extents.iter().copied());
-                moved.uploads.push(uploaded);
+                moved.uploads.push(uploaded.in_tail(0));
             }
         }
         unreadable.map_or(Ok(()), Err)

@@ -19,7 +19,7 @@ use super::ledger::ObjectId;
 use super::name::object_key;
 use super::pins::PinBook;
 use super::reader::{Reader, Volumes};
-use super::root::{Root, State, Stored};
+use super::root::{Root, State, Stored, TailSegment};
 use super::runs::Map;
 use super::sealed::{Kind, TRAILER_BYTES, volume_of};
 use super::{Fresh, Hold, Uploaded, Volume, VolumeError, retry};
@@ -241,17 +241,18 @@ impl<W: World> Volume<W> {
 
     /// The same for segments of a cut that will not be published.
     pub(crate) async fn give_back_uploads(&self, uploads: &[Uploaded]) {
-        self.give_back(&Fresh::default(), uploads).await;
+        let segments: Vec<TailSegment> = uploads.iter().map(|it| it.in_tail(0)).collect();
+        self.give_back(&Fresh::default(), &segments).await;
     }
 
     /// Deletes what work made that came to nothing: the edit that would have brought it was never finished, so no root
     /// names it and none will. Its names stay among the fresh ones: what was sent without an answer may land later, and
     /// goes when the volume is given up, as does what cannot be deleted now.
-    pub(crate) async fn give_back(&self, made: &Fresh, uploads: &[Uploaded]) {
+    pub(crate) async fn give_back(&self, made: &Fresh, uploads: &[TailSegment]) {
         let parts: Vec<ObjectName> = made.borrow().values().copied().collect();
         let parts = parts.into_iter().map(|part| (Kind::MapPart, part));
         let segments = uploads.iter();
-        let segments = segments.map(|it| (Kind::Segment, it.reference.name()));
+        let segments = segments.map(|it| (Kind::Segment, it.object.name()));
         let (bucket, name) = (&self.inner.bucket, &self.inner.name);
         let deleted = parts.chain(segments).map(|(kind, object)| async move {
             let key = object_key(name.as_str(), kind.folder(), object.epoch, object.id);
@@ -315,7 +316,7 @@ impl<W: World> Volume<W> {
         let contents = root.snapshots.iter().map(|it| &it.content);
         for content in contents.chain([&root.content]) {
             ids.extend(content.map.map(|map| map.id));
-            ids.extend(content.tail.iter().map(super::TailSegment::id));
+            ids.extend(content.tail.iter().map(TailSegment::id));
         }
         ids.extend(root.boot.as_ref().map(|boot| boot.object.id));
         let ledger = &map.ledger;

@@ -49,6 +49,13 @@ impl<W: World> Maker<W> {
         name
     }
 
+    /// Forgets a name under which nothing was sent. No root would ever name it: it would be kept, and deleted in vain when the
+    /// volume is given up.
+    fn unused(&self, name: ObjectName) {
+        self.fresh.borrow_mut().remove(&name.id.0);
+        self.made.borrow_mut().remove(&name.id.0);
+    }
+
     pub(crate) fn compression(&self) -> Compression {
         self.bucket.compression()
     }
@@ -177,6 +184,7 @@ impl<W: World> RunWriter<W> {
     ) -> Result<Written, VolumeError> {
         self.end_leaf().await?;
         self.end_part().await?;
+        self.maker.unused(self.object);
         let id = self.maker.bucket.world().random_id();
         let (parts, tally) = (self.parts, self.tally);
         let run = (!parts.is_empty()).then(|| {

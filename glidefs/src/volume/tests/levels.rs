@@ -403,6 +403,22 @@ fn hundreds_of_publishes_keep_the_tail_and_the_runs_short() {
 }
 
 #[test]
+fn a_volume_that_is_written_for_long_keeps_nothing_of_the_runs_that_it_had() {
+    let mut checked = Checked::new(None);
+    for number in 0..200_u64 {
+        checked.add(PageRange::new(number % 20, number % 20 + 1), false);
+        checked.publish();
+        checked.run(Op::CompactAll);
+    }
+    checked.add(PageRange::new(0, 1), false);
+    checked.publish();
+    let inner = &checked.volume.inner;
+    assert_eq!(inner.fresh.borrow().len(), 0, "names that no root has");
+    let nodes = checked.node.bucket.nodes();
+    assert_eq!(nodes.bytes(), 0, "directories that nobody looks into");
+}
+
+#[test]
 fn a_change_with_more_segments_than_the_tail_holds_is_folded_at_once() {
     let mut checked = Checked::new(None);
     checked.add(PageRange::new(5, 6), false);
