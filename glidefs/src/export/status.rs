@@ -7,14 +7,14 @@ use super::Export;
 use crate::device::{IoError, Run, RunKind};
 use crate::volume::Source;
 
-/// A status request looks at the log in windows: a client may want one run, and a window has one for each page at worst. Where
+/// A status request looks at the log and the map in windows: a client may want one run, and a window has one for each page at worst. Where
 /// there is little to see they grow...
 const WINDOW_BYTES_MIN: u64 = 16 << 20;
 const WINDOW_BYTES_MAX: u64 = 128 << 20;
 const FEW_RUNS: usize = 64;
 /// ...and it looks at no more than so much; the rest of the range is the client's next question.
 const STATUS_BYTES_MAX: u64 = 64 << 30;
-/// Runs of the log, and look-ups of the map, until others have their turn.
+/// Runs, and look-ups of the map, until others have their turn.
 const RUNS_IN_A_ROW: usize = 1024;
 const LOOKUPS_IN_A_ROW: u32 = 32;
 
@@ -32,28 +32,21 @@ impl<W: World> Export<W> {
             at,
             end: at + len,
             runs_max: runs_max.max(1),
+            seen: 0,
         };
-        let (mut lookups, mut seen) = (0_u32, 0);
+        let mut lookups = 0_u32;
         let mut window_bytes = WINDOW_BYTES_MIN;
         while runs.at < runs.end && runs.at - at < STATUS_BYTES_MAX {
             let left = runs.end - runs.at;
             let known = self.known(PageRange::touched_by(runs.at, left.min(window_bytes)));
-            window_bytes = match known.len() > FEW_RUNS {
-                true => WINDOW_BYTES_MIN,
-                false => WINDOW_BYTES_MAX.min(2 * window_bytes),
-            };
-            seen += known.len();
-            if seen > RUNS_IN_A_ROW {
-                seen = 0;
-                self.world().yield_now().await;
-            }
+            let before = runs.seen;
             for (run, known) in known {
                 let room = match known {
                     Known::Data => runs.add(run, RunKind::Data),
                     Known::Zero => runs.add(run, RunKind::Hole),
                     Known::Absent => {
                         lookups += 1;
-                        if lookups % LOOKUPS_IN_A_ROW == 0 {
+                        if lookups.is_multiple_of(LOOKUPS_IN_A_ROW) {
                             self.world().yield_now().await;
                         }
                         self.status_of_store(run, &mut runs).await
@@ -62,6 +55,14 @@ impl<W: World> Export<W> {
                 if room == Room::None {
                     return Ok(runs.runs);
                 }
+            }
+            window_bytes = match runs.seen - before > FEW_RUNS {
+                true => WINDOW_BYTES_MIN,
+                false => WINDOW_BYTES_MAX.min(2 * window_bytes),
+            };
+            if runs.seen > RUNS_IN_A_ROW {
+                runs.seen = 0;
+                self.world().yield_now().await;
             }
         }
         Ok(runs.runs)
@@ -97,6 +98,8 @@ struct Runs {
     at: u64,
     end: u64,
     runs_max: usize,
+    /// Runs of the log and extents of the map since others had their turn, also those that joined the one before.
+    seen: usize,
 }
 
 /// Whether an answer may go on.
@@ -109,6 +112,7 @@ enum Room {
 impl Runs {
     /// Adds the part of `pages` that lies between what is covered and the end.
     fn add(&mut self, pages: PageRange, kind: RunKind) -> Room {
+        self.seen += 1;
         let end = pages.end.byte().min(self.end);
         let Some(len) = end.checked_sub(self.at).filter(|len| *len > 0) else {
             return Room::Left;
@@ -134,6 +138,7 @@ mod tests {
             at,
             end: at + len,
             runs_max,
+            seen: 0,
         }
     }
 
