@@ -8,10 +8,18 @@ use serde::Serialize;
 use crate::marks::Mark;
 use crate::marks::Wanted::{AtLeast, AtMost};
 use crate::target::Target;
-use glidefs_benches::fio::{self, CROWD, FLOOD, Measured, QUIET, READ_FLOOD, Shape, Workload};
+use glidefs_benches::fio::{
+    self, CROWD, FLOOD, Measured, QUIET, QUIET_COMMITS, READ_FLOOD, Shape, Workload,
+};
 
 /// Exports at once.
 const CROWDS: [usize; 3] = [1, 4, 16];
+/// A quiet client, and a flood.
+const PAIRS: [(&Workload, &Workload); 3] = [
+    (&QUIET, &READ_FLOOD),
+    (&QUIET, &FLOOD),
+    (&QUIET_COMMITS, &FLOOD),
+];
 /// Each export's region: all of them are to fit into what one has otherwise.
 const REGION_MIB: u64 = 64;
 
@@ -21,8 +29,6 @@ pub(crate) const NAME: &str = "exports at once";
 #[derive(Debug, Serialize)]
 pub(crate) struct Crowds {
     together: Vec<Together>,
-    /// A client that asks for little.
-    alone: Measured,
     quiet: Vec<Quiet>,
 }
 
@@ -35,14 +41,39 @@ struct Together {
     p99_us: f64,
 }
 
-/// The same beside a flood.
+/// A client that asks for little, beside a flood. The three are of runs in a row: the host's noise changes by the minute.
 #[derive(Debug, Serialize)]
 struct Quiet {
+    client: &'static str,
     flood: &'static str,
+    alone: Latency,
     /// The flood is on another export.
-    flooded: Measured,
+    flooded: Latency,
     /// It is on another server, which does nothing: what it costs to share the cores with it.
-    beside_null: Measured,
+    beside_null: Latency,
+}
+
+/// Of the flushes, where there are any.
+#[derive(Clone, Copy, Debug, Serialize)]
+struct Latency {
+    p50_us: f64,
+    p99_us: f64,
+}
+
+impl Latency {
+    fn of(workload: &Workload, measured: &Measured) -> Option<Self> {
+        let (p50_us, p99_us) = match workload.flushes() {
+            true => (measured.flush_p50_us?, measured.flush_p99_us?),
+            false => (measured.p50_us, measured.p99_us),
+        };
+        Some(Self { p50_us, p99_us })
+    }
+}
+
+impl Quiet {
+    fn times(&self, latency: Latency) -> f64 {
+        latency.p99_us / self.alone.p99_us
+    }
 }
 
 impl Crowds {
@@ -55,9 +86,9 @@ impl Crowds {
             )
         });
         let quiet = self.quiet.iter().map(|it| {
-            let measure = format!("a quiet client beside {}: p99 to alone", it.flood);
-            let times = |it: &Measured| it.p99_us / self.alone.p99_us;
-            Mark::new(measure, AtMost(2.0), times(&it.flooded)).beside_null(times(&it.beside_null))
+            let measure = format!("{} beside {}: p99 to alone", it.client, it.flood);
+            let mark = Mark::new(measure, AtMost(2.0), it.times(it.flooded));
+            mark.beside_null(it.times(it.beside_null))
         });
         together.chain(quiet).collect()
     }
@@ -92,25 +123,26 @@ pub(crate) fn measure(
         }
         together.push(fio::median_by(found, |it| it.iops));
     }
-    let beside = |flood: Option<(&String, &Workload)>| {
-        let mut clients = vec![(uris[0].clone(), &QUIET)];
-        clients.extend(flood.map(|(uri, flood)| (uri.clone(), flood)));
-        quiet(glidefs, &clients, &shape, runs)
-    };
-    let alone = beside(None)?;
-    let quiet = [&READ_FLOOD, &FLOOD].into_iter().map(|flood| {
+    let one = |(client, flood): (&Workload, &Workload)| {
+        let beside = |flooded: Option<&String>| {
+            let mut clients = vec![(uris[0].clone(), client)];
+            clients.extend(flooded.map(|uri| (uri.clone(), flood)));
+            of_first(glidefs, &clients, &shape)
+        };
         Ok(Quiet {
+            client: client.name,
             flood: flood.name,
-            flooded: beside(Some((&uris[1], flood)))?,
-            beside_null: beside(Some((&null.uri, flood)))?,
+            alone: beside(None)?,
+            flooded: beside(Some(&uris[1]))?,
+            beside_null: beside(Some(&null.uri))?,
         })
-    });
-    let quiet = quiet.collect::<Result<_>>()?;
-    Ok(Crowds {
-        together,
-        alone,
-        quiet,
-    })
+    };
+    let median = |pair| {
+        let found = (0..runs).map(|_| one(pair)).collect::<Result<_>>()?;
+        Ok(fio::median_by(found, |it: &Quiet| it.times(it.flooded)))
+    };
+    let quiet = PAIRS.into_iter().map(median).collect::<Result<_>>()?;
+    Ok(Crowds { together, quiet })
 }
 
 fn names() -> Vec<String> {
@@ -130,22 +162,15 @@ fn summed(exports: usize, clients: &[Measured]) -> Together {
 }
 
 /// What the first of the clients finds. What they read is in memory.
-fn quiet(
-    glidefs: &Target,
-    clients: &[(String, &Workload)],
-    shape: &Shape,
-    runs: usize,
-) -> Result<Measured> {
-    let mut found = Vec::new();
-    for _ in 0..runs {
-        clients
-            .iter()
-            .try_for_each(|(uri, _)| fio::warm(uri, shape))?;
-        let first = fio::run_together(clients, shape)?.into_iter().next();
-        found.push(first.context("the quiet client")?);
-        glidefs.settle_exports(&names())?;
+fn of_first(glidefs: &Target, clients: &[(String, &Workload)], shape: &Shape) -> Result<Latency> {
+    for (uri, _) in clients {
+        fio::warm(uri, shape)?;
     }
-    Ok(fio::median_by(found, |it| it.p99_us))
+    let found = fio::run_together(clients, shape)?;
+    glidefs.settle_exports(&names())?;
+    let first = clients.first().zip(found.first());
+    let latency = first.and_then(|((_, workload), measured)| Latency::of(workload, measured));
+    latency.context("fio tells the latencies of the quiet client")
 }
 
 impl fmt::Display for Crowds {
@@ -168,14 +193,19 @@ impl fmt::Display for Crowds {
         }
         writeln!(
             text,
-            "\n| {}, p50 / p99 µs, beside | alone | on another export | on a server that does nothing |",
-            QUIET.name
+            "\n| a quiet client | beside | alone, p50 / p99 µs | on another export | on a server that does nothing |"
         )?;
-        writeln!(text, "|---|---:|---:|---:|")?;
+        writeln!(text, "|---|---|---:|---:|---:|")?;
         for it in &self.quiet {
-            let all = [&self.alone, &it.flooded, &it.beside_null];
+            let all = [it.alone, it.flooded, it.beside_null];
             let all = all.map(|it| format!("{:.0} / {:.0}", it.p50_us, it.p99_us));
-            writeln!(text, "| {} | {} |", it.flood, all.join(" | "))?;
+            writeln!(
+                text,
+                "| {} | {} | {} |",
+                it.client,
+                it.flood,
+                all.join(" | ")
+            )?;
         }
         f.write_str(&text)
     }

@@ -100,6 +100,12 @@ pub const QUIET: Workload = Workload {
         1,
     )
 };
+/// A database that has little to do.
+pub const QUIET_COMMITS: Workload = Workload {
+    name: "200 commits a second, their flushes",
+    iops_max: Some([200, 200]),
+    ..FLUSHED
+};
 /// As guests that live long: of all sizes, with a flush now and then.
 pub const GUESTS: Workload = Workload {
     flush_every: 32,
@@ -129,6 +135,10 @@ impl Workload {
         !self.rw.ends_with("write")
     }
 
+    pub fn flushes(&self) -> bool {
+        self.flush_every > 0
+    }
+
     /// The same mix, with no more requests in a second. Of several sizes fio counts each as so many of the smallest.
     #[must_use]
     pub fn at_most(self, iops: Option<u32>) -> Self {
@@ -148,6 +158,7 @@ pub struct Measured {
     pub p99_us: f64,
     /// Of the flushes alone.
     pub flush_p50_us: Option<f64>,
+    pub flush_p99_us: Option<f64>,
     /// All requests of the run.
     pub requests: f64,
     /// The server's, user and system, over the whole run.
@@ -327,14 +338,14 @@ fn parse(job: &Value) -> Result<Measured> {
         let of = |side: &str| job[side]["clat_ns"]["percentile"][name].as_f64();
         of("read").unwrap_or(0.0).max(of("write").unwrap_or(0.0)) / 1000.0
     };
+    let flush_us = |name: &str| Some(job["sync"]["lat_ns"]["percentile"][name].as_f64()? / 1000.0);
     Ok(Measured {
         iops: both("iops"),
         megabytes_per_second: both("bw_bytes") / 1e6,
         p50_us: percentile("50.000000"),
         p99_us: percentile("99.000000"),
-        flush_p50_us: job["sync"]["lat_ns"]["percentile"]["50.000000"]
-            .as_f64()
-            .map(|ns| ns / 1000.0),
+        flush_p50_us: flush_us("50.000000"),
+        flush_p99_us: flush_us("99.000000"),
         requests: both("total_ios"),
         cpu_seconds: 0.0,
     })

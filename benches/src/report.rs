@@ -230,6 +230,7 @@ mod tests {
                 p50_us: 1.0,
                 p99_us: 2.0,
                 flush_p50_us: None,
+                flush_p99_us: None,
                 requests: 10.0,
                 cpu_seconds: 1.0,
             },
