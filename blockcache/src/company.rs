@@ -1,14 +1,19 @@
-//! How far one volume's writes may be ahead of the disk while others are in use. Pure.
+//! How far one volume's writes may be ahead of the kernel, and of the device, while others are in use. Pure.
 //!
 //! The log is one line: a write is answered when all before it are with the kernel. So a client with a deep queue would have
 //! each write of a neighbour wait for the whole of it. In company it stands in that line with a few, and the rest waits
 //! before it (`docs/decisions/0041-clients-first.md`).
+//!
+//! And a flush is answered when all before it are on the device. In company they go there unasked
+//! (`docs/decisions/0042-neighbours.md`).
 
 use crate::Id;
 
 /// Requests of one volume in a row behind which it is alone: a good tenth of a second of a flood, in which a neighbour's
 /// next is likely to come.
 const ALONE_AFTER: u32 = 16 << 10;
+/// The same behind which no neighbour's flush is thought to come: ten seconds of a flood. A guest flushes every five.
+const NEIGHBOURS_GONE_AFTER: u32 = 1 << 20;
 /// Short writes in the line.
 const WRITES_MAX: u64 = 8;
 /// Pages of a short write, on average. Of longer ones a deep queue makes one long write, which costs less than its parts.
@@ -18,7 +23,8 @@ const SHORT_PAGES_MAX: u64 = 3;
 #[derive(Debug, Default)]
 pub(crate) struct Company {
     last: Option<Id>,
-    requests_left: u32,
+    /// Since one of another volume; none if there never was one.
+    requests: Option<u32>,
 }
 
 /// What a volume has appended since the kernel last had all of it.
@@ -31,16 +37,22 @@ pub(crate) struct Lead {
 impl Company {
     /// A client reads or writes.
     pub(crate) fn asked(&mut self, volume: Id) {
-        self.requests_left = match self.last.replace(volume) {
-            Some(last) if last != volume => ALONE_AFTER,
-            _ => self.requests_left.saturating_sub(1),
+        self.requests = match self.last.replace(volume) {
+            Some(last) if last != volume => Some(0),
+            _ => self.requests.map(|it| it.saturating_add(1)),
         };
+    }
+
+    /// Whether a flush may come that would wait for the writes of another volume.
+    pub(crate) fn has_neighbours(&self) -> bool {
+        self.requests.is_some_and(|it| it < NEIGHBOURS_GONE_AFTER)
     }
 
     /// Whether a volume with this lead may append once more.
     pub(crate) fn admits(&self, lead: Lead) -> bool {
         let are_short = lead.pages <= SHORT_PAGES_MAX * lead.writes;
-        self.requests_left == 0 || lead.writes < WRITES_MAX || !are_short
+        let is_alone = self.requests.is_none_or(|it| it >= ALONE_AFTER);
+        is_alone || lead.writes < WRITES_MAX || !are_short
     }
 }
 
@@ -64,6 +76,18 @@ mod tests {
     fn admitted(company: &Company, pages: u64) -> usize {
         let leads = std::iter::successors(Some(Lead::default()), |it| Some(it.and(pages)));
         leads.take(100).take_while(|it| company.admits(*it)).count()
+    }
+
+    #[test]
+    fn a_neighbour_is_remembered_for_longer() {
+        let mut company = Company::default();
+        company.asked(FLOOD);
+        assert!(!company.has_neighbours());
+        company.asked(Id([2; 16]));
+        (0..NEIGHBOURS_GONE_AFTER).for_each(|_| company.asked(FLOOD));
+        assert!(company.has_neighbours());
+        company.asked(FLOOD);
+        assert!(!company.has_neighbours());
     }
 
     #[test]

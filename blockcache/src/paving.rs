@@ -20,6 +20,9 @@ const SMALL_PAGES_MAX: u32 = 24;
 const ROUNDS_MIN: u32 = 16;
 /// Pages of a stretch for the page cache: no long write, which would go past it.
 const CACHED_STRETCH_PAGES_MAX: u32 = 64;
+/// Pages of an append that gains from them. Longer ones find their pages in few pieces anyway, and beside them a stretch only
+/// keeps neighbours waiting.
+const PAVED_PAGES_MAX: u32 = 5;
 /// So many such stretches are appended without an fdatasync before zeros are: those that are left over when one comes go to
 /// the device for nothing.
 const UNFLUSHED_STRETCHES_MIN: u32 = 8;
@@ -74,7 +77,7 @@ impl Paving {
         };
         if self.small_rounds >= ROUNDS_MIN && self.pages <= SMALL_PAGES_MAX {
             self.for_device(chunk, pages, chunk_pages)
-        } else if self.short_pages > UNFLUSHED_STRETCHES_MIN * stretch {
+        } else if count <= PAVED_PAGES_MAX && self.short_pages > UNFLUSHED_STRETCHES_MIN * stretch {
             self.for_page_cache(chunk, pages, chunk_pages)
         } else {
             None
@@ -169,6 +172,7 @@ mod tests {
         assert_eq!(zeroed[..2], [257..288, 288..320]);
         assert_eq!((zeroed.len(), zeroed[23].end), (24, CHUNK_PAGES));
         assert_eq!(zeroed_unflushed(&[2, 2, 2, 64]), [], "among long ones");
+        assert_eq!(zeroed_unflushed(&[PAVED_PAGES_MAX + 1]), []);
     }
 
     #[test]

@@ -1,10 +1,12 @@
-//! A deep queue of short writes beside a neighbour: who waits for whom, and what is there afterwards.
+//! A busy volume beside a neighbour: who waits for whom, and what is there afterwards.
+
+use std::cell::Cell;
 
 use blockcache::{Cache, CacheConfig, CacheVolume, Epoch, Id, Opened, PageRange, Seq};
 use bytes::Bytes;
-use futures_util::future::{join, join_all};
+use futures_util::future::{join, join_all, join3};
 use world::World;
-use world::sim::{Crash, Sim, SimConfig, SimWorld};
+use world::sim::{Crash, Odds, Sim, SimConfig, SimWorld};
 
 const PAGE: usize = 4096;
 const DEPTH: u8 = 200;
@@ -65,5 +67,60 @@ fn a_neighbour_waits_for_few_writes_of_a_flood_which_keep_their_order_over_a_kil
             [stamp(&busy).await, stamp(&quiet).await]
         });
         assert_eq!(found.expect("opens").expect("lives"), [DEPTH, 2]);
+    }
+}
+
+#[test]
+fn writes_go_to_the_device_unasked_only_once_there_is_a_neighbour() {
+    for has_neighbour in [false, true] {
+        let sim = Sim::new(1, SimConfig::default());
+        let written = sim.block_on(sim.host("node"), move |world| async move {
+            let [busy, quiet] = volumes(&world).await;
+            if has_neighbour {
+                write(&quiet, 1).await;
+            }
+            write(&busy, 1).await;
+        });
+        written.expect("nobody waits for ever").expect("lives");
+        assert_eq!(sim.trace_tail(10).contains("write behind"), has_neighbour);
+    }
+}
+
+#[test]
+fn a_very_long_read_from_memory_lets_others_run_and_is_of_one_moment() {
+    const HALF: usize = 4 << 20;
+    for seed in 0..5 {
+        let sim = Sim::new(
+            seed,
+            SimConfig {
+                read_now: Odds::ALWAYS,
+                ..SimConfig::default()
+            },
+        );
+        let read = sim.block_on(sim.host("node"), |world| async move {
+            let [busy, _] = volumes(&world).await;
+            let mut wanted: Vec<u8> = (0..=250).cycle().take(HALF).collect();
+            busy.write(0, wanted.clone().into()).await.expect("room");
+            busy.zero(HALF as u64, HALF as u64).await.expect("room");
+            wanted.resize(2 * HALF, 0);
+            let (mut out, is_read, mut turns) = (vec![1; 2 * HALF], Cell::new(false), 0);
+            let reading = async {
+                let pages = PageRange::touched_by(0, 2 * HALF as u64);
+                assert_eq!(busy.read(pages, &mut out).await.expect("readable"), []);
+                is_read.set(true);
+            };
+            let counting = async {
+                while !is_read.get() {
+                    turns += 1;
+                    world.yield_now().await;
+                }
+            };
+            let overwriting = busy.write(HALF as u64 - 4096, vec![9; 2 * PAGE].into());
+            let ((), (), written) = join3(reading, counting, overwriting).await;
+            written.expect("room");
+            assert!(out == wanted, "other bytes were read");
+            assert!(turns >= 30, "{turns} turns");
+        });
+        read.expect("nobody waits for ever").expect("lives");
     }
 }

@@ -62,6 +62,10 @@ pub trait File: Clone + std::fmt::Debug + 'static {
     /// wrong is told by that persist.
     fn expect_persist(&self, _bytes: Range<u64>) {}
 
+    /// These bytes were appended to others, and who persists next is not to wait for them: the device may get them meanwhile.
+    /// Promises nothing either, and never waits.
+    fn write_behind(&self, _bytes: Range<u64>) {}
+
     /// These bytes are about to be read for somebody who waits: if they are in memory, others leave it before them.
     fn expect_read(&self, _bytes: Range<u64>) {}
 

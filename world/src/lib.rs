@@ -14,6 +14,7 @@ pub mod exec;
 pub mod linux;
 pub mod net;
 pub mod sim;
+pub mod steps;
 pub mod store;
 pub mod sync;
 pub mod time;

@@ -8,6 +8,7 @@
 //! reading of configuration.
 
 mod background;
+mod behind;
 mod coalesce;
 mod disk;
 mod heap;

@@ -107,6 +107,47 @@ fn what_is_beyond_the_bound_leaves_the_page_cache_and_is_read_from_the_disk() {
 }
 
 #[test]
+fn what_is_written_behind_reaches_the_device_without_a_persist() {
+    use rustix::fs::{Mode, OFlags};
+    use rustix::io::{ReadWriteFlags, preadv2};
+
+    const PIECE: u64 = 64 << 10;
+    let folder = disk_folder();
+    let path = folder.path().join("file");
+    shard(|world, _| async move {
+        let file = world.open(&path, OpenMode::Create).await.expect("created");
+        file.grow(32 * PIECE).await.expect("there is room");
+        // Past the page cache, a read that may not wait is refused for a page that the device does not have yet.
+        let flags = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::DIRECT;
+        let direct = rustix::fs::open(&path, flags, Mode::empty());
+        let on_device = |at: u64| {
+            let mut page = Buf::zeroed(4096);
+            let into = &mut [std::io::IoSliceMut::new(&mut page)];
+            preadv2(direct.as_ref().ok()?, into, at, ReadWriteFlags::NOWAIT).ok()?;
+            Some(page[0])
+        };
+        for at in (0..32).map(|piece| piece * PIECE) {
+            let (_, written) = file.write_at(at, Buf::copy_of(&[7; 64 << 10])).await;
+            written.expect("writable");
+            if at == 0 {
+                let dirty = on_device(0);
+                file.persist().await.expect("sound");
+                if (dirty, on_device(0)) != (None, Some(7)) {
+                    // This file system cannot be asked.
+                    return;
+                }
+            }
+            file.write_behind(at..at + PIECE);
+        }
+        // By itself the kernel would begin after 30 s.
+        for look in (0..).take_while(|_| on_device(31 * PIECE) != Some(7)) {
+            assert!(look < 1000, "it stays dirty");
+            world.sleep(std::time::Duration::from_millis(20)).await;
+        }
+    });
+}
+
+#[test]
 fn a_full_disk_leaves_the_length_as_it_was() {
     // A tmpfs refuses at once what it can never hold; a disk would be filled first.
     let Ok(folder) = tempfile::tempdir_in("/dev/shm") else {
@@ -122,6 +163,33 @@ fn a_full_disk_leaves_the_length_as_it_was() {
         assert_eq!(file.size().await, Ok(4));
         let (buf, read) = file.read_at(0, Buf::zeroed(4)).await;
         assert_eq!((read, &*buf), (Ok(()), &b"kept"[..]));
+    });
+}
+
+#[test]
+fn a_very_long_part_is_sent_and_received_one_step_in_each_turn() {
+    use futures_util::FutureExt as _;
+    use world::{Listener, Stream};
+
+    let folder = folder();
+    let address = Address::Unix(folder.path().join("socket"));
+    shard(|world, _| async move {
+        let listener = world.listen(&address).await.expect("free");
+        let client = world.connect(&address).await.expect("connected");
+        let server = listener.accept().await.expect("accepted");
+        let (long, mut room) = (vec![7; 8 << 20], vec![0; 8 << 20]);
+        let step = world::steps::step_bytes(long.len());
+        let mut parts = [std::io::IoSlice::new(&long)];
+        let mut sending = std::pin::pin!(client.write_all(&mut parts));
+        let mut received = || {
+            let read = server.read_now_over(&mut room).now_or_never();
+            read.map(|it| it.expect("received"))
+        };
+        // Several polls of a part are one of the task.
+        (0..3).for_each(|_| assert!(sending.as_mut().now_or_never().is_none()));
+        assert_eq!([received(), received()], [Some(Some(step)), None]);
+        world.yield_now().await;
+        assert_eq!(received(), Some(None), "more was sent");
     });
 }
 

@@ -231,6 +231,9 @@ impl<W: World> Shared<W> {
         self.spare_fill
             .set(std::cmp::max_by_key(spare, buf, Buf::capacity));
         let mut log = self.log.borrow_mut();
+        if log.company.has_neighbours() {
+            self.file.write_behind(at..at + end as u64);
+        }
         // A chunk that is being evicted has forgotten its frames already, these were not among
         // them, and soon its space holds something else.
         if written.is_ok() && log.chunk(chunk).state != ChunkState::Evicting {

@@ -12,6 +12,7 @@
 //! Absent: what a snapshot is, and how the child comes into the store.
 
 use world::World;
+use world::steps::Steps;
 
 use super::cut::part;
 use super::relocate::is_held_by_cuts;
@@ -263,15 +264,14 @@ impl<W: World> Cut<W> {
             shared.commit_wanted.notify_one();
             shared.reached(&shared.committed, lsn).await?;
         };
-        let mut missing = Vec::new();
+        let (mut missing, mut steps) = (Vec::new(), Steps::of(out.len()));
         for piece in found {
+            let (Piece::Cut(run) | Piece::Index(run, _)) = piece;
+            let into = part(pages, run, out);
+            steps.before(&shared.world, into.len()).await;
             match piece {
-                Piece::Cut(run) => {
-                    let into = part(pages, run, out);
-                    self.read_or_miss(run, into, &mut missing).await?;
-                }
-                Piece::Index(run, found) => {
-                    let into = part(pages, run, out);
+                Piece::Cut(_) => self.read_or_miss(run, into, &mut missing).await?,
+                Piece::Index(_, found) => {
                     missing.extend(self.volume.read_run(run, &found, into).await?);
                 }
             }

@@ -5,6 +5,7 @@ use std::ops::Range;
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use smallvec::SmallVec;
+use world::steps::Steps;
 use world::{Buf, File, World};
 
 use super::{Missing, Patch, Shared};
@@ -15,6 +16,8 @@ use crate::{CacheError, PAGE_BYTES, PageNo, PageRange};
 
 /// Runs of one read that wait for the disk at a time. Pages that were written at random are a run each.
 const WAITING_RUNS_MAX: usize = 16;
+/// And their bytes: the shard finds memory for all of them in one go, and copies them in another.
+const WAITING_BYTES_MAX: u64 = 2 << 20;
 /// Buffers of one page that are kept for the next read from the disk.
 const SPARE_PAGES_MAX: usize = 256;
 
@@ -30,13 +33,15 @@ impl<W: World> Shared<W> {
     ) -> Result<Vec<Missing>, CacheError> {
         let len = |from: PageNo, to: PageNo| usize::try_from(to.0 - from.0).expect("in out") * PAGE;
         let mut waiting = SmallVec::<[_; 1]>::new();
-        let mut at = pages.start;
+        let (mut at, mut steps) = (pages.start, Steps::of(out.len()));
         for (run, found) in runs {
             let into;
             (into, out) = out[len(at, run.start)..].split_at_mut(len(run.start, run.end));
             at = run.end;
-            if !matches!(found, Found::Log(at) if self.read_log_now(*at, into)) {
-                waiting.push((*run, found, into));
+            match found {
+                Found::Zero => steps.zero(&self.world, into).await,
+                Found::Log(at) if self.read_from_memory(*at, into, &mut steps).await => {}
+                _ => waiting.push((*run, found, into)),
             }
         }
         match &mut waiting[..] {
@@ -44,8 +49,9 @@ impl<W: World> Shared<W> {
             [(run, found, into)] => read(*run, found, into).await,
             // Boxed, or each request would carry the memory for it.
             several => {
+                let at_once = runs_at_once(several.iter().map(|(run, found, _)| (*run, *found)));
                 let reads = stream::iter(several).map(|(run, found, into)| read(*run, found, into));
-                Box::pin(reads.buffered(WAITING_RUNS_MAX).try_concat()).await
+                Box::pin(reads.buffered(at_once).try_concat()).await
             }
         }
     }
@@ -74,8 +80,17 @@ impl<W: World> Shared<W> {
         self.file.expect_read(bytes);
     }
 
-    fn read_log_now(&self, at: Position, into: &mut [u8]) -> bool {
-        self.file.read_now(at.0 * PAGE_BYTES, into) && self.check_pages(at, into).is_ok()
+    /// False unless all of it is there, and sound.
+    async fn read_from_memory(&self, mut at: Position, into: &mut [u8], steps: &mut Steps) -> bool {
+        for piece in into.chunks_mut(steps.piece_bytes()) {
+            steps.before(&self.world, piece.len()).await;
+            if !self.file.read_now(at.0 * PAGE_BYTES, piece) || self.check_pages(at, piece).is_err()
+            {
+                return false;
+            }
+            at.0 += (piece.len() / PAGE) as u64;
+        }
+        true
     }
 
     /// Reads consecutive pages of the log.
@@ -143,6 +158,16 @@ impl<W: World> Shared<W> {
         let needs_base = !complete && base == Base::Absent;
         Ok(needs_base.then_some(patches))
     }
+}
+
+/// How many of these runs wait for the disk at a time. By their mean length: one that is long must not put a thousand pages in a row.
+fn runs_at_once<'a>(runs: impl Iterator<Item = (PageRange, &'a Found)>) -> usize {
+    let on_disk = runs.filter(|(_, found)| **found != Found::Absent);
+    let (count, bytes) = on_disk.fold((0, 0), |(count, bytes), (run, _)| {
+        (count + 1, bytes + run.bytes())
+    });
+    let fitting = WAITING_BYTES_MAX * count / bytes.max(1);
+    usize::try_from(fitting).map_or(WAITING_RUNS_MAX, |it| it.clamp(2, WAITING_RUNS_MAX))
 }
 
 /// The bytes of a page that a sector mask covers, as runs.

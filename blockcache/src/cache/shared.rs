@@ -196,7 +196,8 @@ impl<W: World> Shared<W> {
     }
 
     /// Begins with an fdatasync that nobody has asked for yet, if a flush is about to follow these bytes. Not beside
-    /// another: whoever comes meanwhile would have to wait for both. Where several commit, only the bytes go ahead.
+    /// another: whoever comes meanwhile would have to wait for both. Where several commit, or a neighbour may, only the bytes
+    /// go ahead.
     pub(super) fn persist_early(&self, written: Range<u64>) {
         let (mut log, started) = (self.log.borrow_mut(), self.persists_started.get());
         let is_idle =
@@ -208,6 +209,8 @@ impl<W: World> Shared<W> {
             self.persist_wanted.notify_one();
         } else if log.rhythm.is_crowd() {
             self.file.expect_persist(written);
+        } else if log.company.has_neighbours() {
+            self.file.write_behind(written);
         }
     }
 

@@ -17,6 +17,7 @@ use blockcache::{Cache, CacheError, FillKey, PAGE_BYTES, PageRange};
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use world::disk::LONG_WRITE_BYTES_MIN;
+use world::steps::Steps;
 use world::sync::{Notify, Semaphore, SemaphorePermit};
 use world::{StoreErrorKind, World};
 
@@ -231,14 +232,14 @@ impl<W: World> Frames<W> {
         whole: PageRange,
         out: &mut [u8],
     ) -> Result<(), ReadError> {
-        let mut pieces = Vec::new();
+        let (mut pieces, mut steps, world) = (Vec::new(), Steps::of(out.len()), &self.world);
         for pages in wanted {
             let mut covered = pages.start;
             for (run, source) in volume.lookup(*pages).await? {
                 assert_eq!(run.start, covered, "a lookup covers {pages} without gaps");
                 covered = run.end;
                 match source {
-                    Source::Zero => out[place(whole, run)].fill(0),
+                    Source::Zero => steps.zero(world, &mut out[place(whole, run)]).await,
                     Source::Frame { frame, skip } => pieces.push(Piece { run, skip, frame }),
                 }
             }
@@ -253,6 +254,9 @@ impl<W: World> Frames<W> {
         let mut waiting = Vec::new();
         for (piece, fetch) in pieces.into_iter().zip(fetches) {
             let part = &mut out[place(whole, piece.run)];
+            if fetch.is_none() {
+                steps.before(world, part.len()).await;
+            }
             match fetch {
                 Some(fetch) => waiting.push((piece, fetch)),
                 None if self.kept(&piece, part).await => {}
@@ -265,6 +269,7 @@ impl<W: World> Frames<W> {
         }
         for (piece, fetch) in waiting {
             let part = &mut out[place(whole, piece.run)];
+            steps.before(world, part.len()).await;
             fetch.copy(&piece, part).await?;
         }
         Ok(())

@@ -29,6 +29,7 @@ pub async fn net<W: World>(world: W, address: &Address) {
     Box::pin(bytes_and_ends(&world, &listener)).await;
     Box::pin(waits_without_a_buffer(&world, &listener)).await;
     Box::pin(reads_over(&world, &listener)).await;
+    Box::pin(long_parts(&world, &listener)).await;
     Box::pin(left_behind(&world, &listener)).await;
     Box::pin(slow_reader(&world, &listener)).await;
     Box::pin(answers_unread(&world, &listener)).await;
@@ -70,17 +71,38 @@ async fn reads_over<W: World>(world: &W, listener: &W::Listener) {
     let (client, server) = pair(world, listener).await;
     send(&client, b"abcde").await;
     for (wanted, len) in [(b"abc", 3), (b"de.", 2)] {
-        let (mut room, mut filled) = (*b"...", 0);
-        while filled < len {
-            let read = server.read_now_over(&mut room[filled..]).await;
-            match read.expect("received") {
-                Some(0) => panic!("the peer is still there"),
-                Some(count) => filled += count,
-                None => server.readable().await.expect("waited"),
-            }
-        }
-        assert_eq!((&room, filled), (wanted, len));
+        let mut room = *b"...";
+        fill(&server, &mut room, len).await;
+        assert_eq!(&room, wanted);
     }
+}
+
+/// Parts and room of which a shard moves a step at a time.
+async fn long_parts<W: World>(world: &W, listener: &W::Listener) {
+    let (client, server) = pair(world, listener).await;
+    let bytes: Vec<u8> = (0..=250).cycle().take(5 * PIECE_BYTES).collect();
+    let ends = [0, 20, 2 * PIECE_BYTES, 2 * PIECE_BYTES + 1, bytes.len()];
+    let parts = ends.windows(2).map(|it| IoSlice::new(&bytes[it[0]..it[1]]));
+    let mut parts: Vec<IoSlice<'_>> = parts.collect();
+    let mut room = vec![0; bytes.len()];
+    let reading = fill(&server, &mut room, bytes.len());
+    let (sent, ()) = futures_util::future::join(client.write_all(&mut parts), reading).await;
+    sent.expect("sent");
+    assert!(room == bytes, "other bytes have come");
+}
+
+/// Reads over `room` until so many bytes have come.
+async fn fill<S: Stream>(stream: &S, room: &mut [u8], len: usize) {
+    let mut filled = 0;
+    while filled < len {
+        let read = stream.read_now_over(&mut room[filled..]).await;
+        match read.expect("received") {
+            Some(0) => panic!("the peer is still there"),
+            Some(count) => filled += count,
+            None => stream.readable().await.expect("waited"),
+        }
+    }
+    assert_eq!(filled, len);
 }
 
 /// A client that asks and does not read the answers is heard all the same, and either side learns of the other's end.

@@ -31,6 +31,7 @@ use std::time::Duration;
 use rustix::fs::{FallocateFlags, FlockOperation, Mode, OFlags};
 use rustix::io::{Errno, ReadWriteFlags};
 
+use super::behind::Behind;
 use super::resident::Resident;
 use super::shard::{self, Shard};
 use crate::disk::LONG_WRITE_BYTES_MIN;
@@ -69,6 +70,9 @@ struct Open {
     resident: RefCell<Resident>,
     /// A task drops what is beyond the bound of the memory.
     is_shedding: Cell<bool>,
+    behind: RefCell<Behind>,
+    /// A task sends what that says.
+    is_writing_behind: Cell<bool>,
     /// The last fdatasync took [`QUICK_PERSIST_MAX`] at most.
     persists_quickly: Cell<bool>,
     /// When the one began that is under way.
@@ -128,6 +132,8 @@ impl LinuxFile {
             changes: Semaphore::new(LONG_WRITES_MAX as usize),
             resident: RefCell::new(Resident::new()),
             is_shedding: Cell::new(false),
+            behind: RefCell::default(),
+            is_writing_behind: Cell::new(false),
             persists_quickly: Cell::new(false),
             persists_since: Cell::new(None),
         };
@@ -360,6 +366,7 @@ impl File for LinuxFile {
     }
 
     async fn persist(&self) -> Result<(), DiskError> {
+        self.open.behind.borrow_mut().overtaken();
         let began = shard::now();
         self.open.persists_since.set(Some(began));
         self.persisted(began, self.shard.ring.fdatasync(&self.open.fd).await)
@@ -369,6 +376,7 @@ impl File for LinuxFile {
         if !self.is_quick() {
             return self.persist().await;
         }
+        self.open.behind.borrow_mut().overtaken();
         let began = shard::now();
         self.persisted(began, rustix::fs::fdatasync(&self.open.fd))
     }
@@ -376,6 +384,15 @@ impl File for LinuxFile {
     fn expect_persist(&self, bytes: Range<u64>) {
         if self.is_quick() {
             super::ring::begin_write_back(&self.open.fd, bytes);
+        }
+    }
+
+    fn write_behind(&self, bytes: Range<u64>) {
+        let is_cached = self.open.resident.borrow().has(bytes.clone());
+        let is_due = self.open.behind.borrow_mut().appended(bytes, is_cached);
+        if is_due && !self.open.is_writing_behind.replace(true) {
+            let writing = write_behind(Rc::clone(&self.shard), Rc::downgrade(&self.open));
+            self.shard.executor.spawn(writing);
         }
     }
 
@@ -448,6 +465,20 @@ async fn shed(shard: Rc<Shard>, open: Weak<Open>) {
     while let Some((fd, victim)) = next() {
         // Best effort: what stays the kernel takes when it needs the memory.
         let _dropped = shard.ring.drop_cached(&fd, victim).await;
+    }
+}
+
+/// Sends what is due, one request at a time: however slow the device is, one thread of the kernel waits for it, and not the shard.
+async fn write_behind(shard: Rc<Shard>, open: Weak<Open>) {
+    let next = || {
+        let open = open.upgrade()?;
+        let due = open.behind.borrow_mut().next();
+        open.is_writing_behind.set(due.is_some());
+        Some((Rc::clone(&open.fd), due?))
+    };
+    while let Some((fd, due)) = next() {
+        // What goes wrong the next fdatasync tells.
+        let _begun = shard.ring.begin_write_back(&fd, due).await;
     }
 }
 

@@ -35,6 +35,7 @@ use super::coalesce::{self, Coalescing};
 use super::disk::folder_of;
 use super::ring::has_unread;
 use super::shard::{self, Shard};
+use crate::steps::step_bytes;
 use crate::{Address, Listener, Peer, Stream};
 
 /// Connections that the kernel holds until they are accepted; further ones wait or are refused.
@@ -274,6 +275,8 @@ pub struct LinuxStream {
     /// What had arrived before the end stays readable for the kernel, but not for us.
     ended: Cell<bool>,
     coalescing: RefCell<Coalescing>,
+    /// The last poll in which a step of a long payload was read.
+    stepped_in: Cell<u64>,
     /// The wait for the peer's end. Kept from one pause to the next: to cancel it would cost each a system call.
     hang_up: Cell<Option<LocalBoxFuture<'static, ()>>>,
 }
@@ -298,6 +301,7 @@ impl LinuxStream {
             peer: loose.peer,
             ended: Cell::new(false),
             coalescing: RefCell::new(Coalescing::new()),
+            stepped_in: Cell::new(0),
             hang_up: Cell::new(None),
         }
     }
@@ -347,12 +351,16 @@ impl LinuxStream {
         IoSlice::advance_slices(&mut rest, 0);
         while !rest.is_empty() {
             self.shard.take_turns().await;
-            let batch = &rest[..rest.len().min(PARTS_MAX)];
+            let (batch, step) = (&rest[..rest.len().min(PARTS_MAX)], first_step(rest));
+            let (is_step, batch) = (step.is_some(), step.as_deref().unwrap_or(batch));
             let mut control = SendAncillaryBuffer::default();
             match rustix::net::sendmsg(&self.fd, batch, &mut control, SendFlags::NOSIGNAL) {
                 Ok(count) => {
                     self.shard.moved(count);
                     IoSlice::advance_slices(&mut rest, count);
+                    if is_step {
+                        self.shard.poll_after(self.shard.poll_number()).await;
+                    }
                 }
                 Err(Errno::AGAIN) => self.shard.ring.ready(&self.fd, PollFlags::OUT).await?,
                 Err(Errno::INTR) => {}
@@ -386,6 +394,14 @@ impl LinuxStream {
         };
         Self::new(shard, fd)
     }
+}
+
+/// Where one of the parts of a call is too long to go at once: all before it, and one step of it.
+fn first_step<'a>(parts: &'a [IoSlice<'_>]) -> Option<Vec<IoSlice<'a>>> {
+    let mut within = parts.iter().take(PARTS_MAX);
+    let long = within.position(|part| step_bytes(part.len()) < part.len())?;
+    let step = IoSlice::new(&parts[long][..step_bytes(parts[long].len())]);
+    Some([&parts[..long], &[step]].concat())
 }
 
 async fn hung_up(shard: &Shard, fd: &Rc<OwnedFd>) {
@@ -484,9 +500,14 @@ impl Stream for LinuxStream {
     }
 
     async fn read_now_over(&self, into: &mut [u8]) -> io::Result<Option<usize>> {
-        let room = into.len();
-        self.receive(room, || rustix::io::read(&self.fd, &mut *into))
-            .await
+        self.shard.poll_after(self.stepped_in.get()).await;
+        let room = step_bytes(into.len());
+        let read = || rustix::io::read(&self.fd, &mut into[..room]);
+        let count = self.receive(room, read).await?;
+        if count == Some(room) && room < into.len() {
+            self.stepped_in.set(self.shard.poll_number());
+        }
+        Ok(count)
     }
 
     async fn readable(&self) -> io::Result<()> {

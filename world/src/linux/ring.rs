@@ -45,6 +45,8 @@ const COUNTED_READS_MAX: usize = DISK_OPERATIONS_MAX / 2;
 const QUEUED_READS_MAX: usize = DISK_OPERATIONS_MAX - COUNTED_READS_MAX;
 /// Bytes of one read or write: what the kernel moves at most in one call.
 const TRANSFER_BYTES_MAX: usize = 0x7fff_f000;
+/// None of those that wait: such a call would be told of an error in place of the next fdatasync (promise 8).
+const WRITE_BACK_FLAGS: u32 = libc::SYNC_FILE_RANGE_WRITE;
 
 /// Answers to these are nobody's: cancel requests, and the doorbell.
 const CANCEL: u64 = u64::MAX;
@@ -108,6 +110,20 @@ struct Held {
     loans: Vec<Loan>,
     /// They point into `buf` and `loans`.
     pieces: Vec<libc::iovec>,
+}
+
+impl Held {
+    fn of(fd: &Rc<OwnedFd>) -> Self {
+        Self::with(fd, Buf::default())
+    }
+
+    fn with(fd: &Rc<OwnedFd>, buf: Buf) -> Self {
+        Self {
+            fd: Some(Rc::clone(fd)),
+            buf,
+            ..Self::default()
+        }
+    }
 }
 
 /// For one read of the disk.
@@ -204,14 +220,9 @@ impl Ring {
 
     /// Waits until a socket is ready for `events` (or broken: its next system call tells).
     pub(crate) async fn ready(&self, fd: &Rc<OwnedFd>, events: PollFlags) -> Result<(), Errno> {
-        let held = Held {
-            fd: Some(Rc::clone(fd)),
-            ..Held::default()
-        };
         let entry =
             opcode::PollAdd::new(types::Fd(fd.as_raw_fd()), u32::from(events.bits())).build();
-        let (_, result) = self.start(entry, held)?.await;
-        result.map(|_events| ())
+        self.start(entry, Held::of(fd))?.await.1.map(|_events| ())
     }
 
     /// Reads into `buf` from its byte `filled` on; returns how many bytes arrived.
@@ -232,10 +243,8 @@ impl Ring {
             .offset(at)
             .build();
         let held = Held {
-            fd: Some(Rc::clone(fd)),
-            buf,
             permit,
-            ..Held::default()
+            ..Held::with(fd, buf)
         };
         transferred(self.start(entry, held)).await
     }
@@ -255,12 +264,7 @@ impl Ring {
         let entry = opcode::Write::new(types::Fd(fd.as_raw_fd()), source.as_ptr(), len)
             .offset(at)
             .build();
-        let held = Held {
-            fd: Some(Rc::clone(fd)),
-            buf,
-            ..Held::default()
-        };
-        transferred(self.start(entry, held)).await
+        transferred(self.start(entry, Held::with(fd, buf))).await
     }
 
     /// Writes `buf` with its loans; returns how many bytes were taken.
@@ -285,11 +289,9 @@ impl Ring {
             .offset(at)
             .build();
         let held = Held {
-            fd: Some(Rc::clone(fd)),
-            buf,
-            permit: None,
             loans,
             pieces,
+            ..Held::with(fd, buf)
         };
         transferred(self.start(entry, held)).await
     }
@@ -302,24 +304,15 @@ impl Ring {
         let entry = opcode::Send::new(types::Fd(fd.as_raw_fd()), buf.as_ptr(), len)
             .flags(libc::MSG_NOSIGNAL | libc::MSG_DONTWAIT)
             .build();
-        let held = Held {
-            fd: Some(Rc::clone(fd)),
-            buf,
-            ..Held::default()
-        };
-        transferred(self.start(entry, held)).await
+        transferred(self.start(entry, Held::with(fd, buf))).await
     }
 
     /// Makes all completed writes to the file durable.
     pub(crate) async fn fdatasync(&self, fd: &Rc<OwnedFd>) -> Result<(), Errno> {
-        let held = Held {
-            fd: Some(Rc::clone(fd)),
-            ..Held::default()
-        };
         let entry = opcode::Fsync::new(types::Fd(fd.as_raw_fd()))
             .flags(types::FsyncFlags::DATASYNC)
             .build();
-        let operation = self.start(entry, held)?;
+        let operation = self.start(entry, Held::of(fd))?;
         let _counted = Counted::new(&self.persists);
         let (_, result) = operation.await;
         result.map(|_zero| ())
@@ -331,16 +324,25 @@ impl Ring {
         fd: &Rc<OwnedFd>,
         bytes: Range<u64>,
     ) -> Result<(), Errno> {
-        let held = Held {
-            fd: Some(Rc::clone(fd)),
-            ..Held::default()
-        };
         let len = (bytes.end - bytes.start).cast_signed();
         let entry = opcode::Fadvise::new(types::Fd(fd.as_raw_fd()), len, libc::POSIX_FADV_DONTNEED)
             .offset(bytes.start)
             .build();
-        let (_, result) = self.start(entry, held)?.await;
-        result.map(|_zero| ())
+        self.start(entry, Held::of(fd))?.await.1.map(|_zero| ())
+    }
+
+    /// [`begin_write_back`] by a thread of the kernel; of the first 4 GiB, if they are more.
+    pub(crate) async fn begin_write_back(
+        &self,
+        fd: &Rc<OwnedFd>,
+        bytes: Range<u64>,
+    ) -> Result<(), Errno> {
+        let len = u32::try_from(bytes.end - bytes.start).unwrap_or(u32::MAX);
+        let entry = opcode::SyncFileRange::new(types::Fd(fd.as_raw_fd()), len)
+            .offset(bytes.start)
+            .flags(WRITE_BACK_FLAGS)
+            .build();
+        self.start(entry, Held::of(fd))?.await.1.map(|_zero| ())
     }
 
     /// Whether a thread of the kernel works for this ring that must not be kept from the processor: it begins where the
@@ -639,16 +641,14 @@ async fn transferred(started: Result<Operation<'_>, Errno>) -> (Buf, Result<usiz
 }
 
 /// Sends these bytes of the page cache on their way to the device. Waits for a place in its queue, and not for its answer.
-/// Not by the ring, which would wake a thread for it: that takes as long as there is to gain.
+/// Just before a flush this is not for the ring, which would wake a thread for it: that takes as long as there is to gain.
 pub(super) fn begin_write_back(fd: &OwnedFd, bytes: Range<u64>) {
     let (at, len) = (
         bytes.start.cast_signed(),
         (bytes.end - bytes.start).cast_signed(),
     );
-    // With none of the flags that wait: those would be told of an error in place of the next fdatasync (promise 8).
     // SAFETY: the descriptor is open while it is borrowed, and no memory of the process is named.
-    let _begun =
-        unsafe { libc::sync_file_range(fd.as_raw_fd(), at, len, libc::SYNC_FILE_RANGE_WRITE) };
+    let _begun = unsafe { libc::sync_file_range(fd.as_raw_fd(), at, len, WRITE_BACK_FLAGS) };
 }
 
 /// Whether the peer of a unix socket has yet to read some of what was sent (`SIOCOUTQ`); no, if the kernel does not say.

@@ -38,6 +38,8 @@ pub(crate) struct Shard {
     pub(crate) config: LinuxConfig,
     doorbell: Arc<Doorbell>,
     calls_left: Cell<u32>,
+    /// Of tasks, so far.
+    polls: Cell<u64>,
     spin: Cell<Spin>,
     background: RefCell<Background>,
 }
@@ -98,6 +100,7 @@ impl Shard {
             config,
             doorbell,
             calls_left: Cell::new(0),
+            polls: Cell::new(0),
             spin: Cell::new(spin),
             background: RefCell::default(),
         })
@@ -107,6 +110,7 @@ impl Shard {
         let until = now() + TURN_MAX;
         loop {
             self.calls_left.set(CALLS_PER_POLL_MAX);
+            self.polls.update(|it| it + 1);
             if !self.executor.run_next() || now() >= until {
                 break;
             }
@@ -196,6 +200,18 @@ impl Shard {
     pub(crate) async fn yield_to_clients(&self, is_urgent: bool) {
         let ticket = self.background.borrow_mut().ticket(is_urgent);
         poll_fn(|cx| self.background.borrow_mut().poll(ticket, cx.waker())).await;
+    }
+
+    /// The number of the poll that is under way.
+    pub(crate) fn poll_number(&self) -> u64 {
+        self.polls.get()
+    }
+
+    /// Returns in a later poll than that, also in a task that polls its parts several times in one.
+    pub(crate) async fn poll_after(&self, number: u64) {
+        while self.polls.get() == number {
+            yield_now().await;
+        }
     }
 
     /// To be awaited before a system call that may succeed at once again and again.

@@ -339,6 +339,12 @@ impl File for SimFile {
         self.opening.perform(spread, effect).await
     }
 
+    /// A power cut may spare any bytes as it is, so this only leaves a trace.
+    fn write_behind(&self, bytes: std::ops::Range<u64>) {
+        let world = &self.opening.world;
+        world.trace(format_args!("write behind {bytes:?}"));
+    }
+
     async fn size(&self) -> Result<u64, DiskError> {
         let opening = Rc::clone(&self.opening);
         opening.world.begin().await;
