@@ -9,6 +9,7 @@ use std::cell::{Cell, RefCell};
 use std::ffi::OsStr;
 use std::fmt;
 use std::fs;
+use std::future::poll_fn;
 use std::io::{self, IoSlice};
 use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
@@ -33,7 +34,7 @@ use rustix::net::{
 
 use super::coalesce::{self, Coalescing};
 use super::disk::folder_of;
-use super::ring::has_unread;
+use super::ring::{Watch, has_unread};
 use super::shard::{self, Shard};
 use crate::steps::step_bytes;
 use crate::{Address, Listener, Peer, Stream};
@@ -275,10 +276,18 @@ pub struct LinuxStream {
     /// What had arrived before the end stays readable for the kernel, but not for us.
     ended: Cell<bool>,
     coalescing: RefCell<Coalescing>,
+    /// From the first wait for bytes on, but for the time in which requests gather.
+    watch: RefCell<Option<Watch>>,
     /// The last poll in which a step of a long payload was read.
     stepped_in: Cell<u64>,
     /// The wait for the peer's end. Kept from one pause to the next: to cancel it would cost each a system call.
     hang_up: Cell<Option<LocalBoxFuture<'static, ()>>>,
+}
+
+impl Drop for LinuxStream {
+    fn drop(&mut self) {
+        self.unwatch();
+    }
 }
 
 impl fmt::Debug for LinuxStream {
@@ -301,6 +310,7 @@ impl LinuxStream {
             peer: loose.peer,
             ended: Cell::new(false),
             coalescing: RefCell::new(Coalescing::new()),
+            watch: RefCell::new(None),
             stepped_in: Cell::new(0),
             hang_up: Cell::new(None),
         }
@@ -328,10 +338,32 @@ impl LinuxStream {
                     self.shard.moved(count);
                     return Ok(Some(count));
                 }
-                Err(Errno::AGAIN) => return Ok(None),
+                Err(Errno::AGAIN) => {
+                    self.watch.borrow().iter().for_each(Watch::drained);
+                    return Ok(None);
+                }
                 Err(Errno::INTR) => {}
                 Err(errno) => return Err(errno.into()),
             }
+        }
+    }
+
+    /// Waits until something may have come that no read has found.
+    async fn arrival(&self) -> Result<(), Errno> {
+        let end = poll_fn(|cx| match &mut *self.watch.borrow_mut() {
+            Some(watch) => watch.poll(cx),
+            none => match self.shard.ring.watch(&self.fd) {
+                Ok(watch) => none.insert(watch).poll(cx),
+                Err(errno) => Some(Err(errno)).into(),
+            },
+        });
+        let end = end.await.inspect(|_| self.unwatch());
+        end.unwrap_or(Ok(()))
+    }
+
+    fn unwatch(&self) {
+        if let Some(watch) = self.watch.take() {
+            self.shard.ring.unwatch(watch);
         }
     }
 
@@ -373,6 +405,8 @@ impl LinuxStream {
     /// Lets requests gather, unless the peer closes: it may send its last write again by another connection, and newer
     /// ones behind that, which the one in this socket must not land on.
     async fn gather(&self) {
+        // Or each would wake the shard.
+        self.unwatch();
         let hang_up = self.hang_up.take().unwrap_or_else(|| {
             let (shard, fd) = (Rc::clone(&self.shard), Rc::clone(&self.fd));
             Box::pin(async move { hung_up(&shard, &fd).await })
@@ -489,7 +523,7 @@ impl Stream for LinuxStream {
     fn let_go(self) -> io::Result<LooseStream> {
         // A wait that was given up may keep the descriptor in the ring for a moment longer.
         let fd = rustix::io::fcntl_dupfd_cloexec(&self.fd, 0)?;
-        let peer = self.peer;
+        let peer = self.peer.clone();
         Ok(LooseStream { fd, peer })
     }
 
@@ -515,7 +549,7 @@ impl Stream for LinuxStream {
             self.gather().await;
             return Ok(());
         }
-        Ok(self.shard.ring.ready(&self.fd, PollFlags::IN).await?)
+        Ok(self.arrival().await?)
     }
 
     async fn left(&self) {

@@ -14,6 +14,8 @@
     reason = "the kernel works on memory behind the compiler's back; this is the only file that lets it"
 )]
 
+mod watch;
+
 use std::cell::{Cell, RefCell};
 use std::future::Future;
 use std::io;
@@ -26,12 +28,14 @@ use std::sync::atomic::{AtomicBool, Ordering, fence};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use io_uring::{IoUring, opcode, squeue, types};
+use io_uring::{IoUring, cqueue, opcode, squeue, types};
 use rustix::event::{EventfdFlags, PollFlags};
 use rustix::io::Errno;
 
 use crate::sync::{OwnedSemaphorePermit, Semaphore};
 use crate::{Buf, Loan};
+
+pub(crate) use watch::Watch;
 
 /// Operations that fit into one batch to the kernel; more are handed over in several.
 const SUBMISSIONS_MAX: u32 = 1024;
@@ -171,6 +175,8 @@ enum Waiter {
     Polled(Waker),
     /// The future was dropped: nobody wants the answer.
     Gone,
+    /// Of an operation that answers again and again.
+    Watching(Rc<watch::News>),
 }
 
 /// The ring of one shard thread.
@@ -199,8 +205,14 @@ struct Inner {
 
 impl Ring {
     pub(crate) fn new(doorbell: Arc<Doorbell>) -> io::Result<Self> {
+        let uring = new_uring()?;
+        // Multishot polls came with it, and have no flag of their own. Without them each connection would break at its first wait.
+        if !uring.params().is_feature_resource_tagging() {
+            let text = "it has no multishot polls";
+            return Err(io::Error::new(io::ErrorKind::Unsupported, text));
+        }
         let inner = Inner {
-            uring: new_uring()?,
+            uring,
             slots: Vec::new(),
             vacant: Vec::new(),
             in_flight: 0,
@@ -366,17 +378,20 @@ impl Ring {
         queued.await.ok().map(Permit::Queued)
     }
 
-    /// Queues an operation. `held` keeps alive whatever `entry` points to.
+    /// Queues an operation that answers once.
     fn start(&self, entry: squeue::Entry, held: Held) -> Result<Operation<'_>, Errno> {
+        let index = self.queue(entry, held, Waiter::Unpolled)?;
+        Ok(Operation { ring: self, index })
+    }
+
+    /// Returns the operation's slot. `held` keeps alive whatever `entry` points to.
+    fn queue(&self, entry: squeue::Entry, held: Held, waiter: Waiter) -> Result<usize, Errno> {
         let mut inner = self.inner.borrow_mut();
         if inner.closed {
             return Err(Errno::CANCELED);
         }
         let index = inner.vacant.pop().unwrap_or(inner.slots.len());
-        let slot = Slot::InFlight {
-            held,
-            waiter: Waiter::Unpolled,
-        };
+        let slot = Slot::InFlight { held, waiter };
         if index == inner.slots.len() {
             inner.slots.push(slot);
         } else {
@@ -384,7 +399,7 @@ impl Ring {
         }
         inner.in_flight += 1;
         inner.push(&entry.user_data(slot_name(index)));
-        Ok(Operation { ring: self, index })
+        Ok(index)
     }
 
     /// Hands what was queued to the kernel and collects what it has answered. With nothing
@@ -518,15 +533,23 @@ impl Inner {
                 doorbell.reset();
                 continue;
             }
-            let index = slot_index(name);
+            let (index, result) = (slot_index(name), answer.result());
+            if let Slot::InFlight { waiter, .. } = &self.slots[index]
+                && let Waiter::Watching(news) = waiter
+            {
+                let is_last = !cqueue::more(answer.flags());
+                self.woken.extend(news.tell(result, is_last));
+                if !is_last {
+                    continue;
+                }
+            }
             let slot = std::mem::replace(&mut self.slots[index], Slot::Vacant);
             let Slot::InFlight { held, waiter } = slot else {
                 unreachable!("the kernel answered operation {index} twice");
             };
             self.in_flight -= 1;
-            let result = answer.result();
             match waiter {
-                Waiter::Gone => {
+                Waiter::Gone | Waiter::Watching(_) => {
                     self.released.push(held);
                     self.vacant.push(index);
                 }
@@ -598,8 +621,7 @@ impl Future for Operation<'_> {
         inner.vacant.push(self.index);
         drop(inner);
         self.index = FETCHED;
-        let result = u32::try_from(result).map_err(|_negative| Errno::from_raw_os_error(-result));
-        Poll::Ready((held.buf, result))
+        Poll::Ready((held.buf, outcome(result)))
     }
 }
 
@@ -627,6 +649,10 @@ impl Drop for Operation<'_> {
             }
         }
     }
+}
+
+fn outcome(result: i32) -> Result<u32, Errno> {
+    u32::try_from(result).map_err(|_negative| Errno::from_raw_os_error(-result))
 }
 
 /// The buffer of a read or write, and how many bytes it has moved.

@@ -47,7 +47,7 @@ pub(crate) struct Shard {
 /// Runs a shard on the calling thread until the future that `main` makes has completed; then ends
 /// every other task of the shard, cancels what is in flight and waits for it.
 ///
-/// Fails if the kernel gives no io_uring.
+/// Fails if the kernel gives no io_uring, or one that is too old.
 pub fn run<T, F>(config: LinuxConfig, main: impl FnOnce(LinuxWorld) -> F) -> io::Result<T>
 where
     T: 'static,

@@ -108,3 +108,65 @@ fn the_doorbell_ends_a_sleep() {
     doorbell.ring();
     ring.turn(None).expect("the ring works");
 }
+
+fn told(ring: &Ring, watch: &Watch) -> Option<Result<(), Errno>> {
+    drive(ring, std::future::poll_fn(|cx| watch.poll(cx)))
+}
+
+#[test]
+fn one_watch_tells_of_each_arrival_and_holds_its_file_until_it_is_ended() {
+    let (ring, _doorbell) = ring();
+    let (reader, writer) = pipe();
+    let watch = ring.watch(&reader).expect("the ring works");
+    let is_quiet = || {
+        ring.turn(Some(Duration::ZERO)).expect("the ring works");
+        watch.poll(&Context::from_waker(Waker::noop())).is_pending()
+    };
+    for _ in 0..3 {
+        assert!(is_quiet());
+        rustix::io::write(&writer, b"x").expect("the pipe has room");
+        assert_eq!(told(&ring, &watch), None);
+        assert!(!is_quiet(), "until a read has found nothing");
+        assert_eq!(rustix::io::read(&reader, &mut [0; 8]), Ok(1));
+        watch.drained();
+    }
+    assert_eq!(Rc::strong_count(&reader), 2);
+    ring.unwatch(watch);
+    while ring.inner.borrow().in_flight > 0 {
+        ring.turn(None).expect("the ring works");
+    }
+    assert_eq!(Rc::strong_count(&reader), 1);
+}
+
+#[test]
+fn a_watch_whose_answer_finds_no_room_is_over_and_its_end_cancels_nobody_else() {
+    let (ring, _doorbell) = ring();
+    let begun = |fd| {
+        let polls = (0..2 * COMPLETIONS_MAX).map(|_| Box::pin(ring.ready(fd, PollFlags::IN)));
+        let mut polls: Vec<_> = polls.collect();
+        for poll in &mut polls {
+            assert!(poll_once(poll.as_mut()).is_pending());
+        }
+        polls
+    };
+    let [(first, to_first), (second, to_second)] = [pipe(), pipe()];
+    let watch = ring.watch(&first).expect("the ring works");
+    ring.turn(Some(Duration::ZERO)).expect("the ring works");
+    rustix::io::write(&to_second, b"x").expect("the pipe has room");
+    let crowd = begun(&second);
+    rustix::io::write(&to_first, b"x").expect("the pipe has room");
+    assert_eq!(told(&ring, &watch), Some(Ok(())));
+    for poll in crowd {
+        drive(&ring, poll).expect("readable");
+    }
+
+    // They take every slot that was used, and so the watch's.
+    assert_eq!(rustix::io::read(&second, &mut [0; 8]), Ok(1));
+    let polls = [begun(&second), begun(&second)];
+    ring.unwatch(watch);
+    ring.turn(Some(Duration::ZERO)).expect("the ring works");
+    rustix::io::write(&to_second, b"x").expect("the pipe has room");
+    for poll in polls.into_iter().flatten() {
+        assert_eq!(drive(&ring, poll), Ok(()));
+    }
+}
