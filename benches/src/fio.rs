@@ -135,6 +135,11 @@ impl Workload {
         !self.rw.ends_with("write")
     }
 
+    /// Whether it is judged by how long one request takes.
+    pub fn is_latency(&self) -> bool {
+        [RANDOM_READ_ONE, RANDOM_WRITE_ONE].contains(&self.name)
+    }
+
     pub fn flushes(&self) -> bool {
         self.flush_every > 0
     }

@@ -20,7 +20,7 @@ use anyhow::{Context, Result, ensure};
 use clap::Parser;
 use glidefs_benches::fio::{self, Measured, Shape, Workload};
 use glidefs_benches::lean::{self, Keep};
-use glidefs_benches::process;
+use glidefs_benches::process::{self, Apart};
 use glidefs_tests::tool;
 
 use report::{Report, Row};
@@ -164,7 +164,7 @@ fn measure_warm(arguments: &Arguments, folder: &Path, report: &mut Report) -> Re
         let mut targets = vec![memory, file, qemu, glidefs];
         match workload.name {
             fio::RANDOM_READ_DEEP | fio::RANDOM_WRITE_DEEP => targets.insert(0, null),
-            fio::RANDOM_READ_ONE | fio::RANDOM_WRITE_ONE => targets.push(sleeping),
+            _ if workload.is_latency() => targets.push(sleeping),
             _ => {}
         }
         report
@@ -205,11 +205,14 @@ fn measure_one(
             if run == 1 && workload.reads() {
                 fio::warm(&target.uri, &shape)?;
             }
+            let apart = workload.is_latency().then(|| Apart::new(target.pid()));
+            let apart = apart.transpose()?;
             let before = process::cpu_seconds(target.pid())?;
             let mut result = fio::run(&target.uri, workload, &shape).with_context(|| {
                 format!("{} on {}\n{}", workload.name, target.name, target.log())
             })?;
             result.cpu_seconds = process::cpu_seconds(target.pid())? - before;
+            drop(apart);
             target.settle()?;
             results.push(result);
         }

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::ffi::OsString;
 
 use anyhow::{Context, Result};
-use rustix::process::{Resource, getrlimit, setrlimit};
+use rustix::process::{Pid, Resource, getrlimit, setrlimit};
+use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 
 /// The kernel's unit in `/proc/*/stat`, the same on every Linux that Rust runs on.
 const TICKS_PER_SECOND: f64 = 100.0;
@@ -190,6 +191,49 @@ fn thread(stat: &str) -> Option<Thread<'_>> {
         seconds: (ticks(UTIME_INDEX)? + ticks(UTIME_INDEX + 1)?) / TICKS_PER_SECOND,
         nice: fields.get(NICE_INDEX)?.parse().ok()?,
     })
+}
+
+/// A server on one core and the clients that this thread starts on another, until it is dropped.
+///
+/// A request at depth 1 takes half as long where client and server share a core, and whether they do is the scheduler's luck,
+/// for seconds on end. A guest has cores of its own.
+#[derive(Debug)]
+pub struct Apart {
+    server: u32,
+    allowed: CpuSet,
+}
+
+impl Apart {
+    /// On a machine with one core it changes nothing.
+    pub fn new(server: u32) -> Result<Self> {
+        let allowed = sched_getaffinity(None)?;
+        let apart = Self { server, allowed };
+        let mut cores = (0..CpuSet::MAX_CPU).filter(|it| allowed.is_set(*it));
+        if let (Some(first), Some(last)) = (cores.next(), cores.next_back()) {
+            apart.place([first, last].map(|core| {
+                let mut only = CpuSet::new();
+                only.set(core);
+                only
+            }))?;
+        }
+        Ok(apart)
+    }
+
+    fn place(&self, [of_server, of_clients]: [CpuSet; 2]) -> Result<()> {
+        for task in std::fs::read_dir(format!("/proc/{}/task", self.server))? {
+            let number = task?.file_name().to_string_lossy().parse()?;
+            // One may have just ended, and the kernel places its own.
+            let _placed = sched_setaffinity(Pid::from_raw(number), &of_server);
+        }
+        Ok(sched_setaffinity(None, &of_clients)?)
+    }
+}
+
+impl Drop for Apart {
+    fn drop(&mut self) {
+        // Fails where the server is gone, which the next run tells.
+        let _placed = self.place([self.allowed; 2]);
+    }
 }
 
 /// One line of facts about this machine.
