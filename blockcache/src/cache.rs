@@ -299,6 +299,8 @@ struct Shared<W: World> {
     turned: Notify,
     /// [`Cache::close`] was called, and no client has written since.
     is_closed: std::cell::Cell<bool>,
+    /// The reclaimer is at work: chunks may begin a new life at any moment.
+    is_reclaiming: std::cell::Cell<bool>,
     /// Writers that wait now.
     writers_waiting: std::cell::Cell<u32>,
     /// Those of them that are at a dirty bound.

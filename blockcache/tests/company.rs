@@ -124,3 +124,55 @@ fn a_very_long_read_from_memory_lets_others_run_and_is_of_one_moment() {
         read.expect("nobody waits for ever").expect("lives");
     }
 }
+
+#[test]
+fn a_read_is_answered_while_its_page_is_written_again_and_again() {
+    const WRITERS: u8 = 32;
+    for seed in 0..5 {
+        let sim = Sim::new(seed, SimConfig::default());
+        let read = sim.block_on(sim.host("node"), |world| async move {
+            let [busy, _] = volumes(&world).await;
+            let (begun, is_read) = (Cell::new(0), Cell::new(false));
+            let writers = join_all((0..WRITERS).map(async |_| {
+                while !is_read.get() {
+                    assert!(begun.get() < DEPTH, "the read starves");
+                    begun.set(begun.get() + 1);
+                    write(&busy, begun.get()).await;
+                }
+            }));
+            let reading = async {
+                while begun.get() == 0 {
+                    world.yield_now().await;
+                }
+                assert!((1..=WRITERS).contains(&stamp(&busy).await));
+                is_read.set(true);
+            };
+            join(writers, reading).await;
+        });
+        read.expect("nobody waits for ever").expect("lives");
+    }
+}
+
+#[test]
+fn what_a_sync_reads_from_the_disk_does_not_come_into_memory() {
+    for is_sync in [false, true] {
+        let config = SimConfig {
+            read_now: Odds::NEVER,
+            ..SimConfig::default()
+        };
+        let sim = Sim::new(1, config);
+        let read = sim.block_on(sim.host("node"), move |world| async move {
+            let [busy, _] = volumes(&world).await;
+            write(&busy, 1).await;
+            let cut = busy.cut_again(Seq(1)).await.expect("unpublished");
+            let (pages, mut page) = (PageRange::new(0, 1), vec![0; PAGE]);
+            let missing = match is_sync {
+                true => cut.read(pages, &mut page).await,
+                false => busy.read(pages, &mut page).await,
+            };
+            assert_eq!((missing.expect("readable"), page[0]), (vec![], 1));
+        });
+        read.expect("nobody waits for ever").expect("lives");
+        assert_eq!(sim.trace_tail(10).contains("once at"), is_sync);
+    }
+}

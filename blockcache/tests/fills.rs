@@ -14,10 +14,14 @@ const CHUNK_BYTES: u32 = 4 << 20;
 const FRAMES: u32 = 200;
 
 async fn open(world: &SimWorld) -> Cache<SimWorld> {
+    open_with(world, CHUNK_BYTES).await
+}
+
+async fn open_with(world: &SimWorld, chunk_bytes: u32) -> Cache<SimWorld> {
     let config = CacheConfig {
-        chunk_bytes: Some(CHUNK_BYTES),
+        chunk_bytes: Some(chunk_bytes),
         index_wait: Duration::from_secs(60),
-        ..CacheConfig::new("/cache", 32 * u64::from(CHUNK_BYTES))
+        ..CacheConfig::new("/cache", 32 * u64::from(chunk_bytes))
     };
     Cache::open(world.clone(), config).await.expect("opens")
 }
@@ -104,4 +108,34 @@ fn a_crash_amid_them_loses_some_and_changes_none() {
     }
     let is_some = |count: &u32| (1..FRAMES).contains(count);
     assert!(counts.iter().any(is_some), "{counts:?}");
+}
+
+/// As in an upgrade, where fetches go on until the process ends. Every few frames take a chunk, and the next one is made.
+#[test]
+fn frames_that_come_around_the_close_do_not_make_the_next_start_slow() {
+    const SMALL_CHUNK_BYTES: u32 = 256 << 10;
+    for before in (0..FRAMES).step_by(14) {
+        let sim = Sim::new(before.into(), SimConfig::default());
+        let host = sim.host("node");
+        let closed = sim.block_on(host, move |world| async move {
+            let cache = open_with(&world, SMALL_CHUNK_BYTES).await;
+            let mut patience = Duration::from_secs(10);
+            for (key, data) in (0..before).map(frame) {
+                assert!(cache.fill_within(key, &data, &mut patience, || false).await);
+            }
+            cache.close().await.expect("the log runs");
+            keep(cache.clone()).await;
+            world.sleep(Duration::from_secs(1)).await;
+        });
+        closed.expect("no deadlock").expect("lives");
+        sim.crash(host, Crash::Process);
+        let found = sim.block_on(host, |world| async move {
+            let cache = open_with(&world, SMALL_CHUNK_BYTES).await;
+            count_found(&cache).await;
+            cache.stats().is_remembered
+        });
+        let is_remembered = found.expect("no deadlock").expect("lives");
+        assert!(is_remembered, "behind {before} frames");
+        sim.end();
+    }
 }

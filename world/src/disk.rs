@@ -27,6 +27,15 @@ pub trait File: Clone + std::fmt::Debug + 'static {
     /// [`DiskErrorKind::Short`]. The buffer comes back either way.
     fn read_at(&self, at: u64, buf: Buf) -> impl Future<Output = (Buf, Result<(), DiskError>)>;
 
+    /// The same of bytes that nobody is likely to want again soon: what is not in memory does not come into it.
+    fn read_once_at(
+        &self,
+        at: u64,
+        buf: Buf,
+    ) -> impl Future<Output = (Buf, Result<(), DiskError>)> {
+        self.read_at(at, buf)
+    }
+
     /// Fills `into` from `at` if that needs no waiting (the bytes are known to be in the page cache), else
     /// returns false and leaves `into` in any state. Any error is false too: the caller goes on
     /// with [`File::read_at`], which says what is wrong.

@@ -62,11 +62,45 @@ fn disk_on_a_tmpfs() {
     shard(|world, _| async move { contract::disk(world, &dir).await });
 }
 
-#[test]
-fn what_is_beyond_the_bound_leaves_the_page_cache_and_is_read_from_the_disk() {
+/// The kernel itself is asked. Once for a page: to ask brings it in.
+fn is_cached(path: &Path, page: u64) -> bool {
     use rustix::fs::{Advice, Mode, OFlags};
     use rustix::io::{ReadWriteFlags, preadv2};
 
+    let fd = rustix::fs::open(path, OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty());
+    let fd = fd.expect("there");
+    rustix::fs::fadvise(&fd, 0, None, Advice::Random).expect("a file");
+    let mut byte = [0];
+    let into = &mut [std::io::IoSliceMut::new(&mut byte)];
+    preadv2(&fd, into, page * 4096, ReadWriteFlags::NOWAIT).is_ok()
+}
+
+#[test]
+fn what_is_read_once_stays_out_of_the_page_cache_and_so_does_a_first_read_at_the_bound() {
+    const PIECE: usize = 128 << 10;
+    let folder = disk_folder();
+    let path = folder.path().join("file");
+    shard(|world, _| async move {
+        let file = world.open(&path, OpenMode::Create).await.expect("created");
+        let (_, written) = file.write_at(0, Buf::copy_of(&vec![7; 8 << 20])).await;
+        written.expect("writable");
+        let is_there = |(buf, read): (Buf, Result<(), _>)| read.is_ok() && *buf == vec![7; PIECE];
+        // A quick device may answer a question for one page in time, but not those for all.
+        let are_cached = |first: u64| (first..first + 32).all(|page| is_cached(&path, page));
+        assert!(is_there(file.read_once_at(0, Buf::zeroed(PIECE)).await));
+        assert!(!are_cached(0), "read once");
+        assert!(is_there(file.read_at(2 << 20, Buf::zeroed(PIECE)).await));
+        assert!(file.read_now(2 << 20, &mut [0]), "there is room");
+        file.bound_memory(1 << 20);
+        assert!(is_there(file.read_at(4 << 20, Buf::zeroed(PIECE)).await));
+        assert!(!are_cached(1024), "at the bound");
+        assert!(is_there(file.read_at(4 << 20, Buf::zeroed(PIECE)).await));
+        assert!(file.read_now(4 << 20, &mut [0]), "asked for again");
+    });
+}
+
+#[test]
+fn what_is_beyond_the_bound_leaves_the_page_cache_and_is_read_from_the_disk() {
     const PIECE: usize = 256 << 10;
     let folder = disk_folder();
     let path = folder.path().join("file");
@@ -79,20 +113,7 @@ fn what_is_beyond_the_bound_leaves_the_page_cache_and_is_read_from_the_disk() {
             written.expect("writable");
             file.persist().await.expect("sound");
         }
-        // The kernel itself is asked, for another page each time: to ask brings it back.
-        let fd = rustix::fs::open(&path, OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty())
-            .expect("there");
-        rustix::fs::fadvise(&fd, 0, None, Advice::Random).expect("a file");
-        let is_cached = |page: u64| {
-            preadv2(
-                &fd,
-                &mut [std::io::IoSliceMut::new(&mut [0])],
-                page * 4096,
-                ReadWriteFlags::NOWAIT,
-            )
-            .is_ok()
-        };
-        for page in (0..).take_while(|page| is_cached(*page)) {
+        for page in (0..).take_while(|page| is_cached(&path, *page)) {
             assert!(page < 1000, "the first pages stay in memory");
             world.sleep(std::time::Duration::from_millis(20)).await;
         }

@@ -38,7 +38,10 @@ impl<W: World> Cache<W> {
             if !self.shared.is_indexed.get() || !self.shared.log.borrow().may_have_image() {
                 return Ok(());
             }
-            let image = self.shared.log.borrow_mut().image();
+            let image = match self.shared.is_reclaiming.get() {
+                true => None,
+                false => self.shared.log.borrow_mut().image(),
+            };
             let Some(image) = image else {
                 self.shared.world.sleep(LOOK_EVERY).await;
                 self.flush().await?;

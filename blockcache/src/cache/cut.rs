@@ -11,6 +11,7 @@ use std::rc::Rc;
 use world::{ETag, World};
 
 use super::fork::Newer;
+use super::pages::Reading;
 use super::together::{End, NewIntent};
 use super::{CacheVolume, Missing, Shared};
 use crate::index::{Base, FULL_MASK, Found, Runs, VolumeIndex, covered};
@@ -225,9 +226,7 @@ impl<W: World> CacheVolume<W> {
         let shared = &self.cache.shared;
         let (index, held) = self.replay(None, seq).await?;
         // Records that were moved just before may be on their way to the kernel still.
-        let lsn = shared.log.borrow().next_lsn - 1;
-        shared.commit_wanted.notify_one();
-        shared.reached(&shared.committed, lsn).await?;
+        shared.all_committed().await?;
         let valid_lsn = {
             let log = shared.log.borrow();
             let volume = log.volumes.get(&self.id);
@@ -375,7 +374,7 @@ impl<W: World> Cut<W> {
         );
         let mut runs = self.index.lookup(pages, Seq(0));
         runs.retain(|(_, found)| *found != Found::Absent);
-        self.read_runs(pages, &runs, out).await
+        self.read_runs(pages, &runs, out, Reading::ForSync).await
     }
 
     /// The same for a client of a fork, and what the cut does not hold is missing too.
@@ -391,7 +390,8 @@ impl<W: World> Cut<W> {
                 self.shared().expect_read(*at, run.pages());
             }
         }
-        missing.extend(self.read_runs(pages, &runs, out).await?);
+        let read = self.read_runs(pages, &runs, out, Reading::ForClient);
+        missing.extend(read.await?);
         Ok(())
     }
 
@@ -400,10 +400,11 @@ impl<W: World> Cut<W> {
         pages: PageRange,
         runs: &Runs,
         out: &mut [u8],
+        reading: Reading,
     ) -> Result<Vec<Missing>, CacheError> {
         let shared = self.shared();
         let read = async |pages: PageRange, found: &Found, into: &mut [u8]| {
-            let patches = shared.read_found(pages, found, into).await?;
+            let patches = shared.read_found(pages, found, into, reading).await?;
             Ok(Vec::from_iter(
                 patches.map(|patches| Missing { pages, patches }),
             ))

@@ -132,10 +132,9 @@ impl<W: World> Cache<W> {
     }
 
     /// The same of several, by as few writes as can be. Those are long ones, and leave nothing in memory: for frames that are
-    /// not read again soon. So they wait for no room that a writer waits for, nor for any once the cache is closed.
+    /// not read again soon. So they wait for no room that a writer waits for.
     pub async fn fill_together(&self, frames: &[(FillKey, Bytes)], mut patience: Duration) {
-        let shared = &self.shared;
-        let gives_up = || shared.writers_waiting.get() > 0 || shared.is_closed.get();
+        let gives_up = || self.shared.writers_waiting.get() > 0;
         self.fill_all(frames, &mut patience, gives_up).await;
     }
 
@@ -249,7 +248,7 @@ impl<W: World> Shared<W> {
     fn wants(&self, (key, data): &(FillKey, Bytes)) -> bool {
         let pages = (data.len() / PAGE) as u64;
         let is_frame = data.len().is_multiple_of(PAGE) && (1..=RECORD_PAGES_MAX).contains(&pages);
-        is_frame && self.failed.borrow().is_none() && !self.log.borrow().fills.contains_key(key)
+        is_frame && !self.is_over() && !self.log.borrow().fills.contains_key(key)
     }
 
     fn fill_buffer(&self, len: usize) -> Buf {

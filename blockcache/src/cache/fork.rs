@@ -253,17 +253,11 @@ impl<W: World> Cut<W> {
         out: &mut [u8],
     ) -> Result<Vec<Missing>, CacheError> {
         let shared = self.volume.shared();
-        let (found, pins) = loop {
-            let mut pins = Vec::new();
-            let (found, staged) = self.look(pages, &mut pins);
-            if !staged {
-                break (found, pins);
-            }
-            drop(pins);
-            let lsn = shared.log.borrow().next_lsn - 1;
-            shared.commit_wanted.notify_one();
-            shared.reached(&shared.committed, lsn).await?;
-        };
+        let mut pins = Vec::new();
+        let (found, staged) = self.look(pages, &mut pins);
+        if staged {
+            shared.all_committed().await?;
+        }
         let (mut missing, mut steps) = (Vec::new(), Steps::of(out.len()));
         for piece in found {
             let (Piece::Cut(run) | Piece::Index(run, _)) = piece;

@@ -375,6 +375,7 @@ impl<W: World> Shared<W> {
             turned: Notify::new(),
             answered_lsn: 0.into(),
             is_closed: false.into(),
+            is_reclaiming: false.into(),
             writers_waiting: Cell::new(0),
             writers_at_bound: Cell::new(0),
             is_full: Cell::new(false),

@@ -18,8 +18,19 @@ use crate::{CacheError, PAGE_BYTES, PageNo, PageRange};
 const WAITING_RUNS_MAX: usize = 16;
 /// And their bytes: the shard finds memory for all of them in one go, and copies them in another.
 const WAITING_BYTES_MAX: u64 = 2 << 20;
+/// Of one read from the disk. The heap has such a buffer at hand, where a long one is a new mapping with a fault for each page.
+const PIECE_BYTES: usize = 128 << 10;
 /// Buffers of one page that are kept for the next read from the disk.
 const SPARE_PAGES_MAX: usize = 256;
+
+/// For whom pages are read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Reading {
+    /// They come into memory.
+    ForClient,
+    /// They do not: what a sync has read, nobody is more likely to want.
+    ForSync,
+}
 
 impl<W: World> Shared<W> {
     /// Fills the parts of `out`, which holds `pages`, that belong to `runs`; returns what is missing, in order of address.
@@ -62,10 +73,11 @@ impl<W: World> Shared<W> {
         run: PageRange,
         found: &Found,
         into: &mut [u8],
+        reading: Reading,
     ) -> Result<Option<Vec<Patch>>, CacheError> {
         match found {
             Found::Zero => into.fill(0),
-            Found::Log(at) => self.read_log(*at, into).await?,
+            Found::Log(at) => self.read_log_as(reading, *at, into).await?,
             Found::Absent => return Ok(Some(Vec::new())),
             Found::Overlaid { base, overlays } => {
                 return Box::pin(self.overlay_patches(run.start, *base, overlays, into)).await;
@@ -93,20 +105,52 @@ impl<W: World> Shared<W> {
         true
     }
 
-    /// Reads consecutive pages of the log.
-    pub(super) async fn read_log(&self, at: Position, into: &mut [u8]) -> Result<(), CacheError> {
-        let byte = at.0 * PAGE_BYTES;
-        if !self.file.read_now(byte, into) {
-            let is_page = into.len() == PAGE;
-            let spare = self.spare_pages.borrow_mut().pop_if(|_| is_page);
-            let buf = spare.unwrap_or_else(|| Buf::zeroed(into.len()));
-            let (buf, read) = self.file.read_at(byte, buf).await;
-            read?;
-            into.copy_from_slice(&buf);
-            let mut spares = self.spare_pages.borrow_mut();
-            if is_page && spares.len() < SPARE_PAGES_MAX {
-                spares.push(buf);
-            }
+    /// Reads consecutive pages of the log, which come into memory.
+    pub(super) fn read_log(
+        &self,
+        at: Position,
+        into: &mut [u8],
+    ) -> impl Future<Output = Result<(), CacheError>> {
+        self.read_log_as(Reading::ForClient, at, into)
+    }
+
+    async fn read_log_as(
+        &self,
+        reading: Reading,
+        at: Position,
+        into: &mut [u8],
+    ) -> Result<(), CacheError> {
+        if self.file.read_now(at.0 * PAGE_BYTES, into) {
+            return self.check_pages(at, into);
+        }
+        if into.len() <= PIECE_BYTES {
+            return self.read_piece(reading, at, into).await;
+        }
+        let starts = (at.0..).step_by(PIECE_BYTES / PAGE).map(Position);
+        let pieces = stream::iter(starts.zip(into.chunks_mut(PIECE_BYTES)));
+        let reads = pieces.map(|(at, into)| self.read_piece(reading, at, into));
+        Box::pin(reads.buffered(WAITING_RUNS_MAX).try_collect()).await
+    }
+
+    async fn read_piece(
+        &self,
+        reading: Reading,
+        at: Position,
+        into: &mut [u8],
+    ) -> Result<(), CacheError> {
+        let (byte, is_page) = (at.0 * PAGE_BYTES, into.len() == PAGE);
+        let spare = self.spare_pages.borrow_mut().pop_if(|_| is_page);
+        let buf = spare.unwrap_or_else(|| Buf::zeroed(into.len()));
+        let (buf, read) = match reading {
+            Reading::ForClient => self.file.read_at(byte, buf).await,
+            // Boxed, or each request would carry the memory for it.
+            Reading::ForSync => Box::pin(self.file.read_once_at(byte, buf)).await,
+        };
+        read?;
+        into.copy_from_slice(&buf);
+        let mut spares = self.spare_pages.borrow_mut();
+        if is_page && spares.len() < SPARE_PAGES_MAX {
+            spares.push(buf);
         }
         self.check_pages(at, into)
     }

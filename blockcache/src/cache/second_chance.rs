@@ -140,11 +140,10 @@ impl<W: World> Shared<W> {
         }
     }
 
-    /// There is room that no client waits for, and no image of the index that a copy would spoil.
+    /// There is room that no client waits for.
     fn may_copy(&self, pages: u64) -> bool {
         let is_wanted = self.writers_waiting.get() + self.states_waiting.get() > 0;
-        let is_over = self.is_closed.get() || self.check().is_err();
-        !is_wanted && !is_over && self.log.borrow().has_room(pages, Spare::States)
+        !is_wanted && !self.is_over() && self.log.borrow().has_room(pages, Spare::States)
     }
 
     /// `read` holds the log from `from` on, and their chunk is pinned.
@@ -166,11 +165,9 @@ impl<W: World> Shared<W> {
                 );
             }
         }
-        let lsn = self.log.borrow().next_lsn - 1;
-        self.commit_wanted.notify_one();
         self.space_wanted.notify_one();
         // Reads go to the old place until then: if the log stops first, nothing is at the new one.
-        if self.reached(&self.committed, lsn).await.is_err() {
+        if self.all_committed().await.is_err() {
             return;
         }
         for (old, to) in copies {

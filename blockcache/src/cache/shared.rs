@@ -78,6 +78,11 @@ impl<W: World> Shared<W> {
         }
     }
 
+    /// Whether what nobody would miss is to stay out of the log: that has stopped, or it would spoil the image of the index.
+    pub(super) fn is_over(&self) -> bool {
+        self.is_closed.get() || self.failed.borrow().is_some()
+    }
+
     pub(super) async fn reached(&self, mark: &Watermark, target: u64) -> Result<(), CacheError> {
         mark.reached(target).await.or_else(|_broken| self.check())
     }
@@ -168,6 +173,13 @@ impl<W: World> Shared<W> {
             self.commit_wanted.notify_one();
             self.space_freed.notified().await;
         }
+    }
+
+    /// Waits until the kernel has all that was appended before this call.
+    pub(super) async fn all_committed(&self) -> Result<(), CacheError> {
+        let lsn = self.log.borrow().next_lsn - 1;
+        self.commit_wanted.notify_one();
+        self.reached(&self.committed, lsn).await
     }
 
     /// Waits until the batch `lsn` and all before it survive a power cut.

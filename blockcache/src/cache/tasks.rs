@@ -162,7 +162,10 @@ async fn reclaimer<W: World>(shared: Rc<Shared<W>>) {
         }
         // Not until all are ready: beside a busy writer that is never, and each chunk would have a flush of its own.
         while shared.is_low() {
-            match shared.reclaim_once().await {
+            shared.is_reclaiming.set(true);
+            let reclaimed = shared.reclaim_once().await;
+            shared.is_reclaiming.set(false);
+            match reclaimed {
                 Ok(true) => is_failing = false,
                 Ok(false) => break,
                 Err(CacheError::Stopped(_)) => return,

@@ -6,6 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use world::{Instant, World};
 
+use super::pages::Reading;
 use super::reader::is_unreadable;
 use super::shared::{Look, Waiting};
 use super::{
@@ -251,17 +252,11 @@ impl<W: World> CacheVolume<W> {
         );
         let shared = self.shared();
         shared.log.borrow_mut().company.asked(self.id);
-        let (runs, _pins) = loop {
-            let (runs, pins, staged) = shared.look_up(self.id, pages);
-            if !staged {
-                break (runs, pins);
-            }
-            drop(pins);
-            // Newer bytes are on their way to the kernel; they are there in a moment.
-            let lsn = shared.log.borrow().next_lsn - 1;
-            shared.commit_wanted.notify_one();
-            shared.reached(&shared.committed, lsn).await?;
-        };
+        let (runs, _pins, staged) = shared.look_up(self.id, pages);
+        if staged {
+            // No second look: beside a writer of these pages each would find newer ones on their way.
+            shared.all_committed().await?;
+        }
         let read =
             async |run, found: &Found, into: &mut [u8]| self.read_run(run, found, into).await;
         shared.read_runs(pages, &runs, out, read).await
@@ -273,7 +268,9 @@ impl<W: World> CacheVolume<W> {
         found: &Found,
         into: &mut [u8],
     ) -> Result<Vec<Missing>, CacheError> {
-        match (self.shared().read_found(run, found, into).await, found) {
+        let shared = self.shared();
+        let read = shared.read_found(run, found, into, Reading::ForClient);
+        match (read.await, found) {
             (Err(error), Found::Log(at)) if is_decay(&error) && run.pages() > 1 => {
                 Box::pin(self.read_apart(run, *at, into)).await
             }

@@ -105,6 +105,16 @@ async fn bytes<W: World>(world: &W, path: &Path) {
     outcome.expect("readable");
     let cached = read(&file, 4096, 4096).await;
     assert_eq!(&*buf, &*cached, "the device holds what was persisted");
+
+    // In memory or not, whole pages or not.
+    let long: Vec<u8> = (0..=250).cycle().take(1 << 20).collect();
+    write(&file, 0, &long).await;
+    write(&file, 8192, b"newer").await;
+    for (at, len) in [(4096, 4096), (4096, 8192), (8192, 5), (1 << 19, 1 << 19)] {
+        let (once, outcome) = file.read_once_at(at, Buf::zeroed(len)).await;
+        outcome.expect("readable");
+        assert!(*once == *read(&file, at, len).await, "{len} at {at}");
+    }
 }
 
 async fn ends<W: World>(world: &W, path: &Path) {
@@ -120,6 +130,8 @@ async fn ends<W: World>(world: &W, path: &Path) {
     let (buf, outcome) = file.read_device_at(4096, Buf::zeroed(4096)).await;
     let error = outcome.expect_err("the file ends before");
     assert_eq!((error.kind, buf.len()), (DiskErrorKind::Short, 4096));
+    let (_, outcome) = file.read_once_at(8192, Buf::zeroed(4096)).await;
+    assert_eq!(outcome.map_err(|it| it.kind), Err(DiskErrorKind::Short));
     assert_eq!(&*read(&file, 5999, 1).await, [7]);
     // Nothing is there to be read, and nothing is missing.
     assert!(read(&file, 6000, 0).await.is_empty());

@@ -11,6 +11,7 @@
 //! (`docs/decisions/0024-long-writes.md`). Both ways meet in one file, which the kernel allows as long as
 //! no cached piece lies across the border of a direct write in flight: if somebody writes to it meanwhile,
 //! the next fdatasync fails. So nothing is read ahead: then each piece is of one read or one write.
+//! What is read only once goes past the page cache too (`docs/decisions/0044-reads-past-the-page-cache.md`).
 //!
 //! The exclusive lock is `flock`: it belongs to an open file, and dies with the process and with what that had
 //! in flight. So it is on the descriptor that the ring writes by: a process that was killed may have a
@@ -34,6 +35,7 @@ use rustix::io::{Errno, ReadWriteFlags};
 use super::behind::Behind;
 use super::resident::Resident;
 use super::shard::{self, Shard};
+use crate::buf::PAGE_BYTES;
 use crate::disk::LONG_WRITE_BYTES_MIN;
 use crate::exec::yield_now;
 use crate::sync::Semaphore;
@@ -47,6 +49,8 @@ const DIRECT_ALIGN: u64 = 4096;
 const QUICK_PERSIST_MAX: Duration = Duration::from_millis(1);
 /// Long writes to one file at a time: what a client waits for must not stand behind frames that are kept.
 const LONG_WRITES_MAX: u32 = 2;
+/// Direct reads of a file at a time that are not a client's single page.
+const DIRECT_READS_MAX: u32 = 1024;
 /// Bytes of one pwrite: what the kernel moves at most in one call.
 const WRITE_BYTES_MAX: usize = 0x7fff_f000;
 /// Loans of one call: with what is between them, the kernel's IOV_MAX of 1024 pieces at most.
@@ -67,6 +71,8 @@ struct Open {
     /// A long write holds one permit, and who changes the length all: the kernel lets that wait for direct writes in flight, with
     /// this whole thread, and some (6.6) end such a write on the thread that waits.
     changes: Semaphore,
+    /// The same of direct reads. A client's single page is not worth the lock: the device has it soon.
+    direct_reads: Semaphore,
     resident: RefCell<Resident>,
     /// A task drops what is beyond the bound of the memory.
     is_shedding: Cell<bool>,
@@ -130,6 +136,7 @@ impl LinuxFile {
             fd: Rc::new(fd),
             device,
             changes: Semaphore::new(LONG_WRITES_MAX as usize),
+            direct_reads: Semaphore::new(DIRECT_READS_MAX as usize),
             resident: RefCell::new(Resident::new()),
             is_shedding: Cell::new(false),
             behind: RefCell::default(),
@@ -183,10 +190,42 @@ impl LinuxFile {
     fn used(&self, bytes: Range<u64>) {
         let mut resident = self.open.resident.borrow_mut();
         resident.used(bytes);
-        if resident.is_over() && !self.open.is_shedding.replace(true) {
-            let shedding = shed(Rc::clone(&self.shard), Rc::downgrade(&self.open));
-            self.shard.executor.spawn(shedding);
+        if resident.is_over() {
+            self.see_to(Chore::Shed);
         }
+    }
+
+    fn see_to(&self, chore: Chore) {
+        if !chore.is_running(&self.open).replace(true) {
+            let task = chore.run(Rc::clone(&self.shard), Rc::downgrade(&self.open));
+            self.shard.executor.spawn(task);
+        }
+    }
+
+    /// By what these bytes can be read past the page cache.
+    fn direct(&self, at: u64, buf: &Buf) -> Option<&Rc<OwnedFd>> {
+        let Device::Direct(fd) = &self.open.device else {
+            return None;
+        };
+        (at.is_multiple_of(DIRECT_ALIGN) && is_aligned(buf)).then_some(fd)
+    }
+
+    async fn read_directly(
+        &self,
+        fd: &Rc<OwnedFd>,
+        at: u64,
+        buf: Buf,
+    ) -> (Buf, Result<(), DiskError>) {
+        let _turn = self.open.direct_reads.acquire().await;
+        self.read_by_ring(fd, at, buf).await
+    }
+
+    /// Waits until the length can be changed without the shard's waiting for the device. That holds while the result is kept.
+    async fn alone(&self) -> impl Sized {
+        // These first: all writes of the log wait behind one long write that waits.
+        let reads = self.open.direct_reads.acquire_many(DIRECT_READS_MAX).await;
+        let writes = self.open.changes.acquire_many(LONG_WRITES_MAX).await;
+        (writes, reads)
     }
 
     /// Fills `buf` through the ring, however many reads that takes.
@@ -204,6 +243,8 @@ impl LinuxFile {
             match outcome {
                 Ok(0) => return (buf, self.short("read")),
                 Ok(count) => filled += count,
+                // A direct read has ended with the file, inside a page.
+                Err(Errno::INVAL) if filled > 0 => return (buf, self.short("read")),
                 Err(Errno::INTR | Errno::AGAIN) => {}
                 Err(errno) => return (buf, self.failed("read")(errno)),
             }
@@ -262,7 +303,7 @@ impl LinuxFile {
         // The new length first, where the file system can promise the space: a direct write beyond the
         // end of a file holds off every other write until it is done. Where it cannot, the length grows
         // with the zeros, so that a growth that is given up half-way leaves no range without space.
-        let alone = self.open.changes.acquire_many(LONG_WRITES_MAX).await;
+        let alone = self.alone().await;
         let allocated = rustix::fs::fallocate(fd, FallocateFlags::empty(), from, to - from);
         drop(alone);
         match allocated {
@@ -304,16 +345,28 @@ impl File for LinuxFile {
             self.shard.take_turns().await;
             return (buf, Ok(()));
         }
-        if let Device::Direct(fd) = &self.open.device
+        if let Some(fd) = self.direct(at, &buf)
             && !self.open.resident.borrow_mut().admits(span(at, &buf))
         {
-            return self.read_by_ring(fd, at, buf).await;
+            return match buf.len() {
+                PAGE_BYTES => self.read_by_ring(fd, at, buf).await,
+                // Boxed, or each request would carry the memory for it.
+                _ => Box::pin(self.read_directly(fd, at, buf)).await,
+            };
         }
         let (buf, outcome) = self.read_by_ring(&self.open.fd, at, buf).await;
         if outcome.is_ok() {
             self.used(span(at, &buf));
         }
         (buf, outcome)
+    }
+
+    async fn read_once_at(&self, at: u64, buf: Buf) -> (Buf, Result<(), DiskError>) {
+        let lacks = self.open.resident.borrow().lacks(span(at, &buf));
+        match self.direct(at, &buf).filter(|_| lacks) {
+            Some(fd) => self.read_directly(fd, at, buf).await,
+            None => self.read_at(at, buf).await,
+        }
     }
 
     fn read_now(&self, at: u64, into: &mut [u8]) -> bool {
@@ -390,9 +443,8 @@ impl File for LinuxFile {
     fn write_behind(&self, bytes: Range<u64>) {
         let is_cached = self.open.resident.borrow().has(bytes.clone());
         let is_due = self.open.behind.borrow_mut().appended(bytes, is_cached);
-        if is_due && !self.open.is_writing_behind.replace(true) {
-            let writing = write_behind(Rc::clone(&self.shard), Rc::downgrade(&self.open));
-            self.shard.executor.spawn(writing);
+        if is_due {
+            self.see_to(Chore::WriteBehind);
         }
     }
 
@@ -418,7 +470,7 @@ impl File for LinuxFile {
         };
         // Also frees what was allocated behind the end. If even this fails, the length is wrong
         // but harmless: the bytes behind the old end are zeros, and the caller hears of the failure.
-        let _alone = self.open.changes.acquire_many(LONG_WRITES_MAX).await;
+        let _alone = self.alone().await;
         if let Err(error) = rustix::fs::ftruncate(&self.open.fd, from) {
             tracing::warn!(path = %self.open.path.display(), %error, "cannot restore the length");
         }
@@ -432,14 +484,6 @@ impl File for LinuxFile {
     }
 
     async fn read_device_at(&self, at: u64, buf: Buf) -> (Buf, Result<(), DiskError>) {
-        // A direct read ends at the end of the file, at any offset; going on from there is invalid.
-        match self.len() {
-            Ok(len) if at.saturating_add(bytes(buf.len())) > len => {
-                return (buf, self.short("read"));
-            }
-            Ok(_) => {}
-            Err(error) => return (buf, Err(error)),
-        }
         match &self.open.device {
             Device::Direct(fd) => self.read_by_ring(fd, at, buf).await,
             Device::DropCached => {
@@ -454,31 +498,42 @@ impl File for LinuxFile {
     }
 }
 
-/// Drops pages until the file is within its bound. It does not keep a file open, and locked, that all others have closed.
-async fn shed(shard: Rc<Shard>, open: Weak<Open>) {
-    let next = || {
-        let open = open.upgrade()?;
-        let victim = open.resident.borrow_mut().victim();
-        open.is_shedding.set(victim.is_some());
-        Some((Rc::clone(&open.fd), victim?))
-    };
-    while let Some((fd, victim)) = next() {
-        // Best effort: what stays the kernel takes when it needs the memory.
-        let _dropped = shard.ring.drop_cached(&fd, victim).await;
-    }
+/// What a task does for a file in the background, one request at a time: however slow the device is, one thread of the kernel
+/// waits for it, and not the shard.
+#[derive(Clone, Copy, Debug)]
+enum Chore {
+    /// Drops pages until the file is within its bound.
+    Shed,
+    /// Sends to the device what is due.
+    WriteBehind,
 }
 
-/// Sends what is due, one request at a time: however slow the device is, one thread of the kernel waits for it, and not the shard.
-async fn write_behind(shard: Rc<Shard>, open: Weak<Open>) {
-    let next = || {
-        let open = open.upgrade()?;
-        let due = open.behind.borrow_mut().next();
-        open.is_writing_behind.set(due.is_some());
-        Some((Rc::clone(&open.fd), due?))
-    };
-    while let Some((fd, due)) = next() {
-        // What goes wrong the next fdatasync tells.
-        let _begun = shard.ring.begin_write_back(&fd, due).await;
+impl Chore {
+    fn is_running(self, open: &Open) -> &Cell<bool> {
+        match self {
+            Self::Shed => &open.is_shedding,
+            Self::WriteBehind => &open.is_writing_behind,
+        }
+    }
+
+    /// Until nothing is left. It does not keep a file open, and locked, that all others have closed.
+    async fn run(self, shard: Rc<Shard>, open: Weak<Open>) {
+        let next = || {
+            let open = open.upgrade()?;
+            let bytes = match self {
+                Self::Shed => open.resident.borrow_mut().victim(),
+                Self::WriteBehind => open.behind.borrow_mut().next(),
+            };
+            self.is_running(&open).set(bytes.is_some());
+            Some((Rc::clone(&open.fd), bytes?))
+        };
+        while let Some((fd, bytes)) = next() {
+            // Pages that stay the kernel takes when it needs the memory; of a write that goes wrong the next fdatasync tells.
+            let _best_effort = match self {
+                Self::Shed => shard.ring.drop_cached(&fd, bytes).await,
+                Self::WriteBehind => shard.ring.begin_write_back(&fd, bytes).await,
+            };
+        }
     }
 }
 

@@ -7,8 +7,8 @@
 //! Stretches go by second chance (Corbató: "A paging experiment with the Multics system", 1968). A client earns it, by wanting
 //! a page that is there. A sync does not: it reads pages just before nobody needs them any more.
 //!
-//! At the bound a single page comes in only when it is asked for again (the doorkeeper of Einziger, Friedman, Manes:
-//! "TinyLFU", 2017). Else who reads at random over more than fits would push out what others read often, and pay for
+//! At the bound pages come in only when they are asked for again (the doorkeeper of Einziger, Friedman, Manes:
+//! "TinyLFU", 2017). Else who reads more than fits, at random or for a backup, would push out what others read often, and pay for
 //! a place in the page cache with each read.
 
 use std::collections::VecDeque;
@@ -71,14 +71,22 @@ impl Resident {
         })
     }
 
-    /// Whether these bytes, which need the device, are to be read through the page cache. No only for one whole page.
+    /// Whether none of them came into memory, or all have left it. One that is only in doubt may be dirty: a direct read would have it
+    /// written first, and hold up writes meanwhile.
+    pub(super) fn lacks(&self, bytes: Range<u64>) -> bool {
+        words(bytes).all(|(number, word, mask)| {
+            let stretch = self.stretches.get(number);
+            stretch.is_none_or(|it| it.held[word] & mask == 0)
+        })
+    }
+
+    /// Whether these bytes, which need the device, are to be read through the page cache.
     pub(super) fn admits(&mut self, bytes: Range<u64>) -> bool {
-        let is_page = bytes.start.is_multiple_of(PAGE) && bytes.end - bytes.start == PAGE;
         // Room is made a stretch at a time.
         let is_full = self.pages + STRETCH_PAGES > self.pages_max;
-        let Some((number, word, mask)) = words(bytes).next().filter(|_| is_page && is_full) else {
+        if !is_full || !self.lacks(bytes.clone()) {
             return true;
-        };
+        }
         // One that comes again after more others than there is room for would not have stayed.
         if self.refusals >= self.pages_max {
             self.refusals = 0;
@@ -86,12 +94,14 @@ impl Resident {
                 stretch.refused = [0; WORDS];
             }
         }
-        let stretch = stretch(&mut self.stretches, number);
-        // One that is only in doubt may be dirty: a direct read would have it written first, and hold up writes meanwhile.
-        stretch.refused[word] ^= mask & !stretch.held[word];
-        let is_refused = stretch.refused[word] & mask & !stretch.held[word] != 0;
-        self.refusals += u64::from(is_refused);
-        !is_refused
+        let mut is_again = false;
+        for (number, word, mask) in words(bytes) {
+            let refused = &mut stretch(&mut self.stretches, number).refused[word];
+            is_again |= *refused & mask != 0;
+            self.refusals += u64::from((mask & !*refused).count_ones());
+            *refused |= mask;
+        }
+        is_again
     }
 
     /// They went through the page cache.
@@ -250,7 +260,9 @@ mod tests {
         assert!(!resident.admits(page(5000)) && resident.admits(page(5000)));
         resident.missed(page(0));
         assert!(resident.admits(page(1)), "it has its place");
-        assert!(resident.admits(stretch(9)) && resident.admits(1..PAGE + 1));
+        assert!(!resident.admits(stretch(20)) && resident.admits(stretch(20)));
+        assert!(!(30..40).any(|number| resident.admits(stretch(number))));
+        assert!(resident.admits(2 * STRETCH - PAGE..3 * STRETCH), "in part");
         for _round in 0..3 {
             let mut scan = 6000..6000 + 5 * STRETCH_PAGES;
             assert!(!scan.any(|number| resident.admits(page(number))));

@@ -295,6 +295,12 @@ impl File for SimFile {
         self.read_face(Face::Kernel, at, buf)
     }
 
+    /// The same bytes, so this only leaves a trace.
+    async fn read_once_at(&self, at: u64, buf: Buf) -> (Buf, Result<(), DiskError>) {
+        self.opening.world.trace(format_args!("once at {at}"));
+        self.read_at(at, buf).await
+    }
+
     fn read_now(&self, at: u64, into: &mut [u8]) -> bool {
         let opening = &self.opening;
         let sim = &opening.world.sim;
