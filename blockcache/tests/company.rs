@@ -1,8 +1,9 @@
 //! A busy volume beside a neighbour: who waits for whom, and what is there afterwards.
 
 use std::cell::Cell;
+use std::time::Duration;
 
-use blockcache::{Cache, CacheConfig, CacheVolume, Epoch, Id, Opened, PageRange, Seq};
+use blockcache::{Cache, CacheConfig, CacheVolume, Epoch, FillKey, Id, Opened, PageRange, Seq};
 use bytes::Bytes;
 use futures_util::future::{join, join_all, join3};
 use world::World;
@@ -11,10 +12,17 @@ use world::sim::{Crash, Odds, Sim, SimConfig, SimWorld};
 const PAGE: usize = 4096;
 const DEPTH: u8 = 200;
 
+async fn open(world: &SimWorld) -> Cache<SimWorld> {
+    let config = CacheConfig::new("/cache", 256 << 20);
+    Cache::open(world.clone(), config).await.expect("opens")
+}
+
 /// The flood's volume, and the neighbour's.
 async fn volumes(world: &SimWorld) -> [CacheVolume<SimWorld>; 2] {
-    let config = CacheConfig::new("/cache", 256 << 20);
-    let cache = Cache::open(world.clone(), config).await.expect("opens");
+    volumes_of(&open(world).await).await
+}
+
+async fn volumes_of(cache: &Cache<SimWorld>) -> [CacheVolume<SimWorld>; 2] {
     let attach = async |id: u8| {
         let opened = Opened {
             id: Id([id; 16]),
@@ -83,6 +91,25 @@ fn writes_go_to_the_device_unasked_only_once_there_is_a_neighbour() {
         });
         written.expect("nobody waits for ever").expect("lives");
         assert_eq!(sim.trace_tail(10).contains("write behind"), has_neighbour);
+    }
+}
+
+#[test]
+fn kept_frames_go_to_the_device_unasked_only_once_there_is_a_neighbour() {
+    for readers in [1, 2] {
+        let sim = Sim::new(1, SimConfig::default());
+        let kept = sim.block_on(sim.host("node"), move |world| async move {
+            let cache = open(&world).await;
+            for volume in &volumes_of(&cache).await[..readers] {
+                let read = volume.read(PageRange::new(0, 1), &mut vec![0; PAGE]).await;
+                assert_eq!(read.expect("readable").len(), 1);
+            }
+            let (object, data) = (Id([9; 16]), vec![9; PAGE].into());
+            let (key, mut patience) = (FillKey { object, frame: 0 }, Duration::from_secs(10));
+            assert!(cache.fill_within(key, &data, &mut patience, || false).await);
+        });
+        kept.expect("nobody waits for ever").expect("lives");
+        assert_eq!(sim.trace_tail(10).contains("write behind"), readers == 2);
     }
 }
 

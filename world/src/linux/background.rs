@@ -10,7 +10,7 @@ use std::time::Duration;
 use crate::Instant;
 
 /// From the beginning of one step to that of the next on a shard that is never idle. A step of a sync takes a quarter of that.
-const PAUSE_MAX: Duration = Duration::from_micros(600);
+pub(super) const PAUSE_MAX: Duration = Duration::from_micros(600);
 
 /// Steps that wait, which go on one at a time in the order in which they came.
 #[derive(Debug, Default)]

@@ -257,6 +257,7 @@ pub(crate) fn now() -> Instant {
 mod tests {
     use super::*;
     use crate::World;
+    use crate::linux::background::PAUSE_MAX;
     use crate::sync::oneshot;
 
     fn edge() -> tokio::runtime::Runtime {
@@ -310,10 +311,13 @@ mod tests {
                         }
                     });
                 }
+                let began = now();
                 for _ in 0..10 {
                     assert!(world.yield_to_clients(false).now_or_never().is_none());
                     world.yield_to_clients(false).await;
                 }
+                // Clients had the pauses. A slow machine only makes it longer.
+                assert!(!is_busy || now().since(began) >= 19 * PAUSE_MAX);
             });
             ended.expect("io_uring is available");
         }
