@@ -72,7 +72,14 @@ fn is_cached(path: &Path, page: u64) -> bool {
     rustix::fs::fadvise(&fd, 0, None, Advice::Random).expect("a file");
     let mut byte = [0];
     let into = &mut [std::io::IoSliceMut::new(&mut byte)];
-    preadv2(&fd, into, page * 4096, ReadWriteFlags::NOWAIT).is_ok()
+    // A quick device answers within the call, so it also counts whether one was asked.
+    let from_devices = || {
+        let counts = std::fs::read_to_string("/proc/thread-self/io").ok()?;
+        let line = counts.lines().find(|it| it.starts_with("read_bytes"));
+        line.map(str::to_owned)
+    };
+    let before = from_devices();
+    preadv2(&fd, into, page * 4096, ReadWriteFlags::NOWAIT).is_ok() && from_devices() == before
 }
 
 #[test]
@@ -85,7 +92,6 @@ fn what_is_read_once_stays_out_of_the_page_cache_and_so_does_a_first_read_at_the
         let (_, written) = file.write_at(0, Buf::copy_of(&vec![7; 8 << 20])).await;
         written.expect("writable");
         let is_there = |(buf, read): (Buf, Result<(), _>)| read.is_ok() && *buf == vec![7; PIECE];
-        // A quick device may answer a question for one page in time, but not those for all.
         let are_cached = |first: u64| (first..first + 32).all(|page| is_cached(&path, page));
         assert!(is_there(file.read_once_at(0, Buf::zeroed(PIECE)).await));
         assert!(!are_cached(0), "read once");
