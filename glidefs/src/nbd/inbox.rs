@@ -11,10 +11,12 @@
 //!
 //! While whole requests wait for room, reading goes on a little: a client that has gone is noticed
 //! early, and what it left unstarted is dropped. Otherwise such a write could be carried out late,
-//! over what the same client wrote through its next connection.
+//! over what the same client wrote through its next connection. But not if the last that it sent is a goodbye: libnbd
+//! closes its half of the socket right behind that, and waits for the answers.
 
 use bytes::Bytes;
 
+use super::request::STATUS_BYTES_MAX;
 use super::wire::{self, REQUEST_HEADER_BYTES, RequestHeader, Violation};
 use crate::device::PREFETCH_HELD_BYTES;
 use crate::memory::{self, Arrival};
@@ -33,6 +35,8 @@ const COPIED_PAYLOAD_BYTES_MAX: usize = 64 << 10;
 /// Bytes that are read beyond a request that waits for room: what a socket may hold, so that its
 /// end is seen.
 const AHEAD_BYTES_MAX: usize = 1 << 20;
+/// The same once the client sends no more, to find its goodbye: more than Linux lets a socket hold unless it is told to.
+const LAST_BYTES_MAX: usize = 16 << 20;
 /// Payload of a write that is too long which is read and thrown away. More ends the connection.
 const SKIPPED_BYTES_MAX: u32 = 256 << 20;
 
@@ -59,6 +63,18 @@ pub(super) struct Inbox {
     /// The last read left no room in the buffer.
     is_filled: bool,
     waits: Waits,
+    sender: Sender,
+}
+
+/// Whether more may come.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Sender {
+    #[default]
+    Open,
+    /// Only what the socket holds. Nothing begins until it is known whether that ends with a goodbye.
+    Closed,
+    /// All is here, and it does.
+    Parted,
 }
 
 /// Receive buffers that no connection needs now.
@@ -134,6 +150,10 @@ impl Inbox {
         if matches!(self.lent, Some(Lent::Buffer | Lent::Payload)) {
             return Ok(None);
         }
+        if self.sender == Sender::Closed {
+            self.waits = Waits::Room;
+            return Ok(None);
+        }
         if self.partial.is_none() {
             match self.header(has_room)? {
                 Some(request) => return Ok(Some(request)),
@@ -200,9 +220,10 @@ impl Inbox {
     }
 
     /// All that has arrived and was not handed out, from the beginning of a request on. None: the beginning is gone, as
-    /// it was of a write that is refused.
+    /// it was of a write that is refused; or the client may be.
     pub(super) fn rest(&self) -> Option<Vec<u8>> {
         let mut rest = match &self.partial {
+            _ if self.sender == Sender::Closed => return None,
             None => Vec::new(),
             Some(Partial::Large { header, payload }) => {
                 let mut begun = header.encode().to_vec();
@@ -247,7 +268,40 @@ impl Inbox {
 
     /// It holds all that may wait for room: nobody reads the socket.
     pub(super) fn is_full(&self) -> bool {
-        matches!(self.waits, Waits::Room) && self.buffer.len() - self.at >= AHEAD_BYTES_MAX
+        let bytes_max = match self.sender {
+            Sender::Open => AHEAD_BYTES_MAX,
+            Sender::Closed | Sender::Parted => LAST_BYTES_MAX,
+        };
+        matches!(self.waits, Waits::Room) && self.buffer.len() - self.at >= bytes_max
+    }
+
+    /// It is full, and the client has closed its half of the socket. Whether there is room for the rest of that: only once.
+    pub(super) fn expect_end(&mut self) -> bool {
+        std::mem::replace(&mut self.sender, Sender::Closed) == Sender::Open
+    }
+
+    /// All that the client sent is here. Whether a goodbye is among it; else nothing of it is handed out any more.
+    pub(super) fn end(&mut self) -> bool {
+        let mut unread = &self.buffer[self.at..];
+        let mut headers = std::iter::from_fn(|| {
+            let (header, rest) = unread.split_first_chunk::<REQUEST_HEADER_BYTES>()?;
+            let header = RequestHeader::parse(header).ok()?;
+            unread = rest.get(length_in_memory(header.payload_bytes())..)?;
+            Some(header)
+        });
+        // Else the bytes are in the middle of a payload, and only look like requests.
+        let is_at_header = self.partial.is_none();
+        let has_goodbye = is_at_header && headers.any(|it| it.command == wire::command::DISC);
+        self.sender = match has_goodbye {
+            true => Sender::Parted,
+            false => Sender::Closed,
+        };
+        has_goodbye
+    }
+
+    /// Whether the client is known to send no more.
+    pub(super) fn has_ended(&self) -> bool {
+        self.sender != Sender::Open
     }
 
     /// None as long as reading would not help.
@@ -387,6 +441,7 @@ pub(super) fn occupied_bytes(header: &RequestHeader) -> u64 {
             length
         }
         wire::command::CACHE => length.min(PREFETCH_HELD_BYTES),
+        wire::command::BLOCK_STATUS => STATUS_BYTES_MAX,
         _ => 0,
     }
 }

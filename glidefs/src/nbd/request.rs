@@ -13,6 +13,8 @@ use crate::device::{Access, BlockDevice, Fua, IoError, Run, RunKind};
 
 /// Runs in one answer to BLOCK_STATUS; a client asks again from where they end.
 pub(super) const STATUS_RUNS_MAX: usize = 2048;
+/// Of such an answer: the context, and length and flags of each run.
+pub(super) const STATUS_BYTES_MAX: u64 = 4 + 8 * STATUS_RUNS_MAX as u64;
 
 const HEAD_BYTES_MAX: usize = CHUNK_HEADER_BYTES + 8;
 

@@ -565,6 +565,12 @@ impl Client {
         self.world.run();
     }
 
+    /// Sends nothing more and goes on listening, as libnbd does behind its goodbye.
+    pub(super) fn shut(&self) {
+        self.sends.close();
+        self.world.run();
+    }
+
     /// Stops or goes on accepting answers.
     pub(super) fn stick(&self, stuck: bool) {
         self.receives.stuck.set(stuck);

@@ -159,9 +159,7 @@ impl<F: Future<Output = Worked>> Line<F> {
                 }
                 Ok(Some(request)) => {
                     self.requests.set(self.requests.get() + 1);
-                    if request.header.command == command::READ
-                        && !self.takes_quantum(&request.header)
-                    {
+                    if only_looks(&request.header) && !self.takes_quantum(&request.header) {
                         put_off.push_back(request);
                     } else {
                         begin(request);
@@ -301,16 +299,20 @@ impl<F: Future<Output = Worked>> Line<F> {
         };
         let orphaned = async {
             // Only a server that stops has a client that waits.
-            until(|| !self.is_serving() && !self.is_stopped()).await;
+            let has_left = || self.inbox.borrow().has_ended();
+            until(|| !self.is_stopped() && (!self.is_serving() || has_left())).await;
             world.sleep(self.limits.orphan_timeout).await;
         };
         race(lingered, orphaned).await;
     }
 
-    /// Reads into the inbox until the client closes or breaks the connection.
+    /// Reads into the inbox until the client breaks the connection, or closes it without a goodbye.
     pub(super) async fn fill(&self, stream: &impl Stream, spares: &RefCell<Spares>) -> End {
         loop {
             let Some(mut room) = self.lent(stream, spares).await else {
+                if self.inbox.borrow_mut().expect_end() {
+                    continue;
+                }
                 return End::Vanished;
             };
             let read = match &mut room {
@@ -321,7 +323,14 @@ impl<F: Future<Output = Worked>> Line<F> {
                 }
             };
             match read {
-                Ok(Some(0)) => return End::Vanished,
+                Ok(Some(0)) => {
+                    let mut inbox = self.inbox.borrow_mut();
+                    inbox.put_unread(room, &mut spares.borrow_mut());
+                    if !inbox.end() {
+                        return End::Vanished;
+                    }
+                    break;
+                }
                 Ok(Some(_)) => {
                     let mut inbox = self.inbox.borrow_mut();
                     inbox.put(room, &mut spares.borrow_mut());
@@ -338,10 +347,12 @@ impl<F: Future<Output = Worked>> Line<F> {
                 return End::Broken(error);
             }
         }
+        // The goodbye ends the connection, when its turn has come.
+        self.changed();
+        std::future::pending().await
     }
 
-    /// None: the client has left. What of it waits for room must not begin when there is some: by another connection it
-    /// may have sent it again since, and newer writes behind that.
+    /// None: the client sends no more, and the inbox is full.
     pub(super) async fn lent(
         &self,
         stream: &impl Stream,
@@ -378,6 +389,14 @@ pub(super) fn held(header: &RequestHeader) -> (u64, Part) {
         _ => Part::Answer,
     };
     (inbox::occupied_bytes(header), part)
+}
+
+/// Whether it counts as a read: it changes nothing, and may be done without ever waiting.
+fn only_looks(header: &RequestHeader) -> bool {
+    matches!(
+        header.command,
+        command::READ | command::CACHE | command::BLOCK_STATUS
+    )
 }
 
 /// How many replies go in one write: at least one, if there is any.

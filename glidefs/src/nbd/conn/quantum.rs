@@ -3,7 +3,7 @@
 //! Long turns share the system calls among many requests; short ones keep nobody waiting. So they are short while
 //! other exports of the shard are in use.
 //!
-//! Only reads are put off. Writes give way by themselves, as they wait for the log; and one that began later than it could
+//! Only reads are put off, with CACHE and BLOCK_STATUS. Writes give way by themselves, as they wait for the log; and one that began later than it could
 //! might land on what its client has written by another connection since, or be lost with the goodbye behind it.
 
 /// Of one turn: some 200 µs of work alone, and 30 in company. The client has the first answers meanwhile.

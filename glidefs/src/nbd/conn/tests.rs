@@ -556,6 +556,74 @@ fn a_client_is_seen_to_be_gone_behind_more_than_is_read_ahead() {
     assert_eq!(house.server.connections(), 0, "nobody has heard its end");
 }
 
+/// So many writes, of which one stalls and the others wait for room; then `last`, and the client sends no more.
+fn shut_behind(writes: u64, last: &[u8]) -> (House, Client) {
+    let house = House::with(Limits {
+        requests_in_flight_max: 1,
+        ..Limits::default()
+    });
+    let client = plain(&house);
+    house.device.stall_writes(true);
+    let mut bytes: Vec<u8> = (0..writes).flat_map(|n| write(n, 0, &[9; 4096])).collect();
+    bytes.extend(last);
+    client.talk(&bytes);
+    client.shut();
+    (house, client)
+}
+
+#[test]
+fn what_waits_before_a_goodbye_is_done_though_the_client_sends_no_more() {
+    let goodbye = ask(command::DISC, 0, 0, 0, 0);
+    // The second is more than is read ahead.
+    for writes in [3, 1000] {
+        let (house, client) = shut_behind(writes, &goodbye);
+        house.device.stall_writes(false);
+        assert!(client.hear() == (0..writes).flat_map(ok).collect::<Vec<u8>>());
+        assert!(client.is_closed());
+
+        let (house, _client) = shut_behind(writes, &goodbye);
+        house.world.advance(ORPHAN_TIMEOUT + Duration::from_secs(1));
+        assert_eq!(house.server.connections(), 0, "it is not waited for long");
+
+        let (house, client) = shut_behind(writes, &write(0, 0, &goodbye.repeat(128)));
+        house.device.stall_writes(false);
+        assert_eq!(client.hear(), ok(0), "a payload is no goodbye");
+    }
+}
+
+#[test]
+fn a_flood_of_other_questions_keeps_no_write_waiting() {
+    for question in [command::CACHE, command::BLOCK_STATUS] {
+        let house = House::new();
+        let client = structured(&house);
+        house.device.runs.replace(vec![run(512, RunKind::Data)]);
+        let mut bytes: Vec<u8> = (0..100).flat_map(|n| ask(question, 0, n, 0, 512)).collect();
+        bytes.extend(write(100, 4096, &[7; 512]));
+        client.talk(&bytes);
+        let asked = house.device.asked.borrow();
+        let before = asked.iter().position(|it| it.starts_with("write"));
+        assert_eq!((asked.len(), before), (101, Some(32)));
+    }
+}
+
+#[test]
+fn unread_answers_about_holes_are_bounded_too() {
+    let house = House::with(Limits {
+        payload_of_all_max_bytes: 8 << 20,
+        ..Limits::default()
+    });
+    let kinds = [RunKind::Data, RunKind::Hole].into_iter().cycle();
+    let runs = kinds.take(2048).map(|kind| run(512, kind));
+    house.device.runs.replace(runs.collect());
+    let greedy: Vec<Client> = (0..8).map(|_| structured(&house)).collect();
+    for client in &greedy {
+        client.stick(true);
+        client.talk(&ask(command::BLOCK_STATUS, 0, 1, 0, MIB).repeat(256));
+    }
+    let answered = house.device.asked.borrow().len();
+    assert!((1..512).contains(&answered), "{answered} of 16 KiB");
+}
+
 #[test]
 fn half_a_request_harms_nobody() {
     let house = House::new();
