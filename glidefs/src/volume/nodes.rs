@@ -20,13 +20,18 @@ use super::sealed::{INDEX_FRAME, Kind};
 /// Memory for directories and leaves, per shard. Beyond it, the least recently used are read again.
 pub(crate) const NODES_BYTES_MAX: usize = 24 << 20;
 
+/// A part up to this long comes whole with its directory: that takes a tenth of the round trip that its leaves would.
+const WHOLE_BYTES_MAX: u32 = 256 << 10;
+
 /// A node by what refers to it: object, frame, and the hash that its bytes must have.
-type Key = (Id, u32, [u8; 16]);
+type Key = (Id, u32, Option<[u8; 16]>);
 
 #[derive(Clone, Debug)]
 enum Node {
     Directory(Rc<Directory>),
     Leaf(Rc<Leaf>),
+    /// What lies before the directory of a short part, as it is stored.
+    Leaves(Bytes),
 }
 
 #[derive(Debug)]
@@ -57,10 +62,24 @@ impl Nodes {
         let key = directory_key(part);
         let _landing = match self.seen(key).await {
             Ok(Node::Directory(directory)) => return Ok(directory),
-            Ok(Node::Leaf(_)) => unreachable!("leaves have other frame numbers"),
+            Ok(_) => unreachable!("leaves have other keys"),
             Err(landing) => landing,
         };
-        let directory = read_directory(reader, part).await?;
+        let reference = &part.directory;
+        let end = reference.offset.saturating_add(reference.stored);
+        let directory = if end <= WHOLE_BYTES_MAX {
+            let whole = reader.stored(Kind::MapPart, reference.name(), 0..end);
+            let mut leaves = whole.await?;
+            let stored = leaves.split_off(reference.offset.min(end) as usize);
+            // A copy: the store's buffer may be much longer.
+            let node = Node::Leaves(Bytes::copy_from_slice(&leaves));
+            let key = leaves_key(Id(reference.id));
+            self.kept.borrow_mut().put(key, node, leaves.len());
+            let plain = reader.open(reference.target(Kind::MapPart), stored).await?;
+            parse_directory(reader, part, &plain)?
+        } else {
+            read_directory(reader, part).await?
+        };
         let node = Node::Directory(Rc::clone(&directory));
         self.kept.borrow_mut().put(key, node, directory.bytes());
         Ok(directory)
@@ -85,16 +104,30 @@ impl Nodes {
         reader: &Reader<W>,
         row: &LeafRow,
     ) -> Result<Rc<Leaf>, VolumeError> {
-        let key = (row.object.id, row.number, row.hash);
+        let key = (row.object.id, row.number, Some(row.hash));
         let _landing = match self.seen(key).await {
             Ok(Node::Leaf(leaf)) => return Ok(leaf),
-            Ok(Node::Directory(_)) => unreachable!("directories have their own frame number"),
+            Ok(_) => unreachable!("directories have their own frame number"),
             Err(landing) => landing,
         };
-        let leaf = Rc::new(read_leaf(reader, row).await?);
+        let leaf = Rc::new(match self.brought(reader, row).await {
+            Some(leaf) => leaf,
+            None => read_leaf(reader, row).await?,
+        });
         let node = Node::Leaf(Rc::clone(&leaf));
         self.kept.borrow_mut().put(key, node, leaf.bytes());
         Ok(leaf)
+    }
+
+    /// The leaf, if it came with its directory and is whole. What was damaged on its way is asked for again.
+    async fn brought<W: World>(&self, reader: &Reader<W>, row: &LeafRow) -> Option<Leaf> {
+        let Node::Leaves(leaves) = self.kept.borrow_mut().get(leaves_key(row.object.id))? else {
+            return None;
+        };
+        let stored = leaves
+            .get(row.offset as usize..)?
+            .get(..row.stored as usize)?;
+        open_leaf(reader, row, leaves.slice_ref(stored)).await.ok()
     }
 
     /// The node if it is here, or once somebody else has read it; else the right to read it. After
@@ -133,7 +166,12 @@ impl Drop for Landing<'_> {
 
 fn directory_key(part: &Part) -> Key {
     let reference = &part.directory;
-    (Id(reference.id), INDEX_FRAME, short(&reference.hash))
+    (Id(reference.id), INDEX_FRAME, Some(short(&reference.hash)))
+}
+
+/// Without a hash: each leaf is checked when it is opened.
+fn leaves_key(object: Id) -> Key {
+    (object, INDEX_FRAME, None)
 }
 
 /// Reads a directory past the cache.
@@ -142,7 +180,15 @@ async fn read_directory<W: World>(
     part: &Part,
 ) -> Result<Rc<Directory>, VolumeError> {
     let bytes = reader.index(Kind::MapPart, &part.directory).await?;
-    let directory = Directory::parse(part.pages(), &bytes)
+    parse_directory(reader, part, &bytes)
+}
+
+fn parse_directory<W: World>(
+    reader: &Reader<W>,
+    part: &Part,
+    plain: &[u8],
+) -> Result<Rc<Directory>, VolumeError> {
+    let directory = Directory::parse(part.pages(), plain)
         .map_err(|what| reader.damaged(Kind::MapPart, part.directory.name(), what))?;
     Ok(Rc::new(directory))
 }

@@ -622,8 +622,8 @@ fn identical_misses_join() {
     checked.node.world.run(lookups);
     assert_eq!(
         checked.node.store.counts().gets - before,
-        2,
-        "one directory, one leaf"
+        1,
+        "one directory, with which its leaf comes"
     );
 }
 
