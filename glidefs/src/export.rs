@@ -74,7 +74,7 @@ use causes::Causes;
 use clients::Clients;
 use firsts::Firsts;
 use former::Content;
-use frames::{Frames, index};
+use frames::{Flights, Frames, index};
 use group::Fellows;
 use meter::Meter;
 use orders::Orders;
@@ -167,6 +167,7 @@ pub(crate) struct Parts<W: World> {
     pub(crate) base: Option<Rc<Base<W>>>,
     /// Of the shard: when it may ask the store.
     pub(crate) turns: Rc<Turns>,
+    pub(crate) flights: Rc<Flights>,
     pub(crate) meter: Rc<Meter>,
     /// [`site::ExportConfig::read_wait`].
     pub(crate) read_wait: Duration,
@@ -194,7 +195,13 @@ impl<W: World> Export<W> {
         pace.set(parts.limits.and(own.unwrap_or_default()));
         let (world, cache) = (parts.world.clone(), parts.cache.clone());
         let turns = Rc::clone(&parts.turns);
-        let frames = Frames::new(world, cache, parts.volume, parts.base, turns);
+        let frames = Frames::new(
+            (world, cache),
+            parts.volume,
+            parts.base,
+            turns,
+            parts.flights,
+        );
         let ahead = Ahead::new(
             (parts.world.clone(), parts.cache.clone()),
             parts.local.clone(),
@@ -551,10 +558,15 @@ impl<W: World> Export<W> {
     }
 
     async fn prefetch_piece(&self, part: PageRange) -> bool {
+        // Holes and what is here already are done with without a wait: a request is 64 of these.
+        self.world().yield_now().await;
         let known = self.known(part).into_iter();
         let absent: Vec<PageRange> = known
             .filter_map(|(run, known)| (known == Known::Absent).then_some(run))
             .collect();
+        if absent.is_empty() {
+            return true;
+        }
         let mut out = vec![0; index(part.bytes())];
         self.frames.read(&absent, part, &mut out).await.is_ok()
     }

@@ -174,6 +174,7 @@ impl<W: World> Shard<W> {
             packing: Semaphore::new(PACKING_MAX),
             tidying: Semaphore::new(TIDYING_MAX),
             turns: Turns::new(),
+            flights: Rc::default(),
             warming: Semaphore::new(WARM_READS_MAX),
             closing: Cell::new(false),
             clients_come_until: world.now() + config.clients_come_for,

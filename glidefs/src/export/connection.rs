@@ -7,7 +7,7 @@ use bytes::Bytes;
 use world::{Instant, Peer, World};
 
 use super::former::Former;
-use super::{Export, Role};
+use super::{Export, PREFETCH_BYTES_MAX, Role};
 use crate::device::{Access, BlockDevice, Fua, IoError, Lasting, Run};
 use crate::meter::Histogram;
 
@@ -203,12 +203,18 @@ impl<W: World> BlockDevice for Connection<W> {
     }
 
     async fn prefetch(&self, at: u64, len: u64) -> Result<(), IoError> {
-        self.asked(async |export| export.prefetch(at, len).await)
-            .await
+        self.asked(async |export| {
+            export.keep_pace(len.min(PREFETCH_BYTES_MAX)).await;
+            export.prefetch(at, len).await
+        })
+        .await
     }
 
     async fn status(&self, at: u64, len: u64, runs_max: usize) -> Result<Vec<Run>, IoError> {
-        self.asked(async |export| export.status(at, len, runs_max).await)
-            .await
+        self.asked(async |export| {
+            export.keep_pace(0).await;
+            export.status(at, len, runs_max).await
+        })
+        .await
     }
 }

@@ -1,7 +1,8 @@
 //! Pages that only the store has: fill cache, else a fetch, however many wait for it.
 //!
 //! Promises: a frame is fetched once at a time, and neighbours of one object by one request ([`together`]): whoever
-//! needs a frame that is under way waits for the request that brings it, and for no other. What cannot be read of one
+//! needs a frame that is under way waits for the request that brings it, and for no other; also if that is of another
+//! export ([`Flights`]). What cannot be read of one
 //! frame fails nobody who reads its neighbours. Fetches wait their turn ([`Turns`]); what is here already waits for none
 //! of them. A fetched frame goes into the fill cache behind the reader's back, best effort, and is served from memory
 //! until it is there; what is read ahead waits a little for its reader first. Absent: retries (the reader decides how long it is worth waiting), and what will be read next
@@ -9,6 +10,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
@@ -50,12 +52,21 @@ pub(crate) struct Frames<W: World> {
     /// Of a fork that is not in the store: what it is made of. Then there is no volume.
     base: RefCell<Option<Rc<Base<W>>>>,
     /// Frames that are being fetched, or that the fill cache does not have yet.
-    joined: RefCell<BTreeMap<FillKey, Rc<Joined>>>,
+    joined: Fetches,
+    flights: Rc<Flights>,
     turns: Rc<Turns>,
     /// As which it is in line for them.
     place: u64,
     fills: Semaphore,
 }
+
+/// Frames that an export of the shard has asked the store for, until the fill cache has them: forks of one image boot together.
+///
+/// A fetch that still waits for its turn is not among them, or a quiet export would stand in the line of a flooding one.
+#[derive(Debug, Default)]
+pub(crate) struct Flights(Fetches);
+
+type Fetches = RefCell<BTreeMap<FillKey, Rc<Joined>>>;
 
 /// One frame of a fetch, and all who wait for it.
 #[derive(Debug, Default)]
@@ -137,11 +148,11 @@ pub(crate) fn is_temporary(error: &VolumeError) -> bool {
 
 impl<W: World> Frames<W> {
     pub(crate) fn new(
-        world: W,
-        cache: Cache<W>,
+        (world, cache): (W, Cache<W>),
         volume: Option<Volume<W>>,
         base: Option<Rc<Base<W>>>,
         turns: Rc<Turns>,
+        flights: Rc<Flights>,
     ) -> Rc<Self> {
         if let Some(volume) = &volume {
             volume.keep_frames_in(&cache);
@@ -152,6 +163,7 @@ impl<W: World> Frames<W> {
             volume: RefCell::new(volume),
             base: RefCell::new(base),
             joined: RefCell::default(),
+            flights,
             place: turns.newcomer(),
             turns,
             fills: Semaphore::new(FILL_PAGES_MAX as usize),
@@ -426,24 +438,44 @@ impl<W: World> Frames<W> {
         span.collect()
     }
 
-    /// Gets neighbours by one request, and gives each to those who wait for it. `asking` is held until the answer has come.
+    /// Gives each of these neighbours to those who wait for it: from the request of another export, or else from its own.
     async fn fetch(&self, volume: &Volume<W>, span: &Span, asking: Option<SemaphorePermit<'_>>) {
+        let (mut own, mut others) = (Span::new(), Vec::new());
+        for it in span {
+            match self.flights.0.borrow_mut().entry(key(&it.0)) {
+                Entry::Occupied(other) => others.push((it, Rc::clone(other.get()))),
+                Entry::Vacant(place) => {
+                    place.insert(Rc::clone(&it.1));
+                    own.push(it.clone());
+                }
+            }
+        }
+        let follow = async |(it, other): (&(FrameRef, _), Rc<Joined>)| {
+            // What the store says holds for all. Another error may be of that export's keys or root, and names them.
+            if let result @ (Ok(_) | Err(VolumeError::Store(_))) = other.wait().await {
+                self.finish(it, result);
+            }
+        };
+        let followed = stream::iter(others).for_each_concurrent(None, follow);
+        futures_util::join!(self.ask(volume, &own, asking), followed);
+        let left = span.iter().filter(|(_, it)| it.result.borrow().is_none());
+        self.ask(volume, &left.cloned().collect(), None).await;
+    }
+
+    /// Gets neighbours by one request. `asking` is held until the answer has come.
+    async fn ask(&self, volume: &Volume<W>, span: &Span, asking: Option<SemaphorePermit<'_>>) {
+        if span.is_empty() {
+            return;
+        }
         let near: Vec<FrameRef> = span.iter().map(|(frame, _)| frame.clone()).collect();
         let stored = volume.span(&near).await;
         drop(asking);
-        let finish = |(frame, fetch): &(FrameRef, Rc<Joined>), result: Result<_, _>| {
-            if result.is_err() {
-                // The next read tries anew.
-                self.joined.borrow_mut().remove(&key(frame));
-            }
-            fetch.finish(result);
-        };
         match &stored {
             Ok(stored) => {
                 let open = async |some: Range<usize>| {
                     let opened = volume.opened(&near, stored, &near[some.clone()]).await;
                     for (it, result) in span[some].iter().zip(opened) {
-                        finish(it, result);
+                        self.finish(it, result);
                     }
                 };
                 let parts = stream::iter(openings(&near));
@@ -451,13 +483,23 @@ impl<W: World> Frames<W> {
             }
             // An object that was cut short lacks its last frames only.
             Err(VolumeError::Damaged { .. }) if near.len() > 1 => {
-                let fetch = async |it: &(FrameRef, _)| finish(it, volume.fetch(&it.0).await);
+                let fetch = async |it: &(FrameRef, _)| self.finish(it, volume.fetch(&it.0).await);
                 stream::iter(span)
                     .for_each_concurrent(APART_MAX, fetch)
                     .await;
             }
-            Err(error) => span.iter().for_each(|it| finish(it, Err(error.clone()))),
+            Err(error) => span
+                .iter()
+                .for_each(|it| self.finish(it, Err(error.clone()))),
         }
+    }
+
+    fn finish(&self, it: &(FrameRef, Rc<Joined>), result: Result<Bytes, VolumeError>) {
+        if result.is_err() {
+            // The next read tries anew.
+            self.forget(std::slice::from_ref(it));
+        }
+        it.1.finish(result);
     }
 
     /// Puts what was fetched into the fill cache. Where no room is ready some is made, and meanwhile it stays in memory:
@@ -476,12 +518,13 @@ impl<W: World> Frames<W> {
     }
 
     /// What was fetched leaves the memory. What failed left it before, and may be on its way again.
-    fn forget(&self, span: &Span) {
-        let mut joined = self.joined.borrow_mut();
-        for (frame, fetch) in span {
-            let key = key(frame);
-            if joined.get(&key).is_some_and(|it| Rc::ptr_eq(it, fetch)) {
-                joined.remove(&key);
+    fn forget(&self, span: &[(FrameRef, Rc<Joined>)]) {
+        for mut fetches in [&self.joined, &self.flights.0].map(RefCell::borrow_mut) {
+            for (frame, fetch) in span {
+                let key = key(frame);
+                if fetches.get(&key).is_some_and(|it| Rc::ptr_eq(it, fetch)) {
+                    fetches.remove(&key);
+                }
             }
         }
     }

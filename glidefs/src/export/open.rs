@@ -183,6 +183,7 @@ impl<W: World> Site<W> {
             volume: None,
             base: Some(base),
             turns: Rc::clone(&self.turns),
+            flights: Rc::clone(&self.flights),
             read_wait: self.config.read_wait,
             limits: self.config.limits,
         });
@@ -630,6 +631,7 @@ impl<W: World> Site<W> {
             volume,
             base: None,
             turns: Rc::clone(&self.turns),
+            flights: Rc::clone(&self.flights),
             read_wait: self.config.read_wait,
             limits: self.config.limits,
         })

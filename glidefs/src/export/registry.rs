@@ -69,11 +69,16 @@ impl<W: World> Registry<W> {
         &self.site
     }
 
-    /// Open exports, by name. What has ended and has no client any more is let go.
+    /// Open exports, by name.
     pub(crate) fn exports(&self) -> Vec<Rc<Export<W>>> {
+        self.let_go();
+        self.open.borrow().values().map(Rc::clone).collect()
+    }
+
+    /// Frees what has ended and has no client any more, with its part of the map.
+    fn let_go(&self) {
         let mut open = self.open.borrow_mut();
         open.retain(|_name, export| !is_over(export));
-        open.values().map(Rc::clone).collect()
     }
 
     pub(crate) fn get(&self, name: &str) -> Option<Rc<Export<W>>> {
@@ -281,6 +286,8 @@ impl<W: World> Registry<W> {
             // For whoever wanted to know the newest of it. Who connects sees what others see.
             return asked;
         }
+        // Of a fleet whose names never come again, nobody else may ever look at those that have ended.
+        self.let_go();
         for export in exports {
             let before = self.get(export.name());
             if let Some(before) = before.filter(|it| it.role() == Role::Prepared) {

@@ -10,6 +10,7 @@ use world::{Instant, World};
 
 use super::base::Lineage;
 use super::clients::Sharing;
+use super::frames::Flights;
 use super::meter::Meters;
 use super::shelf::Shelf;
 use super::siblings::Siblings;
@@ -44,6 +45,7 @@ pub struct Site<W: World> {
     pub(crate) tidying: Semaphore,
     /// Of exports that read from the store.
     pub(crate) turns: Rc<Turns>,
+    pub(crate) flights: Rc<Flights>,
     /// Requests of warm-ups under way.
     pub(crate) warming: Semaphore,
     /// The server is going down: nothing new is opened, and nothing detaches but by its order.

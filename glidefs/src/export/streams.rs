@@ -23,7 +23,8 @@ const WINDOW_PAGES_MAX: u64 = (40 << 20) / PAGE_BYTES;
 const TRUSTED_PAGES: u64 = (1 << 20) / PAGE_BYTES;
 /// What is fetched at a time: at most so much, for the first of it is wanted soon; and at least a frame, which is the least that
 /// comes: who reads a few pages in two steps would cost ten times that.
-const PIECE_PAGES_MAX: u64 = (2 << 20) / PAGE_BYTES;
+/// The most is a frame less than one request brings: sixteen are too long for that once they are sealed.
+const PIECE_PAGES_MAX: u64 = (2 << 20) / PAGE_BYTES - PIECE_PAGES_MIN;
 const PIECE_PAGES_MIN: u64 = 32;
 /// A window that is still short comes in so many pieces: side by side they are here sooner than by one connection. But not in
 /// shorter ones than this, for which the request takes longer than the bytes.

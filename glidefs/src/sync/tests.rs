@@ -85,6 +85,7 @@ async fn site(world: &SimWorld) -> Rc<Site<SimWorld>> {
         packing: Semaphore::new(PACKING_MAX),
         tidying: Semaphore::new(1),
         turns: Turns::new(),
+        flights: Rc::default(),
         warming: Semaphore::new(1),
         closing: Cell::new(false),
         clients_come_until: world.now(),
@@ -165,6 +166,7 @@ fn export(
         volume,
         base: None,
         turns: Rc::clone(&site.turns),
+        flights: Rc::clone(&site.flights),
         read_wait: site.config.read_wait,
         limits: site.config.limits,
     })

@@ -9,7 +9,10 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use glidefs::control::{ExportDocument, GcDocument, MetersDocument, Request};
+use futures_util::future::join_all;
+use glidefs::control::{
+    ExportDocument, ForkWait, GcDocument, MakeForkDocument, MetersDocument, Request,
+};
 use glidefs::device::{Access, BlockDevice, Fua};
 use glidefs::shard::Drain;
 use world::World;
@@ -94,6 +97,60 @@ fn neighbours_come_by_one_request_and_whoever_needs_them_waits_for_that() {
         // Once they are here they are not asked for again.
         check(&device, MIB, MIB).await;
         assert_eq!(sim.store_stats().gets - before, 1);
+    });
+}
+
+/// Clients of so many forks of a cold volume, which have read the map and the first frame.
+async fn forks(node: &Node, count: usize) -> Vec<Device> {
+    let mut devices = Vec::new();
+    for name in (0..count).map(|number| format!("fork-{number}")) {
+        let wanted = MakeForkDocument {
+            name: name.clone(),
+            wait: Some(ForkWait::Published),
+            ..MakeForkDocument::default()
+        };
+        let made = node.ask(NAME, |of, reply| Request::Fork(of, wanted, reply));
+        made.await.expect("forked");
+        let device = node.connect_as(&name, &VM).await.expect("opened");
+        check(&device, 0, PAGE).await;
+        devices.push(device);
+    }
+    devices
+}
+
+#[test]
+fn forks_that_boot_together_share_their_requests_and_not_their_errors() {
+    simulate(1, |sim| async move {
+        let (b, _parent) = cold(&sim, 8 * MIB).await;
+        let forks = forks(&b, 8).await;
+        sim.sleep(Duration::from_secs(1)).await;
+        let (before, hedges) = (sim.store_stats().gets, meters(&b).await.store.hedges);
+        join_all(forks.iter().map(|it| check(it, MIB, MIB))).await;
+        let hedges = meters(&b).await.store.hedges - hedges;
+        assert_eq!(sim.store_stats().gets - before, 1 + hedges);
+
+        // All fail, and none is left with the failure.
+        let whole = sim.objects();
+        let mut objects = whole.clone();
+        objects.retain(|key, _| !key.contains("/seg/"));
+        sim.restore_objects(&objects);
+        let failed = join_all(forks.iter().map(|it| it.read(5 * MIB, FRAME))).await;
+        assert!(failed.iter().all(Result::is_err));
+        sim.restore_objects(&whole);
+        join_all(forks.iter().map(|it| check(it, 5 * MIB, FRAME))).await;
+    });
+}
+
+#[test]
+fn exports_that_have_ended_are_freed_though_nobody_lists_them() {
+    simulate(1, |sim| async move {
+        let a = start(&sim, "a").await;
+        let device = a.connect_as(NAME, &VM).await.expect("created");
+        let export = Rc::downgrade(&device.export());
+        drop(device);
+        sim.sleep(Duration::from_secs(120)).await;
+        let _other = a.connect_as("another", &VM).await.expect("created");
+        assert_eq!(export.strong_count(), 0);
     });
 }
 

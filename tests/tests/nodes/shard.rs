@@ -2411,6 +2411,15 @@ fn the_limits_of_a_volume_hold_within_a_twentieth_and_go_where_it_goes() {
         // Of 64 KiB: 64 a second.
         let took = reading(&sim, &device, 320, 1 << 16).await;
         assert!(seconds(4_750, 5_000).contains(&took), "{took:?}");
+        let began = sim.now();
+        for _ in 0..20 {
+            device.prefetch(0, 1 << 20).await.expect("cached");
+        }
+        for _ in 0..1000 {
+            device.status(0, PAGE, 1).await.expect("told");
+        }
+        let took = sim.now() - began;
+        assert!(seconds(6_650, 7_300).contains(&took), "{took:?}");
         let refused = limits(&a, Some(0), None).await.expect_err("no way on");
         assert_eq!(refused.kind, ControlErrorKind::Invalid);
         drop(device);
