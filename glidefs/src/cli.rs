@@ -278,7 +278,7 @@ enum ExportCommand {
     Limit {
         #[command(flatten)]
         named: Named,
-        /// Reads, writes, trims and zeroes a second
+        /// Requests a second, but for flushes
         #[arg(long, value_name = "COUNT", required_unless_present_any = ["bytes_per_s_max", "none"])]
         iops_max: Option<u64>,
         /// Bytes read and written a second

@@ -207,7 +207,7 @@ fn is_published() -> bool {
 #[derive(Clone, Copy, Debug, Serialize, Deserialize, PartialEq, Eq)]
 #[serde(deny_unknown_fields)]
 pub struct LimitsDocument {
-    /// Reads, writes, trims and zeroes a second. None: no bound.
+    /// Requests a second, but for flushes. None: no bound.
     #[serde(default)]
     pub iops_max: Option<u64>,
     /// Bytes read and written a second. None: no bound.

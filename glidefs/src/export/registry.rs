@@ -325,6 +325,7 @@ impl<W: World> Registry<W> {
             return Ok(before);
         }
         let export = Box::pin(self.site.snapshot_export(&name, opened)).await?;
+        self.let_go();
         self.open.borrow_mut().insert(name, Rc::clone(&export));
         Ok(export)
     }

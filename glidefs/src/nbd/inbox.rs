@@ -223,7 +223,7 @@ impl Inbox {
     /// it was of a write that is refused; or the client may be.
     pub(super) fn rest(&self) -> Option<Vec<u8>> {
         let mut rest = match &self.partial {
-            _ if self.sender == Sender::Closed => return None,
+            _ if self.sender != Sender::Open => return None,
             None => Vec::new(),
             Some(Partial::Large { header, payload }) => {
                 let mut begun = header.encode().to_vec();
@@ -297,11 +297,6 @@ impl Inbox {
             false => Sender::Closed,
         };
         has_goodbye
-    }
-
-    /// Whether the client is known to send no more.
-    pub(super) fn has_ended(&self) -> bool {
-        self.sender != Sender::Open
     }
 
     /// None as long as reading would not help.

@@ -40,6 +40,8 @@ struct Held {
     answer_bytes: Cell<u64>,
     /// Requests that were given room, ever.
     requests: Cell<u64>,
+    /// Connections that came, ever.
+    connections: Cell<u64>,
 }
 
 /// What one connection holds, which it gives back with its end.
@@ -79,10 +81,11 @@ impl Pool {
         exports.retain(|_name, held| held.strong_count() > 0);
         let known = exports.get(export).and_then(Weak::upgrade);
         let of_export = known.unwrap_or_else(|| {
-            let held = Rc::default();
+            let held = Rc::<Held>::default();
             exports.insert(export.to_owned(), Rc::downgrade(&held));
             held
         });
+        of_export.connections.update(|count| count + 1);
         Share {
             pool: Rc::clone(self),
             of_export,
@@ -120,6 +123,11 @@ impl Share {
     /// Grows with each request to another export.
     pub(super) fn requests_of_others(&self) -> u64 {
         self.pool.held.requests.get() - self.of_export.requests.get()
+    }
+
+    /// Grows with each connection to this export.
+    pub(super) fn connections(&self) -> u64 {
+        self.of_export.connections.get()
     }
 
     pub(super) fn hold(&self, bytes: u64, part: Part) {

@@ -12,7 +12,7 @@ pub const BYTES_PER_S_MIN: u64 = 64 << 10;
 /// Bounds of all clients of a volume together. They are in its root, and so go with it to whichever node opens it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Limits {
-    /// Reads, writes, trims and zeroes a second; 0: no bound.
+    /// Requests a second, but for flushes; 0: no bound.
     pub iops_max: u64,
     /// Bytes read and written a second; 0: no bound.
     pub bytes_per_s_max: u64,

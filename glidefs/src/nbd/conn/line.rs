@@ -52,6 +52,8 @@ pub(super) struct Line<F> {
     pub(super) is_crowded: Cell<bool>,
     pub(super) limits: Limits,
     pub(super) end: RefCell<Option<End>>,
+    /// [`Share::connections`] when the client was found to send no more.
+    connections_at_end: Cell<Option<u64>>,
     /// A request will have no answer.
     pub(super) owes: Cell<bool>,
     /// Grows with every change that may let one of the others go on.
@@ -79,6 +81,7 @@ impl<F: Future<Output = Worked>> Line<F> {
             is_crowded: Cell::new(false),
             limits,
             end: RefCell::new(None),
+            connections_at_end: Cell::new(None),
             owes: Cell::new(false),
             turn: Cell::new(0),
         }
@@ -150,6 +153,12 @@ impl<F: Future<Output = Worked>> Line<F> {
         while let Some(request) = put_off.pop_front_if(|it| self.takes_quantum(&it.header)) {
             begin(request);
             self.changed();
+        }
+        // Whether a client still listens behind its goodbye cannot be told. If it is back, what it left must not land on what it
+        // writes now.
+        let at_end = self.connections_at_end.get();
+        if self.is_serving() && at_end.is_some_and(|it| it != self.payload.connections()) {
+            self.end_by(End::Vanished);
         }
         while self.is_serving() {
             match inbox.next(|header| self.takes_room(header)) {
@@ -299,7 +308,7 @@ impl<F: Future<Output = Worked>> Line<F> {
         };
         let orphaned = async {
             // Only a server that stops has a client that waits.
-            let has_left = || self.inbox.borrow().has_ended();
+            let has_left = || self.connections_at_end.get().is_some();
             until(|| !self.is_stopped() && (!self.is_serving() || has_left())).await;
             world.sleep(self.limits.orphan_timeout).await;
         };
@@ -311,6 +320,7 @@ impl<F: Future<Output = Worked>> Line<F> {
         loop {
             let Some(mut room) = self.lent(stream, spares).await else {
                 if self.inbox.borrow_mut().expect_end() {
+                    self.note_end();
                     continue;
                 }
                 return End::Vanished;
@@ -348,8 +358,14 @@ impl<F: Future<Output = Worked>> Line<F> {
             }
         }
         // The goodbye ends the connection, when its turn has come.
-        self.changed();
+        self.note_end();
         std::future::pending().await
+    }
+
+    fn note_end(&self) {
+        let now = self.payload.connections();
+        self.connections_at_end.update(|it| it.or(Some(now)));
+        self.changed();
     }
 
     /// None: the client sends no more, and the inbox is full.

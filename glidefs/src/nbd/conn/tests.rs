@@ -585,6 +585,11 @@ fn what_waits_before_a_goodbye_is_done_though_the_client_sends_no_more() {
         house.world.advance(ORPHAN_TIMEOUT + Duration::from_secs(1));
         assert_eq!(house.server.connections(), 0, "it is not waited for long");
 
+        let (house, client) = shut_behind(writes, &goodbye);
+        let _again = plain(&house);
+        house.device.stall_writes(false);
+        assert_eq!(client.hear(), ok(0), "it may have written since");
+
         let (house, client) = shut_behind(writes, &write(0, 0, &goodbye.repeat(128)));
         house.device.stall_writes(false);
         assert_eq!(client.hear(), ok(0), "a payload is no goodbye");
