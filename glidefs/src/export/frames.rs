@@ -1,11 +1,11 @@
 //! Pages that only the store has: fill cache, else a fetch, however many wait for it.
 //!
-//! Promises: a frame is fetched once at a time, and neighbours of one object by one request ([`together`]): whoever
-//! needs a frame that is under way waits for the request that brings it, and for no other; also if that is of another
-//! export ([`Flights`]). What cannot be read of one frame fails nobody who reads its neighbours. Fetches wait their turn ([`Turns`]); what is here already waits for none
-//! of them. A fetched frame goes into the fill cache behind the reader's back, best effort, and is served from memory
-//! until it is there; what is read ahead waits a little for its reader first. Absent: retries (the reader decides how long it is worth waiting), and what will be read next
-//! ([`super::ahead`]).
+//! Promises: a frame is fetched once at a time, and neighbours of one object by one request ([`together`]): whoever needs a
+//! frame that is under way waits for the request that brings it, and for no other; also if that is of another export
+//! ([`Flights`]). What cannot be read of one frame fails nobody who reads its neighbours. Fetches wait their turn ([`Turns`]);
+//! what is here already waits for none of them. A fetched frame goes into the fill cache behind the reader's back, best effort,
+//! and is served from memory until it is there; what is read ahead waits a little for its reader first. Absent: retries (the
+//! reader decides how long it is worth waiting), and what will be read next ([`super::ahead`]).
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
