@@ -119,7 +119,7 @@ async fn forks(node: &Node, count: usize) -> Vec<Device> {
 }
 
 #[test]
-fn forks_that_boot_together_share_their_requests_and_not_their_errors() {
+fn forks_that_boot_together_share_their_requests_and_recover_from_a_failure() {
     simulate(1, |sim| async move {
         let (b, _parent) = cold(&sim, 8 * MIB).await;
         let forks = forks(&b, 8).await;
