@@ -640,6 +640,93 @@ fn a_disk_that_is_back_after_some_seconds_costs_nothing() {
     }
 }
 
+/// The stretch stays in the log until it is evicted, and each start until then meets it.
+#[test]
+fn a_stretch_that_was_lost_once_takes_no_later_write_with_it() {
+    let pages = CHUNK / PAGE as u64;
+    for (ordinal, from) in (1..=12).flat_map(|it| [1, 3, 8, pages - 1].map(|from| (it, from))) {
+        let (sim, host) = sim(ordinal);
+        // Two runs, so that some stretch is the end of one.
+        written(&sim, host, 0);
+        on(&sim, host, |world| async move {
+            let cache = open(world).await.expect("opens");
+            let volume = cache.attach(opened(Seq(0))).await.expect("attaches");
+            write(&volume, 60..62).await;
+            volume.flush().await.expect("sound");
+        });
+        sim.crash(host, Crash::Process);
+        let at = header_of(&sim, host, ordinal) + from * PAGE as u64;
+        let bytes = usize::try_from(pages - from).expect("small") * PAGE;
+        scribble(&sim, host, at, vec![0xff; bytes]);
+        for round in 0..3 {
+            on(&sim, host, move |world| async move {
+                let cache = open(world).await.expect("opens");
+                let local = cache.volumes().remove(0);
+                if round > 0 {
+                    assert_eq!(local.damage, None, "chunk {ordinal} from page {from}");
+                } else if local.damage.is_some() {
+                    let kept = cache.accept_loss(local.id, local.kept).await;
+                    kept.expect("accepted");
+                }
+                let volume = cache.attach(opened(Seq(0))).await.expect("attaches");
+                expect(&volume, 100..100 + round).await;
+                write(&volume, 100 + round..101 + round).await;
+                volume.flush().await.expect("sound");
+            });
+            sim.crash(host, Crash::Power);
+        }
+        sim.end();
+    }
+}
+
+/// A start reads a footer twice: to judge the log, and for its records.
+#[test]
+fn a_disk_that_is_gone_for_long_amid_a_start_loses_nothing_silently() {
+    let mut refused = 0;
+    for step in 0..200 {
+        let (sim, host) = sim(1);
+        on(&sim, host, |world| async move {
+            let cache = open(world).await.expect("opens");
+            let still = cache.attach(opened(Seq(0))).await.expect("attaches");
+            let busy = Opened {
+                id: Id([2; 16]),
+                name: "busy".into(),
+                nonce: Id([2; 16]),
+                ..opened(Seq(0))
+            };
+            let busy = cache.attach(busy).await.expect("attaches");
+            write(&still, 0..2).await;
+            write(&busy, 0..60).await;
+            cache.flush().await.expect("sound");
+        });
+        sim.crash(host, Crash::Power);
+        let inside = sim.clone();
+        refused += on(&sim, host, move |world| async move {
+            let is_gone = async {
+                world.sleep(Duration::from_micros(100) * step).await;
+                let failing = DiskFaults {
+                    read_error: Odds::one_in(1),
+                    ..DiskFaults::default()
+                };
+                inside.set_disk_faults(host, failing);
+                world.sleep(Duration::from_millis(5400)).await;
+                inside.set_disk_faults(host, DiskFaults::default());
+            };
+            let (cache, ()) = join(open(world.clone()), is_gone).await;
+            let Ok(cache) = cache else {
+                return u32::from(matches!(cache, Err(CacheError::Damaged { .. })));
+            };
+            let known = cache.volumes();
+            if let Some(still) = known.iter().find(|it| it.id == Id([1; 16])) {
+                assert!(still.damage.is_some() || still.last == Seq(2), "{step}");
+            }
+            0
+        });
+        sim.end();
+    }
+    assert!(refused > 0, "no outage began between the two reads");
+}
+
 #[test]
 fn an_unreadable_chunk_of_published_writes_costs_a_fetch() {
     let (sim, host) = sim(5);

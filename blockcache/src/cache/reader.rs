@@ -105,7 +105,8 @@ impl<W: World> Reader<'_, W> {
         Ok(whole)
     }
 
-    fn start(&self, no: u32) -> u64 {
+    /// Of a chunk, in the log.
+    pub(crate) fn start(&self, no: u32) -> u64 {
         SUPERBLOCK_BYTES + u64::from(no) * self.chunk_bytes
     }
 

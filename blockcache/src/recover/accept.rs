@@ -18,6 +18,8 @@ struct Accepted {
     header: ChunkHeader,
     /// Of a chunk without a footer, what the scan found; the others are read again.
     scanned: Option<Vec<Batch>>,
+    /// How many there were when the log was judged.
+    batches: usize,
 }
 
 /// What was accepted so far.
@@ -30,7 +32,7 @@ pub(super) struct Accepting<'a> {
     writers: Writers,
     /// The ordinal of the last chunk that was offered.
     before: u64,
-    /// The last chunk whose first batches are lost.
+    /// The last chunk right before whose batches some are lost.
     pub(super) headless: Option<u64>,
 }
 
@@ -40,13 +42,6 @@ enum Before {
     Chunk,
     /// A chunk that is lost takes its batches with it: what follows is no torn tail.
     Gap,
-}
-
-/// Where the list of batches comes from.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Source {
-    Footer,
-    Scan,
 }
 
 impl<'a> Accepting<'a> {
@@ -97,6 +92,8 @@ impl<'a> Accepting<'a> {
             }
             None => {
                 let expected = self.tail.expected.filter(|_lsn| before == Before::Chunk);
+                // A run went on behind what its start accepted, also if some of that is gone by now.
+                let expected = expected.map(|lsn| lsn.max(header.accepted_lsn + 1));
                 let scanned = reader.scan(no, header.life, expected).await?;
                 self.tail.durable = self.tail.durable.max(scanned.durable_lsn);
                 if scanned.is_headless {
@@ -107,8 +104,13 @@ impl<'a> Accepting<'a> {
                 (scanned.batches, Some(scanned.footer))
             }
         };
-        let source = footer.as_ref().map_or(Source::Footer, |_| Source::Scan);
-        if !self.tail.accepts(&batches, source, before) {
+        if before == Before::Chunk && self.tail.jumps(&batches) {
+            // Its footer or its header tells that those before were durable. Were this the end of the log, each start would
+            // drop what was written behind the hole since, for as long as the hole is in the log.
+            self.headless = Some(header.ordinal);
+            before = Before::Gap;
+        }
+        if !self.tail.accepts(&batches, before) {
             self.outcome.unused.push((no, header.ordinal));
             return Ok(());
         }
@@ -121,6 +123,7 @@ impl<'a> Accepting<'a> {
         self.accepted.push(Accepted {
             no,
             header,
+            batches: batches.len(),
             scanned: footer.is_some().then_some(batches),
         });
         let unsealed = footer.map(|footer| (no, footer));
@@ -137,6 +140,7 @@ impl<'a> Accepting<'a> {
             self.accepted.push(Accepted {
                 no: empty,
                 header,
+                batches: 0,
                 scanned: Some(Vec::new()),
             });
             let footer = FooterBuilder::default();
@@ -209,6 +213,13 @@ impl<'a> Accepting<'a> {
                     }
                 },
             };
+            if batches.len() != chunk.batches {
+                // Who is harmed is decided by now: older pages would show in place of these, and nobody be told.
+                return Err(CacheError::Damaged {
+                    at: reader.start(chunk.no),
+                    what: "the disk no longer gives what it gave a moment ago; start again",
+                });
+            }
             install(
                 log,
                 moments,
@@ -252,26 +263,22 @@ pub(super) struct Tail {
     expected: Option<u64>,
     /// The highest batch that is known to have been durable once.
     pub(super) durable: u64,
-    /// The first batch number that is missing although later ones are there.
-    hole: Option<u64>,
     /// The first batch behind the last chunk that is lost.
     pub(super) resumed_at: Option<u64>,
 }
 
 impl Tail {
+    /// Whether some are missing before the batches of the next chunk.
+    fn jumps(&self, batches: &[Batch]) -> bool {
+        let both = batches.first().zip(self.expected);
+        both.is_some_and(|(first, expected)| first.lsn > expected)
+    }
+
     /// Whether the batches of the next chunk count.
-    fn accepts(&mut self, batches: &[Batch], source: Source, before: Before) -> bool {
+    fn accepts(&mut self, batches: &[Batch], before: Before) -> bool {
         let (Some(first), Some(last)) = (batches.first(), batches.last()) else {
             return false;
         };
-        let jumps = self.expected.is_some_and(|expected| first.lsn > expected);
-        if jumps && before == Before::Chunk && self.hole.is_none() {
-            self.hole = self.expected;
-        }
-        if self.hole.is_some() && source == Source::Scan {
-            // Behind a hole only what a footer vouches for counts.
-            return false;
-        }
         if before == Before::Gap {
             self.resumed_at = Some(first.lsn);
         }
@@ -281,8 +288,7 @@ impl Tail {
 
     /// Something that was durable is not there any more: no torn tail does that.
     pub(super) fn is_damaged(&self) -> bool {
-        let hole = self.hole.or(self.expected);
-        hole.is_some_and(|hole| hole <= self.durable)
+        self.expected.is_some_and(|hole| hole <= self.durable)
     }
 }
 
