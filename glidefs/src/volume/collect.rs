@@ -15,7 +15,7 @@ use futures_util::{StreamExt, TryStreamExt};
 use world::{Instant, World};
 
 use super::books::{known, load};
-use super::ledger::{Dead, Ledger, Totals};
+use super::ledger::{Dead, Ledger, ObjectId, Totals};
 use super::name::object_key;
 use super::pins::Cleans;
 use super::root::Root;
@@ -62,6 +62,12 @@ impl<W: World> Volume<W> {
         let Some((root, ledger)) = self.proved() else {
             return Ok(Collected::default());
         };
+        // As of that ledger: a publish during the round forgets them, and each would be deleted and counted once more.
+        let gone: BTreeSet<ObjectId> = self.inner.state.borrow().gone.keys().copied().collect();
+        let left = |dead: &[Dead]| -> Vec<Dead> {
+            let left = dead.iter().filter(|dead| !gone.contains(&dead.id));
+            left.copied().collect()
+        };
         // Of a fork all the same: where somebody died who made a fork of it, only this look gives up what that has pinned in the
         // volumes above.
         let is_fork = root.volumes.len() > 1;
@@ -87,7 +93,7 @@ impl<W: World> Volume<W> {
             blocked_by: held.blocked_by,
             ..Collected::default()
         };
-        self.collect_from(&ledger.recent.dead, &cuts, deletes, &mut collected)
+        self.collect_from(left(&ledger.recent.dead), &cuts, deletes, &mut collected)
             .await?;
         let reader = {
             let mut state = self.inner.state.borrow_mut();
@@ -102,7 +108,7 @@ impl<W: World> Volume<W> {
                 // What a lost one lists stays for good.
                 let table = known(load(&reader, chunk, ledger.next(at)).await)?;
                 let table = table.unwrap_or_default();
-                self.collect_from(&table.dead, &cuts, deletes, &mut collected)
+                self.collect_from(left(&table.dead), &cuts, deletes, &mut collected)
                     .await?;
             }
         }
@@ -126,18 +132,11 @@ impl<W: World> Volume<W> {
 
     async fn collect_from(
         &self,
-        dead: &[Dead],
+        left: Vec<Dead>,
         cuts: &BTreeSet<u64>,
         deletes: Deletes,
         collected: &mut Collected,
     ) -> Result<(), VolumeError> {
-        let left: Vec<Dead> = {
-            let state = self.inner.state.borrow();
-            let left = dead
-                .iter()
-                .filter(|dead| !state.gone.contains_key(&dead.id));
-            left.copied().collect()
-        };
         let (held, doomed): (Vec<Dead>, Vec<Dead>) =
             left.into_iter().partition(|dead| dead.is_held(cuts));
         collected.held_objects += held.len() as u64;
