@@ -113,6 +113,25 @@ fn exports_are_spread_and_found() {
     assert!((0..EXPORTS).all(|number| holds(&site.server, number, 2)));
 }
 
+#[test]
+fn many_forks_of_one_template_use_all_shards() {
+    let site = Site::with(|settings| settings.shards = 2).expect("a server");
+    let mut template = site.server.connect("template").expect("connects");
+    template.write(0, &page(0, 1)).expect("written");
+    for number in 0..EXPORTS {
+        let body = json!({"name": name(number)});
+        let path = "/api/exports/template/fork";
+        let forked = site.server.ask("POST", path, Some(&body));
+        assert_eq!(forked.expect("answered").status, 200);
+        let mut fork = site.server.connect(&name(number)).expect("connects");
+        assert_eq!(fork.read(0, PAGE).expect("read"), page(0, 1));
+    }
+    let exports = listed(&site.server, "/api/exports");
+    let beside = exports.iter().map(|it| it["owner"] == exports[0]["owner"]);
+    let beside: Vec<bool> = beside.skip(1).collect();
+    assert_eq!(beside, [true, true, true, false, true, false, true]);
+}
+
 /// Its disks are on different shards when it becomes a group, and both of them are connected to at once.
 #[test]
 fn a_group_is_on_one_shard() {

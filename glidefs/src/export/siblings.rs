@@ -19,6 +19,9 @@ use blockcache::Id;
 /// Names that were asked for and are on no shard, as far as is known. At the bound they are forgotten, which costs nothing but a
 /// detour.
 const GUESSES_MAX: usize = 4096;
+/// Names by which a shard may be ahead of the one with the fewest, so that forks share what it has cached. Beyond that a fleet
+/// of one template would have one core, and one part of the cache.
+const LEAD_MAX: usize = 4;
 
 /// A shard's view of the others.
 #[derive(Clone, Debug)]
@@ -79,6 +82,14 @@ impl Siblings {
         if !board.homes.get(name).is_some_and(|home| home.is_known) {
             board.settle(name, self.own);
         }
+    }
+
+    /// Whether it has so many more than another one that a fork had better go there.
+    pub(crate) fn is_crowded(&self) -> bool {
+        let counts = self.board().counts();
+        counts
+            .iter()
+            .any(|count| count + LEAD_MAX <= counts[self.own])
     }
 
     /// This shard has nothing of it any more.
@@ -145,6 +156,13 @@ impl Board {
         }
     }
 
+    /// Of the names of each shard.
+    fn counts(&self) -> Vec<usize> {
+        let mut counts = vec![0; self.caches.len()];
+        self.homes.values().for_each(|home| counts[home.shard] += 1);
+        counts
+    }
+
     fn home(&mut self, name: &str) -> usize {
         if self.caches.len() == 1 {
             return 0;
@@ -156,8 +174,7 @@ impl Board {
             self.homes.retain(|_name, home| home.is_known);
             self.guesses = 0;
         }
-        let mut counts = vec![0_usize; self.caches.len()];
-        self.homes.values().for_each(|home| counts[home.shard] += 1);
+        let counts = self.counts();
         let fewest = (0..counts.len()).min_by_key(|shard| counts[*shard]);
         let shard = fewest.unwrap_or(0);
         let home = Home {

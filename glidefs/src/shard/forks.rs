@@ -34,9 +34,13 @@ pub(super) async fn fork<W: World>(
         check_name(snapshot).map_err(refusal)?;
     }
     let ids = ids(registry, name, wanted)?;
-    // Where its parent is, so that they share what is cached of it.
-    registry.site().siblings.remember(&wanted.name);
-    if wanted.wait == Some(ForkWait::Local) && wanted.snapshot.is_none() {
+    let is_local = wanted.wait == Some(ForkWait::Local) && wanted.snapshot.is_none();
+    let siblings = &registry.site().siblings;
+    // Where its parent is, so that they share what is cached of it. One that is not in the store yet can be nowhere else.
+    if is_local || !siblings.is_crowded() {
+        siblings.remember(&wanted.name);
+    }
+    if is_local {
         let live = Box::pin(fork_live(registry, name, wanted, ids[0])).await?;
         if let Some(made) = live {
             return Ok(made);
