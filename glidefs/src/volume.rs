@@ -81,7 +81,7 @@ mod wake;
 mod warmth;
 mod writer;
 
-use std::cell::{OnceCell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::rc::Rc;
@@ -150,7 +150,7 @@ pub use snapshots::{SnapshotChange, SnapshotView};
 pub(crate) use snapshots::{fork_snapshot, is_of_fork};
 pub use sweep::{KeptAll, Scope, Swept};
 pub use tidy::{Tidied, Tidy};
-pub(crate) use wake::Wake;
+pub(crate) use wake::{Wake, Worth};
 
 use aside::Aside;
 use bodies::Loan;
@@ -259,6 +259,8 @@ struct Inner<W: World> {
     tidying: Semaphore,
     /// What the guest read first last time, on its way.
     wake: RefCell<Option<Rc<Wake<W>>>>,
+    /// A boot object that was found to be gone or damaged.
+    spoiled_boot: Cell<Option<ObjectRef>>,
     /// Where its frames are kept, if it is served.
     cache: OnceCell<Cache<W>>,
 }
@@ -429,6 +431,7 @@ impl<W: World> Volume<W> {
             fresh: Fresh::default(),
             tidying: Semaphore::new(1),
             wake: RefCell::default(),
+            spoiled_boot: Cell::new(None),
             cache: OnceCell::new(),
         };
         Self {

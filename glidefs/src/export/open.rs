@@ -26,7 +26,9 @@ use super::wish::{Purpose, Wish};
 use super::{Export, Parts, Role, wake};
 use crate::device::ConnectError;
 use crate::sync;
-use crate::volume::{Beside, Members, Owner, RootView, Taker, Volume, VolumeError, VolumeState};
+use crate::volume::{
+    Beside, Members, ObjectRef, Owner, RootView, Taker, Volume, VolumeError, VolumeState,
+};
 
 /// How often an open that lost a race looks again.
 const OPEN_ATTEMPTS_MAX: u32 = 4;
@@ -55,7 +57,7 @@ struct Waking<'a, W: World> {
 }
 
 impl<W: World> Beside for Waking<'_, W> {
-    fn wants_boot(&self, boot: Id) -> bool {
+    fn wants_boot(&self, boot: &ObjectRef) -> bool {
         !self.goes_on && wake::is_wanted(&self.site.cache, boot)
     }
 

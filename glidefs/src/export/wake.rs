@@ -25,7 +25,7 @@ use super::warm::half_of_room;
 use super::{Export, Role, apply_patches};
 use crate::race::{First, race};
 use crate::volume::{
-    BootIndex, BootObject, BootPart, Extent, Laid, ObjectRef, Volume, VolumeError,
+    BootIndex, BootObject, BootPart, Extent, Laid, ObjectRef, Volume, VolumeError, Worth,
 };
 
 /// How long one part waits for room in the cache.
@@ -34,12 +34,32 @@ const ROOM_WAIT_MAX: Duration = Duration::from_secs(1);
 const LAY_OUT_MAX: Duration = Duration::from_secs(3);
 /// A guest that reads less than this share of what the boot object has did not begin: somebody had a look.
 const LOOK_SHARE: u64 = 8;
+/// Whoever reads more has begun all the same. A search for partitions and file systems reads about half of that.
+const LOOK_BYTES_MAX: u64 = 2 << 20;
+/// A boot object is made anew if it is by more than this share larger than what the guest read: with the index and the map
+/// a wake fetches 1.2 times that at most.
+const EXCESS_SHARE: u64 = 8;
 /// What is fetched again if more than this share of a boot object was evicted since.
 const GONE_SHARE: u64 = 4;
 
 /// Whether a boot object is worth its request: not where it was made, or came before.
-pub(super) fn is_wanted<W: World>(cache: &Cache<W>, boot: Id) -> bool {
-    !cache.keeps(index_key(boot))
+pub(super) fn is_wanted<W: World>(cache: &Cache<W>, boot: &ObjectRef) -> bool {
+    fits(cache, boot) && !cache.keeps(index_key(Id(boot.id)))
+}
+
+fn fits<W: World>(cache: &Cache<W>, boot: &ObjectRef) -> bool {
+    boot.bytes <= half_of_room(&cache.stats())
+}
+
+/// Whether a boot object stays behind a guest that has read so many bytes first. `has_read_on`: it has read more later.
+fn stays(boot: Worth, bytes: u64, has_read_on: bool) -> bool {
+    let is_look = !has_read_on && bytes <= LOOK_BYTES_MAX && bytes * LOOK_SHARE < boot.bytes;
+    match is_look {
+        true => 2 * boot.stale_bytes < boot.bytes,
+        false => {
+            boot.has_all && boot.stale_bytes == 0 && boot.bytes <= bytes + bytes / EXCESS_SHARE
+        }
+    }
 }
 
 /// The index of a boot object is kept as if it were a frame of it.
@@ -86,21 +106,26 @@ impl<W: World> Waking<'_, W> {
                 return None;
             }
         }
-        if object.bytes > half_of_room(&self.site.cache.stats()) {
+        if !fits(&self.site.cache, object) {
             return None;
         }
         let wake = self.volume.wake()?;
         let index = wake.arrives().await?;
+        let mut is_whole = true;
         for part in index.in_order() {
             let is_named = self.volume.names(&part).await.ok()?;
             if !is_named || self.has(&part) {
                 continue;
             }
-            let bytes = wake.part(&index, &part).await?;
+            let Some(bytes) = wake.part(&index, &part).await else {
+                // The others are worth as much as before.
+                is_whole = false;
+                continue;
+            };
             self.keep(&part, &bytes).await?;
             self.export.count(|io| io.woken_bytes += bytes.len() as u64);
         }
-        let stored = self.volume.boot_index_bytes().await?;
+        let stored = self.volume.boot_index_bytes().await.filter(|_| is_whole)?;
         keep_index(&self.site.cache, object, &stored).await;
         tracing::debug!(export = %self.export.name(), bytes = object.bytes, "what the guest read first last time is here");
         Some(())
@@ -209,8 +234,11 @@ async fn laid_out<W: World>(
     let layout = volume.lay_out(&export.firsts.in_order()).await?;
     let data = layout.extents.iter().filter(|(it, _)| it.spot.is_some());
     let bytes: u64 = data.map(|(extent, _)| extent.pages.bytes()).sum();
-    let before = volume.boot().map_or(0, |boot| boot.bytes);
-    if bytes == 0 || bytes * LOOK_SHARE < before || volume.is_laid_out(&layout).await? {
+    if bytes == 0 {
+        return Ok(None);
+    }
+    let before = volume.boot_worth(&layout).await?;
+    if before.is_some_and(|boot| stays(boot, bytes, !export.firsts.are_on())) {
         return Ok(None);
     }
     // They bound the memory that all that is on its way to the store takes, as for segments.
@@ -268,4 +296,27 @@ async fn here<W: World>(site: &Site<W>, export: &Export<W>, extent: &Extent) -> 
     }
     apply_patches(&missing, pages, &mut out);
     Some(out.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_boot_object_stays_for_the_guest_that_it_fits_and_behind_a_look() {
+        const MIB: u64 = 1 << 20;
+        let boot = |stale_bytes, has_all| Worth {
+            bytes: 27 * MIB,
+            stale_bytes,
+            has_all,
+        };
+        assert!(stays(boot(0, true), 24 * MIB, true));
+        assert!(!stays(boot(0, true), 23 * MIB, true), "too large");
+        assert!(!stays(boot(4096, true), 27 * MIB, true));
+        assert!(!stays(boot(0, false), 27 * MIB, true));
+        assert!(stays(boot(13 * MIB, false), 2 * MIB, false), "a look");
+        assert!(!stays(boot(14 * MIB, false), 2 * MIB, false), "of no use");
+        assert!(!stays(boot(0, true), 3 * MIB, false), "a small guest");
+        assert!(!stays(boot(0, true), MIB, true), "one that ran for long");
+    }
 }

@@ -38,7 +38,7 @@ pub struct Members<W: World> {
 /// of its own.
 pub(crate) trait Beside {
     /// Whether its boot object is worth its requests.
-    fn wants_boot(&self, boot: Id) -> bool;
+    fn wants_boot(&self, boot: &ObjectRef) -> bool;
 
     /// Who takes it at once, if anybody does. Only one that was given up, and of which nothing is known here that speaks against
     /// it: should its map turn out to be unreadable, it is given back.
@@ -50,7 +50,7 @@ pub(crate) trait Beside {
 pub(crate) struct Alone;
 
 impl Beside for Alone {
-    fn wants_boot(&self, _boot: Id) -> bool {
+    fn wants_boot(&self, _boot: &ObjectRef) -> bool {
         false
     }
 
@@ -93,7 +93,7 @@ impl<W: World> Bucket<W> {
         let is_asked = |it: &Stored| it.root.name == name.as_str();
         let asked = all.iter().position(is_asked).unwrap_or_default();
         let opened = all.into_iter().map(|stored| {
-            let boot = stored.root.boot.as_ref().map(|boot| Id(boot.object.id));
+            let boot = stored.root.boot.as_ref().map(|boot| &boot.object);
             let is_wanted = boot.is_some_and(|boot| beside.wants_boot(boot));
             let taker = match &stored.home {
                 Home::Own => beside.taker(&stored.view()),

@@ -62,6 +62,8 @@ pub(crate) struct Wake<W: World> {
     index: Arrival<Rc<BootIndex>>,
     /// Its damage was told.
     is_told: Cell<bool>,
+    /// It is gone or damaged, and not only late.
+    is_spoiled: Cell<bool>,
 }
 
 /// What comes by one request.
@@ -98,6 +100,17 @@ pub(crate) struct Layout {
     map: Option<ObjectRef>,
     /// In the order that was asked for.
     pub(crate) extents: Vec<(Extent, SaidBy)>,
+}
+
+/// A boot object beside a [`Layout`]. Of one whose index was never read only the size in the store is known.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Worth {
+    /// Of its parts.
+    pub(crate) bytes: u64,
+    /// Of those that were written or moved since.
+    pub(crate) stale_bytes: u64,
+    /// It has all that the layout has.
+    pub(crate) has_all: bool,
 }
 
 impl<T: Clone> Arrival<T> {
@@ -151,6 +164,7 @@ impl<W: World> Wake<W> {
             room: RefCell::default(),
             index: Arrival::new(),
             is_told: Cell::new(false),
+            is_spoiled: Cell::new(false),
         });
         let ours = Rc::clone(&wake);
         bucket.world().spawn(async move { ours.bring().await });
@@ -245,6 +259,9 @@ impl<W: World> Wake<W> {
     }
 
     fn tell(&self, error: &VolumeError) {
+        if !matches!(error, VolumeError::Store(_)) {
+            self.is_spoiled.set(true);
+        }
         if self.is_told.replace(true) {
             return;
         }
@@ -305,7 +322,14 @@ impl<W: World> Volume<W> {
 
     /// All of it is where it is kept, as far as it came.
     pub(crate) fn awake(&self) {
+        self.inner.spoiled_boot.set(self.spoiled_boot());
         self.inner.wake.take();
+    }
+
+    fn spoiled_boot(&self) -> Option<ObjectRef> {
+        let spoiled = self.waking().filter(|wake| wake.is_spoiled.get());
+        let spoiled = spoiled.map(|wake| wake.object);
+        spoiled.or(self.inner.spoiled_boot.get())
     }
 
     /// Waits for the index of a boot object that is on its way: it spares most look-ups their requests.
@@ -384,10 +408,17 @@ impl<W: World> Volume<W> {
         Ok(Layout { map, extents })
     }
 
-    /// Whether the boot object that there is has all of this, and nothing that was written since.
-    pub(crate) async fn is_laid_out(&self, layout: &Layout) -> Result<bool, VolumeError> {
+    /// What the boot object that there is would be to a guest that reads this. None if there is none, or it cannot be read.
+    pub(crate) async fn boot_worth(&self, layout: &Layout) -> Result<Option<Worth>, VolumeError> {
+        let Some(object) = self.boot().filter(|it| Some(*it) != self.spoiled_boot()) else {
+            return Ok(None);
+        };
         let Some(index) = self.inner.state.borrow().boot.clone() else {
-            return Ok(false);
+            return Ok(Some(Worth {
+                bytes: object.bytes,
+                stale_bytes: 0,
+                has_all: false,
+            }));
         };
         let has = |extent: &Extent| match &extent.spot {
             None => true,
@@ -396,15 +427,18 @@ impl<W: World> Volume<W> {
                 index.find(spot.segment.id, spot.number, &pages).is_some()
             }
         };
-        if !layout.extents.iter().all(|(extent, _)| has(extent)) {
-            return Ok(false);
-        }
+        let mut worth = Worth {
+            bytes: 0,
+            stale_bytes: 0,
+            has_all: layout.extents.iter().all(|(extent, _)| has(extent)),
+        };
         for extent in index.extents().filter(|extent| extent.spot.is_some()) {
+            worth.bytes += extent.pages.bytes();
             if self.extents(extent.pages).await? != [extent] {
-                return Ok(false);
+                worth.stale_bytes += extent.pages.bytes();
             }
         }
-        Ok(true)
+        Ok(Some(worth))
     }
 
     /// Makes a boot object: its bytes, and how the next publish may name it once it is uploaded.

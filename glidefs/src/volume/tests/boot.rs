@@ -202,7 +202,7 @@ fn name_boot(
 struct Waking(Option<Taker>);
 
 impl Beside for Waking {
-    fn wants_boot(&self, _boot: Id) -> bool {
+    fn wants_boot(&self, _boot: &ObjectRef) -> bool {
         true
     }
 
