@@ -122,7 +122,7 @@ enum Command {
         #[command(subcommand)]
         command: ExportCommand,
     },
-    /// Bring what an open export holds into this server's cache before it is read, and wait for it; clients go first
+    /// Bring what an export holds into this server's cache before it is read, and wait for it; clients go first. One that is closed is taken by this server, as by a client
     Warm(WarmArguments),
     /// Take, list and delete snapshots: exact states of an export, read-only, that cost next to nothing
     Snapshot {

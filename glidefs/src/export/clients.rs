@@ -49,9 +49,14 @@ impl Clients {
         self.holds.set(self.holds.get() + 1);
     }
 
-    /// The grace time begins now, unless somebody is connected.
+    /// Ends a hold, and [renews](Self::renew).
     pub(crate) fn release(&self, now: Instant) {
         self.holds.set(self.holds.get() - 1);
+        self.renew(now);
+    }
+
+    /// The grace time begins now, unless somebody is connected.
+    pub(crate) fn renew(&self, now: Instant) {
         if self.none_since.get().is_some() {
             self.none_since.set(Some(now));
         }

@@ -4,7 +4,7 @@
 //!
 //! ```text
 //! asked -> Running --> Done      what was asked for is there, or all that there is
-//!             |  '---> Stopped   the store fails too often, or the cache takes no more
+//!             |  '---> Stopped   something is left out: the store fails too often, or the cache takes no more
 //!             '------> over: promoted, closed, or prepared anew (which goes on with the newer cut)
 //! ```
 //!
@@ -35,10 +35,14 @@ pub(crate) const BYTES_DEFAULT: u64 = 256 << 20;
 const LEAF_WORTH_BYTES: u64 = 2 << 20;
 /// Requests that fail, each after several attempts. Then it is over, until somebody prepares again.
 const FAILURES_MAX: u32 = 4;
+/// Over what is wanted. Each one but the last has left something out: a request failed, or pages were moved since the look.
+const PASSES_MAX: u32 = 4;
 /// How long one frame waits for room in the cache.
 const ROOM_WAIT_MAX: Duration = Duration::from_secs(1);
 /// Before it is looked again whether clients still wait for room.
 const BUSY_PAUSE: Duration = Duration::from_millis(200);
+/// Half a minute of those in a row end it: it keeps its export open, and so its volume from other nodes.
+const BUSY_PAUSES_MAX: u32 = 150;
 
 /// Addresses that are looked up at a time: 64 MiB.
 const WINDOW_PAGES: u64 = (64 << 20) / PAGE_BYTES;
@@ -78,7 +82,7 @@ impl Warm {
         self.state.get().map(document)
     }
 
-    fn is_running(&self) -> bool {
+    pub(crate) fn is_running(&self) -> bool {
         self.state.get() == Some(WarmState::Running)
     }
 
@@ -123,7 +127,7 @@ pub(super) fn go_on<W: World>(site: &Rc<Site<W>>, before: &Export<W>, export: &R
 }
 
 /// Half of what the cache may give for it: the rest of its size, or what it may evict. What is dirty it must keep.
-pub(super) fn half_of_room(stats: &CacheStats) -> u64 {
+pub(crate) fn half_of_room(stats: &CacheStats) -> u64 {
     let size = if stats.disk_full {
         stats.used_bytes
     } else {
@@ -146,8 +150,8 @@ enum Stop {
 
 async fn run<W: World>(site: &Site<W>, export: &Export<W>, pages: Option<PageRange>) {
     let Some(volume) = export.frames().volume() else {
-        export.warm.end(WarmState::Done, None);
-        return;
+        let why = "it is not in the store yet, or that has not answered since the start; ask again behind a drain";
+        return export.warm.end(WarmState::Stopped, Some(why.to_owned()));
     };
     let before = export.meter().io.get().warmed_bytes;
     let mut warming = Warming {
@@ -155,18 +159,17 @@ async fn run<W: World>(site: &Site<W>, export: &Export<W>, pages: Option<PageRan
         export,
         volume,
         role: export.role(),
-        planned: 0,
+        pass: Pass::default(),
         failures: 0,
     };
-    let brought = match pages {
-        None => Box::pin(warming.bring_recent()).await,
-        Some(pages) => Box::pin(warming.bring_pages(pages)).await,
-    };
-    match brought {
+    match Box::pin(warming.bring_all(pages)).await {
         Ok(()) => export.warm.end(WarmState::Done, None),
         Err(Stop::Over) => export.warm.end(WarmState::Stopped, None),
         Err(Stop::Failed(why)) => export.warm.end(WarmState::Stopped, Some(why)),
     }
+    // Whoever asked is to find it open, and so is the guest that it was for.
+    export.clients.renew(site.world.now());
+    export.orders.wake.notify_one();
     let fetched_bytes = export.meter().io.get().warmed_bytes - before;
     let bytes = export.warm.bytes.get();
     tracing::info!(export = %export.name(), bytes, fetched_bytes, "warmed up, as far as it goes");
@@ -179,15 +182,55 @@ struct Warming<'a, W: World> {
     volume: Volume<W>,
     /// With which it began.
     role: Role,
-    /// Bytes that are there, or were asked for.
-    planned: u64,
+    pass: Pass,
     failures: u32,
 }
 
+/// Once over what is wanted.
+#[derive(Default)]
+struct Pass {
+    /// Of the map when it began.
+    version: u64,
+    /// Bytes that are there, or were asked for.
+    planned: u64,
+    /// There is more than this bound allows.
+    cut_at: Option<u64>,
+    /// Another one may bring what this one could not.
+    has_skipped: bool,
+}
+
 impl<W: World> Warming<'_, W> {
+    async fn bring_all(&mut self, pages: Option<PageRange>) -> Result<(), Stop> {
+        let warm = &self.export.warm;
+        for _ in 0..PASSES_MAX {
+            warm.bytes.set(0);
+            self.pass = Pass {
+                version: self.volume.version(),
+                ..Pass::default()
+            };
+            match pages {
+                None => Box::pin(self.bring_recent()).await?,
+                Some(pages) => Box::pin(self.bring_pages(pages)).await?,
+            }
+            // Somebody may have asked for more since.
+            let is_raised = self.pass.cut_at.is_some_and(|it| it < self.bytes_max());
+            if self.pass.has_skipped || is_raised {
+                continue;
+            }
+            let wanted_bytes = warm.wanted.get().map_or(0, |wanted| wanted.bytes);
+            if self.pass.cut_at.is_some_and(|it| it < wanted_bytes) {
+                let why = "there is more, but a warm-up gets half of the cache at most: ask for less, or raise `cache.disk_size_gb`";
+                return Err(Stop::Failed(why.to_owned()));
+            }
+            return Ok(());
+        }
+        let why = "some of it was moved in the store again and again, or did not come; ask again";
+        Err(Stop::Failed(why.to_owned()))
+    }
+
     async fn bring_pages(&mut self, pages: PageRange) -> Result<(), Stop> {
         let mut start = pages.start.0;
-        while self.planned < self.bytes_max() && start < pages.end.0 {
+        while self.pass.cut_at.is_none() && start < pages.end.0 {
             self.calm().await?;
             let end = (start + WINDOW_PAGES).min(pages.end.0);
             let looked = {
@@ -208,7 +251,7 @@ impl<W: World> Warming<'_, W> {
 
     async fn bring_recent(&mut self) -> Result<(), Stop> {
         let mut recent = self.volume.recent();
-        while self.planned < self.bytes_max() && recent.leaves() < self.leaves_max() {
+        while self.pass.cut_at.is_none() && recent.leaves() < self.leaves_max() {
             self.calm().await?;
             let looked = {
                 // It may read leaves.
@@ -222,6 +265,8 @@ impl<W: World> Warming<'_, W> {
                 Err(error) => self.failed(&error)?,
             }
         }
+        let bytes_max = self.bytes_max();
+        self.pass.cut_at.get_or_insert(bytes_max);
         Ok(())
     }
 
@@ -244,12 +289,12 @@ impl<W: World> Warming<'_, W> {
         let mut lacking = Vec::new();
         for frame in frames {
             let cost = cost(&frame);
-            if self.planned + cost > self.bytes_max() {
+            if self.pass.planned + cost > self.bytes_max() {
                 // Enough: what is smaller is not worth another look.
-                self.planned = self.bytes_max();
+                self.pass.cut_at = Some(self.bytes_max());
                 break;
             }
-            self.planned += cost;
+            self.pass.planned += cost;
             if self.export.frames().keeps(&frame) || self.is_in_log(&frame) {
                 self.has(&frame);
             } else {
@@ -312,12 +357,12 @@ impl<W: World> Warming<'_, W> {
 
     /// Waits until no client waits for room in the cache.
     async fn calm(&self) -> Result<(), Stop> {
-        loop {
+        for _ in 0..BUSY_PAUSES_MAX {
             if self.is_over() {
                 return Err(Stop::Over);
             }
             let stats = self.site.cache.stats();
-            if self.planned > half_of_room(&stats) {
+            if self.pass.planned > half_of_room(&stats) {
                 return Err(no_room());
             }
             if stats.writers_waiting == 0 {
@@ -325,10 +370,12 @@ impl<W: World> Warming<'_, W> {
             }
             self.site.world.sleep(BUSY_PAUSE).await;
         }
+        Err(no_room())
     }
 
     fn failed(&mut self, error: &VolumeError) -> Result<(), Stop> {
-        if error.is_missing() && self.role == Role::ReadWrite {
+        self.pass.has_skipped = true;
+        if error.is_missing() && self.volume.version() != self.pass.version {
             // It was moved since the look.
             return Ok(());
         }

@@ -111,7 +111,9 @@ async fn perform<W: World>(registry: &Rc<Registry<W>>, request: Request) {
         Request::Prepare(name, wanted, reply) => {
             send(reply, prepare::run(registry, &name, &wanted).await);
         }
-        Request::Warm(name, wanted, reply) => send(reply, warm::run(registry, &name, &wanted)),
+        Request::Warm(name, wanted, reply) => {
+            send(reply, warm::run(registry, &name, &wanted).await);
+        }
         Request::Begin(wanted, reply) => send(reply, background::run(registry, wanted)),
         Request::Promote(name, how, reply) => send(reply, promote(registry, &name, &how).await),
         Request::Snapshots(name, reply) => send(reply, snapshots::list(registry, &name).await),

@@ -27,8 +27,10 @@ pub(super) async fn run<W: World>(
     let (_door, export) = open(registry, name, wish).await?;
     match export.role() {
         Role::Prepared => {
+            // A migration waits until it is done, also with a small cache.
+            let room = warm::half_of_room(&registry.site().cache.stats());
             let wanted = warm::Wanted {
-                bytes: wanted.warm_bytes.unwrap_or(warm::BYTES_DEFAULT),
+                bytes: wanted.warm_bytes.unwrap_or(warm::BYTES_DEFAULT).min(room),
                 pages: None,
             };
             // What an operator wants to be warm comes first; a later preparation finds it here.

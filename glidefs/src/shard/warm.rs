@@ -3,27 +3,36 @@
 use blockcache::PageRange;
 use world::World;
 
-use super::answer::{Answer, conflict};
+use super::answer::{Answer, conflict, open, refusal};
 use crate::control::{ControlError, ControlErrorKind, ExportDocument, WarmUpDocument};
 use crate::export::Role;
+use crate::export::decide::Seen;
 use crate::export::document::of_export;
-use crate::export::registry::Registry;
+use crate::export::registry::{Registry, check_name};
 use crate::export::warm::{self, Busy, Wanted};
+use crate::export::wish::Wish;
 
-/// Returns at once: `warm` of the export says how far it is.
-pub(super) fn run<W: World>(
+/// Returns as soon as it is open: `warm` of the export says how far it is.
+pub(super) async fn run<W: World>(
     registry: &Registry<W>,
     name: &str,
     wanted: &WarmUpDocument,
 ) -> Answer<ExportDocument> {
-    let Some(export) = registry.get(name) else {
-        let name: String = name.chars().take(128).collect();
-        let text = format!(
-            "export `{}` is not open here: connect to it first, or prepare it",
-            name.escape_debug()
-        );
-        return Err(ControlError::new(ControlErrorKind::Conflict, text));
+    let export = match registry.get(name).filter(|it| it.role() != Role::Leaving) {
+        Some(export) => export,
+        None => {
+            // An open takes the volume: not for a request that is refused.
+            check_name(name).map_err(refusal)?;
+            if let Seen::Root(root) = Box::pin(registry.site().shelf.ask(name)).await.seen {
+                pages(wanted, root.size_bytes)?;
+            }
+            open(registry, name, Wish::default()).await?.1
+        }
     };
+    if export.role() == Role::ReadOnly && !export.is_used() {
+        let text = "is open on another node: prepare it here, which warms it up too";
+        return Err(conflict(&export, text));
+    }
     if !matches!(
         export.role(),
         Role::ReadWrite | Role::ReadOnly | Role::Prepared

@@ -98,7 +98,7 @@ impl<W: World> Member<W> {
         }
         // The grace time is not to end in the middle of a shutdown, which gives the order itself.
         let end = (since + self.site.config.grace).max(self.site.clients_come_until);
-        (!self.site.closing.get()).then_some(end)
+        (!self.site.closing.get() && !self.export.warm.is_running()).then_some(end)
     }
 
     /// Waits until somebody gives an order; or writes, while all is published; or presses, while it is not.

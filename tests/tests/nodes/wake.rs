@@ -53,18 +53,23 @@ impl Node {
             .await
     }
 
-    /// Once nothing more comes: the bytes that were fetched for it.
-    async fn warmed(&self) -> u64 {
-        for _ in 0..10_000 {
-            let export = self.get().await;
-            let warm = export.warm.expect("somebody asked");
+    /// Once nothing more comes: why something is left out.
+    async fn left_out(&self) -> Option<String> {
+        for _ in 0..100_000 {
+            let warm = self.get().await.warm.expect("somebody asked");
             if warm.state != WarmState::Running {
-                assert_eq!((warm.state, warm.note), (WarmState::Done, None));
-                return export.io.warmed_bytes;
+                assert_eq!(warm.state == WarmState::Done, warm.note.is_none());
+                return warm.note;
             }
             self.sim.sleep(Duration::from_millis(10)).await;
         }
         panic!("it warms up for ever");
+    }
+
+    /// Once all has come: the bytes that were fetched for it.
+    async fn warmed(&self) -> u64 {
+        assert_eq!(self.left_out().await, None);
+        self.io().await.warmed_bytes
     }
 
     /// The guest ends, and the volume is given up.
@@ -345,7 +350,6 @@ fn a_damaged_or_lost_boot_object_costs_requests_and_never_data() {
             let b = start(&sim, "b").await;
             let device = b.connect().await;
             boot(&device).await;
-            write(&device, first_reads().next().expect("some").0, 1, 1).await;
             // It is made anew.
             b.sleep(device).await;
             let c = start(&sim, "c").await;
@@ -356,6 +360,32 @@ fn a_damaged_or_lost_boot_object_costs_requests_and_never_data() {
             assert!(asked.gets <= 24, "{asked:?}");
         });
     }
+}
+
+#[test]
+fn what_a_backup_read_is_not_fetched_for_the_guest_for_ever() {
+    simulate(17, |sim| async move {
+        let a = start(&sim, "a").await;
+        let device = a.connect().await;
+        install(&device).await;
+        a.sleep(device).await;
+        let device = a.connect().await;
+        boot(&device).await;
+        for run in 0..128 {
+            assert!(holds(&device, image_page(run), RUN, 1).await);
+        }
+        a.sleep(device).await;
+        let device = a.connect().await;
+        boot(&device).await;
+        a.sleep(device).await;
+        let b = start(&sim, "b").await;
+        let before = sim.store_stats();
+        let device = b.connect().await;
+        boot(&device).await;
+        sim.sleep(Duration::from_secs(2)).await;
+        let (asked, bytes) = (since(&sim, &before), first_pages() * PAGE);
+        assert!(asked.bytes_out * 10 <= bytes * 12, "{asked:?} for {bytes}");
+    });
 }
 
 #[test]
@@ -395,10 +425,10 @@ fn an_operator_warms_up_what_is_open_here() {
         install(&device).await;
         a.sleep(device).await;
         let b = start(&sim, "b").await;
-        let refused = b.warm(WarmUpDocument::default()).await;
-        let refused = refused.expect_err("it is not open");
-        assert_eq!(refused.kind, ControlErrorKind::Conflict, "{refused}");
         let owner = b.connect().await;
+        let refused = a.warm(WarmUpDocument::default()).await;
+        let refused = refused.expect_err("another node has it");
+        assert_eq!(refused.kind, ControlErrorKind::Conflict, "{refused}");
         assert_eq!(owner.access(), Access::ReadWrite);
         let range = |from: u64, to: u64| WarmUpDocument {
             from: Some(from * PAGE),
@@ -433,5 +463,54 @@ fn an_operator_warms_up_what_is_open_here() {
         write(&owner, 40 * RUN, RUN, 2).await;
         b.warm(range(40 * RUN, 41 * RUN)).await.expect("begun");
         assert_eq!(b.warmed().await, 4 * RUN * PAGE);
+    });
+}
+
+#[test]
+fn a_warm_up_opens_what_is_closed_and_keeps_it_open_until_all_is_there() {
+    simulate(18, |sim| async move {
+        let a = start(&sim, "a").await;
+        let device = a.connect().await;
+        install(&device).await;
+        a.sleep(device).await;
+        let mut config = node::config("b", Some("x"), VOLUME_BYTES);
+        config.exports.grace = Duration::from_millis(100);
+        let b = Node::open(&sim, sim.host("b"), config).await;
+        let b = b.expect("the shard opens");
+        let asked = sim.now();
+        b.warm(WarmUpDocument::default()).await.expect("begun");
+        assert_eq!(b.warmed().await, 512 * RUN * PAGE);
+        assert!(sim.now().since(asked) > Duration::from_millis(200));
+        sim.sleep(ASLEEP).await;
+        assert_eq!(b.get().await.role, "closed");
+        let device = b.connect().await;
+        sim.set_store_outage(None, true);
+        boot(&device).await;
+    });
+}
+
+#[test]
+fn a_warm_up_says_what_it_left_out() {
+    simulate(19, |sim| async move {
+        let a = start(&sim, "a").await;
+        let device = a.connect().await;
+        install(&device).await;
+        a.sleep(device).await;
+        let mut config = node::config("b", Some("x"), VOLUME_BYTES);
+        config.cache.size_bytes_max = 96 << 20;
+        let b = Node::open(&sim, sim.host("b"), config).await;
+        let b = b.expect("the shard opens");
+        b.warm(WarmUpDocument::default()).await.expect("begun");
+        let why = b.left_out().await.expect("it is larger than that");
+        assert!(why.contains("half of the cache"), "{why}");
+        sim.sleep(ASLEEP).await;
+
+        let c = start(&sim, "c").await;
+        let _device = c.connect().await;
+        let lost = sim.keys().into_iter().find(|key| key.contains("/seg/"));
+        assert!(sim.delete_object(&lost.expect("there are segments")));
+        c.warm(WarmUpDocument::default()).await.expect("begun");
+        let why = c.left_out().await.expect("a segment is lost");
+        assert!(why.contains("the store does not give it"), "{why}");
     });
 }
