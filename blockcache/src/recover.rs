@@ -34,6 +34,8 @@ pub(crate) struct ChunkScan {
     pub(crate) no: ChunkNo,
     /// None: free, torn or unreadable.
     pub(crate) header: Option<ChunkHeader>,
+    /// Torn or unreadable.
+    pub(crate) is_doubtful: bool,
 }
 
 /// Which chunks count, in order.
@@ -41,6 +43,8 @@ pub(crate) struct ChunkScan {
 pub(crate) struct Plan {
     pub(crate) writes: Vec<(ChunkNo, ChunkHeader)>,
     pub(crate) fills: Vec<(ChunkNo, ChunkHeader)>,
+    /// Those whose header is torn or unreadable.
+    pub(crate) doubtful: Vec<ChunkNo>,
     /// Between this ordinal and...
     pub(crate) live_from: u64,
     /// ...this one all must be there.
@@ -52,6 +56,8 @@ pub(crate) struct Plan {
 
 /// Decides from headers, and what the superblock says of chunks that are gone, alone.
 pub(crate) fn plan(scans: Vec<ChunkScan>, oldest_live: u64) -> Plan {
+    let doubtful = scans.iter().filter(|scan| scan.is_doubtful);
+    let doubtful = doubtful.map(|scan| scan.no).collect();
     let all = scans
         .into_iter()
         .filter_map(|scan| Some((scan.no, scan.header?)));
@@ -66,6 +72,7 @@ pub(crate) fn plan(scans: Vec<ChunkScan>, oldest_live: u64) -> Plan {
             durable_ordinal: durable_ordinal.unwrap_or(0),
             live_from: oldest_live,
             fills,
+            doubtful,
             newest_ordinal: 0,
             next_fill_ordinal,
             ..Plan::default()
@@ -76,6 +83,7 @@ pub(crate) fn plan(scans: Vec<ChunkScan>, oldest_live: u64) -> Plan {
     Plan {
         writes,
         fills,
+        doubtful,
         live_from,
         durable_ordinal: durable_ordinal.unwrap_or(0),
         newest_ordinal: newest.ordinal,

@@ -679,6 +679,65 @@ fn a_stretch_that_was_lost_once_takes_no_later_write_with_it() {
     }
 }
 
+/// The numbers of its batches were given out again meanwhile.
+#[test]
+fn a_chunk_that_counted_as_lost_does_not_come_back() {
+    let (sim, host) = sim(1);
+    written(&sim, host, 40);
+    // The first ones, so that there is room without the last.
+    let mut places: Vec<u64> = (1..=4).map(|it| header_of(&sim, host, it)).collect();
+    let last = find(&sim, host, &page(59)) / CHUNK * CHUNK;
+    places.push(last);
+    let header = |sim: &Sim| {
+        let mut bytes = vec![0; PAGE];
+        sim.read_file(host, Path::new(LOG), last, &mut bytes);
+        bytes
+    };
+    let sound = header(&sim);
+    for at in places {
+        scribble(&sim, host, at, vec![0xff; PAGE]);
+    }
+    on(&sim, host, |world| async move {
+        let cache = open(world).await.expect("opens");
+        let local = cache.volumes().remove(0);
+        let kept = cache.accept_loss(local.id, local.kept).await;
+        kept.expect("accepted");
+        let volume = cache.attach(opened(Seq(40))).await.expect("attaches");
+        write(&volume, 100..101).await;
+        volume.flush().await.expect("sound");
+    });
+    sim.crash(host, Crash::Power);
+    // As a disk that gives it again.
+    if header(&sim) == [0xff; PAGE] {
+        scribble(&sim, host, last, sound);
+    }
+    on(&sim, host, |world| async move {
+        let cache = open(world).await.expect("opens");
+        let volume = cache.attach(opened(Seq(40))).await.expect("attaches");
+        expect(&volume, 100..101).await;
+    });
+    sim.end();
+}
+
+#[test]
+fn an_oldest_chunk_that_has_only_its_header_left_is_damage() {
+    let (sim, host) = sim(1);
+    written(&sim, host, 0);
+    let at = header_of(&sim, host, 1) + PAGE as u64;
+    let bytes = usize::try_from(CHUNK).expect("small") - PAGE;
+    scribble(&sim, host, at, vec![0xff; bytes]);
+    for _ in 0..2 {
+        on(&sim, host, |world| async move {
+            let cache = open(world).await.expect("the log goes on");
+            let attached = cache.attach(opened(Seq(0))).await;
+            let error = attached.expect_err("writes are missing");
+            assert!(matches!(error, CacheError::VolumeDamaged { .. }), "{error}");
+        });
+        sim.crash(host, Crash::Process);
+    }
+    sim.end();
+}
+
 /// A start reads a footer twice: to judge the log, and for its records.
 #[test]
 fn a_disk_that_is_gone_for_long_amid_a_start_loses_nothing_silently() {

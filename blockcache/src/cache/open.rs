@@ -18,7 +18,7 @@ use super::{Cache, CacheConfig, Counters, Looked, Shared, WRITE_BYTES_MAX};
 use crate::chunk::{ChunkKind, FORMAT, SUPERBLOCK_AT, SUPERBLOCK_BYTES, Superblock};
 use crate::image::Remembered;
 use crate::index::LOG_PAGES_MAX;
-use crate::log::{Chunk, Log, Run, Sealing, Spare, Volume};
+use crate::log::{Chunk, ChunkNo, Log, Run, Sealing, Spare, Volume};
 use crate::record::{PAGE, PAGE_U32};
 use crate::recover::{Backlog, Known, Outcome, Plan, plan, replay};
 use crate::watermark::Watermark;
@@ -152,7 +152,13 @@ impl<W: World> Cache<W> {
         shared.committed.advance(outcome.accepted_lsn);
         shared.durable.advance(outcome.accepted_lsn);
         let backlog = std::mem::take(&mut outcome.backlog);
-        let settled = Box::pin(self.settle(reader, outcome)).await;
+        for no in &plan.doubtful {
+            // A disk that is back by now is not to cost what it holds.
+            if reader.scan_head(*no).await?.header.is_some() {
+                return Err(reader.changed(*no));
+            }
+        }
+        let settled = Box::pin(self.settle(reader, outcome, &plan.doubtful)).await;
         if let Err(CacheError::Disk(error)) = &settled {
             // The kernel tells of a failed write-back once. The next start must not take what is in memory for what the
             // device has (rule 8).
@@ -162,7 +168,12 @@ impl<W: World> Cache<W> {
     }
 
     /// Makes what was found durable, and seals chunks without a footer.
-    async fn settle(&self, reader: &Reader<'_, W>, outcome: Outcome) -> Result<(), CacheError> {
+    async fn settle(
+        &self,
+        reader: &Reader<'_, W>,
+        outcome: Outcome,
+        doubtful: &[ChunkNo],
+    ) -> Result<(), CacheError> {
         let shared = &self.shared;
         let before = *shared.superblock.borrow();
         if outcome.damaged && !before.damaged || outcome.forgot && !before.forgot {
@@ -172,6 +183,13 @@ impl<W: World> Cache<W> {
                 superblock.forgot |= outcome.forgot;
             });
             write_superblock(&shared.file, &superblock).await?;
+        }
+        // The numbers of their batches are given out again: one that the disk gave at a later start would stand in place of
+        // what was flushed since.
+        for no in doubtful {
+            let zeros = Buf::zeroed(PAGE);
+            let (_, written) = shared.file.write_at(reader.start(*no), zeros).await;
+            written?;
         }
         // Accepted records must be durable before a footer vouches for them: after a kill they may
         // only be in the page cache, and a power cut later would contradict what was served.

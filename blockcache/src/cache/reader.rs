@@ -105,8 +105,16 @@ impl<W: World> Reader<'_, W> {
         Ok(whole)
     }
 
+    /// Two reads of a chunk disagree.
+    pub(crate) fn changed(&self, no: u32) -> CacheError {
+        CacheError::Damaged {
+            at: self.start(no),
+            what: "the disk does not give what it gave a moment ago; start again",
+        }
+    }
+
     /// Of a chunk, in the log.
-    pub(crate) fn start(&self, no: u32) -> u64 {
+    pub(super) fn start(&self, no: u32) -> u64 {
         SUPERBLOCK_BYTES + u64::from(no) * self.chunk_bytes
     }
 
@@ -139,13 +147,19 @@ impl<W: World> Reader<'_, W> {
             // An unreadable chunk is a missing one: what that means depends on the others.
             Err(error) if is_unreadable(&error) => {
                 tracing::warn!(%error, chunk = no, "unreadable chunk in the cache log");
-                return Ok(ChunkScan { no, header: None });
+                return Ok(ChunkScan {
+                    no,
+                    header: None,
+                    is_doubtful: true,
+                });
             }
             Err(error) => return Err(error),
         };
+        let header = ChunkHeader::decode(&page);
         Ok(ChunkScan {
             no,
-            header: ChunkHeader::decode(&page),
+            header,
+            is_doubtful: header.is_none() && page.iter().any(|byte| *byte != 0),
         })
     }
 

@@ -104,6 +104,7 @@ impl<'a> Accepting<'a> {
                 (scanned.batches, Some(scanned.footer))
             }
         };
+        self.tail.follows_blank |= footer.is_some() && batches.is_empty();
         if before == Before::Chunk && self.tail.jumps(&batches) {
             // Its footer or its header tells that those before were durable. Were this the end of the log, each start would
             // drop what was written behind the hole since, for as long as the hole is in the log.
@@ -215,10 +216,7 @@ impl<'a> Accepting<'a> {
             };
             if batches.len() != chunk.batches {
                 // Who is harmed is decided by now: older pages would show in place of these, and nobody be told.
-                return Err(CacheError::Damaged {
-                    at: reader.start(chunk.no),
-                    what: "the disk no longer gives what it gave a moment ago; start again",
-                });
+                return Err(reader.changed(chunk.no));
             }
             install(
                 log,
@@ -263,6 +261,8 @@ pub(super) struct Tail {
     expected: Option<u64>,
     /// The highest batch that is known to have been durable once.
     pub(super) durable: u64,
+    /// A chunk had neither a footer nor a batch.
+    follows_blank: bool,
     /// The first batch behind the last chunk that is lost.
     pub(super) resumed_at: Option<u64>,
 }
@@ -270,8 +270,11 @@ pub(super) struct Tail {
 impl Tail {
     /// Whether some are missing before the batches of the next chunk.
     fn jumps(&self, batches: &[Batch]) -> bool {
-        let both = batches.first().zip(self.expected);
-        both.is_some_and(|(first, expected)| first.lsn > expected)
+        batches.first().is_some_and(|first| match self.expected {
+            Some(expected) => first.lsn > expected,
+            // Nobody knows what the oldest chunk began with, but one that was passed was not empty.
+            None => self.follows_blank && (2..=self.durable + 1).contains(&first.lsn),
+        })
     }
 
     /// Whether the batches of the next chunk count.

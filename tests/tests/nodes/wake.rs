@@ -477,6 +477,12 @@ fn a_warm_up_opens_what_is_closed_and_keeps_it_open_until_all_is_there() {
         config.exports.grace = Duration::from_millis(100);
         let b = Node::open(&sim, sim.host("b"), config).await;
         let b = b.expect("the shard opens");
+        let beyond = WarmUpDocument {
+            to: Some(VOLUME_BYTES + PAGE),
+            ..WarmUpDocument::default()
+        };
+        b.warm(beyond).await.expect_err("it is not that large");
+        assert_eq!(b.get().await.role, "closed");
         let asked = sim.now();
         b.warm(WarmUpDocument::default()).await.expect("begun");
         assert_eq!(b.warmed().await, 512 * RUN * PAGE);
