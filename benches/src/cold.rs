@@ -41,6 +41,8 @@ const BOOT_READ_BYTES: u32 = 64 << 10;
 const BOOT_DEPTH: usize = 8;
 /// The store of the mark for a wake.
 const WAKE_LATENCY_MS: u32 = 40;
+/// The store before which round trips are counted: what the node itself takes is never one of them.
+const COUNTING_LATENCY_MS: u32 = 500;
 
 /// The store of the others: from a request to the first byte of its answer, and what one connection gives.
 const LATENCY_MS: u32 = 30;
@@ -90,6 +92,9 @@ pub(crate) fn measure(folder: &Path, mib: u64, runs: usize) -> Result<Report> {
     for _ in 0..runs {
         report.wakes.push(far.wake(node()?.path(), bytes)?);
     }
+    far.store.steer("delay_ms", COUNTING_LATENCY_MS)?;
+    let first_ms = far.wake(node()?.path(), bytes)?.first_seconds * 1e3;
+    report.wake_round_trips = (first_ms / f64::from(COUNTING_LATENCY_MS)).floor();
     Ok(report)
 }
 

@@ -23,6 +23,9 @@ const PAIRS: [(&Workload, &Workload); 3] = [
 /// Each export's region: all of them are to fit into what one has otherwise.
 const REGION_MIB: u64 = 64;
 
+/// Writes last so many times as long as a run does otherwise, or all would be over before their first sync.
+const WRITING_TIMES: u64 = 4;
+
 /// What `--only` selects it by.
 pub(crate) const NAME: &str = "exports at once";
 
@@ -104,6 +107,10 @@ pub(crate) fn measure(
         region_mib: REGION_MIB,
         seconds,
     };
+    let writing = Shape {
+        seconds: seconds * WRITING_TIMES,
+        ..shape
+    };
     let uris: Vec<String> = names().iter().map(|name| glidefs.uri_of(name)).collect();
     for uri in &uris {
         fio::fill(uri, &shape)?;
@@ -118,23 +125,26 @@ pub(crate) fn measure(
             .collect();
         let mut found = Vec::new();
         for _ in 0..runs {
-            found.push(summed(exports, &fio::run_together(&clients, &shape)?));
+            found.push(summed(exports, &fio::run_together(&clients, &writing)?));
             glidefs.settle_exports(&names())?;
         }
         together.push(fio::median_by(found, |it| it.iops));
     }
     let one = |(client, flood): (&Workload, &Workload)| {
-        let beside = |flooded: Option<&String>| {
+        let beside = |flooded: Option<&String>, shape: &Shape| {
             let mut clients = vec![(uris[0].clone(), client)];
             clients.extend(flooded.map(|uri| (uri.clone(), flood)));
-            of_first(glidefs, &clients, &shape)
+            of_first(glidefs, &clients, shape)
         };
         Ok(Quiet {
             client: client.name,
             flood: flood.name,
-            alone: beside(None)?,
-            flooded: beside(Some(&uris[1]))?,
-            beside_null: beside(Some(&null.uri))?,
+            alone: beside(None, &shape)?,
+            flooded: beside(
+                Some(&uris[1]),
+                if flood.reads() { &shape } else { &writing },
+            )?,
+            beside_null: beside(Some(&null.uri), &shape)?,
         })
     };
     let median = |pair| {

@@ -11,8 +11,9 @@ use serde::Serialize;
 use crate::marks::Mark;
 use crate::marks::Wanted::{AtLeast, AtMost};
 use crate::target::{NBDKIT_FILE, Target};
-use glidefs_benches::fio::{self, COPY, FLUSHED, Measured, ONCE, READ_IN_ORDER, Shape, Workload};
-use glidefs_benches::process;
+use glidefs_benches::fio::{
+    self, COPY, FLUSHED, Measured, ONCE, ONCE_IN_ORDER, READ_IN_ORDER, Shape, Workload,
+};
 
 /// What `--only` selects it by.
 pub(crate) const NAME: &str = "beside the disk";
@@ -20,6 +21,35 @@ pub(crate) const NAME: &str = "beside the disk";
 const CLIENTS: [usize; 2] = [16, 64];
 /// Of each client's export.
 const REGION_MIB: u64 = 16;
+const LOADS: [(&Workload, Option<Whence>); 7] = [
+    (&READ_IN_ORDER, Some(Whence::Memory)),
+    (&ONCE_IN_ORDER, Some(Whence::Disk)),
+    (&ONCE_IN_ORDER, Some(Whence::DiskAtBound)),
+    (&ONCE, Some(Whence::Disk)),
+    (&ONCE, Some(Whence::DiskAtBound)),
+    (&FLUSHED, None),
+    (&COPY, None),
+];
+
+/// Where GlideFS has what is read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Whence {
+    Memory,
+    /// And it has room for it in memory, as after a start.
+    Disk,
+    /// And its memory is full, as it is for most of a server's life.
+    DiskAtBound,
+}
+
+impl Whence {
+    fn words(self) -> &'static str {
+        match self {
+            Self::Memory => ", hot",
+            Self::Disk => ", from the SSD into memory",
+            Self::DiskAtBound => ", from the SSD with the memory full",
+        }
+    }
+}
 
 #[derive(Debug, Serialize)]
 pub(crate) struct BesideDisk {
@@ -31,6 +61,7 @@ pub(crate) struct BesideDisk {
 #[derive(Debug, Serialize)]
 struct Load {
     name: &'static str,
+    whence: &'static str,
     /// To a file, without any server.
     raw: f64,
     /// Of a copy: the same to blocks that were not written of late, as a log's are. A disk with a large cache takes the others
@@ -45,19 +76,24 @@ impl Load {
     fn mark(&self) -> Mark {
         let Self {
             name,
+            whence,
             raw,
             null,
             glidefs,
             ..
         } = *self;
         if name == ONCE.name {
-            Mark::new(format!("{name}: to the disk"), AtLeast(0.8), glidefs / raw)
-                .beside_null(null / raw)
+            Mark::new(
+                format!("{name}{whence}: to the disk"),
+                AtLeast(0.8),
+                glidefs / raw,
+            )
+            .beside_null(null / raw)
         } else if name == FLUSHED.name {
             let measure = format!("{name}: to the disk behind a server that does nothing");
             Mark::new(measure, AtLeast(1.0), glidefs * (1.0 / raw + 1.0 / null))
         } else {
-            let measure = format!("{name}: to the slower of disk and loopback");
+            let measure = format!("{name}{whence}: to the slower of disk and loopback");
             Mark::new(measure, AtLeast(0.8), glidefs / raw.min(null))
         }
     }
@@ -86,6 +122,7 @@ impl BesideDisk {
 struct Crowd {
     clients: usize,
     glidefs_iops: f64,
+    /// Of the flushes, at the slowest client.
     glidefs_p99_us: f64,
     file_iops: f64,
     /// Of a server that does nothing: what the clients themselves can do here.
@@ -94,53 +131,50 @@ struct Crowd {
     shared_by: f64,
 }
 
-/// `folder` is on the disk; `file` and `null` are the controls of those names.
+/// `folder` is on the disk; `small` has little memory; `file` and `null` are the controls of those names.
 pub(crate) fn measure(
-    [glidefs, file, null]: [&Target; 3],
+    [glidefs, small, file, null]: [&Target; 4],
     folder: &Path,
     shape: &Shape,
     runs: usize,
 ) -> Result<BesideDisk> {
     let image = folder.join("raw.img");
     fio::fill_file(text(&image), shape)?;
-    let one = |workload: &Workload, run: usize| {
+    let one = |workload: &Workload, whence: Option<Whence>, run: usize| {
+        let server = match whence {
+            Some(Whence::DiskAtBound) => small,
+            _ => glidefs,
+        };
+        if whence.is_some() {
+            // As the file is, whatever was written before. Long writes and their sync leave nothing in memory.
+            fio::fill(&server.uri, shape)?;
+            server.settle()?;
+        }
         let raw = fio::run_on_file(text(&image), workload, shape)?.iops;
         let null = fio::run(&null.uri, workload, shape)?.iops;
-        if workload.name == ONCE.name {
-            process::forget_pages()?;
-        } else if workload.reads() {
-            fio::warm(&glidefs.uri, shape)?;
+        if whence == Some(Whence::Memory) {
+            fio::warm(&server.uri, shape)?;
         }
-        let ours = fio::run(&glidefs.uri, workload, shape)?.iops;
-        glidefs.settle()?;
+        let ours = fio::run(&server.uri, workload, shape)?.iops;
+        server.settle()?;
         let elsewhere = (workload.name == COPY.name).then(|| {
             let new = folder.join(format!("raw-{run}.img"));
             fio::run_on_file(text(&new), workload, shape)
         });
         anyhow::Ok(Load {
             name: workload.name,
+            whence: whence.map_or("", Whence::words),
             raw,
             raw_elsewhere: elsewhere.transpose()?.map(|it| it.iops),
             null,
             glidefs: ours,
         })
     };
-    // As the file is, whatever was written to it before.
-    fio::fill(&glidefs.uri, shape)?;
-    glidefs.settle()?;
-    let mut workloads = vec![READ_IN_ORDER, FLUSHED, COPY];
-    match process::forget_pages() {
-        Ok(()) => workloads.insert(1, ONCE),
-        Err(_not_root) => {
-            crate::progress("  reads of what is not in memory are left out: they need root");
-        }
-    }
     let mut loads = Vec::new();
-    for workload in &workloads {
-        let found = (0..runs)
-            .map(|run| one(workload, run))
-            .collect::<Result<_>>()?;
-        loads.push(fio::median_by(found, |it: &Load| it.glidefs / it.raw));
+    for (workload, whence) in LOADS {
+        let found = (0..runs).map(|run| one(workload, whence, run));
+        let found = found.collect::<Result<_>>()?;
+        loads.push(fio::median_by(found, |it: &Load| it.mark().found()));
     }
     let crowds = crowds(glidefs, [file, null], shape.seconds, runs)?;
     Ok(BesideDisk { loads, crowds })
@@ -183,7 +217,10 @@ fn crowds(
         Ok(Crowd {
             clients,
             glidefs_iops: iops(&of_glidefs),
-            glidefs_p99_us: of_glidefs.iter().map(|it| it.p99_us).fold(0.0, f64::max),
+            glidefs_p99_us: of_glidefs
+                .iter()
+                .filter_map(|it| it.flush_p99_us)
+                .fold(0.0, f64::max),
             file_iops: file_iops?,
             null_iops: null_iops?,
             shared_by: writes / flushes,
@@ -210,8 +247,9 @@ impl fmt::Display for BesideDisk {
             let elsewhere = it.raw_elsewhere.map(|iops| format!("{iops:.0}"));
             writeln!(
                 text,
-                "| {} | {:.0} | {} | {:.0} | {:.0} |",
+                "| {}{} | {:.0} | {} | {:.0} | {:.0} |",
                 it.name,
+                it.whence,
                 it.raw,
                 elsewhere.unwrap_or_default(),
                 it.null,
@@ -220,7 +258,7 @@ impl fmt::Display for BesideDisk {
         }
         writeln!(
             text,
-            "\n| {} of each of | {NBDKIT_FILE} | a server that does nothing | GlideFS | to {NBDKIT_FILE} | p99 µs | flushes for one of the device |",
+            "\n| {} of each of | {NBDKIT_FILE} | a server that does nothing | GlideFS | to {NBDKIT_FILE} | p99 of a flush, µs | flushes for one of the device |",
             FLUSHED.name
         )?;
         writeln!(text, "|---|---:|---:|---:|---:|---:|---:|")?;

@@ -81,12 +81,11 @@ pub const FLUSHED: Workload = Workload {
 /// Of what is not in memory.
 pub const ONCE: Workload = Workload {
     is_once: true,
-    ..workload(
-        "random read 4 KiB, depth 64, not in memory",
-        "randread",
-        "4k",
-        64,
-    )
+    ..READ_FLOOD
+};
+pub const ONCE_IN_ORDER: Workload = Workload {
+    is_once: true,
+    ..READ_IN_ORDER
 };
 /// One of several clients at once.
 pub const CROWD: Workload = workload("random write 4 KiB, depth 16", "randwrite", "4k", 16);
@@ -166,7 +165,7 @@ pub struct Measured {
     pub flush_p99_us: Option<f64>,
     /// All requests of the run.
     pub requests: f64,
-    /// The server's, user and system, over the whole run.
+    /// The server's, user and system, over the whole run and until it rests.
     pub cpu_seconds: f64,
 }
 
@@ -195,14 +194,10 @@ pub fn median_by<T>(mut runs: Vec<T>, figure: impl Fn(&T) -> f64) -> T {
 
 /// Reads the whole region once, so that it is in memory.
 pub fn warm(uri: &str, shape: &Shape) -> Result<()> {
-    let once = Workload {
-        is_once: true,
-        ..READ_IN_ORDER
-    };
     // To fio, no end in time.
     run(
         uri,
-        &once,
+        &ONCE_IN_ORDER,
         &Shape {
             seconds: 0,
             ..*shape
@@ -309,6 +304,8 @@ fn load(workload: &Workload, shape: &Shape) -> Vec<String> {
         format!("--runtime={}", shape.seconds),
         "--randrepeat=0".to_owned(),
         "--rwmixread=70".to_owned(),
+        // The usual ones begin when the request is sent, which may have taken most of its time.
+        "--lat_percentiles=1".to_owned(),
     ];
     if !workload.is_once {
         // Pages may repeat and the order is free: a bitmap of pages would cost fio more than the request.
@@ -340,7 +337,7 @@ fn parse(job: &Value) -> Result<Measured> {
     let both = |field: &str| number("read", field) + number("write", field);
     // In a mix the slower half is what a client feels.
     let percentile = |name: &str| {
-        let of = |side: &str| job[side]["clat_ns"]["percentile"][name].as_f64();
+        let of = |side: &str| job[side]["lat_ns"]["percentile"][name].as_f64();
         of("read").unwrap_or(0.0).max(of("write").unwrap_or(0.0)) / 1000.0
     };
     let flush_us = |name: &str| Some(job["sync"]["lat_ns"]["percentile"][name].as_f64()? / 1000.0);
@@ -365,8 +362,8 @@ mod tests {
         let percentile = serde_json::json!({"50.000000": 2000, "99.000000": 9000});
         let job = serde_json::json!({
             "read": {"iops": 70.0, "bw_bytes": 286_720, "total_ios": 140,
-                     "clat_ns": {"percentile": percentile}},
-            "write": {"iops": 30.0, "bw_bytes": 122_880, "total_ios": 60, "clat_ns": {}},
+                     "lat_ns": {"percentile": percentile}},
+            "write": {"iops": 30.0, "bw_bytes": 122_880, "total_ios": 60, "lat_ns": {}},
             "sync": {"lat_ns": {"percentile": {"50.000000": 5000}}},
         });
         let mut measured = parse(&job).expect("a job");

@@ -24,7 +24,10 @@ use glidefs_benches::process::{self, Apart};
 use glidefs_tests::tool;
 
 use report::{Report, Row};
-use target::Target;
+use target::{GLIDEFS, NBDKIT_FILE, NBDKIT_MEMORY, Target};
+
+/// Who gets `--sustained-seconds` of random writes.
+const SUSTAINED: [&str; 3] = [GLIDEFS, NBDKIT_MEMORY, NBDKIT_FILE];
 
 /// GlideFS beside nbdkit and qemu-nbd, by fio's nbd engine.
 #[derive(Debug, Parser)]
@@ -35,7 +38,7 @@ struct Arguments {
     /// Length of one run, in seconds.
     #[arg(long, default_value_t = 5)]
     seconds: u64,
-    /// The same of GlideFS at random writes of depth 64: long enough for many syncs.
+    /// The same of random writes at depth 64, on GlideFS and what its marks hold it against: long enough for many syncs.
     #[arg(long, default_value_t = 60)]
     sustained_seconds: u64,
     /// Runs of each workload on each target; the median counts.
@@ -123,7 +126,7 @@ fn measure(arguments: &Arguments) -> Result<Report> {
         .tempdir_in(&arguments.folder)?;
     let folder = folder.path().canonicalize()?;
     let mut report = Report::new(&format!(
-        "region {} MiB, {} s a run ({} s of random writes at depth 64 on GlideFS), median of {}",
+        "region {} MiB, {} s a run ({} s of random writes at depth 64), median of {}",
         arguments.region_mib, arguments.seconds, arguments.sustained_seconds, arguments.runs
     ))?;
     if arguments.begins(cold::NAME) {
@@ -157,6 +160,12 @@ fn measure_warm(arguments: &Arguments, folder: &Path, report: &mut Report) -> Re
         target.settle()?;
     }
     let [null, memory, file, qemu, glidefs, sleeping] = &targets;
+    let end_of = |part, report: &mut Report| {
+        let bytes = process::peak_memory_bytes(glidefs.pid())?;
+        report.peaks.push((part, bytes));
+        process::reset_peak_memory(glidefs.pid())
+    };
+    end_of("the start and the first fill", report)?;
     for workload in Workload::all()
         .iter()
         .filter(|it| arguments.begins(it.name))
@@ -167,24 +176,29 @@ fn measure_warm(arguments: &Arguments, folder: &Path, report: &mut Report) -> Re
             _ if workload.is_latency() => targets.push(sleeping),
             _ => {}
         }
-        report
-            .rows
-            .extend(measure_one(workload, &targets, arguments)?);
+        measure_one(workload, &targets, arguments, report)?;
+        end_of(workload.name, report)?;
     }
     if arguments.begins(disk::NAME) {
-        report.beside_disk = Some(disk::measure([glidefs, file, null], folder, &shape, runs)?);
+        let small = Target::glidefs_small(folder, shape.region_mib, arguments.cache_gb)?;
+        let targets = [glidefs, &small, file, null];
+        report.beside_disk = Some(disk::measure(targets, folder, &shape, runs)?);
+        end_of(disk::NAME, report)?;
     }
     if arguments.begins(crowd::NAME) {
         report.crowds = Some(crowd::measure(glidefs, null, shape.seconds, runs)?);
+        end_of(crowd::NAME, report)?;
     }
     if arguments.begins(limits::NAME) {
         report.limits = limits::measure(glidefs)?;
+        end_of(limits::NAME, report)?;
     }
     for target in &targets {
         report.add_memory(target.name, process::peak_memory_bytes(target.pid())?);
     }
-    report.dirty_bytes = glidefs.dirty_bytes_max.get();
-    report.cache_used_bytes = glidefs.cache_used_bytes()?;
+    let peaks = report.peaks.iter().map(|(_, bytes)| *bytes);
+    report.add_memory(glidefs.name, peaks.max().unwrap_or(0));
+    report.cache_used_bytes = glidefs.number("cache_used_bytes")?;
     Ok(())
 }
 
@@ -193,13 +207,15 @@ fn measure_one(
     workload: &Workload,
     targets: &[&Target],
     arguments: &Arguments,
-) -> Result<Vec<Row>> {
+    report: &mut Report,
+) -> Result<()> {
+    let is_flood = workload.name == fio::RANDOM_WRITE_DEEP;
     let mut measured: Vec<Vec<Measured>> = targets.iter().map(|_| Vec::new()).collect();
     for run in 1..=arguments.runs {
         for (target, results) in targets.iter().zip(&mut measured) {
             progress(&format!("  on {}, run {run}", target.name));
             let mut shape = arguments.shape();
-            if (workload.name, target.name) == (fio::RANDOM_WRITE_DEEP, target::GLIDEFS) {
+            if is_flood && SUSTAINED.contains(&target.name) {
                 shape.seconds = arguments.sustained_seconds;
             }
             if run == 1 && workload.reads() {
@@ -211,9 +227,13 @@ fn measure_one(
             let mut result = fio::run(&target.uri, workload, &shape).with_context(|| {
                 format!("{} on {}\n{}", workload.name, target.name, target.log())
             })?;
-            result.cpu_seconds = process::cpu_seconds(target.pid())? - before;
             drop(apart);
+            if is_flood && target.name == GLIDEFS {
+                report.dirty_bytes = report.dirty_bytes.max(target.number("dirty_bytes")?);
+            }
             target.settle()?;
+            // With the sync of what the run left.
+            result.cpu_seconds = process::cpu_seconds(target.pid())? - before;
             results.push(result);
         }
     }
@@ -222,7 +242,8 @@ fn measure_one(
         target: target.name.to_owned(),
         measured: fio::median(results),
     });
-    Ok(rows.collect())
+    report.rows.extend(rows);
+    Ok(())
 }
 
 #[expect(

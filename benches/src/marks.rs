@@ -34,6 +34,10 @@ impl Mark {
         }
     }
 
+    pub(crate) fn found(&self) -> f64 {
+        self.found
+    }
+
     pub(crate) fn beside_null(self, null: f64) -> Self {
         Self {
             null: Some(null),

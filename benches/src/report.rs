@@ -57,8 +57,10 @@ pub(crate) struct Report {
     peak_memory_bytes: BTreeMap<String, u64>,
     /// Of GlideFS's cache, at its end: never less than at any time before.
     pub(crate) cache_used_bytes: u64,
-    /// The most of it that a load left unpublished.
+    /// The most of it that random writes of a page left unpublished.
     pub(crate) dirty_bytes: u64,
+    /// GlideFS's peak memory during each part, in bytes.
+    pub(crate) peaks: Vec<(&'static str, u64)>,
     pub(crate) crowds: Option<Crowds>,
     pub(crate) beside_disk: Option<BesideDisk>,
     #[serde(skip)]
@@ -84,6 +86,7 @@ impl Report {
             peak_memory_bytes: BTreeMap::new(),
             cache_used_bytes: 0,
             dirty_bytes: 0,
+            peaks: Vec::new(),
             crowds: None,
             beside_disk: None,
             cold: None,
@@ -147,6 +150,15 @@ impl Report {
         }
         if let Some(beside) = &self.beside_disk {
             write!(text, "\n{beside}")?;
+        }
+        if !self.peaks.is_empty() {
+            writeln!(
+                text,
+                "\n| during | peak memory of GlideFS, MB |\n|---|---:|"
+            )?;
+        }
+        for (part, bytes) in &self.peaks {
+            writeln!(text, "| {part} | {} |", bytes / 1_000_000)?;
         }
         if let Some(cold) = &self.cold {
             write!(text, "\n{}", cold.markdown())?;

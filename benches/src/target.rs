@@ -1,13 +1,12 @@
 //! The servers that are compared. Each serves one region on a unix socket of its own.
 
-use std::cell::Cell;
 use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use glidefs_benches::store::Endpoint;
 use glidefs_benches::{clock, process};
-use glidefs_tests::server::{Server, wait_until};
+use glidefs_tests::server::{Server, Settings, wait_until};
 use glidefs_tests::site::text;
 use glidefs_tests::tool::Background;
 
@@ -25,8 +24,6 @@ pub(crate) struct Target {
     pub(crate) name: &'static str,
     pub(crate) uri: String,
     process: Process,
-    /// The most that any load left unpublished.
-    pub(crate) dirty_bytes_max: Cell<u64>,
 }
 
 #[derive(Debug)]
@@ -95,14 +92,18 @@ impl Target {
         Ok(Self {
             name,
             uri: format!("nbd+unix:///{EXPORT}?socket={}", socket.display()),
-            dirty_bytes_max: Cell::new(0),
             process: Process::Control(process),
         })
     }
 
     /// The real binary, encrypted, before a store that takes as little of the machine as one can, as it is another one.
     pub(crate) fn glidefs(folder: &Path, region_mib: u64, cache_gb: f64) -> Result<Self> {
-        Self::ours(GLIDEFS, &folder.join("spins"), (region_mib, cache_gb), None)
+        Self::ours(
+            GLIDEFS,
+            &folder.join("spins"),
+            (region_mib, cache_gb),
+            |_| {},
+        )
     }
 
     /// The same, and it sleeps as soon as it has no request.
@@ -111,7 +112,17 @@ impl Target {
             GLIDEFS_SLEEPING,
             &folder.join("sleeps"),
             (region_mib, cache_gb),
-            Some(0),
+            |settings| settings.spin_us = Some(0),
+        )
+    }
+
+    /// The same as the first, and its memory is soon at its bound.
+    pub(crate) fn glidefs_small(folder: &Path, region_mib: u64, cache_gb: f64) -> Result<Self> {
+        Self::ours(
+            "glidefs with little memory",
+            &folder.join("small"),
+            (region_mib, cache_gb),
+            |settings| settings.memory_size_gb = Some(0.125),
         )
     }
 
@@ -119,18 +130,17 @@ impl Target {
         name: &'static str,
         folder: &Path,
         (region_mib, cache_gb): (u64, f64),
-        spin_us: Option<u32>,
+        change: impl FnOnce(&mut Settings),
     ) -> Result<Self> {
         let store = Endpoint::lean(&[])?;
         let mut settings = store.settings("bench", folder);
         settings.disk_size_gb = cache_gb;
         settings.auto_create_size_gb = Some(f64::from(u32::try_from(region_mib)?) / 1024.0);
-        settings.spin_us = spin_us;
+        change(&mut settings);
         let server = Server::start(&folder.join("node"), &settings)?;
         Ok(Self {
             name,
             uri: server.unix_uri(EXPORT),
-            dirty_bytes_max: Cell::new(0),
             process: Process::Glidefs {
                 server: Box::new(server),
                 _store: store,
@@ -165,10 +175,6 @@ impl Target {
             rustix::fs::sync();
             return Ok(());
         };
-        let dirty_bytes = server.numbers()?["dirty_bytes"]
-            .as_u64()
-            .context("the server tells its numbers")?;
-        self.dirty_bytes_max.update(|max| max.max(dirty_bytes));
         names
             .iter()
             .try_for_each(|name| server.drain(name).map(drop))?;
@@ -197,10 +203,10 @@ impl Target {
         flushes.context("the server tells its numbers")
     }
 
-    /// Of GlideFS.
-    pub(crate) fn cache_used_bytes(&self) -> Result<u64> {
-        let bytes = self.server()?.numbers()?["cache_used_bytes"].as_u64();
-        bytes.context("the server tells its numbers")
+    /// One of those that GlideFS tells of itself.
+    pub(crate) fn number(&self, name: &str) -> Result<u64> {
+        let number = self.server()?.numbers()?[name].as_u64();
+        number.context("the server tells its numbers")
     }
 
     pub(crate) fn log(&self) -> String {

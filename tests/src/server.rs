@@ -42,6 +42,7 @@ pub struct Settings {
     pub store: Store,
     pub cache_dir: PathBuf,
     pub disk_size_gb: f64,
+    pub memory_size_gb: Option<f64>,
     /// Threads that serve exports. `GLIDEFS_SHARDS` in the environment, or 1.
     pub shards: usize,
     pub password: Option<String>,
@@ -66,6 +67,7 @@ impl Settings {
             store,
             cache_dir: cache_dir.to_owned(),
             disk_size_gb: 1.0,
+            memory_size_gb: None,
             shards: shards_asked(),
             password: Some("correct horse battery staple".to_owned()),
             auto_create_size_gb: Some(1.0),
@@ -89,6 +91,9 @@ impl Settings {
         };
         writeln!(text, "[cache]\ndir = {:?}", self.cache_dir)?;
         writeln!(text, "disk_size_gb = {:?}", self.disk_size_gb)?;
+        if let Some(size) = self.memory_size_gb {
+            writeln!(text, "memory_size_gb = {size:?}")?;
+        }
         writeln!(text, "shards = {}\n", self.shards)?;
         writeln!(text, "[storage]\nurl = {url:?}")?;
         if let Some(password) = &self.password {

@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use super::{READERS, WAKE_LATENCY_MS, WRITE_BYTES};
+use super::{READERS, WRITE_BYTES};
 use crate::marks::Mark;
 use crate::marks::Wanted::{AtLeast, AtMost};
 
@@ -87,6 +87,8 @@ pub(crate) struct Report {
     pub(crate) in_order: Vec<InOrder>,
     pub(crate) random: Vec<Random>,
     pub(crate) wakes: Vec<Wake>,
+    /// One after the other, before the first byte.
+    pub(crate) wake_round_trips: f64,
 }
 
 impl Report {
@@ -97,6 +99,7 @@ impl Report {
             in_order: Vec::new(),
             random: Vec::new(),
             wakes: Vec::new(),
+            wake_round_trips: f64::NAN,
         }
     }
 
@@ -130,13 +133,13 @@ impl Report {
         }));
         let random = median(self.random.iter().map(Random::in_round_trips));
         let wake = |value: fn(&Wake) -> f64| median(self.wakes.iter().map(value));
-        // No more requests than this can have waited for each other. The rest of the time is in the table.
-        let first_ms = wake(|it| it.first_seconds) * 1e3;
-        let first = (first_ms / f64::from(WAKE_LATENCY_MS)).floor();
-        let of_first = format!("wake: whole round trips before the first byte ({first_ms:.0} ms)");
         let rest = [
             ("cold random read 4 KiB: p50, in round trips", 1.1, random),
-            (&*of_first, 2.0, first),
+            (
+                "wake: round trips before the first byte",
+                2.0,
+                self.wake_round_trips,
+            ),
             (
                 "wake: a boot set of 10 MiB, ms",
                 150.0,
