@@ -96,6 +96,11 @@ impl Plan {
     /// The highest ordinal that should be there and is not, if all up to `last` were in use.
     fn missing(&self, last: u64) -> Option<u64> {
         let present: Vec<u64> = self.writes.iter().map(|(_, h)| h.ordinal).collect();
+        // No power cut spoils a header. One that nobody vouches for may have been that of the next chunk.
+        let last = match self.doubtful.is_empty() {
+            true => last,
+            false => self.live_from.max(last + 1),
+        };
         (self.live_from..=last.max(self.durable_ordinal))
             .rev()
             .find(|ordinal| present.binary_search(ordinal).is_err())
@@ -159,7 +164,8 @@ pub(crate) async fn replay<W: World>(
         }),
     };
     // A start that found a chunk missing may have died before it had noted whose it was.
-    if missing.is_some() || known.damaged {
+    let is_nameless = accepting.has_nameless(log);
+    if missing.is_some() || known.damaged || is_nameless {
         accepting.adopt_nameless(log);
     }
     let durable_lsn = accepting.tail.durable;
@@ -171,7 +177,7 @@ pub(crate) async fn replay<W: World>(
     let mut outcome = accepting.install(log, reader, &mut moments).await?;
     outcome.next_ordinal = plan.live_from.max(last.max(missing.unwrap_or(0)) + 1);
     outcome.durable_lsn = durable_lsn;
-    outcome.forgot = lost.tail || lost.chunk.is_some();
+    outcome.forgot = lost.tail || lost.chunk.is_some() || is_nameless;
     outcome.damaged = finish(log, moments, lost);
     Ok(outcome)
 }

@@ -738,6 +738,86 @@ fn an_oldest_chunk_that_has_only_its_header_left_is_damage() {
     sim.end();
 }
 
+/// Nobody can be told by name, so every volume is asked about.
+#[test]
+fn a_log_of_which_no_batch_is_left_has_forgotten() {
+    for has_headers in [false, true] {
+        let (sim, host) = sim(1);
+        on(&sim, host, |world| async move {
+            let cache = open(world).await.expect("opens");
+            let volume = cache.attach(opened(Seq(0))).await.expect("attaches");
+            write(&volume, 0..1).await;
+            volume.flush().await.expect("sound");
+        });
+        sim.crash(host, Crash::Process);
+        on(&sim, host, |world| async move {
+            assert!(!open(world).await.expect("opens").has_forgotten());
+        });
+        sim.crash(host, Crash::Process);
+        let (_, len) = sim.files(host).remove(0);
+        let first = header_of(&sim, host, 1);
+        let lost = match has_headers {
+            true => first + PAGE as u64..first + CHUNK,
+            false => SUPERBLOCK..len,
+        };
+        let bytes = usize::try_from(lost.end - lost.start).expect("small");
+        scribble(&sim, host, lost.start, vec![0xff; bytes]);
+        on(&sim, host, move |world| async move {
+            let cache = open(world).await.expect("opens");
+            assert!(cache.has_forgotten(), "headers: {has_headers}");
+        });
+        sim.end();
+    }
+}
+
+/// Eviction carries it to the end of the log, where its loss looks like a torn tail.
+#[test]
+fn writes_whose_only_state_has_decayed_are_damage() {
+    let (sim, host) = sim(1);
+    on(&sim, host, |world| async move {
+        let cache = open(world.clone()).await.expect("opens");
+        let still = Opened {
+            name: "the still one".into(),
+            ..opened(Seq(0))
+        };
+        let still = cache.attach(still).await.expect("attaches");
+        let busy = Opened {
+            id: Id([2; 16]),
+            nonce: Id([2; 16]),
+            ..opened(Seq(0))
+        };
+        let busy = cache.attach(busy).await.expect("attaches");
+        for round in 0..1000 {
+            if round == 15 {
+                write(&still, 77..78).await;
+            }
+            if round > 0 {
+                publish(&world, &busy).await;
+            }
+            write(&busy, 0..3).await;
+            world.sleep(Duration::from_secs(1)).await;
+            if cache.stats().evictions > 0 {
+                break;
+            }
+        }
+    });
+    sim.crash(host, Crash::Process);
+    let (_, len) = sim.files(host).remove(0);
+    for at in (SUPERBLOCK..len).step_by(PAGE) {
+        let mut bytes = vec![0; PAGE];
+        sim.read_file(host, Path::new(LOG), at, &mut bytes);
+        if bytes.windows(13).any(|it| it == b"the still one") {
+            scribble(&sim, host, at, vec![0xff; PAGE]);
+        }
+    }
+    on(&sim, host, |world| async move {
+        let cache = open(world).await.expect("the others go on");
+        let error = cache.attach(opened(Seq(0))).await.expect_err("it is told");
+        assert!(matches!(error, CacheError::VolumeDamaged { .. }), "{error}");
+    });
+    sim.end();
+}
+
 /// A start reads a footer twice: to judge the log, and for its records.
 #[test]
 fn a_disk_that_is_gone_for_long_amid_a_start_loses_nothing_silently() {

@@ -48,6 +48,7 @@ impl<'a> Accepting<'a> {
     pub(super) fn new(plan: &'a Plan, known: Known) -> Self {
         let tail = Tail {
             durable: known.answered_lsn,
+            before_all: plan.writes.first().map_or(0, |(_, it)| it.accepted_lsn),
             ..Tail::default()
         };
         Self {
@@ -147,6 +148,12 @@ impl<'a> Accepting<'a> {
             let footer = FooterBuilder::default();
             self.outcome.unsealed.push((empty, footer));
         }
+    }
+
+    /// Whether a client's writes are here, and no state of their volume. In a sound log one is always behind or kept.
+    pub(super) fn has_nameless(&self, log: &Log) -> bool {
+        let mut clients = self.writers.clients();
+        clients.any(|id| !log.volumes.contains_key(&id))
     }
 
     /// Volumes whose writes are here and of which nothing else is known: what was known went with a lost
@@ -259,6 +266,8 @@ fn learn_states(log: &mut Log, no: ChunkNo, batches: &[Batch]) {
 pub(super) struct Tail {
     /// The next batch number; none before the first batch.
     expected: Option<u64>,
+    /// The last batch of the runs before the one that prepared the oldest chunk.
+    before_all: u64,
     /// The highest batch that is known to have been durable once.
     pub(super) durable: u64,
     /// A chunk had neither a footer nor a batch.
@@ -291,7 +300,7 @@ impl Tail {
 
     /// Something that was durable is not there any more: no torn tail does that.
     pub(super) fn is_damaged(&self) -> bool {
-        self.expected.is_some_and(|hole| hole <= self.durable)
+        self.expected.unwrap_or(self.before_all + 1) <= self.durable
     }
 }
 

@@ -15,7 +15,7 @@ use super::written;
 use crate::cache::recovered;
 use crate::chunk::{Batch, ChunkHeader, ChunkKind};
 use crate::log::{Chunk, ChunkNo, ChunkState, FillAt, Log};
-use crate::record::{Record, VolumeState};
+use crate::record::{Record, Stamp, VolumeState};
 use crate::{Epoch, Id, Seq};
 
 #[derive(Debug, Default)]
@@ -131,6 +131,13 @@ impl Writers {
             let seq = before.map_or(stamp.seq, |it| it.seq.max(stamp.seq));
             writer.chunks.push_back(Newest { ordinal, lsn, seq });
         }
+    }
+
+    /// Those of which more than copies were met that no state has said to be published.
+    pub(super) fn clients(&self) -> impl Iterator<Item = Id> {
+        let has_written = |it: &Writer| it.chunks.iter().any(|it| it.seq != Stamp::COPY);
+        let all = self.0.iter();
+        all.filter_map(move |(id, writer)| has_written(writer).then_some(*id))
     }
 
     /// Of the last record of each.
