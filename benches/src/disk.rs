@@ -21,10 +21,9 @@ pub(crate) const NAME: &str = "beside the disk";
 const CLIENTS: [usize; 2] = [16, 64];
 /// Of each client's export.
 const REGION_MIB: u64 = 16;
-const LOADS: [(&Workload, Option<Whence>); 7] = [
+const LOADS: [(&Workload, Option<Whence>); 6] = [
     (&READ_IN_ORDER, Some(Whence::Memory)),
     (&ONCE_IN_ORDER, Some(Whence::Disk)),
-    (&ONCE_IN_ORDER, Some(Whence::DiskAtBound)),
     (&ONCE, Some(Whence::Disk)),
     (&ONCE, Some(Whence::DiskAtBound)),
     (&FLUSHED, None),
@@ -45,7 +44,7 @@ impl Whence {
     fn words(self) -> &'static str {
         match self {
             Self::Memory => ", hot",
-            Self::Disk => ", from the SSD into memory",
+            Self::Disk => ", from the SSD with memory to spare",
             Self::DiskAtBound => ", from the SSD with the memory full",
         }
     }

@@ -192,18 +192,14 @@ pub fn median_by<T>(mut runs: Vec<T>, figure: impl Fn(&T) -> f64) -> T {
     runs.swap_remove(runs.len() / 2)
 }
 
-/// Reads the whole region once, so that it is in memory.
+/// Reads the whole region twice, so that it is in memory: GlideFS keeps no long read that came once.
 pub fn warm(uri: &str, shape: &Shape) -> Result<()> {
     // To fio, no end in time.
-    run(
-        uri,
-        &ONCE_IN_ORDER,
-        &Shape {
-            seconds: 0,
-            ..*shape
-        },
-    )
-    .map(drop)
+    let whole = Shape {
+        seconds: 0,
+        ..*shape
+    };
+    (0..2).try_for_each(|_| run(uri, &ONCE_IN_ORDER, &whole).map(drop))
 }
 
 /// Writes the whole region by 1 MiB, as an image is written.

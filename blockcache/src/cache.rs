@@ -316,7 +316,7 @@ struct Shared<W: World> {
     /// In which the last fill was written.
     spare_fill: std::cell::Cell<world::Buf>,
     /// For reads from the disk.
-    spare_pages: RefCell<Vec<world::Buf>>,
+    spares: RefCell<pages::Spares>,
     /// State records that wait for room: without them nothing is published, and no room is made.
     states_waiting: std::cell::Cell<u32>,
     /// The file may grow to here: the configured size, what a full disk left, or a little more where

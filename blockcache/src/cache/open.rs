@@ -402,7 +402,7 @@ impl<W: World> Shared<W> {
             paving: RefCell::default(),
             filling: super::fills::Filling::new(),
             spare_fill: Cell::default(),
-            spare_pages: RefCell::default(),
+            spares: RefCell::default(),
             open_fills: RefCell::new(None),
             sealing_fills: RefCell::new(VecDeque::new()),
             is_remembered: Cell::new(false),

@@ -1,6 +1,7 @@
 //! Reading pages of a running log, each checked (rule 4): from memory at once, from the disk side by side.
 
 use std::ops::Range;
+use std::rc::Rc;
 
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
@@ -18,10 +19,49 @@ use crate::{CacheError, PAGE_BYTES, PageNo, PageRange};
 const WAITING_RUNS_MAX: usize = 16;
 /// And their bytes: the shard finds memory for all of them in one go, and copies them in another.
 const WAITING_BYTES_MAX: u64 = 2 << 20;
-/// Of one read from the disk. The heap has such a buffer at hand, where a long one is a new mapping with a fault for each page.
+/// Of one read from the disk. Where no spare one is left the heap has such a buffer at hand; a long one is a new mapping with a fault for each page.
 const PIECE_BYTES: usize = 128 << 10;
 /// Buffers of one page that are kept for the next read from the disk.
 const SPARE_PAGES_MAX: usize = 256;
+/// Buffers of a piece that are kept, in two huge pages: the disk fills each in one go, and nobody zeroes it first.
+const SPARE_PIECES: usize = 32;
+/// Of a read that gets one of those.
+const LONG_BYTES_MIN: usize = 32 << 10;
+
+/// Memory for reads from the disk. Whoever finds none here has it from the heap, and does not wait.
+#[derive(Debug, Default)]
+pub(super) struct Spares {
+    pages: Vec<Buf>,
+    pieces: Vec<Buf>,
+    /// Shared with each read that has one of the pieces: one that is given up does not bring it back.
+    readers: Rc<()>,
+}
+
+impl Spares {
+    /// A buffer of `len` bytes, at most a piece, with any content; and what is to be given back with it.
+    fn take(&mut self, len: usize) -> (Buf, Option<Rc<()>>) {
+        if len >= LONG_BYTES_MIN {
+            if self.pieces.is_empty() && Rc::strong_count(&self.readers) == 1 {
+                let memory = Buf::contiguous(SPARE_PIECES * PIECE_BYTES);
+                self.pieces.extend(memory.split(PIECE_BYTES));
+            }
+            if let Some(mut piece) = self.pieces.pop() {
+                piece.set_len(len);
+                return (piece, Some(Rc::clone(&self.readers)));
+            }
+        }
+        let page = self.pages.pop_if(|_| len == PAGE);
+        (page.unwrap_or_else(|| Buf::zeroed(len)), None)
+    }
+
+    fn give_back(&mut self, buf: Buf, reader: Option<Rc<()>>) {
+        match reader {
+            Some(_) => self.pieces.push(buf),
+            None if buf.len() == PAGE && self.pages.len() < SPARE_PAGES_MAX => self.pages.push(buf),
+            None => {}
+        }
+    }
+}
 
 /// For whom pages are read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -138,9 +178,8 @@ impl<W: World> Shared<W> {
         at: Position,
         into: &mut [u8],
     ) -> Result<(), CacheError> {
-        let (byte, is_page) = (at.0 * PAGE_BYTES, into.len() == PAGE);
-        let spare = self.spare_pages.borrow_mut().pop_if(|_| is_page);
-        let buf = spare.unwrap_or_else(|| Buf::zeroed(into.len()));
+        let byte = at.0 * PAGE_BYTES;
+        let (buf, reader) = self.spares.borrow_mut().take(into.len());
         let (buf, read) = match reading {
             Reading::ForClient => self.file.read_at(byte, buf).await,
             // Boxed, or each request would carry the memory for it.
@@ -148,10 +187,7 @@ impl<W: World> Shared<W> {
         };
         read?;
         into.copy_from_slice(&buf);
-        let mut spares = self.spare_pages.borrow_mut();
-        if is_page && spares.len() < SPARE_PAGES_MAX {
-            spares.push(buf);
-        }
+        self.spares.borrow_mut().give_back(buf, reader);
         self.check_pages(at, into)
     }
 
@@ -225,4 +261,26 @@ fn mask_runs(mask: u8) -> Vec<Range<usize>> {
         }
     }
     runs
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pieces_are_used_again_and_made_anew_only_when_all_are_gone() {
+        let mut spares = Spares::default();
+        let (first, reader) = spares.take(LONG_BYTES_MIN);
+        let memory = first.as_ptr();
+        spares.give_back(first, reader);
+        let all: Vec<_> = (0..SPARE_PIECES)
+            .map(|_| spares.take(PIECE_BYTES))
+            .collect();
+        assert_eq!((all[0].0.as_ptr(), all[0].0.len()), (memory, PIECE_BYTES));
+        let (more, reader) = spares.take(PIECE_BYTES);
+        spares.give_back(more, reader);
+        assert!(spares.pieces.is_empty());
+        drop(all);
+        assert!(spares.take(PIECE_BYTES).1.is_some());
+    }
 }

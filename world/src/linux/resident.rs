@@ -9,7 +9,7 @@
 //!
 //! At the bound pages come in only when they are asked for again (the doorkeeper of Einziger, Friedman, Manes:
 //! "TinyLFU", 2017). Else who reads more than fits, at random or for a backup, would push out what others read often, and pay for
-//! a place in the page cache with each read.
+//! a place in the page cache with each read. Long reads do so below the bound too: such a place costs several times the read.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -21,6 +21,8 @@ const WORD_PAGES: u64 = u64::BITS as u64;
 const WORDS: usize = 8;
 /// What goes at once: 2 MiB, the largest piece of the page cache, so that none lies across two.
 const STRETCH_PAGES: u64 = WORD_PAGES * WORDS as u64;
+/// Of a read that is turned away at first also below the bound.
+const LONG_BYTES_MIN: u64 = 64 << 10;
 
 #[derive(Debug)]
 pub(super) struct Resident {
@@ -84,7 +86,9 @@ impl Resident {
     pub(super) fn admits(&mut self, bytes: Range<u64>) -> bool {
         // Room is made a stretch at a time.
         let is_full = self.pages + STRETCH_PAGES > self.pages_max;
-        if !is_full || !self.lacks(bytes.clone()) {
+        // Not without a bound: a start is to see what the process before left in memory (rule 8).
+        let is_long = self.pages_max < u64::MAX && bytes.end - bytes.start >= LONG_BYTES_MIN;
+        if !(is_full || is_long) || !self.lacks(bytes.clone()) {
             return true;
         }
         // One that comes again after more others than there is room for would not have stayed.
@@ -267,6 +271,15 @@ mod tests {
             let mut scan = 6000..6000 + 5 * STRETCH_PAGES;
             assert!(!scan.any(|number| resident.admits(page(number))));
         }
+    }
+
+    #[test]
+    fn a_long_read_comes_in_at_its_second_time_although_there_is_room() {
+        let mut resident = Resident::new();
+        assert!(resident.admits(stretch(2)), "there is no bound yet");
+        resident.bound(100 * STRETCH);
+        assert!(resident.admits(0..LONG_BYTES_MIN - PAGE));
+        assert!(!resident.admits(stretch(1)) && resident.admits(stretch(1)));
     }
 
     #[test]
