@@ -46,7 +46,8 @@ impl<W: World> Shared<W> {
             let data = self.raw_pages(source, &record, &reader).await;
             let mut log = self.log.borrow_mut();
             let volume = log.volumes.get_mut(&id);
-            // Published or dropped meanwhile.
+            // Published or dropped meanwhile. One that only waits for the sweep would land behind the last state of its volume.
+            let volume = volume.filter(|volume| record.seq > volume.state.published);
             let Some(now) = volume.and_then(|volume| volume.dirty_at(record.seq)) else {
                 continue;
             };

@@ -597,7 +597,9 @@ impl<W: World> Shared<W> {
             let Some(volume) = log.volumes.get(&id) else {
                 continue;
             };
+            // Before its publish is noted, moved records of it may lie behind its state: a start would take them for damage.
             let idle = volume.state_chunk == victim
+                && volume.noted >= volume.state.published
                 && !volume.state.attached
                 && volume.state.intents.is_empty()
                 && volume.dirty.is_empty()
