@@ -218,7 +218,8 @@ fn measure_one(
             if is_flood && SUSTAINED.contains(&target.name) {
                 shape.seconds = arguments.sustained_seconds;
             }
-            if run == 1 && workload.reads() {
+            // Each time: a kernel may take idle pages back while the others have their turns.
+            if workload.reads() {
                 fio::warm(&target.uri, &shape)?;
             }
             let apart = workload.is_latency().then(|| Apart::new(target.pid()));
