@@ -150,7 +150,7 @@ impl<'a> Accepting<'a> {
         }
     }
 
-    /// Whether a client's writes are here, and no state of their volume. In a sound log one is always behind or kept.
+    /// Whether a client's writes are here, and no state of their volume. A sound log forgets a volume only behind its last write.
     pub(super) fn has_nameless(&self, log: &Log) -> bool {
         let mut clients = self.writers.clients();
         clients.any(|id| !log.volumes.contains_key(&id))

@@ -9,7 +9,7 @@
 //!
 //! At the bound pages come in only when they are asked for again (the doorkeeper of Einziger, Friedman, Manes:
 //! "TinyLFU", 2017). Else who reads more than fits, at random or for a backup, would push out what others read often, and pay for
-//! a place in the page cache with each read. Long reads do so below the bound too: such a place costs several times the read.
+//! a place in the page cache with each read. Long reads wait for their second time below the bound too: such a place costs several times the read.
 
 use std::collections::VecDeque;
 use std::ops::Range;
