@@ -108,10 +108,12 @@ impl Superblock {
             ))
         };
         match parse() {
-            Some((format, _, _)) if format > FORMAT => Err(foreign(format!(
-                "cache format {format}, but this version knows formats up to {FORMAT}; start the \
+            Some((format, _, _)) if format > FORMAT && !is_of_spoiled_format(page) => {
+                Err(foreign(format!(
+                    "cache format {format}, but this version knows formats up to {FORMAT}; start the \
                  glidefs that wrote it, or give this one an empty `cache.dir`"
-            ))),
+                )))
+            }
             Some((_, true, superblock)) if superblock.plausible() => Ok(Some(superblock)),
             _ => Ok(None),
         }
@@ -135,6 +137,14 @@ pub(crate) fn sealed_page(mut out: Vec<u8>) -> Vec<u8> {
 
 pub(crate) fn is_sound(page: &[u8]) -> bool {
     page[SECTOR - 4..SECTOR] == crc32c(&[&page[..SECTOR - 4]]).to_le_bytes()
+}
+
+/// Whether it is a superblock of this format but for the number that says so. A later format may have its checksum elsewhere, so
+/// that one which does not fit says nothing.
+fn is_of_spoiled_format(page: &[u8]) -> bool {
+    let mut sector = page[..SECTOR].to_vec();
+    sector[SUPER_MAGIC.len()..][..2].copy_from_slice(&FORMAT.to_le_bytes());
+    is_sound(&sector)
 }
 
 /// What a chunk holds; write chunks are evicted in order, fill chunks in any.
@@ -419,6 +429,12 @@ mod tests {
         };
         let mut page = superblock.encode();
         page[8] = 9;
+        let decayed = Superblock::decode(&page, foreign);
+        assert!(
+            matches!(decayed, Ok(None)),
+            "it has the checksum of format 1"
+        );
+        page[SECTOR - 1] ^= 1;
         let error = Superblock::decode(&page, foreign).expect_err("newer");
         assert!(error.to_string().contains("format 9"), "{error}");
     }

@@ -93,6 +93,23 @@ pub(crate) fn plan(scans: Vec<ChunkScan>, oldest_live: u64) -> Plan {
 }
 
 impl Plan {
+    /// For each chunk of writes the last batch that may count in it. What a later run did not accept stays dead (rule 4), also if
+    /// the disk gives it back after all, or has not made the write that ended it: its numbers are those of other batches by now.
+    fn ends(&self) -> Vec<u64> {
+        let mut ends = vec![u64::MAX; self.writes.len()];
+        for (at, pair) in self.writes.windows(2).enumerate().rev() {
+            let (header, next) = (&pair[0].1, &pair[1].1);
+            let is_later =
+                next.accepted_lsn > header.accepted_lsn || next.previous == header.process;
+            ends[at] = match is_later {
+                true => next.accepted_lsn,
+                false if next.process == header.process => ends[at + 1],
+                false => u64::MAX,
+            };
+        }
+        ends
+    }
+
     /// The highest ordinal that should be there and is not, if all up to `last` were in use.
     fn missing(&self, last: u64) -> Option<u64> {
         let present: Vec<u64> = self.writes.iter().map(|(_, h)| h.ordinal).collect();
@@ -149,7 +166,9 @@ pub(crate) async fn replay<W: World>(
     let footers = stream::iter(&plan.writes)
         .map(|chunk| async move { (*chunk, reader.footer(chunk.0, chunk.1.life).await) });
     let mut footers = footers.buffered(READS_MAX);
-    while let Some((chunk, footer)) = footers.next().await {
+    let mut ends = plan.ends().into_iter();
+    while let (Some(((no, header), footer)), Some(end)) = (footers.next().await, ends.next()) {
+        let chunk = (no, header, end);
         accepting.offer(log, reader, chunk, footer?).await?;
     }
     let last = accepting.last_ordinal();

@@ -1083,7 +1083,14 @@ fn a_newer_format_is_refused_with_its_number() {
     sim.crash(host, Crash::Process);
     let mut page = vec![0; PAGE];
     sim.read_file(host, Path::new(LOG), 4096, &mut page);
+    // With the checksum that it had, it is a copy that has decayed.
     page[8] = 7;
+    scribble(&sim, host, 4096, page.clone());
+    on(&sim, host, |world| async move {
+        open(world).await.map(drop).expect("the other copy counts");
+    });
+    sim.crash(host, Crash::Process);
+    page[508] ^= 1;
     scribble(&sim, host, 4096, page);
     let error = on(&sim, host, |world| async move { open(world).await.err() });
     let text = error.expect("newer").to_string();

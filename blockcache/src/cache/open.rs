@@ -226,7 +226,7 @@ impl<W: World> Cache<W> {
                 continue;
             }
             let life = self.shared.log.borrow().chunk(*no).life;
-            let there = device.scan(*no, life, None).await?;
+            let there = device.scan(*no, life, None, u64::MAX).await?;
             if there.footer.last_lsn() < footer.last_lsn() {
                 return Err(CacheError::Disk(DiskError {
                     operation: "find on the device what was written to",
@@ -444,7 +444,7 @@ async fn read_superblock<F: File>(
         return Ok(None);
     }
     let mut newest: Option<Superblock> = None;
-    let mut unreadable = None;
+    let (mut sound, mut unreadable) = (0, None);
     let mut unborn = size <= SUPERBLOCK_BYTES;
     for at in SUPERBLOCK_AT {
         if size < at + PAGE as u64 {
@@ -452,21 +452,22 @@ async fn read_superblock<F: File>(
         }
         let (page, read) = file.read_at(at, Buf::zeroed(PAGE)).await;
         if let Err(error) = read {
-            // The other copy may be sound, and the next change writes this one anew.
             tracing::warn!(%error, "a copy of the cache log's superblock is not readable");
             unreadable = Some(error);
             continue;
         }
         unborn &= Superblock::may_be_torn(&page);
         if let Some(found) = Superblock::decode(&page, foreign)? {
+            sound += 1;
             let newer = newest.is_none_or(|known| found.generation > known.generation);
             newest = if newer { Some(found) } else { newest };
         }
     }
     match (newest, unreadable) {
-        (Some(superblock), None) => Ok(Some(superblock)),
-        // The other may have been the mark of a log that stopped.
-        (Some(superblock), Some(_)) => Ok(Some(Superblock {
+        (Some(superblock), _) if sound == SUPERBLOCK_AT.len() => Ok(Some(superblock)),
+        // The other may have been the mark of a log that stopped. And a start that takes the mark away writes that copy anew: else the
+        // whole log would depend on this one, for as long as nothing is evicted.
+        (Some(superblock), _) => Ok(Some(Superblock {
             stopped: true,
             answered_lsn: match superblock.stopped {
                 true => superblock.answered_lsn,
@@ -514,6 +515,12 @@ async fn create<W: World>(
     if file.size().await? < SUPERBLOCK_BYTES {
         file.grow(SUPERBLOCK_BYTES).await?;
     }
+    // Both copies: the next change may be months away.
+    let other = Superblock {
+        generation: 0,
+        ..superblock
+    };
+    put_superblock(file, &other).await?;
     write_superblock(file, &superblock).await?;
     tracing::info!(dir = %config.dir.display(), cache = %superblock.cache, format = FORMAT, "created a cache");
     Ok(superblock)

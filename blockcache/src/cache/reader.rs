@@ -200,6 +200,7 @@ impl<W: World> Reader<'_, W> {
         no: u32,
         life: Id,
         expected: Option<u64>,
+        last_lsn_max: u64,
     ) -> Result<Scanned, CacheError> {
         let len = usize::try_from(self.chunk_bytes).expect("bounded");
         let chunk = self.read_what_can_be(self.start(no), len).await?;
@@ -213,7 +214,7 @@ impl<W: World> Reader<'_, W> {
             scanned.is_headless = true;
         }
         while let Some((batch, durable_lsn, descriptors)) = sound_batch(&chunk, page, life) {
-            if next.is_some_and(|next| next != batch.lsn) {
+            if next.is_some_and(|next| next != batch.lsn) || batch.lsn > last_lsn_max {
                 break;
             }
             next = Some(batch.lsn + 1);

@@ -67,12 +67,12 @@ impl<'a> Accepting<'a> {
         self.accepted.last().map_or(0, |chunk| chunk.header.ordinal)
     }
 
-    /// The next write chunk of the plan, and what its footer says.
+    /// The next write chunk of the plan with the last batch that may count in it, and what its footer says.
     pub(super) async fn offer<W: World>(
         &mut self,
         log: &mut Log,
         reader: &Reader<'_, W>,
-        (no, header): (ChunkNo, ChunkHeader),
+        (no, header, end): (ChunkNo, ChunkHeader, u64),
         footer: Option<Vec<Batch>>,
     ) -> Result<(), CacheError> {
         let accepted_lsn = self.outcome.accepted_lsn.max(header.accepted_lsn);
@@ -84,6 +84,7 @@ impl<'a> Accepting<'a> {
             Before::Chunk
         };
         self.before = header.ordinal;
+        let footer = footer.filter(|batches| batches.last().is_none_or(|it| it.lsn <= end));
         let (batches, footer) = match footer {
             // Written only after its records, and all before them, were durable.
             Some(batches) => {
@@ -95,7 +96,7 @@ impl<'a> Accepting<'a> {
                 let expected = self.tail.expected.filter(|_lsn| before == Before::Chunk);
                 // A run went on behind what its start accepted, also if some of that is gone by now.
                 let expected = expected.map(|lsn| lsn.max(header.accepted_lsn + 1));
-                let scanned = reader.scan(no, header.life, expected).await?;
+                let scanned = reader.scan(no, header.life, expected, end).await?;
                 self.tail.durable = self.tail.durable.max(scanned.durable_lsn);
                 if scanned.is_headless {
                     // As if the chunk were two, of which the first is lost.
@@ -216,8 +217,8 @@ impl<'a> Accepting<'a> {
                     Some(batches) => batches,
                     // It was readable a moment ago.
                     None => {
-                        let scanned = reader.scan(chunk.no, chunk.header.life, None).await?;
-                        scanned.batches
+                        let scanned = reader.scan(chunk.no, chunk.header.life, None, u64::MAX);
+                        scanned.await?.batches
                     }
                 },
             };
