@@ -359,6 +359,9 @@ pub struct ServerDocument {
     pub clients: u64,
     /// Set once the log has stopped after a failed write or fsync.
     pub stopped: Option<String>,
+    /// A part of the log is lost, and the store has not said yet which exports that was about.
+    #[serde(default)]
+    pub forgotten: bool,
 }
 
 /// What is not named stays as it is.

@@ -404,6 +404,10 @@ impl<W: World> Export<W> {
     /// Waits until everything answered before this call is in the store. An error once an attempt
     /// fails; the attempts go on.
     pub(crate) async fn drain(&self) -> Result<(), String> {
+        // Also if nothing is left that is not published: what was answered is not in the store.
+        if let Some(why) = self.halted().filter(|_| self.role.get() == Role::Damaged) {
+            return Err(why);
+        }
         let Some(target) = self.local_state().map(|local| local.last) else {
             return Ok(());
         };

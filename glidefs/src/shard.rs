@@ -236,6 +236,13 @@ impl<W: World> Shard<W> {
         }
     }
 
+    /// The volumes of which writes are missing, open or not.
+    pub fn damaged(&self) -> Vec<String> {
+        let locals = self.registry.site().cache.volumes().into_iter();
+        let damaged = locals.filter(|local| local.damage.is_some());
+        damaged.map(|local| local.name).collect()
+    }
+
     /// The last of all: the next start takes what the cache knows from there, and does not read the whole log again. What is
     /// written behind it costs that, and nothing else.
     pub async fn close(&self) {

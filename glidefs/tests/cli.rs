@@ -764,6 +764,7 @@ fn server(exports: &[ExportDocument]) -> ServerDocument {
         exports: 0,
         clients: 0,
         stopped: None,
+        forgotten: false,
     }
 }
 

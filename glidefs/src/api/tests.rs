@@ -71,6 +71,7 @@ fn server_of(exports: usize, stopped: Option<&str>) -> ServerDocument {
         exports: exports as u64,
         clients: 0,
         stopped: stopped.map(str::to_owned),
+        forgotten: false,
     }
 }
 

@@ -22,6 +22,10 @@ struct Answer {
     exports: usize,
     /// Those that hold what the store does not have.
     dirty_exports: Vec<Dirty>,
+    /// Those of which writes are missing, and nobody has accepted that.
+    damaged_exports: Vec<String>,
+    /// There may be more of those, which the store has yet to tell.
+    forgotten: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize)]
@@ -78,9 +82,11 @@ async fn ask(client: &Client<'_>) -> Result<Answer, Failure> {
 /// whole (which counts what is kept of exports that are closed or were lost to another owner).
 fn judge(server: &ServerDocument, exports: Vec<ExportDocument>) -> Answer {
     let count = exports.len();
+    let damaged = exports.iter().filter(|export| export.damage.is_some());
+    let damaged: Vec<String> = damaged.map(|export| export.name.clone()).collect();
     let mut dirty: Vec<Dirty> = exports
         .into_iter()
-        .filter(|export| export.dirty_bytes > 0)
+        .filter(|export| export.dirty_bytes > 0 || !export.published)
         .map(|export| Dirty {
             name: export.name,
             role: export.role,
@@ -96,12 +102,14 @@ fn judge(server: &ServerDocument, exports: Vec<ExportDocument>) -> Answer {
     let listed: u64 = dirty.iter().map(|export| export.dirty_bytes).sum();
     let dirty_bytes = server.dirty_bytes.max(listed);
     Answer {
-        safe: dirty_bytes == 0,
+        safe: dirty_bytes == 0 && dirty.is_empty() && damaged.is_empty() && !server.forgotten,
         dirty_bytes,
         oldest_dirty_age_ms: dirty.first().map_or(0, |export| export.dirty_age_ms),
         stopped: server.stopped.clone(),
         exports: count,
         dirty_exports: dirty,
+        damaged_exports: damaged,
+        forgotten: server.forgotten,
     }
 }
 
@@ -112,6 +120,8 @@ impl Answer {
                 "Safe to stop: the store holds everything (exports: {}).",
                 self.exports
             )
+        } else if self.dirty_bytes == 0 {
+            "NOT safe to stop: the store does not hold everything.".to_owned()
         } else {
             format!(
                 "NOT safe to stop: {} are not in the store yet.",
@@ -120,6 +130,16 @@ impl Answer {
         };
         if let Some(why) = &self.stopped {
             text.push_str(&format!("\nThe cache log has stopped: {why}"));
+        }
+        if self.forgotten {
+            text.push_str(
+                "\nA part of the cache log is lost, and the store has not said yet which exports it was about.",
+            );
+        }
+        for name in &self.damaged_exports {
+            text.push_str(&format!(
+                "\nWrites of {name} are missing, which only the cache folder knows: see `glidefs export get {name}`."
+            ));
         }
         if !self.dirty_exports.is_empty() {
             let rows: Vec<_> = self
@@ -141,7 +161,7 @@ impl Answer {
                 &rows,
             ));
         }
-        if !self.safe {
+        if self.dirty_bytes > 0 {
             text.push_str(
                 "\n\nSIGTERM drains everything before the server exits. A server that is killed \
                  keeps these writes in its cache folder: do not delete it.",
@@ -161,7 +181,7 @@ impl Answer {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::control::IoDocument;
+    use crate::control::{DamageDocument, IoDocument};
 
     fn export(name: &str, dirty_bytes: u64, dirty_age_ms: u64) -> ExportDocument {
         ExportDocument {
@@ -201,6 +221,7 @@ mod tests {
             exports: 0,
             clients: 0,
             stopped: None,
+            forgotten: false,
         }
     }
 
@@ -213,6 +234,9 @@ mod tests {
         assert!(!judge(&server(0), vec![export("a", 512, 5)]).safe);
         let salvage = judge(&server(4096), vec![export("a", 0, 0)]);
         assert!(!salvage.safe, "the log holds what no export lists");
+        let mut fork = export("a", 0, 0);
+        fork.published = false;
+        assert!(!judge(&server(0), vec![fork]).safe);
     }
 
     #[test]
@@ -229,6 +253,21 @@ mod tests {
                 .text()
                 .contains("cannot be drained")
         );
+    }
+
+    #[test]
+    fn a_loss_is_not_safe_though_nothing_is_dirty() {
+        let mut damaged = export("a", 0, 0);
+        damaged.damage = Some(DamageDocument {
+            what: "writes 2 to 2 are missing".into(),
+            kept_seq: 1,
+        });
+        let answer = judge(&server(0), vec![damaged]);
+        assert!(!answer.safe);
+        assert!(answer.text().contains("Writes of a are missing"));
+        let mut unasked = server(0);
+        unasked.forgotten = true;
+        assert!(!judge(&unasked, Vec::new()).safe);
     }
 
     #[test]

@@ -71,7 +71,11 @@ fn progress() -> ProgressBar {
 }
 
 fn text(name: &str, warm: &WarmDocument) -> String {
-    let text = format!("{name}: {} are in the cache", bytes_text(warm.bytes));
+    let text = match (warm.state, warm.bytes) {
+        // What is not published is in the cache anyway, and not counted.
+        (WarmState::Done, 0) => format!("{name}: the store has nothing of it to fetch"),
+        (_, bytes) => format!("{name}: {} are in the cache", bytes_text(bytes)),
+    };
     match &warm.note {
         Some(note) => format!("{text}; {note}"),
         None => text,

@@ -94,6 +94,7 @@ pub(crate) fn meters(at_ms: u64, exports: Vec<ExportMeters>) -> MetersDocument {
             exports: u64::try_from(exports.len()).expect("few"),
             clients: exports.iter().map(|e| u64::from(e.export.clients)).sum(),
             stopped: None,
+            forgotten: false,
         },
         cache: CacheDocument::default(),
         store: StoreUse {

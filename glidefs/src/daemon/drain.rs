@@ -60,7 +60,9 @@ pub(super) fn farewell(left: &Left, cache_dir: &Path) -> (String, ExitCode) {
         .collect();
     let listed: u64 = kept.iter().map(|export| export.dirty_bytes).sum();
     let unlisted = left.dirty_bytes.saturating_sub(listed);
-    if listed == 0 && unlisted == 0 {
+    let forks = left.exports.iter().filter(|export| !export.published);
+    let is_whole = left.damaged.is_empty() && !left.has_forgotten && forks.clone().count() == 0;
+    if listed == 0 && unlisted == 0 && is_whole {
         let mut text = String::from("Drained: the store holds everything");
         if left.owned.is_empty() {
             text.push_str(", and any node may open the exports.");
@@ -86,6 +88,22 @@ pub(super) fn farewell(left: &Left, cache_dir: &Path) -> (String, ExitCode) {
             "\n  exports that are not open: {} stay in the cache",
             bytes_text(unlisted)
         ));
+    }
+    for fork in forks {
+        let name = &fork.name;
+        text.push_str(&format!(
+            "\n  export {name}: a fork that is not in the store"
+        ));
+    }
+    for name in &left.damaged {
+        text.push_str(&format!(
+            "\n  export {name}: writes are missing, and nobody has accepted that (docs/runbooks/fsync-failed.md)"
+        ));
+    }
+    if left.has_forgotten {
+        text.push_str(
+            "\n  a part of the cache log is lost: the next start asks the store which exports it was about",
+        );
     }
     text.push_str(&owned_text(&left.owned));
     (text, ExitCode::from(1))
@@ -262,6 +280,30 @@ mod tests {
         assert!(!text.contains("not open"));
         let text = words(&[export("a", 0)], 8192);
         assert!(text.contains("not open: 8 KiB"));
+    }
+
+    #[test]
+    fn what_the_store_lacks_is_told_though_nothing_is_dirty() {
+        let damaged = Left {
+            damaged: vec!["a".into()],
+            ..Left::default()
+        };
+        let forgotten = Left {
+            has_forgotten: true,
+            ..Left::default()
+        };
+        let mut forked = Left::default();
+        forked.exports.push(export("a", 0));
+        forked.exports[0].published = false;
+        for (left, said) in [
+            (damaged, "a: writes are missing"),
+            (forgotten, "is lost"),
+            (forked, "a: a fork"),
+        ] {
+            let (text, code) = farewell(&left, Path::new("/c"));
+            assert_eq!(code, ExitCode::from(1));
+            assert!(text.contains("do not delete /c") && text.contains(said));
+        }
     }
 
     #[test]

@@ -68,6 +68,10 @@ pub(super) struct Left {
     pub(super) exports: Vec<ExportDocument>,
     /// Bytes in the log that the store does not hold, of volumes that are not open too.
     pub(super) dirty_bytes: u64,
+    /// Volumes of which writes are missing, which only the log knows of.
+    pub(super) damaged: Vec<String>,
+    /// A part of the log is lost, and the store has not said yet which volumes that was about.
+    pub(super) has_forgotten: bool,
     /// Volumes that were not given up: another node needs force to open them.
     pub(super) owned: Vec<String>,
     /// For the process that goes on.
@@ -209,6 +213,18 @@ impl ShardThreads {
 }
 
 impl Left {
+    fn of(shard: &Shard<LinuxWorld>, owned: Vec<String>) -> Self {
+        let server = shard.server();
+        Self {
+            exports: shard.documents(),
+            dirty_bytes: server.dirty_bytes,
+            damaged: shard.damaged(),
+            has_forgotten: server.forgotten,
+            owned,
+            baton: Baton::default(),
+        }
+    }
+
     /// Nothing is drained: the next process finds it all in the log.
     fn to_the_next(doors: Vec<OwnedFd>, clients: Vec<Visitor<LinuxWorld>>) -> Self {
         Self {
@@ -220,6 +236,8 @@ impl Left {
     fn add(&mut self, other: Self) {
         self.exports.extend(other.exports);
         self.dirty_bytes += other.dirty_bytes;
+        self.damaged.extend(other.damaged);
+        self.has_forgotten |= other.has_forgotten;
         self.owned.extend(other.owned);
         self.baton.doors.extend(other.baton.doors);
         self.baton.clients.extend(other.baton.clients);
@@ -371,12 +389,7 @@ async fn serve(world: LinuxWorld, plan: Plan) -> Result<Left, Failure> {
     let _closed = still_open.wait_for(|count| *count == 0).await;
     let owned = Box::pin(shard.shutdown(Drain::Everything)).await;
     Box::pin(shard.close()).await;
-    Ok(Left {
-        exports: shard.documents(),
-        dirty_bytes: shard.server().dirty_bytes,
-        owned,
-        baton: Baton::default(),
-    })
+    Ok(Left::of(&shard, owned))
 }
 
 type Front = nbd::Server<LinuxWorld, Registry<LinuxWorld>>;

@@ -18,7 +18,7 @@ use super::decide::{Joint, Ours, Plan, Records, Refusal, Seen, decide, join, lan
 use super::document::owner_text;
 use super::group::bind;
 use super::reader::{self, Reading};
-use super::refusals::{refused, unavailable, unfit_text};
+use super::refusals::{check_named, refused, unavailable, unfit_text};
 use super::registry::check_name;
 use super::shelf::Asked;
 use super::site::Site;
@@ -298,7 +298,8 @@ impl<W: World> Site<W> {
             }
             Joint::Damaged => Ok(Attempted::Opened(self.damaged(&members, &records))),
             Joint::Resume => self.resume(&members, &records).await,
-            Joint::Take if wish.purpose == Purpose::Prepare => {
+            // Not over writes that were kept of a loss: they would stay here, and a reader see the volume without them.
+            Joint::Take if wish.purpose == Purpose::Prepare && !self.is_ahead(&members) => {
                 self.read_only(members, Role::Prepared).await
             }
             Joint::Take => {
@@ -386,6 +387,12 @@ impl<W: World> Site<W> {
         plans.collect()
     }
 
+    /// Whether the log has writes of one of them that its root has not.
+    fn is_ahead(&self, members: &Members<W>) -> bool {
+        let mut roots = members.volumes().iter().map(Volume::root);
+        roots.any(|root| self.local_of(&root).is_some_and(|it| it.last > root.cut))
+    }
+
     /// What the log knows of the volume of a root.
     fn local_of(&self, root: &RootView) -> Option<LocalVolume> {
         let found = self.local_volume(&root.name, Some(root));
@@ -394,6 +401,7 @@ impl<W: World> Site<W> {
 
     async fn create(&self, name: &str, size_bytes: u64) -> Result<Attempted<W>, ConnectError> {
         self.check_log(name, false)?;
+        check_named(name, &self.cache.volumes())?;
         // A live fork, perhaps, of which the store does not know yet.
         if self.siblings.is_elsewhere(name) {
             return Err(ConnectError::Elsewhere(name.to_owned()));

@@ -1,5 +1,6 @@
 //! The sentences for the person at a client whose volume is not opened: what is wrong, and what to do.
 
+use blockcache::LocalVolume;
 use world::World;
 
 use super::decide::{Refusal, Unfit};
@@ -32,6 +33,18 @@ pub(super) fn unfit_text<W: World>(members: &Members<W>, unfit: Unfit) -> Connec
 
 pub(super) fn unavailable(name: &str, error: &VolumeError) -> ConnectError {
     ConnectError::Unavailable(format!("`{name}` cannot be opened: {error}"))
+}
+
+/// Before a volume is created. A fork that was not in the store yet has no root: where the log has lost its name, its guest would find
+/// an empty disk under that.
+pub(super) fn check_named(name: &str, locals: &[LocalVolume]) -> Result<(), ConnectError> {
+    let mut damaged = locals.iter().filter(|it| it.damage.is_some());
+    let Some(LocalVolume { id, .. }) = damaged.find(|it| it.name == it.id.to_string()) else {
+        return Ok(());
+    };
+    Err(ConnectError::Refused(format!(
+        "`{name}` is not created: this node's cache has lost the name of volume {id}, which may have been this one; accept that loss with `glidefs export delete {id} --accept-loss` (docs/runbooks/fsync-failed.md)"
+    )))
 }
 
 /// The sentence for the person at the client.

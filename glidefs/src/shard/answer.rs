@@ -23,7 +23,7 @@ use crate::export::group::{self, Door};
 use crate::export::registry::{Registry, check_name};
 use crate::export::wish::{Floor, Purpose, Wish, outdated};
 use crate::export::{Export, Role};
-use crate::shard::loss::accept_loss;
+use crate::shard::loss::{accept_loss, has_more, is_ahead};
 use crate::shard::meters::meters;
 use crate::shard::stored::list_stored;
 use crate::shard::{
@@ -215,13 +215,19 @@ pub(super) fn closed<W: World>(
         Seen::Absent | Seen::Unreachable(_) | Seen::Unreadable(_) => None,
     };
     let local = registry.site().local_volume(name, root);
-    match (seen, root, local) {
-        (_, None, None) => match seen {
-            Seen::Unreachable(why) => Err(unavailable(format!("the store cannot be asked: {why}"))),
-            Seen::Unreadable(why) => Err(unavailable(format!("the volume cannot be read: {why}"))),
-            Seen::Absent | Seen::Root(_) => Err(no_export(name)),
-        },
-        (_, root, local) => Ok(of_parts(name, local.as_ref(), root)),
+    if root.is_none() && local.is_none() {
+        check_seen(seen)?;
+        return Err(no_export(name));
+    }
+    Ok(of_parts(name, local.as_ref(), root))
+}
+
+/// Fails unless the store has said what there is of a volume.
+pub(super) fn check_seen(seen: &Seen) -> Answer<()> {
+    match seen {
+        Seen::Unreachable(why) => Err(unavailable(format!("the store cannot be asked: {why}"))),
+        Seen::Unreadable(why) => Err(unavailable(format!("the volume cannot be read: {why}"))),
+        Seen::Absent | Seen::Root(_) => Ok(()),
     }
 }
 
@@ -341,6 +347,9 @@ pub(super) async fn leave<W: World>(registry: &Registry<W>, export: &Rc<Export<W
     }
     let drained = group::drain(&together).await;
     drained.map_err(unavailable)?;
+    // It would wait for ever behind a fork that a stopped log keeps from being published.
+    let checked = registry.site().cache.check();
+    checked.map_err(|error| unavailable(error.to_string()))?;
     let failures = export.orders.failures();
     export.orders.leave();
     let left = wait_for(export, failures, || export.role() == Role::Closed);
@@ -370,25 +379,26 @@ pub(super) fn check_unused<W: World>(export: &Rc<Export<W>>) -> Answer<()> {
 /// Returns when everything that was answered before the call is in the store: of a group, by any member of it.
 pub(super) async fn drain<W: World>(registry: &Registry<W>, name: &str) -> Answer<ExportDocument> {
     check_name(name).map_err(refusal)?;
-    let held = || {
-        registry
-            .site()
-            .local_volume(name, None)
-            .is_some_and(|l| l.attached)
-    };
-    if registry.get(name).is_none() && !held() {
-        // Nothing of it is here that the store does not have. What another node has is another matter.
-        let seen = registry.site().shelf.ask(name).await.seen;
-        let document = closed(registry, name, &seen)?;
-        return match &seen {
-            Seen::Root(root) if root.state == VolumeState::Open => Err(ControlError {
-                export: Some(Box::new(document)),
-                ..ControlError::new(ControlErrorKind::Conflict, drain_there(name, root))
-            }),
-            _ => Ok(document),
+    let site = registry.site();
+    let local = || site.local_volume(name, None);
+    if registry.get(name).is_none() && !local().is_some_and(|it| it.attached) {
+        let seen = site.shelf.ask(name).await.seen;
+        let is_ours = match &seen {
+            Seen::Root(root) => has_more(registry, root),
+            _ => local().is_some_and(|it| is_ahead(&it)),
         };
+        if !is_ours {
+            return drained_already(registry, name, &seen);
+        }
     }
-    let (door, export) = open(registry, name, Wish::default()).await?;
+    let opened = open(registry, name, Wish::default()).await;
+    let (door, export) = opened.map_err(|mut error| {
+        // A conflict says that it is not this node's to drain, and an orchestrator would move on without what is left.
+        if local().is_some_and(|it| it.damage.is_some()) {
+            error.kind = ControlErrorKind::Unavailable;
+        }
+        error
+    })?;
     // Others may connect meanwhile.
     drop(door);
     if let (Role::ReadOnly | Role::Prepared, Some(root)) = (export.role(), export.root()) {
@@ -405,6 +415,23 @@ pub(super) async fn drain<W: World>(registry: &Registry<W>, name: &str) -> Answe
         members: members(&export),
     })?;
     Ok(of_export(&export))
+}
+
+/// Nothing of it is here that the store does not have. What another node has is another matter.
+fn drained_already<W: World>(
+    registry: &Registry<W>,
+    name: &str,
+    seen: &Seen,
+) -> Answer<ExportDocument> {
+    check_seen(seen)?;
+    let document = closed(registry, name, seen)?;
+    match seen {
+        Seen::Root(root) if root.state == VolumeState::Open => Err(ControlError {
+            export: Some(Box::new(document)),
+            ..ControlError::new(ControlErrorKind::Conflict, drain_there(name, root))
+        }),
+        _ => Ok(document),
+    }
 }
 
 /// Whoever hears that a volume is drained may throw its owner away.
@@ -535,6 +562,7 @@ pub(super) fn server<W: World>(registry: &Registry<W>) -> ServerDocument {
         exports: u64::try_from(exports.len()).expect("usize fits u64"),
         clients: exports.iter().map(|e| u64::from(e.clients.count())).sum(),
         stopped: usage.stopped,
+        forgotten: registry.site().cache.has_forgotten(),
     }
 }
 

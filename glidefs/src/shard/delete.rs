@@ -6,8 +6,8 @@ use std::rc::Rc;
 use blockcache::{Id, LocalVolume};
 use world::World;
 
-use super::answer::{Answer, check_unused, closed, conflict, leave, refusal};
-use super::loss::{is_loss, not_accepted};
+use super::answer::{Answer, check_seen, check_unused, closed, conflict, leave, refusal};
+use super::loss::{is_ahead, is_loss, not_accepted};
 use crate::control::{ControlError, ControlErrorKind, DeleteQuery, ExportDocument};
 use crate::export::decide::{Claim, Plan, Refusal, Seen, claim};
 use crate::export::document::{of_parts, owner_text};
@@ -52,20 +52,18 @@ pub(super) async fn delete<W: World>(
     let seen = asked.seen;
     let root = root_of(&seen);
     check_alone(name, root.filter(|_| how.purge))?;
-    // Of a fork that the store does not have yet the log alone knows which it is.
     let pending = site.pending_fork(name);
-    let there = root.map(|root| root.volume);
-    let there = there.or(pending.as_ref().map(|it| it.id));
-    if let Some(other) = there.filter(|there| !is_meant(how, *there)) {
-        return Err(not_meant(name, other));
+    check_meant(name, how, root, pending.as_ref())?;
+    if site.cache.has_forgotten() && !how.accept_loss {
+        // Only the root can tell that writes of it are missing, and nobody asks for one that was forgotten on purpose.
+        check_seen(&seen)?;
     }
     let plan = site.plan(name, Wish::default(), &seen);
     let locals = site.local_volumes(name, root);
     // What the store said may be older than what was published here meanwhile: of an export that still
     // syncs only its own task can say that it is lost.
-    let syncs = open
-        .as_ref()
-        .is_some_and(|e| matches!(e.role(), Role::ReadWrite | Role::Leaving));
+    let role = open.as_ref().map(|it| it.role());
+    let syncs = matches!(role, Some(Role::ReadWrite | Role::Leaving));
     let is_deleted = plan == Plan::Refuse(Refusal::Deleted);
     // A fork that is not in the store may wait for something that never comes: who accepts the loss need not wait with it.
     let is_given_up = pending.is_some() && how.accept_loss;
@@ -73,10 +71,9 @@ pub(super) async fn delete<W: World>(
     // Ours is also one whose detach was given up, its answer lost: the log has noted it, the root has not.
     let claim = claim(root, &locals, site.owner.cache);
     let drains = syncs || !is_over && claim == Claim::Ours;
-    let is_dirty = |local: &&LocalVolume| local.last > local.published;
     // Of an earlier volume of the name, which nobody can publish any more.
     let is_of_another = |local: &LocalVolume| root.is_some_and(|root| root.volume != local.id);
-    let mut dirty = locals.iter().filter(is_dirty);
+    let mut dirty = locals.iter().filter(|local| local.last > local.published);
     let lost = match is_over {
         true if is_deleted => dirty.next(),
         true => locals.first(),
@@ -107,9 +104,13 @@ pub(super) async fn delete<W: World>(
         left = root.filter(|_| drains).map(Seen::Root);
     }
     let locals = site.local_volumes(name, root);
+    // The drain may not have been this node's to make: another has taken the volume meanwhile, or opening it has shown a loss.
+    let lost = locals.iter().find(|local| is_ahead(local));
+    if let Some(lost) = lost.filter(|_| !is_over && !how.accept_loss) {
+        return Err(not_accepted(name, lost, &[]));
+    }
     let mut before = closed(registry, name, left.as_ref().unwrap_or(&seen))?;
-    let volume = root.map(|root| root.volume);
-    let volume = volume.or(locals.first().map(|local| local.id));
+    let volume = volume_of(root, locals.first());
     for local in &locals {
         forget(registry, local).await?;
     }
@@ -226,6 +227,23 @@ fn copied(name: &str, local: Option<&LocalVolume>, root: &RootView) -> ControlEr
         ),
         export: Some(Box::new(of_parts(name, local, Some(root)))),
         members: Vec::new(),
+    }
+}
+
+/// Of a fork that the store does not have yet the log alone knows which it is.
+fn volume_of(root: Option<&RootView>, local: Option<&LocalVolume>) -> Option<Id> {
+    root.map(|root| root.volume).or(local.map(|it| it.id))
+}
+
+fn check_meant(
+    name: &str,
+    how: &DeleteQuery,
+    root: Option<&RootView>,
+    pending: Option<&LocalVolume>,
+) -> Answer<()> {
+    match volume_of(root, pending).filter(|there| !is_meant(how, *there)) {
+        Some(other) => Err(not_meant(name, other)),
+        None => Ok(()),
     }
 }
 

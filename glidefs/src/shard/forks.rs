@@ -6,6 +6,7 @@ use world::World;
 use super::answer::{
     Answer, drain, ids_of_request, no_export, refusal, unavailable, volume_failure,
 };
+use super::loss::has_newest;
 use crate::control::{
     ControlError, ControlErrorKind, ForkDocument, ForkWait, ForkedDocument, MakeForkDocument,
 };
@@ -75,12 +76,8 @@ pub(super) async fn fork<W: World>(
     if let Some(child) = Box::pin(made_of(registry, name, &fork, wanted)).await? {
         return Ok(document(name, wanted, child));
     }
-    // A reader must not become the owner by this.
-    let open = registry.get(name);
-    let owns = open.is_some_and(|it| matches!(it.role(), Role::ReadWrite | Role::Leaving));
-    let held = registry.site().local_volume(name, None);
-    let here = owns || held.is_some_and(|local| local.attached);
-    if live && here {
+    let local = registry.site().local_volume(name, None);
+    if live && has_newest(registry, name, local).await {
         drain(registry, name).await?;
     }
     let bucket = registry.site().shelf.bucket().await.map_err(failed)?;
@@ -192,6 +189,9 @@ async fn fork_live<W: World>(
         return Err(refusal(ConnectError::ShuttingDown));
     }
     if let Some(made) = pending(registry, id) {
+        // The first request may have failed as it made this durable.
+        let checked = site.cache.check();
+        checked.map_err(|error| unavailable(error.to_string()))?;
         return Ok(Some(local_document(name, &made, false)));
     }
     not_pending(registry, name)?;

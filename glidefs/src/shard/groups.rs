@@ -13,6 +13,7 @@ use super::answer::{
     unavailable, volume_failure,
 };
 use super::forks::parsed;
+use super::loss::has_newest;
 use super::restore::{before_name, held};
 use super::snapshots;
 use crate::control::{
@@ -611,18 +612,16 @@ fn check_fork<W: World>(
     Ok(())
 }
 
-/// Where this node has it. A reader must not become the owner by this.
+/// Where this node has it.
 async fn drain_here<W: World>(registry: &Registry<W>, view: &GroupView) -> Answer<()> {
-    let owns = |it: &MemberView| {
-        let open = registry.get(&it.name);
-        let held = registry.site().local_volume(&it.name, it.root.as_ref());
-        open.is_some_and(|it| matches!(it.role(), Role::ReadWrite | Role::Leaving))
-            || held.is_some_and(|local| local.attached && local.id == it.volume)
-    };
-    match view.members.iter().find(|it| owns(it)) {
-        Some(member) => Box::pin(drain(registry, &member.name)).await.map(drop),
-        None => Ok(()),
+    for member in &view.members {
+        let (name, root) = (&member.name, member.root.as_ref());
+        let local = registry.site().local_volume(name, root);
+        if has_newest(registry, name, local.filter(|it| it.id == member.volume)).await {
+            return Box::pin(drain(registry, name)).await.map(drop);
+        }
     }
+    Ok(())
 }
 
 /// Returns once the root of the group lists it, of all members at one moment between question and answer.

@@ -13,6 +13,7 @@ use crate::export::document::{of_export, of_parts};
 use crate::export::refusals::refused;
 use crate::export::registry::{Registry, check_name};
 use crate::export::wish::Wish;
+use crate::volume::{RootView, VolumeState};
 
 /// Accepts that the writes of a damaged volume after `kept_seq` are lost, and opens it with those
 /// before (rule 8). Refused if something else is left than who asks has seen. Of a group it is accepted for all members,
@@ -71,8 +72,50 @@ pub(super) async fn accept_loss<W: World>(
         registry.remove(name);
     }
     let opened = Box::pin(registry.opened(&mut door, name, Wish::default())).await;
+    // Nobody may ever connect, and what was kept is on a disk that has lost something.
+    let opened = opened.inspect_err(|_| site.lineage.want(name));
     let export = opened.map_err(super::answer::refusal)?;
     Ok(of_export(&export))
+}
+
+/// Writes were answered here that the store does not have: they are in the log, or missing from it.
+pub(super) fn is_ahead(local: &LocalVolume) -> bool {
+    local.last > local.published || local.damage.is_some()
+}
+
+/// Whether this node has more of the volume of a root than the store, or may have had: where the log has lost a part of itself,
+/// opening a volume that is this cache's tells. Writes to an earlier volume of the name are none of this one.
+pub(super) fn has_more<W: World>(registry: &Registry<W>, root: &RootView) -> bool {
+    let site = registry.site();
+    let local = site.cache.volume(root.volume).and_then(|it| it.state());
+    let is_ours = root.owner.as_ref().map(|it| it.cache) == Some(site.owner.cache);
+    let may_be_forgotten = is_ours && root.state == VolumeState::Open && site.cache.has_forgotten();
+    may_be_forgotten || local.is_some_and(|it| is_ahead(&it))
+}
+
+/// Whether the newest state of a volume is this node's, so that a fork of it waits for a drain. A reader must not become the owner by
+/// that, and salvage is no state of the volume.
+pub(super) async fn has_newest<W: World>(
+    registry: &Registry<W>,
+    name: &str,
+    local: Option<LocalVolume>,
+) -> bool {
+    let (site, open) = (registry.site(), registry.get(name));
+    let owns = open.is_some_and(|it| matches!(it.role(), Role::ReadWrite | Role::Leaving));
+    if owns || local.as_ref().is_some_and(|it| it.attached) {
+        return true;
+    }
+    if !local.as_ref().is_some_and(is_ahead) && !site.cache.has_forgotten() {
+        return false;
+    }
+    let seen = Box::pin(site.shelf.ask(name)).await.seen;
+    match (site.plan(name, Wish::default(), &seen), &seen) {
+        (Plan::ReadOnly | Plan::Refuse(Refusal::Salvage(_)), _) | (_, Seen::Absent) => false,
+        (Plan::Resume { .. }, _) => true,
+        (_, Seen::Root(root)) => has_more(registry, root),
+        // The drain says that nobody knows.
+        (_, Seen::Unreachable(_) | Seen::Unreadable(_)) => true,
+    }
 }
 
 /// What this node holds can never be drained: dropping it is a loss that somebody must accept.

@@ -39,6 +39,7 @@ pub(super) fn servers(of_each: Vec<ServerDocument>) -> ServerDocument {
         exports: sum.exports + next.exports,
         clients: sum.clients + next.clients,
         stopped: sum.stopped.or(next.stopped),
+        forgotten: sum.forgotten || next.forgotten,
     })
 }
 

@@ -57,6 +57,10 @@ impl Node {
         self.ask(name, Request::Drain).await.expect("drained")
     }
 
+    async fn try_drain(&self, name: &str) -> Result<ExportDocument, ControlError> {
+        self.ask(name, Request::Drain).await
+    }
+
     async fn put(&self, name: &str, size_gb: f64) -> Result<ExportDocument, ControlError> {
         let wanted = PutDocument {
             size_gb: Some(size_gb),
@@ -110,12 +114,20 @@ impl Node {
 
     /// One that is in the store.
     async fn fork(&self, name: &str, fork: &str) -> ForkDocument {
+        self.try_fork_published(name, fork).await.expect("forked")
+    }
+
+    async fn try_fork_published(
+        &self,
+        name: &str,
+        fork: &str,
+    ) -> Result<ForkDocument, ControlError> {
         let wanted = MakeForkDocument {
             name: fork.to_owned(),
             wait: Some(ForkWait::Published),
             ..MakeForkDocument::default()
         };
-        self.try_fork(name, wanted).await.expect("forked")
+        self.try_fork(name, wanted).await
     }
 
     /// One that is here.
@@ -1703,7 +1715,14 @@ fn a_volume_that_went_with_a_part_of_the_log_is_damaged_and_not_taken_for_clean(
             // Its first page says what it is.
             let first = (64 << 10) + (at - (64 << 10)) / chunk_bytes * chunk_bytes;
             sim.flip_bit(host, Path::new(LOG), first + 20, 3);
+            let a = start_with(&sim, host, config(None)).await;
+            a.try_drain("vm").await.expect_err("nobody knows yet");
+            let deleted = a.try_delete("vm", false).await;
+            deleted.expect_err("it would hide the loss");
             sim.set_store_outage(None, false);
+            let forked = a.try_fork_published("vm", "early").await;
+            forked.expect_err("it would lack what was flushed");
+            a.kill();
             for _start in 0..2 {
                 let a = start_with(&sim, host, config(None)).await;
                 if let Ok(device) = a.connect("vm").await {
@@ -1711,6 +1730,10 @@ fn a_volume_that_went_with_a_part_of_the_log_is_damaged_and_not_taken_for_clean(
                 }
                 let damage = a.get("vm").await.damage;
                 assert!(damage.is_some(), "what was flushed is gone without a word");
+                let refused = a.try_drain("vm").await.expect_err("a write is missing");
+                assert_eq!(refused.kind, ControlErrorKind::Unavailable, "{refused}");
+                let forked = a.try_fork_published("vm", "late").await;
+                forked.expect_err("it would lack what was flushed");
                 sim.sleep(Duration::from_secs(60)).await;
                 a.kill();
             }
@@ -2257,6 +2280,37 @@ fn writes_that_a_failed_fsync_lost_are_accepted_by_number_and_the_flushed_ones_k
     assert!(accepted > 5, "{accepted} losses");
 }
 
+/// Leaves the log of a node that was killed with a damaged volume `vm`, by most seeds.
+async fn fail_a_flush(sim: &Sim) -> HostId {
+    let a = start(sim, "a").await;
+    let host = a.world.host();
+    let device = a.connect("vm").await.expect("created");
+    write(&device, 0, 1).await;
+    device.flush().await.expect("flushed");
+    for n in 1..40 {
+        write(&device, n, 2).await;
+    }
+    fail_flushes(sim, host);
+    assert_eq!(device.flush().await, Err(IoError::Io));
+    sim.set_disk_faults(host, DiskFaults::default());
+    sim.sleep(Duration::from_secs(1)).await;
+    a.kill();
+    host
+}
+
+/// By a process that is killed before it opens the volume. Returns the last write that is kept; none if nothing was lost.
+async fn accept_and_die(sim: &Sim, host: HostId) -> Option<u64> {
+    let world = sim.process(host);
+    let cache = Cache::open(world.clone(), config(None).cache).await;
+    let cache = cache.expect("opens");
+    let local = cache.volumes().remove(0);
+    local.damage.as_ref()?;
+    let kept = cache.accept_loss(local.id, local.kept).await;
+    kept.expect("accepted");
+    sim.kill(world.pid());
+    Some(local.kept.0)
+}
+
 /// Killed between the acceptance and the opening: nobody holds the epoch, and what was kept goes to the
 /// store all the same, client or none.
 #[test]
@@ -2264,41 +2318,171 @@ fn what_was_kept_of_a_loss_is_published_by_the_next_start() {
     let mut accepted = 0;
     for seed in 0..20 {
         accepted += simulate(seed, |sim| async move {
-            let a = start(&sim, "a").await;
-            let host = a.world.host();
-            let device = a.connect("vm").await.expect("created");
-            write(&device, 0, 1).await;
-            device.flush().await.expect("flushed");
-            for n in 1..40 {
-                write(&device, n, 2).await;
-            }
-            let faults = DiskFaults {
-                persist_error: Odds::one_in(1),
-                ..DiskFaults::default()
-            };
-            sim.set_disk_faults(host, faults);
-            assert_eq!(device.flush().await, Err(IoError::Io));
-            sim.set_disk_faults(host, DiskFaults::default());
-            sim.sleep(Duration::from_secs(1)).await;
-            a.kill();
-            let world = sim.process(host);
-            let cache = Cache::open(world.clone(), config(None).cache).await;
-            let cache = cache.expect("opens");
-            let local = cache.volumes().remove(0);
-            if local.damage.is_none() {
+            let Some(kept) = accept_and_die(&sim, fail_a_flush(&sim).await).await else {
                 return 0;
-            }
-            let kept = cache.accept_loss(local.id, local.kept).await;
-            kept.expect("accepted");
-            sim.kill(world.pid());
+            };
             let a = start(&sim, "a").await;
             sim.sleep(Duration::from_secs(25)).await;
             let left = a.get("vm").await;
-            assert_eq!((left.published_seq, left.dirty_bytes), (local.kept.0, 0));
+            assert_eq!((left.published_seq, left.dirty_bytes), (kept, 0));
             1
         });
     }
     assert!(accepted > 5, "{accepted} losses");
+}
+
+/// The next start is in an outage, so the volume is not open when the store is back.
+#[test]
+fn no_request_passes_over_what_was_kept_of_a_loss() {
+    let mut accepted = [0; 3];
+    for (seed, request) in (0..18).zip((0..3).cycle()) {
+        accepted[request] += simulate(seed, move |sim| async move {
+            let Some(kept) = accept_and_die(&sim, fail_a_flush(&sim).await).await else {
+                return 0;
+            };
+            sim.set_store_outage(None, true);
+            let a = start(&sim, "a").await;
+            a.try_drain("vm").await.expect_err("writes are here alone");
+            sim.sleep(Duration::from_secs(300)).await;
+            sim.set_store_outage(None, false);
+            let stored = match request {
+                0 => a.drain("vm").await.published_seq,
+                1 => a.fork("vm", "fork").await.cut_seq,
+                _ => {
+                    a.prepare("vm").await.expect("open");
+                    let deleted = a.try_delete("vm", false).await;
+                    deleted.expect("drained").published_seq
+                }
+            };
+            assert_eq!(stored, kept, "request {request}");
+            1
+        });
+    }
+    assert!(accepted.iter().all(|count| *count > 1), "{accepted:?}");
+}
+
+/// The store goes away between the acceptance and the opening, at any moment.
+#[test]
+fn what_was_kept_of_a_loss_is_published_when_the_store_is_back() {
+    let mut failed = 0;
+    for seed in 0..20 {
+        failed += simulate(seed, move |sim| async move {
+            fail_a_flush(&sim).await;
+            let a = start(&sim, "a").await;
+            let Some(damage) = a.get("vm").await.damage else {
+                return 0;
+            };
+            sim.sleep(Duration::from_secs(5)).await;
+            let outage = async {
+                sim.sleep(Duration::from_millis(5 * seed)).await;
+                sim.set_store_outage(None, true);
+            };
+            let (answer, ()) = join(a.try_accept_loss("vm", damage.kept_seq), outage).await;
+            sim.set_store_outage(None, false);
+            sim.sleep(Duration::from_secs(120)).await;
+            let left = a.get("vm").await;
+            let is_accepted = left.damage.is_none();
+            assert!(!is_accepted || left.published_seq == damage.kept_seq);
+            u32::from(is_accepted && answer.is_err())
+        });
+    }
+    assert!(failed > 0, "no opening failed");
+}
+
+fn fail_flushes(sim: &Sim, host: HostId) {
+    let faults = DiskFaults {
+        persist_error: Odds::one_in(1),
+        ..DiskFaults::default()
+    };
+    sim.set_disk_faults(host, faults);
+}
+
+#[test]
+fn a_live_fork_that_did_not_become_durable_is_not_made_by_asking_again() {
+    simulate(81, |sim| async move {
+        let a = start(&sim, "a").await;
+        let device = a.connect("vm").await.expect("created");
+        write(&device, 0, 1).await;
+        fail_flushes(&sim, a.world.host());
+        for _ in 0..2 {
+            let wanted = MakeForkDocument {
+                name: "fork".to_owned(),
+                wait: Some(ForkWait::Local),
+                request_id: Some("once".to_owned()),
+                ..MakeForkDocument::default()
+            };
+            a.try_fork("vm", wanted).await.expect_err("the disk fails");
+        }
+    });
+}
+
+#[test]
+fn a_parent_does_not_wait_for_a_fork_that_a_stopped_log_holds_back() {
+    simulate(82, |sim| async move {
+        let a = start(&sim, "a").await;
+        let device = a.connect("vm").await.expect("created");
+        write(&device, 0, 1).await;
+        a.drain("vm").await;
+        a.fork_live("vm", "fork").await;
+        let child = a.connect("fork").await.expect("made");
+        while a.snapshots("vm").await.is_empty() {
+            sim.sleep(Duration::from_millis(1)).await;
+        }
+        sim.set_store_outage(None, true);
+        write(&child, 0, 2).await;
+        fail_flushes(&sim, a.world.host());
+        assert_eq!(child.flush().await, Err(IoError::Io));
+        drop((device, child));
+        sim.set_store_outage(None, false);
+        sim.sleep(Duration::from_secs(5)).await;
+        let refused = a.try_delete("vm", false).await.expect_err("no log");
+        assert_eq!(refused.kind, ControlErrorKind::Unavailable, "{refused}");
+    });
+}
+
+#[test]
+fn a_fork_whose_name_went_with_a_part_of_the_log_does_not_come_back_empty() {
+    simulate(83, |sim| async move {
+        let host = sim.host("a");
+        let a = start_with(&sim, host, config(None)).await;
+        let device = a.connect("vm").await.expect("created");
+        write(&device, 0, 101).await;
+        sim.set_store_outage(None, true);
+        a.fork_live("vm", "fork").await;
+        let child = a.connect("fork").await.expect("made");
+        let (at, chunk_bytes) = (place_of(&sim, host, 101), chunk_bytes(&sim, host));
+        for n in 0..2 * chunk_bytes / PAGE {
+            write(&child, n, 2).await;
+        }
+        child.flush().await.expect("durable");
+        drop((device, child));
+        a.kill();
+        let first = (64 << 10) + (at - (64 << 10)) / chunk_bytes * chunk_bytes;
+        sim.flip_bit(host, Path::new(LOG), first + 20, 3);
+        sim.set_store_outage(None, false);
+        let a = start_with(&sim, host, config(None)).await;
+        let refused = a.connect("fork").await.expect_err("no empty disk");
+        let text = refused.to_string();
+        let id = text.split("export delete ").nth(1).expect("the next step");
+        a.try_delete(&id[..32], true).await.expect("accepted");
+        a.connect("fork").await.expect("a new one");
+    });
+}
+
+#[test]
+fn a_node_that_cannot_ask_the_store_does_not_say_that_a_volume_is_drained() {
+    simulate(80, |sim| async move {
+        let (a, b) = (start(&sim, "a").await, start(&sim, "b").await);
+        write(&a.connect("vm").await.expect("created"), 0, 1).await;
+        // Given up behind the grace time.
+        sim.sleep(Duration::from_secs(90)).await;
+        a.drain("vm").await;
+        let device = b.connect("vm").await.expect("taken");
+        write(&device, 0, 2).await;
+        sim.set_store_outage(Some(a.world.host()), true);
+        let refused = a.try_drain("vm").await.expect_err("another may have it");
+        assert_eq!(refused.kind, ControlErrorKind::Unavailable, "{refused}");
+    });
 }
 
 #[test]
