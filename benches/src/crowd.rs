@@ -20,7 +20,7 @@ const PAIRS: [(&Workload, &Workload); 3] = [
     (&QUIET, &FLOOD),
     (&QUIET_COMMITS, &FLOOD),
 ];
-/// Each export's region: all of them are to fit into what one has otherwise.
+/// The region of a quiet client, and of the flood beside it.
 const REGION_MIB: u64 = 64;
 
 /// Writes last so many times as long as a run does otherwise, or all would be over before their first sync.
@@ -33,6 +33,8 @@ pub(crate) const NAME: &str = "exports at once";
 pub(crate) struct Crowds {
     together: Vec<Together>,
     quiet: Vec<Quiet>,
+    /// The most that a run left unpublished.
+    pub(crate) dirty_bytes: u64,
 }
 
 /// So many clients, each on an export of its own.
@@ -100,36 +102,47 @@ impl Crowds {
 pub(crate) fn measure(
     glidefs: &Target,
     null: &Target,
-    seconds: u64,
+    whole: &Shape,
     runs: usize,
 ) -> Result<Crowds> {
     let shape = Shape {
         region_mib: REGION_MIB,
-        seconds,
+        ..*whole
     };
     let writing = Shape {
-        seconds: seconds * WRITING_TIMES,
+        seconds: shape.seconds * WRITING_TIMES,
         ..shape
     };
     let uris: Vec<String> = names().iter().map(|name| glidefs.uri_of(name)).collect();
-    for uri in &uris {
-        fio::fill(uri, &shape)?;
+    for (number, uri) in uris.iter().enumerate() {
+        let fewest = CROWDS.into_iter().find(|exports| number < *exports);
+        let region_mib = share(whole, fewest.unwrap_or(1)).max(REGION_MIB);
+        fio::fill(
+            uri,
+            &Shape {
+                region_mib,
+                ..shape
+            },
+        )?;
     }
     glidefs.settle_exports(&names())?;
-    let mut together = Vec::new();
-    for exports in CROWDS {
-        let clients: Vec<_> = uris
-            .iter()
-            .take(exports)
-            .map(|uri| (uri.clone(), &CROWD))
-            .collect();
-        let mut found = Vec::new();
-        for _ in 0..runs {
-            found.push(summed(exports, &fio::run_together(&clients, &writing)?));
+    let (mut found, mut dirty_bytes) = (CROWDS.map(|_| Vec::new()), 0);
+    // In turns, so that a slow minute of the machine meets all.
+    for _ in 0..runs {
+        for (exports, found) in CROWDS.into_iter().zip(&mut found) {
+            let clients = uris.iter().take(exports);
+            let clients: Vec<_> = clients.map(|uri| (uri.clone(), &CROWD)).collect();
+            let region_mib = share(whole, exports);
+            let each = Shape {
+                region_mib,
+                ..writing
+            };
+            found.push(summed(exports, &fio::run_together(&clients, &each)?));
+            dirty_bytes = glidefs.number("dirty_bytes")?.max(dirty_bytes);
             glidefs.settle_exports(&names())?;
         }
-        together.push(fio::median_by(found, |it| it.iops));
     }
+    let together = found.map(|runs| fio::median_by(runs, |it| it.iops)).into();
     let one = |(client, flood): (&Workload, &Workload)| {
         let beside = |flooded: Option<&String>, shape: &Shape| {
             let mut clients = vec![(uris[0].clone(), client)];
@@ -152,7 +165,17 @@ pub(crate) fn measure(
         Ok(fio::median_by(found, |it: &Quiet| it.times(it.flooded)))
     };
     let quiet = PAIRS.into_iter().map(median).collect::<Result<_>>()?;
-    Ok(Crowds { together, quiet })
+    Ok(Crowds {
+        together,
+        quiet,
+        dirty_bytes,
+    })
+}
+
+/// The region of each of so many exports. Together they write to as many pages as one does alone: a sync sends a page once, however
+/// often it was written, so with a region each the syncs of sixteen would have sixteen times the work.
+fn share(whole: &Shape, exports: usize) -> u64 {
+    (whole.region_mib / exports as u64).max(1)
 }
 
 fn names() -> Vec<String> {

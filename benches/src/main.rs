@@ -186,7 +186,9 @@ fn measure_warm(arguments: &Arguments, folder: &Path, report: &mut Report) -> Re
         end_of(disk::NAME, report)?;
     }
     if arguments.begins(crowd::NAME) {
-        report.crowds = Some(crowd::measure(glidefs, null, shape.seconds, runs)?);
+        let crowds = crowd::measure(glidefs, null, &shape, runs)?;
+        report.dirty_bytes = report.dirty_bytes.max(crowds.dirty_bytes);
+        report.crowds = Some(crowds);
         end_of(crowd::NAME, report)?;
     }
     if arguments.begins(limits::NAME) {
