@@ -2226,23 +2226,7 @@ fn writes_that_a_failed_fsync_lost_are_accepted_by_number_and_the_flushed_ones_k
     let mut accepted = 0;
     for seed in 0..20 {
         accepted += simulate(seed, |sim| async move {
-            let a = start(&sim, "a").await;
-            let host = a.world.host();
-            let device = a.connect("vm").await.expect("created");
-            write(&device, 0, 1).await;
-            device.flush().await.expect("flushed");
-            for n in 1..40 {
-                write(&device, n, 2).await;
-            }
-            let faults = DiskFaults {
-                persist_error: Odds::one_in(1),
-                ..DiskFaults::default()
-            };
-            sim.set_disk_faults(host, faults);
-            assert_eq!(device.flush().await, Err(IoError::Io));
-            sim.set_disk_faults(host, DiskFaults::default());
-            sim.sleep(Duration::from_secs(1)).await;
-            a.kill();
+            fail_a_flush(&sim).await;
             let a = start(&sim, "a").await;
             let Some(damage) = a.get("vm").await.damage else {
                 return 0;
