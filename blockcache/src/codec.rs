@@ -11,6 +11,11 @@ pub(crate) fn crc32c(parts: &[&[u8]]) -> u32 {
 
 /// CRC32C of one page.
 pub(crate) fn page_crc(page: &[u8]) -> u32 {
+    // Without those, `crc-fast` reads a page at four places at once, which the processor's prefetcher does not follow.
+    #[cfg(target_arch = "x86_64")]
+    if !(is_x86_feature_detected!("avx512vl") && is_x86_feature_detected!("vpclmulqdq")) {
+        return crc32c::crc32c(page);
+    }
     let crc = crc_fast::checksum(crc_fast::CrcAlgorithm::Crc32Iscsi, page);
     u32::try_from(crc).expect("a 32-bit checksum")
 }
@@ -119,5 +124,20 @@ impl<'a> Take<'a> {
     pub(crate) fn text(&mut self) -> Option<String> {
         let len = self.u16()?;
         String::from_utf8(self.bytes(len.into())?.to_vec()).ok()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A log may move to another processor.
+    #[test]
+    fn the_checksum_of_a_page_is_the_same_by_either_library() {
+        let page: Vec<u8> = (0..=250).cycle().take(4099).collect();
+        for page in [&page[..4096], &page[3..]] {
+            assert_eq!(page_crc(page), crc32c(&[page]));
+            assert_eq!(page_crc(page), crc32c::crc32c(page));
+        }
     }
 }
