@@ -466,7 +466,13 @@ impl<W: World> Export<W> {
         let indexing = self.local.as_ref().filter(|local| !local.is_indexed());
         let missing = match &self.local {
             Some(local) => {
-                let read = local.read(pages, out.bytes_mut()).await;
+                let read = match &mut out {
+                    // Boxed, or each request would carry the memory for it.
+                    Payload::Long(long) if long.is_contiguous() => {
+                        Box::pin(long.lend(|buf| local.read_in_place(pages, buf))).await
+                    }
+                    _ => local.read(pages, out.bytes_mut()).await,
+                };
                 read.map_err(|error| self.cache_failed(&error))?
             }
             None => vec![Missing {

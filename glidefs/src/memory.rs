@@ -24,8 +24,7 @@ const SLOTS_MAX: usize = 10;
 thread_local! {
     /// The newest last.
     static KEPT: RefCell<Vec<Buf>> = const { RefCell::new(Vec::new()) };
-    /// Those that are free, the newest last.
-    static SLOTS: RefCell<Vec<Buf>> = RefCell::new(slots());
+    static SLOTS: RefCell<Slots> = RefCell::default();
     /// The newest last. They are here while they are in use, too: to hear of the end of that would cost an allocation.
     static PAGES: RefCell<VecDeque<Bytes>> = const { RefCell::new(VecDeque::new()) };
 }
@@ -148,7 +147,7 @@ impl Long {
     fn take(len: usize) -> Self {
         let slot = SLOT_BYTES
             .contains(&len)
-            .then(|| SLOTS.with_borrow_mut(Vec::pop));
+            .then(|| SLOTS.with_borrow_mut(Slots::take));
         let slot = slot.flatten();
         let is_slot = slot.is_some();
         let kept = || {
@@ -161,6 +160,21 @@ impl Long {
         let mut buf = slot.or_else(kept).unwrap_or_else(|| Buf::zeroed(len));
         buf.set_len(len);
         Self { buf, is_slot }
+    }
+
+    /// Whether a disk fills it in one go. Scattered pages cost it more than a copy does.
+    pub(crate) fn is_contiguous(&self) -> bool {
+        self.is_slot
+    }
+
+    /// To an operation that must own what it fills. If that is given up, the memory goes with it.
+    pub(crate) async fn lend<T, F>(&mut self, fill: impl FnOnce(Buf) -> F) -> T
+    where
+        F: Future<Output = (Buf, T)>,
+    {
+        let outcome;
+        (self.buf, outcome) = fill(std::mem::take(&mut self.buf)).await;
+        outcome
     }
 }
 
@@ -175,7 +189,7 @@ impl Drop for Long {
         let buf = std::mem::take(&mut self.buf);
         // An error: the thread ends, and its memory with it.
         if self.is_slot {
-            let _kept = SLOTS.try_with(|slots| slots.borrow_mut().push(buf));
+            let _kept = SLOTS.try_with(|slots| slots.borrow_mut().give_back(buf));
         } else if KEPT_BYTES.contains(&buf.len()) {
             let _kept = KEPT.try_with(|kept| {
                 let mut kept = kept.borrow_mut();
@@ -189,12 +203,32 @@ impl Drop for Long {
     }
 }
 
-/// The first last: as few huge pages are touched as can be.
-fn slots() -> Vec<Buf> {
-    let len = *SLOT_BYTES.end();
-    let mut slots: Vec<Buf> = Buf::contiguous(SLOTS_MAX * len).split(len).collect();
-    slots.reverse();
-    slots
+/// The slots of one thread.
+#[derive(Debug, Default)]
+struct Slots {
+    /// The newest last.
+    free: Vec<Buf>,
+    taken: usize,
+}
+
+impl Slots {
+    fn take(&mut self) -> Option<Buf> {
+        // At first, and when one went with a read that was given up. Not while one is in use: it would keep all the old ones.
+        if self.taken == 0 && self.free.len() < SLOTS_MAX {
+            let len = *SLOT_BYTES.end();
+            self.free.clear();
+            self.free
+                .extend(Buf::contiguous(SLOTS_MAX * len).split(len));
+            // The first last: as few huge pages are touched as can be.
+            self.free.reverse();
+        }
+        self.free.pop().inspect(|_| self.taken += 1)
+    }
+
+    fn give_back(&mut self, slot: Buf) {
+        self.taken -= 1;
+        self.free.extend(Some(slot).filter(|it| it.capacity() > 0));
+    }
 }
 
 #[cfg(test)]
@@ -240,6 +274,18 @@ mod tests {
     }
 
     #[test]
+    fn slots_that_went_with_reads_that_were_given_up_are_made_anew() {
+        let len = *SLOT_BYTES.end();
+        for _ in 0..SLOTS_MAX {
+            let mut long = Long::take(len);
+            let lent = long.lend(|_buf| std::future::pending::<(Buf, ())>());
+            assert!(futures_util::FutureExt::now_or_never(lent).is_none());
+        }
+        let all: Vec<Long> = (0..SLOTS_MAX).map(|_| Long::take(len)).collect();
+        assert!(all.iter().all(|long| long.is_slot));
+    }
+
+    #[test]
     fn a_payload_arrives_at_a_page_and_takes_no_more_than_was_announced() {
         let (short, long) = SLOT_BYTES.into_inner();
         for len in [(64 << 10) + 512, long, short + 512, 2 * long] {
@@ -261,7 +307,7 @@ mod tests {
             drop(many);
         }
         drop((shared(long + 1), shared(short - 1)));
-        assert_eq!(SLOTS.with_borrow(Vec::len), SLOTS_MAX);
+        assert_eq!(SLOTS.with_borrow(|it| it.free.len()), SLOTS_MAX);
         KEPT.with_borrow(|kept| {
             assert_eq!(kept.len(), KEPT_MAX);
             assert!(kept.iter().all(|memory| memory.len() == short));

@@ -39,11 +39,25 @@ impl Buf {
 
     /// All its memory as buffers of `len` bytes, which are whole pages. It goes with the last of them.
     pub fn split(mut self, len: usize) -> impl Iterator<Item = Self> {
+        self.len = self.capacity();
+        (0..self.capacity() / len).map(move |_| self.split_to(len))
+    }
+
+    /// Takes off its first `len` bytes, which are whole pages, without a copy: an operation can own them.
+    pub fn split_to(&mut self, len: usize) -> Self {
         assert!(len.is_multiple_of(PAGE_BYTES), "{len} bytes are no pages");
-        (0..self.capacity() / len).map(move |_| Self {
-            memory: self.memory.split_to(len),
-            len,
-        })
+        self.len -= len;
+        let memory = self.memory.split_to(len);
+        Self { memory, len }
+    }
+
+    /// Undoes that: `next` was behind it.
+    pub fn unsplit(&mut self, next: Self) {
+        let is_next = self.as_ptr_range().end == next.as_ptr();
+        let is_any_empty = self.capacity() == 0 || next.capacity() == 0;
+        assert!(is_next || is_any_empty, "they were not one");
+        self.memory.unsplit(next.memory);
+        self.len += next.len;
     }
 
     /// A buffer holding a copy of `bytes`.

@@ -82,7 +82,6 @@ impl<W: World> Shared<W> {
         mut out: &mut [u8],
         read: impl AsyncFn(PageRange, &Found, &mut [u8]) -> Result<Vec<Missing>, CacheError>,
     ) -> Result<Vec<Missing>, CacheError> {
-        let len = |from: PageNo, to: PageNo| usize::try_from(to.0 - from.0).expect("in out") * PAGE;
         let mut waiting = SmallVec::<[_; 1]>::new();
         let (mut at, mut steps) = (pages.start, Steps::of(out.len()));
         for (run, found) in runs {
@@ -105,6 +104,48 @@ impl<W: World> Shared<W> {
                 Box::pin(reads.buffered(at_once).try_concat()).await
             }
         }
+    }
+
+    /// Fills those parts of `out`, which holds `pages`, that lie in the log as they are. The disk writes to `out` itself: a copy is a
+    /// fifth of such a read. False: something is not sound, and [`Self::read_runs`] is to find out what that means.
+    pub(super) async fn read_in_place(
+        &self,
+        pages: PageRange,
+        runs: &Runs,
+        mut out: Buf,
+    ) -> (Buf, bool) {
+        let (mut waiting, mut steps) = (Vec::new(), Steps::of(out.len()));
+        for (run, found) in runs {
+            let Found::Log(at) = found else { continue };
+            let place = len(pages.start, run.start)..len(pages.start, run.end);
+            let into = &mut out[place.clone()];
+            if !self.read_from_memory(*at, into, &mut steps).await {
+                let starts = (at.0..).step_by(PIECE_BYTES / PAGE).map(Position);
+                let pieces = place.clone().step_by(PIECE_BYTES);
+                waiting.extend(starts.zip(pieces.map(|it| it..place.end.min(it + PIECE_BYTES))));
+            }
+        }
+        let (mut filled, mut is_sound, mut taken) = (Buf::default(), true, 0);
+        let reads = stream::iter(waiting).map(|(at, place)| {
+            let before = out.split_to(place.start - taken);
+            let piece = out.split_to(place.len());
+            taken = place.end;
+            async move {
+                let (piece, read) = self.file.read_at(at.0 * PAGE_BYTES, piece).await;
+                let is_sound = read.is_ok() && self.check_pages(at, &piece).is_ok();
+                (before, piece, is_sound)
+            }
+        });
+        let reads = reads.buffered(WAITING_RUNS_MAX);
+        let joined = reads.for_each(|(before, piece, is_piece_sound)| {
+            filled.unsplit(before);
+            filled.unsplit(piece);
+            is_sound &= is_piece_sound;
+            std::future::ready(())
+        });
+        joined.await;
+        filled.unsplit(out);
+        (filled, is_sound)
     }
 
     /// Reads one run. Where the store must give its pages, returns what is to be put on top of them.
@@ -238,6 +279,11 @@ impl<W: World> Shared<W> {
         let needs_base = !complete && base == Base::Absent;
         Ok(needs_base.then_some(patches))
     }
+}
+
+/// Bytes between two pages of one buffer.
+fn len(from: PageNo, to: PageNo) -> usize {
+    usize::try_from(to.0 - from.0).expect("in one buffer") * PAGE
 }
 
 /// How many of these runs wait for the disk at a time. By their mean length: one that is long must not put a thousand pages in a row.

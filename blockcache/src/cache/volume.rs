@@ -4,7 +4,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use world::{Instant, World};
+use world::{Buf, Instant, World};
 
 use super::pages::Reading;
 use super::reader::is_unreadable;
@@ -14,7 +14,7 @@ use super::{
 };
 use crate::budget::{self, Verdict};
 use crate::company::Lead;
-use crate::index::{Found, Position};
+use crate::index::{Found, Position, Runs};
 use crate::log::{Log, Spare, Volume, Written};
 use crate::turns::Turn;
 use crate::{
@@ -250,16 +250,42 @@ impl<W: World> CacheVolume<W> {
             pages.bytes(),
             "one buffer for the whole range"
         );
+        let (runs, _pins) = self.find(pages).await?;
+        let read =
+            async |run, found: &Found, into: &mut [u8]| self.read_run(run, found, into).await;
+        self.shared().read_runs(pages, &runs, out, read).await
+    }
+
+    /// The same for a long read: the disk fills `out` itself, which is lost if the read is given up.
+    pub async fn read_in_place(
+        &self,
+        pages: PageRange,
+        out: Buf,
+    ) -> (Buf, Result<Vec<Missing>, CacheError>) {
+        assert_eq!(out.len() as u64, pages.bytes(), "one buffer for all");
+        let shared = self.shared();
+        let (mut runs, _pins) = match self.find(pages).await {
+            Ok(found) => found,
+            Err(error) => return (out, Err(error)),
+        };
+        let (mut out, is_sound) = shared.read_in_place(pages, &runs, out).await;
+        runs.retain(|(_, found)| !(is_sound && matches!(found, Found::Log(_))));
+        let read =
+            async |run, found: &Found, into: &mut [u8]| self.read_run(run, found, into).await;
+        let missing = shared.read_runs(pages, &runs, &mut out, read).await;
+        (out, missing)
+    }
+
+    /// Where these pages can be read, as long as the second is kept.
+    async fn find(&self, pages: PageRange) -> Result<(Runs, impl Sized), CacheError> {
         let shared = self.shared();
         shared.log.borrow_mut().company.asked(self.id);
-        let (runs, _pins, staged) = shared.look_up(self.id, pages);
+        let (runs, pins, staged) = shared.look_up(self.id, pages);
         if staged {
             // No second look: beside a writer of these pages each would find newer ones on their way.
             shared.all_committed().await?;
         }
-        let read =
-            async |run, found: &Found, into: &mut [u8]| self.read_run(run, found, into).await;
-        shared.read_runs(pages, &runs, out, read).await
+        Ok((runs, pins))
     }
 
     pub(super) async fn read_run(
