@@ -176,7 +176,7 @@ const UNSEEN: &str =
 fn note(owns: bool, collected: &Collected, swept: &Swept) -> Option<String> {
     if !owns && swept.kept_all.is_none() {
         return Some(
-            "another node owns it: only what interrupted owners left was looked for".to_owned(),
+            "this node cannot write it (it is another's, or damaged here): only what interrupted owners left was looked for".to_owned(),
         );
     }
     if let Some(pin) = &collected.blocked_by {
