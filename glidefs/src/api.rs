@@ -282,14 +282,34 @@ struct WaitQuery {
 
 type Wait = Result<Query<WaitQuery>, QueryRejection>;
 
-async fn drain(State(api): State<Api>, name: Name, wait: Wait) -> Result<Response, ApiError> {
-    let (Path(name), Query(WaitQuery { wait })) = (name?, wait?);
+/// The same of a drain.
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct DrainQuery {
+    wait: Option<bool>,
+    /// False: what the guest read first is not laid out.
+    boot: Option<bool>,
+}
+
+async fn drain(
+    State(api): State<Api>,
+    name: Name,
+    query: Result<Query<DrainQuery>, QueryRejection>,
+) -> Result<Response, ApiError> {
+    let (Path(name), Query(DrainQuery { wait, boot })) = (name?, query?);
+    let with_boot = boot != Some(false);
     if wait == Some(false) {
-        let operation = api.begin(Begin::Drain(name)).await?;
-        return Ok(Json(operation).into_response());
+        let wanted = match with_boot {
+            true => Begin::Drain(name),
+            false => Begin::DrainOnly(name),
+        };
+        return Ok(Json(api.begin(wanted).await?).into_response());
     }
-    let answer = api.control.ask(|reply| Request::Drain(name, reply)).await?;
-    Ok(Json(answer).into_response())
+    let answer = api.control.ask(|reply| match with_boot {
+        true => Request::Drain(name, reply),
+        false => Request::DrainOnly(name, reply),
+    });
+    Ok(Json(answer.await?).into_response())
 }
 
 async fn prepare(State(api): State<Api>, name: Name, body: Body) -> Answer<ExportDocument> {

@@ -33,8 +33,10 @@ pub enum Request {
     Purge(String, DeleteQuery, Reply<OperationDocument>),
     /// Go on without the writes that are missing.
     AcceptLoss(String, AcceptLossDocument, Reply<ExportDocument>),
-    /// Returns once everything answered before the call is in the store.
+    /// Returns once everything answered before the call is in the store, and what the guest read first is laid out.
     Drain(String, Reply<ExportDocument>),
+    /// The first of the two alone: for a guest that stands still meanwhile.
+    DrainOnly(String, Reply<ExportDocument>),
     /// A change that takes as long as a drain does. Returns at once.
     Begin(Begin, Reply<OperationDocument>),
     /// Opens a volume for a promotion to come, or shows its newest cut to who waits for that.
@@ -84,6 +86,7 @@ pub enum Request {
 #[derive(Debug)]
 pub enum Begin {
     Drain(String),
+    DrainOnly(String),
     Delete(String, DeleteQuery),
     Restore(String, RestoreDocument),
 }

@@ -244,6 +244,7 @@ fn name_of(request: &Request) -> Option<&str> {
         | Request::Purge(name, ..)
         | Request::AcceptLoss(name, ..)
         | Request::Drain(name, ..)
+        | Request::DrainOnly(name, ..)
         | Request::Prepare(name, ..)
         | Request::Warm(name, ..)
         | Request::Promote(name, ..)
@@ -257,7 +258,10 @@ fn name_of(request: &Request) -> Option<&str> {
         | Request::Forks(name, ..)
         | Request::Fork(name, ..)
         | Request::Begin(
-            Begin::Drain(name) | Begin::Delete(name, ..) | Begin::Restore(name, ..),
+            Begin::Drain(name)
+            | Begin::DrainOnly(name)
+            | Begin::Delete(name, ..)
+            | Begin::Restore(name, ..),
             _,
         ) => Some(name),
         Request::Gc(wanted, _) => wanted.export.as_deref(),

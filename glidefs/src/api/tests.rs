@@ -292,6 +292,7 @@ fn answer_operations(request: Request) -> bool {
         Request::Begin(wanted, reply) => {
             let kind = match wanted {
                 Begin::Drain(name) => format!("drain {name}"),
+                Begin::DrainOnly(name) => format!("only drain {name}"),
                 Begin::Delete(name, _) => format!("delete {name}"),
                 Begin::Restore(name, _) => format!("restore {name}"),
             };
@@ -626,6 +627,12 @@ async fn what_takes_long_may_be_an_operation() {
     let api = Fixture::new(None, None);
     for (method, path, body, kind) in [
         ("POST", "vm-a/drain?wait=false", "", "drain vm-a"),
+        (
+            "POST",
+            "vm-a/drain?wait=false&boot=false",
+            "",
+            "only drain vm-a",
+        ),
         ("DELETE", "vm-a?wait=false&request_id=r", "", "delete vm-a"),
         (
             "POST",

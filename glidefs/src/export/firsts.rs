@@ -1,8 +1,8 @@
-//! What a guest reads first after an open: its working set, which is laid out when the export is given up (rule 28).
+//! What a guest reads first after an open: its working set, which is laid out when the export is drained or given up (rule 28).
 //!
 //! Pages are remembered as ranges, in the order in which they were touched first, until [`TIME`] has passed since the
 //! first read or there are more of them than a boot object can hold. From then on a read costs one look at a flag.
-//! Absent: what of them is worth keeping, for only the map knows what they are when the export is given up.
+//! Absent: what of them is worth keeping, for only the map knows what they are by then.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -25,6 +25,10 @@ pub(crate) struct Firsts {
     /// Of the first read.
     since: Cell<Option<Instant>>,
     ranges: RefCell<Ranges>,
+    /// So many pages there were at the last drain that laid them out.
+    laid_pages: Cell<u64>,
+    /// And at the one that does so now.
+    laying_pages: Cell<Option<u64>>,
 }
 
 /// Disjoint ranges that do not touch, by where they start.
@@ -56,6 +60,27 @@ impl Firsts {
 
     pub(crate) fn are_on(&self) -> bool {
         self.is_on.get()
+    }
+
+    pub(crate) fn pages(&self) -> u64 {
+        self.ranges.borrow().pages
+    }
+
+    /// Whether a drain is to lay them out, which then says [`Firsts::laid_out`]. One at a time, and only if they have more than
+    /// doubled: however often an export is drained, all that it uploads for that is less than twice the last.
+    pub(crate) fn begin_lay_out(&self) -> bool {
+        let is_due = self.laying_pages.get().is_none() && self.pages() > 2 * self.laid_pages.get();
+        if is_due {
+            self.laying_pages.set(Some(self.pages()));
+        }
+        is_due
+    }
+
+    /// If not, the next drain tries again.
+    pub(crate) fn laid_out(&self, is_done: bool) {
+        if let Some(pages) = self.laying_pages.take().filter(|_| is_done) {
+            self.laid_pages.set(pages);
+        }
     }
 
     /// These pages are read.

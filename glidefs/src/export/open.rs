@@ -104,8 +104,9 @@ impl<W: World> Site<W> {
                     let beside = Waking {
                         site: self,
                         wish,
-                        // A guest that goes on over a restart of this server does not begin anew.
-                        goes_on: self.local_volume(name, None).is_some_and(|it| it.attached),
+                        // A guest that goes on over a restart of this server, or that moves here, does not begin anew.
+                        goes_on: self.local_volume(name, None).is_some_and(|it| it.attached)
+                            || wish.prepared && wish.purpose == Purpose::Promote,
                     };
                     Box::pin(self.shelf.ask_all(name, &beside)).await
                 }

@@ -5,7 +5,7 @@ use std::cell::{Cell, RefCell};
 use blockcache::Seq;
 use world::sync::Notify;
 
-use crate::volume::{Limits, NewDataKey, SnapshotChange};
+use crate::volume::{BootObject, Limits, NewDataKey, SnapshotChange};
 
 /// Changes of the list of snapshots that wait for a publish. At the bound, who asks for more is refused.
 pub(crate) const SNAPSHOT_ORDERS_MAX: usize = 256;
@@ -28,6 +28,8 @@ pub(crate) struct Orders {
     snapshots: RefCell<Vec<(Seq, SnapshotChange)>>,
     /// Publish this data key, so that what is sealed from there on is sealed under it. One at a time.
     data_key: RefCell<Option<NewDataKey>>,
+    /// Publish this boot object, which is in the store.
+    boot: Cell<Option<BootObject>>,
     /// Publish what was done to the map, also if nothing was written.
     carry: Cell<bool>,
     /// Forks that are being noted: their cuts must be published by this very task.
@@ -127,9 +129,28 @@ impl Orders {
         }
     }
 
+    pub(crate) fn name_boot(&self, boot: BootObject) {
+        self.boot.set(Some(boot));
+        self.wake.notify_one();
+    }
+
+    pub(crate) fn boot(&self) -> Option<BootObject> {
+        self.boot.get()
+    }
+
+    /// It is published; one that was ordered since stays.
+    pub(crate) fn boot_named(&self, boot: Option<BootObject>) {
+        if self.boot.get() == boot {
+            self.boot.set(None);
+        }
+    }
+
     /// Something of the root is to be changed that has nothing to do with what was written.
     pub(crate) fn has_settings(&self) -> bool {
-        self.has_data_key() || self.limits().is_some() || self.generation().is_some()
+        self.has_data_key()
+            || self.limits().is_some()
+            || self.generation().is_some()
+            || self.boot().is_some()
     }
 
     /// False if too many wait already. Asked twice, it is done once.

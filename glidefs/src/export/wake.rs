@@ -3,19 +3,21 @@
 //!
 //! ```text
 //! opened    -> the boot object comes, beside the map -> its parts into the cache, in the order of the first reads
+//! drained,
 //! given up  -> first reads -> where the map has them -> their bytes, as far as they are here -> one object
 //! ```
 //!
-//! Promises: neither is waited for beyond a bound; a detach asks the store for none of the pages; and nothing here changes
-//! what is read, for parts are kept by the frame that they are of. The index is kept as well: where it is, the parts were,
+//! Promises: neither is waited for beyond a bound; to lay out asks the store for none of the pages; and nothing here changes
+//! what is read, for parts are kept by the frame that they are of, and hold no byte that was written since. The index is kept as well: where it is, the parts were,
 //! so that a guest that wakes where it fell asleep asks for nothing. Absent: reads that arrive while the boot object
 //! does, which find its parts by themselves ([`super::frames`]).
 
 use std::rc::Rc;
 use std::time::Duration;
 
-use blockcache::{Cache, FillKey, Id, Known, PAGE_BYTES};
+use blockcache::{Cache, CacheVolume, FillKey, Id, Known, PAGE_BYTES, PageRange};
 use bytes::Bytes;
+use futures_util::future::join_all;
 use world::World;
 use world::sync::oneshot;
 
@@ -30,7 +32,7 @@ use crate::volume::{
 
 /// How long one part waits for room in the cache.
 const ROOM_WAIT_MAX: Duration = Duration::from_secs(1);
-/// So long a detach waits for the boot object; then it goes on without.
+/// So long a drain or a detach waits for the boot object; then it goes on without.
 const LAY_OUT_MAX: Duration = Duration::from_secs(3);
 /// A guest that reads less than this share of what the boot object has did not begin: somebody had a look.
 const LOOK_SHARE: u64 = 8;
@@ -51,10 +53,35 @@ fn fits<W: World>(cache: &Cache<W>, boot: &ObjectRef) -> bool {
     boot.bytes <= half_of_room(&cache.stats())
 }
 
-/// Whether a boot object stays behind a guest that has read so many bytes first. `has_read_on`: it has read more later.
-fn stays(boot: Worth, bytes: u64, has_read_on: bool) -> bool {
-    let is_look = !has_read_on && bytes <= LOOK_BYTES_MAX && bytes * LOOK_SHARE < boot.bytes;
-    match is_look {
+/// How far a guest has come with its first reads.
+#[derive(Clone, Copy, Debug)]
+enum Guest {
+    /// There may be more of them.
+    Begins,
+    /// It is gone, and read nothing else.
+    Left,
+    /// It has read more later.
+    ReadOn,
+}
+
+impl Guest {
+    fn of<W: World>(export: &Export<W>) -> Self {
+        match (export.firsts.are_on(), export.role()) {
+            (true, Role::ReadWrite) => Self::Begins,
+            (true, _) => Self::Left,
+            (false, _) => Self::ReadOn,
+        }
+    }
+}
+
+/// Whether a boot object stays behind a guest that has read so many bytes first.
+fn stays(boot: Worth, bytes: u64, guest: Guest) -> bool {
+    let says_little = match guest {
+        Guest::Begins => bytes < boot.bytes,
+        Guest::Left => bytes <= LOOK_BYTES_MAX && bytes * LOOK_SHARE < boot.bytes,
+        Guest::ReadOn => false,
+    };
+    match says_little {
         true => 2 * boot.stale_bytes < boot.bytes,
         false => {
             boot.has_all && boot.stale_bytes == 0 && boot.bytes <= bytes + bytes / EXCESS_SHARE
@@ -101,12 +128,13 @@ impl<W: World> Waking<'_, W> {
     /// None: it is over before all is there.
     async fn run(&self, object: &ObjectRef) -> Option<()> {
         if self.volume.waking().is_none() {
-            let index = self.recall(object).await?;
+            let index = recall(&self.site.cache, self.volume, object).await?;
             if !self.begins() || self.is_here(&index) {
                 return None;
             }
         }
-        if !fits(&self.site.cache, object) {
+        // A drain may have made another one meanwhile, of what is here.
+        if !fits(&self.site.cache, object) || self.volume.boot() != Some(*object) {
             return None;
         }
         let wake = self.volume.wake()?;
@@ -134,19 +162,6 @@ impl<W: World> Waking<'_, W> {
     /// A guest begins now, as far as is known. One that goes on over a restart of this server does not.
     fn begins(&self) -> bool {
         self.export.role() != Role::ReadWrite || self.export.firsts.are_on()
-    }
-
-    /// The index, if it was kept.
-    async fn recall(&self, object: &ObjectRef) -> Option<Rc<BootIndex>> {
-        let pages = u64::from(object.stored).div_ceil(PAGE_BYTES);
-        let mut stored = vec![0; index(pages * PAGE_BYTES)];
-        let pages = 0..u32::try_from(pages).ok()?;
-        let key = index_key(Id(object.id));
-        let is_here = self.site.cache.filled(key, pages, &mut stored).await;
-        if !is_here {
-            return None;
-        }
-        self.volume.recall(stored.into()).await.ok()
     }
 
     /// Whether most of it was not evicted.
@@ -194,36 +209,106 @@ async fn keep_index<W: World>(cache: &Cache<W>, object: &ObjectRef, stored: &Byt
     cache.fill(index_key(Id(object.id)), &padded.into()).await;
 }
 
-/// Lays out what the guest of an export read first, when nothing is written to it any more and all of it is published.
-/// None: the boot object that there is stays, or there is none. Returns after [`LAY_OUT_MAX`] at the latest.
+/// The index, if it was kept.
+async fn recall<W: World>(
+    cache: &Cache<W>,
+    volume: &Volume<W>,
+    object: &ObjectRef,
+) -> Option<Rc<BootIndex>> {
+    let pages = u64::from(object.stored).div_ceil(PAGE_BYTES);
+    let mut stored = vec![0; index(pages * PAGE_BYTES)];
+    let pages = 0..u32::try_from(pages).ok()?;
+    let key = index_key(Id(object.id));
+    if !cache.filled(key, pages, &mut stored).await {
+        return None;
+    }
+    volume.recall(object, stored.into()).await.ok()
+}
+
+/// Lays out what the guest of an export read first, for the publish that gives it up. None: the boot object that there is
+/// stays, or there is none. Returns after [`LAY_OUT_MAX`] at the latest.
 pub(crate) async fn lay_out<W: World>(
     site: &Rc<Site<W>>,
     export: &Rc<Export<W>>,
 ) -> Option<BootObject> {
     let volume = export.frames().volume()?;
-    // What is not indexed yet would be left out as if it were evicted.
-    if export.firsts.in_order().is_empty() || !export.local()?.is_indexed() {
+    if export.firsts.pages() == 0 || !is_indexed(export) {
         return None;
     }
     let (done, laid) = oneshot::channel();
     let (ours, export) = (Rc::clone(site), Rc::clone(export));
     // A task of its own, for an upload is not to be left where it stands.
     site.world.spawn(async move {
-        let laid = Box::pin(laid_out(&ours, &export, &volume)).await;
-        let laid = laid.unwrap_or_else(|error| {
-            tracing::info!(export = %export.name(), %error, "what the guest read first is not laid out: it is read as it is needed");
-            None
-        });
-        if let Err(Some(late)) = done.send(laid)
-            && let Err(error) = volume.delete_boot(&late).await
-        {
-            tracing::info!(export = %export.name(), %error, "a boot object that came late stays in the store: `glidefs gc run` sweeps it");
+        let laid = uploaded(&ours, &export, &volume).await;
+        if let Err(Some(late)) = done.send(laid.ok().flatten()) {
+            give_back(&export, &volume, &late).await;
         }
     });
     match race(laid, site.world.sleep(LAY_OUT_MAX)).await {
         First::Left(laid) => laid.ok().flatten(),
         First::Right(()) => None,
     }
+}
+
+/// The same behind a drain of exports that are published together, with a publish of its own: so forks, and whoever takes over from
+/// a node that dies, begin warm too. Returns once the root names all, and after [`LAY_OUT_MAX`] at the latest; the work goes on.
+/// Most drains have nothing to do, and none waits for that of another.
+pub(crate) async fn lay_out_drained<W: World>(site: &Rc<Site<W>>, exports: &[Rc<Export<W>>]) {
+    let due = exports.iter().filter_map(|export| {
+        let volume = export.frames().volume()?;
+        let may = export.role() == Role::ReadWrite && is_indexed(export);
+        (may && export.firsts.begin_lay_out()).then(|| (Rc::clone(export), volume))
+    });
+    let due: Vec<_> = due.collect();
+    let Some(lead) = due.first().map(|(export, _)| Rc::clone(export)) else {
+        return;
+    };
+    let (done, ordered) = oneshot::channel::<()>();
+    let ours = Rc::clone(site);
+    site.world.spawn(async move {
+        let _done = done;
+        let laid = due.iter().map(|(it, volume)| uploaded(&ours, it, volume));
+        // Then all orders in one step, or each would wait for a publish of its own.
+        for ((export, volume), laid) in due.iter().zip(join_all(laid).await) {
+            export.firsts.laid_out(laid.is_ok());
+            match laid {
+                Ok(Some(boot)) if export.role() == Role::ReadWrite => export.orders.name_boot(boot),
+                Ok(Some(late)) => give_back(export, volume, &late).await,
+                Ok(None) | Err(_) => {}
+            }
+        }
+    });
+    let named = async {
+        let _over = ordered.await;
+        while exports.iter().any(|it| it.orders.boot().is_some()) && lead.halted().is_none() {
+            // No wait in between: nothing is missed.
+            lead.orders.news.notified().await;
+        }
+    };
+    race(named, site.world.sleep(LAY_OUT_MAX)).await;
+}
+
+/// What is not indexed yet would be left out as if it were evicted.
+fn is_indexed<W: World>(export: &Export<W>) -> bool {
+    export.local().is_some_and(CacheVolume::is_indexed)
+}
+
+async fn give_back<W: World>(export: &Export<W>, volume: &Volume<W>, late: &BootObject) {
+    if let Err(error) = volume.delete_boot(late).await {
+        tracing::info!(export = %export.name(), %error, "a boot object that came late stays in the store: `glidefs gc run` sweeps it");
+    }
+}
+
+/// A new boot object that is in the store, if one is worth it. An error is told already.
+async fn uploaded<W: World>(
+    site: &Site<W>,
+    export: &Export<W>,
+    volume: &Volume<W>,
+) -> Result<Option<BootObject>, VolumeError> {
+    let laid = Box::pin(laid_out(site, export, volume)).await;
+    laid.inspect_err(|error| {
+        tracing::info!(export = %export.name(), %error, "what the guest read first is not laid out: it is read as it is needed");
+    })
 }
 
 async fn laid_out<W: World>(
@@ -237,8 +322,12 @@ async fn laid_out<W: World>(
     if bytes == 0 {
         return Ok(None);
     }
+    if let Some(object) = volume.unknown_boot() {
+        // One that a drain has made.
+        recall(&site.cache, volume, &object).await;
+    }
     let before = volume.boot_worth(&layout).await?;
-    if before.is_some_and(|boot| stays(boot, bytes, !export.firsts.are_on())) {
+    if before.is_some_and(|boot| stays(boot, bytes, Guest::of(export))) {
         return Ok(None);
     }
     // They bound the memory that all that is on its way to the store takes, as for segments.
@@ -252,7 +341,7 @@ async fn laid_out<W: World>(
             None => None,
             Some(_) => match here(site, export, extent).await {
                 Some(data) => Some(data),
-                // It was evicted since. To get it would cost the detach more than it spares the guest.
+                // It was evicted since. To get it would cost who waits more than it spares the guest.
                 None => continue,
             },
         };
@@ -262,11 +351,7 @@ async fn laid_out<W: World>(
             said_by: *said_by,
         });
     }
-    let state = export.local_state();
-    if state.is_none_or(|local| local.last > local.published) {
-        // Of a client that is gone something was under way, so what was read may not be what the map names.
-        return Ok(None);
-    }
+    let laid = unchanged(export, volume, laid).await?;
     if laid.iter().all(|it| it.data.is_none()) {
         return Ok(None);
     }
@@ -278,6 +363,38 @@ async fn laid_out<W: World>(
     export.count(|io| io.boot_bytes += boot.0.bytes);
     keep_index(&site.cache, &boot.0, &stored).await;
     Ok(Some(boot))
+}
+
+/// Those of the parts that have the bytes of their frames. The log gives what was written last: under the name of an older frame,
+/// that would reach whoever reads an older cut, a fork or the next owner after a crash.
+///
+/// A write that was read is unpublished still, or has changed the map. So the log is asked first: one that is published
+/// between the two looks is found by the second.
+async fn unchanged<W: World>(
+    export: &Export<W>,
+    volume: &Volume<W>,
+    laid: Vec<Laid>,
+) -> Result<Vec<Laid>, VolumeError> {
+    let Some(written) = unpublished(export).await else {
+        return Ok(Vec::new());
+    };
+    let mut unchanged = Vec::with_capacity(laid.len());
+    for part in laid {
+        let pages = part.extent.pages;
+        let next = written.get(written.partition_point(|it| it.end <= pages.start));
+        if next.is_none_or(|it| it.start >= pages.end) && volume.has(&part.extent).await? {
+            unchanged.push(part);
+        }
+    }
+    Ok(unchanged)
+}
+
+/// In order of address. None: the log cannot tell.
+async fn unpublished<W: World>(export: &Export<W>) -> Option<Vec<PageRange>> {
+    let (local, state) = (export.local()?, export.local_state()?);
+    let written = local.rewritten(state.published, state.last).await.ok()?;
+    // Another export may have the volume in the log by now, with writes and a map of its own.
+    matches!(export.role(), Role::ReadWrite | Role::Leaving).then_some(written)
 }
 
 /// The bytes of some pages of one frame, if they are here: in the log, or kept.
@@ -300,6 +417,7 @@ async fn here<W: World>(site: &Site<W>, export: &Export<W>, extent: &Extent) -> 
 
 #[cfg(test)]
 mod tests {
+    use super::Guest::{Begins, Left, ReadOn};
     use super::*;
 
     #[test]
@@ -310,13 +428,15 @@ mod tests {
             stale_bytes,
             has_all,
         };
-        assert!(stays(boot(0, true), 24 * MIB, true));
-        assert!(!stays(boot(0, true), 23 * MIB, true), "too large");
-        assert!(!stays(boot(4096, true), 27 * MIB, true));
-        assert!(!stays(boot(0, false), 27 * MIB, true));
-        assert!(stays(boot(13 * MIB, false), 2 * MIB, false), "a look");
-        assert!(!stays(boot(14 * MIB, false), 2 * MIB, false), "of no use");
-        assert!(!stays(boot(0, true), 3 * MIB, false), "a small guest");
-        assert!(!stays(boot(0, true), MIB, true), "one that ran for long");
+        assert!(stays(boot(0, true), 24 * MIB, ReadOn));
+        assert!(!stays(boot(0, true), 23 * MIB, ReadOn), "too large");
+        assert!(!stays(boot(4096, true), 27 * MIB, ReadOn));
+        assert!(!stays(boot(0, false), 27 * MIB, ReadOn));
+        assert!(stays(boot(13 * MIB, false), 2 * MIB, Left), "a look");
+        assert!(!stays(boot(14 * MIB, false), 2 * MIB, Left), "of no use");
+        assert!(!stays(boot(0, true), 3 * MIB, Left), "a small guest");
+        assert!(!stays(boot(0, true), MIB, ReadOn), "one that ran for long");
+        assert!(stays(boot(4096, false), 20 * MIB, Begins), "not through");
+        assert!(!stays(boot(0, false), 28 * MIB, Begins));
     }
 }

@@ -139,7 +139,7 @@ pub(super) const EXPORT_COUNTERS: &[Row<ExportMeters, f64>] = &[
     ),
     (
         "glidefs_export_boot_bytes",
-        "Bytes of boot objects uploaded when the export was given up",
+        "Bytes of boot objects uploaded when the export was drained or given up",
         |e| float(e.export.io.boot_bytes),
     ),
     (

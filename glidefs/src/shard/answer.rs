@@ -22,7 +22,7 @@ use crate::export::frames::is_temporary;
 use crate::export::group::{self, Door};
 use crate::export::registry::{Registry, check_name};
 use crate::export::wish::{Floor, Purpose, Wish, outdated};
-use crate::export::{Export, Role};
+use crate::export::{Export, Role, wake};
 use crate::shard::loss::{accept_loss, has_more, is_ahead};
 use crate::shard::meters::meters;
 use crate::shard::stored::list_stored;
@@ -107,7 +107,8 @@ async fn perform<W: World>(registry: &Rc<Registry<W>>, request: Request) {
         Request::AcceptLoss(name, wanted, reply) => {
             send(reply, accept_loss(registry, &name, &wanted).await);
         }
-        Request::Drain(name, reply) => send(reply, drain(registry, &name).await),
+        Request::Drain(name, reply) => send(reply, drain_with_boot(registry, &name).await),
+        Request::DrainOnly(name, reply) => send(reply, drain(registry, &name).await),
         Request::Prepare(name, wanted, reply) => {
             send(reply, prepare::run(registry, &name, &wanted).await);
         }
@@ -415,6 +416,18 @@ pub(super) async fn drain<W: World>(registry: &Registry<W>, name: &str) -> Answe
         members: members(&export),
     })?;
     Ok(of_export(&export))
+}
+
+/// The same, and then what the guest read first is in the store too, as far as that takes no long wait.
+pub(super) async fn drain_with_boot<W: World>(
+    registry: &Registry<W>,
+    name: &str,
+) -> Answer<ExportDocument> {
+    let drained = drain(registry, name).await?;
+    if let Some(export) = registry.get(name) {
+        wake::lay_out_drained(registry.site(), &export.together()).await;
+    }
+    Ok(drained)
 }
 
 /// Nothing of it is here that the store does not have. What another node has is another matter.

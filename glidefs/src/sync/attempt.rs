@@ -54,7 +54,9 @@ struct Part<W: World> {
     /// Made before the store heard of anything: each try of the publish carries the same.
     data_key: Option<NewDataKey>,
     forks: ForksDue,
-    /// What the guest read first, of a detach, once that was decided.
+    /// What the guest read first, as a drain has laid it out.
+    drained_boot: Option<BootObject>,
+    /// The same of a detach, which is newer, once that was decided.
     boot: OnceCell<Option<BootObject>>,
 }
 
@@ -354,9 +356,7 @@ impl<W: World> Syncer<W> {
         for ((member, part), root) in self.members.iter().zip(&attempt.parts).zip(&roots) {
             member.published(part, root);
         }
-        if attempt.state == VolumeState::Detached {
-            join_all(self.members.iter().map(Member::drop_boot).collect()).await;
-        }
+        join_all(self.members.iter().map(Member::drop_boot).collect()).await;
         Ok(())
     }
 
@@ -407,6 +407,7 @@ impl<W: World> Member<W> {
             snapshots: Vec::new(),
             data_key: self.export.orders.data_key(),
             forks,
+            drained_boot: self.export.orders.boot(),
             boot: OnceCell::new(),
         })
     }
@@ -457,6 +458,7 @@ impl<W: World> Member<W> {
             orders.limited(limits);
         }
         orders.placed(root.generation);
+        orders.boot_named(part.drained_boot);
         orders.snapshots_done(&part.snapshots);
         if let Some(key) = &part.data_key {
             orders.renewed(key);
@@ -485,7 +487,7 @@ fn change<W: World>(attempt: &Attempt<W>, part: &Part<W>, ours: &[Id]) -> Publis
         data_key: part.data_key.clone(),
         limits: part.limits,
         generation: part.generation,
-        boot: part.boot.get().copied().flatten(),
+        boot: part.boot.get().copied().flatten().or(part.drained_boot),
     }
 }
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 use blockcache::{CacheVolume, Cut, LocalVolume, PAGE_BYTES, PageRange, Seq};
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
-use world::sync::SemaphorePermit;
+use world::sync::{SemaphorePermit, oneshot};
 use world::{Instant, World};
 
 use super::plan::{FRAME_PAGES_MAX, FrameKind, FramePlan, SegmentLimits, SegmentPlan};
@@ -19,14 +19,13 @@ use crate::export::apply_patches;
 use crate::export::frames::index;
 use crate::export::site::Site;
 use crate::export::{Export, Role};
-use crate::race::{First, race};
+use crate::race::race;
 use crate::volume::{FrameContent, PlainFrame, Uploaded, Volume};
 
 /// Groups of frames of one segment that are read at a time.
 const READS_MAX: usize = 8;
 
-/// So long a detach waits until what it replaced is deleted. A delete may be left where it stands: the name never comes
-/// again.
+/// So long a detach waits until what it replaced is deleted.
 const DROP_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// An export, and its volume in the log.
@@ -241,13 +240,20 @@ impl<W: World> Member<W> {
     /// The boot object that the last publish did not name any more. What is not deleted now costs money and nothing else.
     pub(super) async fn drop_boot(&self) {
         let volume = self.volume();
-        let late = self.site.world.sleep(DROP_WAIT_MAX);
-        let dropped = match race(Box::pin(volume.drop_boot()), late).await {
-            First::Left(dropped) => dropped.map_err(|error| error.to_string()),
-            First::Right(()) => Err("the store takes long".to_owned()),
+        let Some(left) = volume.take_left_boot() else {
+            return;
         };
-        if let Err(why) = dropped {
-            tracing::info!(export = %self.export.name(), why, "the boot object of before stays in the store: `glidefs gc run` sweeps it");
+        let (done, deleted) = oneshot::channel::<()>();
+        let export = Rc::clone(&self.export);
+        self.site.world.spawn(async move {
+            let _done = done;
+            if let Err(error) = volume.delete_boot(&left).await {
+                tracing::info!(export = %export.name(), %error, "the boot object of before stays in the store: `glidefs gc run` sweeps it");
+            }
+        });
+        // The server may end behind a detach. The next sync of one that goes on is not held up.
+        if !self.is_writable() {
+            race(deleted, self.site.world.sleep(DROP_WAIT_MAX)).await;
         }
     }
 

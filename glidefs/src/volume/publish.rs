@@ -150,12 +150,13 @@ impl<W: World> Volume<W> {
         });
         let mut unnamed = self.inner.fresh.borrow_mut();
         let named = tail.iter().map(TailSegment::id);
-        let boot = stored.root.boot.as_ref().map(|boot| boot.object.id);
+        let boot_of = |stored: &Stored| stored.root.boot.as_ref().map(|boot| boot.object.id);
+        let boot = boot_of(&stored);
         let named = named.chain(map.named.iter().copied()).chain(boot);
         named.for_each(|id| {
             unnamed.remove(&id);
         });
-        if state.stored.root.boot != stored.root.boot {
+        if boot_of(&state.stored) != boot {
             state.boot = None;
             // A fork begins with that of its parent, which is the parent's.
             let left = state.stored.root.boot.take();

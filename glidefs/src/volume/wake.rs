@@ -1,4 +1,4 @@
-//! Boot objects in use: laid out when a volume is given up, and got when it is opened, beside its map (rule 28).
+//! Boot objects in use: laid out when a volume is drained or given up, and got when it is opened, beside its map (rule 28).
 //!
 //! ```text
 //! root -> boot object: its end, with the index and what was read first ─► readers, the cache
@@ -305,6 +305,12 @@ impl<W: World> Volume<W> {
         state.stored.root.boot.as_ref().map(|boot| boot.object)
     }
 
+    /// The same, if what it holds is not known.
+    pub(crate) fn unknown_boot(&self) -> Option<ObjectRef> {
+        self.boot()
+            .filter(|_| self.inner.state.borrow().boot.is_none())
+    }
+
     /// Begins to get it, unless it is on its way.
     pub(crate) fn wake(&self) -> Option<Rc<Wake<W>>> {
         let mut wake = self.inner.wake.borrow_mut();
@@ -349,11 +355,14 @@ impl<W: World> Volume<W> {
     }
 
     /// Learns the index from its stored bytes, which were kept.
-    pub(crate) async fn recall(&self, stored: Bytes) -> Result<Rc<BootIndex>, VolumeError> {
+    pub(crate) async fn recall(
+        &self,
+        object: &ObjectRef,
+        stored: Bytes,
+    ) -> Result<Rc<BootIndex>, VolumeError> {
         let reader = self.reader(&self.inner.state.borrow());
-        let object = self.boot().expect("only one that is named was kept");
-        let index = open_index(&reader, &object, stored).await?;
-        self.learn(&object, &index);
+        let index = open_index(&reader, object, stored).await?;
+        self.learn(object, &index);
         Ok(index)
     }
 
@@ -386,9 +395,20 @@ impl<W: World> Volume<W> {
         Ok(now.any(|spot| Some((spot.segment, spot.number)) == frame))
     }
 
+    /// Whether the map has all of these pages there still.
+    pub(crate) async fn has(&self, extent: &Extent) -> Result<bool, VolumeError> {
+        // In pieces, where the index of a boot object answers for some of them.
+        let mut now = self.extents(extent.pages).await?.into_iter();
+        let whole = now
+            .next()
+            .and_then(|first| now.try_fold(first, |all, next| all.join(&next)));
+        Ok(whole == Some(*extent))
+    }
+
     /// Where these pages are now, as many as one boot object can have.
     pub(crate) async fn lay_out(&self, wanted: &[PageRange]) -> Result<Layout, VolumeError> {
         let map = self.inner.state.borrow().stored.root.content.map;
+        let version = self.version();
         let mut extents = Vec::new();
         let mut bytes = 0;
         'all: for pages in wanted {
@@ -398,7 +418,9 @@ impl<W: World> Volume<W> {
                     break 'all;
                 }
                 let state = self.inner.state.borrow();
-                let said_by = match state.tail.within(extent.pages).is_empty() {
+                // Behind a publish the runs may be others than those of `map`, and the tail another than was asked.
+                let is_same = self.version() == version;
+                let said_by = match is_same && state.tail.within(extent.pages).is_empty() {
                     true => SaidBy::Runs,
                     false => SaidBy::Tail,
                 };
@@ -434,7 +456,7 @@ impl<W: World> Volume<W> {
         };
         for extent in index.extents().filter(|extent| extent.spot.is_some()) {
             worth.bytes += extent.pages.bytes();
-            if self.extents(extent.pages).await? != [extent] {
+            if !self.has(&extent).await? {
                 worth.stale_bytes += extent.pages.bytes();
             }
         }
@@ -456,13 +478,10 @@ impl<W: World> Volume<W> {
         maker.put(Kind::Boot, &boot.0, body).await
     }
 
-    /// Deletes the boot object that the last publish did not name any more.
-    pub(crate) async fn drop_boot(&self) -> Result<(), VolumeError> {
+    /// The boot object that the last publish did not name any more, to be deleted.
+    pub(crate) fn take_left_boot(&self) -> Option<BootObject> {
         let left = self.inner.state.borrow_mut().left_boot.take();
-        match left {
-            Some(left) => self.delete_boot(&BootObject(left.object)).await,
-            None => Ok(()),
-        }
+        left.map(|left| BootObject(left.object))
     }
 
     /// Deletes one that no root names, and none will.

@@ -175,7 +175,8 @@ impl Disks for GlideFs {
     }
 
     async fn drain(&self, disk: &Name) -> Result<u64, DiskError> {
-        let path = format!("{disk}/drain");
+        // Its guest stands still, or the time is taken for when it will; or the disk is given up next, which lays that out.
+        let path = format!("{disk}/drain?boot=false");
         done(disk, self.ask(Method::POST, &path, None).await)?;
         match self.ask(Method::GET, disk.as_str(), None).await {
             Ok(export) => Ok(export["dirty_bytes"].as_u64().unwrap_or(0)),

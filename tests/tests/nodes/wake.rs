@@ -7,9 +7,10 @@ mod node;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::{join, join_all};
 use glidefs::control::{
     ControlError, ControlErrorKind, ExportDocument, IoDocument, MakeForkDocument, PrepareDocument,
-    PromoteDocument, Request, WarmState, WarmUpDocument,
+    PromoteDocument, Request, TakeSnapshotDocument, WarmState, WarmUpDocument,
 };
 use glidefs::device::{Access, BlockDevice, Fua};
 use world::sim::{Corruption, Sim, SimConfig, Spread, StoreStats};
@@ -42,6 +43,22 @@ impl Node {
 
     async fn get(&self) -> ExportDocument {
         self.ask(NAME, Request::Get).await.expect("known")
+    }
+
+    async fn drain(&self) -> ExportDocument {
+        self.ask(NAME, Request::Drain).await.expect("drained")
+    }
+
+    /// By force.
+    async fn take_over(&self, drained: &ExportDocument) -> Device {
+        let how = PromoteDocument {
+            force: true,
+            expected_epoch: Some(drained.epoch),
+            ..PromoteDocument::default()
+        };
+        let promoted = self.ask(NAME, |name, reply| Request::Promote(name, how, reply));
+        promoted.await.expect("promoted");
+        self.connect().await
     }
 
     async fn io(&self) -> IoDocument {
@@ -292,17 +309,9 @@ fn whoever_takes_over_from_the_dead_reads_what_they_published() {
         for (first, _) in written() {
             write(&device, first, 2, 2).await;
         }
-        let drained = b.ask(NAME, Request::Drain).await.expect("drained");
+        let drained = b.drain().await;
         b.kill();
-        let c = start(&sim, "c").await;
-        let how = PromoteDocument {
-            force: true,
-            expected_epoch: Some(drained.epoch),
-            ..PromoteDocument::default()
-        };
-        let promoted = c.ask(NAME, |name, reply| Request::Promote(name, how, reply));
-        promoted.await.expect("promoted");
-        let device = c.connect().await;
+        let device = start(&sim, "c").await.take_over(&drained).await;
         for (first, count) in written() {
             assert!(holds(&device, first, 2, 2).await, "page {first}");
             assert!(holds(&device, first + 2, count - 2, 1).await);
@@ -311,6 +320,150 @@ fn whoever_takes_over_from_the_dead_reads_what_they_published() {
             assert!(holds(&device, first, count, 1).await, "page {first}");
         }
     });
+}
+
+/// A guest that has begun on `a` for the first time, and runs.
+async fn running(a: &Node) -> Device {
+    let device = a.connect().await;
+    install(&device).await;
+    a.sleep(device).await;
+    let device = a.connect().await;
+    boot(&device).await;
+    device
+}
+
+#[test]
+fn a_guest_that_was_drained_begins_warm_after_its_node_has_died() {
+    simulate(30, |sim| async move {
+        let a = start(&sim, "a").await;
+        let _device = running(&a).await;
+        let fork = MakeForkDocument {
+            name: "fork".to_owned(),
+            ..MakeForkDocument::default()
+        };
+        let forked = a.ask(NAME, |name, reply| Request::Fork(name, fork, reply));
+        forked.await.expect("forked");
+        a.ask(NAME, Request::DrainOnly).await.expect("drained");
+        assert_eq!(boots(&sim).len(), 0, "those two are to be quick");
+        let drained = a.drain().await;
+        a.kill();
+        let (b, before) = (start(&sim, "b").await, sim.store_stats());
+        boot(&b.take_over(&drained).await).await;
+        // Two hundred without it.
+        let asked = since(&sim, &before);
+        assert!(asked.gets <= 30, "{asked:?}");
+    });
+}
+
+#[test]
+fn further_drains_and_the_detach_lay_out_only_what_is_news() {
+    simulate(31, |sim| async move {
+        let a = start(&sim, "a").await;
+        let device = running(&a).await;
+        a.drain().await;
+        let (first, before) = (boots(&sim), sim.store_stats());
+        assert!(holds(&device, image_page(1) + 30, 1, 1).await);
+        a.drain().await;
+        let asked = since(&sim, &before);
+        assert_eq!((asked.creates, asked.replaces), (0, 0), "{asked:?}");
+        for run in 0..128 {
+            assert!(holds(&device, image_page(run), RUN, 1).await);
+        }
+        a.drain().await;
+        sim.sleep(Duration::from_secs(1)).await;
+        let second = boots(&sim);
+        assert!(second.len() == 1 && second != first, "{second:?}");
+        a.sleep(device).await;
+        assert_eq!(boots(&sim), second);
+        // It has the frames whole of which the first had a part.
+        let device = start(&sim, "b").await.connect().await;
+        sim.sleep(Duration::from_secs(2)).await;
+        sim.set_store_outage(None, true);
+        for run in 0..128 {
+            assert!(holds(&device, image_page(run), RUN, 1).await);
+        }
+    });
+}
+
+#[test]
+fn a_drain_does_not_fail_or_wait_long_for_a_boot_object_that_the_store_does_not_take() {
+    simulate(32, |sim| async move {
+        let a = start(&sim, "a").await;
+        let _device = running(&a).await;
+        sim.set_store_outage(None, true);
+        let began = sim.now();
+        a.drain().await;
+        let between = sim.now();
+        a.drain().await;
+        assert!(between.since(began) < Duration::from_millis(3100));
+        assert!(sim.now().since(between) < Duration::from_millis(100));
+        sim.sleep(Duration::from_secs(600)).await;
+        sim.set_store_outage(None, false);
+        a.drain().await;
+        assert_eq!(boots(&sim).len(), 1, "it is tried again");
+    });
+}
+
+#[test]
+fn a_guest_that_moves_does_not_wait_for_what_a_drain_has_laid_out() {
+    simulate(34, |sim| async move {
+        let (a, b) = (start(&sim, "a").await, start(&sim, "b").await);
+        let _device = running(&a).await;
+        let cold = PrepareDocument {
+            warm_bytes: Some(0),
+        };
+        let prepared = b.ask(NAME, |name, reply| Request::Prepare(name, cold, reply));
+        prepared.await.expect("prepared");
+        let drained = a.drain().await;
+        let before = sim.store_stats();
+        b.take_over(&drained).await;
+        sim.sleep(Duration::from_secs(2)).await;
+        let asked = since(&sim, &before);
+        assert!(asked.bytes_out < first_pages() * PAGE / 4, "{asked:?}");
+    });
+}
+
+/// Bytes of now under the name of an older frame would be what a fork of the snapshot reads.
+#[test]
+fn what_a_guest_writes_during_a_drain_is_not_laid_out_as_what_it_held_before() {
+    for is_published_meanwhile in [false, true] {
+        let mut config = SimConfig::default();
+        // To lay out takes longer than a publish.
+        config.delays.disk = Spread::micros(10_000, 10_000);
+        let run = Sim::simulate(33, config, |sim| async move {
+            let a = start(&sim, "a").await;
+            let device = running(&a).await;
+            let wanted = TakeSnapshotDocument {
+                name: Some("before".to_owned()),
+                request_id: None,
+            };
+            let taken = a.ask(NAME, |name, to| Request::TakeSnapshot(name, wanted, to));
+            taken.await.expect("taken");
+            sim.sleep(Duration::from_secs(2)).await;
+            let guest = async {
+                sim.sleep(Duration::from_millis(30)).await;
+                let last = first_reads().skip(180);
+                join_all(last.map(|(first, _)| write(&device, first, 1, 2))).await;
+                if is_published_meanwhile {
+                    a.drain().await;
+                }
+            };
+            join(a.drain(), guest).await;
+            assert_eq!(boots(&sim).len(), 1);
+            let wanted = MakeForkDocument {
+                name: "fork".to_owned(),
+                snapshot: Some("before".to_owned()),
+                ..MakeForkDocument::default()
+            };
+            let b = start(&sim, "b").await;
+            let forked = b.ask(NAME, |name, reply| Request::Fork(name, wanted, reply));
+            forked.await.expect("forked");
+            boot(&b.connect_as("fork", &VM).await.expect("connects")).await;
+            let fork = b.ask("fork", Request::Get).await.expect("known");
+            assert!(fork.io.woken_bytes > 0, "it began with the boot object");
+        });
+        run.unwrap_or_else(|stuck| panic!("{stuck}"));
+    }
 }
 
 #[test]

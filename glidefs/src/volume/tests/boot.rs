@@ -374,8 +374,10 @@ fn the_one_before_is_deleted_by_its_owner_behind_the_publish_and_a_sweep_finds_w
     name_boot(&node, &volume, first, Vec::new());
     let drop_boot = |volume: &Volume<TestWorld>| {
         let volume = volume.clone();
-        let dropped = node.world.run(async move { volume.drop_boot().await });
-        dropped.expect("deleted");
+        if let Some(left) = volume.take_left_boot() {
+            let deleted = async move { volume.delete_boot(&left).await };
+            node.world.run(deleted).expect("deleted");
+        }
     };
     drop_boot(&volume);
     let named = boots(&store);
