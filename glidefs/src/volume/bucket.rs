@@ -25,6 +25,7 @@ use super::lookup::READS_MAX;
 use super::metered::Metered;
 use super::name::{KEYRING, VOLUMES, VolumeName};
 use super::nodes::{NODES_BYTES_MAX, Nodes};
+use super::pins::Childless;
 use super::reader::{Reader, Volumes};
 use super::root::{Content, DataKey, NamedVolume, Root, RootOwner, State, Stored, TailSegment};
 use super::runs::{Map, MapIndex};
@@ -145,6 +146,7 @@ struct Shared {
     bodies: Rc<Bodies>,
     /// For boot objects in memory, by MiB.
     waking: Arc<Semaphore>,
+    childless: Childless,
     /// Volumes that were forked, and their snapshots, so that the next fork need not look whether they are there.
     parents: RefCell<BTreeSet<(VolumeName, Option<String>)>>,
     #[cfg(feature = "planted")]
@@ -187,6 +189,7 @@ impl<W: World> Bucket<W> {
             hedge: Hedge::default(),
             bodies: Rc::default(),
             waking: Arc::new(Semaphore::new(ROOM_MIB)),
+            childless: Childless::default(),
             parents: RefCell::default(),
             #[cfg(feature = "planted")]
             planted: config.planted,
@@ -238,6 +241,7 @@ impl<W: World> Bucket<W> {
             hedge: Hedge::default(),
             bodies: Rc::default(),
             waking: Arc::clone(&self.shared.waking),
+            childless: Childless::default(),
             parents: RefCell::default(),
             #[cfg(feature = "planted")]
             planted: self.shared.planted,
@@ -267,6 +271,10 @@ impl<W: World> Bucket<W> {
 
     pub(crate) fn bodies(&self) -> &Rc<Bodies> {
         &self.shared.bodies
+    }
+
+    pub(super) fn childless(&self) -> &Childless {
+        &self.shared.childless
     }
 
     pub(super) fn waking(&self) -> Arc<Semaphore> {

@@ -10,6 +10,7 @@
 //! forked behind the list (`docs/model.md`, mistakes `list-before-publish`, `snapshots-too-late`).
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use futures_util::{StreamExt, TryStreamExt};
 use world::{Instant, World};
@@ -20,10 +21,12 @@ use super::name::object_key;
 use super::pins::Cleans;
 use super::root::Root;
 use super::tidy::Tidy;
-use super::{Hold, Now, Volume, VolumeError, retry};
+use super::{Hold, Now, Volume, VolumeError, is_of_fork, retry};
 
 /// Deletes in flight.
 const DELETES_MAX: usize = 8;
+/// What was held is looked at again behind a publish so much later: nobody tells the owner that a fork or a reader is gone.
+const HELD_AGAIN: Duration = Duration::from_secs(6 * 3600);
 
 /// What a round of the collector found and did.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -38,12 +41,33 @@ pub struct Collected {
 }
 
 /// What is known of earlier rounds.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Debug, Default)]
 pub(crate) struct Round {
-    /// What was dead and not gone when the last one ended: held, most likely.
-    pub(crate) left: Totals,
+    /// None: there was none that came to its end.
+    left: Option<Left>,
     /// When a pin held one up, if it was the last.
     pub(crate) blocked_at: Option<Instant>,
+}
+
+/// What a round has looked at, and not deleted: held, most likely.
+#[derive(Debug)]
+struct Left {
+    totals: Totals,
+    at: Instant,
+    /// Those that people had made by then.
+    snapshots: Vec<[u8; 16]>,
+}
+
+impl Round {
+    /// What is dead and no reason for another round: as long as it is likely to be held still.
+    pub(super) fn left(&self, root: &Root, now: Instant) -> Totals {
+        let is_listed = |id: &[u8; 16]| root.snapshots.iter().any(|it| it.id == *id);
+        let left = self
+            .left
+            .as_ref()
+            .filter(|left| now.since(left.at) < HELD_AGAIN && left.snapshots.iter().all(is_listed));
+        left.map(|left| left.totals).unwrap_or_default()
+    }
 }
 
 /// Whether anything is deleted.
@@ -71,7 +95,8 @@ impl<W: World> Volume<W> {
         // Of a fork all the same: where somebody died who made a fork of it, only this look gives up what that has pinned in the
         // volumes above.
         let is_fork = root.volumes.len() > 1;
-        if !is_fork && self.inner.state.borrow().dead().dead_objects == 0 {
+        let dead = self.inner.state.borrow().dead();
+        if !is_fork && dead.dead_objects == 0 {
             return Ok(Collected::default());
         }
         let bucket = &self.inner.bucket;
@@ -112,12 +137,25 @@ impl<W: World> Volume<W> {
                     .await?;
             }
         }
-        // What stays is no reason for another round.
-        let mut state = self.inner.state.borrow_mut();
         if deletes == Deletes::Really && collected.blocked_by.is_none() {
-            state.round.left = state.dead();
+            self.end_round(&root, dead, &collected);
         }
         Ok(collected)
+    }
+
+    /// By the root and the totals of when it began: what has died since, it has not looked at.
+    fn end_round(&self, root: &Root, dead: Totals, collected: &Collected) {
+        let of_people = root.snapshots.iter().filter(|it| !is_of_fork(&it.name));
+        let totals = Totals {
+            dead_bytes: dead.dead_bytes.saturating_sub(collected.deleted_bytes),
+            dead_objects: dead.dead_objects.saturating_sub(collected.deleted_objects),
+            ..dead
+        };
+        self.inner.state.borrow_mut().round.left = Some(Left {
+            totals,
+            at: self.inner.bucket.world().now(),
+            snapshots: of_people.map(|it| it.id).collect(),
+        });
     }
 
     /// The root and the ledger by which this handle may delete.

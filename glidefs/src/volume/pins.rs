@@ -21,14 +21,14 @@ const MARKER: &str = "~";
 const SHOWN_MAX: usize = 8;
 /// Pins in one answer of the store.
 const PAGE: usize = 1000;
+/// Pins without a child that a shard remembers.
+const CHILDLESS_MAX: usize = 4096;
 
 /// What was learned of a volume's pins, and stays true while they are there.
 #[derive(Debug, Default)]
 pub(crate) struct PinBook {
     /// Cuts by the keys of the pins that hold them.
     held: RefCell<BTreeMap<String, u64>>,
-    /// Pins without a child, and when they were seen first.
-    childless: RefCell<BTreeMap<String, Instant>>,
     /// The list before this one, for a build that breaks rule 20.
     #[cfg(feature = "planted")]
     pub(crate) before: RefCell<Option<Held>>,
@@ -37,6 +37,30 @@ pub(crate) struct PinBook {
 impl PinBook {
     pub(crate) fn forget(&self) {
         self.held.borrow_mut().clear();
+    }
+}
+
+/// Pins without a child, of any volume, and when they were seen first. Not with a volume's handle: one that is never open for an
+/// hour would be blocked for good.
+#[derive(Debug, Default)]
+pub(super) struct Childless(RefCell<BTreeMap<String, Instant>>);
+
+impl Childless {
+    fn since(&self, key: &str, now: Instant) -> Instant {
+        let mut all = self.0.borrow_mut();
+        if all.len() == CHILDLESS_MAX && !all.contains_key(key) {
+            // Its volume has gone to another node, most likely.
+            let oldest = all.iter().min_by_key(|(_, at)| **at);
+            let oldest = oldest.map(|(key, _)| key.clone()).unwrap_or_default();
+            all.remove(&oldest);
+        }
+        *all.entry(key.to_owned()).or_insert(now)
+    }
+
+    /// These are all pins of the folder.
+    fn listed(&self, folder: &str, keys: &BTreeSet<String>) {
+        let mut all = self.0.borrow_mut();
+        all.retain(|key, _| !key.starts_with(folder) || keys.contains(key));
     }
 }
 
@@ -106,6 +130,18 @@ impl<W: World> Bucket<W> {
         };
         let mut held = Held::default();
         let seen = self.pin_keys(&folder).await?;
+        // First, or a pin that cannot be read would leave one behind with each round.
+        if let Some(marker) = marker {
+            if !seen.contains(&marker) {
+                held.blocked_by = Some(marker.clone());
+            }
+            let left = seen
+                .iter()
+                .filter(|key| key[folder.len()..].starts_with(MARKER));
+            for key in left {
+                retry::delete(self.world(), self.store(), key).await?;
+            }
+        }
         for key in &seen {
             if key[folder.len()..].starts_with(MARKER) {
                 continue;
@@ -115,7 +151,7 @@ impl<W: World> Bucket<W> {
                 held.cuts.insert(cut);
                 continue;
             }
-            match Box::pin(self.pinned(key, (name, volume), book, cleans)).await? {
+            match Box::pin(self.pinned(key, (name, volume), cleans)).await? {
                 Pinned::Cut(cut, fork) => {
                     held.add(cut, Some(fork));
                     book.held.borrow_mut().insert(key.clone(), cut);
@@ -136,21 +172,8 @@ impl<W: World> Bucket<W> {
                 Pinned::Unclear => held.blocked_by = Some(key.clone()),
             }
         }
-        if let Some(marker) = marker {
-            if !seen.contains(&marker) {
-                held.blocked_by = Some(marker.clone());
-            }
-            let left = seen
-                .iter()
-                .filter(|key| key[folder.len()..].starts_with(MARKER));
-            for key in left {
-                retry::delete(self.world(), self.store(), key).await?;
-            }
-        }
         book.held.borrow_mut().retain(|key, _| seen.contains(key));
-        book.childless
-            .borrow_mut()
-            .retain(|key, _| seen.contains(key));
+        self.childless().listed(&folder, &seen);
         Ok(held)
     }
 
@@ -194,7 +217,6 @@ impl<W: World> Bucket<W> {
         &self,
         key: &str,
         (name, volume): (&VolumeName, Id),
-        book: &PinBook,
         cleans: Option<Cleans>,
     ) -> Result<Pinned, VolumeError> {
         let object = match retry::get(self.world(), self.store(), key, Part::All).await {
@@ -217,7 +239,7 @@ impl<W: World> Bucket<W> {
         let root = self.read_root(&child).await?;
         let may_come = root.as_ref().is_none_or(|it| may_replace(&pin, &it.root));
         let Some(root) = root.as_ref().filter(|_| !may_come) else {
-            if self.is_late(key, &pin, book, cleans)
+            if self.is_late(key, &pin, cleans)
                 && let Some(of) = self.still(name, volume).await?
             {
                 // Of a live fork: its node was answered for it, and brings it whenever that may be. The snapshot goes
@@ -241,7 +263,7 @@ impl<W: World> Bucket<W> {
         };
         // Of a fork of a group that is not formed yet, or never will be.
         if root.root.state == State::Pending && root.root.volume == pin.child {
-            if self.is_late(key, &pin, book, cleans) && self.still(name, volume).await?.is_some() {
+            if self.is_late(key, &pin, cleans) && self.still(name, volume).await?.is_some() {
                 tracing::warn!(export = %child, "whoever was making this fork of a group has died; the fork is given up, and its name may be used again");
                 Box::pin(self.abandon(&child, root)).await?;
             }
@@ -264,12 +286,9 @@ impl<W: World> Bucket<W> {
     }
 
     /// Whether whoever was to make the child is taken for dead.
-    fn is_late(&self, key: &str, pin: &Pin, book: &PinBook, cleans: Option<Cleans>) -> bool {
+    fn is_late(&self, key: &str, pin: &Pin, cleans: Option<Cleans>) -> bool {
         let now = self.world().now();
-        let first = {
-            let mut childless = book.childless.borrow_mut();
-            *childless.entry(key.to_owned()).or_insert(now)
-        };
+        let first = self.childless().since(key, now);
         match cleans {
             // One that says its cut is of a fork of a fork: its parent knows whether it is answered for.
             Some(Cleans::AfterWait(wait)) => pin.cut.is_none() && now.since(first) >= wait,

@@ -127,6 +127,8 @@ impl<W: World> Volume<W> {
         }
         // Before the root is read: what is published in between is in the root then.
         let under_way = self.inner.fresh.borrow().clone();
+        // Before it too: the publish that proves a handle may adopt one of the process before, which that root does not show yet.
+        let was_own = self.inner.state.borrow().is_own();
         let Names { root, is_own, ids } = match Box::pin(self.named()).await? {
             Named::All(names) => *names,
             Named::Unknown(why) => {
@@ -136,7 +138,7 @@ impl<W: World> Volume<W> {
         };
         let may_go = |it: &Found| match it.epoch.cmp(&root.epoch) {
             std::cmp::Ordering::Less => true,
-            std::cmp::Ordering::Equal => is_own && !under_way.contains_key(&it.id),
+            std::cmp::Ordering::Equal => was_own && is_own && !under_way.contains_key(&it.id),
             // Of an owner that came after the root was read.
             std::cmp::Ordering::Greater => false,
         };

@@ -236,6 +236,8 @@ pub(crate) enum Flaw {
     IgnoresRanges,
     /// No flaw: a part that the object does not have in full is refused, as S3 does.
     RefusesBeyond,
+    /// Nor this: what is read may be out of date when it arrives.
+    AnswersLate,
 }
 
 impl TestStore {
@@ -341,6 +343,37 @@ impl TestStore {
         }
     }
 
+    fn got(&self, key: &str, part: Part) -> Result<Object, StoreError> {
+        self.0.borrow_mut().counts.gets += 1;
+        self.read_fault("get", key)?;
+        let inner = self.0.borrow();
+        let there = inner.objects.get(key);
+        let (body, version) = there.ok_or_else(|| error("get", key, StoreErrorKind::NotFound))?;
+        let len = body.len();
+        let at = |at: u64| usize::try_from(at).unwrap_or(len).min(len);
+        if inner.flaw == Some(Flaw::RefusesBeyond)
+            && let Part::Range(range) = &part
+            && range.end > len as u64
+        {
+            return Err(error("get", key, StoreErrorKind::Refused));
+        }
+        let part = match inner.flaw {
+            Some(Flaw::IgnoresRanges) => Part::All,
+            _ => part,
+        };
+        let bytes = match part {
+            Part::All => body.clone(),
+            Part::Range(range) => body.slice(at(range.start)..at(range.end)),
+            Part::Suffix(suffix) => body.slice(len - at(suffix)..),
+        };
+        let renamed = inner.flaw == Some(Flaw::RenamesVersions);
+        Ok(Object {
+            bytes,
+            etag: ETag(format!("{}{version}", if renamed { "W/" } else { "" })),
+            size: len as u64,
+        })
+    }
+
     fn read_fault(&self, operation: &'static str, key: &str) -> Result<(), StoreError> {
         let mut inner = self.0.borrow_mut();
         match inner
@@ -422,34 +455,11 @@ fn asks(operation: &'static str, key: &str, wait: Duration) -> StoreError {
 impl Store for TestStore {
     async fn get(&self, key: &str, part: Part) -> Result<Object, StoreError> {
         yield_now().await;
-        self.0.borrow_mut().counts.gets += 1;
-        self.read_fault("get", key)?;
-        let inner = self.0.borrow();
-        let there = inner.objects.get(key);
-        let (body, version) = there.ok_or_else(|| error("get", key, StoreErrorKind::NotFound))?;
-        let len = body.len();
-        let at = |at: u64| usize::try_from(at).unwrap_or(len).min(len);
-        if inner.flaw == Some(Flaw::RefusesBeyond)
-            && let Part::Range(range) = &part
-            && range.end > len as u64
-        {
-            return Err(error("get", key, StoreErrorKind::Refused));
+        let answer = self.got(key, part);
+        if self.0.borrow().flaw == Some(Flaw::AnswersLate) {
+            yield_now().await;
         }
-        let part = match inner.flaw {
-            Some(Flaw::IgnoresRanges) => Part::All,
-            _ => part,
-        };
-        let bytes = match part {
-            Part::All => body.clone(),
-            Part::Range(range) => body.slice(at(range.start)..at(range.end)),
-            Part::Suffix(suffix) => body.slice(len - at(suffix)..),
-        };
-        let renamed = inner.flaw == Some(Flaw::RenamesVersions);
-        Ok(Object {
-            bytes,
-            etag: ETag(format!("{}{version}", if renamed { "W/" } else { "" })),
-            size: len as u64,
-        })
+        answer
     }
 
     async fn create(&self, key: &str, body: Bytes) -> Result<ETag, StoreError> {

@@ -174,6 +174,6 @@ impl<W: World> Volume<W> {
         let waits = round
             .blocked_at
             .is_some_and(|at| now.since(at) < tidy.blocked_wait);
-        !waits && tidy.is_worth_a_round(&state.dead(), &round.left)
+        !waits && tidy.is_worth_a_round(&state.dead(), &round.left(&state.stored.root, now))
     }
 }

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use world::World;
 
 use super::super::compact::{Hidden, Patience};
@@ -56,6 +57,35 @@ fn fork(node: &Node, child: &'static str, number: u8) {
     let (bucket, fork) = (node.bucket.clone(), fork.expect("names"));
     let made = node.world.run(async move { bucket.fork(&fork).await });
     made.expect("forked");
+}
+
+fn sleep(node: &Node, seconds: u64) {
+    let world = node.world.clone();
+    node.world
+        .run(async move { world.sleep(Duration::from_secs(seconds)).await });
+}
+
+/// Objects that a pass deletes by itself, which moves nothing.
+fn tidied(node: &Node, volume: &Volume<TestWorld>) -> u64 {
+    let tidy = Tidy {
+        dead_objects: 1,
+        waste_bytes: u64::MAX,
+        ..Tidy::default()
+    };
+    let volume = volume.clone();
+    let tidied = node.world.run(async move { volume.tidy(&tidy).await });
+    tidied.expect("tidied").collected.deleted_objects
+}
+
+/// Lets it take so many steps, then something else happen, then lets it end. None: it had ended before.
+fn overtaken<T>(work: impl Future<Output = T>, steps: usize, other: impl FnOnce()) -> Option<T> {
+    let mut work = Box::pin(work);
+    let mut step = || (&mut work).now_or_never();
+    if (0..steps).any(|_| step().is_some()) {
+        return None;
+    }
+    other();
+    Some((0..100_000).find_map(|_| step()).expect("it ends"))
 }
 
 fn stored(store: &TestStore) -> usize {
@@ -156,16 +186,17 @@ fn a_pin_without_a_child_blocks_until_its_child_is_burned() {
         reader: None,
     };
     store.set(&pin.key("a"), Bytes::from(pin.encode(None)));
-    let blocked = || {
-        let collected = collect(&node, &volume, Deletes::Really);
+    let blocked_by = |volume: &Volume<TestWorld>| {
+        let collected = collect(&node, volume, Deletes::Really);
         assert_eq!(collected.deleted_objects, 0);
         collected.blocked_by.expect("blocked")
     };
-    assert_eq!(blocked(), pin.key("a"));
+    assert_eq!(blocked_by(&volume), pin.key("a"));
     assert!(!store.keys().contains(&"nbd/late/root".to_owned()));
-    let world = node.world.clone();
-    node.world
-        .run(async move { world.sleep(Duration::from_secs(3600)).await });
+    sleep(&node, 3600);
+    // It need not be open all that time.
+    let volume = node.own("a");
+    let blocked = || blocked_by(&volume);
     // Burned, unpinned, free.
     blocked();
     assert!(store.keys().contains(&"nbd/late/root".to_owned()));
@@ -199,9 +230,7 @@ fn what_a_fork_needs_stays_while_its_root_is_lost() {
         let collected = collect(&node, &volume, Deletes::Really);
         assert_eq!(collected.deleted_objects, 0);
         assert!(collected.blocked_by.is_some());
-        let world = node.world.clone();
-        node.world
-            .run(async move { world.sleep(Duration::from_secs(7200)).await });
+        sleep(&node, 7200);
     }
     store.set("nbd/child/root", root);
     let child = node.open("child").expect("it is back");
@@ -348,9 +377,7 @@ fn what_a_reader_reads_stays_until_it_lets_go_or_is_gone_for_days() {
     let forgotten = pin_of(&reader).expect("nothing has changed");
     overwrite(&node, &volume, 40, 370);
     assert!(collect(&node, &volume, Deletes::Really).held_objects > 0);
-    let world = node.world.clone();
-    node.world
-        .run(async move { world.sleep(Duration::from_secs(8 * 24 * 3600)).await });
+    sleep(&node, 8 * 24 * 3600);
     assert_eq!(collect(&node, &volume, Deletes::Really).held_objects, 0);
     drop(forgotten);
     audit(&node, &volume);
@@ -463,14 +490,96 @@ fn a_blocked_round_or_a_look_does_not_hide_what_could_be_deleted() {
     overwrite(&node, &volume, 100, 0);
     let dead = collect(&node, &volume, Deletes::Not);
     assert!(dead.deleted_objects > 0);
-    let tidy = Tidy {
-        dead_objects: 1,
-        waste_bytes: u64::MAX,
-        ..Tidy::default()
-    };
-    let tidied = volume.clone();
-    let tidied = node.world.run(async move { tidied.tidy(&tidy).await });
-    assert!(tidied.expect("tidied").collected.deleted_objects > 0);
+    assert!(tidied(&node, &volume) > 0);
+}
+
+#[test]
+fn what_a_snapshot_or_a_fork_held_goes_behind_it_without_more_garbage() {
+    for is_fork in [false, true] {
+        let store = TestStore::default();
+        let node = Node::new(1, &store, None);
+        let volume = node.create("a");
+        let change = |snapshot| {
+            let mut change = node.change(&volume, Vec::new());
+            change.snapshots = vec![snapshot];
+            node.try_publish(&volume, &change).expect("published");
+        };
+        let (id, name) = (Id([1; 16]), "s".to_owned());
+        overwrite(&node, &volume, 30, 0);
+        match is_fork {
+            true => fork(&node, "child", 7),
+            false => change(SnapshotChange::Take { id, name }),
+        }
+        overwrite(&node, &volume, 100, 30);
+        node.sync(&volume, vec![data(100, &[1])]);
+        assert!(collect(&node, &volume, Deletes::Really).held_objects > 1);
+        let lists = store.counts().lists;
+        assert_eq!((tidied(&node, &volume), store.counts().lists), (0, lists));
+        if is_fork {
+            let pins = store.keys().into_iter();
+            let pins = pins.filter(|key| key.starts_with("nbd/a/pins/"));
+            pins.for_each(|key| store.remove(&key));
+            sleep(&node, 6 * 3600);
+        } else {
+            change(SnapshotChange::Drop { id });
+        }
+        assert!(tidied(&node, &volume) > 1);
+    }
+}
+
+#[test]
+fn what_dies_during_a_round_is_a_reason_for_the_next() {
+    let store = TestStore::default();
+    let node = Node::new(1, &store, None);
+    let volume = node.create("a");
+    overwrite(&node, &volume, 30, 0);
+    let tidy = Tidy::default();
+    let round = volume.collect(&tidy, Deletes::Really);
+    let round = overtaken(round, 1, || overwrite(&node, &volume, 30, 30));
+    round.expect("it takes requests").expect("collected");
+    assert!(tidied(&node, &volume) > 1);
+}
+
+#[test]
+fn a_pin_that_cannot_be_read_leaves_no_marker_behind() {
+    let store = TestStore::default();
+    let node = Node::new(1, &store, None);
+    let volume = node.create("a");
+    overwrite(&node, &volume, 30, 0);
+    store.set("nbd/a/pins/00", Bytes::from_static(b"no pin"));
+    let round = async move { volume.collect(&Tidy::default(), Deletes::Really).await };
+    node.world
+        .run(round)
+        .expect_err("what it holds is not known");
+    assert!(!store.keys().iter().any(|key| key.contains('~')));
+}
+
+/// The process before was killed with its publish on the way, which lands amid the sweep of the next.
+#[test]
+fn a_sweep_spares_what_a_publish_names_that_lands_late() {
+    for steps in 0..1000 {
+        let store = TestStore::default();
+        let node = Node::new(1, &store, None);
+        let volume = node.create("a");
+        node.sync(&volume, vec![data(0, &[1])]);
+        let again = node.open("a").expect("opens");
+        again.resume(&Node::owner(1), Epoch(1)).expect("ours");
+        let late = node.change(&volume, vec![node.upload(&volume, vec![data(1, &[2])])]);
+        store.flawed(Flaw::AnswersLate);
+        let swept = overtaken(again.sweep(Scope::All, Deletes::Really), steps, || {
+            node.try_publish(&volume, &late).expect("it lands");
+            let mut next = node.change(&again, Vec::new());
+            next.ours = vec![late.nonce, next.nonce];
+            drop(node.try_publish(&again, &next));
+        });
+        if swept.is_none() {
+            return assert!(steps > 3, "it was overtaken at each of its requests");
+        }
+        let there = Node::new(2, &store, None);
+        let read = there.read(&there.open("a").expect("opens"), 1, 1);
+        assert!(read == page(2), "behind {steps} steps");
+    }
+    panic!("a sweep ends");
 }
 
 /// A chunk of the ledger is gone, or does not decode.
