@@ -98,8 +98,8 @@ impl Extent {
         let fits = match (&self.spot, &next.spot) {
             (None, None) => true,
             (Some(a), Some(b)) => {
-                a.segment == b.segment
-                    && a.number == b.number
+                // In all else: of rows that disagree on their frame one would be made that no reader takes.
+                Spot { skip: b.skip, ..*a } == *b
                     && u64::from(a.skip) + self.pages.pages() == u64::from(b.skip)
             }
             (None, Some(_)) | (Some(_), None) => false,

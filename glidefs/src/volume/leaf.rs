@@ -9,7 +9,7 @@ use super::codec::CODEC_MAX;
 use super::extent::{Extent, ObjectName, VOLUME_PAGES_MAX};
 use super::keys::TAG_BYTES;
 use super::row::{self, ROW_BYTES};
-use super::sealed::{Frame, Hash, Kind, OBJECT_BYTES_MAX, Target};
+use super::sealed::{Frame, Hash, INDEX_FRAME, Kind, OBJECT_BYTES_MAX, Target};
 
 /// Entries of one leaf at most.
 pub(crate) const LEAF_ENTRIES_MAX: usize = 2048;
@@ -243,7 +243,7 @@ impl LeafRow {
             return Err("a directory names a leaf of impossible length");
         }
         let end = u64::from(self.offset) + u64::from(self.stored);
-        if end > OBJECT_BYTES_MAX as u64 || self.codec > CODEC_MAX {
+        if end > OBJECT_BYTES_MAX as u64 || self.codec > CODEC_MAX || self.number == INDEX_FRAME {
             return Err("a directory names a leaf at an impossible place");
         }
         Ok(())

@@ -31,6 +31,9 @@ pub(crate) const CHUNK_ENTRIES_MAX: usize = if cfg!(test) { 16 } else { 64 << 10
 pub(crate) const CHUNKS_MAX: usize = 4096;
 /// Pages, and cuts, count up by one; so a number beyond this is none.
 const COUNT_MAX: u64 = 1 << 62;
+/// No object has so many bytes or pages, and no chunk so many bytes or objects: within these no sum or share overflows.
+const OF_OBJECT_MAX: u64 = 1 << 32;
+const OF_CHUNK_MAX: u64 = 1 << 50;
 
 pub(crate) type ObjectId = [u8; 16];
 
@@ -290,9 +293,11 @@ impl Table {
             return Err("the ledger is not in order");
         }
         let sound = self.live.iter().all(|entry| {
-            entry.live <= entry.whole && entry.whole <= COUNT_MAX && entry.birth <= COUNT_MAX
+            let is_small = entry.whole.max(entry.bytes) <= OF_OBJECT_MAX;
+            entry.live <= entry.whole && is_small && entry.birth <= COUNT_MAX
         });
-        if !sound || self.dead.iter().any(|dead| dead.last > COUNT_MAX) {
+        let is_wrong = |dead: &Dead| dead.last > COUNT_MAX || dead.bytes > OF_OBJECT_MAX;
+        if !sound || self.dead.iter().any(is_wrong) {
             return Err("the ledger has an impossible count");
         }
         Ok(())
@@ -376,6 +381,11 @@ impl Ledger {
         }
         for chunk in &self.chunks {
             chunk.object.check()?;
+            let sums = &chunk.totals;
+            let bytes = sums.named_bytes.max(sums.live_bytes).max(sums.dead_bytes);
+            if bytes.max(sums.dead_objects) > OF_CHUNK_MAX {
+                return Err("a chunk of the ledger has an impossible sum");
+            }
         }
         if self.recent.len() > RECENT_MAX + CHUNKS_MAX {
             return Err("the ledger in the map index is too long");
@@ -497,6 +507,19 @@ mod tests {
             1
         );
         assert_eq!(table.live, [entry(1, 10, 3)]);
+    }
+
+    #[test]
+    fn numbers_whose_sums_or_shares_would_overflow_are_refused() {
+        let check = |live, dead| Table { live, dead }.check();
+        let vast = Entry {
+            bytes: 1 << 63,
+            ..entry(1, 1, 1)
+        };
+        assert_eq!(check(vec![entry(1, 1, 1)], vec![dead(1, 2)]), Ok(()));
+        assert!(check(vec![entry(1, 1 << 62, 1)], Vec::new()).is_err());
+        assert!(check(vec![vast], Vec::new()).is_err());
+        assert!(check(Vec::new(), vec![vast.into_dead(9)]).is_err());
     }
 
     #[test]

@@ -18,7 +18,7 @@ use super::runs::{Part, Run};
 /// Reads in flight of one look-up or one open.
 pub(crate) const READS_MAX: usize = 16;
 /// Addresses that one round of reads is about: bounds the leaves held at once. 16 MiB.
-const WINDOW_PAGES: u64 = (16 << 20) / blockcache::PAGE_BYTES;
+pub(super) const WINDOW_PAGES: u64 = (16 << 20) / blockcache::PAGE_BYTES;
 
 /// Leaves of one run that meet a window, in order.
 type Leaves = Vec<(LeafRow, Rc<Leaf>)>;

@@ -23,8 +23,10 @@ pub(crate) const NODES_BYTES_MAX: usize = 24 << 20;
 /// A part up to this long comes whole with its directory: that takes a tenth of the round trip that its leaves would.
 const WHOLE_BYTES_MAX: u32 = 256 << 10;
 
-/// A node by what refers to it: object, frame, and the hash that its bytes must have.
-type Key = (Id, u32, Option<[u8; 16]>);
+/// A node by what refers to it: object, frame, and what it was checked against.
+type Key = (Id, u32, Option<Checked>);
+/// The hash of its bytes, and its first page and its end: who names it for other pages is not given it unchecked.
+type Checked = ([u8; 16], u64, u64);
 
 #[derive(Clone, Debug)]
 enum Node {
@@ -104,7 +106,8 @@ impl Nodes {
         reader: &Reader<W>,
         row: &LeafRow,
     ) -> Result<Rc<Leaf>, VolumeError> {
-        let key = (row.object.id, row.number, Some(row.hash));
+        let checked = (row.hash, row.pages.start.0, row.pages.end.0);
+        let key = (row.object.id, row.number, Some(checked));
         let _landing = match self.seen(key).await {
             Ok(Node::Leaf(leaf)) => return Ok(leaf),
             Ok(_) => unreachable!("directories have their own frame number"),
@@ -166,7 +169,8 @@ impl Drop for Landing<'_> {
 
 fn directory_key(part: &Part) -> Key {
     let reference = &part.directory;
-    (Id(reference.id), INDEX_FRAME, Some(short(&reference.hash)))
+    let checked = (short(&reference.hash), part.first, part.end);
+    (Id(reference.id), INDEX_FRAME, Some(checked))
 }
 
 /// Without a hash: each leaf is checked when it is opened.

@@ -13,6 +13,7 @@ use bytes::Bytes;
 use world::World;
 
 use super::leaf::LeafRow;
+use super::lookup::WINDOW_PAGES;
 use super::reader::{FramePart, Reader};
 use super::runs::Run;
 use super::sealed::Kind;
@@ -153,10 +154,17 @@ impl<W: World> Recent<W> {
     async fn of_leaf(&self, row: LeafRow) -> Result<Vec<FrameRef>, VolumeError> {
         let reader = self.volume.reader(&self.volume.inner.state.borrow());
         let leaf = reader.bucket.nodes().leaf(&reader, &row).await?;
-        let spots = (0..leaf.len()).filter_map(|at| leaf.extent(at).spot);
+        let data = (0..leaf.len()).map(|at| leaf.extent(at));
+        let data: Vec<Extent> = data.filter(|extent| extent.spot.is_some()).collect();
+        let spots = data.iter().filter_map(|extent| extent.spot);
         let named: BTreeSet<(Id, u32)> = spots.map(|it| (it.segment.id, it.number)).collect();
-        let seen = Box::pin(self.volume.lookup(row.pages)).await?.into_iter();
-        let seen = seen.filter_map(|(_, source)| match source {
+        let mut seen = Vec::new();
+        // Not all that the leaf covers: a trim of a large volume is terabytes, window by window.
+        for near in data.chunk_by(|a, b| b.start() - a.end() <= WINDOW_PAGES) {
+            let pages = PageRange::new(near[0].start(), near[near.len() - 1].end());
+            seen.extend(Box::pin(self.volume.lookup(pages)).await?);
+        }
+        let seen = seen.into_iter().filter_map(|(_, source)| match source {
             Source::Frame { frame, .. } => Some(frame),
             Source::Zero => None,
         });
@@ -177,8 +185,10 @@ fn frames<W: World>(reader: &Reader<W>, extents: &[Extent]) -> Result<Vec<FrameR
 
 /// Each frame once, as they lie in their segments.
 pub(crate) fn in_place(mut frames: Vec<FrameRef>) -> Vec<FrameRef> {
-    frames.sort_unstable_by_key(|frame| (frame.segment, frame.bytes.start));
+    // By number first: a bad map may have one at two places.
+    frames.sort_unstable_by_key(|frame| (frame.segment, frame.number));
     frames.dedup_by_key(|frame| (frame.segment, frame.number));
+    frames.sort_unstable_by_key(|frame| (frame.segment, frame.bytes.start));
     frames
 }
 

@@ -34,6 +34,8 @@ pub(crate) const LISTED_MAX: usize = SNAPSHOTS_MAX + blockcache::FORKS_MAX;
 pub(crate) const VOLUMES_MAX: usize = 256;
 pub(crate) const KEYS_MAX: usize = 64;
 const HOST_BYTES_MAX: usize = 255;
+/// Of other texts.
+const TEXT_BYTES_MAX: usize = 1024;
 /// Epochs and cuts count up by one, so a number beyond this is no count.
 const COUNT_MAX: u64 = 1 << 62;
 
@@ -296,6 +298,12 @@ impl Root {
             .is_some_and(|owner| owner.host.len() > HOST_BYTES_MAX)
         {
             return Err("its owner's host name is too long");
+        }
+        // Or the next change of it could be longer than a root may be.
+        let parent = self.parent.iter().map(|parent| &parent.name);
+        let mut texts = parent.chain(self.suspend.iter().map(|image| &image.hypervisor));
+        if texts.any(|text| text.len() > TEXT_BYTES_MAX) {
+            return Err("the name of its parent or of its hypervisor is too long");
         }
         for volume in &self.volumes {
             if volume.keys.is_empty() == keyed || volume.keys.len() > KEYS_MAX {

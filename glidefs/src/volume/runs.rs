@@ -72,7 +72,9 @@ impl Part {
 
 impl Run {
     pub(crate) fn entries(&self) -> u64 {
-        self.parts.iter().map(|part| part.entries).sum()
+        let entries = self.parts.iter().map(|part| part.entries);
+        // Nothing checks them, and only when to merge depends on it.
+        entries.fold(0, u64::saturating_add).min(VOLUME_PAGES_MAX)
     }
 
     /// The parts that meet the pages.

@@ -117,6 +117,9 @@ pub(crate) fn parse(name: ObjectName, index: &[u8]) -> Result<Vec<Extent>, &'sta
     if !rest.is_empty() || u32::try_from(rows.len()) != Ok(u32::from_le_bytes(*count)) {
         return Err("its index is not as long as it says");
     }
+    if rows.len() > SEGMENT_ENTRIES_MAX {
+        return Err("its index has too many rows");
+    }
     let own = |number| (number == 0).then_some(name);
     let extents = rows
         .iter()

@@ -1,5 +1,6 @@
 //! What was written last, for who wants it first.
 
+use super::super::compact::{Hidden, Patience};
 use super::*;
 
 #[test]
@@ -46,4 +47,36 @@ fn the_newest_comes_first_and_each_frame_that_is_to_be_seen_once() {
             "a request for each at most"
         );
     }
+}
+
+#[test]
+fn a_vast_trim_beside_what_was_written_costs_nothing() {
+    let store = TestStore::default();
+    let node = Node::new(1, &store, None);
+    let volume = node.create("a");
+    let mut change = node.change(&volume, Vec::new());
+    change.size_bytes = Some(1 << 59);
+    node.try_publish(&volume, &change).expect("grown");
+    let folds = Patience {
+        tail_segments: 1,
+        hidden: Hidden::UNBOUNDED,
+        ..Patience::USUAL
+    };
+    // The trim is in one leaf with the page before it, above an older run.
+    for frames in [vec![data(0, &[1])], vec![data(1, &[2]), zero(8, 1 << 46)]] {
+        node.sync(&volume, frames);
+        let folded = volume.clone();
+        let folded = async move { folded.compact_beyond(folds).await };
+        node.world.run(folded).expect("folded");
+        node.sync(&volume, vec![zero(7, 1)]);
+    }
+    let found = node.world.run(async move {
+        let (mut found, mut recent) = (0, volume.recent());
+        while let Some(frames) = recent.more().await.expect("readable") {
+            found += frames.len();
+        }
+        assert!(recent.leaves() > 0, "they are folded");
+        found
+    });
+    assert_eq!(found, 2);
 }
