@@ -144,7 +144,8 @@ impl Tally {
                 epoch: object.epoch,
                 bytes: object.bytes,
                 birth: segment.birth,
-                whole: segment.pages,
+                // A root may say more, and no reader would take the ledger with that.
+                whole: segment.pages.min(OF_OBJECT_MAX),
                 live: u64::try_from(live).unwrap_or(0),
             });
         }

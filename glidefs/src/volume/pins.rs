@@ -57,6 +57,10 @@ impl Childless {
         *all.entry(key.to_owned()).or_insert(now)
     }
 
+    fn forget(&self, key: &str) {
+        self.0.borrow_mut().remove(key);
+    }
+
     /// These are all pins of the folder.
     fn listed(&self, folder: &str, keys: &BTreeSet<String>) {
         let mut all = self.0.borrow_mut();
@@ -273,6 +277,8 @@ impl<W: World> Bucket<W> {
                 Needs::Nothing | Needs::Unclear => Pinned::Unclear,
             });
         }
+        // Should its root be missed later, the wait begins anew.
+        self.childless().forget(key);
         match needs(&pin, &root.root, (name, volume)) {
             Needs::Cut(cut) => return Ok(Pinned::Cut(cut, pin.name)),
             Needs::Stranger => return Ok(Pinned::Stranger(pin.name)),
