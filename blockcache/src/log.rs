@@ -415,10 +415,10 @@ impl Log {
                 Some(record) if record.seq <= volume.state.published => {}
                 _ => {
                     volume.index.sweep_zeros(volume.state.published);
-                    // One that was busy and is not must not hold what it needed then. What this
-                    // copies is less than what was swept, so busy ones pay little for it.
-                    let kept = 2 * volume.dirty.len().max(DIRTY_KEPT_MIN / 2);
-                    if volume.dirty.capacity() >= 2 * kept {
+                    // Many that are busy in turns must not each hold what it needed at its worst. What this
+                    // copies is in proportion to what was swept since, so they pay little for it.
+                    let kept = (volume.dirty.len() / 8 * 9).max(DIRTY_KEPT_MIN);
+                    if volume.dirty.capacity() > kept / 4 * 5 + DIRTY_KEPT_MIN {
                         volume.dirty.shrink_to(kept);
                     }
                     return false;

@@ -118,7 +118,7 @@ pub enum Planted {
 }
 
 pub use audit::Audit;
-pub(crate) use boot::{BOOT_BYTES_MAX, BootIndex, BootPart, Laid};
+pub(crate) use boot::{BOOT_BYTES_MAX, BootIndex, BootMaker, BootPart, Laid};
 pub use bucket::{Bucket, BucketConfig, FoundName, Looked, Prefix, versions_hint};
 pub use codec::Compression;
 pub use collect::{Collected, Deletes};
@@ -150,7 +150,7 @@ pub use snapshots::{SnapshotChange, SnapshotView};
 pub(crate) use snapshots::{fork_snapshot, is_of_fork};
 pub use sweep::{KeptAll, Scope, Swept};
 pub use tidy::{Tidied, Tidy};
-pub(crate) use wake::{Wake, Worth};
+pub(crate) use wake::{Layout, Wake, Worth};
 
 use aside::Aside;
 use bodies::Loan;

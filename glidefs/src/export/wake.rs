@@ -27,13 +27,16 @@ use super::warm::half_of_room;
 use super::{Export, Role, apply_patches};
 use crate::race::{First, race};
 use crate::volume::{
-    BootIndex, BootObject, BootPart, Extent, Laid, ObjectRef, Volume, VolumeError, Worth,
+    BootIndex, BootMaker, BootObject, BootPart, Extent, Laid, Layout, ObjectRef, Volume,
+    VolumeError, Worth,
 };
 
 /// How long one part waits for room in the cache.
 const ROOM_WAIT_MAX: Duration = Duration::from_secs(1);
 /// So long a drain or a detach waits for the boot object; then it goes on without.
 const LAY_OUT_MAX: Duration = Duration::from_secs(3);
+/// Plain bytes of a boot object that are read before they are sealed.
+const PACKED_BYTES_MAX: usize = 4 << 20;
 /// A guest that reads less than this share of what the boot object has did not begin: somebody had a look.
 const LOOK_SHARE: u64 = 8;
 /// Whoever reads more has begun all the same. A search for partitions and file systems reads about half of that.
@@ -333,29 +336,11 @@ async fn laid_out<W: World>(
     // They bound the memory that all that is on its way to the store takes, as for segments.
     let _turn = site.uploads.turn().await;
     let packing = site.packing.acquire().await.expect("never closed");
-    let mut laid = Vec::with_capacity(layout.extents.len());
-    for (extent, said_by) in &layout.extents {
-        // What the page cache holds is read without waiting: clients of others are served in between.
-        site.world.yield_now().await;
-        let data = match extent.spot {
-            None => None,
-            Some(_) => match here(site, export, extent).await {
-                Some(data) => Some(data),
-                // It was evicted since. To get it would cost who waits more than it spares the guest.
-                None => continue,
-            },
-        };
-        laid.push(Laid {
-            extent: *extent,
-            data,
-            said_by: *said_by,
-        });
-    }
-    let laid = unchanged(export, volume, laid).await?;
-    if laid.iter().all(|it| it.data.is_none()) {
+    let boot = packed(site, export, volume, &layout).await?;
+    if !boot.has_data() {
         return Ok(None);
     }
-    let (body, boot) = volume.seal_boot(&layout, laid).await;
+    let (body, boot) = volume.seal_boot(boot).await;
     drop(packing);
     let start = index(u64::from(boot.0.offset));
     let stored = body.slice(start..start + index(u64::from(boot.0.stored)));
@@ -363,6 +348,41 @@ async fn laid_out<W: World>(
     export.count(|io| io.boot_bytes += boot.0.bytes);
     keep_index(&site.cache, &boot.0, &stored).await;
     Ok(Some(boot))
+}
+
+/// What is here of a layout, and has not changed.
+async fn packed<W: World>(
+    site: &Site<W>,
+    export: &Export<W>,
+    volume: &Volume<W>,
+    layout: &Layout,
+) -> Result<BootMaker, VolumeError> {
+    let mut boot = volume.begin_boot(layout);
+    let mut extents = layout.extents.iter().rev().peekable();
+    while extents.peek().is_some() {
+        let (mut laid, mut bytes) = (Vec::new(), 0);
+        while let Some(&(extent, said_by)) = extents.next_if(|_| bytes < PACKED_BYTES_MAX) {
+            // What the page cache holds is read without waiting: clients of others are served in between.
+            site.world.yield_now().await;
+            let data = match extent.spot {
+                None => None,
+                Some(_) => match here(site, export, &extent).await {
+                    Some(data) => Some(data),
+                    // It was evicted since. To get it would cost who waits more than it spares the guest.
+                    None => continue,
+                },
+            };
+            bytes += data.as_ref().map_or(0, Bytes::len);
+            laid.push(Laid {
+                extent,
+                data,
+                said_by,
+            });
+        }
+        let laid = unchanged(export, volume, laid).await?;
+        boot = volume.add_to_boot(boot, laid).await;
+    }
+    Ok(boot)
 }
 
 /// Those of the parts that have the bytes of their frames. The log gives what was written last: under the name of an older frame,

@@ -70,43 +70,73 @@ pub(crate) struct BootPart {
     pub(crate) at: usize,
 }
 
-/// Lays out pages, in the order in which they were read first. They must be disjoint and within the bounds above.
-/// What was read first lies last, beside the index: it is wanted first.
-pub(crate) fn seal(
-    name: ObjectName,
-    key: Option<&Secret>,
-    compression: Compression,
+/// A boot object in the making. It is made some parts at a time, so that its plain bytes are never all in memory beside it.
+#[derive(Debug)]
+pub(crate) struct BootMaker {
+    sealer: Sealer,
     map: Option<ObjectId>,
-    laid: Vec<Laid>,
-) -> (Bytes, ObjectRef) {
-    assert!(laid.len() <= PARTS_MAX, "too many parts for one object");
-    let mut sealer = Sealer::new(Kind::Boot, name, key, compression);
-    sealer.begin_in(Vec::new(), bytes_max(&laid));
-    let parts = laid.into_iter().rev().map(|laid| {
-        let Laid {
+    parts: Vec<Row>,
+}
+
+impl BootMaker {
+    /// Of `extents`, or some of them. They must be disjoint and within the bounds above.
+    pub(crate) fn new(
+        name: ObjectName,
+        key: Option<&Secret>,
+        compression: Compression,
+        map: Option<ObjectId>,
+        extents: impl Iterator<Item = Extent>,
+    ) -> Self {
+        let mut sealer = Sealer::new(Kind::Boot, name, key, compression);
+        sealer.begin_in(Vec::new(), bytes_max(extents));
+        let parts = Vec::new();
+        Self { sealer, map, parts }
+    }
+
+    /// Appends parts: those that were read last first. What was read first lies beside the index, for it is wanted first.
+    pub(crate) fn push(&mut self, laid: impl IntoIterator<Item = Laid>) {
+        for Laid {
             extent,
             data,
             said_by,
-        } = laid;
-        assert_eq!(data.is_none(), extent.spot.is_none(), "zeros have no bytes");
-        let placed = data.map(|data| {
-            let len = data.len() as u64;
-            assert_eq!(len, extent.pages.bytes(), "data of {}", extent.pages);
-            sealer.push(extent.pages, &data)
-        });
-        (extent, placed, said_by)
-    });
-    let mut parts: Vec<Row> = parts.collect();
-    parts.sort_unstable_by_key(|(extent, ..)| extent.start());
-    sealer.finish(&encode(map, &parts))
+        } in laid
+        {
+            assert_eq!(data.is_none(), extent.spot.is_none(), "zeros have no bytes");
+            let placed = data.map(|data| {
+                let len = data.len() as u64;
+                assert_eq!(len, extent.pages.bytes(), "data of {}", extent.pages);
+                self.sealer.push(extent.pages, &data)
+            });
+            self.parts.push((extent, placed, said_by));
+        }
+        assert!(
+            self.parts.len() <= PARTS_MAX,
+            "too many parts for one object"
+        );
+    }
+
+    /// It has more than zeros.
+    pub(crate) fn has_data(&self) -> bool {
+        self.sealer.len() > 0
+    }
+
+    pub(crate) fn finish(mut self) -> (Bytes, ObjectRef) {
+        self.parts
+            .sort_unstable_by_key(|(extent, ..)| extent.start());
+        self.sealer.finish(&encode(self.map, &self.parts))
+    }
 }
 
 /// Of the whole object, if nothing compresses.
-fn bytes_max(laid: &[Laid]) -> usize {
-    let data = laid.iter().filter_map(|it| it.data.as_ref());
-    let data: usize = data.map(|data| data.len() + TAG_BYTES).sum();
-    let index = HEADER_BYTES + 8 + laid.len() * (2 * ROW_BYTES + PART_BYTES) + TAG_BYTES;
-    data + index + TRAILER_BYTES
+fn bytes_max(extents: impl Iterator<Item = Extent>) -> usize {
+    let data = |it: Extent| {
+        it.spot
+            .map_or(0, |_| plain_len(it.pages) as usize + TAG_BYTES)
+    };
+    let parts: usize = extents
+        .map(|it| data(it) + 2 * ROW_BYTES + PART_BYTES)
+        .sum();
+    parts + HEADER_BYTES + 8 + TAG_BYTES + TRAILER_BYTES
 }
 
 fn encode(map: Option<ObjectId>, parts: &[Row]) -> Vec<u8> {

@@ -21,7 +21,7 @@ use futures_util::future::{join, join_all};
 use world::World;
 use world::sync::{Notify, OwnedSemaphorePermit};
 
-use super::boot::{self, BOOT_BYTES_MAX, BootIndex, BootPart, Laid, PARTS_MAX, SaidBy};
+use super::boot::{BOOT_BYTES_MAX, BootIndex, BootMaker, BootPart, Laid, PARTS_MAX, SaidBy};
 use super::bucket::Bucket;
 use super::extent::Extent;
 use super::name::object_key;
@@ -463,13 +463,27 @@ impl<W: World> Volume<W> {
         Ok(Some(worth))
     }
 
-    /// Makes a boot object: its bytes, and how the next publish may name it once it is uploaded.
-    pub(crate) async fn seal_boot(&self, layout: &Layout, laid: Vec<Laid>) -> (Bytes, BootObject) {
+    /// Begins a boot object of these pages, or of some of them.
+    pub(crate) fn begin_boot(&self, layout: &Layout) -> BootMaker {
         let maker = self.maker(&self.inner.state.borrow());
         let (name, key, compression) = (maker.fresh_name(), maker.key(), maker.compression());
+        let extents = layout.extents.iter().map(|(extent, _)| *extent);
         let map = layout.map.map(|map| map.id);
-        let sealing = move || boot::seal(name, key.as_ref(), compression, map, laid);
-        let (body, object) = self.inner.bucket.world().compute(sealing).await;
+        BootMaker::new(name, key.as_ref(), compression, map, extents)
+    }
+
+    /// [`BootMaker::push`] beside the shard.
+    pub(crate) async fn add_to_boot(&self, mut boot: BootMaker, laid: Vec<Laid>) -> BootMaker {
+        let sealing = move || {
+            boot.push(laid);
+            boot
+        };
+        self.inner.bucket.world().compute(sealing).await
+    }
+
+    /// Its bytes, and how the next publish may name it once it is uploaded.
+    pub(crate) async fn seal_boot(&self, boot: BootMaker) -> (Bytes, BootObject) {
+        let (body, object) = self.inner.bucket.world().compute(|| boot.finish()).await;
         (body, BootObject(object))
     }
 

@@ -1,6 +1,6 @@
 //! Boot objects: their bytes, what they may be used for, and who deletes them.
 
-use super::super::boot::{self, BootIndex, SaidBy};
+use super::super::boot::{BootIndex, SaidBy};
 use super::super::codec::Compression;
 use super::super::extent::Spot;
 use super::super::keys::Secret;
@@ -60,7 +60,10 @@ fn laid() -> Vec<Laid> {
 }
 
 fn sealed_with(key: Option<&Secret>) -> (Bytes, ObjectRef) {
-    boot::seal(object(), key, Compression::None, Some([9; 16]), laid())
+    let extents = laid().into_iter().map(|it| it.extent);
+    let mut maker = BootMaker::new(object(), key, Compression::None, Some([9; 16]), extents);
+    laid().into_iter().rev().for_each(|it| maker.push([it]));
+    maker.finish()
 }
 
 /// Reads an object through nothing but its reference.
@@ -177,7 +180,9 @@ fn lay_out(node: &Node, volume: &Volume<TestWorld>, wanted: &[PageRange]) -> Boo
                 said_by: *said_by,
             });
         }
-        let (body, boot) = volume.seal_boot(&layout, laid).await;
+        laid.reverse();
+        let boot = volume.add_to_boot(volume.begin_boot(&layout), laid).await;
+        let (body, boot) = volume.seal_boot(boot).await;
         volume.put_boot(body, &boot).await?;
         Ok::<_, VolumeError>(boot)
     });
