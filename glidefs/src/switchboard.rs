@@ -178,8 +178,13 @@ impl Switchboard {
             | GroupRequest::TakeSnapshot(which, ..)
             | GroupRequest::Restore(which, ..) => {
                 let ask = |reply| Request::Group(GroupRequest::Get(which.clone(), reply));
-                let group = self.shards[0].ask(ask).await;
-                group.ok().and_then(|group| self.home_of(&group))
+                match self.shards[0].ask(ask).await {
+                    Ok(group) => self.home_of(&group),
+                    // Any shard can say what became of a request that is repeated.
+                    Err(error) if error.kind == ControlErrorKind::NotFound => None,
+                    // One that does not have the group would fork it without what is not published.
+                    Err(error) => return refuse(request, error),
+                }
             }
         };
         match request {
@@ -280,12 +285,49 @@ fn name_of(request: &Request) -> Option<&str> {
 }
 
 fn refuse(request: GroupRequest, error: ControlError) {
-    if let GroupRequest::Form(_, reply) = request {
-        send(reply, Err(error));
+    match request {
+        GroupRequest::List(_, reply) => send(reply, Err(error)),
+        GroupRequest::Get(_, reply) | GroupRequest::Fork(.., reply) => send(reply, Err(error)),
+        GroupRequest::Form(_, reply)
+        | GroupRequest::End(.., reply)
+        | GroupRequest::Restore(.., reply) => send(reply, Err(error)),
+        GroupRequest::Snapshots(_, reply) => send(reply, Err(error)),
+        GroupRequest::TakeSnapshot(.., reply) => send(reply, Err(error)),
     }
 }
 
 fn send<T>(reply: Reply<T>, answer: Answer<T>) {
     // Who asked may have gone; that changes nothing here.
     drop(reply.send(answer));
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+    use world::sync::oneshot;
+
+    use super::*;
+
+    /// Whether a request goes to the first shard, once that has failed so to find the group; and what is answered at once.
+    fn routed(kind: ControlErrorKind) -> (bool, Option<ControlErrorKind>) {
+        let ((first, mut asked), (second, _idle)) = (Control::new(), Control::new());
+        let board = Switchboard::new(vec![first, second], Siblings::new(2).remove(0));
+        let (reply, mut answer) = oneshot::channel();
+        let mut routing = pin!(board.group(GroupRequest::Snapshots("db".to_owned(), reply)));
+        assert!(routing.as_mut().now_or_never().is_none());
+        let Ok(Request::Group(GroupRequest::Get(_, reply))) = asked.try_recv() else {
+            panic!("the group is looked for first");
+        };
+        send(reply, Err(ControlError::new(kind, "no".to_owned())));
+        assert!(routing.now_or_never().is_some());
+        let error = answer.try_recv().ok().and_then(Result::err);
+        (asked.try_recv().is_ok(), error.map(|it| it.kind))
+    }
+
+    #[test]
+    fn a_request_of_a_group_goes_to_no_shard_while_nobody_knows_which_has_it() {
+        use ControlErrorKind::{NotFound, Unavailable};
+        assert_eq!(routed(Unavailable), (false, Some(Unavailable)));
+        assert_eq!(routed(NotFound), (true, None));
+    }
 }

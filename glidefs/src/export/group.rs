@@ -118,8 +118,15 @@ impl<W: World> Site<W> {
         if let Some(members) = members {
             return names(members.volumes());
         }
-        match (seen, self.local_volume(name, None)) {
-            (Seen::Unreachable(_), Some(local)) if local.attached => {
+        match seen {
+            Seen::Unreachable(_) => self.names_in_log(name),
+            Seen::Root(_) | Seen::Absent | Seen::Unreadable(_) => vec![name.to_owned()],
+        }
+    }
+
+    fn names_in_log(&self, name: &str) -> Vec<String> {
+        match self.local_volume(name, None) {
+            Some(local) if local.attached => {
                 let known = self.known_together(&local).into_iter();
                 known.map(|it| it.name).collect()
             }
@@ -135,10 +142,12 @@ impl<W: World> Site<W> {
     ) -> Result<Vec<String>, ConnectError> {
         let group = match seen {
             Seen::Root(root) => root.group.as_ref(),
-            Seen::Absent | Seen::Unreachable(_) | Seen::Unreadable(_) => None,
+            // Whoever drops what is here of it has to know whose writes depend on that.
+            Seen::Absent | Seen::Unreachable(_) => return Ok(self.names_in_log(name)),
+            Seen::Unreadable(_) => None,
         };
         let Some(group) = group else {
-            return Ok(self.names_of(name, seen, None));
+            return Ok(vec![name.to_owned()]);
         };
         let unavailable = |why: String| {
             ConnectError::Unavailable(format!(

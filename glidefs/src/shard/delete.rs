@@ -79,12 +79,10 @@ pub(super) async fn delete<W: World>(
         true => locals.first(),
         false => dirty.find(|local| !drains || is_of_another(local)),
     };
+    let takes_others = is_over && takes_others(&plan, &locals);
     if let Some(lost) = lost.filter(|_| !how.accept_loss) {
-        let others = match is_over && is_damaged(&plan) {
-            true => lost_with(registry, &door, name),
-            false => Vec::new(),
-        };
-        return Err(not_accepted(name, lost, &others));
+        let others = takes_others.then(|| lost_with(registry, &door, name));
+        return Err(not_accepted(name, lost, &others.unwrap_or_default()));
     }
     // The last root that this node published.
     let mut left = None;
@@ -92,10 +90,10 @@ pub(super) async fn delete<W: World>(
     if let Some(root) = root.filter(|_| is_copied && !how.accept_loss) {
         return Err(copied(name, locals.first(), root));
     }
+    if takes_others {
+        Box::pin(forget_others(registry, &door, name)).await?;
+    }
     if is_over {
-        if is_damaged(&plan) {
-            Box::pin(forget_others(registry, &door, name)).await?;
-        }
         // It can never be drained: the operator says that the local copy may go, or there is nothing to lose.
         end(open.filter(|_| is_given_up));
         registry.remove(name);
@@ -141,12 +139,15 @@ fn check_clients<W: World>(registry: &Registry<W>, name: &str) -> Answer<()> {
     }
 }
 
-/// Writes that were not published are missing.
-fn is_damaged(plan: &Plan) -> bool {
-    matches!(
-        plan,
-        Plan::Damaged { .. } | Plan::Refuse(Refusal::Damaged(_))
-    )
+/// Writes of it go, and the others of its group could be published without them. Those of a group that was fenced never are.
+fn takes_others(plan: &Plan, locals: &[LocalVolume]) -> bool {
+    match plan {
+        Plan::Damaged { .. } | Plan::Refuse(Refusal::Damaged(_) | Refusal::RolledBack { .. }) => {
+            true
+        }
+        Plan::Refuse(Refusal::Vanished) => locals.iter().any(|it| it.last > it.published),
+        _ => false,
+    }
 }
 
 /// Nothing is kept of one member of a group that was written behind what is lost of another (rule 30): what is not
@@ -167,7 +168,7 @@ async fn forget_others<W: World>(registry: &Registry<W>, door: &Door, name: &str
     Ok(())
 }
 
-/// What goes with a damaged member, of the others of its group.
+/// What goes with such a member, of the others of its group.
 fn lost_with<W: World>(registry: &Registry<W>, door: &Door, name: &str) -> Vec<LocalVolume> {
     let others = door.together().iter().filter(|other| *other != name);
     let lost = others.filter_map(|other| lost_of(registry, other));

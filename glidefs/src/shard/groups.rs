@@ -110,13 +110,11 @@ async fn find<W: World>(bucket: &Bucket<W>, which: &str) -> Answer<GroupView> {
             return Ok(found);
         }
     }
-    let named = Box::pin(named(bucket, which)).await?;
-    let (living, over): (Vec<GroupView>, Vec<GroupView>) = named.into_iter().partition(lives);
-    // One that is over, and was not tidied up after: who asks by its name means it, unless there is another one.
-    let mut named = match living.is_empty() {
-        true => over,
-        false => living,
-    };
+    let mut named = Box::pin(named(bucket, which)).await?;
+    // One whose maker died, or that is over and was not tidied up after: who asks by its name means it, unless there is a better one.
+    let rank = |it: &GroupView| (it.state == GroupState::Formed, lives(it));
+    let best = named.iter().map(rank).max();
+    named.retain(|it| Some(rank(it)) == best);
     match (named.pop(), named.as_slice()) {
         (None, _) => Err(ControlError::new(
             ControlErrorKind::NotFound,
@@ -463,10 +461,12 @@ async fn restore<W: World>(
     check_name(&wanted.snapshot).map_err(refusal)?;
     let bucket = bucket(registry).await?;
     let view = Box::pin(find_formed(&bucket, which)).await?;
-    let id = view.id.to_string();
-    let chosen = wanted.before.clone().unwrap_or_default();
+    let (names, chosen) = (names(&view), wanted.before.clone().unwrap_or_default());
     let request = wanted.request_id.as_ref();
-    let all = [id.as_str(), &wanted.snapshot, &chosen];
+    // Not by the id of the group: the same members may be another one when the request comes again, and would lose what they wrote since.
+    let mut all: Vec<&str> = names.iter().map(String::as_str).collect();
+    all.sort_unstable();
+    all.extend([wanted.snapshot.as_str(), &chosen]);
     let all = (&all[..], request);
     let asked = asked(registry, RESTORE, all, view.members.len())?;
     let asked = match asked {
@@ -476,7 +476,6 @@ async fn restore<W: World>(
     if request.is_some() && Box::pin(is_restored(&bucket, &view, asked.request)).await {
         return done(registry, asked.operation);
     }
-    let names = names(&view);
     check_members(registry, &names)?;
     let restore = Restore {
         before: before_name(&registry.site().world, wanted.before)?,

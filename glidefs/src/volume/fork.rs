@@ -544,7 +544,10 @@ pub(super) fn changed(fork: &Fork) -> VolumeError {
 }
 
 /// Size and content with which the child begins, and the snapshot that they are of.
-fn source(fork: &Fork, parent: &Root) -> Result<(u64, Content, Option<[u8; 16]>), VolumeError> {
+pub(super) fn source(
+    fork: &Fork,
+    parent: &Root,
+) -> Result<(u64, Content, Option<[u8; 16]>), VolumeError> {
     let Some(snapshot) = &fork.snapshot else {
         return Ok((parent.size_bytes, parent.content.clone(), None));
     };

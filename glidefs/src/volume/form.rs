@@ -388,8 +388,9 @@ impl<W: World> Bucket<W> {
             return Ok(true);
         }
         if now.etag != etag || now.home != Home::Own {
-            // Somebody opened it, or has put it into another group.
-            return Ok(true);
+            // Somebody opened it, or has put it into another group. Or the same bytes were put there again, and need the group still.
+            let own = self.read_own(&name).await?;
+            return Ok(own.is_some_and(|(own, _)| !does_name(&own, id.0)));
         }
         let next = later(&now.root);
         let is_out = |now: &Root| !does_name(now, id.0);

@@ -18,7 +18,7 @@ use world::World;
 
 use super::VolumeError;
 use super::bucket::{Bucket, exists, vanished};
-use super::fork::{Fork, changed};
+use super::fork::{Fork, changed, source};
 use super::form::{check_members, check_room, over};
 use super::group::{Group, GroupState, GroupView, Member, Phase, StoredGroup};
 use super::name::VolumeName;
@@ -140,8 +140,11 @@ impl<W: World> Bucket<W> {
 
     /// Pins and reads the group, and puts down what the fork will hold.
     async fn begin_fork(&self, fork: &GroupFork) -> Result<Rc<StoredGroup>, VolumeError> {
-        // So that no pins lie where no member is.
-        self.forkable_group(fork).await?;
+        // So that no pins lie where no member is, or for a snapshot that there is not: each keeps the collector waiting.
+        let group = self.forkable_group(fork).await?;
+        for member in &fork.forks {
+            source(member, parent_of(&group, member)?)?;
+        }
         let mut making = Vec::with_capacity(fork.forks.len());
         for member in &fork.forks {
             making.push(Box::pin(self.making(member)).await?);

@@ -9,6 +9,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::select;
 use glidefs::control::{
     AcceptLossDocument, ControlError, ControlErrorKind, DeleteQuery, EndGroupQuery, ExportDocument,
     ForkDocument, ForkGroupDocument, ForkWait, FormGroupDocument, GroupDocument, GroupRequest,
@@ -473,6 +474,16 @@ fn a_group_is_restored_as_a_whole_and_once() {
             .map(|it| it.name)
             .collect();
         assert_eq!(names, ["first", "until-now"]);
+        // Nor once the same members are another group.
+        commit(&disks, 3).await;
+        disks.iter().for_each(|disk| disk.goodbye());
+        drop(disks);
+        assert_eq!(a.end(DB).await.state, OperationState::Done);
+        a.form("anew").await.expect("begun");
+        let c = start(&sim, "c").await;
+        let again = c.done(restore(&c).await.expect("done before")).await;
+        assert_eq!((again.state, again.error), (OperationState::Done, None));
+        assert_eq!(stamps(&both(&c).await).await, (3, 3));
     });
 }
 
@@ -729,6 +740,65 @@ fn a_damaged_member_that_is_dropped_takes_what_is_unpublished_of_the_others_alon
     });
     let damaged = damaged.count();
     assert!(damaged > 3, "{damaged} losses");
+}
+
+/// The others can still be opened, and so would be published without it.
+#[test]
+fn a_vanished_member_that_is_dropped_takes_what_is_unpublished_of_the_others_along() {
+    simulate(16, |sim| async move {
+        let a = start(&sim, "a").await;
+        make(&a).await;
+        let disks = both(&a).await;
+        commit(&disks, 1).await;
+        a.drain(LOG).await;
+        sim.set_store_outage(None, true);
+        commit(&disks, 2).await;
+        a.kill();
+        let a = start(&sim, "a").await;
+        sim.sleep(GONE).await;
+        assert!(sim.delete_object(&format!("nbd/{DATA}/root")));
+        sim.set_store_outage(None, false);
+        sim.sleep(5 * GONE).await;
+        let refused = a.delete(DATA).await.expect_err("it would be lost");
+        assert!(refused.message.contains(LOG), "that goes too: {refused}");
+        let how = DeleteQuery {
+            accept_loss: true,
+            ..DeleteQuery::default()
+        };
+        let dropped = a.ask(DATA, |name, reply| Request::Delete(name, how, reply));
+        dropped.await.expect("the loss is accepted");
+        assert_eq!(stamps(&both(&a).await).await, (1, 1));
+    });
+}
+
+/// Nobody gives up a group that no member names yet, and the command that is given again makes another one.
+#[test]
+fn a_group_is_found_by_its_name_beside_one_whose_maker_died() {
+    let orphans = (1..40).filter(|&ms| {
+        simulate(ms, |sim| async move {
+            let a = start(&sim, "a").await;
+            for name in [LOG, DATA] {
+                drop(a.connect(name).await);
+                a.delete(name).await.expect("given up");
+            }
+            let begun = async {
+                let is_begun = || sim.keys().iter().any(|key| key.starts_with("group"));
+                while !is_begun() {
+                    sim.sleep(Duration::from_millis(ms)).await;
+                }
+            };
+            select(Box::pin(a.form("first")), Box::pin(begun)).await;
+            a.kill();
+            sim.sleep(GONE).await;
+            let a = start(&sim, "a").await;
+            a.form("second").await.expect("begun");
+            assert_eq!(a.show(DB).await.expect("one is meant").state, "formed");
+            let all = a.group(|reply| GroupRequest::List(String::new(), reply));
+            let all = all.await.expect("listed");
+            all.iter().any(|it| it.state == "forming")
+        })
+    });
+    assert!(orphans.count() > 0);
 }
 
 /// What a start finds of a group may have to be cut at once. A fork that began in the middle of that, and waited in the log, would keep

@@ -143,7 +143,6 @@ fn what_cannot_be_forked_as_a_group_is_named() {
     assert!(error.contains("data, log"), "{error}");
     let error = try_fork(&node, &fork_of(&group, Some("s"), 1)).expect_err("no snapshot");
     assert!(matches!(error, VolumeError::Invalid(_)), "{error}");
-    clean_up(&node);
     assert_eq!(pins(&store), [0, 0]);
 
     // Two snapshots of one name are not one moment.
