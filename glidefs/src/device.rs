@@ -75,6 +75,15 @@ pub trait Exports: 'static {
         peer: &Peer,
     ) -> impl Future<Output = Result<Rc<Self::Device>, ConnectError>>;
 
+    /// The same for a client of the process before. It goes before those who have come since.
+    fn reconnect(
+        &self,
+        name: &str,
+        peer: &Peer,
+    ) -> impl Future<Output = Result<Rc<Self::Device>, ConnectError>> {
+        self.connect(name, peer)
+    }
+
     /// What connecting would give, without opening anything for writing.
     fn look(&self, name: &str) -> impl Future<Output = Result<Look, ConnectError>>;
 

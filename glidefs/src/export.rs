@@ -30,7 +30,7 @@ pub mod connection;
 pub(crate) mod decide;
 pub mod document;
 mod firsts;
-mod former;
+pub mod former;
 pub(crate) mod frames;
 pub(crate) mod group;
 pub(crate) mod meter;

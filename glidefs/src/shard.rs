@@ -39,6 +39,7 @@ use crate::export::base::Lineage;
 use crate::export::clients::Sharing;
 use crate::export::decide::is_passed_on;
 use crate::export::document::of_export;
+use crate::export::former::Departed;
 use crate::export::meter::Meters;
 use crate::export::registry::Registry;
 use crate::export::shelf::Shelf;
@@ -77,6 +78,8 @@ pub struct ShardConfig {
     pub siblings: Siblings,
     /// For so long after its start no export is given up: clients of the process before are on their way.
     pub clients_come_for: Duration,
+    /// Who lost a disk of this shard in the process before.
+    pub departed: Vec<Departed>,
 }
 
 impl ShardConfig {
@@ -88,6 +91,7 @@ impl ShardConfig {
             host: host.into(),
             siblings: Siblings::none(),
             clients_come_for: Duration::ZERO,
+            departed: Vec::new(),
             exports: ExportConfig {
                 create_bytes: None,
                 sharing: Sharing::OneClient,
@@ -155,7 +159,11 @@ impl<W: World> Shard<W> {
         let held = cache.volumes().into_iter();
         let held = held.filter(|local| is_held(&cache, local));
         let held: Vec<String> = held.map(|local| local.name).collect();
-        if let Err(error) = Box::pin(shelf.bucket()).await {
+        let bucket = match held.is_empty() {
+            true => Box::pin(shelf.bucket()).await,
+            false => Box::pin(shelf.bucket_soon()).await,
+        };
+        if let Err(error) = bucket {
             // Guests that run on what the log holds must not wait for the store. Without any, a
             // mistake in the config is better said at once; and with a wrong password, or a prefix of
             // a later version, nothing can be served either way.
@@ -188,7 +196,7 @@ impl<W: World> Shard<W> {
             siblings: config.siblings,
             config: config.exports,
         });
-        let registry = Rc::new(Registry::new(site));
+        let registry = Rc::new(Registry::new(site, &config.departed));
         for name in held {
             bring_back(&registry, name);
         }

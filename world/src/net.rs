@@ -6,6 +6,8 @@ use std::io::{self, IoSlice};
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
+use futures_util::FutureExt;
+
 /// Where to listen or connect.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Address {
@@ -84,6 +86,11 @@ pub trait Stream: fmt::Debug + 'static {
     /// Waits until the peer has closed, whatever of what it sent is still to be read. Given up half-way, it loses nothing. Not to be
     /// waited for together with [`Stream::readable`].
     fn left(&self) -> impl Future<Output = ()>;
+
+    /// Whether [`Stream::left`] has nothing to wait for, as of this very moment.
+    fn has_left(&self) -> bool {
+        self.left().now_or_never().is_some()
+    }
 
     /// As [`Stream::read_now`], but waits if nothing has arrived.
     async fn read(&self, into: &mut Vec<u8>) -> io::Result<usize> {

@@ -12,6 +12,9 @@ use bytes::Bytes;
 /// be well by then, and meanwhile nothing is published.
 pub const RETRY_AFTER_MAX: Duration = Duration::from_secs(60);
 
+/// The longest object that is read whole. Whatever somebody has put at the key of a short one must not take the node's memory.
+pub const WHOLE_BYTES_MAX: u64 = 8 << 20;
+
 /// The version of an object, as the store names it.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ETag(pub String);
@@ -34,6 +37,7 @@ pub struct Object {
 /// What of an object to get.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Part {
+    /// Of an object that has more than [`WHOLE_BYTES_MAX`] that is [`StoreErrorKind::Refused`].
     All,
     /// Exactly these bytes; if the object ends before, that is [`StoreErrorKind::Refused`].
     Range(Range<u64>),

@@ -8,6 +8,7 @@
 //! The socket is the next one's standard input, as that is the one descriptor that a program has without being told its number.
 //! `docs/format/handover.md` draws the note.
 
+use std::collections::BTreeMap;
 use std::io::{self, IoSlice, IoSliceMut, Read, Seek, Write};
 use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -21,6 +22,7 @@ use rustix::net::{
 use serde::{Deserialize, Serialize};
 use world::linux::{LinuxWorld, LooseStream};
 
+use crate::export::former::Departed;
 use crate::nbd::{Handed, Visitor};
 
 const FORMAT: u16 = 1;
@@ -33,6 +35,8 @@ pub(super) struct Baton {
     /// Listening sockets.
     pub(super) doors: Vec<OwnedFd>,
     pub(super) clients: Vec<Visitor<LinuxWorld>>,
+    /// By the number of their shard.
+    pub(super) departed: BTreeMap<usize, Vec<Departed>>,
 }
 
 /// The order of the fields is the format.
@@ -40,6 +44,7 @@ pub(super) struct Baton {
 struct Note {
     doors: u32,
     clients: Vec<Handed>,
+    departed: BTreeMap<usize, Vec<Departed>>,
 }
 
 impl Baton {
@@ -52,6 +57,7 @@ impl Baton {
         let note = Note {
             doors: u32::try_from(self.doors.len()).expect("a few"),
             clients,
+            departed: self.departed,
         };
         let mut descriptors = vec![written(&note.encode())?];
         descriptors.extend(self.doors);
@@ -100,10 +106,12 @@ impl Baton {
         let mut descriptors = descriptors.into_iter();
         let note = descriptors.next().ok_or(io::ErrorKind::UnexpectedEof)?;
         let note = Note::decode(&read(note)?).ok_or(io::ErrorKind::InvalidData)?;
-        let doors = descriptors
-            .by_ref()
-            .take(usize::try_from(note.doors).unwrap_or(0));
-        let doors = doors.collect();
+        let doors = usize::try_from(note.doors).unwrap_or(0);
+        // The kernel leaves out what exceeds the limit of open files: then clients would get each other's exports.
+        if descriptors.len() != doors + note.clients.len() {
+            return Err(io::Error::other("some sockets are missing"));
+        }
+        let doors = descriptors.by_ref().take(doors).collect();
         // One that has left meanwhile has no other end any more.
         let clients = descriptors.zip(note.clients).filter_map(|(fd, handed)| {
             let stream = LooseStream::new(fd).ok()?;
@@ -112,6 +120,7 @@ impl Baton {
         Ok(Self {
             clients: clients.collect(),
             doors,
+            departed: note.departed,
         })
     }
 }
@@ -127,7 +136,8 @@ impl Note {
     fn decode(bytes: &[u8]) -> Option<Self> {
         let (format, body) = bytes.split_first_chunk::<2>()?;
         let is_known = u16::from_le_bytes(*format) == FORMAT;
-        is_known.then(|| postcard::from_bytes(body).ok())?
+        // An earlier program ends behind the clients: this makes an empty list there, and is left over else.
+        is_known.then(|| postcard::from_bytes(&[body, &[0]].concat()).ok())?
     }
 }
 
@@ -161,6 +171,15 @@ mod tests {
         postcard::from_bytes(&bytes).expect("a client")
     }
 
+    /// As the format says: process, user, volume, epoch, last write, whether the store has that.
+    const DEPARTED: [u8; 21] = [
+        7, 3, 5, 5, 5, 5, 5, 5, 5, 5, 5, 5, 5, 5, 5, 5, 5, 5, 9, 4, 1,
+    ];
+
+    fn departed() -> BTreeMap<usize, Vec<Departed>> {
+        BTreeMap::from([(2, vec![postcard::from_bytes(&DEPARTED).expect("one")])])
+    }
+
     #[test]
     fn the_next_process_gets_every_door_and_every_client_with_what_is_its_own() {
         let count = 2 * DESCRIPTORS_MAX + 5;
@@ -177,10 +196,12 @@ mod tests {
         let baton = Baton {
             doors: vec![door.into()],
             clients,
+            departed: departed(),
         };
         let socket = baton.send().expect("sent");
         let received = Baton::receive(&socket).expect("received");
         assert_eq!((received.doors.len(), received.clients.len()), (1, count));
+        assert_eq!(received.departed, departed());
         for (number, (client, mut other)) in received.clients.into_iter().zip(others).enumerate() {
             let (stream, what) = client.into_parts().expect("at work");
             assert_eq!(what, handed(u8::try_from(number % 10).expect("a digit")));
@@ -197,10 +218,14 @@ mod tests {
         let note = Note {
             doors: 2,
             clients: vec![handed(1)],
+            departed: departed(),
         };
         let client = [&[2, b'v', b'1'][..], &[5; 16], &[9, 1, 0, 3, 7, 8, 1]].concat();
-        let bytes = [vec![1, 0, 2, 1], client].concat();
+        let earlier = [vec![1, 0, 2, 1], client].concat();
+        let bytes = [&earlier[..], &[1, 2, 1], &DEPARTED].concat();
         assert_eq!(note.encode(), bytes);
+        let found = Note::decode(&earlier).expect("of an earlier program");
+        assert!(found.clients == note.clients && found.departed.is_empty());
         assert_eq!(Note::decode(&bytes), Some(note));
         let newer = [2, 0, 2, 1];
         assert_eq!(Note::decode(&newer), None);

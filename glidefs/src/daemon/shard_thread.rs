@@ -92,6 +92,8 @@ pub(super) struct Orders {
 /// Everything that goes over to the thread.
 #[derive(Debug)]
 struct Plan {
+    /// The number of the shard.
+    own: usize,
     doors: Vec<(&'static str, Address)>,
     store: StoreConfig,
     shard: ShardConfig,
@@ -145,12 +147,15 @@ impl ShardThreads {
             true => Duration::ZERO,
             false => CLIENTS_COME_WAIT,
         };
+        let mut departed = std::mem::take(&mut orders.baton.departed);
         let mut running = Vec::new();
         for (own, requests) in controls.into_iter().enumerate() {
             let mut shard = settings::shard(config, &folders[own], count);
             shard.siblings = siblings[own].clone();
             shard.clients_come_for = clients_come_for;
+            shard.departed = departed.remove(&own).unwrap_or_default();
             let plan = Plan {
+                own,
                 doors: match own {
                     0 => settings::doors(config),
                     _ => Vec::new(),
@@ -170,7 +175,7 @@ impl ShardThreads {
                 opened: Arc::clone(&opened),
                 count,
             };
-            running.push(start(own, linux.clone(), plan)?);
+            running.push(start(linux.clone(), plan)?);
         }
         Ok(Self {
             ready: Some(is_ready),
@@ -226,9 +231,9 @@ impl Left {
     }
 
     /// Nothing is drained: the next process finds it all in the log.
-    fn to_the_next(doors: Vec<OwnedFd>, clients: Vec<Visitor<LinuxWorld>>) -> Self {
+    fn to_the_next(baton: Baton) -> Self {
         Self {
-            baton: Baton { doors, clients },
+            baton,
             ..Self::default()
         }
     }
@@ -241,6 +246,7 @@ impl Left {
         self.owned.extend(other.owned);
         self.baton.doors.extend(other.baton.doors);
         self.baton.clients.extend(other.baton.clients);
+        self.baton.departed.extend(other.baton.departed);
     }
 }
 
@@ -288,7 +294,8 @@ fn besides(count: usize) -> VecDeque<Beside> {
     all.collect()
 }
 
-fn start(own: usize, linux: LinuxConfig, plan: Plan) -> Result<oneshot::Receiver<Ended>, Failure> {
+fn start(linux: LinuxConfig, plan: Plan) -> Result<oneshot::Receiver<Ended>, Failure> {
+    let own = plan.own;
     let (tell_end, ended) = oneshot::channel();
     let body = move || {
         let ended = match world::linux::run(linux, |world| Box::pin(serve(world, plan))) {
@@ -324,7 +331,7 @@ pub(super) fn ring_text(error: &io::Error) -> String {
 /// can come after the detach.
 async fn serve(world: LinuxWorld, plan: Plan) -> Result<Left, Failure> {
     // Before the log is read, which takes seconds after a crash: clients that come meanwhile wait, and are not refused.
-    let Baton { doors, clients } = plan.orders.baton;
+    let Baton { doors, clients, .. } = plan.orders.baton;
     let early = listen_early(&world, &plan.doors, doors).await;
     let store = LinuxStore::open(&plan.store, plan.edge)
         .map_err(|error| Failure::refused(format!("`storage.url`: {error}")))?;
@@ -382,7 +389,11 @@ async fn serve(world: LinuxWorld, plan: Plan) -> Result<Left, Failure> {
         let closed = pin!(still_open.wait_for(|count| *count == 0));
         let _in_time = select(closed, pin!(world.sleep(HAND_OVER_WAIT_MAX))).await;
         Box::pin(shard.close()).await;
-        return Ok(Left::to_the_next(doors, server.handed()));
+        return Ok(Left::to_the_next(Baton {
+            doors,
+            clients: server.handed(),
+            departed: [(plan.own, shard.exports().departed())].into(),
+        }));
     }
     Box::pin(shard.shutdown(Drain::Everything)).await;
     close.send_replace(true);

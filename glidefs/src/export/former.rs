@@ -7,6 +7,7 @@ use std::cell::RefCell;
 use std::collections::VecDeque;
 
 use blockcache::{Epoch, Id, Seq};
+use serde::{Deserialize, Serialize};
 use world::Peer;
 
 /// Beyond this the oldest are let in again unseen.
@@ -30,11 +31,54 @@ impl Content {
     }
 }
 
+/// One who lost a disk, as the next process is told. The order of the fields is a format (`docs/format/handover.md`).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Departed {
+    pid: u32,
+    uid: u32,
+    volume: [u8; 16],
+    epoch: u64,
+    last: u64,
+    is_stored: bool,
+}
+
 /// Processes of this machine. Another host is many guests, and a new one of them knows nothing.
 #[derive(Debug, Default)]
 pub(crate) struct Former(RefCell<VecDeque<(Peer, Content)>>);
 
 impl Former {
+    /// Begins with what the process before knew.
+    pub(crate) fn of(departed: &[Departed]) -> Self {
+        let left = departed.iter().take(LEFT_MAX).map(|it| {
+            let content = Content {
+                volume: Id(it.volume),
+                epoch: Epoch(it.epoch),
+                last: Seq(it.last),
+                is_stored: it.is_stored,
+            };
+            let (pid, uid) = (it.pid, it.uid);
+            (Peer::Process { pid, uid }, content)
+        });
+        Self(RefCell::new(left.collect()))
+    }
+
+    /// All but those who have what they knew still.
+    pub(crate) fn departed(&self, has: impl Fn(&Peer, &Content) -> bool) -> Vec<Departed> {
+        let left = self.0.borrow();
+        let departed = left.iter().filter_map(|(peer, known)| match *peer {
+            Peer::Process { pid, uid } if !has(peer, known) => Some(Departed {
+                pid,
+                uid,
+                volume: known.volume.0,
+                epoch: known.epoch.0,
+                last: known.last.0,
+                is_stored: known.is_stored,
+            }),
+            _ => None,
+        });
+        departed.collect()
+    }
+
     /// Its last connection broke. What it knew before of the same volume is over.
     pub(crate) fn lost(&self, peer: &Peer, content: Content) {
         if !matches!(peer, Peer::Process { .. }) {

@@ -100,6 +100,7 @@ impl<W: World> Site<W> {
         for _attempt in 0..OPEN_ATTEMPTS_MAX {
             let asked = match asked.take() {
                 Some(asked) => asked,
+                None if let Err(error) = self.reaches_store_for(name).await => error.into(),
                 None => {
                     let beside = Waking {
                         site: self,

@@ -16,7 +16,7 @@ use super::clients::Sharing;
 use super::confirm::confirm;
 use super::connection::Connection;
 use super::decide::{Plan, Seen};
-use super::former::{Content, Former};
+use super::former::{Content, Departed, Former};
 use super::group::Door;
 use super::open::Opening;
 use super::refusals::refused;
@@ -56,12 +56,12 @@ pub struct Registry<W: World> {
 }
 
 impl<W: World> Registry<W> {
-    pub(crate) fn new(site: Rc<Site<W>>) -> Self {
+    pub(crate) fn new(site: Rc<Site<W>>, departed: &[Departed]) -> Self {
         Self {
             site,
             open: RefCell::default(),
             doors: RefCell::default(),
-            former: Rc::default(),
+            former: Rc::new(Former::of(departed)),
         }
     }
 
@@ -73,6 +73,18 @@ impl<W: World> Registry<W> {
     pub(crate) fn exports(&self) -> Vec<Rc<Export<W>>> {
         self.let_go();
         self.open.borrow().values().map(Rc::clone).collect()
+    }
+
+    /// Whom the next process has to look out for. Not those who go on with it, though their connections here have ended.
+    pub fn departed(&self) -> Vec<Departed> {
+        let exports = self.exports();
+        let owned = exports.iter().filter(|it| it.role() == Role::ReadWrite);
+        let owned = owned.filter_map(|it| it.content().map(|now| (now.volume, (now, it))));
+        let owned: BTreeMap<_, _> = owned.collect();
+        self.former.departed(|peer, known| {
+            let open = owned.get(&known.volume);
+            open.is_some_and(|(now, it)| now.is_still(known) || it.clients.count_of(peer) > 0)
+        })
     }
 
     /// Frees what has ended and has no client any more, with its part of the map.
@@ -394,6 +406,8 @@ impl<W: World> Registry<W> {
         if is_open || !is_former && guest.is_none() {
             return None;
         }
+        // What is resumed unasked is judged when it is open.
+        self.site.reaches_store_for(name).await.ok()?;
         let seen = Box::pin(self.site.shelf.ask(name)).await.seen;
         let generation = match &seen {
             Seen::Root(root) => root.generation,
@@ -486,8 +500,13 @@ impl<W: World> Exports for Registry<W> {
             let export = Box::pin(self.snapshot(volume, snapshot)).await?;
             return self.admit(export, peer);
         }
-        check_name(name)?;
         self.look_again(name).await;
+        self.reconnect(name, peer).await
+    }
+
+    /// Without another look: the export had its client until a moment ago, and meanwhile a stranger could get in.
+    async fn reconnect(&self, name: &str, peer: &Peer) -> Result<Rc<Connection<W>>, ConnectError> {
+        check_name(name)?;
         let mut door = self.door(name).await;
         if self.site.closing.get() {
             return Err(ConnectError::ShuttingDown);

@@ -9,6 +9,7 @@ use world::{Instant, StoreError, StoreErrorKind, World};
 
 use super::decide::Seen;
 use crate::meter::store::StoreMeter;
+use crate::race::{First, race};
 use crate::volume::{
     Beside, Bucket, BucketConfig, Members, Metered, RootView, Volume, VolumeError,
 };
@@ -27,7 +28,15 @@ pub struct Shelf<W: World> {
     /// How often the store failed on the way to a bucket, and how the last time.
     failures: Cell<u64>,
     failed: RefCell<Option<StoreError>>,
+    /// When somebody last gave up waiting for the bucket.
+    silent_at: Cell<Option<Instant>>,
 }
+
+/// So long guests wait for the first answers of a store. One whose packets are dropped takes minutes to fail, and a guest gives
+/// its disk up after 30 s.
+const SILENCE_MAX: Duration = Duration::from_secs(10);
+/// So long the others take it for silent without waiting themselves.
+const SILENT_FOR: Duration = Duration::from_secs(30);
 
 /// So long nobody tries the password again: it costs time and memory on purpose, and all exports would one after the other.
 const LOCKED_OUT: Duration = Duration::from_secs(30);
@@ -41,6 +50,29 @@ pub(crate) struct Asked<T> {
     pub(crate) trouble: Trouble,
     /// And for how long the store asked to be left alone, if it did.
     pub(crate) retry_after: Option<Duration>,
+}
+
+impl<T> From<VolumeError> for Asked<T> {
+    fn from(error: VolumeError) -> Self {
+        Self {
+            trouble: match &error {
+                VolumeError::Store(error) if error.kind == StoreErrorKind::Refused => {
+                    Trouble::Refused
+                }
+                VolumeError::Store(_) => Trouble::Passing,
+                VolumeError::Password(_) => Trouble::Keys,
+                _ => Trouble::Content,
+            },
+            retry_after: error.retry_after(),
+            // An outage, or what was read: a node that goes on from its log while the root is
+            // not readable would serve what a newer owner may have replaced.
+            seen: match error {
+                VolumeError::Store(error) => Seen::Unreachable(error.to_string()),
+                error => Seen::Unreadable(error.to_string()),
+            },
+            volume: None,
+        }
+    }
 }
 
 /// What keeps a root from being seen.
@@ -65,6 +97,7 @@ impl<W: World> Shelf<W> {
             locked_out: RefCell::default(),
             failures: Cell::default(),
             failed: RefCell::default(),
+            silent_at: Cell::default(),
         }
     }
 
@@ -108,6 +141,24 @@ impl<W: World> Shelf<W> {
         Ok(bucket)
     }
 
+    /// The same for whoever can go on without it: a store that keeps him waiting is one that is down.
+    pub(crate) async fn bucket_soon(&self) -> Result<Bucket<W>, VolumeError> {
+        let lately = |at| self.world.now() - at < SILENT_FOR;
+        if self.bucket.borrow().is_some() || !self.silent_at.get().is_some_and(lately) {
+            match race(Box::pin(self.bucket()), self.world.sleep(SILENCE_MAX)).await {
+                First::Left(bucket) => return bucket,
+                First::Right(()) => self.silent_at.set(Some(self.world.now())),
+            }
+        }
+        Err(VolumeError::Store(StoreError {
+            operation: "get",
+            key: "keyring".to_owned(),
+            kind: StoreErrorKind::Retry,
+            message: format!("the store is not open after {} s", SILENCE_MAX.as_secs()),
+            retry_after: None,
+        }))
+    }
+
     /// Reads a name's root and opens its volume for reading, without those that are published with it. Only "no such key"
     /// is absence (rule 16); any other failure means that nothing is known.
     pub(crate) async fn ask(&self, name: &str) -> Asked<Volume<W>> {
@@ -138,24 +189,7 @@ impl<W: World> Shelf<W> {
                 trouble: Trouble::Passing,
                 retry_after: None,
             },
-            Err(error) => Asked {
-                trouble: match &error {
-                    VolumeError::Store(error) if error.kind == StoreErrorKind::Refused => {
-                        Trouble::Refused
-                    }
-                    VolumeError::Store(_) => Trouble::Passing,
-                    VolumeError::Password(_) => Trouble::Keys,
-                    _ => Trouble::Content,
-                },
-                retry_after: error.retry_after(),
-                // An outage, or what was read: a node that goes on from its log while the root is
-                // not readable would serve what a newer owner may have replaced.
-                seen: match error {
-                    VolumeError::Store(error) => Seen::Unreachable(error.to_string()),
-                    error => Seen::Unreadable(error.to_string()),
-                },
-                volume: None,
-            },
+            Err(error) => error.into(),
         }
     }
 

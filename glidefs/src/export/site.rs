@@ -19,7 +19,7 @@ use crate::operations::Operations;
 use crate::repeats::Repeats;
 use crate::sync::SyncConfig;
 use crate::sync::uploads::Uploads;
-use crate::volume::{Limits, Owner};
+use crate::volume::{Limits, Owner, VolumeError};
 
 /// Shared by the registry and the sync tasks.
 #[derive(Debug)]
@@ -99,4 +99,14 @@ pub struct ExportConfig {
     /// The same for the cut of a fork, with `blockcache::Planted::ForkCutPassed`.
     #[cfg(feature = "planted")]
     pub forks_of_any_cut: bool,
+}
+
+impl<W: World> Site<W> {
+    /// An error: the log has a volume of this name that can go on without the store, and had better (rule 14).
+    pub(super) async fn reaches_store_for(&self, name: &str) -> Result<(), VolumeError> {
+        match self.local_volume(name, None) {
+            Some(local) if local.attached => self.shelf.bucket_soon().await.map(drop),
+            _ => Ok(()),
+        }
+    }
 }

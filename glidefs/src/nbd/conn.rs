@@ -256,7 +256,11 @@ impl<W: World, E: Exports> Server<W, E> {
                 let paused = Paused::Transmission(handed);
                 return Ok(Negotiated::Elsewhere(shard, paused));
             }
-            let connected = self.exports.connect(&handed.name, &stream.peer()).await;
+            let connected = self.exports.reconnect(&handed.name, &stream.peer()).await;
+            // It has lost patience, and may be back by another connection: what it left here must not land on what it wrote there.
+            if stream.has_left() {
+                return Err(End::Vanished);
+            }
             let why = match connected {
                 Ok(device) if device.lasting() != Some(handed.lasting) => {
                     let text = "what this client was connected to is not here any more";

@@ -5,6 +5,7 @@ use blockcache::PageRange;
 use super::codec::CODEC_MAX;
 use super::extent::{Extent, FRAME_PAGES_MAX, ObjectName, Spot, VOLUME_PAGES_MAX};
 use super::keys::TAG_BYTES;
+use super::segment::SEGMENT_ENTRIES_MAX;
 
 pub(crate) const ROW_BYTES: usize = 40;
 /// In place of a segment number: the pages are zero.
@@ -86,7 +87,9 @@ pub(crate) fn get(
     if spot.codec > CODEC_MAX || spot.stored == 0 || u64::from(spot.stored) > stored_max {
         return Err("a row's codec or stored length is impossible");
     }
-    if spot.offset.checked_add(spot.stored).is_none() {
+    // The cache has higher numbers for parts of frames.
+    let is_numbered = (spot.number as usize) < SEGMENT_ENTRIES_MAX;
+    if !is_numbered || spot.offset.checked_add(spot.stored).is_none() {
         return Err("a row's frame lies outside of any segment");
     }
     Ok(Extent {
@@ -196,5 +199,11 @@ pub(crate) mod tests {
             \x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\
             \x00\x00\x00\x00\x00\x00\x00\x00";
         assert_eq!(bytes, golden);
+        let mut row: [u8; ROW_BYTES] = *golden.first_chunk().expect("two rows");
+        let mut with_number = |number: u32| {
+            row[12..16].copy_from_slice(&number.to_le_bytes());
+            get(&row, |segment| Some(segment_name(segment))).is_ok()
+        };
+        assert!(with_number(131_071) && !with_number(131_072));
     }
 }

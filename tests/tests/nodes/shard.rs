@@ -1277,10 +1277,65 @@ fn an_idle_export_detaches_and_opens_read_write_anywhere() {
 
 /// It has a filesystem in memory that is not there any more. One that was started again has not, and neither has one whose disk nobody
 /// has written to.
+/// The next process of node `a`.
+async fn upgraded(sim: &Sim, a: Node) -> Node {
+    let mut config = config(None);
+    config.departed = a.shard.exports().departed();
+    a.kill();
+    start_with(sim, sim.host("a"), config).await
+}
+
+#[test]
+fn clients_of_the_process_before_go_on_at_once_and_before_strangers() {
+    simulate(4, |sim| async move {
+        let a = start(&sim, "a").await;
+        // It has lost a connection before, and has another one still.
+        let (first, second) = (a.connect("vm").await, a.connect("vm").await);
+        write(&first.expect("created"), 3, 33).await;
+        write(second.as_ref().expect("the same client"), 3, 34).await;
+        let a = upgraded(&sim, a).await;
+        sim.sleep(Duration::from_secs(5)).await;
+        let (exports, stranger) = (a.shard.exports(), Peer::Process { pid: 8, uid: 0 });
+        let (strange, handed) = futures_util::join!(
+            exports.connect("vm", &stranger),
+            exports.reconnect("vm", &VM)
+        );
+        assert_eq!(stamp(&handed.expect("it goes on"), 3).await, 34);
+        assert!(matches!(strange, Err(ConnectError::Refused(_))));
+    });
+}
+
+/// Its packets are dropped, so each request fails after a long time. A guest gives its disk up after 30 s.
+#[test]
+fn a_start_does_not_wait_for_a_store_that_says_nothing() {
+    for is_published in [false, true] {
+        simulate(4, |sim| async move {
+            let a = start(&sim, "a").await;
+            let device = a.connect("vm").await.expect("created");
+            write(&device, 3, 33).await;
+            if is_published {
+                a.drain("vm").await;
+            }
+            a.kill();
+            sim.set_store_silence(Some(Duration::from_secs(30)));
+            let killed = sim.now();
+            let a = start(&sim, "a").await;
+            let device = a.shard.exports().reconnect("vm", &VM).await;
+            let device = device.expect("resumed");
+            assert_eq!(stamp(&device, 3).await, 33);
+            assert!(sim.now() - killed < Duration::from_secs(12));
+            write(&device, 3, 34).await;
+            sim.set_store_silence(None);
+            sim.sleep(Duration::from_secs(120)).await;
+            assert_eq!(a.get("vm").await.dirty_bytes, 0);
+        });
+    }
+}
+
 #[test]
 fn a_guest_that_was_left_running_is_not_let_in_to_what_others_have_written() {
     simulate(4, |sim| async move {
-        let (a, b) = (start(&sim, "a").await, start(&sim, "b").await);
+        let (mut a, b) = (start(&sim, "a").await, start(&sim, "b").await);
         let gone = async |device: Device| {
             drop(device);
             sim.sleep(Duration::from_secs(60)).await;
@@ -1298,9 +1353,10 @@ fn a_guest_that_was_left_running_is_not_let_in_to_what_others_have_written() {
         write(&another, 3, 34).await;
         gone(another).await;
         let epoch = b.get("vm").await.epoch;
-        for _ in 0..3 {
+        for _upgrade in 0..3 {
             let refused = a.connect("vm").await.map(drop).expect_err("left running");
             assert!(refused.to_string().contains("start it again"), "{refused}");
+            a = upgraded(&sim, a).await;
         }
         // Nor does it keep others from it.
         let other = b.connect("vm").await.expect("it is free");

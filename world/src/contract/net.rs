@@ -257,10 +257,11 @@ async fn left_behind<W: World>(world: &W, listener: &W::Listener) {
         });
         let early = futures_util::future::select(left, wait).await;
         let is_early = matches!(early, futures_util::future::Either::Left(_));
-        assert!(!is_early, "the client is there");
+        assert!(!is_early && !server.has_left(), "the client is there");
     }
     drop(client);
     server.left().await;
+    assert!(server.has_left());
     assert_eq!(receive(&server, 10).await, b"last words");
 }
 

@@ -5,7 +5,7 @@ use std::fmt::Debug;
 use bytes::Bytes;
 use futures_util::future::join_all;
 
-use crate::store::{ETag, Part, Store, StoreError, StoreErrorKind};
+use crate::store::{ETag, Part, Store, StoreError, StoreErrorKind, WHOLE_BYTES_MAX};
 
 /// Writers that race for one object.
 const RACERS: usize = 12;
@@ -70,6 +70,13 @@ async fn create_once<S: Store>(store: &S) {
     let large: Vec<u8> = (0..=240).cycle().take(3_000_000).collect();
     create(store, "once/large", &large).await;
     assert!(bytes(store, "once/large").await == large);
+
+    let vast = vec![0; usize::try_from(WHOLE_BYTES_MAX).expect("some MiB") + 1];
+    let created = store.create("once/vast", vast.into()).await;
+    created.expect("the key is free");
+    let whole = store.get("once/vast", Part::All).await;
+    assert_eq!(kind(whole.map(drop)), StoreErrorKind::Refused);
+    store.delete("once/vast").await.expect("deleted");
 }
 
 async fn replace_what_was_seen<S: Store>(store: &S) {

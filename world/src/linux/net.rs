@@ -24,7 +24,7 @@ use futures_util::future::{Either, LocalBoxFuture, select};
 use nix::sys::socket::getsockopt;
 use nix::sys::socket::sockopt::PeerCredentials;
 use rustix::buffer::spare_capacity;
-use rustix::event::PollFlags;
+use rustix::event::{PollFd, PollFlags, Timespec};
 use rustix::fs::{FlockOperation, Mode, OFlags};
 use rustix::io::Errno;
 use rustix::net::{
@@ -554,6 +554,12 @@ impl Stream for LinuxStream {
 
     async fn left(&self) {
         hung_up(&self.shard, &self.fd).await;
+    }
+
+    /// Not by the ring, which answers in its next turn.
+    fn has_left(&self) -> bool {
+        let mut asked = [PollFd::new(&self.fd, PollFlags::RDHUP)];
+        rustix::event::poll(&mut asked, Some(&Timespec::default())) == Ok(1)
     }
 
     async fn write_all(&self, parts: &mut [IoSlice<'_>]) -> io::Result<()> {

@@ -174,6 +174,10 @@ impl SimStore {
     fn send(&self, request: Request, reply: Reply) {
         let sim = &self.sim;
         let there = sim.delay(|delays| delays.store);
+        let silence = sim.shared.store.borrow().silence;
+        if let Some(spread) = silence {
+            return self.fail(spread, &request, self.outage_refusal(&request), reply);
+        }
         if sim.store_is_out(self.host) {
             return self.fail(OUTAGE, &request, self.outage_refusal(&request), reply);
         }
@@ -352,6 +356,13 @@ impl Sim {
             Some(host) => self.with_host(host, |host| host.store_outage = outage),
             None => self.shared.store.borrow_mut().outage = outage,
         }
+    }
+
+    /// Begins or ends an outage in which nothing is refused: each request fails when it has waited for so long.
+    pub fn set_store_silence(&self, timeout: Option<Duration>) {
+        self.note(format_args!("store silence: {timeout:?}"));
+        let micros = timeout.map(|it| u64::try_from(it.as_micros()).unwrap_or(u64::MAX));
+        self.shared.store.borrow_mut().silence = micros.map(|it| Spread::micros(it, it));
     }
 
     fn store_is_out(&self, host: HostId) -> bool {

@@ -263,6 +263,8 @@ impl<F: Future<Output = Worked>> Line<F> {
                 }
                 if let Err(error) = stream.write_batched(&mut parts).await {
                     is_heard = false;
+                    // Also behind a stop, whose reason counts: without its answers it cannot go on with the next process.
+                    self.owes.set(true);
                     self.end_by(End::Broken(error));
                 }
             }

@@ -764,15 +764,38 @@ fn a_client_goes_on_with_the_next_server() {
 
 #[test]
 fn what_cannot_be_answered_is_not_handed_over() {
+    for fails in [false, true] {
+        let house = House::new();
+        let client = plain(&house);
+        client.stick(true);
+        client.talk(&ask(command::READ, 0, 1, 0, 512));
+        house.server.hand_over();
+        house.stop.send_replace(true);
+        house.world.run();
+        match fails {
+            true => client.vanish(),
+            false => house.world.advance(Limits::default().linger_timeout),
+        }
+        assert!(house.is_closed.get() && house.server.handed().is_empty());
+    }
+}
+
+/// It may be back by another connection, and have written the same place anew.
+#[test]
+fn what_a_client_has_sent_and_given_up_on_between_two_servers_is_not_written() {
     let house = House::new();
     let client = plain(&house);
-    client.stick(true);
-    client.talk(&ask(command::READ, 0, 1, 0, 512));
     house.server.hand_over();
     house.stop.send_replace(true);
     house.world.run();
-    house.world.advance(Limits::default().linger_timeout);
-    assert!(house.is_closed.get() && house.server.handed().is_empty());
+    client.talk(&write(1, 0, &[7; 512]));
+    client.vanish();
+    let (next, _stop) = the_next(&house);
+    let handed = house.server.handed();
+    assert_eq!(handed.len(), 1);
+    handed.into_iter().for_each(|client| next.take_up(client));
+    house.world.run();
+    assert_eq!(house.device.writes_done.get(), 0);
 }
 
 #[test]

@@ -26,7 +26,7 @@ use super::failure::{Access, Failure, http_status};
 use super::keys::RenewedKeys;
 use super::retry_after::Connector;
 use super::{StoreConfig, StoreConfigError};
-use crate::store::{ETag, Listed, Object, Part, StoreErrorKind};
+use crate::store::{ETag, Listed, Object, Part, StoreErrorKind, WHOLE_BYTES_MAX};
 
 /// To connect, at most; a request may take longer.
 const CONNECT_TIMEOUT_MAX: Duration = Duration::from_secs(5);
@@ -115,13 +115,17 @@ impl Cloud {
         path: &Path,
         range: Option<GetRange>,
     ) -> object_store::Result<Answer> {
+        let is_whole = range.is_none();
         let options = GetOptions {
             range,
             ..GetOptions::default()
         };
         let result = self.store.get_opts(path, options).await?;
         let (meta, range) = (result.meta.clone(), result.range.clone());
-        let bytes = self.downloads.body(result).await?;
+        let bytes = match is_whole && meta.size > WHOLE_BYTES_MAX {
+            true => Bytes::new(),
+            false => self.downloads.body(result).await?,
+        };
         Ok(Answer { meta, range, bytes })
     }
 
@@ -154,6 +158,9 @@ impl Cloud {
     /// Checks that what came is what was asked for, in full.
     fn object(&self, asked: Option<GetRange>, answer: Answer) -> Result<Object, Failure> {
         let Answer { meta, range, bytes } = answer;
+        if asked.is_none() && meta.size > WHOLE_BYTES_MAX {
+            return Err(Failure::too_long(meta.size));
+        }
         if u64::try_from(bytes.len()) != Ok(range.end.saturating_sub(range.start)) {
             let why = format!("{} bytes came of {range:?}", bytes.len());
             return Err(Failure::new(StoreErrorKind::Retry, why));

@@ -24,7 +24,7 @@ use rustix::io::Errno;
 use super::failure::Failure;
 use crate::linux::disk::{create_folder, folder_of, persist_folder, pwrite_all};
 use crate::linux::fill_random;
-use crate::store::{ETag, Listed, Object, Part, StoreErrorKind};
+use crate::store::{ETag, Listed, Object, Part, StoreErrorKind, WHOLE_BYTES_MAX};
 
 /// Where files are written before they become objects. Its presence also shows that the store is
 /// there: an unmounted disk leaves an empty folder, in which nothing is "not found".
@@ -81,6 +81,7 @@ impl Files {
         let path = self.path(key)?;
         let found = open_object(&path).map_err(|errno| self.failure(errno))?;
         let (start, end) = match *part {
+            Part::All if found.size > WHOLE_BYTES_MAX => return Err(Failure::too_long(found.size)),
             Part::All => (0, found.size),
             Part::Range(ref range) => (range.start, range.end.max(range.start)),
             Part::Suffix(len) => (found.size.saturating_sub(len), found.size),

@@ -8,8 +8,9 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::StoreFaults;
+use crate::sim::Spread;
 use crate::sim::trace::fingerprint;
-use crate::store::Part;
+use crate::store::{Part, WHOLE_BYTES_MAX};
 use crate::{ETag, Listed, Object, StoreError, StoreErrorKind};
 
 /// What the store was asked for.
@@ -41,6 +42,8 @@ pub(in crate::sim) struct Objects {
     pub(super) stats: StoreStats,
     /// Nobody can reach the store.
     pub(super) outage: bool,
+    /// The same, and it takes so long to notice.
+    pub(super) silence: Option<Spread>,
 }
 
 impl Objects {
@@ -51,6 +54,7 @@ impl Objects {
             faults,
             stats: StoreStats::default(),
             outage: false,
+            silence: None,
         }
     }
 
@@ -100,6 +104,9 @@ impl Objects {
         let entry = self.entries.get(key).ok_or(ABSENT)?;
         let size = length(&entry.bytes);
         let range = match part {
+            Part::All if size > WHOLE_BYTES_MAX => {
+                return Err(Refusal(StoreErrorKind::Refused, "the object is too long"));
+            }
             Part::All => 0..size,
             Part::Range(range) => range.clone(),
             Part::Suffix(count) => size.saturating_sub(*count)..size,
