@@ -127,11 +127,15 @@ fn a_volume_that_is_clean_again_keeps_no_room_for_what_was_dirty() {
             hand_out(&mut log);
         }
         assert!(log.volumes[&VOLUME].dirty.capacity() >= 80);
-        // Some are written while the others are published: there is room for as many again.
+        // Some were written while the others were published: there is room for little more than those.
         publish(&mut log, before + 70);
         let dirty = &log.volumes[&VOLUME].dirty;
         assert_eq!(dirty.len(), 10);
-        assert!((20..80).contains(&dirty.capacity()), "{}", dirty.capacity());
+        assert!(
+            (10..=20).contains(&dirty.capacity()),
+            "{}",
+            dirty.capacity()
+        );
         publish(&mut log, before + 80);
         let dirty = &log.volumes[&VOLUME].dirty;
         assert!(dirty.capacity() <= 2 * DIRTY_KEPT_MIN, "round {round}");
