@@ -322,7 +322,8 @@ struct Shared<W: World> {
     /// The file may grow to here: the configured size, what a full disk left, or a little more where
     /// nothing could be published otherwise.
     size_limit: std::cell::Cell<u64>,
-    disk_full: std::cell::Cell<bool>,
+    /// When the disk last refused a chunk, if it has given none since.
+    full_at: std::cell::Cell<Option<Instant>>,
     /// The fill chunk in use, and those that wait for their footer.
     open_fills: RefCell<Option<Open>>,
     sealing_fills: RefCell<VecDeque<Open>>,
@@ -430,7 +431,7 @@ impl<W: World> Cache<W> {
             is_remembered: self.shared.is_remembered.get(),
             is_indexing: !self.shared.is_indexed.get(),
             writers_waiting: self.shared.writers_waiting.get(),
-            disk_full: self.shared.disk_full.get(),
+            disk_full: self.shared.full_at.get().is_some(),
             stopped: self
                 .shared
                 .failed

@@ -403,3 +403,56 @@ fn what_a_disk_gives_at_the_second_look_is_moved_whole() {
     done.expect("nobody waits for ever").expect("lives");
     sim.end();
 }
+
+/// Each start ends a chunk, and the disk gives no other: nothing can be published until somebody makes room on it.
+#[test]
+fn a_full_log_on_a_full_disk_goes_on_when_the_disk_has_room_again() {
+    let sim = Sim::new(7, limits());
+    let host = sim.host("node");
+    sim.set_disk_bytes_max(host, 4 * LOG);
+    // So many chunks, and writes so long, that most of the file is data: moving what is unpublished wins no room.
+    let config = || CacheConfig {
+        size_bytes_max: 8 * LOG,
+        ..unbounded()
+    };
+    let fill = sim.block_on(host, move |world| async move {
+        let cache = open(&world, config()).await;
+        let volume = cache.attach(opened(1, Seq(0))).await.expect("attaches");
+        let mut n = 0;
+        let long = |stamp: u64| Bytes::from(page(stamp).repeat(26));
+        let patience = || world.sleep(Duration::from_secs(30));
+        while first(volume.write(n * PAGE as u64, long(n)), patience()).await {
+            n += 26;
+        }
+        assert!(cache.stats().disk_full);
+        n
+    });
+    let written = fill.expect("no deadlock").expect("lives");
+    for start in 0.. {
+        assert!(start < 10, "the log never runs out of chunks");
+        sim.crash(host, Crash::Process);
+        let inside = sim.clone();
+        let start = sim.block_on(host, move |world| async move {
+            let cache = open(&world, config()).await;
+            let mut attach = std::pin::pin!(cache.attach(opened(1, Seq(0))));
+            let patience = || world.sleep(Duration::from_secs(30));
+            if first(&mut attach, patience()).await {
+                return false;
+            }
+            inside.set_disk_bytes_max(host, 10 * LOG);
+            assert!(first(attach, patience()).await, "it waits for ever");
+            assert!(!cache.stats().disk_full);
+            let volume = cache.volume(Id([1; 16])).expect("attached");
+            expect_page(&volume, written - 1, written - 26).await;
+            publish(&world, &volume).await;
+            for n in 0..300 {
+                volume.write(n * PAGE as u64, page(n)).await.expect("room");
+            }
+            true
+        });
+        if start.expect("no deadlock").expect("lives") {
+            break;
+        }
+    }
+    sim.end();
+}

@@ -366,7 +366,7 @@ impl<W: World> Shared<W> {
             world,
             file,
             size_limit: Cell::new(config.size_bytes_max),
-            disk_full: Cell::new(false),
+            full_at: Cell::new(None),
             states_waiting: Cell::new(0),
             config,
             log: RefCell::new(Log::new(chunk_pages, Run::default(), 1)),

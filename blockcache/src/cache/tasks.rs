@@ -10,8 +10,11 @@
 //!
 //! All end when the log stops (promise 8).
 
+use std::pin::pin;
 use std::rc::Rc;
+use std::time::Duration;
 
+use futures_util::future::select;
 use world::{Buf, DiskError, DiskErrorKind, File, World};
 
 use super::open::{put_superblock, write_superblock};
@@ -43,6 +46,8 @@ const UNSEALED_CHUNKS_MAX: usize = 4;
 const UNSEALED_SHARE: usize = 8;
 /// Chunks whose headers share one fdatasync.
 const PREPARE_CHUNKS_MAX: usize = 16;
+/// Between two tries to grow on a disk that was full.
+const FULL_DISK_WAIT: Duration = Duration::from_secs(10);
 
 impl<W: World> Cache<W> {
     pub(super) fn start_log(&self) {
@@ -155,7 +160,7 @@ async fn sealer<W: World>(shared: Rc<Shared<W>>) {
 async fn reclaimer<W: World>(shared: Rc<Shared<W>>) {
     let mut is_failing = false;
     loop {
-        shared.space_wanted.notified().await;
+        shared.reclaim_wanted().await;
         if !shared.is_low() {
             shared.chunks_wanted.set(0);
             continue;
@@ -299,6 +304,18 @@ impl<W: World> Shared<W> {
         Ok(())
     }
 
+    /// Waits for a reason to reclaim. Nobody tells when a full disk has room again, and where nothing can be published or
+    /// moved without that, nothing else happens either.
+    async fn reclaim_wanted(&self) {
+        let wanted = self.space_wanted.notified();
+        match self.full_at.get() {
+            Some(_) if self.chunks_wanted.get() > 0 => {
+                select(pin!(wanted), pin!(self.world.sleep(FULL_DISK_WAIT))).await;
+            }
+            Some(_) | None => wanted.await,
+        }
+    }
+
     /// One step towards enough ready chunks; false if nothing is wanted or nothing can be done.
     pub(super) async fn reclaim_once(self: &Rc<Self>) -> Result<bool, CacheError> {
         self.check()?;
@@ -421,7 +438,7 @@ impl<W: World> Shared<W> {
     }
 
     /// Adds chunks to the file while it may grow; false if it may not, or the disk is full (which
-    /// is then the size that the cache has, rule 10).
+    /// is then the size that the cache has, rule 10, until it gives a chunk again).
     async fn grow(&self) -> Result<bool, CacheError> {
         let (count, chunk_bytes) = {
             let log = self.log.borrow();
@@ -431,7 +448,11 @@ impl<W: World> Shared<W> {
             )
         };
         let start = crate::chunk::SUPERBLOCK_BYTES + u64::from(count) * chunk_bytes;
-        let room = self.size_limit.get().saturating_sub(start) / chunk_bytes;
+        let room = match self.full_at.get() {
+            // The one that was refused.
+            Some(at) => u64::from(self.world.now() - at >= FULL_DISK_WAIT),
+            None => self.size_limit.get().saturating_sub(start) / chunk_bytes,
+        };
         let more = GROW_CHUNKS_MIN.max(self.chunks_ahead.get() / 2);
         let mut more = u32::try_from(room.min(more as u64)).expect("READY_CHUNKS_MAX at most");
         if more == 0 {
@@ -453,15 +474,21 @@ impl<W: World> Shared<W> {
                 let mut log = self.log.borrow_mut();
                 log.chunks.extend((0..more).map(|_| Chunk::free()));
                 self.paving.borrow_mut().reserved(count..count + more);
+                if self.full_at.take().is_some() {
+                    tracing::info!("the disk of `cache.dir` has room again, and the cache grows");
+                    let size = start + chunk_bytes;
+                    self.size_limit.set(self.config.size_bytes_max.max(size));
+                }
                 Ok(true)
             }
             Err(error) if error.kind == DiskErrorKind::Full => {
-                tracing::error!(
-                    bytes = start,
-                    "the disk of `cache.dir` is full: the cache stays at this size; free space or lower `cache.disk_size_gb` (docs/runbooks/cache-disk-full.md)"
-                );
+                if self.full_at.replace(Some(self.world.now())).is_none() {
+                    tracing::error!(
+                        bytes = start,
+                        "the disk of `cache.dir` is full: the cache stays at this size; free space or lower `cache.disk_size_gb` (docs/runbooks/cache-disk-full.md)"
+                    );
+                }
                 self.size_limit.set(start);
-                self.disk_full.set(true);
                 Ok(false)
             }
             Err(error) => Err(error.into()),
@@ -470,14 +497,20 @@ impl<W: World> Shared<W> {
 
     /// Room for a record of the reclaimer, who must not wait for what only he makes.
     async fn room_of_its_own(&self) -> Result<(), CacheError> {
-        if !self.log.borrow().has_room(0, Spare::None) {
-            if self.free_chunks(1).is_empty() && self.overgrow() {
+        while !self.log.borrow().has_room(0, Spare::None) {
+            if self.free_chunks(1).is_empty() && !self.grow().await? && self.overgrow() {
                 self.grow().await?;
             }
             let free = self.free_chunks(1);
             if !free.is_empty() {
                 self.prepare(&free, ChunkKind::Writes).await?;
+                break;
             }
+            if self.full_at.get().is_none() {
+                break;
+            }
+            self.world.sleep(FULL_DISK_WAIT).await;
+            self.check()?;
         }
         self.room(Spare::None).await
     }
@@ -497,7 +530,7 @@ impl<W: World> Shared<W> {
         let chunks = log.chunks.len() as u64 + 1;
         let need = crate::chunk::SUPERBLOCK_BYTES + chunks * log.chunk_bytes();
         let most = self.config.size_bytes_max + OVERGROWN_CHUNKS_MAX * log.chunk_bytes();
-        if self.disk_full.get() || need > most {
+        if self.full_at.get().is_some() || need > most {
             return false;
         }
         tracing::warn!(
