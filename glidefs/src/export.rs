@@ -37,6 +37,7 @@ pub(crate) mod meter;
 pub(crate) mod open;
 pub(crate) mod orders;
 pub(crate) mod pace;
+mod past;
 mod reader;
 pub(crate) mod refusals;
 pub mod registry;

@@ -143,8 +143,9 @@ impl<W: World> Site<W> {
         let group = match seen {
             Seen::Root(root) => root.group.as_ref(),
             // Whoever drops what is here of it has to know whose writes depend on that.
-            Seen::Absent | Seen::Unreachable(_) => return Ok(self.names_in_log(name)),
-            Seen::Unreadable(_) => None,
+            Seen::Absent | Seen::Unreachable(_) | Seen::Unreadable(_) => {
+                return Ok(self.names_in_log(name));
+            }
         };
         let Some(group) = group else {
             return Ok(vec![name.to_owned()]);

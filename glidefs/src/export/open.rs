@@ -14,7 +14,7 @@ use blockcache::{CacheError, CacheVolume, Epoch, Id, LocalVolume, Opened};
 use world::World;
 
 use super::base::Base;
-use super::decide::{Joint, Ours, Plan, Records, Refusal, Seen, decide, join, landed};
+use super::decide::{Joint, Ours, Plan, Records, Refusal, Seen, decide, join};
 use super::document::owner_text;
 use super::group::bind;
 use super::reader::{self, Reading};
@@ -282,7 +282,12 @@ impl<W: World> Site<W> {
         wish.floor.check(name, root.epoch, root.cut)?;
         let wish = wish.placed_on(&root)?;
         for volume in members.volumes() {
-            self.learn(&volume.root()).await?;
+            let root = volume.root();
+            self.learn(&root).await?;
+            // A live fork that has the name of another member is not over by this: the group is refused.
+            if self.pending_fork(&root.name).is_none() {
+                self.retire_namesakes(&root).await?;
+            }
         }
         let plans = self.plans(&members, wish);
         if let [Plan::Create { size_bytes }] = plans.as_slice() {
@@ -310,50 +315,6 @@ impl<W: World> Site<W> {
                 self.take(&members, &records, wish).await
             }
         }
-    }
-
-    /// What a root tells of this node's own past. To be called behind the door of the volume, before it is opened.
-    pub(crate) async fn learn(&self, root: &RootView) -> Result<(), ConnectError> {
-        let held = self.cache.volume(root.volume);
-        let local = held.as_ref().and_then(CacheVolume::state);
-        // An epoch is noted before its first write. Only a log that has lost a part of itself does not know its own.
-        // Where it knows the root's last change, and no epoch, a person has given the volume up here.
-        let is_known = local
-            .as_ref()
-            .is_some_and(|it| it.epoch >= root.epoch || it.nonce == root.nonce);
-        let is_ours = root
-            .owner
-            .as_ref()
-            .is_some_and(|it| it.cache == self.owner.cache);
-        let is_open = root.state == VolumeState::Open;
-        if is_ours && is_open && !is_known && self.cache.has_forgotten() {
-            let presumed = self.cache.presume_lost(&opened(root)).await;
-            presumed.map_err(|error| self.cache_failed(&root.name, &error))?;
-        }
-        // A node that died before it heard that its last publish had landed takes what that brought for unpublished. The next
-        // owner's root says it.
-        if let (Some(held), Some(local)) = (held, local)
-            && let Some(change) = landed(root, &local)
-        {
-            held.published(change.cut.min(local.last), change.nonce);
-        }
-        Ok(())
-    }
-
-    /// The epoch of those is over of which this node has what can never be published. Else that would count as if it were
-    /// to be, against the writers of others.
-    async fn strand(&self, members: &Members<W>, plans: &[Plan]) -> Result<(), ConnectError> {
-        for (volume, plan) in members.volumes().iter().zip(plans) {
-            let root = volume.root();
-            if matches!(plan, Plan::Refuse(Refusal::Salvage(_)))
-                && let Some(local) = self.cache.volume(root.volume)
-                && local.state().is_some_and(|state| state.attached)
-            {
-                let noted = local.detached().await;
-                noted.map_err(|error| self.cache_failed(&root.name, &error))?;
-            }
-        }
-        Ok(())
     }
 
     /// Where there is no root to go by.
@@ -584,21 +545,6 @@ impl<W: World> Site<W> {
         Ok(export)
     }
 
-    /// Another volume that had this name is over. A start during an outage knows names alone, and must
-    /// not resume that one in place of this.
-    async fn retire_namesakes(&self, root: &RootView) -> Result<(), ConnectError> {
-        let known = self.cache.volumes().into_iter();
-        for old in known.filter(|l| l.name == root.name && l.id != root.volume && l.attached) {
-            let Some(held) = self.cache.volume(old.id) else {
-                continue;
-            };
-            let retired = held.detached().await;
-            retired.map_err(|error| self.cache_failed(&root.name, &error))?;
-            tracing::error!(export = %root.name, volume = %old.id, dirty_bytes = old.dirty_bytes, "the store holds another volume of this name now; unpublished writes of the old one are kept in the cache log (docs/runbooks/export-fenced.md)");
-        }
-        Ok(())
-    }
-
     /// What is left of volumes of which, or of one of which, unpublished writes are missing.
     fn damaged(&self, members: &Members<W>, records: &[Records]) -> Vec<Rc<Export<W>>> {
         let each = members.volumes().iter().zip(records);
@@ -686,19 +632,6 @@ impl<W: World> Site<W> {
         Ok(Attempted::Opened(exports))
     }
 
-    /// Where another node owns it, the epoch is over: no start during an outage may go on with it.
-    async fn note_taken(&self, root: &RootView) -> Result<(), ConnectError> {
-        if owned_elsewhere(&root.owner, self.owner.cache)
-            && let Some(local) = self.cache.volume(root.volume)
-            && local.state().is_some_and(|state| state.attached)
-        {
-            let noted = local.detached().await;
-            noted.map_err(|error| self.cache_failed(&root.name, &error))?;
-            tracing::error!(export = %root.name, dirty_bytes = local.state().map_or(0, |s| s.dirty_bytes), "another node took the volume; unpublished writes of this node are kept in its log (docs/runbooks/export-fenced.md)");
-        }
-        Ok(())
-    }
-
     /// Opens a snapshot for reading.
     pub(crate) async fn open_snapshot(
         &self,
@@ -745,7 +678,7 @@ impl<W: World> Site<W> {
         Ok(export)
     }
 
-    fn cache_failed(&self, name: &str, error: &CacheError) -> ConnectError {
+    pub(super) fn cache_failed(&self, name: &str, error: &CacheError) -> ConnectError {
         if let Some(held_back) = self.news("cache", name) {
             tracing::error!(export = name, %error, held_back, "the cache does not take the volume (docs/runbooks/fsync-failed.md)");
         }
@@ -781,7 +714,7 @@ pub(crate) fn adopt<W: World>(held: &CacheVolume<W>, local: &LocalVolume, root: 
     }
 }
 
-fn opened(root: &RootView) -> Opened {
+pub(super) fn opened(root: &RootView) -> Opened {
     Opened {
         id: root.volume,
         name: root.name.clone(),
@@ -792,6 +725,6 @@ fn opened(root: &RootView) -> Opened {
     }
 }
 
-fn owned_elsewhere(owner: &Option<Owner>, here: Id) -> bool {
+pub(super) fn owned_elsewhere(owner: &Option<Owner>, here: Id) -> bool {
     owner.as_ref().is_some_and(|owner| owner.cache != here)
 }

@@ -72,7 +72,7 @@ pub(crate) fn refused(name: &str, refusal: Refusal) -> ConnectError {
             "the root `nbd/{name}/root` in the store is older than one that this node has seen (cut {cut}, seen {seen}); bring the newer one back, or accept the older state with `glidefs export delete {name} --accept-loss` (the volume in the store stays as it is)"
         )),
         Refusal::Unreadable(why) => ConnectError::Unavailable(format!(
-            "`{name}` cannot be opened: what the store holds of it cannot be read ({why})"
+            "`{name}` cannot be opened: what the store holds of it cannot be read ({why}); docs/runbooks/volume-vanished.md says what to do"
         )),
         Refusal::Unavailable(why) => ConnectError::Unavailable(format!(
             "`{name}` cannot be opened: the store cannot be asked ({why})"

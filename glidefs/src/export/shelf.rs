@@ -174,6 +174,19 @@ impl<W: World> Shelf<W> {
         Box::pin(self.ask_store(name, opening, root)).await
     }
 
+    /// What was seen, or the root alone where only what it names could not be read; and whether the store says that the root
+    /// or such an object is missing or damaged.
+    pub(crate) async fn root_beneath<T>(&self, name: &str, asked: Asked<T>) -> (Seen, bool) {
+        if asked.trouble != Trouble::Content {
+            return (asked.seen, false);
+        }
+        match async { self.bucket().await?.root(name).await }.await {
+            Ok(Some(root)) => (Seen::Root(root), true),
+            Err(VolumeError::Store(error)) => (Seen::Unreachable(error.to_string()), false),
+            Ok(None) | Err(_) => (asked.seen, true),
+        }
+    }
+
     async fn ask_store<T>(
         &self,
         name: &str,

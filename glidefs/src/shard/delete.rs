@@ -6,16 +6,19 @@ use std::rc::Rc;
 use blockcache::{Id, LocalVolume};
 use world::World;
 
-use super::answer::{Answer, check_seen, check_unused, closed, conflict, leave, refusal};
+use super::answer::{
+    Answer, check_seen, check_unused, closed, conflict, leave, refusal, volume_failure,
+};
 use super::loss::{is_ahead, is_loss, not_accepted};
 use crate::control::{ControlError, ControlErrorKind, DeleteQuery, ExportDocument};
 use crate::export::decide::{Claim, Plan, Refusal, Seen, claim};
 use crate::export::document::{of_parts, owner_text};
 use crate::export::group::Door;
 use crate::export::registry::{Registry, check_name};
+use crate::export::site::Site;
 use crate::export::wish::Wish;
 use crate::export::{Export, Role};
-use crate::volume::RootView;
+use crate::volume::{RootView, VolumeState};
 
 pub(super) async fn run<W: World>(
     registry: &Registry<W>,
@@ -49,24 +52,19 @@ pub(super) async fn delete<W: World>(
     check_clients(registry, name)?;
     let site = registry.site();
     let open = registry.get(name);
-    let seen = asked.seen;
+    let plan = site.plan(name, Wish::default(), &asked.seen);
+    let (seen, is_broken) = Box::pin(site.shelf.root_beneath(name, asked)).await;
     let root = root_of(&seen);
-    check_alone(name, root.filter(|_| how.purge))?;
-    let pending = site.pending_fork(name);
-    check_meant(name, how, root, pending.as_ref())?;
-    if site.cache.has_forgotten() && !how.accept_loss {
-        // Only the root can tell that writes of it are missing, and nobody asks for one that was forgotten on purpose.
-        check_seen(&seen)?;
-    }
-    let plan = site.plan(name, Wish::default(), &seen);
+    check_asked(site, name, how, &seen)?;
     let locals = site.local_volumes(name, root);
     // What the store said may be older than what was published here meanwhile: of an export that still
     // syncs only its own task can say that it is lost.
     let role = open.as_ref().map(|it| it.role());
     let syncs = matches!(role, Some(Role::ReadWrite | Role::Leaving));
     let is_deleted = plan == Plan::Refuse(Refusal::Deleted);
-    // A fork that is not in the store may wait for something that never comes: who accepts the loss need not wait with it.
-    let is_given_up = pending.is_some() && how.accept_loss;
+    // A fork that is not in the store, or a volume that has lost an object, may wait for something that never comes: who
+    // accepts the loss need not wait with it.
+    let is_given_up = how.accept_loss && (site.pending_fork(name).is_some() || is_broken && !syncs);
     let is_over = is_given_up || !syncs && (is_loss(&plan) || is_deleted);
     // Ours is also one whose detach was given up, its answer lost: the log has noted it, the root has not.
     let claim = claim(root, &locals, site.owner.cache);
@@ -84,8 +82,6 @@ pub(super) async fn delete<W: World>(
         let others = takes_others.then(|| lost_with(registry, &door, name));
         return Err(not_accepted(name, lost, &others.unwrap_or_default()));
     }
-    // The last root that this node published.
-    let mut left = None;
     let is_copied = claim == Claim::Copied && open.is_none() && !is_over;
     if let Some(root) = root.filter(|_| is_copied && !how.accept_loss) {
         return Err(copied(name, locals.first(), root));
@@ -93,13 +89,16 @@ pub(super) async fn delete<W: World>(
     if takes_others {
         Box::pin(forget_others(registry, &door, name)).await?;
     }
+    // The last root that this node published.
+    let mut left = None;
     if is_over {
         // It can never be drained: the operator says that the local copy may go, or there is nothing to lose.
         end(open.filter(|_| is_given_up));
         registry.remove(name);
+        left = release(site, root.filter(|_| is_broken && claim == Claim::Ours)).await?;
     } else if open.is_some() || drains {
         let root = Box::pin(closed_behind(registry, &mut door, name)).await?;
-        left = root.filter(|_| drains).map(Seen::Root);
+        left = root.filter(|_| drains);
     }
     let locals = site.local_volumes(name, root);
     // The drain may not have been this node's to make: another has taken the volume meanwhile, or opening it has shown a loss.
@@ -107,8 +106,22 @@ pub(super) async fn delete<W: World>(
     if let Some(lost) = lost.filter(|_| !is_over && !how.accept_loss) {
         return Err(not_accepted(name, lost, &[]));
     }
-    let mut before = closed(registry, name, left.as_ref().unwrap_or(&seen))?;
-    let volume = volume_of(root, locals.first());
+    if let Some(left) = &left {
+        check_meant(name, how, left.volume)?;
+    }
+    forget_all(registry, name, &left.map_or(seen, Seen::Root), door).await
+}
+
+/// What is left to do once nothing is open: `seen` is the last that is known of the store.
+async fn forget_all<W: World>(
+    registry: &Registry<W>,
+    name: &str,
+    seen: &Seen,
+    door: Door,
+) -> Answer<Deleted> {
+    let locals = registry.site().local_volumes(name, root_of(seen));
+    let mut before = closed(registry, name, seen)?;
+    let volume = volume_of(root_of(seen), locals.first());
     for local in &locals {
         forget(registry, local).await?;
     }
@@ -118,6 +131,35 @@ pub(super) async fn delete<W: World>(
         volume,
         door,
     })
+}
+
+/// Whether the request is of what has the name, as far as the store shows it.
+fn check_asked<W: World>(site: &Site<W>, name: &str, how: &DeleteQuery, seen: &Seen) -> Answer<()> {
+    let root = root_of(seen);
+    check_alone(name, root.filter(|_| how.purge))?;
+    let pending = site.pending_fork(name);
+    // The log's volume of the name may be the one that came after the one that is meant.
+    let is_unsure = how.volume.is_some() && pending.is_none();
+    // Only the root can tell that writes of it are missing, and nobody asks for one that was forgotten on purpose.
+    if is_unsure || site.cache.has_forgotten() && !how.accept_loss {
+        check_seen(seen)?;
+    }
+    // A fork takes the place of a tombstone.
+    let root = root.filter(|it| pending.is_none() || it.state != VolumeState::Deleted);
+    let local = pending.or_else(|| site.local_volume(name, root));
+    volume_of(root, local.as_ref()).map_or(Ok(()), |there| check_meant(name, how, there))
+}
+
+/// Of a volume that is ours and cannot be opened: nobody could restore or purge it while its root says that it is open. Not of
+/// a member of a group, whose epoch is that of all.
+async fn release<W: World>(site: &Site<W>, root: Option<&RootView>) -> Answer<Option<RootView>> {
+    let Some(root) = root.filter(|it| it.state == VolumeState::Open && it.group.is_none()) else {
+        return Ok(None);
+    };
+    let failed = |error| volume_failure(&error);
+    let bucket = site.shelf.bucket().await.map_err(failed)?;
+    let released = Box::pin(bucket.release(root)).await.map_err(failed)?;
+    Ok(Some(released))
 }
 
 /// Whatever was open is closed; the root as it is then.
@@ -145,7 +187,7 @@ fn takes_others(plan: &Plan, locals: &[LocalVolume]) -> bool {
         Plan::Damaged { .. } | Plan::Refuse(Refusal::Damaged(_) | Refusal::RolledBack { .. }) => {
             true
         }
-        Plan::Refuse(Refusal::Vanished) => locals.iter().any(|it| it.last > it.published),
+        Plan::Refuse(Refusal::Vanished | Refusal::Unreadable(_)) => locals.iter().any(is_ahead),
         _ => false,
     }
 }
@@ -236,28 +278,15 @@ fn volume_of(root: Option<&RootView>, local: Option<&LocalVolume>) -> Option<Id>
     root.map(|root| root.volume).or(local.map(|it| it.id))
 }
 
-fn check_meant(
-    name: &str,
-    how: &DeleteQuery,
-    root: Option<&RootView>,
-    pending: Option<&LocalVolume>,
-) -> Answer<()> {
-    match volume_of(root, pending).filter(|there| !is_meant(how, *there)) {
-        Some(other) => Err(not_meant(name, other)),
-        None => Ok(()),
-    }
-}
-
-fn not_meant(name: &str, other: Id) -> ControlError {
-    let text =
-        format!("`{name}` is volume {other} by now, not the one that was to be deleted; it stays");
-    ControlError::new(ControlErrorKind::Conflict, text)
-}
-
 /// Whether who asks means this volume of the name.
-fn is_meant(how: &DeleteQuery, volume: Id) -> bool {
-    let wanted = how.volume.as_ref();
-    wanted.is_none_or(|wanted| *wanted == volume.to_string())
+fn check_meant(name: &str, how: &DeleteQuery, there: Id) -> Answer<()> {
+    let meant = how.volume.as_ref();
+    if meant.is_none_or(|meant| *meant == there.to_string()) {
+        return Ok(());
+    }
+    let text =
+        format!("`{name}` is volume {there} by now, not the one that was to be deleted; it stays");
+    Err(ControlError::new(ControlErrorKind::Conflict, text))
 }
 
 async fn forget<W: World>(registry: &Registry<W>, local: &LocalVolume) -> Answer<()> {

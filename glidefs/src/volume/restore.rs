@@ -39,7 +39,7 @@ impl<W: World> Bucket<W> {
         let name = VolumeName::parse(name)?;
         let base = self.read_root(&name).await?;
         let base = base.ok_or_else(|| vanished(&name))?;
-        if base.root.snapshots.iter().any(|it| it.id == wanted.id.0) {
+        if was_restored(&base.root, wanted.id) {
             return Ok(base.view());
         }
         if let Home::Group(group) = &base.home {
@@ -50,6 +50,28 @@ impl<W: World> Bucket<W> {
         }
         let moment = (Id(self.world().random_id()), self.world().unix_time().0);
         let root = Box::pin(self.restored(&name, &base, wanted, moment)).await?;
+        match self.swap(&name, &base, root).await? {
+            Swapped::Landed(now) => Ok(now.view()),
+            // The answer was lost, and somebody has opened it since.
+            Swapped::Lost(now) if was_restored(&now.root, wanted.id) => Ok(now.view()),
+            Swapped::Lost(now) => Err(outrun(&now.root)),
+        }
+    }
+
+    /// Ends an epoch without a publish, by the root alone: of a volume whose map or tail is lost, which cannot be opened, and
+    /// so not be detached. Then it can be restored, or purged. Nothing is done unless `seen` is its root still.
+    pub(crate) async fn release(&self, seen: &RootView) -> Result<RootView, VolumeError> {
+        let name = VolumeName::parse(&seen.name)?;
+        let base = self.read_root(&name).await?;
+        let base = base.ok_or_else(|| vanished(&name))?;
+        if base.root.nonce != seen.nonce.0 || !matches!(base.home, Home::Own) {
+            return Err(outrun(&base.root));
+        }
+        let root = Root {
+            owner: None,
+            state: State::Detached,
+            ..self.after(&base.root)
+        };
         match self.swap(&name, &base, root).await? {
             Swapped::Landed(now) => Ok(now.view()),
             Swapped::Lost(now) => Err(outrun(&now.root)),
@@ -63,7 +85,7 @@ impl<W: World> Bucket<W> {
         id: Id,
     ) -> Result<Option<RootView>, VolumeError> {
         let root = self.read_root(&VolumeName::parse(name)?).await?;
-        let root = root.filter(|it| it.root.snapshots.iter().any(|it| it.id == id.0));
+        let root = root.filter(|it| was_restored(&it.root, id));
         Ok(root.map(|it| it.view()))
     }
 
@@ -74,8 +96,7 @@ impl<W: World> Bucket<W> {
             let text = format!("group `{}` is not formed (any more)", base.group.name);
             return Err(VolumeError::Invalid(text));
         }
-        let lists = |root: &Root, id: [u8; 16]| root.snapshots.iter().any(|it| it.id == id);
-        if base.group.roots().all(|root| lists(root, wanted.id.0)) {
+        if base.group.roots().all(|root| was_restored(root, wanted.id)) {
             return Ok(base.view());
         }
         check_is_of_group(&base, &wanted.snapshot)?;
@@ -93,20 +114,22 @@ impl<W: World> Bucket<W> {
                 base.group.name
             )));
         }
-        match Box::pin(self.swap_members(&base, roots)).await? {
-            // It is done, whatever has become of the group since: an error would have it tried again.
-            SwappedAll::Landed(now) => Ok(match now.first().map(|it| &it.home) {
-                Some(Home::Group(group)) => group.view(),
-                Some(Home::Own | Home::Forming(_)) | None => {
-                    let etag = base.etag.clone();
-                    StoredGroup { group: next, etag }.view()
-                }
-            }),
-            SwappedAll::Lost(now) => Err(match now.first() {
-                Some(now) => outrun(&now.root),
-                None => no_group(id),
-            }),
-        }
+        let now = match Box::pin(self.swap_members(&base, roots)).await? {
+            SwappedAll::Landed(now) => now,
+            SwappedAll::Lost(now) => match now.first() {
+                Some(first) if was_restored(&first.root, wanted.id) => now,
+                Some(first) => return Err(outrun(&first.root)),
+                None => return Err(no_group(id)),
+            },
+        };
+        // It is done, whatever has become of the group since: an error would have it tried again.
+        Ok(match now.first().map(|it| &it.home) {
+            Some(Home::Group(group)) => group.view(),
+            Some(Home::Own | Home::Forming(_)) | None => {
+                let etag = base.etag.clone();
+                StoredGroup { group: next, etag }.view()
+            }
+        })
     }
 
     /// The root with the snapshot's content, of which the map is written.
@@ -125,6 +148,11 @@ impl<W: World> Bucket<W> {
         root.content.map = Some(Box::pin(volume.restored_map(base, &root)).await?);
         Ok(root)
     }
+}
+
+/// What the restore of this id replaced is kept under it.
+fn was_restored(root: &Root, id: Id) -> bool {
+    root.snapshots.iter().any(|it| it.id == id.0)
 }
 
 fn no_group(id: Id) -> VolumeError {

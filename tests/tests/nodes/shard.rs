@@ -4533,3 +4533,131 @@ fn a_server_that_ends_does_not_wait_for_reads_that_wait_for_the_store() {
         assert_eq!(ended.take(), Some(Err(IoError::Stopped)));
     });
 }
+
+/// A purge whose answer was lost is asked for again much later, in an outage that ends at any moment.
+#[test]
+fn a_purge_that_cannot_see_the_root_spares_the_next_volume_of_the_name() {
+    for outage_ms in [
+        0, 100, 1_000, 3_000, 10_000, 20_000, 40_000, 80_000, 160_000,
+    ] {
+        simulate(610, move |sim| async move {
+            let a = start(&sim, "a").await;
+            let old = a.put("vm", 1.0).await.expect("created").volume;
+            purge(&a, "vm", None).await.expect("purged");
+            a.put("vm", 1.0).await.expect("the name is free");
+            let device = a.connect("vm").await.expect("opened");
+            write(&device, 1, 7).await;
+            device.goodbye();
+            drop(device);
+            sim.set_store_outage(None, true);
+            let lifted = async {
+                sim.sleep(Duration::from_millis(outage_ms)).await;
+                sim.set_store_outage(None, false);
+            };
+            let again = purge_as(&a, "vm", of_volume(&old, false));
+            let (again, ()) = futures_util::join!(again, lifted);
+            assert!(again.is_err(), "after {outage_ms} ms: {again:?}");
+            let device = a.connect("vm").await.expect("it stays");
+            assert_eq!(stamp(&device, 1).await, 7);
+        });
+    }
+}
+
+#[test]
+fn a_volume_that_was_seen_to_be_purged_is_not_resumed_in_an_outage() {
+    for comes_again in [false, true] {
+        simulate(611, move |sim| async move {
+            let host = sim.host("a");
+            let a = start_with(&sim, host, config(None)).await;
+            let b = start(&sim, "b").await;
+            let device = a.connect("vm").await.expect("created");
+            let old = a.drain("vm").await.volume;
+            sim.set_store_outage(Some(host), true);
+            write(&device, 2, 2).await;
+            device.flush().await.expect("flushed");
+            a.kill();
+            b.force("vm").await;
+            purge(&b, "vm", None).await.expect("purged");
+            if comes_again {
+                b.put("vm", 1.0).await.expect("the name is free");
+            }
+            sim.set_store_outage(Some(host), false);
+            let a = start_with(&sim, host, config(None)).await;
+            assert_eq!(a.connect("vm").await.is_ok(), comes_again);
+            let kept = a.salvage().await;
+            assert_eq!(kept.iter().map(|it| &it.id).collect::<Vec<_>>(), [&old]);
+            a.kill();
+            sim.set_store_outage(Some(host), true);
+            let a = start_with(&sim, host, config(None)).await;
+            a.connect("vm").await.expect_err("its epoch is over");
+        });
+    }
+}
+
+#[test]
+fn a_live_fork_in_the_place_of_a_tombstone_is_purged_by_its_own_id() {
+    simulate(612, |sim| async move {
+        let a = start(&sim, "a").await;
+        let old = a.put("copy", 1.0).await.expect("created").volume;
+        purge(&a, "copy", None).await.expect("purged");
+        let device = a.connect("vm").await.expect("created");
+        write(&device, 1, 1).await;
+        a.fork_live("vm", "copy").await;
+        let fork = a.get("copy").await.volume;
+        let refused = purge_as(&a, "copy", of_volume(&old, true)).await;
+        let refused = refused.expect_err("the name is the fork's");
+        assert!(refused.message.contains(&fork), "{refused}");
+        let purged = purge_as(&a, "copy", of_volume(&fork, false)).await;
+        assert_eq!(purged.expect("purged").error, None);
+        assert_eq!(a.get("copy").await.role, "deleted");
+    });
+}
+
+#[test]
+fn a_volume_that_lost_an_object_while_it_was_open_is_given_up_and_then_restored_or_purged() {
+    for restores in [true, false] {
+        simulate(613, move |sim| async move {
+            let host = sim.host("a");
+            let a = start_with(&sim, host, config(None)).await;
+            let device = a.connect("vm").await.expect("created");
+            write(&device, 1, 1).await;
+            a.snapshot("vm", "s").await;
+            let sound = sim.keys();
+            write(&device, 1, 2).await;
+            a.drain("vm").await;
+            a.kill();
+            for key in sim.keys().iter().filter(|key| !sound.contains(key)) {
+                assert!(sim.delete_object(key));
+            }
+            let a = start_with(&sim, host, config(None)).await;
+            a.connect("vm").await.expect_err("an object is lost");
+            let delete = async |accept_loss| {
+                let how = DeleteQuery {
+                    accept_loss,
+                    ..DeleteQuery::default()
+                };
+                let asked = a.ask("vm", |name, reply| Request::Delete(name, how, reply));
+                asked.await
+            };
+            let refused = delete(false).await.expect_err("it cannot be drained");
+            assert!(refused.message.contains("nbd/vm/"), "{refused}");
+            delete(true).await.expect("given up");
+            if !restores {
+                assert_eq!(purge(&a, "vm", None).await.expect("purged").error, None);
+                let mut left = sim.keys();
+                left.retain(|key| key.starts_with("nbd/vm/"));
+                return assert_eq!(left, ["nbd/vm/root"]);
+            }
+            let wanted = RestoreDocument {
+                snapshot: "s".to_owned(),
+                before: None,
+                request_id: None,
+            };
+            a.restore("vm", wanted).await.expect("restored");
+            let device = a.connect("vm").await.expect("whole again");
+            assert_eq!(stamp(&device, 1).await, 1);
+            write(&device, 1, 3).await;
+            a.drain("vm").await;
+        });
+    }
+}

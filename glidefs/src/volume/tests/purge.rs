@@ -435,3 +435,24 @@ fn a_fork_that_is_asked_for_again_leaves_the_pin_of_one_that_is_read_still() {
     bury(&node, "b").expect("buried");
     assert_eq!(keys_of(&store, "a/pins").len(), 0);
 }
+
+/// Told that it was refused, its operator would restore it again, over what its guest has written since.
+#[test]
+fn a_restore_whose_answer_was_lost_is_done_though_somebody_has_opened_the_volume_since() {
+    let store = TestStore::default();
+    let node = Node::new(1, &store, None);
+    let volume = create(&node, "a").expect("created");
+    snapshots::publish(&node, &volume, 1, &[snapshots::take(1, "x")]);
+    detach(&node, &volume);
+    store.fail("replace", [Fault::After(StoreErrorKind::Unknown)]);
+    store.meanwhile(taken_over);
+    let wanted = Restore {
+        snapshot: "x".to_owned(),
+        id: Id([7; 16]),
+        before: "before".to_owned(),
+    };
+    let bucket = node.bucket.clone();
+    let restored = async move { Box::pin(bucket.restore("a", &wanted)).await };
+    let restored = node.world.run(restored).expect("it was restored");
+    assert_eq!(restored.nonce, Id([8; 16]));
+}

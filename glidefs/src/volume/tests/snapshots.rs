@@ -3,7 +3,7 @@
 use super::super::root::SNAPSHOTS_MAX;
 use super::*;
 
-fn take(number: u8, name: &str) -> SnapshotChange {
+pub(super) fn take(number: u8, name: &str) -> SnapshotChange {
     SnapshotChange::Take {
         id: Id([number; 16]),
         name: name.to_owned(),
@@ -11,7 +11,12 @@ fn take(number: u8, name: &str) -> SnapshotChange {
 }
 
 /// Publishes a page, and the changes with it.
-fn publish(node: &Node, volume: &Volume<TestWorld>, stamp: u64, changes: &[SnapshotChange]) {
+pub(super) fn publish(
+    node: &Node,
+    volume: &Volume<TestWorld>,
+    stamp: u64,
+    changes: &[SnapshotChange],
+) {
     let segment = node.upload(volume, vec![data(0, &[stamp])]);
     let mut change = node.change(volume, vec![segment]);
     change.snapshots = changes.to_vec();
