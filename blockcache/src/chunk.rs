@@ -5,6 +5,8 @@
 //! end that repeats every descriptor, so that a start reads headers and footers and no data. A chunk
 //! without a footer is scanned batch by batch.
 
+use world::buf::is_zero;
+
 use crate::codec::{Put, Take, crc32c};
 use crate::record::{BATCH_HEAD_BYTES, PAGE, Record, records};
 use crate::{CacheError, Id};
@@ -69,9 +71,8 @@ impl Superblock {
     /// Whether the page can be what a power cut left of a superblock on a new file: of its first
     /// sector and its checksum, each is there or zero, and there is nothing else.
     pub(crate) fn may_be_torn(page: &[u8]) -> bool {
-        let zero = |bytes: &[u8]| bytes.iter().all(|byte| *byte == 0);
         let (first, rest) = page.split_at(512);
-        (first.starts_with(SUPER_MAGIC) || zero(first)) && zero(&rest[..rest.len() - 4])
+        (first.starts_with(SUPER_MAGIC) || is_zero(first)) && is_zero(&rest[..rest.len() - 4])
     }
 
     /// `Ok(None)`: not a superblock (torn, or never written).

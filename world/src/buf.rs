@@ -11,6 +11,13 @@ use bytes::{Buf as _, Bytes, BytesMut};
 /// The unit of the disk, of the log and of the index.
 pub const PAGE_BYTES: usize = 4096;
 
+/// Whether there is no other byte than zero. Compared by pages: a loop that may end at each byte is not vectorized, and takes
+/// thirty times as long.
+pub fn is_zero(bytes: &[u8]) -> bool {
+    static ZEROS: [u8; PAGE_BYTES] = [0; PAGE_BYTES];
+    bytes.chunks(PAGE_BYTES).all(|page| ZEROS.starts_with(page))
+}
+
 /// A page-aligned buffer of a fixed capacity and a length within it.
 #[derive(Default)]
 pub struct Buf {
@@ -134,5 +141,21 @@ impl DerefMut for Buf {
 impl fmt::Debug for Buf {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Buf({} bytes)", self.len)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_byte_anywhere_is_not_zero() {
+        let mut bytes = vec![0; 2 * PAGE_BYTES + 5];
+        assert!(is_zero(&[]) && is_zero(&bytes));
+        for at in 0..bytes.len() {
+            bytes[at] = 1;
+            assert!(!is_zero(&bytes), "at {at}");
+            bytes[at] = 0;
+        }
     }
 }

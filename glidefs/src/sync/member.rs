@@ -9,6 +9,7 @@ use std::time::Duration;
 use blockcache::{CacheVolume, Cut, LocalVolume, PAGE_BYTES, PageRange, Seq};
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
+use world::buf::is_zero;
 use world::sync::{SemaphorePermit, oneshot};
 use world::{Instant, World};
 
@@ -333,8 +334,7 @@ impl<W: World> Member<W> {
             if from < to {
                 self.fill(cut, frame, into).await?;
             }
-            let is_zero = into.iter().all(|byte| *byte == 0);
-            spots.push((frame.pages, (!is_zero).then_some(from..to)));
+            spots.push((frame.pages, (!is_zero(into)).then_some(from..to)));
             from = to;
         }
         let buffer = Bytes::from(buffer);

@@ -2,6 +2,7 @@
 
 use blockcache::{PAGE_BYTES, PageRange};
 use bytes::Bytes;
+use world::buf::is_zero;
 
 use super::codec::Compression;
 use super::extent::{Extent, FRAME_PAGES_MAX, ObjectName, Spot};
@@ -92,7 +93,7 @@ fn place(sealer: &mut Sealer, name: ObjectName, frame: &PlainFrame) -> Extent {
         "too many bytes for one segment"
     );
     // Zeros that were written cost no more than zeros that were trimmed.
-    if data.iter().all(|&byte| byte == 0) {
+    if is_zero(data) {
         return Extent { pages, spot: None };
     }
     let placed = sealer.push(pages, data);
