@@ -132,7 +132,8 @@ impl<W: World> Cache<W> {
     }
 
     /// The same of several, by as few writes as can be. Those are long ones, and leave nothing in memory: for frames that are
-    /// not read again soon. So they wait for no room that a writer waits for.
+    /// not read again soon. So they wait for no room that a writer waits for. To be awaited to its end: a long write that is given
+    /// up goes on, and nothing would keep its chunk from being used again meanwhile.
     pub async fn fill_together(&self, frames: &[(FillKey, Bytes)], mut patience: Duration) {
         let gives_up = || self.shared.writers_waiting.get() > 0;
         self.fill_all(frames, &mut patience, gives_up).await;
