@@ -44,6 +44,8 @@ struct Together {
     iops: f64,
     slowest_iops: f64,
     p99_us: f64,
+    /// Of as many clients of a server that does nothing: what it costs that they are many.
+    null_iops: f64,
 }
 
 /// A client that asks for little, beside a flood. The three are of runs in a row: the host's noise changes by the minute.
@@ -84,11 +86,12 @@ impl Quiet {
 impl Crowds {
     pub(crate) fn marks(&self) -> Vec<Mark> {
         let together = self.together.iter().skip(1).map(|it| {
-            Mark::new(
+            let (measure, one) = (
                 format!("{} {NAME}: IOPS to one", it.exports),
-                AtLeast(1.0),
-                it.iops / self.together[0].iops,
-            )
+                &self.together[0],
+            );
+            Mark::new(measure, AtLeast(1.0), it.iops / one.iops)
+                .beside_null(it.null_iops / one.null_iops)
         });
         let quiet = self.quiet.iter().map(|it| {
             let measure = format!("{} beside {}: p99 to alone", it.client, it.flood);
@@ -137,9 +140,11 @@ pub(crate) fn measure(
                 region_mib,
                 ..writing
             };
-            found.push(summed(exports, &fio::run_together(&clients, &each)?));
+            let ours = fio::run_together(&clients, &each)?;
             dirty_bytes = glidefs.number("dirty_bytes")?.max(dirty_bytes);
             glidefs.settle_exports(&names())?;
+            let control = fio::run_together(&vec![(null.uri.clone(), &CROWD); exports], &shape)?;
+            found.push(summed(&ours, &control));
         }
     }
     let together = found.map(|runs| fio::median_by(runs, |it| it.iops)).into();
@@ -184,10 +189,11 @@ fn names() -> Vec<String> {
         .collect()
 }
 
-fn summed(exports: usize, clients: &[Measured]) -> Together {
+fn summed(clients: &[Measured], of_null: &[Measured]) -> Together {
     let iops = || clients.iter().map(|it| it.iops);
     Together {
-        exports,
+        exports: clients.len(),
+        null_iops: of_null.iter().map(|it| it.iops).sum(),
         iops: iops().sum(),
         slowest_iops: iops().fold(f64::INFINITY, f64::min),
         p99_us: clients.iter().map(|it| it.p99_us).fold(0.0, f64::max),
@@ -211,17 +217,17 @@ impl fmt::Display for Crowds {
         let mut text = String::new();
         writeln!(
             text,
-            "| {} on each of | IOPS in all | to one | the slowest gets | p99 µs |",
+            "| {} on each of | IOPS in all | to one | the slowest gets | p99 µs | a server that does nothing |",
             CROWD.name
         )?;
-        writeln!(text, "|---|---:|---:|---:|---:|")?;
+        writeln!(text, "|---|---:|---:|---:|---:|---:|")?;
         let one = self.together.first().map_or(f64::NAN, |it| it.iops);
         for it in &self.together {
             let (exports, iops, slowest, p99) = (it.exports, it.iops, it.slowest_iops, it.p99_us);
-            let ratio = iops / one;
+            let (ratio, null) = (iops / one, it.null_iops);
             writeln!(
                 text,
-                "| {exports} exports | {iops:.0} | {ratio:.2} | {slowest:.0} | {p99:.0} |"
+                "| {exports} exports | {iops:.0} | {ratio:.2} | {slowest:.0} | {p99:.0} | {null:.0} |"
             )?;
         }
         writeln!(
