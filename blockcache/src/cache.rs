@@ -399,6 +399,12 @@ impl<W: World> Cache<W> {
         self.shared.writers_waiting.get() > 0
     }
 
+    /// Gives back memory that was kept for a load which is over. To be called every few seconds, or never.
+    pub fn trim_memory(&self) {
+        self.shared.log.borrow_mut().drop_spares();
+        self.shared.spares.borrow_mut().trim();
+    }
+
     pub fn stats(&self) -> CacheStats {
         let log = self.shared.log.borrow();
         let counters = *self.shared.counters.borrow();

@@ -9,7 +9,7 @@ use std::ops::RangeInclusive;
 
 use bytes::{Bytes, BytesMut};
 use world::Buf;
-use world::buf::PAGE_BYTES;
+use world::buf::{PAGE_BYTES, Pool};
 
 /// Single pages that are kept, for each thread.
 const PAGES_MAX: usize = 128;
@@ -23,10 +23,16 @@ const SLOTS_MAX: usize = 10;
 
 thread_local! {
     /// The newest last.
-    static KEPT: RefCell<Vec<Buf>> = const { RefCell::new(Vec::new()) };
+    static KEPT: RefCell<Pool> = RefCell::default();
     static SLOTS: RefCell<Slots> = RefCell::default();
     /// The newest last. They are here while they are in use, too: to hear of the end of that would cost an allocation.
     static PAGES: RefCell<VecDeque<Bytes>> = const { RefCell::new(VecDeque::new()) };
+}
+
+/// Gives back what this thread has kept for long requests, if there were none since the last call.
+pub(crate) fn trim() {
+    KEPT.with_borrow_mut(Pool::trim);
+    SLOTS.with_borrow_mut(Slots::trim);
 }
 
 /// Memory for the bytes of one request.
@@ -152,7 +158,7 @@ impl Long {
         let is_slot = slot.is_some();
         let kept = || {
             KEPT.with_borrow_mut(|kept| {
-                let capacity = len.next_multiple_of(PAGE_BYTES);
+                let (kept, capacity) = (kept.bufs(), len.next_multiple_of(PAGE_BYTES));
                 let at = kept.iter().rposition(|it| it.capacity() == capacity)?;
                 Some(kept.remove(at))
             })
@@ -192,7 +198,8 @@ impl Drop for Long {
             let _kept = SLOTS.try_with(|slots| slots.borrow_mut().give_back(buf));
         } else if KEPT_BYTES.contains(&buf.len()) {
             let _kept = KEPT.try_with(|kept| {
-                let mut kept = kept.borrow_mut();
+                let mut pool = kept.borrow_mut();
+                let kept = pool.bufs();
                 if kept.len() == KEPT_MAX {
                     // The one that was not used for the longest time.
                     kept.remove(0);
@@ -207,27 +214,35 @@ impl Drop for Long {
 #[derive(Debug, Default)]
 struct Slots {
     /// The newest last.
-    free: Vec<Buf>,
+    free: Pool,
     taken: usize,
 }
 
 impl Slots {
     fn take(&mut self) -> Option<Buf> {
-        // At first, and when one went with a read that was given up. Not while one is in use: it would keep all the old ones.
-        if self.taken == 0 && self.free.len() < SLOTS_MAX {
+        let free = self.free.bufs();
+        // At first, after a trim, and when one went with a read that was given up. Not while one is in use: it would keep all the old ones.
+        if self.taken == 0 && free.len() < SLOTS_MAX {
             let len = *SLOT_BYTES.end();
-            self.free.clear();
-            self.free
-                .extend(Buf::contiguous(SLOTS_MAX * len).split(len));
+            free.clear();
+            free.extend(Buf::contiguous(SLOTS_MAX * len).split(len));
             // The first last: as few huge pages are touched as can be.
-            self.free.reverse();
+            free.reverse();
         }
-        self.free.pop().inspect(|_| self.taken += 1)
+        free.pop().inspect(|_| self.taken += 1)
     }
 
     fn give_back(&mut self, slot: Buf) {
         self.taken -= 1;
-        self.free.extend(Some(slot).filter(|it| it.capacity() > 0));
+        let slot = Some(slot).filter(|it| it.capacity() > 0);
+        self.free.bufs().extend(slot);
+    }
+
+    /// Not while one is in use: a client that stalls in it would leave all others without.
+    fn trim(&mut self) {
+        if self.taken == 0 {
+            self.free.trim();
+        }
     }
 }
 
@@ -307,10 +322,29 @@ mod tests {
             drop(many);
         }
         drop((shared(long + 1), shared(short - 1)));
-        assert_eq!(SLOTS.with_borrow(|it| it.free.len()), SLOTS_MAX);
-        KEPT.with_borrow(|kept| {
-            assert_eq!(kept.len(), KEPT_MAX);
-            assert!(kept.iter().all(|memory| memory.len() == short));
+        assert_eq!(waiting(), [SLOTS_MAX, KEPT_MAX]);
+        KEPT.with_borrow_mut(|kept| {
+            assert!(kept.bufs().iter().all(|memory| memory.len() == short));
         });
+    }
+
+    /// Slots, and others.
+    fn waiting() -> [usize; 2] {
+        let slots = SLOTS.with_borrow_mut(|it| it.free.bufs().len());
+        [slots, KEPT.with_borrow_mut(|it| it.bufs().len())]
+    }
+
+    #[test]
+    fn what_is_not_used_goes_but_no_slot_beside_one_that_is() {
+        let (short, long) = KEPT_BYTES.into_inner();
+        let (other, stalled) = (shared(short), shared(long));
+        drop(other);
+        assert_eq!(waiting(), [SLOTS_MAX - 1, 1]);
+        (0..2).for_each(|_| trim());
+        assert_eq!(waiting(), [SLOTS_MAX - 1, 0]);
+        drop(stalled);
+        (0..2).for_each(|_| trim());
+        assert_eq!(waiting(), [0, 0]);
+        assert!(Long::take(long).is_slot);
     }
 }

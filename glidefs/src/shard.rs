@@ -218,6 +218,12 @@ impl<W: World> Shard<W> {
         }
     }
 
+    /// Gives back the memory that this thread has kept for a load which was over at the last call.
+    pub fn trim_memory(&self) {
+        self.registry.site().cache.trim_memory();
+        crate::memory::trim();
+    }
+
     /// Every open export.
     pub fn documents(&self) -> Vec<ExportDocument> {
         let exports = self.registry.exports();

@@ -144,6 +144,7 @@ const MODULES: [(&str, &[&str]); 18] = [
             "control",
             "device",
             "export",
+            "memory",
             "operations",
             "race",
             "repeats",

@@ -144,9 +144,44 @@ impl fmt::Debug for Buf {
     }
 }
 
+/// Buffers that wait for their next use, as long as there is one now and then.
+#[derive(Debug, Default)]
+pub struct Pool {
+    bufs: Vec<Buf>,
+    is_used: bool,
+}
+
+impl Pool {
+    /// To take from, and to give back to.
+    pub fn bufs(&mut self) -> &mut Vec<Buf> {
+        self.is_used = true;
+        &mut self.bufs
+    }
+
+    /// Lets go of them all, unless it was used since the last call.
+    pub fn trim(&mut self) {
+        if !std::mem::take(&mut self.is_used) {
+            self.bufs.clear();
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_pool_keeps_its_buffers_for_one_whole_period_without_use() {
+        let mut pool = Pool::default();
+        pool.bufs().push(Buf::zeroed(1));
+        for _ in 0..3 {
+            pool.trim();
+            assert_eq!(pool.bufs().len(), 1);
+        }
+        pool.trim();
+        pool.trim();
+        assert!(pool.bufs().is_empty());
+    }
 
     #[test]
     fn one_byte_anywhere_is_not_zero() {

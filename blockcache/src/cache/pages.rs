@@ -6,6 +6,7 @@ use std::rc::Rc;
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use smallvec::SmallVec;
+use world::buf::Pool;
 use world::steps::Steps;
 use world::{Buf, File, World};
 
@@ -32,7 +33,7 @@ const LONG_BYTES_MIN: usize = 32 << 10;
 #[derive(Debug, Default)]
 pub(super) struct Spares {
     pages: Vec<Buf>,
-    pieces: Vec<Buf>,
+    pieces: Pool,
     /// Shared with each read that has one of the pieces: one that is given up does not bring it back.
     readers: Rc<()>,
 }
@@ -41,11 +42,12 @@ impl Spares {
     /// A buffer of `len` bytes, at most a piece, with any content; and what is to be given back with it.
     fn take(&mut self, len: usize) -> (Buf, Option<Rc<()>>) {
         if len >= LONG_BYTES_MIN {
-            if self.pieces.is_empty() && Rc::strong_count(&self.readers) == 1 {
+            let pieces = self.pieces.bufs();
+            if pieces.is_empty() && Rc::strong_count(&self.readers) == 1 {
                 let memory = Buf::contiguous(SPARE_PIECES * PIECE_BYTES);
-                self.pieces.extend(memory.split(PIECE_BYTES));
+                pieces.extend(memory.split(PIECE_BYTES));
             }
-            if let Some(mut piece) = self.pieces.pop() {
+            if let Some(mut piece) = pieces.pop() {
                 piece.set_len(len);
                 return (piece, Some(Rc::clone(&self.readers)));
             }
@@ -56,9 +58,16 @@ impl Spares {
 
     fn give_back(&mut self, buf: Buf, reader: Option<Rc<()>>) {
         match reader {
-            Some(_) => self.pieces.push(buf),
+            Some(_) => self.pieces.bufs().push(buf),
             None if buf.len() == PAGE && self.pages.len() < SPARE_PAGES_MAX => self.pages.push(buf),
             None => {}
+        }
+    }
+
+    /// Not while a piece is in use: it would keep the memory of all, and come back as the only one.
+    pub(super) fn trim(&mut self) {
+        if Rc::strong_count(&self.readers) == 1 {
+            self.pieces.trim();
         }
     }
 }
@@ -325,8 +334,21 @@ mod tests {
         assert_eq!((all[0].0.as_ptr(), all[0].0.len()), (memory, PIECE_BYTES));
         let (more, reader) = spares.take(PIECE_BYTES);
         spares.give_back(more, reader);
-        assert!(spares.pieces.is_empty());
+        assert!(spares.pieces.bufs().is_empty());
         drop(all);
         assert!(spares.take(PIECE_BYTES).1.is_some());
+    }
+
+    #[test]
+    fn pieces_go_together_when_none_is_in_use() {
+        let mut spares = Spares::default();
+        let left = |spares: &mut Spares| {
+            (0..2).for_each(|_| spares.trim());
+            spares.pieces.bufs().len()
+        };
+        let (piece, reader) = spares.take(PIECE_BYTES);
+        assert_eq!(left(&mut spares), SPARE_PIECES - 1);
+        spares.give_back(piece, reader);
+        assert_eq!(left(&mut spares), 0);
     }
 }

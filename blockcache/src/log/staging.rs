@@ -309,4 +309,10 @@ impl Log {
             self.spare.push(buf);
         }
     }
+
+    /// Lets go of the staging buffers that wait, also if they are used all the time: each holds what its fullest moment touched,
+    /// and a new one takes memory only as far as it is filled.
+    pub(crate) fn drop_spares(&mut self) {
+        self.spare.clear();
+    }
 }

@@ -9,7 +9,7 @@ use std::io::{self, ErrorKind};
 use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::pin::{Pin, pin};
-use std::rc::Rc;
+use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::task::Poll;
 use std::thread::Builder;
@@ -43,6 +43,8 @@ const VISITORS_MAX: usize = 64;
 /// How often, and how long apart, a start tries to listen before it reads the log. After that it tries once more.
 const EARLY_ATTEMPTS_MAX: u32 = 20;
 const EARLY_PAUSE: Duration = Duration::from_millis(10);
+/// Buffers that nobody has used for so long go back to the kernel, after twice that at most. New ones cost a millisecond or so.
+const TRIM_EVERY: Duration = Duration::from_secs(5);
 
 /// Shards, each on a thread of its own.
 #[derive(Debug)]
@@ -339,6 +341,7 @@ async fn serve(world: LinuxWorld, plan: Plan) -> Result<Left, Failure> {
         .await
         .map_err(|error| Failure::refused(start_text(&error)))?;
     let shard = Rc::new(shard);
+    world.spawn(keep_memory_small(world.clone(), Rc::downgrade(&shard)));
     plan.opened.send_modify(|opened| *opened += 1);
     let mut opened = plan.opened.subscribe();
     // One that fails ends the process.
@@ -401,6 +404,12 @@ async fn serve(world: LinuxWorld, plan: Plan) -> Result<Left, Failure> {
     let owned = Box::pin(shard.shutdown(Drain::Everything)).await;
     Box::pin(shard.close()).await;
     Ok(Left::of(&shard, owned))
+}
+
+async fn keep_memory_small(world: LinuxWorld, shard: Weak<Shard<LinuxWorld>>) {
+    while shard.upgrade().map(|it| it.trim_memory()).is_some() {
+        world.sleep(TRIM_EVERY).await;
+    }
 }
 
 type Front = nbd::Server<LinuxWorld, Registry<LinuxWorld>>;
