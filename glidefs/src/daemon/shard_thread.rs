@@ -43,7 +43,7 @@ const VISITORS_MAX: usize = 64;
 /// How often, and how long apart, a start tries to listen before it reads the log. After that it tries once more.
 const EARLY_ATTEMPTS_MAX: u32 = 20;
 const EARLY_PAUSE: Duration = Duration::from_millis(10);
-/// Buffers that nobody has used for so long go back to the kernel, after twice that at most. New ones cost a millisecond or so.
+/// Buffers that nobody has used for so long go back to the kernel, after twice that at most.
 const TRIM_EVERY: Duration = Duration::from_secs(5);
 
 /// Shards, each on a thread of its own.
