@@ -236,6 +236,10 @@ async fn step(
             same(&seen, &expected, "read while running");
         }
     }
+    // A server does so by the clock, whatever is under way.
+    if chance.one_in(8) {
+        cache.trim_memory();
+    }
     model.borrow_mut().evictions = cache.stats().evictions;
     model.borrow_mut().copied_pages = cache.stats().copied_pages;
     Ok(())

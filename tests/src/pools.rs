@@ -7,7 +7,6 @@ use anyhow::{Context, Result, ensure};
 
 use crate::guest::files::ensure_no_complaints;
 use crate::guest::{Contents, Guest, Kernel, SERVER, SERVER_PORT};
-use crate::openmetrics::Exposition;
 use crate::site::Site;
 
 const SNAPSHOTS: u32 = 20;
@@ -108,8 +107,7 @@ fn snapshot(guest: &mut Guest, site: &Site) -> Result<Told> {
 
 /// That requests took so far, in all.
 fn served_seconds(site: &Site) -> Result<f64> {
-    let answer = site.server.ask("GET", "/metrics", None)?;
-    let metrics = Exposition::parse(&answer.body)?;
+    let metrics = site.server.scrape()?;
     Ok(metrics.sum("glidefs_export_request_duration_seconds_sum"))
 }
 

@@ -14,6 +14,7 @@ use serde_json::Value;
 
 use crate::blocking_client::{Address, Client};
 use crate::http::{self, Response};
+use crate::openmetrics::Exposition;
 use crate::s3::{self, keys};
 use crate::site::text;
 use crate::tool;
@@ -271,6 +272,13 @@ impl Server {
     /// All that it counts: `GET /api/metrics`.
     pub fn meters(&self) -> Result<Value> {
         self.ask_for_success("GET", "/api/metrics", None)
+    }
+
+    /// What a scraper gets: `GET /metrics`.
+    pub fn scrape(&self) -> Result<Exposition> {
+        let response = self.ask("GET", "/metrics", None)?;
+        ensure!(response.status == 200, "{}", response.body);
+        Exposition::parse(&response.body)
     }
 
     /// Everything answered so far is in the store after this.

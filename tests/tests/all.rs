@@ -9,6 +9,7 @@ mod faults;
 mod groups;
 mod guests;
 mod kills;
+mod memory;
 mod nodes;
 mod power;
 mod s3_endpoint;

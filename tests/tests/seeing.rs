@@ -13,12 +13,6 @@ use glidefs_tests::site::Site;
 const PAGES: u64 = 32;
 const LABEL: &str = "export=\"seen\"";
 
-fn scrape(site: &Site) -> Result<Exposition> {
-    let response = site.server.ask("GET", "/metrics", None)?;
-    ensure!(response.status == 200, "{}", response.body);
-    Exposition::parse(&response.body)
-}
-
 fn write_all(site: &Site, number: u8) -> Result<()> {
     let mut client = site.server.connect("seen")?;
     for page in 0..PAGES {
@@ -34,7 +28,7 @@ fn a_scrape_of_a_real_server_is_legal_and_counts_what_happened() -> Result<()> {
     let mut site = Site::new()?;
     write_all(&site, 1)?;
     site.server.drain("seen")?;
-    let first = scrape(&site)?;
+    let first = site.server.scrape()?;
     let of = |found: &Exposition, name: &str| -> Result<f64> {
         let name = format!("glidefs_export_{name}");
         found
@@ -71,7 +65,7 @@ fn a_scrape_of_a_real_server_is_legal_and_counts_what_happened() -> Result<()> {
 
     // Idle costs nothing, and a restart begins at zero and stays legal.
     let requests = first.sum("glidefs_store_requests_total");
-    let second = scrape(&site)?;
+    let second = site.server.scrape()?;
     ensure!(
         second.sum("glidefs_store_requests_total") == requests,
         "a scrape asks the store nothing"
@@ -81,7 +75,7 @@ fn a_scrape_of_a_real_server_is_legal_and_counts_what_happened() -> Result<()> {
     let mut client = site.server.connect("seen")?;
     client.read(0, u32::try_from(PAGE_BYTES)?)?;
     client.disconnect()?;
-    let third = scrape(&site)?;
+    let third = site.server.scrape()?;
     ensure!(of(&third, "writes_total")? == 0.0 && of(&third, "reads_total")? == 1.0);
     let hits = of(&third, "cache_hit_pages_total")? + of(&third, "cache_miss_pages_total")?;
     ensure!(hits == 1.0);
@@ -99,7 +93,7 @@ fn every_request_that_arrives_at_the_store_is_counted() -> Result<()> {
     let listed = site.server.ask("GET", "/api/exports?stored=true", None)?;
     ensure!(listed.status == 200, "{}", listed.body);
     let counted = || -> Result<Vec<(f64, f64)>> {
-        let (seen, arrived) = (scrape(&site)?, site.s3.counts.snapshot());
+        let (seen, arrived) = (site.server.scrape()?, site.s3.counts.snapshot());
         let of = |kind: &str| seen.sum_of("glidefs_store_requests_total", kind);
         let arrived = |kind: &str| {
             arrived
@@ -136,14 +130,14 @@ fn an_outage_is_counted_often_and_said_once() -> Result<()> {
     site.s3.faults.outage.store(true, Ordering::SeqCst);
     write_all(&site, 2)?;
     let failures = || -> f64 {
-        let found = scrape(&site).ok();
+        let found = site.server.scrape().ok();
         found.map_or(0.0, |found| found.sum("glidefs_export_sync_errors_total"))
     };
     ensure!(
         wait_until(Duration::from_secs(120), || failures() >= 3.0),
         "the sync does not fail"
     );
-    let seen = scrape(&site)?;
+    let seen = site.server.scrape()?;
     let lag = seen.value("glidefs_export_sync_lag_seconds", LABEL);
     ensure!(lag > Some(0.0), "{lag:?}");
     let failed = |outcome: &str| seen.sum_of("glidefs_store_requests_total", outcome);

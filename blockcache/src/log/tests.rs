@@ -42,6 +42,26 @@ fn appends_go_on_in_the_open_chunk_after_all_was_handed_out() {
     assert_eq!((log.ready.len(), log.sealing.len()), (1, 0));
 }
 
+#[test]
+fn a_staging_buffer_is_used_again_until_spares_are_dropped() {
+    let mut log = log(2);
+    // What is behind the end of a short batch tells whether a longer one was in its buffer.
+    let is_used = |log: &mut Log, pages: usize| {
+        log.append_write(VOLUME, 0, &vec![1; pages * PAGE].into(), Instant::default());
+        let mut staged = log.take_staged().expect("a batch");
+        let len = staged.buf.len();
+        staged.buf.set_len(len + 1);
+        let is_used = staged.buf[len] == 1;
+        staged.buf.set_len(len);
+        log.written(staged.chunk, staged.end_page, staged.buf);
+        is_used
+    };
+    assert!(!is_used(&mut log, 2));
+    assert!(is_used(&mut log, 1));
+    log.drop_spares();
+    assert!(!is_used(&mut log, 1));
+}
+
 /// Appending what `has_room` granted never runs out of chunks, whatever is handed out in between.
 #[test]
 fn room_that_was_granted_is_there() {
