@@ -221,6 +221,43 @@ fn a_very_long_part_is_sent_and_received_one_step_in_each_turn() {
 }
 
 #[test]
+fn a_peer_that_has_closed_its_direction_is_waited_for_without_spinning() {
+    use std::io::Read as _;
+    use std::time::Duration;
+
+    use world::{Listener, Stream};
+
+    const BYTES: usize = 8 << 20;
+    let folder = folder();
+    let path = folder.path().join("socket");
+    shard(|world, _| async move {
+        let listener = world.listen(&unix(&path)).await.expect("free");
+        let mut client = std::os::unix::net::UnixStream::connect(&path).expect("connected");
+        client.shutdown(std::net::Shutdown::Write).expect("open");
+        let server = listener.accept().await.expect("accepted");
+        let long = vec![7; BYTES];
+        let mut parts = [std::io::IoSlice::new(&long)];
+        let mut sending = std::pin::pin!(server.write_all(&mut parts));
+        let (began, mut polls) = (world.now(), 0);
+        let mut pause = std::pin::pin!(world.sleep(Duration::from_millis(500)));
+        std::future::poll_fn(|cx| {
+            polls += 1;
+            assert!(sending.as_mut().poll(cx).is_pending(), "nobody reads");
+            pause.as_mut().poll(cx)
+        })
+        .await;
+        // A machine that is slow, or stands still, makes it fewer.
+        let millis = (world.now() - began).as_millis();
+        assert!(polls < millis, "{polls} looks in {millis} ms");
+        let reader = std::thread::Builder::new();
+        let reader = reader.spawn(move || client.read_exact(&mut vec![0; BYTES]));
+        sending.await.expect("sent");
+        let read = reader.expect("a thread").join().expect("no panic");
+        read.expect("all of it");
+    });
+}
+
+#[test]
 fn net_over_a_unix_socket() {
     let folder = folder();
     let path = folder.path().join("socket");

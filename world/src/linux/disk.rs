@@ -304,7 +304,8 @@ impl LinuxFile {
         // end of a file holds off every other write until it is done. Where it cannot, the length grows
         // with the zeros, so that a growth that is given up half-way leaves no range without space.
         let alone = self.alone().await;
-        let allocated = rustix::fs::fallocate(fd, FallocateFlags::empty(), from, to - from);
+        let allocate = || rustix::fs::fallocate(fd, FallocateFlags::empty(), from, to - from);
+        let allocated = rustix::io::retry_on_intr(allocate);
         drop(alone);
         match allocated {
             Ok(()) => return Ok(()),

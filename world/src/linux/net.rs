@@ -167,7 +167,9 @@ impl Listener for LinuxListener {
                     // It has gone already; that is no fault of the listener.
                     Err(error) => tracing::debug!(%error, "a connection ended before its start"),
                 },
-                Err(Errno::AGAIN) => self.shard.ring.ready(&self.fd, PollFlags::IN).await?,
+                Err(Errno::AGAIN) => {
+                    self.shard.ring.ready(&self.fd, PollFlags::IN).await?;
+                }
                 Err(Errno::INTR | Errno::CONNABORTED) => {}
                 Err(errno) => return Err(errno.into()),
             }
@@ -394,10 +396,19 @@ impl LinuxStream {
                         self.shard.poll_after(self.shard.poll_number()).await;
                     }
                 }
-                Err(Errno::AGAIN) => self.shard.ring.ready(&self.fd, PollFlags::OUT).await?,
+                Err(Errno::AGAIN) => self.room().await?,
                 Err(Errno::INTR) => {}
                 Err(errno) => return Err(errno.into()),
             }
+        }
+        Ok(())
+    }
+
+    /// Waits until there may be room to send. A client that says goodbye and closes its direction before it has read its answers
+    /// cannot be waited for by the ring, and would keep the shard spinning.
+    async fn room(&self) -> Result<(), Errno> {
+        if !self.shard.ring.ready(&self.fd, PollFlags::OUT).await? {
+            pause(&self.shard).await;
         }
         Ok(())
     }

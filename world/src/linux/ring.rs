@@ -230,11 +230,14 @@ impl Ring {
         })
     }
 
-    /// Waits until a socket is ready for `events` (or broken: its next system call tells).
-    pub(crate) async fn ready(&self, fd: &Rc<OwnedFd>, events: PollFlags) -> Result<(), Errno> {
+    /// Waits until a socket is ready for `events` (or broken: its next system call tells). False if it is neither: the kernel
+    /// also answers, unasked and each time, for a peer that has closed its own direction.
+    pub(crate) async fn ready(&self, fd: &Rc<OwnedFd>, events: PollFlags) -> Result<bool, Errno> {
         let entry =
             opcode::PollAdd::new(types::Fd(fd.as_raw_fd()), u32::from(events.bits())).build();
-        self.start(entry, Held::of(fd))?.await.1.map(|_events| ())
+        let found = self.start(entry, Held::of(fd))?.await.1?;
+        let wanted = events | PollFlags::ERR | PollFlags::HUP;
+        Ok(found & u32::from(wanted.bits()) != 0)
     }
 
     /// Reads into `buf` from its byte `filled` on; returns how many bytes arrived.

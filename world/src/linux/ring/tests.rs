@@ -167,6 +167,6 @@ fn a_watch_whose_answer_finds_no_room_is_over_and_its_end_cancels_nobody_else() 
     ring.turn(Some(Duration::ZERO)).expect("the ring works");
     rustix::io::write(&to_second, b"x").expect("the pipe has room");
     for poll in polls.into_iter().flatten() {
-        assert_eq!(drive(&ring, poll), Ok(()));
+        assert_eq!(drive(&ring, poll), Ok(true));
     }
 }
