@@ -20,9 +20,9 @@ use crate::{PageNo, PageRange, Seq};
 const REGION_PAGES: u64 = 512;
 const REGION_SLOTS: usize = 512;
 /// Pages of a region up to which it is a list, and down to which it becomes one again: not the same, or one page
-/// that comes and goes would build a table each time.
-const LIST_PAGES_MAX: usize = 32;
-const LIST_PAGES_AGAIN: u16 = 16;
+/// that comes and goes would build a table each time. A list of more has the memory of a table.
+const LIST_PAGES_MAX: usize = 128;
+const LIST_PAGES_AGAIN: u16 = 64;
 /// All sectors of a page.
 pub(crate) const FULL_MASK: u8 = 0xff;
 

@@ -171,17 +171,35 @@ fn pages_that_are_scattered_cost_little_each_and_dense_ones_a_table() {
     assert_eq!(index.lookup(all, Seq(0))[..], [(all, Found::Absent)]);
 }
 
+/// As of a database that is larger than its cache.
+#[test]
+fn a_page_costs_little_however_many_of_its_region_are_here() {
+    let mut index = VolumeIndex::default();
+    for count in 1..=REGION_PAGES {
+        let page = count * 197 % REGION_PAGES;
+        index.write(PageRange::new(page, page + 1), Position(count));
+        let bytes = index.memory_bytes();
+        assert!(bytes <= 80 + 16 * count, "{bytes} bytes for {count}");
+    }
+}
+
+/// Slots, of which this share gets a position and the others lose theirs.
+fn changes(share: f64) -> impl Strategy<Value = Vec<(usize, Option<u64>)>> {
+    let position = prop::option::weighted(share, 1_u64..1000);
+    prop::collection::vec((0_usize..REGION_SLOTS, position), 0..600)
+}
+
 proptest! {
     /// A region is a list or a table, and nobody sees which.
     #[test]
     fn a_region_holds_what_a_table_holds(
-        steps in prop::collection::vec((0_usize..REGION_SLOTS, prop::option::of(1_u64..1000)), 0..300),
+        (growing, shrinking) in (changes(0.9), changes(0.1)),
         spread in 1_usize..REGION_SLOTS,
         gone in 0_u64..1000,
     ) {
         let mut region = Region::EMPTY;
         let mut table = [0; REGION_SLOTS];
-        for (slot, value) in steps {
+        for (slot, value) in growing.into_iter().chain(shrinking) {
             let slot = slot % spread;
             table[slot] = value.unwrap_or(0);
             region.set(slot, table[slot]);

@@ -20,6 +20,10 @@ use super::sealed::{INDEX_FRAME, Kind};
 /// Memory for directories and leaves, per shard. Beyond it, the least recently used are read again.
 pub(crate) const NODES_BYTES_MAX: usize = 24 << 20;
 
+/// What a node takes beside its own bytes, about: its key in two trees that are half full, and its allocations. Most of the memory of
+/// one that has a few extents, as those of thinly written volumes do.
+const ENTRY_BYTES: usize = 3 * size_of::<(Key, Node)>();
+
 /// A part up to this long comes whole with its directory: that takes a tenth of the round trip that its leaves would.
 const WHOLE_BYTES_MAX: u32 = 256 << 10;
 
@@ -76,14 +80,14 @@ impl Nodes {
             // A copy: the store's buffer may be much longer.
             let node = Node::Leaves(Bytes::copy_from_slice(&leaves));
             let key = leaves_key(Id(reference.id));
-            self.kept.borrow_mut().put(key, node, leaves.len());
+            self.keep(key, node, leaves.len());
             let plain = reader.open(reference.target(Kind::MapPart), stored).await?;
             parse_directory(reader, part, &plain)?
         } else {
             read_directory(reader, part).await?
         };
         let node = Node::Directory(Rc::clone(&directory));
-        self.kept.borrow_mut().put(key, node, directory.bytes());
+        self.keep(key, node, directory.bytes());
         Ok(directory)
     }
 
@@ -118,8 +122,12 @@ impl Nodes {
             None => read_leaf(reader, row).await?,
         });
         let node = Node::Leaf(Rc::clone(&leaf));
-        self.kept.borrow_mut().put(key, node, leaf.bytes());
+        self.keep(key, node, leaf.bytes());
         Ok(leaf)
+    }
+
+    fn keep(&self, key: Key, node: Node, bytes: usize) {
+        self.kept.borrow_mut().put(key, node, bytes + ENTRY_BYTES);
     }
 
     /// The leaf, if it came with its directory and is whole. What was damaged on its way is asked for again.
