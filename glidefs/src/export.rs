@@ -191,9 +191,8 @@ impl<W: World> Export<W> {
             parts.role != Role::ReadWrite || parts.local.is_some(),
             "writes go to the log"
         );
-        let pace = Pace::default();
         let own = parts.volume.as_ref().map(|volume| volume.root().limits);
-        pace.set(parts.limits.and(own.unwrap_or_default()));
+        let pace = Pace::new(parts.limits.and(own.unwrap_or_default()));
         let (world, cache) = (parts.world.clone(), parts.cache.clone());
         let turns = Rc::clone(&parts.turns);
         let frames = Frames::new(
@@ -251,7 +250,7 @@ impl<W: World> Export<W> {
     /// Ends what waits for the store or for a promotion.
     pub(crate) fn stop(&self) {
         self.stops.set(true);
-        self.pace.ease();
+        self.pace.look_again();
         self.orders.news.notify_waiters();
     }
 
@@ -323,17 +322,19 @@ impl<W: World> Export<W> {
 
     /// Those of the volume changed.
     pub(crate) fn set_limits(&self, own: Limits) {
-        self.pace.set(self.limits_max.and(own));
+        self.pace.set(self.limits_max.and(own), self.world.now());
     }
 
     /// Nobody waits for his turn any more.
     pub(crate) fn lift_limits(&self) {
-        self.pace.set(Limits::default());
+        self.pace.set(Limits::default(), self.world.now());
     }
 
     /// Waits until the limits let a client's request of so many bytes begin.
     pub(crate) async fn keep_pace(&self, bytes: u64) {
-        let waited = self.pace.admit(&self.world, bytes).await;
+        let has_ended = || matches!(self.role(), Role::Fenced | Role::Vanished | Role::Closed);
+        let is_over = || self.stops() || has_ended();
+        let waited = self.pace.admit(&self.world, bytes, is_over).await;
         if !waited.is_zero() {
             self.count(|io| {
                 io.limited_requests += 1;
@@ -369,7 +370,7 @@ impl<W: World> Export<W> {
             volume.resign();
         }
         self.role.set(role);
-        self.pace.ease();
+        self.pace.look_again();
         if let (Role::Fenced | Role::Vanished, Some(local)) = (role, &self.local) {
             local.fence();
         }

@@ -6,127 +6,104 @@
 //!
 //! Requests begin in the order in which they came, whatever they cost. A write that waits and is repeated by its client on
 //! another connection must not land behind what that client writes there next.
+//!
+//! Only the first in line has a time, and pays as it begins. With a time for each from its arrival on, a client that gives up and asks
+//! again would wait for the places of what it never got, and give up again, for ever.
 
 use std::cell::Cell;
 use std::time::Duration;
 
-use world::sync::Notify;
+use world::sync::{Notify, Semaphore};
 use world::{Instant, World};
 
 use crate::race::race;
 use crate::volume::Limits;
 
 /// What the limits of one export come to.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct Pace {
     limits: Cell<Limits>,
-    /// When all requests so far, and their bytes, are paid for.
+    /// When all requests that have begun, and their bytes, are paid for.
     requests_paid: Cell<Instant>,
     bytes_paid: Cell<Instant>,
-    /// Requests that wait, and when the last of them begins.
-    waiting: Cell<usize>,
-    last_begins: Cell<Instant>,
-    /// To those who wait: the limits are others, or the export has ended.
-    eased: Notify,
+    /// Of one permit, which the first of those that wait has.
+    line: Semaphore,
+    /// To that one: the limits are others, or the export has ended.
+    changed: Notify,
 }
 
 impl Pace {
+    pub(crate) fn new(limits: Limits) -> Self {
+        Self {
+            limits: Cell::new(limits),
+            requests_paid: Cell::default(),
+            bytes_paid: Cell::default(),
+            line: Semaphore::new(1),
+            changed: Notify::new(),
+        }
+    }
+
     pub(crate) fn limits(&self) -> Limits {
         self.limits.get()
     }
 
-    /// Who waits goes on at once: that is bounded by the requests that one client may have in flight.
-    pub(crate) fn set(&self, limits: Limits) {
+    /// With other limits all debts are gone, and they hold for those who wait as well.
+    pub(crate) fn set(&self, limits: Limits, now: Instant) {
         if self.limits.replace(limits) != limits {
-            self.requests_paid.take();
-            self.bytes_paid.take();
-            self.last_begins.take();
-            self.ease();
+            self.requests_paid.set(now);
+            self.bytes_paid.set(now);
+            self.look_again();
         }
     }
 
-    pub(crate) fn ease(&self) {
-        self.eased.notify_waiters();
+    pub(crate) fn look_again(&self) {
+        self.changed.notify_waiters();
     }
 
-    /// Returns when a request of so many bytes may begin, and how long that took.
-    pub(crate) async fn admit<W: World>(&self, world: &W, bytes: u64) -> Duration {
-        if self.limits.get().is_none() {
+    /// Returns when a request of so many bytes may begin, and how long that took. Nobody waits once the export `is_over`.
+    pub(crate) async fn admit<W: World>(
+        &self,
+        world: &W,
+        bytes: u64,
+        is_over: impl Fn() -> bool,
+    ) -> Duration {
+        if self.limits.get().is_none() && self.line.available_permits() > 0 {
             return Duration::ZERO;
         }
-        let now = world.now();
-        // Also where what was owed before it is owed no more.
-        let begins = self.begins(now, bytes).max(self.last_begins.get());
-        if begins <= now {
-            return Duration::ZERO;
-        }
-        self.waiting.update(|count| count + 1);
-        self.last_begins.set(begins);
-        let mut debt = Debt {
-            pace: self,
-            limits: self.limits.get(),
-            bytes,
-            is_due: false,
+        let came = world.now();
+        let (_first, mut now) = match self.line.try_acquire() {
+            Ok(first) => (first, came),
+            Err(_) => {
+                let first = self.line.acquire().await.expect("never closed");
+                (first, world.now())
+            }
         };
-        race(world.sleep_until(begins), self.eased.notified()).await;
-        debt.is_due = true;
-        world.now() - now
+        while self.begins(came) > now && !is_over() {
+            let due = world.sleep_until(self.begins(came));
+            race(due, self.changed.notified()).await;
+            now = world.now();
+        }
+        self.pay(self.begins(came), bytes);
+        now - came
     }
 
-    fn begins(&self, now: Instant, bytes: u64) -> Instant {
+    /// When the next request may begin, which `came` then.
+    fn begins(&self, came: Instant) -> Instant {
+        let owed = Duration::from_millis(self.limits.get().burst_ms);
+        let paid = self.requests_paid.get().max(self.bytes_paid.get()) - Instant::default();
+        came.max(Instant::default() + paid.saturating_sub(owed))
+    }
+
+    /// From when it was to begin, and not from when a timer said so.
+    fn pay(&self, begins: Instant, bytes: u64) {
         let limits = self.limits.get();
-        let (request, bytes) = costs(limits, bytes);
-        let requests = pay(&self.requests_paid, now, request);
-        let bytes = pay(&self.bytes_paid, now, bytes);
-        let owed = Duration::from_millis(limits.burst_ms);
-        let paid = requests.max(bytes) - Instant::default();
-        Instant::default() + paid.saturating_sub(owed)
-    }
-}
-
-/// Of a request that waits. One that is dropped before it began owes nothing: a client that gives up and asks again would wait
-/// behind what it never got, and give up again, for ever.
-struct Debt<'a> {
-    pace: &'a Pace,
-    limits: Limits,
-    bytes: u64,
-    is_due: bool,
-}
-
-impl Drop for Debt<'_> {
-    fn drop(&mut self) {
-        self.pace.waiting.update(|count| count - 1);
-        if self.pace.waiting.get() == 0 {
-            self.pace.last_begins.take();
-        }
-        // With other limits all debts are gone.
-        if self.is_due || self.pace.limits() != self.limits {
-            return;
-        }
-        let (request, bytes) = costs(self.limits, self.bytes);
         for (paid, cost) in [
-            (&self.pace.requests_paid, request),
-            (&self.pace.bytes_paid, bytes),
+            (&self.requests_paid, cost(1, limits.iops_max)),
+            (&self.bytes_paid, cost(bytes, limits.bytes_per_s_max)),
         ] {
-            let rest = paid.get() - Instant::default();
-            paid.set(Instant::default() + rest.saturating_sub(cost));
+            paid.set(paid.get().max(begins) + cost);
         }
     }
-}
-
-/// What a request of so many bytes costs, as one request and by its bytes.
-fn costs(limits: Limits, bytes: u64) -> (Duration, Duration) {
-    (
-        cost(1, limits.iops_max),
-        cost(bytes, limits.bytes_per_s_max),
-    )
-}
-
-/// Adds to what is to be paid; returns when all before it is.
-fn pay(paid: &Cell<Instant>, now: Instant, cost: Duration) -> Instant {
-    let before = paid.get().max(now);
-    paid.set(before + cost);
-    before
 }
 
 /// The time that so much takes at a rate; none at no rate.
@@ -138,7 +115,8 @@ fn cost(amount: u64, per_second_max: u64) -> Duration {
 
 #[cfg(test)]
 mod tests {
-    use world::sim::{Sim, SimConfig};
+    use futures_util::future::{join, join_all};
+    use world::sim::{Sim, SimConfig, SimWorld};
 
     use super::*;
     use crate::race::First;
@@ -146,13 +124,22 @@ mod tests {
     const SECOND: u64 = 1_000_000_000;
 
     fn pace(iops_max: u64, bytes_per_s_max: u64, burst_ms: u64) -> Pace {
-        let pace = Pace::default();
-        pace.set(Limits {
+        Pace::new(Limits {
             iops_max,
             bytes_per_s_max,
             burst_ms,
-        });
-        pace
+        })
+    }
+
+    fn simulate<F: Future<Output = ()> + 'static>(scenario: impl FnOnce(SimWorld) -> F) {
+        let sim = Sim::new(1, SimConfig::default());
+        let ended = sim.block_on(sim.host("a"), scenario);
+        ended.expect("no deadlock").expect("lives");
+    }
+
+    /// So many requests of 1 MiB at once; how long each has waited.
+    fn queue(pace: &Pace, world: &SimWorld, count: usize) -> impl Future<Output = Vec<Duration>> {
+        join_all((0..count).map(|_| pace.admit(world, 1 << 20, || false)))
     }
 
     /// One client with requests in flight all the time; how many begin within a time.
@@ -160,10 +147,11 @@ mod tests {
         let mut now = Instant::from_nanos(from);
         let mut count = 0;
         loop {
-            now = now.max(pace.begins(now, bytes));
+            now = pace.begins(now);
             if now.as_nanos() >= from + nanos {
                 return count;
             }
+            pace.pay(now, bytes);
             count += 1;
         }
     }
@@ -199,46 +187,83 @@ mod tests {
     }
 
     #[test]
+    fn what_one_limit_has_held_up_saves_nothing_of_the_other() {
+        let pace = pace(100, 10 << 20, 100);
+        // All come at once: the small ones take two seconds, and so do the long ones behind them.
+        let begin = |bytes| {
+            let begins = pace.begins(Instant::default());
+            pace.pay(begins, bytes);
+            begins.as_nanos()
+        };
+        let small = (0..200).map(|_| begin(4096)).max().expect("some");
+        let long = (0..20).map(|_| begin(1 << 20)).max().expect("some");
+        assert!(long - small > SECOND * 17 / 10, "{small} {long}");
+    }
+
+    /// The requests of a connection that has ended stay for a moment, so the same ones come again behind them.
+    #[test]
     fn a_client_that_gives_up_owes_nothing_for_what_never_began() {
-        let sim = Sim::new(1, SimConfig::default());
-        let ended = sim.block_on(sim.host("a"), |world| async move {
+        simulate(|world| async move {
             let pace = pace(0, 1 << 20, 0);
-            for _ in 0..5 {
-                // 64 requests of 1 MiB, and all are dropped after 30 s.
-                let all = (0..64).map(|_| pace.admit(&world, 1 << 20)).collect();
-                let all = futures_util::future::join_all::<Vec<_>>(all);
-                race(all, world.sleep(Duration::from_secs(30))).await;
-            }
-            let waited = pace.admit(&world, 1 << 20).await;
-            assert!(waited <= Duration::from_secs(2), "{waited:?}");
-        });
-        ended.expect("no deadlock").expect("lives");
-    }
-
-    #[test]
-    fn nobody_overtakes_who_waits_behind_others_that_gave_up() {
-        let sim = Sim::new(1, SimConfig::default());
-        let ended = sim.block_on(sim.host("a"), |world| async move {
-            let pace = pace(0, 1 << 20, 0);
-            let all = (0..20).map(|_| pace.admit(&world, 1 << 20)).collect();
-            let mut given_up = Box::pin(futures_util::future::join_all::<Vec<_>>(all));
-            race(&mut given_up, world.sleep(Duration::from_secs(1))).await;
-            let mut older = Box::pin(pace.admit(&world, 1 << 20));
-            race(&mut older, world.sleep(Duration::from_secs(1))).await;
+            let mut given_up = Box::pin(queue(&pace, &world, 64));
+            race(&mut given_up, world.sleep(Duration::from_secs(30))).await;
+            let mut again = Box::pin(queue(&pace, &world, 5));
+            race(&mut again, world.sleep(Duration::from_secs(1))).await;
             drop(given_up);
-            let newer = pace.admit(&world, 1 << 20);
-            assert!(matches!(race(older, newer).await, First::Left(_)));
+            let waited = again.await;
+            assert!(waited[4] <= Duration::from_secs(7), "{waited:?}");
         });
-        ended.expect("no deadlock").expect("lives");
     }
 
     #[test]
-    fn a_trim_does_not_overtake_a_write_that_waits() {
-        let pace = pace(0, 1 << 20, 0);
-        let now = Instant::from_nanos(SECOND);
-        pace.begins(now, 1 << 20);
-        let write = pace.begins(now, 1 << 20);
-        assert!(write > now);
-        assert!(pace.begins(now, 0) >= write);
+    fn nobody_overtakes_who_waits_though_others_give_up_or_the_limits_go() {
+        for is_lifted in [false, true] {
+            simulate(|world| async move {
+                let pace = pace(0, 1 << 20, 0);
+                let mut given_up = Box::pin(queue(&pace, &world, 20));
+                race(&mut given_up, world.sleep(Duration::from_secs(1))).await;
+                let mut older = Box::pin(queue(&pace, &world, 1));
+                race(&mut older, world.sleep(Duration::from_secs(1))).await;
+                drop(given_up);
+                if is_lifted {
+                    pace.set(Limits::default(), world.now());
+                }
+                let trim = pace.admit(&world, 0, || false);
+                assert!(matches!(race(trim, older).await, First::Right(_)));
+            });
+        }
+    }
+
+    #[test]
+    fn other_limits_hold_for_who_waits_and_his_wait_is_no_credit() {
+        simulate(|world| async move {
+            let (pace, slower) = (pace(0, 1 << 20, 0), pace(0, 1 << 19, 0).limits());
+            let change = async {
+                world.sleep(Duration::from_millis(9500)).await;
+                pace.set(slower, world.now());
+            };
+            let (waited, ()) = join(queue(&pace, &world, 20), change).await;
+            let seconds = [9, 10, 19].map(|at| waited[at].as_secs_f64());
+            let off = seconds.iter().zip([9.0, 9.5, 27.5]);
+            let mut off = off.map(|(found, wanted)| (found - wanted).abs());
+            assert!(off.all(|off| off < 0.1), "{seconds:?}");
+        });
+    }
+
+    #[test]
+    fn nobody_waits_for_an_export_that_is_over_whenever_he_comes() {
+        simulate(|world| async move {
+            let (pace, is_over) = (pace(1, 0, 0), Cell::new(false));
+            let some = || join_all((0..9).map(|_| pace.admit(&world, 0, || is_over.get())));
+            let end = async {
+                world.sleep(Duration::from_secs(1)).await;
+                is_over.set(true);
+                pace.look_again();
+                some().await
+            };
+            let (before, behind) = join(some(), end).await;
+            let longest = before.iter().chain(&behind).max();
+            assert!(longest < Some(&Duration::from_secs(2)), "{longest:?}");
+        });
     }
 }
