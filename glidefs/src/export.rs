@@ -52,6 +52,7 @@ pub(crate) mod warm;
 pub(crate) mod wish;
 
 use std::cell::{Cell, OnceCell};
+use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -623,7 +624,13 @@ impl<W: World> Export<W> {
         let wanted: Vec<PageRange> = missing.iter().map(|m| m.pages).collect();
         let mut failures = 0;
         let began = self.world.now();
-        while let Err(error) = self.frames.read(&wanted, whole, out).await {
+        loop {
+            let read = pin!(self.frames.read(&wanted, whole, out));
+            let error = match race(read, self.overdue(began)).await {
+                First::Left(Ok(())) => break,
+                First::Left(Err(error)) | First::Right(Some(error)) => error,
+                First::Right(None) => return Err(IoError::Stopped),
+            };
             failures += 1;
             let now = self.world.now();
             if !error.may_pass() || now - began >= self.read_wait {
@@ -651,6 +658,21 @@ impl<W: World> Export<W> {
         }
         apply_patches(missing, whole, out);
         Ok(())
+    }
+
+    /// Ends a read that has no answer: with the failure of another that comes once its time is up, with none if the server ends.
+    /// Before a silent store each fetch keeps its turn for minutes, so the last of a deep queue would not even be tried by then.
+    /// Behind a store that is only slow it waits on.
+    async fn overdue(&self, began: world::Instant) -> Option<frames::ReadError> {
+        loop {
+            self.world.sleep(READ_BACKOFF.longest).await;
+            if self.stops() {
+                return None;
+            }
+            if let Some(error) = self.frames.failure_since(began + self.read_wait) {
+                return Some(error);
+            }
+        }
     }
 
     /// In steps: a store that asks for a minute must not keep a server that ends for so long.

@@ -20,7 +20,7 @@ use super::meter::Meter;
 use super::streams::{SPLIT_PAGES_MIN, Streams};
 use super::turns::Turns;
 use super::warm::half_of_room;
-use crate::volume::{FrameRef, Source, Volume, VolumeError, in_place, together};
+use crate::volume::{FrameRef, Volume, VolumeError, in_place, together};
 
 /// Requests of one piece under way. Where pages were written in order a piece needs one or two.
 const READS_MAX: usize = 4;
@@ -68,6 +68,10 @@ impl<W: World> Ahead<W> {
     /// A client reads these pages, of so many that the export has. `misses`: not all of them are in the log, so what
     /// comes behind them may not be there either.
     pub(crate) fn follow(self: &Rc<Self>, read: PageRange, end: u64, misses: bool) {
+        // The boot object knows where each file that a guest reads first ends; a window would go as far again and further.
+        if misses && self.frames.is_foreseen(read) && !self.streams.borrow().knows(read) {
+            return;
+        }
         self.streams.borrow_mut().follow(read);
         if !misses || self.is_running.get() || !self.streams.borrow().lacks(end) {
             return;
@@ -125,7 +129,7 @@ impl<W: World> Ahead<W> {
         self.streams.borrow_mut().forget();
     }
 
-    /// Fetches what neither the log nor the fill cache has of these pages. False if the store failed.
+    /// Fetches what neither the log, the fill cache nor the boot object has of these pages. False if the store failed.
     async fn bring(&self, volume: &Volume<W>, pages: PageRange) -> bool {
         let Ok(lacking) = self.lacking(volume, pages).await else {
             return false;
@@ -158,12 +162,8 @@ impl<W: World> Ahead<W> {
         let mut frames = Vec::new();
         for (absent, _) in known.iter().filter(|(_, known)| *known == Known::Absent) {
             let sources = Box::pin(volume.lookup(*absent)).await?.into_iter();
-            frames.extend(sources.filter_map(|(_, source)| match source {
-                Source::Frame { frame, .. } => Some(frame),
-                Source::Zero => None,
-            }));
+            frames.extend(sources.filter_map(|(run, source)| self.frames.wanted(run, source)));
         }
-        frames.retain(|frame| self.frames.lacks(frame));
         Ok(in_place(frames))
     }
 }

@@ -94,9 +94,17 @@ impl<W: World> Base<W> {
         }
     }
 
+    /// The export that it is read from, and that asks the store for it.
+    pub(super) fn parent(&self) -> Option<Rc<Export<W>>> {
+        match &*self.below.borrow() {
+            Below::Cut { parent, .. } => Some(Rc::clone(parent)),
+            Below::Unknown | Below::Stored(_) => None,
+        }
+    }
+
     fn is_read_from(&self, parent: &Rc<Export<W>>) -> bool {
-        let below = self.below.borrow();
-        matches!(&*below, Below::Cut { parent: known, .. } if Rc::ptr_eq(known, parent))
+        self.parent()
+            .is_some_and(|known| Rc::ptr_eq(&known, parent))
     }
 
     /// The export of the parent goes on, and its log has the cut still.

@@ -20,12 +20,12 @@ use futures_util::{StreamExt, stream};
 use world::disk::LONG_WRITE_BYTES_MIN;
 use world::steps::Steps;
 use world::sync::{Notify, Semaphore, SemaphorePermit};
-use world::{StoreErrorKind, World};
+use world::{Instant, StoreErrorKind, World};
 
 use super::base::Base;
 use super::turns::Turns;
 use crate::race::{First, race};
-use crate::volume::{FrameRef, Source, Volume, VolumeError, in_place, openings, together};
+use crate::volume::{Extent, FrameRef, Source, Volume, VolumeError, in_place, openings, together};
 
 /// Look-ups of one read: each one but the last met a map that changed under it.
 const LOOKS_MAX: u32 = 8;
@@ -57,6 +57,8 @@ pub(crate) struct Frames<W: World> {
     /// As which it is in line for them.
     place: u64,
     fills: Semaphore,
+    /// Of the last fetch that ended, and when: if the store may answer it later.
+    failure: RefCell<Option<(Instant, VolumeError)>>,
 }
 
 /// Frames that an export of the shard has asked the store for, until the fill cache has them: forks of one image boot together.
@@ -166,6 +168,7 @@ impl<W: World> Frames<W> {
             place: turns.newcomer(),
             turns,
             fills: Semaphore::new(FILL_PAGES_MAX as usize),
+            failure: RefCell::default(),
         })
     }
 
@@ -261,7 +264,7 @@ impl<W: World> Frames<W> {
         let lacking = lacking.map(|piece| piece.frame.clone());
         self.begin(volume, &in_place(lacking.collect()));
         // In the same step: a fetch that is done may be forgotten.
-        let fetches: Vec<_> = pieces.iter().map(|it| self.joined(&it.frame)).collect();
+        let fetches: Vec<_> = pieces.iter().map(|it| self.awaited(it)).collect();
         let mut waiting = Vec::new();
         for (piece, fetch) in pieces.into_iter().zip(fetches) {
             let part = &mut out[place(whole, piece.run)];
@@ -286,9 +289,10 @@ impl<W: World> Frames<W> {
         Ok(())
     }
 
-    /// Whether the fill cache has it, as far as is known without reading it.
+    /// Whether the fill cache has it, as far as is known without reading it. From a boot object a whole one is a part too.
     pub(crate) fn keeps(&self, frame: &FrameRef) -> bool {
-        self.cache.keeps(key(frame))
+        let pages = u32::try_from(frame.pages.pages());
+        pages.is_ok_and(|pages| self.cache.keeps_part(key(frame), &(0..pages)))
     }
 
     async fn kept(&self, piece: &Piece, part: &mut [u8]) -> bool {
@@ -326,9 +330,49 @@ impl<W: World> Frames<W> {
 
     /// As [`Frames::lacks`], of these pages of a frame alone.
     fn misses(&self, piece: &Piece) -> bool {
-        let key = key(&piece.frame);
-        let is_kept = |pages| self.cache.keeps_part(key, &pages);
-        !self.joined.borrow().contains_key(&key) && !piece.pages().is_some_and(is_kept)
+        !self.joined.borrow().contains_key(&key(&piece.frame)) && !self.keeps_piece(piece)
+    }
+
+    fn keeps_piece(&self, piece: &Piece) -> bool {
+        let is_kept = |pages| self.cache.keeps_part(key(&piece.frame), &pages);
+        piece.pages().is_some_and(is_kept)
+    }
+
+    /// The fetch that it is to come from. Not one that is under way for the rest of a frame of which the boot object has brought
+    /// these pages: a hit would wait for the store, and fail with it.
+    fn awaited(&self, piece: &Piece) -> Option<Rc<Joined>> {
+        let fetch = self.joined(&piece.frame);
+        fetch.filter(|it| it.result.borrow().is_some() || !self.keeps_piece(piece))
+    }
+
+    /// Whether the boot object provides for these pages ([`Volume::is_foreseen`]).
+    pub(super) fn is_foreseen(&self, pages: PageRange) -> bool {
+        // Zeros never are: whatever was written there since would go without read-ahead for as long as the object stays.
+        let is_kept = |extent: &Extent| {
+            let key = extent.fill_key();
+            key.is_some_and(|key| self.cache.keeps_part(key, &extent.in_frame()))
+        };
+        self.volume()
+            .is_some_and(|volume| volume.is_foreseen(pages, is_kept))
+    }
+
+    /// The frame that is to be fetched for these pages, unless they are here, on their way, or come with the boot object.
+    pub(super) fn wanted(&self, run: PageRange, source: Source) -> Option<FrameRef> {
+        let Source::Frame { frame, skip } = source else {
+            return None;
+        };
+        let piece = Piece { run, skip, frame };
+        let comes = self.volume()?.is_foreseen(run, |_| false);
+        (!comes && self.misses(&piece)).then_some(piece.frame)
+    }
+
+    /// Why the last fetch has failed, if that was since then, and may pass.
+    pub(super) fn failure_since(&self, since: Instant) -> Option<ReadError> {
+        if let Some(parent) = self.base().and_then(|base| base.parent()) {
+            return parent.frames().failure_since(since);
+        }
+        let (at, error) = self.failure.borrow().clone()?;
+        (at >= since).then(|| error.into())
     }
 
     fn joined(&self, frame: &FrameRef) -> Option<Rc<Joined>> {
@@ -336,7 +380,7 @@ impl<W: World> Frames<W> {
     }
 
     /// It is neither here nor on its way.
-    pub(super) fn lacks(&self, frame: &FrameRef) -> bool {
+    fn lacks(&self, frame: &FrameRef) -> bool {
         !self.joined.borrow().contains_key(&key(frame)) && !self.keeps(frame)
     }
 
@@ -351,6 +395,10 @@ impl<W: World> Frames<W> {
             self.world.spawn(async move {
                 {
                     let _turn = frames.turns.turn(frames.place).await;
+                    // Their readers have given up: only `joined` and this task have them. In a long outage the line would grow for ever.
+                    if span.iter().all(|(_, it)| Rc::strong_count(it) == 2) {
+                        return frames.forget(&span);
+                    }
                     Box::pin(frames.fetch(&volume, &span, None)).await;
                 }
                 let pages: u64 = span.iter().map(|(frame, _)| frame.pages.pages()).sum();
@@ -494,6 +542,9 @@ impl<W: World> Frames<W> {
     }
 
     fn finish(&self, it: &(FrameRef, Rc<Joined>), result: Result<Bytes, VolumeError>) {
+        let failure = result.as_ref().err().filter(|error| is_temporary(error));
+        let failure = failure.map(|error| (self.world.now(), error.clone()));
+        self.failure.replace(failure);
         if result.is_err() {
             // The next read tries anew.
             self.forget(std::slice::from_ref(it));

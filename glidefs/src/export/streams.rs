@@ -82,6 +82,11 @@ impl Streams {
         }
     }
 
+    /// Whether it is a read of somebody who is followed already.
+    pub(crate) fn knows(&self, read: PageRange) -> bool {
+        self.streams.iter().any(|it| it.is_continued_by(read))
+    }
+
     /// Whether there is something to fetch, in an export of so many pages.
     pub(crate) fn lacks(&self, end: u64) -> bool {
         let mut lacking = self.streams.iter();

@@ -33,6 +33,9 @@ use crate::volume::{
 
 /// How long one part waits for room in the cache.
 const ROOM_WAIT_MAX: Duration = Duration::from_secs(1);
+/// How long all parts together wait while writers do, and the pause between two looks. Readers have them from memory meanwhile.
+const BUSY_WAIT_MAX: Duration = Duration::from_secs(10);
+const BUSY_PAUSE: Duration = Duration::from_millis(20);
 /// So long a drain or a detach waits for the boot object; then it goes on without.
 const LAY_OUT_MAX: Duration = Duration::from_secs(3);
 /// Plain bytes of a boot object that are read before they are sealed.
@@ -142,7 +145,7 @@ impl<W: World> Waking<'_, W> {
         }
         let wake = self.volume.wake()?;
         let index = wake.arrives().await?;
-        let mut is_whole = true;
+        let (mut is_whole, mut busy_wait) = (true, BUSY_WAIT_MAX);
         for part in index.in_order() {
             let is_named = self.volume.names(&part).await.ok()?;
             if !is_named || self.has(&part) {
@@ -153,7 +156,7 @@ impl<W: World> Waking<'_, W> {
                 is_whole = false;
                 continue;
             };
-            self.keep(&part, &bytes).await?;
+            self.keep(&part, &bytes, &mut busy_wait).await?;
             self.export.count(|io| io.woken_bytes += bytes.len() as u64);
         }
         let stored = self.volume.boot_index_bytes().await.filter(|_| is_whole)?;
@@ -185,22 +188,31 @@ impl<W: World> Waking<'_, W> {
         is_kept || known.iter().all(|(_, known)| *known != Known::Absent)
     }
 
-    async fn keep(&self, part: &BootPart, bytes: &Bytes) -> Option<()> {
+    async fn keep(&self, part: &BootPart, bytes: &Bytes, busy_wait: &mut Duration) -> Option<()> {
         let (key, pages) = (part.extent.fill_key()?, part.extent.in_frame());
         let key = key
             .part(&pages)
             .filter(|_| bytes.len() as u64 == part.extent.pages.bytes())?;
         let (cache, export, mut patience) = (&self.site.cache, &self.export, ROOM_WAIT_MAX);
-        // Who writes needs the room more.
-        let gives_up =
-            || export.stops() || export.role() == Role::Closed || cache.has_waiting_writers();
-        if gives_up() {
-            return None;
+        let is_over = || export.stops() || export.role() == Role::Closed;
+        // Who writes needs the room more. And the guest may fetch the whole frame meanwhile.
+        let gives_way = || is_over() || cache.has_waiting_writers() || self.has(part);
+        while !is_over() {
+            if !gives_way() {
+                cache
+                    .fill_within(key, bytes, &mut patience, gives_way)
+                    .await;
+            }
+            if self.has(part) {
+                return Some(());
+            }
+            if !cache.has_waiting_writers() {
+                break;
+            }
+            *busy_wait = busy_wait.checked_sub(BUSY_PAUSE)?;
+            self.site.world.sleep(BUSY_PAUSE).await;
         }
-        // The guest may fetch its whole frame meanwhile.
-        let is_over = || gives_up() || self.has(part);
-        let is_kept = cache.fill_within(key, bytes, &mut patience, is_over).await;
-        (is_kept || self.has(part)).then_some(())
+        None
     }
 }
 
@@ -210,6 +222,13 @@ async fn keep_index<W: World>(cache: &Cache<W>, object: &ObjectRef, stored: &Byt
     let stored = &stored[..index(u64::from(object.stored))];
     padded[..stored.len()].copy_from_slice(stored);
     cache.fill(index_key(Id(object.id)), &padded.into()).await;
+}
+
+/// Has a volume know the index of its boot object, if that was kept: also a fork, of what its parent's wake has brought.
+pub(crate) async fn learn_index<W: World>(cache: &Cache<W>, volume: &Volume<W>) {
+    if let Some(object) = volume.unknown_boot() {
+        recall(cache, volume, &object).await;
+    }
 }
 
 /// The index, if it was kept.
@@ -320,15 +339,12 @@ async fn laid_out<W: World>(
     volume: &Volume<W>,
 ) -> Result<Option<BootObject>, VolumeError> {
     let layout = volume.lay_out(&export.firsts.in_order()).await?;
-    let data = layout.extents.iter().filter(|(it, _)| it.spot.is_some());
-    let bytes: u64 = data.map(|(extent, _)| extent.pages.bytes()).sum();
+    let bytes = layout.bytes();
     if bytes == 0 {
         return Ok(None);
     }
-    if let Some(object) = volume.unknown_boot() {
-        // One that a drain has made.
-        recall(&site.cache, volume, &object).await;
-    }
+    // Of one that a drain has made.
+    learn_index(&site.cache, volume).await;
     let before = volume.boot_worth(&layout).await?;
     if before.is_some_and(|boot| stays(boot, bytes, Guest::of(export))) {
         return Ok(None);
@@ -337,7 +353,9 @@ async fn laid_out<W: World>(
     let _turn = site.uploads.turn().await;
     let packing = site.packing.acquire().await.expect("never closed");
     let boot = packed(site, export, volume, &layout).await?;
-    if !boot.has_data() {
+    // Behind a guest that ran for long the cache has little left of its first reads, and the old object nearly all.
+    let bytes = boot.plain_bytes();
+    if bytes == 0 || before.is_some_and(|before| bytes < before.useful_bytes) {
         return Ok(None);
     }
     let (body, boot) = volume.seal_boot(boot).await;
@@ -446,6 +464,7 @@ mod tests {
         let boot = |stale_bytes, has_all| Worth {
             bytes: 27 * MIB,
             stale_bytes,
+            useful_bytes: 0,
             has_all,
         };
         assert!(stays(boot(0, true), 24 * MIB, ReadOn));

@@ -19,10 +19,10 @@ use world::World;
 
 use super::member::Member;
 use super::{BACKOFF, SyncError, Syncer, Task};
-use crate::export::Role;
 use crate::export::base::Base;
 use crate::export::decide::{Ours, Plan, Refusal, Seen, decide};
 use crate::export::refusals::refused;
+use crate::export::{Role, wake};
 use crate::race::{First, race};
 use crate::volume::{Born, Fork, SnapshotChange, Volume, fork_snapshot};
 
@@ -319,6 +319,7 @@ impl<W: World> Syncer<W> {
     async fn own_fork(&self, state: &LocalVolume) -> Result<Step, SyncError> {
         let bucket = self.site.shelf.bucket().await?;
         let volume = Box::pin(bucket.open_volume(self.export().name())).await?;
+        Box::pin(wake::learn_index(&self.site.cache, &volume)).await;
         let root = volume.root();
         let is_ours = root.volume == state.id && root.nonce == state.nonce;
         if !is_ours || volume.resume(&self.site.owner, root.epoch).is_err() {

@@ -115,9 +115,10 @@ impl BootMaker {
         );
     }
 
-    /// It has more than zeros.
-    pub(crate) fn has_data(&self) -> bool {
-        self.sealer.len() > 0
+    /// Without zeros.
+    pub(crate) fn plain_bytes(&self) -> u64 {
+        let data = self.parts.iter().filter(|(it, ..)| it.spot.is_some());
+        data.map(|(extent, ..)| extent.pages.bytes()).sum()
     }
 
     pub(crate) fn finish(mut self) -> (Bytes, ObjectRef) {
@@ -197,12 +198,30 @@ impl BootIndex {
 
     /// What the runs under a map index say of these pages, as far as it is known, in order of address.
     pub(crate) fn said_by_runs(&self, map: Option<&ObjectRef>, pages: PageRange) -> Vec<Extent> {
-        if self.map != map.map(|map| map.id) {
+        if !self.is_of(map) {
             return Vec::new();
         }
         let known = self.extents.numbered_within(pages);
         let known = known.filter(|(at, _)| self.parts[*at].1 == SaidBy::Runs);
         known.map(|(_, extent)| extent).collect()
+    }
+
+    /// Whether it names each of these pages, and `holds` for all its extents of them.
+    pub(crate) fn covers(&self, pages: PageRange, holds: impl Fn(&Extent) -> bool) -> bool {
+        let extents = self.extents.within(pages).take_while(holds);
+        extents.map(|extent| extent.pages.pages()).sum::<u64>() == pages.pages()
+    }
+
+    /// How many bytes it has of an extent of a map.
+    pub(crate) fn bytes_of(&self, extent: &Extent) -> u64 {
+        let same = |it: &Extent| it.spot.is_some() && it.fill_key() == extent.fill_key();
+        let parts = self.extents.within(extent.pages).filter(same);
+        parts.map(|it| it.pages.bytes()).sum()
+    }
+
+    /// Whether it can answer for the runs under a map index.
+    pub(crate) fn is_of(&self, map: Option<&ObjectRef>) -> bool {
+        self.map == map.map(|map| map.id)
     }
 
     pub(crate) fn extents(&self) -> impl Iterator<Item = Extent> {

@@ -109,8 +109,18 @@ pub(crate) struct Worth {
     pub(crate) bytes: u64,
     /// Of those that were written or moved since.
     pub(crate) stale_bytes: u64,
-    /// It has all that the layout has.
+    /// Of the layout's bytes, those that it has; a half where that is not known.
+    pub(crate) useful_bytes: u64,
+    /// It has all that the layout has, and spares whoever reads that the map as a new one would.
     pub(crate) has_all: bool,
+}
+
+impl Layout {
+    /// Without zeros.
+    pub(crate) fn bytes(&self) -> u64 {
+        let data = self.extents.iter().filter(|(it, _)| it.spot.is_some());
+        data.map(|(extent, _)| extent.pages.bytes()).sum()
+    }
 }
 
 impl<T: Clone> Arrival<T> {
@@ -338,6 +348,20 @@ impl<W: World> Volume<W> {
         spoiled.or(self.inner.spoiled_boot.get())
     }
 
+    /// Whether the boot object brings all of these pages, or has brought them and each extent `is_kept` still. A guess that waits
+    /// for nothing: it goes by addresses, whatever was written there since, and an index that is on its way is trusted.
+    pub(crate) fn is_foreseen(&self, pages: PageRange, is_kept: impl Fn(&Extent) -> bool) -> bool {
+        if let Some(wake) = self.waking().filter(|wake| wake.has_begun.get()) {
+            return match wake.index.value.get() {
+                Some(Some(index)) => index.covers(pages, |_| true),
+                Some(None) => false,
+                None => true,
+            };
+        }
+        let index = self.inner.state.borrow().boot.clone();
+        index.is_some_and(|index| index.covers(pages, is_kept))
+    }
+
     /// Waits for the index of a boot object that is on its way: it spares most look-ups their requests.
     pub(super) async fn wait_for_boot(&self) -> Option<(Rc<Wake<W>>, Rc<BootIndex>)> {
         let wake = self.waking()?;
@@ -439,20 +463,20 @@ impl<W: World> Volume<W> {
             return Ok(Some(Worth {
                 bytes: object.bytes,
                 stale_bytes: 0,
+                useful_bytes: layout.bytes() / 2,
                 has_all: false,
             }));
         };
-        let has = |extent: &Extent| match &extent.spot {
-            None => true,
-            Some(spot) => {
-                let pages = extent.in_frame();
-                index.find(spot.segment.id, spot.number, &pages).is_some()
-            }
-        };
+        let wanted = layout.extents.iter();
+        let useful_bytes = wanted.clone().map(|(it, _)| index.bytes_of(it)).sum();
+        let needs_runs = wanted.clone().any(|(_, by)| *by == SaidBy::Runs);
+        // With the next publish a new one would be of a map that is gone as well.
+        let spares_map = !needs_runs || self.has_edits() || index.is_of(layout.map.as_ref());
         let mut worth = Worth {
             bytes: 0,
             stale_bytes: 0,
-            has_all: layout.extents.iter().all(|(extent, _)| has(extent)),
+            useful_bytes,
+            has_all: useful_bytes == layout.bytes() && spares_map,
         };
         for extent in index.extents().filter(|extent| extent.spot.is_some()) {
             worth.bytes += extent.pages.bytes();

@@ -9,7 +9,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::join_all;
+use futures_util::future::{join, join_all};
 use glidefs::control::{
     ExportDocument, ForkWait, GcDocument, MakeForkDocument, MetersDocument, Request,
 };
@@ -297,6 +297,40 @@ fn what_is_here_waits_for_nothing_that_is_not() {
             sim.sleep(Duration::from_secs(1)).await;
         }
     });
+}
+
+/// Ten times as many as have a turn, of which each is kept for two and a half minutes.
+#[test]
+fn reads_in_line_before_a_silent_store_end_in_their_time_or_with_the_server() {
+    for (stops, seconds) in [(false, 900..1070), (true, 1..20)] {
+        simulate(7, move |sim| async move {
+            let (b, device) = cold(&sim, 48 * MIB).await;
+            // For the map.
+            let known = [0, 382];
+            join_all(known.map(|frame| check(&device, frame * FRAME, PAGE))).await;
+            sim.set_store_silence(Some(Duration::from_secs(30)));
+            let frames = (0..322).map(|n| n * 149 % 384);
+            let frames = frames.filter(|frame| !known.contains(frame));
+            let reads = join_all(frames.map(|frame| device.read(frame * FRAME, PAGE)));
+            let stop = async {
+                sim.sleep(Duration::from_secs(1)).await;
+                if stops {
+                    Box::pin(b.shard.shutdown(Drain::Nothing)).await;
+                }
+            };
+            let began = sim.now();
+            let (reads, ()) = Box::pin(join(reads, stop)).await;
+            let took = sim.now().since(began);
+            assert!(reads.iter().all(Result::is_err));
+            assert!(seconds.contains(&took.as_secs()), "{took:?}");
+            // What nobody waits for any more is not asked for.
+            sim.set_store_silence(None);
+            let before = sim.store_stats().gets;
+            sim.sleep(Duration::from_secs(60)).await;
+            let gets = sim.store_stats().gets - before;
+            assert!(gets <= 64, "{gets} requests");
+        });
+    }
 }
 
 #[test]

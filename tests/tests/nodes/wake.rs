@@ -6,6 +6,7 @@ mod node;
 
 use std::time::Duration;
 
+use blockcache::CacheConfig;
 use bytes::Bytes;
 use futures_util::future::{join, join_all};
 use glidefs::control::{
@@ -671,5 +672,176 @@ fn a_warm_up_says_what_it_left_out() {
         c.warm(WarmUpDocument::default()).await.expect("begun");
         let why = c.left_out().await.expect("a segment is lost");
         assert!(why.contains("the store does not give it"), "{why}");
+    });
+}
+
+/// Eight files of 1.5 MiB, each amid other data and each read in order. Returns their bytes.
+async fn load_files(device: &Device) -> u64 {
+    let (files, reads, count) = (8, 24, 16);
+    for file in 0..files {
+        for read in 0..reads {
+            let first = image_page(file * 64 + 8) + read * count;
+            assert!(holds(device, first, count, 1).await, "page {first}");
+        }
+    }
+    files * reads * count * PAGE
+}
+
+/// A node that has nothing of a guest that has loaded those files elsewhere.
+async fn away_from_files(sim: &Sim) -> Node {
+    let a = start(sim, "a").await;
+    let device = a.connect().await;
+    install(&device).await;
+    a.sleep(device).await;
+    let device = a.connect().await;
+    load_files(&device).await;
+    a.sleep(device).await;
+    start(sim, "b").await
+}
+
+#[test]
+fn what_a_guest_reads_first_in_order_is_not_read_ahead_and_all_else_is() {
+    simulate(30, |sim| async move {
+        let b = away_from_files(&sim).await;
+        let before = sim.store_stats();
+        let device = b.connect().await;
+        // While the boot object comes, and once it is here.
+        for _ in 0..2 {
+            let bytes = load_files(&device).await;
+            sim.sleep(Duration::from_secs(2)).await;
+            let (asked, io) = (since(&sim, &before), b.io().await);
+            assert_eq!((io.woken_bytes, io.ahead_bytes), (bytes, 0), "{asked:?}");
+            assert!(asked.bytes_out * 10 <= bytes * 12, "{asked:?} for {bytes}");
+        }
+        // A copy goes through the first file, of 12 runs.
+        for run in 0..64 {
+            assert!(holds(&device, image_page(run), RUN, 1).await);
+        }
+        sim.sleep(Duration::from_secs(2)).await;
+        let ahead = b.io().await.ahead_bytes / (RUN * PAGE);
+        assert!((32..=52).contains(&ahead), "{ahead} runs");
+    });
+}
+
+#[test]
+fn what_the_boot_object_has_brought_does_not_wait_for_the_rest_of_its_frame() {
+    simulate(31, |sim| async move {
+        let a = start(&sim, "a").await;
+        asleep(&sim, &a).await;
+        let b = start(&sim, "b").await;
+        let device = b.connect().await;
+        boot(&device).await;
+        // For the map of the first frame.
+        assert!(holds(&device, 3 * RUN - 1, 1, 1).await);
+        sim.sleep(Duration::from_secs(2)).await;
+        sim.set_store_silence(Some(Duration::from_secs(30)));
+        let hit = async {
+            sim.sleep(Duration::from_secs(1)).await;
+            sim.set_store_silence(None);
+            let began = sim.now();
+            assert!(holds(&device, 0, 4, 1).await);
+            sim.now().since(began)
+        };
+        let (is_read, took) = Box::pin(join(holds(&device, RUN - 1, 1, 1), hit)).await;
+        assert!(is_read && took < Duration::from_millis(50), "{took:?}");
+    });
+}
+
+#[test]
+fn a_warm_up_does_not_fetch_what_the_boot_object_has_brought() {
+    simulate(35, |sim| async move {
+        let b = away_from_files(&sim).await;
+        let _device = b.connect().await;
+        sim.sleep(Duration::from_secs(2)).await;
+        let first_stretch = WarmUpDocument {
+            to: Some(64 * RUN * PAGE),
+            ..WarmUpDocument::default()
+        };
+        b.warm(first_stretch).await.expect("begun");
+        assert_eq!(b.warmed().await, (64 - 12) * RUN * PAGE);
+    });
+}
+
+#[test]
+fn a_live_fork_is_not_read_ahead_where_its_parent_was_not() {
+    simulate(36, |sim| async move {
+        let b = away_from_files(&sim).await;
+        let parent = b.connect().await;
+        sim.sleep(Duration::from_secs(2)).await;
+        write(&parent, 0, 1, 2).await;
+        let wanted = MakeForkDocument {
+            name: "fork".to_owned(),
+            ..MakeForkDocument::default()
+        };
+        let forked = b.ask(NAME, |name, reply| Request::Fork(name, wanted, reply));
+        forked.await.expect("forked");
+        let fork = b.connect_as("fork", &VM).await.expect("connects");
+        sim.sleep(Duration::from_secs(20)).await;
+        load_files(&fork).await;
+        sim.sleep(Duration::from_secs(2)).await;
+        let fork = b.ask("fork", Request::Get).await.expect("known");
+        assert_eq!(fork.io.ahead_bytes, 0);
+    });
+}
+
+/// Between two stretches of the image.
+const ELSEWHERE: u64 = 104_000;
+
+/// So many writes of 1 MiB there, all at once.
+async fn flood(device: &Device, count: u64) {
+    join_all((0..count).map(|n| write(device, ELSEWHERE + n * 256, 256, 1))).await;
+}
+
+#[test]
+fn writers_that_wait_for_room_delay_a_wake_and_do_not_end_it() {
+    let mut config = SimConfig::default();
+    config.delays.disk = Spread::micros(10_000, 10_000);
+    let run = Sim::simulate(37, config, |sim| async move {
+        asleep(&sim, &start(&sim, "a").await).await;
+        let b = start(&sim, "b").await;
+        let device = b.connect().await;
+        flood(&device, 48).await;
+        sim.sleep(Duration::from_secs(20)).await;
+        assert_eq!(b.io().await.woken_bytes, first_pages() * PAGE);
+    });
+    run.unwrap_or_else(|stuck| panic!("{stuck}"));
+}
+
+#[test]
+fn what_the_cache_has_left_of_the_first_reads_does_not_replace_a_better_boot_object() {
+    simulate(38, |sim| async move {
+        asleep(&sim, &start(&sim, "a").await).await;
+        let laid = boots(&sim);
+        let mut small = node::config("b", Some("x"), VOLUME_BYTES);
+        small.cache = CacheConfig::new("/cache", 32 << 20);
+        small.cache.chunk_bytes = Some(1 << 20);
+        let b = Node::open(&sim, sim.host("b"), small).await.expect("opens");
+        let device = b.connect().await;
+        boot(&device).await;
+        flood(&device, 96).await;
+        let (before, (first, count)) = (sim.store_stats(), first_reads().last().expect("some"));
+        assert!(holds(&device, first, count, 1).await);
+        assert!(since(&sim, &before).gets > 0, "it was evicted");
+        // A superblock.
+        write(&device, 0, 1, 2).await;
+        b.sleep(device).await;
+        assert_eq!(boots(&sim), laid);
+    });
+}
+
+#[test]
+fn a_boot_object_is_made_anew_for_a_new_map_and_then_stays() {
+    simulate(39, |sim| async move {
+        let a = start(&sim, "a").await;
+        asleep(&sim, &a).await;
+        let mut laid = vec![boots(&sim)];
+        for writes in [16, 0, 0, 0] {
+            let device = a.connect().await;
+            boot(&device).await;
+            flood(&device, writes).await;
+            a.sleep(device).await;
+            laid.push(boots(&sim));
+        }
+        assert!(laid[0] != laid[3] && laid[3] == laid[4], "{laid:?}");
     });
 }
