@@ -287,7 +287,7 @@ fn simple_reply(header: &RequestHeader, answer: Answer) -> Reply {
     Reply::new(&wire::simple_reply(header.cookie, 0), body)
 }
 
-/// One chunk, whatever the answer: DF is always honoured.
+/// One chunk at most, whatever the answer: DF is always honoured.
 fn structured_reply(header: &RequestHeader, answer: Answer) -> Reply {
     match answer {
         Answer::Data(data) if !data.is_empty() => {
@@ -302,9 +302,9 @@ fn structured_reply(header: &RequestHeader, answer: Answer) -> Reply {
             Reply::new(&head, data)
         }
         // The protocol has no chunk with no data.
-        Answer::Done | Answer::Data(_) => {
-            Reply::new(&last_chunk(header, chunk::NONE, 0), Bytes::new())
-        }
+        Answer::Data(_) => Reply::new(&last_chunk(header, chunk::NONE, 0), Bytes::new()),
+        // Allowed for all but reads. libnbd reads it by one system call, and a chunk by two.
+        Answer::Done => simple_reply(header, answer),
         Answer::Status(runs) => {
             let mut body = allocation::CONTEXT_ID.to_be_bytes().to_vec();
             for run in runs {

@@ -145,10 +145,10 @@ fn every_command_reaches_the_device() {
         ask(command::READ, flag::DF, 6, 0, 512),
     ];
     let mut bytes = client.talk(&all.concat());
-    let read = bytes.split_off(5 * wire::CHUNK_HEADER_BYTES);
-    for (index, done) in bytes.chunks(wire::CHUNK_HEADER_BYTES).enumerate() {
+    let read = bytes.split_off(5 * wire::SIMPLE_REPLY_BYTES);
+    for (index, done) in bytes.chunks(wire::SIMPLE_REPLY_BYTES).enumerate() {
         let cookie = u64::try_from(index).expect("small") + 1;
-        assert_eq!(one_chunk(done, cookie), (chunk::NONE, vec![]));
+        assert_eq!(done, wire::simple_reply(cookie, 0));
     }
     assert_eq!(one_chunk(&read, 6), (chunk::OFFSET_DATA, vec![0; 520]));
     let asked = [
