@@ -19,6 +19,9 @@ use world::{Instant, World};
 use crate::race::race;
 use crate::volume::Limits;
 
+/// Who has to wait does so for this long at least, so that those behind him fall due with him, and share a wake-up and a send.
+const WAIT_MIN: Duration = Duration::from_millis(1);
+
 /// What the limits of one export come to.
 #[derive(Debug)]
 pub(crate) struct Pace {
@@ -79,7 +82,9 @@ impl Pace {
             }
         };
         while self.begins(came) > now && !is_over() {
-            let due = world.sleep_until(self.begins(came));
+            // Within the burst, out of which a client with few requests in flight makes up for it.
+            let soonest = now + WAIT_MIN.min(self.burst() / 4);
+            let due = world.sleep_until(self.begins(came).max(soonest));
             race(due, self.changed.notified()).await;
             now = world.now();
         }
@@ -89,9 +94,13 @@ impl Pace {
 
     /// When the next request may begin, which `came` then.
     fn begins(&self, came: Instant) -> Instant {
-        let owed = Duration::from_millis(self.limits.get().burst_ms);
         let paid = self.requests_paid.get().max(self.bytes_paid.get()) - Instant::default();
-        came.max(Instant::default() + paid.saturating_sub(owed))
+        came.max(Instant::default() + paid.saturating_sub(self.burst()))
+    }
+
+    /// What may be owed.
+    fn burst(&self) -> Duration {
+        Duration::from_millis(self.limits.get().burst_ms)
     }
 
     /// From when it was to begin, and not from when a timer said so.
@@ -198,6 +207,23 @@ mod tests {
         let small = (0..200).map(|_| begin(4096)).max().expect("some");
         let long = (0..20).map(|_| begin(1 << 20)).max().expect("some");
         assert!(long - small > SECOND * 17 / 10, "{small} {long}");
+    }
+
+    #[test]
+    fn requests_fall_due_together_and_one_at_a_time_has_its_rate_all_the_same() {
+        simulate(|world| async move {
+            let mut waited = queue(&pace(20_000, 0, 4), &world, 2080).await;
+            waited.dedup();
+            assert!(waited.len() <= 101, "{} wake-ups in 100 ms", waited.len());
+            for burst_ms in [1, 100] {
+                let (pace, began) = (pace(20_000, 0, burst_ms), world.now());
+                for _ in 0..20 * (1000 + burst_ms) {
+                    pace.admit(&world, 0, || false).await;
+                }
+                let took = world.now().since(began);
+                assert!((999..=1001).contains(&took.as_millis()), "{took:?}");
+            }
+        });
     }
 
     /// The requests of a connection that has ended stay for a moment, so the same ones come again behind them.
