@@ -57,7 +57,7 @@ pub(crate) struct Frames<W: World> {
     /// As which it is in line for them.
     place: u64,
     fills: Semaphore,
-    /// Of the last fetch that ended, and when: if the store may answer it later.
+    /// Of the last fetch that ended or look-up that failed, and when: if the store may answer it later.
     failure: RefCell<Option<(Instant, VolumeError)>>,
 }
 
@@ -249,7 +249,8 @@ impl<W: World> Frames<W> {
         let (mut pieces, mut steps, world) = (Vec::new(), Steps::of(out.len()), &self.world);
         for pages in wanted {
             let mut covered = pages.start;
-            for (run, source) in volume.lookup(*pages).await? {
+            let found = volume.lookup(*pages).await;
+            for (run, source) in found.inspect_err(|error| self.note(Some(error)))? {
                 assert_eq!(run.start, covered, "a lookup covers {pages} without gaps");
                 covered = run.end;
                 match source {
@@ -542,14 +543,19 @@ impl<W: World> Frames<W> {
     }
 
     fn finish(&self, it: &(FrameRef, Rc<Joined>), result: Result<Bytes, VolumeError>) {
-        let failure = result.as_ref().err().filter(|error| is_temporary(error));
-        let failure = failure.map(|error| (self.world.now(), error.clone()));
-        self.failure.replace(failure);
+        self.note(result.as_ref().err());
         if result.is_err() {
             // The next read tries anew.
             self.forget(std::slice::from_ref(it));
         }
         it.1.finish(result);
+    }
+
+    /// For those who stand in line behind it.
+    fn note(&self, failure: Option<&VolumeError>) {
+        let failure = failure.filter(|error| is_temporary(error));
+        let failure = failure.map(|error| (self.world.now(), error.clone()));
+        self.failure.replace(failure);
     }
 
     /// Puts what was fetched into the fill cache. Where no room is ready some is made, and meanwhile it stays in memory:

@@ -8,12 +8,12 @@ use std::rc::Rc;
 use blockcache::Id;
 use bytes::Bytes;
 use world::World;
-use world::sync::Semaphore;
+use world::sync::{Semaphore, SemaphorePermit};
 
 use super::VolumeError;
 use super::leaf::{Directory, Leaf, LeafRow};
 use super::lru::Lru;
-use super::reader::Reader;
+use super::reader::{Reader, Volumes};
 use super::runs::Part;
 use super::sealed::{INDEX_FRAME, Kind};
 
@@ -66,10 +66,10 @@ impl Nodes {
         part: &Part,
     ) -> Result<Rc<Directory>, VolumeError> {
         let key = directory_key(part);
-        let _landing = match self.seen(key).await {
+        let _right = match self.seen(key, Some(&reader.volumes)).await {
             Ok(Node::Directory(directory)) => return Ok(directory),
             Ok(_) => unreachable!("leaves have other keys"),
-            Err(landing) => landing,
+            Err(right) => right,
         };
         let reference = &part.directory;
         let end = reference.offset.saturating_add(reference.stored);
@@ -112,10 +112,17 @@ impl Nodes {
     ) -> Result<Rc<Leaf>, VolumeError> {
         let checked = (row.hash, row.pages.start.0, row.pages.end.0);
         let key = (row.object.id, row.number, Some(checked));
-        let _landing = match self.seen(key).await {
+        // What came with its directory does not stand in line behind what the store is asked for.
+        let is_brought = self
+            .kept
+            .borrow_mut()
+            .get(leaves_key(row.object.id))
+            .is_some();
+        let line = (!is_brought).then_some(&*reader.volumes);
+        let _right = match self.seen(key, line).await {
             Ok(Node::Leaf(leaf)) => return Ok(leaf),
             Ok(_) => unreachable!("directories have their own frame number"),
-            Err(landing) => landing,
+            Err(right) => right,
         };
         let leaf = Rc::new(match self.brought(reader, row).await {
             Some(leaf) => leaf,
@@ -144,21 +151,36 @@ impl Nodes {
     /// The node if it is here, or once somebody else has read it; else the right to read it. After
     /// one wait in vain (an error, or it did not fit) everybody reads for himself: a queue of
     /// failing reads one after another would take for ever.
-    async fn seen(&self, key: Key) -> Result<Node, Option<Landing<'_>>> {
-        if let Some(node) = self.kept.borrow_mut().get(key) {
-            return Ok(node);
+    ///
+    /// Who waits for a turn of `line` has no flight yet, or a quiet fork would stand in the line of a flooding one.
+    async fn seen<'a>(&'a self, key: Key, line: Option<&'a Volumes>) -> Result<Node, Right<'a>> {
+        let (mut turn, mut has_waited) = (None, false);
+        // Two turns and one flight at most.
+        loop {
+            if let Some(node) = self.kept.borrow_mut().get(key) {
+                return Ok(node);
+            }
+            let flight = self.flights.borrow().get(&key).cloned();
+            match (flight, line) {
+                (Some(flight), _) if !has_waited => {
+                    (turn, has_waited) = (None, true);
+                    // It has no permits: this returns when it is closed.
+                    drop(flight.acquire().await);
+                }
+                (_, Some(line)) if turn.is_none() => turn = Some(line.turn().await),
+                (Some(_), _) => return Err((None, turn)),
+                (None, _) => {
+                    let flight = Rc::new(Semaphore::new(0));
+                    self.flights.borrow_mut().insert(key, flight);
+                    return Err((Some(Landing { nodes: self, key }), turn));
+                }
+            }
         }
-        let flight = self.flights.borrow().get(&key).cloned();
-        let Some(flight) = flight else {
-            let flight = Rc::new(Semaphore::new(0));
-            self.flights.borrow_mut().insert(key, flight);
-            return Err(Some(Landing { nodes: self, key }));
-        };
-        // It has no permits: this returns when it is closed.
-        drop(flight.acquire().await);
-        self.kept.borrow_mut().get(key).ok_or(None)
     }
 }
+
+/// What is held while a node is read.
+type Right<'a> = (Option<Landing<'a>>, Option<SemaphorePermit<'a>>);
 
 /// Ends a flight also when its future is dropped half-way.
 #[derive(Debug)]

@@ -7,6 +7,7 @@ use std::rc::Rc;
 use blockcache::{Epoch, Id};
 use bytes::Bytes;
 use world::store::Part;
+use world::sync::{Semaphore, SemaphorePermit};
 use world::{Store, StoreError, StoreErrorKind, World};
 
 use super::bucket::Bucket;
@@ -18,13 +19,20 @@ use super::root::{NamedVolume, Root};
 use super::sealed::{self, Kind, ObjectRef, Target};
 use super::{VolumeError, retry};
 
+/// Nodes that the look-ups of one handle read at a time; more wait. A deep queue on a large cold volume wants thousands, behind
+/// which all other exports would stand in the line of the store's client.
+pub(super) const NODE_READS_MAX: usize = 32;
+
 /// What is wrong with an object that was cut.
 const TOO_SHORT: &str = "it ends before a frame that it should hold";
 
 /// The volumes that a map names, with their keys: from the root. Shared by all who read or seal for one
 /// handle, so that a new data key is known to work that has begun before it.
 #[derive(Debug)]
-pub(crate) struct Volumes(Vec<Named>);
+pub(crate) struct Volumes {
+    named: Vec<Named>,
+    node_reads: Semaphore,
+}
 
 #[derive(Debug)]
 struct Named {
@@ -58,12 +66,20 @@ impl Volumes {
                 keys: RefCell::new(opened(root, named, keys)?),
             })
         });
-        named.collect::<Result<_, _>>().map(Self)
+        Ok(Self {
+            named: named.collect::<Result<_, VolumeError>>()?,
+            node_reads: Semaphore::new(NODE_READS_MAX),
+        })
+    }
+
+    /// For a look-up that has to ask the store for a node of the map.
+    pub(super) async fn turn(&self) -> SemaphorePermit<'_> {
+        self.node_reads.acquire().await.expect("never closed")
     }
 
     /// Takes the volume's own keys from a newer root of it, which is in the store: the newest seals from here on.
     pub(crate) fn learn(&self, root: &Root, keys: Option<&PrefixKeys>) -> Result<(), VolumeError> {
-        let (Some(own), Some(named)) = (self.0.first(), root.volumes.first()) else {
+        let (Some(own), Some(named)) = (self.named.first(), root.volumes.first()) else {
             return Ok(());
         };
         let is_known = {
@@ -79,39 +95,39 @@ impl Volumes {
 
     /// The volume whose root this is.
     pub(crate) fn own(&self) -> Id {
-        self.0.first().expect("a root names itself").volume
+        self.named.first().expect("a root names itself").volume
     }
 
     fn root_key(&self) -> String {
-        let own = self.0.first().expect("a root names itself");
+        let own = self.named.first().expect("a root names itself");
         format!("{VOLUMES}{}/root", own.name)
     }
 
     /// The volume's place in the root's list.
     pub(crate) fn number(&self, volume: Id) -> Option<u16> {
-        let place = self.0.iter().position(|named| named.volume == volume)?;
+        let place = self.named.iter().position(|named| named.volume == volume)?;
         u16::try_from(place).ok()
     }
 
     pub(crate) fn id(&self, number: u16) -> Option<Id> {
-        Some(self.0.get(usize::from(number))?.volume)
+        Some(self.named.get(usize::from(number))?.volume)
     }
 
     /// The key under which the volume itself seals now.
     pub(crate) fn writing_key(&self, epoch: Epoch) -> Option<Secret> {
-        self.0.first()?.keys(epoch).into_iter().next()
+        self.named.first()?.keys(epoch).into_iter().next()
     }
 
     pub(crate) fn address(&self, kind: Kind, object: ObjectName) -> Result<Address, VolumeError> {
         let number = self.number(object.volume).ok_or_else(|| {
-            let own = self.0.first().map_or("", |own| own.name.as_str());
+            let own = self.named.first().map_or("", |own| own.name.as_str());
             let what = format!(
                 "its map names a volume {} that it does not list",
                 object.volume
             );
             VolumeError::damaged(&format!("nbd/{own}/root"), what)
         })?;
-        let named = &self.0[usize::from(number)];
+        let named = &self.named[usize::from(number)];
         Ok(Address {
             key: object_key(&named.name, kind.folder(), object.epoch, object.id),
             data_keys: named.keys(object.epoch),

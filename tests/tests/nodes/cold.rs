@@ -302,12 +302,21 @@ fn what_is_here_waits_for_nothing_that_is_not() {
 /// Ten times as many as have a turn, of which each is kept for two and a half minutes.
 #[test]
 fn reads_in_line_before_a_silent_store_end_in_their_time_or_with_the_server() {
-    for (stops, seconds) in [(false, 900..1070), (true, 1..20)] {
+    // Frames that were read before, for the map. Without them the line is that of the look-ups.
+    let cases: [(&[u64], _, _); 3] = [
+        (&[0, 382], false, 900..1070),
+        (&[], false, 900..1070),
+        (&[0, 382], true, 1..20),
+    ];
+    for (known, stops, seconds) in cases {
         simulate(7, move |sim| async move {
             let (b, device) = cold(&sim, 48 * MIB).await;
-            // For the map.
-            let known = [0, 382];
-            join_all(known.map(|frame| check(&device, frame * FRAME, PAGE))).await;
+            join_all(
+                known
+                    .iter()
+                    .map(|frame| check(&device, frame * FRAME, PAGE)),
+            )
+            .await;
             sim.set_store_silence(Some(Duration::from_secs(30)));
             let frames = (0..322).map(|n| n * 149 % 384);
             let frames = frames.filter(|frame| !known.contains(frame));

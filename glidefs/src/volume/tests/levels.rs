@@ -596,8 +596,8 @@ fn a_merge_reads_neighbouring_leaves_together() {
     checked.check(PageRange::new(0, PAGES));
 }
 
-#[test]
-fn identical_misses_join() {
+/// Of which the first 40 pages are in a run, and nothing of that in memory.
+fn with_cold_map(nodes_bytes: usize) -> Checked {
     let mut checked = Checked::new(None);
     for number in 0..40_u64 {
         checked.add(PageRange::new(number, number + 1), false);
@@ -606,8 +606,33 @@ fn identical_misses_join() {
     checked.run(Op::Compact);
     checked.add(PageRange::new(90, 91), false);
     checked.publish();
-    checked.node.bucket = checked.node.bucket.clone().with_nodes_bytes(1 << 20);
+    checked.node.bucket = checked.node.bucket.clone().with_nodes_bytes(nodes_bytes);
     checked.run(Op::Reopen);
+    checked
+}
+
+/// No node stays in memory, so each look-up asks for itself.
+#[test]
+fn a_deep_queue_asks_for_a_bounded_number_of_nodes_at_a_time() {
+    use futures_util::FutureExt as _;
+
+    let checked = with_cold_map(0);
+    let lookup = |_| Box::pin(checked.volume.lookup(PageRange::new(0, 1)));
+    let mut lookups: Vec<_> = (0..200).map(lookup).collect();
+    let gets = || checked.node.store.counts().gets;
+    // A request is answered at its second poll.
+    let rounds = (0..500).map(|_| {
+        let before = gets();
+        lookups.retain_mut(|it| it.now_or_never().is_none());
+        gets() - before
+    });
+    let most = rounds.max();
+    assert_eq!((most, lookups.len()), (Some(reader::NODE_READS_MAX), 0));
+}
+
+#[test]
+fn identical_misses_join() {
+    let checked = with_cold_map(1 << 20);
     let before = checked.node.store.counts().gets;
     let lookups = (0..10_u64).map(|number| {
         let volume = checked.volume.clone();
