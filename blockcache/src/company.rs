@@ -17,7 +17,7 @@ const NEIGHBOURS_GONE_AFTER: u32 = 1 << 20;
 /// Short writes in the line.
 const WRITES_MAX: u64 = 8;
 /// Pages of a short write, on average. Of longer ones a deep queue makes one long write, which costs less than its parts.
-const SHORT_PAGES_MAX: u64 = 3;
+pub(crate) const SHORT_PAGES_MAX: u64 = 3;
 
 /// Whether several volumes are in use.
 #[derive(Debug, Default)]

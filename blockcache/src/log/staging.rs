@@ -1,10 +1,12 @@
 //! Staging: records become batches in buffers, as far as the open chunk has room, and the buffers go to the disk in order.
 
 use bytes::Bytes;
+use world::disk::LONG_WRITE_BYTES_MIN;
 use world::{Buf, Loan};
 
 use super::{ChunkNo, ChunkState, Log, Open, STAGED_PAGES_MAX, Sealing, Spare};
 use crate::chunk::{FooterBuilder, footer_cost};
+use crate::company::SHORT_PAGES_MAX;
 use crate::index::Position;
 use crate::record::{BATCH_HEAD_BYTES, BatchHead, PAGE, Record, Stamp, seal_batch};
 
@@ -80,6 +82,17 @@ impl Log {
     pub(crate) fn chunks_for(&self, pages: u64) -> usize {
         let usable = u64::from(self.chunk_pages) * 15 / 16 - 4;
         usize::try_from((pages + pages / 32 + 4).div_ceil(usable)).unwrap_or(usize::MAX)
+    }
+
+    /// Before a client's write of so many pages: a short one does not make a long write of what is being built. That would go past the
+    /// page cache, so all its writers would wait for the device, and the sync would read it from there page by page.
+    pub(super) fn keep_short(&mut self, pages: u64) {
+        let long = (LONG_WRITE_BYTES_MIN / PAGE) as u64;
+        let built = self.building.as_ref().map_or(0, |it| u64::from(it.pages));
+        // With the header of one more batch.
+        if pages <= SHORT_PAGES_MAX && built < long && built + pages + 1 >= long {
+            self.stage();
+        }
     }
 
     /// Makes a batch current that takes a descriptor of `fixed + each * pages` bytes and `pages`

@@ -62,6 +62,19 @@ fn a_staging_buffer_is_used_again_until_spares_are_dropped() {
     assert!(!is_used(&mut log, 1));
 }
 
+#[test]
+fn short_writes_never_add_up_to_a_long_one() {
+    for (pages, is_long) in [(1, false), (3, false), (4, true)] {
+        let mut log = log(6);
+        for _ in 0..600 / pages {
+            log.append_write(VOLUME, 0, &vec![1; pages * PAGE].into(), Instant::default());
+        }
+        let mut lengths = std::iter::from_fn(|| Some(log.take_staged()?.buf.len()));
+        let has_long = lengths.any(|len| len >= world::disk::LONG_WRITE_BYTES_MIN);
+        assert_eq!(has_long, is_long, "of {pages} pages each");
+    }
+}
+
 /// Appending what `has_room` granted never runs out of chunks, whatever is handed out in between.
 #[test]
 fn room_that_was_granted_is_there() {
