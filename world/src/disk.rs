@@ -47,6 +47,7 @@ pub trait File: Clone + std::fmt::Debug + 'static {
 
     /// The same with other bytes in the place of some of `buf`, which holds anything there afterwards. The loans are in
     /// order, within `buf`, and do not overlap. One that begins at a page of the memory need not be copied.
+    /// For data, of which more is to come: short reads keep out of the way of such writes.
     fn write_lent_at(
         &self,
         at: u64,

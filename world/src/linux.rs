@@ -10,6 +10,8 @@
 mod background;
 mod behind;
 mod coalesce;
+mod courtesy;
+mod direct;
 mod disk;
 mod heap;
 mod net;

@@ -83,7 +83,7 @@ fn is_cached(path: &Path, page: u64) -> bool {
 }
 
 #[test]
-fn what_is_read_once_stays_out_of_the_page_cache_and_so_does_a_first_read_at_the_bound() {
+fn what_is_read_once_stays_out_of_the_page_cache_and_so_does_a_first_read() {
     const PIECE: usize = 128 << 10;
     let folder = disk_folder();
     let path = folder.path().join("file");
@@ -96,12 +96,45 @@ fn what_is_read_once_stays_out_of_the_page_cache_and_so_does_a_first_read_at_the
         assert!(is_there(file.read_once_at(0, Buf::zeroed(PIECE)).await));
         assert!(!are_cached(0), "read once");
         assert!(is_there(file.read_at(2 << 20, Buf::zeroed(PIECE)).await));
-        assert!(file.read_now(2 << 20, &mut [0]), "there is room");
-        file.bound_memory(1 << 20);
+        assert!(file.read_now(2 << 20, &mut [0]), "there is no bound");
+        file.bound_memory(1 << 30);
         assert!(is_there(file.read_at(4 << 20, Buf::zeroed(PIECE)).await));
-        assert!(!are_cached(1024), "at the bound");
+        assert!(!are_cached(1024), "a first read");
         assert!(is_there(file.read_at(4 << 20, Buf::zeroed(PIECE)).await));
         assert!(file.read_now(4 << 20, &mut [0]), "asked for again");
+    });
+}
+
+/// The kernel would have the whole shard wait in that write.
+#[test]
+fn on_a_recent_ext4_a_short_write_lets_others_run_behind_a_direct_read_and_meets_no_second() {
+    use futures_util::FutureExt as _;
+    use futures_util::future::{join, maybe_done};
+
+    let folder = disk_folder();
+    let path = folder.path().join("file");
+    shard(|world, _| async move {
+        let file = world.open(&path, OpenMode::Create).await.expect("created");
+        let (_, written) = file.write_at(0, Buf::copy_of(&vec![7; 8 << 20])).await;
+        written.expect("writable");
+        let is_ext4 = rustix::fs::statfs(&path).is_ok_and(|it| it.f_type == libc::EXT4_SUPER_MAGIC);
+        let is_recent = !b"56".contains(&rustix::system::uname().release().to_bytes()[0]);
+        let began = world.now();
+        for (page, waits) in [(1000, is_recent && is_ext4), (2000, false)] {
+            let mut read = Box::pin(file.read_once_at(page * 4096, Buf::zeroed(4096)));
+            let write = file.write_lent_at(0, Buf::zeroed(4096), &[]);
+            let mut write = Box::pin(maybe_done(write));
+            assert!((&mut read).now_or_never().is_none());
+            // On a machine that stood still the detour is over.
+            let is_late = world.now().since(began).as_secs() > 0;
+            assert!(
+                (&mut write).now_or_never().is_none() == waits || is_late,
+                "page {page}"
+            );
+            let ((buf, read), ()) = join(read, write).await;
+            assert!(read.is_ok() && *buf == [7; 4096]);
+            assert!(!is_cached(&path, page), "page {page}");
+        }
     });
 }
 

@@ -12,6 +12,7 @@
 //! no cached piece lies across the border of a direct write in flight: if somebody writes to it meanwhile,
 //! the next fdatasync fails. So nothing is read ahead: then each piece is of one read or one write.
 //! What is read only once goes past the page cache too (`docs/decisions/0044-reads-past-the-page-cache.md`).
+//! Some kernels have a short write wait for all of that ([`DirectReads`]).
 //!
 //! The exclusive lock is `flock`: it belongs to an open file, and dies with the process and with what that had
 //! in flight. So it is on the descriptor that the ring writes by: a process that was killed may have a
@@ -33,9 +34,9 @@ use rustix::fs::{FallocateFlags, FlockOperation, Mode, OFlags};
 use rustix::io::{Errno, ReadWriteFlags};
 
 use super::behind::Behind;
-use super::resident::Resident;
+use super::direct::DirectReads;
+use super::resident::{LONG_BYTES_MIN, Resident};
 use super::shard::{self, Shard};
-use crate::buf::PAGE_BYTES;
 use crate::disk::LONG_WRITE_BYTES_MIN;
 use crate::exec::yield_now;
 use crate::sync::Semaphore;
@@ -49,8 +50,12 @@ const DIRECT_ALIGN: u64 = 4096;
 const QUICK_PERSIST_MAX: Duration = Duration::from_millis(1);
 /// Long writes to one file at a time: what a client waits for must not stand behind frames that are kept.
 const LONG_WRITES_MAX: u32 = 2;
-/// Direct reads of a file at a time that are not a client's single page.
-const DIRECT_READS_MAX: u32 = 1024;
+/// Long direct reads at a time while short writes come that wait for them.
+const LONG_READS_BESIDE_WRITES_MAX: usize = 8;
+/// Of a read through the page cache that leaves nothing there, and of all others.
+const UNCACHED: ReadWriteFlags =
+    ReadWriteFlags::from_bits_retain(libc::RWF_DONTCACHE.cast_unsigned());
+const PLAIN: ReadWriteFlags = ReadWriteFlags::empty();
 /// Bytes of one pwrite: what the kernel moves at most in one call.
 const WRITE_BYTES_MAX: usize = 0x7fff_f000;
 /// Loans of one call: with what is between them, the kernel's IOV_MAX of 1024 pieces at most.
@@ -71,8 +76,10 @@ struct Open {
     /// A long write holds one permit, and who changes the length all: the kernel lets that wait for direct writes in flight, with
     /// this whole thread, and some (6.6) end such a write on the thread that waits.
     changes: Semaphore,
-    /// The same of direct reads. A client's single page is not worth the lock: the device has it soon.
-    direct_reads: Semaphore,
+    direct_reads: DirectReads,
+    /// A write to the page cache may wait for direct transfers in the same way, and reads can be [`UNCACHED`].
+    short_writes_wait: bool,
+    long_reads: Semaphore,
     resident: RefCell<Resident>,
     /// A task drops what is beyond the bound of the memory.
     is_shedding: Cell<bool>,
@@ -133,10 +140,12 @@ impl LinuxFile {
             .map_err(failed("advise on"))?;
         let open = Open {
             path: path.to_path_buf(),
+            short_writes_wait: is_recent_ext4(&fd),
             fd: Rc::new(fd),
             device,
             changes: Semaphore::new(LONG_WRITES_MAX as usize),
-            direct_reads: Semaphore::new(DIRECT_READS_MAX as usize),
+            direct_reads: DirectReads::default(),
+            long_reads: Semaphore::new(LONG_READS_BESIDE_WRITES_MAX),
             resident: RefCell::new(Resident::new()),
             is_shedding: Cell::new(false),
             behind: RefCell::default(),
@@ -171,15 +180,27 @@ impl LinuxFile {
 
     /// Whether the shard's own thread may go to the device: all its exports would wait for one that is slow or busy.
     fn is_quick(&self) -> bool {
-        let is_writing = self.open.changes.available_permits() < LONG_WRITES_MAX as usize;
-        let is_busy = self.shard.ring.is_reading() || is_writing;
+        let is_busy = self.shard.ring.is_reading() || self.has_long_writes();
         // One that hangs never says how long it took.
         let since = self.open.persists_since.get();
         let is_late = since.is_some_and(|began| shard::now().since(began) > QUICK_PERSIST_MAX);
         self.open.persists_quickly.get() && !is_busy && !is_late
     }
 
-    fn persisted(&self, began: Instant, outcome: Result<(), Errno>) -> Result<(), DiskError> {
+    fn has_long_writes(&self) -> bool {
+        self.open.changes.available_permits() < LONG_WRITES_MAX as usize
+    }
+
+    /// Makes all durable by this fdatasync, which has not begun.
+    async fn persist_by(
+        &self,
+        call: impl Future<Output = Result<(), Errno>>,
+    ) -> Result<(), DiskError> {
+        self.open.behind.borrow_mut().overtaken();
+        let (began, number) = (shard::now(), self.open.resident.borrow_mut().persists());
+        self.open.persists_since.set(Some(began));
+        let outcome = call.await;
+        self.open.resident.borrow_mut().persisted(number);
         let took = shard::now().since(began);
         self.open.persists_quickly.set(took <= QUICK_PERSIST_MAX);
         self.open.persists_since.set(None);
@@ -210,20 +231,30 @@ impl LinuxFile {
         (at.is_multiple_of(DIRECT_ALIGN) && is_aligned(buf)).then_some(fd)
     }
 
-    async fn read_directly(
+    /// Reads what is not to stay in memory: by `direct`, unless that would hold up writes.
+    async fn read_past(
         &self,
-        fd: &Rc<OwnedFd>,
+        direct: &Rc<OwnedFd>,
         at: u64,
         buf: Buf,
     ) -> (Buf, Result<(), DiskError>) {
-        let _turn = self.open.direct_reads.acquire().await;
-        self.read_by_ring(fd, at, buf).await
+        let reads = &self.open.direct_reads;
+        let _turn = match self.open.short_writes_wait && reads.are_in_the_way(shard::now) {
+            true if bytes(buf.len()) < LONG_BYTES_MIN => {
+                return self.read_by_ring((&self.open.fd, UNCACHED), at, buf).await;
+            }
+            // That way these would cost the shard more than they spare the writes.
+            true => Some(Box::pin(self.open.long_reads.acquire()).await),
+            false => None,
+        };
+        let _in_flight = reads.begin().await;
+        self.read_by_ring((direct, PLAIN), at, buf).await
     }
 
-    /// Waits until the length can be changed without the shard's waiting for the device. That holds while the result is kept.
+    /// Waits until no direct transfer is in flight, for which the kernel would have the shard wait. That holds while the result is kept.
     async fn alone(&self) -> impl Sized {
         // These first: all writes of the log wait behind one long write that waits.
-        let reads = self.open.direct_reads.acquire_many(DIRECT_READS_MAX).await;
+        let reads = self.open.direct_reads.stop().await;
         let writes = self.open.changes.acquire_many(LONG_WRITES_MAX).await;
         (writes, reads)
     }
@@ -231,7 +262,7 @@ impl LinuxFile {
     /// Fills `buf` through the ring, however many reads that takes.
     async fn read_by_ring(
         &self,
-        fd: &Rc<OwnedFd>,
+        way: (&Rc<OwnedFd>, ReadWriteFlags),
         at: u64,
         mut buf: Buf,
     ) -> (Buf, Result<(), DiskError>) {
@@ -239,7 +270,7 @@ impl LinuxFile {
         while filled < buf.len() {
             let from = at.saturating_add(bytes(filled));
             let outcome;
-            (buf, outcome) = self.shard.ring.read(fd, from, buf, filled).await;
+            (buf, outcome) = self.shard.ring.read(way, from, buf, filled).await;
             match outcome {
                 Ok(0) => return (buf, self.short("read")),
                 Ok(count) => filled += count,
@@ -250,6 +281,30 @@ impl LinuxFile {
             }
         }
         (buf, Ok(()))
+    }
+
+    /// Past the page cache if it is long, else into it.
+    async fn write(&self, at: u64, buf: Buf, loans: &[Loan]) -> (Buf, Result<(), DiskError>) {
+        if is_long(at, &buf, loans)
+            && let Device::Direct(fd) = &self.open.device
+        {
+            let _turn = self.open.changes.acquire().await;
+            let (buf, outcome) = self.write_lent_by_ring(fd, at, buf, loans).await;
+            self.open.resident.borrow_mut().bypassed(span(at, &buf));
+            return (buf, outcome.or_else(self.failed("write")));
+        }
+        self.shard.take_turns().await;
+        let is_behind_direct = self.open.direct_reads.are_in_flight() || self.has_long_writes();
+        let _alone = match self.open.short_writes_wait && is_behind_direct {
+            true => Some(self.alone().await),
+            false => None,
+        };
+        let outcome = pwrite_pieces(&self.open.fd, at, &buf, loans).or_else(self.failed("write"));
+        if outcome.is_ok() {
+            self.open.resident.borrow_mut().dirtied(span(at, &buf));
+            self.used(span(at, &buf));
+        }
+        (buf, outcome)
     }
 
     /// Writes all of `buf` past the page cache, however many writes that takes.
@@ -349,13 +404,9 @@ impl File for LinuxFile {
         if let Some(fd) = self.direct(at, &buf)
             && !self.open.resident.borrow_mut().admits(span(at, &buf))
         {
-            return match buf.len() {
-                PAGE_BYTES => self.read_by_ring(fd, at, buf).await,
-                // Boxed, or each request would carry the memory for it.
-                _ => Box::pin(self.read_directly(fd, at, buf)).await,
-            };
+            return self.read_past(fd, at, buf).await;
         }
-        let (buf, outcome) = self.read_by_ring(&self.open.fd, at, buf).await;
+        let (buf, outcome) = self.read_by_ring((&self.open.fd, PLAIN), at, buf).await;
         if outcome.is_ok() {
             self.used(span(at, &buf));
         }
@@ -365,7 +416,7 @@ impl File for LinuxFile {
     async fn read_once_at(&self, at: u64, buf: Buf) -> (Buf, Result<(), DiskError>) {
         let lacks = self.open.resident.borrow().lacks(span(at, &buf));
         match self.direct(at, &buf).filter(|_| lacks) {
-            Some(fd) => self.read_directly(fd, at, buf).await,
+            Some(fd) => self.read_past(fd, at, buf).await,
             None => self.read_at(at, buf).await,
         }
     }
@@ -394,7 +445,7 @@ impl File for LinuxFile {
     }
 
     async fn write_at(&self, at: u64, buf: Buf) -> (Buf, Result<(), DiskError>) {
-        self.write_lent_at(at, buf, &[]).await
+        self.write(at, buf, &[]).await
     }
 
     async fn write_lent_at(
@@ -403,36 +454,23 @@ impl File for LinuxFile {
         buf: Buf,
         loans: &[Loan],
     ) -> (Buf, Result<(), DiskError>) {
-        if is_long(at, &buf, loans)
-            && let Device::Direct(fd) = &self.open.device
-        {
-            let _turn = self.open.changes.acquire().await;
-            let (buf, outcome) = self.write_lent_by_ring(fd, at, buf, loans).await;
-            self.open.resident.borrow_mut().bypassed(span(at, &buf));
-            return (buf, outcome.or_else(self.failed("write")));
+        if !is_long(at, &buf, loans) {
+            self.open.direct_reads.writes(shard::now);
         }
-        self.shard.take_turns().await;
-        let outcome = pwrite_pieces(&self.open.fd, at, &buf, loans).or_else(self.failed("write"));
-        if outcome.is_ok() {
-            self.used(span(at, &buf));
-        }
-        (buf, outcome)
+        self.write(at, buf, loans).await
     }
 
     async fn persist(&self) -> Result<(), DiskError> {
-        self.open.behind.borrow_mut().overtaken();
-        let began = shard::now();
-        self.open.persists_since.set(Some(began));
-        self.persisted(began, self.shard.ring.fdatasync(&self.open.fd).await)
+        self.persist_by(self.shard.ring.fdatasync(&self.open.fd))
+            .await
     }
 
     async fn persist_in_place(&self) -> Result<(), DiskError> {
         if !self.is_quick() {
             return self.persist().await;
         }
-        self.open.behind.borrow_mut().overtaken();
-        let began = shard::now();
-        self.persisted(began, rustix::fs::fdatasync(&self.open.fd))
+        self.persist_by(async { rustix::fs::fdatasync(&self.open.fd) })
+            .await
     }
 
     fn expect_persist(&self, bytes: Range<u64>) {
@@ -486,14 +524,14 @@ impl File for LinuxFile {
 
     async fn read_device_at(&self, at: u64, buf: Buf) -> (Buf, Result<(), DiskError>) {
         match &self.open.device {
-            Device::Direct(fd) => self.read_by_ring(fd, at, buf).await,
+            Device::Direct(fd) => self.read_by_ring((fd, PLAIN), at, buf).await,
             Device::DropCached => {
                 let advice = rustix::fs::Advice::DontNeed;
                 let len = std::num::NonZeroU64::new(bytes(buf.len()));
                 if let Err(errno) = rustix::fs::fadvise(&self.open.fd, at, len, advice) {
                     return (buf, self.failed("read")(errno));
                 }
-                self.read_by_ring(&self.open.fd, at, buf).await
+                self.read_by_ring((&self.open.fd, PLAIN), at, buf).await
             }
         }
     }
@@ -552,6 +590,16 @@ fn is_long(at: u64, buf: &Buf, loans: &[Loan]) -> bool {
 /// Whether a device takes these bytes from where they are.
 fn is_aligned(piece: &[u8]) -> bool {
     bytes(piece.as_ptr().addr() | piece.len()).is_multiple_of(DIRECT_ALIGN)
+}
+
+/// Whether it is on an ext4 of Linux 7 or later that has [`UNCACHED`] reads. No kernel tells whether its short writes wait.
+fn is_recent_ext4(fd: &OwnedFd) -> bool {
+    if let [b'5' | b'6', b'.', ..] = rustix::system::uname().release().to_bytes() {
+        return false;
+    }
+    let is_ext4 = rustix::fs::fstatfs(fd).is_ok_and(|it| it.f_type == libc::EXT4_SUPER_MAGIC);
+    // Beyond the end of any file, so that the device is not asked.
+    is_ext4 && rustix::io::preadv2(fd, &mut [IoSliceMut::new(&mut [0])], 1 << 62, UNCACHED).is_ok()
 }
 
 fn is_empty(fd: &OwnedFd) -> bool {

@@ -7,9 +7,9 @@
 //! Stretches go by second chance (Corbató: "A paging experiment with the Multics system", 1968). A client earns it, by wanting
 //! a page that is there. A sync does not: it reads pages just before nobody needs them any more.
 //!
-//! At the bound pages come in only when they are asked for again (the doorkeeper of Einziger, Friedman, Manes:
-//! "TinyLFU", 2017). Else who reads more than fits, at random or for a backup, would push out what others read often, and pay for
-//! a place in the page cache with each read. Long reads wait for their second time below the bound too: such a place costs several times the read.
+//! Pages come in only when they are asked for again (the doorkeeper of Einziger, Friedman, Manes: "TinyLFU", 2017). A guest has
+//! a page cache of its own, and reads most pages once. Each would pay for a place here, which costs as much as the read, and at the bound
+//! push out what others read often. But short reads of what the process before may have left there go through it while it has room.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -21,8 +21,8 @@ const WORD_PAGES: u64 = u64::BITS as u64;
 const WORDS: usize = 8;
 /// What goes at once: 2 MiB, the largest piece of the page cache, so that none lies across two.
 const STRETCH_PAGES: u64 = WORD_PAGES * WORDS as u64;
-/// Of a read that is turned away at first also below the bound.
-const LONG_BYTES_MIN: u64 = 64 << 10;
+/// Of a read for which a place costs several times as much as the device.
+pub(super) const LONG_BYTES_MIN: u64 = 64 << 10;
 
 #[derive(Debug)]
 pub(super) struct Resident {
@@ -33,6 +33,9 @@ pub(super) struct Resident {
     pages_max: u64,
     /// Pages that were turned away since the last were forgotten.
     refusals: u64,
+    /// Fdatasyncs that have begun, and the last of them that has ended.
+    persists_begun: u64,
+    persists_ended: u64,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -43,9 +46,13 @@ struct Stretch {
     seen: [u64; WORDS],
     /// Those that were asked for, and turned away.
     refused: [u64; WORDS],
+    /// The fdatasync behind which none of them is dirty.
+    clean_after: u64,
     /// Since its last chance.
     is_wanted: bool,
     is_in_clock: bool,
+    /// This process has written it past the page cache, or had it dropped: it holds nothing of the one before.
+    is_own: bool,
 }
 
 impl Resident {
@@ -57,6 +64,8 @@ impl Resident {
             pages: 0,
             pages_max: u64::MAX,
             refusals: 0,
+            persists_begun: 0,
+            persists_ended: 0,
         }
     }
 
@@ -84,11 +93,16 @@ impl Resident {
 
     /// Whether these bytes, which need the device, are to be read through the page cache.
     pub(super) fn admits(&mut self, bytes: Range<u64>) -> bool {
+        // All without a bound: a start is to see what the process before left in memory (rule 8).
+        if self.pages_max == u64::MAX || !self.lacks(bytes.clone()) {
+            return true;
+        }
         // Room is made a stretch at a time.
-        let is_full = self.pages + STRETCH_PAGES > self.pages_max;
-        // Not without a bound: a start is to see what the process before left in memory (rule 8).
-        let is_long = self.pages_max < u64::MAX && bytes.end - bytes.start >= LONG_BYTES_MIN;
-        if !(is_full || is_long) || !self.lacks(bytes.clone()) {
+        let has_room = self.pages + STRETCH_PAGES <= self.pages_max;
+        let is_own =
+            |(number, ..): (usize, _, _)| self.stretches.get(number).is_some_and(|it| it.is_own);
+        if has_room && bytes.end - bytes.start < LONG_BYTES_MIN && !words(bytes.clone()).any(is_own)
+        {
             return true;
         }
         // One that comes again after more others than there is room for would not have stayed.
@@ -121,6 +135,23 @@ impl Resident {
         }
     }
 
+    /// They are dirty: told to go, they would stay, and count no more.
+    pub(super) fn dirtied(&mut self, bytes: Range<u64>) {
+        for (number, _, _) in words(bytes) {
+            stretch(&mut self.stretches, number).clean_after = self.persists_begun + 1;
+        }
+    }
+
+    /// An fdatasync begins; returns its number.
+    pub(super) fn persists(&mut self) -> u64 {
+        self.persists_begun += 1;
+        self.persists_begun
+    }
+
+    pub(super) fn persisted(&mut self, number: u64) {
+        self.persists_ended = self.persists_ended.max(number);
+    }
+
     /// A client is about to read them.
     pub(super) fn wanted(&mut self, bytes: Range<u64>) {
         for (number, word, mask) in words(bytes) {
@@ -133,11 +164,11 @@ impl Resident {
     /// They were written past the page cache, which drops what it had there.
     pub(super) fn bypassed(&mut self, bytes: Range<u64>) {
         for (number, word, mask) in words(bytes) {
-            if let Some(stretch) = self.stretches.get_mut(number) {
-                self.pages -= u64::from((mask & stretch.held[word]).count_ones());
-                stretch.held[word] &= !mask;
-                stretch.seen[word] &= !mask;
-            }
+            let stretch = stretch(&mut self.stretches, number);
+            self.pages -= u64::from((mask & stretch.held[word]).count_ones());
+            stretch.held[word] &= !mask;
+            stretch.seen[word] &= !mask;
+            stretch.is_own = true;
         }
     }
 
@@ -154,18 +185,24 @@ impl Resident {
         self.pages > self.pages_max
     }
 
-    /// The bytes that are to go next, and count as gone; none within the bound.
+    /// The bytes that are to go next, and count as gone; none within the bound, or if all are dirty.
     pub(super) fn victim(&mut self) -> Option<Range<u64>> {
-        // Once around at most: each that is spared has used its chance.
-        while self.is_over() {
+        if !self.is_over() {
+            return None;
+        }
+        // Twice around: each that is spared has used its chance by then.
+        for _ in 0..2 * self.clock.len() {
             let number = self.clock.pop_front()?;
             let stretch = &mut self.stretches[number];
-            if std::mem::take(&mut stretch.is_wanted) {
+            if std::mem::take(&mut stretch.is_wanted) || stretch.clean_after > self.persists_ended {
                 self.clock.push_back(number);
                 continue;
             }
             let held: u32 = stretch.held.iter().map(|word| word.count_ones()).sum();
-            *stretch = Stretch::default();
+            *stretch = Stretch {
+                is_own: true,
+                ..Stretch::default()
+            };
             self.pages -= u64::from(held);
             let start = number as u64 * STRETCH_PAGES * PAGE;
             return Some(start..start + STRETCH_PAGES * PAGE);
@@ -243,6 +280,24 @@ mod tests {
     }
 
     #[test]
+    fn what_is_dirty_goes_only_behind_an_fdatasync_that_began_later() {
+        let mut resident = Resident::new();
+        resident.bound(0);
+        let early = resident.persists();
+        resident.used(0..2 * STRETCH);
+        resident.dirtied(stretch(0));
+        resident.wanted(stretch(1));
+        resident.persisted(early);
+        assert_eq!(
+            [resident.victim(), resident.victim()],
+            [Some(stretch(1)), None]
+        );
+        let late = resident.persists();
+        resident.persisted(late);
+        assert_eq!(resident.victim(), Some(stretch(0)));
+    }
+
+    #[test]
     fn a_first_read_earns_no_chance() {
         let mut resident = Resident::new();
         resident.bound(STRETCH);
@@ -259,7 +314,6 @@ mod tests {
         let mut resident = Resident::new();
         resident.bound(2 * STRETCH);
         resident.used(stretch(0));
-        assert!(resident.admits(page(5000)), "there is room");
         resident.used(stretch(1));
         assert!(!resident.admits(page(5000)) && resident.admits(page(5000)));
         resident.missed(page(0));
@@ -274,11 +328,16 @@ mod tests {
     }
 
     #[test]
-    fn a_long_read_comes_in_at_its_second_time_although_there_is_room() {
+    fn a_read_comes_in_at_its_second_time_although_there_is_room() {
         let mut resident = Resident::new();
         assert!(resident.admits(stretch(2)), "there is no bound yet");
         resident.bound(100 * STRETCH);
-        assert!(resident.admits(0..LONG_BYTES_MIN - PAGE));
+        assert!(
+            resident.admits(0..PAGE),
+            "the process before may have left it"
+        );
+        resident.bypassed(stretch(0));
+        assert!(!resident.admits(0..PAGE) && resident.admits(0..PAGE));
         assert!(!resident.admits(stretch(1)) && resident.admits(stretch(1)));
     }
 

@@ -30,7 +30,7 @@ use std::time::Duration;
 
 use io_uring::{IoUring, cqueue, opcode, squeue, types};
 use rustix::event::{EventfdFlags, PollFlags};
-use rustix::io::Errno;
+use rustix::io::{Errno, ReadWriteFlags};
 
 use crate::sync::{OwnedSemaphorePermit, Semaphore};
 use crate::{Buf, Loan};
@@ -243,7 +243,7 @@ impl Ring {
     /// Reads into `buf` from its byte `filled` on; returns how many bytes arrived.
     pub(crate) async fn read(
         &self,
-        fd: &Rc<OwnedFd>,
+        (fd, flags): (&Rc<OwnedFd>, ReadWriteFlags),
         at: u64,
         mut buf: Buf,
         filled: usize,
@@ -256,6 +256,7 @@ impl Ring {
         };
         let entry = opcode::Read::new(types::Fd(fd.as_raw_fd()), target.as_mut_ptr(), len)
             .offset(at)
+            .rw_flags(flags.bits().cast_signed())
             .build();
         let held = Held {
             permit,
