@@ -34,7 +34,7 @@ const LOADS: [(&Workload, Option<Whence>); 6] = [
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Whence {
     Memory,
-    /// And it has room for it in memory, as after a start.
+    /// And it has room for it in memory, as behind the copy of an image.
     Disk,
     /// And its memory is full, as it is for most of a server's life.
     DiskAtBound,
@@ -179,6 +179,13 @@ pub(crate) fn measure(
     Ok(BesideDisk { loads, crowds })
 }
 
+/// The exports of so many clients that commit.
+pub(crate) fn names(clients: usize) -> Vec<String> {
+    (0..clients)
+        .map(|number| format!("flush-{number}"))
+        .collect()
+}
+
 fn crowds(
     glidefs: &Target,
     controls: [&Target; 2],
@@ -190,7 +197,7 @@ fn crowds(
         seconds,
     };
     let most = CLIENTS.into_iter().max().context("there are some")?;
-    let names: Vec<String> = (0..most).map(|number| format!("flush-{number}")).collect();
+    let names = names(most);
     let uris: Vec<String> = names.iter().map(|name| glidefs.uri_of(name)).collect();
     for uri in &uris {
         fio::fill(uri, &shape)?;

@@ -167,6 +167,8 @@ pub struct Measured {
     pub requests: f64,
     /// The server's, user and system, over the whole run and until it rests.
     pub cpu_seconds: f64,
+    /// Of fio, which has one thread for a connection: no server gets more of that than a core can ask for.
+    pub client_cpu_seconds: f64,
 }
 
 impl Measured {
@@ -337,6 +339,8 @@ fn parse(job: &Value) -> Result<Measured> {
         of("read").unwrap_or(0.0).max(of("write").unwrap_or(0.0)) / 1000.0
     };
     let flush_us = |name: &str| Some(job["sync"]["lat_ns"]["percentile"][name].as_f64()? / 1000.0);
+    let [user, system, ms] =
+        ["usr_cpu", "sys_cpu", "job_runtime"].map(|it| job[it].as_f64().unwrap_or(0.0));
     Ok(Measured {
         iops: both("iops"),
         megabytes_per_second: both("bw_bytes") / 1e6,
@@ -346,6 +350,7 @@ fn parse(job: &Value) -> Result<Measured> {
         flush_p99_us: flush_us("99.000000"),
         requests: both("total_ios"),
         cpu_seconds: 0.0,
+        client_cpu_seconds: (user + system) / 100.0 * ms / 1000.0,
     })
 }
 
@@ -361,11 +366,13 @@ mod tests {
                      "lat_ns": {"percentile": percentile}},
             "write": {"iops": 30.0, "bw_bytes": 122_880, "total_ios": 60, "lat_ns": {}},
             "sync": {"lat_ns": {"percentile": {"50.000000": 5000}}},
+            "usr_cpu": 10.0, "sys_cpu": 15.0, "job_runtime": 2000,
         });
         let mut measured = parse(&job).expect("a job");
         measured.cpu_seconds = 0.5;
         assert!((measured.iops - 100.0).abs() < 1e-9);
         assert!((measured.p99_us - 9.0).abs() < 1e-9);
+        assert!((measured.client_cpu_seconds - 0.5).abs() < 1e-9);
         assert_eq!(measured.flush_p50_us, Some(5.0));
         assert!((measured.iops_per_core() - 400.0).abs() < 1e-9);
         assert!(parse(&serde_json::json!({"error": 5})).is_err());

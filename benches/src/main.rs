@@ -9,6 +9,7 @@
 mod cold;
 mod crowd;
 mod disk;
+mod light;
 mod limits;
 mod marks;
 mod report;
@@ -194,6 +195,10 @@ fn measure_warm(arguments: &Arguments, folder: &Path, report: &mut Report) -> Re
     if arguments.begins(limits::NAME) {
         report.limits = limits::measure(glidefs)?;
         end_of(limits::NAME, report)?;
+    }
+    if arguments.begins(light::NAME) {
+        report.light = Some(light::measure([memory, file, glidefs], &shape, runs)?);
+        end_of(light::NAME, report)?;
     }
     for target in &targets {
         report.add_memory(target.name, process::peak_memory_bytes(target.pid())?);

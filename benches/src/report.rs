@@ -10,6 +10,7 @@ use serde::Serialize;
 use crate::cold;
 use crate::crowd::Crowds;
 use crate::disk::BesideDisk;
+use crate::light::Light;
 use crate::marks::Mark;
 use crate::marks::Wanted::{self, AtLeast, AtMost};
 use crate::target::{GLIDEFS, GLIDEFS_SLEEPING, NBDKIT_FILE, NBDKIT_MEMORY, NBDKIT_NULL};
@@ -63,6 +64,7 @@ pub(crate) struct Report {
     pub(crate) peaks: Vec<(&'static str, u64)>,
     pub(crate) crowds: Option<Crowds>,
     pub(crate) beside_disk: Option<BesideDisk>,
+    pub(crate) light: Option<Light>,
     #[serde(skip)]
     pub(crate) cold: Option<cold::Report>,
     #[serde(skip)]
@@ -89,6 +91,7 @@ impl Report {
             peaks: Vec::new(),
             crowds: None,
             beside_disk: None,
+            light: None,
             cold: None,
             limits: Vec::new(),
             marks: Vec::new(),
@@ -136,11 +139,11 @@ impl Report {
         writeln!(text, "{}", self.conditions)?;
         writeln!(
             text,
-            "| workload | server | IOPS | MB/s | p50 µs | p99 µs | flush p50 µs | IOPS per server core | peak memory, MiB | to nbdkit memory | to nbdkit file |"
+            "| workload | server | IOPS | MB/s | p50 µs | p99 µs | flush p50 µs | IOPS per server core | fio's processor for each, µs | peak memory, MiB | to nbdkit memory | to nbdkit file |"
         )?;
         writeln!(
             text,
-            "|---|---|---:|---:|---:|---:|---:|---:|---:|---:|---:|"
+            "|---|---|---:|---:|---:|---:|---:|---:|---:|---:|---:|---:|"
         )?;
         for row in &self.rows {
             self.write_row(text, row)?;
@@ -150,6 +153,9 @@ impl Report {
         }
         if let Some(beside) = &self.beside_disk {
             write!(text, "\n{beside}")?;
+        }
+        if let Some(light) = &self.light {
+            write!(text, "\n{light}")?;
         }
         if !self.peaks.is_empty() {
             writeln!(
@@ -200,7 +206,7 @@ impl Report {
         };
         writeln!(
             text,
-            "| {} | {} | {:.0} | {:.0} | {:.0} | {:.0} | {flush} | {:.0} | {memory} | {} | {} |",
+            "| {} | {} | {:.0} | {:.0} | {:.0} | {:.0} | {flush} | {:.0} | {:.1} | {memory} | {} | {} |",
             row.workload,
             row.target,
             it.iops,
@@ -208,6 +214,7 @@ impl Report {
             it.p50_us,
             it.p99_us,
             it.iops_per_core(),
+            it.client_cpu_seconds * 1e6 / it.requests,
             ratio(NBDKIT_MEMORY),
             ratio(NBDKIT_FILE),
         )
@@ -245,6 +252,7 @@ mod tests {
                 flush_p99_us: None,
                 requests: 10.0,
                 cpu_seconds: 1.0,
+                client_cpu_seconds: 1.0,
             },
         }
     }

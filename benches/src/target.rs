@@ -1,6 +1,6 @@
 //! The servers that are compared. Each serves one region on a unix socket of its own.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
@@ -10,7 +10,7 @@ use glidefs_tests::server::{Server, Settings, wait_until};
 use glidefs_tests::site::text;
 use glidefs_tests::tool::Background;
 
-const EXPORT: &str = "bench";
+pub(crate) const EXPORT: &str = "bench";
 const START_WAIT_MAX: Duration = Duration::from_secs(20);
 /// A server rests if it takes no more than a tick of the processor in so long; it is waited for so many times. Longer than the second
 /// that it waits between two passes of repacking, which would go on in the next run, also in a control's.
@@ -23,6 +23,7 @@ const RESTS_MAX: u32 = 150;
 pub(crate) struct Target {
     pub(crate) name: &'static str,
     pub(crate) uri: String,
+    pub(crate) socket: PathBuf,
     process: Process,
 }
 
@@ -92,6 +93,7 @@ impl Target {
         Ok(Self {
             name,
             uri: format!("nbd+unix:///{EXPORT}?socket={}", socket.display()),
+            socket,
             process: Process::Control(process),
         })
     }
@@ -141,6 +143,7 @@ impl Target {
         Ok(Self {
             name,
             uri: server.unix_uri(EXPORT),
+            socket: server.socket.clone(),
             process: Process::Glidefs {
                 server: Box::new(server),
                 _store: store,
