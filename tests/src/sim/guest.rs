@@ -158,7 +158,7 @@ impl Guest {
         let own = world.clone();
         world.spawn(async move {
             for _ in 0..load.connections {
-                match connect_all(&own, &told.disks).await {
+                match told.connect(&own).await {
                     Ok(clients) => shared.borrow_mut().push(clients),
                     Err(error) => {
                         told.refused(&error);
@@ -521,6 +521,18 @@ impl State {
                 self.accuse(format!("{request:?} failed: {error}"));
                 Goes::Away
             }
+        }
+    }
+
+    /// Where the store may fail a read it may fail an open: one answer in three is lost, and now and then all five of a request.
+    async fn connect(&self, world: &SimWorld) -> Result<Connected, ClientError> {
+        let is_of_store =
+            |error: &ClientError| error.to_string().contains("the store cannot be asked");
+        match connect_all(world, &self.disks).await {
+            Err(error) if self.tolerance.get() == Tolerance::Reads && is_of_store(&error) => {
+                connect_all(world, &self.disks).await
+            }
+            outcome => outcome,
         }
     }
 
