@@ -285,6 +285,10 @@ async fn publish(
                 let at = usize::try_from(patch.at).expect("small") - start;
                 out[at..at + patch.bytes.len()].copy_from_slice(&patch.bytes);
             }
+            let mut page = vec![0; PAGE];
+            if cut.read_completed(hole.pages, &mut page).await {
+                assert!(page == out[from - start..][..PAGE], "completed by the log");
+            }
         }
         image[start..end].copy_from_slice(&out);
     }

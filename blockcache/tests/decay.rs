@@ -322,6 +322,7 @@ impl Run {
                 let mut bytes = vec![0; PAGE];
                 let missing = match extent.content {
                     CutContent::Zero => Vec::new(),
+                    _ if cut.read_completed(one(page), &mut bytes).await => Vec::new(),
                     _ => cut.read(one(page), &mut bytes).await?,
                 };
                 image[page] = completed(bytes, missing, &image[page]);

@@ -1,6 +1,6 @@
 //! A cut: a position in a volume's write order, and an immutable list of where everything up to it
 //! is. A sync reads those positions, never the index, so that what is written meanwhile does not
-//! leak into it (rule 2).
+//! leak into it (rule 2). The one exception is [`Cut::read_completed`].
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -360,7 +360,7 @@ impl<W: World> CacheVolume<W> {
 }
 
 impl<W: World> Cut<W> {
-    fn shared(&self) -> &Shared<W> {
+    fn shared(&self) -> &Rc<Shared<W>> {
         &self.volume.cache.shared
     }
 
@@ -377,7 +377,25 @@ impl<W: World> Cut<W> {
         self.read_runs(pages, &runs, out, Reading::ForSync).await
     }
 
-    /// The same for a client of a fork, and what the cut does not hold is missing too.
+    /// Reads a page of a `Partial` extent with what was published of it before, if the log still has that and nobody has written the page
+    /// since the cut. False: `out` holds anything, and the store is to be asked, for a whole frame.
+    pub async fn read_completed(&self, page: PageRange, out: &mut [u8]) -> bool {
+        let newest = |runs: &Runs| match &runs[..] {
+            [(_, Found::Overlaid { overlays, .. })] => overlays.last().map(|it| it.at),
+            _ => None,
+        };
+        let (shared, own) = (self.shared(), newest(&self.index.lookup(page, Seq(0))));
+        let (now, _pins, is_staged) = shared.look_up_as(Reading::ForSync, self.volume.id, page);
+        // The cut holds its chunks, so no other record has that position. Any later write would lie over it, or in its place.
+        if own.is_none() || newest(&now) != own || is_staged {
+            return false;
+        }
+        let found = &now[0].1;
+        let read = shared.read_found(page, found, out, Reading::ForSync);
+        CutContent::of(found) == Some(CutContent::Data) && matches!(read.await, Ok(None))
+    }
+
+    /// As [`Cut::read`] for a client of a fork, and what the cut does not hold is missing too.
     pub(super) async fn read_or_miss(
         &self,
         pages: PageRange,

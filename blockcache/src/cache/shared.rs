@@ -8,6 +8,7 @@ use smallvec::{SmallVec, smallvec};
 use world::{DiskError, File, World};
 
 use super::Shared;
+use super::pages::Reading;
 use super::tasks::{READY_CHUNKS_MAX, READY_CHUNKS_MIN, READY_SHARE};
 use crate::index::{Base, Found, Position, Runs};
 use crate::log::{ChunkState, Spare};
@@ -253,8 +254,18 @@ impl<W: World> Shared<W> {
 
     /// Looks pages up, pins the chunks, and says whether some of them are not written yet.
     pub(super) fn look_up(self: &Rc<Self>, id: Id, pages: PageRange) -> (Runs, Pins<W>, bool) {
-        let mut log = self.log.borrow_mut();
-        log.rhythm.read();
+        self.log.borrow_mut().rhythm.read();
+        self.look_up_as(Reading::ForClient, id, pages)
+    }
+
+    /// The same for anybody. Only what a client reads counts as in use.
+    pub(super) fn look_up_as(
+        self: &Rc<Self>,
+        reading: Reading,
+        id: Id,
+        pages: PageRange,
+    ) -> (Runs, Pins<W>, bool) {
+        let (mut log, is_used) = (self.log.borrow_mut(), reading == Reading::ForClient);
         let runs = match log.volumes.get(&id) {
             Some(volume) => volume.index.lookup(pages, volume.state.published),
             None => smallvec![(pages, Found::Absent)],
@@ -267,7 +278,9 @@ impl<W: World> Shared<W> {
                 let (chunk, page) = log.place_of(at);
                 staged |= u64::from(page) + count > u64::from(log.chunk(chunk).written);
                 chunks.push(chunk);
-                self.expect_read(at, count);
+                if is_used {
+                    self.expect_read(at, count);
+                }
             };
             match found {
                 Found::Log(at) => touch(*at, run.pages()),
@@ -283,7 +296,7 @@ impl<W: World> Shared<W> {
         for no in &chunks {
             let chunk = log.chunk_mut(*no);
             chunk.pins += 1;
-            chunk.is_read = true;
+            chunk.is_read |= is_used;
         }
         drop(log);
         (

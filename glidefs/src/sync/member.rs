@@ -6,7 +6,7 @@ use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
-use blockcache::{CacheVolume, Cut, LocalVolume, PAGE_BYTES, PageRange, Seq};
+use blockcache::{CacheVolume, Cut, LocalVolume, PAGE_BYTES, Seq};
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 use world::buf::is_zero;
@@ -17,7 +17,7 @@ use super::plan::{FRAME_PAGES_MAX, FrameKind, FramePlan, SegmentLimits, SegmentP
 use super::uploads::Turn;
 use super::{SyncError, count};
 use crate::export::apply_patches;
-use crate::export::frames::index;
+use crate::export::frames::{index, place};
 use crate::export::site::Site;
 use crate::export::{Export, Role};
 use crate::race::race;
@@ -364,7 +364,13 @@ impl<W: World> Member<W> {
             "a cut holds its whole pages {}",
             frame.pages
         );
-        let wanted: Vec<PageRange> = missing.iter().map(|m| m.pages).collect();
+        let mut wanted = Vec::new();
+        for page in missing.iter().map(|it| it.pages) {
+            let into = &mut out[place(frame.pages, page)];
+            if !Box::pin(cut.read_completed(page, into)).await {
+                wanted.push(page);
+            }
+        }
         let frames = self.export.frames();
         frames.read(&wanted, frame.pages, out).await?;
         apply_patches(&missing, frame.pages, out);
@@ -397,6 +403,8 @@ fn data_bytes(frame: &FramePlan) -> u64 {
 
 #[cfg(test)]
 mod tests {
+    use blockcache::PageRange;
+
     use super::*;
 
     fn frame(start: u64, pages: u64, kind: FrameKind) -> FramePlan {
