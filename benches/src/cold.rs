@@ -5,6 +5,7 @@
 //! frames. Right before each the same bytes are asked of the store by plain sockets: ratios to that decide. And a guest wakes: it
 //! reads what it read first on the node before.
 
+pub(crate) mod aged;
 mod control;
 mod report;
 
@@ -118,9 +119,10 @@ impl Far {
 
     fn server(&self, folder: &Path, bytes: u64) -> Result<Server> {
         let mut settings = Settings::new(self.store.store(PREFIX), &folder.join("cache"));
-        settings.disk_size_gb = 4.0;
+        let volume_gb = bytes as f64 / (1024 * MIB) as f64;
+        settings.disk_size_gb = (3.0 * volume_gb).max(4.0);
         settings.sync_delay_ms = SYNC_DELAY_MS.into();
-        settings.auto_create_size_gb = Some(bytes as f64 / (1024 * MIB) as f64);
+        settings.auto_create_size_gb = Some(volume_gb);
         Server::start(&folder.join("node"), &settings)
     }
 

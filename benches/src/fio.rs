@@ -51,7 +51,7 @@ const fn workload(
 const WORKLOADS: [Workload; 9] = [
     READ_IN_ORDER,
     READ_FLOOD,
-    workload(RANDOM_READ_ONE, "randread", "4k", 1),
+    READ_ONE,
     FLOOD,
     workload(RANDOM_WRITE_ONE, "randwrite", "4k", 1),
     workload("mix 70/30 4 KiB, depth 64", "randrw", "4k", 64),
@@ -61,6 +61,7 @@ const WORKLOADS: [Workload; 9] = [
 ];
 
 pub const READ_IN_ORDER: Workload = workload("sequential read 1 MiB, depth 8", "read", "1m", 8);
+pub const READ_ONE: Workload = workload(RANDOM_READ_ONE, "randread", "4k", 1);
 const WRITE_IN_ORDER: Workload = workload("sequential write 1 MiB, depth 8", "write", "1m", 8);
 /// The same, timed until it is durable: a disk takes seconds of writes into a cache of its own. And each byte once,
 /// or that cache would spare it all but the last round.
@@ -215,10 +216,20 @@ pub fn fill_thinly(uri: &str, shape: &Shape, at_random: bool) -> Result<()> {
     let thin = ["--refill_buffers=1", "--buffer_compress_percentage=95"];
     arguments.extend(thin.map(str::to_owned));
     if at_random {
-        arguments.extend(["--rw=randwrite", "--bs=4k", "--iodepth=64"].map(str::to_owned));
+        arguments.extend(AT_RANDOM.map(str::to_owned));
     }
     run_fio(&arguments).map(drop)
 }
+
+/// Overwrites so many MiB of the region, page by page, and other pages each time.
+pub fn scatter(uri: &str, shape: &Shape, mib: u64) -> Result<()> {
+    let mut arguments = filling(uri, shape);
+    arguments.extend(AT_RANDOM.map(str::to_owned));
+    arguments.extend([format!("--io_size={mib}m"), "--randrepeat=0".to_owned()]);
+    run_fio(&arguments).map(drop)
+}
+
+const AT_RANDOM: [&str; 3] = ["--rw=randwrite", "--bs=4k", "--iodepth=64"];
 
 fn filling(uri: &str, shape: &Shape) -> Vec<String> {
     vec![

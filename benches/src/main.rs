@@ -19,6 +19,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
 use clap::Parser;
+use cold::aged;
 use glidefs_benches::fio::{self, Measured, Shape, Workload};
 use glidefs_benches::lean::{self, Keep};
 use glidefs_benches::process::{self, Apart};
@@ -137,8 +138,11 @@ fn measure(arguments: &Arguments) -> Result<Report> {
             arguments.runs,
         )?);
     }
-    if arguments.only.as_deref() != Some(cold::NAME) {
+    if !matches!(arguments.only.as_deref(), Some(cold::NAME | aged::NAME)) {
         measure_warm(arguments, &folder, &mut report)?;
+    }
+    if arguments.begins(aged::NAME) {
+        report.aged = Some(aged::measure(&folder, &arguments.shape(), arguments.runs)?);
     }
     report.finish()?;
     Ok(report)

@@ -65,6 +65,7 @@ pub(crate) struct Report {
     pub(crate) crowds: Option<Crowds>,
     pub(crate) beside_disk: Option<BesideDisk>,
     pub(crate) light: Option<Light>,
+    pub(crate) aged: Option<cold::aged::Aged>,
     #[serde(skip)]
     pub(crate) cold: Option<cold::Report>,
     #[serde(skip)]
@@ -92,6 +93,7 @@ impl Report {
             crowds: None,
             beside_disk: None,
             light: None,
+            aged: None,
             cold: None,
             limits: Vec::new(),
             marks: Vec::new(),
@@ -168,6 +170,9 @@ impl Report {
         }
         if let Some(cold) = &self.cold {
             write!(text, "\n{}", cold.markdown())?;
+        }
+        if let Some(aged) = &self.aged {
+            write!(text, "\n{aged}")?;
         }
         writeln!(text, "\n{}", Mark::HEAD)?;
         self.marks
