@@ -19,7 +19,7 @@ use world::sync::Notify;
 use world::{DiskError, ETag, Instant, World};
 
 use crate::chunk::Superblock;
-use crate::log::{ChunkState, FillAt, Log, Open, Spare, Volume};
+use crate::log::{ChunkState, Log, Open, Spare, Volume};
 use crate::paving::Paving;
 use crate::record::{INTENTS_MAX, TEXT_BYTES_MAX, VolumeState};
 use crate::watermark::Watermark;
@@ -27,6 +27,7 @@ use crate::{CacheError, Epoch, Id, PageRange, Seq};
 
 mod close;
 mod cut;
+mod filled;
 mod fills;
 mod fork;
 mod indexing;
@@ -41,6 +42,7 @@ mod together;
 mod volume;
 
 pub use cut::{Cut, CutContent, CutExtent};
+pub use filled::FillRead;
 pub use fork::{ForkBase, NewFork, PendingFork};
 pub use open::CACHE_BYTES_MAX;
 pub(crate) use reader::{READS_MAX, Reader, is_fill, recovered};
@@ -50,8 +52,6 @@ pub use together::{CutPart, NewIntent};
 pub const WRITE_BYTES_MAX: u64 = 32 * 1024 * 1024;
 /// Volumes that one log can know.
 const VOLUMES_MAX: usize = 65_536;
-/// Memory for each kept frame, in a tree whose nodes are two thirds full.
-const FILL_INDEX_BYTES: u64 = (size_of::<FillKey>() + size_of::<FillAt>()) as u64 * 3 / 2;
 
 /// How large, where, how much may be dirty.
 #[derive(Clone, Debug)]
@@ -399,12 +399,28 @@ impl<W: World> Cache<W> {
         self.shared.writers_waiting.get() > 0
     }
 
+    /// Bytes that are free or may be evicted. What is dirty must stay, and a full disk has no more than the file.
+    pub fn clean_room_bytes(&self) -> u64 {
+        let log = self.shared.log.borrow();
+        let size = match self.shared.full_at.get() {
+            Some(_) => log.chunks.len() as u64 * log.chunk_bytes(),
+            None => self.shared.config.size_bytes_max,
+        };
+        size.saturating_sub(log.dirty_bytes)
+    }
+
+    /// Whether the disk has failed.
+    pub fn is_stopped(&self) -> bool {
+        self.shared.failed.borrow().is_some()
+    }
+
     /// Gives back memory that was kept for a load which is over. To be called every few seconds, or never.
     pub fn trim_memory(&self) {
         self.shared.log.borrow_mut().drop_spares();
         self.shared.spares.borrow_mut().trim();
     }
 
+    /// Goes through all chunks: not for each request.
     pub fn stats(&self) -> CacheStats {
         let log = self.shared.log.borrow();
         let counters = *self.shared.counters.borrow();
@@ -417,7 +433,7 @@ impl<W: World> Cache<W> {
             size_bytes: self.shared.config.size_bytes_max,
             used_bytes: used as u64 * log.chunk_bytes(),
             dirty_bytes: log.dirty_bytes,
-            index_bytes: log.fills.len() as u64 * FILL_INDEX_BYTES
+            index_bytes: log.fills.memory_bytes()
                 + log
                     .volumes
                     .values()

@@ -11,8 +11,9 @@ use world::Instant;
 use crate::cache::FillKey;
 use crate::chunk::{ChunkKind, FooterBuilder, Superblock, is_sound, sealed_page};
 use crate::codec::{Put, Take, crc32c};
+use crate::index::fills::FillAt;
 use crate::index::{Overlay, Position, VolumeIndex};
-use crate::log::{Chunk, ChunkNo, ChunkState, Dirty, FillAt, Log, Run, Volume, Written};
+use crate::log::{Chunk, ChunkNo, ChunkState, Dirty, Log, Run, Volume, Written};
 use crate::record::{PAGE, PAGE_U32, RECORD_PAGES_MAX, Record};
 use crate::recover::{Outcome, Plan};
 use crate::{Id, PageRange};
@@ -154,7 +155,7 @@ impl Log {
             out.put(&key.object.0);
             out.put_u32(key.frame);
             out.put_u64(fill.at.0);
-            out.put_u32(fill.pages);
+            out.put_u32(fill.pages.into());
         }
         Some(out)
     }
@@ -248,7 +249,8 @@ impl Log {
         }
         for _ in 0..take.u32()? {
             let (object, frame) = (take.id()?, take.u32()?);
-            let (at, pages) = (log.take_position(&mut take)?, take.u32()?);
+            let at = log.take_position(&mut take)?;
+            let pages = take.u32()?.try_into().ok()?;
             log.fills
                 .insert(FillKey { object, frame }, FillAt { at, pages });
         }

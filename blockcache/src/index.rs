@@ -6,6 +6,7 @@
 //! at many times the memory and fifty times the time. A region of which little is here is a short list
 //! instead: with tables alone, pages scattered over a large volume cost 2 KiB each.
 
+pub(crate) mod fills;
 mod image;
 mod older;
 

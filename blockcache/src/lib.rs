@@ -37,8 +37,8 @@ mod watermark;
 pub use cache::Planted;
 pub use cache::{
     CACHE_BYTES_MAX, Cache, CacheConfig, CacheStats, CacheVolume, Cut, CutContent, CutExtent,
-    CutPart, FillKey, ForkBase, Intent, Known, LocalVolume, Looked, Missing, NewFork, NewIntent,
-    Opened, Patch, PendingFork, VolumeCounts, WRITE_BYTES_MAX,
+    CutPart, FillKey, FillRead, ForkBase, Intent, Known, LocalVolume, Looked, Missing, NewFork,
+    NewIntent, Opened, Patch, PendingFork, VolumeCounts, WRITE_BYTES_MAX,
 };
 pub use error::CacheError;
 pub use record::FORKS_MAX;

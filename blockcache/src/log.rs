@@ -23,9 +23,10 @@ use std::time::Duration;
 use world::sync::Notify;
 use world::{Buf, Instant};
 
-use crate::cache::{FillKey, VolumeCounts};
+use crate::cache::VolumeCounts;
 use crate::chunk::{ChunkHeader, ChunkKind, FooterBuilder, SUPERBLOCK_BYTES};
 use crate::company::{Company, Lead};
+use crate::index::fills::FillIndex;
 use crate::index::{Position, VolumeIndex};
 use crate::record::{Loss, PAGE, VolumeState};
 use crate::rhythm::Rhythm;
@@ -89,6 +90,8 @@ pub(crate) struct Chunk {
     pub(crate) ordinal: u64,
     /// When it was opened, in chunks: the lower, the older.
     pub(crate) age: u64,
+    /// When a frame of it was read last, in the same way; 0: not in this run of the server.
+    pub(crate) read_age: u64,
     /// Pages from the start of the chunk that are in the kernel's hands.
     pub(crate) written: u32,
     /// Unpublished records in it: it must not go (promise 6).
@@ -111,6 +114,7 @@ impl Chunk {
             life: Id::default(),
             ordinal: 0,
             age: 0,
+            read_age: 0,
             written: 0,
             dirty: 0,
             pins: 0,
@@ -191,13 +195,6 @@ impl Volume {
     }
 }
 
-/// A kept frame.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct FillAt {
-    pub(crate) at: Position,
-    pub(crate) pages: u32,
-}
-
 /// A chunk being filled.
 #[derive(Debug)]
 pub(crate) struct Open {
@@ -228,7 +225,7 @@ pub(crate) struct Log {
     pub(crate) run: Run,
     pub(crate) chunks: Vec<Chunk>,
     pub(crate) volumes: BTreeMap<Id, Volume>,
-    pub(crate) fills: BTreeMap<FillKey, FillAt>,
+    pub(crate) fills: FillIndex,
     pub(crate) open: Option<Open>,
     pub(crate) ready: VecDeque<ChunkNo>,
     pub(crate) ready_fills: Option<ChunkNo>,
@@ -276,7 +273,7 @@ impl Log {
             run,
             chunks: Vec::new(),
             volumes: BTreeMap::new(),
-            fills: BTreeMap::new(),
+            fills: FillIndex::default(),
             open: None,
             ready: VecDeque::new(),
             ready_fills: None,

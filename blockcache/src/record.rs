@@ -159,6 +159,11 @@ impl VolumeState {
 }
 
 impl Record {
+    /// Bytes of the descriptor of a frame of so many pages.
+    pub(crate) fn fill_len(pages: usize) -> usize {
+        1 + 16 + 4 + 4 + 4 * pages
+    }
+
     /// How many data pages follow.
     pub(crate) fn data_pages(&self) -> usize {
         match self {
@@ -207,7 +212,7 @@ impl Record {
                     .map_or(0, |it| BASE_BYTES + it.name.len());
                 STATE_FIXED_BYTES + state.name.len() + tags + lists + base
             }
-            Self::Fill { crcs, .. } => 1 + 16 + 4 + 4 + 4 * crcs.len(),
+            Self::Fill { crcs, .. } => Self::fill_len(crcs.len()),
             Self::Moved(record) => 1 + record.encoded_len(),
         }
     }

@@ -106,7 +106,11 @@ fn kept_frames_go_to_the_device_unasked_only_once_there_is_a_neighbour() {
             }
             let (object, data) = (Id([9; 16]), vec![9; PAGE].into());
             let (key, mut patience) = (FillKey { object, frame: 0 }, Duration::from_secs(10));
-            assert!(cache.fill_within(key, &data, &mut patience, || false).await);
+            assert!(
+                cache
+                    .fill_within(&[(key, data)], &mut patience, || false)
+                    .await
+            );
         });
         kept.expect("nobody waits for ever").expect("lives");
         assert_eq!(sim.trace_tail(10).contains("write behind"), readers == 2);

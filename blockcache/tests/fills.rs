@@ -1,12 +1,13 @@
 //! Frames that are kept together: each is found under its own key, and none with other bytes, whatever ends the server.
 
+use std::path::Path;
 use std::time::Duration;
 
-use blockcache::{Cache, CacheConfig, FillKey, Id};
+use blockcache::{Cache, CacheConfig, FillKey, FillRead, Id};
 use bytes::Bytes;
 use futures_util::future::join;
 use world::World;
-use world::sim::{Crash, Sim, SimConfig, SimWorld};
+use world::sim::{Crash, Odds, Sim, SimConfig, SimWorld, Spread};
 
 const PAGE: usize = 4096;
 const CHUNK_BYTES: u32 = 4 << 20;
@@ -45,8 +46,8 @@ async fn keep(cache: Cache<SimWorld>) {
     let patience = Duration::from_secs(10);
     let alone = async {
         let mut left = patience;
-        for (key, data) in frames.iter().rev().step_by(10) {
-            cache.fill_within(*key, data, &mut left, || false).await;
+        for one in frames.rchunks(1).step_by(10) {
+            cache.fill_within(one, &mut left, || false).await;
         }
     };
     join(cache.fill_together(&frames, patience), alone).await;
@@ -121,7 +122,11 @@ fn frames_that_come_around_the_close_do_not_make_the_next_start_slow() {
             let cache = open_with(&world, SMALL_CHUNK_BYTES).await;
             let mut patience = Duration::from_secs(10);
             for (key, data) in (0..before).map(frame) {
-                assert!(cache.fill_within(key, &data, &mut patience, || false).await);
+                assert!(
+                    cache
+                        .fill_within(&[(key, data)], &mut patience, || false)
+                        .await
+                );
             }
             cache.close().await.expect("the log runs");
             keep(cache.clone()).await;
@@ -138,4 +143,116 @@ fn frames_that_come_around_the_close_do_not_make_the_next_start_slow() {
         assert!(is_remembered, "behind {before} frames");
         sim.end();
     }
+}
+
+/// So many frames of one page, as a volume has them that was written at random.
+fn short_frames(count: u32) -> Vec<(FillKey, Bytes)> {
+    (0..count).map(|number| frame(number * 32)).collect()
+}
+
+#[test]
+fn short_frames_share_their_headers_and_are_found_behind_a_crash() {
+    let sim = Sim::new(1, SimConfig::default());
+    let host = sim.host("node");
+    let used = sim.block_on(host, |world| async move {
+        let (cache, frames) = (open(&world).await, short_frames(4096));
+        let (before, mut patience) = (cache.stats().used_bytes, Duration::from_secs(10));
+        cache.fill_together(&frames[..2048], patience).await;
+        assert!(cache.fill_within(&frames, &mut patience, || false).await);
+        world.sleep(Duration::from_secs(1)).await;
+        cache.stats().used_bytes - before
+    });
+    let chunks = used.expect("no deadlock").expect("lives") / u64::from(CHUNK_BYTES);
+    assert!(chunks <= 7, "{chunks} chunks for four of data");
+    sim.crash(host, Crash::Process);
+    let read = sim.block_on(host, |world| async move {
+        // The last ones are in a chunk without a footer.
+        read_all(&open(&world).await, &short_frames(3900)).await
+    });
+    assert_eq!(read.expect("no deadlock").expect("lives"), [0_usize; 0]);
+    sim.end();
+}
+
+/// The first page of each, into one buffer from its end. Returns which are lacking.
+async fn read_all(cache: &Cache<SimWorld>, frames: &[(FillKey, Bytes)]) -> Vec<usize> {
+    let mut out = vec![0; frames.len() * PAGE];
+    let places = (0..frames.len()).rev().zip(frames);
+    let reads = places.map(|(place, (key, _))| FillRead {
+        key: *key,
+        pages: 0..1,
+        to: place * PAGE,
+    });
+    let mut lacking = cache.all_filled(reads, &mut out).await;
+    for (number, (page, (_, data))) in out.rchunks(PAGE).zip(frames).enumerate() {
+        assert!(
+            lacking.contains(&number) || *page == data[..PAGE],
+            "{number}"
+        );
+    }
+    lacking.sort_unstable();
+    lacking
+}
+
+#[test]
+fn neighbours_come_from_the_disk_at_once_and_a_damaged_one_costs_no_other() {
+    let mut config = SimConfig {
+        read_now: Odds::NEVER,
+        ..SimConfig::default()
+    };
+    config.delays.disk = Spread::micros(1000, 1000);
+    let run = Sim::simulate(1, config, |sim| async move {
+        let host = sim.host("node");
+        let (cache, frames) = (open(&sim.process(host)).await, short_frames(256));
+        cache
+            .fill_together(&frames[1..], Duration::from_secs(10))
+            .await;
+        let (log, mut page) = (Path::new("/cache/log"), vec![0; PAGE]);
+        let place = (0..32 * u64::from(CHUNK_BYTES)).step_by(PAGE).find(|at| {
+            sim.read_file(host, log, *at, &mut page);
+            page == frames[100].1
+        });
+        sim.flip_bit(host, log, place.expect("it was kept"), 0);
+        let began = sim.now();
+        assert_eq!(read_all(&cache, &frames).await, [0, 100]);
+        let took = sim.now() - began;
+        assert!(took <= Duration::from_millis(2), "{took:?}");
+        assert!(!cache.keeps(frames[100].0) && cache.keeps(frames[101].0));
+    });
+    run.expect("no deadlock");
+}
+
+/// Others come for three turns of the log, and between them so many long frames are read. How many of those are left.
+fn left_of_hot(count: u32) -> usize {
+    let run = Sim::simulate(1, SimConfig::default(), move |sim| async move {
+        // One frame in each.
+        let cache = open_with(&sim.process(sim.host("node")), 256 << 10).await;
+        let frames: Vec<_> = (0..100).map(|number| frame(number * 32 + 9)).collect();
+        let (hot, mut patience) = (&frames[..count as usize], Duration::from_secs(10));
+        for one in frames.chunks(1) {
+            assert!(cache.fill_within(one, &mut patience, || false).await);
+            read_all(&cache, hot).await;
+        }
+        hot.len() - read_all(&cache, hot).await.len()
+    });
+    run.expect("no deadlock").0
+}
+
+#[test]
+fn frames_that_are_read_outlive_newer_ones_in_a_third_of_the_cache_at_most() {
+    assert_eq!(left_of_hot(6), 6);
+    let left = left_of_hot(22);
+    assert!((6..=10).contains(&left), "{left} in 32 chunks");
+}
+
+#[test]
+fn a_full_disk_leaves_no_more_room_than_the_file_has() {
+    let run = Sim::simulate(1, SimConfig::default(), |sim| async move {
+        let host = sim.host("node");
+        sim.set_disk_bytes_max(host, 4 << 20);
+        let cache = open_with(&sim.process(host), 256 << 10).await;
+        assert_eq!(cache.clean_room_bytes(), 8 << 20);
+        keep(cache.clone()).await;
+        assert!((3 << 20..4 << 20).contains(&cache.clean_room_bytes()));
+    });
+    run.expect("no deadlock");
 }

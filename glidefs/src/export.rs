@@ -37,6 +37,7 @@ pub(crate) mod meter;
 pub(crate) mod open;
 pub(crate) mod orders;
 pub(crate) mod pace;
+mod parent;
 mod past;
 mod reader;
 pub(crate) mod refusals;
@@ -69,14 +70,14 @@ use crate::device::{Fua, IoError, PREFETCH_HELD_BYTES};
 use crate::memory::Payload;
 use crate::race::{First, race};
 use crate::sync::backoff::Backoff;
-use crate::volume::{Limits, RootView, Volume};
+use crate::volume::{Limits, RootView, SHORT_LOOKUP_PAGES_MAX, Volume};
 use ahead::Ahead;
-use base::Base;
+use base::{Base, Lineage};
 use causes::Causes;
 use clients::Clients;
 use firsts::Firsts;
 use former::Content;
-use frames::{Flights, Frames, index};
+use frames::{Flights, Frames, index, place};
 use group::Fellows;
 use meter::Meter;
 use orders::Orders;
@@ -170,6 +171,7 @@ pub(crate) struct Parts<W: World> {
     /// Of the shard: when it may ask the store.
     pub(crate) turns: Rc<Turns>,
     pub(crate) flights: Rc<Flights>,
+    pub(crate) lineage: Rc<Lineage<W>>,
     pub(crate) meter: Rc<Meter>,
     /// [`site::ExportConfig::read_wait`].
     pub(crate) read_wait: Duration,
@@ -201,7 +203,7 @@ impl<W: World> Export<W> {
             parts.volume,
             parts.base,
             turns,
-            parts.flights,
+            (parts.flights, parts.lineage),
         );
         let ahead = Ahead::new(
             (parts.world.clone(), parts.cache.clone()),
@@ -486,7 +488,7 @@ impl<W: World> Export<W> {
         let miss_pages: u64 = missing.iter().map(|m| m.pages.pages()).sum();
         let end = self.size_bytes.get().div_ceil(PAGE_BYTES);
         self.ahead.follow(pages, end, miss_pages > 0);
-        if miss_pages > 0 {
+        if miss_pages > 0 && !self.read_kept(&missing, pages, out.bytes_mut()) {
             // Boxed, or each request would carry the memory for it.
             match indexing {
                 None => Box::pin(self.read_store(&missing, pages, out.bytes_mut())).await?,
@@ -612,6 +614,19 @@ impl<W: World> Export<W> {
             [] => Ok(()),
             missing => Box::pin(self.read_store(missing, whole, out)).await,
         }
+    }
+
+    /// As [`Self::read_store`], if the read is short and all of it is in memory.
+    fn read_kept(&self, missing: &[Missing], whole: PageRange, out: &mut [u8]) -> bool {
+        let read = |it: &Missing| {
+            self.frames
+                .read_now(it.pages, &mut out[place(whole, it.pages)])
+        };
+        let is_read = whole.pages() <= SHORT_LOOKUP_PAGES_MAX && missing.iter().all(read);
+        if is_read {
+            apply_patches(missing, whole, out);
+        }
+        is_read
     }
 
     /// The store's bytes first, then the log's newer parts of the same pages on top, in order.

@@ -192,7 +192,7 @@ impl<W: World> Shard<W> {
             meters: Meters::default(),
             repeats: Repeats::default(),
             operations: Operations::default(),
-            lineage: Lineage::default(),
+            lineage: Rc::new(Lineage::default()),
             siblings: config.siblings,
             config: config.exports,
         });

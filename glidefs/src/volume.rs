@@ -132,6 +132,7 @@ pub use group_fork::GroupFork;
 pub use keyring::{KeyringCost, SlotView};
 pub use ledger::Totals;
 pub use limits::{BURST_MS_DEFAULT, BURST_MS_MAX, BYTES_PER_S_MIN, Limits};
+pub(crate) use lookup::SHORT_LOOKUP_PAGES_MAX;
 pub use members::Members;
 pub(crate) use members::{Alone, Beside, Taker};
 pub use metered::Metered;
@@ -139,7 +140,7 @@ pub use name::VolumeName;
 pub use publish::Published;
 pub use purge::Purged;
 pub(crate) use reading::{RENEW_AFTER, ReadPin};
-pub(crate) use recent::{in_place, openings, together};
+pub(crate) use recent::{in_place, openings, span_bytes, together};
 pub use renew::{DataKeyView, NewDataKey, Renewal};
 pub use repack::Repacked;
 pub use restore::Restore;
@@ -263,6 +264,8 @@ struct Inner<W: World> {
     spoiled_boot: Cell<Option<ObjectRef>>,
     /// Where its frames are kept, if it is served.
     cache: OnceCell<Cache<W>>,
+    /// Reads of clients that have found a frame by this handle.
+    frame_reads: Cell<u64>,
 }
 
 /// Names that were given out.
@@ -335,6 +338,17 @@ pub struct FrameRef {
     pub codec: u8,
     /// BLAKE3 of the stored bytes, first half.
     pub hash: [u8; 16],
+}
+
+impl FrameRef {
+    /// Whether an extent, of whichever volume, lies in this frame.
+    pub(crate) fn holds(&self, extent: &Extent) -> bool {
+        extent.spot.is_some_and(|it| {
+            let pages = it.frame_range(extent.pages.start);
+            (it.segment.id, it.number, pages, it.hash)
+                == (self.segment, self.number, self.pages, self.hash)
+        })
+    }
 }
 
 /// A frame to be stored: whole pages of the volume, at most 128 KiB.
@@ -433,6 +447,7 @@ impl<W: World> Volume<W> {
             wake: RefCell::default(),
             spoiled_boot: Cell::new(None),
             cache: OnceCell::new(),
+            frame_reads: Cell::new(0),
         };
         Self {
             inner: Rc::new(inner),
@@ -496,35 +511,100 @@ impl<W: World> Volume<W> {
     /// Where the bytes of the pages are, as runs in order that cover the range. Reads the map from
     /// the store where it is not in memory. All of it is the answer of one cut.
     pub async fn lookup(&self, pages: PageRange) -> Result<Vec<(PageRange, Source)>, VolumeError> {
-        let extents = self.extents(pages).await?;
+        self.lookup_among(&[pages]).await
+    }
+
+    /// The same of several stretches in order, which lie near each other: by one look-up, or each would wait for the same leaves by itself.
+    pub(crate) async fn lookup_among(
+        &self,
+        wanted: &[PageRange],
+    ) -> Result<Vec<(PageRange, Source)>, VolumeError> {
+        let extents = self.extents(wanted).await?;
         let reader = self.reader(&self.inner.state.borrow());
         let mut sources: Vec<(PageRange, Source)> = Vec::with_capacity(extents.len());
-        for extent in extents {
-            let source = source(&reader, &extent)?;
-            match sources.last_mut() {
-                Some((before, Source::Zero)) if source == Source::Zero => {
-                    before.end = extent.pages.end;
+        for pages in wanted {
+            let mut covered = pages.start;
+            for extent in &extents[extents.partition_point(|it| it.pages.end <= pages.start)..] {
+                let Some(run) = extent.pages.overlap(*pages) else {
+                    break;
+                };
+                assert_eq!(run.start, covered, "a lookup covers {pages} without gaps");
+                covered = run.end;
+                let source = source(&reader, &extent.part(run.start.0, run.end.0))?;
+                match sources.last_mut() {
+                    Some((before, Source::Zero))
+                        if source == Source::Zero && before.end == run.start =>
+                    {
+                        before.end = run.end;
+                    }
+                    _ => sources.push((run, source)),
                 }
-                _ => sources.push((extent.pages, source)),
             }
+            assert_eq!(covered, pages.end, "a lookup covers {pages} to its end");
         }
         Ok(sources)
     }
 
-    async fn extents(&self, pages: PageRange) -> Result<Vec<Extent>, VolumeError> {
+    /// The frame of one of its extents. None of zeros.
+    pub(crate) fn frame_of(&self, extent: &Extent) -> Option<FrameRef> {
+        match source(&self.reader(&self.inner.state.borrow()), extent).ok()? {
+            Source::Frame { frame, .. } => Some(frame),
+            Source::Zero => None,
+        }
+    }
+
+    /// The volume in whose folder a frame lies that this one has looked up.
+    pub(crate) fn maker_of(&self, frame: &FrameRef) -> Id {
+        let maker = self.inner.state.borrow().volumes.id(frame.volume);
+        maker.expect("the look-up found it in the list")
+    }
+
+    /// A look-up without waiting, for a few pages: `takes` is given their extents in order. False as soon as it refuses one, or the next is
+    /// not known from memory.
+    pub(crate) fn lookup_now(
+        &self,
+        pages: PageRange,
+        mut takes: impl FnMut(Extent) -> bool,
+    ) -> bool {
+        let now = self.inner.state.borrow();
+        let mut found = |extent: Extent| {
+            if let Some(spot) = extent.spot {
+                // A bad map: the cache may have that frame, of somebody else.
+                now.volumes.number(spot.segment.volume)?;
+            }
+            takes(extent).then_some(())
+        };
+        let nodes = self.inner.bucket.nodes();
+        lookup::from_memory(nodes, (&now.tail, &now.map.runs), pages, &mut found).is_some()
+    }
+
+    /// In order. They cover these stretches, and may reach in between them.
+    async fn extents(&self, wanted: &[PageRange]) -> Result<Vec<Extent>, VolumeError> {
+        let Some((first, last)) = wanted.first().zip(wanted.last()) else {
+            return Ok(Vec::new());
+        };
+        let pages = PageRange::new(first.start.0, last.end.0);
         if self.inner.wake.borrow().is_some() {
             Box::pin(self.wait_for_boot()).await;
         }
+        let mut found = Vec::new();
+        let takes = |extent| {
+            found.push(extent);
+            true
+        };
+        if pages.pages() <= SHORT_LOOKUP_PAGES_MAX && self.lookup_now(pages, takes) {
+            return Ok(found);
+        }
         let (reader, runs, known) = {
             let now = self.inner.state.borrow();
-            let mut known = now.tail.within(pages);
+            let (mut known, map) = (Vec::new(), now.stored.root.content.map.as_ref());
+            lookup::add(wanted, &mut known, |gap| now.tail.within(gap));
             if let Some(boot) = &now.boot {
-                let map = now.stored.root.content.map.as_ref();
-                lookup::add(pages, &mut known, |gap| boot.said_by_runs(map, gap));
+                lookup::add(wanted, &mut known, |gap| boot.said_by_runs(map, gap));
             }
             (self.reader(&now), now.map.runs.clone(), known)
         };
-        lookup::complete(&reader, &runs, pages, known).await
+        Box::pin(lookup::complete(&reader, &runs, wanted, known)).await
     }
 
     /// Gets, checks and decodes a frame: `frame.pages.bytes()` bytes.
@@ -577,6 +657,7 @@ impl<W: World> Volume<W> {
         Reader {
             bucket: self.inner.bucket.clone(),
             volumes: Rc::clone(&now.volumes),
+            cache: self.inner.cache.get().cloned(),
         }
     }
 
@@ -589,6 +670,12 @@ impl<W: World> Volume<W> {
             volumes: Rc::clone(&now.volumes),
             fresh: Rc::clone(&self.inner.fresh),
             made: Fresh::default(),
+            cache: self
+                .inner
+                .cache
+                .get()
+                .filter(|_| self.inner.frame_reads.get() > 0)
+                .cloned(),
         }
     }
 }

@@ -17,11 +17,11 @@ use crate::record::PAGE;
 use crate::{CacheError, PAGE_BYTES, PageNo, PageRange};
 
 /// Runs of one read that wait for the disk at a time. Pages that were written at random are a run each.
-const WAITING_RUNS_MAX: usize = 16;
+pub(super) const WAITING_RUNS_MAX: usize = 16;
 /// And their bytes: the shard finds memory for all of them in one go, and copies them in another.
 const WAITING_BYTES_MAX: u64 = 2 << 20;
 /// Of one read from the disk. Where no spare one is left the heap has such a buffer at hand; a long one is a new mapping with a fault for each page.
-const PIECE_BYTES: usize = 128 << 10;
+pub(super) const PIECE_BYTES: usize = 128 << 10;
 /// Buffers of one page that are kept for the next read from the disk.
 const SPARE_PAGES_MAX: usize = 256;
 /// Buffers of a piece that are kept, in two huge pages: the disk fills each in one go, and nobody zeroes it first.
@@ -40,7 +40,7 @@ pub(super) struct Spares {
 
 impl Spares {
     /// A buffer of `len` bytes, at most a piece, with any content; and what is to be given back with it.
-    fn take(&mut self, len: usize) -> (Buf, Option<Rc<()>>) {
+    pub(super) fn take(&mut self, len: usize) -> (Buf, Option<Rc<()>>) {
         if len >= LONG_BYTES_MIN {
             let pieces = self.pieces.bufs();
             if pieces.is_empty() && Rc::strong_count(&self.readers) == 1 {
@@ -56,7 +56,7 @@ impl Spares {
         (page.unwrap_or_else(|| Buf::zeroed(len)), None)
     }
 
-    fn give_back(&mut self, buf: Buf, reader: Option<Rc<()>>) {
+    pub(super) fn give_back(&mut self, buf: Buf, reader: Option<Rc<()>>) {
         match reader {
             Some(_) => self.pieces.bufs().push(buf),
             None if buf.len() == PAGE && self.pages.len() < SPARE_PAGES_MAX => self.pages.push(buf),
@@ -182,12 +182,16 @@ impl<W: World> Shared<W> {
         self.file.expect_read(bytes);
     }
 
-    /// False unless all of it is there, and sound.
+    /// False unless all of it is in memory, and sound.
+    pub(super) fn read_now(&self, at: Position, into: &mut [u8]) -> bool {
+        self.file.read_now(at.0 * PAGE_BYTES, into) && self.check_pages(at, into).is_ok()
+    }
+
+    /// The same in steps.
     async fn read_from_memory(&self, mut at: Position, into: &mut [u8], steps: &mut Steps) -> bool {
         for piece in into.chunks_mut(steps.piece_bytes()) {
             steps.before(&self.world, piece.len()).await;
-            if !self.file.read_now(at.0 * PAGE_BYTES, piece) || self.check_pages(at, piece).is_err()
-            {
+            if !self.read_now(at, piece) {
                 return false;
             }
             at.0 += (piece.len() / PAGE) as u64;

@@ -192,7 +192,8 @@ fn due(log: &Log, ordinal: u64, chunks_max: u64) -> Vec<(u64, Source)> {
         .filter(|(_, it)| it.state == ChunkState::Sealed)
         .collect();
     if soon < old.len() {
-        old.select_nth_unstable_by_key(soon, |(no, chunk)| (chunk.age, *no));
+        let age = ages(log);
+        old.select_nth_unstable_by_key(soon, |(no, chunk)| (age(chunk), *no));
         old.truncate(soon);
     }
     old.retain(|(_, chunk)| chunk.kind == ChunkKind::Writes && chunk.ordinal >= ordinal);
@@ -200,6 +201,30 @@ fn due(log: &Log, ordinal: u64, chunks_max: u64) -> Vec<(u64, Source)> {
     let published = old.into_iter().take_while(|(_, chunk)| chunk.dirty == 0);
     let due = published.map(|(no, chunk)| (chunk.ordinal, (no, chunk.life)));
     due.take(DUE_CHUNKS_MAX).collect()
+}
+
+/// By what chunks go, the lowest first. Those of frames may go in any order, so they need no copy: one is as young as its last read.
+///
+/// Unless that passes over more than a third of all that may go. One page that is in use keeps a whole chunk, and in the end each would
+/// have one; and a warm-up counts on half of the cache.
+pub(super) fn ages(log: &Log) -> fn(&Chunk) -> u64 {
+    let by_reads = |chunk: &Chunk| chunk.age.max(chunk.read_age);
+    let (mut clean, mut fills, mut next) = (0, Vec::new(), u64::MAX);
+    for chunk in log
+        .chunks
+        .iter()
+        .filter(|it| it.state == ChunkState::Sealed && it.dirty == 0)
+    {
+        clean += 1;
+        if chunk.kind == ChunkKind::Fills {
+            fills.push(chunk.age);
+            next = next.min(by_reads(chunk));
+        }
+    }
+    match fills.iter().filter(|age| **age < next).count() <= clean / 3 {
+        true => by_reads,
+        false => |chunk| chunk.age,
+    }
 }
 
 /// Whether a turn of the log wins enough if all that may be copied is.

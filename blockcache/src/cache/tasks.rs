@@ -676,9 +676,10 @@ fn victim(log: &Log) -> Option<ChunkNo> {
         .filter(|(_, chunk)| chunk.state == ChunkState::Sealed && chunk.dirty == 0)
         .filter(|(_, chunk)| chunk.cuts == 0)
         .map(|(no, chunk)| (chunk.age, no));
+    let age = super::second_chance::ages(log);
     let fill = sealed(ChunkKind::Fills)
         .filter(|(_, chunk)| chunk.state == ChunkState::Sealed)
-        .map(|(no, chunk)| (chunk.age, no))
+        .map(|(no, chunk)| (age(chunk), no))
         .min();
     write.into_iter().chain(fill).min().map(|(_, no)| no)
 }
@@ -690,7 +691,7 @@ fn forget_chunk(log: &mut Log, victim: ChunkNo) {
     for volume in log.volumes.values_mut() {
         volume.index.evict_positions(&gone);
     }
-    log.fills.retain(|_key, fill| !gone.contains(&fill.at.0));
+    log.fills.evict_positions(&gone);
 }
 
 /// The index forgets a record, where it still points to it.
@@ -710,11 +711,7 @@ fn forget_record(log: &mut Log, record: &Record, at: Position) {
                 volume.counts.evicted_pages += 1;
             }
         }
-        Record::Fill { key, .. } => {
-            if log.fills.get(key).is_some_and(|fill| fill.at == at) {
-                log.fills.remove(key);
-            }
-        }
+        Record::Fill { key, .. } => log.fills.remove(*key, at),
         Record::Zero { .. } | Record::State(_) => {}
     }
 }

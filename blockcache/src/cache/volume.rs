@@ -276,6 +276,36 @@ impl<W: World> CacheVolume<W> {
         (out, missing)
     }
 
+    /// Of some stretches within `whole`, in order, fills the parts of `out` for those whose newest bytes are here and published, and returns
+    /// them. Which they are is decided before it first waits. Best effort: not those that lie near a record that is not published.
+    pub async fn read_published(
+        &self,
+        mut wanted: Vec<PageRange>,
+        whole: PageRange,
+        out: &mut [u8],
+    ) -> Vec<PageRange> {
+        let (shared, mut runs, mut pins) = (self.shared(), Runs::new(), Vec::new());
+        wanted.retain(|pages| {
+            let (found, pinned, is_staged) = shared.look_up(self.id, *pages);
+            pins.push(pinned);
+            let log = shared.log.borrow();
+            let is_clean = |at| log.chunk(log.place_of(at).0).dirty == 0;
+            let is_published = !is_staged
+                && found
+                    .iter()
+                    .all(|(_, it)| matches!(it, Found::Log(at) if is_clean(*at)));
+            runs.extend(found.into_iter().filter(|_| is_published));
+            is_published
+        });
+        let read = async |run, found: &Found, into: &mut [u8]| {
+            let read = shared.read_found(run, found, into, Reading::ForClient);
+            read.await.map(|_| Vec::new())
+        };
+        let read = shared.read_runs(whole, &runs, out, read).await;
+        drop(pins);
+        read.map(|_| wanted).unwrap_or_default()
+    }
+
     /// Where these pages can be read, as long as the second is kept.
     async fn find(&self, pages: PageRange) -> Result<(Runs, impl Sized), CacheError> {
         let shared = self.shared();

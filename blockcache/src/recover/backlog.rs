@@ -14,7 +14,8 @@ use super::accept::learn_pages;
 use super::written;
 use crate::cache::recovered;
 use crate::chunk::{Batch, ChunkHeader, ChunkKind};
-use crate::log::{Chunk, ChunkNo, ChunkState, FillAt, Log};
+use crate::index::fills::FillAt;
+use crate::log::{Chunk, ChunkNo, ChunkState, Log};
 use crate::record::{Record, Stamp, VolumeState};
 use crate::{Epoch, Id, Seq};
 
@@ -61,8 +62,8 @@ fn index(log: &mut Log, no: ChunkNo, batches: &[Batch]) {
         while let Some((page, record)) = records.pop() {
             let at = log.position(no, page);
             if let Record::Fill { key, crcs } = record {
-                let pages = u32::try_from(crcs.len()).expect("bounded by the parser");
-                log.fills.entry(*key).or_insert(FillAt { at, pages });
+                let pages = u16::try_from(crcs.len()).expect("bounded by the parser");
+                log.fills.insert(*key, FillAt { at, pages });
             } else if let Some((stamp, what)) = written(record, at)
                 && let Some(volume) = log.volumes.get_mut(&stamp.volume)
                 && volume.state.counts(batch.lsn, stamp.seq)

@@ -117,11 +117,10 @@ impl<W: World> Ahead<W> {
 
     /// Pages that may be fetched ahead of all readers; none while there is no room, or writers wait for it.
     fn window_max(&self) -> u64 {
-        let stats = self.cache.stats();
-        if stats.stopped.is_some() || stats.writers_waiting > 0 {
+        if self.cache.is_stopped() || self.cache.has_waiting_writers() {
             return 0;
         }
-        half_of_room(&stats) / PAGE_BYTES
+        half_of_room(&self.cache) / PAGE_BYTES
     }
 
     fn rest(&self) {
@@ -159,12 +158,11 @@ impl<W: World> Ahead<W> {
             Some(local) => local.known(pages),
             None => vec![(pages, Known::Absent)],
         };
-        let mut frames = Vec::new();
-        for (absent, _) in known.iter().filter(|(_, known)| *known == Known::Absent) {
-            let sources = Box::pin(volume.lookup(*absent)).await?.into_iter();
-            frames.extend(sources.filter_map(|(run, source)| self.frames.wanted(run, source)));
-        }
-        Ok(in_place(frames))
+        let absent = known.into_iter().filter(|(_, it)| *it == Known::Absent);
+        let absent: Vec<PageRange> = absent.map(|(run, _)| run).collect();
+        let sources = Box::pin(volume.lookup_among(&absent)).await?.into_iter();
+        let frames = sources.filter_map(|(run, source)| self.frames.wanted(run, source));
+        Ok(in_place(frames.collect()))
     }
 }
 

@@ -1,4 +1,4 @@
-//! Pages that only the store has: fill cache, else a fetch, however many wait for it.
+//! Pages that the own log lacks: fill cache, else the log of a [`parent`], else a fetch, however many wait for it.
 //!
 //! Promises: a frame is fetched once at a time, and neighbours of one object by one request ([`together`]): whoever needs a
 //! frame that is under way waits for the request that brings it, and for no other; also if that is of another export
@@ -14,7 +14,7 @@ use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
 
-use blockcache::{Cache, CacheError, FillKey, PAGE_BYTES, PageRange};
+use blockcache::{Cache, CacheError, FillKey, FillRead, PAGE_BYTES, PageRange};
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use world::disk::LONG_WRITE_BYTES_MIN;
@@ -22,10 +22,13 @@ use world::steps::Steps;
 use world::sync::{Notify, Semaphore, SemaphorePermit};
 use world::{Instant, StoreErrorKind, World};
 
-use super::base::Base;
+use super::base::{Base, Lineage};
+use super::parent;
 use super::turns::Turns;
 use crate::race::{First, race};
-use crate::volume::{Extent, FrameRef, Source, Volume, VolumeError, in_place, openings, together};
+use crate::volume::{
+    Extent, FrameRef, Source, Volume, VolumeError, in_place, openings, span_bytes, together,
+};
 
 /// Look-ups of one read: each one but the last met a map that changed under it.
 const LOOKS_MAX: u32 = 8;
@@ -38,6 +41,8 @@ const OPENED_MAX: usize = 2;
 const APART_MAX: usize = 4;
 /// How long what one request has brought waits for room in the fill cache.
 const ROOM_WAIT_MAX: Duration = Duration::from_secs(1);
+/// The same once it was read: for the flush that the next chunk takes, and so short that read-ahead keeps its pace where none comes.
+const READ_ROOM_WAIT_MAX: Duration = Duration::from_millis(50);
 /// How long what was read ahead waits in memory for its reader, who may be waiting for a piece before it.
 const READER_WAIT_MAX: Duration = Duration::from_millis(100);
 
@@ -53,10 +58,13 @@ pub(crate) struct Frames<W: World> {
     /// Frames that are being fetched, or that the fill cache does not have yet.
     joined: Fetches,
     flights: Rc<Flights>,
+    lineage: Rc<Lineage<W>>,
     turns: Rc<Turns>,
     /// As which it is in line for them.
     place: u64,
     fills: Semaphore,
+    /// For [`Frames::expect_lookup`].
+    is_looking: Cell<bool>,
     /// Of the last fetch that ended or look-up that failed, and when: if the store may answer it later.
     failure: RefCell<Option<(Instant, VolumeError)>>,
 }
@@ -83,17 +91,17 @@ struct Joined {
 type Span = Vec<(FrameRef, Rc<Joined>)>;
 
 /// A part of what a read wants, in a frame.
-struct Piece {
-    run: PageRange,
-    skip: u32,
-    frame: FrameRef,
+#[derive(Clone)]
+pub(super) struct Piece {
+    pub(super) run: PageRange,
+    pub(super) skip: u32,
+    pub(super) frame: FrameRef,
 }
 
 impl Piece {
-    /// In the frame, which never has so many that this is none.
-    fn pages(&self) -> Option<Range<u32>> {
-        let pages = u32::try_from(self.run.pages()).ok()?;
-        Some(self.skip..self.skip + pages)
+    /// In the frame.
+    fn pages(&self) -> Range<u32> {
+        self.skip..self.skip + u32::try_from(self.run.pages()).expect("a frame has few pages")
     }
 }
 
@@ -153,7 +161,7 @@ impl<W: World> Frames<W> {
         volume: Option<Volume<W>>,
         base: Option<Rc<Base<W>>>,
         turns: Rc<Turns>,
-        flights: Rc<Flights>,
+        (flights, lineage): (Rc<Flights>, Rc<Lineage<W>>),
     ) -> Rc<Self> {
         if let Some(volume) = &volume {
             volume.keep_frames_in(&cache);
@@ -165,9 +173,11 @@ impl<W: World> Frames<W> {
             base: RefCell::new(base),
             joined: RefCell::default(),
             flights,
+            lineage,
             place: turns.newcomer(),
             turns,
             fills: Semaphore::new(FILL_PAGES_MAX as usize),
+            is_looking: Cell::new(false),
             failure: RefCell::default(),
         })
     }
@@ -191,6 +201,23 @@ impl<W: World> Frames<W> {
         volume.keep_frames_in(&self.cache);
         let before = self.volume.replace(Some(volume));
         assert!(before.is_none(), "an export's volume is set once");
+    }
+
+    /// Fills `out` with a few pages, if they and their part of the map are in memory. Without a task, a timer or an allocation: for a guest
+    /// that woke here this is the hot path. False: `out` holds anything, and [`Frames::read`] is to be asked.
+    pub(super) fn read_now(&self, pages: PageRange, out: &mut [u8]) -> bool {
+        let Some(volume) = &*self.volume.borrow() else {
+            return false;
+        };
+        volume.lookup_now(pages, |extent| {
+            let part = &mut out[place(pages, extent.pages)];
+            let Some(key) = extent.fill_key() else {
+                part.fill(0);
+                return true;
+            };
+            volume.note_read(extent.pages);
+            self.cache.filled_now(key, &extent.in_frame(), part)
+        })
     }
 
     /// Fills the parts of `out` (which holds `whole`) that belong to `wanted` (in order, within
@@ -225,6 +252,8 @@ impl<W: World> Frames<W> {
         whole: PageRange,
         out: &mut [u8],
     ) -> Result<(), ReadError> {
+        // That of a parent too.
+        volume.keep_frames_in(&self.cache);
         let mut looks = 1;
         loop {
             let version = volume.version();
@@ -247,60 +276,69 @@ impl<W: World> Frames<W> {
         out: &mut [u8],
     ) -> Result<(), ReadError> {
         let (mut pieces, mut steps, world) = (Vec::new(), Steps::of(out.len()), &self.world);
-        for pages in wanted {
-            let mut covered = pages.start;
-            let found = volume.lookup(*pages).await;
-            for (run, source) in found.inspect_err(|error| self.note(Some(error)))? {
-                assert_eq!(run.start, covered, "a lookup covers {pages} without gaps");
-                covered = run.end;
-                match source {
-                    Source::Zero => steps.zero(world, &mut out[place(whole, run)]).await,
-                    Source::Frame { frame, skip } => pieces.push(Piece { run, skip, frame }),
-                }
-            }
-            assert_eq!(covered, pages.end, "a lookup covers {pages} to its end");
-        }
-        let pieces = self.without_woken(volume, pieces, whole, out).await;
-        let lacking = pieces.iter().filter(|piece| self.misses(piece));
-        let lacking = lacking.map(|piece| piece.frame.clone());
-        self.begin(volume, &in_place(lacking.collect()));
-        // In the same step: a fetch that is done may be forgotten.
-        let fetches: Vec<_> = pieces.iter().map(|it| self.awaited(it)).collect();
-        let mut waiting = Vec::new();
-        for (piece, fetch) in pieces.into_iter().zip(fetches) {
-            let part = &mut out[place(whole, piece.run)];
-            if fetch.is_none() {
-                steps.before(world, part.len()).await;
-            }
-            match fetch {
-                Some(fetch) => waiting.push((piece, fetch)),
-                None if self.kept(&piece, part).await => {}
-                // It was damaged or evicted meanwhile.
-                None => {
-                    let fetch = self.join(volume, &piece.frame);
-                    waiting.push((piece, fetch));
-                }
+        let found = volume.lookup_among(wanted).await;
+        for (run, source) in found.inspect_err(|error| self.note(Some(error)))? {
+            match source {
+                Source::Zero => steps.zero(world, &mut out[place(whole, run)]).await,
+                Source::Frame { frame, skip } => pieces.push(Piece { run, skip, frame }),
             }
         }
+        if let Some(first) = pieces.first() {
+            volume.note_read(first.run);
+        }
+        let mut pieces = self.without_woken(volume, pieces, whole, out).await;
+        let lacks = |piece: &mut Piece| !self.is_of_cache(piece);
+        let mut lacking: Vec<Piece> = pieces.extract_if(.., lacks).collect();
+        if !lacking.is_empty() {
+            Box::pin(parent::read(
+                &self.lineage,
+                volume,
+                &mut lacking,
+                whole,
+                out,
+            ))
+            .await;
+            // They may have come meanwhile.
+            pieces.extend(lacking.extract_if(.., |piece| !lacks(piece)));
+        }
+        let mut waiting = self.join(volume, lacking);
+        let kept = pieces.iter().map(|piece| FillRead {
+            key: key(&piece.frame),
+            pages: piece.pages(),
+            to: place(whole, piece.run).start,
+        });
+        // They were damaged or evicted meanwhile.
+        let lost = self.cache.all_filled(kept, out).await.into_iter();
+        waiting.extend(self.join(volume, lost.map(|at| pieces[at].clone()).collect()));
         for (piece, fetch) in waiting {
             let part = &mut out[place(whole, piece.run)];
             steps.before(world, part.len()).await;
             fetch.copy(&piece, part).await?;
+            // Also where its last pages were overwritten, and are never read.
+            if whole.end >= piece.frame.pages.end && !fetch.is_read.replace(true) {
+                fetch.changed.notify_waiters();
+            }
         }
         Ok(())
+    }
+
+    /// Has the map of these pages come into memory, for one look-up at a time.
+    pub(super) fn expect_lookup(self: &Rc<Self>, pages: PageRange) {
+        let Some(volume) = self.volume().filter(|_| !self.is_looking.replace(true)) else {
+            return;
+        };
+        let frames = Rc::clone(self);
+        self.world.spawn(async move {
+            // Best effort: who needs it will hear what is wrong.
+            drop(volume.lookup(pages).await);
+            frames.is_looking.set(false);
+        });
     }
 
     /// Whether the fill cache has it, as far as is known without reading it. From a boot object a whole one is a part too.
     pub(crate) fn keeps(&self, frame: &FrameRef) -> bool {
         let pages = u32::try_from(frame.pages.pages());
         pages.is_ok_and(|pages| self.cache.keeps_part(key(frame), &(0..pages)))
-    }
-
-    async fn kept(&self, piece: &Piece, part: &mut [u8]) -> bool {
-        match piece.pages() {
-            Some(pages) => self.cache.filled(key(&piece.frame), pages, part).await,
-            None => false,
-        }
     }
 
     /// What the guest read first last time may be on its way in one piece ([`super::wake`]): that is waited for, and not
@@ -317,9 +355,9 @@ impl<W: World> Frames<W> {
         }
         let mut rest = Vec::with_capacity(pieces.len());
         for piece in pieces {
-            let woken = match piece.pages().filter(|_| self.misses(&piece)) {
-                Some(pages) => Box::pin(volume.woken(&piece.frame, pages)).await,
-                None => None,
+            let woken = match self.misses(&piece) {
+                true => Box::pin(volume.woken(&piece.frame, piece.pages())).await,
+                false => None,
             };
             match woken {
                 Some(bytes) => out[place(whole, piece.run)].copy_from_slice(&bytes),
@@ -335,15 +373,14 @@ impl<W: World> Frames<W> {
     }
 
     fn keeps_piece(&self, piece: &Piece) -> bool {
-        let is_kept = |pages| self.cache.keeps_part(key(&piece.frame), &pages);
-        piece.pages().is_some_and(is_kept)
+        self.cache.keeps_part(key(&piece.frame), &piece.pages())
     }
 
-    /// The fetch that it is to come from. Not one that is under way for the rest of a frame of which the boot object has brought
+    /// Whether it is to come from the fill cache. Also while a fetch is under way for the rest of a frame of which the boot object has brought
     /// these pages: a hit would wait for the store, and fail with it.
-    fn awaited(&self, piece: &Piece) -> Option<Rc<Joined>> {
+    fn is_of_cache(&self, piece: &Piece) -> bool {
         let fetch = self.joined(&piece.frame);
-        fetch.filter(|it| it.result.borrow().is_some() || !self.keeps_piece(piece))
+        fetch.is_none_or(|it| it.result.borrow().is_none()) && self.keeps_piece(piece)
     }
 
     /// Whether the boot object provides for these pages ([`Volume::is_foreseen`]).
@@ -363,8 +400,9 @@ impl<W: World> Frames<W> {
             return None;
         };
         let piece = Piece { run, skip, frame };
-        let comes = self.volume()?.is_foreseen(run, |_| false);
-        (!comes && self.misses(&piece)).then_some(piece.frame)
+        let volume = self.volume()?;
+        let lacks = self.misses(&piece) && !volume.is_foreseen(run, |_| false);
+        (lacks && !parent::has(&self.lineage, &volume, &piece)).then_some(piece.frame)
     }
 
     /// Why the last fetch has failed, if that was since then, and may pass.
@@ -412,12 +450,16 @@ impl<W: World> Frames<W> {
         }
     }
 
-    /// The fetch in flight for this frame, or a new one.
-    fn join(self: &Rc<Self>, volume: &Volume<W>, frame: &FrameRef) -> Rc<Joined> {
-        if self.joined(frame).is_none() {
-            self.begin(volume, std::slice::from_ref(frame));
-        }
-        self.joined(frame).expect("begun right now")
+    /// Each piece with the fetch in flight for its frame, or a new one. In one step: a fetch that is done may be forgotten.
+    fn join(self: &Rc<Self>, volume: &Volume<W>, pieces: Vec<Piece>) -> Vec<(Piece, Rc<Joined>)> {
+        let frames = pieces.iter().map(|piece| &piece.frame);
+        let new = frames.filter(|frame| self.joined(frame).is_none());
+        self.begin(volume, &in_place(new.cloned().collect()));
+        let joined = pieces.into_iter().map(|piece| {
+            let fetch = self.joined(&piece.frame).expect("begun right now");
+            (piece, fetch)
+        });
+        joined.collect()
     }
 
     /// Fetches frames as they lie in their object before anybody has asked for them, as far as they are lacking still.
@@ -427,12 +469,8 @@ impl<W: World> Frames<W> {
         volume: &Volume<W>,
         mut near: Vec<FrameRef>,
     ) -> Option<u64> {
-        let ends = near.first().zip(near.last());
-        let stored_bytes = ends.map_or(0, |(first, last)| {
-            last.bytes.end.saturating_sub(first.bytes.start)
-        });
         // Before they are announced: a reader must not stand in this line.
-        let asking = self.turns.ask_ahead(stored_bytes).await;
+        let asking = self.turns.ask_ahead(span_bytes(&near)).await;
         near.retain(|frame| self.lacks(frame));
         let span = self.announce(near.into_iter());
         Box::pin(self.fetch(volume, &span, Some(asking))).await;
@@ -467,11 +505,9 @@ impl<W: World> Frames<W> {
         if let First::Right(()) = race(read, self.world.sleep(READER_WAIT_MAX)).await {
             return self.keep_all(span).await;
         }
-        let frames = span
-            .iter()
-            .filter_map(|(frame, fetch)| Some((key(frame), fetch.bytes()?)));
-        let frames: Vec<_> = frames.collect();
-        self.cache.fill_together(&frames, ROOM_WAIT_MAX).await;
+        self.cache
+            .fill_together(&fetched(span), ROOM_WAIT_MAX)
+            .await;
     }
 
     /// From here on others wait for these frames.
@@ -559,18 +595,18 @@ impl<W: World> Frames<W> {
     }
 
     /// Puts what was fetched into the fill cache. Where no room is ready some is made, and meanwhile it stays in memory:
-    /// until it was read to its end, or for [`ROOM_WAIT_MAX`] all together.
+    /// for [`ROOM_WAIT_MAX`] all together, or for [`READ_ROOM_WAIT_MAX`] if it was read to its end.
     async fn keep_all(&self, span: &Span) {
         let mut patience = ROOM_WAIT_MAX;
-        for (frame, fetch) in span {
-            let Some(bytes) = fetch.bytes() else {
-                continue;
-            };
-            let (cache, is_read) = (&self.cache, || fetch.is_read.get());
-            cache
-                .fill_within(key(frame), &bytes, &mut patience, is_read)
-                .await;
-        }
+        let is_read = || {
+            span.iter()
+                .all(|(frame, it)| it.is_read.get() || self.keeps(frame))
+        };
+        let late = self.world.now() + READ_ROOM_WAIT_MAX;
+        let gives_up = || self.world.now() >= late && is_read();
+        self.cache
+            .fill_within(&fetched(span), &mut patience, gives_up)
+            .await;
     }
 
     /// What was fetched leaves the memory. What failed left it before, and may be on its way again.
@@ -614,10 +650,6 @@ impl Joined {
         let to = from + index(piece.run.bytes());
         let found = bytes.get(from..to);
         part.copy_from_slice(found.ok_or_else(|| short_frame(&piece.frame))?);
-        if to == bytes.len() {
-            self.is_read.set(true);
-            self.changed.notify_waiters();
-        }
         Ok(())
     }
 
@@ -627,6 +659,14 @@ impl Joined {
             self.changed.notified().await;
         }
     }
+}
+
+/// What has come of these frames, as the fill cache takes it.
+fn fetched(span: &Span) -> Vec<(FillKey, Bytes)> {
+    let frames = span.iter();
+    frames
+        .filter_map(|(frame, fetch)| Some((key(frame), fetch.bytes()?)))
+        .collect()
 }
 
 pub(super) fn key(frame: &FrameRef) -> FillKey {

@@ -188,6 +188,7 @@ impl<W: World> Site<W> {
             base: Some(base),
             turns: Rc::clone(&self.turns),
             flights: Rc::clone(&self.flights),
+            lineage: Rc::clone(&self.lineage),
             read_wait: self.config.read_wait,
             limits: self.config.limits,
         });
@@ -590,6 +591,7 @@ impl<W: World> Site<W> {
             base: None,
             turns: Rc::clone(&self.turns),
             flights: Rc::clone(&self.flights),
+            lineage: Rc::clone(&self.lineage),
             read_wait: self.config.read_wait,
             limits: self.config.limits,
         })

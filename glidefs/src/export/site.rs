@@ -30,7 +30,7 @@ pub struct Site<W: World> {
     pub(crate) meters: Meters,
     pub(crate) repeats: Repeats,
     pub(crate) operations: Operations,
-    pub(crate) lineage: Lineage<W>,
+    pub(crate) lineage: Rc<Lineage<W>>,
     /// The other shards of this server.
     pub(crate) siblings: Siblings,
     /// What our roots name as owner (rule 18).

@@ -21,7 +21,8 @@ use futures_util::future::join_all;
 use world::World;
 use world::sync::oneshot;
 
-use super::frames::{index, place};
+use super::frames::{Piece, index, place};
+use super::parent;
 use super::site::Site;
 use super::warm::half_of_room;
 use super::{Export, Role, apply_patches};
@@ -56,7 +57,7 @@ pub(super) fn is_wanted<W: World>(cache: &Cache<W>, boot: &ObjectRef) -> bool {
 }
 
 fn fits<W: World>(cache: &Cache<W>, boot: &ObjectRef) -> bool {
-    boot.bytes <= half_of_room(&cache.stats())
+    boot.bytes <= half_of_room(cache)
 }
 
 /// How far a guest has come with its first reads.
@@ -200,7 +201,7 @@ impl<W: World> Waking<'_, W> {
         while !is_over() {
             if !gives_way() {
                 cache
-                    .fill_within(key, bytes, &mut patience, gives_way)
+                    .fill_within(&[(key, bytes.clone())], &mut patience, gives_way)
                     .await;
             }
             if self.has(part) {
@@ -435,7 +436,7 @@ async fn unpublished<W: World>(export: &Export<W>) -> Option<Vec<PageRange>> {
     matches!(export.role(), Role::ReadWrite | Role::Leaving).then_some(written)
 }
 
-/// The bytes of some pages of one frame, if they are here: in the log, or kept.
+/// The bytes of some pages of one frame, if they are here: in the log, kept, or in the log of a parent.
 async fn here<W: World>(site: &Site<W>, export: &Export<W>, extent: &Extent) -> Option<Bytes> {
     let (pages, frame) = (extent.pages, extent.fill_key()?);
     let mut out = vec![0; index(pages.bytes())];
@@ -445,7 +446,21 @@ async fn here<W: World>(site: &Site<W>, export: &Export<W>, extent: &Extent) -> 
             extent.in_frame().start + u32::try_from(part.pages.start.0 - pages.start.0).ok()?;
         let end = skip + u32::try_from(part.pages.pages()).ok()?;
         let into = &mut out[place(pages, part.pages)];
-        if !site.cache.filled(frame, skip..end, into).await {
+        if site.cache.filled(frame, skip..end, into).await {
+            continue;
+        }
+        let (volume, run) = (export.frames().volume()?, part.pages);
+        let frame = volume.frame_of(extent)?;
+        let mut lacking = vec![Piece { run, skip, frame }];
+        Box::pin(parent::read(
+            &site.lineage,
+            &volume,
+            &mut lacking,
+            run,
+            into,
+        ))
+        .await;
+        if !lacking.is_empty() {
             return None;
         }
     }

@@ -9,35 +9,42 @@
 //! ```
 //!
 //! A level: what is in the cache already counts, so asking again costs next to nothing, and never brings more than was
-//! asked for last. It stands behind everybody else: [`READS_MAX`] requests at a time of all warm-ups of the server, each
-//! export one after the other; none while clients wait for room in the cache; and never more than half of what the cache
+//! asked for last. It stands behind everybody else: [`READS_MAX`] short requests at a time of all warm-ups of a shard, or a few
+//! long ones; none while clients wait for room in the cache; and never more than half of what the cache
 //! may give. Nobody waits for it, and what it could not bring is fetched when it is read.
 
 use std::cell::{Cell, RefCell};
+use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
-use blockcache::{CacheStats, Known, PAGE_BYTES, PageRange};
+use blockcache::{Cache, Known, PAGE_BYTES, PageRange};
 use bytes::Bytes;
+use futures_util::{StreamExt, stream};
 use world::World;
+use world::sync::{Semaphore, SemaphorePermit};
 
 use super::site::Site;
 use super::{Export, Role};
 use crate::control::{WarmDocument, WarmState};
-use crate::volume::{FrameRef, Volume, VolumeError, openings, together};
+use crate::volume::{FrameRef, Volume, VolumeError, openings, span_bytes, together};
 
 /// Requests of all warm-ups under way at a time; further ones wait their turn.
-pub(crate) const READS_MAX: usize = 2;
+pub(crate) const READS_MAX: usize = 32;
+/// A request counts once for each so many bytes that it holds: 8 MiB for all. What was written at random comes by a few pages each.
+const READ_BYTES: u64 = 256 << 10;
+/// A look at the map counts as so many: it may ask for as many leaves at a time.
+const LOOKUP_READS: u32 = 16;
 /// Where nobody says how much.
 pub(crate) const BYTES_DEFAULT: u64 = 256 << 20;
 /// A leaf of the map is looked at for each so many bytes that are asked for: where little lies far apart the map would
 /// cost more than it brings. Full ones stand for 8 MiB at least.
 const LEAF_WORTH_BYTES: u64 = 2 << 20;
-/// Requests that fail, each after several attempts. Then it is over, until somebody prepares again.
+/// Times that requests fail, each after several attempts. Then it is over, until somebody prepares again.
 const FAILURES_MAX: u32 = 4;
 /// Over what is wanted. Each one but the last has left something out: a request failed, or pages were moved since the look.
 const PASSES_MAX: u32 = 4;
-/// How long one frame waits for room in the cache.
+/// How long a few frames wait for room in the cache.
 const ROOM_WAIT_MAX: Duration = Duration::from_secs(1);
 /// Before it is looked again whether clients still wait for room.
 const BUSY_PAUSE: Duration = Duration::from_millis(200);
@@ -104,7 +111,7 @@ pub(crate) fn start<W: World>(
     if before.is_some_and(|before| before.pages != wanted.pages) {
         return Err(Busy);
     }
-    let bytes_max = wanted.bytes.min(half_of_room(&site.cache.stats()));
+    let bytes_max = wanted.bytes.min(half_of_room(&site.cache));
     warm.wanted.set(Some(wanted));
     warm.bytes_max.set(bytes_max);
     if before.is_some() {
@@ -126,17 +133,12 @@ pub(super) fn go_on<W: World>(site: &Rc<Site<W>>, before: &Export<W>, export: &R
     }
 }
 
-/// Half of what the cache may give for it: the rest of its size, or what it may evict. What is dirty it must keep.
-pub(crate) fn half_of_room(stats: &CacheStats) -> u64 {
-    let size = if stats.disk_full {
-        stats.used_bytes
-    } else {
-        stats.size_bytes
-    };
-    size.saturating_sub(stats.dirty_bytes) / 2
+/// What is fetched before anybody asks for it gets no more, or its own frames would push each other out.
+pub(crate) fn half_of_room<W: World>(cache: &Cache<W>) -> u64 {
+    cache.clean_room_bytes() / 2
 }
 
-/// What a frame takes in the cache.
+/// What a frame takes in the cache at most.
 fn cost(frame: &FrameRef) -> u64 {
     frame.pages.bytes() + PAGE_BYTES
 }
@@ -161,6 +163,7 @@ async fn run<W: World>(site: &Site<W>, export: &Export<W>, pages: Option<PageRan
         role: export.role(),
         pass: Pass::default(),
         failures: 0,
+        keeping: Semaphore::new(1),
     };
     match Box::pin(warming.bring_all(pages)).await {
         Ok(()) => export.warm.end(WarmState::Done, None),
@@ -184,6 +187,8 @@ struct Warming<'a, W: World> {
     role: Role,
     pass: Pass,
     failures: u32,
+    /// One fetch at a time waits for room, or some would lose their patience to the others.
+    keeping: Semaphore,
 }
 
 /// Once over what is wanted.
@@ -234,7 +239,7 @@ impl<W: World> Warming<'_, W> {
             self.calm().await?;
             let end = (start + WINDOW_PAGES).min(pages.end.0);
             let looked = {
-                let turn = self.site.warming.acquire().await;
+                let turn = self.site.warming.acquire_many(LOOKUP_READS).await;
                 let _turn = turn.expect("never closed");
                 Box::pin(self.volume.frames_of(PageRange::new(start, end))).await
             };
@@ -255,7 +260,7 @@ impl<W: World> Warming<'_, W> {
             self.calm().await?;
             let looked = {
                 // It may read leaves.
-                let turn = self.site.warming.acquire().await;
+                let turn = self.site.warming.acquire_many(LOOKUP_READS).await;
                 let _turn = turn.expect("never closed");
                 Box::pin(recent.more()).await
             };
@@ -274,14 +279,51 @@ impl<W: World> Warming<'_, W> {
         let lacking = self.lacking(frames);
         let mut rest = &lacking[..];
         while !rest.is_empty() {
-            let (batch, next) = rest.split_at(together(rest));
-            rest = next;
-            self.calm().await?;
-            if let Err(error) = Box::pin(self.fetch(batch)).await? {
+            if let Err(error) = self.fetch_until_failure(&mut rest).await? {
                 self.failed(&error)?;
             }
         }
         Ok(())
+    }
+
+    /// Takes frames away and fetches them, side by side. Those that are under way when one fails are awaited, and count as one failure.
+    async fn fetch_until_failure(
+        &self,
+        rest: &mut &[FrameRef],
+    ) -> Result<Result<(), VolumeError>, Stop> {
+        let (has_failed, mut outcome) = (Cell::new(false), Ok(Ok(())));
+        let batches = std::iter::from_fn(|| match rest.is_empty() || has_failed.get() {
+            true => None,
+            false => rest.split_off(..together(rest)),
+        });
+        // One at a time stands in line: warm-ups take turns, and one that is over leaves nothing there.
+        let begun = stream::iter(batches).then(async |batch| (batch, self.turn(batch).await));
+        let fetches = begun.map(async |(batch, turn)| {
+            let _turn = turn?;
+            Box::pin(self.fetch(batch)).await
+        });
+        let mut fetches = pin!(fetches.buffer_unordered(READS_MAX));
+        while let Some(fetched) = fetches.next().await {
+            if !matches!(fetched, Ok(Ok(()))) && !has_failed.replace(true) {
+                outcome = fetched;
+            }
+        }
+        outcome
+    }
+
+    /// The right to have the bytes of these neighbours in memory.
+    async fn turn(&self, batch: &[FrameRef]) -> Result<SemaphorePermit<'_>, Stop> {
+        self.calm().await?;
+        let opened = &batch[openings(batch).next().unwrap_or_default()];
+        let plain_bytes: u64 = opened.iter().map(|it| it.pages.bytes()).sum();
+        let turns = (span_bytes(batch) + plain_bytes)
+            .div_ceil(READ_BYTES)
+            .clamp(1, READS_MAX as u64);
+        let turn = self
+            .site
+            .warming
+            .acquire_many(u32::try_from(turns).expect("few"));
+        Ok(turn.await.expect("never closed"))
     }
 
     /// Those of the frames that are not here, as many as there is room for.
@@ -312,47 +354,54 @@ impl<W: World> Warming<'_, W> {
 
     /// Neighbours, by one request. The inner error is the store's.
     async fn fetch(&self, batch: &[FrameRef]) -> Result<Result<(), VolumeError>, Stop> {
-        let span = {
-            let turn = self.site.warming.acquire().await;
-            let _turn = turn.expect("never closed");
-            Box::pin(self.volume.span(batch)).await
-        };
-        let span = match span {
+        let span = match Box::pin(self.volume.span(batch)).await {
             Ok(span) => span,
             Err(error) => return Ok(Err(error)),
         };
         for some in openings(batch).map(|some| &batch[some]) {
             let opened = Box::pin(self.volume.opened(batch, &span, some)).await;
-            for (frame, bytes) in some.iter().zip(opened) {
-                if self.is_over() {
-                    return Err(Stop::Over);
-                }
-                match bytes {
-                    // A reader may have been faster.
-                    _ if self.export.frames().keeps(frame) => {}
-                    Ok(bytes) => self.keep(frame, &bytes).await?,
-                    Err(error) => return Ok(Err(error)),
-                }
-                self.has(frame);
+            if self.is_over() {
+                return Err(Stop::Over);
+            }
+            let sound = opened.iter().map_while(|it| it.as_ref().ok().cloned());
+            self.keep(some, sound.collect()).await?;
+            if let Some(error) = opened.into_iter().find_map(Result::err) {
+                return Ok(Err(error));
             }
         }
         Ok(Ok(()))
     }
 
-    async fn keep(&self, frame: &FrameRef, bytes: &Bytes) -> Result<(), Stop> {
-        let (key, mut patience) = (super::frames::key(frame), ROOM_WAIT_MAX);
-        let kept = self
-            .site
-            .cache
-            .fill_within(key, bytes, &mut patience, || self.is_over());
-        match kept.await {
-            true => self
-                .export
-                .count(|io| io.warmed_bytes += frame.pages.bytes()),
-            false if self.is_over() => return Err(Stop::Over),
-            false => return Err(no_room()),
+    /// The first of these frames, as many as have bytes.
+    async fn keep(&self, frames: &[FrameRef], bytes: Vec<Bytes>) -> Result<(), Stop> {
+        let _turn = self.keeping.acquire().await.map_err(|_closed| no_room())?;
+        let (frames, cache) = (&frames[..bytes.len()], &self.site.cache);
+        let is_here = |frame: &FrameRef| self.export.frames().keeps(frame);
+        // A reader may have been faster.
+        let new = frames.iter().zip(bytes).filter(|(it, _)| !is_here(it));
+        let new: Vec<_> = new
+            .map(|(it, bytes)| (super::frames::key(it), bytes))
+            .collect();
+        let mut patience = ROOM_WAIT_MAX;
+        let are_kept = cache
+            .fill_within(&new, &mut patience, || self.is_over())
+            .await;
+        for (_, bytes) in new.iter().filter(|(key, _)| cache.keeps(*key)) {
+            self.export
+                .count(|io| io.warmed_bytes += bytes.len() as u64);
         }
-        Ok(())
+        frames
+            .iter()
+            .filter(|it| is_here(it))
+            .for_each(|it| self.has(it));
+        match are_kept {
+            true => Ok(()),
+            false if self.is_over() => Err(Stop::Over),
+            false => {
+                self.keeping.close();
+                Err(no_room())
+            }
+        }
     }
 
     /// Waits until no client waits for room in the cache.
@@ -361,11 +410,10 @@ impl<W: World> Warming<'_, W> {
             if self.is_over() {
                 return Err(Stop::Over);
             }
-            let stats = self.site.cache.stats();
-            if self.pass.planned > half_of_room(&stats) {
+            if self.pass.planned > half_of_room(&self.site.cache) {
                 return Err(no_room());
             }
-            if stats.writers_waiting == 0 {
+            if !self.site.cache.has_waiting_writers() {
                 return Ok(());
             }
             self.site.world.sleep(BUSY_PAUSE).await;
@@ -410,26 +458,4 @@ impl<W: World> Warming<'_, W> {
 fn no_room() -> Stop {
     let why = "the cache takes no more: too much of it is dirty, or it has stopped";
     Stop::Failed(why.to_owned())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_warm_up_gets_half_of_what_may_go() {
-        let stats = |size_bytes, used_bytes, dirty_bytes, disk_full| CacheStats {
-            size_bytes,
-            used_bytes,
-            dirty_bytes,
-            disk_full,
-            ..CacheStats::default()
-        };
-        assert_eq!(half_of_room(&stats(1000, 0, 0, false)), 500);
-        // What is clean may be evicted.
-        assert_eq!(half_of_room(&stats(1000, 1000, 400, false)), 300);
-        // The disk is smaller than the cache was meant to be.
-        assert_eq!(half_of_room(&stats(1000, 600, 400, true)), 100);
-        assert_eq!(half_of_room(&stats(1000, 300, 400, true)), 0);
-    }
 }

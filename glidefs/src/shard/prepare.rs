@@ -28,7 +28,7 @@ pub(super) async fn run<W: World>(
     match export.role() {
         Role::Prepared => {
             // A migration waits until it is done, also with a small cache.
-            let room = warm::half_of_room(&registry.site().cache.stats());
+            let room = warm::half_of_room(&registry.site().cache);
             let wanted = warm::Wanted {
                 bytes: wanted.warm_bytes.unwrap_or(warm::BYTES_DEFAULT).min(room),
                 pages: None,

@@ -86,7 +86,7 @@ async fn site(world: &SimWorld) -> Rc<Site<SimWorld>> {
         tidying: Semaphore::new(1),
         turns: Turns::new(),
         flights: Rc::default(),
-        warming: Semaphore::new(1),
+        warming: Semaphore::new(crate::export::warm::READS_MAX),
         closing: Cell::new(false),
         clients_come_until: world.now(),
         shelf: Shelf::new(world.clone(), world.store(), bucket),
@@ -95,7 +95,7 @@ async fn site(world: &SimWorld) -> Rc<Site<SimWorld>> {
         meters: Meters::default(),
         repeats: Default::default(),
         operations: Default::default(),
-        lineage: Lineage::default(),
+        lineage: Rc::new(Lineage::default()),
         siblings: Siblings::none(),
         config,
     })
@@ -167,6 +167,7 @@ fn export(
         base: None,
         turns: Rc::clone(&site.turns),
         flights: Rc::clone(&site.flights),
+        lineage: Rc::clone(&site.lineage),
         read_wait: site.config.read_wait,
         limits: site.config.limits,
     })

@@ -2,7 +2,7 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
-use std::rc::Rc;
+use std::rc::{Rc, Weak};
 use std::sync::Arc;
 
 use blockcache::Id;
@@ -31,7 +31,7 @@ use super::root::{Content, DataKey, NamedVolume, Root, RootOwner, State, Stored,
 use super::runs::{Map, MapIndex};
 use super::sealed::{Kind, ObjectRef};
 use super::tail::Tail;
-use super::wake::ROOM_MIB;
+use super::wake::{ROOM_MIB, Wake};
 use super::{
     Limits, Owner, RootView, Volume, VolumeError, envelope, probe, replaced, retry, root, segment,
 };
@@ -49,6 +49,8 @@ pub struct Bucket<W: World> {
     world: W,
     store: Metered<W>,
     shared: Rc<Shared>,
+    /// Boot objects that are on their way.
+    pub(super) wakes: Rc<RefCell<Vec<Weak<Wake<W>>>>>,
 }
 
 /// How frames are stored.
@@ -61,6 +63,8 @@ pub struct BucketConfig {
     pub cost: KeyringCost,
     /// Where the prefix begins in its bucket, without slashes around it: for what a person is told to set there.
     pub place: String,
+    /// Memory for directories and leaves of maps.
+    pub nodes_bytes_max: usize,
     /// A rule broken on purpose, for the simulation to find.
     #[cfg(feature = "planted")]
     pub planted: Option<super::Planted>,
@@ -74,6 +78,7 @@ impl BucketConfig {
             password: None,
             cost: KeyringCost::default(),
             place: String::new(),
+            nodes_bytes_max: NODES_BYTES_MAX,
             #[cfg(feature = "planted")]
             planted: None,
         }
@@ -185,7 +190,7 @@ impl<W: World> Bucket<W> {
         let shared = Rc::new(Shared {
             compression: config.compression,
             keys,
-            nodes: Nodes::new(NODES_BYTES_MAX),
+            nodes: Nodes::new(config.nodes_bytes_max),
             hedge: Hedge::default(),
             bodies: Rc::default(),
             waking: Arc::new(Semaphore::new(ROOM_MIB)),
@@ -198,6 +203,7 @@ impl<W: World> Bucket<W> {
             world,
             store,
             shared,
+            wakes: Rc::default(),
         })
     }
 
@@ -533,6 +539,7 @@ impl<W: World> Bucket<W> {
         let reader = Reader {
             bucket: self.clone(),
             volumes: Rc::clone(&volumes),
+            cache: None,
         };
         let content = &stored.root.content;
         let (map, tail) = futures_util::future::try_join(

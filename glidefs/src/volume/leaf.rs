@@ -2,6 +2,7 @@
 //! its leaves. Pure: bytes to structs and back. `docs/format/map.md`.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use blockcache::{Epoch, Id, PageRange};
 
@@ -23,13 +24,20 @@ pub(crate) const PART_LEAVES_MAX: usize = 1024;
 const LEAF_HEADER_BYTES: usize = 8;
 const OBJECT_BYTES: usize = 40;
 const LEAF_ROW_BYTES: usize = 56;
+/// Rows of one stride of a leaf in memory, on average and at least.
+const STRIDE_ROWS: u64 = 4;
 const HAS_ZEROS: u8 = 1;
 
 /// A leaf in memory: its plain bytes, checked once.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Leaf {
     segments: Vec<ObjectName>,
     rows: Vec<u8>,
+    /// From the first row on, in strides of `1 << stride_bits` pages: how many rows start before each. To halve all rows would miss the
+    /// processor's caches ten times for each run, which was a sixth of a hot read.
+    strides: Vec<u32>,
+    stride_bits: u32,
+    first: u64,
 }
 
 impl Leaf {
@@ -55,9 +63,25 @@ impl Leaf {
             }
             end = extent.end();
         }
+        let (first, last) = (
+            row::start(&parsed[0]),
+            row::start(&parsed[parsed.len() - 1]),
+        );
+        let stride = (last - first) * STRIDE_ROWS / u64::from(entries) + 1;
+        let stride_bits = stride.next_power_of_two().ilog2();
+        let mut strides = Vec::new();
+        for (before, row) in (0..).zip(parsed) {
+            while strides.len() as u64 <= (row::start(row) - first) >> stride_bits {
+                strides.push(before);
+            }
+        }
+        strides.shrink_to_fit();
         Ok(Self {
             segments,
             rows: rows.to_vec(),
+            strides,
+            stride_bits,
+            first,
         })
     }
 
@@ -67,7 +91,10 @@ impl Leaf {
 
     /// Memory that it takes.
     pub(crate) fn bytes(&self) -> usize {
-        size_of::<Self>() + self.rows.len() + self.segments.len() * size_of::<ObjectName>()
+        size_of::<Self>()
+            + self.rows.len()
+            + size_of_val(&*self.segments)
+            + size_of_val(&*self.strides)
     }
 
     fn rows(&self) -> &[[u8; ROW_BYTES]] {
@@ -89,17 +116,78 @@ impl Leaf {
         &self,
         pages: PageRange,
     ) -> impl Iterator<Item = (usize, Extent)> {
-        let after = self
-            .rows()
-            .partition_point(|row| row::start(row) <= pages.start.0);
+        let stride = pages.start.0.saturating_sub(self.first) >> self.stride_bits;
+        let before = |stride: u64| {
+            let rows = usize::try_from(stride)
+                .ok()
+                .and_then(|it| self.strides.get(it));
+            rows.map_or(self.len(), |rows| *rows as usize)
+        };
+        let (rows, near) = (self.rows(), before(stride)..before(stride + 1));
+        let after = near.start + rows[near].partition_point(|it| row::start(it) <= pages.start.0);
         (after.saturating_sub(1)..self.len())
+            .take_while(move |at| row::start(&rows[*at]) < pages.end.0)
             .map(|at| (at, self.extent(at)))
-            .take_while(move |(_, extent)| extent.pages.start < pages.end)
             .filter_map(move |(at, extent)| {
                 let both = extent.pages.overlap(pages)?;
                 Some((at, extent.part(both.start.0, both.end.0)))
             })
     }
+}
+
+/// The rows of a leaf that are about some pages, without the table of the objects that they name: of a large volume that was written at
+/// random that is half of the leaf, and most runs have no row for a page.
+#[derive(Debug)]
+pub(crate) struct Excerpt<'a>(Vec<&'a [u8; ROW_BYTES]>);
+
+impl<'a> Excerpt<'a> {
+    /// Of rows among which they are. None if one makes no sense.
+    pub(crate) fn new(rows: &'a [u8], pages: PageRange) -> Option<Self> {
+        let mut met = Vec::new();
+        for row in rows.as_chunks().0 {
+            let extent = row::get(row, |_| Some(get_object(&[0; OBJECT_BYTES]))).ok()?;
+            met.extend(extent.pages.overlap(pages).map(|_| row));
+        }
+        Some(Self(met))
+    }
+
+    /// The bytes of the leaf that have their objects, if they name any.
+    pub(crate) fn objects(&self) -> Option<Range<usize>> {
+        let numbers = self.0.iter().map(|it| row::segment(it));
+        let starts = numbers.filter(|it| *it != row::ZERO).map(object_at);
+        Some(starts.clone().min()?..starts.max()? + OBJECT_BYTES)
+    }
+
+    /// With those bytes, as a leaf.
+    pub(crate) fn leaf(&self, objects: &[u8]) -> Option<Leaf> {
+        let from = self.objects().unwrap_or_default().start;
+        let object = |number| {
+            Some(get_object(
+                objects.get(object_at(number) - from..)?.first_chunk()?,
+            ))
+        };
+        // One stride.
+        let mut leaf = Leaf {
+            strides: vec![0],
+            stride_bits: u64::BITS - 1,
+            ..Leaf::default()
+        };
+        for row in &self.0 {
+            let extent = row::get(row, object).ok()?;
+            row::put(
+                &mut leaf.rows,
+                &extent,
+                leaf.segments.len().try_into().ok()?,
+            );
+            leaf.segments.extend(extent.spot.map(|spot| spot.segment));
+        }
+        Some(leaf)
+    }
+}
+
+/// Where in a leaf the object of this number is.
+fn object_at(number: u16) -> usize {
+    LEAF_HEADER_BYTES + usize::from(number) * OBJECT_BYTES
 }
 
 /// Collects extents in order of address until a leaf is full.

@@ -1,7 +1,8 @@
 //! Where pages are: the tail over the runs, newest first.
 //!
 //! For each stretch of addresses everything that may be needed is read in two rounds (directories,
-//! then leaves), each in parallel: a cold look-up costs two round trips, however many runs there are.
+//! then leaves), each in parallel: a cold look-up costs two round trips, however many runs there are. A short one is tried
+//! [`from_memory`] first, which asks no run about pages that a newer one knows.
 
 use std::rc::Rc;
 
@@ -12,34 +13,96 @@ use world::World;
 use super::VolumeError;
 use super::extent::Extent;
 use super::leaf::{Leaf, LeafRow};
+use super::nodes::Nodes;
 use super::reader::Reader;
 use super::runs::{Part, Run};
+use super::tail::Tail;
 
 /// Reads in flight of one look-up or one open.
 pub(crate) const READS_MAX: usize = 16;
 /// Addresses that one round of reads is about: bounds the leaves held at once. 16 MiB.
 pub(super) const WINDOW_PAGES: u64 = (16 << 20) / blockcache::PAGE_BYTES;
+/// Of a look-up for which it costs more to prepare rounds of reads, or to read a whole leaf, than to copy the pages.
+pub(crate) const SHORT_LOOKUP_PAGES_MAX: u64 = 32;
 
 /// Leaves of one run that meet a window, in order.
 type Leaves = Vec<(LeafRow, Rc<Leaf>)>;
 
-/// Completes `known` (in order, disjoint, within `pages`) by what the runs say, and by zeros.
+/// Takes the next extent of a look-up, or ends it.
+type Found<'a> = &'a mut dyn FnMut(Extent) -> Option<()>;
+
+/// The extents of these pages in order, zeros too. None if that ends before the last one, as it does at a node that is not in memory.
+pub(crate) fn from_memory(
+    nodes: &Nodes,
+    (tail, runs): (&Tail, &[Rc<Run>]),
+    pages: PageRange,
+    found: Found<'_>,
+) -> Option<()> {
+    let rest = over(nodes, tail.within(pages), runs, pages, found)?;
+    descend(nodes, runs, rest, found)
+}
+
+/// The same of runs alone.
+fn descend(nodes: &Nodes, runs: &[Rc<Run>], pages: PageRange, found: Found<'_>) -> Option<()> {
+    if pages.is_empty() {
+        return Some(());
+    }
+    let Some((run, older)) = runs.split_first() else {
+        return found(Extent { pages, spot: None });
+    };
+    let mut rest = pages;
+    for part in run.within(pages) {
+        for row in nodes.directory_now(part)?.within(pages) {
+            rest = over(
+                nodes,
+                nodes.leaf_now(row)?.within(pages),
+                older,
+                rest,
+                found,
+            )?;
+        }
+    }
+    descend(nodes, older, rest, found)
+}
+
+/// Each of `newer`, and before it what `older` say of the gap. Returns the pages behind the last.
+fn over(
+    nodes: &Nodes,
+    newer: impl Iterator<Item = Extent>,
+    older: &[Rc<Run>],
+    mut pages: PageRange,
+    found: Found<'_>,
+) -> Option<PageRange> {
+    for extent in newer {
+        descend(
+            nodes,
+            older,
+            PageRange::new(pages.start.0, extent.start()),
+            found,
+        )?;
+        found(extent)?;
+        pages.start = extent.pages.end;
+    }
+    Some(pages)
+}
+
+/// Completes `known` (in order, disjoint, within `wanted`) by what the runs say, and by zeros.
 pub(crate) async fn complete<W: World>(
     reader: &Reader<W>,
     runs: &[Rc<Run>],
-    pages: PageRange,
+    wanted: &[PageRange],
     mut known: Vec<Extent>,
 ) -> Result<Vec<Extent>, VolumeError> {
-    let mut holes = gaps(pages, &known);
-    while let Some(first) = holes.first() {
-        let from = first.start.0;
+    let mut holes = gaps(wanted, &known);
+    while let Some((first, last)) = holes.first().zip(holes.last()) {
+        let (from, end) = (first.start.0, last.end.0);
         let window = match first_part(runs, from) {
             // No run says anything from here on.
-            None => PageRange::new(from, pages.end.0),
-            Some(at) if at > from => PageRange::new(from, at.min(pages.end.0)),
-            Some(_) => PageRange::new(from, (from + WINDOW_PAGES).min(pages.end.0)),
+            None => PageRange::new(from, end),
+            Some(at) if at > from => PageRange::new(from, at.min(end)),
+            Some(_) => PageRange::new(from, (from + WINDOW_PAGES).min(end)),
         };
-        let rest = PageRange::new(window.end.0, pages.end.0);
+        let rest = PageRange::new(window.end.0, end);
         let inside = clip(&holes, window);
         holes = clip(&holes, rest);
         resolve(reader, runs, inside, &mut known).await?;
@@ -48,13 +111,13 @@ pub(crate) async fn complete<W: World>(
     Ok(known)
 }
 
-/// Adds what somebody else knows of the pages that are not known (in order, disjoint, within `pages`).
-pub(crate) fn add(
-    pages: PageRange,
+/// Adds what somebody else knows of the pages that are not known (in order, disjoint, within `wanted`).
+pub(crate) fn add<I: IntoIterator<Item = Extent>>(
+    wanted: &[PageRange],
     known: &mut Vec<Extent>,
-    said: impl Fn(PageRange) -> Vec<Extent>,
+    said: impl Fn(PageRange) -> I,
 ) {
-    let more: Vec<Extent> = gaps(pages, known).into_iter().flat_map(said).collect();
+    let more: Vec<Extent> = gaps(wanted, known).into_iter().flat_map(said).collect();
     if !more.is_empty() {
         known.extend(more);
         known.sort_unstable_by_key(Extent::start);
@@ -74,7 +137,7 @@ async fn resolve<W: World>(
             let met = leaves[from..].iter();
             let met = met.take_while(|(row, _)| row.pages.start < hole.end);
             let found: Vec<Extent> = met.flat_map(|(_, leaf)| leaf.within(hole)).collect();
-            left.extend(gaps(hole, &found));
+            left.extend(gaps(&[hole], &found));
             known.extend(found);
         }
         holes = left;
@@ -118,7 +181,7 @@ async fn leaves<W: World>(
         .flatten()
         .filter(|(_, row)| meets(row.pages));
     let read = rows.map(|(number, row)| async move {
-        let leaf = nodes.leaf(reader, &row).await?;
+        let leaf = nodes.leaf_about(reader, &row, around).await?;
         Ok::<_, VolumeError>((number, row, leaf))
     });
     let read: Vec<_> = futures_util::stream::iter(read)
@@ -141,18 +204,20 @@ fn first_part(runs: &[Rc<Run>], from: u64) -> Option<u64> {
     starts.min()
 }
 
-/// The pages of the range that no extent (in order, disjoint, within the range) covers.
-fn gaps(pages: PageRange, known: &[Extent]) -> Vec<PageRange> {
-    let mut gaps = Vec::new();
-    let mut at = pages.start.0;
-    for extent in known {
-        if extent.start() > at {
-            gaps.push(PageRange::new(at, extent.start()));
+/// The pages of these stretches that no extent (in order, disjoint, each within one of them) covers.
+fn gaps(wanted: &[PageRange], known: &[Extent]) -> Vec<PageRange> {
+    let (mut gaps, mut known) = (Vec::new(), known.iter().peekable());
+    for pages in wanted {
+        let mut at = pages.start.0;
+        while let Some(extent) = known.next_if(|it| it.pages.start < pages.end) {
+            if extent.start() > at {
+                gaps.push(PageRange::new(at, extent.start()));
+            }
+            at = extent.end();
         }
-        at = extent.end();
-    }
-    if at < pages.end.0 {
-        gaps.push(PageRange::new(at, pages.end.0));
+        if at < pages.end.0 {
+            gaps.push(PageRange::new(at, pages.end.0));
+        }
     }
     gaps
 }

@@ -1,30 +1,22 @@
 //! A map bounded by bytes that forgets what was not used for longest.
 
-use std::collections::BTreeMap;
 use std::fmt;
+use std::hash::Hash;
 
-/// Least recently used goes first.
+use lru::LruCache;
+
+/// Least recently used goes first. Nothing depends on the order of its hashes.
 pub(crate) struct Lru<K, V> {
-    entries: BTreeMap<K, Entry<V>>,
-    /// Keys by when they were used last.
-    order: BTreeMap<u64, K>,
-    clock: u64,
+    /// With the bytes of each.
+    entries: LruCache<K, (V, usize)>,
     bytes: usize,
     bytes_max: usize,
 }
 
-struct Entry<V> {
-    used: u64,
-    bytes: usize,
-    value: V,
-}
-
-impl<K: Ord + Copy, V: Clone> Lru<K, V> {
+impl<K: Hash + Eq + Copy, V: Clone> Lru<K, V> {
     pub(crate) fn new(bytes_max: usize) -> Self {
         Self {
-            entries: BTreeMap::new(),
-            order: BTreeMap::new(),
-            clock: 0,
+            entries: LruCache::unbounded(),
             bytes: 0,
             bytes_max,
         }
@@ -35,40 +27,27 @@ impl<K: Ord + Copy, V: Clone> Lru<K, V> {
         self.bytes
     }
 
+    /// Whether so many more bytes would push nothing out.
+    pub(crate) fn has_room(&self, bytes: usize) -> bool {
+        self.bytes + bytes <= self.bytes_max
+    }
+
     pub(crate) fn get(&mut self, key: K) -> Option<V> {
-        self.clock += 1;
-        let entry = self.entries.get_mut(&key)?;
-        self.order.remove(&entry.used);
-        entry.used = self.clock;
-        self.order.insert(self.clock, key);
-        Some(entry.value.clone())
+        self.entries.get(&key).map(|(value, _)| value.clone())
     }
 
     /// Keeps a value, unless it alone is more than may be kept.
     pub(crate) fn put(&mut self, key: K, value: V, bytes: usize) {
-        self.remove(key);
+        self.bytes -= self.entries.pop(&key).map_or(0, |(_, bytes)| bytes);
         if bytes > self.bytes_max {
             return;
         }
-        self.clock += 1;
-        let used = self.clock;
-        self.order.insert(used, key);
-        self.entries.insert(key, Entry { used, bytes, value });
+        while !self.has_room(bytes) {
+            let (_, (_, bytes)) = self.entries.pop_lru().expect("bytes are held by entries");
+            self.bytes -= bytes;
+        }
+        self.entries.put(key, (value, bytes));
         self.bytes += bytes;
-        while self.bytes > self.bytes_max {
-            let (_, oldest) = self
-                .order
-                .first_key_value()
-                .expect("bytes are held by entries");
-            self.remove(*oldest);
-        }
-    }
-
-    fn remove(&mut self, key: K) {
-        if let Some(entry) = self.entries.remove(&key) {
-            self.order.remove(&entry.used);
-            self.bytes -= entry.bytes;
-        }
     }
 }
 

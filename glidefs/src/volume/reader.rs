@@ -4,7 +4,7 @@ use std::cell::RefCell;
 use std::ops::Range;
 use std::rc::Rc;
 
-use blockcache::{Epoch, Id};
+use blockcache::{Cache, Epoch, Id};
 use bytes::Bytes;
 use world::store::Part;
 use world::sync::{Semaphore, SemaphorePermit};
@@ -191,6 +191,8 @@ pub(crate) struct FramePart {
 pub(crate) struct Reader<W: World> {
     pub(crate) bucket: Bucket<W>,
     pub(crate) volumes: Rc<Volumes>,
+    /// Where the nodes of their maps are kept, if they are served.
+    pub(crate) cache: Option<Cache<W>>,
 }
 
 impl<W: World> Reader<W> {

@@ -221,6 +221,11 @@ pub(crate) fn openings(frames: &[FrameRef]) -> impl Iterator<Item = Range<usize>
     })
 }
 
+/// What the request for such neighbours brings.
+pub(crate) fn span_bytes(frames: &[FrameRef]) -> u64 {
+    ends(frames).map_or(0, |(first, end)| end.saturating_sub(first.bytes.start))
+}
+
 /// The frame with which such bytes begin, and where they end.
 fn ends(frames: &[FrameRef]) -> Option<(&FrameRef, u64)> {
     let end = frames.iter().map(|frame| frame.bytes.end).max()?;

@@ -353,7 +353,11 @@ impl<W: World> Volume<W> {
         }
         let bucket = self.inner.bucket.clone();
         let volumes = Rc::new(Volumes::new(&stored.root, bucket.prefix_keys())?);
-        let reader = Reader { bucket, volumes };
+        let reader = Reader {
+            bucket,
+            volumes,
+            cache: None,
+        };
         let map = load_map(&reader, stored.root.content.map.as_ref()).await?;
         let own = {
             let state = self.inner.state.borrow();

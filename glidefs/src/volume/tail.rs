@@ -92,12 +92,14 @@ impl Tail {
     }
 
     /// What it says of the pages, in order of address, cut to them.
-    pub(crate) fn within(&self, pages: PageRange) -> Vec<Extent> {
-        let met = self.pieces[self.meeting(pages)].iter().filter_map(|piece| {
+    pub(crate) fn within(&self, pages: PageRange) -> impl Iterator<Item = Extent> {
+        let first = self
+            .pieces
+            .partition_point(|it| it.pages.end <= pages.start);
+        self.pieces[first..].iter().map_while(move |piece| {
             let part = piece.pages.overlap(pages)?;
             Some(self.extent(piece).part(part.start.0, part.end.0))
-        });
-        met.collect()
+        })
     }
 
     /// Adds the next segment over all that is there. Its extents are disjoint and in order of address.
@@ -326,7 +328,7 @@ mod tests {
                 tail.push(reference(segment), &extents);
                 for extent in extents {
                     let last = extent.part(extent.end() - 1, extent.end());
-                    prop_assert_eq!(tail.within(last.pages), [last]);
+                    prop_assert!(tail.within(last.pages).eq([last]));
                 }
             }
             prop_assert_eq!(read(&tail, 70), model);

@@ -12,7 +12,7 @@
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::ops::Range;
-use std::rc::Rc;
+use std::rc::{Rc, Weak};
 use std::time::Duration;
 
 use blockcache::{Id, PageRange};
@@ -159,6 +159,13 @@ impl<W: World> Wake<W> {
         }
         let volumes = Volumes::new(root, bucket.prefix_keys()).ok()?;
         volumes.number(Id(object.volume))?;
+        let mut wakes = bucket.wakes.borrow_mut();
+        wakes.retain(|it| it.strong_count() > 0);
+        // Forks of one image begin together.
+        let is_same = |it: &Rc<Self>| it.object == object && !it.has_failed();
+        if let Some(same) = wakes.iter().filter_map(Weak::upgrade).find(is_same) {
+            return Some(same);
+        }
         let pieces = starts(object.offset).into_iter().map(|start| Piece {
             start,
             bytes: Arrival::new(),
@@ -167,6 +174,7 @@ impl<W: World> Wake<W> {
             reader: Reader {
                 bucket: bucket.clone(),
                 volumes: Rc::new(volumes),
+                cache: None,
             },
             object,
             pieces: pieces.collect(),
@@ -176,9 +184,15 @@ impl<W: World> Wake<W> {
             is_told: Cell::new(false),
             is_spoiled: Cell::new(false),
         });
+        wakes.push(Rc::downgrade(&wake));
         let ours = Rc::clone(&wake);
         bucket.world().spawn(async move { ours.bring().await });
         Some(wake)
+    }
+
+    fn has_failed(&self) -> bool {
+        let is_lost = |piece: &Piece| matches!(piece.bytes.value.get(), Some(None));
+        self.is_told.get() || self.pieces.iter().any(is_lost)
     }
 
     async fn bring(self: Rc<Self>) {
@@ -414,7 +428,7 @@ impl<W: World> Volume<W> {
     pub(crate) async fn names(&self, part: &BootPart) -> Result<bool, VolumeError> {
         let spot = part.extent.spot.as_ref();
         let frame = spot.map(|spot| (spot.segment, spot.number));
-        let now = self.extents(part.extent.pages).await?;
+        let now = self.extents(&[part.extent.pages]).await?;
         let mut now = now.iter().filter_map(|extent| extent.spot);
         Ok(now.any(|spot| Some((spot.segment, spot.number)) == frame))
     }
@@ -422,7 +436,7 @@ impl<W: World> Volume<W> {
     /// Whether the map has all of these pages there still.
     pub(crate) async fn has(&self, extent: &Extent) -> Result<bool, VolumeError> {
         // In pieces, where the index of a boot object answers for some of them.
-        let mut now = self.extents(extent.pages).await?.into_iter();
+        let mut now = self.extents(&[extent.pages]).await?.into_iter();
         let whole = now
             .next()
             .and_then(|first| now.try_fold(first, |all, next| all.join(&next)));
@@ -436,7 +450,7 @@ impl<W: World> Volume<W> {
         let mut extents = Vec::new();
         let mut bytes = 0;
         'all: for pages in wanted {
-            for extent in self.extents(*pages).await? {
+            for extent in self.extents(&[*pages]).await? {
                 bytes += extent.spot.map_or(0, |_| extent.pages.bytes());
                 if bytes > BOOT_BYTES_MAX || extents.len() == PARTS_MAX {
                     break 'all;
@@ -444,7 +458,7 @@ impl<W: World> Volume<W> {
                 let state = self.inner.state.borrow();
                 // Behind a publish the runs may be others than those of `map`, and the tail another than was asked.
                 let is_same = self.version() == version;
-                let said_by = match is_same && state.tail.within(extent.pages).is_empty() {
+                let said_by = match is_same && state.tail.within(extent.pages).next().is_none() {
                     true => SaidBy::Runs,
                     false => SaidBy::Tail,
                 };

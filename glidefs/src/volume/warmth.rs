@@ -13,11 +13,25 @@ use super::{FrameContent, PlainFrame, Uploaded, Volume};
 
 /// How long the frames of one segment wait for room in the fill cache.
 const ROOM_WAIT_MAX: Duration = Duration::from_millis(200);
+/// One in so many reads of frames counts as a read of their nodes on the SSD.
+const RENEW_ONE_IN: u64 = 61;
 
 impl<W: World> Volume<W> {
     /// Where its frames are kept. The first call counts.
     pub(crate) fn keep_frames_in(&self, cache: &Cache<W>) {
         self.inner.cache.get_or_init(|| cache.clone());
+    }
+
+    /// A client reads these pages of a frame. From here on what is written of the map is kept on the SSD too: of a volume that is only
+    /// written, or all in the log, that would be for nobody.
+    pub(crate) fn note_read(&self, pages: PageRange) {
+        self.inner.frame_reads.update(|count| count + 1);
+        if self.inner.frame_reads.get() % RENEW_ONE_IN == 1
+            && let Some(cache) = self.inner.cache.get()
+        {
+            let runs = &self.inner.state.borrow().map.runs;
+            self.inner.bucket.nodes().renew(cache, runs, pages);
+        }
     }
 
     /// Those of the new frames that have pages which are kept as `old` names them. Both are in order of address.
@@ -49,20 +63,17 @@ impl<W: World> Volume<W> {
         let Some(cache) = self.inner.cache.get() else {
             return;
         };
-        let mut patience = ROOM_WAIT_MAX;
-        for frame in warm {
-            let found = segment
-                .extents
-                .binary_search_by_key(&frame.pages.start.0, Extent::start);
-            let key = found.ok().and_then(|at| segment.extents[at].fill_key());
-            let (Some(key), FrameContent::Data(bytes)) = (key, &frame.content) else {
-                continue;
+        let frames = warm.into_iter().filter_map(|frame| {
+            let FrameContent::Data(bytes) = frame.content else {
+                return None;
             };
-            // Who writes needs the room more.
-            let gives_up = || cache.has_waiting_writers();
-            if !cache.fill_within(key, bytes, &mut patience, gives_up).await {
-                return;
-            }
-        }
+            let extents = &segment.extents;
+            let found = extents.binary_search_by_key(&frame.pages.start.0, Extent::start);
+            Some((extents[found.ok()?].fill_key()?, bytes))
+        });
+        let (frames, mut patience) = (frames.collect::<Vec<_>>(), ROOM_WAIT_MAX);
+        // Who writes needs the room more.
+        let gives_up = || cache.has_waiting_writers();
+        cache.fill_within(&frames, &mut patience, gives_up).await;
     }
 }

@@ -3,7 +3,7 @@
 
 use std::rc::Rc;
 
-use blockcache::{Epoch, Id, PageRange};
+use blockcache::{Cache, Epoch, Id, PageRange};
 use world::World;
 
 use super::bucket::Bucket;
@@ -13,6 +13,7 @@ use super::keys::Secret;
 use super::leaf::{Directory, LeafBuilder, LeafRow, PART_LEAVES_MAX};
 use super::ledger::{Entry, Tally};
 use super::name::object_key;
+use super::nodes::RunKeeper;
 use super::reader::Volumes;
 use super::retry;
 use super::runs::{Part, Run};
@@ -33,6 +34,8 @@ pub(crate) struct Maker<W: World> {
     pub(crate) fresh: Fresh,
     /// Of those, the names that this maker and its clones gave out: what goes if the work comes to nothing.
     pub(crate) made: Fresh,
+    /// Where new nodes of the map are kept, if somebody will look for them.
+    pub(crate) cache: Option<Cache<W>>,
 }
 
 impl<W: World> Maker<W> {
@@ -107,6 +110,7 @@ pub(crate) enum Zeros {
 #[derive(Debug)]
 pub(crate) struct RunWriter<W: World> {
     maker: Maker<W>,
+    keeper: Option<RunKeeper<W>>,
     zeros: Zeros,
     /// The part in the making; absent only while a leaf of it is being compressed.
     sealer: Option<Sealer>,
@@ -135,6 +139,10 @@ impl<W: World> RunWriter<W> {
         Self {
             tally,
             sealer: Some(sealer(&maker, object)),
+            keeper: maker
+                .cache
+                .as_ref()
+                .map(|it| RunKeeper::new(&maker.bucket, it)),
             maker,
             zeros,
             object,
@@ -226,9 +234,9 @@ impl<W: World> RunWriter<W> {
         let plain = u32::try_from(body.bytes.len()).expect("a leaf is at most 128 KiB");
         let sealed = self.maker.bucket.world().compute(move || {
             let placed = sealer.push(pages, &body.bytes);
-            (sealer, placed)
+            (sealer, placed, body.bytes)
         });
-        let (sealer, placed) = sealed.await;
+        let (sealer, placed, bytes) = sealed.await;
         self.sealer = Some(sealer);
         let row = LeafRow {
             pages,
@@ -242,6 +250,9 @@ impl<W: World> RunWriter<W> {
             has_zeros,
             hash: placed.short_hash(),
         };
+        if let Some(keeper) = &mut self.keeper {
+            keeper.leaf(&row, bytes);
+        }
         self.list(row).await
     }
 
@@ -268,12 +279,11 @@ impl<W: World> RunWriter<W> {
         let sealer = self.sealer.replace(sealer(&self.maker, next));
         self.object = next;
         let sealer = sealer.expect("absent only while a leaf is written");
-        let sealed = self
-            .maker
-            .bucket
-            .world()
-            .compute(move || sealer.finish(&directory.encode()));
-        let (body, reference) = sealed.await;
+        let sealed = self.maker.bucket.world().compute(move || {
+            let plain = directory.encode();
+            (sealer.finish(&plain), plain)
+        });
+        let ((body, reference), plain) = sealed.await;
         self.maker.put(Kind::MapPart, &reference, body).await?;
         let whole = own + u64::from(reference.stored);
         self.tally.born.push(Entry {
@@ -285,12 +295,16 @@ impl<W: World> RunWriter<W> {
             whole,
             live: whole,
         });
-        self.parts.push(Part {
+        let part = Part {
             first: pages.start.0,
             end: pages.end.0,
             entries,
             directory: reference,
-        });
+        };
+        if let Some(keeper) = &self.keeper {
+            keeper.directory(&part, plain);
+        }
+        self.parts.push(part);
         Ok(())
     }
 }

@@ -277,6 +277,10 @@ impl Stage {
             ..BucketConfig::new(s.compression)
         };
         let mut config = ShardConfig::new(cache, bucket, self.sim.host_name(host));
+        if self.sim.seed() % 5 == 3 {
+            // Each look-up goes to the SSD.
+            config.bucket.nodes_bytes_max = 0;
+        }
         config.exports.create_bytes = Some(s.volume_bytes);
         config.exports.grace = s.grace;
         config.exports.sync.delay = s.delay;

@@ -5,6 +5,7 @@
 mod node;
 
 use std::cell::Cell;
+use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -257,8 +258,7 @@ fn what_was_read_in_order_is_here_whatever_the_pace_of_its_reader() {
             let long = long_writes() - opened;
             assert_eq!(long >= 8, pause.is_zero(), "{long} long writes");
             let before = sim.store_stats().gets;
-            // What was waited for is not kept where no room is ready: so not from the beginning.
-            for at in (2..32).rev().map(|number| number * MIB) {
+            for at in (0..32).rev().map(|number| number * MIB) {
                 check(&device, at, MIB).await;
             }
             assert_eq!(sim.store_stats().gets, before, "with pauses of {pause:?}");
@@ -383,5 +383,145 @@ fn what_was_fetched_is_not_fetched_again_after_it_was_repacked() {
         // The map is new.
         let fetched = meters(&b).await.store.received_bytes - before;
         assert!(fetched < FRAME, "{fetched} bytes");
+    });
+}
+
+/// Of a volume that is [`aged`].
+const AGED_PAGES: u64 = 4096;
+
+/// Overwrites pages that are spread over it, each with bytes of this round, by so many publishes that the tail of its map is folded.
+async fn scatter(node: &Node, device: &Device, image: &mut [Bytes], rounds: Range<u64>) {
+    for round in rounds {
+        for page in (0..20).map(|number| (round * 20 + number) * 1237 % AGED_PAGES) {
+            let bytes = noise((round * AGED_PAGES + page) * PAGE, PAGE);
+            image[usize::try_from(page).expect("small")] = bytes.clone();
+            let written = device.write(page * PAGE, bytes, Fua::No).await;
+            written.expect("written");
+        }
+        node.ask(NAME, Request::Drain).await.expect("drained");
+    }
+}
+
+/// With so much memory for maps.
+async fn start_c(sim: &Sim, nodes_bytes_max: usize) -> (Node, Device) {
+    let mut config = node::config("c", None, VOLUME_BYTES);
+    config.bucket.nodes_bytes_max = nodes_bytes_max;
+    let node = Node::open(sim, sim.host("c"), config).await;
+    let node = node.expect("the shard opens");
+    let device = node.connect_as(NAME, &VM).await.expect("opened");
+    (node, device)
+}
+
+/// A node that has fetched all of a volume whose map has several runs, and the pages of that.
+async fn aged(sim: &Sim, nodes_bytes_max: usize) -> (Node, Device, Vec<Bytes>) {
+    let (b, device) = cold(sim, AGED_PAGES * PAGE).await;
+    let mut image: Vec<_> = (0..AGED_PAGES).map(|it| noise(it * PAGE, PAGE)).collect();
+    scatter(&b, &device, &mut image, 1..75).await;
+    drop(device);
+    assert!(b.shard.shutdown(Drain::Everything).await.is_empty());
+    b.kill();
+    let (c, device) = start_c(sim, nodes_bytes_max).await;
+    check_image(&device, &image, 256).await;
+    sim.sleep(Duration::from_secs(2)).await;
+    (c, device, image)
+}
+
+/// By reads of so many pages.
+async fn check_image(device: &Device, image: &[Bytes], pages: usize) {
+    for (page, wanted) in (0..).step_by(pages).zip(image.chunks(pages)) {
+        let read = device.read(page * PAGE, wanted.len() as u64 * PAGE).await;
+        assert!(
+            read.expect("read") == wanted.concat(),
+            "from page {page} on"
+        );
+    }
+}
+
+/// A read that needs the store fails here, once it has waited.
+async fn check_without_store(sim: &Sim, device: &Device, image: &[Bytes]) {
+    sim.set_store_outage(None, true);
+    for pages in [1, 7, 32, 300] {
+        check_image(device, image, pages).await;
+    }
+}
+
+#[test]
+fn kept_frames_are_read_without_the_store_though_the_map_outgrows_its_memory() {
+    for nodes_bytes_max in [0, 40 << 10] {
+        simulate(10, move |sim| async move {
+            let (_c, device, image) = aged(&sim, nodes_bytes_max).await;
+            check_without_store(&sim, &device, &image).await;
+        });
+    }
+}
+
+#[test]
+fn kept_frames_are_read_without_the_store_once_the_volume_is_open_behind_a_kill() {
+    simulate(11, |sim| async move {
+        let (c, device, image) = aged(&sim, 1 << 20).await;
+        drop(device);
+        c.kill();
+        let (_c, device) = start_c(&sim, 1 << 20).await;
+        sim.sleep(Duration::from_secs(2)).await;
+        // What came last is in a chunk without a footer.
+        check_without_store(&sim, &device, &image[..128]).await;
+    });
+}
+
+#[test]
+fn kept_frames_are_read_without_the_store_under_a_run_that_was_written_here() {
+    simulate(12, |sim| async move {
+        let (c, device, mut image) = aged(&sim, 1 << 20).await;
+        scatter(&c, &device, &mut image, 75..115).await;
+        check_without_store(&sim, &device, &image).await;
+    });
+}
+
+/// As the journals of XFS and of databases are written.
+#[test]
+fn sectors_of_pages_that_the_log_has_are_published_without_a_fetch() {
+    simulate(13, |sim| async move {
+        let a = start(&sim, "a").await;
+        let device = a.connect_as(NAME, &VM).await.expect("created");
+        let mut image = vec![0; 1 << 20];
+        for (at, len) in [(0, MIB), (512, 512), (1024, 512), (FRAME - 512, 1024)] {
+            let bytes = noise(at + len, len);
+            image[usize::try_from(at).expect("small")..][..bytes.len()].copy_from_slice(&bytes);
+            device.write(at, bytes, Fua::No).await.expect("written");
+            a.ask(NAME, Request::Drain).await.expect("drained");
+        }
+        let fetched = meters(&a).await.store.received_bytes;
+        assert!(fetched < FRAME, "{fetched} bytes");
+        drop(device);
+        assert!(a.shard.shutdown(Drain::Everything).await.is_empty());
+        let (_c, device) = start_c(&sim, 0).await;
+        assert!(device.read(0, MIB).await.expect("read") == image);
+    });
+}
+
+#[test]
+fn a_fork_reads_what_the_log_of_its_parent_has_and_nothing_that_was_written_since() {
+    simulate(14, |sim| async move {
+        let a = start(&sim, "a").await;
+        let parent = a.connect_as(NAME, &VM).await.expect("created");
+        let write = async |at, bytes| parent.write(at, bytes, Fua::No).await.expect("written");
+        write(0, noise(0, 16 * MIB)).await;
+        let fork = forks(&a, 1).await.remove(0);
+        // One that is published, one that is not, a sector, and a trim.
+        write(MIB, noise(0, PAGE)).await;
+        a.ask(NAME, Request::Drain).await.expect("drained");
+        sim.set_store_outage(None, true);
+        write(2 * MIB, noise(0, PAGE)).await;
+        write(3 * MIB, noise(0, 512)).await;
+        parent.zero(4 * MIB, PAGE, Fua::No).await.expect("trimmed");
+        for at in (1..=4).map(|it| it * MIB) {
+            check(&fork, at + PAGE, 2 * FRAME).await;
+        }
+        let changed = join_all((1..=4).map(|it| check(&fork, it * MIB - PAGE, 3 * PAGE)));
+        let returns = async {
+            sim.sleep(Duration::from_secs(1)).await;
+            sim.set_store_outage(None, false);
+        };
+        join(changed, returns).await;
     });
 }

@@ -845,3 +845,82 @@ fn a_boot_object_is_made_anew_for_a_new_map_and_then_stays() {
         assert!(laid[0] != laid[3] && laid[3] == laid[4], "{laid:?}");
     });
 }
+
+async fn published_fork(node: &Node, name: &str) {
+    let wanted = MakeForkDocument {
+        name: name.to_owned(),
+        wait: Some(glidefs::control::ForkWait::Published),
+        ..MakeForkDocument::default()
+    };
+    let forked = node.ask(NAME, |name, reply| Request::Fork(name, wanted, reply));
+    forked.await.expect("forked");
+}
+
+#[test]
+fn forks_that_begin_together_fetch_one_boot_object() {
+    simulate(50, |sim| async move {
+        let a = start(&sim, "a").await;
+        asleep(&sim, &a).await;
+        let names: Vec<_> = (0..8).map(|number| format!("fork-{number}")).collect();
+        for name in &names {
+            published_fork(&a, name).await;
+        }
+        let b = start(&sim, "b").await;
+        let before = sim.store_stats();
+        let begin =
+            async |name: &String| boot(&b.connect_as(name, &VM).await.expect("connects")).await;
+        join_all(names.iter().map(begin)).await;
+        let asked = since(&sim, &before);
+        assert!(asked.bytes_out < 2 * first_pages() * PAGE, "{asked:?}");
+    });
+}
+
+#[test]
+fn what_a_fork_read_in_the_log_of_its_parent_is_in_its_boot_object() {
+    simulate(51, |sim| async move {
+        let a = start(&sim, "a").await;
+        let parent = a.connect().await;
+        install(&parent).await;
+        published_fork(&a, "fork").await;
+        let before = sim.store_stats();
+        boot(&a.connect_as("fork", &VM).await.expect("connects")).await;
+        let asked = since(&sim, &before);
+        assert!(asked.bytes_out < first_pages() * PAGE / 8, "{asked:?}");
+        sim.sleep(ASLEEP).await;
+        let b = start(&sim, "b").await;
+        let before = sim.store_stats();
+        boot(&b.connect_as("fork", &VM).await.expect("connects")).await;
+        let asked = since(&sim, &before);
+        assert!(asked.gets <= 30, "{asked:?}");
+    });
+}
+
+/// In simulated time, of which a request takes 4 to 80 ms.
+#[test]
+fn a_warm_up_of_scattered_pages_asks_for_many_at_a_time() {
+    simulate(52, |sim| async move {
+        let a = start(&sim, "a").await;
+        let device = a.connect().await;
+        for page in 0..60 {
+            write(&device, page * 2, 1, 1).await;
+            a.drain().await;
+        }
+        a.sleep(device).await;
+        let b = start(&sim, "b").await;
+        let device = b.connect().await;
+        assert!(holds(&device, 0, 1, 1).await);
+        let (began, before) = (sim.now(), sim.store_stats());
+        let wanted = WarmUpDocument {
+            from: Some(0),
+            to: Some(120 * PAGE),
+            bytes: None,
+        };
+        b.warm(wanted).await.expect("begun");
+        b.warmed().await;
+        let (took, gets) = (sim.now() - began, since(&sim, &before).gets);
+        assert!(
+            gets >= 50 && took < Duration::from_millis(700),
+            "{gets} GETs in {took:?}"
+        );
+    });
+}

@@ -1,0 +1,268 @@
+//! Where kept frames lie. Pure.
+//!
+//! A volume that was written at random has a frame for each page, so what one takes here counts as a page does in the index of a
+//! volume. Frames of an object with neighbouring numbers share their key: 8 bytes are left for each.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use smallvec::SmallVec;
+
+use super::{Position, short};
+use crate::{FillKey, Id};
+
+/// The number of a part: this bit, the number of its frame, its first page, its last.
+const PART: u32 = 1 << 31;
+const PAGE_BITS: u32 = 5;
+const PAGES_MAX: u32 = 1 << PAGE_BITS;
+/// Numbers that differ in these bits alone are in one group: so are all parts of a frame.
+const LOW_BITS: u32 = 2 * PAGE_BITS;
+/// Frames of one object whose parts can be kept.
+const PARTED_FRAMES_MAX: u32 = PART >> LOW_BITS;
+
+const _: () = assert!(PAGES_MAX as u64 <= crate::record::RECORD_PAGES_MAX);
+
+impl FillKey {
+    /// The key of some pages of the frame. None: they are none, or too many, or the number of the frame is too large.
+    pub fn part(self, pages: &Range<u32>) -> Option<Self> {
+        let is_part = pages.start < pages.end && pages.end <= PAGES_MAX;
+        (is_part && self.frame < PARTED_FRAMES_MAX).then(|| {
+            let pages = pages.start << PAGE_BITS | (pages.end - 1);
+            Self {
+                frame: PART | self.frame << LOW_BITS | pages,
+                ..self
+            }
+        })
+    }
+
+    /// Of the key of a part: its pages.
+    fn pages(self) -> Range<u32> {
+        let low = PAGES_MAX - 1;
+        (self.frame >> PAGE_BITS & low)..(self.frame & low) + 1
+    }
+
+    fn group(self) -> Name {
+        let halves = self.object.0.as_chunks().0;
+        let half = |at: usize| u64::from_be_bytes(halves[at]);
+        (half(0), half(1), self.frame >> LOW_BITS)
+    }
+
+    fn low(self) -> u16 {
+        u16::try_from(self.frame % (1 << LOW_BITS)).expect("ten bits")
+    }
+}
+
+/// A kept frame.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct FillAt {
+    pub(crate) at: Position,
+    pub(crate) pages: u16,
+}
+
+/// The object, as numbers that are compared at once, and the high bits of the frames' numbers.
+type Name = (u64, u64, u32);
+/// In order of their numbers, and never empty.
+type Group = SmallVec<[Entry; 2]>;
+
+#[derive(Clone, Copy, Debug)]
+struct Entry {
+    at: u32,
+    low: u16,
+    pages: u16,
+}
+
+impl Entry {
+    fn key(self, (first, second, high): Name) -> FillKey {
+        FillKey {
+            object: Id((u128::from(first) << u64::BITS | u128::from(second)).to_be_bytes()),
+            frame: high << LOW_BITS | u32::from(self.low),
+        }
+    }
+
+    fn fill(self) -> FillAt {
+        FillAt {
+            at: Position(self.at.into()),
+            pages: self.pages,
+        }
+    }
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct FillIndex {
+    groups: BTreeMap<Name, Group>,
+    len: usize,
+    /// Of groups that have memory of their own.
+    heap_bytes: usize,
+}
+
+impl FillIndex {
+    pub(crate) fn len(&self) -> usize {
+        self.len
+    }
+
+    /// About: the nodes of a tree are two thirds full.
+    pub(crate) fn memory_bytes(&self) -> u64 {
+        (self.groups.len() * size_of::<(Name, Group)>() * 3 / 2 + self.heap_bytes) as u64
+    }
+
+    pub(crate) fn get(&self, key: FillKey) -> Option<FillAt> {
+        let group = self.groups.get(&key.group())?;
+        Some(group[place(group, key).ok()?].fill())
+    }
+
+    /// Where some pages of a frame lie, and under which key: that of the frame, or of a part that has them all.
+    pub(crate) fn find(&self, key: FillKey, pages: &Range<u32>) -> Option<(FillKey, Position)> {
+        let at = |fill: FillAt, skip: u32| Position(fill.at.0 + u64::from(skip));
+        if let Some(fill) = self.get(key).filter(|it| pages.end <= it.pages.into()) {
+            return Some((key, at(fill, pages.start)));
+        }
+        let name = key.part(pages)?.group();
+        self.groups.get(&name)?.iter().find_map(|entry| {
+            let part = entry.key(name);
+            let skip = pages.start.checked_sub(part.pages().start)?;
+            (pages.end <= part.pages().end).then(|| (part, at(entry.fill(), skip)))
+        })
+    }
+
+    /// In order of their keys.
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (FillKey, FillAt)> {
+        let groups = self.groups.iter();
+        groups.flat_map(|(name, group)| group.iter().map(|it| (it.key(*name), it.fill())))
+    }
+
+    /// A frame that is known stays where it is.
+    pub(crate) fn insert(&mut self, key: FillKey, FillAt { at, pages }: FillAt) {
+        self.change(key.group(), |group| {
+            let Err(place) = place(group, key) else {
+                return;
+            };
+            if group.len() == group.capacity() {
+                // Not by doubling: a quarter of the index would be air.
+                group.reserve_exact(group.len() / 8 + 4);
+            }
+            let (at, low) = (short(at.0), key.low());
+            group.insert(place, Entry { at, low, pages });
+        });
+    }
+
+    /// Forgets a frame, if this position is still one of its pages.
+    pub(crate) fn remove(&mut self, key: FillKey, at: Position) {
+        let is_there = |it: FillAt| (it.at.0..it.at.0 + u64::from(it.pages)).contains(&at.0);
+        self.change(key.group(), |group| {
+            if let Ok(place) = place(group, key)
+                && is_there(group[place].fill())
+            {
+                group.remove(place);
+            }
+        });
+    }
+
+    pub(crate) fn evict_positions(&mut self, gone: &Range<u64>) {
+        let lost = self.iter().filter(|(_, it)| gone.contains(&it.at.0));
+        for (key, fill) in lost.collect::<Vec<_>>() {
+            self.remove(key, fill.at);
+        }
+    }
+
+    fn change(&mut self, name: Name, change: impl FnOnce(&mut Group)) {
+        let heap = |it: &Group| usize::from(it.spilled()) * it.capacity() * size_of::<Entry>();
+        let group = self.groups.entry(name).or_default();
+        self.len -= group.len();
+        self.heap_bytes -= heap(group);
+        change(group);
+        if group.len() < group.capacity() / 2 {
+            group.shrink_to_fit();
+        }
+        self.len += group.len();
+        self.heap_bytes += heap(group);
+        if group.is_empty() {
+            self.groups.remove(&name);
+        }
+    }
+}
+
+fn place(group: &Group, key: FillKey) -> Result<usize, usize> {
+    group.binary_search_by_key(&key.low(), |entry| entry.low)
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn frame(object: u8, frame: u32) -> FillKey {
+        let mut id = [1; 16];
+        id[usize::from(object % 16)] += object;
+        let object = Id(id);
+        FillKey { object, frame }
+    }
+
+    fn page_at(at: u64) -> FillAt {
+        let at = Position(at);
+        FillAt { at, pages: 1 }
+    }
+
+    fn some_pages() -> impl Strategy<Value = Range<u32>> {
+        (0..PAGES_MAX).prop_flat_map(|from| (from + 1..=PAGES_MAX).prop_map(move |to| from..to))
+    }
+
+    proptest! {
+        #[test]
+        fn a_part_is_found_by_the_pages_that_it_has_and_never_for_another_frame(
+            number in 0..PARTED_FRAMES_MAX, bit in 0..21_u32, has in some_pages(), wanted in some_pages(),
+        ) {
+            let part = frame(0, number).part(&has).expect("a part");
+            prop_assert!(part.frame >= PART, "no frame has this number");
+            let mut index = FillIndex::default();
+            index.insert(part, page_at(100 + u64::from(has.start)));
+            let holds = has.start <= wanted.start && wanted.end <= has.end;
+            let found = holds.then_some((part, Position(100 + u64::from(wanted.start))));
+            prop_assert_eq!(index.find(frame(0, number), &wanted), found);
+            prop_assert_eq!(index.find(frame(0, number ^ 1 << bit), &wanted), None);
+        }
+
+        #[test]
+        fn it_is_a_map_and_gives_its_memory_back(
+            steps in prop::collection::vec((7..9_u8, 1010..1040_u32, 0..3_u64, any::<bool>()), 0..300),
+        ) {
+            let (mut index, mut model) = (FillIndex::default(), BTreeMap::new());
+            for (object, number, at, comes) in steps {
+                let (key, fill) = (frame(object, number), page_at(at));
+                if comes {
+                    index.insert(key, fill);
+                    model.entry(key).or_insert(fill);
+                } else {
+                    index.remove(key, fill.at);
+                    model.retain(|it, found| (*it, *found) != (key, fill));
+                }
+                prop_assert_eq!((index.get(key), index.len()), (model.get(&key).copied(), model.len()));
+            }
+            prop_assert!(index.iter().eq(model));
+            index.evict_positions(&(0..3));
+            prop_assert_eq!((index.len(), index.memory_bytes()), (0, 0));
+        }
+    }
+
+    /// `docs/performance.md` says so.
+    #[test]
+    fn a_frame_among_its_neighbours_takes_nine_bytes() {
+        let mut index = FillIndex::default();
+        for number in 0..100_000 {
+            index.insert(frame(1, number), page_at(number.into()));
+        }
+        assert!(index.memory_bytes() <= 910_000, "{}", index.memory_bytes());
+    }
+
+    #[test]
+    fn what_is_no_part_has_no_key() {
+        for (number, pages) in [
+            (PARTED_FRAMES_MAX, 0..1),
+            (0, 1..1),
+            (0, 31..33),
+            (PART, 0..1),
+        ] {
+            assert_eq!(frame(0, number).part(&pages), None, "{number} {pages:?}");
+        }
+    }
+}
