@@ -8,7 +8,7 @@
 //! The window is as long as what was read in order before it, and twice as long once that is more than a guest's small files
 //! are, up to [`WINDOW_PAGES_MAX`]: it doubles as a reader goes on, and no more than that is fetched in vain.
 //! A read that continues nothing has no window, so whoever reads at random gets what he asks for and no more. Only a long one
-//! from the first page on is taken for the beginning of a copy.
+//! from the first page on is taken for the beginning of a copy, whose window grows faster ([`COPY_TIMES`]).
 //!
 //! Several readers are followed at a time; the one heard of longest ago makes room for a new one.
 
@@ -21,6 +21,9 @@ const STREAMS_MAX: usize = 8;
 const WINDOW_PAGES_MAX: u64 = (40 << 20) / PAGE_BYTES;
 /// Who has read more in order is trusted with twice as much: a round trip less until the window is full.
 const TRUSTED_PAGES: u64 = (1 << 20) / PAGE_BYTES;
+/// Who has read [`SPLIT_PAGES_MIN`] from the first page on is taken to copy the disk, and trusted with so many times as much, up to
+/// half a window: that spares him one to three round trips. If he stops, that much was fetched in vain.
+const COPY_TIMES: u64 = 8;
 /// What is fetched at a time: at most so much, for the first of it is wanted soon; and at least a frame, which is the least that
 /// comes: who reads a few pages in two steps would cost ten times that.
 /// The most is a frame less than one request brings: sixteen are too long for that once they are sealed.
@@ -136,6 +139,9 @@ impl Stream {
         let is_dense = self.pages * 4 > span * 3;
         match self.pages.min(span) {
             _ if !self.is_proved || !is_dense => 0,
+            read @ SPLIT_PAGES_MIN.. if self.begun == 0 => {
+                (COPY_TIMES * read).min(WINDOW_PAGES_MAX / 2).max(2 * read)
+            }
             read @ ..=TRUSTED_PAGES => read,
             read => 2 * read,
         }
@@ -159,6 +165,8 @@ mod tests {
     use super::*;
 
     const END: u64 = 1 << 24;
+    /// Of a reader who does not copy the disk.
+    const BEGUN: u64 = 1 << 20;
 
     /// What is fetched for a read, all at once.
     fn read(streams: &mut Streams, start: u64, pages: u64, end: u64) -> Vec<PageRange> {
@@ -176,7 +184,8 @@ mod tests {
         for len in [1, 32, 256] {
             let (mut streams, mut ahead, mut widest) = (Streams::default(), 0, 0);
             for at in (0..100_000).step_by(usize::try_from(len).expect("small")) {
-                for piece in read(&mut streams, at, len, END) {
+                for piece in read(&mut streams, BEGUN + at, len, END) {
+                    let piece = PageRange::new(piece.start.0 - BEGUN, piece.end.0 - BEGUN);
                     assert!(
                         piece.start.0 == ahead || ahead < at + len,
                         "{piece} {ahead}"
@@ -210,8 +219,8 @@ mod tests {
             ahead = pieces.last().map_or(at, |piece| piece.end.0);
             requests.push(pieces.len());
         }
-        assert!(requests.len() <= 4, "{requests:?}");
-        assert!(requests[0] == 2 && requests[1] >= 8, "{requests:?}");
+        assert!(requests.len() <= 3, "{requests:?}");
+        assert!(requests.iter().all(|count| *count >= 8), "{requests:?}");
     }
 
     #[test]
@@ -229,7 +238,21 @@ mod tests {
     #[test]
     fn only_a_long_read_of_the_first_pages_is_an_order_by_itself() {
         let ahead = |start, pages| count(&read(&mut Streams::default(), start, pages, END));
-        assert_eq!([ahead(0, 256), ahead(0, 32), ahead(256, 256)], [256, 0, 0]);
+        assert_eq!([ahead(0, 256), ahead(0, 32), ahead(256, 256)], [2048, 0, 0]);
+    }
+
+    #[test]
+    fn a_copy_that_stops_early_has_cost_half_a_window_at_most() {
+        let (mut streams, mut ahead) = (Streams::default(), 0);
+        for at in (0..WINDOW_PAGES_MAX / 4).step_by(32) {
+            let last = read(&mut streams, at, 32, END).pop();
+            ahead = last.map_or(ahead, |piece| piece.end.0);
+            let most = match at + 32 {
+                read @ ..SPLIT_PAGES_MIN => read,
+                _ => WINDOW_PAGES_MAX / 2,
+            };
+            assert!(ahead <= at + 32 + most, "{ahead} at {at}");
+        }
     }
 
     #[test]
