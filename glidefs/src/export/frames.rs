@@ -470,7 +470,7 @@ impl<W: World> Frames<W> {
         mut near: Vec<FrameRef>,
     ) -> Option<u64> {
         // Before they are announced: a reader must not stand in this line.
-        let asking = self.turns.ask_ahead(span_bytes(&near)).await;
+        let [_room, asking] = self.turns.ask_ahead(span_bytes(&near)).await;
         near.retain(|frame| self.lacks(frame));
         let span = self.announce(near.into_iter());
         Box::pin(self.fetch(volume, &span, Some(asking))).await;

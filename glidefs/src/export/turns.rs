@@ -21,6 +21,9 @@ const AHEAD_MAX: usize = 16;
 /// Of them, bytes that are asked for and have not come: a store that answers after 50 ms gives 500 MB/s so. The other pieces
 /// are being opened and kept, for which the line need not stand still.
 const AHEAD_ASKED_BYTES_MAX: u32 = 24 << 20;
+/// Of them, bytes from their request until they are kept or held. Pieces are counted in pages of the volume, and where those were
+/// overwritten each brings half as much again.
+const AHEAD_BYTES_MAX: u32 = 32 << 20;
 /// Bytes that have come, and wait in memory for their readers without a turn.
 const AHEAD_HELD_BYTES_MAX: usize = 16 << 20;
 
@@ -29,6 +32,7 @@ const AHEAD_HELD_BYTES_MAX: usize = 16 << 20;
 pub(crate) struct Turns {
     line: RefCell<Line<oneshot::Sender<Turn>>>,
     ahead: Arc<Semaphore>,
+    ahead_bytes: Semaphore,
     ahead_asked: Semaphore,
     ahead_held: Arc<Semaphore>,
 }
@@ -45,6 +49,7 @@ impl Turns {
         Rc::new(Self {
             line: RefCell::new(Line::default()),
             ahead: Arc::new(Semaphore::new(AHEAD_MAX)),
+            ahead_bytes: Semaphore::new(AHEAD_BYTES_MAX as usize),
             ahead_asked: Semaphore::new(AHEAD_ASKED_BYTES_MAX as usize),
             ahead_held: Arc::new(Semaphore::new(AHEAD_HELD_BYTES_MAX)),
         })
@@ -71,13 +76,13 @@ impl Turns {
         turn.expect("never closed")
     }
 
-    /// A request of such a piece, until its answer has come.
-    pub(crate) async fn ask_ahead(&self, bytes: u64) -> SemaphorePermit<'_> {
+    /// A request of such a piece: one permit until its bytes are kept or held, and one until its answer has come.
+    pub(crate) async fn ask_ahead(&self, bytes: u64) -> [SemaphorePermit<'_>; 2] {
         let bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
-        let turn = self
-            .ahead_asked
-            .acquire_many(bytes.min(AHEAD_ASKED_BYTES_MAX));
-        turn.await.expect("never closed")
+        let bytes = bytes.min(AHEAD_ASKED_BYTES_MAX);
+        let room = self.ahead_bytes.acquire_many(bytes).await;
+        let asking = self.ahead_asked.acquire_many(bytes).await;
+        [room, asking].map(|it| it.expect("never closed"))
     }
 
     /// Room for its bytes until they are read; none if there is none now.

@@ -16,7 +16,7 @@ const LONG_BYTES: RangeInclusive<usize> = (256 << 10)..=(2 << 20);
 const SIZES: usize = 4;
 const SIZE_STEP_BYTES: usize = *LONG_BYTES.end() / SIZES;
 /// Of each size.
-const SPARES_MAX: usize = 5;
+const SPARES_MAX: usize = 3;
 
 pub(super) struct Downloads {
     spares: [ArrayQueue<Vec<u8>>; SIZES],
