@@ -34,6 +34,36 @@ fn nothing_answered_is_lost_by_kill_9() {
     assert_eq!(rounds.tally.lost_with_node, 0);
 }
 
+/// The same of a client that commits alone, whose writes go past the page cache after some hundred. The store gets none of them.
+#[test]
+fn no_commit_of_a_lone_client_is_lost_by_kill_9() -> anyhow::Result<()> {
+    const COMMITS: u16 = 700;
+    let folder = tempfile::tempdir()?;
+    let store = Store::File(folder.path().join("store"));
+    let mut settings = Settings::new(store, &folder.path().join("cache"));
+    settings.sync_delay_ms = 600_000;
+    let page = |number: u16| {
+        (
+            u64::from(number) * 4096,
+            (!number).to_le_bytes().repeat(2048),
+        )
+    };
+    for round in 0..3 {
+        let mut server = Server::start(&folder.path().join("node"), &settings)?;
+        let mut client = server.connect("alone")?;
+        for (at, data) in (0..round * COMMITS).map(page) {
+            assert!(client.read(at, 4096)? == data, "byte {at}, round {round}");
+        }
+        // The flush comes first, so the last write has none.
+        for (at, data) in (round * COMMITS..(round + 1) * COMMITS).map(page) {
+            client.flush()?;
+            client.write(at, &data)?;
+        }
+        server.kill()?;
+    }
+    Ok(())
+}
+
 /// Clients that are refused try again after a second, and some give up.
 #[test]
 #[expect(clippy::disallowed_types, reason = "somebody else has the log open")]

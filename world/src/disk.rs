@@ -58,6 +58,16 @@ pub trait File: Clone + std::fmt::Debug + 'static {
         self.write_at(at, buf)
     }
 
+    /// As [`File::write_at`], for who calls [`File::persist_in_place`] next and has written nothing else for that: the shard's own
+    /// thread may take the bytes to a quick device at once. They need not stay in memory.
+    fn write_in_place_at(
+        &self,
+        at: u64,
+        buf: Buf,
+    ) -> impl Future<Output = (Buf, Result<(), DiskError>)> {
+        self.write_lent_at(at, buf, &[])
+    }
+
     /// Makes every write that returned before this call survive a power cut (fdatasync).
     /// An error is final for what was written: it must not be retried (promise 8).
     fn persist(&self) -> impl Future<Output = Result<(), DiskError>>;

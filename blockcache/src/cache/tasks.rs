@@ -82,7 +82,10 @@ async fn committer<W: World>(shared: Rc<Shared<W>>) {
             let (chunk, end_page, lsn) = (staged.chunk, staged.end_page, staged.last_lsn);
             let bytes = staged.at..staged.at + staged.buf.len() as u64;
             let (at, loans) = (staged.at, staged.loans);
-            let (buf, written) = shared.file.write_lent_at(at, staged.buf, &loans).await;
+            let (buf, written) = match loans.is_empty() && shared.is_lone_commit() {
+                true => shared.file.write_in_place_at(at, staged.buf).await,
+                false => shared.file.write_lent_at(at, staged.buf, &loans).await,
+            };
             if let Err(error) = written {
                 return shared.stop(error).await;
             }
@@ -261,6 +264,11 @@ impl<W: World> Shared<W> {
         let written;
         (*kept, written) = self.file.write_at(at, std::mem::take(kept)).await;
         written
+    }
+
+    /// Whether the next append is all that a flush will find, which is about to come and to be waited for in place.
+    fn is_lone_commit(&self) -> bool {
+        self.log.borrow().rhythm.is_alone() && self.durable.value() == self.committed.value()
     }
 
     /// The next full chunk that is to have its footer.

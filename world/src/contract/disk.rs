@@ -19,6 +19,7 @@ pub async fn disk<W: World>(world: W, dir: &Path) {
     Box::pin(many(&world, &dir.join("many"))).await;
     Box::pin(neighbours(&world, &dir.join("neighbours"))).await;
     Box::pin(over_zeros(&world, &dir.join("over-zeros"))).await;
+    Box::pin(in_place(&world, &dir.join("in-place"))).await;
     Box::pin(lent(&world, &dir.join("lent"))).await;
     Box::pin(given_up(&world, &dir.join("given-up"))).await;
 }
@@ -26,6 +27,17 @@ pub async fn disk<W: World>(world: W, dir: &Path) {
 async fn create<W: World>(world: &W, path: &Path) -> W::File {
     let file = world.open(path, OpenMode::Create).await;
     file.expect("a file can be created")
+}
+
+/// A new file of so many pages.
+async fn reserved<W: World>(world: &W, path: &Path, pages: usize) -> W::File {
+    let file = create(world, path).await;
+    file.grow(byte(pages)).await.expect("there is space");
+    file
+}
+
+fn byte(page: usize) -> u64 {
+    (page * PAGE_BYTES) as u64
 }
 
 async fn opening<W: World>(world: &W, dir: &Path) {
@@ -232,10 +244,7 @@ async fn neighbours<W: World>(world: &W, path: &Path) {
 async fn over_zeros<W: World>(world: &W, path: &Path) {
     const PLACES: u8 = 16;
     const PLACE_PAGES: usize = 192;
-    let byte = |page: usize| (page * PAGE_BYTES) as u64;
-    let file = create(world, path).await;
-    let grown = file.grow(byte(usize::from(PLACES) * PLACE_PAGES)).await;
-    grown.expect("there is space");
+    let file = reserved(world, path, usize::from(PLACES) * PLACE_PAGES).await;
     for place in 0..PLACES {
         let first = usize::from(place) * PLACE_PAGES;
         let (short, long) = (
@@ -256,6 +265,36 @@ async fn over_zeros<W: World>(world: &W, path: &Path) {
         file.persist().await.expect("persisted");
         let wanted = [&short[..], &long, &short].concat();
         assert!(*read(&file, byte(first), wanted.len()).await == wanted);
+        let (found, outcome) = file
+            .read_device_at(byte(first), Buf::zeroed(wanted.len()))
+            .await;
+        assert!(outcome.is_ok() && *found == wanted, "place {place}");
+    }
+}
+
+/// As a lone client commits: into zeros that memory holds in one piece, between short writes of the usual kind.
+async fn in_place<W: World>(world: &W, path: &Path) {
+    const PLACES: u8 = 32;
+    const PLACE_PAGES: usize = 64;
+    let file = reserved(world, path, usize::from(PLACES) * PLACE_PAGES).await;
+    for place in 0..PLACES {
+        let first = usize::from(place) * PLACE_PAGES;
+        let [before, commit, behind] = [1, 81, 161].map(|it| [place + it; 2 * PAGE_BYTES]);
+        // The second has nothing to do, so the device counts as quick.
+        for _ in 0..2 {
+            file.persist().await.expect("persisted");
+        }
+        write(&file, byte(first), &vec![0; PLACE_PAGES * PAGE_BYTES]).await;
+        write(&file, byte(first), &before).await;
+        let commit_at = byte(first + 2);
+        let (_, written) = file
+            .write_in_place_at(commit_at, Buf::copy_of(&commit))
+            .await;
+        written.expect("writable");
+        write(&file, byte(first + 4), &behind).await;
+        let wanted = [before, commit, behind, [0; 2 * PAGE_BYTES]].concat();
+        assert!(*read(&file, byte(first), wanted.len()).await == wanted);
+        file.persist_in_place().await.expect("persisted");
         let (found, outcome) = file
             .read_device_at(byte(first), Buf::zeroed(wanted.len()))
             .await;

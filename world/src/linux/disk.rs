@@ -12,6 +12,7 @@
 //! no cached piece lies across the border of a direct write in flight: if somebody writes to it meanwhile,
 //! the next fdatasync fails. So nothing is read ahead: then each piece is of one read or one write.
 //! What is read only once goes past the page cache too (`docs/decisions/0044-reads-past-the-page-cache.md`).
+//! So does a lone client's commit, for which the shard waits anyway (`docs/decisions/0036-flush-in-place.md`).
 //! Some kernels have a short write wait for all of that ([`DirectReads`]).
 //!
 //! The exclusive lock is `flock`: it belongs to an open file, and dies with the process and with what that had
@@ -88,6 +89,8 @@ struct Open {
     is_writing_behind: Cell<bool>,
     /// The last fdatasync took [`QUICK_PERSIST_MAX`] at most.
     persists_quickly: Cell<bool>,
+    /// What was written in place since then has taken so long, and counts for the next: that finds nothing left to write.
+    written_in_place: Cell<Duration>,
     /// When the one began that is under way.
     persists_since: Cell<Option<Instant>>,
 }
@@ -151,6 +154,7 @@ impl LinuxFile {
             behind: RefCell::default(),
             is_writing_behind: Cell::new(false),
             persists_quickly: Cell::new(false),
+            written_in_place: Cell::default(),
             persists_since: Cell::new(None),
         };
         Ok(Self {
@@ -201,7 +205,7 @@ impl LinuxFile {
         self.open.persists_since.set(Some(began));
         let outcome = call.await;
         self.open.resident.borrow_mut().persisted(number);
-        let took = shard::now().since(began);
+        let took = shard::now().since(began) + self.open.written_in_place.take();
         self.open.persists_quickly.set(took <= QUICK_PERSIST_MAX);
         self.open.persists_since.set(None);
         outcome.or_else(self.failed("persist"))
@@ -460,6 +464,23 @@ impl File for LinuxFile {
         self.write(at, buf, loans).await
     }
 
+    async fn write_in_place_at(&self, at: u64, buf: Buf) -> (Buf, Result<(), DiskError>) {
+        let is_short = buf.len() < LONG_WRITE_BYTES_MIN;
+        let Some(fd) = self
+            .direct(at, &buf)
+            .filter(|_| is_short && self.is_quick())
+        else {
+            return self.write_lent_at(at, buf, &[]).await;
+        };
+        // Nothing is written beside it while it is in flight: this thread is the only one that could.
+        let began = shard::now();
+        let outcome = pwrite_all(fd, at, &buf).or_else(self.failed("write"));
+        let took = shard::now().since(began);
+        self.open.written_in_place.update(|it| it + took);
+        self.open.resident.borrow_mut().bypassed(span(at, &buf));
+        (buf, outcome)
+    }
+
     async fn persist(&self) -> Result<(), DiskError> {
         self.persist_by(self.shard.ring.fdatasync(&self.open.fd))
             .await
@@ -474,7 +495,7 @@ impl File for LinuxFile {
     }
 
     fn expect_persist(&self, bytes: Range<u64>) {
-        if self.is_quick() {
+        if self.is_quick() && !self.open.resident.borrow().lacks(bytes.clone()) {
             super::ring::begin_write_back(&self.open.fd, bytes);
         }
     }
