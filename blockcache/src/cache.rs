@@ -19,7 +19,7 @@ use world::sync::Notify;
 use world::{DiskError, ETag, Instant, World};
 
 use crate::chunk::Superblock;
-use crate::log::{ChunkState, Log, Open, Spare, Volume};
+use crate::log::{Log, Open, Spare, Volume};
 use crate::paving::Paving;
 use crate::record::{INTENTS_MAX, TEXT_BYTES_MAX, VolumeState};
 use crate::watermark::Watermark;
@@ -424,14 +424,9 @@ impl<W: World> Cache<W> {
     pub fn stats(&self) -> CacheStats {
         let log = self.shared.log.borrow();
         let counters = *self.shared.counters.borrow();
-        let used = log
-            .chunks
-            .iter()
-            .filter(|chunk| chunk.state != ChunkState::Free)
-            .count();
         CacheStats {
             size_bytes: self.shared.config.size_bytes_max,
-            used_bytes: used as u64 * log.chunk_bytes(),
+            used_bytes: log.chunks.used_count() as u64 * log.chunk_bytes(),
             dirty_bytes: log.dirty_bytes,
             index_bytes: log.fills.memory_bytes()
                 + log

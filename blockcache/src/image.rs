@@ -177,7 +177,7 @@ impl Log {
 
     fn put_chunks(&self, out: &mut Vec<u8>) {
         put_count(out, self.chunks.len());
-        for chunk in &self.chunks {
+        for chunk in self.chunks.iter() {
             let kind = match (chunk.kind, chunk.state) {
                 (
                     ChunkKind::Writes,
@@ -308,8 +308,8 @@ impl Log {
         }
         let (open, page) = (take.u32()?, take.u32()?);
         if open != u32::MAX && page < self.chunk_pages {
-            let chunk = self.chunks.get(usize::try_from(open).ok()?)?;
-            next.push((open, page, chunk.life));
+            let is_there = usize::try_from(open).ok()? < self.chunks.len();
+            next.push((open, page, is_there.then(|| self.chunk(open).life)?));
         }
         Some((outcome, next))
     }
@@ -353,7 +353,7 @@ impl Log {
             let record = self.take_dirty(take, &moment)?;
             volume.dirty_bytes += record.log_bytes();
             self.dirty_bytes += record.log_bytes();
-            self.chunk_mut(record.chunk).dirty += 1;
+            self.chunks.dirtied(record.chunk);
             volume.dirty.push_back(record);
         }
         Some(volume)
@@ -510,7 +510,7 @@ mod tests {
         }
         volume.dirty_bytes = 3 * 4096;
         log.dirty_bytes = 3 * 4096;
-        log.chunk_mut(0).dirty = 3;
+        (0..3).for_each(|_| log.chunks.dirtied(0));
         let key = FillKey {
             object: Id([0xbb; 16]),
             frame: 7,
@@ -522,11 +522,12 @@ mod tests {
     }
 
     fn log_header(log: &mut Log) -> ChunkHeader {
-        log.chunks = vec![Chunk::free(), Chunk::free()];
+        log.chunks.resize(2);
         let header = log.prepare(0, ChunkKind::Writes, LIFE);
-        let chunk = log.chunk_mut(0);
-        (chunk.state, chunk.written, chunk.age) = (ChunkState::Sealed, 7, 8);
-        chunk.set_crcs(2, &[0xdead_beef]);
+        log.chunks.change(0, |chunk| {
+            (chunk.state, chunk.written, chunk.age) = (ChunkState::Sealed, 7, 8);
+            chunk.set_crcs(2, &[0xdead_beef]);
+        });
         header
     }
 
@@ -578,7 +579,7 @@ mod tests {
     #[test]
     fn a_log_with_something_on_its_way_or_damage_has_none() {
         let mut busy = log();
-        busy.chunk_mut(1).state = ChunkState::Preparing;
+        busy.chunks.set_state(1, ChunkState::Preparing);
         assert_eq!(busy.image(), None);
         let mut flushed = log();
         flushed.durable_lsn -= 1;

@@ -11,6 +11,7 @@
 //! (`oldest_live`) tells a start which chunks count.
 
 mod append;
+mod chunks;
 mod dirty;
 mod staging;
 mod together;
@@ -33,6 +34,8 @@ use crate::rhythm::Rhythm;
 use crate::turns::Turns;
 use crate::{CacheError, Id, Seq};
 
+use chunks::Chunks;
+pub(crate) use chunks::{Chunk, ChunkNo, ChunkState};
 pub(crate) use dirty::{Dirty, Written};
 pub(crate) use staging::Staged;
 use staging::{Building, OpenBatch};
@@ -64,75 +67,6 @@ impl Spare {
             Self::Reclaim => 1,
             Self::States => 2,
         }
-    }
-}
-
-/// The number of a chunk in the file.
-pub(crate) type ChunkNo = u32;
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum ChunkState {
-    Free,
-    Preparing,
-    Ready,
-    Open,
-    Sealing,
-    Sealed,
-    Evicting,
-}
-
-/// What memory knows of a chunk.
-#[derive(Clone, Debug)]
-pub(crate) struct Chunk {
-    pub(crate) state: ChunkState,
-    pub(crate) kind: ChunkKind,
-    pub(crate) life: Id,
-    pub(crate) ordinal: u64,
-    /// When it was opened, in chunks: the lower, the older.
-    pub(crate) age: u64,
-    /// When a frame of it was read last, in the same way; 0: not in this run of the server.
-    pub(crate) read_age: u64,
-    /// Pages from the start of the chunk that are in the kernel's hands.
-    pub(crate) written: u32,
-    /// Unpublished records in it: it must not go (promise 6).
-    pub(crate) dirty: u32,
-    /// Reads in flight: its space must not be reused.
-    pub(crate) pins: u32,
-    /// Cuts that will read from it: the same, but for long, so nobody waits for them.
-    pub(crate) cuts: u32,
-    /// A client has read from it in this life, and this run of the server.
-    pub(crate) is_read: bool,
-    /// The CRC of each data page, by page of the chunk.
-    pub(crate) crcs: Vec<u32>,
-}
-
-impl Chunk {
-    pub(crate) fn free() -> Self {
-        Self {
-            state: ChunkState::Free,
-            kind: ChunkKind::Writes,
-            life: Id::default(),
-            ordinal: 0,
-            age: 0,
-            read_age: 0,
-            written: 0,
-            dirty: 0,
-            pins: 0,
-            cuts: 0,
-            is_read: false,
-            crcs: Vec::new(),
-        }
-    }
-
-    pub(crate) fn set_crcs(&mut self, first_page: u32, crcs: &[u32]) {
-        let first = usize::try_from(first_page).expect("a page number fits");
-        if self.crcs.len() < first + crcs.len() {
-            // Never more than a chunk has pages: by itself the list may grow to nearly twice that.
-            self.crcs
-                .reserve_exact((first + crcs.len()).next_power_of_two() - self.crcs.len());
-            self.crcs.resize(first + crcs.len(), 0);
-        }
-        self.crcs[first..first + crcs.len()].copy_from_slice(crcs);
     }
 }
 
@@ -223,7 +157,7 @@ pub(crate) struct Run {
 pub(crate) struct Log {
     pub(crate) chunk_pages: u32,
     pub(crate) run: Run,
-    pub(crate) chunks: Vec<Chunk>,
+    pub(crate) chunks: Chunks,
     pub(crate) volumes: BTreeMap<Id, Volume>,
     pub(crate) fills: FillIndex,
     pub(crate) open: Option<Open>,
@@ -271,7 +205,7 @@ impl Log {
         Self {
             chunk_pages,
             run,
-            chunks: Vec::new(),
+            chunks: Chunks::default(),
             volumes: BTreeMap::new(),
             fills: FillIndex::default(),
             open: None,
@@ -302,11 +236,12 @@ impl Log {
     }
 
     pub(crate) fn chunk(&self, no: ChunkNo) -> &Chunk {
-        &self.chunks[usize::try_from(no).expect("a chunk number fits")]
+        &self.chunks[no]
     }
 
+    /// Not for what the orders of [`Chunks`] follow from.
     pub(crate) fn chunk_mut(&mut self, no: ChunkNo) -> &mut Chunk {
-        &mut self.chunks[usize::try_from(no).expect("a chunk number fits")]
+        &mut self.chunks[no]
     }
 
     pub(crate) fn chunk_bytes(&self) -> u64 {
@@ -346,15 +281,16 @@ impl Log {
         let ordinal = *counter;
         *counter += 1;
         let run = self.run;
-        let chunk = self.chunk_mut(no);
-        assert_eq!(chunk.state, ChunkState::Free, "chunk {no} is in use");
-        *chunk = Chunk {
+        let state = self.chunk(no).state;
+        assert_eq!(state, ChunkState::Free, "chunk {no} is in use");
+        let chunk = Chunk {
             state: ChunkState::Preparing,
             kind,
             life,
             ordinal,
             ..Chunk::free()
         };
+        self.chunks.set(no, chunk);
         ChunkHeader {
             kind,
             life,
@@ -373,9 +309,8 @@ impl Log {
 
     /// The header of a prepared chunk is durable.
     pub(crate) fn prepared(&mut self, no: ChunkNo) {
-        let chunk = self.chunk_mut(no);
-        chunk.state = ChunkState::Ready;
-        match chunk.kind {
+        self.chunks.set_state(no, ChunkState::Ready);
+        match self.chunk(no).kind {
             ChunkKind::Writes => self.ready.push_back(no),
             ChunkKind::Fills => self.ready_fills = Some(no),
         }
@@ -383,22 +318,16 @@ impl Log {
 
     /// The highest ordinal of a write chunk whose header is durable.
     fn durable_ordinal(&self) -> u64 {
-        let durable = self.chunks.iter().filter(|chunk| {
-            chunk.kind == ChunkKind::Writes
-                && !matches!(chunk.state, ChunkState::Free | ChunkState::Preparing)
-        });
-        durable.map(|chunk| chunk.ordinal).max().unwrap_or(0)
+        let mut writes = self.chunks.writes_from(0);
+        let durable = writes.rfind(|(_, it)| it.state != ChunkState::Preparing);
+        durable.map_or(0, |(_, it)| it.ordinal)
     }
 
     /// The lowest ordinal of a write chunk that still counts.
     pub(crate) fn oldest_live(&self) -> u64 {
-        let live = self.chunks.iter().filter(|chunk| {
-            chunk.kind == ChunkKind::Writes
-                && !matches!(chunk.state, ChunkState::Free | ChunkState::Evicting)
-        });
-        live.map(|chunk| chunk.ordinal)
-            .min()
-            .unwrap_or(self.next_ordinal)
+        let mut writes = self.chunks.writes_from(0);
+        let live = writes.find(|(_, it)| it.state != ChunkState::Evicting);
+        live.map_or(self.next_ordinal, |(_, it)| it.ordinal)
     }
 
     /// Forgets dirty records at or below the published seq, at most `count_max` of them; true if
@@ -429,7 +358,7 @@ impl Log {
             }
             volume.dirty_bytes -= record.log_bytes();
             self.dirty_bytes -= record.log_bytes();
-            self.chunks[record.chunk as usize].dirty -= 1;
+            self.chunks.cleaned(record.chunk);
             self.relocated = 0;
         }
         true
@@ -457,7 +386,7 @@ impl Log {
         while let Some(record) = volume.dirty.pop_back_if(|record| record.seq > kept) {
             volume.dirty_bytes -= record.log_bytes();
             self.dirty_bytes -= record.log_bytes();
-            self.chunks[record.chunk as usize].dirty -= 1;
+            self.chunks.cleaned(record.chunk);
         }
         self.relocated = 0;
     }
@@ -498,7 +427,7 @@ impl Log {
         self.relocated = 0;
         volume.dirty_bytes = 0;
         for record in volume.dirty.drain(..) {
-            self.chunks[record.chunk as usize].dirty -= 1;
+            self.chunks.cleaned(record.chunk);
         }
         // Nothing is unpublished any more: the list of dirty records starts after `published`.
         volume.last = volume.state.published;

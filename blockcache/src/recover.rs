@@ -267,7 +267,7 @@ impl Place {
         });
         volume.dirty_bytes += log_bytes;
         log.dirty_bytes += log_bytes;
-        log.chunk_mut(chunk).dirty += 1;
+        log.chunks.dirtied(chunk);
     }
 }
 

@@ -346,7 +346,7 @@ impl<W: World> CacheVolume<W> {
         let mut next = first;
         for record in some.take_while(|record| record.seq <= until) {
             assert_eq!(record.seq, next, "dirty records are dense");
-            if add(record, &mut chunks[record.chunk as usize]).is_break() {
+            if add(record, &mut chunks[record.chunk]).is_break() {
                 return Ok(ControlFlow::Break(()));
             }
             next = next.next();

@@ -227,9 +227,10 @@ impl<W: World> Shared<W> {
             }
             let age = log.next_age;
             log.next_age += 1;
-            let chunk = log.chunk_mut(next);
-            assert_eq!(chunk.kind, ChunkKind::Fills);
-            (chunk.state, chunk.age, chunk.written) = (ChunkState::Open, age, u32::MAX);
+            assert_eq!(log.chunk(next).kind, ChunkKind::Fills);
+            log.chunks.change(next, |it| {
+                (it.state, it.age, it.written) = (ChunkState::Open, age, u32::MAX);
+            });
             *open = Some(Open {
                 chunk: next,
                 next_page: 1,

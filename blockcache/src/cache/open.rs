@@ -18,7 +18,7 @@ use super::{Cache, CacheConfig, Counters, Looked, Shared, WRITE_BYTES_MAX};
 use crate::chunk::{ChunkKind, FORMAT, SUPERBLOCK_AT, SUPERBLOCK_BYTES, Superblock};
 use crate::image::Remembered;
 use crate::index::LOG_PAGES_MAX;
-use crate::log::{Chunk, ChunkNo, Log, Run, Sealing, Spare, Volume};
+use crate::log::{ChunkNo, Log, Run, Sealing, Spare, Volume};
 use crate::record::{PAGE, PAGE_U32};
 use crate::recover::{Backlog, Known, Outcome, Plan, plan, replay};
 use crate::watermark::Watermark;
@@ -130,7 +130,7 @@ impl<W: World> Cache<W> {
             Some(Remembered {
                 mut log, outcome, ..
             }) => {
-                log.chunks.resize_with(count, Chunk::free);
+                log.chunks.resize(count);
                 shared.is_remembered.set(true);
                 (log, outcome)
             }
@@ -246,7 +246,7 @@ impl<W: World> Cache<W> {
     ) -> Result<(Log, Outcome), CacheError> {
         let shared = &self.shared;
         let mut log = Log::new(reader.chunk_pages(), Run::default(), 1);
-        log.chunks.resize_with(count, Chunk::free);
+        log.chunks.resize(count);
         let before = *shared.superblock.borrow();
         let known = Known {
             answered_lsn: if before.stopped {

@@ -15,9 +15,8 @@ use world::{Buf, File, World};
 use super::Shared;
 use super::reader::Reader;
 use super::shared::Pins;
-use crate::chunk::ChunkKind;
 use crate::codec::page_crc;
-use crate::log::{Chunk, ChunkNo, ChunkState, Dirty, Log, Spare, Written};
+use crate::log::{ChunkNo, ChunkState, Dirty, Log, Spare, Written};
 use crate::record::{Crcs, PAGE, Record, Stamp, decay};
 use crate::{CacheError, Id, PAGE_BYTES};
 
@@ -113,15 +112,6 @@ impl<W: World> Shared<W> {
     }
 }
 
-/// The next chunk to go: the oldest that writes are in (rule 1).
-fn oldest(log: &Log) -> Option<(ChunkNo, &Chunk)> {
-    let used = (0..).zip(&log.chunks).filter(|(_, chunk)| {
-        let idle = [ChunkState::Free, ChunkState::Ready, ChunkState::Preparing];
-        chunk.kind == ChunkKind::Writes && !idle.contains(&chunk.state)
-    });
-    used.min_by_key(|(_, chunk)| chunk.ordinal)
-}
-
 /// Whether moving what is unpublished would win room.
 fn is_worth(log: &Log) -> bool {
     let capacity = log.chunks.len() as u64 * log.chunk_bytes();
@@ -130,7 +120,7 @@ fn is_worth(log: &Log) -> bool {
 
 /// The oldest chunk could go, or be emptied, if no cut held it.
 pub(super) fn is_held_by_cuts(log: &Log) -> bool {
-    oldest(log).is_some_and(|(_, chunk)| {
+    log.chunks.oldest_writes().is_some_and(|(_, chunk)| {
         let is_held = chunk.state == ChunkState::Sealed && chunk.cuts > 0;
         is_held && (chunk.dirty == 0 || is_worth(log))
     })
@@ -138,7 +128,7 @@ pub(super) fn is_held_by_cuts(log: &Log) -> bool {
 
 /// The oldest chunk, if unpublished records are all that keeps it, and moving them would win room.
 fn kept_by_records(log: &Log) -> Option<ChunkNo> {
-    let (no, oldest) = oldest(log)?;
+    let (no, oldest) = log.chunks.oldest_writes()?;
     let may = oldest.state == ChunkState::Sealed && oldest.dirty > 0 && oldest.cuts == 0;
     (may && is_worth(log)).then_some(no)
 }

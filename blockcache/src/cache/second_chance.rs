@@ -31,7 +31,7 @@ const LEAD_CHUNKS_MIN: u64 = 2;
 /// Nothing is copied while more than so many eighths of the room for writes are live. Each turn of the log copies what is
 /// live and wins the rest: at this bound the disk takes 3.5 pages for each that a client writes.
 const LIVE_EIGHTHS_MAX: u64 = 5;
-/// Chunks for which one look at the whole log counts.
+/// Chunks for which one look counts.
 const DUE_CHUNKS_MAX: usize = 256;
 /// Read and appended at a time. Clients' writes and flushes wait behind that much at most.
 const STEP_PAGES_MAX: u32 = 64;
@@ -183,62 +183,87 @@ impl<W: World> Shared<W> {
 /// all published.
 fn due(log: &Log, ordinal: u64, chunks_max: u64) -> Vec<(u64, Source)> {
     let lead = (chunks_max / LEAD_SHARE).max(LEAD_CHUNKS_MIN);
-    let soon = usize::try_from(lead.saturating_sub(unused(log, chunks_max))).unwrap_or(usize::MAX);
-    if soon == 0 {
+    let soon = lead.saturating_sub(unused(log, chunks_max));
+    let Some((_, oldest)) = log.chunks.oldest_writes() else {
         return Vec::new();
-    }
-    let all = (0..).zip(&log.chunks);
-    let mut old: Vec<_> = all
-        .filter(|(_, it)| it.state == ChunkState::Sealed)
-        .collect();
-    if soon < old.len() {
-        let age = ages(log);
-        old.select_nth_unstable_by_key(soon, |(no, chunk)| (age(chunk), *no));
-        old.truncate(soon);
-    }
-    old.retain(|(_, chunk)| chunk.kind == ChunkKind::Writes && chunk.ordinal >= ordinal);
-    old.sort_unstable_by_key(|(_, chunk)| chunk.ordinal);
-    let published = old.into_iter().take_while(|(_, chunk)| chunk.dirty == 0);
-    let due = published.map(|(no, chunk)| (chunk.ordinal, (no, chunk.life)));
-    due.take(DUE_CHUNKS_MAX).collect()
+    };
+    let writes = log.chunks.writes_from(ordinal);
+    let writes = writes.filter(|(_, it)| it.state != ChunkState::Evicting);
+    // Ordinals are dense.
+    let writes_before = |it: &Chunk| it.ordinal - oldest.ordinal;
+    let near = writes.take_while(|(_, it)| {
+        it.state == ChunkState::Sealed && it.dirty == 0 && writes_before(it) < soon
+    });
+    let near: Vec<_> = near.take(DUE_CHUNKS_MAX).collect();
+    let fills = next_fills(log);
+    let is_due = |(_, it): &(ChunkNo, &Chunk)| {
+        let room = usize::try_from(soon - writes_before(it)).unwrap_or(usize::MAX);
+        fills.is_none_or(|fills| fills.are_fewer_before(log, it.age, room))
+    };
+    // Mostly not even the first is.
+    let count = match near.first().is_some_and(is_due) {
+        true => near.partition_point(is_due),
+        false => 0,
+    };
+    let due = near[..count].iter();
+    due.map(|(no, it)| (it.ordinal, (*no, it.life))).collect()
 }
 
-/// By what chunks go, the lowest first. Those of frames may go in any order, so they need no copy: one is as young as its last read.
+/// The chunk of frames that goes first.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct NextFills {
+    pub(super) chunk: ChunkNo,
+    /// As which it goes.
+    pub(super) age: u64,
+    /// The same of the others.
+    age_of: fn(&Chunk) -> u64,
+}
+
+impl NextFills {
+    /// Whether fewer than `count` chunks of frames go before one of this age. Takes a look at that many.
+    fn are_fewer_before(self, log: &Log, age: u64, count: usize) -> bool {
+        let older = log.chunks.fills().take_while(|(_, it)| it.age < age);
+        let before = older.filter(|(_, it)| (self.age_of)(it) < age);
+        before.take(count).count() < count
+    }
+}
+
+/// Chunks of frames may go in any order, so they need no copy: one is as young as its last read.
 ///
 /// Unless that passes over more than a third of all that may go. One page that is in use keeps a whole chunk, and in the end each would
-/// have one; and a warm-up counts on half of the cache.
-pub(super) fn ages(log: &Log) -> fn(&Chunk) -> u64 {
-    let by_reads = |chunk: &Chunk| chunk.age.max(chunk.read_age);
-    let (mut clean, mut fills, mut next) = (0, Vec::new(), u64::MAX);
-    for chunk in log
-        .chunks
-        .iter()
-        .filter(|it| it.state == ChunkState::Sealed && it.dirty == 0)
-    {
-        clean += 1;
-        if chunk.kind == ChunkKind::Fills {
-            fills.push(chunk.age);
-            next = next.min(by_reads(chunk));
+/// have one; and a warm-up counts on half of the cache. Takes a look at each that is passed over.
+pub(super) fn next_fills(log: &Log) -> Option<NextFills> {
+    let by = |age_of: fn(&Chunk) -> u64, (chunk, it)| NextFills {
+        chunk,
+        age: age_of(it),
+        age_of,
+    };
+    let by_reads = |it| by(|it| it.age.max(it.read_age), it);
+    let oldest = log.chunks.fills().next()?;
+    let mut next = by_reads(oldest);
+    for (passed, it) in (1..).zip(log.chunks.fills()) {
+        next = std::cmp::min_by_key(next, by_reads(it), |it| it.age);
+        if it.1.age >= next.age {
+            break;
+        }
+        if passed > log.chunks.clean_count() / 3 {
+            return Some(by(|it| it.age, oldest));
         }
     }
-    match fills.iter().filter(|age| **age < next).count() <= clean / 3 {
-        true => by_reads,
-        false => |chunk| chunk.age,
-    }
+    Some(next)
 }
 
 /// Whether a turn of the log wins enough if all that may be copied is.
 fn is_roomy(log: &Log, chunks_max: u64) -> bool {
-    let sealed = log.chunks.iter().filter(|chunk| is_sealed_writes(chunk));
-    let room = (unused(log, chunks_max) + sealed.count() as u64) * u64::from(log.chunk_pages);
+    let sealed = log.chunks.sealed_writes_count() as u64;
+    let room = (unused(log, chunks_max) + sealed) * u64::from(log.chunk_pages);
     let served = log.volumes.values().filter(|volume| is_served(volume));
     served.map(|volume| volume.index.pages()).sum::<u64>() <= room / 8 * LIVE_EIGHTHS_MAX
 }
 
 /// Chunks that can be had without evicting any.
 fn unused(log: &Log, chunks_max: u64) -> u64 {
-    let used = log.chunks.iter().filter(|it| it.state != ChunkState::Free);
-    chunks_max.saturating_sub(used.count() as u64)
+    chunks_max.saturating_sub(log.chunks.used_count() as u64)
 }
 
 fn is_sealed_writes(chunk: &Chunk) -> bool {

@@ -19,7 +19,7 @@ use world::{Buf, DiskError, DiskErrorKind, File, World};
 
 use super::open::{put_superblock, write_superblock};
 use super::relocate::{is_held_by_cuts, lacks_room};
-use super::second_chance::copier;
+use super::second_chance::{copier, next_fills};
 use super::{Cache, Shared, Spare};
 use crate::chunk::{ChunkKind, Superblock, Trailer, open_footer};
 use crate::index::Position;
@@ -307,7 +307,10 @@ impl<W: World> Shared<W> {
         };
         let (_, written) = self.file.write_at(at, Buf::copy_of(&footer)).await;
         written?;
-        self.log.borrow_mut().chunk_mut(sealing.chunk).state = ChunkState::Sealed;
+        self.log
+            .borrow_mut()
+            .chunks
+            .set_state(sealing.chunk, ChunkState::Sealed);
         self.paving.borrow_mut().sealed(sealing.chunk);
         Ok(())
     }
@@ -396,10 +399,9 @@ impl<W: World> Shared<W> {
 
     fn free_chunks(&self, count: usize) -> Vec<ChunkNo> {
         let log = self.log.borrow();
-        let numbered = (0..).zip(&log.chunks);
-        let free = numbered.filter(|(_, chunk)| {
-            chunk.state == ChunkState::Free && chunk.pins == 0 && chunk.cuts == 0
-        });
+        debug_assert!(log.chunks.are_in_order());
+        let free = log.chunks.free();
+        let free = free.filter(|(_, chunk)| chunk.pins == 0 && chunk.cuts == 0);
         free.map(|(no, _)| no).take(count).collect()
     }
 
@@ -480,7 +482,7 @@ impl<W: World> Shared<W> {
         match grown {
             Ok(()) => {
                 let mut log = self.log.borrow_mut();
-                log.chunks.extend((0..more).map(|_| Chunk::free()));
+                log.chunks.resize((count + more) as usize);
                 self.paving.borrow_mut().reserved(count..count + more);
                 if self.full_at.take().is_some() {
                     tracing::info!("the disk of `cache.dir` has room again, and the cache grows");
@@ -577,7 +579,7 @@ impl<W: World> Shared<W> {
                     forget_chunk(&mut log, victim);
                 }
             }
-            log.chunk_mut(victim).state = ChunkState::Evicting;
+            log.chunks.set_state(victim, ChunkState::Evicting);
         }
         // Who looked a page up before this line may still wait for the disk.
         while self.log.borrow().chunk(victim).pins > 0 {
@@ -589,7 +591,7 @@ impl<W: World> Shared<W> {
             0,
             "evicting dirty {kind:?} chunk {victim}"
         );
-        *log.chunk_mut(victim) = Chunk::free();
+        log.chunks.set(victim, Chunk::free());
         drop(log);
         self.counters.borrow_mut().evictions += 1;
         Ok(())
@@ -660,7 +662,7 @@ impl<W: World> Shared<W> {
 #[cfg(feature = "planted")]
 fn newest_clean(log: &Log) -> Option<ChunkNo> {
     let clean = (0..)
-        .zip(&log.chunks)
+        .zip(log.chunks.iter())
         .filter(|(_, chunk)| chunk.state == ChunkState::Sealed && chunk.dirty == 0);
     let newest = clean.max_by_key(|(_, chunk)| chunk.age);
     newest.map(|(no, _)| no)
@@ -669,26 +671,13 @@ fn newest_clean(log: &Log) -> Option<ChunkNo> {
 /// The next chunk to go: the oldest write chunk if it may go (no later one may before it, rule 1),
 /// or the oldest fill chunk if that is older or the write chunk must stay.
 fn victim(log: &Log) -> Option<ChunkNo> {
-    let sealed = |kind: ChunkKind| {
-        let numbered = (0..).zip(&log.chunks);
-        numbered.filter(move |(_, chunk)| {
-            chunk.kind == kind
-                && !matches!(
-                    chunk.state,
-                    ChunkState::Free | ChunkState::Ready | ChunkState::Preparing
-                )
-        })
-    };
-    let first_write = sealed(ChunkKind::Writes).min_by_key(|(_, chunk)| chunk.ordinal);
-    let write = first_write
+    let write = log
+        .chunks
+        .oldest_writes()
         .filter(|(_, chunk)| chunk.state == ChunkState::Sealed && chunk.dirty == 0)
         .filter(|(_, chunk)| chunk.cuts == 0)
         .map(|(no, chunk)| (chunk.age, no));
-    let age = super::second_chance::ages(log);
-    let fill = sealed(ChunkKind::Fills)
-        .filter(|(_, chunk)| chunk.state == ChunkState::Sealed)
-        .map(|(no, chunk)| (age(chunk), no))
-        .min();
+    let fill = next_fills(log).map(|it| (it.age, it.chunk));
     write.into_iter().chain(fill).min().map(|(_, no)| no)
 }
 

@@ -174,8 +174,8 @@ impl Log {
         let chunk = self.open.as_ref().expect("just placed").chunk;
         let lsn = self.batch.as_ref().expect("just placed").lsn;
         self.last_kept_lsn = lsn;
-        self.chunk_mut(moved.chunk).dirty -= 1;
-        self.chunk_mut(chunk).dirty += 1;
+        self.chunks.cleaned(moved.chunk);
+        self.chunks.dirtied(chunk);
         let volume = self.volumes.get_mut(&stamp.volume).expect("it is dirty");
         volume.last_lsn = lsn;
         let what = volume.repoint(moved.what(), to);
@@ -196,7 +196,7 @@ impl Log {
     fn note(&mut self, stamp: Stamp, what: Written, log_pages: u32, now: Instant) -> Appended {
         let chunk = self.open.as_ref().expect("just placed").chunk;
         let lsn = self.batch.as_ref().expect("just placed").lsn;
-        self.chunk_mut(chunk).dirty += 1;
+        self.chunks.dirtied(chunk);
         let log_bytes = log_pages * PAGE_U32;
         self.dirty_bytes += u64::from(log_bytes);
         let volume = self.volumes.get_mut(&stamp.volume).expect("attached");
@@ -216,8 +216,8 @@ impl Log {
                 Written::Sectors { .. } | Written::Zeros { .. } => false,
             });
             for old in superseded {
-                self.chunks[old.chunk as usize].dirty -= 1;
-                self.chunks[chunk as usize].dirty += 1;
+                self.chunks.cleaned(old.chunk);
+                self.chunks.dirtied(chunk);
                 old.chunk = chunk;
             }
         }

@@ -239,7 +239,7 @@ impl Log {
         };
         let building = self.building.as_mut().expect("a batch is in a buffer");
         let open = self.open.as_mut().expect("a batch is in a chunk");
-        let life = self.chunks[open.chunk as usize].life;
+        let life = self.chunks[open.chunk].life;
         let head = BatchHead {
             lsn: batch.lsn,
             durable_lsn: self.durable_lsn,
@@ -274,7 +274,7 @@ impl Log {
     pub(super) fn roll(&mut self) {
         self.stage();
         if let Some(open) = self.open.take() {
-            self.chunk_mut(open.chunk).state = ChunkState::Sealing;
+            self.chunks.set_state(open.chunk, ChunkState::Sealing);
             let last_lsn = self.next_lsn - 1;
             self.sealing.push_back(Sealing {
                 chunk: open.chunk,
@@ -288,11 +288,10 @@ impl Log {
             .expect("the caller has checked that there is room");
         let age = self.next_age;
         self.next_age += 1;
-        let entry = self.chunk_mut(chunk);
-        entry.state = ChunkState::Open;
-        entry.age = age;
-        entry.written = 1;
-        entry.crcs.clear();
+        self.chunks.change(chunk, |it| {
+            (it.state, it.age, it.written) = (ChunkState::Open, age, 1);
+            it.crcs.clear();
+        });
         self.open = Some(Open {
             chunk,
             next_page: 1,

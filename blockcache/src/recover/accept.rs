@@ -208,7 +208,8 @@ impl<'a> Accepting<'a> {
     ) -> Result<Outcome, CacheError> {
         // All chunks before the first record: a moved one counts before its chunk's turn.
         for chunk in &self.accepted {
-            *log.chunk_mut(chunk.no) = recovered(&chunk.header, chunk.header.ordinal, 1);
+            log.chunks
+                .set(chunk.no, recovered(&chunk.header, chunk.header.ordinal, 1));
         }
         for chunk in self.accepted {
             let batches = match chunk.scanned {

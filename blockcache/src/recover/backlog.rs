@@ -30,7 +30,7 @@ pub(crate) struct Backlog {
 impl Backlog {
     /// A chunk that is newer than those of its kind so far. From here on it takes its room in the log.
     pub(super) fn push(&mut self, log: &mut Log, no: ChunkNo, header: &ChunkHeader) {
-        *log.chunk_mut(no) = recovered(header, header.ordinal, 1);
+        log.chunks.set(no, recovered(header, header.ordinal, 1));
         self.chunks.push((no, header.life, header.kind));
     }
 
@@ -48,7 +48,7 @@ impl Backlog {
             (ChunkKind::Writes, _) => self.has_gap = true,
             (ChunkKind::Fills, Some(batches)) => index(log, no, batches),
             // Without a footer it is empty space: frames are fetched again.
-            (ChunkKind::Fills, None) if is_here => *log.chunk_mut(no) = Chunk::free(),
+            (ChunkKind::Fills, None) if is_here => log.chunks.set(no, Chunk::free()),
             (ChunkKind::Fills, None) => {}
         }
     }

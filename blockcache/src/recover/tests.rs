@@ -151,7 +151,7 @@ impl Paper {
     /// What a start makes of it, without one of the chunks.
     fn replayed(&self, lost: Option<usize>) -> Log {
         let mut log = Log::new(64, Run::default(), self.lsn + 1);
-        log.chunks.resize_with(self.chunks.len(), Chunk::free);
+        log.chunks.resize(self.chunks.len());
         for (id, published) in VOLUMES.into_iter().zip(self.published) {
             log.volumes.insert(id, Volume::new(state(id, published)));
         }

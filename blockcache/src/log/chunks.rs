@@ -1,0 +1,300 @@
+//! What memory knows of each chunk, and the orders in which they are used and go. Pure.
+//!
+//! A terabyte has 131,072 chunks, and a busy log uses one again every few milliseconds: no step of that looks at all of them.
+
+use std::collections::BTreeSet;
+use std::ops::{Index, IndexMut};
+
+use crate::Id;
+use crate::chunk::ChunkKind;
+
+/// The number of a chunk in the file.
+pub(crate) type ChunkNo = u32;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ChunkState {
+    Free,
+    Preparing,
+    Ready,
+    Open,
+    Sealing,
+    Sealed,
+    Evicting,
+}
+
+/// What memory knows of a chunk.
+#[derive(Clone, Debug)]
+pub(crate) struct Chunk {
+    pub(crate) state: ChunkState,
+    pub(crate) kind: ChunkKind,
+    pub(crate) life: Id,
+    pub(crate) ordinal: u64,
+    /// When it was opened, in chunks: the lower, the older.
+    pub(crate) age: u64,
+    /// When a frame of it was read last, in the same way; 0: not in this run of the server.
+    pub(crate) read_age: u64,
+    /// Pages from the start of the chunk that are in the kernel's hands.
+    pub(crate) written: u32,
+    /// Unpublished records in it: it must not go (promise 6).
+    pub(crate) dirty: u32,
+    /// Reads in flight: its space must not be reused.
+    pub(crate) pins: u32,
+    /// Cuts that will read from it: the same, but for long, so nobody waits for them.
+    pub(crate) cuts: u32,
+    /// A client has read from it in this life, and this run of the server.
+    pub(crate) is_read: bool,
+    /// The CRC of each data page, by page of the chunk.
+    pub(crate) crcs: Vec<u32>,
+}
+
+impl Chunk {
+    pub(crate) fn free() -> Self {
+        Self {
+            state: ChunkState::Free,
+            kind: ChunkKind::Writes,
+            life: Id::default(),
+            ordinal: 0,
+            age: 0,
+            read_age: 0,
+            written: 0,
+            dirty: 0,
+            pins: 0,
+            cuts: 0,
+            is_read: false,
+            crcs: Vec::new(),
+        }
+    }
+
+    fn is_clean_writes(&self) -> bool {
+        self.kind == ChunkKind::Writes && self.state == ChunkState::Sealed && self.dirty == 0
+    }
+
+    pub(crate) fn set_crcs(&mut self, first_page: u32, crcs: &[u32]) {
+        let first = usize::try_from(first_page).expect("a page number fits");
+        if self.crcs.len() < first + crcs.len() {
+            // Never more than a chunk has pages: by itself the list may grow to nearly twice that.
+            self.crcs
+                .reserve_exact((first + crcs.len()).next_power_of_two() - self.crcs.len());
+            self.crcs.resize(first + crcs.len(), 0);
+        }
+        self.crcs[first..first + crcs.len()].copy_from_slice(crcs);
+    }
+}
+
+/// All chunks of the file, by their numbers.
+#[derive(Debug, Default)]
+pub(crate) struct Chunks {
+    all: Vec<Chunk>,
+    orders: Orders,
+}
+
+/// Follows from the state, kind, ordinal and age of each, and from whether it is dirty.
+#[derive(Debug, Default, PartialEq, Eq)]
+struct Orders {
+    free: BTreeSet<ChunkNo>,
+    /// Those for writes that are not free, by ordinal.
+    writes: BTreeSet<(u64, ChunkNo)>,
+    /// Sealed ones of frames, by age.
+    fills: BTreeSet<(u64, ChunkNo)>,
+    sealed_writes: usize,
+    /// Those of them without unpublished records.
+    clean_writes: usize,
+}
+
+impl Chunks {
+    pub(crate) fn len(&self) -> usize {
+        self.all.len()
+    }
+
+    /// All of them: not for each chunk that is used.
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &Chunk> {
+        self.all.iter()
+    }
+
+    /// One more, behind all others.
+    pub(crate) fn push(&mut self, chunk: Chunk) {
+        let no = ChunkNo::try_from(self.len()).expect("chunk numbers fit");
+        self.orders.add(no, &chunk);
+        self.all.push(chunk);
+    }
+
+    /// Free ones are added, or the last ones go, until there are so many.
+    pub(crate) fn resize(&mut self, count: usize) {
+        while self.len() > count {
+            let last = self.all.pop().expect("there are more");
+            let no = ChunkNo::try_from(self.len()).expect("it was pushed");
+            self.orders.remove(no, &last);
+        }
+        (self.len()..count).for_each(|_| self.push(Chunk::free()));
+    }
+
+    /// The only way to change the state, kind, ordinal or age of one.
+    pub(crate) fn change(&mut self, no: ChunkNo, change: impl FnOnce(&mut Chunk)) {
+        let chunk = &mut self.all[no as usize];
+        self.orders.remove(no, chunk);
+        change(chunk);
+        self.orders.add(no, chunk);
+    }
+
+    pub(crate) fn set(&mut self, no: ChunkNo, chunk: Chunk) {
+        self.change(no, |it| *it = chunk);
+    }
+
+    pub(crate) fn set_state(&mut self, no: ChunkNo, state: ChunkState) {
+        self.change(no, |it| it.state = state);
+    }
+
+    /// It has one more unpublished record.
+    pub(crate) fn dirtied(&mut self, no: ChunkNo) {
+        let chunk = &mut self.all[no as usize];
+        self.orders.clean_writes -= usize::from(chunk.is_clean_writes());
+        chunk.dirty += 1;
+    }
+
+    /// It has one less.
+    pub(crate) fn cleaned(&mut self, no: ChunkNo) {
+        let chunk = &mut self.all[no as usize];
+        chunk.dirty -= 1;
+        self.orders.clean_writes += usize::from(chunk.is_clean_writes());
+    }
+
+    /// Whether nobody has passed these by. Goes through all: for `debug_assert!`.
+    pub(crate) fn are_in_order(&self) -> bool {
+        let mut orders = Orders::default();
+        (0..).zip(&self.all).for_each(|(no, it)| orders.add(no, it));
+        orders == self.orders
+    }
+
+    /// Those that are not free.
+    pub(crate) fn used_count(&self) -> usize {
+        self.len() - self.orders.free.len()
+    }
+
+    pub(crate) fn sealed_writes_count(&self) -> usize {
+        self.orders.sealed_writes
+    }
+
+    /// Sealed ones of either kind without unpublished records.
+    pub(crate) fn clean_count(&self) -> usize {
+        self.orders.clean_writes + self.orders.fills.len()
+    }
+
+    /// The first in the file first.
+    pub(crate) fn free(&self) -> impl Iterator<Item = (ChunkNo, &Chunk)> {
+        self.orders.free.iter().map(|&no| (no, &self[no]))
+    }
+
+    /// Those for writes that are not free, from this ordinal on and in its order.
+    pub(crate) fn writes_from(
+        &self,
+        ordinal: u64,
+    ) -> impl DoubleEndedIterator<Item = (ChunkNo, &Chunk)> {
+        let writes = self.orders.writes.range((ordinal, 0)..);
+        writes.map(|&(_, no)| (no, &self[no]))
+    }
+
+    /// The oldest that writes are in: no later one may go before it (rule 1).
+    pub(crate) fn oldest_writes(&self) -> Option<(ChunkNo, &Chunk)> {
+        let empty = [ChunkState::Preparing, ChunkState::Ready];
+        self.writes_from(0)
+            .find(|(_, it)| !empty.contains(&it.state))
+    }
+
+    /// Sealed ones of frames, the oldest first.
+    pub(crate) fn fills(&self) -> impl Iterator<Item = (ChunkNo, &Chunk)> {
+        self.orders.fills.iter().map(|&(_, no)| (no, &self[no]))
+    }
+}
+
+impl Index<ChunkNo> for Chunks {
+    type Output = Chunk;
+
+    fn index(&self, no: ChunkNo) -> &Chunk {
+        &self.all[no as usize]
+    }
+}
+
+/// For all but what [`Chunks::change`], [`Chunks::dirtied`] and [`Chunks::cleaned`] are for.
+impl IndexMut<ChunkNo> for Chunks {
+    fn index_mut(&mut self, no: ChunkNo) -> &mut Chunk {
+        &mut self.all[no as usize]
+    }
+}
+
+impl Orders {
+    fn add(&mut self, no: ChunkNo, chunk: &Chunk) {
+        match (chunk.state, chunk.kind) {
+            (ChunkState::Free, _) => self.free.insert(no),
+            (state, ChunkKind::Writes) => {
+                self.sealed_writes += usize::from(state == ChunkState::Sealed);
+                self.clean_writes += usize::from(chunk.is_clean_writes());
+                self.writes.insert((chunk.ordinal, no))
+            }
+            (ChunkState::Sealed, ChunkKind::Fills) => self.fills.insert((chunk.age, no)),
+            (_, ChunkKind::Fills) => true,
+        };
+    }
+
+    fn remove(&mut self, no: ChunkNo, chunk: &Chunk) {
+        let was_there = match (chunk.state, chunk.kind) {
+            (ChunkState::Free, _) => self.free.remove(&no),
+            (state, ChunkKind::Writes) => {
+                self.sealed_writes -= usize::from(state == ChunkState::Sealed);
+                self.clean_writes -= usize::from(chunk.is_clean_writes());
+                self.writes.remove(&(chunk.ordinal, no))
+            }
+            (ChunkState::Sealed, ChunkKind::Fills) => self.fills.remove(&(chunk.age, no)),
+            (_, ChunkKind::Fills) => true,
+        };
+        assert!(was_there, "chunk {no} was changed past its orders");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn numbers<'a>(chunks: impl Iterator<Item = (ChunkNo, &'a Chunk)>) -> Vec<ChunkNo> {
+        chunks.map(|(no, _)| no).collect()
+    }
+
+    #[test]
+    fn the_orders_follow_each_change_and_one_that_passes_them_by_is_found() {
+        let mut chunks = Chunks::default();
+        chunks.resize(7);
+        let found = [
+            (ChunkKind::Writes, ChunkState::Ready, 9),
+            (ChunkKind::Fills, ChunkState::Sealed, 6),
+            (ChunkKind::Writes, ChunkState::Open, 8),
+            (ChunkKind::Writes, ChunkState::Sealed, 7),
+            (ChunkKind::Fills, ChunkState::Sealed, 5),
+        ];
+        for (no, (kind, state, age)) in (0..).zip(found) {
+            chunks.change(no, |it| {
+                (it.kind, it.state, it.ordinal, it.age) = (kind, state, age, age);
+            });
+        }
+        assert_eq!(numbers(chunks.writes_from(8)), [2, 0]);
+        assert_eq!(numbers(chunks.oldest_writes().into_iter()), [3]);
+        assert_eq!(numbers(chunks.fills()), [4, 1]);
+        (0..2).for_each(|_| chunks.dirtied(3));
+        chunks.cleaned(3);
+        assert_eq!((chunks.sealed_writes_count(), chunks.clean_count()), (1, 2));
+        chunks.cleaned(3);
+        assert_eq!(chunks.clean_count(), 3);
+
+        chunks.set_state(4, ChunkState::Evicting);
+        [2, 3]
+            .into_iter()
+            .for_each(|no| chunks.set(no, Chunk::free()));
+        chunks.resize(6);
+        assert!(chunks.oldest_writes().is_none(), "a ready one is empty");
+        assert_eq!(numbers(chunks.fills()), [1]);
+        assert_eq!(numbers(chunks.free()), [2, 3, 5]);
+        assert_eq!(chunks.used_count(), 3);
+        assert!(chunks.are_in_order());
+
+        chunks[1].age += 1;
+        assert!(!chunks.are_in_order());
+    }
+}
