@@ -123,7 +123,7 @@ impl Log {
     pub(crate) fn image(&mut self) -> Option<Vec<u8>> {
         let ids: Vec<Id> = self.volumes.keys().copied().collect();
         for id in ids {
-            while self.sweep_published(id, usize::MAX) {}
+            while self.sweep_published(id, usize::MAX, drop) {}
         }
         if !self.is_at_rest() {
             return None;

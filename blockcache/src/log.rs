@@ -331,8 +331,13 @@ impl Log {
     }
 
     /// Forgets dirty records at or below the published seq, at most `count_max` of them; true if
-    /// there are more.
-    pub(crate) fn sweep_published(&mut self, id: Id, count_max: usize) -> bool {
+    /// there are more. `spent` is told of each full chunk that is all published by that.
+    pub(crate) fn sweep_published(
+        &mut self,
+        id: Id,
+        count_max: usize,
+        mut spent: impl FnMut(ChunkNo),
+    ) -> bool {
         let Some(volume) = self.volumes.get_mut(&id) else {
             return false;
         };
@@ -359,6 +364,10 @@ impl Log {
             volume.dirty_bytes -= record.log_bytes();
             self.dirty_bytes -= record.log_bytes();
             self.chunks.cleaned(record.chunk);
+            let chunk = &self.chunks[record.chunk];
+            if chunk.dirty == 0 && chunk.state != ChunkState::Open {
+                spent(record.chunk);
+            }
             self.relocated = 0;
         }
         true

@@ -89,6 +89,9 @@ pub trait File: Clone + std::fmt::Debug + 'static {
     /// These bytes are about to be read for somebody who waits: if they are in memory, others leave it before them.
     fn expect_read(&self, _bytes: Range<u64>) {}
 
+    /// These bytes have been read by all who had to: what is written from here on may have their place in memory.
+    fn expect_no_read(&self, _bytes: Range<u64>) {}
+
     /// From here on about so many bytes of it stay in memory at most. Changes how long reads take, and nothing that they
     /// give: a world without such memory has nothing to do.
     fn bound_memory(&self, _bytes_max: u64) {}

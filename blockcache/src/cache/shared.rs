@@ -11,7 +11,7 @@ use super::Shared;
 use super::pages::Reading;
 use super::tasks::{READY_CHUNKS_MAX, READY_CHUNKS_MIN, READY_SHARE};
 use crate::index::{Base, Found, Position, Runs};
-use crate::log::{ChunkState, Spare};
+use crate::log::{ChunkNo, ChunkState, Spare};
 use crate::watermark::Watermark;
 use crate::{CacheError, Id, PageRange};
 
@@ -32,7 +32,7 @@ pub(super) struct Pins<W: World> {
 }
 
 impl<W: World> Pins<W> {
-    pub(super) fn of(shared: &Rc<Shared<W>>, chunk: crate::log::ChunkNo) -> Self {
+    pub(super) fn of(shared: &Rc<Shared<W>>, chunk: ChunkNo) -> Self {
         shared.log.borrow_mut().chunk_mut(chunk).pins += 1;
         Self {
             shared: Rc::clone(shared),
@@ -314,7 +314,15 @@ impl<W: World> Shared<W> {
         const STEP: usize = 1024;
         let shared = Rc::clone(self);
         self.world.spawn(async move {
-            while shared.log.borrow_mut().sweep_published(id, STEP) {
+            let (first, len) = {
+                let log = shared.log.borrow();
+                (log.byte_of(0, 0), log.chunk_bytes())
+            };
+            let spent = |no: ChunkNo| {
+                let at = first + u64::from(no) * len;
+                shared.file.expect_no_read(at..at + len);
+            };
+            while shared.log.borrow_mut().sweep_published(id, STEP, spent) {
                 shared.dirty_freed.notify_waiters();
                 shared.world.yield_now().await;
             }

@@ -219,7 +219,7 @@ fn publish(log: &mut Log, to: u64) {
         .get_mut(&VOLUME)
         .expect("the volume of the test");
     volume.state.published = Seq(to);
-    assert!(!log.sweep_published(VOLUME, 100));
+    assert!(!log.sweep_published(VOLUME, 100, drop));
 }
 
 fn move_all(log: &mut Log) {

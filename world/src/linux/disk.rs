@@ -215,7 +215,7 @@ impl LinuxFile {
     fn used(&self, bytes: Range<u64>) {
         let mut resident = self.open.resident.borrow_mut();
         resident.used(bytes);
-        if resident.is_over() {
+        if resident.is_over() || resident.owes() {
             self.see_to(Chore::Shed);
         }
     }
@@ -510,6 +510,10 @@ impl File for LinuxFile {
 
     fn expect_read(&self, bytes: Range<u64>) {
         self.open.resident.borrow_mut().wanted(bytes);
+    }
+
+    fn expect_no_read(&self, bytes: Range<u64>) {
+        self.open.resident.borrow_mut().spent(bytes);
     }
 
     fn bound_memory(&self, bytes_max: u64) {

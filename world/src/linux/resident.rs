@@ -7,6 +7,9 @@
 //! Stretches go by second chance (Corbató: "A paging experiment with the Multics system", 1968). A client earns it, by wanting
 //! a page that is there. A sync does not: it reads pages just before nobody needs them any more.
 //!
+//! Below the bound, what is written takes the place of what is spent: published, and read by no client. So a writer's pages go
+//! round, and the page cache holds what is unpublished and what is read (`docs/decisions/0032-memory-tier.md`).
+//!
 //! Pages come in only when they are asked for again (the doorkeeper of Einziger, Friedman, Manes: "TinyLFU", 2017). A guest has
 //! a page cache of its own, and reads most pages once. Each would pay for a place here, which costs as much as the read, and at the bound
 //! push out what others read often. But short reads of what the process before may have left there go through it while it has room.
@@ -21,6 +24,10 @@ const WORD_PAGES: u64 = u64::BITS as u64;
 const WORDS: usize = 8;
 /// What goes at once: 2 MiB, the largest piece of the page cache, so that none lies across two.
 const STRETCH_PAGES: u64 = WORD_PAGES * WORDS as u64;
+/// The newest spent ones stay, 256 MiB: what was written a moment ago may be read yet.
+const SPENT_KEPT: usize = 128;
+/// Pages that a writer may be ahead of those that go for them. Of a load that found nothing spent, no more is made up for.
+const OWED_PAGES_MAX: u64 = 8 * STRETCH_PAGES;
 /// Of a read for which a place costs several times as much as the device.
 pub(super) const LONG_BYTES_MIN: u64 = 64 << 10;
 
@@ -29,6 +36,10 @@ pub(super) struct Resident {
     stretches: Vec<Stretch>,
     /// Those that hold pages, the next to be looked at first.
     clock: VecDeque<usize>,
+    /// Those that were spent, the oldest first. Each is here once at most.
+    spent: VecDeque<usize>,
+    /// Written since as many that were spent have gone.
+    owed_pages: u64,
     pages: u64,
     pages_max: u64,
     /// Pages that were turned away since the last were forgotten.
@@ -51,6 +62,9 @@ struct Stretch {
     /// Since its last chance.
     is_wanted: bool,
     is_in_clock: bool,
+    /// Since it was last written.
+    is_spent: bool,
+    is_among_spent: bool,
     /// This process has written it past the page cache, or had it dropped: it holds nothing of the one before.
     is_own: bool,
 }
@@ -61,6 +75,8 @@ impl Resident {
         Self {
             stretches: Vec::new(),
             clock: VecDeque::new(),
+            spent: VecDeque::new(),
+            owed_pages: 0,
             pages: 0,
             pages_max: u64::MAX,
             refusals: 0,
@@ -137,8 +153,26 @@ impl Resident {
 
     /// They are dirty: told to go, they would stay, and count no more.
     pub(super) fn dirtied(&mut self, bytes: Range<u64>) {
-        for (number, _, _) in words(bytes) {
-            stretch(&mut self.stretches, number).clean_after = self.persists_begun + 1;
+        for (number, word, mask) in words(bytes) {
+            let stretch = stretch(&mut self.stretches, number);
+            (stretch.clean_after, stretch.is_spent) = (self.persists_begun + 1, false);
+            let new = u64::from((mask & !stretch.held[word]).count_ones());
+            self.owed_pages = OWED_PAGES_MAX.min(self.owed_pages + new);
+        }
+    }
+
+    /// Nobody is likely to read them again, unless a client has. Holds for the stretches of which they are the greater part.
+    pub(super) fn spent(&mut self, bytes: Range<u64>) {
+        let nearest = |at: u64| (at / PAGE + STRETCH_PAGES / 2) / STRETCH_PAGES;
+        let [first, end] = [bytes.start, bytes.end].map(nearest).map(usize::try_from);
+        for number in first.unwrap_or(usize::MAX)..end.unwrap_or(0) {
+            let stretch = self.stretches.get_mut(number);
+            if let Some(stretch) = stretch.filter(|it| it.held != [0; WORDS]) {
+                stretch.is_spent = true;
+                if !std::mem::replace(&mut stretch.is_among_spent, true) {
+                    self.spent.push_back(number);
+                }
+            }
         }
     }
 
@@ -168,7 +202,7 @@ impl Resident {
             self.pages -= u64::from((mask & stretch.held[word]).count_ones());
             stretch.held[word] &= !mask;
             stretch.seen[word] &= !mask;
-            stretch.is_own = true;
+            (stretch.is_own, stretch.is_spent) = (true, false);
         }
     }
 
@@ -185,8 +219,43 @@ impl Resident {
         self.pages > self.pages_max
     }
 
-    /// The bytes that are to go next, and count as gone; none within the bound, or if all are dirty.
+    /// Whether something that is spent is to go for what was written.
+    pub(super) fn owes(&self) -> bool {
+        self.owed_pages >= STRETCH_PAGES && self.spent.len() > SPENT_KEPT
+    }
+
+    /// The bytes that are to go next, and count as gone; none within the bound if nothing is owed, or if all are dirty.
     pub(super) fn victim(&mut self) -> Option<Range<u64>> {
+        let number = self.next_spent().or_else(|| self.next_in_clock())?;
+        let stretch = &mut self.stretches[number];
+        let held: u32 = stretch.held.iter().map(|word| word.count_ones()).sum();
+        *stretch = Stretch {
+            is_own: true,
+            is_in_clock: stretch.is_in_clock,
+            is_among_spent: stretch.is_among_spent,
+            ..Stretch::default()
+        };
+        self.pages -= u64::from(held);
+        self.owed_pages = self.owed_pages.saturating_sub(held.into());
+        let start = number as u64 * STRETCH_PAGES * PAGE;
+        Some(start..start + STRETCH_PAGES * PAGE)
+    }
+
+    /// At the bound the newest of them go too, before anything that is unpublished or was read.
+    fn next_spent(&mut self) -> Option<usize> {
+        while self.owes() || self.is_over() {
+            let number = self.spent.pop_front()?;
+            let stretch = &mut self.stretches[number];
+            stretch.is_among_spent = false;
+            let is_clean = stretch.clean_after <= self.persists_ended;
+            if stretch.is_spent && !stretch.is_wanted && is_clean {
+                return Some(number);
+            }
+        }
+        None
+    }
+
+    fn next_in_clock(&mut self) -> Option<usize> {
         if !self.is_over() {
             return None;
         }
@@ -198,14 +267,10 @@ impl Resident {
                 self.clock.push_back(number);
                 continue;
             }
-            let held: u32 = stretch.held.iter().map(|word| word.count_ones()).sum();
-            *stretch = Stretch {
-                is_own: true,
-                ..Stretch::default()
-            };
-            self.pages -= u64::from(held);
-            let start = number as u64 * STRETCH_PAGES * PAGE;
-            return Some(start..start + STRETCH_PAGES * PAGE);
+            stretch.is_in_clock = false;
+            if stretch.held != [0; WORDS] {
+                return Some(number);
+            }
         }
         None
     }
@@ -277,6 +342,45 @@ mod tests {
         });
         let gone: Vec<_> = victims.collect();
         assert!(gone.contains(&Some(stretch(0))), "nobody reads it any more");
+    }
+
+    /// Writes a stretch as the file does, and makes it durable. Returns what goes for it.
+    fn write(resident: &mut Resident, number: u64) -> Vec<u64> {
+        resident.dirtied(stretch(number));
+        resident.used(stretch(number));
+        let persist = resident.persists();
+        resident.persisted(persist);
+        let victims = std::iter::from_fn(|| resident.victim());
+        victims.map(|it| it.start / STRETCH).collect()
+    }
+
+    #[test]
+    fn a_writer_takes_the_place_of_what_is_published_and_was_not_read() {
+        let (mut resident, all) = (Resident::new(), 2 * SPENT_KEPT as u64);
+        for number in 0..all {
+            assert_eq!(write(&mut resident, number), [0; 0], "all is unpublished");
+        }
+        // As chunks lie, behind the superblock.
+        resident.wanted(stretch(1));
+        resident.spent(16 * PAGE..all * STRETCH + 16 * PAGE);
+        resident.bypassed(2 * STRETCH..2 * STRETCH + PAGE);
+        resident.dirtied(3 * STRETCH..3 * STRETCH + PAGE);
+        assert_eq!(write(&mut resident, all), [0, 4, 5, 6, 7, 8, 9, 10]);
+        assert_eq!(write(&mut resident, all + 1), [11], "one for one");
+        assert_eq!(write(&mut resident, all + 1), [0; 0], "it had its place");
+        let gone = (all + 2..4 * all).flat_map(|number| write(&mut resident, number));
+        assert_eq!(gone.last(), Some(all - 1 - SPENT_KEPT as u64));
+        assert!(resident.has(stretch(1)) && !resident.has(stretch(0)));
+    }
+
+    #[test]
+    fn at_the_bound_what_is_spent_goes_before_what_a_sync_has_yet_to_read() {
+        let mut resident = Resident::new();
+        resident.bound(2 * STRETCH);
+        (0..2).for_each(|number| assert_eq!(write(&mut resident, number), [0; 0]));
+        resident.spent(stretch(1));
+        let gone = [2, 3, 4].map(|number| write(&mut resident, number));
+        assert_eq!(gone, [[1], [0], [2]]);
     }
 
     #[test]
