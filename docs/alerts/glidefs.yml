@@ -1,5 +1,5 @@
-# Alert rules for Prometheus. Metrics: docs/metrics.md. Severity "page": somebody gets up; "ticket": in the morning.
-# A test holds every metric, every field and every runbook named here to what exists.
+# Prometheus alert rules. See docs/reference/metrics.md for the metrics.
+# Severity "page" needs immediate action; "ticket" can wait for working hours.
 groups:
   - name: glidefs
     rules:
@@ -8,7 +8,7 @@ groups:
         for: 2m
         labels: { severity: page }
         annotations:
-          summary: "glidefs on {{ $labels.instance }} does not answer. Nothing that was answered is lost: start it again on the same cache folder."
+          summary: "GlideFS on {{ $labels.instance }} is down. Restart it with the same cache directory to recover unpublished writes."
           runbook: docs/runbooks/README.md
 
       - alert: GlidefsLogStopped
@@ -16,7 +16,7 @@ groups:
         for: 0m
         labels: { severity: page }
         annotations:
-          summary: "A write or fsync of the cache on {{ $labels.instance }} failed; clients get I/O errors for writes."
+          summary: "A cache write or fsync failed on {{ $labels.instance }}. Client writes fail with I/O errors."
           runbook: docs/runbooks/fsync-failed.md
 
       - alert: GlidefsExportDamaged
@@ -24,7 +24,7 @@ groups:
         for: 0m
         labels: { severity: page }
         annotations:
-          summary: "Unpublished writes of {{ $labels.export }} are missing on {{ $labels.instance }}; it is read-only until the loss is accepted."
+          summary: "Export {{ $labels.export }} on {{ $labels.instance }} has lost unpublished writes. It is read-only until you accept the loss."
           runbook: docs/runbooks/fsync-failed.md
 
       - alert: GlidefsExportFenced
@@ -32,7 +32,7 @@ groups:
         for: 1m
         labels: { severity: page }
         annotations:
-          summary: "Another node has taken {{ $labels.export }} from {{ $labels.instance }}."
+          summary: "Export {{ $labels.export }} is fenced on {{ $labels.instance }}: another node took ownership."
           runbook: docs/runbooks/export-fenced.md
 
       - alert: GlidefsSalvage
@@ -40,7 +40,7 @@ groups:
         for: 1m
         labels: { severity: page }
         annotations:
-          summary: "{{ $labels.instance }} holds writes of {{ $labels.export }} that nobody will publish; another node has taken the volume."
+          summary: "Export {{ $labels.export }} has writes on {{ $labels.instance }} that can no longer be published. Salvage or discard them."
           runbook: docs/runbooks/export-fenced.md
 
       - alert: GlidefsVolumeVanished
@@ -48,7 +48,7 @@ groups:
         for: 0m
         labels: { severity: page }
         annotations:
-          summary: "The root of {{ $labels.export }} is gone from the store, or cannot be read."
+          summary: "The root object of export {{ $labels.export }} is missing or unreadable."
           runbook: docs/runbooks/volume-vanished.md
 
       - alert: GlidefsExportReadOnly
@@ -56,7 +56,7 @@ groups:
         for: 10m
         labels: { severity: ticket }
         annotations:
-          summary: "A client holds {{ $labels.export }} read-only on {{ $labels.instance }}: another node owns it."
+          summary: "A client is connected to export {{ $labels.export }} read-only on {{ $labels.instance }} because another node owns it."
           runbook: docs/runbooks/volume-read-only.md
 
       - alert: GlidefsClientErrors
@@ -64,7 +64,7 @@ groups:
         for: 1m
         labels: { severity: page }
         annotations:
-          summary: "Clients of {{ $labels.export }} on {{ $labels.instance }} get I/O errors; the ERROR line of the log about it names the runbook: the store, the cache disk, damaged objects, or an export that was fenced."
+          summary: "Export {{ $labels.export }} on {{ $labels.instance }} returns I/O errors. The ERROR message in the server log names the runbook."
           runbook: docs/runbooks/README.md
 
       - alert: GlidefsSyncBehind
@@ -72,7 +72,7 @@ groups:
         for: 2m
         labels: { severity: ticket }
         annotations:
-          summary: "The store is {{ $value | humanizeDuration }} behind for {{ $labels.export }}: a lost node would lose that much."
+          summary: "Sync lag of export {{ $labels.export }} is {{ $value | humanizeDuration }}. Losing the node would lose its unpublished writes."
           runbook: docs/runbooks/store-unavailable.md
 
       - alert: GlidefsSyncFarBehind
@@ -80,7 +80,7 @@ groups:
         for: 2m
         labels: { severity: page }
         annotations:
-          summary: "The store is {{ $value | humanizeDuration }} behind for {{ $labels.export }}, and writers will soon be slowed down."
+          summary: "Sync lag of export {{ $labels.export }} is {{ $value | humanizeDuration }}. Writes will be throttled as the cache fills."
           runbook: docs/runbooks/store-unavailable.md
 
       - alert: GlidefsStoreFails
@@ -90,7 +90,7 @@ groups:
         for: 5m
         labels: { severity: ticket }
         annotations:
-          summary: "More than half of the requests of {{ $labels.instance }} to the store fail."
+          summary: "More than half of the object store requests from {{ $labels.instance }} fail."
           runbook: docs/runbooks/store-unavailable.md
 
       - alert: GlidefsStoreRefuses
@@ -98,7 +98,7 @@ groups:
         for: 5m
         labels: { severity: page }
         annotations:
-          summary: "The store refuses requests of {{ $labels.instance }}: credentials or permissions."
+          summary: "The object store rejects requests from {{ $labels.instance }}. Check credentials and permissions."
           runbook: docs/runbooks/store-unavailable.md
 
       - alert: GlidefsWritersThrottled
@@ -106,7 +106,7 @@ groups:
         for: 10m
         labels: { severity: ticket }
         annotations:
-          summary: "Writers of {{ $labels.export }} on {{ $labels.instance }} are slowed down: more is written than the store takes."
+          summary: "Export {{ $labels.export }} on {{ $labels.instance }} is throttled because writes outpace uploads."
           runbook: docs/runbooks/store-unavailable.md
 
       - alert: GlidefsWritersWait
@@ -114,7 +114,7 @@ groups:
         for: 5m
         labels: { severity: page }
         annotations:
-          summary: "Writers on {{ $labels.instance }} wait for room in the cache: guests stand still."
+          summary: "Writes on {{ $labels.instance }} are blocked waiting for cache space."
           runbook: docs/runbooks/store-unavailable.md
 
       - alert: GlidefsCacheDiskFull
@@ -122,7 +122,7 @@ groups:
         for: 1m
         labels: { severity: ticket }
         annotations:
-          summary: "The disk of the cache on {{ $labels.instance }} is full; the cache stays smaller than it may be."
+          summary: "The cache disk on {{ $labels.instance }} is full. The cache cannot grow to its configured size."
           runbook: docs/runbooks/cache-disk-full.md
 
       - alert: GlidefsCacheDecays
@@ -130,7 +130,7 @@ groups:
         for: 1m
         labels: { severity: ticket }
         annotations:
-          summary: "The SSD of {{ $labels.instance }} gave back damaged pages of {{ $labels.export }}; they were read from the store."
+          summary: "The cache disk on {{ $labels.instance }} returned corrupt pages of export {{ $labels.export }}. The server fetched them from the object store."
           runbook: docs/runbooks/fsync-failed.md
 
       - alert: GlidefsStoreRequestsMany
@@ -138,5 +138,5 @@ groups:
         for: 6h
         labels: { severity: ticket }
         annotations:
-          summary: "{{ $labels.instance }} has asked the store {{ $value | humanize }} times a second for hours: that is over 4 million requests a day."
+          summary: "{{ $labels.instance }} sends {{ $value | humanize }} object store requests per second, over 4 million per day."
           runbook: docs/runbooks/bill-too-high.md
