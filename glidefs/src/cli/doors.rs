@@ -19,10 +19,10 @@ use crate::daemon::start_logging;
 struct What {
     #[command(flatten)]
     config: ConfigArgument,
-    /// The server's NBD socket; without it, that of the configuration
+    /// The server's NBD Unix socket; defaults to `servers.nbd.unix_socket`
     #[arg(long, value_name = "SOCKET")]
     nbd: Option<PathBuf>,
-    /// The export, or EXPORT@SNAPSHOT to read from
+    /// Export name, or EXPORT@SNAPSHOT for a read-only snapshot
     export: String,
 }
 
@@ -30,7 +30,7 @@ struct What {
 pub(super) struct VhostUser {
     #[command(flatten)]
     what: What,
-    /// Where the virtual machine monitor connects; is made, and made anew if it is there
+    /// Socket to create for the hypervisor; an existing socket is replaced
     socket: PathBuf,
 }
 
@@ -44,9 +44,9 @@ pub(super) struct Ublk {
 pub(super) struct Attach {
     #[command(flatten)]
     what: What,
-    /// A device that nobody uses, as /dev/nbd0
+    /// An unused NBD device, such as /dev/nbd0
     device: PathBuf,
-    /// The kernel sends a request again that has no answer for so long: for tests, which are in a hurry
+    /// Timeout after which the kernel resends a request; for tests only
     #[arg(long, value_name = "SECONDS", default_value_t = 0, hide = true)]
     request_timeout: u64,
 }
