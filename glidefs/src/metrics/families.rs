@@ -9,74 +9,72 @@ pub(super) const BUILD_INFO: (&str, &str) = (
     "glidefs_build_info",
     "Always 1; the version is in the label",
 );
-pub(super) const PROCESS_CPU: (&str, &str) = ("process_cpu_seconds", "Processor time spent");
+pub(super) const PROCESS_CPU: (&str, &str) = ("process_cpu_seconds", "User and system CPU time");
 pub(super) const STORE_REQUESTS: (&str, &str) = (
     "glidefs_store_requests",
-    "Requests to the object store, each attempt by itself, by kind and outcome",
+    "Object store requests, including retries",
 );
 pub(super) const STORE_LATENCY: (&str, &str) = (
     "glidefs_store_request_duration_seconds",
-    "Time from a request to the object store to its answer, or until it failed, by kind and by what came of it: answered, refused or failed",
+    "Object store request latency, including failures",
 );
 pub(super) const EXPORT_STORE_REQUESTS: (&str, &str) = (
     "glidefs_export_store_requests",
-    "Requests to the object store for objects of the export's volume",
+    "Object store requests for this export",
 );
 pub(super) const EXPORT_LATENCY: (&str, &str) = (
     "glidefs_export_request_duration_seconds",
-    "Time from a client's request to its answer, without the network; also of those that failed after a wait, not of those that were refused at once",
+    "Client request latency, excluding network time and immediate rejections",
 );
 pub(super) const EXPORT_SYNC: (&str, &str) = (
     "glidefs_export_sync_duration_seconds",
-    "Time from the beginning of a sync to its publish, repetitions included",
+    "Time to upload and publish a cut, including retries",
 );
 
 pub(super) const EXPORT_COUNTERS: &[Row<ExportMeters, f64>] = &[
-    ("glidefs_export_reads", "Read requests answered", |e| {
+    ("glidefs_export_reads", "Completed read requests", |e| {
         float(e.export.io.reads)
     }),
     ("glidefs_export_read_bytes", "Bytes read by clients", |e| {
         float(e.export.io.read_bytes)
     }),
-    ("glidefs_export_writes", "Write requests answered", |e| {
-        float(e.export.io.writes)
-    }),
+    (
+        "glidefs_export_writes",
+        "Acknowledged write requests",
+        |e| float(e.export.io.writes),
+    ),
     (
         "glidefs_export_written_bytes",
         "Bytes written by clients",
         |e| float(e.export.io.written_bytes),
     ),
-    ("glidefs_export_flushes", "Flush requests answered", |e| {
+    ("glidefs_export_flushes", "Completed flush requests", |e| {
         float(e.export.io.flushes)
     }),
     (
         "glidefs_export_zeroes",
-        "Trim and write-zeroes requests answered",
+        "Completed trim and write-zeroes requests",
         |e| float(e.export.io.zeroes),
     ),
     (
         "glidefs_export_cache_hit_pages",
-        "Pages of 4 KiB read that the cache held",
+        "4 KiB pages read from the cache",
         |e| float(e.export.io.hit_pages),
     ),
     (
         "glidefs_export_cache_miss_pages",
-        "Pages of 4 KiB read that came from the store",
+        "4 KiB pages read from the object store",
         |e| float(e.export.io.miss_pages),
     ),
-    (
-        "glidefs_export_errors",
-        "Requests answered with an error",
-        |e| float(e.export.io.errors),
-    ),
+    ("glidefs_export_errors", "Failed client requests", |e| {
+        float(e.export.io.errors)
+    }),
     ("glidefs_export_syncs", "Cuts published to the store", |e| {
         float(e.export.io.syncs)
     }),
-    (
-        "glidefs_export_sync_errors",
-        "Failed attempts to sync",
-        |e| float(e.export.io.sync_errors),
-    ),
+    ("glidefs_export_sync_errors", "Failed sync attempts", |e| {
+        float(e.export.io.sync_errors)
+    }),
     (
         "glidefs_export_uploaded_segments",
         "Segments uploaded to the store",
@@ -84,82 +82,82 @@ pub(super) const EXPORT_COUNTERS: &[Row<ExportMeters, f64>] = &[
     ),
     (
         "glidefs_export_packed_bytes",
-        "Bytes that went into uploaded segments, before compression",
+        "Segment bytes uploaded, before compression",
         |e| float(e.export.io.packed_bytes),
     ),
     (
         "glidefs_export_uploaded_bytes",
-        "Bytes of uploaded segments, after compression",
+        "Segment bytes uploaded, after compression",
         |e| float(e.export.io.uploaded_bytes),
     ),
     (
         "glidefs_export_flattened_bytes",
-        "Bytes of segments that were copied from volumes that this one was forked from",
+        "Bytes copied from ancestor volumes by flattening",
         |e| float(e.export.io.flattened_bytes),
     ),
     (
         "glidefs_export_repacked_bytes",
-        "Bytes of segments written anew because most of what lay beside them was dead",
+        "Bytes rewritten to compact segments",
         |e| float(e.export.io.repacked_bytes),
     ),
     (
         "glidefs_export_collected_objects",
-        "Objects deleted in the store because nothing needs them any more",
+        "Objects deleted by garbage collection",
         |e| float(e.export.io.collected_objects),
     ),
     (
         "glidefs_export_collected_bytes",
-        "Bytes of deleted objects",
+        "Bytes deleted by garbage collection",
         |e| float(e.export.io.collected_bytes),
     ),
     (
         "glidefs_export_warmed_bytes",
-        "Bytes fetched into the cache before anybody read them, because the export was prepared or was to be warm",
+        "Bytes prefetched by prepare and warm requests",
         |e| float(e.export.io.warmed_bytes),
     ),
     (
         "glidefs_export_limited_requests",
-        "Requests that waited because of the limits of the export",
+        "Requests delayed by the rate limiter",
         |e| float(e.export.io.limited_requests),
     ),
     (
         "glidefs_export_limited_seconds",
-        "Time that requests waited so, in all",
+        "Total time requests waited for the rate limiter",
         |e| float(e.export.io.limited_us) / 1e6,
     ),
     (
         "glidefs_export_ahead_bytes",
-        "Bytes fetched into the cache before anybody read them, because a client reads in order",
+        "Bytes fetched by read-ahead",
         |e| float(e.export.io.ahead_bytes),
     ),
     (
         "glidefs_export_woken_bytes",
-        "Bytes that the guest had read first last time and that came into the cache in one piece",
+        "Bytes prefetched from boot objects",
         |e| float(e.export.io.woken_bytes),
     ),
     (
         "glidefs_export_boot_bytes",
-        "Bytes of boot objects uploaded when the export was drained or given up",
+        "Boot object bytes uploaded",
         |e| float(e.export.io.boot_bytes),
     ),
     (
         "glidefs_export_throttled_writes",
-        "Writes delayed because of the dirty bound or a full cache",
+        "Writes delayed by the dirty limit or a full cache",
         |e| float(e.throttled_writes),
     ),
     (
         "glidefs_export_throttled_seconds",
-        "Time that writes were delayed so, in all",
+        "Total time writes were delayed by the dirty limit or a full cache",
         |e| seconds(e.throttled_ms),
     ),
     (
         "glidefs_export_evicted_pages",
-        "Pages of 4 KiB that the cache let go to make room",
+        "4 KiB pages evicted from the cache",
         |e| float(e.evicted_pages),
     ),
     (
         "glidefs_export_cache_decayed_reads",
-        "Reads that found damaged pages on the SSD and took them from the store",
+        "Reads that fell back to the store because cached pages were corrupt",
         |e| float(e.decayed_reads),
     ),
 ];
@@ -170,80 +168,80 @@ pub(super) const EXPORT_GAUGES: &[Row<ExportMeters, f64>] = &[
         "Size of the block device",
         |e| float(e.export.size_bytes),
     ),
-    ("glidefs_export_clients", "Connections", |e| {
+    ("glidefs_export_clients", "Open client connections", |e| {
         f64::from(e.export.clients)
     }),
     (
         "glidefs_export_dirty_bytes",
-        "Bytes in the log that the store does not hold yet",
+        "Unpublished bytes in the cache",
         |e| float(e.export.dirty_bytes),
     ),
     (
         "glidefs_export_dirty_age_seconds",
-        "Age of the oldest write that the store does not hold yet",
+        "Age of the oldest unpublished write",
         |e| seconds(e.export.dirty_age_ms),
     ),
     (
         "glidefs_export_salvage_bytes",
-        "Bytes that this node's log holds and that nobody will publish, because another node has taken the volume",
+        "Cached bytes that cannot be published because another node took over the volume",
         |e| float(e.salvage_bytes),
     ),
     (
         "glidefs_export_stored_bytes",
-        "Bytes of the export's own objects in the store, as far as this node knows",
+        "Last known size of the volume's own objects in the store",
         |e| float(e.export.stored_bytes),
     ),
     (
         "glidefs_export_dead_bytes",
-        "The part of them that nothing names and that is not deleted yet, also because a snapshot or a fork needs it",
+        "Stored bytes the volume no longer references, including those kept for snapshots and forks",
         |e| float(e.export.dead_bytes),
     ),
     (
         "glidefs_export_sync_lag_seconds",
-        "By how much that write has waited longer than sync_delay_ms",
+        "Time the oldest unpublished write has waited beyond sync_delay_ms",
         |e| seconds(e.sync_lag_ms),
     ),
-    ("glidefs_export_epoch", "The current right to write", |e| {
+    ("glidefs_export_epoch", "Current ownership epoch", |e| {
         float(e.export.epoch)
     }),
     (
         "glidefs_export_last_seq",
-        "Position of the last write",
+        "Sequence number of the latest write",
         |e| float(e.export.last_seq),
     ),
     (
         "glidefs_export_published_seq",
-        "Position of the cut that the store holds",
+        "Sequence number of the latest published write",
         |e| float(e.export.published_seq),
     ),
     (
         "glidefs_export_published_timestamp_seconds",
-        "When that cut was published, in Unix time; 0 if not known",
+        "Unix time of the latest publish, or 0 if unknown",
         |e| seconds(e.published_unix_ms),
     ),
     (
         "glidefs_export_read_write",
-        "1 if this server may write the export",
+        "1 if the export is writable on this server",
         |e| is_role(e, "read-write"),
     ),
     (
         "glidefs_export_read_only",
-        "1 if the export is open read-only, because another node owns it",
+        "1 if the export is read-only because another node owns it",
         |e| is_role(e, "read-only"),
     ),
     (
         "glidefs_export_damaged",
-        "1 while unpublished writes are missing and the loss is not accepted",
+        "1 if unpublished writes were lost and the loss has not been accepted",
         |e| f64::from(u8::from(e.export.damage.is_some())),
     ),
     (
         "glidefs_export_fenced",
-        "1 if another owner has taken the export",
+        "1 if another node took over the export",
         |e| is_role(e, "fenced"),
     ),
     (
         "glidefs_export_vanished",
-        "1 if the volume's root is gone from the store",
+        "1 if the volume's root is missing from the store",
         |e| is_role(e, "vanished"),
     ),
 ];
@@ -251,40 +249,38 @@ pub(super) const EXPORT_GAUGES: &[Row<ExportMeters, f64>] = &[
 pub(super) const SERVER_GAUGES: &[Row<MetersDocument, f64>] = &[
     (
         "glidefs_dirty_bytes",
-        "Bytes in the log that the store does not hold yet",
+        "Unpublished bytes across all exports",
         |m| float(m.server.dirty_bytes),
     ),
-    (
-        "glidefs_cache_size_bytes",
-        "The cache never grows beyond this",
-        |m| float(m.server.cache_bytes),
-    ),
-    ("glidefs_cache_used_bytes", "Bytes in the cache", |m| {
+    ("glidefs_cache_size_bytes", "Cache size limit", |m| {
+        float(m.server.cache_bytes)
+    }),
+    ("glidefs_cache_used_bytes", "Cache space in use", |m| {
         float(m.server.cache_used_bytes)
     }),
     (
         "glidefs_cache_index_bytes",
-        "Memory of the cache's index",
+        "Memory used by the cache index",
         |m| float(m.cache.index_bytes),
     ),
     (
         "glidefs_cache_indexing",
-        "1 while a start indexes published pages; reads of them go to the store meanwhile",
+        "1 while startup indexes published pages, which are read from the store until then",
         |m| f64::from(u8::from(m.cache.indexing)),
     ),
     (
         "glidefs_cache_kept_frames",
-        "Frames from the store that the cache keeps",
+        "Cached frames fetched from the store",
         |m| float(m.cache.kept_frames),
     ),
     (
         "glidefs_cache_disk_full",
-        "1 once the disk was full, so that the cache stays smaller than it may be",
+        "1 if a full disk keeps the cache below its size limit",
         |m| f64::from(u8::from(m.cache.disk_full)),
     ),
     (
         "glidefs_cache_writers_waiting",
-        "Writes that wait for room now",
+        "Writes waiting for cache space",
         |m| float(m.cache.writers_waiting),
     ),
     ("glidefs_exports", "Exports open on this server", |m| {
@@ -292,63 +288,63 @@ pub(super) const SERVER_GAUGES: &[Row<MetersDocument, f64>] = &[
     }),
     (
         "glidefs_exports_left_out",
-        "Exports that have no rows here because there are too many",
+        "Exports omitted from this scrape by the cardinality limit",
         |m| float(m.exports_left_out),
     ),
-    ("glidefs_clients", "Connections of all exports", |m| {
-        float(m.server.clients)
-    }),
+    (
+        "glidefs_clients",
+        "Open client connections across all exports",
+        |m| float(m.server.clients),
+    ),
     (
         "glidefs_log_stopped",
-        "1 once the log has stopped after a failed write or fsync",
+        "1 if a failed write or fsync stopped the cache log",
         |m| f64::from(u8::from(m.server.stopped.is_some())),
     ),
     (
         "glidefs_store_requests_in_flight",
-        "Requests to the object store without an answer yet",
+        "Object store requests in progress",
         |m| float(m.store.in_flight),
     ),
 ];
 
 pub(super) const SERVER_COUNTERS: &[Row<MetersDocument, f64>] = &[
-    (
-        "glidefs_cache_evicted_chunks",
-        "Chunks of the log that were evicted to make room",
-        |m| float(m.cache.evicted_chunks),
-    ),
+    ("glidefs_cache_evicted_chunks", "Log chunks evicted", |m| {
+        float(m.cache.evicted_chunks)
+    }),
     (
         "glidefs_cache_copied_pages",
-        "Published pages of 4 KiB that were written to the log again, so that they stay in the cache",
+        "Published 4 KiB pages rewritten to avoid eviction",
         |m| float(m.cache.copied_pages),
     ),
     (
         "glidefs_cache_persists",
-        "Calls of fdatasync, each for all flushes that waited for one",
+        "Cache fdatasync calls, each serving a batch of flushes",
         |m| float(m.cache.persists),
     ),
     (
         "glidefs_cache_throttled_writes",
-        "Writes of all exports delayed because of a dirty bound or a full cache",
+        "Writes delayed by a dirty limit or a full cache, across all exports",
         |m| float(m.cache.throttled_writes),
     ),
     (
         "glidefs_store_sent_bytes",
-        "Bodies sent to the object store in requests that succeeded",
+        "Body bytes sent in successful object store requests",
         |m| float(m.store.sent_bytes),
     ),
     (
         "glidefs_store_received_bytes",
-        "Bodies received from the object store",
+        "Body bytes received from the object store",
         |m| float(m.store.received_bytes),
     ),
     (
         "glidefs_store_hedges",
-        "Reads from the object store that were late and asked for a second time",
+        "Duplicate (hedged) requests sent for slow object store reads",
         |m| float(m.store.hedges),
     ),
     (
         "glidefs_store_hedges_won",
-        "Reads asked for a second time of which the second answer came first",
+        "Hedged requests that finished before the original",
         |m| float(m.store.hedges_won),
     ),
 ];
@@ -362,7 +358,7 @@ pub(super) const PROCESS_GAUGES: &[Row<Process, f64>] = &[
     ("process_open_fds", "Open file descriptors", |p| {
         float(p.open_fds)
     }),
-    ("process_threads", "Threads of the process", |p| {
+    ("process_threads", "Number of OS threads", |p| {
         float(p.threads)
     }),
 ];
