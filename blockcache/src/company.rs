@@ -2,10 +2,10 @@
 //!
 //! The log is one line: a write is answered when all before it are with the kernel. So a client with a deep queue would have
 //! each write of a neighbour wait for the whole of it. In company it stands in that line with a few, and the rest waits
-//! before it (`docs/decisions/0041-clients-first.md`).
+//! before it (`docs/internals/data-path.md`).
 //!
 //! And a flush is answered when all before it are on the device. In company they go there unasked
-//! (`docs/decisions/0042-neighbours.md`).
+//! (`docs/internals/data-path.md`).
 
 use crate::Id;
 

@@ -1,6 +1,6 @@
 //! A log-structured write-back cache on a local SSD. Knows no NBD and no S3.
 //!
-//! Promises (the numbers are those of `docs/promises.md`): an answered flush survives power loss (1);
+//! Promises (the numbers are those of `docs/internals/promises.md`): an answered flush survives power loss (1);
 //! an answered write survives the end of the process (2); a cut is an exact prefix of the writes and
 //! never ahead of the disk (3); every page is checked as it is read (5); nothing dirty is evicted, and
 //! a full cache slows writers down (6); a failed fsync stops the log for good (8).

@@ -1,4 +1,4 @@
-//! The HTTP API: JSON in, JSON out, errors too. Documented in `docs/http-api.md`.
+//! The HTTP API: JSON in, JSON out, errors too. Documented in `docs/reference/http-api.md`.
 //!
 //! It runs on the edge runtime and holds no state of exports: each request becomes a message to
 //! the shard ([`crate::control`]). Bodies, connections and requests in flight are bounded. A body

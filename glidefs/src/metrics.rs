@@ -2,7 +2,7 @@
 //! API shows: there is one count of everything, and it lives on the shard.
 //!
 //! Names carry base units; counters end in `_total` (the encoder adds it). The families are in
-//! [`families`], and each stands in `docs/metrics.md`. Labels are bounded: exports by the document, the
+//! [`families`], and each stands in `docs/reference/metrics.md`. Labels are bounded: exports by the document, the
 //! others by what the code knows; what never occurred has no row.
 
 mod families;

@@ -4,7 +4,7 @@
 //! publishes land unheard or late; forks, snapshots, readers, collectors and sweeps of each member run beside.
 //!
 //! What holds for one volume is in `owners` and `space`; how a volume comes into a group, and out of it, in
-//! `joins`. `docs/decisions/0019-groups.md`.
+//! `joins`. `docs/internals/volumes.md`.
 
 mod collector;
 mod forker;

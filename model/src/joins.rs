@@ -9,7 +9,7 @@
 //! the group's root           forming ─┴─► formed ──► dissolved ┘   (or at once: given up)
 //! ```
 //!
-//! What a group does while it is one is in `groups`. `docs/decisions/0019-groups.md`.
+//! What a group does while it is one is in `groups`. `docs/internals/volumes.md`.
 
 mod former;
 mod node;

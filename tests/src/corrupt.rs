@@ -9,7 +9,7 @@
 //! stops all of it, by name; a part of the ledger that is lost keeps what it listed, and everything else goes on.
 //!
 //! What no reader can know is not among the cases: a fresh node that is given an older root serves that older cut, whole
-//! (docs/encryption.md).
+//! (docs/guides/encryption.md).
 
 mod prefix;
 

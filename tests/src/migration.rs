@@ -1,6 +1,6 @@
 //! A guest that moves between two nodes while it runs: two QEMU processes, two servers, one store.
 //!
-//! What `docs/http-api.md` says of a live migration is what is done here, step by step:
+//! What `docs/guides/move-a-volume.md` says of a live migration is what is done here, step by step:
 //!
 //! ```text
 //! prepare at B ─► QEMU at B waits ─► drain at A until little is left ─► memory moves, the guest runs

@@ -139,7 +139,7 @@ impl fmt::Display for Scenario {
     }
 }
 
-/// A rule broken on purpose (`docs/promises.md`); only in builds with the feature `planted`.
+/// A rule broken on purpose (`docs/internals/promises.md`); only in builds with the feature `planted`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Plant {
     /// A clean chunk is evicted before an older one.

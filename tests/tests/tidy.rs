@@ -437,7 +437,7 @@ fn nothing_is_left_for_later() {
 }
 
 /// Who reads an error or the log has a shell before them: what to do next is a `glidefs` command in all of them, also in answers
-/// of the API. docs/http-api.md has the request for each.
+/// of the API. docs/reference/http-api.md has the request for each.
 #[test]
 fn next_steps_are_commands() {
     let requests = ["GET", "PUT", "POST", "DELETE"].map(|method| format!("`{method} /api"));
@@ -467,10 +467,10 @@ fn every_dependency_says_why_it_is_here() {
     }
 }
 
-/// `docs/promises.md` has one heading per promise and names tests as `path::function`.
+/// `docs/internals/promises.md` has one heading per promise and names tests as `path::function`.
 #[test]
 fn every_promise_names_tests_that_exist() {
-    let promises = read(&root().join("docs/promises.md"));
+    let promises = read(&root().join("docs/internals/promises.md"));
     let sections: Vec<&str> = promises.split("\n## ").skip(1).collect();
     let promised: Vec<&&str> = sections
         .iter()

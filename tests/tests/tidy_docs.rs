@@ -190,7 +190,7 @@ fn metrics_that_are_named_exist() {
             let is_prose = path.starts_with(RUNBOOKS);
             assert!(
                 is_metric(&name) || is_prose && is_histogram(&name),
-                "{path}: no metric `{name}` in docs/metrics.md"
+                "{path}: no metric `{name}` in docs/reference/metrics.md"
             );
         }
     }
@@ -213,7 +213,7 @@ fn is_histogram(family: &str) -> bool {
 
 /// As in the tables of the manual; a histogram also by its parts.
 fn is_metric(name: &str) -> bool {
-    let manual = read(&root().join("docs/metrics.md"));
+    let manual = read(&root().join("docs/reference/metrics.md"));
     let is_row = |name: &str, kind: &str| {
         let row = format!("| `{name}` | {kind}");
         manual.lines().any(|line| line.starts_with(&row))
@@ -297,7 +297,7 @@ fn the_dashboard_has_panels_that_ask_for_something() {
 /// Keys of the configuration, as `section.key`.
 #[test]
 fn settings_that_runbooks_name_exist() {
-    let manual = read(&root().join("docs/configuration.md"));
+    let manual = read(&root().join("docs/reference/configuration.md"));
     let mut checked = 0;
     for (path, text) in runbooks() {
         let words = text.split('`').skip(1).step_by(2);

@@ -8,7 +8,7 @@ use crate::{Buf, Loan};
 
 /// A write of so many bytes goes past the page cache. More than a kept frame with its header, and than the
 /// small writes that one client has in flight: those are read soon, and must not wait while the
-/// device flushes. Nothing else may be written right beside one that is under way (`docs/decisions/0024-long-writes.md`).
+/// device flushes. Nothing else may be written right beside one that is under way (`docs/internals/data-path.md`).
 pub const LONG_WRITE_BYTES_MIN: usize = 512 << 10;
 
 /// How to open a file.

@@ -1,7 +1,7 @@
 //! Very long copies in steps, between which other tasks run.
 //!
 //! A shard has one thread, and a request may have 32 MiB. In one go that keeps all other exports waiting for a tenth of a second
-//! (`docs/decisions/0042-neighbours.md`).
+//! (`docs/internals/data-path.md`).
 
 use crate::World;
 

@@ -10,7 +10,7 @@
 //!
 //! Best effort, by a task that nobody waits for: where it falls behind, pages are evicted and fetched again. A chunk is the
 //! unit of "in use", as a page is in the clock (Corbató: "A paging experiment with the Multics system", 1968);
-//! `docs/decisions/0037-second-chance.md` has the rest.
+//! `docs/internals/cache.md` has the rest.
 
 use std::rc::Rc;
 use std::time::Duration;

@@ -244,7 +244,7 @@ mod tests {
         }
     }
 
-    /// `docs/performance.md` says so.
+    /// `docs/reference/performance.md` says so.
     #[test]
     fn a_frame_among_its_neighbours_takes_nine_bytes() {
         let mut index = FillIndex::default();

@@ -19,7 +19,7 @@ pub(crate) struct Dirty {
     pub(crate) moved: bool,
 }
 
-// `docs/performance.md` says so.
+// `docs/reference/performance.md` says so.
 const _: () = assert!(size_of::<Dirty>() == 40);
 
 /// What a record wrote, and where the bytes are.

@@ -6,7 +6,7 @@
 //! ```
 //!
 //! They come newest first, so what is not indexed yet is as if it had been evicted (rule 1), and is read from the store.
-//! Eviction goes on meanwhile; where the two meet, the backlog is done (`docs/decisions/0034-serving-while-indexing.md`).
+//! Eviction goes on meanwhile; where the two meet, the backlog is done (`docs/internals/cache.md`).
 
 use std::collections::{BTreeMap, VecDeque};
 

@@ -89,7 +89,7 @@ impl From<PathRejection> for ApiError {
 impl From<QueryRejection> for ApiError {
     fn from(rejection: QueryRejection) -> Self {
         Self::invalid(format!(
-            "the query cannot be read: {rejection}; docs/http-api.md has the parameters of each path"
+            "the query cannot be read: {rejection}; docs/reference/http-api.md has the parameters of each path"
         ))
     }
 }

@@ -122,7 +122,7 @@ async fn list_all(client: &Client<'_>) -> Result<Vec<ExportDocument>, Failure> {
     }
     Err(Failure::refused(format!(
         "the list does not end: {} exports and more; ask the API page by page \
-         (docs/http-api.md)",
+         (docs/reference/http-api.md)",
         exports.len()
     )))
 }

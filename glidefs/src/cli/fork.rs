@@ -102,7 +102,7 @@ async fn grown(client: &Client<'_>, root: &str) -> Result<Tree, Failure> {
         if children.len() > TREE_MAX {
             return Err(Failure::refused(format!(
                 "the tree below `{root}` has more than {TREE_MAX} exports; ask the API for a part of it \
-                 (docs/http-api.md)"
+                 (docs/reference/http-api.md)"
             )));
         }
     }

@@ -174,7 +174,7 @@ async fn list_all(client: &Client<'_>) -> Result<Vec<GroupDocument>, Failure> {
         groups.extend(page);
     }
     Err(Failure::refused(format!(
-        "the list does not end: {} groups and more; ask the API page by page (docs/http-api.md)",
+        "the list does not end: {} groups and more; ask the API page by page (docs/reference/http-api.md)",
         groups.len()
     )))
 }

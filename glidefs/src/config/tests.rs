@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::*;
 
-const MANUAL: &str = include_str!("../../../docs/configuration.md");
+const MANUAL: &str = include_str!("../../../docs/reference/configuration.md");
 
 /// The product description's sample, letter by letter.
 const SAMPLE: &str = r#"# glidefs.toml

@@ -44,11 +44,11 @@ fn what_never_occurred_has_no_rows() {
     assert_eq!(rows("glidefs_export_writes_total"), 1);
 }
 
-/// One row per family in `docs/metrics.md`: name, kind, labels and help as the code has them.
+/// One row per family in `docs/reference/metrics.md`: name, kind, labels and help as the code has them.
 #[test]
 fn every_family_is_in_the_manual_and_every_one_of_the_manual_exists() {
     let text = text();
-    let manual = include_str!("../../../docs/metrics.md");
+    let manual = include_str!("../../../docs/reference/metrics.md");
     let written: BTreeSet<&str> = manual
         .lines()
         .filter(|line| line.starts_with("| `"))
@@ -63,7 +63,7 @@ fn every_family_is_in_the_manual_and_every_one_of_the_manual_exists() {
     let stale: Vec<&&str> = written.difference(&exported).collect();
     assert!(
         missing.is_empty() && stale.is_empty(),
-        "put into docs/metrics.md: {missing:#?}\nstrike out: {stale:#?}"
+        "put into docs/reference/metrics.md: {missing:#?}\nstrike out: {stale:#?}"
     );
 }
 

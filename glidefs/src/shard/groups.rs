@@ -1,4 +1,4 @@
-//! Groups, as an operator asks for them (`docs/decisions/0019-groups.md`): formed, ended, restored, forked, shown.
+//! Groups, as an operator asks for them (`docs/internals/volumes.md`): formed, ended, restored, forked, shown.
 //!
 //! A group is formed and ended, and restored, while nobody has its members open, so those that this node has are drained
 //! and given up first: that takes as long as a drain does, so it is an operation. What is refused at once is an answer.

@@ -1,7 +1,7 @@
 //! Preparing an export for a promotion to come: the other end of a live migration. It is announced writable, at the
 //! newest published cut, its writes wait, and what was written last is brought into the cache meanwhile.
 //!
-//! It is not remembered over a restart (`docs/decisions/0021-prepared-exports.md`).
+//! It is not remembered over a restart (`docs/internals/server.md`).
 
 use world::World;
 

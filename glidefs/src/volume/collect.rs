@@ -7,7 +7,7 @@
 //!
 //! In this order: a fork whose pin is not in the list has not read a root that names what is deleted. Everything is
 //! decided by the root of before the list, also which snapshots hold: one that is dropped meanwhile may have been
-//! forked behind the list (`docs/model.md`, mistakes `list-before-publish`, `snapshots-too-late`).
+//! forked behind the list (`docs/internals/model.md`, mistakes `list-before-publish`, `snapshots-too-late`).
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -11,7 +11,7 @@
 //! ```
 //!
 //! In this order: a pin that goes before the root that no longer lists its volume is published lets somebody fork this
-//! one and find the data gone (`docs/model.md`, mistake `unpin-before-flat`). Forks of this volume hold what they need
+//! one and find the data gone (`docs/internals/model.md`, mistake `unpin-before-flat`). Forks of this volume hold what they need
 //! by pins of their own; readers do not, so theirs are listed here, behind the publish from which on a new one reads
 //! a map without these volumes.
 

@@ -9,7 +9,7 @@
 //! In this order, so that whoever collects the parent's garbage either sees the pin, or has deleted it
 //! before the root was read, which does not name it then. A fork of a fork reads the root again, for between
 //! the first look and its pins the parent may have been deleted or flattened. Why each step is needed is in
-//! `docs/model.md`: `pin-after-root`, `pin-only-child`, `trusts-first-look`.
+//! `docs/internals/model.md`: `pin-after-root`, `pin-only-child`, `trusts-first-look`.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -144,7 +144,7 @@ impl Fork {
 impl<W: World> Bucket<W> {
     /// Makes the fork of what the parent's root names now: three requests, whatever the size, and a few more
     /// for each further volume that the parent is made of itself. The child is detached: whoever opens it first
-    /// owns it. Nobody looks whether its folder is empty (`docs/decisions/0022-names-of-forks.md`).
+    /// owns it. Nobody looks whether its folder is empty (`docs/internals/volumes.md`).
     ///
     /// After an error the pin stays, for a repeated or delayed request of the same fork may have gone further: it
     /// may be removed only once nobody can create the child any more. Until then it keeps garbage, no more.

@@ -7,7 +7,7 @@
 //! ```
 //!
 //! In this order: formed of roots that were read before they named it, a group would hold what an owner has replaced
-//! since (`docs/model.md`, mistake `commits-first`). Whoever wants to open a member meanwhile gives the group up
+//! since (`docs/internals/model.md`, mistake `commits-first`). Whoever wants to open a member meanwhile gives the group up
 //! ([`Bucket::swap`] does). One that was given up is never deleted, for whoever was forming it may name it yet
 //! (`deletes-given-up`); one that was formed is, once no root names it (`deletes-early`). So a member is told only at the
 //! epoch that the group's id is made of: two calls of one request may form the same group, and one of them may be slow

@@ -1,6 +1,6 @@
 //! The root of a group: one object that holds, for each of its members, all that its root would say, so that they
 //! change together or not at all (rule 30). Pure: bytes to [`Group`] and back. `docs/format/group.md`,
-//! `docs/decisions/0019-groups.md`.
+//! `docs/internals/volumes.md`.
 //!
 //! ```text
 //! a member's root    plain ──────────────► names the group ──────────────► plain

@@ -6,7 +6,7 @@
 //! ```
 //!
 //! The pins come first, as for any fork (`fork.rs`), and the group is read once, or the members would be of several
-//! moments (`docs/model.md`, mistakes `pins-one`, `forks-apart`): also by a call that is repeated, so what it read stays in
+//! moments (`docs/internals/model.md`, mistakes `pins-one`, `forks-apart`): also by a call that is repeated, so what it read stays in
 //! the fork's group. Roots that are pending are opened by nobody. Whoever cleans up after one who died gives the fork's
 //! group up first, and burns its members then (`burns-undissolved`): [`Bucket::abandon`].
 

@@ -10,7 +10,7 @@
 //! ```
 //!
 //! What is not there is never taken for one that is not formed yet: a group whose root was lost would be opened as its
-//! members were long ago (`docs/model.md`, mistake `gone-is-forming`). Where the volume's own object counts although it
+//! members were long ago (`docs/internals/model.md`, mistake `gone-is-forming`). Where the volume's own object counts although it
 //! names a group, it is read again behind that: the group may be over and deleted, and created anew by who was slow
 //! (`looks-once`). And whoever changes a member of a group that is forming gives that up first, or it could be formed of
 //! what is old by then (`opens-forming`); if it was formed before he came, what he has seen is over

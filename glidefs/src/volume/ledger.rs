@@ -11,7 +11,7 @@
 //! ```
 //!
 //! An object has a **span**: the first and the last cut at which the volume's content named it. No snapshot and no
-//! fork outside of the span can need it (`docs/model.md`).
+//! fork outside of the span can need it (`docs/internals/model.md`).
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -2,7 +2,7 @@
 //! members of one. There is no other way to publish a volume.
 //!
 //! Taking raises the epoch of each: raised for the one that was asked for alone, a zombie would take another
-//! member's epoch for its own, and sweep what the new owner uploads for it (`docs/model.md`, mistake `epoch-of-one`).
+//! member's epoch for its own, and sweep what the new owner uploads for it (`docs/internals/model.md`, mistake `epoch-of-one`).
 
 use std::rc::Rc;
 

@@ -92,7 +92,7 @@ impl<W: World> Bucket<W> {
     }
 
     /// Burns a member of a fork of a group, which nobody has opened: its group is given up first, or it could be formed
-    /// still, and its members need what is not held any more (`docs/model.md`, mistake `burns-undissolved`). Nothing is
+    /// still, and its members need what is not held any more (`docs/internals/model.md`, mistake `burns-undissolved`). Nothing is
     /// done if it was formed meanwhile.
     pub(super) async fn abandon(
         &self,

@@ -6,7 +6,7 @@
 //! ```
 //!
 //! Of a group that is all members at one moment: a pin in each folder, and one look at the group behind all of them
-//! (`docs/model.md`, mistakes `reads-apart`, `reader-trusts-first-look`).
+//! (`docs/internals/model.md`, mistakes `reads-apart`, `reader-trusts-first-look`).
 //!
 //! Only what a root still named behind the pin is held by it. An owner that publishes all the time puts more segments behind
 //! those that the reader saw, and takes none away: that is no reason to begin again. A reader that dies leaves its pin; it is

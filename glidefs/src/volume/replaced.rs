@@ -18,7 +18,7 @@
 //! A note names the keyring that came next. So where the newest is lost and an older one is put back on purpose, the
 //! lost one is found and noted too ([`note_lost`]) before that goes on: else nobody would notice if it came back.
 //!
-//! What no note can do: stop somebody who deletes the note as well (docs/encryption.md).
+//! What no note can do: stop somebody who deletes the note as well (docs/guides/encryption.md).
 
 use blockcache::Id;
 use bytes::Bytes;

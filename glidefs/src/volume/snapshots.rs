@@ -1,6 +1,6 @@
 //! Snapshots: entries of the volume's root, so that one exists exactly if the published root lists it
 //! (rule 22). As an object of its own it could name what a collector, which saw the root alone, has
-//! deleted (`docs/model.md`, mistake `snapshot-apart`).
+//! deleted (`docs/internals/model.md`, mistake `snapshot-apart`).
 
 use std::collections::BTreeSet;
 

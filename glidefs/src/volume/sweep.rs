@@ -2,7 +2,7 @@
 //!
 //! An object that the root does not name may be on its way into the next one. So its epoch decides: one that is
 //! lower than that of a root which was read *after* the listing can be named by nobody any more. Of the root's
-//! own epoch only the owner knows what is under way. Age decides nothing (`docs/model.md`, mistake `sweep-by-age`).
+//! own epoch only the owner knows what is under way. Age decides nothing (`docs/internals/model.md`, mistake `sweep-by-age`).
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -165,7 +165,7 @@ impl<W: World> Volume<W> {
     }
 
     /// Without what forks of another volume may need: an object's key says an epoch and no volume, and where a root was
-    /// lost and its name given to a fork, both have theirs in one folder (`docs/decisions/0022-names-of-forks.md`). Who
+    /// lost and its name given to a fork, both have theirs in one folder (`docs/internals/volumes.md`). Who
     /// made an object stands at its end; only if somebody else did, the pins are read.
     async fn spare(&self, orphans: Vec<Found>, volume: Id) -> Result<Vec<Found>, VolumeError> {
         let (bucket, name) = (&self.inner.bucket, &self.inner.name);

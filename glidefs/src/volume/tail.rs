@@ -35,7 +35,7 @@ struct Piece {
     hash: [u8; 16],
 }
 
-// `docs/performance.md` says so.
+// `docs/reference/performance.md` says so.
 const _: () = assert!(size_of::<Piece>() == 48);
 const _: () = assert!(TAIL_SEGMENTS_MAX <= u8::MAX as usize);
 

@@ -18,7 +18,7 @@ use super::{Volume, VolumeError};
 /// From when on it is worth doing something. Shares are of the bytes that are live: a share of 8 is an eighth.
 ///
 /// What is stored over what is live is at most 1 + 1/`waste_share` + 1/`hidden_share` + 1/`dead_share`, and the
-/// tail, between passes that keep up. Less waste costs more moves (docs/space.md).
+/// tail, between passes that keep up. Less waste costs more moves (docs/reference/performance.md).
 #[derive(Clone, Copy, Debug)]
 pub struct Tidy {
     /// Segments that are partly dead are repacked from this waste on, and from this many bytes.

@@ -306,7 +306,7 @@ dir = \"{folder}/cache\"
 disk_size_gb = 10.0
 
 [storage]
-# Of all nodes the same. Keys of an S3 store: the usual AWS_* environment variables, or docs/configuration.md.
+# Of all nodes the same. Keys of an S3 store: the usual AWS_* environment variables, or docs/reference/configuration.md.
 url = \"{store}\"
 {password}
 [servers.nbd]

@@ -61,7 +61,7 @@ impl Qemu {
     pub async fn wall_off() -> bool {
         let built = wall::build().await;
         if let Err(error) = &built {
-            tracing::warn!(%error, "guests reach what listens on this node's loopback, and the address where a cloud gives away its keys: run blixardd as root, with nftables installed (docs/blixard.md)");
+            tracing::warn!(%error, "guests reach what listens on this node's loopback, and the address where a cloud gives away its keys: run blixardd as root, with nftables installed (docs/reference/blixard.md)");
         }
         built.is_ok()
     }

@@ -1,4 +1,4 @@
-//! All crash points of real work: `crashpoints --report docs/crash-points.md` replays every flush on every
+//! All crash points of real work: `crashpoints --report target/crash-points.md` replays every flush on every
 //! filesystem. Needs root, loop devices and FUSE.
 
 #![expect(

@@ -1,4 +1,4 @@
-//! Every fault of the store on real processes: `faults` prints the table of docs/faults.md, `--report` writes it.
+//! Every fault of the store on real processes: `faults` prints the table of target/faults.md, `--report` writes it.
 //! `--outages 60,600` does the long ones instead, and `--all` both: with it, one command makes all of that page
 //! that was measured.
 

@@ -1,6 +1,6 @@
 //! Space in the store over time, under random overwrites. `cargo space` simulates hours of them; `space --real` plays them
 //! for minutes on real processes, reads everything back, and its exit code says whether both the bytes and the space were
-//! as wanted. Prints a table, and writes plot and report of `docs/space.md` if asked to.
+//! as wanted. Prints a table, and writes plot and report of `target/space.md` if asked to.
 
 #![expect(
     clippy::print_stdout,

@@ -1,4 +1,4 @@
-//! Plays what takes longer than the gate has, and writes docs/tested.md: `scripts/test clients` runs it behind the tests that the
+//! Plays what takes longer than the gate has, and writes target/tested.md: `scripts/test clients` runs it behind the tests that the
 //! gate has with real clients.
 
 #![expect(clippy::print_stdout, reason = "the tally is for a person or a log")]

@@ -1,4 +1,4 @@
-//! The tables of `docs/faults.md`.
+//! The tables of `target/faults.md`.
 
 use std::fmt::Write as _;
 use std::time::Duration;

@@ -245,7 +245,7 @@ impl<'a> Mover<'a> {
         self.join().await
     }
 
-    /// The way of `docs/http-api.md`, with the connection to the source open to the end; or the guest leaves the
+    /// The way of `docs/guides/move-a-volume.md`, with the connection to the source open to the end; or the guest leaves the
     /// source, which gives the volume up, and no force is needed. True if the source is left with nothing.
     async fn hand_over(&mut self) -> Result<bool> {
         let stage = self.stage;

@@ -1,7 +1,7 @@
 //! Work of a shard that can wait: it gets the time that clients leave, and a share where they leave none.
 //!
 //! Tasks take turns, and a request needs three of them: to be read, to be written, to be answered. Beside a sync that takes
-//! one between each two, a client is left with a fifth of the shard (`docs/decisions/0041-clients-first.md`).
+//! one between each two, a client is left with a fifth of the shard (`docs/internals/data-path.md`).
 
 use std::collections::VecDeque;
 use std::task::{Poll, Waker};

@@ -2,7 +2,7 @@
 //!
 //! An fdatasync writes all that is dirty, whoever wrote it: one page of a client that commits would wait for the megabytes of
 //! a neighbour that never flushes. So what was appended is sent on its way a stretch at a time, and little is left
-//! (`docs/decisions/0042-neighbours.md`).
+//! (`docs/internals/data-path.md`).
 
 use std::collections::VecDeque;
 use std::ops::Range;

@@ -3,7 +3,7 @@
 //! A server that is faster than its client takes each request by itself: a wake-up, a read, a write to the log and a send
 //! for each, and its answer only joins those that the client has not read yet. As long as there are such answers, a pause
 //! keeps nothing from the client, and a dozen requests share all that work. It is what a network card does when it
-//! coalesces interrupts (`docs/decisions/0035-coalescing.md`).
+//! coalesces interrupts (`docs/internals/data-path.md`).
 //!
 //! Each pause is judged by the next send. If the client has read everything by then, it may have waited: there are no
 //! more pauses, and it takes twice the evidence to try again.

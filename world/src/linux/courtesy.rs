@@ -2,7 +2,7 @@
 //!
 //! The kernel likes to wake a reader on the core of the sender, which it expects to sleep. A shard with a flood never does, so the
 //! answer of a quiet client lies unread until the shard's time slice ends. Where there is such a client, the shard yields between
-//! its turns (`docs/decisions/0042-neighbours.md`).
+//! its turns (`docs/internals/data-path.md`).
 
 use std::os::fd::RawFd;
 use std::time::Duration;

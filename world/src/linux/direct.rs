@@ -3,7 +3,7 @@
 //! The kernel has some calls wait until no direct transfer of the file is in flight, and with them the whole shard: a change of
 //! the length, and on ext4 of Linux 7.3 each write to the page cache. They wait here instead. And once a write of data has had
 //! to, short reads take another way and long ones are few, for as long as such writes keep coming
-//! (`docs/decisions/0046-writes-beside-direct-reads.md`).
+//! (`docs/internals/data-path.md`).
 
 use std::cell::Cell;
 use std::time::Duration;

@@ -8,11 +8,11 @@
 //! Long writes go past the page cache, and are done when the device has them. A page that the cache did
 //! not hold costs more to get than a device needs to take it, most of all in a virtual machine whose host
 //! has yet to find the memory; and what comes in such numbers is seldom read soon
-//! (`docs/decisions/0024-long-writes.md`). Both ways meet in one file, which the kernel allows as long as
+//! (`docs/internals/data-path.md`). Both ways meet in one file, which the kernel allows as long as
 //! no cached piece lies across the border of a direct write in flight: if somebody writes to it meanwhile,
 //! the next fdatasync fails. So nothing is read ahead: then each piece is of one read or one write.
-//! What is read only once goes past the page cache too (`docs/decisions/0044-reads-past-the-page-cache.md`).
-//! So does a lone client's commit, for which the shard waits anyway (`docs/decisions/0036-flush-in-place.md`).
+//! What is read only once goes past the page cache too (`docs/internals/data-path.md`).
+//! So does a lone client's commit, for which the shard waits anyway (`docs/internals/data-path.md`).
 //! Some kernels have a short write wait for all of that ([`DirectReads`]).
 //!
 //! The exclusive lock is `flock`: it belongs to an open file, and dies with the process and with what that had

@@ -23,7 +23,7 @@ const FREE_BYTES_MAX: i32 = 4 << 20;
 ///
 /// By itself glibc raises that bound to the largest buffer that was ever freed, and then keeps segments
 /// of some MiB on the heaps of several threads: that was half of all memory
-/// (`docs/decisions/0014-large-buffers.md`). Other C libraries do no such thing.
+/// (`docs/internals/data-path.md`). Other C libraries do no such thing.
 ///
 /// There is a heap for each core, where glibc allows eight: threads that compute come and go, and what is free on the
 /// heap of one is of no use to the others.
@@ -51,7 +51,7 @@ pub fn return_free_pages() {
 }
 
 /// So many zeros, from the beginning of a page, that lie together in the machine's memory if the kernel has huge pages to give. A
-/// device takes them as one piece, where it has a piece for each 4 KiB of other memory (`docs/decisions/0038-huge-pages.md`).
+/// device takes them as one piece, where it has a piece for each 4 KiB of other memory (`docs/internals/data-path.md`).
 /// They take memory 2 MiB at a time, as they are written to.
 pub(crate) fn contiguous(len: usize) -> BytesMut {
     let whole = len.next_multiple_of(HUGE_PAGE_BYTES);

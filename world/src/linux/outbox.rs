@@ -2,7 +2,7 @@
 //!
 //! A send wakes its reader, and the kernel likes to run that at once, in the sender's place. A shard that answers sixty clients
 //! one by one is put aside sixty times, while another core has nothing to do. Sends that are handed over by one call wake
-//! them all, and they spread over the cores (`docs/decisions/0040-many-commits.md`).
+//! them all, and they spread over the cores (`docs/internals/data-path.md`).
 
 use std::cell::{Cell, RefCell};
 use std::io::IoSlice;

@@ -8,7 +8,7 @@
 //! a page that is there. A sync does not: it reads pages just before nobody needs them any more.
 //!
 //! Below the bound, what is written takes the place of what is spent: published, and read by no client. So a writer's pages go
-//! round, and the page cache holds what is unpublished and what is read (`docs/decisions/0032-memory-tier.md`).
+//! round, and the page cache holds what is unpublished and what is read (`docs/internals/cache.md`).
 //!
 //! Pages come in only when they are asked for again (the doorkeeper of Einziger, Friedman, Manes: "TinyLFU", 2017). A guest has
 //! a page cache of its own, and reads most pages once. Each would pay for a place here, which costs as much as the read, and at the bound

@@ -1,7 +1,7 @@
 //! Nodes of maps on the SSD (rule 26): their plain bytes, among the kept frames. Best effort, as those are.
 //!
 //! Without them a read of a kept frame would wait for the store whenever its leaf is not in memory: behind each start and each merge, and
-//! all the time once the maps of a shard outgrow their bound. `docs/decisions/0047-aged-volumes.md`.
+//! all the time once the maps of a shard outgrow their bound. `docs/internals/cache.md`.
 
 use std::ops::Range;
 use std::sync::Arc;

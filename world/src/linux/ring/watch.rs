@@ -2,7 +2,7 @@
 //!
 //! A poll that ends with its answer has to leave the socket's wait queue and enter it again. The sender still holds the lock of that
 //! queue while it has the reader's core woken, so the reader wakes up to wait for it; in a virtual machine whose host takes the
-//! sender's core just then, for milliseconds (`docs/decisions/0043-standing-polls.md`).
+//! sender's core just then, for milliseconds (`docs/internals/data-path.md`).
 //!
 //! Only arrivals are told, and not that something is there. So a socket counts as readable until a read has found nothing.
 
