@@ -17,6 +17,8 @@ mod failure;
 mod files;
 mod keys;
 mod retry_after;
+mod transport;
+mod validate;
 
 use std::fmt;
 use std::future::Future;
@@ -58,7 +60,7 @@ pub struct StoreConfig {
     pub read_keys: Option<ReadKeys>,
     /// Allow an endpoint without TLS.
     pub allow_http: bool,
-    /// For one request, its body included.
+    /// A request fails after this long without sending or receiving any data.
     pub request_timeout: Duration,
 }
 

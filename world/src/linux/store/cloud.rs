@@ -28,9 +28,6 @@ use super::retry_after::Connector;
 use super::{StoreConfig, StoreConfigError};
 use crate::store::{ETag, Listed, Object, Part, StoreErrorKind, WHOLE_BYTES_MAX};
 
-/// To connect, at most; a request may take longer.
-const CONNECT_TIMEOUT_MAX: Duration = Duration::from_secs(5);
-
 /// A bucket and a prefix in it.
 pub(super) struct Cloud {
     store: Arc<dyn ObjectStore>,
@@ -63,6 +60,7 @@ impl Cloud {
             return Err(bad_url("it names no bucket".to_owned()));
         }
         let prefix = Path::from_url_path(url.path()).map_err(|error| bad_url(error.to_string()))?;
+        super::validate::settings(config, &url).map_err(bad_url)?;
         let built = match url.scheme() {
             "s3" => s3(config, bucket),
             "gs" => gcs(config, bucket),
@@ -302,6 +300,7 @@ impl Cloud {
             self.store.list_with_offset(Some(&under), &after)
         };
         let mut listed = Vec::new();
+        let mut previous = String::new();
         while listed.len() < count_max {
             let Some(row) = rows.next().await else {
                 break;
@@ -310,6 +309,8 @@ impl Cloud {
             let Some(key) = self.key(&row.location) else {
                 continue;
             };
+            check_order(&previous, &key)?;
+            previous.clone_from(&key);
             if key.starts_with(prefix) {
                 listed.push(Listed {
                     key,
@@ -404,6 +405,19 @@ struct Answer {
     bytes: Bytes,
 }
 
+/// Paging continues after the last key seen, so an unsorted listing would hide keys, pins among them. Only keys of one
+/// directory are compared: stores built on filesystems sort `/` differently, which hides nothing.
+fn check_order(previous: &str, key: &str) -> Result<(), Failure> {
+    let [before, now] = [previous, key].map(|it| it.rsplit_once('/').unwrap_or(("", it)));
+    if before.0 == now.0 && before.1 > now.1 {
+        let why = format!(
+            "the store listed `{key}` after `{previous}`; use a store that lists keys in order"
+        );
+        return Err(Failure::new(StoreErrorKind::Unsupported, why));
+    }
+    Ok(())
+}
+
 fn suffix_refused(error: &object_store::Error) -> bool {
     http_status(error) == Some(416)
         || matches!(error, object_store::Error::NotSupported { .. })
@@ -418,10 +432,7 @@ fn bare(etag: &str) -> &str {
 }
 
 fn client_options(config: &StoreConfig) -> ClientOptions {
-    ClientOptions::new()
-        .with_allow_http(config.allow_http)
-        .with_timeout(config.request_timeout)
-        .with_connect_timeout(config.request_timeout.min(CONNECT_TIMEOUT_MAX))
+    ClientOptions::new().with_allow_http(config.allow_http)
 }
 
 /// A repeated conditional put would lose against itself: its first answer got lost, and the second
@@ -465,7 +476,9 @@ fn s3(config: &StoreConfig, bucket: &str) -> object_store::Result<Arc<dyn Object
         .with_virtual_hosted_style_request(virtual_hosted)
         .with_allow_http(config.allow_http)
         .with_client_options(client_options(config))
-        .with_http_connector(Connector)
+        .with_http_connector(Connector {
+            stall_timeout: config.request_timeout,
+        })
         .with_retry(no_retries())
         .with_conditional_put(S3ConditionalPut::ETagMatch)
         .with_disable_bulk_delete(true)
@@ -479,7 +492,9 @@ fn gcs(config: &StoreConfig, bucket: &str) -> object_store::Result<Arc<dyn Objec
     let store = GoogleCloudStorageBuilder::from_env()
         .with_bucket_name(bucket)
         .with_client_options(client_options(config))
-        .with_http_connector(Connector)
+        .with_http_connector(Connector {
+            stall_timeout: config.request_timeout,
+        })
         .with_retry(no_retries())
         .build()?;
     Ok(Arc::new(store))
@@ -499,7 +514,9 @@ fn azure(config: &StoreConfig, container: &str) -> object_store::Result<Arc<dyn 
     let store = builder
         .with_allow_http(config.allow_http)
         .with_client_options(client_options(config))
-        .with_http_connector(Connector)
+        .with_http_connector(Connector {
+            stall_timeout: config.request_timeout,
+        })
         .with_retry(no_retries())
         .build()?;
     Ok(Arc::new(store))

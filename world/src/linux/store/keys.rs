@@ -149,6 +149,7 @@ impl RenewedKeys {
     }
 
     fn take_over(&self, found: Result<StoreKeys, String>) {
+        let found = found.and_then(super::validate::keys);
         self.known.send_modify(|known| match found {
             Ok(keys) => {
                 let keys = credential(keys);

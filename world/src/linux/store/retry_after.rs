@@ -12,10 +12,10 @@ use std::time::Duration;
 
 use object_store::client::{
     HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpService,
-    ReqwestConnector,
 };
 use object_store::{ClientOptions, HeaderMap};
 
+use super::transport::Transport;
 use crate::store::RETRY_AFTER_MAX;
 
 /// Answers that may name a wait: too many requests, and not available now.
@@ -34,19 +34,25 @@ pub(super) struct Told {
     body: String,
 }
 
-/// Makes the library's own client, wrapped.
+/// Builds the HTTP client that the library sends its requests through.
 #[derive(Debug)]
-pub(super) struct Connector;
+pub(super) struct Connector {
+    pub(super) stall_timeout: Duration,
+}
 
 impl HttpConnector for Connector {
     fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
-        let client = ReqwestConnector::default().connect(options)?;
-        Ok(HttpClient::new(Wrapped(client)))
+        let transport = Transport::new(options, self.stall_timeout);
+        let transport = transport.map_err(|error| object_store::Error::Generic {
+            store: "HTTP client",
+            source: error.into(),
+        })?;
+        Ok(HttpClient::new(Wrapped(transport)))
     }
 }
 
 #[derive(Debug)]
-struct Wrapped(HttpClient);
+struct Wrapped(Transport);
 
 impl HttpService for Wrapped {
     /// Written as the macro of `async_trait` would write it, which nothing else here needs.
