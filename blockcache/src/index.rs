@@ -319,6 +319,12 @@ impl VolumeIndex {
         )
     }
 
+    /// The first region that starts at or after `from` and holds a page.
+    pub(crate) fn next_region(&self, from: PageNo) -> Option<PageRange> {
+        let (key, _) = self.regions.range(from.0.div_ceil(REGION_PAGES)..).next()?;
+        Some(PageRange::new(key * REGION_PAGES, (key + 1) * REGION_PAGES))
+    }
+
     fn base(&self, page: u64, published: Seq) -> Base {
         match self.slot(page) {
             0 if self.zeroed(PageNo(page), published) => Base::Zero,

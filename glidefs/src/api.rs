@@ -10,6 +10,7 @@ mod answered;
 mod error;
 mod groups;
 mod guard;
+mod placement;
 mod server;
 #[cfg(test)]
 mod tests;
@@ -54,6 +55,8 @@ pub struct Api {
     token: Option<Secret>,
     /// True from the first signal on.
     stopping: watch::Receiver<bool>,
+    /// While set, the health check fails with this text.
+    fault: watch::Sender<Option<String>>,
     slots: guard::Slots,
     answered: answered::Answered,
     /// None where this process cannot be replaced.
@@ -91,6 +94,7 @@ impl Api {
             control,
             token,
             stopping,
+            fault: watch::Sender::new(None),
             slots: guard::Slots::new(),
             answered: answered::Answered::default(),
             upgrades: None,
@@ -103,6 +107,11 @@ impl Api {
     pub fn upgradable(mut self, upgrades: Upgrades, done: u32) -> Self {
         (self.upgrades, self.upgrades_done) = (Some(upgrades), done);
         self
+    }
+
+    /// A handle with which the daemon fails the health check.
+    pub(crate) fn fault(&self) -> watch::Sender<Option<String>> {
+        self.fault.clone()
     }
 
     /// All routes, with their guards.
@@ -123,6 +132,10 @@ impl Api {
             .route("/api/exports/{name}/promote", once(post(promote)))
             .route("/api/exports/{name}/accept-loss", once(post(accept_loss)))
             .route("/api/exports/{name}/metrics", get(export_metrics))
+            .route("/api/exports/{name}/detach", once(post(placement::detach)))
+            .route("/api/exports/{name}/confirm", post(placement::confirm))
+            .route("/api/exports/{name}/cache", get(placement::cached))
+            .route("/api/cache", get(placement::list_cached))
             .route(
                 "/api/exports/{name}/snapshots",
                 get(list_snapshots)
@@ -527,6 +540,9 @@ impl Api {
     async fn unhealthy(&self) -> Option<String> {
         if *self.stopping.borrow() {
             return Some("shutting down".into());
+        }
+        if let Some(fault) = self.fault.borrow().clone() {
+            return Some(fault);
         }
         #[expect(
             clippy::disallowed_methods,

@@ -9,6 +9,7 @@
 //!
 //! Everything is printed by `output`; logs go to standard error, results to standard output.
 
+mod cached;
 mod check;
 mod client;
 mod doors;

@@ -10,6 +10,7 @@ mod changes;
 mod environment;
 mod error;
 mod expand;
+mod full;
 mod secret;
 mod source;
 mod store_url;
@@ -28,6 +29,7 @@ pub use store_url::{StoreKind, StoreUrl};
 use crate::volume::{
     BURST_MS_DEFAULT, BURST_MS_MAX, BYTES_PER_S_MIN, Compression, GUESTS_MAX, Limits,
 };
+pub(crate) use full::FullConfig;
 use source::Source;
 
 /// The commented file that `glidefs init` writes.
@@ -179,10 +181,15 @@ pub enum LogFormat {
 impl Config {
     /// Reads `text`; `file` is its name in messages.
     pub fn parse(file: &str, text: &str, environment: &Environment) -> Result<Self, ConfigError> {
-        let mut source = Source::parse(file, text, environment)?;
-        let config = read(&mut source, file, environment);
-        source.finish()?;
-        Ok(config.expect("a missing required value was reported as a problem"))
+        FullConfig::parse(file, text, environment).map(|full| full.base)
+    }
+
+    /// `cache.dir` as written in `text`, if it starts with `~`. Version 0.1.0 took that for a directory named `~`.
+    pub(crate) fn unexpanded_cache_dir(text: &str, environment: &Environment) -> Option<PathBuf> {
+        let dir = Source::parse("", text, environment)
+            .ok()?
+            .string("cache.dir")?;
+        Some(PathBuf::from(dir)).filter(|dir| dir.starts_with("~"))
     }
 
     /// What runs where there is no file: a `file://` store and a cache in the working directory.
@@ -324,7 +331,7 @@ fn memory_gb_default(dirty_max_gb: f64) -> f64 {
 }
 
 fn read_cache(source: &mut Source<'_>) -> Option<CacheSettings> {
-    let dir = source.string("cache.dir").filter(|dir| !dir.is_empty());
+    let dir = source.path("cache.dir").filter(|dir| !dir.is_empty());
     let sizes = SIZE_GB_MIN..=SIZE_GB_MAX;
     let size = source
         .number("cache.disk_size_gb", sizes.clone())
@@ -358,7 +365,7 @@ fn read_cache(source: &mut Source<'_>) -> Option<CacheSettings> {
         source.problem(
             "cache.dir",
             "is missing or empty",
-            "name a folder on a local SSD, as in dir = \"/var/cache/glidefs\" under [cache]",
+            "name a folder on a local SSD, as in dir = \"/var/lib/glidefs/cache\" under [cache]",
         );
     }
     let dirty = dirty.unwrap_or(size * DIRTY_SHARE_DEFAULT);
@@ -374,6 +381,10 @@ fn read_cache(source: &mut Source<'_>) -> Option<CacheSettings> {
 fn read_storage(source: &mut Source<'_>, environment: &Environment) -> Option<StorageSettings> {
     let given = source.has("storage.url");
     let url = source.string("storage.url").and_then(|text| {
+        let text = match text.strip_prefix("file://") {
+            Some(path) => format!("file://{}", source.expand_home("storage.url", path)),
+            None => text,
+        };
         StoreUrl::parse(&text)
             .map_err(|wrong| {
                 source.problem(
@@ -457,6 +468,8 @@ fn read_keys(source: &mut Source<'_>, environment: &Environment) -> StoreAccess 
     let id = source.found_secret(ID, "aws.access_key_id_file");
     let secret = source.found_secret(SECRET, "aws.secret_access_key_file");
     let token = source.secret_in_file(TOKEN_FILE);
+    let [id, secret, token] = [(ID, id), (SECRET, secret), (TOKEN_FILE, token)]
+        .map(|(key, found)| source.store_key(key, found?));
     let is_given = |key: &str| source.has(key) || source.has(&format!("{key}_file"));
     let (has_id, has_secret) = (is_given(ID), is_given(SECRET));
     if has_id != has_secret {
@@ -467,7 +480,7 @@ fn read_keys(source: &mut Source<'_>, environment: &Environment) -> StoreAccess 
         let remedy = format!("give `{ID}_file` and `{SECRET}_file` too");
         source.problem(TOKEN_FILE, "stands without the keys that it is of", remedy);
     }
-    let variable = |name: &str| environment.get(name).map(str::to_owned);
+    let variable = |name: &str| environment.get(name).map(|it| it.trim().to_owned());
     match (id, secret) {
         (Some(id), Some(secret)) => StoreAccess {
             access_key_id: Some(id.secret.reveal().to_owned()),
@@ -510,7 +523,7 @@ fn check_endpoint(source: &mut Source<'_>, endpoint: &str, allow_http: bool) {
 }
 
 fn read_nbd(source: &mut Source<'_>) -> NbdSettings {
-    let unix_socket = source.string("servers.nbd.unix_socket").map(PathBuf::from);
+    let unix_socket = source.path("servers.nbd.unix_socket").map(PathBuf::from);
     if let Some(path) = &unix_socket {
         let bytes = path.as_os_str().len();
         if bytes == 0 || bytes > UNIX_SOCKET_PATH_BYTES_MAX {

@@ -2,6 +2,7 @@
 //!
 //! The API runs on the edge thread, exports live on the shard; nothing but these values crosses.
 
+mod placement;
 mod sender;
 #[cfg(test)]
 pub(crate) mod testing;
@@ -14,6 +15,7 @@ use world::sync::oneshot;
 
 use crate::meter::Latency;
 use crate::meter::store::{StoreRequests, StoreUse};
+pub use placement::{CachedDocument, ConfirmDocument, PlacementRequest};
 pub use sender::{CONTROL_QUEUE_MAX, Control};
 
 /// What may be asked. Each carries the way back for its answer.
@@ -80,6 +82,8 @@ pub enum Request {
     Server(Reply<ServerDocument>),
     /// Everything that is counted, at one moment.
     Meters(Reply<MetersDocument>),
+    /// Cache reports, detach and confirmation of ownership.
+    Placement(PlacementRequest),
 }
 
 /// Changes that an operator need not wait for. Each carries the name of its export.

@@ -20,6 +20,7 @@
 //! Deliberately absent: becoming a background process (systemd does that).
 
 mod banner;
+mod cache_watch;
 mod drain;
 mod handover;
 mod keys;
@@ -42,7 +43,7 @@ use world::sync::{channel, watch};
 
 use crate::api::{self, Api};
 use crate::cli::{Failure, Hangups, output};
-use crate::config::{Config, Environment, LogFormat, LogSettings};
+use crate::config::{Config, Environment, FullConfig, LogFormat, LogSettings};
 use crate::control::Control;
 use handover::Baton;
 pub(crate) use keys::{KeyChanged, KeyWish, Renewed, SlotView, keys, renew_data_key};
@@ -74,7 +75,7 @@ enum After {
 
 /// Serves until a signal. `named` is the file that the configuration came from, if one was named.
 pub(crate) fn run(
-    config: Config,
+    config: FullConfig,
     named: Option<PathBuf>,
     environment: &Environment,
     hangups: Hangups,
@@ -117,7 +118,7 @@ async fn keep_heap_small() {
 }
 
 async fn serve(
-    config: Config,
+    config: FullConfig,
     reload: Reload,
     hangups: Hangups,
     (supervisor, successor): (&Supervisor, &Successor),
@@ -139,6 +140,7 @@ async fn serve(
     let (upgrades, upgrades_asked) = channel(UPGRADES_ASKED_MAX);
     let api = Api::new(control.clone(), config.api.token.clone(), stopping.clone());
     let api = api.upgradable(upgrades, successor.upgrades);
+    let fault = api.fault();
     spawn(api::serve(listener, api.router()));
     let reloads = reload.answer(hangups, supervisor.clone(), stopping.clone());
 
@@ -152,6 +154,8 @@ async fn serve(
         ready = shard.ready() => ready?,
         signal = signals.next() => stop_at_once(signal),
     };
+    let cache_watch = cache_watch::CacheWatch::new(&settings::cache_folders(&config));
+    spawn(cache_watch.run(control.clone(), fault));
     tracing::info!(config = %config.origin, "ready");
     output::line(banner::text(&config, &ready, api_address));
     supervisor.ready();
@@ -186,13 +190,16 @@ async fn serve(
         }
     };
     supervisor.stopping();
-    output::notice(format!(
-        "{}: draining to the store. Again to stop at once; nothing that was answered is lost \
-         either way.",
-        first.name
-    ));
+    announce_drain(first);
     stop.send_replace(true);
     Box::pin(drained(&config, &control, shard, signals)).await
+}
+
+fn announce_drain(signal: Received) {
+    output::notice(format!(
+        "{}: draining to the store. Send the signal again to stop at once; acknowledged writes stay in the cache.",
+        signal.name
+    ));
 }
 
 /// Waits until the shards have brought everything to the store, and says how far they are.

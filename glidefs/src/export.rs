@@ -15,8 +15,8 @@
 //!
 //! Those of a group (rule 30) are opened together, and have one role from then on ([`group`]).
 //!
-//! A role never goes back. An export that is opened again is a new [`Export`]: connections that
-//! were told "read-only" stay so, at their cut. Only those to one that was prepared go on with what takes its place.
+//! A role never goes back. An export that is opened again is a new [`Export`]. Read-only connections stay at their cut
+//! until a promote on this node moves them to the new export (rule 23).
 //!
 //! Absent: what a name means, who may connect ([`registry`]); when and how data goes to the store
 //! ([`crate::sync`]).
@@ -42,6 +42,8 @@ mod past;
 mod reader;
 pub(crate) mod refusals;
 pub mod registry;
+pub(crate) mod residency;
+pub(crate) mod retain;
 pub mod shelf;
 pub mod siblings;
 pub mod site;
@@ -384,8 +386,11 @@ impl<W: World> Export<W> {
     /// Another one takes the place of one that was prepared, and has its clients from here on: what they wait for goes
     /// on there.
     pub(crate) fn give_way(&self, successor: &Rc<Self>) {
-        assert_eq!(self.role(), Role::Prepared, "others end");
-        successor.clients.take_over(&self.clients);
+        match self.role() {
+            Role::Prepared => successor.clients.take_over(&self.clients),
+            Role::ReadOnly => successor.clients.adopt_readers(&self.clients),
+            role => unreachable!("a {role:?} export has no successor"),
+        }
         // The guest goes on.
         successor.firsts.forget();
         let set = self.successor.set(Rc::clone(successor));

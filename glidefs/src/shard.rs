@@ -15,7 +15,9 @@ mod groups;
 mod leave;
 mod loss;
 mod meters;
+mod placement;
 mod prepare;
+mod promote;
 mod purge;
 pub(crate) mod renew;
 mod restore;
@@ -42,6 +44,7 @@ use crate::export::document::of_export;
 use crate::export::former::Departed;
 use crate::export::meter::Meters;
 use crate::export::registry::Registry;
+use crate::export::residency::Residency;
 use crate::export::shelf::Shelf;
 use crate::export::siblings::Siblings;
 use crate::export::site::{ExportConfig, Site};
@@ -184,6 +187,8 @@ impl<W: World> Shard<W> {
             turns: Turns::new(),
             flights: Rc::default(),
             warming: Semaphore::new(WARM_READS_MAX),
+            retaining: Semaphore::new(1),
+            residency: Residency::default(),
             closing: Cell::new(false),
             clients_come_until: world.now() + config.clients_come_for,
             world,

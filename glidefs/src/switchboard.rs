@@ -14,7 +14,7 @@ use world::sync::Receiver;
 
 use crate::control::{
     Begin, Control, ControlError, ControlErrorKind, DeleteQuery, ExportDocument, GcDocument,
-    GroupDocument, GroupRequest, OperationDocument, Reply, Request,
+    GroupDocument, GroupRequest, OperationDocument, PlacementRequest, Reply, Request,
 };
 use crate::export::siblings::Siblings;
 
@@ -103,6 +103,9 @@ impl Switchboard {
             }
             Request::Operation(id, reply) => send(reply, self.operation(&id).await),
             Request::Group(request) => self.group(request).await,
+            Request::Placement(PlacementRequest::ListCached(reply)) => {
+                send(reply, self.cached().await);
+            }
             request => {
                 let home = name_of(&request).map_or(0, |name| self.siblings.home(name));
                 self.shards[home].pass(request).await;
@@ -136,6 +139,18 @@ impl Switchboard {
 
     async fn exports(&self) -> Answer<Vec<ExportDocument>> {
         Ok(merged::exports(self.all(Request::List).await?))
+    }
+
+    /// Shards do not share cached data, so only the shard that would open a volume counts.
+    async fn cached(&self) -> Answer<Vec<crate::control::CachedDocument>> {
+        let shards = self.all(|reply| Request::Placement(PlacementRequest::ListCached(reply)));
+        let mut reports = Vec::new();
+        for (shard, of_shard) in shards.await?.into_iter().enumerate() {
+            let home = |name: &str| self.siblings.home(name.split('@').next().unwrap_or(name));
+            reports.extend(of_shard.into_iter().filter(|it| home(&it.name) == shard));
+        }
+        reports.sort_by_key(|it| std::cmp::Reverse(it.weighted_bytes));
+        Ok(reports)
     }
 
     /// One shard asks the store, and is told what the others hold.
@@ -270,6 +285,7 @@ fn name_of(request: &Request) -> Option<&str> {
             _,
         ) => Some(name),
         Request::Gc(wanted, _) => wanted.export.as_deref(),
+        Request::Placement(request) => request.export(),
         Request::List(..)
         | Request::ListStored(..)
         | Request::Group(..)

@@ -29,7 +29,7 @@ use world::{Instant, World};
 
 use crate::export::frames::{ReadError, is_temporary};
 use crate::export::site::Site;
-use crate::export::{Export, Role};
+use crate::export::{Export, Role, retain};
 use crate::race::{First, any, race};
 use crate::volume::{Members, Tidied, Tidy, Volume, VolumeError};
 use attempt::{Attempt, Kept};
@@ -260,7 +260,14 @@ impl<W: World> Syncer<W> {
             let dirty = states.iter().any(|state| state.last > state.published);
             let ages = self.members.iter().map(|it| it.local.dirty_age());
             let age = ages.max().unwrap_or_default();
-            let delay = self.site.config.sync.delay;
+            let delay = match self
+                .members
+                .iter()
+                .any(|it| it.export.orders.skips_delay(now))
+            {
+                true => Duration::ZERO,
+                false => self.site.config.sync.delay,
+            };
             let mut all = self.members.iter().zip(&states);
             let has_forks = all.any(|(member, state)| member.has_forks(state));
             let leave_at = self.leave_at().filter(|_| !has_forks);
@@ -436,6 +443,7 @@ impl<W: World> Syncer<W> {
         }
         for member in &self.members {
             member.discard();
+            retain::start(&self.site, &member.export);
             tracing::info!(export = %member.export.name(), "drained and detached: any node may open the volume now");
         }
         self.end(Role::Closed);
@@ -499,7 +507,10 @@ impl<W: World> Syncer<W> {
                 }
                 self.end(Role::Fenced);
                 self.give_up_epochs().await;
-                self.members.iter().for_each(Member::discard_uploads);
+                for member in &self.members {
+                    member.discard_uploads();
+                    retain::start(&self.site, &member.export);
+                }
             }
             Verdict::Vanished => {
                 tracing::error!(export = %self.names(), %error, "the volume is gone from the store; it is not created again (docs/runbooks/volume-vanished.md)");

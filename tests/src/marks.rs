@@ -4,6 +4,22 @@ use std::path::Path;
 
 use anyhow::{Context, Result};
 
+/// Prepares a report file for the marks of this kind, adding the file and the marks if they are missing. Call it before a long
+/// run, so that a bad path fails early.
+#[expect(clippy::disallowed_methods, reason = "a report is a real file")]
+pub fn prepare(path: &Path, kind: &str) -> Result<()> {
+    if check(path, kind).is_ok() {
+        return Ok(());
+    }
+    let old = if path.exists() {
+        read(path)?
+    } else {
+        String::new()
+    };
+    let new = format!("{old}<!-- {kind} -->\n<!-- end of {kind} -->\n");
+    std::fs::write(path, new).with_context(|| format!("writing {}", path.display()))
+}
+
 /// Whether a document has the marks of this kind. To be asked before hours are spent on what goes between them.
 pub fn check(path: &Path, kind: &str) -> Result<()> {
     split(&read(path)?, kind, path).map(drop)

@@ -446,6 +446,12 @@ impl<W: World> CacheVolume<W> {
         volume.map_or(0, |volume| volume.index.pages() * PAGE_BYTES)
     }
 
+    /// The first aligned 2 MiB range that starts at or after `from` and has a page in the log.
+    pub fn next_cached_region(&self, from: PageNo) -> Option<PageRange> {
+        let log = self.shared().log.borrow();
+        log.volumes.get(&self.id)?.index.next_region(from)
+    }
+
     /// The page that an unpublished record has at a byte of the log, as [`CacheError::Damaged`] names it.
     pub fn unpublished_at(&self, byte: u64) -> Option<PageNo> {
         let at = byte / PAGE_BYTES;

@@ -57,6 +57,12 @@ pub(super) async fn admit(State(api): State<Api>, request: Request, next: Next) 
     if let Some(refusal) = refusal(&api, request.headers(), kind) {
         return refusal;
     }
+    // Lease renewals must get through while slow drains use every slot for changes.
+    let kind = if request.uri().path().ends_with("/confirm") {
+        Kind::Look
+    } else {
+        kind
+    };
     let Some(slot) = api.slots.acquire_now(kind) else {
         let error = ApiError::new(
             StatusCode::SERVICE_UNAVAILABLE,

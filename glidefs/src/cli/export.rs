@@ -19,15 +19,12 @@ const PAGES_MAX: u32 = 1000;
 
 pub(super) fn run(command: ExportCommand) -> Result<ExitCode, Failure> {
     match command {
-        ExportCommand::List { remote, all, json } => {
-            let exports = listed(&remote, all)?;
-            if json {
-                output::json(&exports);
-            } else {
-                output::line(list_text(&exports));
-            }
-        }
+        ExportCommand::List { remote, all, json } => list(&remote, all, json)?,
         ExportCommand::Get(named) => get(&named)?,
+        ExportCommand::Detach(named) => change(&named, Method::POST, "/detach", String::new())?,
+        ExportCommand::Cached { remote, name, json } => {
+            super::cached::run(&remote, name.as_deref(), json)?;
+        }
         ExportCommand::Forks { of, json } => return super::fork::tree(&of, json),
         ExportCommand::Drain(named) => change(&named, Method::POST, "/drain", String::new())?,
         ExportCommand::Delete {
@@ -87,6 +84,16 @@ pub(super) fn run(command: ExportCommand) -> Result<ExitCode, Failure> {
         }
     }
     Ok(ExitCode::SUCCESS)
+}
+
+fn list(remote: &Remote, all: bool, json: bool) -> Result<(), Failure> {
+    let exports = listed(remote, all)?;
+    if json {
+        output::json(&exports);
+    } else {
+        output::line(list_text(&exports));
+    }
+    Ok(())
 }
 
 fn get(named: &Named) -> Result<(), Failure> {

@@ -196,7 +196,7 @@ fn data_key_text(key: &DataKeyDocument) -> String {
 }
 
 fn load(argument: &ConfigArgument, environment: &Environment) -> Result<Config, Failure> {
-    setup::load(argument.config.as_deref(), environment)
+    setup::load(argument.config.as_deref(), environment).map(|full| full.base)
 }
 
 fn with_password(

@@ -5,11 +5,11 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use super::{Failure, output};
-use crate::config::{Config, Environment, FILE_NAME, TEMPLATE};
+use crate::config::{Config, Environment, FILE_NAME, FullConfig, TEMPLATE};
 
 /// The file named; else `./glidefs.toml`; else the embedded default. Says which on standard error
 /// where it was not named.
-pub(super) fn load(named: Option<&Path>, environment: &Environment) -> Result<Config, Failure> {
+pub(super) fn load(named: Option<&Path>, environment: &Environment) -> Result<FullConfig, Failure> {
     if place(named).is_none() {
         output::notice(format!(
             "No {FILE_NAME} here: using the embedded default, with all data in {}. \
@@ -26,9 +26,9 @@ pub(super) fn load(named: Option<&Path>, environment: &Environment) -> Result<Co
 pub(crate) fn load_quietly(
     named: Option<&Path>,
     environment: &Environment,
-) -> Result<Config, Failure> {
+) -> Result<FullConfig, Failure> {
     let Some(path) = place(named) else {
-        return Ok(Config::embedded(&working_dir()?, environment));
+        return Ok(Config::embedded(&working_dir()?, environment).into());
     };
     let text = std::fs::read_to_string(path).map_err(|error| {
         Failure::unusable(format!(
@@ -37,8 +37,37 @@ pub(crate) fn load_quietly(
             path.display()
         ))
     })?;
-    Config::parse(&path.display().to_string(), &text, environment)
-        .map_err(|error| Failure::unusable(format!("wrong configuration\n{error}")))
+    let config = FullConfig::parse(&path.display().to_string(), &text, environment)
+        .map_err(|error| Failure::unusable(format!("wrong configuration\n{error}")))?;
+    if let Some(literal) = Config::unexpanded_cache_dir(&text, environment) {
+        // The likely working directories of the earlier run.
+        let home = environment.get("HOME").map(Path::new);
+        let bases = [
+            Some(Path::new(".")),
+            path.parent(),
+            home,
+            Some(Path::new("/")),
+        ];
+        for base in bases.into_iter().flatten() {
+            refuse_stranded_cache(&base.join(&literal), &config.cache.dir)?;
+        }
+    }
+    Ok(config)
+}
+
+/// Starting with an empty cache would hide the unpublished writes in the old one.
+fn refuse_stranded_cache(old: &Path, new: &Path) -> Result<(), Failure> {
+    match old.canonicalize() {
+        Ok(old) if old.join("log").exists() && new.canonicalize().ok().as_ref() != Some(&old) => {
+            Err(Failure::unusable(format!(
+                "`cache.dir` expands to {new}, but an earlier version did not expand `~` and left a cache in {old}. \
+             It may hold unpublished writes. Move it to {new}, or set `cache.dir` to \"{old}\"",
+                old = old.display(),
+                new = new.display(),
+            )))
+        }
+        _ => Ok(()),
+    }
 }
 
 /// Where the configuration is; none: there is no file, and none was named.

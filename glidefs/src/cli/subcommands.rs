@@ -23,6 +23,20 @@ pub(super) enum ExportCommand {
     Get(Named),
     /// Publish all writes so far and wait until they are in the object store
     Drain(Named),
+    /// Drain an export and release it for other nodes, keeping its data in the cache
+    #[command(after_help = "Example:\n  glidefs export detach vm-alice")]
+    Detach(Named),
+    /// Show how much of each volume is in this node's cache
+    #[command(after_help = "Example:\n  glidefs export cached vm-alice")]
+    Cached {
+        #[command(flatten)]
+        remote: Remote,
+        /// Measure only this export or EXPORT@SNAPSHOT, as the store has it now
+        name: Option<String>,
+        /// Print JSON
+        #[arg(long)]
+        json: bool,
+    },
     /// Drain an export and release it from this server; its data is kept unless you pass --purge
     #[command(after_help = "Example:
   glidefs export delete vm-alice")]

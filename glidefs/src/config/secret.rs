@@ -35,6 +35,15 @@ impl fmt::Debug for Secret {
     }
 }
 
+impl Secret {
+    /// A store key without the byte order mark and surrounding whitespace that editors add. `None` if nothing is left.
+    /// Passwords are never trimmed: existing keyrings depend on their exact bytes.
+    pub(crate) fn trimmed(&self) -> Option<Self> {
+        let key = self.reveal().trim_start_matches('\u{feff}').trim();
+        (!key.is_empty()).then(|| Self::new(key.to_owned()))
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

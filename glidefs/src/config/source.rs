@@ -94,6 +94,40 @@ impl<'a> Source<'a> {
         }
     }
 
+    /// A path, with its variables and a leading `~` expanded.
+    pub(super) fn path(&mut self, key: &'static str) -> Option<String> {
+        let text = self.string(key)?;
+        Some(self.expand_home(key, &text))
+    }
+
+    /// Replaces a leading `~` by the home directory. Reports a problem and returns `path` unchanged if it cannot.
+    pub(super) fn expand_home(&mut self, key: &str, path: &str) -> String {
+        let Some(rest) = path.strip_prefix('~') else {
+            return path.to_owned();
+        };
+        let wrong = match self.environment.get("HOME") {
+            _ if !rest.is_empty() && !rest.starts_with('/') => {
+                "starts with `~USER`, which is not supported"
+            }
+            Some(home) => return format!("{home}{rest}"),
+            None => "starts with `~`, but HOME is not set",
+        };
+        let remedy = format!(
+            "write an absolute path, or `./{path}` if an earlier version already keeps data in a directory of that name"
+        );
+        self.problem(key, wrong, remedy);
+        path.to_owned()
+    }
+
+    /// Trims a key of the store.
+    pub(super) fn store_key(&mut self, key: &str, found: FoundSecret) -> Option<FoundSecret> {
+        let Some(secret) = found.secret.trimmed() else {
+            self.problem(key, "is blank", "set it to the key");
+            return None;
+        };
+        Some(FoundSecret { secret, ..found })
+    }
+
     /// A string that nobody may see; an empty one is a mistake.
     pub(super) fn secret(&mut self, key: &'static str) -> Option<Secret> {
         let text = self.string(key)?;
@@ -139,7 +173,7 @@ impl<'a> Source<'a> {
 
     /// A secret in a file that the text names.
     pub(super) fn secret_in_file(&mut self, file_key: &'static str) -> Option<FoundSecret> {
-        let path = self.string(file_key)?;
+        let path = self.path(file_key)?;
         match self.environment.secret_file(Path::new(&path)) {
             Ok(file) => {
                 if file.is_public {

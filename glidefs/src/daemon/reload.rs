@@ -16,7 +16,7 @@ use world::sync::watch;
 
 use super::notify::Supervisor;
 use crate::cli::{Failure, load_quietly};
-use crate::config::{Config, Environment};
+use crate::config::{Environment, FullConfig};
 
 /// How long a look may take: files may be on a mount that hangs.
 const LOOK_MAX: Duration = Duration::from_secs(10);
@@ -28,7 +28,7 @@ const NOTHING_IS_RELOADED: &str = "a running server takes over renewed keys of t
 /// What the server runs with, and where that came from.
 #[derive(Debug)]
 pub(super) struct Reload {
-    running: Config,
+    running: FullConfig,
     named: Option<PathBuf>,
     environment: Environment,
 }
@@ -45,7 +45,11 @@ pub(super) enum Found {
 
 impl Reload {
     /// `named`: the file that was named at the start, if one was.
-    pub(super) fn new(running: Config, named: Option<PathBuf>, environment: Environment) -> Self {
+    pub(super) fn new(
+        running: FullConfig,
+        named: Option<PathBuf>,
+        environment: Environment,
+    ) -> Self {
         Self {
             running,
             named,
@@ -114,7 +118,7 @@ pub(super) async fn look(reload: &Arc<Reload>) -> Found {
     }
 }
 
-fn found(running: &Config, now: Result<Config, Failure>) -> Found {
+fn found(running: &FullConfig, now: Result<FullConfig, Failure>) -> Found {
     match now {
         Ok(now) => match running.changed_keys(&now) {
             changed if changed.is_empty() => Found::Same,
@@ -133,14 +137,17 @@ mod tests {
 
     #[test]
     fn what_a_start_would_change_is_found_and_what_it_would_not_is_not() {
-        let running = Config::embedded(Path::new("/home/a"), &Environment::default());
+        let running = FullConfig::from(crate::config::Config::embedded(
+            Path::new("/home/a"),
+            &Environment::default(),
+        ));
         assert_eq!(found(&running, Ok(running.clone())), Found::Same);
         let mut other = running.clone();
-        other.nbd.shared = true;
-        other.cache.dir = "/elsewhere".into();
+        other.base.nbd.shared = true;
+        other.base.cache.dir = "/elsewhere".into();
         // Where it came from, and what was noticed, are no settings.
-        other.origin = "glidefs.toml".to_owned();
-        other.notes = vec!["a thought".to_owned()];
+        other.base.origin = "glidefs.toml".to_owned();
+        other.base.notes = vec!["a thought".to_owned()];
         let keys = vec!["cache.dir", "servers.nbd.shared"];
         assert_eq!(found(&running, Ok(other)), Found::Changed(keys));
         let failure = Failure::unusable("wrong configuration\na.toml:3: `b`\na.toml:4: `c`");

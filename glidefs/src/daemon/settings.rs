@@ -22,7 +22,7 @@ const _: () = assert!(SHARD_CACHE_BYTES_MAX == CACHE_BYTES_MAX);
 /// Google limits one object to about one change a second; others do not.
 const PUBLISH_INTERVAL_GCS: Duration = Duration::from_secs(1);
 const PUBLISH_INTERVAL: Duration = Duration::from_millis(100);
-/// One request to the store, body included: a segment of 16 MiB at 1 MiB/s takes half of it.
+/// A request to the store fails after this long without progress.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Where to listen, with the key that says so.
@@ -74,7 +74,13 @@ fn keys_now(access: &StoreAccess) -> Result<StoreKeys, String> {
     let now = |file: Option<&Path>, first: Option<String>| match file {
         None => Ok(first),
         Some(file) => match read_secret(file) {
-            Ok(found) => Ok(revealed(Some(&found.secret))),
+            Ok(found) => match found.secret.trimmed() {
+                Some(key) => Ok(revealed(Some(&key))),
+                None => Err(format!(
+                    "{} is blank; write the key into it",
+                    file.display()
+                )),
+            },
             Err((wrong, remedy)) => Err(format!("{wrong}; {remedy}")),
         },
     };

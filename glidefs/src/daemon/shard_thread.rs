@@ -25,7 +25,7 @@ use world::{Address, Listener, World};
 use super::handover::Baton;
 use super::settings;
 use crate::cli::Failure;
-use crate::config::Config;
+use crate::config::FullConfig;
 use crate::control::{Control, ExportDocument, Request};
 use crate::export::registry::Registry;
 use crate::export::siblings::Siblings;
@@ -99,6 +99,7 @@ struct Plan {
     doors: Vec<(&'static str, Address)>,
     store: StoreConfig,
     shard: ShardConfig,
+    prepare_on_connect: bool,
     requests: Receiver<Request>,
     orders: Orders,
     ready: Option<oneshot::Sender<Vec<Address>>>,
@@ -120,7 +121,7 @@ struct Beside {
 
 impl ShardThreads {
     pub(super) fn start(
-        config: &Config,
+        config: &FullConfig,
         requests: Receiver<Request>,
         mut orders: Orders,
         edge: &Handle,
@@ -163,6 +164,7 @@ impl ShardThreads {
                     _ => Vec::new(),
                 },
                 store: settings::store(config),
+                prepare_on_connect: config.prepare_on_connect,
                 shard,
                 requests,
                 orders: Orders {
@@ -335,12 +337,10 @@ async fn serve(world: LinuxWorld, plan: Plan) -> Result<Left, Failure> {
     // Before the log is read, which takes seconds after a crash: clients that come meanwhile wait, and are not refused.
     let Baton { doors, clients, .. } = plan.orders.baton;
     let early = listen_early(&world, &plan.doors, doors).await;
-    let store = LinuxStore::open(&plan.store, plan.edge)
-        .map_err(|error| Failure::refused(format!("`storage.url`: {error}")))?;
-    let shard = Box::pin(Shard::open(world.clone(), store, plan.shard))
-        .await
-        .map_err(|error| Failure::refused(start_text(&error)))?;
-    let shard = Rc::new(shard);
+    let shard = open_shard(&world, &plan.store, plan.edge, plan.shard).await?;
+    if plan.prepare_on_connect {
+        shard.exports().prepare_on_connect();
+    }
     world.spawn(keep_memory_small(world.clone(), Rc::downgrade(&shard)));
     plan.opened.send_modify(|opened| *opened += 1);
     let mut opened = plan.opened.subscribe();
@@ -404,6 +404,20 @@ async fn serve(world: LinuxWorld, plan: Plan) -> Result<Left, Failure> {
     let owned = Box::pin(shard.shutdown(Drain::Everything)).await;
     Box::pin(shard.close()).await;
     Ok(Left::of(&shard, owned))
+}
+
+async fn open_shard(
+    world: &LinuxWorld,
+    store: &StoreConfig,
+    edge: Handle,
+    config: ShardConfig,
+) -> Result<Rc<Shard<LinuxWorld>>, Failure> {
+    let store = LinuxStore::open(store, edge)
+        .map_err(|error| Failure::refused(format!("`storage.url`: {error}")))?;
+    let shard = Box::pin(Shard::open(world.clone(), store, config)).await;
+    shard
+        .map(Rc::new)
+        .map_err(|error| Failure::refused(start_text(&error)))
 }
 
 async fn keep_memory_small(world: LinuxWorld, shard: Weak<Shard<LinuxWorld>>) {

@@ -18,7 +18,7 @@ use super::handover::Baton;
 use super::reload::{Found, Reload, look};
 use crate::api::UpgradeDocument;
 use crate::cli::Failure;
-use crate::config::{Config, Environment};
+use crate::config::{Environment, FullConfig};
 use crate::control::{Control, ControlError, ControlErrorKind, Reply, Request};
 
 /// How often the process was replaced; set for none that was not.
@@ -75,7 +75,11 @@ pub(super) struct Successor {
 }
 
 impl Successor {
-    pub(super) fn new(running: &Config, named: Option<PathBuf>, environment: &Environment) -> Self {
+    pub(super) fn new(
+        running: &FullConfig,
+        named: Option<PathBuf>,
+        environment: &Environment,
+    ) -> Self {
         let settings = Reload::new(running.clone(), named.clone(), environment.clone());
         let upgrades = environment.get(UPGRADES);
         Self {

@@ -3,7 +3,12 @@
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 
+use std::time::Duration;
+
 use world::{Instant, Peer};
+
+/// A clean disconnect within this time after an explicit drain is a handover (rule 15).
+const HANDOVER_WINDOW: Duration = Duration::from_secs(30);
 
 /// The connections of an export, by the identity at their other end.
 #[derive(Debug)]
@@ -12,6 +17,12 @@ pub(crate) struct Clients {
     none_since: Cell<Option<Instant>>,
     /// Work of the server's own that the export must stay open for.
     holds: Cell<u32>,
+    /// Read-only connections that a promote moved here and that have not written yet. They keep the export open, but do not
+    /// lock out another client.
+    readers: Cell<u32>,
+    /// The last explicit drain while a client was connected.
+    drained_at: Cell<Option<Instant>>,
+    is_handed_over: Cell<bool>,
 }
 
 /// Whether one export may be written by several clients at a time (a cluster filesystem).
@@ -27,11 +38,48 @@ impl Clients {
             connections: RefCell::default(),
             none_since: Cell::new(Some(now)),
             holds: Cell::new(0),
+            readers: Cell::new(0),
+            drained_at: Cell::new(None),
+            is_handed_over: Cell::new(false),
         }
     }
 
     pub(crate) fn count(&self) -> u32 {
-        self.connections.borrow().values().sum()
+        self.connections.borrow().values().sum::<u32>() + self.readers.get()
+    }
+
+    pub(crate) fn note_drain(&self, now: Instant) {
+        self.drained_at.set((self.count() > 0).then_some(now));
+    }
+
+    /// Called after a client left with `NBD_CMD_DISC`.
+    pub(crate) fn note_clean_disconnect(&self, now: Instant) {
+        if self.count() == 0 {
+            let drained_at = self.drained_at.take();
+            self.is_handed_over
+                .set(drained_at.is_some_and(|at| now - at <= HANDOVER_WINDOW));
+        }
+    }
+
+    /// Whether the export detaches without waiting for the grace time.
+    pub(crate) fn is_handed_over(&self) -> bool {
+        self.is_handed_over.get()
+    }
+
+    /// Takes the connections of a read-only export.
+    pub(crate) fn adopt_readers(&self, before: &Self) {
+        self.readers.update(|count| count + before.count());
+        before.connections.take();
+        if self.count() > 0 {
+            self.none_since.set(None);
+        }
+    }
+
+    pub(crate) fn remove_reader(&self, now: Instant) {
+        self.readers.update(|count| count - 1);
+        if self.count() == 0 {
+            self.none_since.set(Some(now));
+        }
     }
 
     pub(crate) fn count_of(&self, peer: &Peer) -> u32 {
@@ -85,6 +133,7 @@ impl Clients {
             .borrow_mut()
             .entry(peer.clone())
             .or_default() += 1;
+        self.is_handed_over.set(false);
         self.none_since.set(None);
     }
 
@@ -95,7 +144,7 @@ impl Clients {
         if *count == 0 {
             connections.remove(peer);
         }
-        if connections.is_empty() {
+        if connections.is_empty() && self.readers.get() == 0 {
             self.none_since.set(Some(now));
         }
     }

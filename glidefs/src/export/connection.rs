@@ -6,6 +6,7 @@ use std::rc::Rc;
 use bytes::Bytes;
 use world::{Instant, Peer, World};
 
+use super::clients::Sharing;
 use super::former::Former;
 use super::{Export, PREFETCH_BYTES_MAX, Role};
 use crate::device::{Access, BlockDevice, Fua, IoError, Lasting, Run};
@@ -17,9 +18,12 @@ pub struct Connection<W: World> {
     /// Of one that was prepared: until another one takes its place.
     export: RefCell<Rc<Export<W>>>,
     peer: Peer,
-    /// As announced: a client that was told "read-only" never writes, whatever becomes of the
-    /// export; one that was told a size keeps it until it connects again.
-    access: Access,
+    /// Starts as announced. A read-only connection becomes writable at its first write after a promote (rule 23).
+    access: Cell<Access>,
+    /// The export that it connected to has been replaced.
+    is_moved: Cell<bool>,
+    sharing: Sharing,
+    /// As announced; it stays the same until the client reconnects.
     size_bytes: u64,
     former: Rc<Former>,
     /// Here, by a connection before this one, or where the guest was before it moved: it may have a filesystem in memory.
@@ -28,14 +32,21 @@ pub struct Connection<W: World> {
 }
 
 impl<W: World> Connection<W> {
-    pub(crate) fn new(export: Rc<Export<W>>, peer: &Peer, former: &Rc<Former>) -> Self {
+    pub(crate) fn new(
+        export: Rc<Export<W>>,
+        peer: &Peer,
+        former: &Rc<Former>,
+        sharing: Sharing,
+    ) -> Self {
         let known = export.local_state();
         let known = known.and_then(|local| former.known(peer, local.id));
         export.clients.join(peer);
         // The grace time is over: the sync task must not wake for it.
         export.orders.wake.notify_one();
         Self {
-            access: Self::access_to(&export),
+            access: Cell::new(Self::access_to(&export)),
+            is_moved: Cell::new(false),
+            sharing,
             size_bytes: export.size_bytes(),
             peer: peer.clone(),
             former: Rc::clone(former),
@@ -63,6 +74,7 @@ impl<W: World> Connection<W> {
         let mut export = self.export.borrow_mut();
         while let Some(next) = export.successor().cloned() {
             *export = next;
+            self.is_moved.set(true);
         }
         Rc::clone(&export)
     }
@@ -105,8 +117,29 @@ impl<W: World> Connection<W> {
         }
     }
 
+    /// Whether a promote has moved this read-only connection, and it would be admitted as a writer (rule 17).
+    fn may_become_writer(&self) -> bool {
+        if self.access.get() == Access::ReadWrite {
+            return false;
+        }
+        let export = self.export();
+        let Some(local) = export.local().filter(|_| self.is_moved.get()) else {
+            return false;
+        };
+        // A guest that lost this volume earlier still has its old filesystem in memory.
+        let is_stale = self.former.known(&self.peer, local.id()).is_some();
+        self.sharing == Sharing::Shared
+            || !is_stale && export.clients.other_than(&self.peer).is_none()
+    }
+
     fn may_write(&self) -> Result<(), IoError> {
-        match self.access {
+        if self.may_become_writer() {
+            let export = self.export();
+            export.clients.join(&self.peer);
+            export.clients.remove_reader(export.world().now());
+            self.access.set(Access::ReadWrite);
+        }
+        match self.access.get() {
             Access::ReadWrite => {
                 self.has_written.set(true);
                 Ok(())
@@ -127,7 +160,13 @@ impl<W: World> Drop for Connection<W> {
                 self.former.lost(&self.peer, content);
             }
         }
-        export.clients.leave(&self.peer, now);
+        match (self.access.get(), self.is_moved.get()) {
+            (Access::ReadOnly, true) => export.clients.remove_reader(now),
+            _ => export.clients.leave(&self.peer, now),
+        }
+        if self.is_done.get() {
+            export.clients.note_clean_disconnect(now);
+        }
         export.orders.wake.notify_one();
         export.orders.news.notify_waiters();
     }
@@ -136,7 +175,7 @@ impl<W: World> Drop for Connection<W> {
 impl<W: World> BlockDevice for Connection<W> {
     fn lasting(&self) -> Option<Lasting> {
         let export = self.export();
-        let is_writer = self.access == Access::ReadWrite && export.role() == Role::ReadWrite;
+        let is_writer = self.access.get() == Access::ReadWrite && export.role() == Role::ReadWrite;
         let local = export.local_state().filter(|_| is_writer)?;
         Some(Lasting {
             volume: local.id.0,
@@ -157,7 +196,10 @@ impl<W: World> BlockDevice for Connection<W> {
     }
 
     fn access(&self) -> Access {
-        self.access
+        match self.may_become_writer() {
+            true => Access::ReadWrite,
+            false => self.access.get(),
+        }
     }
 
     async fn read(&self, at: u64, len: u64) -> Result<Bytes, IoError> {

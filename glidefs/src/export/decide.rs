@@ -280,7 +280,7 @@ pub(crate) fn is_passed_on(root: &RootView, local: &LocalVolume) -> bool {
 }
 
 /// Whether this log made or durably intended the root's last change (rule 11).
-fn is_ours(root: &RootView, local: &LocalVolume) -> bool {
+pub(super) fn is_ours(root: &RootView, local: &LocalVolume) -> bool {
     root.nonce == local.nonce || local.intents.iter().any(|i| i.nonce == root.nonce)
 }
 

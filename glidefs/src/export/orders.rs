@@ -3,6 +3,7 @@
 use std::cell::{Cell, RefCell};
 
 use blockcache::Seq;
+use world::Instant;
 use world::sync::Notify;
 
 use crate::volume::{BootObject, Limits, NewDataKey, SnapshotChange};
@@ -15,6 +16,8 @@ pub(crate) const SNAPSHOT_ORDERS_MAX: usize = 256;
 pub(crate) struct Orders {
     /// Publish at least up to here, without delay.
     drain_to: Cell<Seq>,
+    /// Until this time every write is published without the sync delay.
+    no_delay_until: Cell<Instant>,
     /// Publish this size.
     grow_to: Cell<Option<u64>>,
     /// This size was sent to the store, and may be there at any moment.
@@ -55,6 +58,15 @@ impl Orders {
     pub(crate) fn drain(&self, target: Seq) {
         self.drain_to.set(self.drain_to.get().max(target));
         self.wake.notify_one();
+    }
+
+    pub(crate) fn skip_delay_until(&self, until: Instant) {
+        self.no_delay_until.set(until);
+        self.wake.notify_one();
+    }
+
+    pub(crate) fn skips_delay(&self, now: Instant) -> bool {
+        now < self.no_delay_until.get()
     }
 
     pub(crate) fn drain_to(&self) -> Seq {

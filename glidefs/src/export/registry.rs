@@ -3,7 +3,7 @@
 //! Every change of what a name stands for happens behind the name's door, one at a time; of a group, behind the doors of
 //! all its members. A connection to an export that is in use passes without asking the store.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::{Arc, Weak};
@@ -53,6 +53,9 @@ pub struct Registry<W: World> {
     open: RefCell<BTreeMap<String, Rc<Export<W>>>>,
     doors: RefCell<BTreeMap<String, Weak<Semaphore>>>,
     former: Rc<Former>,
+    /// Read-only exports that clients connected to. One name can have several, each at its own cut.
+    read_only: RefCell<Vec<std::rc::Weak<Export<W>>>>,
+    prepares_on_connect: Cell<bool>,
 }
 
 impl<W: World> Registry<W> {
@@ -62,6 +65,30 @@ impl<W: World> Registry<W> {
             open: RefCell::default(),
             doors: RefCell::default(),
             former: Rc::new(Former::of(departed)),
+            read_only: RefCell::default(),
+            prepares_on_connect: Cell::new(false),
+        }
+    }
+
+    /// Makes a connect to another node's volume act as `prepare`: the export is announced writable, and writes wait for a promote.
+    pub fn prepare_on_connect(&self) {
+        self.prepares_on_connect.set(true);
+    }
+
+    /// Moves the read-only connections to a volume over to its promoted export (rule 23).
+    pub(crate) fn move_readers_to(&self, promoted: &Rc<Export<W>>) {
+        let volume = |export: &Export<W>| export.root().map(|root| root.volume);
+        for reader in self
+            .read_only
+            .borrow()
+            .iter()
+            .filter_map(std::rc::Weak::upgrade)
+        {
+            let is_same = reader.name() == promoted.name() && volume(&reader) == volume(promoted);
+            let is_used = reader.role() == Role::ReadOnly && reader.clients.count() > 0;
+            if is_same && is_used && reader.size_bytes() <= promoted.size_bytes() {
+                reader.give_way(promoted);
+            }
         }
     }
 
@@ -207,7 +234,7 @@ impl<W: World> Registry<W> {
         mut asked: Option<Asked<Members<W>>>,
     ) -> Result<Opening<W>, ConnectError> {
         let mut wish = Wish {
-            prepared: wish.purpose == Purpose::Prepare,
+            prepared: wish.prepared || wish.purpose == Purpose::Prepare,
             ..wish
         };
         if let Some(export) = self.get(name) {
@@ -389,7 +416,7 @@ impl<W: World> Registry<W> {
             let root = export.root();
             return root.is_some_and(|root| self.former.known(peer, root.volume).is_some());
         }
-        let is_owner = export.role() == Role::ReadWrite && export.clients.count() == 0;
+        let is_owner = export.role() == Role::ReadWrite && export.clients.count_of(peer) == 0;
         let Some(content) = export.content().filter(|_| is_owner) else {
             return false;
         };
@@ -466,7 +493,17 @@ impl<W: World> Registry<W> {
         if one && self.knows_older(&export, peer) {
             return Err(left_running(export.name(), peer));
         }
-        Ok(Rc::new(Connection::new(export, peer, &self.former)))
+        if export.role() == Role::ReadOnly {
+            let mut read_only = self.read_only.borrow_mut();
+            read_only.retain(|it| it.upgrade().is_some_and(|it| !Rc::ptr_eq(&it, &export)));
+            read_only.push(Rc::downgrade(&export));
+        }
+        Ok(Rc::new(Connection::new(
+            export,
+            peer,
+            &self.former,
+            self.site.config.sharing,
+        )))
     }
 
     /// An export that nobody uses hears of nothing: another node may have taken it. Who connects now would read what was, and
@@ -487,6 +524,7 @@ impl<W: World> Registry<W> {
     fn create_wish(&self) -> Wish {
         Wish {
             create_bytes: self.site.config.create_bytes,
+            prepared: self.prepares_on_connect.get(),
             ..Wish::default()
         }
     }
@@ -551,6 +589,9 @@ impl<W: World> Exports for Registry<W> {
         let (size_bytes, access) = match (self.site.plan(name, self.create_wish(), &seen), seen) {
             (Plan::Refuse(refusal), _) => return Err(refused(name, refusal)),
             (Plan::Create { size_bytes }, _) => (size_bytes, Access::ReadWrite),
+            (Plan::ReadOnly, Seen::Root(root)) if self.prepares_on_connect.get() => {
+                (root.size_bytes, Access::ReadWrite)
+            }
             (Plan::ReadOnly | Plan::Damaged { .. }, Seen::Root(root)) => {
                 (root.size_bytes, Access::ReadOnly)
             }

@@ -28,6 +28,8 @@ pub struct Shelf<W: World> {
     /// How often the store failed on the way to a bucket, and how the last time.
     failures: Cell<u64>,
     failed: RefCell<Option<StoreError>>,
+    /// The store sent `Retry-After`: no caller probes it again before this time.
+    retry_at: Cell<Option<Instant>>,
     /// When somebody last gave up waiting for the bucket.
     silent_at: Cell<Option<Instant>>,
 }
@@ -97,6 +99,7 @@ impl<W: World> Shelf<W> {
             locked_out: RefCell::default(),
             failures: Cell::default(),
             failed: RefCell::default(),
+            retry_at: Cell::default(),
             silent_at: Cell::default(),
         }
     }
@@ -122,6 +125,16 @@ impl<W: World> Shelf<W> {
         {
             return Err(error.into());
         }
+        if let Some(error) = self.failed.borrow().clone()
+            && let Some(until) = self.retry_at.get().filter(|at| *at > self.world.now())
+        {
+            let retry_after = Some(until - self.world.now());
+            return Err(StoreError {
+                retry_after,
+                ..error
+            }
+            .into());
+        }
         if let Some((at, why)) = &*self.locked_out.borrow()
             && self.world.now() - *at < LOCKED_OUT
         {
@@ -134,6 +147,8 @@ impl<W: World> Shelf<W> {
         }
         if let Err(VolumeError::Store(error)) = &opened {
             self.failures.set(self.failures.get() + 1);
+            self.retry_at
+                .set(error.retry_after.map(|wait| self.world.now() + wait));
             *self.failed.borrow_mut() = Some(error.clone());
         }
         let bucket = opened?;
@@ -218,7 +233,8 @@ impl<W: World> Shelf<W> {
             // Asked again by itself: what is missing may be some other object than the root.
             Err(error) if may_be_absent(&error) => match bucket.root(name).await? {
                 None => Ok(None),
-                Some(_) => Err(error),
+                // Another node may have created the volume between the two requests.
+                Some(_) => opening(bucket).await.map(Some),
             },
             Err(error) => Err(error),
         }

@@ -48,6 +48,9 @@ pub struct Site<W: World> {
     pub(crate) flights: Rc<Flights>,
     /// Requests of warm-ups under way.
     pub(crate) warming: Semaphore,
+    /// One closed volume at a time is copied into the fill cache.
+    pub(crate) retaining: Semaphore,
+    pub(crate) residency: super::residency::Residency,
     /// The server is going down: nothing new is opened, and nothing detaches but by its order.
     pub(crate) closing: Cell<bool>,
     /// Until then clients of the process before may be on their way.

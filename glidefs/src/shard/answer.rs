@@ -11,23 +11,24 @@ use world::sync::Semaphore;
 use blockcache::{Epoch, Id, LocalVolume, Seq};
 
 use crate::control::{
-    ControlError, ControlErrorKind, ExportDocument, OperationDocument, PromoteDocument,
+    ControlError, ControlErrorKind, ExportDocument, OperationDocument, PlacementRequest,
     PutDocument, Reply, Request, ServerDocument,
 };
 use crate::device::ConnectError;
 use crate::export::confirm::confirm;
 use crate::export::decide::Seen;
-use crate::export::document::{cut_text, of_export, of_parts, owner_text, to_limits};
+use crate::export::document::{of_export, of_parts, owner_text, to_limits};
 use crate::export::frames::is_temporary;
 use crate::export::group::{self, Door};
 use crate::export::registry::{Registry, check_name};
-use crate::export::wish::{Floor, Purpose, Wish, outdated};
+use crate::export::wish::{Purpose, Wish};
 use crate::export::{Export, Role, wake};
 use crate::shard::loss::{accept_loss, has_more, is_ahead};
 use crate::shard::meters::meters;
 use crate::shard::stored::list_stored;
 use crate::shard::{
-    background, delete, forks, gc, groups, prepare, purge, renew, restore, salvage, snapshots, warm,
+    background, delete, forks, gc, groups, placement, prepare, promote, purge, renew, restore,
+    salvage, snapshots, warm,
 };
 use crate::volume::{Limits, RootView, VolumeError, VolumeState};
 
@@ -62,7 +63,9 @@ impl<W: World> Answers<W> {
     /// Has it answered. Never waits itself: a store that says nothing holds up whoever asks for what it alone knows for minutes, and
     /// a service manager that hears nothing for so long ends the server.
     pub(super) fn answer(&self, request: Request) {
-        let is_quick = waits_for_nothing(&request);
+        // A VM is paused if its lease renewal queues behind drains.
+        let is_quick = waits_for_nothing(&request)
+            || matches!(request, Request::Placement(PlacementRequest::Confirm(..)));
         if self.asked.get() >= ASKED_MAX && !is_quick {
             return;
         }
@@ -108,7 +111,7 @@ async fn perform<W: World>(registry: &Rc<Registry<W>>, request: Request) {
             send(reply, accept_loss(registry, &name, &wanted).await);
         }
         Request::Drain(name, reply) => send(reply, drain_with_boot(registry, &name).await),
-        Request::DrainOnly(name, reply) => send(reply, drain(registry, &name).await),
+        Request::DrainOnly(name, reply) => send(reply, explicit_drain(registry, &name).await),
         Request::Prepare(name, wanted, reply) => {
             send(reply, prepare::run(registry, &name, &wanted).await);
         }
@@ -116,7 +119,10 @@ async fn perform<W: World>(registry: &Rc<Registry<W>>, request: Request) {
             send(reply, warm::run(registry, &name, &wanted).await);
         }
         Request::Begin(wanted, reply) => send(reply, background::run(registry, wanted)),
-        Request::Promote(name, how, reply) => send(reply, promote(registry, &name, &how).await),
+        Request::Promote(name, how, reply) => {
+            send(reply, promote::run(registry, &name, &how).await);
+        }
+        Request::Placement(request) => Box::pin(placement::perform(registry, request)).await,
         Request::Snapshots(name, reply) => send(reply, snapshots::list(registry, &name).await),
         Request::Snapshot(name, snapshot, reply) => {
             send(reply, snapshots::get(registry, &name, &snapshot).await);
@@ -415,7 +421,20 @@ pub(super) async fn drain<W: World>(registry: &Registry<W>, name: &str) -> Answe
         export: Some(Box::new(of_export(&export))),
         members: members(&export),
     })?;
+
     Ok(of_export(&export))
+}
+
+/// A drain that the operator requested. A clean disconnect soon after it is a handover (rule 15).
+pub(super) async fn explicit_drain<W: World>(
+    registry: &Registry<W>,
+    name: &str,
+) -> Answer<ExportDocument> {
+    let drained = drain(registry, name).await?;
+    for member in registry.get(name).iter().flat_map(Export::together) {
+        member.clients.note_drain(registry.site().world.now());
+    }
+    Ok(drained)
 }
 
 /// The same, and then what the guest read first is in the store too, as far as that takes no long wait.
@@ -423,7 +442,7 @@ pub(super) async fn drain_with_boot<W: World>(
     registry: &Registry<W>,
     name: &str,
 ) -> Answer<ExportDocument> {
-    let drained = drain(registry, name).await?;
+    let drained = explicit_drain(registry, name).await?;
     if let Some(export) = registry.get(name) {
         wake::lay_out_drained(registry.site(), &export.together()).await;
     }
@@ -451,76 +470,6 @@ fn drained_already<W: World>(
 fn drain_there(name: &str, root: &RootView) -> String {
     let owner = owner_text(root.owner.as_ref());
     format!("`{name}` is owned by {owner}: what that node holds is not known here; drain it there")
-}
-
-async fn promote<W: World>(
-    registry: &Registry<W>,
-    name: &str,
-    how: &PromoteDocument,
-) -> Answer<ExportDocument> {
-    let expected = how.expected_epoch.map(Epoch);
-    if how.force && expected.is_none() {
-        let text = "`force` needs `expected_epoch`: the epoch that you want to end, as `glidefs export get` shows it";
-        return Err(ControlError::new(ControlErrorKind::Invalid, text));
-    }
-    let wish = Wish {
-        force: expected.filter(|_epoch| how.force),
-        generation: how.generation,
-        floor: Floor {
-            epoch: Epoch(how.min_epoch.unwrap_or(0)),
-            seq: Seq(how.min_seq.unwrap_or(0)),
-        },
-        purpose: Purpose::Promote,
-        ..Wish::default()
-    };
-    let (_door, export) = open(registry, name, wish).await?;
-    // It may have been open here before anybody asked for a floor.
-    let root = export.root().map(|root| (root.epoch, root.cut));
-    let local = export.local_state();
-    let known = root.or_else(|| local.map(|local| (local.epoch, local.published)));
-    if let Some((epoch, cut)) = known {
-        wish.floor.check(name, epoch, cut).map_err(refusal)?;
-    }
-    if export.role() == Role::ReadWrite {
-        if let Some(generation) = how.generation {
-            place(&export, generation).await?;
-        }
-        return Ok(of_export(&export));
-    }
-    let root = export.root().expect("a read-only export has a root");
-    let owner = owner_text(root.owner.as_ref());
-    let cut = cut_text(&root, registry.site().world.unix_time());
-    let epoch = root.epoch;
-    let missed = match expected.filter(|expected| how.force && *expected != epoch) {
-        Some(expected) => format!(", not {expected} as you expected,"),
-        None => String::new(),
-    };
-    Err(conflict(
-        &export,
-        &format!(
-            "is owned by {owner} at epoch {epoch}{missed} and not detached. The store holds everything up to {cut}; how much that node holds beyond it is not known here (the dirty bytes shown are those of this node), and it is lost to the volume if you go on with `glidefs export promote {name} --force --expected-epoch {epoch}`"
-        ),
-    ))
-}
-
-/// What is open here for writing stays so. Returns once the root says by which placement: an older one that comes later, here
-/// or on another node, is refused then.
-async fn place<W: World>(export: &Rc<Export<W>>, generation: u64) -> Answer<()> {
-    let Some(root) = export.root() else {
-        let text = "the store does not know it yet, or has not been reached since the start: ask again when it does";
-        return Err(unavailable(format!("`{}`: {text}", export.name())));
-    };
-    if generation < root.generation {
-        return Err(refusal(outdated(export.name(), generation, &root)));
-    }
-    if generation == root.generation {
-        return Ok(());
-    }
-    let (failures, together) = (export.orders.failures(), export.together());
-    together.iter().for_each(|it| it.orders.place(generation));
-    let waits = || export.orders.generation().is_some();
-    let placed = wait_for(export, failures, || !waits()).await;
-    placed.map_err(unavailable)
 }
 
 pub(super) async fn open<W: World>(

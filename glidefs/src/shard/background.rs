@@ -7,7 +7,7 @@ use std::time::Duration;
 use blockcache::Id;
 use world::World;
 
-use super::answer::{Answer, drain, drain_with_boot, refusal};
+use super::answer::{Answer, drain_with_boot, explicit_drain, refusal};
 use super::{delete, restore};
 use crate::control::{Begin, OperationDocument};
 use crate::export::registry::{Registry, check_name};
@@ -58,7 +58,7 @@ pub(super) fn run<W: World>(
 async fn perform<W: World>(registry: &Rc<Registry<W>>, wanted: Begin) -> Answer<()> {
     match wanted {
         Begin::Drain(name) => drain_with_boot(registry, &name).await.map(drop),
-        Begin::DrainOnly(name) => drain(registry, &name).await.map(drop),
+        Begin::DrainOnly(name) => explicit_drain(registry, &name).await.map(drop),
         Begin::Delete(name, how) => delete::run(registry, &name, &how).await.map(drop),
         Begin::Restore(name, wanted) => restore::restore(registry, &name, wanted).await.map(drop),
     }

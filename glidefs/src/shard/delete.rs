@@ -296,6 +296,7 @@ async fn forget<W: World>(registry: &Registry<W>, local: &LocalVolume) -> Answer
     let forgotten = registry.site().cache.forget(local.id).await;
     forgotten.map_err(|error| ControlError::new(ControlErrorKind::Failed, error.to_string()))?;
     registry.site().siblings.forget(&local.name);
+    registry.site().residency.remove(&local.name);
     if let Some(base) = &local.base {
         // What its parent holds for it goes with the next publish.
         registry.site().lineage.left(base);

@@ -93,7 +93,7 @@ impl<W: World> Member<W> {
     /// When it may be given up, as far as it is concerned; none while somebody is here.
     pub(super) fn leave_at(&self, is_ordered: bool) -> Option<Instant> {
         let since = self.export.clients.none_since()?;
-        if is_ordered {
+        if is_ordered || self.export.clients.is_handed_over() {
             return Some(since);
         }
         // The grace time is not to end in the middle of a shutdown, which gives the order itself.

@@ -86,6 +86,8 @@ async fn site(world: &SimWorld) -> Rc<Site<SimWorld>> {
         tidying: Semaphore::new(1),
         turns: Turns::new(),
         flights: Rc::default(),
+        retaining: Semaphore::new(1),
+        residency: crate::export::residency::Residency::default(),
         warming: Semaphore::new(crate::export::warm::READS_MAX),
         closing: Cell::new(false),
         clients_come_until: world.now(),

@@ -148,7 +148,7 @@ async fn resolve<W: World>(
 }
 
 /// Per run, newest first, the leaves that meet any of the holes.
-async fn leaves<W: World>(
+pub(super) async fn leaves<W: World>(
     reader: &Reader<W>,
     runs: &[Rc<Run>],
     holes: &[PageRange],

@@ -10,8 +10,8 @@ use world::{ETag, Object, Store, StoreError, StoreErrorKind, World};
 use super::VolumeError;
 use super::retry;
 
-/// Whole probes, each under a new key: an unclear answer says nothing about the store's abilities.
-const PROBES_MAX: u32 = 5;
+/// Extra keys for the check of listing order. They are written in neither ascending nor descending order.
+const ORDER_SUFFIXES: [&str; 3] = ["-b", "-c", "-a"];
 /// So many times in a row a condition that holds is refused before that is what the store does. Less often it is the
 /// weather: some stores and gateways say so for reasons of their own.
 const REFUSALS_MAX: u32 = 6;
@@ -34,6 +34,7 @@ enum Lack {
     /// What an object is called depends on who is told.
     Versions,
     ListAfterWrite,
+    ListOrder,
     ReadAfterWrite,
     Parts,
 }
@@ -45,31 +46,19 @@ pub(crate) struct Probed {
     pub(crate) keeps_versions: bool,
 }
 
+/// Each step is retried by itself. Restarting the whole probe would never succeed on a store that fails every few requests.
 pub(crate) async fn probe<W: World>(world: &W, store: &impl Store) -> Result<Probed, VolumeError> {
-    let mut attempt = 0;
-    loop {
-        let key = format!("probe/{}", blockcache::Id(world.random_id()));
-        let outcome = abilities(world, store, &key).await;
-        // Left behind by a failure here, it is a few bytes that nobody looks at.
+    let key = format!("probe/{}", blockcache::Id(world.random_id()));
+    let outcome = Box::pin(abilities(world, store, &key)).await;
+    // A store that asked for a pause gets no further request. A leftover probe object is harmless.
+    if !outcome.as_ref().is_err_and(|it| it.retry_after.is_some()) {
         drop(store.delete(&key).await);
-        match outcome {
-            Ok(None) => {
-                return Ok(Probed {
-                    keeps_versions: store.keeps_versions(),
-                });
-            }
-            Ok(Some(lack)) => return Err(lack.error(key, store.keeps_versions()).into()),
-            Err(error) if temporary(&error) && !is_last(&error, attempt) => {
-                retry::back_off(world, attempt, error.retry_after).await;
-                attempt += 1;
-            }
-            Err(error) => return Err(as_temporary(error).into()),
-        }
     }
-}
-
-fn is_last(error: &StoreError, attempt: u32) -> bool {
-    attempt + 1 == PROBES_MAX || retry::is_last(error, attempt)
+    let keeps_versions = store.keeps_versions();
+    match outcome.map_err(as_temporary)? {
+        None => Ok(Probed { keeps_versions }),
+        Some(lack) => Err(lack.error(key, keeps_versions).into()),
+    }
 }
 
 /// Of keys that nobody else can have, a conflict says that requests are repeated on the way, time and
@@ -87,29 +76,40 @@ async fn abilities<W: World>(
     store: &impl Store,
     key: &str,
 ) -> Result<Option<Lack>, StoreError> {
-    let first = store.create(key, Bytes::from_static(FIRST)).await?;
-    match store.create(key, Bytes::from_static(b"again")).await {
+    let first = match retry::read(world, || store.create(key, Bytes::from_static(FIRST))).await {
+        // An earlier attempt may have succeeded without a response.
+        Err(error) if error.kind == StoreErrorKind::Conflict => {
+            retry::create(world, store, key, Bytes::from_static(FIRST)).await?;
+            retry::get(world, store, key, Part::All).await?.etag
+        }
+        created => created?,
+    };
+    match retry::read(world, || store.create(key, Bytes::from_static(b"again"))).await {
         Err(error) if error.kind == StoreErrorKind::Conflict => {}
         Err(error) => return Err(error),
         Ok(_) => return Ok(Some(Lack::CreateOnly)),
     }
-    if !is_listed(store, key).await? {
+    if !retry::read(world, || is_listed(store, key)).await? {
         return Ok(Some(Lack::ListAfterWrite));
     }
     let second = match replace(world, store, key, &first).await? {
         Ok(second) => second,
         Err(lack) => return Ok(Some(lack)),
     };
-    match store
-        .replace(key, &first, Bytes::from_static(b"late"))
-        .await
+    match retry::read(world, || {
+        store.replace(key, &first, Bytes::from_static(b"late"))
+    })
+    .await
     {
         Err(error) if error.kind == StoreErrorKind::Conflict => {}
         Err(error) => return Err(error),
         Ok(_) => return Ok(Some(Lack::ReplaceOnly)),
     }
-    if let Some(lack) = part(store, key, &second).await? {
+    if let Some(lack) = retry::read(world, || part(store, key, &second)).await? {
         return Ok(Some(lack));
+    }
+    if !lists_in_order(world, store, key).await? {
+        return Ok(Some(Lack::ListOrder));
     }
     makes_again(world, store, key, &second).await
 }
@@ -123,15 +123,18 @@ async fn replace<W: World>(
 ) -> Result<Result<ETag, Lack>, StoreError> {
     let mut refusals = 0;
     loop {
-        let second = Bytes::from_static(SECOND);
-        let refused = match store.replace(key, first, second).await {
+        match retry::read(world, || {
+            store.replace(key, first, Bytes::from_static(SECOND))
+        })
+        .await
+        {
             Ok(etag) => return Ok(Ok(etag)),
-            Err(error) if error.kind == StoreErrorKind::Conflict => error,
+            Err(error) if error.kind == StoreErrorKind::Conflict => {}
             Err(error) => return Err(error),
-        };
-        // A condition that failed has left what was there. Else the answer was that to a repeated request.
-        match store.get(key, Part::All).await {
-            Ok(Object { bytes, .. }) if bytes != FIRST => return Err(refused),
+        }
+        match retry::get(world, store, key, Part::All).await {
+            // An earlier attempt succeeded without a response.
+            Ok(Object { bytes, etag, .. }) if bytes == SECOND => return Ok(Ok(etag)),
             Ok(Object { etag, .. }) if etag != *first => return Ok(Err(Lack::Versions)),
             Ok(_) => refusals += 1,
             Err(error) if error.kind == StoreErrorKind::NotFound => {
@@ -160,7 +163,7 @@ async fn makes_again<W: World>(
         Err(error) => return Err(error),
     };
     let again = Bytes::from_static(b"made again");
-    match store.replace(&gone, last, again).await {
+    match retry::read(world, || store.replace(&gone, last, again.clone())).await {
         Ok(_) => Ok(Some(Lack::ReplaceAbsent)),
         Err(error) => match error.kind {
             StoreErrorKind::NotFound | StoreErrorKind::Conflict => Ok(None),
@@ -195,12 +198,21 @@ async fn part<S: Store>(store: &S, key: &str, last: &ETag) -> Result<Option<Lack
     }
 }
 
-/// A conflict where none can be is the first half of a request that some client repeated.
-fn temporary(error: &StoreError) -> bool {
-    matches!(
-        error.kind,
-        StoreErrorKind::Retry | StoreErrorKind::Unknown | StoreErrorKind::Conflict
-    )
+/// Whether a listing returns a few new keys in ascending order.
+async fn lists_in_order<W: World>(
+    world: &W,
+    store: &impl Store,
+    key: &str,
+) -> Result<bool, StoreError> {
+    let mut keys = ORDER_SUFFIXES.map(|suffix| format!("{key}{suffix}"));
+    for key in &keys {
+        retry::create(world, store, key, Bytes::from_static(FIRST)).await?;
+    }
+    let rows = retry::list(world, store, key, Some(key), keys.len()).await;
+    let deletes = keys.iter().map(|key| retry::delete(world, store, key));
+    drop(futures_util::future::join_all(deletes).await);
+    keys.sort();
+    Ok(rows?.iter().map(|row| &row.key).eq(&keys))
 }
 
 impl Lack {
@@ -237,6 +249,10 @@ impl Lack {
                 "list after write",
                 "this store does not list a key that was just written, so volumes would be \
                  overlooked; use a store whose lists are up to date",
+            ),
+            Self::ListOrder => (
+                "sorted list",
+                "this store does not list keys in order, so garbage collection could delete data that a fork needs; use a store with sorted listings",
             ),
             Self::ReadAfterWrite => (
                 "read after write",

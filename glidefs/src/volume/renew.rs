@@ -7,7 +7,7 @@
 //! ```
 //!
 //! A key is listed with the epoch in which it began. An object is of one that began in the object's epoch, or of the
-//! one before them: a reader tries them, the newest first, and there is hardly ever more than one (decision 0018).
+//! one before them: a reader tries them, the newest first, and there is hardly ever more than one (docs/internals/volumes.md).
 //! A key is used only once a root in the store lists it, and roots keep all that they list: so whoever
 //! reads a root that names an object has its key, also a fork, which takes the list over.
 //!

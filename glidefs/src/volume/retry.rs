@@ -88,8 +88,15 @@ async fn holds<W: World>(
     key: &str,
     body: &Bytes,
 ) -> Result<bool, StoreError> {
-    match get(world, store, key, Part::All).await {
-        Ok(object) if object.bytes == body => Ok(true),
+    // A segment may be larger than the limit for `Part::All`.
+    let len = body.len() as u64;
+    let part = if len > world::store::WHOLE_BYTES_MAX {
+        Part::Suffix(len)
+    } else {
+        Part::All
+    };
+    match get(world, store, key, part).await {
+        Ok(object) if object.size == len && object.bytes == body => Ok(true),
         Ok(_) => Err(StoreError {
             operation: "create",
             key: key.to_owned(),

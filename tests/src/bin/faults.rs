@@ -46,7 +46,7 @@ fn main() -> Result<ExitCode> {
     if let Some(path) = &arguments.report {
         // Before half an hour has gone by.
         for (kind, _) in kinds(&arguments)? {
-            marks::check(path, kind)?;
+            marks::prepare(path, kind)?;
         }
     }
     let (mut played, mut bad) = (0, 0);

@@ -102,7 +102,7 @@ fn simulated(arguments: &Arguments) -> Result<ExitCode> {
 fn real(arguments: &Arguments) -> Result<ExitCode> {
     if let Some(path) = &arguments.report {
         // Before half an hour has gone by.
-        marks::check(path, MARK)?;
+        marks::prepare(path, MARK)?;
     }
     let folder = tempfile::Builder::new()
         .prefix("glidefs-space")

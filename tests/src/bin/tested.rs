@@ -297,7 +297,7 @@ fn gate(arguments: &Arguments) -> Result<Vec<(String, String)>> {
 fn page(lines: &[String], gate: &[(String, String)], kernel: &Kernel) -> Result<String> {
     let mut page = String::from(
         "# Tested with\n\nWhat was run on real clients, kernels, filesystems and databases, how often, and what came of it. Made by `scripts/test clients`; what stands here passed. \
-         The simulation, crash points, faults of the store and live migrations have pages of their own: [testing.md](testing.md).\n\n",
+         The simulation, crash points, faults of the store and live migrations have pages of their own: docs/internals/testing.md.\n\n",
     );
     let versions = VERSIONS.iter().filter_map(|(tool, ask)| version(tool, ask));
     let versions: Vec<String> = versions.collect();

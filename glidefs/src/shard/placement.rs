@@ -1,0 +1,109 @@
+//! The requests that an orchestrator needs to place VMs: cache reports, detach, and confirmation of ownership.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use world::World;
+
+use super::answer::{
+    Answer, check_unused, closed, drain, leave, no_export, open, refusal, send, unavailable,
+};
+use crate::control::{
+    ConfirmDocument, ControlError, ControlErrorKind, ExportDocument, PlacementRequest,
+};
+use crate::export::document::{of_export, owner_text};
+use crate::export::registry::{Registry, check_name};
+use crate::export::wish::Wish;
+use crate::export::{Role, residency};
+use crate::race::{First, race};
+use crate::volume::VolumeState;
+
+/// How long an export publishes without the sync delay after a confirmation request.
+const NO_DELAY_FOR: Duration = Duration::from_secs(10);
+/// A confirmation that takes longer renews no lease.
+const CONFIRM_WAIT_MAX: Duration = Duration::from_secs(5);
+
+pub(super) async fn perform<W: World>(registry: &Rc<Registry<W>>, request: PlacementRequest) {
+    match request {
+        PlacementRequest::ListCached(reply) => send(reply, Ok(residency::report(registry).await)),
+        PlacementRequest::Cached(name, reply) => send(
+            reply,
+            residency::measure(registry, &name).await.map_err(refusal),
+        ),
+        PlacementRequest::Detach(name, reply) => send(reply, detach(registry, &name).await),
+        PlacementRequest::Confirm(name, claim, reply) => {
+            send(reply, confirm(registry, &name, claim).await);
+        }
+    }
+}
+
+/// Drains a volume and releases its ownership. Unlike a delete, this keeps its data in the cache.
+async fn detach<W: World>(registry: &Registry<W>, name: &str) -> Answer<ExportDocument> {
+    let site = registry.site();
+    if let Some(export) = registry.get(name) {
+        check_unused(&export)?;
+        if export.role() == Role::Leaving {
+            registry.wait_left(&export).await;
+        }
+    }
+    // An open intent can be a detach that never reached the store.
+    let may_own = site
+        .local_volume(name, None)
+        .is_some_and(|it| it.attached || !it.intents.is_empty());
+    if !may_own && registry.get(name).is_none() {
+        // Fails if another node owns the volume, and opens it if this log still has writes to publish.
+        let drained = Box::pin(drain(registry, name)).await?;
+        if registry.get(name).is_none() {
+            return Ok(drained);
+        }
+    }
+    let (lock, export) = open(registry, name, Wish::default()).await?;
+    if export.role() != Role::ReadWrite {
+        drop(lock);
+        // The drain reports why this node cannot publish.
+        Box::pin(drain(registry, name)).await?;
+        return closed(registry, name, &site.shelf.ask(name).await.seen);
+    }
+    leave(registry, &export).await?;
+    registry.remove(name);
+    Ok(of_export(&export))
+}
+
+/// Succeeds only if a root that was read after this call began names this node and this generation (rule 33).
+///
+/// The caller has lost contact with its cluster and may be fenced at any moment, so the export also stops delaying syncs.
+async fn confirm<W: World>(
+    registry: &Registry<W>,
+    name: &str,
+    claim: ConfirmDocument,
+) -> Answer<ConfirmDocument> {
+    check_name(name).map_err(refusal)?;
+    let site = registry.site();
+    if let Some(export) = registry.get(name) {
+        export
+            .orders
+            .skip_delay_until(site.world.now() + NO_DELAY_FOR);
+    }
+    let read = Box::pin(async { site.shelf.bucket().await?.root(name).await });
+    let root = match race(read, site.world.sleep(CONFIRM_WAIT_MAX)).await {
+        First::Left(root) => root.map_err(|error| error.to_string()),
+        First::Right(()) => Err("the store did not respond in time".to_owned()),
+    };
+    let root =
+        root.map_err(|why| unavailable(format!("cannot confirm the owner of `{name}`: {why}")))?;
+    let root = root.ok_or_else(|| no_export(name))?;
+    let is_owner = root
+        .owner
+        .as_ref()
+        .is_some_and(|it| it.cache == site.owner.cache);
+    if is_owner && root.state == VolumeState::Open && root.generation == claim.generation {
+        return Ok(claim);
+    }
+    let text = format!(
+        "this node does not own `{name}` at generation {}: the owner is {} at generation {}",
+        claim.generation,
+        owner_text(root.owner.as_ref()),
+        root.generation
+    );
+    Err(ControlError::new(ControlErrorKind::Conflict, text))
+}
