@@ -1,26 +1,30 @@
-//! Machines as a file says them.
+//! `blixard apply`: makes VMs match a TOML file.
 
-use std::path::PathBuf;
+use std::collections::BTreeSet;
+use std::io::Read;
+use std::path::{Path, PathBuf};
 
 use clap::Args;
 use hyper::Method;
 use orchestrator::model::VmSpec;
-use orchestrator::state::Done;
+use orchestrator::state::{Done, Wanted};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::vm::{self, Goal, Wait};
-use crate::{Context, Ended, Failure, output};
+use crate::wait::{self, Goal, Wait};
+use crate::{Context, Ended, Failure, input, output, vm};
+
+const FILE_BYTES_MAX: u64 = 16 << 20;
 
 #[derive(Debug, Args)]
 pub(crate) struct Arguments {
-    /// TOML, with a `[[vm]]` for each machine
-    #[arg(short, long, value_name = "FILE")]
+    /// TOML file with one `[[vm]]` table per VM, or `-` for standard input
+    #[arg(short, long, alias = "filename", value_name = "FILE")]
     file: PathBuf,
-    /// Say what would change, and change nothing
+    /// Check the file and show what would change, without changing anything
     #[arg(long)]
     dry_run: bool,
-    /// Stop machines that run and are to be another, one after the other, and start them again
+    /// Reboot running and suspended VMs whose spec changed, one at a time
     #[arg(long)]
     restart: bool,
     #[command(flatten)]
@@ -41,54 +45,94 @@ enum Way {
     Create,
     /// For its next start.
     Change,
-    /// It runs, in this placement.
-    Restart(Option<u64>),
+    /// The change needs a reboot of a running or suspended guest.
+    Restart,
 }
 
-/// Machines that the file does not name are left alone. One that cannot be as it says does not keep the others from it.
+/// VMs that the file does not name are left alone. A failure of one VM does not stop the others.
 pub(crate) async fn run(context: &Context, arguments: &Arguments) -> Ended {
-    let wrong = |why: String| Failure::unusable(format!("{}: {why}", arguments.file.display()));
-    let text = std::fs::read_to_string(&arguments.file);
-    let text = text.map_err(|error| wrong(error.to_string()))?;
-    let written: Written = toml::from_str(&text).map_err(|error| wrong(error.to_string()))?;
-    let mut told = Vec::new();
+    let specs = load(&arguments.file)
+        .map_err(|why| Failure::unusable(format!("{}: {why}", arguments.file.display())))?;
+    let refusals: Vec<Option<String>> = match arguments.dry_run {
+        true => {
+            context
+                .ask(Method::POST, "/v1/validate", Some(&json!(specs)))
+                .await?
+        }
+        false => vec![None; specs.len()],
+    };
+    let mut results = Vec::new();
     let mut failed = 0;
-    for spec in &written.vm {
+    for (spec, refusal) in specs.iter().zip(refusals) {
         let name = &spec.name;
         let (way, changes) = look(context, spec).await?;
-        let is_left = matches!(way, Way::Restart(_)) && !arguments.restart;
+        let is_left = way == Way::Restart && !arguments.restart;
         if !context.json {
             let what = match (changes.is_empty(), is_left) {
-                (true, _) => "as it is".to_owned(),
-                (false, true) => format!("{} (it runs: --restart does it)", changes.join(", ")),
+                (true, _) => "unchanged".to_owned(),
+                (false, true) => format!("{} (needs a reboot: add --restart)", changes.join(", ")),
                 (false, false) => changes.join(", "),
             };
             output::line(&format!("{name}: {what}"));
         }
-        let done = match arguments.dry_run || is_left {
-            true => Ok(()),
-            false => make(context, spec, (way, arguments.wait)).await,
+        let error = match arguments.dry_run || is_left {
+            true => refusal,
+            false => make(context, spec, way, arguments.wait)
+                .await
+                .err()
+                .map(|it| it.message),
         };
-        failed += usize::from(is_left || done.is_err());
-        let error = done.err().map(|it| it.message);
+        failed += usize::from(error.is_some() || is_left && !arguments.dry_run);
         if let Some(error) = &error {
             output::notice(&format!("{name}: {error}"));
         }
-        told.push(json!({"name": name, "changes": changes, "is_left": is_left, "error": error}));
+        results.push(json!({"name": name, "changes": changes, "is_left": is_left, "error": error}));
     }
     if context.json {
-        output::json(&told);
+        output::json(&results);
     }
-    match (failed, arguments.dry_run) {
-        (0, _) | (_, true) => Ok(()),
+    let outcome = if arguments.dry_run {
+        "would be refused"
+    } else {
+        "do not match the file"
+    };
+    match failed {
+        0 => Ok(()),
         _ => Err(Failure::refused(format!(
-            "{failed} of {} machines are not as the file says",
-            told.len()
+            "{failed} of {} VMs {outcome}",
+            specs.len()
         ))),
     }
 }
 
-/// What is to be done, and what changes by that.
+/// Reads the file. Kernel and initrd paths are relative to its directory.
+fn load(file: &Path) -> Result<Vec<VmSpec>, String> {
+    let source: Box<dyn Read> = match file == Path::new("-") {
+        true => Box::new(std::io::stdin()),
+        false => Box::new(std::fs::File::open(file).map_err(|error| error.to_string())?),
+    };
+    let text = std::io::read_to_string(source.take(FILE_BYTES_MAX + 1))
+        .map_err(|error| format!("{error}; the file must be UTF-8 text"))?;
+    if text.len() as u64 > FILE_BYTES_MAX {
+        return Err("the file is larger than 16 MiB; split it".to_owned());
+    }
+    let Written { vm: mut specs } = toml::from_str(&text).map_err(|error| error.to_string())?;
+    let mut names = BTreeSet::new();
+    for spec in &mut specs {
+        if !names.insert(spec.name.clone()) {
+            return Err(format!(
+                "VM `{}` is defined twice; remove or rename one definition",
+                spec.name
+            ));
+        }
+        for path in [&mut spec.kernel, &mut spec.initrd].into_iter().flatten() {
+            *path = input::resolve(file.parent().unwrap_or(file), path)?;
+        }
+    }
+    Ok(specs)
+}
+
+/// Decides what to do for one VM, and lists the changes.
 async fn look(context: &Context, spec: &VmSpec) -> Result<(Way, Vec<String>), Failure> {
     let vm = match vm::look(context, &spec.name, None).await {
         Ok(vm) => vm,
@@ -99,32 +143,42 @@ async fn look(context: &Context, spec: &VmSpec) -> Result<(Way, Vec<String>), Fa
     let changes = differences(&document(&vm.spec), &document(spec));
     let way = match (changes.is_empty(), vm.node) {
         (true, _) => Way::Nothing,
-        (false, Some(_)) => Way::Restart(vm.generation),
+        (false, Some(_)) => Way::Restart,
+        (false, None) if vm.wanted == Wanted::Suspended && !vm.spec.boots_like(spec) => {
+            Way::Restart
+        }
         (false, None) => Way::Change,
     };
     Ok((way, changes))
 }
 
-async fn make(context: &Context, spec: &VmSpec, (way, wait): (Way, Wait)) -> Ended {
+async fn make(context: &Context, spec: &VmSpec, way: Way, wait: Wait) -> Ended {
     let name = &spec.name;
-    let body = serde_json::to_value(spec).expect("a document");
-    let path = format!("/v1/vms/{name}");
-    let (method, path, body, goal) = match way {
+    let goal = match way {
         Way::Nothing => return Ok(()),
-        Way::Create => (Method::POST, "/v1/vms".to_owned(), body, Some(Goal::Runs)),
-        Way::Change => (Method::PUT, path, body, None),
-        // One order: whoever leaves in the middle leaves nothing half done.
-        Way::Restart(before) => (
-            Method::POST,
-            format!("{path}/restart"),
-            json!({"next": body}),
-            Some(Goal::Restarted(before)),
-        ),
+        Way::Change => {
+            context
+                .change::<Done>(Method::PUT, &format!("/v1/vms/{name}"), json!(spec))
+                .await?;
+            return Ok(());
+        }
+        Way::Create => {
+            context
+                .change::<Done>(Method::POST, "/v1/vms", json!(spec))
+                .await?;
+            Goal::State(Wanted::Running)
+        }
+        // One request for stop, change and start, so that an interrupted client leaves nothing half done.
+        Way::Restart => vm::restart(context, name, json!({"next": spec}), wait).await?,
     };
-    let asked = context.change(method, &path, body);
-    asked.await.map(|_: Done| ())?;
-    if let Some(goal) = goal.filter(|_| !wait.no_wait) {
-        vm::arrive(context, name, (goal, wait)).await?;
+    if !wait.no_wait
+        && wait::until(context, name, goal, wait)
+            .await?
+            .is_none_or(|vm| vm.spec != *spec)
+    {
+        return Err(Failure::refused(format!(
+            "the VM runs with a different spec; see `blixard events --of {name}`"
+        )));
     }
     Ok(())
 }

@@ -11,6 +11,7 @@ use orchestrator::state::Done;
 
 use crate::host::{self, Beginning};
 use crate::output::{self, Table};
+use crate::read::{self, Reading};
 use crate::{Context, Ended, Failure, LOOK_EVERY};
 
 #[derive(Debug, Subcommand)]
@@ -26,9 +27,9 @@ pub(crate) enum Command {
     },
     /// Move the machines of this node to others, let it go, and stop its `blixardd`
     Leave,
-    /// Stop the `blixardd` of this node. Of a cluster of one the machines go on, and `init` finds them again; elsewhere other nodes take them
+    /// Stop this node's `blixardd`; its VMs keep running during the maintenance window
     Stop {
-        /// Also where machines are on it: other nodes take them after 6 s, as they were published last
+        /// Stop even if the node has VMs or the cluster has no quorum
         #[arg(long)]
         force: bool,
     },
@@ -109,7 +110,7 @@ async fn stop(context: &Context, force: bool) -> Ended {
     if let Some(me) = me.filter(|me| !is_alone && !force && me.vms > 0) {
         let (name, id, vms) = (&me.name, me.id, me.vms);
         return Err(Failure::refused(format!(
-            "{vms} machines are on {name}, and without it other nodes take them within seconds, as they were published last: `blixard cluster drain {id}` moves them while they run; --force stops it all the same"
+            "{name} has {vms} VMs. They keep running during the maintenance window, and then reboot on other nodes. Migrate them with `blixard cluster drain {id}`, or add --force for a short stop"
         )));
     }
     let socket = host::stop(&context.node).await?;
@@ -193,20 +194,13 @@ async fn empty(context: &Context, node: &str) -> Ended {
 }
 
 pub(crate) async fn nodes(context: &Context, watch: bool) -> Ended {
-    crate::watched(
-        context,
-        ("/v1/nodes", watch),
-        |nodes: &Vec<NodeDocument>| {
-            print(context, nodes);
-        },
-    )
-    .await
+    let get = async || read::get(context, "/v1/nodes", |known| Some(known.nodes)).await;
+    read::show(watch, get, |nodes| print(context, nodes)).await
 }
 
-fn print(context: &Context, nodes: &[NodeDocument]) {
+fn print(context: &Context, nodes: &Reading<Vec<NodeDocument>>) {
     if context.json {
-        output::json(&nodes);
-        return;
+        return nodes.print_json();
     }
     let mut table = Table::new(&[
         "NODE",
@@ -217,11 +211,13 @@ fn print(context: &Context, nodes: &[NodeDocument]) {
         "MEMORY MB",
         "ID",
     ]);
-    for node in nodes {
+    for node in &nodes.value {
         let cpus = node.resources.cpus * node.cpu_overcommit;
         table.row([
             node.name.to_string(),
             match (node.is_lost, node.is_draining) {
+                _ if nodes.unreachable.contains(&node.id) => "unreachable".to_owned(),
+                _ if node.is_in_maintenance => "maintenance".to_owned(),
                 (true, _) => "lost".to_owned(),
                 (false, true) => "draining".to_owned(),
                 (false, false) => "ready".to_owned(),

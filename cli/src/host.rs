@@ -19,9 +19,9 @@ use orchestrator::api::NodeDocument;
 use orchestrator::client::{Address, Client};
 use orchestrator::config::Config;
 use orchestrator::daemon::SOCKET;
+use orchestrator::paths;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Pid, PidfdFlags, Signal, kill_process, pidfd_open};
-use tokio::net::UnixStream;
 use tokio::time::Instant;
 
 use crate::{Context, Failure, LOOK_EVERY, output};
@@ -77,7 +77,8 @@ impl Beginning {
             Some(path) => Config::read(path).map_err(|it| Failure::unusable(it.to_string()))?,
             None => Config::default(),
         };
-        let data = self.data.clone().unwrap_or(config.data_dir);
+        let data = paths::data_dir(self.data.as_ref().unwrap_or(&config.data_dir))
+            .map_err(Failure::unusable)?;
         let ready = Ready {
             socket: data.join(SOCKET),
             log: data.join("blixardd.log"),
@@ -86,7 +87,7 @@ impl Beginning {
             address: Address::Unix(ready.socket.clone()),
             token: None,
         };
-        if UnixStream::connect(&ready.socket).await.is_ok() {
+        if paths::connect(&ready.socket).await.is_ok() {
             let text = format!("a node runs with {} already", data.display());
             return Err(Failure::refused(text));
         }
@@ -177,7 +178,7 @@ pub(crate) async fn stop(node: &Client) -> Result<PathBuf, Failure> {
     let wrong = |error: &dyn std::fmt::Display| {
         Failure::unusable(format!("no node answers at {}: {error}", socket.display()))
     };
-    let line = UnixStream::connect(socket).await.map_err(|it| wrong(&it))?;
+    let line = paths::connect(socket).await.map_err(|it| wrong(&it))?;
     let behind = line.peer_cred().map_err(|it| wrong(&it))?.pid();
     let pid = behind.and_then(Pid::from_raw);
     let pid = pid.ok_or_else(|| wrong(&"it runs in another container"))?;

@@ -1,19 +1,17 @@
-//! `blixard`: arguments in, words or JSON out. It decides nothing: the cluster does.
-//!
-//! | exit code | means |
-//! |---|---|
-//! | 0 | done |
-//! | 1 | the cluster refused, or it did not become so in time |
-//! | 2 | nothing was tried: wrong usage, a wrong file, or no node answers |
+//! `blixard`: parses arguments, calls a node's API, and prints text or JSON. All decisions are the cluster's.
 
 mod apply;
 mod cluster;
 mod console;
+mod events;
 mod host;
+mod input;
 mod output;
+mod read;
 mod snapshot;
 mod top;
 mod vm;
+mod wait;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -24,12 +22,10 @@ use clap_complete::Shell;
 use hyper::Method;
 use orchestrator::client::{Address, Client, ClientError};
 use orchestrator::model::Name;
-use orchestrator::state::Event;
+
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::time::Instant;
-
-use output::Table;
 
 /// Where a node listens, if nothing is said: beside us, or as a service.
 const SOCKETS: [&str; 2] = ["blixard-data/blixard.sock", "/var/lib/blixard/blixard.sock"];
@@ -39,86 +35,127 @@ const LOOK_EVERY: Duration = Duration::from_millis(300);
 const ANSWER_WAIT_MAX: Duration = Duration::from_secs(20);
 const EXIT_CODES: &str = "\
 Exit codes:
-  0  done
-  1  the cluster refused, or it did not become so in time
-  2  nothing was tried: wrong usage, a wrong file, or no node answers";
+  0  success
+  1  the cluster refused the request, has no quorum, or did not finish in time
+  2  nothing was attempted: invalid arguments, an invalid file, or no node is reachable";
 
-/// MicroVMs on a cluster, placed where their disks are warm.
+/// Run microVMs on a cluster, each on the node that has its disks cached.
 #[derive(Debug, Parser)]
 #[command(name = "blixard", version, after_help = EXIT_CODES, arg_required_else_help = true)]
 struct Arguments {
-    /// A node's socket: ./blixard-data/blixard.sock or /var/lib/blixard/blixard.sock if nothing is said
+    /// The node's socket [default: ./blixard-data/blixard.sock, then /var/lib/blixard/blixard.sock]
     #[arg(long, value_name = "SOCKET", env = "BLIXARD_SOCKET", global = true)]
     socket: Option<PathBuf>,
-    /// Print documents instead of words
+    /// Print JSON
     #[arg(long, global = true)]
     json: bool,
+    /// Output format
+    #[arg(short, long, alias = "format", value_name = "FORMAT", global = true)]
+    output: Option<Format>,
     #[command(subcommand)]
     command: Command,
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+enum Format {
+    Json,
+    #[value(alias = "wide")]
+    Table,
+}
+
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Create, start, stop, watch and delete machines
-    #[command(subcommand)]
+    /// Create, control and delete VMs
+    #[command(
+        subcommand,
+        alias = "vms",
+        after_help = "Example:\n  blixard vm create web --memory 1G --disk web=debian@v1"
+    )]
     Vm(vm::Command),
-    /// Make machines be what a file says
+    /// Create or change VMs to match a TOML file
+    #[command(after_help = "Example:\n  blixard apply -f vms.toml --dry-run")]
     Apply(apply::Arguments),
-    /// Show machines, nodes or events, as `kubectl get` does
+    /// List VMs, nodes or events
+    #[command(visible_aliases = ["list", "ls"], after_help = "Example:\n  blixard get vms -o json")]
     Get {
+        #[arg(default_value = "vms")]
         what: Kind,
-        /// This machine alone
+        /// Show only this VM, or its events
         name: Option<Name>,
-        /// Stay, and show them again when something has changed
+        /// Print again after each change
         #[arg(short, long)]
         watch: bool,
     },
-    /// Show all that is known of a machine, and what happened to it
-    Describe { name: Name },
-    /// Show where a machine would run, and for each other node why not
-    Plan {
-        /// The machine
-        name: Name,
+    /// Show a VM's spec, status and events
+    #[command(after_help = "Example:\n  blixard describe web")]
+    Describe {
+        /// The VM, as NAME, `vm NAME` or `vm/NAME`
+        #[arg(required = true, num_args = 1..=2)]
+        name: Vec<String>,
     },
-    /// Show the nodes, and what is promised of them
+    /// Delete a resource
+    #[command(subcommand, after_help = "Example:\n  blixard delete vm web")]
+    Delete(Deletable),
+    /// Print a VM's console output
+    #[command(after_help = "Example:\n  blixard logs web")]
+    Logs { name: Name },
+    /// Show where a VM would start, how much of it each node has cached, and why nodes are ruled out
+    #[command(after_help = "Example:\n  blixard plan web")]
+    Plan { name: Name },
+    /// List the nodes and their reserved resources
+    #[command(after_help = "Example:\n  blixard nodes --watch")]
     Nodes {
-        /// Stay, and show them again when something has changed
+        /// Print again after each change
         #[arg(short, long)]
         watch: bool,
     },
-    /// Begin a cluster, and let nodes in and out
-    #[command(subcommand)]
+    /// Create a cluster, and add, drain or remove nodes
+    #[command(
+        subcommand,
+        after_help = "Example:\n  blixard cluster init -c blixard.toml"
+    )]
     Cluster(cluster::Command),
-    /// Show what happened, the newest last
+    /// List recent events, oldest first
+    #[command(after_help = "Example:\n  blixard events --of web --follow")]
     Events {
-        /// Of this machine alone
-        #[arg(long, value_name = "NAME")]
+        /// Show only the events of this VM or node
+        #[arg(long, alias = "for", value_name = "NAME")]
         of: Option<Name>,
-        /// Stay, and show what happens from now on as well
-        #[arg(long)]
+        /// Keep printing new events
+        #[arg(short, long, alias = "watch", short_alias = 'w')]
         follow: bool,
     },
-    /// Show what machines do: processors, writes and connections
+    /// Show each VM's CPU use, write rate and connections
+    #[command(after_help = "Example:\n  blixard top --watch")]
     Top {
-        /// Stay, and show it again and again
-        #[arg(long)]
+        /// Print again every second
+        #[arg(short, long)]
         watch: bool,
     },
-    /// Write manual pages into a folder
+    /// Write man pages into a directory
     Man {
-        #[arg(value_name = "FOLDER")]
+        #[arg(value_name = "DIR")]
         folder: PathBuf,
     },
-    /// Print a script that completes arguments in a shell
+    /// Print a shell completion script
+    #[command(alias = "completion")]
     Completions { shell: Shell },
+}
+
+#[derive(Debug, Subcommand)]
+enum Deletable {
+    /// Same as `blixard vm delete`
+    #[command(alias = "vms")]
+    Vm(vm::Delete),
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
 enum Kind {
     #[value(alias = "vm", alias = "machines")]
     Vms,
-    #[value(alias = "node")]
+    #[value(alias = "node", alias = "no")]
     Nodes,
+    #[value(alias = "event", alias = "ev")]
     Events,
 }
 
@@ -222,12 +259,14 @@ fn run(arguments: Arguments) -> Ended {
         return written
             .map_err(|error| Failure::unusable(format!("{}: {error}", folder.display())));
     }
+    let socket = orchestrator::paths::expand_home(&arguments.socket.unwrap_or_else(found_socket))
+        .map_err(Failure::unusable)?;
     let context = Context {
         node: Client {
-            address: Address::Unix(arguments.socket.unwrap_or_else(found_socket)),
+            address: Address::Unix(socket),
             token: None,
         },
-        json: arguments.json,
+        json: arguments.json || arguments.output == Some(Format::Json),
     };
     let mut runtime = tokio::runtime::Builder::new_current_thread();
     let runtime = runtime.enable_all().build();
@@ -244,14 +283,16 @@ fn found_socket() -> PathBuf {
 async fn answer(context: &Context, command: Command) -> Ended {
     match command {
         Command::Vm(command) => Box::pin(vm::run(context, command)).await,
-        Command::Apply(arguments) => apply::run(context, &arguments).await,
+        Command::Apply(arguments) => Box::pin(apply::run(context, &arguments)).await,
         Command::Get { what, name, watch } => get(context, (what, name.as_ref()), watch).await,
-        Command::Describe { name } => vm::describe(context, &name).await,
+        Command::Describe { name } => vm::describe(context, &vm_name(&name)?).await,
+        Command::Delete(Deletable::Vm(arguments)) => vm::delete(context, &arguments).await,
+        Command::Logs { name } => vm::log(context, &name).await,
         Command::Plan { name } => vm::plan(context, &name).await,
         Command::Nodes { watch } => cluster::nodes(context, watch).await,
         Command::Cluster(command) => Box::pin(cluster::run(context, command)).await,
-        Command::Events { of, follow: false } => events(context, of.as_ref()).await,
-        Command::Events { of, follow: true } => follow(context, of.as_ref()).await,
+        Command::Events { of, follow: false } => events::list(context, of.as_ref()).await,
+        Command::Events { of, follow: true } => events::follow(context, of.as_ref()).await,
         Command::Top { watch } => top::run(context, watch).await,
         Command::Completions { .. } | Command::Man { .. } => {
             unreachable!("answered without a node")
@@ -266,76 +307,22 @@ async fn get(context: &Context, (what, name): (Kind, Option<&Name>), watch: bool
         (Kind::Nodes, Some(_)) => Err(Failure::unusable(
             "`blixard get nodes` shows all of them: a name is for a machine",
         )),
-        (Kind::Events, name) if watch => follow(context, name).await,
-        (Kind::Events, name) => events(context, name).await,
+        (Kind::Events, name) if watch => events::follow(context, name).await,
+        (Kind::Events, name) => events::list(context, name).await,
     }
 }
 
-/// Shows something, and again whenever it is another, for as long as somebody reads.
-async fn watched<T: DeserializeOwned + PartialEq>(
-    context: &Context,
-    (path, watch): (&str, bool),
-    print: impl Fn(&T),
-) -> Ended {
-    let mut shown = None;
-    loop {
-        let now: T = context.node.ask(Method::GET, path, None).await?;
-        if shown.as_ref() != Some(&now) {
-            print(&now);
-            shown = Some(now);
+fn vm_name(words: &[String]) -> Result<Name, Failure> {
+    let text = words.join("/");
+    let name = match text.split_once('/') {
+        None => &text,
+        Some(("vm" | "vms", name)) => name,
+        Some(_) => {
+            return Err(Failure::unusable(
+                "only VMs can be described; for nodes, see `blixard nodes --json`",
+            ));
         }
-        if !watch || !output::has_reader() {
-            return Ok(());
-        }
-        tokio::time::sleep(LOOK_EVERY).await;
-    }
-}
-
-async fn known_events(context: &Context, of: Option<&Name>) -> Result<Vec<Event>, ClientError> {
-    let mut events: Vec<Event> = context.node.ask(Method::GET, "/v1/events", None).await?;
-    events.retain(|event| of.is_none_or(|of| event.about == *of));
-    Ok(events)
-}
-
-async fn events(context: &Context, of: Option<&Name>) -> Ended {
-    let events = known_events(context, of).await?;
-    if context.json {
-        output::json(&events);
-        return Ok(());
-    }
-    let mut table = Table::new(&["WHEN", "MACHINE", "WHAT"]);
-    for event in events {
-        table.row([
-            output::time(event.at_ms),
-            event.about.to_string(),
-            event.what,
-        ]);
-    }
-    table.print();
-    Ok(())
-}
-
-/// One a line, for as long as somebody reads them.
-async fn follow(context: &Context, of: Option<&Name>) -> Ended {
-    let mut shown = 0;
-    while output::has_reader() {
-        let mut news = known_events(context, of).await?;
-        // Several may be of one revision.
-        news.retain(|event| event.revision > shown);
-        for event in news {
-            shown = event.revision;
-            let line = match context.json {
-                true => serde_json::to_string(&event).expect("a document"),
-                false => format!(
-                    "{}  {:<16}  {}",
-                    output::time(event.at_ms),
-                    event.about,
-                    event.what
-                ),
-            };
-            output::line(&line);
-        }
-        tokio::time::sleep(LOOK_EVERY).await;
-    }
-    Ok(())
+    };
+    name.parse::<Name>()
+        .map_err(|error| Failure::unusable(error.to_string()))
 }

@@ -62,9 +62,9 @@ impl Table {
 /// Of a word that says how something is: green, red or yellow.
 fn colour(cell: &str) -> Option<u8> {
     match cell {
-        "running" | "ready" | "here" => Some(32),
-        "failed" | "lost" => Some(31),
-        "waiting" | "starting" | "stopping" | "draining" => Some(33),
+        "running" | "ready" | "chosen" => Some(32),
+        "failed" | "lost" | "unreachable" => Some(31),
+        "waiting" | "starting" | "stopping" | "draining" | "maintenance" => Some(33),
         _ => cell.starts_with("no: ").then_some(31),
     }
 }
@@ -99,6 +99,14 @@ pub(crate) fn json(value: &impl Serialize) {
 /// Something for people beside the result.
 pub(crate) fn notice(text: &str) {
     eprintln!("{text}");
+}
+
+/// Asks a question on the terminal. Anything but yes means no.
+pub(crate) fn confirm(question: &str) -> bool {
+    eprint!("{question} [y/N] ");
+    let mut answer = String::new();
+    std::io::stdin().read_line(&mut answer).is_ok()
+        && matches!(answer.trim().to_lowercase().as_str(), "y" | "yes")
 }
 
 /// In UTC: `2026-12-22 19:17:25`.

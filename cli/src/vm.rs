@@ -1,75 +1,97 @@
-//! Machines, by name.
+//! `blixard vm`: create, control and inspect VMs.
 
+use std::collections::BTreeMap;
 use std::io::IsTerminal as _;
 use std::path::PathBuf;
-use std::str::FromStr as _;
-use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use hyper::Method;
-use indicatif::ProgressBar;
+use indicatif::HumanBytes;
 use orchestrator::api::VmDocument;
+use orchestrator::client::ClientError;
 use orchestrator::model::Name;
 use orchestrator::schedule::Plan;
 use orchestrator::state::{Done, Phase, Wanted};
 use serde_json::{Value, json};
 
 use crate::output::{self, Table};
-use crate::{Context, Ended, Failure, console, snapshot};
+use crate::read::{self, Reading};
+use crate::wait::{self, Goal, Wait};
+use crate::{Context, Ended, Failure, console, events, input, snapshot};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// List machines
+    /// List VMs
+    #[command(visible_alias = "ls")]
     List {
-        /// Stay, and list them again when something has changed
-        #[arg(long)]
+        /// Print the list again after each change
+        #[arg(short, long)]
         watch: bool,
     },
-    /// Show all that is known of one, and what happened to it
-    #[command(visible_alias = "describe")]
+    /// Show a VM's spec, status and events
+    #[command(visible_aliases = ["describe", "info"])]
     Show { name: Name },
-    /// Create a machine and start it
-    Create(Create),
-    /// Start one that is stopped, asleep or suspended, where its disks are warm
-    #[command(visible_aliases = ["wake", "resume"])]
+    /// Create a VM and start it
+    #[command(
+        visible_alias = "launch",
+        after_help = "Example:\n  blixard vm create web --memory 1G --disk web:10G=debian@v1 --port 8080:80"
+    )]
+    Create(Box<Create>),
+    /// Start a stopped, sleeping or suspended VM on the node with the warmest cache
+    #[command(visible_aliases = ["wake", "resume"], after_help = "Example:\n  blixard vm wake web")]
     Start(Named),
-    /// Shut one down; its power is cut if its guest takes longer than `stop_wait_s`, which is 30
+    /// Shut a VM down; it is killed if the guest takes longer than `stop_wait_s` (default 30)
+    #[command(after_help = "Example:\n  blixard vm stop web --now")]
     Stop(Stop),
-    /// Stop one, and start it again
+    /// Shut a VM down and boot it again
     Restart(Stop),
-    /// Shut one down and leave nothing of it on any node: it is in the store, and wakes anywhere
+    /// Shut a VM down and release its disks; a connection to one of its ports wakes it
+    #[command(after_help = "Example:\n  blixard vm sleep web")]
     Sleep(Named),
-    /// The same with its memory: it goes on where it was, on any node
+    /// Save a VM's memory to the store and release it; it later resumes on any node
     Suspend(Named),
-    /// Move one to another node while it runs
+    /// Live-migrate a VM to another node
+    #[command(
+        visible_alias = "move",
+        after_help = "Example:\n  blixard vm migrate web --to node-2"
+    )]
     Migrate {
         #[command(flatten)]
         named: Named,
-        /// The node; the best of the others if nothing is said
-        #[arg(long, value_name = "NODE")]
+        /// Target node [default: the best other node]
+        #[arg(long, alias = "target", value_name = "NODE")]
         to: Option<Name>,
-        /// It is to stand still for about so long at most; one that writes much to its memory is slowed down for that
+        /// Target for the pause; a guest that dirties memory faster is throttled
         #[arg(long, value_name = "MS", default_value_t = 300)]
         downtime_max: u32,
     },
-    /// Create another one that begins as this one is now, and copies nothing
+    /// Create a VM from copy-on-write forks of another VM's disks
+    #[command(visible_aliases = ["copy", "clone"], after_help = "Example:\n  blixard vm fork web web-2 --snapshot v1")]
     Fork {
         name: Name,
         new: Name,
-        /// As it was then
+        /// Fork this snapshot instead of the current disks
         #[arg(long, value_name = "SNAPSHOT")]
         snapshot: Option<String>,
         #[command(flatten)]
         wait: Wait,
     },
-    /// What machines were
-    #[command(subcommand)]
+    /// Create, list and delete VM snapshots
+    #[command(
+        subcommand,
+        after_help = "Example:\n  blixard vm snapshot create web v1"
+    )]
     Snapshot(snapshot::Command),
-    /// Delete one for good, with its disks
-    Delete(Named),
-    /// Talk to one over its serial line; Ctrl-] leaves
+    /// Delete a VM and the disks that it created
+    #[command(
+        visible_alias = "rm",
+        after_help = "Example:\n  blixard vm delete web --keep-disks"
+    )]
+    Delete(Delete),
+    /// Attach to a VM's serial console; Ctrl-] detaches
     Console { name: Name },
-    /// Print what its console said
+    /// Print a VM's console output
+    #[command(visible_alias = "logs")]
     Log { name: Name },
 }
 
@@ -84,95 +106,88 @@ pub(crate) struct Named {
 pub(crate) struct Stop {
     #[command(flatten)]
     named: Named,
-    /// Cut its power at once
-    #[arg(long)]
+    /// Kill the VM without shutting the guest down
+    #[arg(long, visible_alias = "force", short = 'f')]
     now: bool,
 }
 
-/// How long to stay.
-#[derive(Clone, Copy, Debug, Args)]
-pub(crate) struct Wait {
-    /// Return at once; `blixard vm show` tells how far it is
+#[derive(Debug, Args)]
+pub(crate) struct Delete {
+    #[command(flatten)]
+    named: Named,
+    /// Shut the guest down and leave all of its disks in the store
     #[arg(long)]
-    pub(crate) no_wait: bool,
-    /// Seconds until it is given up to wait; the cluster goes on
-    #[arg(long, value_name = "SECONDS", default_value_t = 120)]
-    pub(crate) timeout: u64,
+    keep_disks: bool,
+    /// Do not ask for confirmation on a terminal
+    #[arg(short, long, alias = "force", short_alias = 'f')]
+    yes: bool,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct Create {
     name: Name,
-    #[arg(long, value_name = "COUNT", default_value_t = 1)]
+    /// Number of vCPUs
+    #[arg(long, alias = "cpu", value_name = "COUNT", default_value_t = 1)]
     cpus: u32,
-    #[arg(long, value_name = "MB", default_value_t = 512)]
-    memory_mb: u64,
-    /// A kernel on the node that it runs on; without one it boots from its first disk
-    #[arg(long, value_name = "FILE")]
+    /// Memory, such as 512M or 2G; a bare number is MiB
+    #[arg(long, visible_alias = "memory-mb", value_name = "SIZE", default_value_t = 512, value_parser = input::memory_mb)]
+    memory: u64,
+    /// Kernel to boot, at the same path on every node [default: boot the first disk]
+    #[arg(long, value_name = "FILE", value_parser = input::file)]
     kernel: Option<PathBuf>,
-    /// What the kernel begins with
-    #[arg(long, value_name = "FILE", requires = "kernel")]
+    /// Initial RAM disk for the kernel
+    #[arg(long, value_name = "FILE", requires = "kernel", value_parser = input::file)]
     initrd: Option<PathBuf>,
-    /// What the kernel is told
-    #[arg(long, value_name = "TEXT")]
-    command_line: Option<String>,
-    /// A disk: NAME, NAME:SIZE_GB, or NAME=FROM to begin as another one, or as a snapshot (FROM@SNAPSHOT). May be repeated
-    #[arg(long = "disk", value_name = "DISK", value_parser = disk)]
+    /// Kernel command line
+    #[arg(long, value_name = "TEXT", default_value = "console=ttyS0")]
+    command_line: String,
+    /// Add a disk. A bare SIZE is GiB. FROM is an export or EXPORT@SNAPSHOT to fork. Repeatable
+    #[arg(long = "disk", value_name = "NAME[:SIZE][=FROM]", value_parser = input::disk)]
     disks: Vec<Value>,
-    /// A port of every node that leads to one of the guest's, and wakes the machine: LISTEN:TO. May be repeated
-    #[arg(long = "port", value_name = "LISTEN:TO", value_parser = port)]
+    /// Forward a TCP port of every node to the guest. Repeatable
+    #[arg(short, long = "port", value_name = "LISTEN:TO", value_parser = input::port)]
     ports: Vec<Value>,
-    /// Suspend it when nobody has used it for so long: no connection by its ports, nothing to do, nothing written
-    #[arg(long, value_name = "SECONDS")]
-    idle_after: Option<u32>,
-    /// Show where it would run, and for each other node why not, and create nothing
+    /// Add a label. Repeatable
+    #[arg(short, long = "label", value_name = "KEY=VALUE", value_parser = input::label)]
+    labels: Vec<(String, String)>,
+    /// Suspend the VM after this long without connections, CPU load or writes
+    #[arg(long, value_name = "DURATION", value_parser = input::seconds)]
+    idle_after: Option<u64>,
+    /// Check the VM and show where it would run, without creating it
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
     wait: Wait,
 }
 
-/// What somebody waits for.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Goal {
-    Runs,
-    Stopped,
-    Asleep,
-    Suspended,
-    Gone,
-    /// It runs, in a placement after this one.
-    Moved(Option<u64>),
-    Restarted(Option<u64>),
-}
-
 pub(crate) async fn run(context: &Context, command: Command) -> Ended {
-    match command {
-        Command::List { watch } => list(context, None, watch).await,
-        Command::Show { name } => describe(context, &name).await,
-        Command::Create(asked) => create(context, &asked).await,
-        Command::Start(named) => reach(context, &named, (Wanted::Running, Goal::Runs)).await,
+    let (named, goal) = match command {
+        Command::List { watch } => return list(context, None, watch).await,
+        Command::Show { name } => return describe(context, &name).await,
+        Command::Create(arguments) => return create(context, &arguments).await,
+        Command::Snapshot(command) => return snapshot::run(context, command).await,
+        Command::Delete(arguments) => return delete(context, &arguments).await,
+        Command::Console { name } => {
+            let path = format!("/v1/vms/{name}/console");
+            return Box::pin(console::talk(context.node.open(&path).await?, &name)).await;
+        }
+        Command::Log { name } => return log(context, &name).await,
+        Command::Start(named) => want(context, named, Wanted::Running).await?,
+        Command::Sleep(named) => want(context, named, Wanted::Asleep).await?,
+        Command::Suspend(named) => want(context, named, Wanted::Suspended).await?,
         Command::Stop(Stop { named, now }) => {
-            let path = format!("/v1/vms/{}/want", named.name);
-            // Without `--now` as nodes of an older version know it.
-            let wish = match now {
-                true => json!({"wanted": Wanted::Stopped, "at_once": true}),
-                false => json!({"wanted": Wanted::Stopped}),
-            };
-            let asked = context.change(Method::POST, &path, wish);
-            asked.await.map(|_: Done| ())?;
-            follow(context, &named.name, (Goal::Stopped, named.wait)).await
+            post(
+                context,
+                &named.name,
+                "want",
+                json!({"wanted": Wanted::Stopped, "at_once": now}),
+            )
+            .await?;
+            (named, Goal::State(Wanted::Stopped))
         }
         Command::Restart(Stop { named, now }) => {
-            let before = look(context, &named.name, None).await?;
-            let path = format!("/v1/vms/{}/restart", named.name);
-            let asked = context.change(Method::POST, &path, json!({"at_once": now}));
-            asked.await.map(|_: Done| ())?;
-            let goal = Goal::Restarted(before.generation);
-            follow(context, &named.name, (goal, named.wait)).await
-        }
-        Command::Sleep(named) => reach(context, &named, (Wanted::Asleep, Goal::Asleep)).await,
-        Command::Suspend(named) => {
-            reach(context, &named, (Wanted::Suspended, Goal::Suspended)).await
+            let goal = restart(context, &named.name, json!({"at_once": now}), named.wait).await?;
+            (named, goal)
         }
         Command::Migrate {
             named,
@@ -180,12 +195,14 @@ pub(crate) async fn run(context: &Context, command: Command) -> Ended {
             downtime_max,
         } => {
             let before = look(context, &named.name, None).await?;
-            let path = format!("/v1/vms/{}/migrate", named.name);
-            let wish = json!({"to": to, "downtime_max_ms": downtime_max});
-            let asked = context.change(Method::POST, &path, wish);
-            asked.await.map(|_: Done| ())?;
-            let goal = Goal::Moved(before.generation);
-            follow(context, &named.name, (goal, named.wait)).await
+            post(
+                context,
+                &named.name,
+                "migrate",
+                json!({"to": to, "downtime_max_ms": downtime_max}),
+            )
+            .await?;
+            (named, Goal::Migrated(before.generation))
         }
         Command::Fork {
             name,
@@ -193,66 +210,166 @@ pub(crate) async fn run(context: &Context, command: Command) -> Ended {
             snapshot,
             wait,
         } => {
-            let path = format!("/v1/vms/{name}/fork");
-            let wish = json!({"name": new, "snapshot": snapshot});
-            let asked = context.change(Method::POST, &path, wish);
-            asked.await.map(|_: Done| ())?;
-            follow(context, &new, (Goal::Runs, wait)).await
+            post(
+                context,
+                &name,
+                "fork",
+                json!({"name": new, "snapshot": snapshot}),
+            )
+            .await?;
+            (Named { name: new, wait }, Goal::State(Wanted::Running))
         }
-        Command::Snapshot(command) => snapshot::run(context, command).await,
-        Command::Delete(named) => reach(context, &named, (Wanted::Deleted, Goal::Gone)).await,
-        Command::Console { name } => {
-            let path = format!("/v1/vms/{name}/console");
-            Box::pin(console::talk(context.node.open(&path).await?, &name)).await
-        }
-        Command::Log { name } => {
-            let path = format!("/v1/vms/{name}/log");
-            output::bytes(&context.node.bytes(&path).await?);
-            Ok(())
-        }
+    };
+    wait::report(context, &named.name, goal, named.wait).await
+}
+
+async fn post(
+    context: &Context,
+    name: &Name,
+    verb: &str,
+    body: Value,
+) -> Result<Done, ClientError> {
+    context
+        .change(Method::POST, &format!("/v1/vms/{name}/{verb}"), body)
+        .await
+}
+
+async fn want(
+    context: &Context,
+    named: Named,
+    wanted: Wanted,
+) -> Result<(Named, Goal), ClientError> {
+    post(context, &named.name, "want", json!({"wanted": wanted})).await?;
+    Ok((named, Goal::State(wanted)))
+}
+
+/// Requests a restart. A suspended guest is resumed first, so that it can save its data while it shuts down.
+pub(crate) async fn restart(
+    context: &Context,
+    name: &Name,
+    request: Value,
+    wait: Wait,
+) -> Result<Goal, Failure> {
+    let mut before = look(context, name, None).await?;
+    if before.wanted == Wanted::Suspended && request["at_once"] != true {
+        post(context, name, "want", json!({"wanted": Wanted::Running})).await?;
+        before = wait::until(context, name, Goal::State(Wanted::Running), wait)
+            .await?
+            .unwrap_or(before);
     }
+    post(context, name, "restart", request).await?;
+    Ok(Goal::Restarted(before.generation))
 }
 
 async fn create(context: &Context, create: &Create) -> Ended {
+    let labels: BTreeMap<String, String> = create.labels.iter().cloned().collect();
     let spec = json!({
-        "name": create.name, "cpus": create.cpus, "memory_mb": create.memory_mb,
+        "name": create.name, "cpus": create.cpus, "memory_mb": create.memory,
         "kernel": create.kernel, "initrd": create.initrd, "disks": create.disks,
         "ports": create.ports, "idle": create.idle_after.map(|it| json!({"after_s": it})),
-        "command_line": create.command_line.as_deref().unwrap_or("console=ttyS0"),
+        "command_line": create.command_line, "labels": labels,
     });
     if create.dry_run {
         let plan = context.node.ask(Method::POST, "/v1/plan", Some(&spec));
-        show_plan(context, &plan.await?);
+        print_plan(context, &plan.await?);
         return Ok(());
     }
-    let asked = context.change(Method::POST, "/v1/vms", spec);
-    asked.await.map(|_: Done| ())?;
-    follow(context, &create.name, (Goal::Runs, create.wait)).await
+    context
+        .change::<Done>(Method::POST, "/v1/vms", spec)
+        .await?;
+    wait::report(
+        context,
+        &create.name,
+        Goal::State(Wanted::Running),
+        create.wait,
+    )
+    .await
+}
+
+pub(crate) async fn delete(context: &Context, arguments: &Delete) -> Ended {
+    let Named { name, wait } = &arguments.named;
+    let raw: Value = context
+        .ask(Method::GET, &format!("/v1/vms/{name}"), None)
+        .await?;
+    // Version 0.1.0 of the daemon ignores `keep_disks`, and deletes every disk.
+    let deletes_all = raw.get("created_disks").is_none();
+    if deletes_all && arguments.keep_disks {
+        return Err(Failure::refused(
+            "this node's blixardd does not support --keep-disks; upgrade it first",
+        ));
+    }
+    let vm: VmDocument =
+        serde_json::from_value(raw).map_err(|error| Failure::unusable(error.to_string()))?;
+    let is_purged =
+        |disk: &&Name| deletes_all || !arguments.keep_disks && vm.created_disks.contains(disk);
+    let (purged, kept): (Vec<&Name>, Vec<&Name>) =
+        vm.spec.disks.iter().map(|it| &it.name).partition(is_purged);
+    if !arguments.yes && std::io::stdin().is_terminal() && std::io::stderr().is_terminal() {
+        let disks = match purged.is_empty() {
+            true => String::new(),
+            false => format!(
+                " and permanently delete these disks with their snapshots: {}",
+                joined(purged)
+            ),
+        };
+        if !output::confirm(&format!("Delete VM `{name}`{disks}?")) {
+            return Err(Failure::refused("cancelled; nothing was deleted"));
+        }
+    }
+    post(
+        context,
+        name,
+        "want",
+        json!({"wanted": Wanted::Deleted, "keep_disks": arguments.keep_disks}),
+    )
+    .await?;
+    if !kept.is_empty() {
+        output::notice(&format!(
+            "Not deleting these disks: {}. To remove one, run `glidefs export delete DISK --purge`.",
+            joined(kept)
+        ));
+    }
+    wait::report(context, name, Goal::State(Wanted::Deleted), *wait).await
+}
+
+fn joined<'a>(names: impl IntoIterator<Item = &'a Name>) -> String {
+    names
+        .into_iter()
+        .map(Name::as_str)
+        .collect::<Vec<_>>()
+        .join(",")
+}
+
+pub(crate) async fn log(context: &Context, name: &Name) -> Ended {
+    output::bytes(&context.node.bytes(&format!("/v1/vms/{name}/log")).await?);
+    Ok(())
 }
 
 pub(crate) async fn plan(context: &Context, name: &Name) -> Ended {
     let path = format!("/v1/vms/{name}/plan");
-    let plan: Plan = context.node.ask(Method::GET, &path, None).await?;
-    show_plan(context, &plan);
+    print_plan(context, &context.node.ask(Method::GET, &path, None).await?);
     Ok(())
 }
 
-fn show_plan(context: &Context, plan: &Plan) {
+fn print_plan(context: &Context, plan: &Plan) {
     if context.json {
-        output::json(plan);
-        return;
+        return output::json(plan);
     }
-    let mut table = Table::new(&["NODE", "DISKS", "CPUS FREE", "MEMORY MB FREE", "VERDICT"]);
+    let mut table = Table::new(&["NODE", "CACHED", "CPUS FREE", "MEMORY MB FREE", "VERDICT"]);
     let chosen = plan.chosen().map(|it| it.node);
     for node in &plan.nodes {
         let verdict = match &node.why_not {
             Some(why) => format!("no: {why}"),
-            None if chosen == Some(node.node) => "here".to_owned(),
-            None => "could".to_owned(),
+            None if chosen == Some(node.node) => "chosen".to_owned(),
+            None => "eligible".to_owned(),
+        };
+        let cached = match node.cached_bytes {
+            0 if node.is_warm => "no report yet".to_owned(),
+            bytes => format!("{} ({}%)", HumanBytes(bytes), node.cached_percent),
         };
         table.row([
             node.name.to_string(),
-            if node.is_warm { "warm" } else { "-" }.to_owned(),
+            cached,
             node.free.cpus.to_string(),
             node.free.memory_mb.to_string(),
             verdict,
@@ -262,179 +379,72 @@ fn show_plan(context: &Context, plan: &Plan) {
 }
 
 pub(crate) async fn list(context: &Context, name: Option<&Name>, watch: bool) -> Ended {
-    let Some(name) = name else {
-        let all = |vms: &Vec<VmDocument>| print(context, vms);
-        return crate::watched(context, ("/v1/vms", watch), all).await;
+    let get = async || match name {
+        Some(name) => Ok(get(context, name).await?.map(|vm| vec![vm.clone()])),
+        None => read::get(context, "/v1/vms", |known| Some(known.vms)).await,
     };
-    let path = format!("/v1/vms/{name}");
-    let one = |vm: &VmDocument| print(context, std::slice::from_ref(vm));
-    crate::watched(context, (&path, watch), one).await
+    read::show(watch, get, |vms| print(context, vms)).await
 }
 
 pub(crate) async fn describe(context: &Context, name: &Name) -> Ended {
-    let vm = look(context, name, None).await?;
-    show(context, &vm);
-    match context.json {
-        true => Ok(()),
-        false => crate::events(context, Some(name)).await,
+    let vm = get(context, name).await?;
+    if context.json {
+        vm.print_json();
+    } else {
+        output::line(
+            &toml::to_string_pretty(&vm.value)
+                .map_err(|error| Failure::refused(format!("{error}; use --json")))?,
+        );
+        events::list(context, Some(name)).await?;
     }
+    vm.finish()
 }
 
-fn print(context: &Context, vms: &[VmDocument]) {
+async fn get(context: &Context, name: &Name) -> Result<Reading<VmDocument>, Failure> {
+    read::get(context, &format!("/v1/vms/{name}"), |known| {
+        known.vms.into_iter().find(|it| it.name == *name)
+    })
+    .await
+}
+
+fn print(context: &Context, vms: &Reading<Vec<VmDocument>>) {
     if context.json {
-        output::json(&vms);
-        return;
+        return vms.print_json();
     }
     let mut table = Table::new(&[
-        "MACHINE",
+        "VM",
         "PHASE",
         "NODE",
         "CPUS",
         "MEMORY MB",
         "DISKS",
-        "WHY",
+        "REASON",
     ]);
-    for vm in vms {
-        let disks = vm.spec.disks.iter().map(|it| it.name.as_str());
+    for vm in &vms.value {
         table.row([
             vm.name.to_string(),
             phase(vm.phase).to_owned(),
-            vm.node
-                .as_ref()
-                .map_or_else(|| "-".to_owned(), Name::to_string),
+            vm.node.as_ref().map_or("-", Name::as_str).to_owned(),
             vm.spec.cpus.to_string(),
             vm.spec.memory_mb.to_string(),
-            disks.collect::<Vec<_>>().join(","),
+            joined(vm.spec.disks.iter().map(|it| &it.name)),
             vm.why.clone().unwrap_or_default(),
         ]);
     }
     table.print();
 }
 
+/// The VM's current state. With `after`, the node responds once the VM has changed after that revision.
 pub(crate) async fn look(
     context: &Context,
     name: &Name,
     after: Option<u64>,
-) -> Result<VmDocument, orchestrator::client::ClientError> {
+) -> Result<VmDocument, ClientError> {
     let after = after.map_or_else(String::new, |it| format!("?after={it}"));
-    let path = format!("/v1/vms/{name}{after}");
-    context.node.ask(Method::GET, &path, None).await
-}
-
-fn show(context: &Context, vm: &VmDocument) {
-    // All of it in words would be the same words.
-    match context.json {
-        true => output::json(vm),
-        false => output::line(&toml::to_string_pretty(vm).expect("a document")),
-    }
-}
-
-/// Asks for it, and waits until it is so.
-async fn reach(context: &Context, named: &Named, (wanted, goal): (Wanted, Goal)) -> Ended {
-    let path = format!("/v1/vms/{}/want", named.name);
-    let asked = context.change(Method::POST, &path, json!({"wanted": wanted}));
-    asked.await.map(|_: Done| ())?;
-    follow(context, &named.name, (goal, named.wait)).await
-}
-
-/// Says how far it is, until it is there.
-pub(crate) async fn follow(context: &Context, name: &Name, (goal, wait): (Goal, Wait)) -> Ended {
-    if wait.no_wait {
-        return Ok(());
-    }
-    let vm = arrive(context, name, (goal, wait)).await?;
-    match (&vm, context.json) {
-        (Some(vm), true) => output::json(vm),
-        (Some(vm), false) => {
-            let on = vm
-                .node
-                .as_ref()
-                .map_or_else(String::new, |on| format!(" on {on}"));
-            output::line(&format!("{name}: {}{on}", phase(vm.phase)));
-        }
-        (None, true) => output::json(&Value::Null),
-        (None, false) => output::line(&format!("{name}: deleted")),
-    }
-    Ok(())
-}
-
-/// Waits until it is there, and shows how far it is meanwhile. None: there is no such machine any more.
-pub(crate) async fn arrive(
-    context: &Context,
-    name: &Name,
-    (goal, wait): (Goal, Wait),
-) -> Result<Option<VmDocument>, Failure> {
-    let progress = Progress::new();
-    let waited = tokio::time::timeout(
-        Duration::from_secs(wait.timeout),
-        reached(context, name, (goal, &progress)),
-    );
-    let Ok(reached) = waited.await else {
-        return Err(Failure::refused(format!(
-            "`{name}` is not there after {} s; the cluster goes on: `blixard vm show {name}`",
-            wait.timeout
-        )));
-    };
-    progress.end();
-    reached
-}
-
-async fn reached(
-    context: &Context,
-    name: &Name,
-    (goal, progress): (Goal, &Progress),
-) -> Result<Option<VmDocument>, Failure> {
-    let mut after = None;
-    loop {
-        let vm = match look(context, name, after).await {
-            Ok(vm) => vm,
-            Err(error) if error.is_absent() && goal == Goal::Gone => return Ok(None),
-            Err(error) => return Err(error.into()),
-        };
-        let why = vm
-            .why
-            .as_deref()
-            .map_or_else(String::new, |why| format!(": {why}"));
-        let to = vm
-            .moving_to
-            .as_ref()
-            .map_or_else(String::new, |to| format!(", moves to {to}"));
-        progress.say(&format!("{name}: {}{to}{why}", phase(vm.phase)));
-        let is_there = match goal {
-            Goal::Runs => vm.phase == Phase::Running,
-            // One that slept stays down where it is.
-            Goal::Stopped => {
-                vm.phase == Phase::Stopped
-                    || vm.phase == Phase::Asleep && vm.wanted == Wanted::Stopped
-            }
-            Goal::Asleep => vm.phase == Phase::Asleep,
-            Goal::Suspended => vm.phase == Phase::Suspended,
-            Goal::Gone => false,
-            Goal::Moved(before) | Goal::Restarted(before) => {
-                vm.phase == Phase::Running && vm.generation > before
-            }
-        };
-        if is_there {
-            return Ok(Some(vm));
-        }
-        if let (Goal::Moved(before), None) = (goal, &vm.moving_to)
-            && vm.generation == before
-        {
-            return Err(Failure::refused(format!("`{name}` is where it was{why}")));
-        }
-        if vm.phase == Phase::Failed
-            && matches!(goal, Goal::Runs | Goal::Suspended | Goal::Restarted(_))
-        {
-            let (what, other) = match goal {
-                Goal::Runs | Goal::Restarted(_) => ("start", "stop"),
-                _ => ("rest, and runs on", "start"),
-            };
-            return Err(Failure::refused(format!(
-                "`{name}` does not {what}{why}\nIts node tries again until `blixard vm {other} {name}`."
-            )));
-        }
-        after = Some(vm.changed);
-    }
+    context
+        .node
+        .ask(Method::GET, &format!("/v1/vms/{name}{after}"), None)
+        .await
 }
 
 pub(crate) fn phase(phase: Phase) -> &'static str {
@@ -447,81 +457,5 @@ pub(crate) fn phase(phase: Phase) -> &'static str {
         Phase::Asleep => "asleep",
         Phase::Suspended => "suspended",
         Phase::Failed => "failed",
-    }
-}
-
-/// `NAME`, `NAME:SIZE_GB` or `NAME=FROM`.
-fn disk(text: &str) -> Result<Value, String> {
-    let checked = |name: &str| Name::from_str(name).map_err(|error| error.to_string());
-    if let Some((name, from)) = text.split_once('=') {
-        return Ok(json!({"name": checked(name)?, "from": from}));
-    }
-    let Some((name, size)) = text.split_once(':') else {
-        return Ok(json!({"name": checked(text)?}));
-    };
-    let size: f64 = size
-        .parse()
-        .map_err(|_error| format!("`{size}` is no size in GiB: write as `{name}:10`"))?;
-    Ok(json!({"name": checked(name)?, "size_gb": size}))
-}
-
-/// `LISTEN:TO`
-fn port(text: &str) -> Result<Value, String> {
-    let both = text.split_once(':').and_then(|(listen, to)| {
-        let number = |it: &str| it.parse::<std::num::NonZeroU16>().ok();
-        Some(json!({"listen": number(listen)?, "to": number(to)?}))
-    });
-    both.ok_or_else(|| format!("`{text}` is no pair of ports: write 8080:80"))
-}
-
-/// A line that moves for a person, and a line for each change where nobody looks.
-struct Progress {
-    bar: Option<ProgressBar>,
-    last: std::cell::RefCell<String>,
-}
-
-impl Progress {
-    fn new() -> Self {
-        let bar = std::io::stderr()
-            .is_terminal()
-            .then(ProgressBar::new_spinner);
-        if let Some(bar) = &bar {
-            bar.enable_steady_tick(Duration::from_millis(100));
-        }
-        Self {
-            bar,
-            last: std::cell::RefCell::default(),
-        }
-    }
-
-    fn say(&self, text: &str) {
-        if self.last.replace(text.to_owned()) == text {
-            return;
-        }
-        match &self.bar {
-            Some(bar) => bar.set_message(text.to_owned()),
-            None => output::notice(text),
-        }
-    }
-
-    fn end(&self) {
-        if let Some(bar) = &self.bar {
-            bar.finish_and_clear();
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn disks_are_written_in_one_word() {
-        assert_eq!(disk("a"), Ok(json!({"name": "a"})));
-        assert_eq!(disk("a:2.5"), Ok(json!({"name": "a", "size_gb": 2.5})));
-        let fork = json!({"name": "a", "from": "golden@v1"});
-        assert_eq!(disk("a=golden@v1"), Ok(fork));
-        assert!(disk("a:big").is_err_and(|error| error.contains("`a:10`")));
-        assert!(disk("A").is_err_and(|error| error.contains("no name")));
     }
 }

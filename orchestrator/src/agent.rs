@@ -3,6 +3,8 @@
 //! It looks at what is wanted here, at what really runs, and lets [`plan`] say the next step. Every step may be done twice, so that this
 //! process may end at any of them; what it knew then is found again by looking. Steps of different machines go on side by side.
 
+pub(crate) mod cache_report;
+mod disks;
 pub mod guard;
 pub mod idle;
 pub(crate) mod moving;
@@ -20,13 +22,15 @@ use tokio::time::Instant;
 use crate::disks::{DiskError, Disks};
 use crate::model::{Generation, Name, NodeId};
 use crate::raft::{AskError, Cluster};
-use crate::state::{Command, Found, Refused, State, Vm};
+use crate::state::{Command, Found, Phase, Refused, State, Vm, Wanted};
 use crate::vmm::{Actual, Hypervisor, Status, VmmError};
 use plan::{Here, Leg, Step};
-use resting::Cuts;
 
 /// What runs may change without a word: a guest powers itself off.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
+
+/// A VM whose hypervisor has not responded for this long is reported as failed.
+const SILENT_MAX: Duration = Duration::from_secs(30);
 
 /// The hands of a node.
 #[derive(Debug)]
@@ -34,6 +38,8 @@ pub struct Agent<H, D> {
     pub cluster: Cluster,
     pub hypervisor: H,
     pub disks: D,
+    /// Receives unpublished writes that a failover left on this node.
+    pub(crate) salvage_dir: std::path::PathBuf,
 }
 
 /// What is remembered of a machine between two steps. Lost with the process, it costs some time.
@@ -131,8 +137,7 @@ impl<H: Hypervisor, D: Disks> Agent<H, D> {
                         });
                         let since = memory.unheard_since.unwrap_or_else(Instant::now);
                         memory.unheard_since = (waits && vm.moving.is_none()).then_some(since);
-                        if let Some(step) = next((&vm, self.cluster.me), actual, (memory, held_for))
-                        {
+                        if let Some(step) = self.next_step(&vm, actual, memory, held_for) {
                             busy.insert(name);
                             let step = self.perform(vm, actual.cloned(), step);
                             steps.running.push(Box::pin(step));
@@ -165,6 +170,38 @@ impl<H: Hypervisor, D: Disks> Agent<H, D> {
         }
     }
 
+    /// The planned step, except that a halted guest is reported as failed instead of running.
+    fn next_step(
+        &self,
+        vm: &Vm,
+        actual: Option<&Actual>,
+        memory: &Memory,
+        cut_off_for: Duration,
+    ) -> Option<Step> {
+        let step = next((vm, self.cluster.me), actual, (memory, cut_off_for));
+        let is_steady = matches!(step, None | Some(Step::Tell(Found::Running)))
+            && vm.wanted == Wanted::Running
+            && vm.moving.is_none();
+        let may_report = cut_off_for < plan::LEASE
+            && memory
+                .failed_at
+                .is_none_or(|at| at.elapsed() >= plan::TRY_AGAIN);
+        let failure = actual
+            .filter(|_| is_steady && may_report)
+            .and_then(|actual| match actual.status {
+                Status::Runs => self.hypervisor.guest_failure(actual),
+                Status::Silent if memory.unheard_since?.elapsed() >= SILENT_MAX => {
+                    Some("the hypervisor process is not responding".to_owned())
+                }
+                _ => None,
+            });
+        match failure {
+            Some(why) if vm.phase == Phase::Failed && vm.why.as_ref() == Some(&why) => None,
+            Some(why) => Some(Step::Tell(Found::Failed { why })),
+            None => step,
+        }
+    }
+
     /// Machines that are placed here or come here, each with what runs of it. Of two, the one of the lower generation is first: it has to go.
     fn seen<'m>(&self, machines: &'m [Actual]) -> Vec<(Vm, Option<&'m Actual>)> {
         let me = self.cluster.me;
@@ -190,7 +227,11 @@ impl<H: Hypervisor, D: Disks> Agent<H, D> {
         for machine in machines {
             let place = self.cluster.known().look(|state| {
                 let vm = state.vms.get(&machine.name);
-                vm.map(|vm| vm.is_on(me)).or_else(|| {
+                let may_return = |vm: &Vm| {
+                    vm.reclaimable()
+                        .is_some_and(|it| it.generation == machine.generation)
+                };
+                vm.map(|vm| vm.is_on(me) || may_return(vm)).or_else(|| {
                     // While this node was away.
                     state
                         .has_deleted(&machine.name, machine.generation)
@@ -245,20 +286,13 @@ impl<H: Hypervisor, D: Disks> Agent<H, D> {
 
     async fn try_to(&self, vm: &Vm, actual: Option<&Actual>, step: &Step) -> Result<(), StepError> {
         // What it was decided by may be out of date: a node that comes back knows what was.
-        let current = self.cluster.current().await?;
-        let is_so = current.look(|state| {
-            let here = state.nodes.get(&self.cluster.me);
-            let now = state.vms.get(&vm.spec.name);
-            let now = now.filter(|_| here.is_some_and(|it| !it.is_lost));
-            now.is_some_and(|now| {
-                let same = (now.wanted, now.placement) == (vm.wanted, vm.placement);
-                same && (now.moving, &now.memory) == (vm.moving, &vm.memory)
-            })
-        });
-        if !is_so {
+        if !self.is_current(vm).await? {
             return Ok(());
         }
         let generation = vm.placement.map_or(Generation(0), |it| it.generation);
+        if matches!(step, Step::Settle | Step::Release | Step::Delete) {
+            self.fence(vm, generation).await?;
+        }
         let told = async |found| self.report(&vm.spec.name, generation, found).await;
         match step {
             Step::Start => self.start(vm, generation).await,
@@ -316,6 +350,18 @@ impl<H: Hypervisor, D: Disks> Agent<H, D> {
         }
     }
 
+    async fn is_current(&self, vm: &Vm) -> Result<bool, StepError> {
+        Ok(self.cluster.current().await?.look(|state| {
+            let here = state.nodes.get(&self.cluster.me);
+            let now = state.vms.get(&vm.spec.name);
+            let now = now.filter(|_| here.is_some_and(|it| !it.is_lost));
+            now.is_some_and(|now| {
+                (now.wanted, now.placement, now.moving) == (vm.wanted, vm.placement, vm.moving)
+                    && (&now.memory, &now.created) == (&vm.memory, &vm.created)
+            })
+        }))
+    }
+
     /// Another node may have what this one has not.
     async fn able(&self, vm: &Vm) -> Result<(), StepError> {
         let lacks = self.hypervisor.lacks(&vm.spec).await?;
@@ -325,6 +371,7 @@ impl<H: Hypervisor, D: Disks> Agent<H, D> {
     async fn start(&self, vm: &Vm, generation: Generation) -> Result<(), StepError> {
         // Before its disks are taken from where they are.
         self.able(vm).await?;
+        self.fence(vm, generation).await?;
         let opened = self.open_disks(vm, generation).await?;
         let goes_on = match &vm.memory {
             Some(memory) => self.recall(vm, (memory, generation), &opened).await?,
@@ -352,7 +399,7 @@ impl<H: Hypervisor, D: Disks> Agent<H, D> {
             };
             let ago_ms = lost_ms.saturating_sub(published_ms);
             let what = format!(
-                "disk `{name}` goes on as it was {}.{} s before it was taken from its lost node: what was written later, if anything, is there alone",
+                "disk `{name}` continues from its last publish, {}.{} s before the failover. Any later writes exist only on the lost node: see `glidefs salvage list` there",
                 ago_ms / 1000,
                 ago_ms % 1000 / 100
             );
@@ -397,27 +444,6 @@ impl<H: Hypervisor, D: Disks> Agent<H, D> {
             }
             drained => drained.map(drop),
         }
-    }
-
-    async fn delete(&self, vm: &Vm, generation: Generation) -> Result<(), StepError> {
-        let disks = vm.spec.disks.iter().map(|it| it.name.clone());
-        for disk in disks.chain([vm.spec.name.of_memory()]) {
-            self.disks.delete(&disk, generation).await?;
-        }
-        Ok(self.hypervisor.forget(&vm.spec.name).await?)
-    }
-
-    async fn open_disks(&self, vm: &Vm, generation: Generation) -> Result<Cuts, StepError> {
-        let mut opened = Cuts::new();
-        for disk in &vm.spec.disks {
-            if !vm.made.contains(&disk.name) {
-                self.disks.make(disk).await?;
-            }
-            let cut = self.disks.open(&disk.name, generation).await?;
-            self.disks.fit(disk).await?;
-            opened.insert(disk.name.clone(), cut);
-        }
-        Ok(opened)
     }
 
     async fn report(
@@ -510,8 +536,15 @@ fn next(
     let placement = comes.map(|it| it.to).or(vm.placement);
     let now = Instant::now();
     let since = |at: Option<Instant>| at.map(|at| now.saturating_duration_since(at));
+    // A guest whose disks outlive it gets a clean shutdown.
+    let shuts_down =
+        vm.wanted == Wanted::Deleted && actual.is_some() && vm.kept_disks().next().is_some();
     plan::next(&Here {
-        wanted: vm.wanted,
+        wanted: if shuts_down {
+            Wanted::Stopped
+        } else {
+            vm.wanted
+        },
         phase: vm.phase,
         generation: placement.map_or(Generation(0), |it| it.generation),
         moving: comes

@@ -1,6 +1,8 @@
 //! The HTTP API of a node: JSON in, JSON out, over its unix socket, and for other nodes over TLS.
 
 mod activity;
+mod admission;
+mod console;
 mod copies;
 mod documents;
 mod members;
@@ -31,7 +33,8 @@ use crate::state::{self, Command, Done, Event, Phase, Refused, Vm, Wanted};
 use crate::vmm::Hypervisor as _;
 use crate::vmm::qemu::Qemu;
 pub use activity::Doing;
-pub use documents::{NodeDocument, Role, VmDocument};
+pub(crate) use console::Consoles;
+pub use documents::{LastKnown, NodeDocument, Role, VmDocument};
 #[cfg(test)]
 pub(crate) use members::of_raft;
 
@@ -50,6 +53,11 @@ pub struct Node {
     pub identity: Option<Identity>,
     /// Where other nodes reach it.
     pub address: Option<String>,
+    /// The address on which the node listens for the VMs' ports.
+    pub(crate) ports_on: std::net::IpAddr,
+    pub(crate) consoles: Consoles,
+    /// False until the node has joined its cluster after a start.
+    pub(crate) is_ready: tokio::sync::watch::Sender<bool>,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -74,6 +82,9 @@ struct Wish {
     /// Its power is cut, where it has to stop for that.
     #[serde(default)]
     at_once: bool,
+    /// With `deleted`: leave all disks in the store.
+    #[serde(default)]
+    keep_disks: bool,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -187,7 +198,96 @@ fn routes(node: &Node) -> Router {
         .route("/v1/invitations", post(invite))
         .route("/v1/events", get(events))
         .route("/v1/activity", get(activity::all))
+        .route("/v1/validate", post(validate))
+        .layer(axum::middleware::from_fn_with_state(
+            node.clone(),
+            once_ready,
+        ))
+        .route("/v1/last-known", get(last_known))
+        .layer(axum::middleware::map_response(as_json_error))
         .with_state(node.clone())
+}
+
+async fn once_ready(
+    State(node): State<Node>,
+    request: Request,
+    next: axum::middleware::Next,
+) -> Response {
+    let mut ready = node.is_ready.subscribe();
+    if tokio::time::timeout(Duration::from_secs(3), ready.wait_for(|it| *it))
+        .await
+        .is_err()
+    {
+        let text = "this node is starting and has not reached a quorum of its cluster yet";
+        return Problem(StatusCode::SERVICE_UNAVAILABLE, text.to_owned()).into_response();
+    }
+    next.run(request).await
+}
+
+/// axum rejects a malformed request in plain text. Clients look for the cause in the JSON error.
+async fn as_json_error(response: Response) -> Response {
+    let content_type = response.headers().get(header::CONTENT_TYPE);
+    let status = response.status();
+    if !status.is_client_error()
+        || !content_type.is_some_and(|it| it.as_bytes().starts_with(b"text/plain"))
+    {
+        return response;
+    }
+    let body = axum::body::to_bytes(response.into_body(), 64 << 10)
+        .await
+        .unwrap_or_default();
+    let text = String::from_utf8_lossy(&body);
+    let cause =
+        text.trim_start_matches("Failed to deserialize the JSON body into the target type: ");
+    Problem(
+        status,
+        cause
+            .split(" at line 1 column ")
+            .next()
+            .unwrap_or(cause)
+            .to_owned(),
+    )
+    .into_response()
+}
+
+async fn last_known(State(node): State<Node>) -> Json<LastKnown> {
+    let unreachable = node.cluster.unreachable().await;
+    let state = node.cluster.last_known().await;
+    let (voters, _) = node.cluster.voters();
+    let role = |id| {
+        if voters.contains(&id) {
+            Role::Votes
+        } else {
+            Role::Listens
+        }
+    };
+    Json(LastKnown {
+        nodes: NodeDocument::all(&state, node.cluster.me, role),
+        vms: state
+            .vms
+            .values()
+            .map(|vm| VmDocument::of(&state, vm))
+            .collect(),
+        events: state.events.into(),
+        unreachable,
+    })
+}
+
+/// For each spec, why it would be refused. Changes nothing.
+async fn validate(
+    State(node): State<Node>,
+    Json(specs): Json<Vec<VmSpec>>,
+) -> Answer<Vec<Option<String>>> {
+    let state = node.cluster.current().await?.look(Clone::clone);
+    let mut refusals = admission::dry_run(state, &specs);
+    for (spec, refusal) in specs
+        .iter()
+        .zip(&mut refusals)
+        .filter(|(_, it)| it.is_none())
+    {
+        *refusal = check(&node, spec).await.err().map(|it| it.1);
+    }
+    Ok(Json(refusals))
 }
 
 async fn list(State(node): State<Node>) -> Answer<Vec<VmDocument>> {
@@ -227,7 +327,7 @@ async fn create(
     Query(asked): Query<Asked>,
     Json(spec): Json<VmSpec>,
 ) -> Answer<Done> {
-    check(&node, &spec)?;
+    check(&node, &spec).await?;
     let command = Command::Create { spec };
     Ok(Json(node.cluster.ask(asked.request_id, command).await?))
 }
@@ -239,7 +339,8 @@ async fn change(
     Json(spec): Json<VmSpec>,
 ) -> Answer<Done> {
     is_called(&spec, &name)?;
-    check(&node, &spec)?;
+    check_change(&node, &spec, &asked).await?;
+    check(&node, &spec).await?;
     // It would boot, and all that it had not written would be gone.
     let replica = node.cluster.current().await?;
     if replica.look(|state| state.outgrows_memory(&spec))
@@ -248,7 +349,7 @@ async fn change(
             .is_none()
     {
         let text = format!(
-            "`{name}` is suspended, and goes on only with the `cpus`, the `memory_mb` and the disks that it had: `blixard vm start {name}`, then change it with a restart"
+            "VM `{name}` is suspended, and this change needs a reboot; use `blixard apply --restart`"
         );
         return Err(Problem(StatusCode::CONFLICT, text));
     }
@@ -268,16 +369,48 @@ fn is_called(spec: &VmSpec, name: &Name) -> Result<(), Problem> {
 }
 
 /// No node could run it.
-fn check(node: &Node, spec: &VmSpec) -> Result<(), Problem> {
-    let refused = node.hypervisor.capabilities().refuse(spec);
-    refused.map_or(Ok(()), |why| Err(Problem(StatusCode::BAD_REQUEST, why)))
+async fn check(node: &Node, spec: &VmSpec) -> Result<(), Problem> {
+    if let Some(why) = node.hypervisor.capabilities().refuse(spec) {
+        return Err(Problem(StatusCode::BAD_REQUEST, why));
+    }
+    if let Some(path) = [&spec.kernel, &spec.initrd]
+        .into_iter()
+        .flatten()
+        .find(|it| it.is_relative())
+    {
+        let text = format!(
+            "{} is a relative path; give the kernel and initrd as absolute paths on the nodes",
+            path.display()
+        );
+        return Err(Problem(StatusCode::BAD_REQUEST, text));
+    }
+    let ports = crate::ports::check_free(node.cluster.known(), node.ports_on, spec).await;
+    ports.map_err(|why| Problem(StatusCode::CONFLICT, why))
+}
+
+async fn check_change(node: &Node, spec: &VmSpec, asked: &Asked) -> Result<(), Problem> {
+    match node
+        .cluster
+        .current()
+        .await?
+        .look(|state| admission::check_change(state, spec))
+    {
+        Err(why) if answered(node, asked.request_id.as_deref()).await?.is_none() => {
+            Err(Problem(StatusCode::CONFLICT, why))
+        }
+        _ => Ok(()),
+    }
 }
 
 async fn want(
     State(node): State<Node>,
     Path(vm): Path<Name>,
     Query(asked): Query<Asked>,
-    Json(Wish { wanted, at_once }): Json<Wish>,
+    Json(Wish {
+        wanted,
+        at_once,
+        keep_disks,
+    }): Json<Wish>,
 ) -> Answer<Done> {
     if wanted == Wanted::Suspended
         && answered(&node, asked.request_id.as_deref())
@@ -314,10 +447,13 @@ async fn want(
             return Err(Problem(StatusCode::CONFLICT, text));
         }
     }
-    let command = Command::Want {
-        vm,
-        wanted,
-        at_once,
+    let command = match wanted {
+        Wanted::Deleted if keep_disks => Command::DeleteKeepingDisks { vm },
+        _ => Command::Want {
+            vm,
+            wanted,
+            at_once,
+        },
     };
     Ok(Json(node.cluster.ask(asked.request_id, command).await?))
 }
@@ -330,7 +466,8 @@ async fn restart(
 ) -> Answer<Done> {
     if let Some(next) = &next {
         is_called(next, &vm)?;
-        check(&node, next)?;
+        check(&node, next).await?;
+        check_change(&node, next, &asked).await?;
     }
     let command = Command::Restart { vm, at_once, next };
     Ok(Json(node.cluster.ask(asked.request_id, command).await?))
@@ -366,14 +503,12 @@ async fn migrate(
     if let Some(done) = answered(&node, asked.request_id.as_deref()).await? {
         return Ok(Json(done));
     }
-    let replica = node.cluster.current().await?;
-    let verdicts = replica.look(|state| {
-        let found = state.vms.get(&vm)?;
-        let mut plan = schedule::plan(state, found);
-        plan.nodes.retain(|it| !found.is_on(it.node));
-        Some(plan.nodes)
-    });
-    let verdicts = verdicts.ok_or_else(|| AskError::Refused(Refused::NoVm(vm.clone())))?;
+    let found = find(&node, &vm).await?;
+    if found.phase != Phase::Running || found.moving.is_some() {
+        return Err(AskError::Refused(Refused::NotRunning(vm)).into());
+    }
+    let mut verdicts = node.cluster.plan(&schedule::leaving(&found)).await?.nodes;
+    verdicts.retain(|it| !found.is_on(it.node));
     let mut wanted = verdicts
         .iter()
         .filter(|it| to.as_ref().is_none_or(|to| it.name == *to));
@@ -400,16 +535,27 @@ async fn migrate(
 }
 
 async fn plan(State(node): State<Node>, Path(name): Path<Name>) -> Answer<Plan> {
-    let replica = node.cluster.current().await?;
-    let plan = replica.look(|state| Some(schedule::plan(state, &would_run(state.vms.get(&name)?))));
-    Ok(Json(plan.ok_or(AskError::Refused(Refused::NoVm(name)))?))
+    let vm = would_run(&find(&node, &name).await?);
+    Ok(Json(node.cluster.plan(&vm).await?))
+}
+
+async fn find(node: &Node, name: &Name) -> Result<Vm, AskError> {
+    let vm = node
+        .cluster
+        .current()
+        .await?
+        .look(|state| state.vms.get(name).cloned());
+    Ok(vm.ok_or_else(|| Refused::NoVm(name.clone()))?)
 }
 
 /// Of a machine that there is not.
 async fn plan_of_none(State(node): State<Node>, Json(spec): Json<VmSpec>) -> Answer<Plan> {
     let replica = node.cluster.current().await?;
-    let vm = Vm::new(spec, 0);
-    Ok(Json(replica.look(|state| schedule::plan(state, &vm))))
+    replica
+        .look(|state| state.may_create(&spec))
+        .map_err(AskError::from)?;
+    check(&node, &spec).await?;
+    Ok(Json(node.cluster.plan(&Vm::new(spec, 0)).await?))
 }
 
 /// As if it were to be placed now.
@@ -614,8 +760,17 @@ async fn console(
         let path = format!("/v1/vms/{name}/console?passed_on=true");
         return Ok(opened(&mut request, there.open(&path).await?));
     }
+    let Some(session) = node.consoles.acquire(&name).await else {
+        let text = format!(
+            "the console of VM `{name}` is in use; close the other session, or read its output with `blixard vm log {name}`"
+        );
+        return Err(Problem(StatusCode::CONFLICT, text));
+    };
     let line = node.hypervisor.console(&name, generation).await;
-    Ok(opened(&mut request, line.map_err(|_absent| stopped())?))
+    Ok(opened(
+        &mut request,
+        session.attach(line.map_err(|_absent| stopped())?),
+    ))
 }
 
 /// The connection becomes this line. Either end may leave at any time.
@@ -638,7 +793,8 @@ where
 
 /// Where a machine is, or was last, and its generation if it is there still.
 async fn place(node: &Node, name: &Name) -> Result<Option<(NodeId, Option<Generation>)>, Problem> {
-    let replica = node.cluster.current().await?;
+    // Consoles and logs stay available without a quorum.
+    let replica = node.cluster.current().await.unwrap_or(node.cluster.known());
     let place = replica.look(|state| {
         let vm = state.vms.get(name)?;
         let now = vm.placement.map(|it| (it.node, Some(it.generation)));

@@ -21,7 +21,7 @@ use rustls::pki_types::ServerName;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::{TcpStream, UnixStream};
+use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio_rustls::TlsConnector;
 
@@ -232,7 +232,7 @@ impl Client {
     /// A connection for many requests.
     pub(crate) async fn connect(&self) -> io::Result<Line> {
         match &self.address {
-            Address::Unix(path) => Line::over(UnixStream::connect(path).await?).await,
+            Address::Unix(path) => Line::over(crate::paths::connect(path).await?).await,
             Address::Tcp(address) => Line::over(TcpStream::connect(address).await?).await,
             Address::Node {
                 address,

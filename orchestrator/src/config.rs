@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use serde::Deserialize;
 
 use crate::model::{Labels, Name};
+use crate::paths;
 use crate::vmm::qemu::Accelerator;
 
 /// The configuration of `blixardd`. All of it may be left out.
@@ -24,6 +25,7 @@ pub struct Config {
     /// Where the ports of machines are; the address of `listen`, or the loopback without it.
     pub ports_on: Option<IpAddr>,
     /// Machines may ask for nodes with these.
+    #[serde(deserialize_with = "crate::model::labels")]
     pub labels: Labels,
     /// Keep machines away that do not tolerate them.
     pub taints: BTreeSet<Name>,
@@ -31,6 +33,49 @@ pub struct Config {
     pub reserve_mb: Option<u64>,
     pub glidefs: GlideFsConfig,
     pub qemu: QemuConfig,
+    /// After a clean stop of `blixardd`, the node keeps its VMs for this many seconds. 0 turns the window off.
+    pub maintenance_window_s: u32,
+    pub raft: RaftConfig,
+}
+
+/// Raft timeouts. All nodes should use the same values.
+#[derive(Clone, Copy, Debug, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+#[non_exhaustive]
+pub struct RaftConfig {
+    /// Time between heartbeats, and also the deadline of each replication request.
+    pub heartbeat_ms: u64,
+    /// A follower starts an election after a random time in this range without a leader.
+    pub election_min_ms: u64,
+    pub election_max_ms: u64,
+}
+
+impl Default for RaftConfig {
+    fn default() -> Self {
+        Self {
+            heartbeat_ms: 100,
+            election_min_ms: 500,
+            election_max_ms: 1000,
+        }
+    }
+}
+
+impl RaftConfig {
+    /// Several heartbeats must fit into the 4 s lease, and requests wait 5 s for an election.
+    fn check(&self) -> Result<(), &'static str> {
+        if !(10..=500).contains(&self.heartbeat_ms) {
+            return Err("`raft.heartbeat_ms` must be from 10 to 500");
+        }
+        if self.election_min_ms < 2 * self.heartbeat_ms {
+            return Err("`raft.election_min_ms` must be at least twice `raft.heartbeat_ms`");
+        }
+        if self.election_max_ms <= self.election_min_ms || self.election_max_ms > 5000 {
+            return Err(
+                "`raft.election_max_ms` must be above `raft.election_min_ms`, and at most 5000",
+            );
+        }
+        Ok(())
+    }
 }
 
 /// The server of this node's disks.
@@ -74,6 +119,8 @@ impl Default for Config {
             reserve_mb: None,
             glidefs: GlideFsConfig::default(),
             qemu: QemuConfig::default(),
+            maintenance_window_s: 300,
+            raft: RaftConfig::default(),
         }
     }
 }
@@ -116,7 +163,14 @@ impl Config {
             why,
         };
         let text = std::fs::read_to_string(path).map_err(|error| wrong(error.to_string()))?;
-        let config: Self = toml::from_str(&text).map_err(|error| wrong(error.to_string()))?;
+        let mut config: Self = toml::from_str(&text).map_err(|error| wrong(error.to_string()))?;
+        config.raft.check().map_err(|why| wrong(why.to_owned()))?;
+        if config.maintenance_window_s > 86_400 {
+            return Err(wrong(
+                "`maintenance_window_s` must be at most 86400 (one day)".to_owned(),
+            ));
+        }
+        config.expand_paths().map_err(wrong)?;
         let glidefs = &config.glidefs;
         if glidefs.api.is_some() != glidefs.socket.is_some() {
             let why = "[glidefs] needs both `api` and `socket` of a server that runs, or neither";
@@ -128,6 +182,23 @@ impl Config {
             return Err(wrong(why.to_owned()));
         }
         Ok(config)
+    }
+
+    fn expand_paths(&mut self) -> Result<(), String> {
+        self.data_dir = paths::data_dir(&self.data_dir)?;
+        let glidefs = &mut self.glidefs;
+        for path in [&mut glidefs.encryption_password_file, &mut glidefs.socket]
+            .into_iter()
+            .flatten()
+        {
+            *path = paths::expand_home(path)?;
+        }
+        for program in [&mut glidefs.program, &mut self.qemu.program] {
+            *program = paths::expand_home(Path::new(program))?
+                .display()
+                .to_string();
+        }
+        Ok(())
     }
 }
 
@@ -148,6 +219,10 @@ mod tests {
         assert_eq!(config.qemu.accelerator, Some(Accelerator::Tcg));
         for (text, named) in [
             ("data_dri = \"/x\"", "data_dri"),
+            ("raft.heartbeat_ms = 0", "from 10 to 500"),
+            ("raft.heartbeat_ms = 400", "at least twice"),
+            ("raft.election_max_ms = 500", "must be above"),
+            ("data_dir = \"~alice/data\"", "absolute path"),
             ("name = \"Node\"", "`Node` is no name"),
             ("listen = \"127.0.0.1:7443\"", "glidefs.store"),
             (

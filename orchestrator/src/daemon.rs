@@ -9,10 +9,11 @@ use std::sync::Arc;
 
 use tokio::net::{TcpListener, UnixListener};
 use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::{oneshot, watch};
 
 use crate::agent::guard::process::Guard;
-use crate::agent::guard::{self, renew};
-use crate::agent::{Agent, idle};
+use crate::agent::guard::{self, lease};
+use crate::agent::{Agent, cache_report, idle};
 use crate::api::{self, Node};
 use crate::client::{Address, Client, Dial, Tls};
 use crate::config::Config;
@@ -21,7 +22,8 @@ use crate::door;
 use crate::identity::{Identity, IdentityError, Shown};
 use crate::invitation::{Invitation, JoinError};
 use crate::lead::lead;
-use crate::model::{Name, Resources};
+use crate::model::{Name, Resources, is_plain_label};
+use crate::paths::SocketPath;
 use crate::ports;
 use crate::raft::{AskError, Cluster, OpenError, Peers, Place, Stored};
 use crate::state::{Command, SCHEMA};
@@ -67,41 +69,38 @@ pub async fn run(
     ready: impl FnOnce(&Path),
 ) -> Result<(), NodeError> {
     let folders = Folders::make(&config.data_dir)?;
+    // First, because it locks the directory against a second daemon.
+    let stored = Stored::open(&folders.data)?;
     let guard = Guard::new(&folders.data);
     let mut guard = guard.map_err(|error| folder_error(&folders.data, &error))?;
-    // Before all that may take its time: another node may have the machines by now.
-    guard.tell(None);
+    // Before anything slow: another node may have taken the VMs by now.
+    guard.ensure_running();
     let is_walled = Qemu::wall_off().await;
-    let (disks, own) = disks(&config, &folders).await?;
-    let hypervisor = Qemu {
-        program: config.qemu.program.clone(),
-        version: qemu::version(&config.qemu.program),
-        accelerator: config.qemu.accelerator.unwrap_or_else(accelerator),
-        machines: folders.machines.clone(),
-        logs: folders.logs.clone(),
-        disks: disks.socket().to_owned(),
+    let mut own = None;
+    let opened = async {
+        let glidefs;
+        (glidefs, own) = disks(&config, &folders).await?;
+        Box::pin(come_in(&config, &folders, stored, invitation, glidefs)).await
     };
-    let node = come_in(&config, &folders.data, (invitation, &hypervisor, &disks)).await?;
+    let node = Box::pin(opened)
+        .await
+        .inspect_err(|_| clean_up(&folders, &mut guard, own.as_mut()))?;
     let cluster = node.cluster.clone();
-    // Beside all else, and from the first moment on: whatever a step of a machine waits for, this does not.
-    let renewing = {
-        let cluster = cluster.clone();
-        tokio::spawn(async move { renew(&cluster, |lease| guard.tell(lease)).await })
+    let (stop_renewing, stopped) = oneshot::channel();
+    let (granted, has_lease) = watch::channel(false);
+    // A task of its own, so that nothing that a VM waits for delays the lease.
+    let renewing = tokio::spawn(renew(node.clone(), guard, granted, stopped));
+    let ran = tokio::select! {
+        ran = Box::pin(settle_in(&config, &folders.data, &node, has_lease, ready)) => ran,
+        () = Box::pin(supervise(own.as_mut(), &node.disks, is_walled)) => Ok(()),
     };
-    let keeping = tokio::spawn(async move {
-        let wall = async {
-            if is_walled {
-                Qemu::keep_wall().await;
-            }
-        };
-        match own {
-            Some(own) => drop(tokio::join!(own.keep(), disks.let_machines_in(), wall)),
-            None => drop(tokio::join!(disks.let_machines_in(), wall)),
-        }
-    });
-    let ran = settle_in(&config, &folders.data, node, ready).await;
-    renewing.abort();
-    keeping.abort();
+    let window = maintenance_window(&config, &node).await;
+    drop(stop_renewing);
+    match (renewing.await, window) {
+        (Ok(mut guard), Some(grant)) => drop(guard.grant(grant, &node.disks.api)),
+        (Ok(mut guard), None) if ran.is_err() => clean_up(&folders, &mut guard, own.as_mut()),
+        _ => {}
+    }
     ran?;
     let ended = cluster.ended();
     cluster.close().await;
@@ -109,6 +108,62 @@ pub async fn run(
         Some(why) => Err(NodeError::Cluster(OpenError::Raft(why))),
         None => Ok(()),
     }
+}
+
+/// After a failed start, stops the processes that this daemon started, unless VMs need them.
+fn clean_up(folders: &Folders, guard: &mut Guard, own: Option<&mut Own>) {
+    if qemu::fencing::instances(&folders.machines).is_empty() {
+        guard.stop_if_ours();
+        own.into_iter().for_each(Own::stop_if_ours);
+    }
+}
+
+/// Passes leases to the guard until `stop` is dropped, and returns the guard.
+async fn renew(
+    node: Node,
+    mut guard: Guard,
+    granted: watch::Sender<bool>,
+    stop: oneshot::Receiver<()>,
+) -> Guard {
+    let renewing = lease::renew(&node.cluster, |grant| match grant {
+        Some(grant) => drop(granted.send_replace(guard.grant(grant, &node.disks.api))),
+        None => guard.ensure_running(),
+    });
+    tokio::select! {
+        () = renewing => {}
+        _ = stop => {}
+    }
+    guard
+}
+
+/// Keeps GlideFS running, its socket accessible and the firewall rules in place. Never returns.
+async fn supervise(own: Option<&mut Own>, disks: &GlideFs, has_firewall: bool) {
+    let glidefs = futures_util::future::OptionFuture::from(own.map(Own::supervise));
+    let firewall = futures_util::future::OptionFuture::from(has_firewall.then(Qemu::keep_wall));
+    tokio::join!(glidefs, disks.let_machines_in(), firewall);
+}
+
+/// Announces a clean stop, so that the cluster leaves this node's VMs alone for a while.
+async fn maintenance_window(config: &Config, node: &Node) -> Option<lease::Grant> {
+    let (cluster, window_s) = (&node.cluster, config.maintenance_window_s);
+    let is_member = *node.is_ready.borrow()
+        && cluster
+            .known()
+            .look(|state| state.nodes.contains_key(&cluster.me));
+    if window_s == 0 || !is_member || cluster.is_alone() || cluster.ended().is_some() {
+        return None;
+    }
+    let granted = lease::begin_maintenance(cluster, window_s).await;
+    match &granted {
+        Ok(_) => tracing::info!(
+            window_s,
+            "maintenance window started; start blixardd again before it ends"
+        ),
+        Err(error) => {
+            tracing::warn!(%error, "no maintenance window: other nodes may take over this node's VMs");
+        }
+    }
+    granted.ok()
 }
 
 /// Holds the machines of a data folder while nobody hears its node (`agent/guard.rs`).
@@ -121,10 +176,49 @@ pub async fn guard(data: &Path) -> Result<(), NodeError> {
 async fn settle_in(
     config: &Config,
     data: &Path,
-    node: Node,
+    node: &Node,
+    has_lease: watch::Receiver<bool>,
     ready: impl FnOnce(&Path),
 ) -> Result<(), NodeError> {
-    let cluster = node.cluster.clone();
+    let socket = data.join(SOCKET);
+    // Before there is a quorum, so that the operator can see which nodes are missing.
+    let listener = listen(&socket).map_err(|error| folder_error(&socket, &error))?;
+    let cluster = &node.cluster;
+    let agent = Agent {
+        cluster: cluster.clone(),
+        hypervisor: node.hypervisor.clone(),
+        disks: node.disks.clone(),
+        salvage_dir: data.join("salvage"),
+    };
+    let work = async {
+        join(config, node, has_lease).await?;
+        node.is_ready.send_replace(true);
+        ready(&socket);
+        tokio::select! {
+            () = ports::serve(node, node.ports_on) => {}
+            () = idle::watch(cluster, &node.hypervisor) => {}
+            () = cache_report::run(cluster, &node.disks) => {}
+            () = lease::end_late_maintenance(cluster) => {}
+            () = agent.run() => {}
+            () = lead(cluster) => {}
+        }
+        Ok(())
+    };
+    tokio::select! {
+        ended = work => return ended,
+        () = api::serve(listener, node.clone()) => {}
+        () = told_to_stop() => tracing::info!("stopping; VMs and GlideFS keep running"),
+    }
+    Ok(())
+}
+
+/// Waits for a quorum, and registers this node with its current resources and labels.
+async fn join(
+    config: &Config,
+    node: &Node,
+    mut has_lease: watch::Receiver<bool>,
+) -> Result<(), NodeError> {
+    let cluster = &node.cluster;
     while let Err(error) = cluster.wait_for_a_leader().await {
         // It may come with the other nodes.
         if let Some(why) = cluster.ended() {
@@ -143,39 +237,34 @@ async fn settle_in(
         };
         cluster.admit(&place).await?;
     }
-    let join = Command::Join {
+    // Joining ends the maintenance window, so the guard must have given up its long lease first.
+    if cluster
+        .known()
+        .look(|state| state.nodes.get(&cluster.me)?.maintenance_s)
+        .is_some()
+    {
+        drop(has_lease.wait_for(|it| *it).await);
+    }
+    let join = |labels| Command::Join {
         node: cluster.me,
         name: config.name.clone().unwrap_or_else(host_name),
         resources: resources(config.reserve_mb),
-        labels: config.labels.clone(),
+        labels,
         taints: config.taints.clone(),
         schema: SCHEMA,
     };
-    cluster.ask(None, join).await?;
-    if let Err(error) = cluster.seat(cluster.me).await {
-        tracing::debug!(%error, "votes later");
-    }
-    let socket = data.join(SOCKET);
-    let listener = listen(&socket).map_err(|error| folder_error(&socket, &error))?;
-    let agent = Agent {
-        cluster: cluster.clone(),
-        hypervisor: node.hypervisor.clone(),
-        disks: node.disks.clone(),
+    match cluster.ask(None, join(config.labels.clone())).await {
+        // This node's own join may be what raises the schema far enough for its labels.
+        Err(AskError::TooNew) => {
+            let mut plain = config.labels.clone();
+            plain.retain(|key, value| is_plain_label(key, value));
+            cluster.ask(None, join(plain)).await?;
+            cluster.ask(None, join(config.labels.clone())).await?
+        }
+        joined => joined?,
     };
-    ready(&socket);
-    let listen = config.listen.map(|it| it.ip());
-    let ports_on = config
-        .ports_on
-        .or(listen)
-        .unwrap_or(Ipv4Addr::LOCALHOST.into());
-    let (doorman, hypervisor) = (node.clone(), node.hypervisor.clone());
-    tokio::select! {
-        () = ports::serve(&doorman, ports_on) => {}
-        () = idle::watch(&cluster, &hypervisor) => {}
-        () = agent.run() => {}
-        () = lead(&cluster) => {}
-        () = api::serve(listener, node) => {}
-        () = told_to_stop() => tracing::info!("stopping; machines and disks go on"),
+    if let Err(error) = cluster.seat(cluster.me).await {
+        tracing::debug!(%error, "this node becomes a voter later");
     }
     Ok(())
 }
@@ -183,10 +272,12 @@ async fn settle_in(
 /// Takes this node's place in its cluster: the one that it was in, one that it is invited to, or a new one.
 async fn come_in(
     config: &Config,
-    data: &Path,
-    (invitation, hypervisor, disks): (Option<Invitation>, &Qemu, &GlideFs),
+    folders: &Folders,
+    stored: Stored,
+    invitation: Option<Invitation>,
+    disks: GlideFs,
 ) -> Result<Node, NodeError> {
-    let stored = Stored::open(data)?;
+    let data = &folders.data;
     let known = Identity::read(data)?;
     if let Some(invitation) = &invitation {
         // Two clusters before one store would take each other's disks.
@@ -206,11 +297,24 @@ async fn come_in(
     let shown = identity.as_ref().map(Identity::show).transpose()?;
     let tls = shown.as_ref().map(|it| Tls(it.client.subscribe()));
     let dialer = tls.map(|tls| Arc::new(tls) as Arc<dyn Dial>);
-    let cluster = Cluster::open(stored, Peers::new(dialer)).await?;
+    let cluster = Cluster::open(stored, Peers::new(dialer), config.raft).await?;
     let mut node = Node {
         cluster: cluster.clone(),
-        hypervisor: hypervisor.clone(),
-        disks: disks.clone(),
+        hypervisor: Qemu {
+            program: config.qemu.program.clone(),
+            version: qemu::version(&config.qemu.program),
+            accelerator: config.qemu.accelerator.unwrap_or_else(accelerator),
+            machines: folders.machines.clone(),
+            logs: folders.logs.clone(),
+            disks: disks.socket().to_owned(),
+        },
+        disks,
+        ports_on: config
+            .ports_on
+            .or(config.listen.map(|it| it.ip()))
+            .unwrap_or(Ipv4Addr::LOCALHOST.into()),
+        consoles: api::Consoles::default(),
+        is_ready: watch::Sender::new(false),
         identity,
         address: None,
     };
@@ -318,7 +422,7 @@ fn listen(socket: &Path) -> std::io::Result<UnixListener> {
     if socket.exists() {
         std::fs::remove_file(socket)?;
     }
-    let listener = UnixListener::bind(socket)?;
+    let listener = UnixListener::bind(&SocketPath::new(socket)?)?;
     std::fs::set_permissions(socket, std::fs::Permissions::from_mode(0o600))?;
     Ok(listener)
 }

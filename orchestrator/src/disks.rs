@@ -2,9 +2,11 @@
 
 mod glidefs;
 mod own;
+mod salvage;
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
+pub(crate) use glidefs::confirm_owner;
 pub use glidefs::{GlideFs, Snapshot};
 pub use own::{Own, OwnError};
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -19,6 +21,14 @@ pub struct DiskError {
     pub why: String,
     /// It stays so on this node until somebody does something. Else it is worth another try.
     pub is_final: bool,
+}
+
+/// A disk that exists in the store.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct ExistingDisk {
+    /// The export that it was forked from.
+    pub parent: Option<String>,
 }
 
 /// Who has the disks. Each verb may be repeated.
@@ -45,7 +55,7 @@ pub trait Disks {
     /// Brings what was written into the store, and returns how many bytes have come since.
     async fn drain(&self, disk: &Name) -> Result<u64, DiskError>;
 
-    /// Leaves nothing of it on this node. All that was written is in the store when it returns.
+    /// Drains the disk and releases it for other nodes. Its published data stays in the cache.
     async fn release(&self, disk: &Name) -> Result<(), DiskError>;
 
     /// Deletes it for good, unless a higher generation has it.
@@ -68,4 +78,19 @@ pub trait Disks {
 
     /// Where machines connect to their disks, over NBD.
     fn socket(&self) -> &Path;
+
+    /// Looks a disk up without opening it. `None`: it does not exist.
+    async fn find(&self, _disk: &Name) -> Result<Option<ExistingDisk>, DiskError> {
+        Ok(Some(ExistingDisk::default()))
+    }
+
+    /// Moves writes that this node can no longer publish into a file in `directory`, so that the disk can be opened here again.
+    /// Returns the file, or `None` if there are no such writes.
+    async fn set_salvage_aside(
+        &self,
+        _disk: &Name,
+        _directory: &Path,
+    ) -> Result<Option<PathBuf>, DiskError> {
+        Ok(None)
+    }
 }

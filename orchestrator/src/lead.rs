@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use crate::agent::guard::with_drift;
 use crate::agent::plan::LEASE;
 use crate::model::NodeId;
 use crate::raft::{AskError, Cluster};
@@ -30,12 +31,18 @@ async fn decide(cluster: &Cluster) {
     while cluster.ended().is_none() {
         if cluster.is_leader() {
             let since = *leads_since.get_or_insert_with(Instant::now);
-            let look = |state: &State| reconcile::missing_behind(state, &mut last);
+            let look = |state: &State| {
+                cluster
+                    .cache_reports()
+                    .with(|warmth| reconcile::next_commands(state, warmth, &mut last))
+            };
             let missing = cluster.known().look(look);
             for command in heard(cluster, since).into_iter().chain(missing) {
                 // Decided a moment ago, and what came before it may have waited long for a majority: of nodes that are back by now.
                 if let Command::Evict { node, .. } = command
-                    && !is_silent(cluster, node, since)
+                    && !cluster
+                        .known()
+                        .look(|state| is_silent(cluster, state, node, since))
                 {
                     continue;
                 }
@@ -91,7 +98,11 @@ fn heard(cluster: &Cluster, leads_since: Instant) -> Vec<Command> {
     cluster.known().look(|state| {
         let others = state.nodes.iter().filter(|(id, _)| **id != cluster.me);
         let changed = others.filter_map(|(id, node)| {
-            let is_lost = is_silent(cluster, *id, leads_since);
+            let is_lost = match node.is_lost {
+                // A lost node is back only once it responds, not because the leader is new.
+                true => cluster.silent_for(*id).is_none_or(|it| it > LOST_AFTER),
+                false => is_silent(cluster, state, *id, leads_since),
+            };
             (is_lost != node.is_lost).then_some(Command::Hear { node: *id, is_lost })
         });
         // Who leads is heard.
@@ -104,8 +115,10 @@ fn heard(cluster: &Cluster, leads_since: Instant) -> Vec<Command> {
     })
 }
 
-fn is_silent(cluster: &Cluster, node: NodeId, leads_since: Instant) -> bool {
+fn is_silent(cluster: &Cluster, state: &State, node: NodeId, leads_since: Instant) -> bool {
     let leads_for = leads_since.elapsed();
     let silent_for = cluster.silent_for(node);
-    silent_for.map_or(leads_for, |it| it.min(leads_for)) > LOST_AFTER
+    let window_s = state.nodes.get(&node).and_then(|it| it.maintenance_s);
+    let window = with_drift(Duration::from_secs(window_s.unwrap_or(0).into()));
+    silent_for.map_or(leads_for, |it| it.min(leads_for)) > LOST_AFTER + window
 }

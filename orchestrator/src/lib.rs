@@ -32,6 +32,7 @@ pub mod identity;
 pub mod invitation;
 mod lead;
 pub mod model;
+pub mod paths;
 mod ports;
 pub mod raft;
 pub mod reconcile;

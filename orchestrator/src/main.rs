@@ -80,7 +80,7 @@ fn run(arguments: Arguments) -> anyhow::Result<()> {
         None => Config::default(),
     };
     if let Some(data) = arguments.data {
-        config.data_dir = data;
+        config.data_dir = orchestrator::paths::data_dir(&data).map_err(anyhow::Error::msg)?;
     }
     let invitation = match &arguments.join {
         Some(path) => {

@@ -215,21 +215,51 @@ impl DiskSpec {
 /// What a node or a machine is called by, as `zone = "a"`.
 pub type Labels = BTreeMap<Name, Name>;
 
+/// Kubernetes allows a prefix of 253 characters, a slash and a name of 63.
+const LABEL_CHARS_MAX: usize = 317;
+
+/// Reads labels, whose keys and values allow more characters than names do.
+pub(crate) fn labels<'de, D: serde::Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Labels, D::Error> {
+    let parse = |text: String| {
+        let is_plain = text
+            .chars()
+            .all(|it| it.is_ascii_alphanumeric() || "-_./".contains(it));
+        match is_plain && (1..=LABEL_CHARS_MAX).contains(&text.len()) {
+            true => Ok(Name(text)),
+            false => Err(serde::de::Error::custom(format!(
+                "invalid label `{text}`: use 1 to {LABEL_CHARS_MAX} letters, digits, `-`, `_`, `.` and `/`"
+            ))),
+        }
+    };
+    let pairs = BTreeMap::<String, String>::deserialize(deserializer)?;
+    pairs
+        .into_iter()
+        .map(|(key, value)| Ok((parse(key)?, parse(value)?)))
+        .collect()
+}
+
+/// Whether a node at schema 5 can read this label.
+pub(crate) fn is_plain_label(key: &Name, value: &Name) -> bool {
+    [key, value].iter().all(|it| it.0.parse::<Name>().is_ok())
+}
+
 /// Where a machine may be.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Place {
     /// Only on nodes that have all of these.
-    #[serde(skip_serializing_if = "Labels::is_empty")]
+    #[serde(deserialize_with = "labels", skip_serializing_if = "Labels::is_empty")]
     pub on: Labels,
     /// Also on nodes with these taints.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub tolerates: BTreeSet<Name>,
     /// Rather where a machine is that has all of these.
-    #[serde(skip_serializing_if = "Labels::is_empty")]
+    #[serde(deserialize_with = "labels", skip_serializing_if = "Labels::is_empty")]
     pub near: Labels,
     /// Never where another one is that has all of these.
-    #[serde(skip_serializing_if = "Labels::is_empty")]
+    #[serde(deserialize_with = "labels", skip_serializing_if = "Labels::is_empty")]
     pub apart: Labels,
 }
 
@@ -331,7 +361,7 @@ struct WrittenVm {
     #[serde(default)]
     ports: Vec<Port>,
     idle: Option<Idle>,
-    #[serde(default)]
+    #[serde(default, deserialize_with = "labels")]
     labels: Labels,
     #[serde(default)]
     place: Place,
@@ -360,6 +390,20 @@ impl VmSpec {
             cpus: self.cpus,
             memory_mb: self.memory_mb,
         }
+    }
+
+    /// Whether both specs agree on all settings that take effect only at boot.
+    pub fn boots_like(&self, other: &Self) -> bool {
+        let disks = |spec: &Self| -> Vec<(Name, f64)> {
+            spec.disks
+                .iter()
+                .map(|it| (it.name.clone(), it.size_gb))
+                .collect()
+        };
+        self.resources() == other.resources()
+            && disks(self) == disks(other)
+            && (&self.kernel, &self.initrd, &self.command_line)
+                == (&other.kernel, &other.initrd, &other.command_line)
     }
 
     /// Another machine whose disks begin as those of this one, as they are then or as a snapshot has them.

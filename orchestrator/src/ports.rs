@@ -36,6 +36,9 @@ const LOOK_EVERY: Duration = Duration::from_secs(5);
 /// After a failure to accept, as of too many open files, and after the first to listen.
 const PAUSE: Duration = Duration::from_millis(200);
 
+/// This node may still hold the port of a VM that was deleted a moment ago.
+const RELEASE_WAIT_MAX: Duration = Duration::from_millis(500);
+
 /// Where a port leads.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Way {
@@ -73,15 +76,25 @@ impl Turn {
 /// For as long as the process runs.
 pub(crate) async fn serve(node: &Node, on: IpAddr) {
     let listens = |listener, way| tokio::spawn(listen(node.clone(), listener, way));
-    keep_open(node.cluster.known(), on, listens).await;
+    let fails = |way: &Way, why: String| {
+        let (cluster, vm) = (node.cluster.clone(), way.vm.clone());
+        let what = format!(
+            "{} {why}; clients cannot reach the VM through this node until the port is free",
+            cluster.node_name()
+        );
+        tokio::spawn(async move { cluster.warn(&vm, what).await });
+    };
+    keep_open(node.cluster.known(), on, fails, listens).await;
 }
 
 /// Listens at a port as soon as this node knows of it: a machine may run some milliseconds later, and who is told so comes at once.
 async fn keep_open(
     known: &Replica,
     on: IpAddr,
+    fails: impl Fn(&Way, String),
     listens: impl Fn(TcpListener, Way) -> JoinHandle<()>,
 ) {
+    let mut reported: BTreeMap<NonZeroU16, Way> = BTreeMap::new();
     let mut open: BTreeMap<NonZeroU16, (Way, JoinHandle<()>)> = BTreeMap::new();
     let mut changes = known.changes();
     let mut retry = PAUSE;
@@ -95,6 +108,7 @@ async fn keep_open(
             listens.abort();
             listens.await.ok();
         }
+        reported.retain(|port, way| wanted.get(port) == Some(way) && !open.contains_key(port));
         let count = wanted.len();
         for (port, way) in wanted {
             if open.contains_key(&port) {
@@ -105,7 +119,9 @@ async fn keep_open(
                     open.insert(port, (way.clone(), listens(listener, way)));
                 }
                 Err(error) => {
-                    tracing::warn!(machine = %way.vm, %on, %port, %error, "cannot listen at its port: nobody comes in by this node");
+                    if reported.insert(port, way.clone()).is_none() {
+                        fails(&way, format!("cannot listen on {on}:{port}: {error}"));
+                    }
                 }
             }
         }
@@ -118,6 +134,30 @@ async fn keep_open(
         let others = changes.wait_for(|_| known.look(State::ports_digest) != digest);
         tokio::time::timeout(pause, others).await.ok();
     }
+}
+
+/// Fails if another program on this node holds a port that the VM would get.
+pub(crate) async fn check_free(
+    known: &Replica,
+    on: IpAddr,
+    spec: &crate::model::VmSpec,
+) -> Result<(), String> {
+    let deadline = Instant::now() + RELEASE_WAIT_MAX;
+    for port in spec.ports.iter().map(|it| it.listen) {
+        while known.look(|state| state.port_owner(port).is_none()) {
+            match TcpListener::bind((on, port.get())).await {
+                Ok(_) => break,
+                Err(_) if Instant::now() < deadline => tokio::time::sleep(PAUSE).await,
+                Err(error) => {
+                    return Err(format!(
+                        "cannot listen on {on}:{port} for VM `{}`: {error}; free the port or choose another",
+                        spec.name
+                    ));
+                }
+            }
+        }
+    }
+    Ok(())
 }
 
 fn ways(state: &State) -> BTreeMap<NonZeroU16, Way> {
@@ -264,14 +304,19 @@ mod tests {
         let [first, second] = free.map(|it| it.local_addr().expect("bound").port());
         let known = Replica::of(State::default());
         let (opened, mut ways) = tokio::sync::mpsc::channel(4);
-        let mut keeper = std::pin::pin!(keep_open(&known, here, |listener, way| {
-            let port = listener.local_addr().expect("bound").port();
-            opened.try_send((port, way.to.get())).expect("room");
-            tokio::spawn(async move {
-                let _open = listener;
-                std::future::pending::<()>().await;
-            })
-        }));
+        let mut keeper = std::pin::pin!(keep_open(
+            &known,
+            here,
+            |_, _| {},
+            |listener, way| {
+                let port = listener.local_addr().expect("bound").port();
+                opened.try_send((port, way.to.get())).expect("room");
+                tokio::spawn(async move {
+                    let _open = listener;
+                    std::future::pending::<()>().await;
+                })
+            }
+        ));
         let spec = |name: &str, listen: u16, to: u16| {
             let ports = [serde_json::json!({"listen": listen, "to": to})];
             let spec = serde_json::json!({"name": name, "kernel": "/k", "ports": ports});

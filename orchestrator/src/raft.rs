@@ -4,6 +4,7 @@
 //! A node that does not lead passes on what it is asked to the one that does.
 
 mod batch;
+mod cache_reports;
 #[cfg(test)]
 mod disk;
 mod journal;
@@ -15,6 +16,7 @@ mod network;
 
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use openraft::error::{CheckIsLeaderError, ClientWriteError, ForwardToLeader, RaftError};
@@ -23,9 +25,12 @@ use tokio::time::Instant;
 
 use crate::client::{Client, ClientError};
 use crate::clock::now_ms;
+use crate::config::RaftConfig;
 use crate::model::NodeId;
 use crate::state::{Command, Done, Outcome, Refused, Request};
 use batch::{Batch, Batches};
+use cache_reports::CacheReports;
+pub(crate) use cache_reports::{CacheReport, REPORT_AGE_MAX};
 #[cfg(test)]
 pub(crate) use disk::Disk;
 use led::Led;
@@ -45,9 +50,7 @@ openraft::declare_raft_types!(
 );
 
 const FILE: &str = "raft.redb";
-/// Between two signs of life of a leader, and how long the others wait for one, in ms.
-const HEARTBEAT_MS: u64 = 100;
-const ELECTION_MS: (u64, u64) = (500, 1000);
+const NO_QUORUM: &str = "no quorum: this node cannot reach a majority of the voters; `blixard nodes` names the missing nodes";
 /// A cluster without a leader for so long answers so.
 const LEADER_WAIT_MAX: Duration = Duration::from_secs(15);
 /// Who asks in the middle of an election waits so long for its end.
@@ -64,6 +67,10 @@ pub struct Cluster {
     replica: Arc<Replica>,
     peers: Peers,
     led: Led,
+    log: Log,
+    cache_reports: CacheReports,
+    /// This process has committed an entry as leader.
+    has_committed: Arc<AtomicBool>,
     pub me: NodeId,
 }
 
@@ -143,15 +150,10 @@ impl Stored {
 
 impl Cluster {
     /// Takes part from here on. Without a leader yet: see [`Cluster::wait_for_a_leader`].
-    pub(crate) async fn open(stored: Stored, peers: Peers) -> Result<Self, OpenError> {
-        Self::open_at(stored, peers, ELECTION_MS).await
-    }
-
-    /// Waits so long for a leader before it wants to be one.
-    pub(crate) async fn open_at(
+    pub(crate) async fn open(
         stored: Stored,
         peers: Peers,
-        election_ms: (u64, u64),
+        timeouts: RaftConfig,
     ) -> Result<Self, OpenError> {
         let Stored(log) = stored;
         let me = log.node();
@@ -160,13 +162,13 @@ impl Cluster {
         let replica = machine.replica();
         let config = Config {
             cluster_name: "blixard".to_owned(),
-            heartbeat_interval: HEARTBEAT_MS,
-            election_timeout_min: election_ms.0,
-            election_timeout_max: election_ms.1,
+            heartbeat_interval: timeouts.heartbeat_ms,
+            election_timeout_min: timeouts.election_min_ms,
+            election_timeout_max: timeouts.election_max_ms,
             ..Config::default()
         };
         let config = Arc::new(config.validate().map_err(|error| raft_error(&error))?);
-        let raft = Raft::new(me, config, peers.clone(), log, machine).await;
+        let raft = Raft::new(me, config, peers.clone(), log.clone(), machine).await;
         let raft = raft.map_err(|error| raft_error(&error))?;
         let led = Led::new();
         tokio::spawn(led.clone().follow(raft.metrics(), me));
@@ -177,6 +179,9 @@ impl Cluster {
             replica,
             peers,
             led,
+            log,
+            cache_reports: CacheReports::default(),
+            has_committed: Arc::default(),
             me,
         })
     }
@@ -250,8 +255,11 @@ impl Cluster {
         let began = Instant::now();
         loop {
             let to = match self.raft.ensure_linearizable().await {
-                Ok(_) => return Ok(&self.replica),
+                Ok(_) => return self.commit_once().await.map(|()| &*self.replica),
                 Err(RaftError::APIError(CheckIsLeaderError::ForwardToLeader(to))) => to,
+                Err(RaftError::APIError(CheckIsLeaderError::QuorumNotEnough(_))) => {
+                    return Err(AskError::unavailable(&NO_QUORUM));
+                }
                 Err(error) => return Err(AskError::unavailable(&error)),
             };
             if is_between_leaders(&to, began).await {
@@ -272,9 +280,83 @@ impl Cluster {
 
     /// How far the others have to apply, to know what is known here now. Of a leader.
     pub(crate) async fn index(&self) -> Result<Option<u64>, AskError> {
-        let index = self.raft.get_read_log_id().await;
-        let (index, _) = index.map_err(|error| AskError::unavailable(&error))?;
-        Ok(index.map(|it| it.index))
+        let has_committed = self.has_committed.load(Ordering::Acquire);
+        let index = self.read_index().await?;
+        if has_committed {
+            return Ok(index);
+        }
+        self.commit_once().await?;
+        self.read_index().await
+    }
+
+    async fn read_index(&self) -> Result<Option<u64>, AskError> {
+        match self.raft.get_read_log_id().await {
+            Ok((index, _)) => Ok(index.map(|it| it.index)),
+            Err(RaftError::APIError(_)) => Err(AskError::unavailable(&NO_QUORUM)),
+            Err(error) => Err(AskError::unavailable(&error)),
+        }
+    }
+
+    /// A leader that restarts keeps its term, but not its commit index. Until it commits a new entry, its read index can be
+    /// older than writes that it acknowledged before the restart.
+    async fn commit_once(&self) -> Result<(), AskError> {
+        if !self.has_committed.load(Ordering::Acquire) {
+            let write = Box::pin(self.raft.client_write(Batch(Vec::new())));
+            let Ok(Ok(_)) = tokio::time::timeout(CATCH_UP_WAIT_MAX, write).await else {
+                return Err(AskError::unavailable(&NO_QUORUM));
+            };
+            self.has_committed.store(true, Ordering::Release);
+        }
+        Ok(())
+    }
+
+    /// Logs a warning about a VM, and adds it to the cluster's events if that is possible now.
+    pub(crate) async fn warn(&self, vm: &crate::model::Name, what: String) {
+        tracing::warn!(%vm, "{what}");
+        drop(
+            self.ask(
+                None,
+                Command::Warn {
+                    vm: vm.clone(),
+                    what,
+                },
+            )
+            .await,
+        );
+    }
+
+    pub(crate) fn node_name(&self) -> String {
+        let name = self
+            .replica
+            .look(|state| Some(state.nodes.get(&self.me)?.name.to_string()));
+        name.unwrap_or_else(|| self.me.to_string())
+    }
+
+    /// The best available state without a quorum, for display only.
+    ///
+    /// The commit index is not stored, so after a restart Raft applies nothing until it has a leader. In that case the state
+    /// comes from the whole local log, whose last entries may never be committed.
+    pub(crate) async fn last_known(&self) -> crate::state::State {
+        use openraft::RaftLogReader as _;
+        let applied = self.raft.metrics().borrow().last_applied;
+        let mut state = self.replica.look(Clone::clone);
+        if self.led_at().is_none() {
+            let next = applied.map_or(0, |it| it.index + 1);
+            for entry in self
+                .log
+                .clone()
+                .try_get_log_entries(next..)
+                .await
+                .unwrap_or_default()
+            {
+                if let openraft::EntryPayload::Normal(Batch(requests)) = entry.payload {
+                    for request in &requests {
+                        drop(state.apply(request));
+                    }
+                }
+            }
+        }
+        state
     }
 
     /// The state as this node knows it.
@@ -323,7 +405,7 @@ impl Cluster {
     }
 
     fn leader(&self, to: &ForwardToLeader<NodeId, BasicNode>) -> Result<Client, AskError> {
-        let none = || AskError::Unavailable("it has no leader".to_owned());
+        let none = || AskError::unavailable(&NO_QUORUM);
         let (id, node) = to.leader_id.zip(to.leader_node.as_ref()).ok_or_else(none)?;
         let client = self.peers.client(id, &node.addr);
         client.map_err(|error| AskError::unavailable(&error))
@@ -353,7 +435,7 @@ mod tests {
 
     async fn open(folder: &Path) -> Cluster {
         let stored = Stored::open(folder).expect("a folder of ours");
-        let cluster = Cluster::open(stored, Peers::new(None)).await;
+        let cluster = Cluster::open(stored, Peers::new(None), RaftConfig::default()).await;
         let cluster = cluster.expect("opened");
         cluster.found("").await.expect("a cluster of one");
         cluster.wait_for_a_leader().await.expect("itself");

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 
 use crate::model::{Name, NodeId};
 use crate::schedule;
+use crate::schedule::warmth::Warmth;
 use crate::state::{Command, Moving, Phase, State, Wanted, downtime_max_ms};
 
 /// At most so many at a time: each is decided without the others.
@@ -23,10 +24,21 @@ pub fn missing(state: &State) -> Vec<Command> {
 
 /// The same for who looks again and again: machines that nothing fits must not keep others waiting.
 pub fn missing_behind(state: &State, last: &mut Option<Name>) -> Vec<Command> {
+    next_commands(state, &Warmth::default(), last)
+}
+
+/// The same, placing VMs by the nodes' cache reports.
+pub(crate) fn next_commands(
+    state: &State,
+    warmth: &Warmth,
+    last: &mut Option<Name>,
+) -> Vec<Command> {
     let lost = state.left().filter(|(_, it)| it.is_lost);
     let evicted = lost.flat_map(|(node, _)| evicted(state, node));
-    let draining = state.left().filter(|(_, it)| it.is_draining);
-    let drained = draining.flat_map(|(node, _)| leaving(state, node));
+    let draining = state
+        .left()
+        .filter(|(_, it)| it.is_draining && it.maintenance_s.is_none());
+    let drained = draining.flat_map(|(node, _)| leaving(state, warmth, node));
     let urgent = evicted.chain(stranded(state)).chain(drained);
     let mut commands: Vec<Command> = urgent.take(COMMANDS_MAX).collect();
     let behind = last.clone();
@@ -37,7 +49,7 @@ pub fn missing_behind(state: &State, last: &mut Option<Name>) -> Vec<Command> {
         }
         let vm_name = &vm.spec.name;
         *last = Some(vm_name.clone());
-        if let Some(node) = schedule::choose_but(state, vm, &given) {
+        if let Some(node) = schedule::choose_with(state, warmth, vm, &given) {
             given.insert(node);
             let vm = vm_name.clone();
             commands.push(Command::Place { vm, node });
@@ -61,19 +73,24 @@ fn evicted(state: &State, node: NodeId) -> impl Iterator<Item = Command> {
 fn stranded(state: &State) -> impl Iterator<Item = Command> {
     let moving = state.moving_ones();
     let moving = moving.filter_map(|vm| Some((vm, vm.moving?.to)));
-    let is_lost = |node| state.nodes.get(&node).is_none_or(|it| it.is_lost);
+    let is_lost = |node| {
+        state
+            .nodes
+            .get(&node)
+            .is_none_or(|it| it.is_lost || it.maintenance_s.is_some())
+    };
     let stranded = moving.filter(move |(_, to)| is_lost(to.node));
     stranded.map(|(vm, to)| Command::Moving {
         vm: vm.spec.name.clone(),
         generation: to.generation,
         step: Moving::Failed {
-            why: "the other node is lost".to_owned(),
+            why: "the target node is lost or in maintenance".to_owned(),
         },
     })
 }
 
 /// Machines that leave a node which is to be empty. One that could not move stays until somebody asks again.
-fn leaving(state: &State, node: NodeId) -> Vec<Command> {
+fn leaving(state: &State, warmth: &Warmth, node: NodeId) -> Vec<Command> {
     let there = || {
         let on = state.on(node);
         on.filter(|vm| vm.placement.is_some_and(|it| it.node == node))
@@ -84,7 +101,7 @@ fn leaving(state: &State, node: NodeId) -> Vec<Command> {
         runs && vm.moving.is_none() && vm.why.is_none()
     });
     let moves = ready.filter_map(|vm| {
-        let node = schedule::elsewhere(state, vm)?;
+        let node = schedule::choose_with(state, warmth, &schedule::leaving(vm), &BTreeSet::new())?;
         let vm = vm.spec.name.clone();
         Some(Command::Migrate {
             vm,

@@ -1,15 +1,32 @@
-//! Where a machine may run, where it had better, and for each other node why not. Pure.
+//! Chooses a node for a VM, and explains why each other node was not chosen. Pure.
 //!
-//! The node whose cache has its disks wins; then one with a machine that it wants to be near; among others, the one with the most memory
-//! free, so that machines spread.
+//! The baseline is the choice that ignores caches: a node with a VM that this one wants to be near, else the node with the
+//! most free memory. A node with cached data beats the baseline if its advantage is positive:
+//!
+//! ```text
+//! advantage = cached bytes relative to the warmest node / (1 + forks of the same image there) - 0.75 * extra load
+//! ```
+//!
+//! The divisor applies only to a fork's first start. Warming one more node with an image benefits all later forks, so they
+//! spread.
+
+#[cfg(test)]
+mod tests;
+pub(crate) mod warmth;
 
 use std::cmp::Reverse;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
 use crate::model::{DiskSpec, Name, NodeId, Resources};
 use crate::state::{Node, State, Vm, Wanted, includes};
+use warmth::{Cached, Warmth};
+
+/// How much a node's extra load counts against its cache. Below 1, so the warmest node wins as long as it has room.
+const LOAD_WEIGHT: f64 = 0.75;
+/// A cache smaller than this takes one request to rebuild, and counts proportionally less.
+const WARM_BYTES_MIN: u64 = 1 << 20;
 
 /// Processors are shared: a node promises each of its own so often.
 pub const CPU_OVERCOMMIT: u32 = 4;
@@ -29,6 +46,11 @@ pub struct Verdict {
     pub why_not: Option<WhyNot>,
     /// Its disks are in the cache there.
     pub is_warm: bool,
+    /// Estimated bytes of the VM's data in that cache, and their share of all its data.
+    #[serde(default)]
+    pub cached_bytes: u64,
+    #[serde(default)]
+    pub cached_percent: u64,
     /// A machine is there that it wants to be near.
     pub is_near: bool,
     pub free: Resources,
@@ -63,39 +85,148 @@ impl Plan {
     }
 }
 
-/// Looks at all nodes.
+/// Ranks all nodes without cache reports: the node that last had the disks counts as warm.
 pub fn plan(state: &State, vm: &Vm) -> Plan {
-    let (warm, near) = (warm(state, vm), near(state, vm));
-    let verdicts = state.nodes.iter().map(|(node, it)| Verdict {
-        node: *node,
-        name: it.name.clone(),
-        why_not: why_not(state, vm, *node),
-        is_warm: warm == Some(*node),
-        is_near: near.contains(node),
-        free: free(state, *node),
+    plan_with(state, &Warmth::default(), vm)
+}
+
+/// Ranks all nodes.
+pub(crate) fn plan_with(state: &State, warmth: &Warmth, vm: &Vm) -> Plan {
+    let (cached, near) = (cached(state, warmth, vm), near(state, vm));
+    let preferred = preferred(state, vm, &cached);
+    let verdicts = state.nodes.iter().map(|(node, it)| {
+        let cached = cached.get(node).copied().unwrap_or_default();
+        Verdict {
+            node: *node,
+            name: it.name.clone(),
+            why_not: why_not(state, vm, *node),
+            is_warm: cached.weighted_bytes > 0,
+            cached_bytes: cached.bytes,
+            cached_percent: cached.percent,
+            is_near: near.contains(node),
+            free: free(state, *node),
+        }
     });
     let mut nodes: Vec<Verdict> = verdicts.collect();
-    nodes.sort_by_key(|it| {
-        let memory = Reverse(it.free.memory_mb);
-        let preferred = (!it.is_warm, !it.is_near, memory);
-        (it.why_not.is_some(), preferred, it.node)
+    nodes.sort_by_cached_key(|it| {
+        let rank = preferred
+            .iter()
+            .position(|node| *node == it.node)
+            .unwrap_or(usize::MAX);
+        (
+            it.why_not.is_some(),
+            rank,
+            !it.is_near,
+            Reverse(it.free.memory_mb),
+            it.node,
+        )
     });
     Plan { nodes }
 }
 
-/// The node that [`plan`] puts first, mostly found without a look at the others.
+/// The node that [`plan`] puts first, usually found without looking at all nodes.
 pub fn choose(state: &State, vm: &Vm) -> Option<NodeId> {
-    choose_but(state, vm, &BTreeSet::new())
+    choose_with(state, &Warmth::default(), vm, &BTreeSet::new())
 }
 
-/// The same among others than these, unless its disks are warm there: they have just been given machines that the state does not know
-/// of, and all that wait would go to the one that had the most room.
-pub(crate) fn choose_but(state: &State, vm: &Vm, others: &BTreeSet<NodeId>) -> Option<NodeId> {
-    let may = |node: &NodeId| why_not(state, vm, *node).is_none();
-    if let Some(warm) = warm(state, vm).filter(may) {
-        return Some(warm);
+/// The node that [`plan_with`] puts first. The `pending` nodes were just given VMs that the state does not show yet. A cold VM
+/// skips them. A VM that is warm on one of them waits for the next pass, which sees the node's real load.
+pub(crate) fn choose_with(
+    state: &State,
+    warmth: &Warmth,
+    vm: &Vm,
+    pending: &BTreeSet<NodeId>,
+) -> Option<NodeId> {
+    match preferred(state, vm, &cached(state, warmth, vm)).first() {
+        Some(node) => Some(*node).filter(|it| !pending.contains(it)),
+        None => baseline(state, vm, pending),
     }
-    let may = |node: &NodeId| !others.contains(node) && may(node);
+}
+
+/// What each node has cached. Until reports arrive, the node that last had the disks is assumed to be the warmest.
+fn cached(state: &State, warmth: &Warmth, vm: &Vm) -> BTreeMap<NodeId, Cached> {
+    let mut cached = warmth.of(vm);
+    if let Some(last) =
+        last_user(state, vm).filter(|it| cached.is_empty() || !warmth.has_report(*it))
+    {
+        let weighted_bytes = cached
+            .values()
+            .map(|it| it.weighted_bytes)
+            .fold(WARM_BYTES_MIN, u64::max);
+        cached.insert(
+            last,
+            Cached {
+                weighted_bytes,
+                ..Cached::default()
+            },
+        );
+    }
+    cached
+}
+
+/// The nodes that beat the baseline, the best first.
+fn preferred(state: &State, vm: &Vm, cached: &BTreeMap<NodeId, Cached>) -> Vec<NodeId> {
+    let may = |node: &NodeId| why_not(state, vm, *node).is_none();
+    // An instance that is still there continues, and cleanup runs where the disks may still be open.
+    let cleanup = last_user(state, vm).filter(|_| vm.wanted != Wanted::Running);
+    if let Some(node) = vm
+        .evicted
+        .map(|it| it.node)
+        .into_iter()
+        .chain(cleanup)
+        .find(may)
+    {
+        return vec![node];
+    }
+    let warm = cached
+        .iter()
+        .filter(|(node, it)| it.weighted_bytes > 0 && may(node));
+    let warm: Vec<(NodeId, u64)> = warm.map(|(node, it)| (*node, it.weighted_bytes)).collect();
+    let Some(warmest) = warm.iter().map(|(_, bytes)| *bytes).max() else {
+        return Vec::new();
+    };
+    let base_load = baseline(state, vm, &BTreeSet::new()).map_or(0.0, |it| load(state, vm, it));
+    let advantages = warm.into_iter().map(|(node, bytes)| {
+        let share = bytes as f64 / warmest.max(WARM_BYTES_MIN) as f64;
+        let gain = share / (1 + sibling_forks(state, vm, node)) as f64;
+        (
+            node,
+            gain - LOAD_WEIGHT * (load(state, vm, node) - base_load),
+        )
+    });
+    let mut advantages: Vec<(NodeId, f64)> = advantages.filter(|(_, it)| *it > 0.0).collect();
+    advantages.sort_by(|a, b| b.1.total_cmp(&a.1));
+    advantages.into_iter().map(|(node, _)| node).collect()
+}
+
+/// The share of a node's vCPUs or memory that other VMs have reserved, whichever is higher.
+fn load(state: &State, vm: &Vm, node: NodeId) -> f64 {
+    let total = state
+        .nodes
+        .get(&node)
+        .map(|it| it.resources)
+        .unwrap_or_default();
+    let free = free_for(state, vm, node);
+    let cpus = f64::from(free.cpus) / f64::from(total.cpus.saturating_mul(CPU_OVERCOMMIT).max(1));
+    1.0 - cpus.min(free.memory_mb as f64 / total.memory_mb.max(1) as f64)
+}
+
+/// For a fork that has never run: how many forks of the same image the node has.
+fn sibling_forks(state: &State, vm: &Vm, node: NodeId) -> usize {
+    match image(vm).filter(|_| vm.made.is_empty()) {
+        Some(ours) => state.on(node).filter(|it| image(it) == Some(ours)).count(),
+        None => 0,
+    }
+}
+
+fn image(vm: &Vm) -> Option<&str> {
+    let (export, _) = vm.spec.disks.iter().find_map(DiskSpec::parent)?;
+    Some(export)
+}
+
+/// The best node if caches are ignored.
+fn baseline(state: &State, vm: &Vm, skipped: &BTreeSet<NodeId>) -> Option<NodeId> {
+    let may = |node: &NodeId| !skipped.contains(node) && why_not(state, vm, *node).is_none();
     let near = near(state, vm).into_iter().filter(may);
     let nearest = near.min_by_key(|node| (Reverse(free(state, *node).memory_mb), *node));
     if nearest.is_some() {
@@ -109,13 +240,10 @@ pub(crate) fn choose_but(state: &State, vm: &Vm, others: &BTreeSet<NodeId>) -> O
     roomy.map(|(_, node)| node).find(may)
 }
 
-/// Where its disks are in the cache. A fork finds there what it shares with the machine that it is one of.
-fn warm(state: &State, vm: &Vm) -> Option<NodeId> {
-    vm.last_node.or_else(|| {
-        let mut disks = vm.spec.disks.iter();
-        let (parent, _) = disks.find_map(DiskSpec::parent)?;
-        state.owner(&parent.parse().ok()?)?.disks_are_on()
-    })
+/// The node that last had the VM's disks, or for a new fork, its parent's.
+fn last_user(state: &State, vm: &Vm) -> Option<NodeId> {
+    vm.last_node
+        .or_else(|| state.owner(&image(vm)?.parse().ok()?)?.disks_are_on())
 }
 
 /// Where those are that it wants to be near.
@@ -127,12 +255,16 @@ fn near(state: &State, vm: &Vm) -> BTreeSet<NodeId> {
 
 /// Where one that runs may go: the best node that it is not on.
 pub fn elsewhere(state: &State, vm: &Vm) -> Option<NodeId> {
-    let nodes = plan(state, vm).nodes;
-    let mut others = nodes.iter().filter(|it| !vm.is_on(it.node));
-    others
-        .next()
-        .filter(|it| it.why_not.is_none())
-        .map(|it| it.node)
+    choose(state, &leaving(vm))
+}
+
+/// The VM as the scheduler sees it for a migration: its current node is ruled out.
+pub(crate) fn leaving(vm: &Vm) -> Vm {
+    let mut vm = vm.clone();
+    let here = vm.placement.into_iter().chain(vm.moving.map(|it| it.to));
+    vm.unfit
+        .extend(here.map(|it| (it.node, "the VM is already there".to_owned())));
+    vm
 }
 
 /// Why one that is to leave its node cannot. None: it can.
@@ -154,6 +286,11 @@ pub(crate) fn why_not(state: &State, vm: &Vm, node: NodeId) -> Option<WhyNot> {
     let Some(is_there) = is_there else {
         return Some(WhyNot::Lost);
     };
+    if is_there.maintenance_s.is_some() {
+        return Some(WhyNot::Unfit(
+            "the node is in a maintenance window".to_owned(),
+        ));
+    }
     if let Some(why) = vm.unfit.get(&node) {
         return Some(WhyNot::Unfit(why.clone()));
     }
@@ -191,11 +328,17 @@ fn unsuited(state: &State, vm: &Vm, (id, node): (NodeId, &Node)) -> Option<WhyNo
     if let Some(taint) = taints.find(|it| !place.tolerates.contains(it)) {
         return Some(WhyNot::Taint(taint.clone()));
     }
-    if place.apart.is_empty() {
+    let avoids = |one: &Vm, other: &Vm| {
+        let apart = &one.spec.place.apart;
+        !apart.is_empty() && includes(&other.spec.labels, apart)
+    };
+    // Older logs replay with the rule that they were written under.
+    let can_be_avoided = state.schema >= 6 && !vm.spec.labels.is_empty();
+    if place.apart.is_empty() && !can_be_avoided {
         return None;
     }
     let mut others = state.on(id).filter(|it| it.spec.name != vm.spec.name);
-    let other = others.find(|it| includes(&it.spec.labels, &place.apart))?;
+    let other = others.find(|it| avoids(vm, it) || can_be_avoided && avoids(it, vm))?;
     Some(WhyNot::Apart(other.spec.name.clone()))
 }
 

@@ -9,14 +9,17 @@
     reason = "it is in nobody's hands, and all in its own"
 )]
 
+mod host;
 #[path = "../../tests/src/linear.rs"]
 #[expect(unreachable_pub, reason = "tests of real processes have it too")]
 mod linear;
 mod net;
+mod outages;
 mod stage;
 
 use std::collections::BTreeMap;
 use std::ops::Range;
+use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -24,18 +27,19 @@ use axum::Router;
 use axum::extract::{Path, Request, State as Of};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::{get, post};
-use tokio::sync::watch;
+
 use tokio::task::{JoinHandle, LocalSet};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::agent::guard::{Lease, guard, renew};
-use crate::agent::plan::LEASE;
+use crate::agent::guard::{guard, lease};
 use crate::agent::{Agent, moving};
+use crate::config::RaftConfig;
 use crate::lead::lead;
 use crate::model::{Generation, Labels, Name, NodeId, Resources, VmSpec};
 use crate::raft::{Cluster, Disk, Peers, Place, Stored};
 use crate::schedule;
 use crate::state::{Command, Phase, SCHEMA, State, Wanted};
+use host::SimHost;
 use net::{Net, Wires};
 use stage::{Here, Planted, Stage};
 
@@ -69,7 +73,7 @@ struct Node {
     works: Option<JoinHandle<()>>,
     /// Another process, which goes on when the node does not.
     guard: Option<JoinHandle<()>>,
-    lease: watch::Sender<Lease>,
+    host: Option<Rc<SimHost>>,
     starts: u64,
 }
 
@@ -83,7 +87,7 @@ impl Node {
             cluster: None,
             works: None,
             guard: None,
-            lease: watch::Sender::new(Lease::ForEver),
+            host: None,
             starts: 0,
         }
     }
@@ -133,7 +137,12 @@ impl Play {
         let lot = 500 + 150 * id.0 + 7 * (node.starts % 10);
         let peers = Peers::new(Some(dialer));
         let stored = Stored::in_memory(&node.disk, id);
-        let cluster = Cluster::open_at(stored, peers, (lot, lot + 1)).await;
+        let timeouts = RaftConfig {
+            election_min_ms: lot,
+            election_max_ms: lot + 1,
+            ..RaftConfig::default()
+        };
+        let cluster = Cluster::open(stored, peers, timeouts).await;
         let cluster = cluster.expect("its disk is whole");
         let here = Here {
             stage: self.stage.clone(),
@@ -145,24 +154,30 @@ impl Play {
         // Guards hide what a volume does wrong.
         let has_guard = !matches!(self.planted, Planted::NoGuard | Planted::NoFence);
         if has_guard && !is_guarded {
-            let end = Instant::now() + LEASE;
-            node.lease.send_replace(Lease::Until(end));
-            let (lease, here) = (node.lease.subscribe(), here.clone());
-            node.guard = Some(tokio::task::spawn_local(async move {
-                guard(&lease, async || here.hold()).await;
-            }));
+            let clock_percent = match self.planted {
+                Planted::SlowClock => 33,
+                _ => self.chance.one_of(&[90, 90, 100, 110]),
+            };
+            let host = Rc::new(SimHost::new(here.clone(), clock_percent));
+            node.host = Some(Rc::clone(&host));
+            node.guard = Some(tokio::task::spawn_local(async move { guard(&*host).await }));
         }
-        let lease = node.lease.clone();
+        let host = node.host.clone();
+        let (granted, mut has_lease) = tokio::sync::watch::channel(false);
         let reads_old = self.planted == Planted::OldAnswers;
         node.works = Some(tokio::task::spawn_local(async move {
             tokio::join!(
-                renew(&cluster, |it| {
-                    if let Some(it) = it {
-                        lease.send_replace(it);
+                lease::renew(&cluster, |grant| {
+                    granted.send_replace(grant.is_some());
+                    if let Some((host, grant)) = host.as_ref().zip(grant) {
+                        host.grant(grant);
                     }
                 }),
                 Box::pin(use_api(&cluster, &here.stage, reads_old)),
-                Box::pin(work(&cluster, here.clone())),
+                Box::pin(async {
+                    drop(has_lease.wait_for(|it| *it).await);
+                    work(&cluster, here.clone()).await;
+                }),
             );
         }));
     }
@@ -181,6 +196,44 @@ impl Play {
             cluster.close().await;
         }
         self.stage.note(format!("node {id} ends"));
+    }
+
+    /// Stops the daemon cleanly, as SIGTERM does.
+    async fn stop(&mut self, id: NodeId, window_s: u32) {
+        let cluster = self.nodes[&id].cluster.clone().expect("it runs");
+        let granted = lease::begin_maintenance(&cluster, window_s).await;
+        Box::pin(self.kill(id)).await;
+        if let Some((host, grant)) = self.nodes[&id].host.as_ref().zip(granted.ok()) {
+            host.grant(grant);
+        }
+    }
+
+    /// Lets time pass in which these nodes may be declared lost.
+    async fn wait(&self, seconds: u64, absent: &[NodeId]) {
+        for _ in 0..seconds {
+            absent.iter().for_each(|id| self.stage.excuse(*id));
+            sleep(Duration::from_secs(1)).await;
+        }
+        absent.iter().for_each(|id| self.stage.excuse(*id));
+    }
+
+    /// A node loses the cluster or its daemon. It may also lose the store, then or later.
+    async fn outage(&mut self, id: NodeId) {
+        self.stage.note(format!("{id} is cut off"));
+        match self.chance.below(4) {
+            0 => Box::pin(self.stop(id, 5)).await,
+            _ => self.net.cut(&[id]),
+        }
+        for _ in 0..3 {
+            let without_store = (self.chance.below(2) == 0).then_some(id);
+            self.stage.cut_store(without_store.as_slice());
+            let seconds = self.chance.below(10);
+            self.wait(seconds, &[id]).await;
+        }
+        self.stage.cut_store(&[]);
+        self.net.cut(&[]);
+        Box::pin(self.start(id)).await;
+        self.stage.note(format!("{id} is heard again"));
     }
 
     /// One more node comes, or leaves again for good.
@@ -267,7 +320,7 @@ impl Play {
             .parse()
             .expect("a name");
         let id = NodeId(1 + self.chance.below(NODES));
-        match self.chance.below(16) {
+        match self.chance.below(17) {
             0..=4 => {
                 let wanted = self.chance.one_of(&[
                     Wanted::Running,
@@ -319,22 +372,13 @@ impl Play {
                 let wanted = Wanted::Running;
                 self.ask(want(vm, wanted)).await;
                 sleep(Duration::from_millis(self.chance.below(1000))).await;
-                self.stage.note(format!("{id} is cut off"));
-                self.net.cut(&[id]);
-                let seconds = self.chance.below(15);
-                for _ in 0..seconds {
-                    self.stage.excuse(id);
-                    sleep(Duration::from_secs(1)).await;
-                }
-                self.stage.excuse(id);
-                self.net.cut(&[]);
-                self.stage.note(format!("{id} is heard again"));
+                Box::pin(self.outage(id)).await;
             }
         }
         sleep(Duration::from_millis(self.chance.below(3000))).await;
     }
 
-    async fn run(&mut self) {
+    async fn set_up(&mut self) {
         let first = NodeId(1);
         Box::pin(self.start(first)).await;
         let founder = self.nodes[&first].cluster.clone().expect("it runs");
@@ -357,6 +401,10 @@ impl Play {
         self.ask(Command::Create { spec }).await;
         self.ask(want(vm, wanted)).await;
         sleep(Duration::from_secs(5)).await;
+    }
+
+    async fn run(&mut self) {
+        Box::pin(self.set_up()).await;
         for _ in 0..STEPS {
             Box::pin(self.step()).await;
         }
@@ -494,8 +542,13 @@ async fn work(cluster: &Cluster, here: Here) {
         cluster: cluster.clone(),
         hypervisor: here.clone(),
         disks: here,
+        salvage_dir: "unused".into(),
     };
-    tokio::join!(Box::pin(agent.run()), Box::pin(lead(cluster)));
+    tokio::join!(
+        Box::pin(agent.run()),
+        Box::pin(lead(cluster)),
+        Box::pin(lease::end_late_maintenance(cluster))
+    );
 }
 
 /// What other nodes hear.
@@ -535,6 +588,14 @@ async fn take(
 
 /// Returns what went wrong, and all that happened.
 fn play(seed: u64, planted: Planted) -> (Vec<String>, Vec<String>) {
+    play_script(seed, planted, Play::run)
+}
+
+fn play_script(
+    seed: u64,
+    planted: Planted,
+    script: impl AsyncFnOnce(&mut Play),
+) -> (Vec<String>, Vec<String>) {
     let mut runtime = tokio::runtime::Builder::new_current_thread();
     let runtime = runtime.enable_time().start_paused(true).build();
     let local = LocalSet::new();
@@ -550,7 +611,7 @@ fn play(seed: u64, planted: Planted) -> (Vec<String>, Vec<String>) {
                 sleep(Duration::from_millis(50)).await;
             }
         });
-        Box::pin(play.run()).await;
+        Box::pin(script(&mut play)).await;
         let began = Instant::now();
         let mut missing = play.missing().await;
         while missing.is_some() && began.elapsed() < SETTLE_WAIT_MAX {

@@ -12,6 +12,7 @@
 //! A command that is repeated with its id has the answer that it had (protocol rule 38). Time is in the request: the same log makes
 //! the same state for ever.
 
+mod disks;
 mod index;
 mod moves;
 mod nodes;
@@ -24,11 +25,11 @@ use std::ops::Bound;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::model::{Generation, Labels, Name, NodeId, Resources, VmSpec};
+use crate::model::{Generation, Labels, Name, NodeId, Resources, VmSpec, is_plain_label};
 use index::Index;
 
 /// Of the rules below. A log is applied by those that it was written under, and new ones count once all nodes know them.
-pub const SCHEMA: u32 = 5;
+pub const SCHEMA: u32 = 6;
 /// So many answers are known by the ids of their requests, the newest.
 const ANSWERS_MAX: usize = 1024;
 /// What happened, for people; the oldest go first.
@@ -92,7 +93,11 @@ struct Invitation {
 pub struct Node {
     pub name: Name,
     pub resources: Resources,
-    #[serde(default, skip_serializing_if = "Labels::is_empty")]
+    #[serde(
+        default,
+        deserialize_with = "crate::model::labels",
+        skip_serializing_if = "Labels::is_empty"
+    )]
     pub labels: Labels,
     /// Machines are placed on it only if they tolerate all of these.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
@@ -103,6 +108,9 @@ pub struct Node {
     /// Its machines move away, and none comes.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_draining: bool,
+    /// Its daemon stopped cleanly. Its VMs keep running, and are not failed over for this many seconds.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub maintenance_s: Option<u32>,
     /// The rules that it knows.
     #[serde(default = "first_schema", skip_serializing_if = "is_first_schema")]
     pub schema: u32,
@@ -137,6 +145,15 @@ pub struct Vm {
     /// Disks that it has had. One that is not there any more is lost, and no empty one takes its place.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub made: BTreeSet<Name>,
+    /// The disks that this VM created. Only these are deleted with it.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub created: BTreeSet<Name>,
+    /// An instance may still run on a lost node. The next node must take the disks and wait out its lease (rule 33).
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub must_fence: bool,
+    /// Its placement on a lost node. It gets that placement back if the node returns before another one takes the VM.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub evicted: Option<Placement>,
     /// What it had in memory when it was suspended, until it goes on or boots.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub memory: Option<Memory>,
@@ -291,7 +308,11 @@ pub enum Command {
         node: NodeId,
         name: Name,
         resources: Resources,
-        #[serde(default, skip_serializing_if = "Labels::is_empty")]
+        #[serde(
+            default,
+            deserialize_with = "crate::model::labels",
+            skip_serializing_if = "Labels::is_empty"
+        )]
         labels: Labels,
         #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
         taints: BTreeSet<Name>,
@@ -396,6 +417,30 @@ pub enum Command {
         generation: Generation,
         what: String,
     },
+    /// Starts a node's maintenance window, or ends it with `None`.
+    Maintain {
+        node: NodeId,
+        window_s: Option<u32>,
+    },
+    /// Records that the VM is about to create this disk, which does not exist yet.
+    ClaimDisk {
+        vm: Name,
+        generation: Generation,
+        disk: Name,
+    },
+    /// Creates a VM whose disks were just forked for it.
+    CreateFork {
+        spec: VmSpec,
+    },
+    /// Deletes a VM and leaves all of its disks in the store.
+    DeleteKeepingDisks {
+        vm: Name,
+    },
+    /// Adds an event about a VM from any node.
+    Warn {
+        vm: Name,
+        what: String,
+    },
 }
 
 /// What came of a command.
@@ -440,6 +485,10 @@ pub enum Refused {
     /// The world has moved on since it was decided.
     #[error("`{0}` is not as it was")]
     Stale(Name),
+    #[error(
+        "VM `{0}` is suspended, and its memory may hold unsaved data. Run `blixard vm start {0}` first, or discard the memory with `blixard vm stop {0} --now`"
+    )]
+    Suspended(Name),
 }
 
 impl Default for State {
@@ -493,6 +542,7 @@ impl State {
         outcome
     }
 
+    #[expect(clippy::too_many_lines, reason = "one arm per command")]
     fn change(&mut self, request: &Request) -> Result<(), Refused> {
         match &request.command {
             Command::Join {
@@ -503,20 +553,35 @@ impl State {
                 taints,
                 schema,
             } => {
-                let known = self.nodes.get(node);
-                let joins = Node {
-                    schema: *schema,
-                    name: name.clone(),
-                    resources: *resources,
-                    labels: labels.clone(),
-                    taints: taints.clone(),
-                    is_lost: false,
-                    // A restart is no reason to use it again.
-                    is_draining: known.is_some_and(|it| it.is_draining),
-                };
-                self.nodes.insert(*node, joins);
-                let known_to_all = self.nodes.values().map(|it| it.schema).min();
-                self.schema = self.schema.max(known_to_all.unwrap_or_default());
+                self.join(
+                    *node,
+                    Node {
+                        schema: *schema,
+                        name: name.clone(),
+                        resources: *resources,
+                        labels: labels.clone(),
+                        taints: taints.clone(),
+                        is_lost: false,
+                        is_draining: false,
+                        maintenance_s: None,
+                    },
+                );
+                Ok(())
+            }
+            Command::Maintain { node, window_s } => self.maintain(*node, *window_s, request.at_ms),
+            Command::ClaimDisk {
+                vm,
+                generation,
+                disk,
+            } => self.claim_disk(vm, *generation, disk),
+            Command::CreateFork { spec } => self.create_fork(spec, request.at_ms),
+            Command::DeleteKeepingDisks { vm } => self.delete_keeping_disks(vm, request.at_ms),
+            Command::Warn { vm, what } => {
+                self.event(
+                    vm,
+                    request.at_ms,
+                    what.chars().take(NOTE_CHARS_MAX).collect(),
+                );
                 Ok(())
             }
             Command::Invite { hash, until_ms } => self.invite(hash, *until_ms, request.at_ms),
@@ -643,6 +708,23 @@ impl State {
         self.index.ports_digest
     }
 
+    /// The VM that has this port.
+    pub(crate) fn port_owner(&self, port: NonZeroU16) -> Option<&Name> {
+        self.index.ports.get(&port)
+    }
+
+    /// Only for a private copy of the state.
+    pub(crate) fn remove_for_dry_run(&mut self, name: &Name) {
+        if let Some(vm) = self.vms.remove(name) {
+            self.index.leave(&self.nodes, &vm);
+        }
+    }
+
+    /// The highest generation issued so far.
+    pub(crate) fn newest_generation(&self) -> Generation {
+        self.generation
+    }
+
     /// Whose disk this is.
     pub(crate) fn owner(&self, disk: &Name) -> Option<&Vm> {
         self.vms.get(self.index.disks.get(disk)?)
@@ -680,19 +762,41 @@ pub(crate) fn includes(labels: &Labels, wanted: &Labels) -> bool {
 impl Command {
     /// The first rules that have it. A node that does not know them would read something else, or nothing.
     pub(crate) fn schema(&self) -> u32 {
-        let is_new = match self {
-            Self::Create { spec } | Self::Change { spec } => spec.stop_wait_s.is_some(),
-            Self::Want { at_once, .. } => *at_once,
-            Self::Restart { .. } | Self::Note { .. } => true,
-            _ => false,
+        let are_plain =
+            |labels: &Labels| labels.iter().all(|(key, value)| is_plain_label(key, value));
+        let of_spec = |spec: &VmSpec| {
+            let labels = [
+                &spec.labels,
+                &spec.place.on,
+                &spec.place.near,
+                &spec.place.apart,
+            ];
+            match (labels.into_iter().all(are_plain), spec.stop_wait_s) {
+                (false, _) => 6,
+                (true, Some(_)) => 2,
+                (true, None) => 1,
+            }
         };
-        if is_new { 2 } else { 1 }
+        match self {
+            Self::Create { spec } | Self::Change { spec } => of_spec(spec),
+            Self::Restart { next, .. } => next.as_deref().map_or(1, of_spec).max(2),
+            Self::Want { at_once: true, .. } | Self::Note { .. } => 2,
+            Self::Join { labels, .. } if !are_plain(labels) => 6,
+            Self::Maintain { .. }
+            | Self::ClaimDisk { .. }
+            | Self::CreateFork { .. }
+            | Self::DeleteKeepingDisks { .. }
+            | Self::Warn { .. } => 6,
+            _ => 1,
+        }
     }
 
     /// The machine and the node that it may change, as far as the index knows anything of that.
     fn about(&self) -> (Option<&Name>, Option<NodeId>) {
         match self {
-            Self::Create { spec } | Self::Change { spec } => (Some(&spec.name), None),
+            Self::Create { spec } | Self::Change { spec } | Self::CreateFork { spec } => {
+                (Some(&spec.name), None)
+            }
             Self::Want { vm, .. }
             | Self::Rest { vm, .. }
             | Self::Place { vm, .. }
@@ -704,12 +808,15 @@ impl Command {
             | Self::Evict { vm, .. }
             | Self::Restart { vm, .. }
             | Self::Note { vm, .. }
+            | Self::ClaimDisk { vm, .. }
+            | Self::DeleteKeepingDisks { vm }
             | Self::Report { vm, .. } => (Some(vm), None),
             Self::Join { node, .. }
             | Self::Leave { node }
             | Self::Drain { node, .. }
+            | Self::Maintain { node, .. }
             | Self::Hear { node, .. } => (None, Some(*node)),
-            Self::Invite { .. } | Self::Admit { .. } => (None, None),
+            Self::Invite { .. } | Self::Admit { .. } | Self::Warn { .. } => (None, None),
         }
     }
 }

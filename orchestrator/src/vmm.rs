@@ -125,6 +125,11 @@ pub trait Hypervisor {
 
     /// Lets it go on.
     async fn resume(&self, machine: &Actual) -> Result<(), VmmError>;
+
+    /// Why the guest has halted although its hypervisor process runs, if the driver can tell.
+    fn guest_failure(&self, _machine: &Actual) -> Option<String> {
+        None
+    }
 }
 
 #[cfg(test)]

@@ -1,68 +1,153 @@
-//! Holds all machines of a node that the cluster has lost, so that they may be started elsewhere (protocol rule 33).
+//! Pauses a VM when this node can no longer prove that the VM is its own (protocol rule 33).
 //!
-//! ```text
-//! blixardd ── "they are ours until then" ──► guard, a process of its own ── holds them once that is over
-//! ```
+//! The guard is a separate process, so it also works while `blixardd` is stopped or hangs. Either of two witnesses keeps a
+//! VM running:
 //!
-//! Nobody hears a node whose `blixardd` was killed or hangs, so its machines are started elsewhere as well. The guard needs nothing of it.
+//! - **The quorum.** `blixardd` passes on a lease while it is part of a majority ([`lease`]).
+//! - **The store.** The roots of all the VM's disks still name this node and the VM's generation. That grants one lease,
+//!   timed from before the request. A failover changes the roots first and then waits [`FENCE_WAIT`], so the lease has
+//!   expired before a second instance starts.
 
+pub(crate) mod lease;
 pub(crate) mod process;
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use tokio::sync::watch;
-use tokio::time::Instant;
+use futures_util::StreamExt as _;
+use futures_util::future::join_all;
+use futures_util::stream::FuturesUnordered;
+use tokio::time::{sleep, timeout};
 
 use super::plan::LEASE;
-use crate::raft::Cluster;
+use crate::model::{Generation, Name};
+use lease::{Lease, Roster};
 
-const LOOK_EVERY: Duration = Duration::from_millis(250);
-/// With nothing to hold for so long, and nobody who says more, it ends.
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+const CONFIRM_INTERVAL: Duration = Duration::from_secs(1);
+/// The guard turns to the store once the quorum lease has less than this left.
+const CONFIRM_AHEAD: Duration = Duration::from_millis(2500);
+/// One unresponsive hypervisor must not delay the next check of the other VMs for longer than this.
+const PAUSE_WAIT_MAX: Duration = Duration::from_secs(1);
+/// The guard exits after this long with no lease and no VM.
 const IDLE_MAX: Duration = Duration::from_secs(60);
 
-/// Until when the machines of a node are its own.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Lease {
-    /// There is no other node.
-    ForEver,
-    Until(Instant),
+/// How long after a VM's disks were taken its old instance may still run.
+pub(crate) const FENCE_WAIT: Duration = with_drift(LEASE)
+    .saturating_add(CHECK_INTERVAL)
+    .saturating_add(PAUSE_WAIT_MAX);
+
+/// How long to wait until `duration` has also passed on a clock that runs up to 10 % slower.
+pub(crate) const fn with_drift(duration: Duration) -> Duration {
+    duration.saturating_add(duration.checked_div(8).expect("8 is not 0"))
 }
 
-/// Tells how long the lease is, for as long as the process runs. None: this process has not heard of the cluster yet, and that it began
-/// gives it no right to what runs here.
-pub(crate) async fn renew(cluster: &Cluster, mut tell: impl FnMut(Option<Lease>)) {
-    loop {
-        tell(match cluster.led_at() {
-            _ if cluster.is_alone() => Some(Lease::ForEver),
-            led_at => led_at.map(|at| Lease::Until(at + LEASE)),
+/// A hypervisor process on this node.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Instance {
+    pub(crate) name: Name,
+    pub(crate) generation: Generation,
+}
+
+/// What the store says about the owner of a disk, from best to worst.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Ownership {
+    Confirmed,
+    Unknown,
+    Fenced,
+}
+
+/// The node, as the guard sees it.
+pub(crate) trait Host {
+    /// The node's own monotonic clock.
+    fn now(&self) -> Duration;
+    /// The latest lease, by that clock, and a roster that is at least as new.
+    fn lease(&self) -> (Lease<Duration>, Roster);
+    fn instances(&self) -> Vec<Instance>;
+    /// Reads a disk's root from the store. This also makes the disk publish its writes without delay.
+    async fn confirm(&self, disk: &Name, generation: Generation) -> Ownership;
+    async fn pause(&self, instance: &Instance);
+    /// Resumes an instance only if [`Host::pause`] is the sole reason why it is paused.
+    async fn resume(&self, instance: &Instance);
+}
+
+/// The store's lease for one instance.
+#[derive(Clone, Copy, Debug, Default)]
+struct StoreLease {
+    until: Duration,
+    next_request: Duration,
+}
+
+/// Returns once there has been nothing to guard for a while.
+pub(crate) async fn guard(host: &impl Host) {
+    let mut leases: BTreeMap<Instance, StoreLease> = BTreeMap::new();
+    let mut requests = FuturesUnordered::new();
+    let mut idle_since = host.now();
+    while host.now() - idle_since < IDLE_MAX {
+        let ((lease, roster), instances, now) = (host.lease(), host.instances(), host.now());
+        if lease.holds_at(now) || !instances.is_empty() {
+            idle_since = now;
+        }
+        leases.retain(|it, _| instances.contains(it));
+        let has_daemon =
+            lease.holds_at(now + CONFIRM_AHEAD) && !matches!(lease, Lease::Maintenance(_));
+        let (mut expired, mut confirmed) = (Vec::new(), Vec::new());
+        for instance in &instances {
+            let store = leases.entry(instance.clone()).or_default();
+            let is_placed = roster.is_placed(instance.generation);
+            let disks = roster.disks(instance.generation);
+            if !(disks.is_empty() || has_daemon && is_placed) && now >= store.next_request {
+                // Requests overlap, so that one slow response does not cost the lease.
+                store.next_request = now + CONFIRM_INTERVAL;
+                requests.push(confirm(host, instance.clone(), disks.to_vec()));
+            }
+            if roster.trusts_store && !disks.is_empty() && now < store.until {
+                confirmed.push(host.resume(instance));
+            } else if !(is_placed && lease.holds_at(now)) {
+                expired.push(host.pause(instance));
+            }
+        }
+        let mut pass = Box::pin(async {
+            let actions = async { tokio::join!(join_all(expired), join_all(confirmed)) };
+            // The next pass repeats whatever timed out.
+            drop(tokio::join!(
+                timeout(PAUSE_WAIT_MAX, actions),
+                sleep(CHECK_INTERVAL)
+            ));
         });
-        tokio::time::sleep(LOOK_EVERY).await;
+        loop {
+            tokio::select! {
+                biased;
+                () = &mut pass => break,
+                Some((instance, sent_at, ownership)) = requests.next() => {
+                    leases.entry(instance).or_default().record(sent_at, ownership);
+                }
+            }
+        }
     }
 }
 
-/// Holds them while the lease is over: each time anew, as one may have been started a moment ago. `hold` says how many there are.
-pub(crate) async fn guard(lease: &watch::Receiver<Lease>, hold: impl AsyncFn() -> usize) {
-    let mut idle_since = Instant::now();
-    let mut is_told = false;
-    while idle_since.elapsed() < IDLE_MAX {
-        let is_over = match *lease.borrow() {
-            Lease::ForEver => false,
-            Lease::Until(end) => end <= Instant::now(),
-        };
-        let held = match is_over {
-            true => hold().await,
-            false => 0,
-        };
-        if !is_over || held > 0 {
-            idle_since = Instant::now();
+impl StoreLease {
+    fn record(&mut self, sent_at: Duration, ownership: Ownership) {
+        match ownership {
+            Ownership::Confirmed => self.until = self.until.max(sent_at + LEASE),
+            Ownership::Fenced => self.until = Duration::ZERO,
+            Ownership::Unknown => {}
         }
-        if is_over && !is_told && held > 0 {
-            tracing::warn!(
-                machines = held,
-                "this node is cut off from the cluster, or its blixardd does not run: machines are held until it is heard again"
-            );
-        }
-        is_told = is_over && held > 0;
-        tokio::time::sleep(LOOK_EVERY).await;
     }
+}
+
+/// Returns the time before the first request was sent, and the worst response.
+async fn confirm(
+    host: &impl Host,
+    instance: Instance,
+    disks: Vec<Name>,
+) -> (Instance, Duration, Ownership) {
+    let sent_at = host.now();
+    let requests = disks
+        .iter()
+        .map(|disk| host.confirm(disk, instance.generation));
+    let responses = timeout(LEASE, join_all(requests)).await.unwrap_or_default();
+    let ownership = responses.into_iter().max().unwrap_or(Ownership::Unknown);
+    (instance, sent_at, ownership)
 }

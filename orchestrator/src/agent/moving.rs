@@ -48,7 +48,7 @@ impl<H: Hypervisor, D: Disks> Agent<H, D> {
         let prepared = async {
             self.able(vm).await?;
             for disk in &vm.spec.disks {
-                self.disks.prepare(&disk.name).await?;
+                self.prepare_disk(vm, &disk.name).await?;
             }
             let generation = moves.to.generation;
             self.hypervisor.receive(&vm.spec, generation).await?;

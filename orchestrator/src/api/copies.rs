@@ -186,7 +186,10 @@ pub(super) async fn fork(
             node.disks.fork(disk, &id).await?;
             begun.push(disk.name.clone());
         }
-        let command = Command::Create { spec: spec.clone() };
+        let command = match replica.look(|state| state.schema) {
+            6.. => Command::CreateFork { spec: spec.clone() },
+            _ => Command::Create { spec: spec.clone() },
+        };
         Ok(node.cluster.ask(Some(id), command).await?)
     };
     match done.await {
@@ -232,6 +235,20 @@ async fn source(node: &Node, name: &Name, asked: &Asked) -> Result<(Vm, Option<C
     if vm.spec.disks.is_empty() {
         return refused(format!(
             "`{name}` has no disks: there is nothing to be kept"
+        ));
+    }
+    if vm.wanted == crate::state::Wanted::Deleted {
+        return Err(AskError::Refused(Refused::Deleted(name.clone())).into());
+    }
+    if let Some(disk) = vm
+        .spec
+        .disks
+        .iter()
+        .find(|it| !vm.made.contains(&it.name) && !vm.created.contains(&it.name))
+    {
+        return refused(format!(
+            "VM `{name}` has not run with disk `{}` yet; start it first",
+            disk.name
         ));
     }
     let on = match on {

@@ -25,6 +25,9 @@ pub struct VmDocument {
     pub generation: Option<u64>,
     /// The revision of its last change.
     pub changed: u64,
+    /// The disks that the VM created. Deleting the VM deletes these and keeps the others.
+    #[serde(default)]
+    pub created_disks: BTreeSet<Name>,
     pub spec: VmSpec,
 }
 
@@ -47,6 +50,19 @@ pub struct NodeDocument {
     pub is_lost: bool,
     /// Its machines move away, and none comes.
     pub is_draining: bool,
+    /// Its daemon stopped cleanly, and it keeps its VMs until the maintenance window ends.
+    #[serde(default)]
+    pub is_in_maintenance: bool,
+}
+
+/// One node's view of the cluster, which may be out of date. It is available without a quorum.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct LastKnown {
+    pub nodes: Vec<NodeDocument>,
+    pub vms: Vec<VmDocument>,
+    pub events: Vec<crate::state::Event>,
+    /// The members that the node cannot connect to, with their addresses.
+    pub unreachable: std::collections::BTreeMap<NodeId, String>,
 }
 
 /// Its part in what the cluster decides.
@@ -61,13 +77,13 @@ pub enum Role {
 impl VmDocument {
     pub(super) fn of(state: &State, vm: &Vm) -> Self {
         let name = |id: NodeId| state.nodes.get(&id).map(|it| it.name.clone());
-        let is_waiting = vm.needs_a_node();
-        let no_room = || "no node has room for it: `blixard plan` says why".to_owned();
+
         Self {
             name: vm.spec.name.clone(),
             phase: vm.phase,
             wanted: vm.wanted,
-            why: vm.why.clone().or_else(|| is_waiting.then(no_room)),
+            why: vm.why.clone().or_else(|| obstacle(state, vm)),
+            created_disks: vm.created.clone(),
             node: vm.placement.and_then(|it| name(it.node)),
             moving_to: vm.moving.and_then(|it| name(it.to.node)),
             warm_on: vm.last_node.and_then(name),
@@ -76,6 +92,28 @@ impl VmDocument {
             spec: vm.spec.clone(),
         }
     }
+}
+
+/// What keeps the cluster from acting on a VM.
+fn obstacle(state: &State, vm: &Vm) -> Option<String> {
+    let Some(placement) = vm.placement else {
+        let is_stuck = vm.needs_a_node() && crate::schedule::choose(state, vm).is_none();
+        return is_stuck.then(|| {
+            format!(
+                "no node can take the VM; see `blixard plan {}`",
+                vm.spec.name
+            )
+        });
+    };
+    let node = state.nodes.get(&placement.node)?;
+    if node.maintenance_s.is_some() {
+        return Some(format!(
+            "blixardd is stopped on {}; this is the last reported phase",
+            node.name
+        ));
+    }
+    vm.must_fence
+        .then(|| "waiting for the lease of the instance on the lost node to expire".to_owned())
 }
 
 impl NodeDocument {
@@ -94,6 +132,7 @@ impl NodeDocument {
             taints: node.taints.clone(),
             is_lost: node.is_lost,
             is_draining: node.is_draining,
+            is_in_maintenance: node.maintenance_s.is_some() && !node.is_lost,
         };
         nodes.map(document).collect()
     }

@@ -53,6 +53,8 @@ pub(crate) fn of_raft(cluster: &Cluster) -> Router {
     Router::new()
         .route("/cluster/propose", post(propose))
         .route("/cluster/index", get(index))
+        .route("/cluster/cache", post(cache_report))
+        .route("/cluster/plan", post(plan))
         .route("/cluster/members", post(admit))
         .route("/cluster/voters", post(seat))
         .route("/cluster/dismiss", post(dismiss))
@@ -72,6 +74,21 @@ async fn raft(
 
 async fn propose(State(cluster): State<Cluster>, Json(request): Json<Request>) -> Answer<Outcome> {
     Ok(Json(cluster.propose(request).await?))
+}
+
+async fn cache_report(
+    State(cluster): State<Cluster>,
+    Json(report): Json<crate::raft::CacheReport>,
+) -> Json<()> {
+    cluster.cache_reports().insert(report);
+    Json(())
+}
+
+async fn plan(
+    State(cluster): State<Cluster>,
+    Json(vm): Json<crate::state::Vm>,
+) -> Json<crate::schedule::Plan> {
+    Json(cluster.plan_locally(&vm))
 }
 
 async fn index(State(cluster): State<Cluster>) -> Answer<Option<u64>> {

@@ -11,10 +11,11 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::io::{AsyncRead, AsyncWrite};
 
-use super::{DiskError, Disks};
+use super::{DiskError, Disks, ExistingDisk, salvage};
 use crate::client::{Client, ClientError};
 use crate::clock::ms_of;
 use crate::model::{DiskSpec, Generation, Name};
+use crate::schedule::warmth::CachedVolume;
 use crate::vmm::qemu::GROUP;
 
 const GIB: f64 = 1_073_741_824.0;
@@ -69,6 +70,18 @@ impl GlideFs {
             told = why;
             tokio::time::sleep(LOOK_EVERY).await;
         }
+    }
+
+    /// How much of each volume is in the cache, the most cached first.
+    pub(crate) async fn cached(&self) -> Result<Vec<CachedVolume>, ClientError> {
+        self.api.ask(Method::GET, "/api/cache", None).await
+    }
+
+    /// Updates the estimate for an export or `EXPORT@SNAPSHOT` from the store.
+    pub(crate) async fn measure_cached(&self, name: &str) -> Result<(), ClientError> {
+        self.ask(Method::GET, &format!("{name}/cache"), None)
+            .await
+            .map(drop)
     }
 
     /// Keeps what a disk is now under a name.
@@ -136,12 +149,44 @@ impl Disks for GlideFs {
     }
 
     async fn make(&self, disk: &DiskSpec) -> Result<(), DiskError> {
-        let made = match self.ask(Method::GET, disk.name.as_str(), None).await {
-            Ok(export) if export["role"] != "deleted" => Ok(()),
-            Err(error) if !error.is_absent() => Err(error),
-            _ => self.begin(disk).await,
-        };
-        made.map_err(|error| failed(&disk.name, &error))
+        if self.find(&disk.name).await?.is_some() {
+            return Ok(());
+        }
+        self.begin(disk)
+            .await
+            .map_err(|error| failed(&disk.name, &error))
+    }
+
+    async fn find(&self, disk: &Name) -> Result<Option<ExistingDisk>, DiskError> {
+        match self.ask(Method::GET, disk.as_str(), None).await {
+            Ok(export) if export["role"] == "deleted" => Ok(None),
+            // Only the cache knows the name. The store did not say what became of the volume.
+            Ok(export) if export["role"] == "closed" && export["published_at"] == "" => {
+                Err(broken(disk, &"its root cannot be read from the store"))
+            }
+            Ok(export) => Ok(Some(ExistingDisk {
+                parent: export["parent"].as_str().map(str::to_owned),
+            })),
+            Err(error) if error.is_absent() => Ok(None),
+            Err(error) => Err(failed(disk, &error)),
+        }
+    }
+
+    async fn set_salvage_aside(
+        &self,
+        disk: &Name,
+        directory: &Path,
+    ) -> Result<Option<PathBuf>, DiskError> {
+        let saved = salvage::set_aside(&self.api, disk, directory).await;
+        saved.map_err(|error| {
+            broken(
+                disk,
+                &format!(
+                    "cannot save its unpublished writes to {}: {error}",
+                    directory.display()
+                ),
+            )
+        })
     }
 
     async fn fit(&self, disk: &DiskSpec) -> Result<(), DiskError> {
@@ -186,7 +231,16 @@ impl Disks for GlideFs {
     }
 
     async fn release(&self, disk: &Name) -> Result<(), DiskError> {
-        done(disk, self.ask(Method::DELETE, disk.as_str(), None).await)
+        match self
+            .ask(Method::POST, &format!("{disk}/detach"), None)
+            .await
+        {
+            // GlideFS 0.1.0 has no detach, and a disk that another node owns cannot be detached. Delete handles both.
+            Err(error) if error.is_absent() || error.is_conflict() => {
+                done(disk, self.ask(Method::DELETE, disk.as_str(), None).await)
+            }
+            detached => done(disk, detached),
+        }
     }
 
     async fn delete(&self, disk: &Name, generation: Generation) -> Result<(), DiskError> {
@@ -234,6 +288,22 @@ impl Disks for GlideFs {
     fn socket(&self) -> &Path {
         &self.socket
     }
+}
+
+/// Asks the store whether this node still owns a disk at this generation. A conflict means that it does not.
+pub(crate) async fn confirm_owner(
+    glidefs: &Client,
+    disk: &Name,
+    generation: Generation,
+) -> Result<(), ClientError> {
+    let (path, claim) = (
+        format!("/api/exports/{disk}/confirm"),
+        json!({"generation": generation}),
+    );
+    glidefs
+        .ask::<Value>(Method::POST, &path, Some(&claim))
+        .await
+        .map(drop)
 }
 
 fn let_in(socket: &Path) -> std::io::Result<()> {

@@ -3,13 +3,16 @@
 use std::fs::Permissions;
 use std::io::Write as _;
 use std::net::{SocketAddr, TcpListener};
-use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
+use std::os::unix::fs::{
+    DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _,
+};
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Stdio};
 use std::time::Duration;
 
 use hyper::Method;
+use rustix::process::{Pid, Signal, kill_process};
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -30,6 +33,8 @@ const WATCH_EVERY: Duration = Duration::from_secs(1);
 const ANSWER_WAIT_MAX: Duration = Duration::from_secs(10);
 /// Where machines connect, which are other users: the data folder is its owner's alone.
 const RUN: &str = "/run/blixard";
+/// Holds the NBD socket of an unprivileged node whose data directory is too long for a socket address.
+const TMP: &str = "/tmp";
 
 /// Why there are no disks.
 #[derive(Debug, thiserror::Error)]
@@ -104,7 +109,8 @@ impl Own {
             file: config.display().to_string(),
             why: why.to_string(),
         };
-        if !config.exists() {
+        let is_new = !config.exists();
+        if is_new {
             write(folder, &config, named).map_err(|error| file_error(&error))?;
         }
         let text = std::fs::read_to_string(&config).map_err(|error| file_error(&error))?;
@@ -122,12 +128,25 @@ impl Own {
             folder: folder.to_owned(),
             child: None,
         };
-        if answers(&own.glidefs).await {
-            tracing::info!("GlideFS runs already");
-        } else {
-            own.run().await?;
+        if is_there(&own.glidefs).await {
+            tracing::info!("GlideFS is already running");
+        } else if let Err(error) = own.run().await {
+            // Otherwise a corrected `glidefs.store` would be refused as a change of store.
+            if is_new && !matches!(error, OwnError::Silent { .. }) {
+                drop(std::fs::remove_file(&config));
+            }
+            return Err(error);
         }
         Ok(own)
+    }
+
+    /// Asks GlideFS to drain and exit, if this daemon started it.
+    pub(crate) fn stop_if_ours(&mut self) {
+        if let Some(child) = &mut self.child
+            && matches!(child.try_wait(), Ok(None))
+        {
+            kill_process(Pid::from_child(child), Signal::TERM).ok();
+        }
     }
 
     /// Until it answers.
@@ -163,6 +182,10 @@ impl Own {
 
     /// Starts it again whenever it has ended, for as long as this process runs. Machines wait for their disks meanwhile.
     pub async fn keep(mut self) {
+        self.supervise().await;
+    }
+
+    pub(crate) async fn supervise(&mut self) {
         loop {
             tokio::time::sleep(WATCH_EVERY).await;
             if let Some(child) = &mut self.child {
@@ -251,7 +274,18 @@ fn spawn(program: &str, config: &Path, log: &Path) -> std::io::Result<Child> {
 /// Who knows the way may go it, and see nothing; whatever our own mask says.
 fn make_way(folder: &Path) -> std::io::Result<()> {
     if !folder.starts_with(RUN) {
-        return Ok(());
+        std::fs::DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(folder)?;
+        // In the shared temporary directory another user could have created it.
+        let owner = std::fs::symlink_metadata(folder)?.uid();
+        return match owner == rustix::process::geteuid().as_raw() || !folder.starts_with(TMP) {
+            true => Ok(()),
+            false => Err(std::io::Error::other(
+                "the directory belongs to another user; remove it",
+            )),
+        };
     }
     for folder in [Path::new(RUN), folder] {
         std::fs::create_dir_all(folder)?;
@@ -272,24 +306,44 @@ fn free_address() -> std::io::Result<SocketAddr> {
     free.local_addr()
 }
 
+/// A path that unprivileged hypervisors can reach and that fits in a socket address.
+fn socket_path(folder: &Path, token: &str) -> PathBuf {
+    let hash = |bytes: &[u8]| blake3::hash(bytes).to_hex()[..16].to_owned();
+    let dir = if rustix::process::geteuid().is_root() {
+        Path::new(RUN).join(hash(folder.as_os_str().as_encoded_bytes()))
+    } else if folder.join("nbd.sock").as_os_str().len() > crate::paths::SOCKET_PATH_BYTES_MAX {
+        Path::new(TMP).join(format!("blixard-{}", hash(token.as_bytes())))
+    } else {
+        folder.to_owned()
+    };
+    dir.join("nbd.sock")
+}
+
 fn write(folder: &Path, config: &Path, named: &GlideFsConfig) -> std::io::Result<()> {
     let address = free_address()?;
     let mut token = [0; 16];
     rustix::rand::getrandom(&mut token, rustix::rand::GetRandomFlags::empty())?;
     let token: String = token.iter().map(|byte| format!("{byte:02x}")).collect();
-    let socket = match rustix::process::geteuid().is_root() {
-        true => {
-            let hash = blake3::hash(folder.as_os_str().as_encoded_bytes()).to_hex();
-            Path::new(RUN).join(&hash[..16])
-        }
-        false => folder.to_owned(),
-    };
-    let socket = socket.join("nbd.sock");
-    let (folder, socket, guests) = (folder.display(), socket.display(), GROUP + 1);
-    let store = named.store.clone();
-    let store = store.unwrap_or_else(|| format!("file://{folder}/store"));
+    let socket = socket_path(folder, &token);
+    let quoted = |text: String| toml::Value::String(text).to_string();
+    // GlideFS expands `${NAME}`. The user's own settings may rely on that, but the data directory is literal.
+    let literal = |path: &Path| path.display().to_string().replace('$', "$$");
+    let (cache, socket, guests) = (
+        quoted(literal(&folder.join("cache"))),
+        quoted(literal(&socket)),
+        GROUP + 1,
+    );
+    let store = quoted(
+        named
+            .store
+            .clone()
+            .unwrap_or_else(|| format!("file://{}/store", literal(folder))),
+    );
     let password = match &named.encryption_password_file {
-        Some(file) => format!("encryption_password_file = \"{}\"\n", file.display()),
+        Some(file) => format!(
+            "encryption_password_file = {}\n",
+            quoted(file.display().to_string())
+        ),
         None => String::new(),
     };
     if named.store.is_some() && password.is_empty() {
@@ -302,15 +356,15 @@ fn write(folder: &Path, config: &Path, named: &GlideFsConfig) -> std::io::Result
         "# Written by blixardd, which starts GlideFS with it. Change what you like but the sockets. What `glidefs.store` and
 # `glidefs.encryption_password_file` say in its own configuration must be the same here.
 [cache]
-dir = \"{folder}/cache\"
+dir = {cache}
 disk_size_gb = 10.0
 
 [storage]
 # Of all nodes the same. Keys of an S3 store: the usual AWS_* environment variables, or docs/reference/configuration.md.
-url = \"{store}\"
+url = {store}
 {password}
 [servers.nbd]
-unix_socket = \"{socket}\"
+unix_socket = {socket}
 # Each machine is a user of its own, and has its own disks alone.
 guest_users_from = {guests}
 

@@ -18,6 +18,7 @@ use crate::state::State;
 
 /// Further ones listen: a larger majority is slower, and no safer in practice.
 const VOTERS_MAX: usize = 5;
+const PROBE_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// For a new leader to be there, if it was the one, and to have all agree.
 const FAREWELL_WAIT_MAX: Duration = Duration::from_secs(20);
@@ -114,7 +115,12 @@ impl Cluster {
         let mut others = self.members(|it| it.voter_ids().collect::<BTreeSet<_>>());
         others.remove(&node);
         let is_silent = |it: &NodeId| {
-            let lost = |state: &State| state.nodes.get(it).is_none_or(|it| it.is_lost);
+            let lost = |state: &State| {
+                state
+                    .nodes
+                    .get(it)
+                    .is_none_or(|it| it.is_lost || it.maintenance_s.is_some())
+            };
             self.replica.look(lost)
         };
         let count = others.len();
@@ -255,6 +261,26 @@ impl Cluster {
     ) -> Result<crate::client::Client, AskError> {
         let client = self.peers.client(node, address);
         client.map_err(|error| AskError::unavailable(&error))
+    }
+
+    /// Members that do not accept a connection now, with their addresses. Needs no quorum.
+    pub(crate) async fn unreachable(&self) -> BTreeMap<NodeId, String> {
+        let mut others: Vec<(NodeId, String)> = self.members(|it| {
+            it.nodes()
+                .map(|(id, node)| (*id, node.addr.clone()))
+                .collect()
+        });
+        others.retain(|(id, _)| *id != self.me);
+        let probes = others.into_iter().map(|(id, address)| async move {
+            let connect = async { self.at(id, &address).ok()?.connect().await.ok() };
+            let connected = tokio::time::timeout(PROBE_WAIT_MAX, connect).await;
+            (!matches!(connected, Ok(Some(_)))).then_some((id, address))
+        });
+        futures_util::future::join_all(probes)
+            .await
+            .into_iter()
+            .flatten()
+            .collect()
     }
 
     /// Where a node is reached.

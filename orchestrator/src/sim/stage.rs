@@ -14,7 +14,8 @@ use tokio::time::Instant;
 
 use super::Chance;
 use super::linear::History;
-use crate::disks::{DiskError, Disks};
+use crate::agent::guard::{Instance, Ownership};
+use crate::disks::{DiskError, Disks, ExistingDisk};
 use crate::model::{DiskSpec, Generation, Name, NodeId, VmSpec};
 use crate::vmm::{Activity, Actual, Capabilities, Hypervisor, Status, VmmError};
 
@@ -41,6 +42,10 @@ pub(super) enum Planted {
     OldAnswers,
     /// Nodes say that they have an entry, and lose it with their power.
     NoFlush,
+    /// Some guards' clocks run at a third of the speed, far beyond the drift that a failover allows for (protocol rule 33).
+    SlowClock,
+    /// The store confirms a generation that has been fenced (protocol rule 33).
+    StaleRoot,
 }
 
 /// All clones are the same one.
@@ -55,6 +60,8 @@ struct Things {
     trouble: BTreeMap<NodeId, Instant>,
     /// When each was last not heard.
     silent: BTreeMap<NodeId, Instant>,
+    /// Nodes whose guards cannot reach the store.
+    without_store: Vec<NodeId>,
     chance: Chance,
     /// Whose guests have powered them off, and whom nobody has asked for since.
     off: BTreeMap<Name, NodeId>,
@@ -93,6 +100,7 @@ struct Machine {
     off_at: Option<Instant>,
     /// It was told to stop while it waited for its memory: it does not go on by itself, as QEMU.
     is_held: bool,
+    is_paused_by_guard: bool,
     /// To who gets its memory.
     line: Option<Line>,
 }
@@ -191,6 +199,7 @@ impl Stage {
             machines: BTreeMap::new(),
             trouble: BTreeMap::new(),
             silent: BTreeMap::new(),
+            without_store: Vec::new(),
             chance,
             off: BTreeMap::new(),
             clients: History::default(),
@@ -259,6 +268,10 @@ impl Stage {
     pub(super) fn excuse(&self, node: NodeId) {
         self.lock().trouble.insert(node, Instant::now());
         self.silence(node);
+    }
+
+    pub(super) fn cut_store(&self, nodes: &[NodeId]) {
+        self.lock().without_store = nodes.to_vec();
     }
 
     /// Nobody hears it now.
@@ -404,6 +417,7 @@ impl Here {
             disk,
             off_at: None,
             is_held: false,
+            is_paused_by_guard: false,
             line: None,
         };
         let at = (spec.name.clone(), self.node);
@@ -422,17 +436,61 @@ impl Here {
         Ok(())
     }
 
-    /// As the guard does it.
-    pub(super) fn hold(&self) -> usize {
-        let mut things = self.stage.lock();
-        let here = things.machines.iter_mut();
-        let here = here.filter(|((_, on), _)| *on == self.node);
-        here.map(|(_, machine)| match machine.status {
-            Status::Runs => machine.status = Status::Paused,
-            Status::Incoming => machine.is_held = true,
-            _ => {}
+    pub(super) fn instances(&self) -> Vec<Instance> {
+        let things = self.stage.lock();
+        let here = things
+            .machines
+            .iter()
+            .filter(|((_, on), _)| *on == self.node);
+        here.map(|((name, _), it)| Instance {
+            name: name.clone(),
+            generation: it.generation,
         })
-        .count()
+        .collect()
+    }
+
+    pub(super) fn guard_pauses(&self, instance: &Instance) {
+        let mut things = self.stage.lock();
+        match things.machines.get_mut(&(instance.name.clone(), self.node)) {
+            Some(vm) if vm.status == Status::Runs => {
+                (vm.status, vm.is_paused_by_guard) = (Status::Paused, true);
+                things.note(format!(
+                    "the guard pauses {} on {}",
+                    instance.name, self.node
+                ));
+            }
+            Some(vm) if vm.status == Status::Incoming => vm.is_held = true,
+            _ => {}
+        }
+    }
+
+    pub(super) fn guard_resumes(&self, instance: &Instance) {
+        let mut things = self.stage.lock();
+        if let Some(vm) = things.machines.get_mut(&(instance.name.clone(), self.node))
+            && std::mem::take(&mut vm.is_paused_by_guard)
+        {
+            vm.status = Status::Runs;
+        }
+    }
+
+    /// The root is read at once, and the response takes its time.
+    pub(super) async fn read_root(&self, disk: &Name, generation: Generation) -> Ownership {
+        let (ownership, delay_ms) = {
+            let mut things = self.stage.lock();
+            let root = things.volumes.get(disk).map(|it| (it.owner, it.generation));
+            let ownership = if things.without_store.contains(&self.node) {
+                Ownership::Unknown
+            } else if root == Some((Some(self.node), generation))
+                || things.planted == Planted::StaleRoot
+            {
+                Ownership::Confirmed
+            } else {
+                Ownership::Fenced
+            };
+            (ownership, things.chance.below(1500))
+        };
+        tokio::time::sleep(Duration::from_millis(delay_ms)).await;
+        ownership
     }
 
     fn failed(disk: &Name, why: &str) -> DiskError {
@@ -489,7 +547,9 @@ impl Hypervisor for Here {
     }
 
     async fn pause(&self, machine: &Actual) -> Result<(), VmmError> {
-        self.change(machine, |it| it.status = Status::Paused)
+        self.change(machine, |it| {
+            (it.status, it.is_paused_by_guard) = (Status::Paused, false);
+        })
     }
 
     async fn receive(&self, spec: &VmSpec, generation: Generation) -> Result<(), VmmError> {
@@ -510,6 +570,7 @@ impl Hypervisor for Here {
         self.change(machine, |it| {
             it.status = Status::Paused;
             it.line = Some(Line(Box::new(line)));
+            it.is_paused_by_guard = false;
         })
     }
 
@@ -548,6 +609,7 @@ impl Hypervisor for Here {
     async fn resume(&self, machine: &Actual) -> Result<(), VmmError> {
         self.change(machine, |it| {
             it.line = None;
+            it.is_paused_by_guard = false;
             it.status = Status::Runs;
         })
     }
@@ -578,6 +640,15 @@ impl Disks for Here {
         let mut things = self.stage.lock();
         things.volumes.entry(disk.name.clone()).or_default();
         Ok(())
+    }
+
+    async fn find(&self, disk: &Name) -> Result<Option<ExistingDisk>, DiskError> {
+        Ok(self
+            .stage
+            .lock()
+            .volumes
+            .get(disk)
+            .map(|_| ExistingDisk::default()))
     }
 
     async fn fit(&self, _disk: &DiskSpec) -> Result<(), DiskError> {

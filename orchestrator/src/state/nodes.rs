@@ -1,12 +1,42 @@
 //! How nodes come and go.
 
-use super::{Invitation, Refused, State};
+use super::{Invitation, Node, Refused, State};
 use crate::model::NodeId;
 
 /// The oldest are forgotten first: their certificates are over by then.
 const GONE_MAX: usize = 10_000;
 
 impl State {
+    pub(super) fn join(&mut self, id: NodeId, mut node: Node) {
+        // A restart does not end a drain.
+        node.is_draining = self.nodes.get(&id).is_some_and(|it| it.is_draining);
+        self.nodes.insert(id, node);
+        let known_to_all = self.nodes.values().map(|it| it.schema).min();
+        self.schema = self.schema.max(known_to_all.unwrap_or_default());
+    }
+
+    pub(super) fn maintain(
+        &mut self,
+        node: NodeId,
+        window_s: Option<u32>,
+        at_ms: u64,
+    ) -> Result<(), Refused> {
+        let known = self.nodes.get_mut(&node).ok_or(Refused::NoNode(node))?;
+        let name = known.name.clone();
+        // The failover of its VMs may have begun.
+        if known.is_lost {
+            return Err(Refused::Stale(name));
+        }
+        known.maintenance_s = window_s;
+        if let Some(seconds) = window_s {
+            let what = format!(
+                "blixardd stopped; the node keeps its VMs for a maintenance window of {seconds} s"
+            );
+            self.event(&name, at_ms, what);
+        }
+        Ok(())
+    }
+
     pub(super) fn invite(&mut self, hash: &str, until_ms: u64, at_ms: u64) -> Result<(), Refused> {
         // Nobody comes by those any more.
         self.invitations.retain(|_, it| it.until_ms > at_ms);

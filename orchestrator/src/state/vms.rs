@@ -31,7 +31,7 @@ impl State {
         if vm.spec == *spec {
             return Ok(());
         }
-        if vm.placement.is_some() {
+        if vm.placement.is_some() || vm.must_fence {
             return Err(Refused::Runs(spec.name.clone()));
         }
         let what = self.become_spec(&spec.name, spec.clone())?;
@@ -45,18 +45,22 @@ impl State {
             vm.memory.is_some() && !matches!(vm.wanted, Wanted::Stopped | Wanted::Deleted)
         };
         let vm = self.vms.get(&spec.name).filter(is_to_go_on);
-        let shape = |spec: &VmSpec| {
-            let disks = spec.disks.iter().map(|it| it.name.clone());
-            (spec.cpus, spec.memory_mb, disks.collect::<Vec<Name>>())
-        };
-        vm.is_some_and(|vm| shape(&vm.spec) != shape(spec))
+        vm.is_some_and(|vm| !vm.spec.boots_like(spec))
     }
 
     /// Says what came of it. A guest finds its disks by their places: with others there, what it has in its memory of one would go to
     /// another, and destroy both.
     fn become_spec(&mut self, name: &Name, spec: VmSpec) -> Result<&'static str, Refused> {
-        let looks = self.schema >= 3;
+        let (looks, starts_afresh) = (self.schema >= 3, self.schema >= 6);
         let vm = self.vm(name)?;
+        if starts_afresh {
+            // The change may fix whatever kept the VM from starting.
+            vm.unfit.clear();
+            (vm.why, vm.evicted) = (None, None);
+            // A disk that is removed and added again may be another export by then.
+            vm.created
+                .retain(|disk| spec.disks.iter().any(|it| it.name == *disk));
+        }
         let disks =
             |spec: &VmSpec| -> Vec<Name> { spec.disks.iter().map(|it| it.name.clone()).collect() };
         let are_others = looks && disks(&vm.spec) != disks(&spec);
@@ -98,6 +102,7 @@ impl State {
         at_ms: u64,
     ) -> Result<(), Refused> {
         let forgets_at_once = self.schema >= 3;
+        let shows_cleanup = self.schema >= 6;
         let vm = self.vm(name)?;
         if vm.wanted == Wanted::Deleted && wanted != Wanted::Deleted {
             return Err(Refused::Deleted(name.clone()));
@@ -134,6 +139,7 @@ impl State {
                 (Wanted::Asleep | Wanted::Suspended, _) => Phase::Waiting,
                 // And to delete its memory.
                 (Wanted::Stopped, Phase::Suspended) => Phase::Waiting,
+                (Wanted::Stopped, _) if shows_cleanup && vm.needs_a_node() => Phase::Waiting,
                 (Wanted::Stopped, Phase::Asleep) => Phase::Asleep,
                 (Wanted::Stopped, _) => Phase::Stopped,
             };
@@ -159,7 +165,14 @@ impl State {
         if let Some(next) = next {
             self.check_shared(next)?;
         }
-        let is_there = self.vm(name)?.placement.is_some();
+        let reboots_suspended = self.schema >= 6;
+        let vm = self.vm(name)?;
+        let has_memory = reboots_suspended && vm.memory.is_some();
+        if has_memory && !at_once && matches!(vm.wanted, Wanted::Running | Wanted::Suspended) {
+            return Err(Refused::Suspended(name.clone()));
+        }
+        let is_there = vm.placement.is_some() || vm.must_fence || has_memory;
+        vm.evicted.take_if(|_| !is_there);
         let wanted = match is_there {
             true => Wanted::Stopped,
             false => Wanted::Running,
@@ -176,10 +189,13 @@ impl State {
 
     /// One that was stopped for that, and has left its node.
     fn run_again(&mut self, name: &Name, at_ms: u64) -> Result<(), Refused> {
+        let waits_for_cleanup = self.schema >= 6;
         let vm = self.vm(name)?;
-        if vm.placement.is_some() || !std::mem::take(&mut vm.restarts) {
+        let is_stopping = vm.placement.is_some() || waits_for_cleanup && vm.needs_a_node();
+        if is_stopping || !std::mem::take(&mut vm.restarts) {
             return Ok(());
         }
+        vm.evicted = None;
         vm.wanted = Wanted::Running;
         vm.at_once = false;
         vm.phase = Phase::Waiting;
@@ -292,8 +308,12 @@ impl State {
         if !vm.needs_a_node() || schedule::why_not(self, vm, node).is_some() {
             return Err(Refused::Stale(name.clone()));
         }
-        let generation = self.next_generation(at_ms);
+        // No other node has touched the disks, so the old instance may continue under its old generation.
+        let reclaimed = vm.evicted.filter(|it| it.node == node);
+        let generation = reclaimed.map_or_else(|| self.next_generation(at_ms), |it| it.generation);
         let vm = self.vm(name)?;
+        vm.evicted = None;
+        vm.lost_ms.take_if(|_| reclaimed.is_some());
         vm.placement = Some(Placement {
             node,
             generation,
@@ -310,21 +330,40 @@ impl State {
     pub(super) fn evict(&mut self, name: &Name, node: NodeId, at_ms: u64) -> Result<(), Refused> {
         let is_lost = self.nodes.get(&node).is_none_or(|it| it.is_lost);
         let keeps_time = self.schema >= 2;
+        let has_store_witness = self.schema >= 6;
         let vm = self.vm(name)?;
         // It is heard again, or has been elsewhere for long.
         if !is_lost || vm.placement.is_none_or(|it| it.node != node) {
             return Err(Refused::Stale(name.clone()));
         }
+        if has_store_witness {
+            vm.evicted = vm.placement.filter(|it| !it.to_let_go);
+            vm.must_fence |= vm.evicted.is_some() && !vm.made.is_empty();
+        }
         vm.placement = None;
         vm.moving = None;
         vm.lost_ms = vm.lost_ms.or(keeps_time.then_some(at_ms));
         vm.phase = match vm.wanted {
-            Wanted::Stopped => Phase::Stopped,
+            Wanted::Stopped if !vm.must_fence => Phase::Stopped,
             _ => Phase::Waiting,
         };
         let what = "taken from its lost node: its disks go on from what was published last";
         self.event(name, at_ms, what.to_owned());
         self.run_again(name, at_ms)
+    }
+
+    /// Removes a VM, and leaves a tombstone for nodes that still hold its files.
+    fn remove_vm(&mut self, name: &Name) {
+        self.vms.remove(name);
+        if self.schema >= 5 {
+            // At least the generation of every node that runs it or expects it.
+            self.deleted.insert(name.clone(), self.generation);
+        }
+        if self.deleted.len() > DELETED_MAX {
+            let oldest = self.deleted.iter().min_by_key(|(_, last)| **last);
+            let oldest = oldest.map(|(name, _)| name.clone());
+            self.deleted.retain(|name, _| Some(name) != oldest.as_ref());
+        }
     }
 
     pub(super) fn report(
@@ -354,16 +393,7 @@ impl State {
             Found::Asleep => (Phase::Asleep, None),
             Found::Suspended => (Phase::Suspended, None),
             Found::Gone => {
-                self.vms.remove(name);
-                if self.schema >= 5 {
-                    // Higher than that of any node that has it, or waits for it.
-                    self.deleted.insert(name.clone(), self.generation);
-                }
-                if self.deleted.len() > DELETED_MAX {
-                    let oldest = self.deleted.iter().min_by_key(|(_, last)| **last);
-                    let oldest = oldest.map(|(name, _)| name.clone());
-                    self.deleted.retain(|name, _| Some(name) != oldest.as_ref());
-                }
+                self.remove_vm(name);
                 self.event(name, at_ms, "deleted".to_owned());
                 return Ok(());
             }
@@ -382,9 +412,11 @@ impl State {
             vm.placement = None;
             vm.moving = None;
             vm.last_node = Some(placement.node);
+            vm.must_fence = false;
         }
         if *found == Found::Running {
             vm.lost_ms = None;
+            vm.must_fence = false;
             vm.made = vm.spec.disks.iter().map(|it| it.name.clone()).collect();
         }
         vm.phase = phase;
@@ -432,6 +464,9 @@ impl Vm {
             moving: None,
             last_node: None,
             made: std::collections::BTreeSet::new(),
+            created: std::collections::BTreeSet::new(),
+            must_fence: false,
+            evicted: None,
             memory: None,
             restarts: false,
             next: None,
@@ -450,6 +485,11 @@ impl Vm {
         }
     }
 
+    /// The placement on a lost node that the VM can still get back.
+    pub(crate) fn reclaimable(&self) -> Option<Placement> {
+        self.evicted.filter(|_| self.needs_a_node())
+    }
+
     /// Whose cache has its disks.
     pub fn disks_are_on(&self) -> Option<NodeId> {
         self.placement.map(|it| it.node).or(self.last_node)
@@ -462,7 +502,7 @@ impl Vm {
                 Wanted::Running | Wanted::Deleted => true,
                 Wanted::Asleep => self.phase != Phase::Asleep,
                 Wanted::Suspended => !matches!(self.phase, Phase::Suspended | Phase::Asleep),
-                Wanted::Stopped => self.memory.is_some(),
+                Wanted::Stopped => self.memory.is_some() || self.must_fence,
             }
     }
 }

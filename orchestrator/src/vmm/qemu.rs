@@ -3,7 +3,9 @@
 //! Each is a daemon of its own with a folder, named by machine and generation, that holds its sockets: `qmp`, where QEMU is told things,
 //! and `console`. So whoever comes later finds all machines by looking. What a console says also goes to a log that stays.
 
+mod boot_failure;
 mod confine;
+pub(crate) mod fencing;
 mod files;
 mod log;
 mod machine;
@@ -33,8 +35,7 @@ const END_WAIT_MAX: Duration = Duration::from_secs(10);
 const LOOK_EVERY: Duration = Duration::from_millis(20);
 /// For an answer to what it does, while all others wait.
 const LOOK_WAIT_MAX: Duration = Duration::from_secs(2);
-/// One that hangs must not keep the others from being held.
-const PAUSE_WAIT_MAX: Duration = Duration::from_secs(1);
+
 /// For how long guests may reach too much, if somebody removes the rules; and until that is tried again where it failed.
 const WALL_LOOK_EVERY: Duration = Duration::from_secs(5);
 const WALL_RETRY: Duration = Duration::from_secs(60);
@@ -315,9 +316,13 @@ impl Hypervisor for Qemu {
     }
 
     async fn pause(&self, machine: &Actual) -> Result<(), VmmError> {
-        qmp::tell(&self.folder_of(machine), "stop", json!({}))
-            .await
-            .map(drop)
+        let folder = self.folder_of(machine);
+        fencing::take_over(&folder);
+        qmp::tell(&folder, "stop", json!({})).await.map(drop)
+    }
+
+    fn guest_failure(&self, machine: &Actual) -> Option<String> {
+        boot_failure::find(&self.folder_of(machine), &self.log(&machine.name))
     }
 
     async fn activity(&self, machine: &Actual) -> Result<Activity, VmmError> {
@@ -343,6 +348,7 @@ impl Hypervisor for Qemu {
 
     async fn resume(&self, machine: &Actual) -> Result<(), VmmError> {
         let folder = self.folder_of(machine);
+        fencing::take_over(&folder);
         // It may have been held in the middle of a move that nobody goes on with.
         qmp::tell(&folder, "migrate_cancel", json!({})).await?;
         // Or by its guest (S3), which it is denied, and can do all the same. An error where it was not.
@@ -376,19 +382,6 @@ async fn is_kept_awake(folder: &Path) -> Result<bool, VmmError> {
     let mut ports = said.as_array().into_iter().flatten();
     let port = ports.find(|it| it["label"] == machine::AWAKE);
     Ok(port.is_some_and(|it| it["frontend-open"] == true))
-}
-
-/// Holds all machines that a folder has, at once, but for those that are to run on; returns how many there are.
-pub(crate) async fn hold(machines: &Path) -> usize {
-    let mut folders = folders(machines).unwrap_or_default();
-    folders.retain(|(_, _, folder)| !folder.join(RUNS_ON).exists());
-    let held = folders.iter().map(|(_, _, folder)| async move {
-        let stopped = qmp::hold(folder);
-        let stopped = tokio::time::timeout(PAUSE_WAIT_MAX, stopped).await;
-        matches!(stopped, Ok(Ok(_)))
-    });
-    let held = futures_util::future::join_all(held).await;
-    held.into_iter().filter(|is_held| *is_held).count()
 }
 
 fn folders(machines: &Path) -> std::io::Result<Vec<(Name, Generation, PathBuf)>> {

@@ -1,8 +1,9 @@
-//! The guard as a process, and how it is told: by datagrams to a socket in the data folder, each with the end of the lease as the
-//! machine's clock has it.
+//! The guard as a process. `blixardd` sends it each lease as a datagram, and writes the roster to a file before that.
 
-use std::io::{self, ErrorKind};
-use std::os::unix::fs::MetadataExt as _;
+use std::cell::{Cell, RefCell};
+use std::fs::File;
+use std::io::{self, ErrorKind, Write as _};
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::os::unix::net::UnixDatagram;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
@@ -11,173 +12,323 @@ use std::time::Duration;
 
 use rustix::fs::FlockOperation;
 use rustix::time::{ClockId, clock_gettime};
-use tokio::sync::watch;
-use tokio::time::Instant;
+use serde::{Deserialize, Serialize};
 
-use super::{LEASE, Lease, guard};
-use crate::vmm::qemu;
+use super::lease::{Grant, Lease, Roster};
+use super::{Host, Instance, LEASE, Ownership, guard};
+use crate::client::{Address, Client};
+use crate::disks;
+use crate::model::{Generation, Name};
+use crate::paths::SocketPath;
+use crate::vmm::qemu::fencing;
 
 const SOCKET: &str = "guard.sock";
 const LOCK: &str = "guard.lock";
 const LOG: &str = "guard.log";
-/// A text of a few digits.
-const MESSAGE_BYTES_MAX: usize = 32;
-const FOR_EVER: &str = "for ever";
-/// After an error of the socket.
-const PAUSE: Duration = Duration::from_secs(1);
+const ORDERS: &str = "guard.json";
+/// The content of the lock file. The daemon replaces a guard of another version.
+const VERSION: &str = "2";
+const MESSAGE_BYTES_MAX: usize = 64;
+const FOREVER: &str = "for ever";
+const MAINTENANCE: &str = "maintenance ";
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The guard of a data folder, as `blixardd` has it.
+/// The content of the roster file.
+#[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
+struct Orders {
+    roster: Roster,
+    /// The API of this node's GlideFS.
+    address: String,
+    token: Option<String>,
+}
+
+/// The daemon's handle on the guard of its data directory.
 #[derive(Debug)]
 pub(crate) struct Guard {
-    folder: PathBuf,
-    line: UnixDatagram,
-    /// Started by this process.
+    directory: PathBuf,
+    socket: UnixDatagram,
+    /// Set if this daemon started the guard.
     child: Option<Child>,
+    written: Option<Orders>,
 }
 
 impl Guard {
-    pub(crate) fn new(folder: &Path) -> io::Result<Self> {
-        let line = UnixDatagram::unbound()?;
-        line.set_nonblocking(true)?;
+    pub(crate) fn new(directory: &Path) -> io::Result<Self> {
+        if std::fs::read_to_string(directory.join(LOCK)).is_ok_and(|it| it != VERSION) {
+            dismiss(directory);
+        }
+        let socket = UnixDatagram::unbound()?;
+        socket.set_nonblocking(true)?;
         Ok(Self {
-            folder: folder.to_owned(),
-            line,
+            directory: directory.to_owned(),
+            socket,
             child: None,
+            written: None,
         })
     }
 
-    /// Starts it, if none is there. None: there is nothing to be told.
-    pub(crate) fn tell(&mut self, lease: Option<Lease>) {
-        let text = match lease {
-            Some(Lease::Until(end)) => {
-                let left = end.saturating_duration_since(Instant::now());
-                (clock() + left).as_millis().to_string()
-            }
-            Some(Lease::ForEver) => FOR_EVER.to_owned(),
-            None => String::new(),
+    /// Passes on a grant. Returns whether the guard received it.
+    pub(crate) fn grant(&mut self, grant: Grant, glidefs: &Client) -> bool {
+        let orders = Orders {
+            roster: grant.roster,
+            address: glidefs.address.to_string(),
+            token: glidefs.token.clone(),
         };
-        let told = self.line.send_to(text.as_bytes(), self.folder.join(SOCKET));
-        let Err(error) = told else {
-            return;
+        if self.written.as_ref() != Some(&orders) {
+            if let Err(error) = write_orders(&self.directory, &orders) {
+                tracing::error!(%error, "cannot write {ORDERS}, so the VMs' lease is not renewed; check the disk of the data directory");
+                return false;
+            }
+            self.written = Some(orders);
+        }
+        self.send(&match grant.lease.by_clock(clock()) {
+            Lease::Forever => FOREVER.to_owned(),
+            Lease::Until(end) => end.as_millis().to_string(),
+            Lease::Maintenance(end) => format!("{MAINTENANCE}{}", end.as_millis()),
+        })
+    }
+
+    /// Starts the guard unless it is running.
+    pub(crate) fn ensure_running(&mut self) {
+        self.send("");
+    }
+
+    /// Stops the guard if this daemon started it.
+    pub(crate) fn stop_if_ours(&mut self) {
+        if let Some(mut child) = self.child.take() {
+            drop(child.kill().and_then(|()| child.wait()));
+        }
+    }
+
+    fn send(&mut self, text: &str) -> bool {
+        let path = SocketPath::new(&self.directory.join(SOCKET));
+        let Err(error) = path.and_then(|path| self.socket.send_to(text.as_bytes(), &path)) else {
+            return true;
         };
         let is_absent = matches!(
             error.kind(),
             ErrorKind::NotFound | ErrorKind::ConnectionRefused
         );
-        let starts = self.child.as_mut();
-        let starts = starts.is_some_and(|it| matches!(it.try_wait(), Ok(None)));
+        let is_starting = self
+            .child
+            .as_mut()
+            .is_some_and(|it| matches!(it.try_wait(), Ok(None)));
         if !is_absent {
-            tracing::warn!(%error, "the guard hears nothing: if this node is cut off, its machines are not held");
-        } else if !starts {
-            match start(&self.folder) {
+            tracing::warn!(%error, "the guard process is not responding; if this node is partitioned, its VMs may run twice");
+        } else if !is_starting {
+            match spawn(&self.directory) {
                 Ok(child) => self.child = Some(child),
                 Err(error) => {
-                    tracing::error!(%error, "there is no guard: if this node is cut off, its machines are not held");
+                    tracing::error!(%error, "cannot start the guard process; if this node is partitioned, its VMs may run twice");
                 }
             }
         }
+        false
     }
 }
 
-/// This program, also where another one has its place by now. In a session of its own, so that what ends us does not end it.
-#[expect(clippy::disallowed_methods, reason = "it is to outlive us")]
-fn start(folder: &Path) -> io::Result<Child> {
-    let log = std::fs::File::options()
+/// A guard exits when its lock file is gone.
+fn dismiss(directory: &Path) {
+    for file in [LOCK, SOCKET] {
+        drop(std::fs::remove_file(directory.join(file)));
+    }
+}
+
+fn write_orders(directory: &Path, orders: &Orders) -> io::Result<()> {
+    let partial = directory.join(ORDERS).with_extension("partial");
+    let mut file = File::options()
+        .write(true)
+        .create(true)
+        .truncate(true)
+        .mode(0o600)
+        .open(&partial)?;
+    file.write_all(&serde_json::to_vec(orders)?)?;
+    std::fs::rename(partial, directory.join(ORDERS))
+}
+
+/// Runs this binary, even if the file has been replaced. Its own process group shields it from signals to the daemon.
+#[expect(clippy::disallowed_methods, reason = "the guard outlives the daemon")]
+fn spawn(directory: &Path) -> io::Result<Child> {
+    let log = File::options()
         .create(true)
         .append(true)
-        .open(folder.join(LOG))?;
+        .open(directory.join(LOG))?;
     let mut command = std::process::Command::new("/proc/self/exe");
-    command.arg("--guard").arg(folder).stdin(Stdio::null());
-    // Ours may be closed before it has something to say.
+    command.arg("--guard").arg(directory).stdin(Stdio::null());
     command.stdout(log.try_clone()?).stderr(log);
     command.process_group(0).spawn()
 }
 
-/// All that the process does. It ends when there is nothing to guard, or when there is another one.
-pub(crate) async fn run(folder: &Path) -> io::Result<()> {
-    let lock = std::fs::File::create(folder.join(LOCK))?;
+/// The guard's main function. Returns when there is nothing to guard, or when another guard runs.
+pub(crate) async fn run(directory: &Path) -> io::Result<()> {
+    let mut lock = File::options()
+        .write(true)
+        .create(true)
+        .truncate(false)
+        .open(directory.join(LOCK))?;
     if rustix::fs::flock(&lock, FlockOperation::NonBlockingLockExclusive).is_err() {
         return Ok(());
     }
-    let socket = folder.join(SOCKET);
-    if socket.exists() {
-        std::fs::remove_file(&socket)?;
-    }
-    let line = tokio::net::UnixDatagram::bind(&socket)?;
-    // Whoever started it tells at once.
-    let (told, lease) = watch::channel(Lease::Until(Instant::now() + LEASE));
-    let machines = folder.join("vms");
+    lock.write_all(VERSION.as_bytes())?;
+    let host = LocalHost::bind(directory)?;
     tokio::select! {
-        () = guard(&lease, async || qemu::hold(&machines).await) => Ok(()),
-        () = listen(&line, &told) => Ok(()),
-        () = replaced(&lock, folder) => Ok(()),
+        () = guard(&host) => Ok(()),
+        () = dismissed(&lock, directory) => Ok(()),
     }
 }
 
-/// Until its data folder is deleted. One that begins in its place has machines of its own.
-async fn replaced(lock: &std::fs::File, folder: &Path) {
+async fn dismissed(lock: &File, directory: &Path) {
     let ours = lock.metadata().map(|it| it.ino());
-    while let (Ok(ours), Ok(there)) = (&ours, std::fs::metadata(folder.join(LOCK)))
-        && *ours == there.ino()
+    while let (Ok(ours), Ok(found)) = (&ours, std::fs::metadata(directory.join(LOCK)))
+        && *ours == found.ino()
     {
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(RETRY_INTERVAL).await;
     }
 }
 
-async fn listen(line: &tokio::net::UnixDatagram, told: &watch::Sender<Lease>) {
-    let mut message = [0; MESSAGE_BYTES_MAX];
-    loop {
-        let Ok(bytes) = line.recv(&mut message).await else {
-            tokio::time::sleep(PAUSE).await;
-            continue;
+struct LocalHost {
+    directory: PathBuf,
+    socket: UnixDatagram,
+    lease: Cell<Lease<Duration>>,
+    orders: RefCell<Orders>,
+}
+
+impl LocalHost {
+    fn bind(directory: &Path) -> io::Result<Self> {
+        let path = directory.join(SOCKET);
+        if path.exists() {
+            std::fs::remove_file(&path)?;
+        }
+        let socket = UnixDatagram::bind(&SocketPath::new(&path)?)?;
+        socket.set_nonblocking(true)?;
+        // The daemon that started the guard sends the real lease within this time.
+        let lease = Cell::new(Lease::Until(clock() + LEASE));
+        Ok(Self {
+            directory: directory.to_owned(),
+            socket,
+            lease,
+            orders: RefCell::default(),
+        })
+    }
+
+    fn vms(&self) -> PathBuf {
+        self.directory.join("vms")
+    }
+}
+
+impl Host for LocalHost {
+    fn now(&self) -> Duration {
+        clock()
+    }
+
+    fn lease(&self) -> (Lease<Duration>, Roster) {
+        let mut message = [0; MESSAGE_BYTES_MAX];
+        while let Ok(len) = self.socket.recv(&mut message) {
+            self.lease
+                .update(|lease| parse_lease(&message[..len]).unwrap_or(lease));
+        }
+        let file = std::fs::read(self.directory.join(ORDERS));
+        if let Some(orders) = file.ok().and_then(|it| serde_json::from_slice(&it).ok()) {
+            self.orders.replace(orders);
+        }
+        (self.lease.get(), self.orders.borrow().roster.clone())
+    }
+
+    fn instances(&self) -> Vec<Instance> {
+        fencing::instances(&self.vms())
+    }
+
+    async fn confirm(&self, disk: &Name, generation: Generation) -> Ownership {
+        let address = Address::Tcp(self.orders.borrow().address.clone());
+        let glidefs = Client {
+            address,
+            token: self.orders.borrow().token.clone(),
         };
-        let text = std::str::from_utf8(&message[..bytes]).unwrap_or_default();
-        if text == FOR_EVER {
-            told.send_replace(Lease::ForEver);
-        } else if let Ok(ms) = text.parse() {
-            // By the clock, and not from when it is read: it may have waited.
-            let left = Duration::from_millis(ms).saturating_sub(clock());
-            told.send_replace(Lease::Until(Instant::now() + left));
+        match disks::confirm_owner(&glidefs, disk, generation).await {
+            Ok(()) => Ownership::Confirmed,
+            Err(error) if error.is_conflict() => Ownership::Fenced,
+            Err(_) => Ownership::Unknown,
+        }
+    }
+
+    async fn pause(&self, instance: &Instance) {
+        if let Ok(true) = fencing::pause(&self.vms(), instance).await {
+            tracing::warn!(vm = %instance.name, "paused: neither the cluster nor the store confirms that this node owns the VM");
+        }
+    }
+
+    async fn resume(&self, instance: &Instance) {
+        if let Ok(true) = fencing::resume(&self.vms(), instance).await {
+            tracing::info!(vm = %instance.name, "resumed: the store confirms that this node owns the VM");
         }
     }
 }
 
-/// The same for all processes, and goes on while the machine sleeps.
+fn parse_lease(message: &[u8]) -> Option<Lease<Duration>> {
+    let time = |text: &str| text.parse().ok().map(Duration::from_millis);
+    let text = std::str::from_utf8(message).ok()?;
+    match text.strip_prefix(MAINTENANCE) {
+        Some(end) => time(end).map(Lease::Maintenance),
+        None if text == FOREVER => Some(Lease::Forever),
+        None => time(text).map(Lease::Until),
+    }
+}
+
+/// All processes share this clock, and it keeps running while the host is suspended.
 fn clock() -> Duration {
-    let now = clock_gettime(ClockId::Boottime);
-    Duration::new(
-        u64::try_from(now.tv_sec).unwrap_or_default(),
-        u32::try_from(now.tv_nsec).unwrap_or_default(),
-    )
+    Duration::try_from(clock_gettime(ClockId::Boottime)).unwrap_or_default()
 }
 
 #[cfg(test)]
 mod tests {
+    use tokio::time::Instant;
+
     use super::*;
 
     #[tokio::test]
-    async fn it_hears_until_when_the_machines_are_ours() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let line = tokio::net::UnixDatagram::bind(folder.path().join(SOCKET)).expect("a socket");
-        let (told, mut lease) = watch::channel(Lease::ForEver);
-        let mut guard = Guard::new(folder.path()).expect("a line");
-        let says = async {
-            let end = Instant::now() + LEASE;
-            guard.tell(None);
-            guard.tell(Some(Lease::Until(end)));
-            lease.changed().await.expect("it listens");
-            let Lease::Until(heard) = *lease.borrow() else {
-                panic!("it is not for ever");
-            };
-            assert!(end.duration_since(heard) < Duration::from_secs(1));
-            guard.tell(Some(Lease::ForEver));
-            lease.changed().await.expect("it listens");
-            assert_eq!(*lease.borrow(), Lease::ForEver);
-            assert!(guard.child.is_none(), "one is there");
+    async fn the_guard_receives_each_lease_with_its_roster_in_a_long_directory() {
+        let root = tempfile::tempdir().expect("a directory");
+        let directory = root.path().join("long".repeat(40));
+        std::fs::create_dir(&directory).expect("a directory");
+        let host = LocalHost::bind(&directory).expect("a socket");
+        let mut guard = Guard::new(&directory).expect("a socket");
+        let glidefs = Client {
+            address: Address::Tcp("127.0.0.1:1".to_owned()),
+            token: None,
         };
-        tokio::select! {
-            () = says => {}
-            () = listen(&line, &told) => {}
+        let roster = serde_json::json!({"trusts_store": true, "newest": 7, "placed": [7], "disks": {"7": ["web"]}});
+        let roster: Roster = serde_json::from_value(roster).expect("a roster");
+        let hour = Duration::from_secs(3600);
+        let end = Instant::now() + hour;
+        for lease in [Lease::Until(end), Lease::Forever, Lease::Maintenance(end)] {
+            assert!(guard.grant(
+                Grant {
+                    lease,
+                    roster: roster.clone()
+                },
+                &glidefs
+            ));
+            guard.ensure_running();
+            let (received, covers) = host.lease();
+            assert_eq!(covers, roster);
+            assert_eq!(
+                std::mem::discriminant(&received),
+                std::mem::discriminant(&lease.by_clock(clock()))
+            );
+            assert!(received.holds_at(clock() + hour / 2));
+            assert_eq!(received.holds_at(clock() + hour), lease == Lease::Forever);
+        }
+        assert!(guard.child.is_none(), "a second guard was started");
+    }
+
+    #[test]
+    fn a_guard_of_the_released_version_is_dismissed() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let lock = directory.path().join(LOCK);
+        for (content, stays) in [("", false), (VERSION, true)] {
+            std::fs::write(&lock, content).expect("written");
+            Guard::new(directory.path()).expect("a socket");
+            assert_eq!(lock.exists(), stays);
         }
     }
 }

@@ -110,6 +110,9 @@ impl Machine<'_> {
         if let Some(kernel) = &spec.kernel {
             add("-kernel", kernel.display().to_string());
             add("-append", spec.command_line.clone());
+        } else {
+            // The firmware and the boot loader then print to the serial console.
+            add("-machine", "graphics=off".to_owned());
         }
         if let Some(initrd) = &spec.initrd {
             add("-initrd", initrd.display().to_string());

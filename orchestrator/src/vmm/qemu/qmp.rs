@@ -24,9 +24,9 @@ pub(super) async fn tell(
     exchange(folder, "qmp", (None, command, arguments)).await
 }
 
-/// Holds the machine of a folder, by the way that is the guard's alone.
-pub(super) async fn hold(folder: &Path) -> Result<Value, VmmError> {
-    exchange(folder, "guard", (None, "stop", json!({}))).await
+/// Sends a command over the guard's own monitor socket.
+pub(super) async fn as_guard(folder: &Path, command: &str) -> Result<Value, VmmError> {
+    exchange(folder, "guard", (None, command, json!({}))).await
 }
 
 /// The same with a socket that it knows by a name. It could not open one of ours: it is somebody else.

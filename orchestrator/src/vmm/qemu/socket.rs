@@ -1,9 +1,8 @@
 //! Sockets in a machine's folder, however long its path is: the kernel takes 107 characters, and a short way leads through an open folder.
 
-use std::fs::File;
 use std::io::{self, IoSlice};
 use std::mem::MaybeUninit;
-use std::os::fd::{AsRawFd as _, BorrowedFd};
+use std::os::fd::BorrowedFd;
 use std::path::Path;
 use std::time::Duration;
 
@@ -18,8 +17,7 @@ const TRY_EVERY: Duration = Duration::from_millis(5);
 
 /// Connects to a socket in a folder.
 pub(super) async fn connect(folder: &Path, name: &str) -> io::Result<UnixStream> {
-    let folder = File::open(folder)?;
-    let path = format!("/proc/self/fd/{}/{name}", folder.as_raw_fd());
+    let path = crate::paths::SocketPath::new(&folder.join(name))?;
     let began = Instant::now();
     loop {
         match UnixStream::connect(&path).await {

@@ -1,0 +1,153 @@
+//! Creates, opens, fences and deletes the disks of a VM.
+
+use super::guard::FENCE_WAIT;
+use super::resting::Cuts;
+use super::{Agent, StepError};
+use crate::disks::{DiskError, Disks};
+use crate::model::{DiskSpec, Generation, Name};
+use crate::raft::AskError;
+use crate::state::{Command, Vm};
+use crate::vmm::Hypervisor;
+
+impl<H: Hypervisor, D: Disks> Agent<H, D> {
+    pub(super) async fn open_disks(
+        &self,
+        vm: &Vm,
+        generation: Generation,
+    ) -> Result<Cuts, StepError> {
+        let mut opened = Cuts::new();
+        for disk in &vm.spec.disks {
+            if !vm.made.contains(&disk.name) {
+                self.provision(vm, disk, generation).await?;
+            }
+            let cut = self.open_disk(vm, &disk.name, generation).await?;
+            self.disks.fit(disk).await?;
+            opened.insert(disk.name.clone(), cut);
+        }
+        Ok(opened)
+    }
+
+    /// Creates a disk, or adopts the export of that name.
+    async fn provision(
+        &self,
+        vm: &Vm,
+        disk: &DiskSpec,
+        generation: Generation,
+    ) -> Result<(), StepError> {
+        let name = &disk.name;
+        match (self.disks.find(name).await?, disk.parent()) {
+            (Some(existing), Some((parent, _))) if existing.parent.as_deref() != Some(parent) => {
+                let why = format!(
+                    "an export of this name already exists and is not a fork of `{parent}`; choose another disk name, or remove `from` to use that export"
+                );
+                return Err(DiskError {
+                    disk: name.clone(),
+                    why,
+                    is_final: false,
+                }
+                .into());
+            }
+            _ if vm.created.contains(name) => {}
+            (Some(_), _) => {
+                let what = format!(
+                    "disk `{name}` already exists and is used with its current content; it is not deleted with the VM"
+                );
+                // A start that keeps failing must not repeat the event.
+                if vm.why.is_none() {
+                    self.warn(vm, what).await;
+                }
+            }
+            (None, _) => {
+                let claim = Command::ClaimDisk {
+                    vm: vm.spec.name.clone(),
+                    generation,
+                    disk: name.clone(),
+                };
+                match self.cluster.ask(None, claim).await {
+                    // During an upgrade the disk stays unclaimed, so it outlives the VM.
+                    Ok(_) | Err(AskError::TooNew) => {}
+                    Err(error) => return Err(error.into()),
+                }
+            }
+        }
+        Ok(self.disks.make(disk).await?)
+    }
+
+    async fn open_disk(
+        &self,
+        vm: &Vm,
+        disk: &Name,
+        generation: Generation,
+    ) -> Result<Option<u64>, StepError> {
+        self.despite_salvage(vm, disk, async || self.disks.open(disk, generation).await)
+            .await
+    }
+
+    /// GlideFS refuses a disk while the node holds salvage of it. This moves the salvage aside and tries again.
+    async fn despite_salvage<T>(
+        &self,
+        vm: &Vm,
+        disk: &Name,
+        attempt: impl AsyncFn() -> Result<T, DiskError>,
+    ) -> Result<T, StepError> {
+        match Box::pin(attempt()).await {
+            Err(error) if error.is_final && self.set_salvage_aside(vm, disk).await? => {
+                Ok(Box::pin(attempt()).await?)
+            }
+            outcome => Ok(outcome?),
+        }
+    }
+
+    /// Salvage does not stop a prepare, but it would stop the promote while the guest is paused.
+    pub(super) async fn prepare_disk(&self, vm: &Vm, disk: &Name) -> Result<(), StepError> {
+        // The first prepare also lets GlideFS notice that it was fenced.
+        let prepared = self.disks.prepare(disk).await;
+        match self.set_salvage_aside(vm, disk).await? {
+            true => Ok(self.disks.prepare(disk).await?),
+            false => Ok(prepared?),
+        }
+    }
+
+    async fn set_salvage_aside(&self, vm: &Vm, disk: &Name) -> Result<bool, StepError> {
+        let Some(file) = Box::pin(self.disks.set_salvage_aside(disk, &self.salvage_dir)).await?
+        else {
+            return Ok(false);
+        };
+        let (file, node) = (file.display(), self.cluster.node_name());
+        let what = format!(
+            "writes to disk `{disk}` that were not published before a failover are saved in {file} on {node}"
+        );
+        self.warn(vm, what).await;
+        Ok(true)
+    }
+
+    /// Takes the disks from an instance that may still run on a lost node, then waits until its lease has expired (rule 33).
+    pub(super) async fn fence(&self, vm: &Vm, generation: Generation) -> Result<(), StepError> {
+        if !vm.must_fence {
+            return Ok(());
+        }
+        for disk in vm.spec.disks.iter().map(|it| &it.name) {
+            if vm.made.contains(disk) && self.disks.find(disk).await?.is_some() {
+                self.open_disk(vm, disk, generation).await?;
+            }
+        }
+        tokio::time::sleep(FENCE_WAIT).await;
+        Ok(())
+    }
+
+    /// Purges the disks that the VM created, and releases the others.
+    pub(super) async fn delete(&self, vm: &Vm, generation: Generation) -> Result<(), StepError> {
+        for disk in vm.kept_disks().filter(|it| vm.made.contains(it)) {
+            self.disks.release(disk).await?;
+        }
+        for disk in vm.created.iter().chain([&vm.spec.name.of_memory()]) {
+            self.despite_salvage(vm, disk, async || self.disks.delete(disk, generation).await)
+                .await?;
+        }
+        Ok(self.hypervisor.forget(&vm.spec.name).await?)
+    }
+
+    async fn warn(&self, vm: &Vm, what: String) {
+        self.cluster.warn(&vm.spec.name, what).await;
+    }
+}

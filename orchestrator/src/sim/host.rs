@@ -1,0 +1,63 @@
+//! A simulated node as its guard sees it, with a clock that drifts.
+
+use std::cell::RefCell;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::stage::Here;
+use crate::agent::guard::lease::{Grant, Lease, Roster};
+use crate::agent::guard::{Host, Instance, Ownership};
+use crate::agent::plan::LEASE;
+use crate::model::{Generation, Name};
+
+pub(super) struct SimHost {
+    here: Here,
+    booted: Instant,
+    /// Speed of the guard's clock, in percent of the clocks that time a failover.
+    clock_percent: u32,
+    granted: RefCell<(Lease<Duration>, Roster)>,
+}
+
+impl SimHost {
+    pub(super) fn new(here: Here, clock_percent: u32) -> Self {
+        let granted = RefCell::new((Lease::Until(LEASE), Roster::default()));
+        Self {
+            here,
+            booted: Instant::now(),
+            clock_percent,
+            granted,
+        }
+    }
+
+    pub(super) fn grant(&self, grant: Grant) {
+        self.granted
+            .replace((grant.lease.by_clock(self.now()), grant.roster));
+    }
+}
+
+impl Host for SimHost {
+    fn now(&self) -> Duration {
+        self.booted.elapsed() * self.clock_percent / 100
+    }
+
+    fn lease(&self) -> (Lease<Duration>, Roster) {
+        self.granted.borrow().clone()
+    }
+
+    fn instances(&self) -> Vec<Instance> {
+        self.here.instances()
+    }
+
+    async fn confirm(&self, disk: &Name, generation: Generation) -> Ownership {
+        self.here.read_root(disk, generation).await
+    }
+
+    async fn pause(&self, instance: &Instance) {
+        self.here.guard_pauses(instance);
+    }
+
+    async fn resume(&self, instance: &Instance) {
+        self.here.guard_resumes(instance);
+    }
+}

@@ -1,0 +1,176 @@
+//! Scripted control-plane outages, and what they may do to running VMs (protocol rule 33).
+
+use super::*;
+
+const ALL: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
+
+/// Each running instance: its VM, its node, and a number that changes when it reboots.
+fn instances(play: &Play) -> Vec<(Name, NodeId, Option<usize>)> {
+    let names = (0..MACHINES).map(|number| machine(number).name);
+    let running = names.flat_map(|name| {
+        play.stage
+            .runs(&name)
+            .into_iter()
+            .map(move |node| (name.clone(), node))
+    });
+    running
+        .map(|(name, node)| (name.clone(), node, play.stage.number(&name, node)))
+        .collect()
+}
+
+fn pauses(play: &Play) -> usize {
+    play.stage
+        .told()
+        .1
+        .iter()
+        .filter(|it| it.contains("the guard pauses"))
+        .count()
+}
+
+/// Runs a script on a cluster whose VMs are all running, and returns the violations.
+fn violations(planted: Planted, script: impl AsyncFn(&mut Play)) -> Vec<String> {
+    let outcomes = (0..3).map(|seed| {
+        play_script(seed, planted, async |play| {
+            Box::pin(play.set_up()).await;
+            play.wait(40, &[]).await;
+            assert_eq!(instances(play).len() as u64, MACHINES);
+            Box::pin(script(play)).await;
+        })
+    });
+    outcomes.flat_map(|(wrong, _)| wrong).collect()
+}
+
+fn check(script: impl AsyncFn(&mut Play)) {
+    assert_eq!(violations(Planted::Nothing, script), [""; 0]);
+}
+
+#[test]
+fn vms_run_without_a_quorum_while_the_store_confirms_them() {
+    check(async |play| {
+        let before = instances(play);
+        for id in &ALL[1..] {
+            Box::pin(play.kill(*id)).await;
+        }
+        play.wait(60, &ALL).await;
+        assert_eq!((instances(play), pauses(play)), (before.clone(), 0));
+        play.stage.cut_store(&ALL);
+        play.wait(6, &ALL).await;
+        assert_eq!(instances(play), [], "neither witness is left");
+        play.stage.cut_store(&[]);
+        play.wait(4, &ALL).await;
+        assert_eq!(instances(play), before);
+        for id in ALL {
+            Box::pin(play.start(id)).await;
+        }
+        play.wait(30, &[]).await;
+        assert_eq!(instances(play), before, "the quorum's return moved a VM");
+    });
+}
+
+#[test]
+fn a_rolling_restart_pauses_no_vm_even_without_the_store() {
+    check(async |play| {
+        let before = instances(play);
+        play.stage.cut_store(&ALL);
+        for id in ALL {
+            Box::pin(play.stop(id, 300)).await;
+            play.wait(30, &[]).await;
+            Box::pin(play.start(id)).await;
+            play.wait(5, &[]).await;
+        }
+        assert_eq!((instances(play), pauses(play)), (before, 0));
+    });
+}
+
+#[test]
+fn vms_fail_over_once_the_maintenance_window_ends() {
+    check(async |play| {
+        let (vm, node, _) = instances(play).remove(0);
+        Box::pin(play.stop(node, 100)).await;
+        play.wait(99, &[]).await;
+        assert_eq!(play.stage.runs(&vm), [node]);
+        play.wait(70, &[node]).await;
+        assert!(matches!(play.stage.runs(&vm)[..], [now] if now != node));
+        Box::pin(play.start(node)).await;
+    });
+}
+
+#[test]
+fn a_paused_vm_that_no_other_node_took_resumes() {
+    check(async |play| {
+        let before = instances(play);
+        let (vm, node, _) = before[0].clone();
+        play.net.cut(&[node]);
+        play.stage.cut_store(&[node]);
+        play.wait(4, &[node]).await;
+        // Both in one entry, so that neither starts to migrate its VMs to the other.
+        let cluster = play.able();
+        let others = ALL.into_iter().filter(|it| *it != node);
+        let drains = others.map(|node| {
+            cluster.ask(
+                None,
+                Command::Drain {
+                    node,
+                    is_draining: true,
+                },
+            )
+        });
+        futures_util::future::try_join_all(drains)
+            .await
+            .expect("two nodes are a quorum");
+        play.wait(30, &[node]).await;
+        assert_eq!(play.stage.runs(&vm), []);
+        assert!(
+            cluster
+                .known()
+                .look(|state| state.vms[&vm].placement.is_none())
+        );
+        play.net.cut(&[]);
+        play.wait(20, &[]).await;
+        assert_eq!(instances(play)[0], before[0]);
+    });
+}
+
+#[test]
+fn stopping_a_vm_on_a_partitioned_node_really_stops_it() {
+    check(async |play| {
+        let (vm, node, _) = instances(play).remove(0);
+        play.net.cut(&[node]);
+        play.wait(4, &[node]).await;
+        assert!(play.ask(want(vm.clone(), Wanted::Stopped)).await);
+        play.wait(40, &[node]).await;
+        assert_eq!(play.stage.runs(&vm), []);
+        play.net.cut(&[]);
+    });
+}
+
+/// The worst case: the old node renews its lease until the failover begins, and never learns that it was fenced.
+async fn lose_the_store_as_the_failover_begins(play: &mut Play) {
+    let (vm, node, _) = instances(play).remove(0);
+    play.net.cut(&[node]);
+    let cluster = play.able();
+    while !cluster.known().look(|state| state.nodes[&node].is_lost) {
+        play.stage.excuse(node);
+        sleep(Duration::from_millis(1)).await;
+    }
+    assert_eq!(play.stage.runs(&vm), [node]);
+    play.stage.cut_store(&[node]);
+    play.wait(50, &[node]).await;
+    assert!(matches!(play.stage.runs(&vm)[..], [now] if now != node));
+    play.net.cut(&[]);
+}
+
+#[test]
+fn a_failover_waits_out_the_store_lease_of_a_slow_clock() {
+    check(lose_the_store_as_the_failover_begins);
+    let wrong = violations(Planted::SlowClock, lose_the_store_as_the_failover_begins);
+    assert!(
+        wrong.iter().any(|it| it.contains("runs on")),
+        "excessive drift goes unnoticed"
+    );
+}
+
+#[test]
+fn a_store_that_confirms_a_fenced_node_is_found() {
+    find(Planted::StaleRoot, |it| it.contains("runs on"));
+}

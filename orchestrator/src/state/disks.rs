@@ -1,0 +1,46 @@
+//! Tracks which disks a VM created, so that deleting the VM never deletes an export that it only used.
+
+use super::{Refused, State, Vm, Wanted};
+use crate::model::{Generation, Name, VmSpec};
+
+impl State {
+    /// The claim comes before the disk is created. After a crash in between, the VM still knows that the disk is its own.
+    pub(super) fn claim_disk(
+        &mut self,
+        name: &Name,
+        generation: Generation,
+        disk: &Name,
+    ) -> Result<(), Refused> {
+        let vm = self.vm(name)?;
+        let is_current = vm.placement.is_some_and(|it| it.generation == generation);
+        if !is_current || vm.wanted == Wanted::Deleted {
+            return Err(Refused::Stale(name.clone()));
+        }
+        vm.created.insert(disk.clone());
+        Ok(())
+    }
+
+    pub(super) fn create_fork(&mut self, spec: &VmSpec, at_ms: u64) -> Result<(), Refused> {
+        self.create(spec, at_ms)?;
+        self.vm(&spec.name)?.created = spec.disks.iter().map(|it| it.name.clone()).collect();
+        Ok(())
+    }
+
+    pub(super) fn delete_keeping_disks(&mut self, name: &Name, at_ms: u64) -> Result<(), Refused> {
+        let vm = self.vm(name)?;
+        // Its node may be deleting the disks already.
+        if vm.wanted == Wanted::Deleted && !vm.created.is_empty() {
+            return Err(Refused::Deleted(name.clone()));
+        }
+        vm.created.clear();
+        self.want(name, (Wanted::Deleted, false), at_ms)
+    }
+}
+
+impl Vm {
+    /// The disks that outlive the VM.
+    pub(crate) fn kept_disks(&self) -> impl Iterator<Item = &Name> {
+        let disks = self.spec.disks.iter().map(|it| &it.name);
+        disks.filter(|it| !self.created.contains(it))
+    }
+}
