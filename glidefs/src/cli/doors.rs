@@ -101,7 +101,7 @@ pub(super) fn attach(arguments: Attach, environment: &Environment) -> Result<Exi
 fn source(what: What, environment: &Environment) -> Result<Source, Failure> {
     let config = load_quietly(what.config.config.as_deref(), environment)?;
     start_logging(&config.log);
-    let server = what.base.nbd.or(config.nbd.unix_socket);
+    let server = what.nbd.or(config.base.nbd.unix_socket);
     let server = server.ok_or_else(|| {
         Failure::unusable(
             "the server has no unix socket: set `servers.nbd.unix_socket`, or say --nbd".to_owned(),

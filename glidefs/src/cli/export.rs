@@ -19,7 +19,7 @@ const PAGES_MAX: u32 = 1000;
 
 pub(super) fn run(command: ExportCommand) -> Result<ExitCode, Failure> {
     match command {
-        ExportCommand::List { remote, all, json } => list(&remote, all, json)?,
+        ExportCommand::List { remote, all, json } => print_list(&listed(&remote, all)?, json),
         ExportCommand::Get(named) => get(&named)?,
         ExportCommand::Detach(named) => change(&named, Method::POST, "/detach", String::new())?,
         ExportCommand::Cached { remote, name, json } => {
@@ -86,14 +86,12 @@ pub(super) fn run(command: ExportCommand) -> Result<ExitCode, Failure> {
     Ok(ExitCode::SUCCESS)
 }
 
-fn list(remote: &Remote, all: bool, json: bool) -> Result<(), Failure> {
-    let exports = listed(remote, all)?;
+fn print_list(exports: &[ExportDocument], json: bool) {
     if json {
         output::json(&exports);
     } else {
-        output::line(list_text(&exports));
+        output::line(list_text(exports));
     }
-    Ok(())
 }
 
 fn get(named: &Named) -> Result<(), Failure> {
