@@ -253,13 +253,13 @@ impl Config {
         if let Some(address) = self.nbd.address.filter(|it| !it.ip().is_loopback()) {
             warnings.push(format!(
                 "`servers.nbd.address` = {address}: NBD over TCP is neither encrypted nor \
-                 authenticated; whoever reaches this port can read and write every export"
+                 authenticated; anyone who can reach this port can read and write every export"
             ));
         }
         if !self.api.address.ip().is_loopback() && self.api.token.is_none() {
             warnings.push(format!(
-                "`servers.api.address` = {} without `servers.api.token`: whoever reaches this \
-                 port can delete and promote exports",
+                "`servers.api.address` = {} without `servers.api.token`: anyone who can reach \
+                 this port can delete and promote exports",
                 self.api.address
             ));
         }
@@ -268,19 +268,19 @@ impl Config {
             && self.nbd.guest_users_from.is_some()
         {
             warnings.push(
-                "no `servers.api.token`: every user of this machine, guests' too, can delete exports"
+                "no `servers.api.token`: every user on this host, including guest VM users, can delete exports"
                     .into(),
             );
         }
         if self.storage.url.kind() == StoreKind::Memory {
             warnings.push(
-                "`storage.url` = memory://: nothing outlives the process, drained or not".into(),
+                "`storage.url` = memory://: all data is lost when the process exits, even after a drain".into(),
             );
         }
         if self.storage.password.is_none() && self.storage.url.is_remote() {
             warnings.push(
-                "no `storage.encryption_password`: data is stored in the clear, guarded against \
-                 decay but not against whoever can write to the store"
+                "no `storage.encryption_password`: data is stored unencrypted. Checksums detect \
+                 corruption, but not tampering by anyone who can write to the store"
                     .into(),
             );
         }
@@ -343,11 +343,11 @@ fn read_cache(source: &mut Source<'_>) -> Option<CacheSettings> {
         source.problem(
             "cache.dirty_max_gb",
             format!(
-                "is more than three quarters of `cache.disk_size_gb` ({size} GiB), so that the \
-                 cache could fill with data that must not be evicted"
+                "is more than three quarters of `cache.disk_size_gb` ({size} GiB), so the cache \
+                 could fill with data that cannot be evicted"
             ),
             format!(
-                "give at most {} or raise `cache.disk_size_gb`",
+                "use at most {} or raise `cache.disk_size_gb`",
                 size * DIRTY_SHARE_MAX
             ),
         );
@@ -358,14 +358,14 @@ fn read_cache(source: &mut Source<'_>) -> Option<CacheSettings> {
         source.problem(
             "cache.disk_size_gb",
             "is more than one shard can use".to_owned(),
-            format!("give at most {size_max} or raise `cache.shards`"),
+            format!("use at most {size_max} or raise `cache.shards`"),
         );
     }
     if dir.is_none() {
         source.problem(
             "cache.dir",
             "is missing or empty",
-            "name a folder on a local SSD, as in dir = \"/var/lib/glidefs/cache\" under [cache]",
+            "set a directory on a local SSD, such as dir = \"/var/lib/glidefs/cache\" under [cache]",
         );
     }
     let dirty = dirty.unwrap_or(size * DIRTY_SHARE_DEFAULT);
@@ -390,7 +390,7 @@ fn read_storage(source: &mut Source<'_>, environment: &Environment) -> Option<St
                 source.problem(
                     "storage.url",
                     wrong,
-                    "write for example s3://bucket/prefix or file:///var/lib/glidefs",
+                    "use a URL such as s3://bucket/prefix or file:///var/lib/glidefs",
                 );
             })
             .ok()
@@ -399,7 +399,7 @@ fn read_storage(source: &mut Source<'_>, environment: &Environment) -> Option<St
         source.problem(
             "storage.url",
             "is missing",
-            "say where volumes live, as in url = \"s3://my-bucket/vms\" under [storage]",
+            "set the object store, such as url = \"s3://my-bucket/vms\" under [storage]",
         );
     }
     let password = source.secret_or_file(
@@ -427,8 +427,8 @@ fn read_compression(source: &mut Source<'_>, name: &str) -> Option<Compression> 
         _ => {
             source.problem(
                 "storage.compression",
-                "is no compression that glidefs knows",
-                "write \"lz4\" (fast), \"zstd\" (dense) or \"none\"",
+                "is not a supported compression type",
+                "use \"lz4\" (faster), \"zstd\" (smaller) or \"none\"",
             );
             None
         }
@@ -473,12 +473,12 @@ fn read_keys(source: &mut Source<'_>, environment: &Environment) -> StoreAccess 
     let is_given = |key: &str| source.has(key) || source.has(&format!("{key}_file"));
     let (has_id, has_secret) = (is_given(ID), is_given(SECRET));
     if has_id != has_secret {
-        let remedy = format!("give both `{ID}` and `{SECRET}`, or neither");
+        let remedy = format!("set both `{ID}` and `{SECRET}`, or neither");
         let key = if has_id { ID } else { SECRET };
-        source.problem(key, "stands without its other half", remedy);
+        source.problem(key, "is only half of a key pair", remedy);
     } else if !has_id && source.has(TOKEN_FILE) {
-        let remedy = format!("give `{ID}_file` and `{SECRET}_file` too");
-        source.problem(TOKEN_FILE, "stands without the keys that it is of", remedy);
+        let remedy = format!("also set `{ID}_file` and `{SECRET}_file`");
+        source.problem(TOKEN_FILE, "is set without its access keys", remedy);
     }
     let variable = |name: &str| environment.get(name).map(|it| it.trim().to_owned());
     match (id, secret) {
@@ -509,15 +509,15 @@ fn check_endpoint(source: &mut Source<'_>, endpoint: &str, allow_http: bool) {
         if !allow_http {
             source.problem(
                 "aws.endpoint",
-                "is plain http, which anybody on the way can read and change",
-                "use https, or add allow_http = true under [aws] if the network is your own",
+                "is plain http, so traffic can be read and modified in transit",
+                "use https, or add allow_http = true under [aws] on a trusted network",
             );
         }
     } else if !endpoint.starts_with("https://") {
         source.problem(
             "aws.endpoint",
-            "is no http or https URL",
-            "write for example https://s3.example.com or http://127.0.0.1:9000",
+            "is not an http or https URL",
+            "use a URL such as https://s3.example.com or http://127.0.0.1:9000",
         );
     }
 }
@@ -530,9 +530,9 @@ fn read_nbd(source: &mut Source<'_>) -> NbdSettings {
             source.problem(
                 "servers.nbd.unix_socket",
                 format!(
-                    "is {bytes} bytes long; the kernel takes 1 to {UNIX_SOCKET_PATH_BYTES_MAX}"
+                    "is {bytes} bytes long; the kernel allows 1 to {UNIX_SOCKET_PATH_BYTES_MAX}"
                 ),
-                "choose a shorter path, as in /run/glidefs.sock",
+                "choose a shorter path, such as /run/glidefs.sock",
             );
         }
     }
@@ -601,8 +601,8 @@ fn read_log(source: &mut Source<'_>, environment: &Environment) -> LogSettings {
         Some(_) => {
             source.problem(
                 "log.format",
-                "is no log format",
-                "write \"text\" or \"json\"",
+                "is not a valid log format",
+                "use \"text\" or \"json\"",
             );
             LogFormat::Text
         }
@@ -616,8 +616,8 @@ fn read_log(source: &mut Source<'_>, environment: &Environment) -> LogSettings {
     if !has_level || level.parse::<tracing_subscriber::EnvFilter>().is_err() {
         source.problem(
             "log.level",
-            "is no log level",
-            "write error, warn, info, debug or trace; for a part of the server `info,glidefs::sync=debug`",
+            "is not a valid log level",
+            "use error, warn, info, debug or trace, or a per-module filter such as `info,glidefs::sync=debug`",
         );
     }
     LogSettings {
@@ -640,8 +640,8 @@ fn read_address(source: &mut Source<'_>, key: &'static str) -> Option<SocketAddr
     if parsed.is_none() {
         source.problem(
             key,
-            "is no address with a port",
-            "write IP and port, as in 127.0.0.1:8080 or [::1]:8080",
+            "is not an address with a port",
+            "use IP:PORT, such as 127.0.0.1:8080 or [::1]:8080",
         );
     }
     parsed

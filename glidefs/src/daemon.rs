@@ -197,7 +197,7 @@ async fn serve(
 
 fn announce_drain(signal: Received) {
     output::notice(format!(
-        "{}: draining to the store. Send the signal again to stop at once; acknowledged writes stay in the cache.",
+        "{}: draining to the store. Send the signal again to stop immediately; acknowledged writes stay in the cache.",
         signal.name
     ));
 }
@@ -230,7 +230,7 @@ async fn drained(
 fn died(ended: Ended) -> Failure {
     match ended {
         Ended::Failed(failure) => failure,
-        Ended::Stopped(_) => Failure::refused("the data path stopped without being told to"),
+        Ended::Stopped(_) => Failure::refused("the data path stopped unexpectedly"),
     }
 }
 
@@ -240,7 +240,7 @@ fn died(ended: Ended) -> Failure {
     reason = "a second signal means now; all threads end with the process"
 )]
 fn stop_at_once(signal: Received) -> ! {
-    output::notice(format!("{}: stopping at once.", signal.name));
+    output::notice(format!("{}: stopping immediately.", signal.name));
     std::process::exit(signal.exit_code)
 }
 
@@ -274,7 +274,7 @@ impl Signals {
 }
 
 fn listen(kind: SignalKind) -> Result<Signal, Failure> {
-    signal(kind).map_err(|error| Failure::refused(format!("cannot hear signals: {error}")))
+    signal(kind).map_err(|error| Failure::refused(format!("cannot install signal handlers: {error}")))
 }
 
 fn edge() -> Result<Runtime, Failure> {
@@ -303,11 +303,11 @@ pub(crate) fn start_logging(settings: &LogSettings) {
         LogFormat::Json => builder.json().try_init(),
     };
     if let Err(error) = started {
-        output::notice(format!("no logs: {error}"));
+        output::notice(format!("cannot set up logging: {error}"));
         return;
     }
     // In the format that was asked for, or whoever collects the log misses it.
     std::panic::set_hook(Box::new(|panic| {
-        tracing::error!(%panic, "this is a bug of glidefs: restart the server, which loses nothing that was answered, and report this line");
+        tracing::error!(%panic, "this is a bug in glidefs: restart the server and report this line; no acknowledged writes are lost");
     }));
 }

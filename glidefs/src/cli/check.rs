@@ -18,7 +18,7 @@ use crate::daemon::{Finding, Why};
 
 /// Protocol rule 9: no memory tail exists in this version.
 const ANSWER_MODE: &str =
-    "answers wait for the kernel's page cache; no memory tail in this version";
+    "writes are acknowledged once in the kernel page cache; this version has no in-process write buffer";
 /// Less free space than this is no cache.
 const FREE_BYTES_MIN: u64 = 256 << 20;
 /// For a server that may be there to say so.
@@ -74,7 +74,7 @@ pub(super) fn run(config: &Config, as_json: bool) -> ExitCode {
             Err(_) if is_ours => row(
                 finding.check,
                 Verdict::Ok,
-                "in use by the server that runs with this configuration",
+                "in use by the server running with this configuration",
             ),
             Err(wrong) => Row {
                 lasts: wrong.why == Why::Lasts,
@@ -166,7 +166,7 @@ fn cache_rows(config: &Config) -> Vec<Row> {
             "cache space",
             Verdict::Failed,
             format!(
-                "cannot ask for free space of {}: {error}",
+                "cannot determine the free space of {}: {error}",
                 existing.display()
             ),
         )),
@@ -175,7 +175,7 @@ fn cache_rows(config: &Config) -> Vec<Row> {
         rows.push(row(
             "cache folder",
             Verdict::Warning,
-            "it is in memory (tmpfs): a flush does not survive power loss there",
+            "the directory is in memory (tmpfs): flushed writes do not survive power loss",
         ));
     }
     rows
@@ -185,12 +185,12 @@ fn cache_rows(config: &Config) -> Vec<Row> {
 fn folder_row(check: &'static str, key: &str, dir: &Path) -> Row {
     let existing = nearest_existing(dir);
     if !existing.is_dir() {
-        let detail = format!("`{key}`: {} is no folder", existing.display());
+        let detail = format!("`{key}`: {} is not a directory", existing.display());
         return row(check, Verdict::Failed, detail);
     }
     if let Some(link) = dangling(dir) {
         let detail = format!(
-            "`{key}`: {} is a link to something that is not there: mount or make it, or choose another",
+            "`{key}`: {} is a link to a missing target: mount or create the target, or choose another path",
             link.display()
         );
         return row(check, Verdict::Failed, detail);
@@ -200,7 +200,7 @@ fn folder_row(check: &'static str, key: &str, dir: &Path) -> Row {
             check,
             Verdict::Failed,
             format!(
-                "`{key}`: cannot write to {}: {error}; give this user the right or choose another",
+                "`{key}`: cannot write to {}: {error}; grant this user write permission or choose another path",
                 existing.display()
             ),
         );
@@ -208,7 +208,7 @@ fn folder_row(check: &'static str, key: &str, dir: &Path) -> Row {
     let made = if existing == dir {
         ""
     } else {
-        " (will be made)"
+        " (will be created)"
     };
     row(check, Verdict::Ok, format!("{}{made}", dir.display()))
 }
@@ -217,7 +217,7 @@ fn space_row(wanted: u64, kept: u64, space: &StatVfs) -> Row {
     let free = space.f_bavail.saturating_mul(space.f_frsize);
     let to_grow = wanted.saturating_sub(kept);
     let detail = format!(
-        "{} free, {} kept, may grow to {}",
+        "{} free, {} used, may grow to {}",
         bytes_text(free),
         bytes_text(kept),
         bytes_text(wanted)
@@ -236,8 +236,8 @@ fn space_row(wanted: u64, kept: u64, space: &StatVfs) -> Row {
         "cache space",
         Verdict::Warning,
         format!(
-            "{detail}; the disk will be full before the cache is (writers then wait for the \
-             store): lower `cache.disk_size_gb` or free space"
+            "{detail}; the disk will fill before the cache reaches its limit, and writes will \
+             then wait for uploads: lower `cache.disk_size_gb` or free space"
         ),
     )
 }
@@ -298,7 +298,7 @@ mod tests {
         let dir = temp.path().join("a/b");
         let rows = cache_rows(&config(&dir));
         assert_eq!(rows[0].verdict, Verdict::Ok);
-        assert!(rows[0].detail.ends_with("(will be made)"));
+        assert!(rows[0].detail.ends_with("(will be created)"));
         assert!(!dir.exists());
     }
 

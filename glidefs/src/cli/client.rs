@@ -51,12 +51,12 @@ impl<'a> Client<'a> {
         let url = remote.api.trim_end_matches('/');
         let Some(authority) = url.strip_prefix("http://") else {
             return Err(Failure::unusable(format!(
-                "--api {url}: write http://HOST:PORT (the API speaks plain http)"
+                "--api {url}: expected http://HOST:PORT (the API uses plain HTTP)"
             )));
         };
         if authority.is_empty() || authority.contains(['/', '@', '?', ' ']) {
             return Err(Failure::unusable(format!(
-                "--api {url}: nothing but host and port may stand behind http://"
+                "--api {url}: only a host and port may follow http://"
             )));
         }
         let has_port = authority
@@ -83,7 +83,7 @@ impl<'a> Client<'a> {
     pub(super) async fn bytes(&self, path: &str) -> Result<Bytes, Failure> {
         let exchange = self.exchange(Method::GET, path, String::new());
         let answer = within(LOOK_WAIT_MAX, exchange).await;
-        let (status, bytes) = answer.unwrap_or_else(|| Err(self.unreachable("no answer")))?;
+        let (status, bytes) = answer.unwrap_or_else(|| Err(self.unreachable("no response")))?;
         if status.is_success() {
             return Ok(bytes);
         }
@@ -99,7 +99,7 @@ impl<'a> Client<'a> {
         let call = self.call(Method::GET, path, String::new());
         within(wait_max, call)
             .await
-            .unwrap_or_else(|| Err(self.unreachable("no answer")))
+            .unwrap_or_else(|| Err(self.unreachable("no response")))
     }
 
     /// Changes something, and waits as long as it takes.
@@ -121,7 +121,7 @@ impl<'a> Client<'a> {
         let (status, bytes) = self.exchange(method, path, body).await?;
         if status.is_success() {
             let document = serde_json::from_slice(&bytes).map_err(|error| {
-                self.unreachable(&format!("what answers there is no glidefs ({error})"))
+                self.unreachable(&format!("not a glidefs response ({error})"))
             })?;
             return Ok(Said::Yes(document));
         }
@@ -137,7 +137,7 @@ impl<'a> Client<'a> {
         let broken = |error: &dyn std::fmt::Display| self.unreachable(&error.to_string());
         let stream = within(CONNECT_WAIT_MAX, TcpStream::connect(&self.authority))
             .await
-            .ok_or_else(|| self.unreachable("no answer"))?
+            .ok_or_else(|| self.unreachable("no response"))?
             .map_err(|error| broken(&error))?;
         let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
             .await
@@ -152,7 +152,7 @@ impl<'a> Client<'a> {
         }
         let request = request
             .body(Full::new(Bytes::from(body)))
-            .map_err(|error| Failure::unusable(format!("cannot ask for {path}: {error}")))?;
+            .map_err(|error| Failure::unusable(format!("cannot request {path}: {error}")))?;
         let answer = async move {
             let response = sender
                 .send_request(request)
@@ -230,7 +230,7 @@ impl Refusal {
 /// The store was not asked who owns one that is closed here.
 pub(super) fn owner_text(export: &ExportDocument) -> &str {
     match export.owner.as_str() {
-        "" => "not known",
+        "" => "unknown",
         owner => owner,
     }
 }
@@ -238,7 +238,7 @@ pub(super) fn owner_text(export: &ExportDocument) -> &str {
 /// Of an export that another node owns, a 0 would be read as the owner's.
 fn dirty_text(export: &ExportDocument) -> String {
     if export.role == "read-only" && export.dirty_bytes == 0 {
-        return "what its owner holds dirty is not known here".to_owned();
+        return "dirty data on the owner unknown".to_owned();
     }
     let age = super::duration_text(Duration::from_millis(export.dirty_age_ms));
     format!("{} dirty for {age}", super::bytes_text(export.dirty_bytes))

@@ -58,7 +58,7 @@ pub(super) fn vhost_user(
     let source = source(arguments.what, environment)?;
     let served = vhost_user::serve(source, arguments.socket, |socket| {
         output::line(format!(
-            "Ready at {}: the disk is there for one machine, as long as that runs.",
+            "Ready at {}: serving the disk to one VM until that VM exits.",
             socket.display()
         ));
     });
@@ -76,7 +76,7 @@ pub(super) fn ublk(arguments: Ublk, environment: &Environment) -> Result<ExitCod
     let stopper = device.stopper();
     at_a_signal(move || stopper.stop())?;
     output::line(format!(
-        "{} is `{export}` until this is told to stop (SIGTERM, Ctrl-C); unmount it before.",
+        "{} is `{export}` until this process stops (SIGTERM, Ctrl-C). Unmount it first.",
         path.display()
     ));
     ended(device.wait())
@@ -92,7 +92,7 @@ pub(super) fn attach(arguments: Attach, environment: &Environment) -> Result<Exi
     let detacher = device.detacher();
     at_a_signal(move || detacher.detach())?;
     output::line(format!(
-        "{} is `{export}` until this is told to stop (SIGTERM, Ctrl-C); unmount it before.",
+        "{} is `{export}` until this process stops (SIGTERM, Ctrl-C). Unmount it first.",
         path.display()
     ));
     ended(device.wait())
@@ -104,7 +104,7 @@ fn source(what: What, environment: &Environment) -> Result<Source, Failure> {
     let server = what.nbd.or(config.base.nbd.unix_socket);
     let server = server.ok_or_else(|| {
         Failure::unusable(
-            "the server has no unix socket: set `servers.nbd.unix_socket`, or say --nbd".to_owned(),
+            "the server has no unix socket: set `servers.nbd.unix_socket`, or pass --nbd".to_owned(),
         )
     })?;
     Ok(Source {
@@ -130,7 +130,7 @@ fn ended(served: Result<(), ServeError>) -> Result<ExitCode, Failure> {
 
 /// The device would stay behind if the signal ended the process.
 fn at_a_signal(stop: impl FnOnce() + Send + 'static) -> Result<(), Failure> {
-    let no_handler = |error| Failure::unusable(format!("cannot listen to signals: {error}"));
+    let no_handler = |error| Failure::unusable(format!("cannot install signal handlers: {error}"));
     let mut runtime = tokio::runtime::Builder::new_current_thread();
     let runtime = runtime.enable_io().build().map_err(no_handler)?;
     let (mut terminate, mut interrupt) = {

@@ -126,7 +126,7 @@ async fn list_all(client: &Client<'_>) -> Result<Vec<ExportDocument>, Failure> {
         exports.extend(page);
     }
     Err(Failure::refused(format!(
-        "the list does not end: {} exports and more; ask the API page by page \
+        "too many exports to list (more than {}); use the paginated API \
          (docs/reference/http-api.md)",
         exports.len()
     )))
@@ -148,7 +148,7 @@ fn limit(named: &Named, limits: LimitsDocument) -> Result<(), Failure> {
 fn grow(named: &Named, size_gb: f64) -> Result<(), Failure> {
     if find(named)?.is_none() {
         return Err(Failure::refused(format!(
-            "no export `{}`; `glidefs export create` makes one",
+            "no export `{}`; create it with `glidefs export create`",
             named.name
         )));
     }
@@ -159,7 +159,7 @@ fn create(named: &Named, size_gb: f64) -> Result<(), Failure> {
     // The name of one that was purged is free.
     if let Some(found) = find(named)?.filter(|found| found.role != "deleted") {
         return Err(Failure::refused(format!(
-            "export `{}` exists already, with {}; `glidefs export grow` changes its size",
+            "export `{}` already exists with size {}; resize it with `glidefs export grow`",
             found.name,
             bytes_text(found.size_bytes)
         )));
@@ -171,7 +171,7 @@ fn create(named: &Named, size_gb: f64) -> Result<(), Failure> {
 pub(super) fn gib(text: &str) -> Result<f64, String> {
     let size = text.parse::<f64>().ok();
     size.filter(|size| size.is_finite() && *size > 0.0)
-        .ok_or_else(|| "write a number of GiB above 0, as 20 or 0.5".to_owned())
+        .ok_or_else(|| "expected a number of GiB above 0, such as 20 or 0.5".to_owned())
 }
 
 fn sized(size_gb: f64) -> String {
@@ -258,7 +258,7 @@ fn list_text(exports: &[ExportDocument]) -> String {
 /// Of an export that is closed here the store alone knows its group, which a list does not ask.
 fn listed_group_text(export: &ExportDocument) -> String {
     match export.role.as_str() {
-        "closed" if export.group.is_none() => "not known".to_owned(),
+        "closed" if export.group.is_none() => "unknown".to_owned(),
         _ => group_text(export),
     }
 }
@@ -276,7 +276,7 @@ fn export_text(export: &ExportDocument) -> String {
         ["epoch".into(), export.epoch.to_string()],
         [
             "fork of".into(),
-            export.parent.clone().unwrap_or_else(|| "nothing".into()),
+            export.parent.clone().unwrap_or_else(|| "none".into()),
         ],
         ["group".into(), group_text(export)],
         ["clients".into(), export.clients.to_string()],
@@ -304,7 +304,7 @@ fn export_text(export: &ExportDocument) -> String {
     if let Some(damage) = &export.damage {
         rows.push(["damage".into(), damage.what.clone()]);
         let left = format!("writes up to {}", damage.kept_seq);
-        rows.push(["left of it".into(), left]);
+        rows.push(["recovered".into(), left]);
     }
     table(["export", &export.name], &rows)
 }
@@ -333,7 +333,7 @@ fn warm_text(warm: &WarmDocument) -> String {
 
 fn dirty_text(export: &ExportDocument) -> String {
     if export.dirty_bytes == 0 {
-        return "nothing".into();
+        return "none".into();
     }
     let age = duration_text(Duration::from_millis(export.dirty_age_ms));
     format!("{} for {age}", bytes_text(export.dirty_bytes))

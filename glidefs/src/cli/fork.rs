@@ -101,8 +101,8 @@ async fn grown(client: &Client<'_>, root: &str) -> Result<Tree, Failure> {
         children.insert(name, forks);
         if children.len() > TREE_MAX {
             return Err(Failure::refused(format!(
-                "the tree below `{root}` has more than {TREE_MAX} exports; ask the API for a part of it \
-                 (docs/reference/http-api.md)"
+                "the tree below `{root}` has more than {TREE_MAX} exports; request a subtree from \
+                 the API (docs/reference/http-api.md)"
             )));
         }
     }
@@ -178,12 +178,12 @@ fn fork_text(fork: &ForkDocument) -> String {
     };
     let in_store = match fork.published {
         true => "yes",
-        false => "not yet; this server has it",
+        false => "not yet; only on this server",
     };
     let rows = [
-        ["of".into(), of],
+        ["source".into(), of],
         ["size".into(), bytes_text(fork.size_bytes)],
-        ["begins at".into(), format!("write {}", fork.cut_seq)],
+        ["forked at".into(), format!("write {}", fork.cut_seq)],
         ["in the store".into(), in_store.into()],
     ];
     table(["fork", &fork.name], &rows)

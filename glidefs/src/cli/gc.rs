@@ -89,7 +89,7 @@ fn text(operation: &OperationDocument) -> String {
             total => format!("{} of {total} exports", operation.done),
         };
         return format!(
-            "running: {done}; `glidefs gc show {}` shows how far it is",
+            "running: {done}; check progress with `glidefs gc show {}`",
             operation.id
         );
     }
@@ -97,7 +97,7 @@ fn text(operation: &OperationDocument) -> String {
         return format!("{}: {}", operation.kind, state_text(operation));
     }
     if operation.exports.is_empty() {
-        return "no export is open here for writing: name one, or run it where it is open"
+        return "no export is open for writing on this server: name an export, or run this on the server that has it open"
             .to_owned();
     }
     let rows: Vec<_> = operation.exports.iter().map(row).collect();

@@ -56,7 +56,7 @@ pub(super) fn run(command: GroupCommand) -> Result<ExitCode, Failure> {
             };
             let path = path(&group.group, "/restore");
             let path = (Method::POST, path.as_str());
-            let done = format!("all of {0} is now what {0}@{name} is", group.group);
+            let done = format!("Restored all members of {0} to {0}@{name}", group.group);
             finish(&group, path, body(&wanted), no_wait, &done)
         }
         GroupCommand::Fork {
@@ -72,7 +72,7 @@ pub(super) fn run(command: GroupCommand) -> Result<ExitCode, Failure> {
         } => {
             let id = request_id.map(|id| format!("?request_id={}", escaped(&id)));
             let path = path(&group.group, &id.unwrap_or_default());
-            let done = format!("{} is ended: its members are in no group", group.group);
+            let done = format!("Dissolved group {}: its members are now independent volumes", group.group);
             let path = (Method::DELETE, path.as_str());
             finish(&group, path, String::new(), no_wait, &done)
         }
@@ -174,7 +174,7 @@ async fn list_all(client: &Client<'_>) -> Result<Vec<GroupDocument>, Failure> {
         groups.extend(page);
     }
     Err(Failure::refused(format!(
-        "the list does not end: {} groups and more; ask the API page by page (docs/reference/http-api.md)",
+        "too many groups to list (more than {}); use the paginated API (docs/reference/http-api.md)",
         groups.len()
     )))
 }
@@ -221,12 +221,12 @@ fn forks_of(members: &[String]) -> Result<BTreeMap<String, String>, Failure> {
     for member in members {
         let (of, to) = member.split_once('=').ok_or_else(|| {
             Failure::unusable(format!(
-                "`{member}`: write MEMBER=FORK, the name of a member and that of its fork"
+                "`{member}`: expected MEMBER=FORK, a member name and the name of its fork"
             ))
         })?;
         if let Some(other) = forks.insert(of.to_owned(), to.to_owned()) {
             return Err(Failure::unusable(format!(
-                "`{member}`: member `{of}` has a fork `{other}` already; name each member once"
+                "`{member}`: member `{of}` already has the fork `{other}`; name each member once"
             )));
         }
     }
@@ -303,7 +303,7 @@ fn snapshot_text(snapshot: &GroupSnapshotDocument) -> String {
     let connect = connect.map(|it| format!("{}@{}", it.export, it.name));
     let rows = [
         ["taken".into(), snapshot.taken_at.clone()],
-        ["holds all up to".into(), writes_text(snapshot)],
+        ["last writes".into(), writes_text(snapshot)],
         ["connect to".into(), connect.collect::<Vec<_>>().join(", ")],
     ];
     let name = format!("{}@{}", snapshot.group, snapshot.name);

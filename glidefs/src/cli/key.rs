@@ -22,12 +22,10 @@ use crate::config::{Config, Environment, Secret};
 use crate::control::{DataKeyDocument, RenewDataDocument};
 use crate::daemon::{self, KeyChanged, KeyWish, Renewed, SlotView};
 
-const ROTATED: &str = "\
-Both passwords open this prefix now; running servers go on. Next:
+const ROTATED: &str = "Both passwords now unlock this prefix. Running servers are unaffected. Next:
   1. put the new password into the configuration of every node, and restart the nodes one by one
   2. then, with the new password in this configuration: glidefs key rotate --finish";
-const ACCEPTED: &str = "\
-This keyring is the newest now. Passwords that were removed since it was made open the prefix again:
+const ACCEPTED: &str = "Accepted this keyring as current. Passwords removed since it was created can unlock the prefix again:
 change them with `glidefs key rotate`, and remove their slots.";
 /// Between two words to whoever waits for a server.
 const WORD_EVERY: Duration = Duration::from_secs(2);
@@ -79,7 +77,7 @@ pub(super) fn run(command: KeyCommand, environment: &Environment) -> Result<Exit
             show(
                 &changed,
                 json,
-                "Running servers go on; a start with that password is refused.",
+                "Running servers are unaffected. Servers can no longer start with that password.",
             )
         }
         KeyCommand::AcceptOlder { id, config, json } => {
@@ -157,8 +155,8 @@ fn ask_owner(
     };
     let said = block_on(asking).map_err(|failure| {
         Failure::refused(format!(
-            "{why}. While it is open, the server that has it gives it the new data key: run this on that node, with its \
-             configuration ({})",
+            "{why}. Only the server that has the volume open can rotate its data key: run \
+             this on that node, with its configuration ({})",
             failure.message
         ))
     })?;
@@ -190,8 +188,8 @@ fn data_key_text(key: &DataKeyDocument) -> String {
         left,
     } = key;
     format!(
-        "{name} has a new data key, {id}: what is uploaded from now on (epoch {from_epoch}) is sealed under it, older \
-         data stays under the old ones. It has {keys}, and can be given {left} more."
+        "{name} has a new data key, {id}. It encrypts uploads from now on (epoch {from_epoch}); \
+         existing data keeps its old keys. Data keys: {keys}, with room for {left} more."
     )
 }
 
@@ -216,20 +214,20 @@ fn finished_text(changed: &KeyChanged) -> String {
     let others = changed.slots.iter().map(|slot| slot.id);
     let others = others.filter(|id| Some(*id) != changed.in_use).count();
     if others == 0 {
-        return "The password of this configuration is the only one now.".to_owned();
+        return "The configured password is now the only password.".to_owned();
     }
     format!(
-        "Other passwords open this prefix too, and are none of this rotation's: {others}, as shown. To \
-         remove one: glidefs key remove SLOT"
+        "Passwords outside this rotation that also unlock this prefix: {others} (listed \
+         above). To remove one: glidefs key remove SLOT"
     )
 }
 
 fn show(changed: &KeyChanged, as_json: bool, next: &str) -> Result<ExitCode, Failure> {
     if !changed.is_guarded {
         output::notice(
-            "The keys are as shown, but the store failed when the keyring before them was to be noted as \
-             replaced: should somebody put that one back now, nothing would notice. The next start of a \
-             server or `glidefs key` notes it.",
+            "The keys are as shown, but a store error prevented marking the previous keyring \
+             as replaced. A rollback to that keyring would go undetected until the next \
+             server start or `glidefs key` command marks it.",
         );
     }
     if as_json {
@@ -244,7 +242,7 @@ fn show(changed: &KeyChanged, as_json: bool, next: &str) -> Result<ExitCode, Fai
     }
     output::line(slots_text(changed));
     if changed.was_change && changed.added.is_none() && changed.removed.is_empty() {
-        output::line("Nothing had to be changed.");
+        output::line("No changes needed.");
     }
     if !next.is_empty() {
         output::line(next);
@@ -254,7 +252,7 @@ fn show(changed: &KeyChanged, as_json: bool, next: &str) -> Result<ExitCode, Fai
 
 fn slots_text(changed: &KeyChanged) -> String {
     if changed.slots.is_empty() {
-        return "This prefix is not encrypted: it has no slots, and cannot get any.".to_owned();
+        return "This prefix is not encrypted: it has no key slots, and none can be added.".to_owned();
     }
     let rows: Vec<_> = changed
         .slots
@@ -270,7 +268,7 @@ fn slots_text(changed: &KeyChanged) -> String {
             [id, added, in_use.to_owned(), replaced_by(changed, slot)]
         })
         .collect();
-    table(["SLOT", "ADDED", "OPENED", "TO BE REPLACED BY"], &rows)
+    table(["SLOT", "ADDED", "UNLOCKED", "TO BE REPLACED BY"], &rows)
 }
 
 /// The beginning of the id of the slot for which `rotate --finish` will remove this one; empty: for none.

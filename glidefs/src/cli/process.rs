@@ -48,7 +48,7 @@ pub(super) fn protect() {
     let hidden = set_dumpable_behavior(DumpableBehavior::NotDumpable);
     if let Err(error) = limited.and(hidden) {
         output::notice(format!(
-            "Warning: cannot switch core dumps off ({error}): one would hold keys. Set \
+            "Warning: cannot disable core dumps ({error}), which would contain keys. Set \
              LimitCORE=0 for this service."
         ));
     }

@@ -28,7 +28,7 @@ pub(super) fn run(command: SalvageCommand) -> Result<ExitCode, Failure> {
             if json {
                 output::json(&found);
             } else if found.is_empty() {
-                output::line("nothing: all that was answered here is published, or still to be");
+                output::line("nothing to salvage: all writes acknowledged by this server are published or waiting to be published");
             } else {
                 output::line(list_text(&found));
             }
@@ -101,7 +101,7 @@ async fn export(client: &Client<'_>, id: &str, to: &Path) -> Result<SalvageRange
             let bytes = client.bytes(&path).await?;
             if u64::try_from(bytes.len()) != Ok(piece.len) {
                 let text = format!(
-                    "the server gave {} bytes where {} were asked for",
+                    "the server returned {} bytes, expected {}",
                     bytes.len(),
                     piece.len
                 );
@@ -184,12 +184,12 @@ fn show_text(all: &SalvageRanges) -> String {
         })
         .collect();
     let head = list_text(std::slice::from_ref(&all.salvage));
-    format!("{head}\n\n{}", table(["AT", "BYTES", "WHAT"], &rows))
+    format!("{head}\n\n{}", table(["OFFSET", "BYTES", "TYPE"], &rows))
 }
 
 fn export_text(all: &SalvageRanges, to: &Path) -> String {
     format!(
-        "{}: an image of {} with the unpublished writes {} to {} in their places, and zeros elsewhere\n{}: which bytes those are",
+        "{}: image of {} with the unpublished writes {} to {} at their offsets, and zeros elsewhere\n{}: list of the written byte ranges",
         to.display(),
         all.salvage.export,
         all.salvage.first_seq,

@@ -25,7 +25,7 @@ pub(crate) fn read(path: &Path) -> Result<SecretFile, (String, String)> {
         .map_err(|error| {
             (
                 format!("cannot read {}: {error}", path.display()),
-                "give the file of a secret that this user may read".to_owned(),
+                "specify a secret file that this user can read".to_owned(),
             )
         })?;
     let is_public = file
@@ -34,7 +34,7 @@ pub(crate) fn read(path: &Path) -> Result<SecretFile, (String, String)> {
     let secret = text(file).map_err(|wrong| {
         (
             format!("{} {wrong}", path.display()),
-            "write the secret alone into it, as text".to_owned(),
+            "the file must contain only the secret, as text".to_owned(),
         )
     })?;
     Ok(SecretFile { secret, is_public })
@@ -55,7 +55,7 @@ pub(super) fn new_password(
                 read(path).map_err(|(wrong, remedy)| unusable(format!("{wrong}; {remedy}")))?;
             if read.is_public {
                 output::notice(format!(
-                    "Warning: every user of this machine can read {}; chmod 600 it.",
+                    "Warning: every user on this host can read {}; restrict it with chmod 600.",
                     path.display()
                 ));
             }
@@ -65,7 +65,7 @@ pub(super) fn new_password(
             Some(text) => Ok(Secret::new(text.to_owned())),
             None if stdin().is_terminal() => ask_twice(),
             None => Err(unusable(format!(
-                "none is given; use --new-password-file FILE (`-` is standard input), set \
+                "not provided; use --new-password-file FILE (`-` is standard input), set \
                  {NEW_PASSWORD}, or run this in a terminal"
             ))),
         },
@@ -80,7 +80,7 @@ fn text(from: impl Read) -> Result<Secret, String> {
         .read_to_end(&mut bytes)
         .map_err(|error| format!("cannot be read: {error}"))?;
     if bytes.len() > SECRET_BYTES_MAX {
-        return Err(format!("holds more than {SECRET_BYTES_MAX} bytes"));
+        return Err(format!("is larger than {SECRET_BYTES_MAX} bytes"));
     }
     let text = std::str::from_utf8(&bytes).map_err(|_binary| "is not text".to_owned())?;
     let text = text.strip_suffix('\n').unwrap_or(text);
@@ -93,17 +93,17 @@ fn text(from: impl Read) -> Result<Secret, String> {
 
 fn ask_twice() -> Result<Secret, Failure> {
     let first = ask("New password: ")?;
-    let again = ask("Again: ")?;
+    let again = ask("Retype password: ")?;
     if again.matches(first.reveal()) {
         Ok(first)
     } else {
-        Err(Failure::unusable("the new password: the two differ"))
+        Err(Failure::unusable("the new passwords do not match"))
     }
 }
 
 /// One line from the terminal, which shows nothing of it.
 fn ask(question: &str) -> Result<Secret, Failure> {
-    let unusable = |error| Failure::unusable(format!("cannot ask for the new password: {error}"));
+    let unusable = |error| Failure::unusable(format!("cannot prompt for the new password: {error}"));
     output::question(question);
     let terminal = stdin();
     let shown = tcgetattr(&terminal).map_err(|error| unusable(error.to_string()))?;

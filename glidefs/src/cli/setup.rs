@@ -12,8 +12,8 @@ use crate::config::{Config, Environment, FILE_NAME, FullConfig, TEMPLATE};
 pub(super) fn load(named: Option<&Path>, environment: &Environment) -> Result<FullConfig, Failure> {
     if place(named).is_none() {
         output::notice(format!(
-            "No {FILE_NAME} here: using the embedded default, with all data in {}. \
-             `glidefs init` writes a file to begin with.",
+            "No {FILE_NAME} here: using the embedded default, with all data in {}. Run \
+             `glidefs init` to create a configuration file.",
             working_dir()?.join(crate::config::EMBEDDED_DIR).display()
         ));
     } else if named.is_none() {
@@ -32,13 +32,13 @@ pub(crate) fn load_quietly(
     };
     let text = std::fs::read_to_string(path).map_err(|error| {
         Failure::unusable(format!(
-            "cannot read the configuration {}: {error}; `glidefs init --path {}` writes one",
+            "cannot read the configuration {}: {error}; create it with `glidefs init --path {}`",
             path.display(),
             path.display()
         ))
     })?;
     let config = FullConfig::parse(&path.display().to_string(), &text, environment)
-        .map_err(|error| Failure::unusable(format!("wrong configuration\n{error}")))?;
+        .map_err(|error| Failure::unusable(format!("invalid configuration\n{error}")))?;
     if let Some(literal) = Config::unexpanded_cache_dir(&text, environment) {
         // The likely working directories of the earlier run.
         let home = environment.get("HOME").map(Path::new);
@@ -88,7 +88,7 @@ pub(super) fn init(path: &Path) -> Result<ExitCode, Failure> {
             Ok(ExitCode::SUCCESS)
         }
         Err(error) if error.kind() == ErrorKind::AlreadyExists => Err(Failure::refused(format!(
-            "{} exists and is left alone; choose another with --path",
+            "{} already exists and was not changed; choose another file with --path",
             path.display()
         ))),
         Err(error) => Err(Failure::refused(format!(

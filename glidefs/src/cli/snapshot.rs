@@ -52,7 +52,7 @@ pub(super) fn run(command: SnapshotCommand) -> Result<ExitCode, Failure> {
             let restored = block_on(operation::watched(&client, &of.export, asked))?;
             let restored = restored.or_refused()?;
             tell(json, &restored, |it: &ExportDocument| {
-                format!("{0} is now what {0}@{name} is", it.name)
+                format!("Restored {0} to {0}@{name}", it.name)
             });
         }
         SnapshotCommand::Prune {
@@ -71,7 +71,7 @@ pub(super) fn run(command: SnapshotCommand) -> Result<ExitCode, Failure> {
             let path = snapshot_path(&of.export, &name);
             let gone = ask(&of.remote, Method::DELETE, &path, String::new())?;
             tell(json, &gone, |it: &SnapshotDocument| {
-                format!("{}@{} is deleted", it.export, it.name)
+                format!("Deleted {}@{}", it.export, it.name)
             });
         }
     }
@@ -143,8 +143,8 @@ fn snapshot_text(snapshot: &SnapshotDocument) -> String {
         ["size".into(), bytes_text(snapshot.size_bytes)],
         ["taken".into(), snapshot.taken_at.clone()],
         [
-            "holds".into(),
-            format!("all up to write {}", snapshot.cut_seq),
+            "contains".into(),
+            format!("writes up to {}", snapshot.cut_seq),
         ],
         ["connect to".into(), name.clone()],
     ];

@@ -117,11 +117,11 @@ impl Answer {
     fn text(&self) -> String {
         let mut text = if self.safe {
             format!(
-                "Safe to stop: the store holds everything (exports: {}).",
+                "Safe to stop: all data is in the store (exports: {}).",
                 self.exports
             )
         } else if self.dirty_bytes == 0 {
-            "NOT safe to stop: the store does not hold everything.".to_owned()
+            "NOT safe to stop: some data is not in the store.".to_owned()
         } else {
             format!(
                 "NOT safe to stop: {} are not in the store yet.",
@@ -133,12 +133,12 @@ impl Answer {
         }
         if self.forgotten {
             text.push_str(
-                "\nA part of the cache log is lost, and the store has not said yet which exports it was about.",
+                "\nPart of the cache log is lost. The server is waiting for the store to identify the affected exports.",
             );
         }
         for name in &self.damaged_exports {
             text.push_str(&format!(
-                "\nWrites of {name} are missing, which only the cache folder knows: see `glidefs export get {name}`."
+                "\nWrites to {name} are missing, and only the cache directory records the loss: see `glidefs export get {name}`."
             ));
         }
         if !self.dirty_exports.is_empty() {
@@ -163,14 +163,14 @@ impl Answer {
         }
         if self.dirty_bytes > 0 {
             text.push_str(
-                "\n\nSIGTERM drains everything before the server exits. A server that is killed \
-                 keeps these writes in its cache folder: do not delete it.",
+                "\n\nSIGTERM drains all exports before the server exits. If the server is killed, \
+                 these writes remain in its cache directory: do not delete it.",
             );
             let lasting = |role: &str| matches!(role, "fenced" | "vanished" | "damaged");
             if self.dirty_exports.iter().any(|it| lasting(&it.role)) {
                 text.push_str(
-                    "\nWhat is fenced, vanished or damaged cannot be drained: its writes stay in the \
-                     cache folder until you accept their loss (`glidefs export delete NAME` says how).",
+                    "\nFenced, vanished or damaged exports cannot be drained. Their writes stay in the cache \
+                     directory until you accept their loss (`glidefs export delete NAME` explains how).",
                 );
             }
         }
@@ -264,7 +264,7 @@ mod tests {
         });
         let answer = judge(&server(0), vec![damaged]);
         assert!(!answer.safe);
-        assert!(answer.text().contains("Writes of a are missing"));
+        assert!(answer.text().contains("Writes to a are missing"));
         let mut unasked = server(0);
         unasked.forgotten = true;
         assert!(!judge(&unasked, Vec::new()).safe);

@@ -84,10 +84,10 @@ fn table(view: &View) -> String {
 
 fn live(client: &Client<'_>, every: Duration) -> Result<(), Failure> {
     if !io::stdout().is_terminal() || !io::stdin().is_terminal() {
-        let text = "`top` needs a terminal; `--once` prints a table, `--json` a document";
+        let text = "`top` needs a terminal; use `--once` to print a table or `--json` to print JSON";
         return Err(Failure::unusable(text));
     }
-    let broken = |error: io::Error| Failure::unusable(format!("the terminal: {error}"));
+    let broken = |error: io::Error| Failure::unusable(format!("terminal error: {error}"));
     let mut terminal = ratatui::try_init().map_err(broken)?;
     let shown = watch(&mut terminal, client, every);
     ratatui::try_restore().map_err(broken)?;
@@ -110,7 +110,7 @@ impl Seen {
                 self.last = Some(now);
                 self.trouble = None;
             }
-            Err(failure) => self.trouble = Some(format!("trying again: {failure}")),
+            Err(failure) => self.trouble = Some(format!("retrying: {failure}")),
         }
     }
 }

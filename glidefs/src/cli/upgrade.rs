@@ -31,7 +31,7 @@ pub(super) fn run(remote: &Remote, as_json: bool) -> Result<ExitCode, Failure> {
     } else {
         let Upgraded { from, to, .. } = upgraded;
         output::line(format!(
-            "The server was glidefs {from} and is glidefs {to} now."
+            "Upgraded the server from glidefs {from} to glidefs {to}."
         ));
     }
     Ok(ExitCode::SUCCESS)
@@ -47,7 +47,7 @@ async fn upgrade(client: &Client<'_>) -> Result<Upgraded, Failure> {
         Ok(said) => (said.or_refused()?.upgrades, None),
         Err(lost) => (before.upgrades + 1, Some(lost)),
     };
-    let bar = waiting("the next glidefs begins".to_owned());
+    let bar = waiting("waiting for the new server".to_owned());
     for _look in 0..LOOKS_MAX {
         // Nobody answers for a moment.
         let now = client.look_within::<HealthDocument>(LOOK_EVERY, "/healthz");
@@ -69,7 +69,7 @@ async fn upgrade(client: &Client<'_>) -> Result<Upgraded, Failure> {
     }
     bar.finish_and_clear();
     Err(Failure::refused(format!(
-        "the next glidefs does not answer after {} s; its log tells why, and nothing that was answered is lost: start the server again if it has ended",
+        "the new server did not respond within {} s; no acknowledged writes are lost. Check its log, and restart the server if it has exited",
         WAIT_MAX.as_secs()
     )))
 }

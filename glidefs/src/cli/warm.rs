@@ -43,7 +43,7 @@ async fn warmed(client: &Client<'_>, name: &str, body: String) -> Result<WarmDoc
     loop {
         let warm = said.or_refused()?.warm;
         let warm = warm.ok_or_else(|| {
-            let text = format!("export `{name}` was closed or promoted meanwhile");
+            let text = format!("export `{name}` was closed or promoted while warming");
             Failure::refused(text)
         })?;
         if warm.state != WarmState::Running {
@@ -73,7 +73,7 @@ fn progress() -> ProgressBar {
 fn text(name: &str, warm: &WarmDocument) -> String {
     let text = match (warm.state, warm.bytes) {
         // What is not published is in the cache anyway, and not counted.
-        (WarmState::Done, 0) => format!("{name}: the store has nothing of it to fetch"),
+        (WarmState::Done, 0) => format!("{name}: no data to fetch from the store"),
         (_, bytes) => format!("{name}: {} are in the cache", bytes_text(bytes)),
     };
     match &warm.note {
@@ -93,12 +93,12 @@ pub(super) fn bytes(text: &str) -> Result<u64, String> {
     };
     let number: Option<u64> = digits.parse().ok();
     let bytes = number.and_then(|number| number.checked_mul(1 << shift));
-    bytes.ok_or_else(|| "write a number of bytes, as 4096, 512M or 4G".to_owned())
+    bytes.ok_or_else(|| "expected a number of bytes, such as 4096, 512M or 4G".to_owned())
 }
 
 /// `FROM..TO`, each as [`bytes`].
 pub(super) fn range(text: &str) -> Result<Range<u64>, String> {
-    let (from, to) = text.split_once("..").ok_or("write FROM..TO, as 0..4G")?;
+    let (from, to) = text.split_once("..").ok_or("expected FROM..TO, such as 0..4G")?;
     let range = bytes(from)?..bytes(to)?;
     match range.is_empty() {
         true => Err("the range is empty".to_owned()),

@@ -35,7 +35,7 @@ impl Environment {
         match self.1 {
             Some(read) => read(path),
             None => Err((
-                "names a file, and no file can be read here".to_owned(),
+                "refers to a file, but files cannot be read in this context".to_owned(),
                 "write the value as \"${VARIABLE}\"".to_owned(),
             )),
         }

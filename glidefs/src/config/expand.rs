@@ -24,14 +24,14 @@ pub(super) fn expand(text: &str, environment: &Environment) -> Result<String, Ex
         } else if let Some(after) = after.strip_prefix('{') {
             let (name, after) = after.split_once('}').ok_or_else(|| ExpandError {
                 wrong: "`${` without a closing `}`".into(),
-                remedy: "write `${NAME}`, or `$$` for a plain dollar sign".into(),
+                remedy: "write `${NAME}`, or `$$` for a literal dollar sign".into(),
             })?;
             expanded.push_str(variable(name, environment)?);
             rest = after;
         } else {
             return Err(ExpandError {
-                wrong: "a `$` that begins no `${NAME}`".into(),
-                remedy: "write `${NAME}` for a variable, or `$$` for a plain dollar sign".into(),
+                wrong: "a `$` that does not start a `${NAME}`".into(),
+                remedy: "write `${NAME}` for a variable, or `$$` for a literal dollar sign".into(),
             });
         }
     }
@@ -44,13 +44,13 @@ fn variable<'a>(name: &str, environment: &'a Environment) -> Result<&'a str, Exp
         && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_');
     if !well_formed {
         return Err(ExpandError {
-            wrong: "`${…}` around something that is no variable name".into(),
-            remedy: "use letters, digits and `_`, or `$$` for a plain dollar sign".into(),
+            wrong: "invalid variable name in `${…}`".into(),
+            remedy: "use letters, digits and `_`, or `$$` for a literal dollar sign".into(),
         });
     }
     environment.get(name).ok_or_else(|| ExpandError {
         wrong: format!("the environment variable {name} is not set"),
-        remedy: format!("set it before the start (`export {name}=…`) or write the value here"),
+        remedy: format!("set it before starting (`export {name}=…`) or write the value here"),
     })
 }
 
@@ -83,10 +83,10 @@ mod tests {
         assert!(wrong("${ABSENT}").contains("ABSENT is not set"));
         assert!(wrong("${EMPTY}").contains("EMPTY is not set"));
         assert!(wrong("${PASS").contains("closing"));
-        assert!(wrong("$PASS").contains("begins no"));
-        assert!(wrong("end$").contains("begins no"));
-        assert!(wrong("${}").contains("no variable name"));
-        assert!(wrong("${A B}").contains("no variable name"));
+        assert!(wrong("$PASS").contains("does not start"));
+        assert!(wrong("end$").contains("does not start"));
+        assert!(wrong("${}").contains("invalid variable name"));
+        assert!(wrong("${A B}").contains("invalid variable name"));
     }
 
     proptest! {

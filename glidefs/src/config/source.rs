@@ -62,7 +62,7 @@ impl<'a> Source<'a> {
                 source.report(
                     error.span(),
                     "",
-                    format!("not TOML: {}", error.message().replace('\n', ", ")),
+                    format!("invalid TOML: {}", error.message().replace('\n', ", ")),
                     "correct this line",
                 );
                 Err(ConfigError {
@@ -135,7 +135,7 @@ impl<'a> Source<'a> {
             self.problem(
                 key,
                 "is empty",
-                "remove the key, or give it a value, best as \"${VARIABLE}\"",
+                "remove the key or set a value, preferably \"${VARIABLE}\"",
             );
             return None;
         }
@@ -159,8 +159,8 @@ impl<'a> Source<'a> {
     ) -> Option<FoundSecret> {
         let found = self.secret_in_file(file_key);
         if self.has(key) && self.has(file_key) {
-            let remedy = "keep the one that is meant";
-            self.problem(file_key, format!("stands beside `{key}`"), remedy);
+            let remedy = "set only one of them";
+            self.problem(file_key, format!("conflicts with `{key}`"), remedy);
         }
         if self.has(file_key) {
             // Asked for, so that it is known.
@@ -178,8 +178,8 @@ impl<'a> Source<'a> {
             Ok(file) => {
                 if file.is_public {
                     self.notes.push(format!(
-                        "`{file_key}`: every user of this machine can read {path}; take that right \
-                         away, as in chmod 600"
+                        "`{file_key}`: every user on this host can read {path}; restrict it with chmod \
+                         600"
                     ));
                 }
                 Some(FoundSecret {
@@ -315,7 +315,7 @@ impl<'a> Source<'a> {
         self.problem(
             key,
             "is out of range",
-            format!("give a value from {least} to {most}"),
+            format!("use a value from {least} to {most}"),
         );
     }
 

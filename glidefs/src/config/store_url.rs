@@ -30,7 +30,7 @@ impl StoreUrl {
     /// says what is wrong.
     pub fn parse(text: &str) -> Result<Self, String> {
         let Some((scheme, rest)) = text.split_once("://") else {
-            return Err("is no URL".into());
+            return Err("is not a URL".into());
         };
         let kind = match scheme {
             "s3" => StoreKind::S3,
@@ -40,13 +40,13 @@ impl StoreUrl {
             "az" => StoreKind::Azure,
             _ => {
                 return Err(
-                    "has a scheme that glidefs does not know (s3, file, memory, gs, az)".into(),
+                    "has an unsupported scheme (supported: s3, file, memory, gs, az)".into(),
                 );
             }
         };
         // A `?` or `@` here is mostly a password or an option that would end up in a bucket's name.
         if kind != StoreKind::File && rest.contains(['?', '#', '@', ' ']) {
-            return Err("has a part behind `?`, `#` or before `@` that means nothing here".into());
+            return Err("must not contain `?`, `#`, `@` or a space".into());
         }
         match kind {
             StoreKind::File => Self::parse_file(rest),
@@ -109,14 +109,14 @@ impl StoreUrl {
         let (bucket, path) = rest.split_once('/').unwrap_or((rest, ""));
         let path = path.trim_end_matches('/');
         if bucket.is_empty() {
-            return Err("names no bucket".into());
+            return Err("has no bucket name".into());
         }
         let broken = !path.is_empty()
             && path
                 .split('/')
                 .any(|part| part.is_empty() || part == "." || part == "..");
         if broken {
-            return Err("has an empty, `.` or `..` part in its prefix".into());
+            return Err("has an empty, `.` or `..` component in its prefix".into());
         }
         Ok(Self {
             kind,
@@ -177,7 +177,7 @@ mod tests {
     #[test]
     fn what_is_no_store_is_refused() {
         for (text, wrong) in [
-            ("my-bucket", "no URL"),
+            ("my-bucket", "not a URL"),
             ("http://x/y", "scheme"),
             ("s3://", "no bucket"),
             ("s3:///x", "no bucket"),

@@ -179,9 +179,9 @@ fn every_bad_value_is_an_error_that_names_key_and_cure() {
     assert!(cache("disk_size_gb = nan").contains("out of range"));
     assert!(cache("disk_size_gb = inf").contains("out of range"));
     assert!(cache("disk_size_gb = \"10\"").contains("must be a number"));
-    assert!(cache("disk_size_gb = 8\ndirty_max_gb = 7").contains("give at most 6"));
+    assert!(cache("disk_size_gb = 8\ndirty_max_gb = 7").contains("use at most 6"));
     let large = "disk_size_gb = 20000\ndirty_max_gb = 1";
-    assert!(cache(large).contains("give at most 16368 or raise `cache.shards`"));
+    assert!(cache(large).contains("use at most 16368 or raise `cache.shards`"));
 
     let nbd = |line: &str, says: &[&str]| refused(&format!("[servers.nbd]\n{line}\n"), says);
     nbd("blocks_per_batch = 0", &["from 1 to 1000"]);
@@ -227,19 +227,19 @@ fn store_and_endpoint_mistakes_are_explained() {
         parse_alone(&text).expect_err(aws).to_string()
     };
     assert!(s3("endpoint = \"http://127.0.0.1:9000\"").contains("allow_http = true"));
-    assert!(s3("endpoint = \"127.0.0.1:9000\"").contains("no http or https URL"));
-    assert!(s3("access_key_id = \"a\"").contains("without its other half"));
+    assert!(s3("endpoint = \"127.0.0.1:9000\"").contains("not an http or https URL"));
+    assert!(s3("access_key_id = \"a\"").contains("only half of a key pair"));
     assert!(s3("secret_access_key = \"b\"").contains("`aws.secret_access_key`"));
     let text = "[cache]\ndir = \"/c\"\n[storage]\nurl = \"ftp://b\"\n";
     let said = parse_alone(text).expect_err("ftp").to_string();
-    assert!(said.starts_with("glidefs.toml:4: `storage.url`: has a scheme"));
+    assert!(said.starts_with("glidefs.toml:4: `storage.url`: has an unsupported scheme"));
 }
 
 #[test]
 fn secrets_are_in_no_message_and_no_debug_text() {
     let broken = "[storage]\nencryption_password = \"tell-nobody\" oops\n";
     let said = parse_alone(broken).expect_err("not TOML").to_string();
-    assert!(said.starts_with("glidefs.toml:2: not TOML"), "{said}");
+    assert!(said.starts_with("glidefs.toml:2: invalid TOML"), "{said}");
     assert!(!said.contains("tell-nobody"));
 
     let typed = "encryption_password = 12345678\n";
@@ -307,11 +307,11 @@ fn a_secret_may_be_in_a_file_of_its_own() {
         ),
         (
             "encryption_password_file = \"/run/s/a\"\nencryption_password = \"b\"\n",
-            "stands beside `storage.encryption_password`",
+            "conflicts with `storage.encryption_password`",
         ),
         (
             "[aws]\nsecret_access_key_file = \"/run/s/key\"\n",
-            "stands without its other half",
+            "is only half of a key pair",
         ),
     ] {
         let error = parse(text).expect_err(text).to_string();
@@ -359,14 +359,14 @@ fn keys_of_a_role_are_in_files_and_belong_together() {
     assert!(access.files.is_empty() && access.session_token.is_some());
 
     for (aws, says) in [
-        (token.to_owned(), "stands without the keys that it is of"),
+        (token.to_owned(), "is set without its access keys"),
         (
             format!("access_key_id_file = \"/run/s/id\"\n{token}"),
-            "`aws.access_key_id`: stands without its other half",
+            "`aws.access_key_id`: is only half of a key pair",
         ),
         (
             format!("access_key_id = \"AK\"\n{pair}"),
-            "stands beside `aws.access_key_id`",
+            "conflicts with `aws.access_key_id`",
         ),
         (
             pair.replace("/run/s/key", "/run/s/none"),

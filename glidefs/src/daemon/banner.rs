@@ -25,7 +25,7 @@ pub(super) fn text(config: &Config, doors: &[Address], api: SocketAddr) -> Strin
         Some(bytes) => {
             let _written = write!(
                 text,
-                "NAME is yours to choose: connecting creates an export of {}.",
+                "Choose any NAME: connecting creates an export of {}.",
                 bytes_text(bytes)
             );
         }
@@ -91,7 +91,7 @@ mod tests {
             "  NBD   nbd://[::1]:7000/NAME",
             "        sudo nbd-client ::1 7000 /dev/nbd0 -N NAME",
             "  API   http://127.0.0.1:8080/api/exports",
-            "NAME is yours to choose: connecting creates an export of 10 GiB.",
+            "Choose any NAME: connecting creates an export of 10 GiB.",
         ] {
             assert!(text.lines().any(|found| found == line), "{line}\n{text}");
         }

@@ -63,7 +63,7 @@ pub(super) fn farewell(left: &Left, cache_dir: &Path) -> (String, ExitCode) {
     let forks = left.exports.iter().filter(|export| !export.published);
     let is_whole = left.damaged.is_empty() && !left.has_forgotten && forks.clone().count() == 0;
     if listed == 0 && unlisted == 0 && is_whole {
-        let mut text = String::from("Drained: the store holds everything");
+        let mut text = String::from("Drained: all data is in the store");
         if left.owned.is_empty() {
             text.push_str(", and any node may open the exports.");
         } else {
@@ -72,7 +72,7 @@ pub(super) fn farewell(left: &Left, cache_dir: &Path) -> (String, ExitCode) {
         return (text, ExitCode::SUCCESS);
     }
     let mut text = format!(
-        "Stopped, and the store does NOT hold everything; do not delete {}:",
+        "Stopped, but some data is NOT in the store; do not delete {}:",
         cache_dir.display()
     );
     for export in kept {
@@ -97,12 +97,12 @@ pub(super) fn farewell(left: &Left, cache_dir: &Path) -> (String, ExitCode) {
     }
     for name in &left.damaged {
         text.push_str(&format!(
-            "\n  export {name}: writes are missing, and nobody has accepted that (docs/runbooks/fsync-failed.md)"
+            "\n  export {name}: writes are missing, and the loss has not been accepted (docs/runbooks/fsync-failed.md)"
         ));
     }
     if left.has_forgotten {
         text.push_str(
-            "\n  a part of the cache log is lost: the next start asks the store which exports it was about",
+            "\n  part of the cache log is lost: the next start identifies the affected exports from the store",
         );
     }
     text.push_str(&owned_text(&left.owned));
@@ -119,8 +119,8 @@ fn owned_text(owned: &[String]) -> String {
         names.push_str(&format!(", and {} more", owned.len() - OWNED_LISTED_MAX));
     }
     format!(
-        "\n  still owned by this node: {names}. Start it again with the same cache to go on with \
-         them or to give them up; another node needs `glidefs export promote --force`."
+        "\n  still owned by this node: {names}. Restart it with the same cache to serve \
+         or release them; another node needs `glidefs export promote --force`."
     )
 }
 
@@ -168,7 +168,7 @@ impl Progress {
                 bar.set_length(self.most);
                 bar.set_position(self.most - left);
                 bar.set_message(if self.is_stuck() {
-                    "(the store takes nothing; trying on)"
+                    "(uploads are stalled; retrying)"
                 } else {
                     ""
                 });
@@ -202,8 +202,8 @@ impl Progress {
         let mut line = format!("draining: {} left ({})", bytes_text(left), names.join(", "));
         if self.is_stuck() {
             line.push_str(&format!(
-                "; the store takes nothing, trying on. A second signal stops at once: nothing is \
-                 lost, it stays in {}",
+                "; uploads are stalled, retrying. A second signal stops the server immediately: \
+                 nothing is lost, unpublished writes stay in {}",
                 self.cache_dir.display()
             ));
         }
@@ -258,7 +258,7 @@ mod tests {
             .filter_map(|_| progress.step(&dirty))
             .collect();
         assert_eq!(later.len(), 2, "one line for ten looks");
-        assert!(later[1].contains("takes nothing") && later[1].contains("/c"));
+        assert!(later[1].contains("uploads are stalled") && later[1].contains("/c"));
         progress.step(&[export("a", 512)]);
         assert!(!progress.is_stuck(), "it moved");
     }
@@ -317,7 +317,7 @@ mod tests {
         };
         let (text, code) = words(2);
         assert_eq!(code, ExitCode::SUCCESS, "the store holds everything");
-        assert!(text.contains("vm-0, vm-1. Start it again"), "{text}");
+        assert!(text.contains("vm-0, vm-1. Restart it"), "{text}");
         assert!(!text.contains("any node may open"), "{text}");
         let (text, _code) = words(OWNED_LISTED_MAX + 3);
         assert!(text.contains("vm-19, and 3 more"), "{text}");

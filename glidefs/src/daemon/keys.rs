@@ -65,8 +65,8 @@ pub(crate) fn keys(config: &Config, wish: Option<KeyWish>) -> Result<KeyChanged,
     let password = config.storage.password.as_ref();
     if wish.is_some() && password.is_none() {
         return Err(Failure::unusable(
-            "`storage.encryption_password` is not set: a password that opens the prefix is needed to \
-             change its slots; where volumes are not encrypted there are none",
+            "`storage.encryption_password` is not set: changing key slots requires a password \
+             that unlocks the prefix. An unencrypted prefix has no slots",
         ));
     }
     let password = password.map(|secret| Zeroizing::new(secret.reveal().to_owned()));
@@ -117,7 +117,7 @@ fn with_store<T: Send + 'static>(
 ) -> Result<T, Failure> {
     if config.storage.url.kind() == StoreKind::Memory {
         return Err(Failure::unusable(
-            "`storage.url` = memory://: it is inside of the server's process, and has no keys to change",
+            "`storage.url` = memory://: this store exists only inside the server process and has no keys to change",
         ));
     }
     let runtime = edge()?;

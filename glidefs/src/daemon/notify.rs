@@ -41,7 +41,7 @@ impl Supervisor {
         // So that a manager that sent the signal itself (`Type=notify-reload`) knows this from an earlier one.
         let now = monotonic_micros();
         self.tell(&format!(
-            "RELOADING=1\nMONOTONIC_USEC={now}\nSTATUS=looking at the configuration\n"
+            "RELOADING=1\nMONOTONIC_USEC={now}\nSTATUS=checking the configuration\n"
         ));
     }
 
@@ -59,7 +59,7 @@ impl Supervisor {
             return;
         };
         if let Err(error) = send(socket, text) {
-            tracing::warn!(%socket, %error, "the service manager cannot be told");
+            tracing::warn!(%socket, %error, "cannot notify the service manager");
         }
     }
 }

@@ -113,7 +113,7 @@ async fn door(world: &LinuxWorld, key: &str, address: &Address) -> Result<String
     if let Address::Unix(path) = address
         && path.parent().is_some_and(|folder| !exists(folder))
     {
-        return Ok(format!("{address} is free (its folder will be made)"));
+        return Ok(format!("{address} is free (its directory will be created)"));
     }
     match world.listen(address).await {
         Ok(_listener) => Ok(format!("{address} is free")),
@@ -153,21 +153,21 @@ async fn store(world: &LinuxWorld, plan: Plan) -> Result<String, Wrong> {
 
 fn cache_text(looked: Looked) -> String {
     match looked {
-        Looked::Empty => "none yet: the first start makes one".to_owned(),
+        Looked::Empty => "none yet: created at first start".to_owned(),
         Looked::Kept(cache) => format!("cache {cache}, not in use"),
     }
 }
 
 fn prefix_text(found: Prefix, is_encrypted: bool) -> &'static str {
     match (found, is_encrypted) {
-        (Prefix::Begun, true) => "the password fits, data is encrypted",
+        (Prefix::Begun, true) => "the password is correct, data is encrypted",
         (Prefix::Begun, false) => "data is not encrypted",
         (Prefix::New, true) => {
-            "no keyring yet: the first start makes this prefix an encrypted one, which cannot be \
-             changed later"
+            "no keyring yet: the first start initializes this prefix as encrypted, which \
+             cannot be changed later"
         }
         (Prefix::New, false) => {
-            "no keyring yet: the first start makes this prefix one that is NOT encrypted, which \
+            "no keyring yet: the first start initializes this prefix as NOT encrypted, which \
              cannot be changed later (`storage.encryption_password` is not set)"
         }
     }

@@ -21,9 +21,9 @@ use crate::config::{Environment, FullConfig};
 /// How long a look may take: files may be on a mount that hangs.
 const LOOK_MAX: Duration = Duration::from_secs(10);
 /// What a reload does here, in every line about one.
-const NOTHING_IS_RELOADED: &str = "a running server takes over renewed keys of the store from the files that hold them, by itself, \
-     and nothing else; `glidefs upgrade` takes over those of [log] and [servers.nbd] but its addresses, and clients stay connected; every other \
-     setting needs a restart, which drains to the store, keeps the cache, and lets clients connect again";
+const NOTHING_IS_RELOADED: &str = "a running server reloads only store credential files, and does so automatically; `glidefs upgrade` \
+     applies changes to [log] and [servers.nbd], except addresses, while clients stay connected; every \
+     other setting needs a restart, which drains to the store, keeps the cache, and lets clients reconnect";
 
 /// What the server runs with, and where that came from.
 #[derive(Debug)]
@@ -88,14 +88,14 @@ impl Reload {
         let config = &self.running.origin;
         match found {
             Found::Same => {
-                tracing::info!(%config, "SIGHUP: the configuration is the one that this server runs with; {NOTHING_IS_RELOADED}");
+                tracing::info!(%config, "SIGHUP: the configuration is unchanged; {NOTHING_IS_RELOADED}");
             }
             Found::Changed(keys) => {
                 let changed = keys.join(", ");
-                tracing::info!(%config, %changed, "SIGHUP: these settings are others in the configuration now; {NOTHING_IS_RELOADED}");
+                tracing::info!(%config, %changed, "SIGHUP: settings have changed in the configuration; {NOTHING_IS_RELOADED}");
             }
             Found::Unusable(error) => {
-                tracing::warn!(%config, %error, "SIGHUP: no start would succeed with the configuration as it is now; the server goes on with the one that it has: correct it, and look again with `glidefs check`");
+                tracing::warn!(%config, %error, "SIGHUP: the configuration is invalid and a restart would fail; the server keeps its current settings. Correct the file and verify it with `glidefs check`");
             }
         }
     }
@@ -110,9 +110,9 @@ pub(super) async fn look(reload: &Arc<Reload>) -> Found {
     let looking = tokio::task::spawn_blocking(move || reload.compare());
     match tokio::time::timeout(LOOK_MAX, looking).await {
         Ok(Ok(found)) => found,
-        Ok(Err(error)) => Found::Unusable(format!("it was not read to the end: {error}")),
+        Ok(Err(error)) => Found::Unusable(format!("reading the configuration failed: {error}")),
         Err(_) => Found::Unusable(format!(
-            "reading it, and the files that it names, took more than {} s",
+            "reading the configuration and the files it refers to took more than {} s",
             LOOK_MAX.as_secs()
         )),
     }
@@ -150,8 +150,8 @@ mod tests {
         other.base.notes = vec!["a thought".to_owned()];
         let keys = vec!["cache.dir", "servers.nbd.shared"];
         assert_eq!(found(&running, Ok(other)), Found::Changed(keys));
-        let failure = Failure::unusable("wrong configuration\na.toml:3: `b`\na.toml:4: `c`");
-        let said = "wrong configuration; a.toml:3: `b`; a.toml:4: `c`".to_owned();
+        let failure = Failure::unusable("invalid configuration\na.toml:3: `b`\na.toml:4: `c`");
+        let said = "invalid configuration; a.toml:3: `b`; a.toml:4: `c`".to_owned();
         assert_eq!(found(&running, Err(failure)), Found::Unusable(said));
     }
 }

@@ -136,7 +136,7 @@ impl ShardThreads {
             tracing::warn!(
                 shards = count,
                 wanted = config.cache.shards,
-                "the cache is of a start with more shards, which all run: `cache.shards` can be lowered once the server has ended with everything in the store, and the folders `shard-N` in the cache folder are deleted"
+                "the cache was created with more shards than configured, so all of them run. To lower `cache.shards`, stop the server, wait until all data is in the store, then delete the `shard-N` directories in the cache directory"
             );
         }
         let siblings = Siblings::new(count);
@@ -212,7 +212,7 @@ impl ShardThreads {
                 Ok(failed @ Ended::Failed(_)) => return failed,
                 Err(_gone) => {
                     return Ended::Failed(Failure::refused(
-                        "the data path crashed; nothing that was answered is lost, start again",
+                        "the data path crashed; no acknowledged writes are lost. Restart the server",
                     ));
                 }
             }
@@ -324,8 +324,8 @@ pub(super) fn linux(edge: Handle) -> LinuxConfig {
 
 pub(super) fn ring_text(error: &io::Error) -> String {
     format!(
-        "the kernel gives no io_uring ({error}); it needs Linux 6.0 or later, and \
-         `sysctl kernel.io_uring_disabled` at 0"
+        "io_uring is unavailable ({error}); it needs Linux 6.0 or later, and `sysctl \
+         kernel.io_uring_disabled` set to 0"
     )
 }
 
@@ -488,8 +488,8 @@ async fn listen(
 fn start_text(error: &ShardError) -> String {
     match error {
         ShardError::Cache(CacheError::Disk(_)) => format!(
-            "`cache.dir`: {error}; look at the folder and those above it (missing, a link to \
-             nowhere, no folder), or choose another"
+            "`cache.dir`: {error}; check the directory and its parents (missing, dangling \
+             symlink, not a directory), or choose another"
         ),
         _ => error.to_string(),
     }
@@ -498,12 +498,12 @@ fn start_text(error: &ShardError) -> String {
 pub(super) fn door_text(key: &str, address: &Address, error: &io::Error) -> String {
     let remedy = match error.kind() {
         ErrorKind::AddrInUse => {
-            "another program listens there: stop it, or set another (with no config file: \
-             `glidefs init` writes one)"
+            "another program is listening there: stop it, or configure another address \
+             (`glidefs init` creates a configuration file)"
         }
-        ErrorKind::PermissionDenied => "give this user the right, or choose another place",
-        ErrorKind::NotFound => "its folder does not exist and cannot be made",
-        _ => "choose another",
+        ErrorKind::PermissionDenied => "grant this user permission, or choose another address",
+        ErrorKind::NotFound => "its directory does not exist and cannot be created",
+        _ => "choose another address",
     };
     format!("`{key}`: cannot listen on {address}: {error}; {remedy}")
 }

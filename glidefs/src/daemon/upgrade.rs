@@ -99,7 +99,7 @@ impl Successor {
             return Baton::default();
         }
         Baton::receive(std::io::stdin()).unwrap_or_else(|error| {
-            tracing::warn!(%error, "what the program before this one left cannot be read, so its clients are disconnected; they may connect again");
+            tracing::warn!(%error, "cannot read the handover state of the previous process, so its clients are disconnected; they can reconnect");
             Baton::default()
         })
     }
@@ -116,7 +116,7 @@ impl Successor {
             let answer = self.try_out(&control, &mut quiet).await;
             let is_good = answer.is_ok();
             if let Err(why) = &answer {
-                tracing::warn!(%why.message, "not replaced");
+                tracing::warn!(%why.message, "upgrade refused");
             }
             drop(reply.send(answer));
             if is_good {
@@ -140,12 +140,12 @@ impl Successor {
         self.settled().await.map_err(refused)?;
         let program = self.program.display();
         let said = self.ask(&["--version".into()]).await;
-        let said = said.map_err(|error| refused(format!("`{program}` does not run: {error}")))?;
+        let said = said.map_err(|error| refused(format!("cannot run `{program}`: {error}")))?;
         let text = String::from_utf8_lossy(&said.stdout).into_owned();
         let version = text.trim().strip_prefix("glidefs ").unwrap_or_default();
         if !said.status.success() || version.is_empty() {
             return Err(refused(format!(
-                "`{program} --version` is no glidefs that runs here ({}): install one in its place",
+                "`{program} --version` did not report a glidefs version ({}): install a working binary at that path",
                 said.status
             )));
         }
@@ -153,12 +153,12 @@ impl Successor {
         let said = self.ask(&["upgrade".into(), "--help".into()]).await;
         if !said.is_ok_and(|said| said.status.success()) {
             return Err(refused(format!(
-                "glidefs {version} cannot take clients over: `glidefs status` says when a restart is safe"
+                "glidefs {version} does not support live upgrade: restart instead, when `glidefs status` reports that it is safe"
             )));
         }
         let words = [vec!["check".into(), "--json".into()], self.config.clone()].concat();
         let said = self.ask(&words).await;
-        let said = said.map_err(|error| refused(format!("`{program}` does not run: {error}")))?;
+        let said = said.map_err(|error| refused(format!("cannot run `{program}`: {error}")))?;
         if said.status.code() == Some(WRONG_CONFIGURATION) {
             let why = String::from_utf8_lossy(&said.stderr).trim().to_owned();
             return Err(refused(format!(
@@ -167,19 +167,19 @@ impl Successor {
         }
         if let Some(why) = lasting(&said.stdout) {
             return Err(refused(format!(
-                "glidefs {version} would not start, and this server goes on: {why}"
+                "glidefs {version} would not start, so this server keeps running: {why}"
             )));
         }
         // Last, as one may have been prepared while the program was asked.
         *quiet = control.no_preparations();
         if quiet.is_none() {
-            let text = "an export is being prepared for a promotion, which no start remembers: ask again once it is promoted";
+            let text = "an export is being prepared for promotion, and an upgrade would lose that state: retry after it is promoted";
             return Err(refused(text.to_owned()));
         }
         let exports = control.ask(Request::List).await?;
         if let Some(export) = exports.iter().find(|it| it.role == "prepared") {
             return Err(refused(format!(
-                "`{0}` is prepared for a promotion, which no start remembers: `glidefs export promote {0}` first, or `glidefs export delete {0}`",
+                "`{0}` is prepared for promotion, and an upgrade would lose that state: first run `glidefs export promote {0}` or `glidefs export delete {0}`",
                 export.name
             )));
         }
@@ -193,7 +193,7 @@ impl Successor {
     async fn settled(&self) -> Result<(), String> {
         let mut changed = match look(&self.settings).await {
             Found::Same => return Ok(()),
-            Found::Unusable(error) => return Err(format!("no start would succeed: {error}")),
+            Found::Unusable(error) => return Err(format!("the new server would not start: {error}")),
             Found::Changed(keys) => keys,
         };
         let may =
@@ -202,7 +202,7 @@ impl Successor {
         match changed.as_slice() {
             [] => Ok(()),
             keys => Err(format!(
-                "{} changed in the configuration since the start, and only a restart takes that over: `glidefs status` says when one is safe; to upgrade without one, put the old value back",
+                "{} changed in the configuration since startup, which requires a restart: `glidefs status` reports when that is safe. To upgrade without a restart, restore the old value",
                 keys.join(", ")
             )),
         }
@@ -243,7 +243,7 @@ impl Successor {
         command.arg("run").args(&self.config);
         let error = command.env(UPGRADES, upgrades).stdin(left).exec();
         Failure::refused(format!(
-            "cannot start `{}`: {error}; nothing that was answered is lost, start the server again",
+            "cannot start `{}`: {error}; no acknowledged writes are lost. Restart the server",
             self.program.display()
         ))
     }

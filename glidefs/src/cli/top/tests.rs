@@ -222,12 +222,12 @@ fn a_server_that_is_away_is_said_and_the_numbers_stay() {
     let mut seen = Seen::default();
     seen.take(Err(Failure::unusable("cannot reach the API")));
     let lines = screen(60, 6, &seen, &mut Choice::default());
-    assert_eq!(lines[5], "trying again: cannot reach the API");
+    assert_eq!(lines[5], "retrying: cannot reach the API");
     seen.take(Ok(before));
     seen.take(Err(Failure::unusable("cannot reach the API")));
     let lines = screen(60, 7, &seen, &mut Choice::default());
     assert!(lines[4].starts_with("vm-a"), "{lines:?}");
-    assert_eq!(lines[6], "trying again: cannot reach the API");
+    assert_eq!(lines[6], "retrying: cannot reach the API");
     seen.take(Ok(now));
     let lines = screen(60, 7, &seen, &mut Choice::default());
     assert!(lines[6].starts_with("by iops"), "{lines:?}");

@@ -147,7 +147,7 @@ pub(super) fn head_lines(totals: &Totals, interval_ms: u64) -> [String; 3] {
     };
     let waiting = match totals.writers_waiting {
         0 => String::new(),
-        count => format!(", {count} writes wait"),
+        count => format!(", {count} writes waiting"),
     };
     let span = duration_text(Duration::from_millis(interval_ms));
     [
@@ -204,12 +204,12 @@ fn errors_text(all: u64, new: u64) -> String {
 
 fn foot_text(choice: &Choice) -> String {
     if choice.is_typing {
-        return format!("/{}_  Enter: keep, Esc: all", choice.filter);
+        return format!("/{}_  Enter: apply, Esc: clear", choice.filter);
     }
     let keys = SORTS.map(|(key, _, name)| format!("{key} {name}"));
     let filter = match choice.filter.as_str() {
         "" => String::new(),
-        filter => format!(" filter \"{filter}\" (Esc: all)"),
+        filter => format!(" filter \"{filter}\" (Esc: clear)"),
     };
     format!(
         "by {}{filter}  q quit  / filter  r reverse  {}",
