@@ -218,7 +218,7 @@ async fn list(
     let listed = match (query.stored, query.after) {
         (false, None) => api.control.ask(Request::List).await?,
         (false, Some(_)) => {
-            let text = "`after` is for `stored=true`; the other list comes in one piece";
+            let text = "`after` requires `stored=true`; the default list is not paginated";
             return Err(ApiError::invalid(text));
         }
         (true, after) => {
@@ -240,7 +240,7 @@ async fn put(State(api): State<Api>, name: Name, body: Body) -> Answer<ExportDoc
     let Path(name) = name?;
     let wanted: PutDocument = parse(&body?, "{\"size_gb\": 100}")?;
     if wanted == PutDocument::default() {
-        let text = "nothing to do: name the size, as in {\"size_gb\": 100}, the `limits`, or both";
+        let text = "nothing to do: specify the size, as in {\"size_gb\": 100}, the `limits`, or both";
         return Err(ControlError::new(ControlErrorKind::Invalid, text).into());
     }
     let answer = api
@@ -263,7 +263,7 @@ async fn delete_one(
     }
     if how.volume.is_some() {
         let text =
-            "`volume` goes with `purge=true`: a DELETE without that leaves the volume as it is";
+            "`volume` requires `purge=true`; a DELETE without it does not change the volume";
         return Err(ControlError::new(ControlErrorKind::Invalid, text).into());
     }
     if how.wait == Some(false) {
@@ -550,7 +550,7 @@ impl Api {
         )]
         let answer = tokio::time::timeout(HEALTH_WAIT_MAX, self.server()).await;
         match answer {
-            Err(_elapsed) => Some("the data path does not answer".into()),
+            Err(_elapsed) => Some("the data path is not responding".into()),
             Ok(Err(error)) => Some(error.message),
             Ok(Ok(server)) => server.stopped,
         }

@@ -449,11 +449,11 @@ impl<W: World> Export<W> {
                 self.orders.halted()
             }
             Role::Damaged => Some(format!(
-                "unpublished writes of `{}` are missing; look at it, then accept the loss",
+                "unpublished writes of `{}` are missing; inspect the export, then accept the loss",
                 self.name
             )),
-            Role::Fenced => Some(format!("`{}` is fenced: another epoch exists", self.name)),
-            Role::Vanished => Some(format!("the root of `{}` vanished", self.name)),
+            Role::Fenced => Some(format!("`{}` is fenced: the store has a different epoch", self.name)),
+            Role::Vanished => Some(format!("the root of `{}` vanished from the store", self.name)),
             Role::Closed => Some(format!("`{}` is closed", self.name)),
         }
     }
@@ -657,7 +657,7 @@ impl<W: World> Export<W> {
                 return Err(self.read_failed(&error, now));
             }
             if self.causes.raise("slow read", now) {
-                tracing::warn!(export = %self.name, %error, "reads wait for the store");
+                tracing::warn!(export = %self.name, %error, "reads are waiting for the store");
             }
             let mut chance = [0; 4];
             self.world.fill_random(&mut chance);
@@ -673,7 +673,7 @@ impl<W: World> Export<W> {
         }
         for cause in ["read", "slow read"] {
             if self.causes.settle(cause) {
-                tracing::info!(export = %self.name, "reads from the store work again");
+                tracing::info!(export = %self.name, "reads from the store have recovered");
             }
         }
         apply_patches(missing, whole, out);
@@ -709,10 +709,10 @@ impl<W: World> Export<W> {
         self.count(|io| io.errors += 1);
         if error.may_pass() {
             if self.causes.raise("read", now) {
-                tracing::error!(export = %self.name, %error, waited_s = self.read_wait.as_secs(), "reads fail: the store does not give the data; clients get input/output errors (docs/runbooks/store-unavailable.md)");
+                tracing::error!(export = %self.name, %error, waited_s = self.read_wait.as_secs(), "reads from the store are failing; clients get input/output errors (docs/runbooks/store-unavailable.md)");
             }
         } else if self.causes.damaged(&error.to_string()) {
-            tracing::error!(export = %self.name, %error, "what the store holds cannot be read: clients get input/output errors for these pages; restore the object that is named (docs/runbooks/volume-vanished.md)");
+            tracing::error!(export = %self.name, %error, "cannot read stored data; clients get input/output errors for these pages; restore the object named in the error (docs/runbooks/volume-vanished.md)");
         }
         IoError::Io
     }
@@ -772,7 +772,7 @@ impl<W: World> Export<W> {
             return self.ended();
         }
         if self.causes.raise("cache", self.world.now()) {
-            tracing::error!(export = %self.name, %error, "the cache fails; clients get input/output errors (docs/runbooks/fsync-failed.md)");
+            tracing::error!(export = %self.name, %error, "cache operation failed; clients get input/output errors (docs/runbooks/fsync-failed.md)");
         }
         IoError::Io
     }

@@ -173,7 +173,7 @@ impl<W: World> Shard<W> {
             if !is_of_store(&error) || held.is_empty() && !is_outage(&error) {
                 return Err(ShardError::Store(error));
             }
-            tracing::error!(%error, "the store cannot be used now; serving what the cache holds, and trying again (docs/runbooks/store-unavailable.md)");
+            tracing::error!(%error, "the store is unavailable; serving cached data and retrying (docs/runbooks/store-unavailable.md)");
         }
         let sync = &config.exports.sync;
         let site = Rc::new(Site {
@@ -337,7 +337,7 @@ async fn brought_back<W: World>(registry: &Rc<Registry<W>>, name: &str) {
         if let Some(Since::PassedOn(local, epoch)) = since.filter(|_| registry.get(name).is_none())
         {
             if let Err(error) = local.passed_on(epoch).await {
-                tracing::error!(export = %name, %error, "that another node had the volume could not be noted in the log (docs/runbooks/fsync-failed.md)");
+                tracing::error!(export = %name, %error, "failed to record in the log that another node took over the volume (docs/runbooks/fsync-failed.md)");
             }
             return;
         }
@@ -354,11 +354,11 @@ async fn brought_back<W: World>(registry: &Rc<Registry<W>>, name: &str) {
             Err(ConnectError::Unavailable(why)) => {
                 failures += 1;
                 if failures == 1 {
-                    tracing::error!(export = %name, why, "a volume that the cache holds cannot be brought back now; trying again (docs/runbooks/store-unavailable.md)");
+                    tracing::error!(export = %name, why, "cannot reopen a cached volume yet; retrying (docs/runbooks/store-unavailable.md)");
                 }
             }
             Err(error) => {
-                tracing::error!(export = %name, %error, "a volume that the cache holds could not be brought back (docs/runbooks/volume-read-only.md)");
+                tracing::error!(export = %name, %error, "failed to reopen a cached volume (docs/runbooks/volume-read-only.md)");
                 return;
             }
         }

@@ -97,7 +97,7 @@ pub(crate) enum SyncError {
     #[error(transparent)]
     Cache(#[from] CacheError),
     /// Not an error but a race: look again, at once.
-    #[error("something was written or published meanwhile")]
+    #[error("the volume was written or published concurrently")]
     Overtaken,
 }
 
@@ -392,7 +392,7 @@ impl<W: World> Syncer<W> {
             }
         }
         if self.export().causes.raise("sync", world.now()) {
-            tracing::warn!(export = %self.names(), waited_s = SILENCE_MAX.as_secs(), dirty_bytes = self.dirty_bytes(), "the store takes long for the sync; writes stay in the cache");
+            tracing::warn!(export = %self.names(), waited_s = SILENCE_MAX.as_secs(), dirty_bytes = self.dirty_bytes(), "sync to the store is slow; writes stay in the cache");
         }
         step.await
     }
@@ -453,7 +453,7 @@ impl<W: World> Syncer<W> {
     fn recovered(&self) {
         let causes = &self.export().causes;
         if causes.settle("sync") | causes.settle("sync fails") {
-            tracing::info!(export = %self.names(), "sync to the store works again");
+            tracing::info!(export = %self.names(), "sync to the store has recovered");
         }
     }
 
@@ -499,7 +499,7 @@ impl<W: World> Syncer<W> {
                 match self.dirty_bytes() {
                     // So it is whenever a machine moves.
                     0 => {
-                        tracing::info!(export = %self.names(), %error, "another node has the volume, with all that was written here");
+                        tracing::info!(export = %self.names(), %error, "another node took over the volume; all of this node's writes were published");
                     }
                     dirty_bytes => {
                         tracing::error!(export = %self.names(), %error, dirty_bytes, "fenced: this node stops serving the volume; unpublished writes are kept in its log (docs/runbooks/export-fenced.md)");
@@ -513,11 +513,11 @@ impl<W: World> Syncer<W> {
                 }
             }
             Verdict::Vanished => {
-                tracing::error!(export = %self.names(), %error, "the volume is gone from the store; it is not created again (docs/runbooks/volume-vanished.md)");
+                tracing::error!(export = %self.names(), %error, "the volume is missing from the store and will not be recreated (docs/runbooks/volume-vanished.md)");
                 self.end(Role::Vanished);
             }
             Verdict::Halt => {
-                tracing::error!(export = %self.names(), %error, "the cache log has stopped; nothing more is published (docs/runbooks/fsync-failed.md)");
+                tracing::error!(export = %self.names(), %error, "the cache log has stopped; no further writes will be published (docs/runbooks/fsync-failed.md)");
                 for member in &self.members {
                     member.export.orders.halt(text.clone());
                 }
@@ -550,14 +550,14 @@ impl<W: World> Syncer<W> {
         let now = self.site.world.now();
         if is_passing(error) {
             if causes.raise("sync", now) {
-                tracing::warn!(export = %names, %error, "the store does not take the sync; writes stay in the cache and are retried");
+                tracing::warn!(export = %names, %error, "sync to the store failed temporarily; writes stay in the cache and are retried");
             }
         } else if causes.raise("sync fails", now) {
             if let SyncError::Cache(CacheError::Damaged { .. }) = error {
                 let error = self.text_of(error);
-                tracing::error!(export = %names, %error, "a page decayed before it was published, and what came after it waits: write it again, from within the guest, and replace the disk (docs/runbooks/page-decayed.md)");
+                tracing::error!(export = %names, %error, "an unpublished page is corrupt in the cache and blocks publishing of later writes; rewrite it from the guest, and replace the cache disk (docs/runbooks/page-decayed.md)");
             } else {
-                tracing::error!(export = %names, %error, "the sync fails; writes stay in the cache and are retried (docs/runbooks/store-unavailable.md)");
+                tracing::error!(export = %names, %error, "sync to the store is failing; writes stay in the cache and are retried (docs/runbooks/store-unavailable.md)");
             }
         }
     }
@@ -603,7 +603,7 @@ impl<W: World> Syncer<W> {
             return;
         };
         if self.export().causes.raise("detach waits", now) {
-            tracing::warn!(export = %self.names(), asked_s = asked.as_secs(), at_the_end_s = ENDING_ASKED_MAX.as_secs(), "the store asks to be left alone: the detach waits as long as it says, and no other node can open the volume before without force; a server that is told to end waits `at_the_end_s` at most. Whoever opens the volume here has it at once");
+            tracing::warn!(export = %self.names(), asked_s = asked.as_secs(), at_the_end_s = ENDING_ASKED_MAX.as_secs(), "the store is throttling requests: the detach waits for the requested delay (at most `at_the_end_s` during shutdown). Until then, other nodes can only open the volume by force; this node can reopen it immediately");
         }
     }
 }

@@ -86,7 +86,7 @@ pub(super) async fn once(State(api): State<Api>, request: Request, next: Next) -
         return next.run(request).await;
     };
     if id.is_empty() {
-        let text = "`request_id` is empty: leave it out, or give each request a text of its own";
+        let text = "`request_id` is empty; omit it, or use a unique value for each request";
         return ApiError::invalid(text).into_response();
     }
     let (mut parts, body) = request.into_parts();

@@ -102,8 +102,7 @@ impl IntoResponse for ApiError {
 
 pub(super) async fn no_such_route(uri: Uri) -> ApiError {
     let message = format!(
-        "no route {}; there are /api/exports, /api/exports/{{name}}[/drain|/prepare|/promote|/metrics], \
-         /api/groups, /api/server, /healthz and /metrics",
+        "no route {}; available routes are /api/exports, /api/exports/{{name}}[/drain|/prepare|/promote|/metrics], /api/groups, /api/server, /healthz and /metrics",
         uri.path()
     );
     ApiError::new(StatusCode::NOT_FOUND, "not_found", message)
@@ -113,6 +112,6 @@ pub(super) async fn no_such_method(method: Method, uri: Uri) -> ApiError {
     ApiError::new(
         StatusCode::METHOD_NOT_ALLOWED,
         "method_not_allowed",
-        format!("{method} means nothing on {}", uri.path()),
+        format!("{method} is not allowed on {}", uri.path()),
     )
 }

@@ -67,7 +67,7 @@ pub(super) async fn admit(State(api): State<Api>, request: Request, next: Next) 
         let error = ApiError::new(
             StatusCode::SERVICE_UNAVAILABLE,
             "busy",
-            "too many requests are in progress; ask again in a moment",
+            "too many requests are in progress; try again shortly",
         );
         return ([(header::RETRY_AFTER, "1")], error).into_response();
     };
@@ -101,7 +101,7 @@ fn refusal(api: &Api, headers: &HeaderMap, kind: Kind) -> Option<Response> {
         let error = ApiError::new(
             StatusCode::FORBIDDEN,
             "forbidden",
-            "requests from web pages may change nothing here",
+            "requests from web pages are not allowed to make changes",
         );
         return Some(error.into_response());
     }
@@ -116,7 +116,7 @@ fn refusal(api: &Api, headers: &HeaderMap, kind: Kind) -> Option<Response> {
     let error = ApiError::new(
         StatusCode::UNAUTHORIZED,
         "unauthorized",
-        "the API wants its token (`servers.api.token`): set GLIDEFS_API_TOKEN for `glidefs`, or send the header `Authorization: Bearer TOKEN`",
+        "the API requires a token (`servers.api.token`): set GLIDEFS_API_TOKEN for `glidefs`, or send the header `Authorization: Bearer TOKEN`",
     );
     let mut response = error.into_response();
     response

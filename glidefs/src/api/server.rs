@@ -24,8 +24,7 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 #[derive(Debug, thiserror::Error)]
 pub enum BindError {
     #[error(
-        "`servers.api.address`: {address} is in use by another program; stop that one, or set \
-         another address (with no config file: `glidefs init` writes one)"
+        "`servers.api.address`: {address} is in use by another program; stop that program, or set another address (if you have no config file, `glidefs init` creates one)"
     )]
     InUse { address: SocketAddr },
     #[error("`servers.api.address`: cannot listen on {address}: {error}")]
@@ -62,7 +61,7 @@ pub async fn serve(listener: TcpListener, router: Router) {
             Err(error) => {
                 // Once, not for every attempt.
                 if !std::mem::replace(&mut is_deaf, true) {
-                    tracing::warn!(%error, "the API cannot accept a connection; trying on");
+                    tracing::warn!(%error, "the API cannot accept a connection; retrying");
                 }
                 pause().await;
             }

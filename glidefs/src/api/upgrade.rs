@@ -29,7 +29,7 @@ pub(super) async fn upgrade(State(api): State<Api>) -> Answer<UpgradeDocument> {
         drop(reply);
     }
     let ending = |_gone| {
-        let text = "the server is ending, or is replaced already; `glidefs status` tells";
+        let text = "the server is shutting down or has already been replaced; see `glidefs status`";
         ControlError::new(ControlErrorKind::Unavailable, text)
     };
     Ok(Json(answer.await.map_err(ending)??))

@@ -38,7 +38,7 @@ impl Control {
         wanted: PrepareDocument,
     ) -> Result<ExportDocument, ControlError> {
         let Ok(_underway) = self.preparations.try_acquire() else {
-            let text = "this program is being replaced by a newer one: ask again in a moment";
+            let text = "the server is being upgraded; try again shortly";
             return Err(ControlError::new(
                 ControlErrorKind::Unavailable,
                 text.to_owned(),

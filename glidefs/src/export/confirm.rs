@@ -31,7 +31,7 @@ pub(crate) async fn confirm<W: World>(
     let name = export.name();
     let unclear = |why: String| {
         ConnectError::Unavailable(format!(
-            "whether `{name}` is still owned here is not known now: {why}"
+            "cannot confirm that this node still owns `{name}`: {why}"
         ))
     };
     let failed = |error: VolumeError| unclear(error.to_string());

@@ -218,7 +218,7 @@ pub(crate) fn join(plans: Vec<Plan>) -> Result<(Joint, Vec<Records>), Unfit> {
             Plan::Refuse(refusal) => return Err(Unfit { number, refusal }),
             // It has a root, so all that this can be is a fork of the same name, which is here alone.
             Plan::ResumeUnasked | Plan::Create { .. } => {
-                let why = "a fork of the same name is on its way to the store here".to_owned();
+                let why = "this node is still publishing a fork with the same name".to_owned();
                 let refusal = Refusal::Unavailable(why);
                 return Err(Unfit { number, refusal });
             }

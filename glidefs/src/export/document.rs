@@ -97,7 +97,7 @@ fn of_limits(limits: Limits) -> Option<LimitsDocument> {
 pub(crate) fn to_limits(wanted: LimitsDocument) -> Result<Limits, &'static str> {
     let (iops_max, bytes_per_s_max) = (wanted.iops_max, wanted.bytes_per_s_max);
     if iops_max == Some(0) || bytes_per_s_max == Some(0) {
-        return Err("a bound of 0 would stop the export; leave it out for none");
+        return Err("a limit of 0 would block all I/O; omit it for no limit");
     }
     if iops_max.or(bytes_per_s_max).is_none() {
         return Ok(Limits::default());

@@ -109,7 +109,7 @@ impl Piece {
 #[derive(Clone, Debug, thiserror::Error)]
 pub(crate) enum ReadError {
     /// The volume was resumed during an outage and the store has not answered since.
-    #[error("the store has not been reached since the start")]
+    #[error("the store has been unreachable since startup")]
     NotYet,
     #[error(transparent)]
     Volume(#[from] VolumeError),

@@ -152,7 +152,7 @@ impl<W: World> Site<W> {
         };
         let unavailable = |why: String| {
             ConnectError::Unavailable(format!(
-                "who is in group `{}` with `{name}` is not known now: {why}",
+                "cannot determine the members of group `{}`, which contains `{name}`: {why}",
                 group.name
             ))
         };
@@ -161,7 +161,7 @@ impl<W: World> Site<W> {
         let found = Box::pin(bucket.group(group.id)).await;
         let found = found.map_err(|error| unavailable(error.to_string()))?;
         let formed = found.filter(|it| it.state == GroupState::Formed);
-        let formed = formed.ok_or_else(|| unavailable("it was dissolved just then".to_owned()))?;
+        let formed = formed.ok_or_else(|| unavailable("the group was dissolved concurrently".to_owned()))?;
         Ok(formed.members.into_iter().map(|it| it.name).collect())
     }
 }

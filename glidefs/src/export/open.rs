@@ -129,7 +129,7 @@ impl<W: World> Site<W> {
                 return Ok(Opening::Opened(exports));
             }
         }
-        let text = format!("`{name}`: others change its root all the time; try again");
+        let text = format!("`{name}`: its root keeps being modified concurrently; try again");
         Err(ConnectError::Unavailable(text))
     }
 
@@ -161,12 +161,12 @@ impl<W: World> Site<W> {
         local: LocalVolume,
         wish: Wish,
     ) -> Result<Rc<Export<W>>, ConnectError> {
-        let gone = || ConnectError::Unavailable(format!("`{}` is not here any more", local.name));
+        let gone = || ConnectError::Unavailable(format!("`{}` no longer exists on this node", local.name));
         wish.floor
             .check(&local.name, local.epoch, local.published)?;
         if let Some(damage) = &local.damage {
             return Err(ConnectError::Refused(format!(
-                "`{0}` is a fork that is not in the store yet, and writes to it are missing in this node's cache ({damage}); it stays closed until you accept their loss: `glidefs export accept-loss {0} --kept-seq {1}` keeps what is before them, `glidefs export delete {0} --accept-loss` drops the fork",
+                "`{0}` is an unpublished fork, and writes to it are missing from this node's cache ({damage}); it stays closed until you accept their loss: `glidefs export accept-loss {0} --kept-seq {1}` keeps the earlier writes, `glidefs export delete {0} --accept-loss` deletes the fork",
                 local.name, local.kept
             )));
         }
@@ -479,7 +479,7 @@ impl<W: World> Site<W> {
         let from = owner_text(from);
         let mut exports = Vec::with_capacity(roots.len());
         for (volume, root) in volumes.iter().zip(roots) {
-            tracing::info!(export = %root.name, epoch = %root.epoch, %from, cut = %root.cut, cut_time = %root.cut_time, "taken");
+            tracing::info!(export = %root.name, epoch = %root.epoch, %from, cut = %root.cut, cut_time = %root.cut_time, "took ownership");
             exports.push(self.attach(root, volume.clone()).await?);
         }
         Ok(Attempted::Opened(exports))
@@ -518,7 +518,7 @@ impl<W: World> Site<W> {
                 return Attempted::Raced;
             };
             held.unfence();
-            tracing::warn!(export = %local.name, epoch = %local.epoch, "resumed from the log: the store cannot be asked");
+            tracing::warn!(export = %local.name, epoch = %local.epoch, "resumed from the log: the store is unavailable");
             let opened = Opened {
                 id: local.id,
                 name: local.name,
@@ -568,7 +568,7 @@ impl<W: World> Site<W> {
     fn say_damaged(&self, name: &str, local: &LocalVolume) {
         // Each client that connects opens it anew.
         if let Some(held_back) = self.news("damaged", name) {
-            tracing::error!(export = %name, damage = local.damage, kept_seq = local.kept.0, held_back, "opened read-only: unpublished writes are missing; look at what is left, then accept the loss with `glidefs export accept-loss` (docs/runbooks/fsync-failed.md)");
+            tracing::error!(export = %name, damage = local.damage, kept_seq = local.kept.0, held_back, "opened read-only: unpublished writes are missing; inspect the remaining data, then accept the loss with `glidefs export accept-loss` (docs/runbooks/fsync-failed.md)");
         }
     }
 
@@ -615,7 +615,7 @@ impl<W: World> Site<W> {
             self.note_taken(&volume.root()).await?;
         }
         if let (Role::ReadOnly, Some(held_back)) = (role, self.news("read-only", &root.name)) {
-            tracing::info!(export = %root.name, owner = %owner_text(root.owner.as_ref()), epoch = %root.epoch, cut = %root.cut, held_back, "opened read-only: another node owns the volume; `glidefs export promote {}` takes it", root.name);
+            tracing::info!(export = %root.name, owner = %owner_text(root.owner.as_ref()), epoch = %root.epoch, cut = %root.cut, held_back, "opened read-only: another node owns the volume; `glidefs export promote {}` takes ownership", root.name);
         }
         #[cfg(feature = "planted")]
         let apart = Box::pin(members.read_apart()).await;
@@ -645,7 +645,7 @@ impl<W: World> Site<W> {
         let name = format!("{volume}@{snapshot}");
         let failed = |error: VolumeError| match error {
             VolumeError::Vanished { .. } => ConnectError::Unknown(format!(
-                "no export `{volume}`, so no snapshot of it; `glidefs export list --all` shows those that there are"
+                "cannot open the snapshot: no export `{volume}`; list exports with `glidefs export list --all`"
             )),
             error => unavailable(&name, &error),
         };
@@ -653,7 +653,7 @@ impl<W: World> Site<W> {
         let opened = Box::pin(bucket.open_snapshot(volume, snapshot)).await;
         opened.map_err(failed)?.ok_or_else(|| {
             ConnectError::Unknown(format!(
-                "`{volume}` has no snapshot `{snapshot}`; `glidefs snapshot list {volume}` shows them"
+                "`{volume}` has no snapshot `{snapshot}`; see `glidefs snapshot list {volume}`"
             ))
         })
     }
@@ -667,7 +667,7 @@ impl<W: World> Site<W> {
         let pinned = Box::pin(volume.pin_to_read(&self.owner.host)).await;
         let Some(pin) = pinned.map_err(|error| unavailable(name, &error))? else {
             return Err(ConnectError::Unavailable(format!(
-                "`{name}` was deleted while it was opened; connect again to see what has that name now"
+                "`{name}` was deleted while it was being opened; reconnect to look up the name again"
             )));
         };
         let opened = Opened {
@@ -682,7 +682,7 @@ impl<W: World> Site<W> {
 
     pub(super) fn cache_failed(&self, name: &str, error: &CacheError) -> ConnectError {
         if let Some(held_back) = self.news("cache", name) {
-            tracing::error!(export = name, %error, held_back, "the cache does not take the volume (docs/runbooks/fsync-failed.md)");
+            tracing::error!(export = name, %error, held_back, "failed to open the volume in the cache (docs/runbooks/fsync-failed.md)");
         }
         ConnectError::Unavailable(format!("`{name}` cannot be opened: {error}"))
     }
@@ -700,7 +700,7 @@ impl<W: World> Site<W> {
     async fn forget(&self, local: &LocalVolume) -> Result<(), ConnectError> {
         let forgotten = self.cache.forget(local.id).await;
         forgotten.map_err(|error| self.cache_failed(&local.name, &error))?;
-        tracing::info!(export = %local.name, "cached pages dropped: the store has newer");
+        tracing::info!(export = %local.name, "cached pages dropped: the store has newer data");
         Ok(())
     }
 }

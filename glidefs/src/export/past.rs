@@ -71,7 +71,7 @@ impl<W: World> Site<W> {
             };
             let retired = held.detached().await;
             retired.map_err(|error| self.cache_failed(&root.name, &error))?;
-            tracing::error!(export = %root.name, volume = %old.id, dirty_bytes = old.dirty_bytes, "the volume was purged elsewhere, or the store holds another one of its name; its unpublished writes are kept in the cache log (docs/runbooks/export-fenced.md)");
+            tracing::error!(export = %root.name, volume = %old.id, dirty_bytes = old.dirty_bytes, "the volume was purged elsewhere, or the store has a different volume with the same name; its unpublished writes are kept in the cache log (docs/runbooks/export-fenced.md)");
         }
         Ok(())
     }
@@ -84,7 +84,7 @@ impl<W: World> Site<W> {
         {
             let noted = local.detached().await;
             noted.map_err(|error| self.cache_failed(&root.name, &error))?;
-            tracing::error!(export = %root.name, dirty_bytes = local.state().map_or(0, |s| s.dirty_bytes), "another node took the volume; unpublished writes of this node are kept in its log (docs/runbooks/export-fenced.md)");
+            tracing::error!(export = %root.name, dirty_bytes = local.state().map_or(0, |s| s.dirty_bytes), "another node took over the volume; this node's unpublished writes are kept in its log (docs/runbooks/export-fenced.md)");
         }
         Ok(())
     }

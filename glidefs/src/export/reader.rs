@@ -73,7 +73,7 @@ pub(super) fn watch<W: World>(
                 renew_at = world.now() + RENEW_AFTER;
                 let renewed = Box::pin(reading.renew(&mut pin, &host)).await;
                 if let Err(error) = renewed {
-                    tracing::warn!(export = %names, %error, "the pin of a reader is not renewed; tried again tomorrow, and it holds for a week");
+                    tracing::warn!(export = %names, %error, "failed to renew the reader pin, which is valid for a week; retrying tomorrow");
                 }
             } else if !is_any_used() {
                 break;
@@ -83,7 +83,7 @@ pub(super) fn watch<W: World>(
             export.end(Role::Closed);
         }
         if let Err(error) = pin.release().await {
-            tracing::info!(export = %names, %error, "the pin of a reader stays for a week");
+            tracing::info!(export = %names, %error, "failed to delete the reader pin; it expires in a week");
         }
     });
 }

@@ -17,7 +17,7 @@ pub(super) fn unfit_text<W: World>(members: &Members<W>, unfit: Unfit) -> Connec
     };
     let text = |why: String| {
         format!(
-            "all of group `{}` are opened together, or none: {why}",
+            "all members of group `{}` must be opened together: {why}",
             group.name
         )
     };
@@ -43,7 +43,7 @@ pub(super) fn check_named(name: &str, locals: &[LocalVolume]) -> Result<(), Conn
         return Ok(());
     };
     Err(ConnectError::Refused(format!(
-        "`{name}` is not created: this node's cache has lost the name of volume {id}, which may have been this one; accept that loss with `glidefs export delete {id} --accept-loss` (docs/runbooks/fsync-failed.md)"
+        "cannot create `{name}`: this node's cache has lost the name of volume {id}, which may have had this name; accept that loss with `glidefs export delete {id} --accept-loss` (docs/runbooks/fsync-failed.md)"
     )))
 }
 
@@ -51,31 +51,31 @@ pub(super) fn check_named(name: &str, locals: &[LocalVolume]) -> Result<(), Conn
 pub(crate) fn refused(name: &str, refusal: Refusal) -> ConnectError {
     match refusal {
         Refusal::Unknown => ConnectError::Unknown(format!(
-            "no export `{name}`; `glidefs export list --all` shows those that there are, `glidefs export create {name} SIZE_GB` makes it, and so does connecting where `auto_create_size_gb` is set"
+            "no export `{name}`; list exports with `glidefs export list --all`, create it with `glidefs export create {name} SIZE_GB`, or set `auto_create_size_gb` to create exports on connect"
         )),
         Refusal::Vanished => ConnectError::Unavailable(format!(
             "`{name}` is known to this node's cache, but its root is not in the store; restore the object, or drop the local copy with `glidefs export delete {name} --accept-loss`"
         )),
         Refusal::Deleted => ConnectError::Unknown(format!(
-            "export `{name}` was deleted; `glidefs export create {name} SIZE_GB` makes a new one of that name, once no fork needs what it held"
+            "export `{name}` was deleted; `glidefs export create {name} SIZE_GB` can reuse the name once no fork depends on its data"
         )),
         Refusal::NotInThisVersion => ConnectError::Refused(format!(
             "`{name}` is pending or suspended; this version cannot open it"
         )),
         Refusal::Salvage(bytes) => ConnectError::Refused(format!(
-            "`{name}` was published by another node while this one still held {bytes} bytes of unpublished writes; they are kept in this node's cache, and the volume stays closed here. `glidefs salvage list` and `glidefs salvage export` save them to a file; then accept their loss with `glidefs export delete {name} --accept-loss` (the volume in the store stays as it is)"
+            "`{name}` was published by another node while this one still held {bytes} bytes of unpublished writes; they are kept in this node's cache, and the volume stays closed here. `glidefs salvage list` and `glidefs salvage export` save them to a file; then accept their loss with `glidefs export delete {name} --accept-loss` (the volume in the store is not changed)"
         )),
         Refusal::Damaged(what) => ConnectError::Refused(format!(
             "`{name}` has unpublished writes in this node's cache that cannot be read ({what}); it stays closed here until you accept their loss with `glidefs export delete {name} --accept-loss`"
         )),
         Refusal::RolledBack { cut, seen } => ConnectError::Refused(format!(
-            "the root `nbd/{name}/root` in the store is older than one that this node has seen (cut {cut}, seen {seen}); bring the newer one back, or accept the older state with `glidefs export delete {name} --accept-loss` (the volume in the store stays as it is)"
+            "the root `nbd/{name}/root` in the store is older than one that this node has seen (cut {cut}, seen {seen}); restore the newer root, or accept the older state with `glidefs export delete {name} --accept-loss` (the volume in the store is not changed)"
         )),
         Refusal::Unreadable(why) => ConnectError::Unavailable(format!(
-            "`{name}` cannot be opened: what the store holds of it cannot be read ({why}); docs/runbooks/volume-vanished.md says what to do"
+            "`{name}` cannot be opened: its stored data cannot be read ({why}); see docs/runbooks/volume-vanished.md"
         )),
         Refusal::Unavailable(why) => ConnectError::Unavailable(format!(
-            "`{name}` cannot be opened: the store cannot be asked ({why})"
+            "`{name}` cannot be opened: the store is unavailable ({why})"
         )),
     }
 }

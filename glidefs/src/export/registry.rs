@@ -256,7 +256,7 @@ impl<W: World> Registry<W> {
                 }
                 Role::Damaged | Role::Closed => false,
                 Role::Fenced => {
-                    return Err(still_used(&export, "is fenced: another epoch of it exists"));
+                    return Err(still_used(&export, "is fenced: the store has a different epoch"));
                 }
                 Role::Vanished => return Err(still_used(&export, "has vanished from the store")),
             };
@@ -295,17 +295,17 @@ impl<W: World> Registry<W> {
                 Ok(Way::Waited)
             }
             Role::ReadOnly if wish.purpose == Purpose::Serve && export.is_used() => Err(
-                still_used(&export, "is shown as it was before it came into this group"),
+                still_used(&export, "is still serving its state from before it joined this group"),
             ),
             Role::ReadOnly => Ok(Way::IsFree),
             // It was opened by itself, and what is in its group by now is somebody else's: it finds that out.
             Role::ReadWrite => {
                 export.orders.carry();
                 Err(ConnectError::Unavailable(format!(
-                    "export `{other}`, of the same group, is open here by itself still; try again in a moment"
+                    "export `{other}`, a member of the same group, is still open separately on this node; try again shortly"
                 )))
             }
-            Role::Fenced => Err(still_used(&export, "is fenced: another epoch of it exists")),
+            Role::Fenced => Err(still_used(&export, "is fenced: the store has a different epoch")),
             Role::Vanished => Err(still_used(&export, "has vanished from the store")),
         }
     }
@@ -480,13 +480,13 @@ impl<W: World> Registry<W> {
             export.clients.other_than(peer),
         ) {
             return Err(ConnectError::Refused(format!(
-                "export `{}` is in use by {other}; two clients would destroy each other's filesystem (set `shared = true` under [servers.nbd] if yours is made for that)",
+                "export `{}` is in use by {other}; two clients would corrupt each other's filesystem (set `shared = true` under [servers.nbd] if your filesystem supports shared disks)",
                 export.name()
             )));
         }
         if export.clients.count_of(peer) >= CONNECTIONS_OF_ONE_MAX {
             return Err(ConnectError::Refused(format!(
-                "{peer} has {CONNECTIONS_OF_ONE_MAX} connections to export `{}`, and gets no more: close some",
+                "{peer} has reached the limit of {CONNECTIONS_OF_ONE_MAX} connections to export `{}`; close some first",
                 export.name()
             )));
         }
@@ -631,13 +631,13 @@ fn is_of(guest: u64, generation: u64) -> bool {
 
 fn anothers(name: &str, peer: &Peer) -> ConnectError {
     ConnectError::Refused(format!(
-        "export `{name}` belongs to another machine than that of {peer}"
+        "export `{name}` belongs to a different VM than {peer}"
     ))
 }
 
 fn left_running(name: &str, peer: &Peer) -> ConnectError {
     ConnectError::Refused(format!(
-        "export `{name}` was written by somebody else since {peer} lost it: a guest that runs in it still would destroy what is there now. End that process, and start it again"
+        "export `{name}` was written by another client after {peer} disconnected; a guest still running in that process would corrupt the data. Stop the process and start it again"
     ))
 }
 
@@ -655,8 +655,8 @@ fn still_used<W: World>(export: &Rc<Export<W>>, what: &str) -> ConnectError {
     let used = fellows.iter().filter(|it| it.clients.count() > 0);
     let used: Vec<String> = used
         .map(|it| match it.name() == name {
-            true => format!("{} connections still hold it", it.clients.count()),
-            false => format!("{} still hold `{}`", it.clients.count(), it.name()),
+            true => format!("{} connections still use it", it.clients.count()),
+            false => format!("{} still use `{}`", it.clients.count(), it.name()),
         })
         .collect();
     let used = used.join(", and ");
@@ -667,7 +667,7 @@ fn still_used<W: World>(export: &Rc<Export<W>>, what: &str) -> ConnectError {
 
 fn regrouped(name: &str) -> ConnectError {
     ConnectError::Unavailable(format!(
-        "`{name}` is published together with others each time it is looked at; try again"
+        "the group membership of `{name}` keeps changing; try again"
     ))
 }
 
@@ -675,12 +675,12 @@ fn regrouped(name: &str) -> ConnectError {
 pub(crate) fn check_name(name: &str) -> Result<(), ConnectError> {
     if name.contains('@') {
         let text = format!(
-            "`{name}`: a snapshot can be connected to and nothing else; ask for the volume before the `@`"
+            "`{name}`: a snapshot name is only valid for connecting; use the volume name before the `@`"
         );
         return Err(ConnectError::Invalid(text));
     }
     if name.is_empty() {
-        let text = "an export name is needed: there is no default export";
+        let text = "an export name is required: there is no default export";
         return Err(ConnectError::Invalid(text.to_owned()));
     }
     match VolumeName::parse(name) {

@@ -169,7 +169,7 @@ impl<W: World> Shelf<W> {
             operation: "get",
             key: "keyring".to_owned(),
             kind: StoreErrorKind::Retry,
-            message: format!("the store is not open after {} s", SILENCE_MAX.as_secs()),
+            message: format!("timed out after {} s opening the store", SILENCE_MAX.as_secs()),
             retry_after: None,
         }))
     }

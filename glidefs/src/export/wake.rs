@@ -162,7 +162,7 @@ impl<W: World> Waking<'_, W> {
         }
         let stored = self.volume.boot_index_bytes().await.filter(|_| is_whole)?;
         keep_index(&self.site.cache, object, &stored).await;
-        tracing::debug!(export = %self.export.name(), bytes = object.bytes, "what the guest read first last time is here");
+        tracing::debug!(export = %self.export.name(), bytes = object.bytes, "prefetched the boot object");
         Some(())
     }
 
@@ -318,7 +318,7 @@ fn is_indexed<W: World>(export: &Export<W>) -> bool {
 
 async fn give_back<W: World>(export: &Export<W>, volume: &Volume<W>, late: &BootObject) {
     if let Err(error) = volume.delete_boot(late).await {
-        tracing::info!(export = %export.name(), %error, "a boot object that came late stays in the store: `glidefs gc run` sweeps it");
+        tracing::info!(export = %export.name(), %error, "failed to delete an unused boot object; `glidefs gc run` removes it");
     }
 }
 
@@ -330,7 +330,7 @@ async fn uploaded<W: World>(
 ) -> Result<Option<BootObject>, VolumeError> {
     let laid = Box::pin(laid_out(site, export, volume)).await;
     laid.inspect_err(|error| {
-        tracing::info!(export = %export.name(), %error, "what the guest read first is not laid out: it is read as it is needed");
+        tracing::info!(export = %export.name(), %error, "failed to write the boot object; boot data will be read on demand");
     })
 }
 

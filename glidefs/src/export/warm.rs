@@ -152,7 +152,7 @@ enum Stop {
 
 async fn run<W: World>(site: &Site<W>, export: &Export<W>, pages: Option<PageRange>) {
     let Some(volume) = export.frames().volume() else {
-        let why = "it is not in the store yet, or that has not answered since the start; ask again behind a drain";
+        let why = "the volume is not published yet, or the store has been unreachable since startup; drain the export and try again";
         return export.warm.end(WarmState::Stopped, Some(why.to_owned()));
     };
     let before = export.meter().io.get().warmed_bytes;
@@ -175,7 +175,7 @@ async fn run<W: World>(site: &Site<W>, export: &Export<W>, pages: Option<PageRan
     export.orders.wake.notify_one();
     let fetched_bytes = export.meter().io.get().warmed_bytes - before;
     let bytes = export.warm.bytes.get();
-    tracing::info!(export = %export.name(), bytes, fetched_bytes, "warmed up, as far as it goes");
+    tracing::info!(export = %export.name(), bytes, fetched_bytes, "warm-up finished");
 }
 
 /// A warm-up under way.
@@ -224,12 +224,12 @@ impl<W: World> Warming<'_, W> {
             }
             let wanted_bytes = warm.wanted.get().map_or(0, |wanted| wanted.bytes);
             if self.pass.cut_at.is_some_and(|it| it < wanted_bytes) {
-                let why = "there is more, but a warm-up gets half of the cache at most: ask for less, or raise `cache.disk_size_gb`";
+                let why = "the warm-up reached its limit of half the cache; request a smaller range, or raise `cache.disk_size_gb`";
                 return Err(Stop::Failed(why.to_owned()));
             }
             return Ok(());
         }
-        let why = "some of it was moved in the store again and again, or did not come; ask again";
+        let why = "some data was repeatedly relocated in the store or could not be fetched; try again";
         Err(Stop::Failed(why.to_owned()))
     }
 
@@ -432,7 +432,7 @@ impl<W: World> Warming<'_, W> {
             return Ok(());
         }
         Err(Stop::Failed(format!(
-            "the store does not give it ({error}); ask again once it does"
+            "cannot read from the store ({error}); try again when it is available"
         )))
     }
 
@@ -456,6 +456,6 @@ impl<W: World> Warming<'_, W> {
 }
 
 fn no_room() -> Stop {
-    let why = "the cache takes no more: too much of it is dirty, or it has stopped";
+    let why = "the cache cannot accept more data: it has too much dirty data, or has stopped";
     Stop::Failed(why.to_owned())
 }

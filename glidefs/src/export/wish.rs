@@ -49,8 +49,7 @@ impl Floor {
         }
         let Self { epoch: min, seq } = self;
         Err(ConnectError::Refused(format!(
-            "`{name}` is at epoch {epoch} and cut {cut}, older than the epoch {min} and cut {seq} that were asked for: \
-             its root `nbd/{name}/root` was rolled back, or is another volume's; bring the newer one back, or ask for less"
+            "`{name}` is at epoch {epoch} and cut {cut}, older than the requested epoch {min} and cut {seq}: its root `nbd/{name}/root` was rolled back or belongs to another volume; restore the newer root, or request a lower minimum"
         )))
     }
 }
@@ -73,7 +72,7 @@ impl Wish {
 /// The refusal of an order behind which there was another one.
 pub(crate) fn outdated(name: &str, ours: u64, root: &RootView) -> ConnectError {
     ConnectError::Refused(format!(
-        "`{name}` was placed by generation {}, so the order of generation {ours} is out of date: nothing was done",
+        "`{name}` was placed by generation {}, so the request from generation {ours} is out of date; nothing was changed",
         root.generation
     ))
 }

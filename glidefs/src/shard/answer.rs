@@ -170,7 +170,7 @@ fn operation<W: World>(registry: &Registry<W>, id: &str) -> Answer<OperationDocu
     found.ok_or_else(|| {
         let id: String = id.chars().take(64).collect();
         let text = format!(
-            "operation `{}` is not known: it ended long ago, or before the last restart",
+            "operation `{}` is unknown: its result has expired, or it ran before the last restart",
             id.escape_debug()
         );
         ControlError::new(ControlErrorKind::NotFound, text)
@@ -232,7 +232,7 @@ pub(super) fn closed<W: World>(
 /// Fails unless the store has said what there is of a volume.
 pub(super) fn check_seen(seen: &Seen) -> Answer<()> {
     match seen {
-        Seen::Unreachable(why) => Err(unavailable(format!("the store cannot be asked: {why}"))),
+        Seen::Unreachable(why) => Err(unavailable(format!("the store is unavailable: {why}"))),
         Seen::Unreadable(why) => Err(unavailable(format!("the volume cannot be read: {why}"))),
         Seen::Absent | Seen::Root(_) => Ok(()),
     }
@@ -246,7 +246,7 @@ async fn put<W: World>(
     let size_bytes = wanted.size_gb.map(bytes_from_gib).transpose()?;
     let limits = wanted.limits.map(to_limits).transpose();
     let limits = limits.map_err(|why| {
-        let text = format!("the limits of `{name}` cannot be meant: {why}");
+        let text = format!("invalid limits for `{name}`: {why}");
         ControlError::new(ControlErrorKind::Invalid, text)
     })?;
     let wish = Wish {
@@ -266,7 +266,7 @@ async fn put<W: World>(
     }
     if let Some(size_bytes) = size_bytes.filter(|size| *size < export.size_bytes()) {
         let text = format!(
-            "has {} bytes already, more than the {size_bytes} asked for, and a volume never shrinks",
+            "is already {} bytes, larger than the requested {size_bytes}; volumes cannot shrink",
             export.size_bytes()
         );
         let mut error = conflict(&export, &text);
@@ -299,7 +299,7 @@ async fn grow<W: World>(export: &Export<W>, size_bytes: u64) -> Result<(), Strin
     let coming = export.orders.may_have();
     if size_bytes < coming {
         return Err(format!(
-            "an earlier order, of {coming} bytes, was sent to the store and may be carried out yet; ask again once the store answers"
+            "an earlier resize to {coming} bytes was sent to the store and may still take effect; try again when the store is available"
         ));
     }
     if size_bytes == export.size_bytes() {
@@ -314,7 +314,7 @@ async fn grow<W: World>(export: &Export<W>, size_bytes: u64) -> Result<(), Strin
     wait_for(export, failures, is_decided).await?;
     match export.size_bytes() >= size_bytes {
         true => Ok(()),
-        false => Err("somebody asked for another size meanwhile".to_owned()),
+        false => Err("a concurrent request specified a different size".to_owned()),
     }
 }
 
@@ -348,7 +348,7 @@ pub(super) async fn leave<W: World>(registry: &Registry<W>, export: &Rc<Export<W
     let together = export.together();
     if let Some(fork) = together.iter().find_map(|it| forks::damaged(registry, it)) {
         let text = format!(
-            "cannot be given up: writes to its fork `{fork}`, which is not in the store yet, are missing in this node's cache; accept their loss (`glidefs export accept-loss {fork}`, with the `--kept-seq` that `glidefs export get {fork}` tells), or drop the fork (`glidefs export delete {fork} --accept-loss`)"
+            "cannot be released: writes to its unpublished fork `{fork}` are missing from this node's cache; accept their loss (`glidefs export accept-loss {fork}`, with the `--kept-seq` that `glidefs export get {fork}` shows), or delete the fork (`glidefs export delete {fork} --accept-loss`)"
         );
         return Err(conflict(export, &text));
     }
@@ -377,7 +377,7 @@ pub(super) fn check_unused<W: World>(export: &Rc<Export<W>>) -> Answer<()> {
         .map(|it| format!("`{}` ({})", it.name(), it.clients.count()))
         .collect();
     let text = format!(
-        "is given up together with all of its group, of which others have clients: {}; disconnect them first",
+        "can only be released with its whole group, and other members have clients: {}; disconnect them first",
         used.join(", ")
     );
     Err(conflict(export, &text))
@@ -469,7 +469,7 @@ fn drained_already<W: World>(
 /// Whoever hears that a volume is drained may throw its owner away.
 fn drain_there(name: &str, root: &RootView) -> String {
     let owner = owner_text(root.owner.as_ref());
-    format!("`{name}` is owned by {owner}: what that node holds is not known here; drain it there")
+    format!("`{name}` is owned by {owner}, which may have unpublished writes; drain it there")
 }
 
 pub(super) async fn open<W: World>(
@@ -565,7 +565,7 @@ fn members<W: World>(export: &Rc<Export<W>>) -> Vec<ExportDocument> {
 /// thing, and no other request does: not even one that carries the same text by mistake.
 pub(super) fn ids_of_request(asked: &[&str], request: &str) -> Answer<[Id; 2]> {
     if request.is_empty() {
-        let text = "`request_id` is empty: leave it out, or give each request a text of its own";
+        let text = "`request_id` is empty; omit it, or use a unique value for each request";
         return Err(ControlError::new(ControlErrorKind::Invalid, text));
     }
     let mut hasher = blake3::Hasher::new_derive_key("glidefs 1 ids of a request");
@@ -593,7 +593,7 @@ pub(super) fn volume_failure(error: &VolumeError) -> ControlError {
         | VolumeError::Needed { .. }
         | VolumeError::Owned { .. } => ControlErrorKind::Conflict,
         error if is_temporary(error) => {
-            let text = format!("not done yet: {error}; ask again with the same `request_id`");
+            let text = format!("not complete: {error}; try again with the same `request_id`");
             return unavailable(text);
         }
         _ => ControlErrorKind::Failed,
@@ -604,7 +604,7 @@ pub(super) fn volume_failure(error: &VolumeError) -> ControlError {
 /// Neither this node nor the store knows the name.
 pub(super) fn no_export(name: &str) -> ControlError {
     let text =
-        format!("no export `{name}`; `glidefs export list --all` shows those that there are");
+        format!("no export `{name}`; list exports with `glidefs export list --all`");
     ControlError::new(ControlErrorKind::NotFound, text)
 }
 

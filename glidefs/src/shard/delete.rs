@@ -199,7 +199,7 @@ async fn forget_others<W: World>(registry: &Registry<W>, door: &Door, name: &str
         let open = registry.get(other);
         let open = open.filter(|it| matches!(it.role(), Role::ReadWrite | Role::Leaving));
         if let Some(export) = open {
-            let text = "is open here without the others of its group; it finds that out by itself: ask again in a moment";
+            let text = "is open on this node without the rest of its group; this resolves automatically, so try again shortly";
             return Err(conflict(&export, text));
         }
         registry.remove(other);
@@ -248,7 +248,7 @@ fn check_alone(name: &str, root: Option<&RootView>) -> Answer<()> {
     };
     let group = &group.name;
     let text = format!(
-        "`{name}` is a member of group `{group}`, and is not purged out of it: end the group first, with `glidefs group end {group}`"
+        "`{name}` is a member of group `{group}` and cannot be purged; dissolve the group first with `glidefs group end {group}`"
     );
     Err(ControlError::new(ControlErrorKind::Conflict, text))
 }
@@ -266,7 +266,7 @@ fn copied(name: &str, local: Option<&LocalVolume>, root: &RootView) -> ControlEr
     ControlError {
         kind: ControlErrorKind::Conflict,
         message: format!(
-            "`{name}` is open at epoch {epoch} by {owner}: that is the id of this cache too, and its log did not make the volume's last change. Another server has a copy of this cache folder, or the folder is older than it was, or this server died as it opened the volume. Delete it there; if there is no other server, promote it here first; or drop what is here of it, and leave the volume as it is, with `glidefs export delete {name} --accept-loss`"
+            "`{name}` is open at epoch {epoch} by {owner}. This cache has the same ID, but its log does not contain the volume's last change. Either another server has a copy of this cache directory, the directory was rolled back, or this server crashed while opening the volume. Delete the export on the other server. If there is no other server, promote it here first. To discard only the local data and leave the volume unchanged, run `glidefs export delete {name} --accept-loss`"
         ),
         export: Some(Box::new(of_parts(name, local, Some(root)))),
         members: Vec::new(),
@@ -285,13 +285,13 @@ fn check_meant(name: &str, how: &DeleteQuery, there: Id) -> Answer<()> {
         return Ok(());
     }
     let text =
-        format!("`{name}` is volume {there} by now, not the one that was to be deleted; it stays");
+        format!("`{name}` now refers to volume {there}, not the requested volume; it was not deleted");
     Err(ControlError::new(ControlErrorKind::Conflict, text))
 }
 
 async fn forget<W: World>(registry: &Registry<W>, local: &LocalVolume) -> Answer<()> {
     if local.last > local.published {
-        tracing::warn!(export = %local.name, bytes = local.dirty_bytes, from_seq = local.published.0 + 1, to_seq = local.last.0, "unpublished writes dropped from the cache log, as the operator asked");
+        tracing::warn!(export = %local.name, bytes = local.dirty_bytes, from_seq = local.published.0 + 1, to_seq = local.last.0, "unpublished writes dropped from the cache log at the operator's request");
     }
     let forgotten = registry.site().cache.forget(local.id).await;
     forgotten.map_err(|error| ControlError::new(ControlErrorKind::Failed, error.to_string()))?;

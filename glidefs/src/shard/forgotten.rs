@@ -36,7 +36,7 @@ pub(super) fn ask<W: World>(registry: &Rc<Registry<W>>) {
             };
             failures += 1;
             if failures == 1 {
-                tracing::warn!(why, "a part of the cache log is lost, and the store does not say yet which volumes it was about; trying again");
+                tracing::warn!(why, "part of the cache log is lost, and the affected volumes cannot be identified from the store yet; retrying");
             }
             let mut chance = [0; 4];
             site.world.fill_random(&mut chance);

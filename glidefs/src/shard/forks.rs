@@ -55,7 +55,7 @@ pub(super) async fn fork<W: World>(
     }
     if is_lost(registry, id) {
         let text = format!(
-            "fork `{}` of this request ended before it was in the store; `glidefs salvage` shows what it holds, DELETE drops it; then fork again with a new request id",
+            "fork `{}` from this request failed before it was published; inspect its data with `glidefs salvage`, remove it with DELETE, then fork again with a new request ID",
             wanted.name
         );
         return Err(ControlError::new(ControlErrorKind::Conflict, text));
@@ -122,7 +122,7 @@ async fn made_of<W: World>(
         return Ok(Some(child));
     }
     let text =
-        format!("`{name}` has no snapshot `{snapshot}`; `glidefs snapshot list {name}` shows them");
+        format!("`{name}` has no snapshot `{snapshot}`; see `glidefs snapshot list {name}`");
     Err(ControlError::new(ControlErrorKind::Conflict, text))
 }
 
@@ -169,7 +169,7 @@ fn not_pending<W: World>(registry: &Registry<W>, name: &str) -> Answer<()> {
     let open = registry.get(name);
     if open.is_some_and(|export| export.is_pending_fork()) {
         return Err(unavailable(format!(
-            "`{name}` is a fork that is not in the store yet, and cannot be forked before: ask again when its document says `published`, or drain it first"
+            "`{name}` is an unpublished fork and cannot be forked yet; try again when its status shows `published`, or drain it first"
         )));
     }
     Ok(())
@@ -238,7 +238,7 @@ async fn fork_live<W: World>(
     }
     let opened = registry.opened(&mut door, &wanted.name, Wish::default());
     Box::pin(opened).await.map_err(refusal)?;
-    tracing::info!(export = name, fork = %wanted.name, %cut, "forked; it is published in the background");
+    tracing::info!(export = name, fork = %wanted.name, %cut, "forked; publishing in the background");
     Ok(Some(ForkDocument {
         name: wanted.name.clone(),
         parent: name.to_owned(),
@@ -305,7 +305,7 @@ pub(super) async fn list<W: World>(
     let after = match after {
         "" => None,
         id => Some(parsed(id).ok_or_else(|| {
-            let text = format!("`after={id}`: not the id of a fork, which is 32 hex digits");
+            let text = format!("`after={id}`: invalid fork ID; expected 32 hex digits");
             ControlError::new(ControlErrorKind::Invalid, text)
         })?),
     };
@@ -345,7 +345,7 @@ fn ids<W: World>(registry: &Registry<W>, name: &str, wanted: &MakeForkDocument) 
 }
 
 fn taken(name: &str) -> ControlError {
-    let text = format!("an export `{name}` exists already; choose another name for the fork");
+    let text = format!("export `{name}` already exists; choose another name for the fork");
     ControlError::new(ControlErrorKind::Conflict, text)
 }
 

@@ -29,7 +29,7 @@ pub(super) fn run<W: World>(
     let site = registry.site();
     if wanted.flatten && (wanted.dry_run || wanted.export.is_none()) {
         let text =
-            "`flatten` copies data, so it is asked for one export by name, and not as a dry run";
+            "`flatten` copies data, so it requires an export name and does not support a dry run";
         return Err(ControlError::new(ControlErrorKind::Invalid, text));
     }
     let names = match &wanted.export {
@@ -119,7 +119,7 @@ async fn gc_of<W: World>(
 ) -> Answer<CollectedDocument> {
     let GcWish { deletes, flattens } = wish;
     let Some(volume) = export.frames().volume() else {
-        let text = "the store has not been reached since the start: try again when it answers";
+        let text = "the store has been unreachable since startup; try again when it is available";
         return Err(ControlError::new(ControlErrorKind::Unavailable, text));
     };
     let tidy = registry.site().config.sync.tidy.thorough();
@@ -171,23 +171,23 @@ async fn gc_of<W: World>(
 
 /// Of a look that merges nothing.
 const UNSEEN: &str =
-    "what newer writes and trims hide is found by a real run alone, which may free more";
+    "a dry run does not count data superseded by newer writes and trims; a real run may free more";
 
 fn note(owns: bool, collected: &Collected, swept: &Swept) -> Option<String> {
     if !owns && swept.kept_all.is_none() {
         return Some(
-            "this node cannot write it (it is another's, or damaged here): only what interrupted owners left was looked for".to_owned(),
+            "this node cannot write to the volume (it is owned by another node, or damaged here); only checked for objects left by interrupted owners".to_owned(),
         );
     }
     if let Some(pin) = &collected.blocked_by {
         return Some(format!(
-            "nothing was deleted: `{pin}` holds everything until its fork is there, or known not to come; run this again"
+            "nothing was deleted: `{pin}` protects all data until its fork is created or abandoned; run this again"
         ));
     }
     swept.kept_all.map(|why| {
         match why {
-            KeptAll::HasGaps => "nothing was swept: the export was restored over a map that could not be read, so what its snapshots need is not known",
-            KeptAll::Deleted => "nothing was swept: the export was deleted; what nobody needs of it goes when it is purged",
+            KeptAll::HasGaps => "nothing was swept: the export was restored over a map that could not be read, so the objects its snapshots need are unknown",
+            KeptAll::Deleted => "nothing was swept: the export was deleted; its unreferenced objects are removed when it is purged",
         }
         .to_owned()
     })
@@ -252,7 +252,7 @@ fn may_go_on<W: World>(registry: &Registry<W>, export: &Export<W>) -> Answer<()>
     if goes && !registry.site().closing.get() {
         return Ok(());
     }
-    let text = "the export is given up, and what was done so far stays; ask again once it is open";
+    let text = "the export is being released; progress so far is kept; try again once it is open";
     Err(ControlError::new(ControlErrorKind::Conflict, text))
 }
 
@@ -260,7 +260,7 @@ fn flat_note(flattened: &Flattened) -> Option<String> {
     let needs = flattened.needs.join(", ");
     let by = flattened.held_by.as_ref()?;
     Some(format!(
-        "it names nothing of {needs} any more, and still holds it for {by}; run this again once they are gone"
+        "the volume no longer references {needs}, but still pins that data for {by}; run this again once they are gone"
     ))
 }
 
@@ -276,7 +276,7 @@ async fn carry<W: World>(export: &Export<W>) -> Answer<()> {
     export.orders.carry();
     let carried = wait_for(export, failures, || !export.orders.is_carrying()).await;
     carried.map_err(|why| {
-        let text = format!("what was repacked is not published yet: {why}; run this again");
+        let text = format!("the repacked data is not published yet: {why}; run this again");
         ControlError::new(ControlErrorKind::Unavailable, text)
     })
 }

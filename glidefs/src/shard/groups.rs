@@ -80,7 +80,7 @@ async fn list<W: World>(registry: &Registry<W>, after: &str) -> Answer<Vec<Group
     let after = match after {
         "" => None,
         id => Some(parsed(id).ok_or_else(|| {
-            let text = format!("`after={id}`: not the id of a group, which is 32 hex digits");
+            let text = format!("`after={id}`: invalid group ID; expected 32 hex digits");
             ControlError::new(ControlErrorKind::Invalid, text)
         })?),
     };
@@ -118,14 +118,14 @@ async fn find<W: World>(bucket: &Bucket<W>, which: &str) -> Answer<GroupView> {
     match (named.pop(), named.as_slice()) {
         (None, _) => Err(ControlError::new(
             ControlErrorKind::NotFound,
-            format!("no group `{which}`; `glidefs group list` shows them"),
+            format!("no group `{which}`; see `glidefs group list`"),
         )),
         (Some(only), []) => Ok(only),
         (Some(last), others) => {
             let ids = others.iter().chain([&last]).map(|it| it.id.to_string());
             let ids: Vec<String> = ids.collect();
             let text = format!(
-                "several groups are called `{which}`: say which by its id, one of {}",
+                "several groups are named `{which}`; specify one by ID: {}",
                 ids.join(", ")
             );
             Err(ControlError::new(ControlErrorKind::Conflict, text))
@@ -154,7 +154,7 @@ async fn named<W: World>(bucket: &Bucket<W>, name: &str) -> Answer<Vec<GroupView
     Err(ControlError::new(
         ControlErrorKind::Conflict,
         format!(
-            "there are more than {} groups: say which by its id, not by its name",
+            "there are more than {} groups; specify the group by ID instead of by name",
             PAGES_MAX * PAGE_MAX
         ),
     ))
@@ -174,7 +174,7 @@ async fn check_free<W: World>(
         return Ok(());
     };
     let text = format!(
-        "a group `{name}` ({}) exists already: choose another name",
+        "group `{name}` ({}) already exists; choose another name",
         other.id
     );
     Err(ControlError::new(ControlErrorKind::Conflict, text))
@@ -301,7 +301,7 @@ async fn give_up<W: World>(
         if let Some(export) = held(registry, &mut door, name).await? {
             let group = export.root().and_then(|root| root.group);
             if let Some(group) = group.filter(|_| members.are_free) {
-                let text = format!("is a member of group `{}` already", group.name);
+                let text = format!("is already a member of group `{}`", group.name);
                 return Err(conflict(&export, &text));
             }
             leave(registry, &export).await?;
@@ -320,7 +320,7 @@ fn check_members<W: World>(registry: &Registry<W>, names: &[String]) -> Answer<(
         };
         check_unused(&export)?;
         if export.role() == Role::ReadOnly {
-            return Err(conflict(&export, "is owned by another node: ask that one"));
+            return Err(conflict(&export, "is owned by another node; send the request to that node"));
         }
     }
     Ok(())
@@ -366,7 +366,7 @@ async fn form<W: World>(
         members,
         move |bucket| async move {
             let formed = Box::pin(bucket.form(&form)).await?;
-            tracing::info!(group = %formed.name, id = %formed.id, members = %names(&formed).join(", "), "formed");
+            tracing::info!(group = %formed.name, id = %formed.id, members = %names(&formed).join(", "), "group formed");
             Ok::<(), VolumeError>(())
         },
     )
@@ -389,7 +389,7 @@ async fn is_formed<W: World>(bucket: &Bucket<W>, name: &str, members: &[String])
             return Ok(true);
         }
         let text = format!(
-            "`{member}` is a member of group `{}` already ({}, with {}): end that first",
+            "`{member}` is already a member of group `{}` ({}, with {}); dissolve that group first with `glidefs group end`",
             there.name,
             there.id,
             names(&there).join(", ")
@@ -447,7 +447,7 @@ async fn end<W: World>(
     };
     begin(registry, operation, members, move |bucket| async move {
         Box::pin(bucket.dissolve(id)).await?;
-        tracing::info!(group = %view.name, %id, "ended: its members are in no group any more");
+        tracing::info!(group = %view.name, %id, "group dissolved; its members are now independent exports");
         Ok::<(), VolumeError>(())
     })
 }
@@ -521,7 +521,7 @@ async fn find_formed<W: World>(bucket: &Bucket<W>, which: &str) -> Answer<GroupV
 
 fn not_formed(view: &GroupView) -> ControlError {
     let text = format!(
-        "group `{}` ({}) is not formed (any more): its members are exports in no group",
+        "group `{}` ({}) is not formed or was dissolved; its members are independent exports",
         view.name, view.id
     );
     ControlError::new(ControlErrorKind::Conflict, text)
@@ -589,7 +589,7 @@ fn check_fork<W: World>(
     members.sort();
     if !members.iter().eq(wanted.members.keys()) {
         let text = format!(
-            "group `{}` has the members {}: `members` needs one name for the fork of each, and no other",
+            "group `{}` has the members {}; `members` must map exactly these members to fork names",
             view.name,
             members.join(", ")
         );
@@ -603,7 +603,7 @@ fn check_fork<W: World>(
     let names: Vec<&String> = wanted.members.values().collect();
     if let Some(taken) = stays.find(|local| names.contains(&&local.name)) {
         let text = format!(
-            "an export `{}` exists already; choose another name for the fork",
+            "export `{}` already exists; choose another name for the fork",
             taken.name
         );
         return Err(ControlError::new(ControlErrorKind::Conflict, text));
@@ -643,7 +643,7 @@ async fn take_snapshot<W: World>(
     let listed = Box::pin(listed_as(registry, &view, &taken.id)).await?;
     listed.ok_or_else(|| {
         let text = format!(
-            "`{}@{}` is taken, and group `{}` was ended just then: its members have it",
+            "snapshot `{}@{}` was created, but group `{}` was dissolved concurrently; its former members have the snapshot",
             first, taken.name, view.name
         );
         unavailable(text)

@@ -35,7 +35,7 @@ pub(super) async fn accept_loss<W: World>(
     let pending = site.pending_fork(name);
     let is_fork = pending.is_some();
     let Some(local) = pending.or_else(|| site.local_volume(name, root)) else {
-        let text = format!("this node's cache holds nothing of `{name}`");
+        let text = format!("this node's cache has no data for `{name}`");
         return Err(ControlError::new(ControlErrorKind::NotFound, text));
     };
     let conflict = |message: String| ControlError {
@@ -49,11 +49,11 @@ pub(super) async fn accept_loss<W: World>(
         // Of a fork that is not in the store the log alone decides.
         Plan::Refuse(Refusal::Damaged(_)) if is_fork => {}
         Plan::Refuse(refusal) => return Err(super::answer::refusal(refused(name, refusal))),
-        _ => return Err(conflict(format!("no write of `{name}` is missing here"))),
+        _ => return Err(conflict(format!("`{name}` has no missing writes on this node"))),
     }
     if wanted.kept_seq != local.kept.0 {
         return Err(conflict(format!(
-            "what is left of `{name}` ends with write {}, not {}: look at it, then accept that",
+            "the remaining data of `{name}` ends with write {}, not {}; inspect it, then accept the loss with that sequence number",
             local.kept, wanted.kept_seq
         )));
     }
@@ -62,7 +62,7 @@ pub(super) async fn accept_loss<W: World>(
     tracing::warn!(
         export = name,
         kept_seq = local.kept.0,
-        "writes after this one are lost, as the operator accepted; those before are published"
+        "the operator accepted the loss of writes after `kept_seq`; publishing the earlier writes"
     );
     // Who looked at it while it was damaged connects again. So do those of the others of its group: the loss is theirs too.
     for name in door.together() {
@@ -151,14 +151,14 @@ pub(super) fn not_accepted(
     let along = match of_others.is_empty() {
         true => String::new(),
         false => format!(
-            "; so go the unpublished bytes of the others of its group, {}, for nothing is kept that was written behind what is lost",
+            "; this also discards the unpublished bytes of the other group members, {}, because writes made after a lost write cannot be kept",
             of_others.join(", ")
         ),
     };
     ControlError {
         kind: ControlErrorKind::Conflict,
         message: format!(
-            "`{name}` cannot be drained, and this node's cache holds {bytes} unpublished bytes of it (writes {from} to {to}, of volume {}), which nobody else has; save them with `glidefs salvage export`, then drop them here with `glidefs export delete {name} --accept-loss`{along}",
+            "`{name}` cannot be drained, and this node's cache holds {bytes} unpublished bytes of it (writes {from} to {to}, of volume {}), which exist nowhere else; save them with `glidefs salvage export`, then drop them here with `glidefs export delete {name} --accept-loss`{along}",
             local.id
         ),
         export: Some(Box::new(of_parts(name, Some(local), None))),

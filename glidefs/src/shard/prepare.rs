@@ -40,7 +40,7 @@ pub(super) async fn run<W: World>(
         Role::ReadWrite => Ok(of_export(&export)),
         _ => Err(conflict(
             &export,
-            "cannot be prepared: unpublished writes of it are missing here; look at it, then accept the loss",
+            "cannot be prepared: unpublished writes are missing on this node; inspect the export, then accept the loss",
         )),
     }
 }

@@ -25,7 +25,7 @@ pub(super) async fn run<W: World>(
     how: &PromoteDocument,
 ) -> Answer<ExportDocument> {
     if how.force && how.expected_epoch.is_none() {
-        let text = "`force` needs `expected_epoch`: the epoch that you want to end, as `glidefs export get` shows it";
+        let text = "`force` needs `expected_epoch`: the current owner's epoch, as shown by `glidefs export get`";
         return Err(ControlError::new(ControlErrorKind::Invalid, text));
     }
     let wish = Wish {
@@ -111,7 +111,7 @@ fn still_owned<W: World>(export: &Rc<Export<W>>, expected: Option<Epoch>) -> Con
 /// Returns once the root holds the generation. From then on every node refuses an older one.
 async fn publish_generation<W: World>(export: &Rc<Export<W>>, generation: u64) -> Answer<()> {
     let Some(root) = export.root() else {
-        let text = "the volume is not in the store yet, or the store has been unreachable since the start; try again";
+        let text = "the volume is not published yet, or the store has been unreachable since startup; try again";
         return Err(unavailable(format!("`{}`: {text}", export.name())));
     };
     if generation < root.generation {

@@ -72,7 +72,7 @@ pub(super) async fn go_on<W: World>(
     let operation = begin(registry, Id(site.world.random_id()).to_string(), name)?;
     tracing::info!(
         export = name,
-        "deleting what is left of it: the server ended before that was done"
+        "resuming a purge that was interrupted when the server stopped"
     );
     bury(registry, operation.id, bucket, name, volume);
     Ok(())
@@ -123,7 +123,7 @@ fn bury<W: World>(
                 None
             }
             Err(error) => Some(format!(
-                "`{name}` is deleted, and not all of its space has come back: {error}; purge it again, or the next start of this server goes on"
+                "`{name}` is deleted, but some of its space was not reclaimed: {error}; purge it again, or the purge resumes when this server restarts"
             )),
         };
         let is_over = failure.is_none();
@@ -136,7 +136,7 @@ fn bury<W: World>(
         if local.is_some_and(|it| is_note(&it)) {
             // Or the next start looks for it once more, which does no harm.
             if let Err(error) = site.cache.forget(volume).await {
-                tracing::warn!(export = name, %error, "that it is purged could not be noted in the log");
+                tracing::warn!(export = name, %error, "failed to record the purge in the log");
             }
         }
     });
@@ -159,12 +159,12 @@ async fn let_go<W: World>(site: &Site<W>, bucket: &Bucket<W>, name: &str) -> boo
                 tracing::info!(
                     export = name,
                     objects,
-                    "nobody needs it any more, and what was left of it is deleted"
+                    "purged volume is no longer referenced; deleted its remaining objects"
                 );
                 return true;
             }
             Err(error) => {
-                tracing::info!(export = name, %error, "the store does not answer for a deleted volume whose space is to come back; tried again within the hour");
+                tracing::info!(export = name, %error, "cannot reclaim the space of a deleted volume: the store is unavailable; retrying within an hour");
             }
         }
     }
@@ -189,7 +189,7 @@ async fn entombed<W: World>(
         ..
     } = deleted;
     let volume = volume.ok_or_else(|| {
-        let text = format!("the store does not say which volume `{name}` is; try again");
+        let text = format!("cannot read the volume ID of `{name}` from the store; try again");
         ControlError::new(ControlErrorKind::Unavailable, text)
     })?;
     let failed = |error: VolumeError| match error {
@@ -213,7 +213,7 @@ async fn entombed<W: World>(
         }
         return Err(failed(error));
     }
-    tracing::info!(export = name, "deleted for good, as was asked for");
+    tracing::info!(export = name, "volume permanently deleted on request");
     Ok((bucket, volume))
 }
 
@@ -240,7 +240,7 @@ fn log_failed(error: &CacheError) -> ControlError {
 fn document(purged: Purged) -> CollectedDocument {
     let note = purged.held_by.map(|by| {
         format!(
-            "everything of it stays while it is needed by {by}; this server looks again at least once an hour, and then deletes it"
+            "its data is kept while it is needed by {by}; this server checks at least once an hour and deletes the data once it is unreferenced"
         )
     });
     CollectedDocument {

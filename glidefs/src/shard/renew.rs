@@ -20,11 +20,10 @@ pub(super) async fn run<W: World>(
         Some(request) => request_of(name, request)?,
         None => Id(registry.site().world.random_id()),
     };
-    let export = writable(registry, name, "give it a new data key while it is open").await?;
+    let export = writable(registry, name, "rotate its data key while it is open").await?;
     let is_other = |volume: &String| of_export(&export).volume != *volume;
     if wanted.volume.as_ref().is_some_and(is_other) {
-        let text = "is another volume than the one that is asked for: somebody deleted that one, or this \
-                    server has another store";
+        let text = "is not the requested volume: that volume was deleted, or this server uses a different store";
         return Err(conflict(&export, text));
     }
     let volume = export.frames().volume().ok_or_else(given_up)?;
@@ -36,21 +35,20 @@ pub(super) async fn run<W: World>(
     let failures = export.orders.failures();
     if !export.orders.renew(key.clone()) {
         return Err(unavailable(format!(
-            "`{name}` is given a new data key just now, as another request has asked for; ask again if it must have \
-             one more"
+            "another request is rotating the data key of `{name}`; try again if you need a further rotation"
         )));
     }
     if let Err(why) = wait_for(&export, failures, || !export.orders.renews(&key)).await {
         // Nobody waits for it any more. A publish on its way may carry it all the same, so the answer is "unknown".
         export.orders.renewed(&key);
         return Err(unavailable(format!(
-            "the new data key may not be in the store: {why}; ask again with the same `request_id`"
+            "the new data key may not have been published: {why}; try again with the same `request_id`"
         )));
     }
     // Also why not: the list of keys may be full by now.
     match volume.new_data_key(request).map_err(failed)? {
         Renewal::Done(there) => {
-            tracing::info!(export = name, key = %there.id, "has a new data key, as was asked for");
+            tracing::info!(export = name, key = %there.id, "data key rotated on request");
             Ok(document(name, there))
         }
         Renewal::New(_) => Err(given_up()),

@@ -109,7 +109,7 @@ fn check_alone<W: World>(export: &Rc<Export<W>>) -> Answer<()> {
     };
     let name = &group.name;
     let text = format!(
-        "is a member of group `{name}`, which is restored as a whole: `glidefs group restore {name} SNAPSHOT`; one member alone can be forked, and the fork be looked at"
+        "is a member of group `{name}`, which is restored as a whole: `glidefs group restore {name} SNAPSHOT`; to inspect a single member, fork it"
     );
     Err(conflict(export, &text))
 }
@@ -135,7 +135,7 @@ pub(super) async fn held<W: World>(
         Role::ReadWrite => Ok(Some(export)),
         Role::ReadOnly => Err(conflict(
             &export,
-            "is owned by another node: ask that one, or promote it here first",
+            "is owned by another node; send the request to that node, or promote it here first",
         )),
         Role::Prepared
         | Role::Damaged
@@ -144,7 +144,7 @@ pub(super) async fn held<W: World>(
         | Role::Vanished
         | Role::Closed => {
             let why = export.halted().unwrap_or_else(|| "is not open".to_owned());
-            Err(conflict(&export, &format!("cannot be given up: {why}")))
+            Err(conflict(&export, &format!("cannot be released: {why}")))
         }
     }
 }

@@ -93,7 +93,7 @@ async fn opened<W: World>(registry: &Registry<W>, id: &str) -> Answer<(LocalVolu
     let local = volumes.find(|it| it.id.to_string() == id && is_salvage(registry, it));
     let absent = || {
         let text =
-            format!("the log holds no salvage `{id}`; `glidefs salvage list` shows what it holds");
+            format!("the log has no salvage `{id}`; see `glidefs salvage list`");
         ControlError::new(ControlErrorKind::NotFound, text)
     };
     let local = local.ok_or_else(absent)?;

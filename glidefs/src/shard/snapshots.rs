@@ -102,7 +102,7 @@ fn check_room<W: World>(export: &Export<W>, snapshot: &str) -> Answer<()> {
     if before.iter().filter(|it| !is_of_fork(&it.name)).count() >= SNAPSHOTS_MAX {
         return Err(ControlError::new(
             ControlErrorKind::Conflict,
-            format!("`{name}` has {SNAPSHOTS_MAX} snapshots, which is the most: delete one first"),
+            format!("`{name}` has reached the limit of {SNAPSHOTS_MAX} snapshots; delete one first"),
         ));
     }
     Ok(())
@@ -120,7 +120,7 @@ fn check_room_of_all<W: World>(exports: &[Rc<Export<W>>]) -> Answer<()> {
     Err(ControlError::new(
         ControlErrorKind::Conflict,
         format!(
-            "the root of group `{}` has no room for one more snapshot of all its members: delete one first",
+            "the root of group `{}` has no room for another group snapshot; delete one first",
             group.name
         ),
     ))
@@ -138,7 +138,7 @@ pub(super) async fn delete<W: World>(
     let found = found.ok_or_else(|| absent(name, snapshot))?;
     if registry.site().cache.is_pending_fork(found.id) {
         let text = format!(
-            "`{name}@{snapshot}` holds what a fork needs that is on its way to the store: it goes by itself when that is there"
+            "`{name}@{snapshot}` is needed by an unpublished fork; it is deleted automatically once the fork is published"
         );
         return Err(ControlError::new(ControlErrorKind::Conflict, text));
     }
@@ -155,7 +155,7 @@ pub(super) async fn prune<W: World>(
     how: PruneQuery,
 ) -> Answer<Vec<SnapshotDocument>> {
     if how.keep.is_none() && how.older_than_s.is_none() {
-        let text = "say which snapshots stay: `keep` (so many of the newest), `older_than_s` (the younger), or both";
+        let text = "specify which snapshots to keep: `keep` (number of newest snapshots), `older_than_s` (maximum age), or both";
         return Err(ControlError::new(ControlErrorKind::Invalid, text));
     }
     let export = writable(registry, name, CHANGES).await?;
@@ -172,7 +172,7 @@ pub(super) async fn prune<W: World>(
 pub(super) fn check_is_free(name: &str) -> Answer<()> {
     if is_of_fork(name) {
         let text = format!(
-            "snapshot names like `{name}` are kept for forks that are on their way to the store: choose another"
+            "snapshot names like `{name}` are reserved for unpublished forks; choose another name"
         );
         return Err(ControlError::new(ControlErrorKind::Invalid, text));
     }
@@ -203,7 +203,7 @@ pub(super) async fn known<W: World>(
     match (asked.volume, asked.seen) {
         (Some(volume), _) => Ok(volume.snapshots()),
         (None, Seen::Unreachable(why)) => {
-            Err(unavailable(format!("the store cannot be asked: {why}")))
+            Err(unavailable(format!("the store is unavailable: {why}")))
         }
         (None, Seen::Unreadable(why)) => {
             Err(unavailable(format!("the volume cannot be read: {why}")))
@@ -223,12 +223,12 @@ pub(super) async fn writable<W: World>(
     if export.role() == Role::ReadWrite {
         if export.is_pending_fork() {
             let text = format!(
-                "`{name}` is a fork that is not in the store yet: ask again when its document says `published`, or drain it first"
+                "`{name}` is an unpublished fork; try again when its status shows `published`, or drain it first"
             );
             return Err(unavailable(text));
         }
         if export.frames().volume().is_none() {
-            let text = "the store has not been reached since the start: try again when it answers";
+            let text = "the store has been unreachable since startup; try again when it is available";
             return Err(unavailable(text.to_owned()));
         }
         return Ok(export);
@@ -238,7 +238,7 @@ pub(super) async fn writable<W: World>(
         (None, root) => {
             let owner = root.and_then(|root| root.owner);
             let owner = owner_text(owner.as_ref());
-            format!("is owned by {owner}, which alone can {change}: do it there")
+            format!("is owned by {owner}, and only the owner can {change}; send the request to that node")
         }
     };
     Err(ControlError {
@@ -271,7 +271,7 @@ async fn carry_out<W: World>(
     if orders.iter().any(|(_, _, fits)| !fits) {
         withdraw();
         return Err(unavailable(
-            "too many changes of snapshots wait for the store; ask again".to_owned(),
+            "too many snapshot changes are waiting for the store; try again".to_owned(),
         ));
     }
     for (export, failures, _) in orders {
@@ -281,7 +281,7 @@ async fn carry_out<W: World>(
             // publish on its way may carry it all the same, so the answer is "unknown".
             withdraw();
             return Err(unavailable(format!(
-                "it may not be in the store: {why}; look at the list, or ask again with the same `request_id`"
+                "the change may not have been published: {why}; check the snapshot list, or try again with the same `request_id`"
             )));
         }
     }
@@ -301,7 +301,7 @@ async fn carry_out<W: World>(
 /// Two asked for the same, and the first to hear of a failure took the order of both back.
 pub(super) fn given_up() -> ControlError {
     unavailable(
-        "the store did not take it when it was asked for by another request too; ask again"
+        "a concurrent request for the same change failed to publish it; try again"
             .to_owned(),
     )
 }
@@ -341,7 +341,7 @@ fn is_dated(name: &str) -> bool {
 fn absent(name: &str, snapshot: &str) -> ControlError {
     ControlError::new(
         ControlErrorKind::NotFound,
-        format!("`{name}` has no snapshot `{snapshot}`; `glidefs snapshot list {name}` shows them"),
+        format!("`{name}` has no snapshot `{snapshot}`; see `glidefs snapshot list {name}`"),
     )
 }
 
@@ -349,7 +349,7 @@ fn taken(name: &str, snapshot: &str) -> ControlError {
     ControlError::new(
         ControlErrorKind::Conflict,
         format!(
-            "`{name}` has a snapshot `{snapshot}` already; delete it first, or choose another name"
+            "`{name}` already has a snapshot `{snapshot}`; delete it first, or choose another name"
         ),
     )
 }

@@ -25,7 +25,7 @@ pub(super) async fn list_stored<W: World>(
     here: Vec<ExportDocument>,
     after: &str,
 ) -> Answer<Vec<ExportDocument>> {
-    let failed = |error| unavailable(format!("the store cannot be asked: {error}"));
+    let failed = |error| unavailable(format!("the store is unavailable: {error}"));
     let bucket = registry.site().shelf.bucket().await.map_err(failed)?;
     let stored = Box::pin(bucket.names_after(after, PAGE_MAX)).await;
     let stored = stored.map_err(failed)?.into_iter();
@@ -74,7 +74,7 @@ async fn read_all<W: World>(
                 Ok(Some(root)) => of_parts(name, None, Some(&root)),
                 Ok(None) => unreadable(name),
                 Err(error) => {
-                    tracing::warn!(export = name, %error, "listed without its root, which cannot be read");
+                    tracing::warn!(export = name, %error, "cannot read the volume's root; listing it without details");
                     unreadable(name)
                 }
             };

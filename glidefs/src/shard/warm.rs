@@ -37,7 +37,7 @@ pub(super) async fn run<W: World>(
         export.role(),
         Role::ReadWrite | Role::ReadOnly | Role::Prepared
     ) {
-        return Err(conflict(&export, "is not served, so it is not warmed up"));
+        return Err(conflict(&export, "is not being served, so it cannot be warmed up"));
     }
     let pages = pages(wanted, export.size_bytes())?;
     let bytes = wanted.bytes.unwrap_or(u64::MAX);
@@ -45,7 +45,7 @@ pub(super) async fn run<W: World>(
         Ok(()) => Ok(of_export(&export)),
         Err(Busy) => Err(conflict(
             &export,
-            "is being warmed up with other pages: ask again when that is done",
+            "is already warming up a different range; try again when that finishes",
         )),
     }
 }
@@ -58,6 +58,6 @@ fn pages(wanted: &WarmUpDocument, size_bytes: u64) -> Answer<Option<PageRange>> 
     if from < to && to <= size_bytes {
         return Ok(Some(PageRange::touched_by(from, to - from)));
     }
-    let text = format!("{from} to {to} is no range of an export of {size_bytes} bytes");
+    let text = format!("{from} to {to} is not a valid range for an export of {size_bytes} bytes");
     Err(ControlError::new(ControlErrorKind::Invalid, text))
 }

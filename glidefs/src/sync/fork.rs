@@ -160,7 +160,7 @@ impl<W: World> Member<W> {
         let (carried, left): (Vec<Id>, Vec<Id>) =
             due.begun.iter().partition(|id| volume.has_snapshot(**id));
         for id in &left {
-            tracing::error!(export = %self.export.name(), fork = %id, "the volume lists too many snapshots: none could be taken for a fork, which is lost; delete those whose names begin with `live-fork.` and have no fork any more (docs/runbooks/export-fenced.md)");
+            tracing::error!(export = %self.export.name(), fork = %id, "a fork is lost because the volume has too many snapshots to create one for it; delete the `live-fork.` snapshots whose forks no longer exist (docs/runbooks/export-fenced.md)");
         }
         self.site.lineage.published(&carried, volume);
         let ended = [&*due.ended, &*left].concat();
@@ -284,11 +284,11 @@ impl<W: World> Syncer<W> {
         }
         if parent.damage.is_some() {
             let why =
-                "writes to it are missing in this node's cache: accept their loss, or drop it";
+                "writes to it are missing from this node's cache; accept their loss, or delete it";
             return Ok(Some(Step::Stuck(Until::Person, why.to_owned())));
         }
         if self.site.closing.get() {
-            let why = "the server is shutting down, and opens nothing any more";
+            let why = "the server is shutting down and cannot open volumes";
             return Ok(Some(Step::Stuck(Until::Person, why.to_owned())));
         }
         let asked = self.site.shelf.ask(&base.of.name).await;
@@ -323,7 +323,7 @@ impl<W: World> Syncer<W> {
         let root = volume.root();
         let is_ours = root.volume == state.id && root.nonce == state.nonce;
         if !is_ours || volume.resume(&self.site.owner, root.epoch).is_err() {
-            let text = "somebody else has taken it since it was made there";
+            let text = "another node took over the fork after it was created in the store";
             return Ok(Step::Lost(text.to_owned()));
         }
         let size_bytes = root.size_bytes.max(self.export().size_bytes());
@@ -344,7 +344,7 @@ impl<W: World> Syncer<W> {
             self.site.cache.forget(state.id).await?;
             return Ok(Step::Waits);
         }
-        tracing::info!(export = %self.export().name(), cut = %root.cut, "the fork is in the store now");
+        tracing::info!(export = %self.export().name(), cut = %root.cut, "fork published");
         self.export().frames().settle(volume);
         self.export().set_size(size_bytes);
         Ok(Step::Done)
@@ -354,7 +354,7 @@ impl<W: World> Syncer<W> {
     fn tell_parent(&self, base: &Base<W>, error: &str) {
         if let Some(parent) = self.site.lineage.writer(base.of.parent) {
             let name = self.export().name();
-            let text = format!("its fork `{name}` is not in the store: {error}");
+            let text = format!("its fork `{name}` is not published: {error}");
             parent.orders.failed(text);
             parent.orders.wake.notify_one();
         }
@@ -365,7 +365,7 @@ impl<W: World> Syncer<W> {
         let (name, parent) = (self.export().name(), &base.of.name);
         let now = self.site.world.now();
         if until == Until::Person && self.export().causes.raise("sync fails", now) {
-            tracing::error!(export = %name, parent = %parent, why, "the fork waits for its parent, which is not open here; what is written to it stays in the cache (docs/runbooks/export-fenced.md)");
+            tracing::error!(export = %name, parent = %parent, why, "the fork is waiting for its parent, which is not open on this node; its writes stay in the cache (docs/runbooks/export-fenced.md)");
         }
         let text = format!("its parent `{parent}` is not open here: {why}");
         self.export().orders.failed(text);
@@ -374,13 +374,13 @@ impl<W: World> Syncer<W> {
     /// The parent's root was not there: that must not end the fork before it was said for some time.
     async fn orphaned(&self, base: &Base<W>, way: &mut Way) -> Task {
         way.absences += 1;
-        let why = gone(&base.of, "its root is gone from the store");
+        let why = gone(&base.of, "its root is missing from the store");
         if way.absences == PARENT_ABSENCES_MAX {
             self.lose_fork(base, &why).await;
             return Task::Ends;
         }
         if way.absences == 1 {
-            tracing::error!(export = %self.export().name(), parent = %base.of.name, "the root of the fork's parent is not in the store: restore it, or the fork ends (docs/runbooks/volume-vanished.md)");
+            tracing::error!(export = %self.export().name(), parent = %base.of.name, "the root of the fork's parent is not in the store: restore it, or the fork will fail (docs/runbooks/volume-vanished.md)");
         }
         self.export().orders.failed(why);
         self.back_off(way.absences, None).await
@@ -403,7 +403,7 @@ impl<W: World> Syncer<W> {
 
     async fn lose_fork(&self, base: &Base<W>, why: &str) {
         let state = self.lead().state();
-        tracing::error!(export = %self.export().name(), parent = %base.of.name, why, dirty_bytes = state.dirty_bytes, "the fork can never be published: this node stops serving it; what was written to it is kept in the log (`glidefs salvage`), fork again (docs/runbooks/export-fenced.md)");
+        tracing::error!(export = %self.export().name(), parent = %base.of.name, why, dirty_bytes = state.dirty_bytes, "the fork can never be published: this node stops serving it; its writes are kept in the log (`glidefs salvage`); fork again (docs/runbooks/export-fenced.md)");
         self.export().end(Role::Fenced);
         base.let_go();
         self.give_up_epochs().await;
@@ -430,12 +430,12 @@ impl Away<'_> {
             over_deleted: false,
         };
         match decide(self.seen, ours) {
-            Plan::ReadOnly => lost("another node has taken it"),
+            Plan::ReadOnly => lost("another node has taken it over"),
             Plan::Refuse(Refusal::Vanished) => Step::Orphan,
-            Plan::Refuse(Refusal::Deleted) => lost("it is gone from the store"),
+            Plan::Refuse(Refusal::Deleted) => lost("it is missing from the store"),
             Plan::Refuse(Refusal::Salvage(_)) => lost("another node has published it since"),
             Plan::Refuse(Refusal::Unavailable(why)) => {
-                Step::Stuck(Until::Opened, format!("the store cannot be asked: {why}"))
+                Step::Stuck(Until::Opened, format!("the store is unavailable: {why}"))
             }
             Plan::Refuse(refusal) => {
                 let why = refused(&self.of.name, refusal).to_string();
@@ -449,7 +449,7 @@ impl Away<'_> {
 /// Why a fork is lost.
 fn gone(parent: &ForkBase, what: &str) -> String {
     format!(
-        "its parent `{}` ended before the fork's cut was published: {what}",
+        "its parent `{}` was lost before the fork's cut was published: {what}",
         parent.name
     )
 }
@@ -529,7 +529,7 @@ mod tests {
         away.step()
     }
 
-    /// It was opened while the store was asked, published, and went; or it is open still. Simulation, seed 1397: the fork
+    /// It was opened while the store was asked, published, and went; or it is open still. Regression: the fork
     /// took what its own node had published for another node's, and ended.
     #[test]
     fn what_the_parents_own_task_published_meanwhile_ends_no_fork() {

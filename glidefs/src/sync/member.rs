@@ -142,7 +142,7 @@ impl<W: World> Member<W> {
     /// So that no restart during an outage resumes an epoch that is known to be over.
     pub(super) async fn give_up_epoch(&self) {
         if let Err(error) = self.local.detached().await {
-            tracing::error!(export = %self.export.name(), %error, "the end of the epoch could not be noted in the log (docs/runbooks/fsync-failed.md)");
+            tracing::error!(export = %self.export.name(), %error, "failed to record the end of the epoch in the log (docs/runbooks/fsync-failed.md)");
         }
     }
 
@@ -194,7 +194,7 @@ impl<W: World> Member<W> {
                     }
                 }
                 Err(error) if export.causes.raise("map", export.world().now()) => {
-                    tracing::warn!(export = %export.name(), %error, "the volume in the store is not tidied; tried again after the next sync");
+                    tracing::warn!(export = %export.name(), %error, "background maintenance of the stored volume failed; retrying after the next sync");
                 }
                 Err(_told) => {}
             }
@@ -215,10 +215,10 @@ impl<W: World> Member<W> {
                 Box::pin(volume.sweep_leavings()).await
             };
             if let Err(error) = discarded.await {
-                tracing::info!(export = %export.name(), %error, "objects that nobody needs stay in the store: `glidefs gc run` sweeps them");
+                tracing::info!(export = %export.name(), %error, "failed to delete unreferenced objects; `glidefs gc run` removes them");
             }
             if let Err(error) = Box::pin(volume.unpin()).await {
-                tracing::info!(export = %export.name(), %error, "its mark at a volume that it was forked from, and needs no more, could not be deleted; the next look of whoever collects or purges that volume deletes it");
+                tracing::info!(export = %export.name(), %error, "failed to delete an unused pin on an ancestor volume; the next garbage collection or purge of that volume removes it");
             }
         });
     }
@@ -233,7 +233,7 @@ impl<W: World> Member<W> {
         let export = Rc::clone(&self.export);
         self.site.world.spawn(async move {
             if let Err(error) = Box::pin(volume.discard_fresh()).await {
-                tracing::info!(export = %export.name(), %error, "objects that nobody needs stay in the store: `glidefs gc run` sweeps them");
+                tracing::info!(export = %export.name(), %error, "failed to delete unreferenced objects; `glidefs gc run` removes them");
             }
         });
     }
@@ -249,7 +249,7 @@ impl<W: World> Member<W> {
         self.site.world.spawn(async move {
             let _done = done;
             if let Err(error) = volume.delete_boot(&left).await {
-                tracing::info!(export = %export.name(), %error, "the boot object of before stays in the store: `glidefs gc run` sweeps it");
+                tracing::info!(export = %export.name(), %error, "failed to delete the previous boot object; `glidefs gc run` removes it");
             }
         });
         // The server may end behind a detach. The next sync of one that goes on is not held up.

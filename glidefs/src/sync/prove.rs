@@ -48,7 +48,7 @@ impl<W: World> Syncer<W> {
                 // Once may be something on the way that answers in the store's place.
                 Seen::Unreadable(why) => {
                     unreadable += 1;
-                    tracing::error!(export = %self.names(), error = %why, "what the store holds of the volume cannot be read; restore the object that is named (docs/runbooks/volume-vanished.md)");
+                    tracing::error!(export = %self.names(), error = %why, "the volume's stored data cannot be read; restore the object named in the error (docs/runbooks/volume-vanished.md)");
                     if unreadable == UNREADABLE_ANSWERS_MAX {
                         self.end(Role::Vanished);
                         return Task::Ends;
@@ -62,7 +62,7 @@ impl<W: World> Syncer<W> {
                     self.back_off(failures, retry_after).await
                 }
                 Seen::Absent => {
-                    tracing::error!(export = %self.names(), "the volume is gone from the store; it is not created again (docs/runbooks/volume-vanished.md)");
+                    tracing::error!(export = %self.names(), "the volume is missing from the store and will not be recreated (docs/runbooks/volume-vanished.md)");
                     self.end(Role::Vanished);
                     return Task::Ends;
                 }
@@ -83,13 +83,13 @@ impl<W: World> Syncer<W> {
         let now = self.site.world.now();
         match trouble {
             Trouble::Keys if causes.raise("sync fails", now) => {
-                tracing::error!(export = %names, error = %why, "the store's keys cannot be opened; the volume is served from the cache, and nothing is published: give this node the current password, and start it again with two SIGTERMs (docs/runbooks/store-unavailable.md)");
+                tracing::error!(export = %names, error = %why, "cannot unlock the store's keys; the volume is served from the cache, and nothing is published; configure the current password on this node, stop the server with two SIGTERMs, and start it again (docs/runbooks/store-unavailable.md)");
             }
             Trouble::Refused if causes.raise("sync fails", now) => {
-                tracing::error!(export = %names, error = %why, "the store refuses to be asked; the volume is served from the cache (docs/runbooks/store-unavailable.md)");
+                tracing::error!(export = %names, error = %why, "the store is rejecting requests; the volume is served from the cache (docs/runbooks/store-unavailable.md)");
             }
             Trouble::Passing | Trouble::Content if causes.raise("sync", now) => {
-                tracing::warn!(export = %names, error = %why, "the store cannot be asked; the volume is served from the cache");
+                tracing::warn!(export = %names, error = %why, "the store is unavailable; the volume is served from the cache");
             }
             Trouble::Keys | Trouble::Refused | Trouble::Passing | Trouble::Content => {}
         }
@@ -113,7 +113,7 @@ impl<W: World> Syncer<W> {
                 Task::Ends
             }
             Proof::Regrouped => {
-                tracing::warn!(export = %self.names(), "in the store other volumes are published together with it than this node knew; it is closed, and opened with them");
+                tracing::warn!(export = %self.names(), "the volume's group membership changed in the store; closing it to reopen it with its group");
                 self.end(Role::Closed);
                 // What was written to it in the outage must not wait for somebody who connects.
                 for member in &self.members {
@@ -183,7 +183,7 @@ impl<W: World> Syncer<W> {
 
     fn say_fenced(&self, members: &Members<W>) -> Proof {
         let root = members.asked().root();
-        tracing::error!(export = %self.names(), epoch = %self.lead().state().epoch, root_epoch = %root.epoch, dirty_bytes = self.dirty_bytes(), "fenced: somebody else changed the volume since; unpublished writes are kept in the log (docs/runbooks/export-fenced.md)");
+        tracing::error!(export = %self.names(), epoch = %self.lead().state().epoch, root_epoch = %root.epoch, dirty_bytes = self.dirty_bytes(), "fenced: another node has changed the volume; unpublished writes are kept in the log (docs/runbooks/export-fenced.md)");
         Proof::Fenced
     }
 }
