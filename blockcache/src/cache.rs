@@ -549,7 +549,7 @@ impl<W: World> Cache<W> {
                 ..new_state(opened, log.next_lsn)
             });
             volume.last = opened.published;
-            let what = "a part of the cache log is lost, with all that it knew of the volume";
+            let what = "part of the cache log is lost, including all records of the volume";
             volume.damage = Some(what.to_owned());
             log.volumes.insert(opened.id, volume);
             // A start that finds it damaged does the same.

@@ -111,8 +111,8 @@ impl Superblock {
         match parse() {
             Some((format, _, _)) if format > FORMAT && !is_of_spoiled_format(page) => {
                 Err(foreign(format!(
-                    "cache format {format}, but this version knows formats up to {FORMAT}; start the \
-                 glidefs that wrote it, or give this one an empty `cache.dir`"
+                    "cache format {format}, but this version supports formats up to {FORMAT}; run the \
+                 glidefs version that wrote it, or use an empty `cache.dir`"
                 )))
             }
             Some((_, true, superblock)) if superblock.plausible() => Ok(Some(superblock)),

@@ -9,14 +9,14 @@ use world::DiskError;
 pub enum CacheError {
     /// A write or fsync failed before: nothing more is accepted (promise 8). Reads go on.
     #[error(
-        "the cache log stopped after a failed write or fsync ({0}); replace the disk or free it, then restart"
+        "the cache log stopped after a failed write or fsync ({0}); replace the disk or free space, then restart"
     )]
     Stopped(DiskError),
     /// The disk said no.
     #[error(transparent)]
     Disk(#[from] DiskError),
     /// Another process has this folder open.
-    #[error("cache folder {} is in use by another process; give each server its own `cache.dir`", .0.display())]
+    #[error("cache directory {} is in use by another process; give each server its own `cache.dir`", .0.display())]
     InUse(PathBuf),
     /// The file is not ours, or of a later version.
     #[error("{}: {what}", path.display())]
@@ -26,7 +26,7 @@ pub enum CacheError {
     Damaged { at: u64, what: &'static str },
     /// The log knows too many volumes.
     #[error(
-        "{0} volumes are open here or have something that is not published, which is the most: open this one on another node"
+        "this node is at its limit of {0} volumes that are open or have unpublished writes: open this volume on another node"
     )]
     TooManyVolumes(usize),
     /// The volume is not in the log.
@@ -34,11 +34,11 @@ pub enum CacheError {
     UnknownVolume(crate::Id),
     /// The log notes so many forks of one volume that are not done in the store.
     #[error(
-        "{0} forks of the volume wait for the store already; ask again when some are published"
+        "{0} forks of the volume are already waiting to be published; try again when some finish"
     )]
     TooManyForks(usize),
     /// A new volume cannot have the id of one that is there.
-    #[error("volume {0} is in the cache log already")]
+    #[error("volume {0} is already in the cache log")]
     KnownVolume(crate::Id),
     /// See [`crate::CacheVolume::fence`].
     #[error("the volume is fenced: another epoch of it exists")]
@@ -49,7 +49,7 @@ pub enum CacheError {
     )]
     VolumeDamaged { name: String, what: String },
     /// A loss that nobody has seen is not accepted.
-    #[error("the loss of volume `{name}` is not accepted: {why}")]
+    #[error("cannot accept the loss of volume `{name}`: {why}")]
     LossRefused { name: String, why: String },
     /// The cache is too small for what it must hold.
     #[error(

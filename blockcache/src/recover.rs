@@ -309,7 +309,7 @@ fn finish(log: &mut Log, mut moments: Moments, lost: Lost) -> bool {
     if drop_clean {
         tracing::error!(
             ?lost,
-            "the cache log is damaged: cached data that the store also holds is dropped; replace the disk of `cache.dir` if it says so again (docs/runbooks/fsync-failed.md)"
+            "the cache log is damaged: cached data that the store also holds is dropped; replace the disk of `cache.dir` if this recurs (docs/runbooks/fsync-failed.md)"
         );
     }
     for volume in log.volumes.values_mut() {

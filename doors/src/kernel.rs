@@ -62,7 +62,7 @@ impl KernelDevice {
         let failed = |error: io::Error| ServeError::Start(format!("{}: {error}", path.display()));
         let number = path.to_str().and_then(|it| it.strip_prefix("/dev/nbd"));
         let index = number.and_then(|it| it.parse().ok());
-        let index = index.ok_or_else(|| failed(io::Error::other("it is not called /dev/nbdN")))?;
+        let index = index.ok_or_else(|| failed(io::Error::other("expected a /dev/nbdN path")))?;
         let kernel = Kernel::connect().map_err(failed)?;
         let (stream, found) = link::connect(&source).map_err(|why| ServeError::Export {
             of: source.clone(),
@@ -80,7 +80,7 @@ impl KernelDevice {
         );
         attached.map_err(|error| match error.kind() {
             io::ErrorKind::ResourceBusy => failed(io::Error::other(
-                "it is connected already: take another one, or `nbd-client -d` it first",
+                "already connected: use another device, or disconnect it with `nbd-client -d`",
             )),
             _ => failed(error),
         })?;
@@ -100,7 +100,7 @@ impl KernelDevice {
     /// Keeps it connected until it is detached, by us or by somebody else.
     pub fn wait(self) -> Result<(), ServeError> {
         let failed =
-            |error: io::Error| ServeError::Start(format!("the kernel's messages: {error}"));
+            |error: io::Error| ServeError::Start(format!("cannot read netlink: {error}"));
         loop {
             if self.is_stopping.load(Ordering::Relaxed) {
                 return self.kernel.disconnect(self.device.index).map_err(failed);
@@ -112,7 +112,7 @@ impl KernelDevice {
             if heard == Some(self.device.index) {
                 tracing::warn!(
                     export = self.source.export,
-                    "the server is away: requests wait for it"
+                    "server unavailable; requests are queued"
                 );
                 self.connect_again()?;
             }
@@ -138,9 +138,9 @@ impl KernelDevice {
                 );
                 // It may have been disconnected meanwhile, which the next look shows; or this one died as well.
                 match told {
-                    Ok(()) => tracing::info!(export = self.source.export, "the server is back"),
+                    Ok(()) => tracing::info!(export = self.source.export, "server reconnected"),
                     Err(error) => {
-                        tracing::warn!(device = %self.path.display(), %error, "does not take a new connection");
+                        tracing::warn!(device = %self.path.display(), %error, "cannot reconnect the device");
                     }
                 }
                 Ok(())

@@ -45,12 +45,12 @@ pub struct Source {
 pub enum ServeError {
     #[error("`{}` at {}: {why}", of.export, of.server.display())]
     Export { of: Source, why: OpenError },
-    #[error("cannot listen at {}: {why}; choose another place for the socket", socket.display())]
+    #[error("cannot listen at {}: {why}; choose another socket path", socket.display())]
     Listen { socket: PathBuf, why: String },
     #[error("cannot start: {0}")]
     Start(String),
     #[error(
-        "the disk `{export}` is gone for who used it: {why}; end what used it, and start it where the volume is"
+        "disk `{export}` is no longer available: {why}; stop the VM or program using it, and restart that on the node that owns the volume"
     )]
     Ended { export: String, why: String },
 }

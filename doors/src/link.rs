@@ -205,13 +205,13 @@ impl<A: Asker> Link<A> {
             // Or it could put this connection in the place of the next one.
             drop(sender.map(JoinHandle::join));
             lock(&self.out).stream = None;
-            tracing::warn!(export = self.export(), why = %lost, "the server is away: requests wait for it");
+            tracing::warn!(export = self.export(), why = %lost, "server unavailable; requests are queued");
             let Some(next) = self.connect_again() else {
                 return;
             };
             stream = next;
             self.is_away.store(false, Ordering::Relaxed);
-            tracing::info!(export = self.export(), "the server is back");
+            tracing::info!(export = self.export(), "server reconnected");
         }
     }
 
@@ -285,7 +285,7 @@ impl<A: Asker> Link<A> {
                 false => 0,
             };
             if seconds_away > STOP_SECONDS_MAX {
-                let why = "the machine stopped or began anew, and the server that has its last writes is away";
+                let why = "the VM stopped or reset while the server holding its last writes was unavailable";
                 (self.ended)(why.to_owned());
                 return Err(io::Error::other(why));
             }
@@ -343,7 +343,7 @@ impl<A: Asker> Order<A> {
             && let Err(error) = self.asker.payload(len, into)
         {
             // Something must be asked under its cookie, and its answer is the failure.
-            tracing::warn!(%error, "a write that is on its way cannot be read any more");
+            tracing::warn!(%error, "cannot reread the data of an in-flight write");
             into.truncate(start);
             into.extend_from_slice(&wire::header(wire::NOTHING, cookie));
             return false;
@@ -366,7 +366,7 @@ pub(crate) fn connect(to: &Source) -> Result<(UnixStream, Found), OpenError> {
     let mut greeting = [PollFd::new(&stream, PollFlags::IN)];
     if rustix::event::poll(&mut greeting, Some(&GREETING_WAIT_MAX)).map_err(io::Error::from)? == 0 {
         let text =
-            "the server does not answer yet: after a crash it reads its cache first; try again";
+            "the server is not responding yet (after a crash it scans its cache first); try again";
         return Err(OpenError::Refused(text.to_owned()));
     }
     let found = wire::open(&stream, &to.export)?;
@@ -388,13 +388,13 @@ pub(crate) fn connect_again(
             Ok(None) => {
                 return Err(match known.is_read_only {
                     true => {
-                        "it showed another node's volume as it was when this disk was opened, and the server has forgotten that; open EXPORT@SNAPSHOT to read one state for long"
+                        "the server no longer has this read-only view of another node's volume; open EXPORT@SNAPSHOT for a long-lived view"
                     }
-                    false => "another node has the volume now",
+                    false => "another node now owns the volume",
                 });
             }
             Err(why) if attempt % TOLD_EVERY == TOLD_EVERY - 1 => {
-                tracing::warn!(export, %server, %why, "the server is still away");
+                tracing::warn!(export, %server, %why, "server still unavailable");
             }
             Err(_told) => {}
         }
@@ -407,7 +407,7 @@ pub(crate) fn connect_again(
 fn connect_to_same(source: &Source, known: Found) -> Result<Option<UnixStream>, OpenError> {
     let (stream, found) = connect(source)?;
     if found.size_bytes < known.size_bytes {
-        return Err(OpenError::Refused("it is smaller than it was".to_owned()));
+        return Err(OpenError::Refused("the export has shrunk".to_owned()));
     }
     // A snapshot is the same for ever. What is read of another node's volume is of the moment of the connection.
     let is_ours = match known.is_read_only {

@@ -57,7 +57,7 @@ impl BlockDevice {
         // What the kernel writes back to this device to have memory again must not wait for memory itself. Before there are threads: they
         // have it from this one.
         if let Err(error) = rustix::process::configure_io_flusher_behavior(true) {
-            tracing::warn!(%error, "if memory is short, writes to the device may wait for themselves");
+            tracing::warn!(%error, "cannot set PR_SET_IO_FLUSHER: writes to the device may deadlock under memory pressure");
         }
         let end = Arc::new(End::default());
         let ours = Arc::clone(&end);
@@ -67,7 +67,7 @@ impl BlockDevice {
         if started.is_err() {
             link.refuse();
         }
-        started.map_err(|error| ServeError::Start(format!("a block device: {error}")))
+        started.map_err(|error| ServeError::Start(format!("ublk device: {error}")))
     }
 
     fn start(source: Source, link: Arc<Link<Asked>>, end: Arc<End>) -> io::Result<Self> {
@@ -94,7 +94,7 @@ impl BlockDevice {
         device.queues = made.into_iter().map(run).collect();
         driver::start(number)?;
         device.end.is_told_to(device.stopper.clone());
-        tracing::info!(export = device.source.export, device = %device.path().display(), "a block device");
+        tracing::info!(export = device.source.export, device = %device.path().display(), "block device ready");
         Ok(device)
     }
 
@@ -111,7 +111,7 @@ impl BlockDevice {
     pub fn wait(mut self) -> Result<(), ServeError> {
         for queue in self.queues.drain(..) {
             let ended = queue.join().expect("a queue does not panic");
-            ended.map_err(|error| ServeError::Start(format!("the driver: {error}")))?;
+            ended.map_err(|error| ServeError::Start(format!("ublk driver: {error}")))?;
         }
         match self.end.why() {
             Some(why) => Err(ServeError::Ended {
@@ -130,7 +130,7 @@ impl Drop for BlockDevice {
             queue.join().ok();
         }
         if let Err(error) = driver::delete(self.stopper.number) {
-            tracing::warn!(%error, "the driver keeps what is left of the device");
+            tracing::warn!(%error, "cannot delete the ublk device");
         }
     }
 }
@@ -152,7 +152,7 @@ impl Stopper {
             };
             if looks_away > STOP_SECONDS_MAX * LOOKS_A_SECOND {
                 // Its last writes are lost, and that is told.
-                let why = "it was stopped while the server that has its last writes was away";
+                let why = "it was stopped while the server holding its last writes was unavailable";
                 if let Some(end) = self.end.upgrade() {
                     end.why.set(why.to_owned()).ok();
                 }
@@ -161,7 +161,7 @@ impl Stopper {
             link::pause();
         }
         if let Ok(Err(error)) = stopping.join() {
-            tracing::warn!(%error, "the driver does not stop the device");
+            tracing::warn!(%error, "cannot stop the ublk device");
         }
     }
 }

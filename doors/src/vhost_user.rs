@@ -45,11 +45,11 @@ pub fn serve(source: Source, socket: PathBuf, ready: impl FnOnce(&Path)) -> Resu
     let mut daemon = started.map_err(|why| ServeError::Start(why.to_string()))?;
     let connected = daemon.start(&mut listener);
     connected.map_err(|why| ServeError::Start(why.to_string()))?;
-    tracing::info!(export, "a virtual machine has the disk");
+    tracing::info!(export, "VM connected");
     end.is_told_to(daemon.shutdown_handle());
     // However it went: what it says of a monitor that was killed is no news.
     let why = daemon.wait().err().map(|why| why.to_string());
-    tracing::info!(export, why, "the virtual machine has left");
+    tracing::info!(export, why, "VM disconnected");
     match end.why() {
         Some(why) => Err(ServeError::Ended { export, why }),
         None => Ok(()),

@@ -72,7 +72,7 @@ pub(crate) struct Found {
 pub enum OpenError {
     #[error("{0}; is the server running, and is this its `servers.nbd.unix_socket`?")]
     Unreachable(#[from] io::Error),
-    #[error("this is no NBD server")]
+    #[error("not an NBD server")]
     Foreign,
     /// In the server's own words.
     #[error("{0}")]
@@ -105,7 +105,7 @@ pub(crate) fn open(mut stream: impl Read + Write, export: &str) -> Result<Found,
             INFO => found = found.or(export_info(&data)),
             _ if kind & IS_ERROR != 0 => {
                 return Err(OpenError::Refused(match data.is_empty() {
-                    true => format!("the server refuses it (NBD error {:#x})", kind ^ IS_ERROR),
+                    true => format!("refused by the server (NBD error {:#x})", kind ^ IS_ERROR),
                     false => String::from_utf8_lossy(&data).into_owned(),
                 }));
             }
@@ -115,7 +115,7 @@ pub(crate) fn open(mut stream: impl Read + Write, export: &str) -> Result<Found,
 }
 
 fn too_long() -> String {
-    "no export has such a long name".to_owned()
+    "the export name is too long".to_owned()
 }
 
 fn option_reply(stream: &mut impl Read) -> Result<(u32, Vec<u8>), OpenError> {

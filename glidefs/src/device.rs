@@ -141,7 +141,7 @@ pub enum IoError {
     #[error("the export is shut down")]
     Shutdown,
     /// The server ends before there is an answer. The client gets none, and asks the next server.
-    #[error("the server ends")]
+    #[error("the server is exiting")]
     Stopped,
     #[error("input/output error")]
     Io,

@@ -745,7 +745,7 @@ fn source<W: World>(reader: &Reader<W>, extent: &Extent) -> Result<Source, Volum
     let segment = spot.segment;
     let volume = reader.volumes.number(segment.volume);
     let Some(volume) = volume else {
-        let what = "it names a volume that the root does not list";
+        let what = "it refers to a volume not listed in the root";
         return Err(reader.damaged(Kind::Segment, segment, what));
     };
     let start = u64::from(spot.offset);

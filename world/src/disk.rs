@@ -131,13 +131,13 @@ pub struct DiskError {
 /// What a caller can act on.
 #[derive(Clone, Copy, Debug, thiserror::Error, PartialEq, Eq)]
 pub enum DiskErrorKind {
-    #[error("no such file or folder")]
+    #[error("no such file or directory")]
     NotFound,
     #[error("in use by another process")]
     Busy,
     #[error("no space left on the device")]
     Full,
-    #[error("the file ends before the bytes that were asked for")]
+    #[error("unexpected end of file")]
     Short,
     #[error("permission denied")]
     Denied,

@@ -48,11 +48,11 @@ impl<W: World> Cache<W> {
                 continue;
             };
             if let Err(error) = self.leave(&image).await {
-                tracing::info!(%error, "the index was not written down: the next start reads the log");
+                tracing::info!(%error, "cannot save the cache index: the next start scans the log");
             }
             return Ok(());
         }
-        tracing::info!("the log is not at rest: the next start reads it");
+        tracing::info!("the cache log is still busy: the next start scans it");
         Ok(())
     }
 
@@ -92,7 +92,7 @@ pub(super) async fn remember<W: World>(
         Ok(body) => body?,
         Err(error) if error.kind == DiskErrorKind::NotFound => return None,
         Err(error) => {
-            tracing::warn!(%error, "what the last process left of its index cannot be used: the log is read instead");
+            tracing::warn!(%error, "cannot use the saved cache index; scanning the log instead");
             return None;
         }
     };

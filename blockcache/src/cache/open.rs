@@ -229,7 +229,7 @@ impl<W: World> Cache<W> {
             let there = device.scan(*no, life, None, u64::MAX).await?;
             if there.footer.last_lsn() < footer.last_lsn() {
                 return Err(CacheError::Disk(DiskError {
-                    operation: "find on the device what was written to",
+                    operation: "verify data written to",
                     path: self.shared.config.dir.join("log"),
                     kind: DiskErrorKind::Io(EIO),
                 }));
@@ -315,7 +315,7 @@ impl<W: World> Cache<W> {
         }
         tracing::error!(
             ready,
-            "the cache is full of unpublished writes; writers wait until some are published (docs/runbooks/store-unavailable.md; raise `cache.disk_size_gb` if that does not end)"
+            "the cache is full of unpublished writes; writers wait until some are published (docs/runbooks/store-unavailable.md; raise `cache.disk_size_gb` if this persists)"
         );
         Ok(())
     }
@@ -347,7 +347,7 @@ impl<W: World> Cache<W> {
             match &volume.damage {
                 Some(damage) => tracing::error!(
                     volume = volume.name, %damage,
-                    "unpublished writes in the cache log are not readable; the export takes no writes until the loss is accepted (docs/runbooks/fsync-failed.md)"
+                    "unpublished writes in the cache log are not readable; the export rejects writes until the loss is accepted (docs/runbooks/fsync-failed.md)"
                 ),
                 None => tracing::info!(
                     volume = volume.name, epoch = %volume.epoch, last = %volume.last,
@@ -480,9 +480,9 @@ async fn read_superblock<F: File>(
         // so nothing was served from it.
         (None, None) if unborn => Ok(None),
         (None, None) => Err(foreign(
-            "this is not a glidefs cache log, or both copies of its superblock are damaged; \
-             point `cache.dir` at an empty folder, or move this file away (unpublished writes in \
-             it are lost then)"
+            "this is not a glidefs cache log, or both copies of its superblock are damaged; point \
+             `cache.dir` at an empty directory, or move this file away (which loses any \
+             unpublished writes in it)"
                 .to_owned(),
         )),
     }
@@ -550,7 +550,7 @@ fn chunks_in(file_bytes: u64, chunk_bytes: u64) -> Result<u64, CacheError> {
     let chunks_bytes = file_bytes.checked_sub(SUPERBLOCK_BYTES);
     let chunks_bytes = chunks_bytes.ok_or(CacheError::Damaged {
         at: file_bytes,
-        what: "the file was cut short",
+        what: "the file is truncated",
     })?;
     Ok(chunks_bytes / chunk_bytes)
 }
@@ -560,8 +560,8 @@ fn check_size(config: &CacheConfig, chunk_bytes: u64, count: u64) -> Result<(), 
     if SUPERBLOCK_BYTES + count * chunk_bytes > LOG_PAGES_MAX * PAGE as u64 {
         return Err(CacheError::Foreign {
             path: config.dir.join("log"),
-            what: "longer than 16 TiB, which is more than this version uses; drain it with the glidefs that wrote it, \
-                   and give this one an empty `cache.dir`"
+            what: "larger than the 16 TiB that this version supports; drain it with the glidefs \
+                   version that wrote it, then use an empty `cache.dir`"
                 .to_owned(),
         });
     }

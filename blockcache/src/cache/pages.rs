@@ -250,7 +250,7 @@ impl<W: World> Shared<W> {
         for (at, page) in (first.0..).zip(pages.chunks_exact(PAGE)) {
             let (chunk, page_no) = log.place_of(Position(at));
             if log.chunk(chunk).crcs.get(page_no as usize) != Some(&page_crc(page)) {
-                let what = "a page does not have the checksum it was written with";
+                let what = "page checksum mismatch";
                 return Err(CacheError::Damaged {
                     at: at * PAGE_BYTES,
                     what,

@@ -109,7 +109,7 @@ impl<W: World> Reader<'_, W> {
     pub(crate) fn changed(&self, no: u32) -> CacheError {
         CacheError::Damaged {
             at: self.start(no),
-            what: "the disk does not give what it gave a moment ago; start again",
+            what: "the disk returned different data on a second read; restart the server",
         }
     }
 

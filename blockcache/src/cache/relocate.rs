@@ -105,7 +105,7 @@ impl<W: World> Shared<W> {
                 at = at.0 * PAGE_BYTES,
                 pages = lost,
                 is_read,
-                "unpublished writes are lost: the disk does not give back what was written (docs/runbooks/fsync-failed.md)"
+                "unpublished writes are lost: the disk did not return the data written to it (docs/runbooks/fsync-failed.md)"
             );
         }
         buf

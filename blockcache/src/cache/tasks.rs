@@ -485,7 +485,7 @@ impl<W: World> Shared<W> {
                 log.chunks.resize((count + more) as usize);
                 self.paving.borrow_mut().reserved(count..count + more);
                 if self.full_at.take().is_some() {
-                    tracing::info!("the disk of `cache.dir` has room again, and the cache grows");
+                    tracing::info!("the disk of `cache.dir` has space again; the cache can grow");
                     let size = start + chunk_bytes;
                     self.size_limit.set(self.config.size_bytes_max.max(size));
                 }
@@ -545,7 +545,7 @@ impl<W: World> Shared<W> {
         }
         tracing::warn!(
             bytes = need,
-            "the cache is full of unpublished writes; its file grows a little beyond the configured size, so that they can be published"
+            "the cache is full of unpublished writes; growing its file slightly beyond the configured size to publish them"
         );
         self.size_limit.set(need);
         true

@@ -144,11 +144,11 @@ impl<W: World> Cache<W> {
             Err(CacheError::LossRefused { name, why })
         };
         if damaged.damage.is_none() {
-            return refused("no write of it is missing".to_owned());
+            return refused("no writes are missing".to_owned());
         }
         if damaged.kept() != kept {
             return refused(format!(
-                "what is left of it ends with write {}, not {kept}",
+                "its last intact write is {}, not {kept}",
                 damaged.kept()
             ));
         }
@@ -160,7 +160,7 @@ impl<W: World> Cache<W> {
         let mut all = lost.iter().filter_map(|id| log.volumes.get(id));
         if all.any(|it| it.state.losses.len() == LOSSES_MAX) {
             return refused(format!(
-                "{LOSSES_MAX} losses were accepted already, and this log can keep apart no more; save what is left by reading it, then drop it (`DELETE` with `accept_loss=true`)"
+                "the cache log's limit of {LOSSES_MAX} accepted losses is reached; copy the remaining data off the export, then delete it (`DELETE` with `accept_loss=true`)"
             ));
         }
         Ok(lost)

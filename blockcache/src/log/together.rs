@@ -93,7 +93,7 @@ impl Log {
                 // Of one that is drained and given up nothing can be lost.
                 let is_concerned = volume.state.attached || volume.last > volume.state.published;
                 if volume.damage.is_none() && is_concerned {
-                    volume.damage = Some(format!("writes of `{name}`, of its group, are missing"));
+                    volume.damage = Some(format!("writes of group member `{name}` are missing"));
                 }
                 volume.rolls_back = volume.damage.is_some();
             }

@@ -181,7 +181,7 @@ impl<'a> Accepting<'a> {
                 base: None,
             };
             let mut volume = Volume::new(state);
-            volume.damage = Some("what was known of the volume is not readable".to_owned());
+            volume.damage = Some("the volume's metadata is not readable".to_owned());
             log.volumes.insert(id, volume);
         }
     }

@@ -58,7 +58,7 @@ impl Family {
     pub(super) fn group_mask(self) -> io::Result<u32> {
         let bit = self.group.checked_sub(1);
         let mask = bit.and_then(|bit| 1_u32.checked_shl(bit));
-        mask.ok_or_else(|| senseless(format_args!("a group {}", self.group)))
+        mask.ok_or_else(|| senseless(format_args!("group ID {}", self.group)))
     }
 }
 
@@ -83,7 +83,7 @@ pub(super) fn ask_family() -> Vec<u8> {
 pub(super) fn family(answer: &[u8]) -> io::Result<Family> {
     let (kind, body) = open(answer)?;
     if kind == KIND_ERROR {
-        let why = "this kernel does not know NBD devices: `modprobe nbd`";
+        let why = "the NBD kernel module is not loaded: run `modprobe nbd`";
         return Err(io::Error::new(io::ErrorKind::NotFound, why));
     }
     let attributes = attributes_in(body.get(GENERIC_HEADER_BYTES..).unwrap_or_default())?;
@@ -94,7 +94,7 @@ pub(super) fn family(answer: &[u8]) -> io::Result<Family> {
         .first()
         .ok_or_else(|| senseless(format_args!("no group")))?;
     Ok(Family {
-        id: u16::from_le_bytes(*id.ok_or_else(|| senseless(format_args!("a short number")))?),
+        id: u16::from_le_bytes(*id.ok_or_else(|| senseless(format_args!("a short integer")))?),
         group: number(find(&attributes_in(group)?, GROUP_ID)?)?,
     })
 }
@@ -146,7 +146,7 @@ pub(super) fn acknowledged(family: Family, answer: &[u8]) -> io::Result<()> {
             error => Err(io::Error::from_raw_os_error(-error)),
         },
         _ if kind == family.id => Ok(()),
-        _ => Err(senseless(format_args!("an answer of kind {kind}"))),
+        _ => Err(senseless(format_args!("a message of type {kind}"))),
     }
 }
 
@@ -218,12 +218,12 @@ fn find<'a>(attributes: &[(u16, &'a [u8])], wanted: u16) -> io::Result<&'a [u8]>
 
 fn number(bytes: &[u8]) -> io::Result<u32> {
     let number = bytes.first_chunk();
-    let number = number.ok_or_else(|| senseless(format_args!("a short number")))?;
+    let number = number.ok_or_else(|| senseless(format_args!("a short integer")))?;
     Ok(u32::from_le_bytes(*number))
 }
 
 fn senseless(what: std::fmt::Arguments<'_>) -> io::Error {
-    let why = format!("the kernel answers with {what}");
+    let why = format!("unexpected netlink reply: {what}");
     io::Error::new(io::ErrorKind::InvalidData, why)
 }
 

@@ -193,7 +193,7 @@ fn tell(command: u32, device: u32, buffer: &mut [u8], number: u64) -> io::Result
 fn no_driver(error: io::Error) -> io::Error {
     let text = match error.kind() {
         io::ErrorKind::NotFound => format!(
-            "there is no {CONTROL}: the kernel needs its ublk driver (`modprobe ublk_drv`, Linux 6.5 or newer)"
+            "{CONTROL} does not exist: load the ublk driver (`modprobe ublk_drv`, Linux 6.5 or newer)"
         ),
         _ => format!("{CONTROL}: {error}"),
     };

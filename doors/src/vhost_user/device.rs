@@ -55,7 +55,7 @@ impl Asked {
     fn put(&self, status: Status, data: &[u8]) {
         let put = request::answer(&self.chain, &self.memory, (status, data));
         let used = put.unwrap_or_else(|error| {
-            tracing::warn!(%error, "a guest took back the room for an answer");
+            tracing::warn!(%error, "cannot write to the guest's response buffer");
             0
         });
         let head = self.chain.head_index();
@@ -65,7 +65,7 @@ impl Asked {
             Ok(true) | Err(_) => self.vring.signal_used_queue(),
         });
         if let Err(error) = told {
-            tracing::warn!(%error, "a guest cannot be told that its request is done");
+            tracing::warn!(%error, "cannot notify the guest of a completed request");
         }
     }
 }
@@ -144,7 +144,7 @@ impl Device {
         let mut orders = Vec::with_capacity(chains.len());
         for chain in chains {
             let wanted = request::read(&chain, &memory).unwrap_or_else(|error| {
-                tracing::warn!(%error, "a guest sent what is no request");
+                tracing::warn!(%error, "malformed request from the guest");
                 Wanted::Answer(Status::Failed)
             });
             let asked = Asked {
@@ -294,7 +294,7 @@ impl VhostUserBackend for Device {
         match self.serve(queue, vring) {
             // Stopped meanwhile: what is in it is taken when it begins again.
             Ok(()) | Err(QueueError::QueueNotReady) => {}
-            Err(error) => tracing::warn!(queue, %error, "a guest's queue cannot be read"),
+            Err(error) => tracing::warn!(queue, %error, "cannot read the guest's virtqueue"),
         }
         Ok(())
     }

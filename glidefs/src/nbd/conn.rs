@@ -63,19 +63,19 @@ const HOPS_MAX: u32 = 8;
 /// Why a connection ended.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum End {
-    #[error("the client said goodbye")]
+    #[error("the client requested a disconnect")]
     Goodbye,
-    #[error("the client closed the connection without a goodbye")]
+    #[error("the client closed the connection without NBD_CMD_DISC")]
     Vanished,
-    #[error("the server stops")]
+    #[error("the server is stopping")]
     Stopped,
-    #[error("the client took too long over the handshake")]
+    #[error("the handshake timed out")]
     Slow,
     #[error("export `{name}`: {why}")]
     Refused { name: String, why: ConnectError },
     #[error(transparent)]
     Violation(#[from] Violation),
-    #[error("the connection broke: {0}")]
+    #[error("connection lost: {0}")]
     Broken(#[from] io::Error),
 }
 
@@ -263,7 +263,7 @@ impl<W: World, E: Exports> Server<W, E> {
             }
             let why = match connected {
                 Ok(device) if device.lasting() != Some(handed.lasting) => {
-                    let text = "what this client was connected to is not here any more";
+                    let text = "the client's export is no longer served here";
                     ConnectError::Refused(text.to_owned())
                 }
                 Ok(device) => {

@@ -134,15 +134,15 @@ impl Handshake {
                 error(kind, reply::ERR_INVALID, "the option takes no data")
             }
             option::LIST_META_CONTEXT | option::SET_META_CONTEXT => self.meta_context(kind, data),
-            option::STARTTLS => error(kind, reply::ERR_UNSUP, "this server does not speak TLS"),
+            option::STARTTLS => error(kind, reply::ERR_UNSUP, "TLS is not supported"),
             option::EXTENDED_HEADERS => {
-                let text = "this server does not speak extended headers";
+                let text = "extended headers are not supported";
                 error(kind, reply::ERR_UNSUP, text)
             }
             _ => error(
                 kind,
                 reply::ERR_UNSUP,
-                "this server does not know the option",
+                "unknown option",
             ),
         })
     }
@@ -160,7 +160,7 @@ impl Handshake {
             return error(kind, reply::ERR_INVALID, text);
         }
         let Some((name, wanted)) = parse_queries(data, is_set) else {
-            return error(kind, reply::ERR_INVALID, "the queries cannot be read");
+            return error(kind, reply::ERR_INVALID, "malformed queries");
         };
         let mut bytes = Vec::new();
         if wanted {
@@ -295,7 +295,7 @@ const NO_NAME: &str = "no export name was given, and this server has no default 
 
 fn question(kind: u32, data: &[u8]) -> Action {
     let Some(question) = parse_question(kind, data) else {
-        return error(kind, reply::ERR_INVALID, "the option cannot be read");
+        return error(kind, reply::ERR_INVALID, "malformed option");
     };
     if question.name.is_empty() {
         return error(kind, reply::ERR_UNKNOWN, NO_NAME);

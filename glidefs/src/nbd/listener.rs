@@ -199,7 +199,7 @@ impl<W: World, E: Exports> Server<W, E> {
             // Closed by dropping it.
             Ok(_) => {}
             Err(error) => {
-                tracing::warn!(%error, "a client was lost on its way to the shard that has its export; it may connect again");
+                tracing::warn!(%error, "cannot hand a connection to the shard that serves its export; the client can reconnect");
             }
         }
     }
@@ -222,7 +222,7 @@ impl<W: World, E: Exports> Server<W, E> {
         tracing::info!(%address, "serving NBD");
         self.accept_until_stopped(&listener).await;
         drop(listener);
-        tracing::info!(%address, connections = self.connections(), "serving NBD no more");
+        tracing::info!(%address, connections = self.connections(), "stopped serving NBD");
         self.closed().await;
     }
 
@@ -256,7 +256,7 @@ impl<W: World, E: Exports> Server<W, E> {
                 }
                 Err(error) => {
                     if !self.open.is_deaf.replace(true) {
-                        tracing::error!(%error, "cannot accept NBD connections; trying on: raise the limit of open files (`LimitNOFILE` of the unit), or free memory");
+                        tracing::error!(%error, "cannot accept NBD connections; retrying: raise the limit of open files (`LimitNOFILE` of the unit), or free memory");
                     }
                     let pause = pin!(self.conn.world.sleep(ACCEPT_PAUSE));
                     if let Either::Right(_) = select(pause, stop.as_mut()).await {
@@ -275,7 +275,7 @@ impl<W: World, E: Exports> Server<W, E> {
         if !has_room && !was_full {
             tracing::warn!(
                 connections_max,
-                "all NBD connections are in use; closing new ones until one ends"
+                "NBD connection limit reached; rejecting new connections until one closes"
             );
         }
         has_room
@@ -291,7 +291,7 @@ impl<W: World, E: Exports> Server<W, E> {
         let now = self.conn.world.now();
         if !may && let Some(held_back) = self.conn.repeats.news("greeted", &format!("{who:?}"), now)
         {
-            tracing::warn!(%peer, held_back, "a client has connected very often and said nothing; closing new connections of it until one goes on or ends");
+            tracing::warn!(%peer, held_back, "a client has too many pending handshakes; rejecting its new connections until one completes or closes");
         }
         may
     }
@@ -337,7 +337,7 @@ async fn run<W: World, E: Exports>(
         }
         Err(End::Goodbye) => return Outcome::Closed,
         Err(end @ (End::Vanished | End::Stopped)) => {
-            tracing::debug!(%peer, why = %end, "a client left during the handshake");
+            tracing::debug!(%peer, why = %end, "a client disconnected during the handshake");
             return Outcome::Closed;
         }
         Err(end) => {
@@ -371,7 +371,7 @@ fn let_go<W: World>(
     match stream.let_go() {
         Ok(stream) => to(Visitor { stream, paused }),
         Err(error) => {
-            tracing::warn!(%error, "a client was lost on its way to whoever has its export; it may connect again");
+            tracing::warn!(%error, "cannot hand a connection to the server of its export; the client can reconnect");
             Outcome::Closed
         }
     }

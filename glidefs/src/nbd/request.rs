@@ -118,7 +118,7 @@ fn judge(
         return if (at, len) == (0, 0) {
             Ok(Operation::Flush)
         } else {
-            Err(invalid("a flush covers everything: no offset, no length"))
+            Err(invalid("a flush must have zero offset and length"))
         };
     }
     check_place(&header, size_bytes, access)?;
@@ -195,7 +195,7 @@ fn judge_status(header: &RequestHeader, features: Features) -> Result<Operation,
         return Err(invalid("no metadata context was negotiated"));
     }
     if header.length == 0 {
-        return Err(invalid("the status of nothing"));
+        return Err(invalid("zero-length block status"));
     }
     let runs_max = if header.flags & flag::REQ_ONE == 0 {
         STATUS_RUNS_MAX

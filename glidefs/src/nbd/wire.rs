@@ -159,19 +159,19 @@ impl Errno {
 pub enum Violation {
     #[error("the client sent unknown handshake flags {0:#x}")]
     ClientFlags(u32),
-    #[error("the client does not speak fixed newstyle and asks for option {0}")]
+    #[error("the client requested option {0} without fixed newstyle negotiation")]
     OldClient(u32),
-    #[error("the client sent {0:#018x} where an option begins")]
+    #[error("the client sent invalid option magic {0:#018x}")]
     OptionMagic(u64),
-    #[error("the client announced {0} bytes of option data")]
+    #[error("the client's option data is too large ({0} bytes)")]
     OptionTooLong(u32),
-    #[error("the client asked for more than {0} options")]
+    #[error("the client sent more than {0} options")]
     TooManyOptions(u32),
-    #[error("the client asked for a bad export name by EXPORT_NAME, which has no error reply: {0}")]
+    #[error("the client sent a bad export name with EXPORT_NAME, which has no error reply: {0}")]
     ExportName(String),
-    #[error("the client sent {0:#010x} where a request begins")]
+    #[error("the client sent invalid request magic {0:#010x}")]
     RequestMagic(u32),
-    #[error("the client announced a write of {0} bytes")]
+    #[error("the client's write is too large ({0} bytes)")]
     WriteTooLong(u32),
 }
 

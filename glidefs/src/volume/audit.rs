@@ -74,7 +74,7 @@ impl<W: World> Volume<W> {
         let own = counted.iter().filter(|((_, it), _)| it.volume == volume);
         let unlisted = own.map(|((kind, object), count)| {
             format!(
-                "{kind:?} {} is named {count} times and not listed",
+                "{kind:?} {} has {count} references but is not listed",
                 object.id
             )
         });
@@ -89,7 +89,7 @@ impl<W: World> Volume<W> {
         audit.live_bytes = totals.live_bytes;
         audit.dead_bytes = totals.dead_bytes;
         let both = audit.needed.intersection(&audit.dead);
-        let both = both.map(|key| format!("`{key}` is needed, and listed as dead"));
+        let both = both.map(|key| format!("`{key}` is in use but listed as dead"));
         audit.mistakes.extend(both);
         Ok(audit)
     }
@@ -122,7 +122,7 @@ async fn count<W: World>(reader: &Reader<W>, map: &Map) -> Result<Counted, Volum
 fn compare(entry: &Entry, found: u64, mistakes: &mut Vec<String>) {
     if entry.live != found {
         mistakes.push(format!(
-            "{:?} {} is named {found} times, and listed with {} of {}",
+            "{:?} {} has {found} references, but the ledger lists {} of {}",
             entry.kind,
             Id(entry.id),
             entry.live,

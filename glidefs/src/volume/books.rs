@@ -75,7 +75,7 @@ pub(crate) async fn keep<W: World>(
         // A chunk that is lost must not keep the volume from being published. What it listed stays for good.
         let mut table = known(load(reader, chunk, next).await)?.unwrap_or_else(|lost| {
             has_gaps = true;
-            tracing::error!(export = maker.name, error = %lost, "a part of the ledger is lost: no data is, but what it listed will never be collected; to get the space back, copy the volume into a new one (docs/runbooks/bill-too-high.md)");
+            tracing::error!(export = maker.name, error = %lost, "part of the ledger is lost: volume data is intact, but the objects it listed will never be garbage collected; to reclaim the space, copy the volume into a new one (docs/runbooks/bill-too-high.md)");
             Table::default()
         });
         books.forgotten.extend(dead_ids(&table, gone));
@@ -252,7 +252,7 @@ fn report<W: World>(maker: &Maker<W>, wrong: usize) {
         tracing::error!(
             export = maker.name,
             objects = wrong,
-            "the ledger counts what it does not have; these objects will never be collected; check the export with `glidefs gc run --dry-run` and report this"
+            "the ledger has inconsistent reference counts; these objects will never be garbage collected; check the export with `glidefs gc run --dry-run` and report this"
         );
     }
 }

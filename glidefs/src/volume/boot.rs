@@ -174,7 +174,7 @@ const NOWHERE: Placed = Placed {
 impl BootIndex {
     /// Reads an index (its plain bytes); everything is checked. `object` is what refers to it.
     pub(crate) fn parse(object: &ObjectRef, bytes: &[u8]) -> Result<Self, &'static str> {
-        const SHORT: &str = "its index is not as long as it says";
+        const SHORT: &str = "its index has the wrong length";
         let (header, rest) = bytes.split_first_chunk::<HEADER_BYTES>().ok_or(SHORT)?;
         let (map, len) = header.split_first_chunk::<16>().ok_or(SHORT)?;
         let len = u32::from_le_bytes(*len.first_chunk().ok_or(SHORT)?);
@@ -287,18 +287,18 @@ fn part(
     let said_by = match row[13] {
         0 => SaidBy::Tail,
         OF_RUNS => SaidBy::Runs,
-        _ => return Err("a part was said by nobody"),
+        _ => return Err("a part has an unknown source"),
     };
     if extent.spot.is_none() {
         let is_empty = placed == NOWHERE;
         return is_empty
             .then_some((placed, said_by))
-            .ok_or("zeros have a part");
+            .ok_or("a zero extent has data");
     }
     let stored_max = extent.pages.bytes() + TAG_BYTES as u64;
     let end = placed.offset.checked_add(placed.stored);
     if placed.stored == 0 || u64::from(placed.stored) > stored_max || placed.codec > CODEC_MAX {
-        return Err("a part has an impossible length or codec");
+        return Err("a part has an invalid length or codec");
     }
     if end.is_none_or(|end| end > object.offset) {
         return Err("a part lies outside of its object");

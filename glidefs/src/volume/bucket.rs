@@ -126,8 +126,8 @@ pub fn versions_hint(place: &str) -> String {
         _ => "each of these lifecycle rules",
     };
     format!(
-        "old versions of replaced and deleted objects stay and are paid for; add {what} \
-         to those of the bucket (a put replaces them all, so get, add, put): {} \
+        "old versions of replaced and deleted objects are retained and billed; add {what} to the \
+         bucket's existing rules (a PUT replaces all rules, so include the current ones): {} \
          (docs/runbooks/bill-too-high.md)",
         rules.join(" ")
     )
@@ -411,8 +411,8 @@ impl<W: World> Bucket<W> {
                 Some(_) => return Err(exists(&name)),
                 None => {
                     return Err(VolumeError::Invalid(format!(
-                        "volume `{name}` has no root, but `{found}` is there: a volume was lost \
-                         or half deleted; restore `{}`, or delete everything under `{}`",
+                        "volume `{name}` has no root, but `{found}` exists: a volume was lost or \
+                         partially deleted; restore `{}`, or delete everything under `{}`",
                         name.root_key(),
                         name.prefix()
                     )));
@@ -618,7 +618,7 @@ async fn open_keyring<W: World>(
             let keys = unlock(world, keyring.clone(), password).await?;
             // No reason not to start: all that is lost until then is that the old one, put back, would be noticed.
             if let Err(error) = replaced::catch_up(world, store, &keyring).await {
-                tracing::warn!(%error, "the keyring that `glidefs key` has replaced is not noted as replaced, and cannot be now; the next start tries again");
+                tracing::warn!(%error, "cannot record that `glidefs key` replaced the previous keyring; retrying at the next start");
             }
             return Ok(keys);
         }
@@ -634,7 +634,7 @@ async fn open_keyring<W: World>(
         operation: "create",
         key: KEYRING.to_owned(),
         kind: StoreErrorKind::Retry,
-        message: "the store says again and again that it exists, and does not have it".to_owned(),
+        message: "the store reports that the object exists but never returns it".to_owned(),
         retry_after: None,
     }))
 }
@@ -699,19 +699,19 @@ async fn adopt_plain<W: World>(
 ) -> Result<(), VolumeError> {
     let lost = |why: &str| {
         Err(VolumeError::Key(format!(
-            "object `{KEYRING}` is missing, but `{found}` is there: {why}; restore `{KEYRING}` \
-             from a copy or an older version (docs/runbooks/keyring-lost.md)"
+            "object `{KEYRING}` is missing, but `{found}` exists: {why}; restore `{KEYRING}` from \
+             a copy or an older version (docs/runbooks/keyring-lost.md)"
         )))
     };
     if encrypt {
-        return lost("a new keyring could not open what is there");
+        return lost("a new keyring cannot decrypt existing data");
     }
     let name = found.strip_prefix(VOLUMES).unwrap_or(found);
     let root = format!("{VOLUMES}{}/root", name.split('/').next().unwrap_or(name));
     let object = match retry::get(world, store, &root, Part::All).await {
         Ok(object) => object,
         Err(error) if error.kind == StoreErrorKind::NotFound => {
-            return lost("and its volume has no root to tell whether it is encrypted");
+            return lost("its volume has no root, so it may be encrypted");
         }
         Err(error) => return Err(error.into()),
     };
@@ -746,7 +746,7 @@ pub(crate) fn check_size(size_bytes: u64) -> Result<(), VolumeError> {
     if size_bytes > 0 && whole && pages <= super::extent::VOLUME_PAGES_MAX {
         return Ok(());
     }
-    let text = format!("a volume cannot have {size_bytes} bytes");
+    let text = format!("invalid volume size: {size_bytes} bytes");
     Err(VolumeError::Invalid(text))
 }
 

@@ -157,7 +157,7 @@ pub(crate) fn decompress(
     if plain.len() == plain_len {
         Ok(plain)
     } else {
-        Err("its length is not what the index says")
+        Err("its length does not match the index")
     }
 }
 

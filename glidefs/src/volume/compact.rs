@@ -174,7 +174,7 @@ impl<W: World> Volume<W> {
                 Box::pin(self.check_epoch()).await?;
                 let key = self.inner.name.root_key();
                 let what =
-                    "so many parts of its map cannot be read that there is no room for another one";
+                    "too many parts of its map are unreadable, so no more can be added";
                 return Err(VolumeError::damaged(&key, what));
             }
         }

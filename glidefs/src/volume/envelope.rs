@@ -86,7 +86,7 @@ impl Envelope {
         let len = u32::from_le_bytes(*signed[28..].first_chunk().expect("a header is 32 bytes"));
         let body = &signed[HEADER_BYTES..];
         if body.len() > self.body_bytes_max || u32::try_from(body.len()) != Ok(len) {
-            return Err(damaged("its length is not what it says"));
+            return Err(damaged("its length does not match its header"));
         }
         match (signed[10], key.is_some()) {
             (0, false) | (1, true) => {}
@@ -100,10 +100,10 @@ impl Envelope {
         // blake3::Hash compares in constant time.
         if sum(signed, key) != blake3::Hash::from_bytes(*check) {
             return Err(damaged(match key {
-                None => "its bytes are not those that were written (hash)",
+                None => "checksum mismatch (hash)",
                 Some(_) => {
-                    "its bytes are not those that were written under this prefix's key (MAC): it \
-                     was changed, or the keyring is that of another prefix"
+                    "authentication with this prefix's key failed (MAC): the object was modified, \
+                     or the keyring belongs to another prefix"
                 }
             }));
         }
@@ -116,7 +116,7 @@ impl Envelope {
         match bytes.get(10) {
             Some(0) => Ok(Check::Hash),
             Some(1) => Ok(Check::Mac),
-            _ => Err(VolumeError::damaged(object, "its header makes no sense")),
+            _ => Err(VolumeError::damaged(object, "its header is invalid")),
         }
     }
 
@@ -126,7 +126,7 @@ impl Envelope {
         let Some(header) = header.filter(|_| magic == Some(&self.magic)) else {
             return Err(VolumeError::damaged(
                 object,
-                "it is not an object of glidefs",
+                "it is not a glidefs object",
             ));
         };
         let format = u16::from_le_bytes([header[8], header[9]]);

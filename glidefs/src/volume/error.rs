@@ -14,7 +14,7 @@ pub enum VolumeError {
     #[error(transparent)]
     Store(#[from] StoreError),
     /// Another epoch exists: stop, keep the log (rule 13).
-    #[error("volume `{name}` is fenced: epoch {ours} is over, epoch {theirs} belongs to {owner}")]
+    #[error("volume `{name}` is fenced: epoch {ours} is stale, epoch {theirs} belongs to {owner}")]
     Fenced {
         name: String,
         ours: Epoch,
@@ -24,7 +24,7 @@ pub enum VolumeError {
     /// A publish of an earlier process of the same log landed meanwhile, with a later cut than this one. It is installed;
     /// nothing of this change was published, or will be.
     #[error(
-        "volume `{name}` is at cut {at} already, by an earlier publish of this node that was answered late"
+        "volume `{name}` is already at cut {at}: an earlier publish from this node completed late"
     )]
     Overtaken { name: String, at: Seq },
     /// The root of a known volume is gone, or that of a group, or of the group that a volume is in (rule 13; promise 7).
@@ -38,15 +38,15 @@ pub enum VolumeError {
         epoch: Epoch,
     },
     /// A volume of this name exists already: open it.
-    #[error("volume `{name}` exists already")]
+    #[error("volume `{name}` already exists")]
     Exists { name: String },
     /// A volume of this name was deleted, and the name is not free yet.
     #[error(
-        "volume `{name}` was deleted, and is still needed by {by}: its name is free once those are deleted too"
+        "volume `{name}` was deleted but is still needed by {by}: its name can be reused once those are deleted too"
     )]
     Needed { name: String, by: String },
     /// What a fork is made of, or its name, was changed by others meanwhile: the next try finds what is there now.
-    #[error("volume `{name}` was changed while it was forked: try again")]
+    #[error("volume `{name}` was modified during the fork: try again")]
     Changed { name: String },
     /// Bytes in the store are not what was published.
     #[error("object `{key}` is damaged: {what}")]
@@ -54,7 +54,7 @@ pub enum VolumeError {
     /// Of a root that was current when it was read, an object is gone. The owner has published since and deleted
     /// it, if the root is another one by now (rule 23); else somebody has deleted it.
     #[error(
-        "object `{key}` is missing, though `{root}` named it: restore it; or, if an older `{root}` was put back, the newest version of that"
+        "object `{key}` is missing, but `{root}` refers to it: restore it, or, if `{root}` was rolled back, restore the newest version of that root"
     )]
     Missing { key: String, root: String },
     /// Written by a later version (rule 31). `needs` is what the object itself says.
@@ -82,8 +82,8 @@ pub enum VolumeError {
 fn vanished_text(name: &str, key: &str) -> String {
     match key.starts_with(GROUPS) {
         true => format!(
-            "`{name}`: the root of the group vanished from the store; restore object `{key}`, which all its members are in: \
-             none of them can be opened, or deleted, without it"
+            "`{name}`: the root of the group vanished from the store; restore object `{key}`: no \
+             member can be opened or deleted without it"
         ),
         false => format!(
             "volume `{name}`: its root vanished from the store; restore object `{key}` or delete the volume"

@@ -255,7 +255,7 @@ impl<W: World> Volume<W> {
             let snapshots: Vec<&str> = snapshots.collect();
             let is_held = unnamed(root).next().is_some();
             return Ok(held(is_held.then(|| {
-                format!("snapshots of before: {}", snapshots.join(", "))
+                format!("earlier snapshots: {}", snapshots.join(", "))
             })));
         }
         // One list of the pins at a time: each takes the marker of another one away.
@@ -266,7 +266,7 @@ impl<W: World> Volume<W> {
         let pins = bucket.held(name, Id(root.volume), &self.inner.pins, cleans);
         let pins = Box::pin(pins).await?;
         if let Some(by) = pins.blocked_by {
-            return Ok(held(Some(format!("`{by}`, for now"))));
+            return Ok(held(Some(format!("`{by}` (temporary)"))));
         }
         let oldest = pins.read_cuts.first().copied().unwrap_or(u64::MAX);
         #[cfg(feature = "planted")]
@@ -344,7 +344,7 @@ impl<W: World> Volume<W> {
             let mut state = self.inner.state.borrow_mut();
             let pinned = &mut state.flattening.pinned;
             pinned.retain(|it| it.volume != named.volume);
-            tracing::info!(export = %self.inner.name, of = named.name, "flat: nothing of the other volume is needed any more");
+            tracing::info!(export = %self.inner.name, of = named.name, "flattened: the volume no longer depends on this ancestor");
         }
         Ok(())
     }

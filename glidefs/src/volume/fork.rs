@@ -223,7 +223,7 @@ impl<W: World> Bucket<W> {
             None => None,
             Some(there) if there.root.volume == fork.id.0 => return Ok(born(&there)),
             Some(there) if there.root.state == State::Deleted => Some(there),
-            Some(_) => return never(format!("another volume has the name `{}` now", fork.child)),
+            Some(_) => return never(format!("another volume is now named `{}`", fork.child)),
         };
         let parent = match self.forkable(&fork).await {
             Ok(parent) => parent,
@@ -236,16 +236,16 @@ impl<W: World> Bucket<W> {
         let mut listed = parent.root.snapshots.iter();
         if !listed.any(|it| it.id == fork.id.0) {
             return never(format!(
-                "its parent `{}` has no snapshot of its cut (any more)",
+                "its parent `{}` has no snapshot of the forked cut",
                 fork.parent
             ));
         }
         let over = tomb.map(|tomb| Id(tomb.root.nonce));
         if begun.get().is_some_and(|begun| begun != over) {
-            return never(format!("the name `{}` was used in between", fork.child));
+            return never(format!("the name `{}` was reused meanwhile", fork.child));
         }
         if self.is_pinned_over_another(&fork, over).await? {
-            return never(format!("the name `{}` was used in between", fork.child));
+            return never(format!("the name `{}` was reused meanwhile", fork.child));
         }
         begun.set(Some(over));
         match Box::pin(self.bear_over(&fork, over)).await {
@@ -264,7 +264,7 @@ impl<W: World> Bucket<W> {
                 // Nobody can create the child any more, so its pin holds nothing.
                 let key = fork.pin(None).key(fork.parent.as_str());
                 retry::delete(self.world(), self.store(), &key).await?;
-                never(format!("another volume has the name `{}` now", fork.child))
+                never(format!("another volume is now named `{}`", fork.child))
             }
             Err(error) => Err(error),
         }
@@ -441,7 +441,7 @@ impl<W: World> Bucket<W> {
             reader: None,
         };
         let key = wanted.key(&named.name);
-        let missing = || VolumeError::damaged(&key, "it is missing, though a fork needs it");
+        let missing = || VolumeError::damaged(&key, "it is missing, but a fork needs it");
         let object = match retry::get(self.world(), self.store(), &key, Part::All).await {
             Ok(object) => object,
             Err(error) if error.kind == StoreErrorKind::NotFound => return Err(missing()),
@@ -449,7 +449,7 @@ impl<W: World> Bucket<W> {
         };
         let pin = Pin::decode(&key, &object.bytes, self.root_mac())?;
         pin.cut
-            .ok_or_else(|| VolumeError::damaged(&key, "it does not say which cut it holds"))
+            .ok_or_else(|| VolumeError::damaged(&key, "it does not record its cut"))
     }
 
     pub(super) async fn put_pin(&self, of: &str, pin: &Pin) -> Result<(), VolumeError> {
@@ -463,7 +463,7 @@ impl<W: World> Bucket<W> {
         let (size_bytes, content, snapshot) = source(fork, parent)?;
         if parent.volumes.len() == VOLUMES_MAX {
             return Err(VolumeError::Invalid(format!(
-                "volume `{}` is made of {VOLUMES_MAX} volumes, which is the most: copy it into a new one",
+                "volume `{}` has reached the limit of {VOLUMES_MAX} volumes in a fork chain: copy it into a new volume",
                 fork.parent
             )));
         }

@@ -111,12 +111,12 @@ pub(super) fn check_members(name: &VolumeName, members: &[VolumeName]) -> Result
     let count = members.iter().collect::<BTreeSet<_>>().len();
     if count != members.len() {
         return Err(VolumeError::Invalid(format!(
-            "group `{name}` would have a volume twice: name each once"
+            "group `{name}` lists a volume twice: specify each once"
         )));
     }
     if !(GROUP_MEMBERS_MIN..=GROUP_MEMBERS_MAX).contains(&count) {
         return Err(VolumeError::Invalid(format!(
-            "group `{name}` would have {count} volumes: a group has {GROUP_MEMBERS_MIN} to {GROUP_MEMBERS_MAX}"
+            "group `{name}` would have {count} volumes: a group must have {GROUP_MEMBERS_MIN} to {GROUP_MEMBERS_MAX}"
         )));
     }
     Ok(())
@@ -151,7 +151,7 @@ impl<W: World> Bucket<W> {
             Box::pin(self.give_up(id)).await?;
         }
         Err(VolumeError::Invalid(format!(
-            "the volumes of group `{}` are changed by others all the time: form it once nobody opens them",
+            "the volumes of group `{}` keep being modified concurrently: try again when no client is opening them",
             form.name
         )))
     }
@@ -276,7 +276,7 @@ impl<W: World> Bucket<W> {
         let base = base.ok_or_else(|| vanished(&name))?;
         if base.root.volume != member.volume {
             return Err(VolumeError::Invalid(format!(
-                "volume `{name}` is another one by now than when group `{}` was begun: form another group",
+                "volume `{name}` was replaced while group `{}` was being created: create a new group",
                 forming.group.name
             )));
         }
@@ -351,7 +351,7 @@ impl<W: World> Bucket<W> {
                         return Err(match open {
                             Some(root) => in_use(root),
                             None => VolumeError::Invalid(format!(
-                                "group `{}` was changed by somebody else just then: try again",
+                                "group `{}` was modified concurrently: try again",
                                 now.group.name
                             )),
                         });
@@ -487,12 +487,12 @@ fn check_free(stored: &Stored) -> Result<(), VolumeError> {
         Home::Own => {}
         Home::Forming(group) => {
             return invalid(format!(
-                "volume `{name}` is being put into group {group}: wait for that, or open it, which gives that up"
+                "volume `{name}` is joining group {group}: wait for that to finish, or open the volume to cancel it"
             ));
         }
         Home::Group(group) => {
             return invalid(format!(
-                "volume `{name}` is a member of group `{}` already: dissolve that first",
+                "volume `{name}` is already a member of group `{}`: dissolve that group first",
                 group.group.name
             ));
         }
@@ -524,8 +524,8 @@ pub(super) fn check_room(group: &Group) -> Result<(), VolumeError> {
 /// It will never be formed again.
 pub(super) fn over(group: &Group) -> VolumeError {
     VolumeError::Invalid(format!(
-        "group `{}` ({}) was given up or dissolved: somebody opened or changed one of {} meanwhile; try again with a new \
-         request id",
+        "group `{}` ({}) was aborted or dissolved: one of {} was opened or modified concurrently; \
+         try again with a new request id",
         group.name,
         Id(group.id),
         group.names()
@@ -534,7 +534,7 @@ pub(super) fn over(group: &Group) -> VolumeError {
 
 fn changed(name: &VolumeName) -> VolumeError {
     VolumeError::Invalid(format!(
-        "volume `{name}` was changed by somebody else just then: form the group again, with a new request id"
+        "volume `{name}` was modified concurrently: create the group again with a new request id"
     ))
 }
 

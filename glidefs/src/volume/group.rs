@@ -124,7 +124,7 @@ impl Group {
         let body = self.body();
         if body.len() > ENVELOPE.body_bytes_max {
             return Err(VolumeError::Invalid(format!(
-                "the root of group `{}` would have {} bytes, and {} is the most: delete snapshots of it",
+                "the root of group `{}` would be {} bytes, over the limit of {}: delete some of its snapshots",
                 self.name,
                 body.len(),
                 ENVELOPE.body_bytes_max
@@ -168,7 +168,7 @@ impl Group {
         let (group, rest) = postcard::take_from_bytes::<Self>(letter.body)
             .map_err(|_bad| damaged("its body does not decode"))?;
         if !rest.is_empty() {
-            return Err(damaged("its body goes on after its end"));
+            return Err(damaged("its body has trailing bytes"));
         }
         if group.id != id.0 {
             return Err(damaged("it is the root of another group"));
@@ -182,18 +182,18 @@ impl Group {
         if !(GROUP_MEMBERS_MIN..=GROUP_MEMBERS_MAX).contains(&count) {
             return Err("it has too few members, or too many");
         }
-        VolumeName::parse(&self.name).map_err(|_bad| "its name is impossible")?;
+        VolumeName::parse(&self.name).map_err(|_bad| "its name is invalid")?;
         let names: BTreeSet<&str> = self.members.iter().map(|it| it.name.as_str()).collect();
         let volumes: BTreeSet<&[u8; 16]> = self.members.iter().map(|it| &it.volume).collect();
         if names.len() != count || volumes.len() != count {
-            return Err("it has a member twice");
+            return Err("it has a duplicate member");
         }
         for member in &self.members {
-            VolumeName::parse(&member.name).map_err(|_bad| "it names a member impossibly")?;
+            VolumeName::parse(&member.name).map_err(|_bad| "invalid member name")?;
             if let Some(root) = &member.root {
                 if root.volume != member.volume || root.name != member.name || root.group.is_some()
                 {
-                    return Err("what it says of a member is of another volume");
+                    return Err("a member entry belongs to another volume");
                 }
                 root.check(keyed)?;
             }
@@ -205,7 +205,7 @@ impl Group {
     fn check_phase(&self) -> Result<(), &'static str> {
         let count = self.roots().count();
         if count != 0 && count != self.members.len() || count == 0 && self.phase == Phase::Formed {
-            return Err("it does not say what all of its members are");
+            return Err("its member entries are incomplete");
         }
         let mut roots = self.roots();
         let Some(first) = roots.next() else {
@@ -217,10 +217,10 @@ impl Group {
             Phase::Dissolved => first.state == State::Detached,
         };
         if !may_be {
-            return Err("its members are in an impossible state");
+            return Err("its members are in an invalid state");
         }
         if roots.any(|it| it.state != first.state || it.owner != first.owner) {
-            return Err("its members have several owners");
+            return Err("its members have different owners");
         }
         Ok(())
     }

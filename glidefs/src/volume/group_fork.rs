@@ -248,7 +248,7 @@ impl<W: World> Bucket<W> {
         if group.group.phase != Phase::Formed {
             let name = &group.group.name;
             return Err(invalid(format!(
-                "group `{name}` is not formed (any more), and is not forked"
+                "cannot fork group `{name}`: it is incomplete or dissolved"
             )));
         }
         let theirs: BTreeSet<&str> = group
@@ -260,7 +260,7 @@ impl<W: World> Bucket<W> {
         let asked: BTreeSet<&str> = fork.forks.iter().map(|it| it.parent.as_str()).collect();
         if theirs != asked {
             return Err(invalid(format!(
-                "group `{}` has the members {}: give each of them, and no other, the name of its fork; or fork one alone",
+                "group `{}` has the members {}: specify a fork name for exactly these members, or fork a single volume",
                 group.group.name,
                 group.group.names()
             )));
@@ -349,7 +349,7 @@ fn check_one_moment(parents: &StoredGroup, members: &[Member]) -> Result<(), Vol
         return Ok(());
     }
     Err(VolumeError::Invalid(format!(
-        "the snapshots of that name are not of all members of group `{}` at one moment: fork its members one by one",
+        "the snapshots with that name are not one atomic snapshot of group `{}`: fork its members one by one",
         parents.group.name
     )))
 }

@@ -426,7 +426,7 @@ fn resolved(
     let member = group.group.member(name.as_str());
     let member = member.filter(|it| it.volume == own.volume).ok_or_else(|| {
         let what = format!(
-            "its members are {}, and `{name}` names it too",
+            "its members are {}, but `{name}` also refers to it",
             group.group.names()
         );
         VolumeError::damaged(&group::key(Id(group.group.id)), what)
@@ -444,7 +444,7 @@ fn resolved(
     };
     if theirs.root.epoch < own.epoch {
         let what = format!(
-            "it says less of `{name}` (epoch {}) than that said itself (epoch {}): an older version was put back",
+            "its entry for `{name}` (epoch {}) is older than the volume's own root (epoch {}): an older version was restored",
             theirs.root.epoch, own.epoch
         );
         return Err(VolumeError::damaged(&group::key(Id(group.group.id)), what));

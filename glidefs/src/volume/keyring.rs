@@ -247,7 +247,7 @@ impl Keyring {
         if rest.is_empty() {
             Ok(keyring)
         } else {
-            Err(damaged("its body goes on after its end"))
+            Err(damaged("its body has trailing bytes"))
         }
     }
 
@@ -263,8 +263,8 @@ impl Keyring {
         match (self, password) {
             (Self::Plain { .. }, None) => Ok(None),
             (Self::Plain { .. }, Some(_)) => refuse(
-                "`encryption_password` is set, but this prefix was begun without one and its \
-                 volumes are not encrypted: remove the password, or use another prefix",
+                "`encryption_password` is set, but this prefix was initialized without one and \
+                 its volumes are not encrypted: remove the password, or use another prefix",
             ),
             (Self::Password { .. }, None) => {
                 refuse("this prefix is encrypted: set `encryption_password`")
@@ -274,9 +274,9 @@ impl Keyring {
                 None => {
                     let slots: Vec<_> = slots.iter().map(|slot| slot.view().text()).collect();
                     Err(VolumeError::Password(format!(
-                        "`encryption_password` does not open this prefix's keyring: wrong password, \
-                         or its slot was removed by `glidefs key`; set the current password, and \
-                         see `glidefs key list`. Slots: {}",
+                        "`encryption_password` does not unlock this prefix's keyring: wrong \
+                         password, or its slot was removed by `glidefs key`; set the current \
+                         password, and see `glidefs key list`. Slots: {}",
                         slots.join(", ")
                     )))
                 }
@@ -444,7 +444,7 @@ impl Slot {
             passes,
             lanes,
         } = self.cost;
-        let bad = || VolumeError::damaged(KEYRING, "a slot asks for impossible work");
+        let bad = || VolumeError::damaged(KEYRING, "a slot has invalid KDF parameters");
         if memory_kib > COST_MAX.memory_kib || passes > COST_MAX.passes || lanes > COST_MAX.lanes {
             return Err(bad());
         }

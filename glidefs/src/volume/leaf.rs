@@ -53,13 +53,13 @@ impl Leaf {
         let (parsed, left) = rows.as_chunks::<ROW_BYTES>();
         let entries = u32::from_le_bytes(*header.last_chunk().expect("8 bytes"));
         if !left.is_empty() || u32::try_from(parsed.len()) != Ok(entries) || entries == 0 {
-            return Err("a leaf is not as long as it says");
+            return Err("a leaf has the wrong length");
         }
         let mut end = pages.start.0;
         for row in parsed {
             let extent = row::get(row, |number| segments.get(usize::from(number)).copied())?;
             if extent.start() < end || extent.end() > pages.end.0 {
-                return Err("a leaf is not in order, or leaves its range");
+                return Err("a leaf is not in order, or is out of range");
             }
             end = extent.end();
         }
@@ -323,16 +323,16 @@ impl LeafRow {
 
     fn check(&self) -> Result<(), &'static str> {
         if self.pages.is_empty() || self.pages.end.0 > VOLUME_PAGES_MAX {
-            return Err("a directory names an impossible range");
+            return Err("a directory lists an invalid range");
         }
         let plain = usize::try_from(self.plain).unwrap_or(usize::MAX);
         let stored = usize::try_from(self.stored).unwrap_or(usize::MAX);
         if plain > LEAF_BYTES_MAX || stored == 0 || stored > plain + TAG_BYTES {
-            return Err("a directory names a leaf of impossible length");
+            return Err("a directory lists a leaf of invalid length");
         }
         let end = u64::from(self.offset) + u64::from(self.stored);
         if end > OBJECT_BYTES_MAX as u64 || self.codec > CODEC_MAX || self.number == INDEX_FRAME {
-            return Err("a directory names a leaf at an impossible place");
+            return Err("a directory lists a leaf at an invalid place");
         }
         Ok(())
     }
@@ -379,7 +379,7 @@ impl Directory {
 
     /// Reads a directory whose leaves must lie in `pages`.
     pub(crate) fn parse(pages: PageRange, bytes: &[u8]) -> Result<Self, &'static str> {
-        let short = "a directory is not as long as it says";
+        let short = "a directory has the wrong length";
         let count = |at: usize| -> Result<usize, &'static str> {
             let count = bytes
                 .get(at..)
@@ -407,7 +407,7 @@ impl Directory {
         if leaves.is_sorted_by(|a, b| a.pages.end <= b.pages.start) && leaves.iter().all(inside) {
             Ok(Self { leaves })
         } else {
-            Err("a directory is not in order, or leaves its range")
+            Err("a directory is not in order, or is out of range")
         }
     }
 
@@ -433,13 +433,13 @@ fn get_leaf(row: &[u8; LEAF_ROW_BYTES], objects: &[ObjectName]) -> Result<LeafRo
     let object = usize::from(u16::from_le_bytes([row[16], row[17]]));
     let (start, end) = (u64_at(0), u64_at(8));
     if start > end || row[19] > HAS_ZEROS {
-        return Err("a directory's row makes no sense");
+        return Err("a directory row is invalid");
     }
     let leaf = LeafRow {
         pages: PageRange::new(start, end),
         object: *objects
             .get(object)
-            .ok_or("a directory names an unknown object")?,
+            .ok_or("a directory lists an unknown object")?,
         number: u32_at(20),
         offset: u32_at(24),
         stored: u32_at(28),

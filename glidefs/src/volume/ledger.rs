@@ -274,7 +274,7 @@ impl Table {
         let (table, rest) = postcard::take_from_bytes::<Self>(bytes)
             .map_err(|_bad| "a chunk of the ledger does not decode")?;
         if !rest.is_empty() {
-            return Err("a chunk of the ledger goes on after its end");
+            return Err("a chunk of the ledger has trailing bytes");
         }
         table.check()?;
         let inside = |id: &ObjectId| id >= first && next.is_none_or(|next| id < next);
@@ -283,7 +283,7 @@ impl Table {
         if ids.all(inside) && dead.all(inside) {
             Ok(table)
         } else {
-            Err("a chunk of the ledger leaves its range")
+            Err("a chunk of the ledger is out of range")
         }
     }
 
@@ -299,7 +299,7 @@ impl Table {
         });
         let is_wrong = |dead: &Dead| dead.last > COUNT_MAX || dead.bytes > OF_OBJECT_MAX;
         if !sound || self.dead.iter().any(is_wrong) {
-            return Err("the ledger has an impossible count");
+            return Err("the ledger has an invalid count");
         }
         Ok(())
     }
@@ -385,7 +385,7 @@ impl Ledger {
             let sums = &chunk.totals;
             let bytes = sums.named_bytes.max(sums.live_bytes).max(sums.dead_bytes);
             if bytes.max(sums.dead_objects) > OF_CHUNK_MAX {
-                return Err("a chunk of the ledger has an impossible sum");
+                return Err("a chunk of the ledger has an invalid sum");
             }
         }
         if self.recent.len() > RECENT_MAX + CHUNKS_MAX {

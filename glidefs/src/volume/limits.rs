@@ -46,10 +46,10 @@ impl Limits {
     /// Why they cannot be meant.
     pub fn check(self) -> Result<(), &'static str> {
         if (1..BYTES_PER_S_MIN).contains(&self.bytes_per_s_max) {
-            return Err("`bytes_per_s_max` is at least 65536");
+            return Err("`bytes_per_s_max` must be at least 65536");
         }
         if self.burst_ms > BURST_MS_MAX {
-            return Err("`burst_ms` is at most 3600000");
+            return Err("`burst_ms` must be at most 3600000");
         }
         Ok(())
     }

@@ -132,7 +132,7 @@ impl<W: World> Bucket<W> {
             Ok(Swapped::Landed(_) | Swapped::Lost(_)) => {}
             Err(error) => {
                 let epoch = taken.root.epoch;
-                tracing::warn!(export = %name, %error, "the volume cannot be read now, and this node stays its owner: connect here again, or on another node `glidefs export promote {name} --force --expected-epoch {epoch}`");
+                tracing::warn!(export = %name, %error, "cannot read the volume, and this node still owns it: reconnect here, or on another node run `glidefs export promote {name} --force --expected-epoch {epoch}`");
             }
         }
     }
@@ -193,7 +193,7 @@ impl<W: World> Members<W> {
     /// that was asked for is the first.
     pub fn of(mut volumes: Vec<Volume<W>>) -> Result<Self, VolumeError> {
         let first = volumes.first().map(|it| it.inner.name.clone());
-        let first = first.ok_or_else(|| VolumeError::Invalid("no volume is given".to_owned()))?;
+        let first = first.ok_or_else(|| VolumeError::Invalid("no volume given".to_owned()))?;
         let group = volumes.iter().find_map(Volume::group);
         if let Some(group) = &group {
             let place = |volume: &Volume<W>| {
@@ -239,7 +239,7 @@ impl<W: World> Members<W> {
             return match self.volumes.len() {
                 1 => Ok(()),
                 _ => Err(VolumeError::Invalid(format!(
-                    "volume `{name}` is in no group (any more), so it is not {what} with others: open it again"
+                    "volume `{name}` is not in a group, so it cannot be {what} with other volumes: open it again"
                 ))),
             };
         };
@@ -249,13 +249,13 @@ impl<W: World> Members<W> {
             let is_same = groups.all(|it| it.is_some_and(|it| it.etag == group.etag));
             return is_same.then_some(()).ok_or_else(|| {
                 VolumeError::Invalid(format!(
-                    "the members of group `{}` were read at several moments: open them again, all at once",
+                    "the members of group `{}` were read at different times: reopen them together",
                     group.group.name
                 ))
             });
         }
         Err(VolumeError::Invalid(format!(
-            "volume `{name}` is a member of group `{}`, and is not {what} without the others: open all of {}",
+            "volume `{name}` is a member of group `{}` and cannot be {what} without the others: open all of {}",
             group.group.name,
             group.group.names()
         )))
@@ -288,7 +288,7 @@ impl<W: World> Members<W> {
                 for (base, now) in bases.iter().zip(&now) {
                     // The map in memory is that of the root which was loaded.
                     if now.root.content != base.root.content {
-                        let what = "it has the nonce of a take-over, but another cut";
+                        let what = "it has a takeover's nonce but a different cut";
                         let key = format!("nbd/{}/root", base.root.name);
                         return Err(VolumeError::damaged(&key, what));
                     }
@@ -367,7 +367,7 @@ impl<W: World> Members<W> {
                 }
             }
         }
-        let text = "more intents of this cache landed late than it can have sent";
+        let text = "more delayed publishes arrived than this cache can have sent";
         let key = self.asked().inner.name.root_key();
         Err(VolumeError::damaged(&key, text))
     }
@@ -408,14 +408,14 @@ impl<W: World> Members<W> {
     fn check(&self, changes: &[Publish]) -> Result<(), VolumeError> {
         let refused = |what: &str| {
             let name = &self.asked().inner.name;
-            let text = format!("volume `{name}` is not published with its group: {what}");
+            let text = format!("cannot publish volume `{name}` with its group: {what}");
             Err(VolumeError::Invalid(text))
         };
         let Some(first) = changes.first() else {
-            return refused("nothing is to be changed");
+            return refused("there are no changes");
         };
         if changes.len() != self.volumes.len() {
-            return refused("there is not one change for each member");
+            return refused("expected one change per member");
         }
         if changes.iter().any(|it| it.nonce != first.nonce) {
             return refused("their cuts have different nonces");
@@ -423,7 +423,7 @@ impl<W: World> Members<W> {
         // An owner of half a group would keep the other half from being opened.
         let state = |it: &Publish| it.state.unwrap_or(VolumeState::Open);
         if changes.iter().any(|it| state(it) != state(first)) {
-            return refused("only some would be given up");
+            return refused("only some would be released");
         }
         Ok(())
     }

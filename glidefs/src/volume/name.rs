@@ -29,7 +29,7 @@ impl VolumeName {
         // A name of any length may come from a client: the text repeats only its beginning.
         let shown: String = name.chars().take(NAME_BYTES_MAX + 1).collect();
         Err(VolumeError::Invalid(format!(
-            "`{}` cannot be a name: 1 to {NAME_BYTES_MAX} of a-z, 0-9, `.`, `_`, `-`, \
+            "`{}` is not a valid name: use 1 to {NAME_BYTES_MAX} of a-z, 0-9, `.`, `_`, `-`, \
              beginning and ending with a letter or digit",
             shown.escape_debug()
         )))

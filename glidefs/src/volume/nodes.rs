@@ -407,7 +407,7 @@ fn parse_leaf<W: World>(
     if u32::try_from(leaf.len()) == Ok(row.entries) {
         Ok(leaf)
     } else {
-        let what = "a leaf has not as many entries as its directory says";
+        let what = "a leaf's entry count does not match its directory";
         Err(reader.damaged(kind, row.object, what))
     }
 }

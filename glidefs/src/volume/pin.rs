@@ -80,13 +80,13 @@ impl Pin {
         let (pin, rest) = postcard::take_from_bytes::<Self>(letter.body)
             .map_err(|_bad| damaged("its body does not decode"))?;
         if !rest.is_empty() {
-            return Err(damaged("its body goes on after its end"));
+            return Err(damaged("its body has trailing bytes"));
         }
         if !key.ends_with(&format!("/pins/{}", Id(pin.child))) {
             return Err(damaged("it is the pin of another fork"));
         }
         // It becomes part of the key of the child's root.
-        VolumeName::parse(&pin.name).map_err(|_bad| damaged("it names a fork impossibly"))?;
+        VolumeName::parse(&pin.name).map_err(|_bad| damaged("invalid fork name"))?;
         Ok(pin)
     }
 }

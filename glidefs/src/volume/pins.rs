@@ -256,7 +256,7 @@ impl<W: World> Bucket<W> {
                 }
                 // Its root was lost, and can be brought back, as long as what it names is there.
                 if root.is_none() && self.first_key(&child.prefix(), None).await?.is_some() {
-                    tracing::error!(volume = %name, fork = %child, "the root of a fork is not in the store, and other objects of the fork are: nothing that the fork may need is deleted; bring its root back (docs/runbooks/volume-vanished.md)");
+                    tracing::error!(volume = %name, fork = %child, "a fork's root is missing from the store but its other objects exist: keeping all data that the fork may need; restore its root (docs/runbooks/volume-vanished.md)");
                     return Ok(Pinned::Lost(pin.name));
                 }
                 Box::pin(self.burn(&child, Id(pin.child), root.as_ref())).await?;
@@ -268,7 +268,7 @@ impl<W: World> Bucket<W> {
         // Of a fork of a group that is not formed yet, or never will be.
         if root.root.state == State::Pending && root.root.volume == pin.child {
             if self.is_late(key, &pin, cleans) && self.still(name, volume).await?.is_some() {
-                tracing::warn!(export = %child, "whoever was making this fork of a group has died; the fork is given up, and its name may be used again");
+                tracing::warn!(export = %child, "the process creating this group fork died; the fork is aborted and its name can be reused");
                 Box::pin(self.abandon(&child, root)).await?;
             }
             return Ok(match needs(&pin, &root.root, (name, volume)) {
@@ -311,7 +311,7 @@ impl<W: World> Bucket<W> {
         volume: Id,
         tomb: Option<&Stored>,
     ) -> Result<(), VolumeError> {
-        tracing::warn!(export = %name, "whoever was making this fork has died; the fork is given up, and its name may be used again");
+        tracing::warn!(export = %name, "the process creating this fork died; the fork is aborted and its name can be reused");
         if let Some(tomb) = tomb {
             // All else that it says is still needed.
             let root = self.after(&tomb.root);

@@ -230,25 +230,25 @@ impl Lack {
             ),
             Self::ReplaceAbsent => (
                 "conditional replace",
-                "this store creates an object by a PUT with an `If-Match`, though there is none to match, so \
-                 a volume whose root was lost would be made anew, without what it held; use a store that honours it",
+                "this store accepts a PUT with `If-Match` on a key that does not exist, so a volume \
+                 whose root was lost would be recreated without its data; use a store that honours it",
             ),
             Self::Replace => (
                 "conditional replace",
-                "this store refuses a PUT with the `If-Match` that it gave for the object and that it still gives, so \
-                 nothing could ever be published; if a proxy on the way changes ETags (compression does), switch \
+                "this store refuses a PUT whose `If-Match` is the object's current ETag, so \
+                 nothing could be published; if a proxy changes ETags (compression does), turn \
                  that off, or use a store that honours it",
             ),
             Self::Versions => (
                 "conditional replace",
-                "this store does not give the same ETag to whoever writes an object and whoever reads it, so an \
-                 owner that is the only one would be taken for one of two; if a proxy on the way changes ETags \
-                 (compression does), switch that off, or use a store that gives the same to both",
+                "this store returns different ETags for a write and a read of the same object, so \
+                 a sole owner would detect a false conflict; if a proxy changes ETags \
+                 (compression does), disable that, or use a store with consistent ETags",
             ),
             Self::ListAfterWrite => (
                 "list after write",
                 "this store does not list a key that was just written, so volumes would be \
-                 overlooked; use a store whose lists are up to date",
+                 overlooked; use a store with strongly consistent listings",
             ),
             Self::ListOrder => (
                 "sorted list",
@@ -257,7 +257,7 @@ impl Lack {
             Self::ReadAfterWrite => (
                 "read after write",
                 "this store does not return what was just written, so a volume could be opened at \
-                 an older state; use a store whose reads are up to date (no cache on the way)",
+                 an older state; use a store with strongly consistent reads (no caching proxy)",
             ),
             Self::Parts => (
                 "range get",
@@ -268,7 +268,7 @@ impl Lack {
         // Seen with Ceph's gateway (16.2): exact in a plain bucket, careless in a versioned one. Garage
         // (2.5) is careless, and names versions though it keeps none.
         let hint = if keeps_versions {
-            " (the store names versions: if the bucket is versioned, try one that is not)"
+            " (the store returns version IDs: if the bucket is versioned, try one that is not)"
         } else {
             ""
         };

@@ -383,7 +383,7 @@ impl<W: World> Volume<W> {
             let oldest = &content.tail[..known.len()];
             let youngest = tail.segments().skip(tail.segments().count() - known.len());
             if !oldest.iter().eq(youngest) {
-                let what = "its tail does not go on from the one before";
+                let what = "its tail does not continue the previous one";
                 return Err(VolumeError::damaged(&self.inner.name.root_key(), what));
             }
             unknown

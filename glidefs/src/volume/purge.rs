@@ -58,7 +58,7 @@ impl<W: World> Bucket<W> {
         }
         if let Home::Group(group) = &base.home {
             return Err(VolumeError::Invalid(format!(
-                "volume `{name}` is a member of group `{}` (with {}), and is not deleted out of it: dissolve the group first",
+                "volume `{name}` is a member of group `{}` (with {}) and cannot be deleted: dissolve the group first",
                 group.group.name,
                 group.group.names()
             )));
@@ -241,9 +241,9 @@ impl<W: World> Bucket<W> {
         }
         let forks: Vec<String> = held.forks.into_iter().collect();
         Ok(Some(match (forks.is_empty(), held.blocked_by) {
-            (false, _) => format!("forks of it: {}", forks.join(", ")),
-            (true, Some(pin)) => format!("`{pin}`, which is not understood yet"),
-            (true, None) => "somebody who reads it on another node".to_owned(),
+            (false, _) => format!("its forks: {}", forks.join(", ")),
+            (true, Some(pin)) => format!("`{pin}`, an unresolved pin"),
+            (true, None) => "a reader on another node".to_owned(),
         }))
     }
 
@@ -275,7 +275,7 @@ impl<W: World> Bucket<W> {
 
 fn another(name: &VolumeName) -> VolumeError {
     VolumeError::Invalid(format!(
-        "volume `{name}` is another one by now than the one that was to be deleted; it stays"
+        "volume `{name}` was not deleted: the name now belongs to a different volume"
     ))
 }
 

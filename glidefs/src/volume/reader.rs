@@ -24,7 +24,7 @@ use super::{VolumeError, retry};
 pub(super) const NODE_READS_MAX: usize = 32;
 
 /// What is wrong with an object that was cut.
-const TOO_SHORT: &str = "it ends before a frame that it should hold";
+const TOO_SHORT: &str = "it is truncated: a frame is missing";
 
 /// The volumes that a map names, with their keys: from the root. Shared by all who read or seal for one
 /// handle, so that a new data key is known to work that has begun before it.
@@ -122,7 +122,7 @@ impl Volumes {
         let number = self.number(object.volume).ok_or_else(|| {
             let own = self.named.first().map_or("", |own| own.name.as_str());
             let what = format!(
-                "its map names a volume {} that it does not list",
+                "its map refers to unlisted volume {}",
                 object.volume
             );
             VolumeError::damaged(&format!("nbd/{own}/root"), what)
@@ -166,7 +166,7 @@ fn opened(
         let keys = keys.expect("a root with data keys was authenticated by the prefix key");
         let secret = keys.unwrap(named.volume, key.id, &key.wrapped);
         let secret = secret.ok_or_else(|| {
-            let what = format!("data key {} does not open", Id(key.id));
+            let what = format!("cannot decrypt data key {}", Id(key.id));
             VolumeError::damaged(&format!("nbd/{}/root", root.name), what)
         })?;
         Ok(OpenKey {

@@ -112,9 +112,9 @@ impl<W: World> Bucket<W> {
         let own = root.volumes.first().map_or(0, |own| own.keys.len());
         if own >= KEYS_MAX {
             return Err(VolumeError::Invalid(format!(
-                "volume `{0}` has {KEYS_MAX} data keys, which is the most. A fork begins with one: make a fork \
-                 (`glidefs fork {0} NEW`), let it copy what it shares (`glidefs gc run NEW --flatten`), and go on \
-                 with that",
+                "volume `{0}` has reached the limit of {KEYS_MAX} data keys. A fork starts with \
+                 one key: create a fork (`glidefs fork {0} NEW`), flatten it (`glidefs gc run NEW \
+                 --flatten`), and use it instead",
                 root.name
             )));
         }

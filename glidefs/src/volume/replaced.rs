@@ -37,7 +37,7 @@ const CHANGES_MAX: u32 = 4096;
 const TEXT: &str = "glidefs key has replaced the keyring of this name. This note must stay: an old keyring that is put back is known by it.\n";
 /// What a note says of the keyring that came next.
 const BY: &str = "by ";
-const NAMES_NONE: &str = "it does not say which keyring came next; delete it to go on all the same: if that keyring is put back, nothing will notice";
+const NAMES_NONE: &str = "it does not identify the next keyring; delete it to continue, but a rollback to that keyring will then go undetected";
 
 /// What there is of a keyring.
 #[derive(Debug)]
@@ -88,17 +88,16 @@ pub(crate) async fn look<W: World>(world: &W, store: &impl Store) -> Result<Foun
         }
     }
     Err(VolumeError::Invalid(format!(
-        "object `{KEYRING}` was changed {LOOKS_MAX} times while it was read: try again when nobody \
-         changes keys"
+        "object `{KEYRING}` was changed {LOOKS_MAX} times while it was read: try again when no \
+         key change is in progress"
     )))
 }
 
 fn put_back(version: Id) -> VolumeError {
     VolumeError::Key(format!(
-        "object `{KEYRING}` is an older version that `glidefs key` has replaced: somebody put it back, \
-         and passwords that were removed would open again; restore the newest version of `{KEYRING}`, \
-         or, if that is lost, go on with this one by `glidefs key accept-older {version}`, and rotate \
-         the password"
+        "object `{KEYRING}` is an older version that `glidefs key` has replaced: it was rolled \
+         back, so removed passwords would work again; restore the newest version of `{KEYRING}`, \
+         or, if that is lost, run `glidefs key accept-older {version}` and rotate the password"
     ))
 }
 
@@ -162,7 +161,7 @@ pub(crate) async fn note_lost<W: World>(
         }
     }
     Err(VolumeError::Invalid(format!(
-        "more than {CHANGES_MAX} changes of the keys came behind this keyring: restore a newer version of \
+        "this keyring is more than {CHANGES_MAX} key changes old: restore a newer version of \
          `{KEYRING}`"
     )))
 }

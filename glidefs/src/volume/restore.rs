@@ -44,7 +44,7 @@ impl<W: World> Bucket<W> {
         }
         if let Home::Group(group) = &base.home {
             return Err(VolumeError::Invalid(format!(
-                "volume `{name}` is a member of group `{}`, and is not restored without the others: restore the group",
+                "volume `{name}` is a member of group `{}` and cannot be restored without the others: restore the group",
                 group.group.name
             )));
         }
@@ -93,7 +93,7 @@ impl<W: World> Bucket<W> {
     pub async fn restore_group(&self, id: Id, wanted: &Restore) -> Result<GroupView, VolumeError> {
         let base = self.read_group(id).await?.ok_or_else(|| no_group(id))?;
         if base.group.phase != Phase::Formed {
-            let text = format!("group `{}` is not formed (any more)", base.group.name);
+            let text = format!("group `{}` is incomplete or dissolved", base.group.name);
             return Err(VolumeError::Invalid(text));
         }
         if base.group.roots().all(|root| was_restored(root, wanted.id)) {
@@ -110,7 +110,7 @@ impl<W: World> Bucket<W> {
         let next = base.group.with(&roots, moment.0.0);
         if !next.has_room() {
             return Err(VolumeError::Invalid(format!(
-                "the root of group `{}` has no room for what is restored over: delete a snapshot of it first",
+                "the root of group `{}` has no room for the pre-restore snapshot: delete one of its snapshots first",
                 base.group.name
             )));
         }
@@ -175,8 +175,8 @@ fn check_is_of_group(group: &StoredGroup, snapshot: &str) -> Result<(), VolumeEr
         return Ok(());
     }
     Err(VolumeError::Invalid(format!(
-        "`{snapshot}` is not a snapshot of all members of group `{}` at one moment: one member alone is not restored; a \
-         fork of it can be made",
+        "`{snapshot}` is not an atomic snapshot of all members of group `{}`: a single member \
+         cannot be restored; fork it instead",
         group.group.name
     )))
 }
@@ -260,13 +260,13 @@ fn restored(base: &Root, wanted: &Restore, nonce: Id, now_ms: u64) -> Result<Roo
     })?;
     if base.snapshots.iter().any(|it| it.name == wanted.before) {
         return Err(invalid(format!(
-            "volume `{}` has a snapshot `{}` already, and what is restored over was to be kept under that name",
+            "volume `{}` already has a snapshot `{}`, the name needed for the pre-restore snapshot",
             base.name, wanted.before
         )));
     }
     if !base.has_room() {
         return Err(invalid(format!(
-            "volume `{}` has {SNAPSHOTS_MAX} snapshots, which is the most, and a restore adds one: delete one first",
+            "volume `{}` has reached the limit of {SNAPSHOTS_MAX} snapshots, and a restore adds one: delete one first",
             base.name
         )));
     }
@@ -301,7 +301,7 @@ pub(super) fn outrun(root: &Root) -> VolumeError {
         return in_use(root);
     }
     VolumeError::Invalid(format!(
-        "volume `{}` was changed by somebody else just then: try again",
+        "volume `{}` was modified concurrently: try again",
         root.name
     ))
 }

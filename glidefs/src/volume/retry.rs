@@ -101,7 +101,7 @@ async fn holds<W: World>(
             operation: "create",
             key: key.to_owned(),
             kind: StoreErrorKind::Conflict,
-            message: "the store holds other bytes under a name that only this server writes"
+            message: "the store has different data at a key that only this server writes"
                 .to_owned(),
             retry_after: None,
         }),

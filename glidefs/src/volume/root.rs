@@ -267,22 +267,22 @@ impl Root {
         let (root, rest) = postcard::take_from_bytes::<Self>(letter.body)
             .map_err(|_bad| damaged("its body does not decode"))?;
         if !rest.is_empty() {
-            return Err(damaged("its body goes on after its end"));
+            return Err(damaged("its body has trailing bytes"));
         }
         if root.name != name.as_str() {
             return Err(damaged("it is the root of another volume"));
         }
         if root.format() != letter.format {
-            return Err(damaged("its format is not that of what it says"));
+            return Err(damaged("its format does not match its contents"));
         }
         root.check(mac_key.is_some()).map_err(damaged)?;
         Ok(root)
     }
 
     pub(crate) fn check(&self, keyed: bool) -> Result<(), &'static str> {
-        let first = self.volumes.first().ok_or("it names no volume")?;
+        let first = self.volumes.first().ok_or("it lists no volume")?;
         if first.volume != self.volume || first.name != self.name {
-            return Err("the first volume that it names is not itself");
+            return Err("its first volume entry is not its own");
         }
         if self.volumes.len() > VOLUMES_MAX || self.snapshots.len() > LISTED_MAX {
             return Err("its lists are too long");
@@ -290,7 +290,7 @@ impl Root {
         let whole = self.size_bytes.is_multiple_of(blockcache::SECTOR_BYTES);
         let pages = self.size_bytes.div_ceil(blockcache::PAGE_BYTES);
         if !whole || pages > VOLUME_PAGES_MAX || !(1..=COUNT_MAX).contains(&self.epoch) {
-            return Err("its size or epoch is impossible");
+            return Err("its size or epoch is invalid");
         }
         if self
             .owner
@@ -307,18 +307,18 @@ impl Root {
         }
         for volume in &self.volumes {
             if volume.keys.is_empty() == keyed || volume.keys.len() > KEYS_MAX {
-                return Err("its keys do not fit the keyring");
+                return Err("its keys do not match the keyring");
             }
             // They become part of object keys.
-            VolumeName::parse(&volume.name).map_err(|_bad| "it names a volume impossibly")?;
+            VolumeName::parse(&volume.name).map_err(|_bad| "invalid volume name")?;
             if volume.unnamed_from.is_some_and(|cut| cut > COUNT_MAX) {
-                return Err("it let go of a volume at an impossible cut");
+                return Err("it released a volume at an invalid cut");
             }
         }
         // For people, who may have to type it.
         let named = self.group.as_ref();
         if named.is_some_and(|it| VolumeName::parse(&it.name).is_err()) {
-            return Err("it names a group impossibly");
+            return Err("invalid group name");
         }
         self.limits.check()?;
         self.content.check()?;
@@ -397,10 +397,10 @@ impl Snapshot {
     fn check(&self) -> Result<(), &'static str> {
         let whole = self.size_bytes.is_multiple_of(blockcache::SECTOR_BYTES);
         if !whole || self.size_bytes.div_ceil(blockcache::PAGE_BYTES) > VOLUME_PAGES_MAX {
-            return Err("the size of a snapshot is impossible");
+            return Err("the size of a snapshot is invalid");
         }
         // Clients connect by it.
-        VolumeName::parse(&self.name).map_err(|_bad| "it names a snapshot impossibly")?;
+        VolumeName::parse(&self.name).map_err(|_bad| "invalid snapshot name")?;
         self.content.check()
     }
 }
@@ -411,19 +411,19 @@ impl Content {
             return Err("its tail is too long");
         }
         if self.cut_seq > COUNT_MAX || self.cut_epoch > COUNT_MAX {
-            return Err("its cut is impossible");
+            return Err("its cut is invalid");
         }
         let mut ids: Vec<[u8; 16]> = self.tail.iter().map(TailSegment::id).collect();
         ids.sort_unstable();
         if !ids.is_sorted_by(|a, b| a < b) {
-            return Err("its tail names a segment twice");
+            return Err("its tail lists a segment twice");
         }
         let tail = self.tail.iter();
         if tail
             .clone()
             .any(|it| it.birth > COUNT_MAX || it.pages > VOLUME_PAGES_MAX)
         {
-            return Err("its tail has an impossible count");
+            return Err("its tail has an invalid count");
         }
         let objects = self.map.iter().chain(tail.map(|it| &it.object));
         objects.into_iter().try_for_each(ObjectRef::check)

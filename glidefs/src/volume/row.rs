@@ -54,7 +54,7 @@ pub(crate) fn get(
         let end = start.checked_add(pages).filter(|&e| e <= VOLUME_PAGES_MAX);
         let end = end
             .filter(|_| pages > 0)
-            .ok_or("a row's pages are none or too many")?;
+            .ok_or("a row has an invalid page count")?;
         if row[16..].iter().any(|&byte| byte != 0) {
             return Err("a zero row has left-over bytes");
         }
@@ -85,7 +85,7 @@ pub(crate) fn get(
     }
     let stored_max = frame_pages * blockcache::PAGE_BYTES + TAG_BYTES as u64;
     if spot.codec > CODEC_MAX || spot.stored == 0 || u64::from(spot.stored) > stored_max {
-        return Err("a row's codec or stored length is impossible");
+        return Err("a row's codec or stored length is invalid");
     }
     // The cache has higher numbers for parts of frames.
     let is_numbered = (spot.number as usize) < SEGMENT_ENTRIES_MAX;

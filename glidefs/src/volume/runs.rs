@@ -102,14 +102,14 @@ impl MapIndex {
         }
         for run in &index.runs {
             if run.parts.is_empty() || run.level > LEVEL_MAX {
-                return Err("the map index has an impossible run");
+                return Err("the map index has an invalid run");
             }
             if !run.parts.is_sorted_by(|a, b| a.end <= b.first) {
                 return Err("a run of the map index is not in order");
             }
             for part in &run.parts {
                 if part.first >= part.end || part.end > VOLUME_PAGES_MAX {
-                    return Err("a part of the map index covers an impossible range");
+                    return Err("a part of the map index covers an invalid range");
                 }
                 part.directory.check()?;
             }

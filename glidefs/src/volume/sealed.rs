@@ -93,7 +93,7 @@ impl ObjectRef {
         let end = u64::from(self.offset) + u64::from(self.stored);
         let stored_max = u64::from(self.plain) + TAG_BYTES as u64;
         if self.plain > INDEX_BYTES_MAX || self.stored == 0 || u64::from(self.stored) > stored_max {
-            return Err("a reference to an index has impossible lengths");
+            return Err("a reference to an index has invalid lengths");
         }
         if end > self.bytes || self.bytes > OBJECT_BYTES_MAX as u64 {
             return Err("a reference to an index lies outside of its object");
@@ -318,10 +318,10 @@ pub(crate) fn open(
     stored: &[u8],
 ) -> Result<Vec<u8>, &'static str> {
     if !target.hash.fits(stored) {
-        return Err("its bytes are not those that were referred to (hash)");
+        return Err("its checksum does not match the reference (hash)");
     }
     let frame = &target.frame;
-    let plain_len = usize::try_from(frame.plain).map_err(|_wide| "its length is impossible")?;
+    let plain_len = usize::try_from(frame.plain).map_err(|_wide| "its length is invalid")?;
     if keys.is_empty() {
         return codec::decompress(frame.codec, stored, plain_len);
     }
@@ -338,7 +338,7 @@ pub(crate) fn open(
             return codec::decompress(frame.codec, packed, plain_len);
         }
     }
-    Err("it was not sealed as what it is referred to (key or position)")
+    Err("decryption failed (wrong key or position)")
 }
 
 fn object_key(data_key: &Secret, id: Id) -> SealingKey {

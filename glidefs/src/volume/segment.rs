@@ -116,7 +116,7 @@ pub(crate) fn parse(name: ObjectName, index: &[u8]) -> Result<Vec<Extent>, &'sta
     let (count, rows) = index.split_first_chunk().ok_or("its index is too short")?;
     let (rows, rest) = rows.as_chunks::<ROW_BYTES>();
     if !rest.is_empty() || u32::try_from(rows.len()) != Ok(u32::from_le_bytes(*count)) {
-        return Err("its index is not as long as it says");
+        return Err("its index has the wrong length");
     }
     if rows.len() > SEGMENT_ENTRIES_MAX {
         return Err("its index has too many rows");

@@ -166,8 +166,8 @@ impl Keyslots {
             }
         }
         Err(VolumeError::Invalid(format!(
-            "object `{KEYRING}` was changed by somebody else {ROUNDS_MAX} times in a row; nothing was \
-             done: try again when nobody else changes keys"
+            "object `{KEYRING}` was modified concurrently {ROUNDS_MAX} times in a row; no change \
+             was made: try again when no other key change is in progress"
         )))
     }
 }
@@ -188,8 +188,8 @@ fn is_meant(keyring: &Keyring, version: &str) -> Result<(), VolumeError> {
         return Ok(());
     }
     Err(VolumeError::Invalid(format!(
-        "object `{KEYRING}` is an older version, {there}, and not `{}`: if that is the one to go on with, give \
-         its id",
+        "object `{KEYRING}` is an older version, {there}, not `{}`: to accept the stored version, \
+         specify its id",
         version.escape_debug()
     )))
 }
@@ -227,7 +227,7 @@ async fn go_on<W: World>(
             },
         }),
         Swapped::Lost => Err(VolumeError::Invalid(format!(
-            "object `{KEYRING}` was changed by somebody else just then: look again (`glidefs key list`)"
+            "object `{KEYRING}` was modified concurrently: check `glidefs key list`"
         ))),
     }
 }
@@ -290,8 +290,8 @@ fn next(
                 let ends = newest(&slots, &there) != there.slot;
                 if ends {
                     return Err(VolumeError::Invalid(format!(
-                        "the password opens slot {} already, which a rotation is to replace: it would go with \
-                         `glidefs key rotate --finish`; finish that first, then add the password again",
+                        "the password already unlocks slot {}, which `glidefs key rotate --finish` \
+                         will remove; finish the rotation first, then add the password again",
                         there.slot
                     )));
                 }
@@ -328,9 +328,8 @@ fn next(
             let newest = newest(&slots, opened);
             if newest != opened.slot {
                 return Err(VolumeError::Invalid(format!(
-                    "the configuration's password opens slot {}, which is not the newest: {newest} \
-                     is to replace it; set that one's password in the configuration (of every node), \
-                     then finish",
+                    "the configured password unlocks slot {}, which is being replaced by slot \
+                     {newest}; configure the new password on every node, then finish the rotation",
                     opened.slot
                 )));
             }
@@ -363,7 +362,7 @@ fn has_room(slots: &[SlotView]) -> Result<(), VolumeError> {
         return Ok(());
     }
     Err(VolumeError::Invalid(format!(
-        "the keyring has {SLOTS_MAX} slots, which is the most: remove one that no node uses"
+        "the keyring has reached the limit of {SLOTS_MAX} slots: remove one that no node uses"
     )))
 }
 
@@ -377,8 +376,8 @@ fn is_rotation(
 ) -> Result<(), VolumeError> {
     if there.slot == opened.slot {
         return Err(VolumeError::Invalid(format!(
-            "the new password is the one that the configuration has (slot {}): choose another; or, if \
-             every node has the new one by now, end the rotation by `glidefs key rotate --finish`",
+            "the new password is the same as the configured one (slot {}): choose another, or, if \
+             every node already has the new password, run `glidefs key rotate --finish`",
             there.slot
         )));
     }
@@ -388,7 +387,7 @@ fn is_rotation(
         return Ok(());
     }
     Err(VolumeError::Invalid(format!(
-        "the new password opens slot {} already, which was added to stay or is to be replaced itself \
+        "the new password already unlocks slot {}, which is permanent or is itself being replaced \
          (see `glidefs key list`): choose another, or remove that slot first",
         there.slot
     )))
@@ -398,21 +397,21 @@ fn is_rotation(
 fn find(slots: &[SlotView], first: &[SlotView], start: &str) -> Result<Id, VolumeError> {
     let refuse = |why: &str| {
         Err(VolumeError::Invalid(format!(
-            "`{}` {why}: give more of an id that `glidefs key list` shows",
+            "`{}` {why}: use a full slot id from `glidefs key list`",
             start.escape_debug()
         )))
     };
     if start.len() < SLOT_DIGITS_MIN {
-        return refuse("is too short for the id of a slot");
+        return refuse("is too short for a slot id");
     }
     let all = slots.iter().chain(first).map(|slot| slot.id);
     let mut found: Vec<Id> = all.filter(|id| id.to_string().starts_with(start)).collect();
     found.sort_unstable();
     found.dedup();
     match found[..] {
-        [] => refuse("is the id of no slot"),
+        [] => refuse("matches no slot"),
         [one] => Ok(one),
-        [..] => refuse("begins the ids of several slots"),
+        [..] => refuse("matches several slots"),
     }
 }
 
@@ -424,14 +423,14 @@ fn removable(
 ) -> Result<(), VolumeError> {
     if slots.iter().all(|slot| slot.id == target) {
         return Err(VolumeError::Invalid(format!(
-            "slot {target} is the last one: without it nobody could read this prefix again; add \
-             another first"
+            "slot {target} is the last one: without it this prefix would be permanently \
+             unreadable; add another first"
         )));
     }
     if opened.slot == target && in_use == InUse::Keep {
         return Err(VolumeError::Invalid(format!(
-            "slot {target} is the one that the configuration's password opens: a node that starts \
-             with it would be refused; roll the nodes to another password first, or say --in-use"
+            "slot {target} is in use by the configured password: nodes with that password would \
+             fail to start; switch the nodes to another password first, or pass --in-use"
         )));
     }
     Ok(())
@@ -484,8 +483,8 @@ async fn read<W: World>(world: &W, store: &W::Store) -> Result<(Keyring, ETag), 
 
 fn gone() -> VolumeError {
     VolumeError::Key(format!(
-        "object `{KEYRING}` is missing: this prefix was never begun by a start (check `storage.url`), \
-         or its keyring was lost; restore it from a copy or an older version \
+        "object `{KEYRING}` is missing: no server has initialized this prefix (check \
+         `storage.url`), or its keyring was lost; restore it from a copy or an older version \
          (docs/runbooks/keyring-lost.md)"
     ))
 }

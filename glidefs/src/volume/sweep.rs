@@ -211,7 +211,7 @@ impl<W: World> Volume<W> {
                     export = %self.inner.name,
                     objects = swept.deleted_objects,
                     bytes = swept.deleted_bytes,
-                    "swept what an interrupted owner had left"
+                    "deleted objects left by an interrupted owner"
                 );
             }
         }
@@ -264,7 +264,7 @@ impl<W: World> Volume<W> {
             .buffer_unordered(DELETES_MAX)
             .try_collect::<()>();
         if let Err(error) = deleted.await {
-            tracing::info!(export = %name, %error, "what a failed pass over the map wrote stays in the store until the volume is given up");
+            tracing::info!(export = %name, %error, "objects from a failed map compaction remain in the store until the volume is released");
         }
     }
 
@@ -346,7 +346,7 @@ impl<W: World> Volume<W> {
             }
             if state.stored.root.volume != stored.root.volume {
                 return Err(VolumeError::Invalid(format!(
-                    "volume `{}` is another one by now",
+                    "volume `{}` has been replaced",
                     self.inner.name
                 )));
             }

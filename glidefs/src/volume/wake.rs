@@ -242,7 +242,7 @@ impl<W: World> Wake<W> {
                 None
             }
             First::Right(()) => {
-                tracing::info!(object = %Id(self.object.id), waited_s = WAIT_MAX.as_secs(), "the store takes long for what the guest read first last time: it is read as it is needed");
+                tracing::info!(object = %Id(self.object.id), waited_s = WAIT_MAX.as_secs(), "boot object prefetch is slow; reading on demand");
                 None
             }
         }
@@ -292,13 +292,13 @@ impl<W: World> Wake<W> {
         match error {
             // Its volume has a newer one by now: this is a fork, or a reader of an older root.
             VolumeError::Missing { .. } => {
-                tracing::debug!(%error, "what the guest read first last time is gone");
+                tracing::debug!(%error, "the boot object no longer exists");
             }
             VolumeError::Store(_) => {
-                tracing::info!(%error, "what the guest read first last time does not come in one piece: it is read as it is needed");
+                tracing::info!(%error, "cannot prefetch the boot object; reading on demand");
             }
             _ => {
-                tracing::error!(%error, "the boot object cannot be read: the volume is whole without it, and its pages are read as they are needed; it is made anew when the volume is given up next. Where this comes again, check what damages objects in the store");
+                tracing::error!(%error, "the boot object cannot be read: the volume is intact and is read on demand; the object is rebuilt when the volume is next released. If this recurs, check the store for corruption");
             }
         }
     }
@@ -313,7 +313,7 @@ async fn open_index<W: World>(
     let damaged = |what| reader.damaged(Kind::Boot, object.name(), what);
     let len = usize::try_from(object.stored).unwrap_or(usize::MAX);
     if stored.len() < len {
-        return Err(damaged("it ends before its index does"));
+        return Err(damaged("its index is truncated"));
     }
     let plain = reader
         .open(object.target(Kind::Boot), stored.slice(..len))

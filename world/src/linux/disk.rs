@@ -123,7 +123,7 @@ impl LinuxFile {
             // Whoever created it may have died before its name was durable; but nobody puts anything into it before that.
             Ok(fd) if mode == OpenMode::Create && is_empty(&fd) => persist_folder(folder_of(path))
                 .map(|()| fd)
-                .map_err(failed("persist the folder of")),
+                .map_err(failed("fsync the directory of")),
             other => other.map_err(failed("open")),
         }?;
         let device = Device::of(&fd);
@@ -536,7 +536,7 @@ impl File for LinuxFile {
         // but harmless: the bytes behind the old end are zeros, and the caller hears of the failure.
         let _alone = self.alone().await;
         if let Err(error) = rustix::fs::ftruncate(&self.open.fd, from) {
-            tracing::warn!(path = %self.open.path.display(), %error, "cannot restore the length");
+            tracing::warn!(path = %self.open.path.display(), %error, "cannot restore file size");
         }
         self.failed("grow")(errno)
     }

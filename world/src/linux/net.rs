@@ -165,7 +165,7 @@ impl Listener for LinuxListener {
                 Ok(fd) => match LinuxStream::new(&self.shard, fd) {
                     Ok(stream) => return Ok(stream),
                     // It has gone already; that is no fault of the listener.
-                    Err(error) => tracing::debug!(%error, "a connection ended before its start"),
+                    Err(error) => tracing::debug!(%error, "a connection closed during accept"),
                 },
                 Err(Errno::AGAIN) => {
                     self.shard.ring.ready(&self.fd, PollFlags::IN).await?;

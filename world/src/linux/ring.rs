@@ -208,7 +208,7 @@ impl Ring {
         let uring = new_uring()?;
         // Multishot polls came with it, and have no flag of their own. Without them each connection would break at its first wait.
         if !uring.params().is_feature_resource_tagging() {
-            let text = "it has no multishot polls";
+            let text = "multishot poll is not supported";
             return Err(io::Error::new(io::ErrorKind::Unsupported, text));
         }
         let inner = Inner {
@@ -582,7 +582,7 @@ impl Inner {
         while self.in_flight > 0 || self.doorbell_armed {
             if let Err(error) = self.enter(None) {
                 // The kernel may still write into these buffers: they are given away for good.
-                tracing::error!(%error, "io_uring cannot be drained; restart the process if it does not end by itself");
+                tracing::error!(%error, "io_uring cannot be drained; restart the process if it does not exit");
                 Box::leak(Box::new(std::mem::take(&mut self.slots)));
                 return;
             }

@@ -105,7 +105,7 @@ pub enum StoreConfigError {
         url: String,
         source: object_store::Error,
     },
-    #[error("store folder {}: {source}", path.display())]
+    #[error("store directory {}: {source}", path.display())]
     Folder {
         path: PathBuf,
         source: std::io::Error,
@@ -117,7 +117,7 @@ fn why_no_client(error: &object_store::Error) -> String {
     let why = failure::words_of(error);
     match why.contains("certificate") {
         true => {
-            format!("{why}; install `ca-certificates`, or name a file of them in SSL_CERT_FILE")
+            format!("{why}; install `ca-certificates`, or set SSL_CERT_FILE to a CA bundle")
         }
         false => why,
     }
@@ -184,7 +184,7 @@ impl LinuxStore {
             Err(error) => match error.try_into_panic() {
                 Ok(panic) => std::panic::resume_unwind(panic),
                 Err(error) => {
-                    let why = format!("the process is ending: {error}");
+                    let why = format!("the process is exiting: {error}");
                     Err(Failure::new(StoreErrorKind::Unknown, why))
                 }
             },

@@ -290,10 +290,10 @@ fn a_live_fork_ends_where_its_name_was_used_while_its_node_was_down() {
     let Born::Never(why) = bear(&node, "child", 1) else {
         panic!("its id was good for one state of the name");
     };
-    assert!(why.contains("used in between"), "{why}");
+    assert!(why.contains("reused meanwhile"), "{why}");
 }
 
-/// Found by the simulation (livefork, seed 40064652): the store was bad for so long that the owner of the parent, which
+/// Found by the simulation (livefork): the store was bad for so long that the owner of the parent, which
 /// was the fork's own node, took whoever was making the fork for dead.
 #[test]
 fn a_live_fork_is_not_given_up_while_its_parent_holds_what_it_needs() {

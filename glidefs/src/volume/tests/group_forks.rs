@@ -159,7 +159,7 @@ fn what_cannot_be_forked_as_a_group_is_named() {
     }
     let group = form(&node, 7).expect("formed");
     let error = try_fork(&node, &fork_of(&group, Some("s"), 1)).expect_err("two moments");
-    assert!(error.to_string().contains("one moment"), "{error}");
+    assert!(error.to_string().contains("one atomic"), "{error}");
     assert!(!store.keys().contains(&"nbd/data-2/root".to_owned()));
 }
 

@@ -246,7 +246,7 @@ fn a_member_is_not_changed_without_the_others_and_says_what_to_do() {
     try_publish(&node, &members, &changes).expect("goes on");
     let torn = Members::of(vec![log, members.volumes()[0].clone()]);
     let torn = torn.expect_err("of two moments").to_string();
-    assert!(torn.contains("several moments"), "{torn}");
+    assert!(torn.contains("different times"), "{torn}");
 }
 
 #[test]
@@ -942,7 +942,7 @@ fn a_root_of_a_group_that_is_too_large_keeps_no_more_snapshots() {
     let more = large.members.clone();
     large.members.extend(more);
     let error = large.encode(None).expect_err("beyond all").to_string();
-    assert!(error.contains("delete snapshots"), "{error}");
+    assert!(error.contains("delete some of its snapshots"), "{error}");
 }
 
 /// Mistakes `reads-apart`, `reader-trusts-first-look`.

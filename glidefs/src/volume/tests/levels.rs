@@ -652,7 +652,7 @@ fn identical_misses_join() {
     );
 }
 
-/// Issue: a 500 GB volume written at random keeps the memory of its map bounded, and wakes without
+/// A 500 GB volume written at random keeps the memory of its map bounded, and wakes without
 /// a GET per segment.
 #[test]
 fn a_large_volume_written_at_random_stays_small_in_memory_and_opens_quickly() {

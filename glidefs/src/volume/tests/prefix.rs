@@ -12,9 +12,9 @@ fn a_store_that_will_not_do_is_refused_by_what_it_lacks() {
     for (flaw, named) in [
         (Flaw::IgnoresConditions, "If-None-Match"),
         (Flaw::IgnoresIfMatch, "out of date"),
-        (Flaw::CreatesAbsent, "none to match"),
-        (Flaw::RefusesIfMatch, "still gives"),
-        (Flaw::RenamesVersions, "the same ETag"),
+        (Flaw::CreatesAbsent, "does not exist"),
+        (Flaw::RefusesIfMatch, "current ETag"),
+        (Flaw::RenamesVersions, "different ETags"),
         (Flaw::ListsLate, "list"),
         (Flaw::ReadsLate, "older state"),
         (Flaw::IgnoresRanges, "Range"),

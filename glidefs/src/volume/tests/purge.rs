@@ -127,7 +127,7 @@ fn what_forks_need_stays_until_the_last_of_them_is_purged() {
     held(purge(&node, "a"), "b, c");
     let wanted = create(&node, "a").expect_err("its forks need it");
     assert!(matches!(wanted, VolumeError::Needed { .. }), "{wanted}");
-    held(purge(&node, "b"), "forks of it: c");
+    held(purge(&node, "b"), "its forks: c");
     let there = Node::new(2, &store, Some("geheim"));
     let last = there.open("c").expect("opens");
     assert!(there.read(&last, 1, 2) == [page(1), page(2)].concat());
@@ -323,7 +323,7 @@ fn a_tombstone_that_is_held_holds_what_it_names() {
     detach(&node, &parent);
     let held = purge(&node, "a");
     let by = held[0].held_by.clone().expect("held");
-    assert!(by.contains("forks of it: b"), "{by}");
+    assert!(by.contains("its forks: b"), "{by}");
     // The reader leaves.
     store.remove(&pin.key("b"));
     let done = bury(&node, "b").expect("buried");
@@ -351,7 +351,7 @@ fn a_purge_that_is_late_does_not_delete_the_next_volume_of_a_name() {
         .world
         .run(async move { Box::pin(bucket.entomb("a", meant)).await });
     let late = late.expect_err("another one").to_string();
-    assert!(late.contains("another one by now"), "{late}");
+    assert!(late.contains("a different volume"), "{late}");
     assert!(node.read(&node.open("a").expect("opens"), 1, 1) == page(7));
 }
 

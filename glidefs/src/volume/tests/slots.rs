@@ -95,7 +95,7 @@ fn a_password_is_changed_while_nodes_run() {
 
     // Not before this configuration has the new one.
     let early = try_change(3, &store, "old", KeyChange::Finish).expect_err("too early");
-    assert!(early.to_string().contains("not the newest"), "{early}");
+    assert!(early.to_string().contains("replaced by slot"), "{early}");
     let done = change(4, &store, "new", KeyChange::Finish);
     assert_eq!(
         done.removed.iter().map(|slot| slot.id).collect::<Vec<_>>(),
@@ -562,7 +562,7 @@ fn a_rotation_ends_its_own_slots_and_no_password_that_was_added() {
 
     for password in ["old", "halfway"] {
         let early = try_change(6, &store, password, KeyChange::Finish).expect_err("older");
-        assert!(early.to_string().contains("not the newest"), "{early}");
+        assert!(early.to_string().contains("replaced by slot"), "{early}");
     }
     let done = change(7, &store, "new", KeyChange::Finish);
     assert_eq!(ids(&done.removed), [old, halfway.id]);
@@ -593,10 +593,10 @@ fn a_rotation_to_a_password_that_would_not_take_effect_is_refused() {
     change(3, &store, "old", rotate("new"));
     let before = store.object("keyring");
     for (configured, new, says) in [
-        ("old", "old", "the one that the configuration has"),
+        ("old", "old", "the same as the configured one"),
         ("new", "new", "--finish"),
-        ("old", "escrow", "added to stay"),
-        ("new", "old", "to be replaced itself"),
+        ("old", "escrow", "is permanent"),
+        ("new", "old", "itself being replaced"),
     ] {
         let error = try_change(4, &store, configured, rotate(new)).expect_err(new);
         assert!(error.to_string().contains(says), "{error}");

@@ -57,7 +57,7 @@ impl Cloud {
         let url = Url::parse(&config.url).map_err(|error| bad_url(error.to_string()))?;
         let bucket = url.host_str().unwrap_or_default();
         if bucket.is_empty() && url.scheme() != "memory" {
-            return Err(bad_url("it names no bucket".to_owned()));
+            return Err(bad_url("missing bucket name".to_owned()));
         }
         let prefix = Path::from_url_path(url.path()).map_err(|error| bad_url(error.to_string()))?;
         super::validate::settings(config, &url).map_err(bad_url)?;
@@ -160,7 +160,7 @@ impl Cloud {
             return Err(Failure::too_long(meta.size));
         }
         if u64::try_from(bytes.len()) != Ok(range.end.saturating_sub(range.start)) {
-            let why = format!("{} bytes came of {range:?}", bytes.len());
+            let why = format!("got {} bytes for {range:?}", bytes.len());
             return Err(Failure::new(StoreErrorKind::Retry, why));
         }
         let wanted = match asked {
@@ -170,7 +170,7 @@ impl Cloud {
             Some(GetRange::Suffix(len)) => meta.size.saturating_sub(len)..meta.size,
         };
         if wanted != range {
-            let why = format!("{wanted:?} asked of an object of {} bytes", meta.size);
+            let why = format!("{wanted:?} is outside an object of {} bytes", meta.size);
             return Err(Failure::new(StoreErrorKind::Refused, why));
         }
         Ok(Object {
@@ -381,7 +381,7 @@ impl Cloud {
         };
         name.filter(|name| !name.is_empty())
             .map(ETag)
-            .ok_or_else(|| Failure::new(kind, "the store named no version (ETag) of the object"))
+            .ok_or_else(|| Failure::new(kind, "the store returned no ETag for the object"))
     }
 }
 

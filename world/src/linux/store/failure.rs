@@ -29,7 +29,7 @@ pub(super) struct Failure {
 impl Failure {
     /// Of an object that was asked for whole.
     pub(super) fn too_long(bytes: u64) -> Self {
-        let why = format!("it has {bytes} bytes, far more than belong at this key: restore it");
+        let why = format!("it has {bytes} bytes, far too large for this key: restore it");
         Self::new(StoreErrorKind::Refused, why)
     }
 

@@ -87,7 +87,7 @@ impl Files {
             Part::Suffix(len) => (found.size.saturating_sub(len), found.size),
         };
         if end > found.size {
-            let why = format!("{start}..{end} asked of an object of {} bytes", found.size);
+            let why = format!("{start}..{end} is outside an object of {} bytes", found.size);
             return Err(Failure::new(StoreErrorKind::Refused, why));
         }
         let bytes = read_range(&found.fd, start, end).map_err(|errno| self.failure(errno))?;
@@ -113,7 +113,7 @@ impl Files {
             Err(Errno::EXIST) => {
                 return Err(Failure::new(
                     StoreErrorKind::Conflict,
-                    "the object exists already",
+                    "the object already exists",
                 ));
             }
             Err(errno) => return Err(self.unclear(errno)),
@@ -218,8 +218,8 @@ impl Files {
     /// From here on nothing is answered.
     fn not_kept(&self, folder: &Path, errno: Errno) -> Failure {
         let why = format!(
-            "the disk did not keep a change of {} ({errno}): what was stored may be gone after a power \
-             cut; check the disk, then restart",
+            "cannot persist a change to {} ({errno}): stored data may be lost on power failure; \
+             check the disk, then restart",
             folder.display()
         );
         tracing::error!("{why}");
@@ -238,7 +238,7 @@ impl Files {
         self.check_sound()?;
         let bad = |part: &str| part.is_empty() || part == "." || part == ".." || part == STAGING;
         if key.split('/').any(bad) || key.contains('\0') {
-            let why = "a key consists of names, with single slashes in between";
+            let why = "a key must be names separated by single slashes";
             return Err(Failure::new(StoreErrorKind::Refused, why));
         }
         Ok(self.root.join(key))
@@ -250,7 +250,7 @@ impl Files {
             Ok(_) => Ok(()),
             Err(errno) => {
                 let why = format!(
-                    "the store's folder {} is not there ({errno}); is its disk mounted?",
+                    "store directory {} is missing ({errno}); is its disk mounted?",
                     self.root.display()
                 );
                 Err(Failure::new(StoreErrorKind::Refused, why))

@@ -126,7 +126,7 @@ impl RenewedKeys {
             // A file on a mount that hangs must not take one request after the other with it.
             let found = match tokio::time::timeout(LOOK_MAX, looking).await {
                 Ok(Ok(found)) => found,
-                Ok(Err(error)) => Err(format!("they were not read to the end: {error}")),
+                Ok(Err(error)) => Err(format!("reading them was interrupted: {error}")),
                 Err(_) => Err(format!(
                     "reading them took more than {} s",
                     LOOK_MAX.as_secs()
@@ -154,16 +154,16 @@ impl RenewedKeys {
             Ok(keys) => {
                 let keys = credential(keys);
                 if known.trouble.take().is_some() {
-                    tracing::info!("the keys of the store can be read again");
+                    tracing::info!("store credentials are readable again");
                 }
                 if *known.keys != keys {
-                    tracing::info!("the keys of the store were renewed");
+                    tracing::info!("store credentials were renewed");
                     known.keys = Arc::new(keys);
                 }
             }
             Err(trouble) => {
                 if known.trouble.as_ref() != Some(&trouble) {
-                    tracing::error!(trouble, "the keys of the store cannot be read again; the last good ones are used until they can (docs/runbooks/store-unavailable.md)");
+                    tracing::error!(trouble, "cannot reload store credentials; using the last valid ones until a reload succeeds (docs/runbooks/store-unavailable.md)");
                 }
                 known.trouble = Some(trouble);
             }

@@ -27,7 +27,7 @@ const MONTHS: [&str; 12] = [
 
 /// An answer that names a wait.
 #[derive(Debug, thiserror::Error)]
-#[error("Server returned non-2xx status code: {status}, and asks to wait {} s: {body}", wait.as_secs())]
+#[error("Server returned non-2xx status code: {status}, retry after {} s: {body}", wait.as_secs())]
 pub(super) struct Told {
     pub(super) status: u16,
     pub(super) wait: Duration,
