@@ -16,40 +16,48 @@ use crate::{Context, Ended, Failure, LOOK_EVERY};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Begin a cluster of this machine alone: start its `blixardd`, or the one that was there, in the background
+    /// Start `blixardd` in the background, as a new single-node cluster or from its existing data
+    #[command(after_help = "Example:\n  blixard cluster init -c blixard.toml")]
     Init(Beginning),
-    /// Join a cluster, by what `blixard cluster invite` printed there
+    /// Start `blixardd` in the background and join an existing cluster
+    #[command(after_help = "Example:\n  blixard cluster join invitation.json -c blixard.toml")]
     Join {
+        /// File with the output of `blixard cluster invite`
         #[arg(value_name = "INVITATION")]
         invitation: PathBuf,
         #[command(flatten)]
         beginning: Beginning,
     },
-    /// Move the machines of this node to others, let it go, and stop its `blixardd`
+    /// Drain this node, remove it from the cluster, and stop its `blixardd`
+    #[command(after_help = "Example:\n  blixard cluster leave")]
     Leave,
     /// Stop this node's `blixardd`; its VMs keep running during the maintenance window
+    #[command(after_help = "Example:\n  blixard cluster stop --force")]
     Stop {
         /// Stop even if the node has VMs or the cluster has no quorum
         #[arg(long)]
         force: bool,
     },
-    /// Print what one more node needs to come in: bring it there, and `blixard cluster join FILE`
+    /// Print a single-use invitation; pass it to `blixard cluster join` on the new node
+    #[command(after_help = "Example:\n  blixard cluster invite > invitation.json")]
     Invite {
-        /// It is good for so long
+        /// Time until the invitation expires
         #[arg(long, value_name = "MINUTES", default_value_t = 60)]
         minutes: u64,
     },
-    /// Move all machines of a node to others while they run, and let none come
+    /// Live-migrate all VMs off a node and stop placing VMs on it
+    #[command(after_help = "Example:\n  blixard cluster drain node-2")]
     Drain {
-        /// The node
+        /// Node name or ID
         name: Name,
-        /// Use it again
+        /// Allow VMs on the node again
         #[arg(long)]
         undo: bool,
     },
-    /// Let a node go that no machine is on
+    /// Remove a node that has no VMs from the cluster
+    #[command(after_help = "Example:\n  blixard cluster remove node-2")]
     Remove {
-        /// The node
+        /// Node name or ID
         name: Name,
     },
 }
@@ -79,7 +87,7 @@ pub(crate) async fn run(context: &Context, command: Command) -> Ended {
         }
         Command::Drain { name, undo } => {
             let done = drain(context, name.as_str(), !undo).await?;
-            let is = if undo { "is used again" } else { "is empty" };
+            let is = if undo { "accepts VMs again" } else { "drained" };
             match context.json {
                 true => output::json(&done),
                 false => output::line(&format!("{name}: {is}")),
@@ -89,7 +97,7 @@ pub(crate) async fn run(context: &Context, command: Command) -> Ended {
             remove(context, name.as_str()).await?;
             match context.json {
                 true => output::json(&serde_json::json!({"left": name})),
-                false => output::line(&format!("{name}: has left")),
+                false => output::line(&format!("{name}: removed")),
             }
         }
     }
@@ -101,7 +109,7 @@ async fn stop(context: &Context, force: bool) -> Ended {
         Ok(nodes) => nodes,
         Err(_cut_off) if force => Vec::new(),
         Err(error) => {
-            let text = format!("{error}; --force stops this node all the same");
+            let text = format!("{error}; use --force to stop this node anyway");
             return Err(Failure::refused(text));
         }
     };
@@ -115,8 +123,8 @@ async fn stop(context: &Context, force: bool) -> Ended {
     }
     let socket = host::stop(&context.node).await?;
     let more = match is_alone {
-        true => "machines and disks go on, and `blixard cluster init` finds them again",
-        false => "`blixard cluster init` has it take part again",
+        true => "VMs and disks keep running; run `blixard cluster init` to manage them again",
+        false => "run `blixard cluster init` to rejoin the cluster",
     };
     match context.json {
         true => output::json(&serde_json::json!({"stopped": socket})),
@@ -145,7 +153,7 @@ async fn remove(context: &Context, node: &str) -> Ended {
 async fn leave(context: &Context) -> Ended {
     let nodes: Vec<NodeDocument> = context.node.ask(Method::GET, "/v1/nodes", None).await?;
     if nodes.len() == 1 && nodes[0].is_asked {
-        let text = "this node is all of its cluster: `blixard cluster stop` stops it, and who deletes its data folder deletes the cluster";
+        let text = "this is the only node in the cluster; stop it with `blixard cluster stop`. Deleting its data directory deletes the cluster";
         return Err(Failure::refused(text));
     }
     // None: somebody has let it go, and its vote may count still.
@@ -159,7 +167,7 @@ async fn leave(context: &Context) -> Ended {
     match context.json {
         true => output::json(&serde_json::json!({"left": true})),
         false => output::line(
-            "this node has left, and is stopped. To join again, it needs an empty data folder and a new invitation.",
+            "This node has left the cluster and stopped. To rejoin, it needs an empty data directory and a new invitation.",
         ),
     }
     Ok(())
@@ -173,7 +181,7 @@ async fn empty(context: &Context, node: &str) -> Ended {
         let there: Vec<VmDocument> = context.node.ask(Method::GET, &path, None).await?;
         if there.len() != told {
             told = there.len();
-            output::notice(&format!("{node}: {told} machines"));
+            output::notice(&format!("{node}: {told} VMs remaining"));
         }
         if there.is_empty() {
             return Ok(());
@@ -186,7 +194,7 @@ async fn empty(context: &Context, node: &str) -> Ended {
                 format!("`{}` stays on {node}: {why}\n", vm.name)
             });
             let again =
-                format!("`blixard cluster drain {node}` tries again, and --undo uses it again.");
+                format!("Run `blixard cluster drain {node}` to retry, or add --undo to cancel.");
             return Err(Failure::refused(vms.collect::<String>() + &again));
         }
         tokio::time::sleep(LOOK_EVERY).await;
@@ -206,7 +214,7 @@ fn print(context: &Context, nodes: &Reading<Vec<NodeDocument>>) {
         "NODE",
         "STATE",
         "ROLE",
-        "MACHINES",
+        "VMS",
         "CPUS",
         "MEMORY MB",
         "ID",
@@ -223,9 +231,9 @@ fn print(context: &Context, nodes: &Reading<Vec<NodeDocument>>) {
                 (false, false) => "ready".to_owned(),
             },
             match node.role {
-                Role::Leads => "leads",
-                Role::Votes => "votes",
-                Role::Listens => "listens",
+                Role::Leads => "leader",
+                Role::Votes => "voter",
+                Role::Listens => "learner",
             }
             .to_owned(),
             node.vms.to_string(),

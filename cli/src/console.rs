@@ -21,9 +21,9 @@ const PIECES_MAX: usize = 16;
 pub(crate) async fn talk(line: TokioIo<Upgraded>, name: &Name) -> Ended {
     let stdin = std::io::stdin();
     let raw = stdin.is_terminal().then(Raw::set).transpose();
-    let raw = raw.map_err(|error| Failure::unusable(format!("this terminal: {error}")))?;
+    let raw = raw.map_err(|error| Failure::unusable(format!("terminal error: {error}")))?;
     if raw.is_some() {
-        output::notice(&format!("The console of {name}. Ctrl-] leaves.\r"));
+        output::notice(&format!("Connected to {name}. Ctrl-] detaches.\r"));
     }
     let (mut from, mut to) = tokio::io::split(line);
     let mut typed = typing();

@@ -36,11 +36,11 @@ const SAID_BYTES_MAX: u64 = 2000;
 
 #[derive(Debug, Args)]
 pub(crate) struct Beginning {
-    /// Its configuration; a node that others are to reach has `listen` and `glidefs.store` there
+    /// Configuration file; a multi-node cluster needs `listen` and `glidefs.store` in it
     #[arg(short, long, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// Where everything is kept; goes before `data_dir`
-    #[arg(long, value_name = "FOLDER")]
+    /// Data directory; overrides `data_dir`
+    #[arg(long, value_name = "DIR")]
     data: Option<PathBuf>,
 }
 
@@ -64,7 +64,7 @@ impl Ready {
             false => format!(" --socket {}", socket.display()),
         };
         output::line(&format!(
-            "This node is ready: `blixard{more} nodes`. Its log is {}.",
+            "This node is ready: see `blixard{more} nodes`. Its log is {}.",
             log.display()
         ));
     }
@@ -88,7 +88,7 @@ impl Beginning {
             token: None,
         };
         if paths::connect(&ready.socket).await.is_ok() {
-            let text = format!("a node runs with {} already", data.display());
+            let text = format!("a node is already running in {}", data.display());
             return Err(Failure::refused(text));
         }
         let mut child = self.launch(&data, invitation, &ready.log)?;
@@ -101,19 +101,19 @@ impl Beginning {
             }
             if child.try_wait().is_ok_and(|it| it.is_some()) {
                 let said = end_of(&ready.log).unwrap_or_default();
-                return Err(Failure::unusable(format!("it has ended:\n{}", said.trim())));
+                return Err(Failure::unusable(format!("blixardd exited:\n{}", said.trim())));
             }
             if began.elapsed() > START_WAIT_MAX {
-                let text = "it runs, and is not part of a cluster yet: are more than half of its nodes there?";
+                let text = "blixardd is running but has not joined a cluster yet; check that a majority of the nodes is up.";
                 return Err(Failure::refused(format!(
-                    "{text} {} tells more",
+                    "{text} See {}",
                     ready.log.display()
                 )));
             }
             if began.elapsed() > PATIENCE && !is_told {
                 is_told = true;
                 output::notice(&format!(
-                    "it starts; {} tells how far it is",
+                    "blixardd is starting; see {} for progress",
                     ready.log.display()
                 ));
             }
@@ -172,23 +172,23 @@ fn end_of(log: &Path) -> std::io::Result<String> {
 pub(crate) async fn stop(node: &Client) -> Result<PathBuf, Failure> {
     let Address::Unix(socket) = &node.address else {
         return Err(Failure::unusable(
-            "only a node of this machine can be stopped",
+            "only a node on this host can be stopped",
         ));
     };
     let wrong = |error: &dyn std::fmt::Display| {
-        Failure::unusable(format!("no node answers at {}: {error}", socket.display()))
+        Failure::unusable(format!("cannot reach a node at {}: {error}", socket.display()))
     };
     let line = paths::connect(socket).await.map_err(|it| wrong(&it))?;
     let behind = line.peer_cred().map_err(|it| wrong(&it))?.pid();
     let pid = behind.and_then(Pid::from_raw);
-    let pid = pid.ok_or_else(|| wrong(&"it runs in another container"))?;
+    let pid = pid.ok_or_else(|| wrong(&"blixardd runs in another container"))?;
     // Its socket is closed before its files are, which the next one waits for.
     let process = pidfd_open(pid, PidfdFlags::empty()).map_err(|it| wrong(&it))?;
     kill_process(pid, Signal::TERM).map_err(|it| wrong(&it))?;
     let mut ended = [PollFd::new(&process, PollFlags::IN)];
     let patience = Timespec::try_from(STOP_WAIT_MAX).map_err(|it| wrong(&it))?;
     if poll(&mut ended, Some(&patience)).map_err(|it| wrong(&it))? == 0 {
-        let text = format!("process {} does not end", pid.as_raw_nonzero());
+        let text = format!("process {} did not exit in time", pid.as_raw_nonzero());
         return Err(Failure::refused(text));
     }
     Ok(socket.clone())

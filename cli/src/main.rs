@@ -133,11 +133,13 @@ enum Command {
         watch: bool,
     },
     /// Write man pages into a directory
+    #[command(after_help = "Example:\n  blixard man ./man")]
     Man {
         #[arg(value_name = "DIR")]
         folder: PathBuf,
     },
     /// Print a shell completion script
+    #[command(after_help = "Example:\n  blixard completions bash > blixard.bash")]
     #[command(alias = "completion")]
     Completions { shell: Shell },
 }
@@ -228,7 +230,7 @@ impl From<ClientError> for Failure {
         match error {
             ClientError::Refused { message, .. } => Self::refused(message),
             ClientError::Unreachable { .. } => Self::unusable(format!(
-                "no node answers at {error}; start one with `blixard cluster init`, or say --socket"
+                "cannot reach a node at {error}; start one with `blixard cluster init`, or pass --socket"
             )),
         }
     }
@@ -305,7 +307,7 @@ async fn get(context: &Context, (what, name): (Kind, Option<&Name>), watch: bool
         (Kind::Vms, name) => vm::list(context, name, watch).await,
         (Kind::Nodes, None) => cluster::nodes(context, watch).await,
         (Kind::Nodes, Some(_)) => Err(Failure::unusable(
-            "`blixard get nodes` shows all of them: a name is for a machine",
+            "`blixard get nodes` does not take a name; omit it to list all nodes",
         )),
         (Kind::Events, name) if watch => events::follow(context, name).await,
         (Kind::Events, name) => events::list(context, name).await,

@@ -1,4 +1,4 @@
-//! What machines were.
+//! `blixard vm snapshot`: create, list and delete VM snapshots.
 
 use clap::Subcommand;
 use hyper::Method;
@@ -11,12 +11,26 @@ use crate::{Context, Ended};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Keep what the disks of a machine are now, while it runs. One with several disks has to be stopped
-    Create { machine: Name, snapshot: String },
-    /// List those of a machine, the oldest first
-    List { machine: Name },
-    /// Delete one
-    Delete { machine: Name, snapshot: String },
+    /// Snapshot a VM's disks; the VM can keep running unless it has several disks
+    #[command(after_help = "Example:\n  blixard vm snapshot create web v1")]
+    Create {
+        #[arg(value_name = "VM")]
+        machine: Name,
+        snapshot: String,
+    },
+    /// List a VM's snapshots, oldest first
+    #[command(after_help = "Example:\n  blixard vm snapshot list web")]
+    List {
+        #[arg(value_name = "VM")]
+        machine: Name,
+    },
+    /// Delete a snapshot
+    #[command(after_help = "Example:\n  blixard vm snapshot delete web v1")]
+    Delete {
+        #[arg(value_name = "VM")]
+        machine: Name,
+        snapshot: String,
+    },
 }
 
 pub(crate) async fn run(context: &Context, command: Command) -> Ended {
@@ -28,7 +42,7 @@ pub(crate) async fn run(context: &Context, command: Command) -> Ended {
             match context.json {
                 true => output::json(&taken),
                 false => output::line(&format!(
-                    "{machine}@{snapshot}; `blixard vm fork {machine} NEW --snapshot {snapshot}` begins as it"
+                    "{machine}@{snapshot}: created; fork it with `blixard vm fork {machine} NEW --snapshot {snapshot}`"
                 )),
             }
         }

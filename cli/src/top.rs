@@ -68,7 +68,7 @@ fn print(context: &Context, rates: &[Rate]) {
         output::json(&documents.collect::<Vec<_>>());
         return;
     }
-    let mut table = Table::new(&["MACHINE", "NODE", "CPU %", "WRITES KB/S", "CONNECTIONS"]);
+    let mut table = Table::new(&["VM", "NODE", "CPU %", "WRITES KB/S", "CONNECTIONS"]);
     for rate in rates {
         table.row([
             rate.of.name.to_string(),

@@ -22,6 +22,7 @@ use crate::{Context, Ended, Failure, console, events, input, snapshot};
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     /// List VMs
+    #[command(after_help = "Example:\n  blixard vm list --watch")]
     #[command(visible_alias = "ls")]
     List {
         /// Print the list again after each change
@@ -29,6 +30,7 @@ pub(crate) enum Command {
         watch: bool,
     },
     /// Show a VM's spec, status and events
+    #[command(after_help = "Example:\n  blixard vm show web")]
     #[command(visible_aliases = ["describe", "info"])]
     Show { name: Name },
     /// Create a VM and start it
@@ -44,11 +46,13 @@ pub(crate) enum Command {
     #[command(after_help = "Example:\n  blixard vm stop web --now")]
     Stop(Stop),
     /// Shut a VM down and boot it again
+    #[command(after_help = "Example:\n  blixard vm restart web")]
     Restart(Stop),
     /// Shut a VM down and release its disks; a connection to one of its ports wakes it
     #[command(after_help = "Example:\n  blixard vm sleep web")]
     Sleep(Named),
     /// Save a VM's memory to the store and release it; it later resumes on any node
+    #[command(after_help = "Example:\n  blixard vm suspend web")]
     Suspend(Named),
     /// Live-migrate a VM to another node
     #[command(
@@ -89,8 +93,10 @@ pub(crate) enum Command {
     )]
     Delete(Delete),
     /// Attach to a VM's serial console; Ctrl-] detaches
+    #[command(after_help = "Example:\n  blixard vm console web")]
     Console { name: Name },
     /// Print a VM's console output
+    #[command(after_help = "Example:\n  blixard vm log web")]
     #[command(visible_alias = "logs")]
     Log { name: Name },
 }

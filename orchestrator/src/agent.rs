@@ -69,7 +69,7 @@ pub(crate) enum StepError {
     #[error(transparent)]
     Cluster(#[from] AskError),
     /// Another node may have it.
-    #[error("this node lacks {0}")]
+    #[error("this node cannot open {0}")]
     Lacks(String),
 }
 
@@ -150,7 +150,7 @@ impl<H: Hypervisor, D: Disks> Agent<H, D> {
                     }
                 }
                 Err(error) => {
-                    tracing::error!(%error, "cannot see which machines run: look at the data folder's rights and disk");
+                    tracing::error!(%error, "cannot list the running VMs; check the permissions and disk of the data directory");
                 }
             }
             if steps.ended.is_empty() {
@@ -243,7 +243,7 @@ impl<H: Hypervisor, D: Disks> Agent<H, D> {
                 Some(false) => self.hypervisor.end(machine).await,
                 None => {
                     if known.insert(machine.name.clone()) {
-                        tracing::error!(machine = %machine.name, "is here, and the cluster does not know it: it is held, and keeps its memory; create one of this name to go on with its disks, or end its QEMU");
+                        tracing::error!(machine = %machine.name, "found a VM that is unknown to the cluster; it is paused and keeps its memory. To reuse its disks, create a VM with this name; otherwise kill its QEMU process");
                     }
                     match machine.status {
                         Status::Runs => self.hypervisor.pause(machine).await,
@@ -252,7 +252,7 @@ impl<H: Hypervisor, D: Disks> Agent<H, D> {
                 }
             };
             if let Err(error) = done {
-                tracing::warn!(machine = %machine.name, %error, "cannot be ended");
+                tracing::warn!(machine = %machine.name, %error, "cannot kill the VM");
             }
         }
     }
@@ -415,7 +415,7 @@ impl<H: Hypervisor, D: Disks> Agent<H, D> {
             what: what.clone(),
         };
         if let Err(error) = self.cluster.ask(None, note).await {
-            tracing::warn!(machine = %vm.spec.name, %what, %error, "and the cluster's events do not tell");
+            tracing::warn!(machine = %vm.spec.name, %what, %error, "cannot record the event in the cluster");
         }
     }
 
@@ -424,7 +424,7 @@ impl<H: Hypervisor, D: Disks> Agent<H, D> {
         match self.cluster.cut_off_for() < plan::LEASE {
             true => Ok(()),
             false => {
-                let why = "this node was cut off meanwhile, and another one may have it";
+                let why = "this node lost contact with the cluster, and another node may own the VM";
                 Err(StepError::Vmm(VmmError(why.to_owned())))
             }
         }
@@ -439,7 +439,7 @@ impl<H: Hypervisor, D: Disks> Agent<H, D> {
         match self.drain(vm).await {
             // It never ran here, or was taken away. To try again would not change that.
             Err(StepError::Disk(error)) if error.is_final => {
-                tracing::info!(machine = %vm.spec.name, %error, "there is nothing to bring into the store");
+                tracing::info!(machine = %vm.spec.name, %error, "skipping the drain: this node has nothing to publish");
                 Ok(())
             }
             drained => drained.map(drop),
@@ -489,7 +489,7 @@ impl<H: Hypervisor, D: Disks> Agent<H, D> {
             return;
         };
         memory.failed_at = Some(now);
-        tracing::warn!(machine = %name, ?step, %error, "has to be done again");
+        tracing::warn!(machine = %name, ?step, %error, "step failed; retrying");
         let why = error.to_string();
         memory.refusals += u32::from(error.is_unfit());
         let is_unfit = match step {
@@ -519,7 +519,7 @@ impl<H: Hypervisor, D: Disks> Agent<H, D> {
         if let Some(generation) = generation
             && let Err(error) = self.report(name, generation, found).await
         {
-            tracing::warn!(machine = %name, %error, "the cluster does not know that it failed");
+            tracing::warn!(machine = %name, %error, "cannot report the VM's failure to the cluster");
         }
     }
 }

@@ -114,7 +114,7 @@ impl Node {
             let is_here = (placement.node, placement.generation) == (self.cluster.me, way.0);
             Some(is_here && vm.wanted == Wanted::Running)
         });
-        let rests = || "it goes to rest, or has left".to_owned();
+        let rests = || "the VM is stopping, suspending or no longer on this node".to_owned();
         (stays == Some(true)).then_some(line).ok_or_else(rests)
     }
 }
@@ -161,7 +161,7 @@ impl From<AskError> for Problem {
 /// Answers for as long as the process runs.
 pub async fn serve(listener: UnixListener, node: Node) {
     if let Err(error) = axum::serve(listener, routes(&node)).await {
-        tracing::error!(%error, "the API ended: restart blixardd");
+        tracing::error!(%error, "the API server exited; restart blixardd");
     }
 }
 
@@ -362,7 +362,7 @@ fn is_called(spec: &VmSpec, name: &Name) -> Result<(), Problem> {
         return Ok(());
     }
     let text = format!(
-        "the machine is called `{name}` in the path and `{}` in the body",
+        "the VM is named `{name}` in the path but `{}` in the body",
         spec.name
     );
     Err(Problem(StatusCode::BAD_REQUEST, text))
@@ -442,7 +442,7 @@ async fn want(
         });
         if is_suspended {
             let text = format!(
-                "`{vm}` is suspended, and what its guest has not written yet is in its memory: `blixard vm start {vm}` first, and wait until it runs; or `blixard vm stop {vm} --now`, which throws that away"
+                "VM `{vm}` is suspended, and its memory may hold unsaved data. Run `blixard vm start {vm}` first and wait until it is running, or discard the memory with `blixard vm stop {vm} --now`"
             );
             return Err(Problem(StatusCode::CONFLICT, text));
         }
@@ -515,14 +515,14 @@ async fn migrate(
     let Some(best) = wanted.next() else {
         let text = match to {
             Some(to) => {
-                format!("`{vm}` cannot move to `{to}`: it is there, or there is no such node")
+                format!("cannot migrate `{vm}` to `{to}`: the VM is already there, or there is no such node")
             }
             None => "there is no other node".to_owned(),
         };
         return Err(Problem(StatusCode::CONFLICT, text));
     };
     if let Some(why) = &best.why_not {
-        let text = format!("`{vm}` cannot move to `{}`: {why}", best.name);
+        let text = format!("cannot migrate `{vm}` to `{}`: {why}", best.name);
         return Err(Problem(StatusCode::CONFLICT, text));
     }
     let node_id = best.node;
@@ -605,7 +605,7 @@ fn chance() -> Result<String, Problem> {
 /// A way in for one more node.
 async fn invite(State(node): State<Node>, Json(asked): Json<Invite>) -> Answer<Invitation> {
     let (Some(identity), Some(address)) = (&node.identity, &node.address) else {
-        let text = "other nodes cannot reach this one: start it with `listen` in its configuration, as \"192.0.2.1:7443\"";
+        let text = "other nodes cannot reach this node; set `listen` in its configuration, for example \"192.0.2.1:7443\", and restart it";
         return Err(Problem(StatusCode::CONFLICT, text.to_owned()));
     };
     let secret = chance()?;
@@ -630,7 +630,7 @@ async fn remove(State(node): State<Node>, Path(name): Path<Name>) -> Answer<()> 
     if !silent.is_empty() {
         let silent: Vec<String> = silent.iter().map(ToString::to_string).collect();
         let text = format!(
-            "without it, the cluster waits for {}: bring that back, or remove it first",
+            "without this node, quorum would depend on {}; restore or remove the unreachable nodes first",
             silent.join(" and ")
         );
         return Err(Problem(StatusCode::CONFLICT, text));
@@ -639,7 +639,7 @@ async fn remove(State(node): State<Node>, Path(name): Path<Name>) -> Answer<()> 
     node.cluster.ask(None, Command::Leave { node: id }).await?;
     if let Err(error) = node.cluster.dismiss(id).await {
         // As of the node itself, which is not heard any more.
-        tracing::debug!(%error, "the leader does it");
+        tracing::debug!(%error, "leaving the membership change to the leader");
     }
     node.cluster.see_off(id).await?;
     Ok(Json(()))
@@ -654,7 +654,7 @@ async fn leave(State(node): State<Node>) -> Answer<()> {
         let other = others.find(|(_, it)| !it.is_lost).map(|(it, _)| *it);
         (other, state.is_gone(me))
     });
-    let alone = "it is all that is left of its cluster";
+    let alone = "this is the only node in the cluster";
     let other = other.ok_or_else(|| Problem(StatusCode::CONFLICT, alone.to_owned()))?;
     let path = format!("/v1/nodes/{me}");
     let other = node.cluster.client(other)?;
@@ -700,12 +700,12 @@ async fn node_called(node: &Node, name: &Name) -> Result<NodeId, Problem> {
     match found[..] {
         [id] => Ok(id),
         [] => {
-            let text = format!("there is no node `{name}`; `blixard nodes` shows those that are");
+            let text = format!("node `{name}` not found; see `blixard nodes`");
             Err(Problem(StatusCode::NOT_FOUND, text))
         }
         _ => {
             let text = format!(
-                "several nodes are called `{name}`: say its id, which `blixard nodes` shows"
+                "several nodes are named `{name}`; use the ID from `blixard nodes`"
             );
             Err(Problem(StatusCode::CONFLICT, text))
         }
@@ -734,7 +734,7 @@ async fn log(
     let read = move || hypervisor.said(&machine, LOG_BYTES_MAX);
     let read = tokio::task::spawn_blocking(read).await;
     let missing = |error: std::io::Error| {
-        let text = format!("`{name}` has said nothing on this node ({error})");
+        let text = format!("VM `{name}` has no console log on this node ({error})");
         Problem(StatusCode::NOT_FOUND, text)
     };
     read.unwrap_or_else(|ended| Err(std::io::Error::other(ended)))
@@ -749,7 +749,7 @@ async fn console(
     mut request: Request,
 ) -> Result<Response, Problem> {
     let stopped = || {
-        let text = format!("`{name}` does not run: `blixard vm start {name}` first");
+        let text = format!("VM `{name}` is not running; run `blixard vm start {name}` first");
         Problem(StatusCode::CONFLICT, text)
     };
     let on = place(&node, &name).await?;

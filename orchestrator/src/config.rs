@@ -173,12 +173,12 @@ impl Config {
         config.expand_paths().map_err(wrong)?;
         let glidefs = &config.glidefs;
         if glidefs.api.is_some() != glidefs.socket.is_some() {
-            let why = "[glidefs] needs both `api` and `socket` of a server that runs, or neither";
+            let why = "[glidefs] needs both `api` and `socket` of a running server, or neither";
             return Err(wrong(why.to_owned()));
         }
         let is_shared = glidefs.store.is_some() || glidefs.api.is_some();
         if config.listen.is_some() && !is_shared {
-            let why = "with `listen` there may be other nodes, and all need the same store: set `glidefs.store`, as \"s3://bucket/prefix\"";
+            let why = "`listen` requires a store that all nodes share; set `glidefs.store`, for example \"s3://bucket/prefix\"";
             return Err(wrong(why.to_owned()));
         }
         Ok(config)
@@ -223,7 +223,7 @@ mod tests {
             ("raft.heartbeat_ms = 400", "at least twice"),
             ("raft.election_max_ms = 500", "must be above"),
             ("data_dir = \"~alice/data\"", "absolute path"),
-            ("name = \"Node\"", "`Node` is no name"),
+            ("name = \"Node\"", "invalid name `Node`"),
             ("listen = \"127.0.0.1:7443\"", "glidefs.store"),
             (
                 "[glidefs]\napi = \"http://localhost:8080\"",

@@ -40,19 +40,19 @@ const RESERVE_MB_MIN: u64 = 512;
 pub enum NodeError {
     #[error("{path}: {why}")]
     Folder { path: PathBuf, why: String },
-    #[error("cannot listen at {listen}: {why}")]
+    #[error("cannot listen on {listen}: {why}")]
     Port { listen: SocketAddr, why: String },
     #[error(
-        "a node of a cluster needs `listen` in its configuration, as \"192.0.2.2:7443\": the others must reach it"
+        "a cluster member needs `listen` in its configuration so that other nodes can reach it, for example \"192.0.2.2:7443\""
     )]
     Unreachable,
     #[error(
-        "{} is in a cluster already, and the invitation is to another one: begin with an empty `data_dir`; machines and disks of the old cluster stay in its store", .0.display()
+        "{} already belongs to a cluster, and the invitation is for a different one; use an empty `data_dir`. The old cluster's VMs and disks remain in its store", .0.display()
     )]
     ElsewhereAlready(PathBuf),
     #[error(transparent)]
     Identity(#[from] IdentityError),
-    #[error("the invitation: {0}")]
+    #[error("cannot use the invitation: {0}")]
     Invitation(#[from] JoinError),
     #[error(transparent)]
     Cluster(#[from] OpenError),
@@ -225,7 +225,7 @@ async fn join(
             return Err(OpenError::Raft(why).into());
         }
         match error {
-            OpenError::NoLeader => tracing::warn!(%error, "still waiting"),
+            OpenError::NoLeader => tracing::warn!(%error, "still waiting for a leader"),
             error => return Err(error.into()),
         }
     }
@@ -264,7 +264,7 @@ async fn join(
         joined => joined?,
     };
     if let Err(error) = cluster.seat(cluster.me).await {
-        tracing::debug!(%error, "this node becomes a voter later");
+        tracing::debug!(%error, "this node is not a voter yet");
     }
     Ok(())
 }
@@ -431,7 +431,7 @@ async fn told_to_stop() {
     let terminate = signal(SignalKind::terminate());
     let interrupt = signal(SignalKind::interrupt());
     let (Ok(mut terminate), Ok(mut interrupt)) = (terminate, interrupt) else {
-        tracing::warn!("signals cannot be heard; kill -9 ends this, and loses nothing");
+        tracing::warn!("cannot install signal handlers; stop blixardd with kill -9, which loses no data");
         return std::future::pending().await;
     };
     tokio::select! {
@@ -454,7 +454,7 @@ fn accelerator() -> Accelerator {
     match opened.is_ok() && is_able {
         true => Accelerator::Kvm,
         false => {
-            tracing::warn!("no KVM here: machines run in software, many times slower");
+            tracing::warn!("KVM is unavailable; VMs use software emulation, which is many times slower");
             Accelerator::Tcg
         }
     }

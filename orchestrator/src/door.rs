@@ -58,7 +58,7 @@ pub(crate) async fn serve(
                 tokio::spawn(door.clone().meet(stream, handshakes.begin()));
             }
             Err(error) => {
-                tracing::warn!(%error, "cannot accept a connection of another node");
+                tracing::warn!(%error, "cannot accept a connection from another node");
                 tokio::time::sleep(PAUSE).await;
             }
         }

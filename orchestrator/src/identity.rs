@@ -59,7 +59,7 @@ impl std::fmt::Debug for Identity {
 
 /// What is wrong with one.
 #[derive(Debug, thiserror::Error)]
-#[error("the node's identity: {0}")]
+#[error("node identity: {0}")]
 pub struct IdentityError(String);
 
 impl IdentityError {
@@ -160,7 +160,7 @@ impl Identity {
                     self = renewed;
                 }
                 Err(error) => {
-                    tracing::error!(%error, "this node's certificate is not renewed: without one, the others do not let it in");
+                    tracing::error!(%error, "cannot renew this node's certificate; other nodes will reject this node when it expires");
                 }
             }
         }

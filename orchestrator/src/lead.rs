@@ -49,7 +49,7 @@ async fn decide(cluster: &Cluster) {
                 match cluster.decide(command).await {
                     // Decided by a state that has moved on: the next look is of the new one.
                     Ok(_) | Err(AskError::Refused(Refused::Stale(_))) => {}
-                    Err(error) => tracing::warn!(%error, "not decided yet"),
+                    Err(error) => tracing::warn!(%error, "cannot commit a leader decision; retrying"),
                 }
             }
         } else {
@@ -80,7 +80,7 @@ async fn preside(cluster: &Cluster) {
                 done = done.and(cluster.dismiss(node).await);
             }
             if let Err(error) = done {
-                tracing::warn!(%error, "who takes part is not as it is to be: it is tried again");
+                tracing::warn!(%error, "cannot update the Raft membership; retrying");
             }
         } else {
             leads_since = None;

@@ -17,24 +17,25 @@ use tracing_subscriber::EnvFilter;
 /// For what was begun on other threads.
 const END_WAIT_MAX: Duration = Duration::from_secs(2);
 
-/// A node of a Blixard cluster: runs microVMs, with their disks in an object store. Without a configuration all is kept in
-/// ./blixard-data, and the cluster is this node.
+/// The Blixard node daemon: runs microVMs with their disks in an object store. Without a configuration file, it runs a
+/// single-node cluster in ./blixard-data.
 #[derive(Debug, Parser)]
 #[command(name = "blixardd", version)]
+#[command(after_help = "Example:\n  blixardd -c blixard.toml --join invitation.json")]
 struct Arguments {
-    /// The configuration
+    /// Configuration file
     #[arg(short, long, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// Where everything is kept; goes before `data_dir`
-    #[arg(long, value_name = "FOLDER")]
+    /// Data directory; overrides `data_dir`
+    #[arg(long, value_name = "DIR")]
     data: Option<PathBuf>,
-    /// Joins a cluster, by what `blixard cluster invite` printed there. Of no effect on a node that is in one
+    /// Join a cluster with an invitation from `blixard cluster invite`; ignored if the node is already a member
     #[arg(long, value_name = "FILE")]
     join: Option<PathBuf>,
-    /// Holds the machines of a folder while nobody hears its node; `blixardd` starts it
-    #[arg(long, value_name = "FOLDER", hide = true)]
+    /// Run the guard process, which pauses the VMs in DIR while the node is partitioned; started by `blixardd`
+    #[arg(long, value_name = "DIR", hide = true)]
     guard: Option<PathBuf>,
-    /// What the log tells, as `debug` or `orchestrator=debug`
+    /// Log filter, such as `debug` or `orchestrator=debug`
     #[arg(
         long,
         env = "BLIXARD_LOG",
@@ -64,7 +65,7 @@ fn raise_files_max() {
     let mut files = getrlimit(Resource::Nofile);
     files.current = files.maximum;
     if let Err(error) = setrlimit(Resource::Nofile, files) {
-        tracing::warn!(%error, "the limit of open files stays as it is");
+        tracing::warn!(%error, "cannot raise the open file limit");
     }
 }
 
@@ -87,14 +88,14 @@ fn run(arguments: Arguments) -> anyhow::Result<()> {
             let text = std::fs::read_to_string(path);
             let text = text.with_context(|| path.display().to_string())?;
             let read = serde_json::from_str(&text);
-            Some(read.with_context(|| format!("{} is no invitation", path.display()))?)
+            Some(read.with_context(|| format!("{} is not an invitation", path.display()))?)
         }
         None => None,
     };
     let runtime = tokio::runtime::Runtime::new()?;
     let running = daemon::run(config, invitation, |socket| {
         eprintln!(
-            "This node is ready. Ask it with `blixard --socket {}`.",
+            "This node is ready. Connect with `blixard --socket {}`.",
             socket.display()
         );
     });

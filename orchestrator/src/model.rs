@@ -72,8 +72,8 @@ impl FromStr for Name {
         match is_name {
             true => Ok(Self(text.to_owned())),
             false => Err(Invalid::new(
-                format_args!("`{text}` is no name"),
-                "1 to 63 of a-z, 0-9 and `-`, with no `-` at either end",
+                format_args!("invalid name `{text}`"),
+                "use 1 to 63 of a-z, 0-9 and `-`, with no `-` at either end",
             )),
         }
     }
@@ -181,7 +181,7 @@ impl TryFrom<WrittenDisk> for DiskSpec {
             let what = format_args!("disk `{name}`: size_gb = {size_gb}");
             return Err(Invalid::new(
                 what,
-                "more than 0 and at most 1048576 (1 PiB)",
+                "must be more than 0 and at most 1048576 (1 PiB)",
             ));
         }
         let is_plain = |it: char| it.is_ascii_alphanumeric() || "._-@".contains(it);
@@ -190,7 +190,7 @@ impl TryFrom<WrittenDisk> for DiskSpec {
             .is_some_and(|it| it.is_empty() || !it.chars().all(is_plain))
         {
             let what = format_args!("disk `{name}`: from = {from:?}");
-            return Err(Invalid::new(what, "an export, or EXPORT@SNAPSHOT"));
+            return Err(Invalid::new(what, "must be EXPORT or EXPORT@SNAPSHOT"));
         }
         Ok(Self {
             name,
@@ -452,38 +452,38 @@ impl TryFrom<WrittenVm> for VmSpec {
     fn try_from(written: WrittenVm) -> Result<Self, Invalid> {
         let name = &written.name;
         let wrong = |what: fmt::Arguments<'_>, must| {
-            Err(Invalid::new(format_args!("machine `{name}`: {what}"), must))
+            Err(Invalid::new(format_args!("VM `{name}`: {what}"), must))
         };
         if !(1..=CPUS_MAX).contains(&written.cpus) {
-            return wrong(format_args!("cpus = {}", written.cpus), "1 to 1024");
+            return wrong(format_args!("cpus = {}", written.cpus), "must be 1 to 1024");
         }
         if !(MEMORY_MB_MIN..=MEMORY_MB_MAX).contains(&written.memory_mb) {
             let what = format_args!("memory_mb = {}", written.memory_mb);
-            return wrong(what, "16 to 67108864 (64 TiB)");
+            return wrong(what, "must be 16 to 67108864 (64 TiB)");
         }
         if written.initrd.is_some() && written.kernel.is_none() {
-            return wrong(format_args!("an initrd"), "only with a kernel");
+            return wrong(format_args!("initrd"), "requires a kernel");
         }
         if written.kernel.is_none() && written.disks.is_empty() {
-            return wrong(format_args!("nothing to boot"), "a kernel, or a disk");
+            return wrong(format_args!("nothing to boot"), "add a kernel or a disk");
         }
         if written.command_line.len() > COMMAND_LINE_CHARS_MAX {
-            return wrong(format_args!("command_line"), "at most 2000 characters");
+            return wrong(format_args!("command_line"), "use at most 2000 characters");
         }
         if written.disks.len() > DISKS_MAX {
             let what = format_args!("{} disks", written.disks.len());
-            return wrong(what, "at most 16");
+            return wrong(what, "use at most 16");
         }
         if written.ports.len() > PORTS_MAX {
             let what = format_args!("{} ports", written.ports.len());
-            return wrong(what, "at most 64");
+            return wrong(what, "use at most 64");
         }
         for (at, port) in written.ports.iter().enumerate() {
             let same = |it: &Port| it.listen == port.listen;
             if written.ports[..at].iter().any(same) {
                 return wrong(
-                    format_args!("two ports listen = {}", port.listen),
-                    "each once",
+                    format_args!("duplicate listen = {}", port.listen),
+                    "must be unique",
                 );
             }
         }
@@ -491,16 +491,16 @@ impl TryFrom<WrittenVm> for VmSpec {
             && idle.after_s < IDLE_SECONDS_MIN
         {
             let what = format_args!("idle.after_s = {}", idle.after_s);
-            return wrong(what, "5 or more");
+            return wrong(what, "must be 5 or more");
         }
         if let Some(wait) = written.stop_wait_s
             && !(1..=STOP_WAIT_S_MAX).contains(&wait)
         {
-            return wrong(format_args!("stop_wait_s = {wait}"), "1 to 86400");
+            return wrong(format_args!("stop_wait_s = {wait}"), "must be 1 to 86400");
         }
         for (at, disk) in written.disks.iter().enumerate() {
             if written.disks[..at].iter().any(|it| it.name == disk.name) {
-                return wrong(format_args!("two disks `{}`", disk.name), "each once");
+                return wrong(format_args!("duplicate disk `{}`", disk.name), "must be unique");
             }
         }
         Ok(Self {
@@ -565,19 +565,19 @@ mod tests {
         let disks = "disks = [{name = \"web-log\"}, {name = \"log\"}]";
         let web = read(&format!("name = \"web\"\n{disks}")).expect("a machine");
         let error = web.fork(&name, None).expect_err("one name for both");
-        assert!(error.to_string().contains("two disks `b-log`"), "{error}");
+        assert!(error.to_string().contains("duplicate disk `b-log`"), "{error}");
     }
 
     #[test]
     fn what_cannot_be_is_named_with_what_it_must_be() {
         for (text, named) in [
-            ("name = \"Web\"", "`Web` is no name"),
+            ("name = \"Web\"", "invalid name `Web`"),
             ("name = \"-a\"", "no `-` at either end"),
             ("name = \"a\"", "nothing to boot"),
             ("name = \"a\"\nkernel = \"/k\"\ncpus = 0", "cpus = 0"),
             ("name = \"a\"\nkernel = \"/k\"\nmemory_mb = 3", "16 to"),
             ("name = \"a\"\nkernel = \"/k\"\nmemroy_mb = 3", "memroy_mb"),
-            ("name = \"a\"\ninitrd = \"/i\"", "only with a kernel"),
+            ("name = \"a\"\ninitrd = \"/i\"", "requires a kernel"),
             (
                 "name = \"a\"\nkernel = \"/k\"\nidle = {after_s = 0}",
                 "idle.after_s = 0",
@@ -592,7 +592,7 @@ mod tests {
             ),
             (
                 "name = \"a\"\ndisks = [{name = \"d\"}, {name = \"d\"}]",
-                "two disks `d`",
+                "duplicate disk `d`",
             ),
             (
                 "name = \"a\"\ndisks = [{name = \"d\", size_gb = 0.0}]",

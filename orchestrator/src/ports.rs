@@ -179,7 +179,7 @@ async fn listen(node: Node, listener: TcpListener, way: Way) {
         let (client, from) = match listener.accept().await {
             Ok(accepted) => accepted,
             Err(error) => {
-                tracing::warn!(machine = %way.vm, %error, "a connection to its port was not accepted");
+                tracing::warn!(machine = %way.vm, %error, "cannot accept a connection on a forwarded port");
                 tokio::time::sleep(PAUSE).await;
                 continue;
             }
@@ -187,7 +187,7 @@ async fn listen(node: Node, listener: TcpListener, way: Way) {
         let (node, way, turn) = (node.clone(), way.clone(), Arc::clone(&turn));
         tokio::spawn(async move {
             if let Err(why) = Box::pin(lead(&node, (&way, &turn), client)).await {
-                tracing::info!(machine = %way.vm, port = %way.to, %from, why, "turned away");
+                tracing::info!(machine = %way.vm, port = %way.to, %from, why, "connection rejected");
             }
             drop(place);
         });
@@ -205,13 +205,13 @@ async fn lead(
     loop {
         let left = WAKE_WAIT_MAX.saturating_sub(began.elapsed());
         let woken = tokio::time::timeout(left, wake(node, &way.vm)).await;
-        let at = woken.map_err(|_late| "it does not run yet".to_owned())??;
+        let at = woken.map_err(|_late| "the VM is not running yet".to_owned())??;
         let entered = async {
             let _turn = turn.wait(at.1).await;
             tokio::select! {
                 entered = enter(node, way, at) => entered,
                 // A node that is lost answers nobody, and its machine is elsewhere long before that is certain.
-                () = leaves(node, &way.vm, at) => Err("it has left".to_owned()),
+                () = leaves(node, &way.vm, at) => Err("the VM left the node".to_owned()),
             }
         };
         match Box::pin(entered).await {
@@ -255,8 +255,8 @@ async fn wake(node: &Node, name: &Name) -> Result<(NodeId, Generation), String> 
             Some((vm.wanted, runs_at(vm)))
         });
         let wanted = match found {
-            None | Some((Wanted::Deleted, _)) => return Err("it is gone".to_owned()),
-            Some((Wanted::Stopped, _)) => return Err("somebody has stopped it".to_owned()),
+            None | Some((Wanted::Deleted, _)) => return Err("VM not found".to_owned()),
+            Some((Wanted::Stopped, _)) => return Err("the VM was stopped".to_owned()),
             Some((Wanted::Running, Some(at))) => return Ok(at),
             Some((wanted, _)) => wanted,
         };
@@ -267,7 +267,7 @@ async fn wake(node: &Node, name: &Name) -> Result<(NodeId, Generation), String> 
                 Ok(_) | Err(AskError::Refused(_)) => {}
                 // It may look for a leader. Who comes has more patience than one question.
                 Err(error) => {
-                    tracing::debug!(machine = %name, %error, "not woken yet");
+                    tracing::debug!(machine = %name, %error, "cannot wake the VM yet");
                     tokio::time::sleep(PAUSE).await;
                     continue;
                 }

@@ -87,11 +87,11 @@ pub struct Stored(Log);
 /// Why there is no cluster to be part of.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    #[error("{file}: {why}; is another blixardd running with this folder?")]
+    #[error("{file}: {why}; is another blixardd using this data directory?")]
     File { file: String, why: String },
-    #[error("Raft does not start: {0}")]
+    #[error("cannot start Raft: {0}")]
     Raft(String),
-    #[error("the cluster has no leader: are more than half of its nodes running?")]
+    #[error("the cluster has no leader; check that a majority of its nodes is running")]
     NoLeader,
 }
 
@@ -101,11 +101,11 @@ pub enum AskError {
     #[error(transparent)]
     Refused(#[from] Refused),
     /// It may be done all the same: ask again with the same id.
-    #[error("the cluster does not answer ({0}); ask again")]
+    #[error("the cluster is unavailable ({0}); try again")]
     Unavailable(String),
-    #[error("this makes no sense: {0}")]
+    #[error("invalid request: {0}")]
     Senseless(String),
-    #[error("not all nodes know this yet: install this version of blixardd on all of them first")]
+    #[error("some nodes do not support this request; upgrade blixardd on all nodes first")]
     TooNew,
 }
 
@@ -192,7 +192,7 @@ impl Cluster {
         let led = wait.metrics(|it| it.current_leader.is_some(), "a leader");
         led.await.map_err(|_late| OpenError::NoLeader)?;
         if let Err(error) = self.current().await {
-            tracing::debug!(%error, "a leader that has no majority yet");
+            tracing::debug!(%error, "the leader has no quorum yet");
             return Err(OpenError::NoLeader);
         }
         Ok(())
@@ -227,7 +227,7 @@ impl Cluster {
         match self.batches.write(request).await {
             Some(Ok(outcome)) => Ok(outcome?),
             Some(Err(error)) => Err(AskError::unavailable(&error)),
-            None => Err(AskError::unavailable(&"its log does not go on")),
+            None => Err(AskError::unavailable(&"the Raft log has stopped")),
         }
     }
 
@@ -238,7 +238,7 @@ impl Cluster {
                 Some(Ok(outcome)) => return Ok(outcome),
                 Some(Err(RaftError::APIError(ClientWriteError::ForwardToLeader(to)))) => to,
                 Some(Err(error)) => return Err(AskError::unavailable(&error)),
-                None => return Err(AskError::unavailable(&"its log does not go on")),
+                None => return Err(AskError::unavailable(&"the Raft log has stopped")),
             };
             if is_between_leaders(&to, began).await {
                 continue;
@@ -269,8 +269,8 @@ impl Cluster {
             let index = leader.ask(hyper::Method::GET, "/cluster/index", None);
             let index: Option<u64> = index.await?;
             let wait = self.raft.wait(Some(CATCH_UP_WAIT_MAX));
-            let applied = wait.applied_index_at_least(index, "what the leader has");
-            let behind = "this node does not keep up, or has left the cluster";
+            let applied = wait.applied_index_at_least(index, "the leader's log index");
+            let behind = "this node lags behind the leader, or has left the cluster";
             applied
                 .await
                 .map_err(|_late| AskError::unavailable(&behind))?;
@@ -414,7 +414,7 @@ impl Cluster {
     /// Writes nothing more.
     pub async fn close(self) {
         if let Err(error) = self.raft.shutdown().await {
-            tracing::warn!(%error, "Raft did not end well");
+            tracing::warn!(%error, "Raft did not shut down cleanly");
         }
     }
 }
@@ -484,7 +484,7 @@ mod tests {
         spec.disks.push(spec.disks[0].clone());
         let refused = cluster.ask(None, Command::Create { spec }).await;
         let refused = refused.expect_err("two disks of one name").to_string();
-        assert!(refused.contains("two disks `web`"), "{refused}");
+        assert!(refused.contains("duplicate disk `web`"), "{refused}");
         let joined = cluster.ask(None, join(cluster.me, 1)).await;
         joined.expect("the cluster goes on");
         cluster.close().await;

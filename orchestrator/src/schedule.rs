@@ -60,21 +60,21 @@ pub struct Verdict {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[serde(rename_all = "snake_case")]
 pub enum WhyNot {
-    #[error("nobody hears it")]
+    #[error("the node is unreachable")]
     Lost,
-    #[error("it is to be empty")]
+    #[error("the node is draining")]
     Drains,
     #[error("{0}")]
     Unfit(String),
-    #[error("it has no label {0}")]
+    #[error("the node has no label {0}")]
     Label(String),
-    #[error("it has the taint `{0}`, which the machine does not tolerate")]
+    #[error("the VM does not tolerate the taint `{0}`")]
     Taint(Name),
-    #[error("`{0}` is there, and they are to be apart")]
+    #[error("anti-affinity with VM `{0}` on this node")]
     Apart(Name),
-    #[error("{wanted} processors wanted, {free} left")]
+    #[error("{wanted} vCPUs requested, {free} free")]
     Cpus { wanted: u32, free: u32 },
-    #[error("{wanted} MB of memory wanted, {free} left")]
+    #[error("{wanted} MB of memory requested, {free} free")]
     Memory { wanted: u64, free: u64 },
 }
 
@@ -276,7 +276,7 @@ pub(crate) fn stuck(state: &State, vm: &Vm) -> Option<String> {
         .collect();
     Some(match reasons?.join("; ") {
         none if none.is_empty() => "there is no other node".to_owned(),
-        reasons => format!("no other node takes it ({reasons})"),
+        reasons => format!("no other node can take the VM ({reasons})"),
     })
 }
 

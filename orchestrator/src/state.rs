@@ -13,6 +13,7 @@
 //! the same state for ever.
 
 mod disks;
+mod events;
 mod index;
 mod moves;
 mod nodes;
@@ -456,34 +457,34 @@ pub struct Done {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[serde(rename_all = "snake_case")]
 pub enum Refused {
-    #[error("there is no machine `{0}`; `blixard vm list` shows those that are")]
+    #[error("VM `{0}` not found; see `blixard vm list`")]
     NoVm(Name),
-    #[error("there is a machine `{0}` already")]
+    #[error("VM `{0}` already exists")]
     Exists(Name),
-    #[error("`{0}` runs, and a change is for its next start: `blixard vm stop {0}` first")]
+    #[error("VM `{0}` is running and cannot be changed; run `blixard vm stop {0}` first")]
     Runs(Name),
-    #[error("`{0}` does not run, or moves already: `blixard vm show {0}` tells")]
+    #[error("VM `{0}` is not running or is already migrating; see `blixard vm show {0}`")]
     NotRunning(Name),
-    #[error("port {port} belongs to machine `{vm}`")]
+    #[error("port {port} belongs to VM `{vm}`")]
     PortTaken { port: NonZeroU16, vm: Name },
-    #[error("`{0}` is being deleted")]
+    #[error("VM `{0}` is being deleted")]
     Deleted(Name),
-    #[error("disk `{disk}` belongs to machine `{vm}`")]
+    #[error("disk `{disk}` belongs to VM `{vm}`")]
     DiskTaken { disk: Name, vm: Name },
-    #[error("there is no node {0}")]
+    #[error("node {0} not found")]
     NoNode(NodeId),
-    #[error("`{0}` is all that is left of the cluster")]
+    #[error("`{0}` is the only node in the cluster")]
     Last(Name),
     #[error(
-        "machines are on `{0}` still: `blixard vm list` shows them; stop them or put them to sleep first"
+        "node `{0}` still has VMs (see `blixard vm list`); stop them or put them to sleep first"
     )]
     HasMachines(Name),
     #[error(
-        "this invitation is over, or somebody else has used it: `blixard cluster invite` makes another"
+        "the invitation has expired or was already used; create another with `blixard cluster invite`"
     )]
     NotInvited,
     /// The world has moved on since it was decided.
-    #[error("`{0}` is not as it was")]
+    #[error("`{0}` was changed concurrently; try again")]
     Stale(Name),
     #[error(
         "VM `{0}` is suspended, and its memory may hold unsaved data. Run `blixard vm start {0}` first, or discard the memory with `blixard vm stop {0} --now`"
@@ -577,7 +578,7 @@ impl State {
             Command::CreateFork { spec } => self.create_fork(spec, request.at_ms),
             Command::DeleteKeepingDisks { vm } => self.delete_keeping_disks(vm, request.at_ms),
             Command::Warn { vm, what } => {
-                self.event(
+                self.event_verbatim(
                     vm,
                     request.at_ms,
                     what.chars().take(NOTE_CHARS_MAX).collect(),
@@ -738,18 +739,6 @@ impl State {
         let vms = names.into_iter().flatten();
         vms.filter_map(|name| self.vms.get(name))
             .filter(|vm| includes(&vm.spec.labels, labels))
-    }
-
-    fn event(&mut self, about: &Name, at_ms: u64, what: String) {
-        self.events.push_back(Event {
-            revision: self.revision,
-            at_ms,
-            about: about.clone(),
-            what,
-        });
-        if self.events.len() > EVENTS_MAX {
-            self.events.pop_front();
-        }
     }
 }
 

@@ -57,7 +57,7 @@ impl Capabilities {
         let is_more = cpus > self.cpus_max;
         is_more.then(|| {
             format!(
-                "machine `{name}`: {cpus} processors, and a machine here has {} at most",
+                "VM `{name}`: {cpus} vCPUs requested, but this node allows at most {} per VM",
                 self.cpus_max
             )
         })
@@ -145,6 +145,6 @@ mod tests {
         let here = Capabilities { cpus_max: 8 };
         assert_eq!(here.refuse(&of(8)), None);
         let why = here.refuse(&of(9)).expect("too many");
-        assert!(why.contains("`web`: 9 processors"), "{why}");
+        assert!(why.contains("`web`: 9 vCPUs"), "{why}");
     }
 }

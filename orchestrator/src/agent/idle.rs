@@ -127,7 +127,7 @@ async fn rest(cluster: &Cluster, hypervisor: &impl Hypervisor, machine: Actual) 
     match woken {
         Ok(()) | Err(AskError::Refused(_)) => {}
         Err(error) => {
-            tracing::warn!(machine = %vm, %error, "whether it rests does not follow from who uses it");
+            tracing::warn!(machine = %vm, %error, "cannot request an idle suspend, sleep or wake for the VM");
         }
     }
 }

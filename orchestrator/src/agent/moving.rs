@@ -77,7 +77,7 @@ impl<H: Hypervisor, D: Disks> Agent<H, D> {
         let Err(error) = sent else {
             return Ok(());
         };
-        tracing::warn!(machine = %machine.name, %error, "does not move");
+        tracing::warn!(machine = %machine.name, %error, "migration failed");
         let why = error.to_string();
         // Refused if it was handed over. Then it must not go on here, and the next look ends it; nor if nobody can say.
         self.tell_moving(vm, moves, Moving::Failed { why }).await?;
@@ -104,7 +104,7 @@ impl<H: Hypervisor, D: Disks> Agent<H, D> {
             }
         }
         let name = &machine.name;
-        tracing::debug!(machine = %name, "drained so far; its memory goes over");
+        tracing::debug!(machine = %name, "initial drain finished; transferring memory");
         let there = self.cluster.client(moves.to.node)?;
         let path = format!("/cluster/incoming/{name}/{}", moves.to.generation);
         let line = there.open(&path).await.map_err(AskError::from)?;
@@ -123,10 +123,10 @@ impl<H: Hypervisor, D: Disks> Agent<H, D> {
         let storage_ms = paused.elapsed().as_millis();
         self.hypervisor.finish_sending(machine).await?;
         let paused_ms = u64::try_from(paused.elapsed().as_millis()).unwrap_or(u64::MAX);
-        tracing::info!(machine = %name, paused_ms, storage_ms, "moved");
+        tracing::info!(machine = %name, paused_ms, storage_ms, "migrated");
         let arrived = Moving::Arrived { paused_ms };
         if let Err(error) = self.tell_moving(vm, moves, arrived).await {
-            tracing::debug!(%error, "nobody knows how long it stood still");
+            tracing::debug!(%error, "cannot report the migration downtime");
         }
         Ok(self.hypervisor.end(machine).await?)
     }
@@ -149,7 +149,7 @@ impl<H: Hypervisor, D: Disks> Agent<H, D> {
         let told = self.cluster.ask(None, command).await;
         told.map_err(|error| match error {
             AskError::Refused(_) => StepError::Vmm(VmmError(
-                "somebody wants something else of it by now".to_owned(),
+                "another request superseded the migration".to_owned(),
             )),
             error @ (AskError::Unavailable(_) | AskError::Senseless(_) | AskError::TooNew) => {
                 error.into()

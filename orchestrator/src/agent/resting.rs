@@ -127,7 +127,7 @@ impl<H: Hypervisor, D: Disks> Agent<H, D> {
         let mut cuts = BTreeMap::new();
         for disk in &vm.spec.disks {
             let cut = self.disks.cut(&disk.name).await?;
-            let writes = || VmmError(format!("disk `{}` is written to still", disk.name));
+            let writes = || VmmError(format!("disk `{}` is still being written", disk.name));
             cuts.insert(disk.name.clone(), cut.ok_or_else(writes)?);
         }
         Ok(Memory { bytes, cuts })
@@ -157,7 +157,7 @@ impl<H: Hypervisor, D: Disks> Agent<H, D> {
         let is_same = |(disk, cut): (&Name, &Option<u64>)| cut.as_ref() == memory.cuts.get(disk);
         if !opened.iter().all(is_same) || opened.len() != memory.cuts.len() {
             self.use_up(vm, generation).await?;
-            let why = "somebody has written to its disks since";
+            let why = "its disks were modified while it was suspended";
             return Ok(self.must_boot((vm, generation), why).await);
         }
         let machine = Actual {
@@ -174,7 +174,7 @@ impl<H: Hypervisor, D: Disks> Agent<H, D> {
         // If it is not known whether it is, the next look is: one that stands still goes on, unless its memory is in the store.
         if !self.use_up(vm, generation).await? {
             self.hypervisor.end(&machine).await.ok();
-            let why = "somebody has tried to go on with its memory before";
+            let why = "an earlier resume already used its saved memory";
             return Ok(self.must_boot((vm, generation), why).await);
         }
         if let Err(error) = loaded {
@@ -204,13 +204,13 @@ impl<H: Hypervisor, D: Disks> Agent<H, D> {
         });
         match is_here {
             Some(true) => Ok(false),
-            _ => Err(VmmError("another node has it by now".to_owned()).into()),
+            _ => Err(VmmError("another node now owns the VM".to_owned()).into()),
         }
     }
 
     /// Whoever used it is to know that what it had in memory is gone. Returns whether it goes on.
     async fn must_boot(&self, (vm, generation): (&Vm, Generation), why: &str) -> bool {
-        let what = format!("boots, and does not go on where it was: {why}");
+        let what = format!("booting instead of resuming: {why}");
         tracing::warn!(machine = %vm.spec.name, "{what}");
         self.note(vm, generation, what).await;
         false
@@ -228,7 +228,7 @@ impl<H: Hypervisor, D: Disks> Agent<H, D> {
             match Box::pin(self.load(vm, machine, memory)).await {
                 Ok(()) => return Ok(()),
                 Err(error) => {
-                    tracing::warn!(machine = %vm.spec.name, %error, "its memory is not loaded; that is tried again");
+                    tracing::warn!(machine = %vm.spec.name, %error, "cannot load the saved memory; retrying");
                 }
             }
             self.hypervisor.end(machine).await.ok();
@@ -261,7 +261,7 @@ impl<H: Hypervisor, D: Disks> Agent<H, D> {
         }
         let name = vm.spec.name.of_memory();
         if let Err(error) = self.disks.delete(&name, generation).await {
-            tracing::warn!(volume = %name, %error, "a memory that nobody needs any more is not deleted: that is done before the machine is suspended again, and with the machine; `glidefs export delete VOLUME --purge` does it now");
+            tracing::warn!(volume = %name, %error, "cannot delete an obsolete memory volume; it is deleted before the next suspend or with the VM. To delete it now, run `glidefs export delete VOLUME --purge`");
         }
     }
 }

@@ -42,7 +42,7 @@ pub(super) async fn take(
     let several = vm.spec.disks.len() > 1;
     if several && !matches!(vm.phase, Phase::Stopped | Phase::Asleep) {
         let text = format!(
-            "`{name}` has {} disks and does not stand still, so they would be of several moments: `blixard vm stop {name}` first",
+            "VM `{name}` has {} disks and is not stopped, so the snapshot would be inconsistent; run `blixard vm stop {name}` first",
             vm.spec.disks.len()
         );
         return Err(Problem(StatusCode::CONFLICT, text));
@@ -60,7 +60,7 @@ pub(super) async fn take(
         let its = node.disks.snapshots(&disk.name).await?;
         if its.iter().any(|it| it.name == called.name) {
             let text = format!(
-                "disk `{0}` has a snapshot `{1}`: choose another name, or `blixard vm snapshot delete {name} {1}` first",
+                "disk `{0}` already has a snapshot `{1}`; choose another name, or run `blixard vm snapshot delete {name} {1}` first",
                 disk.name, called.name
             );
             return Err(Problem(StatusCode::CONFLICT, text));
@@ -75,7 +75,7 @@ pub(super) async fn take(
         let (now, _) = source(&node, &name, &asked).await?;
         if several && now.changed != vm.changed {
             let text =
-                format!("`{name}` was started meanwhile: stop it, and take the snapshot again");
+                format!("VM `{name}` was started during the snapshot; stop it and try again");
             return Err(Problem(StatusCode::CONFLICT, text));
         }
         Ok(())
@@ -83,7 +83,7 @@ pub(super) async fn take(
     if let Err(problem) = done.await {
         for disk in taken {
             if let Err(error) = node.disks.delete_snapshot(disk, &called.name).await {
-                tracing::warn!(%disk, snapshot = called.name, %error, "of a snapshot that was not finished, and stays: delete it");
+                tracing::warn!(%disk, snapshot = called.name, %error, "cannot clean up an incomplete snapshot; delete it manually");
             }
         }
         return Err(problem);
@@ -157,7 +157,7 @@ pub(super) async fn fork(
     let (vm, there) = source(&node, &name, &asked).await?;
     if vm.spec.disks.len() > 1 && fork.snapshot.is_none() {
         let text = format!(
-            "`{name}` has {} disks, which are forked one after the other: fork a snapshot, in which they are of one moment (`blixard vm snapshot --help`)",
+            "VM `{name}` has {} disks, which cannot be forked atomically; fork a snapshot instead (see `blixard vm snapshot --help`)",
             vm.spec.disks.len()
         );
         return Err(Problem(StatusCode::CONFLICT, text));
@@ -201,7 +201,7 @@ pub(super) async fn fork(
         Err(problem) => {
             for disk in begun {
                 if let Err(error) = node.disks.take_back(&disk).await {
-                    tracing::warn!(%disk, %error, "of a fork that was not made, and stays: `glidefs export delete {disk} --purge`");
+                    tracing::warn!(%disk, %error, "cannot clean up the disk of a failed fork; run `glidefs export delete {disk} --purge`");
                 }
             }
             Err(problem)
@@ -216,7 +216,7 @@ fn unclear(error: ClientError, look: &str) -> Problem {
     match is_unclear {
         true => Problem(
             status,
-            format!("{text}; it may be done all the same: `{look}` tells"),
+            format!("{text}; the operation may still have succeeded: check with `{look}`"),
         ),
         false => Problem(status, text),
     }
@@ -234,7 +234,7 @@ async fn source(node: &Node, name: &Name, asked: &Asked) -> Result<(Vm, Option<C
     let refused = |text| Err(Problem(StatusCode::CONFLICT, text));
     if vm.spec.disks.is_empty() {
         return refused(format!(
-            "`{name}` has no disks: there is nothing to be kept"
+            "VM `{name}` has no disks to snapshot or fork"
         ));
     }
     if vm.wanted == crate::state::Wanted::Deleted {
@@ -256,7 +256,7 @@ async fn source(node: &Node, name: &Name, asked: &Asked) -> Result<(Vm, Option<C
         _ if vm.phase == Phase::Asleep => None,
         Some((_, false)) => {
             return refused(format!(
-                "the node that has the disks of `{name}` is lost: `blixard vm start {name}` brings them to another one"
+                "the node with the disks of VM `{name}` is lost; run `blixard vm start {name}` to open them on another node"
             ));
         }
         on => on.map(|(on, _)| on),

@@ -43,7 +43,7 @@ pub(crate) fn routes(node: &Node) -> Routes {
 }
 
 async fn let_go() -> Problem {
-    let text = "this node was let go: stop its blixardd, delete its data folder, and start it with a new invitation to come back";
+    let text = "this node was removed from the cluster; to rejoin, stop its blixardd, delete its data directory, and start it with a new invitation";
     Problem(StatusCode::FORBIDDEN, text.to_owned())
 }
 
@@ -68,7 +68,7 @@ async fn raft(
     body: Bytes,
 ) -> Result<Vec<u8>, Problem> {
     let answer = cluster.hear(&what, &body).await;
-    let senseless = || Problem(StatusCode::BAD_REQUEST, format!("no such message: {what}"));
+    let senseless = || Problem(StatusCode::BAD_REQUEST, format!("unknown message: {what}"));
     answer.ok_or_else(senseless)
 }
 
@@ -118,7 +118,7 @@ async fn incoming(
         .incoming(&name, Generation(generation))
         .await;
     let nobody = |error| {
-        let text = format!("`{name}` is not waited for here: {error}");
+        let text = format!("this node is not expecting a migration of `{name}`: {error}");
         Problem(StatusCode::CONFLICT, text)
     };
     Ok(super::opened(&mut request, line.map_err(nobody)?))

@@ -65,7 +65,7 @@ impl GlideFs {
         loop {
             let why = let_in(&self.socket).err().map(|it| it.to_string());
             if let Some(why) = why.as_ref().filter(|_| why != told) {
-                tracing::warn!(socket = %self.socket.display(), %why, "machines cannot connect to their disks again when GlideFS is restarted");
+                tracing::warn!(socket = %self.socket.display(), %why, "VMs will be unable to reconnect to their disks after a GlideFS restart");
             }
             told = why;
             tokio::time::sleep(LOOK_EVERY).await;
@@ -322,7 +322,7 @@ fn let_in(socket: &Path) -> std::io::Result<()> {
     for folder in socket.ancestors().skip(1) {
         if std::fs::metadata(folder)?.permissions().mode() & 0o001 == 0 {
             let folder = folder.display();
-            let why = format!("others may not pass through {folder}: chmod o+x {folder}");
+            let why = format!("other users cannot traverse {folder}; run chmod o+x {folder}");
             return Err(std::io::Error::other(why));
         }
     }

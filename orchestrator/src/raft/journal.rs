@@ -76,7 +76,7 @@ impl Journal {
         let mut behind = (end + PAGE..BYTES_MAX).step_by(PAGE);
         if behind.any(|at| record(&bytes[at..], generation).is_some()) {
             let why = format!(
-                "the entries at byte {end} are damaged, and others follow: the disk has lost what it had; remove this node, and let it join anew"
+                "the entries at byte {end} are damaged and later entries exist, so the disk has lost data; remove this node and join it again"
             );
             return Err(io::Error::new(io::ErrorKind::InvalidData, why));
         }

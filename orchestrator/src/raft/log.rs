@@ -75,7 +75,7 @@ impl Log {
         };
         let path = path.with_extension("journal");
         let journal = journal::file(&path, is_new).map_err(|error| {
-            let why = format!("{}, which has its newest entries: {error}", path.display());
+            let why = format!("cannot open the Raft journal {}: {error}", path.display());
             redb::Error::Io(std::io::Error::new(error.kind(), why))
         })?;
         Self::of(file, Box::new(journal), chance())
@@ -299,7 +299,7 @@ impl RaftLogStorage<Types> for Log {
         // behind the snapshot, and what is between them would be nowhere.
         let covered = tokio::time::timeout(COVER_WAIT_MAX, self.is_covered(to.index));
         let covered = covered.await.map_err(|_late| {
-            let why = "the snapshot that this node was sent is not on its disk: look at the disk, and restart blixardd";
+            let why = "the received Raft snapshot was not saved; check the disk and restart blixardd";
             StorageIOError::write_logs(AnyError::error(why))
         })?;
         if !covered {

@@ -82,7 +82,7 @@ struct Stand {
 /// This node would make another state than the others of what follows.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "the cluster goes by rules {theirs}, and this blixardd knows those up to {SCHEMA}: install the version that the other nodes have"
+    "the cluster uses schema {theirs}, but this blixardd supports only up to {SCHEMA}; install the version that the other nodes run"
 )]
 struct TooOld {
     theirs: u32,

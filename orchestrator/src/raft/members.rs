@@ -182,10 +182,10 @@ impl Cluster {
         let wait = self.raft.wait(Some(FAREWELL_WAIT_MAX));
         let is_gone = wait.metrics(
             |it| it.membership_config.membership().get_node(&node).is_none(),
-            "a membership without it",
+            "the node's removal from the membership",
         );
         let counts =
-            "it has left, and counts still: keep its blixardd running, and remove it again";
+            "the node still counts toward quorum; keep its blixardd running and remove it again";
         let seen = is_gone.await;
         seen.map_err(|_late| AskError::unavailable(&counts))?;
         Ok(())

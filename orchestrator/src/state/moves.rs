@@ -7,6 +7,7 @@
 //!
 //! Whatever fails before the hand-over, it goes on where it was (protocol rule 35).
 
+use super::events::wording;
 use super::{Move, Moving, Phase, Placement, Refused, State, Vm, Wanted};
 use crate::model::{Generation, Name, NodeId};
 use crate::schedule;
@@ -40,7 +41,7 @@ impl State {
             is_ready: false,
             downtime_max_ms,
         });
-        self.event(name, at_ms, format!("moves to {on}"));
+        self.event(name, at_ms, format!("migrating to {on}"));
         Ok(())
     }
 
@@ -50,6 +51,7 @@ impl State {
         (generation, step): (Generation, &Moving),
         at_ms: u64,
     ) -> Result<(), Refused> {
+        let schema = self.schema;
         let vm = self.vm(name)?;
         let stale = || Refused::Stale(name.clone());
         if let Moving::Arrived { paused_ms } = step {
@@ -57,7 +59,7 @@ impl State {
             if vm.placement.is_none_or(|it| it.generation != generation) {
                 return Err(stale());
             }
-            let what = format!("has moved, and stood still for {paused_ms} ms");
+            let what = format!("migrated with a downtime of {paused_ms} ms");
             self.event(name, at_ms, what);
             return Ok(());
         }
@@ -75,12 +77,12 @@ impl State {
                 vm.last_node = vm.placement.map(|it| it.node);
                 vm.placement = Some(moves.to);
                 vm.phase = Phase::Starting;
-                "is handed over".to_owned()
+                "handed over to the target node".to_owned()
             }
             Moving::Arrived { .. } => unreachable!("returned above"),
             Moving::Failed { why } => {
-                vm.why = Some(format!("it did not move: {why}"));
-                format!("stays where it is: {why}")
+                vm.why = Some(wording(schema, format!("the migration failed: {why}")));
+                format!("migration aborted: {why}")
             }
         };
         vm.moving = None;

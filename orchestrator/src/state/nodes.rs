@@ -85,7 +85,7 @@ impl State {
         {
             vm.last_node = None;
         }
-        self.event(&name, at_ms, "the node has left".to_owned());
+        self.event(&name, at_ms, "node left the cluster".to_owned());
         Ok(())
     }
 
@@ -103,8 +103,8 @@ impl State {
             vm.why = None;
         }
         let what = match is_draining {
-            true => "the node is to be empty",
-            false => "the node is used again",
+            true => "node drain requested",
+            false => "node accepts VMs again",
         };
         self.event(&name, at_ms, what.to_owned());
         Ok(())
@@ -118,8 +118,8 @@ impl State {
         known.is_lost = is_lost;
         let name = known.name.clone();
         let what = match is_lost {
-            true => "the node is lost: nobody hears it",
-            false => "the node is back",
+            true => "node lost: no heartbeat",
+            false => "node is reachable again",
         };
         self.event(&name, at_ms, what.to_owned());
         Ok(())

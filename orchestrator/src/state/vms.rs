@@ -67,7 +67,7 @@ impl State {
         vm.spec = spec;
         Ok(match vm.memory.take_if(|_| are_others) {
             Some(_) => {
-                "changed, with other disks or in another order: it boots, and does not go on where it was"
+                "disks changed or reordered: the saved memory is discarded, so the VM will reboot"
             }
             None => "changed",
         })
@@ -145,11 +145,11 @@ impl State {
             };
         }
         let what = match wanted {
-            Wanted::Running => "is to run",
-            Wanted::Stopped => "is to stop",
-            Wanted::Asleep => "is to sleep",
-            Wanted::Suspended => "is to be suspended",
-            Wanted::Deleted => "is to be deleted",
+            Wanted::Running => "start requested",
+            Wanted::Stopped => "stop requested",
+            Wanted::Asleep => "sleep requested",
+            Wanted::Suspended => "suspend requested",
+            Wanted::Deleted => "deletion requested",
         };
         self.event(name, at_ms, what.to_owned());
         Ok(())
@@ -209,7 +209,7 @@ impl State {
         // Somebody may have taken a port or a disk meanwhile.
         let what = match self.check_shared(&next) {
             Ok(()) => self.become_spec(name, *next)?.to_owned(),
-            Err(why) => format!("is not changed: {why}"),
+            Err(why) => format!("change rejected: {why}"),
         };
         self.event(name, at_ms, what);
         Ok(())
@@ -228,7 +228,7 @@ impl State {
             return Err(Refused::Stale(name.clone()));
         }
         let what = what.chars().take(NOTE_CHARS_MAX).collect();
-        self.event(name, at_ms, what);
+        self.event_verbatim(name, at_ms, what);
         Ok(())
     }
 
@@ -248,7 +248,7 @@ impl State {
             Rest::Suspend => Wanted::Suspended,
             Rest::Sleep => Wanted::Asleep,
         };
-        self.event(name, at_ms, "is used by nobody".to_owned());
+        self.event(name, at_ms, "idle timeout reached".to_owned());
         self.want(name, (wanted, false), at_ms)
     }
 
@@ -347,7 +347,7 @@ impl State {
             Wanted::Stopped if !vm.must_fence => Phase::Stopped,
             _ => Phase::Waiting,
         };
-        let what = "taken from its lost node: its disks go on from what was published last";
+        let what = "evicted from its lost node: its disks continue from their last publish";
         self.event(name, at_ms, what.to_owned());
         self.run_again(name, at_ms)
     }
@@ -426,15 +426,15 @@ impl State {
             vm.phase = Phase::Waiting;
         }
         let what = match found {
-            Found::Running => "runs",
-            Found::Stopping => "is asked to stop",
-            Found::Unfit { .. } => "cannot be here",
+            Found::Running => "running",
+            Found::Stopping => "shutting down",
+            Found::Unfit { .. } => "cannot run on this node",
             Found::Died => "died",
             Found::Failed { .. } => "failed",
-            Found::PoweredOff => "was powered off by its guest",
+            Found::PoweredOff => "powered off by its guest",
             Found::Stopped => "stopped",
-            Found::Asleep => "sleeps: all of it is in the store",
-            Found::Suspended => "is suspended: all of it is in the store",
+            Found::Asleep => "asleep: its disks are in the store",
+            Found::Suspended => "suspended: its memory and disks are in the store",
             Found::Gone => unreachable!("returned above"),
         };
         let why = why.map_or_else(String::new, |why| format!(": {why}"));

@@ -62,7 +62,7 @@ impl Qemu {
     pub async fn wall_off() -> bool {
         let built = wall::build().await;
         if let Err(error) = &built {
-            tracing::warn!(%error, "guests reach what listens on this node's loopback, and the address where a cloud gives away its keys: run blixardd as root, with nftables installed (docs/reference/blixard.md)");
+            tracing::warn!(%error, "guests can reach this node's loopback services and the cloud metadata address; run blixardd as root with nftables installed (docs/reference/blixard.md)");
         }
         built.is_ok()
     }
@@ -73,7 +73,7 @@ impl Qemu {
             tokio::time::sleep(WALL_LOOK_EVERY).await;
             if !wall::stands().await {
                 tracing::warn!(
-                    "the rules that keep guests from this node's loopback were gone, as after a reload of its firewall: they are put back"
+                    "restoring the firewall rules that block guests from this node's loopback; a firewall reload may have removed them"
                 );
                 while !Self::wall_off().await {
                     tokio::time::sleep(WALL_RETRY).await;
@@ -114,7 +114,7 @@ impl Qemu {
         let log = self.log(name);
         let cut = tokio::task::spawn_blocking(move || log::cut(&log)).await;
         if let Err(error) = cut.unwrap_or_else(|ended| Err(std::io::Error::other(ended))) {
-            tracing::warn!(machine = %name, %error, "some of what its console said is lost: look at the disk of the data folder");
+            tracing::warn!(machine = %name, %error, "some console output was lost; check the disk of the data directory");
         }
     }
 
@@ -139,7 +139,7 @@ impl Qemu {
         let leftovers = self.folders().map_err(failed(&self.machines))?;
         for (_, _, path) in leftovers.iter().filter(|(name, ..)| *name == spec.name) {
             if process::of(path).map_err(failed(path))?.is_some() {
-                return Err(VmmError(format!("`{}` is there already", spec.name)));
+                return Err(VmmError(format!("VM `{}` already exists", spec.name)));
             }
             std::fs::remove_dir_all(path).map_err(failed(path))?;
         }
@@ -165,7 +165,7 @@ impl Qemu {
             })
         });
         if let Err(error) = held {
-            tracing::warn!(machine = %spec.name, %error, "takes what it gets of this node, and not its share: the kernel's cgroups are not to be had");
+            tracing::warn!(machine = %spec.name, %error, "cgroups are unavailable, so the VM runs without resource limits");
         }
         Ok(())
     }
@@ -191,7 +191,7 @@ impl Qemu {
         let started = started.map_err(|error| VmmError(error.to_string()))?;
         let said = started.map_err(|error| {
             VmmError(format!(
-                "`{program}` does not run: {error}; install QEMU on this node"
+                "cannot run `{program}`: {error}; install QEMU on this node"
             ))
         })?;
         match said.status.success() {
@@ -329,12 +329,12 @@ impl Hypervisor for Qemu {
         let folder = self.folder_of(machine);
         let status = qmp::tell(&folder, "query-status", json!({})).await?;
         if status["status"] != "running" {
-            return Err(VmmError("it does not run".to_owned()));
+            return Err(VmmError("the VM is not running".to_owned()));
         }
         let said = qmp::tell(&folder, "query-blockstats", json!({})).await?;
         let disks = said.as_array().into_iter().flatten();
         let written = disks.filter_map(|disk| disk["stats"]["wr_bytes"].as_u64());
-        let gone = || VmmError("it has ended".to_owned());
+        let gone = || VmmError("QEMU has exited".to_owned());
         Ok(Activity {
             busy: process::of(&folder)
                 .map_err(failed(&folder))?

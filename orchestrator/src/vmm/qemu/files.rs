@@ -41,7 +41,7 @@ pub(super) async fn look(path: &Path) -> Result<Option<String>, VmmError> {
     };
     let found = tokio::time::timeout(WAIT_MAX, looking).await;
     found.unwrap_or_else(|_late| {
-        let text = format!("{}: its filesystem does not answer", path.display());
+        let text = format!("{}: the filesystem is not responding", path.display());
         Err(VmmError(text))
     })
 }
@@ -51,7 +51,7 @@ fn open(path: &Path) -> io::Result<Option<String>> {
     let opened = std::fs::metadata(path).and_then(|about| {
         // To open a pipe is to wait for its other end.
         match about.is_dir() || about.file_type().is_fifo() {
-            true => Ok(Some("it is no file".to_owned())),
+            true => Ok(Some("not a regular file".to_owned())),
             false => std::fs::File::open(path).map(|_| None),
         }
     });
@@ -86,7 +86,7 @@ mod tests {
         let all = futures_util::future::join_all(all).await;
         assert!(all.iter().all(|it| matches!(it, Ok(None))), "{all:?}");
         let why = missing(folder.path()).await;
-        assert!(why.contains("no file"), "{why}");
+        assert!(why.contains("not a regular file"), "{why}");
     }
 
     #[tokio::test(start_paused = true)]
@@ -95,7 +95,7 @@ mod tests {
         // As if somebody had not come back from it.
         asked().insert(path.to_owned());
         let why = look(path).await.expect_err("late");
-        assert!(why.to_string().contains("does not answer"), "{why}");
+        assert!(why.to_string().contains("is not responding"), "{why}");
         asked().remove(path);
     }
 }

@@ -84,7 +84,7 @@ impl Qemu {
             }
             tokio::time::sleep(LOOK_EVERY).await;
         }
-        let text = "an earlier attempt to send its memory does not end";
+        let text = "an earlier memory transfer has not finished";
         Err(VmmError(text.to_owned()))
     }
 
@@ -111,10 +111,10 @@ impl Qemu {
             match said["status"].as_str() {
                 Some("paused") => return Ok(()),
                 Some("inmigrate") => tokio::time::sleep(LOOK_EVERY).await,
-                status => return Err(VmmError(format!("its memory does not go on: {status:?}"))),
+                status => return Err(VmmError(format!("cannot load the memory: {status:?}"))),
             }
         }
-        Err(VmmError("its memory is not all there".to_owned()))
+        Err(VmmError("memory transfer incomplete".to_owned()))
     }
 
     async fn wait_for(
@@ -132,7 +132,7 @@ impl Qemu {
             }
             if matches!(status, "failed" | "cancelled") || began.elapsed() > wait_max {
                 let why = said["error-desc"].as_str().unwrap_or(status);
-                return Err(VmmError(format!("its memory does not go over: {why}")));
+                return Err(VmmError(format!("memory transfer failed: {why}")));
             }
             tokio::time::sleep(LOOK_EVERY).await;
         }

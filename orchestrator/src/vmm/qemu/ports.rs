@@ -43,7 +43,7 @@ pub(super) async fn enter(folder: &Path, port: NonZeroU16) -> Result<TcpStream, 
     while began.elapsed() < ENTER_WAIT_MAX {
         let said = tell(folder).await?;
         let listens = ways(&said).find(|it| it.state == "HOST_FORWARD" && it.there == port.get());
-        let no_way = || VmmError(format!("it was started without a way to port {port}"));
+        let no_way = || VmmError(format!("the VM was started without forwarding for port {port}"));
         let here = listens.ok_or_else(no_way)?.here;
         let stream = connect(here).await?;
         if is_accepted(folder, port, &stream).await? {
@@ -53,7 +53,7 @@ pub(super) async fn enter(folder: &Path, port: NonZeroU16) -> Result<TcpStream, 
         drop(stream);
         tokio::time::sleep(TRY_EVERY).await;
     }
-    Err(VmmError(format!("nobody listens at its port {port}")))
+    Err(VmmError(format!("the guest is not listening on port {port}")))
 }
 
 /// QEMU does not tell whose the connections are. An earlier attempt, which a guest without a network did not hear, is repeated by QEMU and
@@ -105,7 +105,7 @@ async fn tell(folder: &Path) -> Result<String, VmmError> {
 
 async fn connect(here: u16) -> Result<TcpStream, VmmError> {
     let connected = TcpStream::connect((Ipv4Addr::LOCALHOST, here)).await;
-    connected.map_err(|error| VmmError(format!("its port {here} of the loopback: {error}")))
+    connected.map_err(|error| VmmError(format!("cannot connect to loopback port {here}: {error}")))
 }
 
 /// `TCP[STATE]  FD  ADDRESS  PORT  ADDRESS  PORT  …`: of what came in, the first address is ours.

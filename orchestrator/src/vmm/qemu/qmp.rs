@@ -58,7 +58,7 @@ async fn exchange(
         say(&mut lines, command, arguments).await
     };
     let said = tokio::time::timeout(ANSWER_WAIT_MAX, exchange).await;
-    let said = said.map_err(|_late| VmmError(format!("{command}: QEMU does not answer")))?;
+    let said = said.map_err(|_late| VmmError(format!("{command}: QEMU is not responding")))?;
     said.map_err(|error| VmmError(format!("{command}: {error}")))
 }
 

@@ -34,7 +34,7 @@ fn rules() -> String {
 #[expect(clippy::disallowed_methods, reason = "nft itself")]
 pub(super) async fn build() -> io::Result<()> {
     if confine::user(Generation(0)).is_none() {
-        return Err(io::Error::other("machines have no users of their own"));
+        return Err(io::Error::other("VMs do not run as separate users"));
     }
     let told = move || std::process::Command::new("nft").arg(rules()).output();
     let told = tokio::task::spawn_blocking(told).await;
