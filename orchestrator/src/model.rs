@@ -500,7 +500,7 @@ impl TryFrom<WrittenVm> for VmSpec {
         }
         for (at, disk) in written.disks.iter().enumerate() {
             if written.disks[..at].iter().any(|it| it.name == disk.name) {
-                return wrong(format_args!("duplicate disk `{}`", disk.name), "must be unique");
+                return wrong(format_args!("duplicate disk `{}`", disk.name), "rename it");
             }
         }
         Ok(Self {
