@@ -214,9 +214,7 @@ impl Run {
                 let volume = cache.volume(local.id).expect("known");
                 self.check(&volume, model, local.kept).await;
                 match cache.accept_loss(local.id, local.kept).await {
-                    Err(CacheError::LossRefused { why, .. })
-                        if why.contains("accepted already") =>
-                    {
+                    Err(CacheError::LossRefused { why, .. }) if why.contains("accepted losses") => {
                         is_kept = false;
                     }
                     accepted => accepted.expect("accepted"),

@@ -210,15 +210,7 @@ fn print(context: &Context, nodes: &Reading<Vec<NodeDocument>>) {
     if context.json {
         return nodes.print_json();
     }
-    let mut table = Table::new(&[
-        "NODE",
-        "STATE",
-        "ROLE",
-        "VMS",
-        "CPUS",
-        "MEMORY MB",
-        "ID",
-    ]);
+    let mut table = Table::new(&["NODE", "STATE", "ROLE", "VMS", "CPUS", "MEMORY MB", "ID"]);
     for node in &nodes.value {
         let cpus = node.resources.cpus * node.cpu_overcommit;
         table.row([

@@ -101,7 +101,10 @@ impl Beginning {
             }
             if child.try_wait().is_ok_and(|it| it.is_some()) {
                 let said = end_of(&ready.log).unwrap_or_default();
-                return Err(Failure::unusable(format!("blixardd exited:\n{}", said.trim())));
+                return Err(Failure::unusable(format!(
+                    "blixardd exited:\n{}",
+                    said.trim()
+                )));
             }
             if began.elapsed() > START_WAIT_MAX {
                 let text = "blixardd is running but has not joined a cluster yet; check that a majority of the nodes is up.";
@@ -171,12 +174,13 @@ fn end_of(log: &Path) -> std::io::Result<String> {
 /// Stops the process behind a socket, and returns the socket once it has ended.
 pub(crate) async fn stop(node: &Client) -> Result<PathBuf, Failure> {
     let Address::Unix(socket) = &node.address else {
-        return Err(Failure::unusable(
-            "only a node on this host can be stopped",
-        ));
+        return Err(Failure::unusable("only a node on this host can be stopped"));
     };
     let wrong = |error: &dyn std::fmt::Display| {
-        Failure::unusable(format!("cannot reach a node at {}: {error}", socket.display()))
+        Failure::unusable(format!(
+            "cannot reach a node at {}: {error}",
+            socket.display()
+        ))
     };
     let line = paths::connect(socket).await.map_err(|it| wrong(&it))?;
     let behind = line.peer_cred().map_err(|it| wrong(&it))?.pid();

@@ -99,8 +99,7 @@ impl KernelDevice {
 
     /// Keeps it connected until it is detached, by us or by somebody else.
     pub fn wait(self) -> Result<(), ServeError> {
-        let failed =
-            |error: io::Error| ServeError::Start(format!("cannot read netlink: {error}"));
+        let failed = |error: io::Error| ServeError::Start(format!("cannot read netlink: {error}"));
         loop {
             if self.is_stopping.load(Ordering::Relaxed) {
                 return self.kernel.disconnect(self.device.index).map_err(failed);

@@ -240,7 +240,8 @@ async fn put(State(api): State<Api>, name: Name, body: Body) -> Answer<ExportDoc
     let Path(name) = name?;
     let wanted: PutDocument = parse(&body?, "{\"size_gb\": 100}")?;
     if wanted == PutDocument::default() {
-        let text = "nothing to do: specify the size, as in {\"size_gb\": 100}, the `limits`, or both";
+        let text =
+            "nothing to do: specify the size, as in {\"size_gb\": 100}, the `limits`, or both";
         return Err(ControlError::new(ControlErrorKind::Invalid, text).into());
     }
     let answer = api
@@ -262,8 +263,7 @@ async fn delete_one(
         return Ok(Json(operation).into_response());
     }
     if how.volume.is_some() {
-        let text =
-            "`volume` requires `purge=true`; a DELETE without it does not change the volume";
+        let text = "`volume` requires `purge=true`; a DELETE without it does not change the volume";
         return Err(ControlError::new(ControlErrorKind::Invalid, text).into());
     }
     if how.wait == Some(false) {

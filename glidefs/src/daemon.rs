@@ -274,7 +274,8 @@ impl Signals {
 }
 
 fn listen(kind: SignalKind) -> Result<Signal, Failure> {
-    signal(kind).map_err(|error| Failure::refused(format!("cannot install signal handlers: {error}")))
+    signal(kind)
+        .map_err(|error| Failure::refused(format!("cannot install signal handlers: {error}")))
 }
 
 fn edge() -> Result<Runtime, Failure> {

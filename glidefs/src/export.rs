@@ -452,8 +452,14 @@ impl<W: World> Export<W> {
                 "unpublished writes of `{}` are missing; inspect the export, then accept the loss",
                 self.name
             )),
-            Role::Fenced => Some(format!("`{}` is fenced: the store has a different epoch", self.name)),
-            Role::Vanished => Some(format!("the root of `{}` vanished from the store", self.name)),
+            Role::Fenced => Some(format!(
+                "`{}` is fenced: the store has a different epoch",
+                self.name
+            )),
+            Role::Vanished => Some(format!(
+                "the root of `{}` vanished from the store",
+                self.name
+            )),
             Role::Closed => Some(format!("`{}` is closed", self.name)),
         }
     }

@@ -59,7 +59,9 @@ impl Operations {
         let mut all = self.0.borrow_mut();
         let running = all.iter().filter(|it| it.state == OperationState::Running);
         if running.count() >= RUNNING_MAX {
-            let text = format!("{RUNNING_MAX} operations are already running; try again when one finishes");
+            let text = format!(
+                "{RUNNING_MAX} operations are already running; try again when one finishes"
+            );
             return Err(ControlError::new(ControlErrorKind::Unavailable, text));
         }
         all.retain(|it| it.id != operation.id);

@@ -113,7 +113,7 @@ fn init_writes_a_file_that_loads_and_never_overwrites() {
     std::fs::write(&path, "mine").expect("writable");
     let second = glidefs(dir.path(), &["init"]);
     assert_eq!(code(&second), 1);
-    assert!(stderr(&second).contains("left alone"));
+    assert!(stderr(&second).contains("was not changed"));
     let kept = std::fs::read_to_string(&path).expect("still there");
     assert_eq!(kept, "mine");
 
@@ -210,7 +210,7 @@ fn check_begins_no_cache_and_no_keyring_and_says_what_the_first_start_will_fix()
     let dir = folder();
     for (more, words) in [
         ("", "NOT encrypted"),
-        ("encryption_password = \"secret\"", "an encrypted one"),
+        ("encryption_password = \"secret\"", "as encrypted"),
     ] {
         quiet_config(dir.path(), more);
         let report = checks(dir.path(), "t.toml");
@@ -221,7 +221,7 @@ fn check_begins_no_cache_and_no_keyring_and_says_what_the_first_start_will_fix()
             "{detail}"
         );
         let (_, detail) = row(&report, "cache log");
-        assert!(detail.contains("first start makes one"), "{detail}");
+        assert!(detail.contains("created at first start"), "{detail}");
         for made in ["c", "s/keyring", "sock"] {
             assert!(!dir.path().join(made).exists(), "{made} was made");
         }
@@ -1135,7 +1135,11 @@ fn a_password_is_rotated_by_the_configuration_alone() {
     keyed(dir, "new.toml", "new");
     let early = glidefs(dir, &["key", "list", "-c", "old.toml"]);
     assert_eq!(code(&early), 1);
-    assert!(stderr(&early).contains("never begun"), "{}", stderr(&early));
+    assert!(
+        stderr(&early).contains("has initialized"),
+        "{}",
+        stderr(&early)
+    );
     begin(dir, "old.toml");
 
     let mut said = Vec::new();
@@ -1160,7 +1164,7 @@ fn a_password_is_rotated_by_the_configuration_alone() {
     let early = key(&["rotate", "-c", "old.toml", "--finish"]);
     assert_eq!(code(&early), 1);
     assert!(
-        stderr(&early).contains("not the newest"),
+        stderr(&early).contains("replaced by slot"),
         "{}",
         stderr(&early)
     );
@@ -1225,7 +1229,10 @@ fn a_rotation_leaves_an_escrow_and_says_so() {
     assert_eq!(code(&finished), 0, "{}", stderr(&finished));
     let text = stdout(&finished);
     assert_eq!(text.matches("Removed slot ").count(), 1, "{text}");
-    assert!(text.contains("none of this rotation's: 1"), "{text}");
+    assert!(
+        text.contains("outside this rotation that also unlock this prefix: 1"),
+        "{text}"
+    );
 
     let again = key(&["rotate", "-c", "new.toml", "--finish", "--json"]);
     let stays = slots(&again);

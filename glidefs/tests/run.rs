@@ -182,12 +182,12 @@ fn sighup_ends_nothing_and_says_what_a_restart_would_change() {
         .replace("${PASSWORD}", "another battery");
     let keys = "storage.encryption_password, servers.nbd.sync_delay_ms, servers.nbd.shared";
     for (text, level, says) in [
-        (Some(&config), "INFO", "this server runs with"),
+        (Some(&config), "INFO", "configuration is unchanged"),
         (Some(&changed), "INFO", keys),
         (Some(&broken), "WARN", "`servers.nbd.sync_delay_hours`"),
         // A start would use the embedded default.
         (None, "INFO", "cache.dir"),
-        (Some(&config), "INFO", "this server runs with"),
+        (Some(&config), "INFO", "configuration is unchanged"),
     ] {
         match text {
             Some(text) => std::fs::write(&path, text).expect("writable"),
@@ -232,7 +232,7 @@ fn sighup_ends_no_start_however_early_it_comes() {
     drop(pipe);
     let mut server = Server::of(dir.path(), child);
     let line = server.said("SIGHUP");
-    assert!(line.contains("this server runs with"), "{line}");
+    assert!(line.contains("configuration is unchanged"), "{line}");
     assert_eq!(server.stop(&[Signal::TERM]), Some(0));
 }
 
@@ -433,7 +433,7 @@ impl<'a> Server<'a> {
             kill_process(pid, *signal).expect("it runs");
             let heard = self.log.find(|line| {
                 let line = line.as_ref().expect("text");
-                line.contains("draining to the store") || line.contains("stopping at once")
+                line.contains("draining to the store") || line.contains("stopping immediately")
             });
             assert!(heard.is_some(), "the signal was not heard");
         }

@@ -424,7 +424,8 @@ impl<H: Hypervisor, D: Disks> Agent<H, D> {
         match self.cluster.cut_off_for() < plan::LEASE {
             true => Ok(()),
             false => {
-                let why = "this node lost contact with the cluster, and another node may own the VM";
+                let why =
+                    "this node lost contact with the cluster, and another node may own the VM";
                 Err(StepError::Vmm(VmmError(why.to_owned())))
             }
         }

@@ -515,7 +515,9 @@ async fn migrate(
     let Some(best) = wanted.next() else {
         let text = match to {
             Some(to) => {
-                format!("cannot migrate `{vm}` to `{to}`: the VM is already there, or there is no such node")
+                format!(
+                    "cannot migrate `{vm}` to `{to}`: the VM is already there, or there is no such node"
+                )
             }
             None => "there is no other node".to_owned(),
         };
@@ -704,9 +706,7 @@ async fn node_called(node: &Node, name: &Name) -> Result<NodeId, Problem> {
             Err(Problem(StatusCode::NOT_FOUND, text))
         }
         _ => {
-            let text = format!(
-                "several nodes are named `{name}`; use the ID from `blixard nodes`"
-            );
+            let text = format!("several nodes are named `{name}`; use the ID from `blixard nodes`");
             Err(Problem(StatusCode::CONFLICT, text))
         }
     }

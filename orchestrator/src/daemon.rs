@@ -431,7 +431,9 @@ async fn told_to_stop() {
     let terminate = signal(SignalKind::terminate());
     let interrupt = signal(SignalKind::interrupt());
     let (Ok(mut terminate), Ok(mut interrupt)) = (terminate, interrupt) else {
-        tracing::warn!("cannot install signal handlers; stop blixardd with kill -9, which loses no data");
+        tracing::warn!(
+            "cannot install signal handlers; stop blixardd with kill -9, which loses no data"
+        );
         return std::future::pending().await;
     };
     tokio::select! {
@@ -454,7 +456,9 @@ fn accelerator() -> Accelerator {
     match opened.is_ok() && is_able {
         true => Accelerator::Kvm,
         false => {
-            tracing::warn!("KVM is unavailable; VMs use software emulation, which is many times slower");
+            tracing::warn!(
+                "KVM is unavailable; VMs use software emulation, which is many times slower"
+            );
             Accelerator::Tcg
         }
     }

@@ -49,7 +49,9 @@ async fn decide(cluster: &Cluster) {
                 match cluster.decide(command).await {
                     // Decided by a state that has moved on: the next look is of the new one.
                     Ok(_) | Err(AskError::Refused(Refused::Stale(_))) => {}
-                    Err(error) => tracing::warn!(%error, "cannot commit a leader decision; retrying"),
+                    Err(error) => {
+                        tracing::warn!(%error, "cannot commit a leader decision; retrying")
+                    }
                 }
             }
         } else {

@@ -565,7 +565,10 @@ mod tests {
         let disks = "disks = [{name = \"web-log\"}, {name = \"log\"}]";
         let web = read(&format!("name = \"web\"\n{disks}")).expect("a machine");
         let error = web.fork(&name, None).expect_err("one name for both");
-        assert!(error.to_string().contains("duplicate disk `b-log`"), "{error}");
+        assert!(
+            error.to_string().contains("duplicate disk `b-log`"),
+            "{error}"
+        );
     }
 
     #[test]

@@ -266,7 +266,7 @@ impl Cluster {
         let user = user.context("it has ended")?.split_whitespace().next();
         let is_root = rustix::process::geteuid().is_root();
         let is_bound = read(&about.join("cgroup")).contains(&format!("blixard/{machine}."));
-        let is_said = self.log(node).contains("cgroups are not to be had");
+        let is_said = self.log(node).contains("cgroups are unavailable");
         Ok((user != Some("0") || !is_root) && (is_bound || is_said))
     }
 

@@ -235,7 +235,7 @@ fn nodes_begin_join_leave_and_stop_by_the_command_line() -> Result<()> {
     ensure!(names(2)? == ["node-2"], "{:?}", names(2));
     let alone = cluster.ask(2, &["cluster", "leave"]).expect_err("the last");
     let alone = format!("{alone:#}");
-    ensure!(alone.contains("all of its cluster"), "{alone}");
+    ensure!(alone.contains("only node in the cluster"), "{alone}");
     // It is the same one again behind a stop.
     let id = |by| Ok::<_, anyhow::Error>(cluster.ask(by, &["nodes"])?[0]["id"].clone());
     let known = id(2)?;
@@ -480,7 +480,7 @@ fn a_fork_begins_as_the_machine_is_or_was() -> Result<()> {
     let refused = cluster.ask(0, &["vm", "fork", "web", "stray"]);
     let refused = refused.expect_err("a volume that has its own content");
     ensure!(
-        format!("{refused:#}").contains("exists already"),
+        format!("{refused:#}").contains("already exists"),
         "{refused:#}"
     );
     cluster.ask(0, &["vm", "sleep", "now"])?;

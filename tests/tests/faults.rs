@@ -65,7 +65,7 @@ fn credentials_that_end_are_said_once_with_what_to_do() -> Result<()> {
         .collect();
     ensure!(errors.len() == 1 && errors[0].1 == 1, "{seen:?}");
     ensure!(
-        says(&seen, "docs/runbooks") && says(&seen, "works again"),
+        says(&seen, "docs/runbooks") && says(&seen, "store has recovered"),
         "{seen:?}"
     );
     Ok(())

@@ -43,7 +43,10 @@ fn a_kernels_filesystem_survives_kill_9_and_moves_to_another_node() -> Result<()
     ))?;
     guest.run("mkfs.ext4 -q -F /dev/nbd0 && mount -t ext4 /dev/nbd0 /mnt")?;
     kill_under_load(&mut guest, &mut site)?;
-    let lost = guest.run("cat /run/keep.log")?.matches("is back").count();
+    let lost = guest
+        .run("cat /run/keep.log")?
+        .matches("reconnected")
+        .count();
     ensure!(lost >= KILLS, "the connection was lost {lost} times");
     let meant = guest.run(MEANT)?;
     guest.run("umount /mnt && e2fsck -f -n /dev/nbd0 && mount -t ext4 /dev/nbd0 /mnt")?;

@@ -149,8 +149,8 @@ fn an_outage_is_counted_often_and_said_once() -> Result<()> {
     site.server.drain("seen")?;
     let log = site.server.log();
     let times = |text: &str| log.matches(text).count();
-    ensure!(times("the store does not take the sync") == 1, "{log}");
-    ensure!(times("sync to the store works again") == 1, "{log}");
+    ensure!(times("sync to the store failed temporarily") == 1, "{log}");
+    ensure!(times("sync to the store has recovered") == 1, "{log}");
     ensure!(times("ERROR") == 0, "{log}");
     Ok(())
 }

@@ -110,8 +110,11 @@ fn a_store_that_ignores_conditions_is_refused_by_name() -> Result<()> {
     ensure!(site.server.terminate()?.success(), "all is in the store");
     for (fault, words) in [
         ("careless", "`If-None-Match: *`"),
-        ("creates_absent", "though there is none to match"),
-        ("refuses_if_match", "`If-Match` that it gave for the object"),
+        ("creates_absent", "on a key that does not exist"),
+        (
+            "refuses_if_match",
+            "`If-Match` is the object's current ETag",
+        ),
     ] {
         ensure!(site.s3.faults.set(fault, 1), "no fault {fault}");
         let refused = match site.restart() {
@@ -151,7 +154,7 @@ fn renewed_keys_are_used_without_a_restart() -> Result<()> {
     };
     site.s3.keys.send_replace(renewed.clone());
     write_all(&site, "role", 2)?;
-    let is_refused = || site.server.log().contains("the sync fails");
+    let is_refused = || site.server.log().contains("sync to the store is failing");
     ensure!(
         wait_until(Duration::from_secs(60), is_refused),
         "old keys are taken\n{}",
@@ -166,7 +169,7 @@ fn renewed_keys_are_used_without_a_restart() -> Result<()> {
         site.server.log_tail()
     );
     let log = site.server.log();
-    ensure!(log.contains("the keys of the store were renewed"), "{log}");
+    ensure!(log.contains("store credentials were renewed"), "{log}");
     for secret in ["renewed-secret", "renewed-token", "first-token"] {
         ensure!(!log.contains(secret), "{secret} is in the log");
     }

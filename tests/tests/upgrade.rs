@@ -138,7 +138,7 @@ fn a_program_that_could_not_read_the_store_replaces_nothing() {
         String::from_utf8_lossy(&said.stdout).into_owned(),
     );
     assert!(
-        said.0 == Some(0) && said.1.contains("in use by the server that runs"),
+        said.0 == Some(0) && said.1.contains("in use by the server running"),
         "{said:?}"
     );
     let (keyring, kept) = (site.path("store/keyring"), site.path("kept"));

@@ -17,8 +17,7 @@ use crate::config::Config;
 use crate::daemon::{Finding, Why};
 
 /// Protocol rule 9: no memory tail exists in this version.
-const ANSWER_MODE: &str =
-    "writes are acknowledged once in the kernel page cache; this version has no in-process write buffer";
+const ANSWER_MODE: &str = "writes are acknowledged once in the kernel page cache; this version has no in-process write buffer";
 /// Less free space than this is no cache.
 const FREE_BYTES_MIN: u64 = 256 << 20;
 /// For a server that may be there to say so.

@@ -120,9 +120,8 @@ impl<'a> Client<'a> {
     ) -> Result<Said<T>, Failure> {
         let (status, bytes) = self.exchange(method, path, body).await?;
         if status.is_success() {
-            let document = serde_json::from_slice(&bytes).map_err(|error| {
-                self.unreachable(&format!("not a glidefs response ({error})"))
-            })?;
+            let document = serde_json::from_slice(&bytes)
+                .map_err(|error| self.unreachable(&format!("not a glidefs response ({error})")))?;
             return Ok(Said::Yes(document));
         }
         Ok(Said::No(refusal(status, &bytes)))

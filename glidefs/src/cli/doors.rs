@@ -104,7 +104,8 @@ fn source(what: What, environment: &Environment) -> Result<Source, Failure> {
     let server = what.nbd.or(config.base.nbd.unix_socket);
     let server = server.ok_or_else(|| {
         Failure::unusable(
-            "the server has no unix socket: set `servers.nbd.unix_socket`, or pass --nbd".to_owned(),
+            "the server has no unix socket: set `servers.nbd.unix_socket`, or pass --nbd"
+                .to_owned(),
         )
     })?;
     Ok(Source {

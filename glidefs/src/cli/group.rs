@@ -72,7 +72,10 @@ pub(super) fn run(command: GroupCommand) -> Result<ExitCode, Failure> {
         } => {
             let id = request_id.map(|id| format!("?request_id={}", escaped(&id)));
             let path = path(&group.group, &id.unwrap_or_default());
-            let done = format!("Dissolved group {}: its members are now independent volumes", group.group);
+            let done = format!(
+                "Dissolved group {}: its members are now independent volumes",
+                group.group
+            );
             let path = (Method::DELETE, path.as_str());
             finish(&group, path, String::new(), no_wait, &done)
         }

@@ -252,7 +252,8 @@ fn show(changed: &KeyChanged, as_json: bool, next: &str) -> Result<ExitCode, Fai
 
 fn slots_text(changed: &KeyChanged) -> String {
     if changed.slots.is_empty() {
-        return "This prefix is not encrypted: it has no key slots, and none can be added.".to_owned();
+        return "This prefix is not encrypted: it has no key slots, and none can be added."
+            .to_owned();
     }
     let rows: Vec<_> = changed
         .slots

@@ -28,7 +28,9 @@ pub(super) fn run(command: SalvageCommand) -> Result<ExitCode, Failure> {
             if json {
                 output::json(&found);
             } else if found.is_empty() {
-                output::line("nothing to salvage: all writes acknowledged by this server are published or waiting to be published");
+                output::line(
+                    "nothing to salvage: all writes acknowledged by this server are published or waiting to be published",
+                );
             } else {
                 output::line(list_text(&found));
             }

@@ -103,7 +103,8 @@ fn ask_twice() -> Result<Secret, Failure> {
 
 /// One line from the terminal, which shows nothing of it.
 fn ask(question: &str) -> Result<Secret, Failure> {
-    let unusable = |error| Failure::unusable(format!("cannot prompt for the new password: {error}"));
+    let unusable =
+        |error| Failure::unusable(format!("cannot prompt for the new password: {error}"));
     output::question(question);
     let terminal = stdin();
     let shown = tcgetattr(&terminal).map_err(|error| unusable(error.to_string()))?;

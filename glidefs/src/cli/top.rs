@@ -84,7 +84,8 @@ fn table(view: &View) -> String {
 
 fn live(client: &Client<'_>, every: Duration) -> Result<(), Failure> {
     if !io::stdout().is_terminal() || !io::stdin().is_terminal() {
-        let text = "`top` needs a terminal; use `--once` to print a table or `--json` to print JSON";
+        let text =
+            "`top` needs a terminal; use `--once` to print a table or `--json` to print JSON";
         return Err(Failure::unusable(text));
     }
     let broken = |error: io::Error| Failure::unusable(format!("terminal error: {error}"));

@@ -98,7 +98,9 @@ pub(super) fn bytes(text: &str) -> Result<u64, String> {
 
 /// `FROM..TO`, each as [`bytes`].
 pub(super) fn range(text: &str) -> Result<Range<u64>, String> {
-    let (from, to) = text.split_once("..").ok_or("expected FROM..TO, such as 0..4G")?;
+    let (from, to) = text
+        .split_once("..")
+        .ok_or("expected FROM..TO, such as 0..4G")?;
     let range = bytes(from)?..bytes(to)?;
     match range.is_empty() {
         true => Err("the range is empty".to_owned()),

@@ -193,7 +193,9 @@ impl Successor {
     async fn settled(&self) -> Result<(), String> {
         let mut changed = match look(&self.settings).await {
             Found::Same => return Ok(()),
-            Found::Unusable(error) => return Err(format!("the new server would not start: {error}")),
+            Found::Unusable(error) => {
+                return Err(format!("the new server would not start: {error}"));
+            }
             Found::Changed(keys) => keys,
         };
         let may =

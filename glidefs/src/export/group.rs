@@ -161,7 +161,8 @@ impl<W: World> Site<W> {
         let found = Box::pin(bucket.group(group.id)).await;
         let found = found.map_err(|error| unavailable(error.to_string()))?;
         let formed = found.filter(|it| it.state == GroupState::Formed);
-        let formed = formed.ok_or_else(|| unavailable("the group was dissolved concurrently".to_owned()))?;
+        let formed =
+            formed.ok_or_else(|| unavailable("the group was dissolved concurrently".to_owned()))?;
         Ok(formed.members.into_iter().map(|it| it.name).collect())
     }
 }

@@ -161,7 +161,8 @@ impl<W: World> Site<W> {
         local: LocalVolume,
         wish: Wish,
     ) -> Result<Rc<Export<W>>, ConnectError> {
-        let gone = || ConnectError::Unavailable(format!("`{}` no longer exists on this node", local.name));
+        let gone =
+            || ConnectError::Unavailable(format!("`{}` no longer exists on this node", local.name));
         wish.floor
             .check(&local.name, local.epoch, local.published)?;
         if let Some(damage) = &local.damage {

@@ -256,7 +256,10 @@ impl<W: World> Registry<W> {
                 }
                 Role::Damaged | Role::Closed => false,
                 Role::Fenced => {
-                    return Err(still_used(&export, "is fenced: the store has a different epoch"));
+                    return Err(still_used(
+                        &export,
+                        "is fenced: the store has a different epoch",
+                    ));
                 }
                 Role::Vanished => return Err(still_used(&export, "has vanished from the store")),
             };
@@ -294,9 +297,12 @@ impl<W: World> Registry<W> {
                 self.wait_left(&export).await;
                 Ok(Way::Waited)
             }
-            Role::ReadOnly if wish.purpose == Purpose::Serve && export.is_used() => Err(
-                still_used(&export, "is still serving its state from before it joined this group"),
-            ),
+            Role::ReadOnly if wish.purpose == Purpose::Serve && export.is_used() => {
+                Err(still_used(
+                    &export,
+                    "is still serving its state from before it joined this group",
+                ))
+            }
             Role::ReadOnly => Ok(Way::IsFree),
             // It was opened by itself, and what is in its group by now is somebody else's: it finds that out.
             Role::ReadWrite => {
@@ -305,7 +311,10 @@ impl<W: World> Registry<W> {
                     "export `{other}`, a member of the same group, is still open separately on this node; try again shortly"
                 )))
             }
-            Role::Fenced => Err(still_used(&export, "is fenced: the store has a different epoch")),
+            Role::Fenced => Err(still_used(
+                &export,
+                "is fenced: the store has a different epoch",
+            )),
             Role::Vanished => Err(still_used(&export, "has vanished from the store")),
         }
     }

@@ -169,7 +169,10 @@ impl<W: World> Shelf<W> {
             operation: "get",
             key: "keyring".to_owned(),
             kind: StoreErrorKind::Retry,
-            message: format!("timed out after {} s opening the store", SILENCE_MAX.as_secs()),
+            message: format!(
+                "timed out after {} s opening the store",
+                SILENCE_MAX.as_secs()
+            ),
             retry_after: None,
         }))
     }

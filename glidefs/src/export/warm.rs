@@ -229,7 +229,8 @@ impl<W: World> Warming<'_, W> {
             }
             return Ok(());
         }
-        let why = "some data was repeatedly relocated in the store or could not be fetched; try again";
+        let why =
+            "some data was repeatedly relocated in the store or could not be fetched; try again";
         Err(Stop::Failed(why.to_owned()))
     }
 

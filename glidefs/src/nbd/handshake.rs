@@ -139,11 +139,7 @@ impl Handshake {
                 let text = "extended headers are not supported";
                 error(kind, reply::ERR_UNSUP, text)
             }
-            _ => error(
-                kind,
-                reply::ERR_UNSUP,
-                "unknown option",
-            ),
+            _ => error(kind, reply::ERR_UNSUP, "unknown option"),
         })
     }
 

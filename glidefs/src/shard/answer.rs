@@ -603,8 +603,7 @@ pub(super) fn volume_failure(error: &VolumeError) -> ControlError {
 
 /// Neither this node nor the store knows the name.
 pub(super) fn no_export(name: &str) -> ControlError {
-    let text =
-        format!("no export `{name}`; list exports with `glidefs export list --all`");
+    let text = format!("no export `{name}`; list exports with `glidefs export list --all`");
     ControlError::new(ControlErrorKind::NotFound, text)
 }
 

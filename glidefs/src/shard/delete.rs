@@ -284,8 +284,9 @@ fn check_meant(name: &str, how: &DeleteQuery, there: Id) -> Answer<()> {
     if meant.is_none_or(|meant| *meant == there.to_string()) {
         return Ok(());
     }
-    let text =
-        format!("`{name}` now refers to volume {there}, not the requested volume; it was not deleted");
+    let text = format!(
+        "`{name}` now refers to volume {there}, not the requested volume; it was not deleted"
+    );
     Err(ControlError::new(ControlErrorKind::Conflict, text))
 }
 

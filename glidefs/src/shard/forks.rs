@@ -121,8 +121,7 @@ async fn made_of<W: World>(
     if let Some(child) = bucket.made(fork).await.map_err(failed)? {
         return Ok(Some(child));
     }
-    let text =
-        format!("`{name}` has no snapshot `{snapshot}`; see `glidefs snapshot list {name}`");
+    let text = format!("`{name}` has no snapshot `{snapshot}`; see `glidefs snapshot list {name}`");
     Err(ControlError::new(ControlErrorKind::Conflict, text))
 }
 

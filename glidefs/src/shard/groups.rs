@@ -320,7 +320,10 @@ fn check_members<W: World>(registry: &Registry<W>, names: &[String]) -> Answer<(
         };
         check_unused(&export)?;
         if export.role() == Role::ReadOnly {
-            return Err(conflict(&export, "is owned by another node; send the request to that node"));
+            return Err(conflict(
+                &export,
+                "is owned by another node; send the request to that node",
+            ));
         }
     }
     Ok(())

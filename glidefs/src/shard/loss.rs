@@ -49,7 +49,11 @@ pub(super) async fn accept_loss<W: World>(
         // Of a fork that is not in the store the log alone decides.
         Plan::Refuse(Refusal::Damaged(_)) if is_fork => {}
         Plan::Refuse(refusal) => return Err(super::answer::refusal(refused(name, refusal))),
-        _ => return Err(conflict(format!("`{name}` has no missing writes on this node"))),
+        _ => {
+            return Err(conflict(format!(
+                "`{name}` has no missing writes on this node"
+            )));
+        }
     }
     if wanted.kept_seq != local.kept.0 {
         return Err(conflict(format!(

@@ -92,8 +92,7 @@ async fn opened<W: World>(registry: &Registry<W>, id: &str) -> Answer<(LocalVolu
     let mut volumes = cache.volumes().into_iter();
     let local = volumes.find(|it| it.id.to_string() == id && is_salvage(registry, it));
     let absent = || {
-        let text =
-            format!("the log has no salvage `{id}`; see `glidefs salvage list`");
+        let text = format!("the log has no salvage `{id}`; see `glidefs salvage list`");
         ControlError::new(ControlErrorKind::NotFound, text)
     };
     let local = local.ok_or_else(absent)?;

@@ -102,7 +102,9 @@ fn check_room<W: World>(export: &Export<W>, snapshot: &str) -> Answer<()> {
     if before.iter().filter(|it| !is_of_fork(&it.name)).count() >= SNAPSHOTS_MAX {
         return Err(ControlError::new(
             ControlErrorKind::Conflict,
-            format!("`{name}` has reached the limit of {SNAPSHOTS_MAX} snapshots; delete one first"),
+            format!(
+                "`{name}` has reached the limit of {SNAPSHOTS_MAX} snapshots; delete one first"
+            ),
         ));
     }
     Ok(())
@@ -228,7 +230,8 @@ pub(super) async fn writable<W: World>(
             return Err(unavailable(text));
         }
         if export.frames().volume().is_none() {
-            let text = "the store has been unreachable since startup; try again when it is available";
+            let text =
+                "the store has been unreachable since startup; try again when it is available";
             return Err(unavailable(text.to_owned()));
         }
         return Ok(export);
@@ -238,7 +241,9 @@ pub(super) async fn writable<W: World>(
         (None, root) => {
             let owner = root.and_then(|root| root.owner);
             let owner = owner_text(owner.as_ref());
-            format!("is owned by {owner}, and only the owner can {change}; send the request to that node")
+            format!(
+                "is owned by {owner}, and only the owner can {change}; send the request to that node"
+            )
         }
     };
     Err(ControlError {
@@ -301,8 +306,7 @@ async fn carry_out<W: World>(
 /// Two asked for the same, and the first to hear of a failure took the order of both back.
 pub(super) fn given_up() -> ControlError {
     unavailable(
-        "a concurrent request for the same change failed to publish it; try again"
-            .to_owned(),
+        "a concurrent request for the same change failed to publish it; try again".to_owned(),
     )
 }
 

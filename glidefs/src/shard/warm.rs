@@ -37,7 +37,10 @@ pub(super) async fn run<W: World>(
         export.role(),
         Role::ReadWrite | Role::ReadOnly | Role::Prepared
     ) {
-        return Err(conflict(&export, "is not being served, so it cannot be warmed up"));
+        return Err(conflict(
+            &export,
+            "is not being served, so it cannot be warmed up",
+        ));
     }
     let pages = pages(wanted, export.size_bytes())?;
     let bytes = wanted.bytes.unwrap_or(u64::MAX);

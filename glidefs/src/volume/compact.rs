@@ -173,8 +173,7 @@ impl<W: World> Volume<W> {
                 // Or somebody else has the volume, and has deleted what was of no use to him.
                 Box::pin(self.check_epoch()).await?;
                 let key = self.inner.name.root_key();
-                let what =
-                    "too many parts of its map are unreadable, so no more can be added";
+                let what = "too many parts of its map are unreadable, so no more can be added";
                 return Err(VolumeError::damaged(&key, what));
             }
         }

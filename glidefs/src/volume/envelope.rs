@@ -124,10 +124,7 @@ impl Envelope {
         let magic = bytes.first_chunk::<8>();
         let header = bytes.first_chunk::<HEADER_BYTES>();
         let Some(header) = header.filter(|_| magic == Some(&self.magic)) else {
-            return Err(VolumeError::damaged(
-                object,
-                "it is not a glidefs object",
-            ));
+            return Err(VolumeError::damaged(object, "it is not a glidefs object"));
         };
         let format = u16::from_le_bytes([header[8], header[9]]);
         if format > self.known {

@@ -254,9 +254,9 @@ impl<W: World> Volume<W> {
             let snapshots = root.snapshots.iter().map(|it| it.name.as_str());
             let snapshots: Vec<&str> = snapshots.collect();
             let is_held = unnamed(root).next().is_some();
-            return Ok(held(is_held.then(|| {
-                format!("earlier snapshots: {}", snapshots.join(", "))
-            })));
+            return Ok(held(
+                is_held.then(|| format!("earlier snapshots: {}", snapshots.join(", "))),
+            ));
         }
         // One list of the pins at a time: each takes the marker of another one away.
         let turn = self.inner.collecting.acquire().await;

@@ -121,10 +121,7 @@ impl Volumes {
     pub(crate) fn address(&self, kind: Kind, object: ObjectName) -> Result<Address, VolumeError> {
         let number = self.number(object.volume).ok_or_else(|| {
             let own = self.named.first().map_or("", |own| own.name.as_str());
-            let what = format!(
-                "its map refers to unlisted volume {}",
-                object.volume
-            );
+            let what = format!("its map refers to unlisted volume {}", object.volume);
             VolumeError::damaged(&format!("nbd/{own}/root"), what)
         })?;
         let named = &self.named[usize::from(number)];

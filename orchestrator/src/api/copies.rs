@@ -233,9 +233,7 @@ async fn source(node: &Node, name: &Name, asked: &Asked) -> Result<(Vm, Option<C
     let (vm, on) = found.ok_or_else(|| AskError::Refused(Refused::NoVm(name.clone())))?;
     let refused = |text| Err(Problem(StatusCode::CONFLICT, text));
     if vm.spec.disks.is_empty() {
-        return refused(format!(
-            "VM `{name}` has no disks to snapshot or fork"
-        ));
+        return refused(format!("VM `{name}` has no disks to snapshot or fork"));
     }
     if vm.wanted == crate::state::Wanted::Deleted {
         return Err(AskError::Refused(Refused::Deleted(name.clone())).into());

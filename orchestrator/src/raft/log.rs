@@ -299,7 +299,8 @@ impl RaftLogStorage<Types> for Log {
         // behind the snapshot, and what is between them would be nowhere.
         let covered = tokio::time::timeout(COVER_WAIT_MAX, self.is_covered(to.index));
         let covered = covered.await.map_err(|_late| {
-            let why = "the received Raft snapshot was not saved; check the disk and restart blixardd";
+            let why =
+                "the received Raft snapshot was not saved; check the disk and restart blixardd";
             StorageIOError::write_logs(AnyError::error(why))
         })?;
         if !covered {

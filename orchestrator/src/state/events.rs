@@ -8,16 +8,25 @@ const REJECTED: &str = "change rejected: ";
 /// The prefix of each reworded text: since schema 6, and before.
 const LEGACY_PREFIXES: &[(&str, &str)] = &[
     ("migrating to ", "moves to "),
-    ("migrated with a downtime of ", "has moved, and stood still for "),
+    (
+        "migrated with a downtime of ",
+        "has moved, and stood still for ",
+    ),
     ("handed over to the target node", "is handed over"),
     ("the migration failed: ", "it did not move: "),
     ("migration aborted: ", "stays where it is: "),
     ("node left the cluster", "the node has left"),
     ("node drain requested", "the node is to be empty"),
     ("node accepts VMs again", "the node is used again"),
-    ("node lost: no heartbeat", "the node is lost: nobody hears it"),
+    (
+        "node lost: no heartbeat",
+        "the node is lost: nobody hears it",
+    ),
     ("node is reachable again", "the node is back"),
-    ("disks changed or reordered: the saved memory is discarded, so the VM will reboot", "changed, with other disks or in another order: it boots, and does not go on where it was"),
+    (
+        "disks changed or reordered: the saved memory is discarded, so the VM will reboot",
+        "changed, with other disks or in another order: it boots, and does not go on where it was",
+    ),
     ("start requested", "is to run"),
     ("stop requested", "is to stop"),
     ("sleep requested", "is to sleep"),
@@ -25,12 +34,21 @@ const LEGACY_PREFIXES: &[(&str, &str)] = &[
     ("deletion requested", "is to be deleted"),
     (REJECTED, "is not changed: "),
     ("idle timeout reached", "is used by nobody"),
-    ("evicted from its lost node: its disks continue from their last publish", "taken from its lost node: its disks go on from what was published last"),
+    (
+        "evicted from its lost node: its disks continue from their last publish",
+        "taken from its lost node: its disks go on from what was published last",
+    ),
     ("shutting down", "is asked to stop"),
     ("cannot run on this node", "cannot be here"),
     ("powered off by its guest", "was powered off by its guest"),
-    ("asleep: its disks are in the store", "sleeps: all of it is in the store"),
-    ("suspended: its memory and disks are in the store", "is suspended: all of it is in the store"),
+    (
+        "asleep: its disks are in the store",
+        "sleeps: all of it is in the store",
+    ),
+    (
+        "suspended: its memory and disks are in the store",
+        "is suspended: all of it is in the store",
+    ),
     ("running", "runs"),
 ];
 

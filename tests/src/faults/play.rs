@@ -442,7 +442,7 @@ fn said(line: &str) -> Option<String> {
     let level = ["ERROR", "WARN"]
         .into_iter()
         .find(|level| line.contains(&format!(" {level} ")));
-    let is_over = line.contains("works again") || line.contains("were renewed");
+    let is_over = line.contains("store has recovered") || line.contains("were renewed");
     let level = level.or(is_over.then_some("INFO"))?;
     let (_, rest) = line.split_once(level)?;
     let (_, message) = rest.split_once(": ")?;

@@ -527,7 +527,7 @@ impl State {
     /// Where the store may fail a read it may fail an open: one answer in three is lost, and now and then all five of a request.
     async fn connect(&self, world: &SimWorld) -> Result<Connected, ClientError> {
         let is_of_store =
-            |error: &ClientError| error.to_string().contains("the store cannot be asked");
+            |error: &ClientError| error.to_string().contains("the store is unavailable");
         match connect_all(world, &self.disks).await {
             Err(error) if self.tolerance.get() == Tolerance::Reads && is_of_store(&error) => {
                 connect_all(world, &self.disks).await

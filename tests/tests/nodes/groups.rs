@@ -359,7 +359,10 @@ fn a_group_is_made_once_is_named_by_its_members_and_ends_as_plain_exports() {
             .ask(|reply| Request::Purge(DATA.to_owned(), how, reply));
         let refused = purged.await.expect_err("a member");
         assert_eq!(refused.kind, ControlErrorKind::Conflict, "{refused}");
-        assert!(refused.message.contains("end the group first"), "{refused}");
+        assert!(
+            refused.message.contains("dissolve the group first"),
+            "{refused}"
+        );
 
         let ended = a.end(DB).await;
         assert_eq!((ended.state, ended.error), (OperationState::Done, None));

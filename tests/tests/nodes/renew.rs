@@ -141,8 +141,8 @@ fn an_export_gets_a_new_data_key_under_its_client_and_any_node_reads_it() {
         assert_eq!(refused.kind, ControlErrorKind::Conflict);
         for words in [
             "is owned by a ",
-            "alone can give it a new data key",
-            "do it there",
+            "only the owner can rotate its data key",
+            "send the request to that node",
         ] {
             assert!(refused.message.contains(words), "{words}: {refused}");
         }
@@ -251,7 +251,7 @@ fn a_new_data_key_is_refused_with_a_reason() {
         };
         let (found, said) = kind("vm", meant("0".repeat(32))).await;
         assert_eq!(found, ControlErrorKind::Conflict);
-        assert!(said.contains("another volume"), "{said}");
+        assert!(said.contains("is not the requested volume"), "{said}");
         let renewed = a.try_renew("vm", meant(volume)).await.expect("the one");
         assert_eq!(renewed.keys, 2);
     });

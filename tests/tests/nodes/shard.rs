@@ -896,7 +896,10 @@ fn a_damaged_live_fork_is_dropped_and_its_parent_goes_on_and_is_given_up() {
             let held = a.try_delete("vm", false).await;
             let held = held.expect_err("its fork would wait for ever");
             assert_eq!(held.kind, ControlErrorKind::Conflict, "{held}");
-            assert!(held.message.contains("its fork `child`"), "{held}");
+            assert!(
+                held.message.contains("its unpublished fork `child`"),
+                "{held}"
+            );
             let kept = a.try_delete("child", false).await;
             let kept = kept.expect_err("it would be lost");
             assert_eq!(kept.kind, ControlErrorKind::Conflict, "{kept}");
@@ -3983,7 +3986,7 @@ fn a_purged_export_is_gone_everywhere_and_its_forks_stay() {
         let held = purge(&node, "vm", Some("r")).await.expect("purged");
         assert_eq!(held.error, None);
         let note = held.exports[0].note.clone().expect("it is held");
-        assert!(note.contains("forks of it: job"), "{note}");
+        assert!(note.contains("its forks: job"), "{note}");
         // Also where exports are created on connect.
         let there = start(&sim, "b").await;
         for node in [&node, &there] {
@@ -4035,7 +4038,7 @@ fn what_a_reader_held_of_a_purged_export_goes_without_another_word() {
         sim.sleep(Duration::from_secs(1)).await;
         let held = purge(&node, "vm", None).await.expect("purged");
         let note = held.exports[0].note.clone().expect("it is held");
-        assert!(note.contains("reads it"), "{note}");
+        assert!(note.contains("a reader on"), "{note}");
         sim.sleep(Duration::from_secs(3 * 3600)).await;
         assert_eq!(stamp(&reader, 0).await, 1);
         drop(reader);

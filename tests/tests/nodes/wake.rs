@@ -662,7 +662,7 @@ fn a_warm_up_says_what_it_left_out() {
         let b = b.expect("the shard opens");
         b.warm(WarmUpDocument::default()).await.expect("begun");
         let why = b.left_out().await.expect("it is larger than that");
-        assert!(why.contains("half of the cache"), "{why}");
+        assert!(why.contains("half the cache"), "{why}");
         sim.sleep(ASLEEP).await;
 
         let c = start(&sim, "c").await;
@@ -671,7 +671,7 @@ fn a_warm_up_says_what_it_left_out() {
         assert!(sim.delete_object(&lost.expect("there are segments")));
         c.warm(WarmUpDocument::default()).await.expect("begun");
         let why = c.left_out().await.expect("a segment is lost");
-        assert!(why.contains("the store does not give it"), "{why}");
+        assert!(why.contains("cannot read from the store"), "{why}");
     });
 }
 

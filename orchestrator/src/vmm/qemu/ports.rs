@@ -43,7 +43,11 @@ pub(super) async fn enter(folder: &Path, port: NonZeroU16) -> Result<TcpStream, 
     while began.elapsed() < ENTER_WAIT_MAX {
         let said = tell(folder).await?;
         let listens = ways(&said).find(|it| it.state == "HOST_FORWARD" && it.there == port.get());
-        let no_way = || VmmError(format!("the VM was started without forwarding for port {port}"));
+        let no_way = || {
+            VmmError(format!(
+                "the VM was started without forwarding for port {port}"
+            ))
+        };
         let here = listens.ok_or_else(no_way)?.here;
         let stream = connect(here).await?;
         if is_accepted(folder, port, &stream).await? {
@@ -53,7 +57,9 @@ pub(super) async fn enter(folder: &Path, port: NonZeroU16) -> Result<TcpStream, 
         drop(stream);
         tokio::time::sleep(TRY_EVERY).await;
     }
-    Err(VmmError(format!("the guest is not listening on port {port}")))
+    Err(VmmError(format!(
+        "the guest is not listening on port {port}"
+    )))
 }
 
 /// QEMU does not tell whose the connections are. An earlier attempt, which a guest without a network did not hear, is repeated by QEMU and

@@ -87,7 +87,10 @@ impl Files {
             Part::Suffix(len) => (found.size.saturating_sub(len), found.size),
         };
         if end > found.size {
-            let why = format!("{start}..{end} is outside an object of {} bytes", found.size);
+            let why = format!(
+                "{start}..{end} is outside an object of {} bytes",
+                found.size
+            );
             return Err(Failure::new(StoreErrorKind::Refused, why));
         }
         let bytes = read_range(&found.fd, start, end).map_err(|errno| self.failure(errno))?;
