@@ -50,7 +50,7 @@ async fn decide(cluster: &Cluster) {
                     // Decided by a state that has moved on: the next look is of the new one.
                     Ok(_) | Err(AskError::Refused(Refused::Stale(_))) => {}
                     Err(error) => {
-                        tracing::warn!(%error, "cannot commit a leader decision; retrying")
+                        tracing::warn!(%error, "cannot commit a leader decision; retrying");
                     }
                 }
             }

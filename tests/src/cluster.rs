@@ -169,6 +169,37 @@ impl Cluster {
         }
     }
 
+    /// Sends SIGTERM to a node's `blixardd` and waits for it to exit.
+    pub fn stop(&mut self, node: usize) -> Result<()> {
+        let process = self.nodes[node]
+            .as_mut()
+            .context("the node is not running")?;
+        tool::run("kill", &["-TERM", &process.pid().to_string()])?;
+        ensure!(
+            wait_until(START_WAIT_MAX, || !process.is_running()),
+            "blixardd does not exit"
+        );
+        Ok(())
+    }
+
+    /// Runs a shell script in the cluster's directory, with a `blixard` on the PATH that talks to `node`.
+    pub fn shell(&self, node: usize, script: &str) -> Result<std::process::Output> {
+        let setup = "cd \"$1\"; export BLIXARD_SOCKET=\"$2\" PATH=\"${3%/*}:$PATH\"; eval \"$4\"";
+        let (socket, program) = (self.socket(node), server::built("blixard")?);
+        tool::output(
+            "sh",
+            &[
+                "-ec",
+                setup,
+                "sh",
+                text(self.folder.path()),
+                text(&socket),
+                text(&program),
+                script,
+            ],
+        )
+    }
+
     /// kill -9 of all that the node runs, as if its power were cut.
     pub fn lose(&mut self, node: usize) {
         self.kill(node);

@@ -11,6 +11,7 @@ mod guests;
 mod kills;
 mod memory;
 mod nodes;
+mod operations;
 mod power;
 mod s3_endpoint;
 mod seeing;

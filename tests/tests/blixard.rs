@@ -6,6 +6,10 @@
     reason = "clients are threads of their own, in real time"
 )]
 
+mod commands;
+mod outages;
+mod placement;
+
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -19,6 +23,41 @@ use glidefs_tests::{hosts, http, tool};
 const SUM: &str = "sha256sum </data/file";
 const PATIENCE: Duration = Duration::from_secs(60);
 const CLIENT_PAUSE: Duration = Duration::from_millis(150);
+
+/// The guest's kernel and initrd, or `None` if guests cannot run here.
+fn guest_image() -> Result<Option<[String; 2]>> {
+    match tool::are_here(&[cluster::TOOLS, hosts::TOOLS].concat()) {
+        true => cluster::image(),
+        false => Ok(None),
+    }
+}
+
+/// Checks a script's exit code, and that its output contains `text`.
+#[track_caller]
+fn expect(cluster: &Cluster, script: &str, code: i32, text: &str) {
+    let output = cluster
+        .shell(0, &format!("exec 2>&1; {script}"))
+        .expect("sh runs");
+    let printed = String::from_utf8_lossy(&output.stdout);
+    assert!(
+        output.status.code() == Some(code) && printed.contains(text),
+        "{script}: {}\n{printed}",
+        output.status
+    );
+}
+
+/// Repeats a script until its output contains `text`.
+#[track_caller]
+fn eventually(cluster: &Cluster, script: &str, text: &str) {
+    let mut printed = String::new();
+    let is_found = wait_until(PATIENCE, || {
+        std::thread::sleep(CLIENT_PAUSE);
+        printed = String::from_utf8_lossy(&cluster.shell(0, script).expect("sh runs").stdout)
+            .into_owned();
+        printed.contains(text)
+    });
+    assert!(is_found, "{script}: no `{text}` in\n{printed}");
+}
 
 /// Creates a machine with a disk. Returns where it runs.
 fn create(cluster: &Cluster, [kernel, initrd]: &[String; 2], more: &[&str]) -> Result<usize> {

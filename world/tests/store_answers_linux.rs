@@ -121,12 +121,17 @@ where
     (outcome, heads)
 }
 
-fn store_at(port: u16, impatient: bool, edge: tokio::runtime::Handle) -> LinuxStore {
+fn local_config(port: u16) -> StoreConfig {
     let mut config = StoreConfig::new("s3://bucket/prefix");
     config.endpoint = Some(format!("http://127.0.0.1:{port}"));
     config.access_key_id = Some("id".to_owned());
     config.secret_access_key = Some("secret".to_owned());
     config.allow_http = true;
+    config
+}
+
+fn store_at(port: u16, impatient: bool, edge: tokio::runtime::Handle) -> LinuxStore {
+    let mut config = local_config(port);
     if impatient {
         config.request_timeout = Duration::from_millis(100);
     }
@@ -449,4 +454,71 @@ fn a_suffix_of_an_empty_object_is_empty_also_where_the_store_says_invalid_range(
 fn a_write_whose_version_is_not_told_is_unknown() {
     let (outcome, _) = told(vec![status(200, "")], create);
     assert_eq!(outcome, StoreErrorKind::Unknown);
+}
+
+#[test]
+fn an_unsorted_listing_is_refused() {
+    let row = |key| {
+        format!(
+            "<Contents><Key>prefix/{key}</Key><Size>1</Size><LastModified>2026-01-01T00:00:00Z</LastModified></Contents>"
+        )
+    };
+    let body = format!(
+        "<ListBucketResult>{}{}</ListBucketResult>",
+        row("b"),
+        row("a")
+    );
+    assert_eq!(
+        told(vec![status(200, &body)], list).0,
+        StoreErrorKind::Unsupported
+    );
+}
+
+/// The transfer takes over four times the timeout, and never pauses for more than a fiftieth of it.
+#[test]
+#[expect(clippy::disallowed_methods, reason = "the server is slow in real time")]
+fn a_slow_upload_that_makes_progress_does_not_time_out() {
+    const PIECES: usize = 200;
+    const PIECE_BYTES: usize = 128 << 10;
+    let edge = edge();
+    let listener = TcpListener::bind("127.0.0.1:0").expect("bound");
+    let mut config = local_config(listener.local_addr().expect("bound").port());
+    config.request_timeout = Duration::from_secs(1);
+    let server = edge.spawn_blocking(move || {
+        let (mut client, _) = listener.accept().expect("the client connects");
+        rustix::net::sockopt::set_socket_recv_buffer_size(&client, PIECE_BYTES).expect("set");
+        for _ in 0..PIECES {
+            client
+                .read_exact(&mut vec![0; PIECE_BYTES])
+                .expect("the upload continues");
+            std::thread::sleep(Duration::from_millis(20));
+        }
+        write!(client, "HTTP/1.1 200 OK\r\n{META}content-length: 0\r\n\r\n").expect("sent");
+        client
+    });
+    let store = LinuxStore::open(&config, edge.handle().clone()).expect("the store opens");
+    let created = edge.block_on(store.create("key", vec![0; PIECES * PIECE_BYTES].into()));
+    assert_eq!(created.expect("uploaded").0, "\"v1\"");
+    drop(server);
+}
+
+#[test]
+fn settings_that_would_panic_in_the_client_are_refused() {
+    let edge = edge();
+    let changes: [fn(&mut StoreConfig); 6] = [
+        |it| it.access_key_id = Some("a\nb".to_owned()),
+        |it| it.session_token = Some("a\0".to_owned()),
+        |it| it.region = Some("a\n".to_owned()),
+        |it| it.endpoint = Some("http://127.0.0.1:1/a b".to_owned()),
+        |it| it.url = format!("s3://bucket/{}", "a".repeat(70_000)),
+        |it| it.url = "s3://bucket--use1-az4--x-s3".to_owned(),
+    ];
+    for (index, change) in changes.into_iter().enumerate() {
+        let mut config = local_config(1);
+        change(&mut config);
+        assert!(
+            LinuxStore::open(&config, edge.handle().clone()).is_err(),
+            "change {index}"
+        );
+    }
 }

@@ -4,8 +4,10 @@
 
 mod commits;
 mod guests;
+mod handovers;
 mod losses;
 mod placement;
+mod wakes;
 
 use anyhow::Result;
 use clap::Parser;
@@ -26,6 +28,10 @@ enum Arguments {
     Idle(losses::Idle),
     /// What a machine reads from the store when it starts where its disk is in the cache, and where it is not
     Starts(guests::Starts),
+    /// Bytes fetched and wake time with cache-aware placement, against random placement
+    Wakes(wakes::Arguments),
+    /// Time to pass a volume to another GlideFS server, against a drain alone
+    Handovers(handovers::Arguments),
 }
 
 fn main() -> Result<()> {
@@ -37,5 +43,7 @@ fn main() -> Result<()> {
         Arguments::Losses(it) => losses::losses(&it),
         Arguments::Idle(it) => losses::idle(&it),
         Arguments::Starts(it) => guests::starts(&it),
+        Arguments::Wakes(it) => wakes::run(&it),
+        Arguments::Handovers(it) => handovers::run(&it),
     }
 }

@@ -18,7 +18,7 @@ pub(super) async fn keep_telling(supervisor: Supervisor, wait_max: Duration, con
         match control.ask(Request::Server).await {
             Ok(_) => supervisor.alive(),
             Err(error) => {
-                tracing::debug!(%error, "skipped the service manager watchdog notification")
+                tracing::debug!(%error, "skipped the service manager watchdog notification");
             }
         }
         // Not on a beat of its own: a late answer must not be followed by two early signs.

@@ -174,3 +174,25 @@ fn a_failover_waits_out_the_store_lease_of_a_slow_clock() {
 fn a_store_that_confirms_a_fenced_node_is_found() {
     find(Planted::StaleRoot, |it| it.contains("runs on"));
 }
+
+#[test]
+fn a_restarted_leader_reads_the_writes_that_it_acknowledged() {
+    check(async |play| {
+        for value in 100..105 {
+            let mut clusters = play.nodes.values().filter_map(|it| it.cluster.clone());
+            let leader = clusters.find(Cluster::is_leader).expect("a leader");
+            let (id, spec) = (leader.me, machine(value));
+            let name = spec.name.clone();
+            leader
+                .ask(None, Command::Create { spec })
+                .await
+                .expect("acknowledged");
+            Box::pin(play.kill(id)).await;
+            Box::pin(play.start(id)).await;
+            let restarted = play.nodes[&id].cluster.clone().expect("it runs");
+            let replica = restarted.current().await.expect("it has a quorum");
+            assert!(replica.look(|state| state.vms.contains_key(&name)));
+            play.wait(5, &[]).await;
+        }
+    });
+}

@@ -1,8 +1,12 @@
 //! Exports that are prepared for a promotion to come, and what a node answers that has lost a volume, or holds a copy of
 //! somebody's log, and does not know it. In the simulated world: the real shard, simulated disks, store and clocks.
 
+#[path = "prepare/handover.rs"]
+mod handover;
 #[path = "driver/node.rs"]
 mod node;
+#[path = "prepare/retention.rs"]
+mod retention;
 
 use std::time::Duration;
 

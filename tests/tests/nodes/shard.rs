@@ -263,10 +263,8 @@ fn what_is_written_reads_back_at_any_offset_and_wakes_elsewhere_after_a_drain() 
         );
         assert_eq!(reader.flush().await, Ok(()));
         assert_eq!(b.force("vm").await.role, "read-write");
-        assert_eq!(
-            reader.write(0, page(9), Fua::No).await,
-            Err(IoError::ReadOnly)
-        );
+        // The promote carries the open connection along (rule 23).
+        write(&reader, 3_000, 9).await;
         let writer = b.connect("vm").await.expect("promoted");
         assert_eq!(writer.access(), Access::ReadWrite);
         assert_eq!(writer.read(0, 2_000 * PAGE).await.expect("read"), before);
