@@ -5,10 +5,10 @@ use std::hint::black_box;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use glidefs::meter::Histogram;
 use tokio::runtime::Builder;
 use world::World;
 use world::linux::{LinuxConfig, LinuxWorld};
+use world::meter::Histogram;
 
 const ROUNDS: u32 = 20_000_000;
 

@@ -18,34 +18,30 @@ use bytes::Bytes;
 use world::sync::Notify;
 use world::{DiskError, ETag, Instant, World};
 
-use crate::chunk::Superblock;
+use crate::format::chunk::Superblock;
+use crate::format::record::{INTENTS_MAX, TEXT_BYTES_MAX, VolumeState};
 use crate::log::{Log, Open, Spare, Volume};
-use crate::paving::Paving;
-use crate::record::{INTENTS_MAX, TEXT_BYTES_MAX, VolumeState};
+use crate::scheduling::prezero::Prezero;
 use crate::watermark::Watermark;
 use crate::{CacheError, Epoch, Id, PageRange, Seq};
 
 mod close;
 mod cut;
-mod filled;
-mod fills;
+mod evict;
 mod fork;
 mod indexing;
 mod open;
-mod pages;
-mod reader;
-mod relocate;
-mod second_chance;
+mod read;
 mod shared;
 mod tasks;
 mod together;
 mod volume;
 
 pub use cut::{Cut, CutContent, CutExtent};
-pub use filled::FillRead;
 pub use fork::{ForkBase, NewFork, PendingFork};
 pub use open::CACHE_BYTES_MAX;
-pub(crate) use reader::{READS_MAX, Reader, is_fill, recovered};
+pub use read::fill_reads::FillRead;
+pub(crate) use read::scan::{READS_MAX, Reader, is_fill, recovered};
 pub use together::{CutPart, NewIntent};
 
 /// The largest single write; a client's request is at most this long.
@@ -311,12 +307,12 @@ struct Shared<W: World> {
     chunks_ahead: std::cell::Cell<usize>,
     /// Unpublished bytes that nobody may publish, and until when that is taken for true.
     stranded: std::cell::Cell<(Instant, u64)>,
-    paving: RefCell<Paving>,
-    filling: fills::Filling,
+    prezero: RefCell<Prezero>,
+    filling: read::fills::Filling,
     /// In which the last fill was written.
     spare_fill: std::cell::Cell<world::Buf>,
     /// For reads from the disk.
-    spares: RefCell<pages::Spares>,
+    spares: RefCell<read::pages::Spares>,
     /// State records that wait for room: without them nothing is published, and no room is made.
     states_waiting: std::cell::Cell<u32>,
     /// The file may grow to here: the configured size, what a full disk left, or a little more where

@@ -12,24 +12,15 @@
 //! Deliberately absent: a journal beside the data (the log is the metadata), sizes of volumes as
 //! limits (the front door checks ranges), any knowledge of object stores beyond an opaque tag.
 
-mod budget;
 mod cache;
-mod chunk;
-mod codec;
-mod company;
 mod error;
 mod extents;
-#[cfg(test)]
-mod golden;
-mod image;
+mod format;
 mod index;
 mod log;
-mod paving;
 mod reach;
-mod record;
 mod recover;
-mod rhythm;
-mod turns;
+mod scheduling;
 mod types;
 mod watermark;
 
@@ -41,5 +32,5 @@ pub use cache::{
     NewIntent, Opened, Patch, PendingFork, VolumeCounts, WRITE_BYTES_MAX,
 };
 pub use error::CacheError;
-pub use record::FORKS_MAX;
+pub use format::record::FORKS_MAX;
 pub use types::{Epoch, Id, PAGE_BYTES, PageNo, PageRange, SECTOR_BYTES, Seq};

@@ -25,13 +25,13 @@ use world::sync::Notify;
 use world::{Buf, Instant};
 
 use crate::cache::VolumeCounts;
-use crate::chunk::{ChunkHeader, ChunkKind, FooterBuilder, SUPERBLOCK_BYTES};
-use crate::company::{Company, Lead};
+use crate::format::chunk::{ChunkHeader, ChunkKind, FooterBuilder, SUPERBLOCK_BYTES};
+use crate::format::record::{Loss, PAGE, VolumeState};
 use crate::index::fills::FillIndex;
 use crate::index::{Position, VolumeIndex};
-use crate::record::{Loss, PAGE, VolumeState};
-use crate::rhythm::Rhythm;
-use crate::turns::Turns;
+use crate::scheduling::fairness::{Contention, Lead};
+use crate::scheduling::flush_prediction::FlushPredictor;
+use crate::scheduling::write_order::WriteOrder;
 use crate::{CacheError, Id, Seq};
 
 use chunks::Chunks;
@@ -92,7 +92,7 @@ pub(crate) struct Volume {
     pub(crate) fenced: bool,
     /// To who waits for the first unpublished write.
     pub(crate) dirtied: Rc<Notify>,
-    pub(crate) turns: Rc<Turns>,
+    pub(crate) turns: Rc<WriteOrder>,
     /// Worth nothing once the kernel has `last_lsn`.
     pub(crate) lead: Lead,
     pub(crate) counts: VolumeCounts,
@@ -174,8 +174,8 @@ pub(crate) struct Log {
     pub(crate) dirty_bytes: u64,
     /// Of the newest write, or of the start.
     last_moment: Instant,
-    pub(crate) rhythm: Rhythm,
-    pub(crate) company: Company,
+    pub(crate) flush_predictor: FlushPredictor,
+    pub(crate) contention: Contention,
     /// Chunks whose unpublished records were moved since anybody got room or anything was published:
     /// once around the log wins all that there is to win.
     pub(crate) relocated: usize,
@@ -222,8 +222,8 @@ impl Log {
             last_kept_lsn: 0,
             dirty_bytes: 0,
             last_moment: Instant::default(),
-            rhythm: Rhythm::default(),
-            company: Company::default(),
+            flush_predictor: FlushPredictor::default(),
+            contention: Contention::default(),
             relocated: 0,
             needed_lsn: 0,
             batch: None,

@@ -13,10 +13,10 @@ use futures_util::{StreamExt, stream};
 use world::{Instant, World};
 
 use crate::cache::{READS_MAX, Reader, is_fill};
-use crate::chunk::{ChunkHeader, FooterBuilder};
+use crate::format::chunk::{ChunkHeader, FooterBuilder};
+use crate::format::record::{Record, Stamp};
 use crate::index::{Overlay, Position};
 use crate::log::{ChunkNo, Dirty, Log, Volume, Written};
-use crate::record::{Record, Stamp};
 use crate::{CacheError, Id, PageRange};
 
 mod accept;

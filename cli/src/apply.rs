@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 
+use blixard_api::model::VmSpec;
+use blixard_api::resources::{Done, Wanted};
 use clap::Args;
 use hyper::Method;
-use orchestrator::model::VmSpec;
-use orchestrator::state::{Done, Wanted};
 use serde::Deserialize;
 use serde_json::{Value, json};
 

@@ -2,12 +2,12 @@
 
 use std::path::PathBuf;
 
+use blixard_api::model::Name;
+use blixard_api::resources::Done;
+use blixard_api::resources::Invitation;
+use blixard_api::resources::{NodeDocument, Role, VmDocument};
 use clap::Subcommand;
 use hyper::Method;
-use orchestrator::api::{NodeDocument, Role, VmDocument};
-use orchestrator::invitation::Invitation;
-use orchestrator::model::Name;
-use orchestrator::state::Done;
 
 use crate::host::{self, Beginning};
 use crate::output::{self, Table};

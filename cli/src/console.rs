@@ -2,9 +2,9 @@
 
 use std::io::{IsTerminal as _, Read as _};
 
+use blixard_api::model::Name;
 use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
-use orchestrator::model::Name;
 use rustix::termios::{OptionalActions, Termios, tcgetattr, tcsetattr};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::sync::mpsc;

@@ -1,7 +1,7 @@
 //! `blixard events`.
 
-use orchestrator::model::Name;
-use orchestrator::state::Event;
+use blixard_api::model::Name;
+use blixard_api::resources::Event;
 
 use crate::output::{self, Table};
 use crate::read::{self, Reading};

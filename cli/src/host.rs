@@ -13,13 +13,13 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
+use blixard_api::client::{Address, Client};
+use blixard_api::config::Config;
+use blixard_api::paths;
+use blixard_api::paths::SOCKET;
+use blixard_api::resources::NodeDocument;
 use clap::Args;
 use hyper::Method;
-use orchestrator::api::NodeDocument;
-use orchestrator::client::{Address, Client};
-use orchestrator::config::Config;
-use orchestrator::daemon::SOCKET;
-use orchestrator::paths;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Pid, PidfdFlags, Signal, kill_process, pidfd_open};
 use tokio::time::Instant;

@@ -3,7 +3,7 @@
 use std::num::NonZeroU16;
 use std::path::{Path, PathBuf};
 
-use orchestrator::model::Name;
+use blixard_api::model::Name;
 use serde_json::{Value, json};
 
 const MIB_PER_GIB: f64 = 1024.0;
@@ -86,7 +86,7 @@ pub(crate) fn resolve(base: &Path, path: &Path) -> Result<PathBuf, String> {
     if path.is_absolute() {
         return Ok(path.to_owned());
     }
-    let path = base.join(orchestrator::paths::expand_home(path)?);
+    let path = base.join(blixard_api::paths::expand_home(path)?);
     let absolute =
         std::path::absolute(&path).map_err(|error| format!("{}: {error}", path.display()))?;
     match absolute.to_str() {

@@ -17,11 +17,11 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use blixard_api::client::{Address, Client, ClientError};
+use blixard_api::model::Name;
 use clap::{CommandFactory as _, Parser, Subcommand, ValueEnum};
 use clap_complete::Shell;
 use hyper::Method;
-use orchestrator::client::{Address, Client, ClientError};
-use orchestrator::model::Name;
 
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -261,7 +261,7 @@ fn run(arguments: Arguments) -> Ended {
         return written
             .map_err(|error| Failure::unusable(format!("{}: {error}", folder.display())));
     }
-    let socket = orchestrator::paths::expand_home(&arguments.socket.unwrap_or_else(found_socket))
+    let socket = blixard_api::paths::expand_home(&arguments.socket.unwrap_or_else(found_socket))
         .map_err(Failure::unusable)?;
     let context = Context {
         node: Client {

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
+use blixard_api::model::NodeId;
+use blixard_api::resources::LastKnown;
 use hyper::Method;
-use orchestrator::api::LastKnown;
-use orchestrator::model::NodeId;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};

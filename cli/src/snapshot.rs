@@ -1,9 +1,9 @@
 //! `blixard vm snapshot`: create, list and delete VM snapshots.
 
+use blixard_api::model::Name;
+use blixard_api::resources::Snapshot;
 use clap::Subcommand;
 use hyper::Method;
-use orchestrator::disks::Snapshot;
-use orchestrator::model::Name;
 use serde_json::{Value, json};
 
 use crate::output::{self, Table};

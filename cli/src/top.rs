@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
+use blixard_api::client::ClientError;
+use blixard_api::resources::VmActivity;
 use hyper::Method;
-use orchestrator::api::Doing;
-use orchestrator::client::ClientError;
 use serde_json::json;
 use tokio::time::Instant;
 
@@ -29,22 +29,22 @@ pub(crate) async fn run(context: &Context, watch: bool) -> Ended {
     }
 }
 
-async fn look(context: &Context) -> Result<Vec<Doing>, ClientError> {
+async fn look(context: &Context) -> Result<Vec<VmActivity>, ClientError> {
     context.node.ask(Method::GET, "/v1/activity", None).await
 }
 
 struct Rate {
-    of: Doing,
+    of: VmActivity,
     /// Of one processor, in percent.
     busy: u64,
     written_per_s: u64,
 }
 
 /// The busiest first. Of machines that were not there before, nothing is known yet.
-fn rates(before: &[Doing], now: &[Doing], span: Duration) -> Vec<Rate> {
+fn rates(before: &[VmActivity], now: &[VmActivity], span: Duration) -> Vec<Rate> {
     let ms = u64::try_from(span.as_millis()).unwrap_or(u64::MAX).max(1);
     let rates = now.iter().map(|of| {
-        let same = |it: &&Doing| (&it.name, it.generation) == (&of.name, of.generation);
+        let same = |it: &&VmActivity| (&it.name, it.generation) == (&of.name, of.generation);
         let was = before.iter().find(same).unwrap_or(of);
         Rate {
             busy: of.busy_ms.saturating_sub(was.busy_ms) * 100 / ms,
@@ -87,7 +87,7 @@ mod tests {
 
     #[test]
     fn what_a_machine_does_is_what_it_did_between_two_looks() {
-        let doing = |name: &str, busy_ms, written_bytes| Doing {
+        let doing = |name: &str, busy_ms, written_bytes| VmActivity {
             name: name.parse().expect("a name"),
             node: "a".parse().expect("a name"),
             generation: 1,

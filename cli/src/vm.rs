@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 use std::io::IsTerminal as _;
 use std::path::PathBuf;
 
+use blixard_api::client::ClientError;
+use blixard_api::model::Name;
+use blixard_api::resources::Plan;
+use blixard_api::resources::VmDocument;
+use blixard_api::resources::{Done, Phase, Wanted};
 use clap::{Args, Subcommand};
 use hyper::Method;
 use indicatif::HumanBytes;
-use orchestrator::api::VmDocument;
-use orchestrator::client::ClientError;
-use orchestrator::model::Name;
-use orchestrator::schedule::Plan;
-use orchestrator::state::{Done, Phase, Wanted};
 use serde_json::{Value, json};
 
 use crate::output::{self, Table};

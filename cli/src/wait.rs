@@ -3,11 +3,11 @@
 use std::io::IsTerminal as _;
 use std::time::Duration;
 
+use blixard_api::model::Name;
+use blixard_api::resources::VmDocument;
+use blixard_api::resources::{Phase, Wanted};
 use clap::Args;
 use indicatif::ProgressBar;
-use orchestrator::api::VmDocument;
-use orchestrator::model::Name;
-use orchestrator::state::{Phase, Wanted};
 
 use crate::vm::{look, phase};
 use crate::{Context, Ended, Failure, LOOK_EVERY, input, output};

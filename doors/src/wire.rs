@@ -3,33 +3,29 @@
 
 use std::io::{self, Read, Write};
 
-const GREETING: u64 = 0x4e42_444d_4147_4943;
-const OPTION: u64 = 0x4948_4156_454f_5054;
-const OPTION_REPLY: u64 = 0x0003_e889_0455_65a9;
-const REQUEST: u32 = 0x2560_9513;
-const REPLY: u32 = 0x6744_6698;
-/// Fixed newstyle, and no zeroes behind the handshake.
-const CLIENT_FLAGS: u32 = 0b11;
-const GO: u32 = 7;
-const ACK: u32 = 1;
-const INFO: u32 = 3;
+use glidefs_nbd::wire::option::GO;
+use glidefs_nbd::wire::reply::{ACK, INFO};
+use glidefs_nbd::wire::{
+    Errno, GREETING_MAGIC, OPTION_MAGIC, OPTION_REPLY_MAGIC, REQUEST_HEADER_BYTES, RequestHeader,
+    SIMPLE_REPLY_MAGIC, command, export, flag, hello, info,
+};
+
+const CLIENT_FLAGS: u32 = (hello::FIXED_NEWSTYLE | hello::NO_ZEROES) as u32;
 const IS_ERROR: u32 = 1 << 31;
-const INFO_EXPORT: u16 = 0;
-const IS_READ_ONLY: u16 = 1 << 1;
 /// Of an answer to an option: a name, or a text for a person.
 const OPTION_BYTES_MAX: u32 = 64 << 10;
 /// The server goes down, or the export has another owner.
-pub(crate) const SHUTDOWN: u32 = 108;
+pub(crate) const SHUTDOWN: u32 = Errno::Shutdown.number();
 
 /// What the server is asked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u16)]
 pub(crate) enum Command {
-    Read = 0,
-    Write = 1,
-    Flush = 3,
-    Trim = 4,
-    WriteZeroes = 6,
+    Read = command::READ,
+    Write = command::WRITE,
+    Flush = command::FLUSH,
+    Trim = command::TRIM,
+    WriteZeroes = command::WRITE_ZEROES,
 }
 
 impl Command {
@@ -48,9 +44,6 @@ pub(crate) struct Request {
     /// It is to be durable before it is answered.
     pub(crate) is_durable: bool,
 }
-
-/// Of a request's flags.
-const FUA: u16 = 1;
 
 /// What has no effect.
 pub(crate) const NOTHING: Request = Request {
@@ -82,14 +75,14 @@ pub enum OpenError {
 /// Greets the server, and opens the export.
 pub(crate) fn open(mut stream: impl Read + Write, export: &str) -> Result<Found, OpenError> {
     let greeting = (take_u64(&mut stream)?, take_u64(&mut stream)?);
-    if greeting != (GREETING, OPTION) {
+    if greeting != (GREETING_MAGIC, OPTION_MAGIC) {
         return Err(OpenError::Foreign);
     }
     let _server_flags = take::<2>(&mut stream)?;
     let mut ask = CLIENT_FLAGS.to_be_bytes().to_vec();
     let name = export.as_bytes();
     let name_len = u32::try_from(name.len()).map_err(|_long| OpenError::Refused(too_long()))?;
-    ask.extend_from_slice(&OPTION.to_be_bytes());
+    ask.extend_from_slice(&OPTION_MAGIC.to_be_bytes());
     ask.extend_from_slice(&GO.to_be_bytes());
     ask.extend_from_slice(&(name_len + 6).to_be_bytes());
     ask.extend_from_slice(&name_len.to_be_bytes());
@@ -119,7 +112,7 @@ fn too_long() -> String {
 }
 
 fn option_reply(stream: &mut impl Read) -> Result<(u32, Vec<u8>), OpenError> {
-    let is_reply = take_u64(stream)? == OPTION_REPLY;
+    let is_reply = take_u64(stream)? == OPTION_REPLY_MAGIC;
     let (_option, kind, len) = (take_u32(stream)?, take_u32(stream)?, take_u32(stream)?);
     if !is_reply || len > OPTION_BYTES_MAX {
         return Err(OpenError::Foreign);
@@ -133,33 +126,27 @@ fn export_info(data: &[u8]) -> Option<Found> {
     let (kind, rest) = data.split_first_chunk()?;
     let (size, rest) = rest.split_first_chunk()?;
     let flags = u16::from_be_bytes(*rest.first_chunk()?);
-    (u16::from_be_bytes(*kind) == INFO_EXPORT).then_some(Found {
+    (u16::from_be_bytes(*kind) == info::EXPORT).then_some(Found {
         size_bytes: u64::from_be_bytes(*size),
-        is_read_only: flags & IS_READ_ONLY != 0,
+        is_read_only: flags & export::READ_ONLY != 0,
     })
 }
 
 /// The header of a request; what is written follows.
-pub(crate) fn header(request: Request, cookie: u64) -> [u8; 28] {
-    let Request {
-        command,
-        at,
-        len,
-        is_durable,
-    } = request;
-    let mut header = [0; 28];
-    header[..4].copy_from_slice(&REQUEST.to_be_bytes());
-    header[4..6].copy_from_slice(&(u16::from(is_durable) * FUA).to_be_bytes());
-    header[6..8].copy_from_slice(&(command as u16).to_be_bytes());
-    header[8..16].copy_from_slice(&cookie.to_be_bytes());
-    header[16..24].copy_from_slice(&at.to_be_bytes());
-    header[24..].copy_from_slice(&len.to_be_bytes());
-    header
+pub(crate) fn header(request: Request, cookie: u64) -> [u8; REQUEST_HEADER_BYTES] {
+    RequestHeader {
+        flags: u16::from(request.is_durable) * flag::FUA,
+        command: request.command as u16,
+        cookie,
+        offset: request.at,
+        length: request.len,
+    }
+    .encode()
 }
 
 /// The next answer: its cookie, and an error number or 0. What was read follows.
 pub(crate) fn reply(stream: &mut impl Read) -> io::Result<(u64, u32)> {
-    if take_u32(stream)? != REPLY {
+    if take_u32(stream)? != SIMPLE_REPLY_MAGIC {
         return Err(io::ErrorKind::InvalidData.into());
     }
     let error = take_u32(stream)?;
@@ -207,10 +194,10 @@ mod tests {
     }
 
     fn server(replies: &[(u32, &[u8])]) -> Server {
-        let mut says = [GREETING.to_be_bytes(), OPTION.to_be_bytes()].concat();
+        let mut says = [GREETING_MAGIC.to_be_bytes(), OPTION_MAGIC.to_be_bytes()].concat();
         says.extend_from_slice(&3_u16.to_be_bytes());
         for (kind, data) in replies {
-            says.extend_from_slice(&OPTION_REPLY.to_be_bytes());
+            says.extend_from_slice(&OPTION_REPLY_MAGIC.to_be_bytes());
             says.extend_from_slice(&GO.to_be_bytes());
             says.extend_from_slice(&kind.to_be_bytes());
             says.extend_from_slice(&u32::try_from(data.len()).expect("small").to_be_bytes());
@@ -224,9 +211,9 @@ mod tests {
 
     #[test]
     fn an_export_is_opened_by_its_name() {
-        let mut info = INFO_EXPORT.to_be_bytes().to_vec();
+        let mut info = info::EXPORT.to_be_bytes().to_vec();
         info.extend_from_slice(&(1_u64 << 30).to_be_bytes());
-        info.extend_from_slice(&(1 | IS_READ_ONLY).to_be_bytes());
+        info.extend_from_slice(&(1 | export::READ_ONLY).to_be_bytes());
         let mut server = server(&[(INFO, &info), (ACK, &[])]);
         let found = open(&mut server, "vm").expect("it is there");
         assert_eq!((found.size_bytes, found.is_read_only), (1 << 30, true));

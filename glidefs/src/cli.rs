@@ -19,15 +19,10 @@ mod gc;
 mod group;
 mod key;
 mod operation;
-pub(crate) mod output;
-mod process;
 mod salvage;
-mod secret;
-mod setup;
 mod snapshot;
 mod status;
 mod subcommands;
-mod text;
 mod top;
 mod upgrade;
 mod warm;
@@ -40,13 +35,11 @@ use clap::{Args, CommandFactory, Parser, Subcommand};
 use clap_complete::Shell;
 
 use crate::config::{Environment, FILE_NAME};
-pub use process::Hangups;
-pub(crate) use secret::read as read_secret;
-pub(crate) use setup::load_quietly;
+pub use crate::program::process::Hangups;
+use crate::program::{Failure, output};
 use subcommands::{
     ExportCommand, GcCommand, GroupCommand, KeyCommand, SalvageCommand, SnapshotCommand,
 };
-pub(crate) use text::{bytes_text, duration_text};
 
 const AFTER_HELP: &str = "\
 Examples:
@@ -338,37 +331,6 @@ struct Named {
     json: bool,
 }
 
-/// Why a command did not end well: what to print, and the exit code.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Failure {
-    code: u8,
-    message: String,
-}
-
-impl Failure {
-    /// Tried, and the answer is no.
-    pub(crate) fn refused(message: impl Into<String>) -> Self {
-        Self {
-            code: 1,
-            message: message.into(),
-        }
-    }
-
-    /// Nothing was tried.
-    pub(crate) fn unusable(message: impl Into<String>) -> Self {
-        Self {
-            code: 2,
-            message: message.into(),
-        }
-    }
-}
-
-impl std::fmt::Display for Failure {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(&self.message)
-    }
-}
-
 /// Runs the command that the arguments name. `hangups`: what came of SIGHUP until now, for a server.
 pub fn run(
     arguments: impl IntoIterator<Item = OsString>,
@@ -379,8 +341,8 @@ pub fn run(
         Ok(parsed) => parsed,
         Err(error) => return output::usage(&error),
     };
-    process::protect();
-    let environment = environment.clone().with_files(secret::read);
+    crate::program::process::protect();
+    let environment = environment.clone().with_files(crate::program::secret::read);
     match dispatch(parsed.command, &environment, hangups) {
         Ok(code) => code,
         Err(failure) => {
@@ -397,12 +359,13 @@ fn dispatch(
 ) -> Result<ExitCode, Failure> {
     match command {
         Command::Run(argument) => {
-            let config = setup::load(argument.config.as_deref(), environment)?;
+            let config =
+                crate::program::config_file::load(argument.config.as_deref(), environment)?;
             crate::daemon::run(config, argument.config, environment, hangups)
         }
-        Command::Init { path } => setup::init(&path),
+        Command::Init { path } => crate::program::config_file::init(&path),
         Command::Check { config, json } => {
-            let config = setup::load(config.config.as_deref(), environment);
+            let config = crate::program::config_file::load(config.config.as_deref(), environment);
             let config = config.inspect_err(|why| {
                 if json {
                     check::refuse(why);

@@ -26,10 +26,10 @@ pub use error::{ConfigError, Problem};
 pub use secret::Secret;
 pub use store_url::{StoreKind, StoreUrl};
 
-use crate::volume::{
+pub(crate) use full::FullConfig;
+use glidefs_volume::{
     BURST_MS_DEFAULT, BURST_MS_MAX, BYTES_PER_S_MIN, Compression, GUESTS_MAX, Limits,
 };
-pub(crate) use full::FullConfig;
 use source::Source;
 
 /// The commented file that `glidefs init` writes.

@@ -13,10 +13,10 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use world::sync::oneshot;
 
-use crate::meter::Latency;
-use crate::meter::store::{StoreRequests, StoreUse};
 pub use placement::{CachedDocument, ConfirmDocument, PlacementRequest};
 pub use sender::{CONTROL_QUEUE_MAX, Control};
+use world::meter::Latency;
+use world::meter::store::{StoreRequests, StoreUse};
 
 /// What may be asked. Each carries the way back for its answer.
 #[derive(Debug)]

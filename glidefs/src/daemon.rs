@@ -42,9 +42,10 @@ use tracing_subscriber::EnvFilter;
 use world::sync::{channel, watch};
 
 use crate::api::{self, Api};
-use crate::cli::{Failure, Hangups, output};
 use crate::config::{Config, Environment, FullConfig, LogFormat, LogSettings};
 use crate::control::Control;
+use crate::program::process::Hangups;
+use crate::program::{Failure, output};
 use handover::Baton;
 pub(crate) use keys::{KeyChanged, KeyWish, Renewed, SlotView, keys, renew_data_key};
 use notify::Supervisor;
@@ -293,7 +294,10 @@ fn spawn(task: impl Future<Output = ()> + Send + 'static) {
 }
 
 pub(crate) fn start_logging(settings: &LogSettings) {
-    let wanted = EnvFilter::try_new(format!("{QUIET},{}", settings.filter));
+    let wanted = EnvFilter::try_new(format!(
+        "{QUIET},{}",
+        crate::compat::log_filter(&settings.filter)
+    ));
     let filter = wanted.unwrap_or_else(|_| EnvFilter::new("info"));
     let builder = tracing_subscriber::fmt()
         .with_env_filter(filter)

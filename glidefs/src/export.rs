@@ -21,38 +21,18 @@
 //! Absent: what a name means, who may connect ([`registry`]); when and how data goes to the store
 //! ([`crate::sync`]).
 
-pub(crate) mod ahead;
-pub(crate) mod base;
 pub(crate) mod causes;
 pub mod clients;
-pub(crate) mod confirm;
 pub mod connection;
-pub(crate) mod decide;
+pub mod context;
 pub mod document;
-mod firsts;
-pub mod former;
-pub(crate) mod frames;
 pub(crate) mod group;
 pub(crate) mod meter;
 pub(crate) mod open;
-pub(crate) mod orders;
-pub(crate) mod pace;
-mod parent;
-mod past;
-mod reader;
-pub(crate) mod refusals;
+pub(crate) mod prefetch;
+pub(crate) mod read;
 pub mod registry;
-pub(crate) mod residency;
-pub(crate) mod retain;
-pub mod shelf;
-pub mod siblings;
-pub mod site;
-mod status;
-mod streams;
-pub(crate) mod turns;
-pub(crate) mod wake;
-pub(crate) mod warm;
-pub(crate) mod wish;
+pub(crate) mod sync_requests;
 
 use std::cell::{Cell, OnceCell};
 use std::pin::pin;
@@ -65,27 +45,29 @@ use blockcache::{
 };
 use bytes::Bytes;
 use futures_util::StreamExt;
+use glidefs_nbd::buffers::Payload;
+use glidefs_nbd::device::{Fua, IoError, PREFETCH_HELD_BYTES};
+use glidefs_volume::{Limits, RootView, SHORT_LOOKUP_PAGES_MAX, Volume};
 use world::World;
+use world::race::{First, race};
 
+use crate::backoff::Backoff;
+#[doc(hidden)]
+pub use crate::compat::export::*;
 use crate::control::IoDocument;
-use crate::device::{Fua, IoError, PREFETCH_HELD_BYTES};
-use crate::memory::Payload;
-use crate::race::{First, race};
-use crate::sync::backoff::Backoff;
-use crate::volume::{Limits, RootView, SHORT_LOOKUP_PAGES_MAX, Volume};
-use ahead::Ahead;
-use base::{Base, Lineage};
 use causes::Causes;
 use clients::Clients;
-use firsts::Firsts;
-use former::Content;
-use frames::{Flights, Frames, index, place};
+use clients::departed::Content;
+use clients::rate_limit::RateLimiter;
 use group::Fellows;
 use meter::Meter;
-use orders::Orders;
-use pace::Pace;
-use turns::Turns;
-use warm::Warm;
+use prefetch::warm_up::Warm;
+use prefetch::working_set::WorkingSet;
+use read::fetch_scheduler::FetchScheduler;
+use read::fork_base::{Base, Lineage};
+use read::frames::{Frames, InFlightFetches, index, place};
+use read::read_ahead::ReadAhead;
+use sync_requests::SyncRequests;
 
 const READ_BACKOFF: Backoff = Backoff {
     first: Duration::from_millis(100),
@@ -131,22 +113,22 @@ pub struct Export<W: World> {
     /// None for a read-only export.
     local: Option<CacheVolume<W>>,
     frames: Rc<Frames<W>>,
-    ahead: Rc<Ahead<W>>,
+    ahead: Rc<ReadAhead<W>>,
     meter: Rc<Meter>,
     read_wait: Duration,
     /// Of this server, for each export.
     limits_max: Limits,
-    pace: Pace,
+    rate_limiter: RateLimiter,
     /// The server ends: nobody waits for the store, or for a promotion, any more.
     stops: Cell<bool>,
     pub(crate) clients: Clients,
     /// What was opened together with it.
     pub(crate) fellows: Fellows<W>,
-    pub(crate) orders: Orders,
+    pub(crate) orders: SyncRequests,
     pub(crate) causes: Causes,
     /// Of one that is prepared.
     pub(crate) warm: Warm,
-    firsts: Firsts,
+    working_set: WorkingSet,
     /// Waits for its turn.
     pub(crate) is_to_be_tidied: Cell<bool>,
     /// Of one that was prepared: what took its place.
@@ -171,13 +153,13 @@ pub(crate) struct Parts<W: World> {
     /// Of a fork that is not in the store.
     pub(crate) base: Option<Rc<Base<W>>>,
     /// Of the shard: when it may ask the store.
-    pub(crate) turns: Rc<Turns>,
-    pub(crate) flights: Rc<Flights>,
+    pub(crate) turns: Rc<FetchScheduler>,
+    pub(crate) flights: Rc<InFlightFetches>,
     pub(crate) lineage: Rc<Lineage<W>>,
     pub(crate) meter: Rc<Meter>,
-    /// [`site::ExportConfig::read_wait`].
+    /// [`context::ExportConfig::read_wait`].
     pub(crate) read_wait: Duration,
-    /// [`site::ExportConfig::limits`].
+    /// [`context::ExportConfig::limits`].
     pub(crate) limits: Limits,
 }
 
@@ -197,7 +179,7 @@ impl<W: World> Export<W> {
             "writes go to the log"
         );
         let own = parts.volume.as_ref().map(|volume| volume.root().limits);
-        let pace = Pace::new(parts.limits.and(own.unwrap_or_default()));
+        let rate_limiter = RateLimiter::new(parts.limits.and(own.unwrap_or_default()));
         let (world, cache) = (parts.world.clone(), parts.cache.clone());
         let turns = Rc::clone(&parts.turns);
         let frames = Frames::new(
@@ -207,7 +189,7 @@ impl<W: World> Export<W> {
             turns,
             (parts.flights, parts.lineage),
         );
-        let ahead = Ahead::new(
+        let ahead = ReadAhead::new(
             (parts.world.clone(), parts.cache.clone()),
             parts.local.clone(),
             Rc::clone(&frames),
@@ -227,13 +209,13 @@ impl<W: World> Export<W> {
             meter: parts.meter,
             read_wait: parts.read_wait,
             limits_max: parts.limits,
-            pace,
+            rate_limiter,
             stops: Cell::new(false),
             fellows: Fellows::default(),
-            orders: Orders::default(),
+            orders: SyncRequests::default(),
             causes: Causes::default(),
             warm: Warm::default(),
-            firsts: Firsts::default(),
+            working_set: WorkingSet::default(),
             is_to_be_tidied: Cell::new(false),
             successor: OnceCell::new(),
             ended_as: Cell::new(None),
@@ -255,7 +237,7 @@ impl<W: World> Export<W> {
     /// Ends what waits for the store or for a promotion.
     pub(crate) fn stop(&self) {
         self.stops.set(true);
-        self.pace.look_again();
+        self.rate_limiter.look_again();
         self.orders.news.notify_waiters();
     }
 
@@ -322,24 +304,25 @@ impl<W: World> Export<W> {
 
     /// What its clients are held to here.
     pub(crate) fn limits(&self) -> Limits {
-        self.pace.limits()
+        self.rate_limiter.limits()
     }
 
     /// Those of the volume changed.
     pub(crate) fn set_limits(&self, own: Limits) {
-        self.pace.set(self.limits_max.and(own), self.world.now());
+        self.rate_limiter
+            .set(self.limits_max.and(own), self.world.now());
     }
 
     /// Nobody waits for his turn any more.
     pub(crate) fn lift_limits(&self) {
-        self.pace.set(Limits::default(), self.world.now());
+        self.rate_limiter.set(Limits::default(), self.world.now());
     }
 
     /// Waits until the limits let a client's request of so many bytes begin.
     pub(crate) async fn keep_pace(&self, bytes: u64) {
         let has_ended = || matches!(self.role(), Role::Fenced | Role::Vanished | Role::Closed);
         let is_over = || self.stops() || has_ended();
-        let waited = self.pace.admit(&self.world, bytes, is_over).await;
+        let waited = self.rate_limiter.admit(&self.world, bytes, is_over).await;
         if !waited.is_zero() {
             self.count(|io| {
                 io.limited_requests += 1;
@@ -375,7 +358,7 @@ impl<W: World> Export<W> {
             volume.resign();
         }
         self.role.set(role);
-        self.pace.look_again();
+        self.rate_limiter.look_again();
         if let (Role::Fenced | Role::Vanished, Some(local)) = (role, &self.local) {
             local.fence();
         }
@@ -392,7 +375,7 @@ impl<W: World> Export<W> {
             role => unreachable!("a {role:?} export has no successor"),
         }
         // The guest goes on.
-        successor.firsts.forget();
+        successor.working_set.forget();
         let set = self.successor.set(Rc::clone(successor));
         set.expect("it gives way once");
         self.end(Role::Closed);
@@ -473,8 +456,8 @@ impl<W: World> Export<W> {
             return Ok(Bytes::new());
         }
         let pages = PageRange::touched_by(at, len);
-        if self.firsts.are_on() {
-            self.firsts.touch(pages, self.world.now());
+        if self.working_set.are_on() {
+            self.working_set.touch(pages, self.world.now());
         }
         // Filled wholly, by the cache and the store, or dropped.
         let mut out = Payload::take(index(pages.bytes()));
@@ -689,7 +672,7 @@ impl<W: World> Export<W> {
     /// Ends a read that has no answer: with the failure of another that comes once its time is up, with none if the server ends.
     /// Before a silent store each fetch keeps its turn for minutes, so the last of a deep queue would not even be tried by then.
     /// Behind a store that is only slow it waits on.
-    async fn overdue(&self, began: world::Instant) -> Option<frames::ReadError> {
+    async fn overdue(&self, began: world::Instant) -> Option<read::frames::ReadError> {
         loop {
             self.world.sleep(READ_BACKOFF.longest).await;
             if self.stops() {
@@ -711,7 +694,7 @@ impl<W: World> Export<W> {
     }
 
     /// Says why, once, with what a person should do.
-    fn read_failed(&self, error: &frames::ReadError, now: world::Instant) -> IoError {
+    fn read_failed(&self, error: &read::frames::ReadError, now: world::Instant) -> IoError {
         self.count(|io| io.errors += 1);
         if error.may_pass() {
             if self.causes.raise("read", now) {

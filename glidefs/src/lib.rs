@@ -5,20 +5,19 @@
 //! it on one thread; `daemon` puts a shard and the `api` together, `cli` is the command line.
 
 pub mod api;
+mod backoff;
 pub mod cli;
+mod compat;
 pub mod config;
 pub mod control;
 mod daemon;
-pub mod device;
 pub mod export;
-mod memory;
-pub mod meter;
 pub mod metrics;
-pub mod nbd;
 mod operations;
-mod race;
-mod repeats;
+mod program;
 pub mod shard;
 pub mod switchboard;
 pub mod sync;
-pub mod volume;
+
+#[doc(hidden)]
+pub use compat::{device, meter, nbd, volume};

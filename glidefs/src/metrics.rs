@@ -20,9 +20,9 @@ use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
+use world::meter::{BOUNDS_NS, Latency};
 
 use crate::control::{ExportMeters, MetersDocument};
-use crate::meter::{BOUNDS_NS, Latency};
 pub use process::Process;
 
 const NS_PER_SECOND: f64 = 1e9;

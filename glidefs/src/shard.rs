@@ -31,33 +31,33 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use blockcache::{Cache, CacheConfig, CacheError, CacheVolume, Epoch, Id, LocalVolume};
+use glidefs_nbd::device::ConnectError;
+use glidefs_volume::{BucketConfig, Limits, Owner, VolumeError, VolumeState};
+use world::log_throttle::LogThrottle;
 use world::sync::{Receiver, Semaphore};
 use world::{StoreErrorKind, World};
 
+use crate::backoff::Backoff;
 use crate::control::{ExportDocument, Request, ServerDocument};
-use crate::device::ConnectError;
 use crate::export::Role;
-use crate::export::base::Lineage;
 use crate::export::clients::Sharing;
-use crate::export::decide::is_passed_on;
+use crate::export::clients::departed::Departed;
+use crate::export::context::SyncConfig;
+use crate::export::context::lazy_bucket::LazyBucket;
+use crate::export::context::shard_map::ShardMap;
+use crate::export::context::upload_limiter::UploadLimiter;
+use crate::export::context::{ExportConfig, ShardContext};
 use crate::export::document::of_export;
-use crate::export::former::Departed;
 use crate::export::meter::Meters;
+use crate::export::open::decide::is_passed_on;
+use crate::export::open::options::OpenOptions;
+use crate::export::prefetch::residency::Residency;
+use crate::export::prefetch::warm_up::READS_MAX as WARM_READS_MAX;
+use crate::export::read::fetch_scheduler::FetchScheduler;
+use crate::export::read::fork_base::Lineage;
 use crate::export::registry::Registry;
-use crate::export::residency::Residency;
-use crate::export::shelf::Shelf;
-use crate::export::siblings::Siblings;
-use crate::export::site::{ExportConfig, Site};
-use crate::export::turns::Turns;
-use crate::export::warm::READS_MAX as WARM_READS_MAX;
-use crate::export::wish::Wish;
 use crate::operations::Operations;
-use crate::repeats::Repeats;
-use crate::sync::SyncConfig;
 use crate::sync::attempt::{PACKING_MAX, TIDYING_MAX};
-use crate::sync::backoff::Backoff;
-use crate::sync::uploads::Uploads;
-use crate::volume::{BucketConfig, Limits, Owner, VolumeError, VolumeState};
 use answer::Answers;
 
 /// Between two attempts to bring a volume back while the store does not answer.
@@ -78,7 +78,7 @@ pub struct ShardConfig {
     pub host: String,
     pub exports: ExportConfig,
     /// Of a server with several shards, this one's view of the others.
-    pub siblings: Siblings,
+    pub siblings: ShardMap,
     /// For so long after its start no export is given up: clients of the process before are on their way.
     pub clients_come_for: Duration,
     /// Who lost a disk of this shard in the process before.
@@ -92,7 +92,7 @@ impl ShardConfig {
             cache,
             bucket,
             host: host.into(),
-            siblings: Siblings::none(),
+            siblings: ShardMap::none(),
             clients_come_for: Duration::ZERO,
             departed: Vec::new(),
             exports: ExportConfig {
@@ -150,7 +150,7 @@ impl<W: World> Shard<W> {
     /// Opens the cache, reaches for the store, and brings back every volume that the log holds.
     pub async fn open(world: W, store: W::Store, config: ShardConfig) -> Result<Self, ShardError> {
         let cache = Box::pin(Cache::open(world.clone(), config.cache)).await?;
-        let shelf = Shelf::new(world.clone(), store, config.bucket);
+        let lazy_bucket = LazyBucket::new(world.clone(), store, config.bucket);
         config.siblings.introduce(cache.id());
         for local in cache.volumes() {
             // Of one that was given up, what is left here makes it warm.
@@ -163,8 +163,8 @@ impl<W: World> Shard<W> {
         let held = held.filter(|local| is_held(&cache, local));
         let held: Vec<String> = held.map(|local| local.name).collect();
         let bucket = match held.is_empty() {
-            true => Box::pin(shelf.bucket()).await,
-            false => Box::pin(shelf.bucket_soon()).await,
+            true => Box::pin(lazy_bucket.bucket()).await,
+            false => Box::pin(lazy_bucket.bucket_soon()).await,
         };
         if let Err(error) = bucket {
             // Guests that run on what the log holds must not wait for the store. Without any, a
@@ -176,15 +176,16 @@ impl<W: World> Shard<W> {
             tracing::error!(%error, "the store is unavailable; serving cached data and retrying (docs/runbooks/store-unavailable.md)");
         }
         let sync = &config.exports.sync;
-        let site = Rc::new(Site {
+        let context = Rc::new(ShardContext {
             owner: Owner {
                 cache: cache.id(),
                 host: config.host,
             },
-            uploads: Uploads::new(sync.uploads_total_min, sync.uploads_total_max),
+            uploads: UploadLimiter::new(sync.uploads_total_min, sync.uploads_total_max),
+            start_sync: crate::sync::start,
             packing: Semaphore::new(PACKING_MAX),
             tidying: Semaphore::new(TIDYING_MAX),
-            turns: Turns::new(),
+            turns: FetchScheduler::new(),
             flights: Rc::default(),
             warming: Semaphore::new(WARM_READS_MAX),
             retaining: Semaphore::new(1),
@@ -193,15 +194,15 @@ impl<W: World> Shard<W> {
             clients_come_until: world.now() + config.clients_come_for,
             world,
             cache,
-            shelf,
+            lazy_bucket,
             meters: Meters::default(),
-            repeats: Repeats::default(),
+            repeats: LogThrottle::default(),
             operations: Operations::default(),
             lineage: Rc::new(Lineage::default()),
             siblings: config.siblings,
             config: config.exports,
         });
-        let registry = Rc::new(Registry::new(site, &config.departed));
+        let registry = Rc::new(Registry::new(context, &config.departed));
         for name in held {
             bring_back(&registry, name);
         }
@@ -225,8 +226,8 @@ impl<W: World> Shard<W> {
 
     /// Gives back the memory that this thread has kept for a load which was over at the last call.
     pub fn trim_memory(&self) {
-        self.registry.site().cache.trim_memory();
-        crate::memory::trim();
+        self.registry.context().cache.trim_memory();
+        glidefs_nbd::buffers::trim();
     }
 
     /// Every open export.
@@ -244,7 +245,7 @@ impl<W: World> Shard<W> {
     pub async fn prepare_handover(&self) {
         for _round in 0..FLUSHES_BEFORE_HANDOVER {
             // What is wrong with the disk the next process finds too.
-            let _flushed = self.registry.site().cache.flush().await;
+            let _flushed = self.registry.context().cache.flush().await;
         }
         // What waits for its turn was begun, and has to be answered here.
         let exports = self.registry.exports();
@@ -257,7 +258,7 @@ impl<W: World> Shard<W> {
 
     /// The volumes of which writes are missing, open or not.
     pub fn damaged(&self) -> Vec<String> {
-        let locals = self.registry.site().cache.volumes().into_iter();
+        let locals = self.registry.context().cache.volumes().into_iter();
         let damaged = locals.filter(|local| local.damage.is_some());
         damaged.map(|local| local.name).collect()
     }
@@ -266,18 +267,18 @@ impl<W: World> Shard<W> {
     /// written behind it costs that, and nothing else.
     pub async fn close(&self) {
         // What is wrong with the disk the next process finds too.
-        let _closed = self.registry.site().cache.close().await;
+        let _closed = self.registry.context().cache.close().await;
     }
 
     /// Refuses new connections, drains, then gives up every export that has no client. Open
     /// connections go on being served meanwhile; their exports leave behind them, at the next call.
     /// Returns the volumes that another node cannot open without force.
     pub async fn shutdown(&self, drain: Drain) -> Vec<String> {
-        let site = self.registry.site();
-        site.closing.set(true);
+        let context = self.registry.context();
+        context.closing.set(true);
         // Who waits for something to be opened learns that nothing is any more.
-        site.lineage.news.notify_waiters();
-        site.lineage.wants.notify_one();
+        context.lineage.news.notify_waiters();
+        context.lineage.wants.notify_one();
         let mut unclear = Vec::new();
         if drain == Drain::Everything {
             answer::drain_all(&self.registry).await;
@@ -291,7 +292,7 @@ impl<W: World> Shard<W> {
             .iter()
             .filter(|it| matches!(it.role(), Role::Fenced | Role::ReadOnly | Role::Prepared));
         let others: Vec<&str> = others.map(|it| it.name()).collect();
-        let mut owned = leave::owned(site.cache.volumes(), unclear);
+        let mut owned = leave::owned(context.cache.volumes(), unclear);
         owned.retain(|name| !others.contains(&name.as_str()));
         owned
     }
@@ -310,19 +311,19 @@ fn is_held<W: World>(cache: &Cache<W>, local: &LocalVolume) -> bool {
 /// Opens a volume that this log holds, without a client: its unpublished writes go to the store,
 /// and if nobody comes back, it is detached. Tried until the store answers or a client was faster.
 fn bring_back<W: World>(registry: &Rc<Registry<W>>, name: String) {
-    let (registry, world) = (Rc::clone(registry), registry.site().world.clone());
+    let (registry, world) = (Rc::clone(registry), registry.context().world.clone());
     world.spawn(async move {
         Box::pin(brought_back(&registry, &name)).await;
         // A fork that waits for it may ask again.
-        registry.site().lineage.settled(&name);
+        registry.context().lineage.settled(&name);
     });
 }
 
 async fn brought_back<W: World>(registry: &Rc<Registry<W>>, name: &str) {
-    let site = registry.site();
+    let context = registry.context();
     let (mut failures, mut purged) = (0, None);
-    while registry.get(name).is_none() && !site.closing.get() {
-        let since = Box::pin(since(site, name, purged)).await;
+    while registry.get(name).is_none() && !context.closing.get() {
+        let since = Box::pin(since(context, name, purged)).await;
         if let Some(Since::Purged(volume)) = since {
             if purge::go_on(registry, name, volume).await.is_ok() {
                 // Another volume may have the name by now, and writes here that are not published.
@@ -330,7 +331,7 @@ async fn brought_back<W: World>(registry: &Rc<Registry<W>>, name: &str) {
                 continue;
             }
             // Too many operations run.
-            site.world.sleep(BRING_BACK.longest).await;
+            context.world.sleep(BRING_BACK.longest).await;
             continue;
         }
         let mut door = registry.door(name).await;
@@ -342,12 +343,12 @@ async fn brought_back<W: World>(registry: &Rc<Registry<W>>, name: &str) {
             return;
         }
         // Somebody who deleted it was in the door: it would be taken back from whoever is to have it.
-        let mut locals = site.cache.volumes().into_iter();
+        let mut locals = context.cache.volumes().into_iter();
         let is_meant = |it: &LocalVolume| it.name == name && Some(it.id) != purged;
-        if !locals.any(|local| is_meant(&local) && is_held(&site.cache, &local)) {
+        if !locals.any(|local| is_meant(&local) && is_held(&context.cache, &local)) {
             return;
         }
-        let opened = Box::pin(registry.opened(&mut door, name, Wish::default())).await;
+        let opened = Box::pin(registry.opened(&mut door, name, OpenOptions::default())).await;
         drop(door);
         match opened {
             Ok(_) => return,
@@ -363,9 +364,9 @@ async fn brought_back<W: World>(registry: &Rc<Registry<W>>, name: &str) {
             }
         }
         let mut chance = [0; 4];
-        site.world.fill_random(&mut chance);
+        context.world.fill_random(&mut chance);
         let wait = BRING_BACK.wait(failures, u32::from_le_bytes(chance), None);
-        site.world.sleep(wait).await;
+        context.world.sleep(wait).await;
     }
 }
 
@@ -378,36 +379,40 @@ enum Since<W: World> {
 }
 
 /// Asked in front of the door: in an outage it takes long, and a client that comes back must not wait for it.
-async fn since<W: World>(site: &Site<W>, name: &str, purged: Option<Id>) -> Option<Since<W>> {
-    let mut locals = site.cache.volumes().into_iter();
+async fn since<W: World>(
+    context: &ShardContext<W>,
+    name: &str,
+    purged: Option<Id>,
+) -> Option<Since<W>> {
+    let mut locals = context.cache.volumes().into_iter();
     let is_meant = |local: &LocalVolume| {
-        local.name == name && Some(local.id) != purged && is_held(&site.cache, local)
+        local.name == name && Some(local.id) != purged && is_held(&context.cache, local)
     };
     let local = locals.find(|local| is_meant(local) && local.last <= local.published)?;
-    let bucket = site.shelf.bucket().await.ok()?;
+    let bucket = context.lazy_bucket.bucket().await.ok()?;
     let root = Box::pin(bucket.root(name)).await.ok()??;
     // Another volume may have the name by now.
     let is_gone = root.volume != local.id || root.state == VolumeState::Deleted;
     if is_gone && purge::is_note(&local) {
         return Some(Since::Purged(local.id));
     }
-    let held = site.cache.volume(local.id)?;
+    let held = context.cache.volume(local.id)?;
     is_passed_on(&root, &local).then_some(Since::PassedOn(held, local.epoch))
 }
 
 /// Opens parents that forks wait for, until the server ends: such a one was given up because of something that has
 /// passed, as a root that was not there for a moment, and nobody need ever connect to it.
 fn bring_back_parents<W: World>(registry: &Rc<Registry<W>>) {
-    let (registry, world) = (Rc::clone(registry), registry.site().world.clone());
+    let (registry, world) = (Rc::clone(registry), registry.context().world.clone());
     world.spawn(async move {
-        let site = registry.site();
+        let context = registry.context();
         loop {
             // Made before the look: what is wanted in between wakes it.
-            let wants = site.lineage.wants.notified();
-            if site.closing.get() {
+            let wants = context.lineage.wants.notified();
+            if context.closing.get() {
                 return;
             }
-            while let Some(name) = site.lineage.take_wanted() {
+            while let Some(name) = context.lineage.take_wanted() {
                 bring_back(&registry, name);
             }
             wants.await;

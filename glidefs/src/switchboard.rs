@@ -16,7 +16,7 @@ use crate::control::{
     Begin, Control, ControlError, ControlErrorKind, DeleteQuery, ExportDocument, GcDocument,
     GroupDocument, GroupRequest, OperationDocument, PlacementRequest, Reply, Request,
 };
-use crate::export::siblings::Siblings;
+use crate::export::context::shard_map::ShardMap;
 
 /// Requests that are being put together at a time; more wait in the queue. So many as a shard lets wait: who asks whether the server
 /// lives must not stand behind those that ask a store which says nothing.
@@ -28,14 +28,14 @@ const AND: char = '+';
 #[derive(Debug)]
 pub struct Switchboard {
     shards: Vec<Control>,
-    siblings: Siblings,
+    siblings: ShardMap,
 }
 
 type Answer<T> = Result<T, ControlError>;
 
 impl Switchboard {
     /// `shards` in their order; `siblings` is the view of any of them.
-    pub fn new(shards: Vec<Control>, siblings: Siblings) -> Self {
+    pub fn new(shards: Vec<Control>, siblings: ShardMap) -> Self {
         Self { shards, siblings }
     }
 
@@ -327,7 +327,7 @@ mod tests {
     /// Whether a request goes to the first shard, once that has failed so to find the group; and what is answered at once.
     fn routed(kind: ControlErrorKind) -> (bool, Option<ControlErrorKind>) {
         let ((first, mut asked), (second, _idle)) = (Control::new(), Control::new());
-        let board = Switchboard::new(vec![first, second], Siblings::new(2).remove(0));
+        let board = Switchboard::new(vec![first, second], ShardMap::new(2).remove(0));
         let (reply, mut answer) = oneshot::channel();
         let mut routing = pin!(board.group(GroupRequest::Snapshots("db".to_owned(), reply)));
         assert!(routing.as_mut().now_or_never().is_none());

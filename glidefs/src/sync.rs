@@ -13,27 +13,27 @@
 //! the cache's dirty bound slows the writers instead.
 
 pub(crate) mod attempt;
-pub(crate) mod backoff;
 mod fork;
 mod member;
 pub mod plan;
 mod prove;
-pub(crate) mod uploads;
 
 use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
 use blockcache::{CacheError, CacheVolume, Id, LocalVolume};
+use glidefs_volume::{MaintenanceReport, Members, Volume, VolumeError};
+use world::race::{First, any, race};
 use world::{Instant, World};
 
-use crate::export::frames::{ReadError, is_temporary};
-use crate::export::site::Site;
-use crate::export::{Export, Role, retain};
-use crate::race::{First, any, race};
-use crate::volume::{Members, Tidied, Tidy, Volume, VolumeError};
+use crate::backoff::Backoff;
+use crate::export::context::ShardContext;
+pub use crate::export::context::SyncConfig;
+use crate::export::prefetch::retain;
+use crate::export::read::frames::{ReadError, is_temporary};
+use crate::export::{Export, Role};
 use attempt::{Attempt, Kept};
-use backoff::Backoff;
 use member::Member;
 
 const BACKOFF: Backoff = Backoff {
@@ -48,44 +48,6 @@ pub(crate) const ENDING_ASKED_MAX: Duration = Duration::from_secs(5);
 
 /// A step of a sync that takes longer is said to. Several times what a slow store takes for the largest.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
-
-/// When to sync, and how much at a time.
-#[derive(Clone, Debug)]
-pub struct SyncConfig {
-    /// From the first unpublished write to its sync (`sync_delay_ms`).
-    pub delay: Duration,
-    /// Blocks of 128 KiB in one segment.
-    pub blocks_per_batch: u32,
-    /// Between two writes of one root: some stores limit how often one object may change (rule 29).
-    pub publish_interval_min: Duration,
-    /// Extents in one cut, of which neighbours within a frame are one. Bounds its memory until it is in the map: some 300
-    /// bytes for each, and what the index of the cache takes for its pages. What more is dirty goes with the next cut, at once.
-    pub cut_extents_max: usize,
-    /// Segments of one export on their way at a time.
-    pub uploads_max: usize,
-    /// Segments of all on their way at a time: how many follows the store's answers, within these. As
-    /// many for one as for all: exports take turns, and one alone has them all. 16 of 3.2 MB are at most
-    /// 500 MB/s where a store takes 100 ms.
-    pub uploads_total_min: usize,
-    pub uploads_total_max: usize,
-    /// When space in the store is given back.
-    pub tidy: Tidy,
-}
-
-impl Default for SyncConfig {
-    fn default() -> Self {
-        Self {
-            delay: Duration::from_secs(8),
-            blocks_per_batch: 25,
-            publish_interval_min: Duration::from_secs(1),
-            cut_extents_max: 64 << 10,
-            uploads_max: 16,
-            uploads_total_min: 4,
-            uploads_total_max: 16,
-            tidy: Tidy::default(),
-        }
-    }
-}
 
 /// Why a sync did not get through.
 #[derive(Debug, thiserror::Error)]
@@ -127,7 +89,7 @@ impl SyncError {
 /// The sync task of one root.
 #[derive(Debug)]
 pub(crate) struct Syncer<W: World> {
-    site: Rc<Site<W>>,
+    context: Rc<ShardContext<W>>,
     /// One export, or those of all members of a group; from the moment on when the store was reached in its order.
     members: Vec<Member<W>>,
     /// Not before this may the root be written again (rule 29).
@@ -164,27 +126,27 @@ enum Verdict {
 
 /// Starts the task of an export, or of those of all members of a group: all `ReadWrite`, all with their volumes, or all
 /// resumed without the store. It ends with that role of all of them, and leaves nothing behind.
-pub(crate) fn start<W: World>(site: &Rc<Site<W>>, exports: &[Rc<Export<W>>]) {
+pub(crate) fn start<W: World>(context: &Rc<ShardContext<W>>, exports: &[Rc<Export<W>>]) {
     assert!(!exports.is_empty(), "a task has something to publish");
     // The open wrote the root a moment ago, or the process before this one may have.
-    let turn = site.world.now() + site.config.sync.publish_interval_min;
+    let turn = context.world.now() + context.config.sync.publish_interval_min;
     let mut members = Vec::with_capacity(exports.len());
     for export in exports {
         let local = export.local().expect("only read-write exports sync");
-        site.lineage.opened(local.id(), export);
+        context.lineage.opened(local.id(), export);
         members.push(Member {
-            site: Rc::clone(site),
+            context: Rc::clone(context),
             export: Rc::clone(export),
             local: local.clone(),
         });
     }
     let syncer = Syncer {
-        site: Rc::clone(site),
+        context: Rc::clone(context),
         members,
         turn: Cell::new(turn),
         unsent: Cell::default(),
     };
-    site.world.spawn(async move { syncer.run().await });
+    context.world.spawn(async move { syncer.run().await });
 }
 
 impl<W: World> Syncer<W> {
@@ -256,7 +218,7 @@ impl<W: World> Syncer<W> {
             if !self.members.iter().all(Member::is_writable) {
                 return Work::End;
             }
-            let (now, states) = (self.site.world.now(), self.states());
+            let (now, states) = (self.context.world.now(), self.states());
             let dirty = states.iter().any(|state| state.last > state.published);
             let ages = self.members.iter().map(|it| it.local.dirty_age());
             let age = ages.max().unwrap_or_default();
@@ -266,7 +228,7 @@ impl<W: World> Syncer<W> {
                 .any(|it| it.export.orders.skips_delay(now))
             {
                 true => Duration::ZERO,
-                false => self.site.config.sync.delay,
+                false => self.context.config.sync.delay,
             };
             let mut all = self.members.iter().zip(&states);
             let has_forks = all.any(|(member, state)| member.has_forks(state));
@@ -316,7 +278,7 @@ impl<W: World> Syncer<W> {
     async fn wait(&self, dirty: bool, until: Option<Instant>) {
         let timer = async {
             match until {
-                Some(at) => self.site.world.sleep_until(at).await,
+                Some(at) => self.context.world.sleep_until(at).await,
                 None => std::future::pending().await,
             }
         };
@@ -328,11 +290,11 @@ impl<W: World> Syncer<W> {
     async fn sync(&self) -> Task {
         let (mut attempt, mut kept) = (None, Kept::default());
         let mut failures = 0;
-        let began = self.site.world.now();
+        let began = self.context.world.now();
         loop {
             match self.watched(self.step(&mut attempt, &kept)).await {
                 Ok(()) => {
-                    let took = self.site.world.now() - began;
+                    let took = self.context.world.now() - began;
                     for member in &self.members {
                         member.export.meter().sync.record(took);
                     }
@@ -375,7 +337,7 @@ impl<W: World> Syncer<W> {
     /// Says it if the store keeps us waiting: one that is silent fails a request only after minutes.
     async fn watched<T>(&self, step: impl Future<Output = T>) -> T {
         let mut step = Box::pin(step);
-        let world = &self.site.world;
+        let world = &self.context.world;
         loop {
             let uploaded = || -> u64 {
                 let each = self.members.iter();
@@ -443,7 +405,7 @@ impl<W: World> Syncer<W> {
         }
         for member in &self.members {
             member.discard();
-            retain::start(&self.site, &member.export);
+            retain::start(&self.context, &member.export);
             tracing::info!(export = %member.export.name(), "drained and detached: any node may open the volume now");
         }
         self.end(Role::Closed);
@@ -466,7 +428,7 @@ impl<W: World> Syncer<W> {
         // Forks of them wait for what failed.
         let mut states = self.members.iter().filter_map(|it| it.local.state());
         if states.any(|state| !state.forks.is_empty()) {
-            self.site.lineage.news.notify_waiters();
+            self.context.lineage.news.notify_waiters();
         }
         task
     }
@@ -509,7 +471,7 @@ impl<W: World> Syncer<W> {
                 self.give_up_epochs().await;
                 for member in &self.members {
                     member.discard_uploads();
-                    retain::start(&self.site, &member.export);
+                    retain::start(&self.context, &member.export);
                 }
             }
             Verdict::Vanished => {
@@ -547,7 +509,7 @@ impl<W: World> Syncer<W> {
     /// Apart from each other: an outage must not hide that credentials ran out in it.
     fn say_failure(&self, error: &SyncError) {
         let (names, causes) = (self.names(), &self.export().causes);
-        let now = self.site.world.now();
+        let now = self.context.world.now();
         if is_passing(error) {
             if causes.raise("sync", now) {
                 tracing::warn!(export = %names, %error, "sync to the store failed temporarily; writes stay in the cache and are retried");
@@ -565,7 +527,7 @@ impl<W: World> Syncer<W> {
     /// Waits before the next attempt. A detach that does not get through is given up as soon as
     /// somebody wants to open one of the volumes: opening raises the epochs, so it cannot land later.
     async fn back_off(&self, failures: u32, asked: Option<Duration>) -> Task {
-        let world = &self.site.world;
+        let world = &self.context.world;
         let mut chance = [0; 4];
         world.fill_random(&mut chance);
         let chance = u32::from_le_bytes(chance);
@@ -583,7 +545,7 @@ impl<W: World> Syncer<W> {
             let woken = any(wakes.collect());
             // Looked at again after each order: the server may end in the middle of a minute that was asked for.
             let kept = match asked {
-                Some(asked) if is_leaving && self.site.closing.get() => {
+                Some(asked) if is_leaving && self.context.closing.get() => {
                     Some(asked.min(ENDING_ASKED_MAX))
                 }
                 asked => asked,
@@ -615,7 +577,7 @@ fn ids<W: World>(volumes: &[Volume<W>]) -> Vec<Id> {
 }
 
 /// What a pass did, for the meters.
-pub(crate) fn count<W: World>(export: &Export<W>, tidied: &Tidied) {
+pub(crate) fn count<W: World>(export: &Export<W>, tidied: &MaintenanceReport) {
     export.count(|io| {
         io.repacked_bytes += tidied.repacked.moved_bytes;
         io.flattened_bytes += tidied.flattened.moved_bytes;

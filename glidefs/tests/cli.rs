@@ -17,8 +17,8 @@ use glidefs::control::{
     OperationState, PrepareDocument, Request, SalvageDocument, SalvageKind, SalvageRange,
     SalvageRanges, ServerDocument, SnapshotDocument, WarmDocument, WarmState, WarmUpDocument,
 };
-use glidefs::meter::store::StoreUse;
 use serde_json::Value;
+use world::meter::store::StoreUse;
 use world::sync::{Receiver, watch};
 
 /// The binary in a folder of its own, without the surroundings' variables.

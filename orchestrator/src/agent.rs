@@ -7,23 +7,23 @@ pub(crate) mod cache_report;
 mod disks;
 pub mod guard;
 pub mod idle;
-pub(crate) mod moving;
+pub(crate) mod migration;
 pub mod plan;
-mod resting;
+mod suspend;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use blixard_api::model::{Generation, Name, NodeId};
 use futures_util::StreamExt as _;
 use futures_util::future::LocalBoxFuture;
 use futures_util::stream::FuturesUnordered;
 use tokio::time::Instant;
 
-use crate::disks::{DiskError, Disks};
-use crate::model::{Generation, Name, NodeId};
-use crate::raft::{AskError, Cluster};
+use crate::cluster::raft::{AskError, Cluster};
+use crate::hypervisor::{Hypervisor, HypervisorError, Status, VmInstance};
 use crate::state::{Command, Found, Phase, Refused, State, Vm, Wanted};
-use crate::vmm::{Actual, Hypervisor, Status, VmmError};
+use crate::storage::{DiskError, Storage};
 use plan::{Here, Leg, Step};
 
 /// What runs may change without a word: a guest powers itself off.
@@ -63,7 +63,7 @@ const REFUSALS_MAX: u32 = 4;
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum StepError {
     #[error(transparent)]
-    Vmm(#[from] VmmError),
+    Vmm(#[from] HypervisorError),
     #[error(transparent)]
     Disk(#[from] DiskError),
     #[error(transparent)]
@@ -107,7 +107,7 @@ impl Steps<'_> {
     }
 }
 
-impl<H: Hypervisor, D: Disks> Agent<H, D> {
+impl<H: Hypervisor, D: Storage> Agent<H, D> {
     /// For as long as the process runs.
     pub async fn run(&self) {
         let mut changes = self.cluster.known().changes();
@@ -174,7 +174,7 @@ impl<H: Hypervisor, D: Disks> Agent<H, D> {
     fn next_step(
         &self,
         vm: &Vm,
-        actual: Option<&Actual>,
+        actual: Option<&VmInstance>,
         memory: &Memory,
         cut_off_for: Duration,
     ) -> Option<Step> {
@@ -203,7 +203,7 @@ impl<H: Hypervisor, D: Disks> Agent<H, D> {
     }
 
     /// Machines that are placed here or come here, each with what runs of it. Of two, the one of the lower generation is first: it has to go.
-    fn seen<'m>(&self, machines: &'m [Actual]) -> Vec<(Vm, Option<&'m Actual>)> {
+    fn seen<'m>(&self, machines: &'m [VmInstance]) -> Vec<(Vm, Option<&'m VmInstance>)> {
         let me = self.cluster.me;
         self.cluster.known().look(|state| {
             let here = state.on(me).cloned();
@@ -220,7 +220,7 @@ impl<H: Hypervisor, D: Disks> Agent<H, D> {
     /// of something (protocol rule 40).
     async fn hold_strangers(
         &self,
-        machines: impl Iterator<Item = &Actual>,
+        machines: impl Iterator<Item = &VmInstance>,
         known: &mut BTreeSet<Name>,
     ) {
         let me = self.cluster.me;
@@ -260,7 +260,7 @@ impl<H: Hypervisor, D: Disks> Agent<H, D> {
     async fn perform(
         &self,
         vm: Vm,
-        actual: Option<Actual>,
+        actual: Option<VmInstance>,
         step: Step,
     ) -> (Name, Step, Result<(), StepError>) {
         let name = vm.spec.name.clone();
@@ -284,7 +284,12 @@ impl<H: Hypervisor, D: Disks> Agent<H, D> {
         }
     }
 
-    async fn try_to(&self, vm: &Vm, actual: Option<&Actual>, step: &Step) -> Result<(), StepError> {
+    async fn try_to(
+        &self,
+        vm: &Vm,
+        actual: Option<&VmInstance>,
+        step: &Step,
+    ) -> Result<(), StepError> {
         // What it was decided by may be out of date: a node that comes back knows what was.
         if !self.is_current(vm).await? {
             return Ok(());
@@ -426,7 +431,7 @@ impl<H: Hypervisor, D: Disks> Agent<H, D> {
             false => {
                 let why =
                     "this node lost contact with the cluster, and another node may own the VM";
-                Err(StepError::Vmm(VmmError(why.to_owned())))
+                Err(StepError::Vmm(HypervisorError(why.to_owned())))
             }
         }
     }
@@ -527,7 +532,7 @@ impl<H: Hypervisor, D: Disks> Agent<H, D> {
 
 fn next(
     (vm, me): (&Vm, NodeId),
-    actual: Option<&Actual>,
+    actual: Option<&VmInstance>,
     (memory, cut_off_for): (&Memory, Duration),
 ) -> Option<Step> {
     let comes = vm.moving.filter(|it| it.to.node == me);

@@ -7,6 +7,12 @@ use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use blixard_api::client::{Address, Client, Dial};
+use blixard_api::config::Config;
+use blixard_api::model::{Name, Resources, is_plain_label};
+pub use blixard_api::paths::SOCKET;
+use blixard_api::paths::SocketPath;
+use blixard_api::resources::Invitation;
 use tokio::net::{TcpListener, UnixListener};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{oneshot, watch};
@@ -14,23 +20,20 @@ use tokio::sync::{oneshot, watch};
 use crate::agent::guard::process::Guard;
 use crate::agent::guard::{self, lease};
 use crate::agent::{Agent, cache_report, idle};
-use crate::api::{self, Node};
-use crate::client::{Address, Client, Dial, Tls};
-use crate::config::Config;
-use crate::disks::{Disks as _, GlideFs, Own, OwnError};
-use crate::door;
-use crate::identity::{Identity, IdentityError, Shown};
-use crate::invitation::{Invitation, JoinError};
-use crate::lead::lead;
-use crate::model::{Name, Resources, is_plain_label};
-use crate::paths::SocketPath;
-use crate::ports;
-use crate::raft::{AskError, Cluster, OpenError, Peers, Place, Stored};
+use crate::cluster::identity::{Identity, IdentityError, TlsConfigs};
+use crate::cluster::invitation::JoinError;
+use crate::cluster::peer_listener;
+use crate::cluster::raft::{AskError, Cluster, OpenError, Peers, Place, Stored};
+use crate::cluster::tls::Tls;
+use crate::controllers::leader::lead;
+use crate::hypervisor::Fencing as _;
+use crate::hypervisor::qemu::fencing::QemuFencing;
+use crate::hypervisor::qemu::{self, Accelerator, Qemu};
+use crate::server;
+use crate::server::ports;
+use crate::service::Node;
 use crate::state::{Command, SCHEMA};
-use crate::vmm::qemu::{self, Accelerator, Qemu};
-
-/// Where `blixard` finds a node, below its data folder. Who may open it may do everything, and the folder is its owner's alone.
-pub const SOCKET: &str = "blixard.sock";
+use crate::storage::{GlideFs, ManagedError, ManagedGlideFs, Storage as _};
 
 /// Of memory, for all that is no machine.
 const RESERVE_MB_MIN: u64 = 512;
@@ -59,7 +62,7 @@ pub enum NodeError {
     #[error(transparent)]
     Join(#[from] AskError),
     #[error(transparent)]
-    Disks(#[from] OwnError),
+    Disks(#[from] ManagedError),
 }
 
 /// Runs until a signal. `ready` is called with the path of its socket. An invitation lets a new node into the cluster that made it.
@@ -111,10 +114,13 @@ pub async fn run(
 }
 
 /// After a failed start, stops the processes that this daemon started, unless VMs need them.
-fn clean_up(folders: &Folders, guard: &mut Guard, own: Option<&mut Own>) {
-    if qemu::fencing::instances(&folders.machines).is_empty() {
+fn clean_up(folders: &Folders, guard: &mut Guard, own: Option<&mut ManagedGlideFs>) {
+    let fencing = QemuFencing {
+        vms: folders.machines.clone(),
+    };
+    if fencing.instances().is_empty() {
         guard.stop_if_ours();
-        own.into_iter().for_each(Own::stop_if_ours);
+        own.into_iter().for_each(ManagedGlideFs::stop_if_ours);
     }
 }
 
@@ -137,8 +143,8 @@ async fn renew(
 }
 
 /// Keeps GlideFS running, its socket accessible and the firewall rules in place. Never returns.
-async fn supervise(own: Option<&mut Own>, disks: &GlideFs, has_firewall: bool) {
-    let glidefs = futures_util::future::OptionFuture::from(own.map(Own::supervise));
+async fn supervise(own: Option<&mut ManagedGlideFs>, disks: &GlideFs, has_firewall: bool) {
+    let glidefs = futures_util::future::OptionFuture::from(own.map(ManagedGlideFs::supervise));
     let firewall = futures_util::future::OptionFuture::from(has_firewall.then(Qemu::keep_wall));
     tokio::join!(glidefs, disks.let_machines_in(), firewall);
 }
@@ -168,7 +174,13 @@ async fn maintenance_window(config: &Config, node: &Node) -> Option<lease::Grant
 
 /// Holds the machines of a data folder while nobody hears its node (`agent/guard.rs`).
 pub async fn guard(data: &Path) -> Result<(), NodeError> {
-    let guarded = guard::process::run(data).await;
+    let guarded = guard::process::run(
+        data,
+        QemuFencing {
+            vms: data.join("vms"),
+        },
+    )
+    .await;
     guarded.map_err(|error| folder_error(data, &error))
 }
 
@@ -206,7 +218,7 @@ async fn settle_in(
     };
     tokio::select! {
         ended = work => return ended,
-        () = api::serve(listener, node.clone()) => {}
+        () = server::serve(listener, node.clone()) => {}
         () = told_to_stop() => tracing::info!("stopping; VMs and GlideFS keep running"),
     }
     Ok(())
@@ -290,7 +302,9 @@ async fn come_in(
         // It may have been away for long.
         (Some(identity), ..) => Some(identity.renewed(stored.node(), data)?),
         (None, None, Some(_)) => return Err(NodeError::Unreachable),
-        (None, Some(_), Some(invitation)) => Some(invitation.accept(stored.node()).await?),
+        (None, Some(_), Some(invitation)) => {
+            Some(crate::cluster::invitation::accept(invitation, stored.node()).await?)
+        }
         (None, Some(_), None) => Some(Identity::found(stored.node())?),
         (None, None, None) => None,
     };
@@ -313,7 +327,7 @@ async fn come_in(
             .ports_on
             .or(config.listen.map(|it| it.ip()))
             .unwrap_or(Ipv4Addr::LOCALHOST.into()),
-        consoles: api::Consoles::default(),
+        consoles: crate::service::Consoles::default(),
         is_ready: watch::Sender::new(false),
         identity,
         address: None,
@@ -349,7 +363,7 @@ async fn come_in(
 async fn open_the_door(
     config: &Config,
     data: &Path,
-    (node, shown): (&mut Node, Shown),
+    (node, shown): (&mut Node, TlsConfigs),
 ) -> Result<(), NodeError> {
     if let Some(listen) = config.listen {
         let port_error = |error: std::io::Error| NodeError::Port {
@@ -360,8 +374,12 @@ async fn open_the_door(
         let bound = listener.local_addr().map_err(port_error)?;
         let address = config.address.clone();
         node.address = Some(address.unwrap_or_else(|| bound.to_string()));
-        let behind = (api::of_the_door(node), node.cluster.clone());
-        tokio::spawn(door::serve(listener, shown.server.subscribe(), behind));
+        let behind = (server::peers::routes(node), node.cluster.clone());
+        tokio::spawn(peer_listener::serve(
+            listener,
+            shown.server.subscribe(),
+            behind,
+        ));
     }
     if let Some(identity) = node.identity.clone() {
         let me = (node.cluster.me, data.to_owned());
@@ -396,14 +414,17 @@ impl Folders {
     }
 }
 
-async fn disks(config: &Config, folders: &Folders) -> Result<(GlideFs, Option<Own>), NodeError> {
+async fn disks(
+    config: &Config,
+    folders: &Folders,
+) -> Result<(GlideFs, Option<ManagedGlideFs>), NodeError> {
     let named = config
         .glidefs
         .api
         .as_ref()
         .zip(config.glidefs.socket.as_ref());
     let Some((api, socket)) = named else {
-        let own = Own::start(&folders.data, &config.glidefs).await?;
+        let own = ManagedGlideFs::start(&folders.data, &config.glidefs).await?;
         return Ok((own.glidefs.clone(), Some(own)));
     };
     let address = api.trim_start_matches("http://").trim_end_matches('/');

@@ -21,23 +21,19 @@
 //! machines, and then they are started elsewhere.
 
 pub mod agent;
-pub mod api;
-pub mod client;
 mod clock;
-pub mod config;
+pub mod cluster;
+mod compat;
+pub mod controllers;
 pub mod daemon;
-pub mod disks;
-mod door;
-pub mod identity;
-pub mod invitation;
-mod lead;
-pub mod model;
-pub mod paths;
-mod ports;
-pub mod raft;
-pub mod reconcile;
-pub mod schedule;
+pub mod hypervisor;
+pub mod scheduler;
+pub mod server;
+pub mod service;
 #[cfg(test)]
 mod sim;
 pub mod state;
-pub mod vmm;
+pub mod storage;
+
+#[doc(hidden)]
+pub use compat::*;

@@ -8,8 +8,8 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use blixard_api::config::Config;
 use clap::Parser;
-use orchestrator::config::Config;
 use orchestrator::daemon;
 use rustix::process::{Resource, getrlimit, setrlimit};
 use tracing_subscriber::EnvFilter;
@@ -81,7 +81,7 @@ fn run(arguments: Arguments) -> anyhow::Result<()> {
         None => Config::default(),
     };
     if let Some(data) = arguments.data {
-        config.data_dir = orchestrator::paths::data_dir(&data).map_err(anyhow::Error::msg)?;
+        config.data_dir = blixard_api::paths::data_dir(&data).map_err(anyhow::Error::msg)?;
     }
     let invitation = match &arguments.join {
         Some(path) => {

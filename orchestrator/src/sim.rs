@@ -28,16 +28,16 @@ use axum::extract::{Path, Request, State as Of};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::{get, post};
 
+use blixard_api::config::RaftConfig;
+use blixard_api::model::{Generation, Labels, Name, NodeId, Resources, VmSpec};
 use tokio::task::{JoinHandle, LocalSet};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::agent::guard::{guard, lease};
-use crate::agent::{Agent, moving};
-use crate::config::RaftConfig;
-use crate::lead::lead;
-use crate::model::{Generation, Labels, Name, NodeId, Resources, VmSpec};
-use crate::raft::{Cluster, Disk, Peers, Place, Stored};
-use crate::schedule;
+use crate::agent::{Agent, migration};
+use crate::cluster::raft::{Cluster, Disk, Peers, Place, Stored};
+use crate::controllers::leader::lead;
+use crate::scheduler;
 use crate::state::{Command, Phase, SCHEMA, State, Wanted};
 use host::SimHost;
 use net::{Net, Wires};
@@ -137,11 +137,8 @@ impl Play {
         let lot = 500 + 150 * id.0 + 7 * (node.starts % 10);
         let peers = Peers::new(Some(dialer));
         let stored = Stored::in_memory(&node.disk, id);
-        let timeouts = RaftConfig {
-            election_min_ms: lot,
-            election_max_ms: lot + 1,
-            ..RaftConfig::default()
-        };
+        let mut timeouts = RaftConfig::default();
+        (timeouts.election_min_ms, timeouts.election_max_ms) = (lot, lot + 1);
         let cluster = Cluster::open(stored, peers, timeouts).await;
         let cluster = cluster.expect("its disk is whole");
         let here = Here {
@@ -427,7 +424,7 @@ impl Play {
         };
         let vms = replica.look(|state: &State| {
             let vms = state.vms.values();
-            let vms = vms.map(|vm| (vm.clone(), schedule::plan(state, vm)));
+            let vms = vms.map(|vm| (vm.clone(), scheduler::plan(state, vm)));
             vms.collect::<Vec<_>>()
         });
         for (vm, plan) in vms {
@@ -557,7 +554,7 @@ fn answers(cluster: &Cluster, here: &Here) -> Router {
         .route("/cluster/incoming/{name}/{generation}", get(incoming))
         .route("/cluster/take/{name}/{generation}", post(take))
         .with_state((cluster.clone(), here.clone()));
-    ours.merge(crate::api::of_raft(cluster))
+    ours.merge(crate::server::peers::raft_routes(cluster))
 }
 
 async fn incoming(
@@ -573,16 +570,16 @@ async fn incoming(
             here.stage.vanish((&name, here.node), number);
         }
     });
-    crate::api::opened(&mut request, line)
+    crate::server::upgrade(&mut request, line)
 }
 
 async fn take(
     Of((cluster, here)): Of<(Cluster, Here)>,
     Path((name, generation)): Path<(Name, u64)>,
 ) -> Response {
-    match moving::take(&cluster, &here, (&name, Generation(generation))).await {
+    match migration::take(&cluster, &here, (&name, Generation(generation))).await {
         Ok(()) => axum::Json(()).into_response(),
-        Err(error) => crate::api::Problem::from(error).into_response(),
+        Err(error) => crate::service::ApiError::from(error).into_response(),
     }
 }
 

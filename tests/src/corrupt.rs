@@ -20,8 +20,9 @@ use std::ops::Range;
 use anyhow::{Context, Result, bail, ensure};
 use blockcache::{Id, PageRange};
 use bytes::Bytes;
-use glidefs::volume::{
-    Bucket, Deletes, KeptAll, Metered, Publish, Scope, Source, Tidied, Tidy, Volume, VolumeError,
+use glidefs_volume::{
+    Bucket, Deletes, KeptAll, MaintenanceConfig, MaintenanceReport, Metered, Publish, Scope,
+    Source, Volume, VolumeError,
 };
 use world::World;
 use world::sim::{Corruption, HostId, Sim, SimWorld};
@@ -227,7 +228,7 @@ struct Stage {
 /// What a node that collects and sweeps came to.
 #[derive(Debug)]
 struct Cleaned {
-    first: Tidied,
+    first: MaintenanceReport,
     kept_all: Option<KeptAll>,
 }
 
@@ -630,7 +631,7 @@ impl Stage {
             let frames = vec![data(KEPT, seed, NAME)];
             let segment = Box::pin(volume.upload(frames)).await?;
             publish(&world, &volume, vec![segment], Vec::new()).await?;
-            let thorough = Tidy::default().thorough();
+            let thorough = MaintenanceConfig::default().thorough();
             let first = Box::pin(volume.tidy(&thorough)).await?;
             publish(&world, &volume, Vec::new(), Vec::new()).await?;
             Box::pin(volume.tidy(&thorough)).await?;

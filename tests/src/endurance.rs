@@ -9,12 +9,12 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use blockcache::{CacheConfig, PAGE_BYTES};
 use futures_util::future::try_join_all;
-use glidefs::device::{BlockDevice, Exports, Fua};
 use glidefs::export::connection::Connection;
-use glidefs::meter::{Histogram, Latency};
 use glidefs::shard::{Shard, ShardConfig};
-use glidefs::volume::{BucketConfig, Compression};
+use glidefs_nbd::device::{BlockDevice, Exports, Fua};
+use glidefs_volume::{BucketConfig, Compression};
 use world::Peer;
+use world::meter::{Histogram, Latency};
 use world::sim::{Chance, Odds, Sim, SimConfig, SimWorld};
 
 const EXPORTS: u64 = 2;

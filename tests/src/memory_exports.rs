@@ -4,7 +4,7 @@ use std::cell::RefCell;
 use std::rc::Rc;
 
 use bytes::Bytes;
-use glidefs::device::{
+use glidefs_nbd::device::{
     Access, BlockDevice, ConnectError, Exports, Fua, IoError, Look, Run, RunKind,
 };
 use world::Peer;

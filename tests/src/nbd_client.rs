@@ -17,7 +17,7 @@ use std::io::{self, IoSlice};
 use std::rc::Rc;
 
 use bytes::Bytes;
-use glidefs::nbd::wire::{self, Cursor, RequestHeader, chunk, command, flag, option, reply};
+use glidefs_nbd::wire::{self, Cursor, RequestHeader, chunk, command, flag, option, reply};
 use world::sync::{Receiver, Sender, channel, oneshot};
 use world::{Address, Stream, World};
 

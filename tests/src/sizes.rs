@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use futures_util::future::{Either, select};
-use glidefs::nbd::wire::{Errno, allocation};
+use glidefs_nbd::wire::{Errno, allocation};
 use serde_json::{Value, json};
 use world::linux::{LinuxConfig, LinuxWorld};
 use world::{Address, World};

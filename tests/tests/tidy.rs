@@ -179,14 +179,14 @@ const IMPURE: [&str; 12] = [
 /// These must go on calling themselves so.
 const PURE: [&str; 10] = [
     "blockcache/src/index.rs",
-    "blockcache/src/record.rs",
-    "glidefs/src/export/decide.rs",
-    "glidefs/src/export/streams.rs",
-    "glidefs/src/nbd/handshake.rs",
+    "blockcache/src/format/record.rs",
+    "glidefs/src/export/open/decide.rs",
+    "glidefs/src/export/read/sequential.rs",
+    "nbd/src/handshake.rs",
     "glidefs/src/sync/plan.rs",
-    "glidefs/src/volume/merge.rs",
+    "volume/src/map/merge.rs",
     "orchestrator/src/agent/plan.rs",
-    "orchestrator/src/schedule.rs",
+    "orchestrator/src/scheduler.rs",
     "orchestrator/src/state.rs",
 ];
 

@@ -4,12 +4,12 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use blixard_api::model::{Generation, Labels, NodeId, Resources};
 use clap::Args;
 use glidefs_benches::conditions::Conditions;
 use glidefs_benches::process;
 use glidefs_tests::load::now;
-use orchestrator::model::{Generation, Labels, NodeId, Resources};
-use orchestrator::reconcile::missing_behind;
+use orchestrator::controllers::reconcile::missing_behind;
 use orchestrator::state::{Command, Found, Request, State, Wanted};
 
 #[derive(Debug, Args)]
@@ -138,7 +138,7 @@ fn place(state: &mut State) -> Result<()> {
 /// Machines that slept, each back to its node.
 fn wake(state: &mut State, count: u64) -> Result<()> {
     for number in 0..count {
-        let vm: orchestrator::model::Name = format!("vm-{number}").parse()?;
+        let vm: blixard_api::model::Name = format!("vm-{number}").parse()?;
         let placement = state.vms[&vm].placement.context("it is placed")?;
         let generation: Generation = placement.generation;
         let want = |wanted| Command::Want {

@@ -9,8 +9,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use glidefs::nbd::wire::{self, RequestHeader, SIMPLE_REPLY_BYTES, command};
 use glidefs_benches::clock;
+use glidefs_nbd::wire::{self, RequestHeader, SIMPLE_REPLY_BYTES, command};
 use glidefs_tests::blocking_client::Client;
 use rustix::buffer::spare_capacity;
 use rustix::event::epoll;

@@ -5,9 +5,9 @@ use std::fmt::Write as _;
 use std::rc::Rc;
 
 use anyhow::Result;
-use glidefs::meter::Latency;
 use glidefs_benches::process;
 use glidefs_tests::endurance;
+use world::meter::Latency;
 
 use crate::progress;
 

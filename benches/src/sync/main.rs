@@ -18,7 +18,7 @@ use std::path::PathBuf;
 
 use anyhow::{Context, Result, ensure};
 use clap::Parser;
-use glidefs::sync::SyncConfig;
+use glidefs::export::context::SyncConfig;
 use glidefs_benches::lean::{self, Identity, Keep};
 use glidefs_tests::tool;
 

@@ -11,10 +11,10 @@ use world::{Buf, DiskError, DiskErrorKind, File, OpenMode, World};
 
 use super::{Cache, CacheConfig, Reader};
 use crate::CacheError;
-use crate::chunk::Superblock;
-use crate::image::{ImageHead, Remembered};
+use crate::format::checkpoint::{Checkpoint, CheckpointHeader};
+use crate::format::chunk::Superblock;
+use crate::format::record::PAGE;
 use crate::log::Log;
-use crate::record::PAGE;
 use crate::recover::Plan;
 
 /// How often, and how long apart, it is looked whether the log is at rest. A chunk that is being prepared takes a flush.
@@ -60,7 +60,7 @@ impl<W: World> Cache<W> {
     async fn leave(&self, image: &[u8]) -> Result<(), CacheError> {
         let shared = &self.shared;
         // Of the moment of the image: chunks may be reused from the first wait on.
-        let head = ImageHead::new(&shared.superblock.borrow(), image).encode();
+        let head = CheckpointHeader::new(&shared.superblock.borrow(), image).encode();
         // Footers that it believes in.
         shared.persist_once().await?;
         let path = file_in(&shared.config.dir);
@@ -87,7 +87,7 @@ pub(super) async fn remember<W: World>(
     config: &CacheConfig,
     reader: &Reader<'_, W>,
     (superblock, plan): (&Superblock, &Plan),
-) -> Option<Remembered> {
+) -> Option<Checkpoint> {
     let body = match taken(world, config, superblock).await {
         Ok(body) => body?,
         Err(error) if error.kind == DiskErrorKind::NotFound => return None,
@@ -116,7 +116,7 @@ async fn taken<W: World>(
         .await?;
     let (page, read) = file.read_at(0, Buf::zeroed(PAGE)).await;
     read?;
-    let Some(head) = ImageHead::decode(&page) else {
+    let Some(head) = CheckpointHeader::decode(&page) else {
         return Ok(None);
     };
     let body = match head.is_of(superblock) {

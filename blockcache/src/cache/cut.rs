@@ -11,7 +11,7 @@ use std::rc::Rc;
 use world::{ETag, World};
 
 use super::fork::Newer;
-use super::pages::Reading;
+use super::read::pages::Reading;
 use super::together::{End, NewIntent};
 use super::{CacheVolume, Missing, Shared};
 use crate::index::{Base, FULL_MASK, Found, Runs, VolumeIndex, covered};

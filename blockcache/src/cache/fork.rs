@@ -15,12 +15,12 @@ use world::World;
 use world::steps::Steps;
 
 use super::cut::part;
-use super::relocate::is_held_by_cuts;
+use super::evict::relocate::is_held_by_cuts;
 use super::{Cache, CacheVolume, Cut, Missing, VOLUMES_MAX};
 use crate::extents::ExtentMap;
+use crate::format::record::{FORKS_MAX, TEXT_BYTES_MAX, VolumeState};
 use crate::index::Found;
 use crate::log::{Log, Volume};
-use crate::record::{FORKS_MAX, TEXT_BYTES_MAX, VolumeState};
 use crate::{CacheError, Epoch, Id, PageNo, PageRange, Seq};
 
 /// A fork of a volume that is not done in the store.

@@ -6,7 +6,7 @@ use std::rc::Rc;
 use futures_util::future::join_all;
 use world::{Instant, World};
 
-use super::reader::Reader;
+use super::read::scan::Reader;
 use super::{CacheVolume, Shared};
 use crate::recover::Backlog;
 

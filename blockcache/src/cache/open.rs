@@ -12,14 +12,14 @@ use world::sync::Notify;
 use world::{Buf, DiskError, DiskErrorKind, File, OpenMode, World};
 
 use super::close::remember;
-use super::reader::{READS_MAX, Reader};
+use super::read::scan::{READS_MAX, Reader};
 use super::tasks::READY_CHUNKS_MIN;
 use super::{Cache, CacheConfig, Counters, Looked, Shared, WRITE_BYTES_MAX};
-use crate::chunk::{ChunkKind, FORMAT, SUPERBLOCK_AT, SUPERBLOCK_BYTES, Superblock};
-use crate::image::Remembered;
+use crate::format::checkpoint::Checkpoint;
+use crate::format::chunk::{ChunkKind, FORMAT, SUPERBLOCK_AT, SUPERBLOCK_BYTES, Superblock};
+use crate::format::record::{PAGE, PAGE_U32};
 use crate::index::LOG_PAGES_MAX;
 use crate::log::{ChunkNo, Log, Run, Sealing, Spare, Volume};
-use crate::record::{PAGE, PAGE_U32};
 use crate::recover::{Backlog, Known, Outcome, Plan, plan, replay};
 use crate::watermark::Watermark;
 use crate::{CacheError, Id};
@@ -121,13 +121,13 @@ impl<W: World> Cache<W> {
     async fn recover(
         &self,
         reader: &Reader<'_, W>,
-        (plan, remembered): (Plan, Option<Remembered>),
+        (plan, remembered): (Plan, Option<Checkpoint>),
         count: u64,
     ) -> Result<Backlog, CacheError> {
         let shared = &self.shared;
         let count = usize::try_from(count).expect("bounded");
         let (mut log, mut outcome) = match remembered {
-            Some(Remembered {
+            Some(Checkpoint {
                 mut log, outcome, ..
             }) => {
                 log.chunks.resize(count);
@@ -399,8 +399,8 @@ impl<W: World> Shared<W> {
             is_full: Cell::new(false),
             chunks_ahead: Cell::new(READY_CHUNKS_MIN),
             stranded: Cell::default(),
-            paving: RefCell::default(),
-            filling: super::fills::Filling::new(),
+            prezero: RefCell::default(),
+            filling: super::read::fills::Filling::new(),
             spare_fill: Cell::default(),
             spares: RefCell::default(),
             open_fills: RefCell::new(None),
@@ -499,7 +499,7 @@ async fn create<W: World>(
     let chosen = u32::try_from(floor).expect("at most 8 MiB");
     let chunk_bytes = config.chunk_bytes.unwrap_or(chosen);
     assert!(
-        chunk_bytes.is_power_of_two() && chunk_bytes >= crate::chunk::CHUNK_BYTES_MIN,
+        chunk_bytes.is_power_of_two() && chunk_bytes >= crate::format::chunk::CHUNK_BYTES_MIN,
         "chunks of {chunk_bytes} bytes"
     );
     let superblock = Superblock {

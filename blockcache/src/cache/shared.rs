@@ -8,7 +8,7 @@ use smallvec::{SmallVec, smallvec};
 use world::{DiskError, File, World};
 
 use super::Shared;
-use super::pages::Reading;
+use super::read::pages::Reading;
 use super::tasks::{READY_CHUNKS_MAX, READY_CHUNKS_MIN, READY_SHARE};
 use crate::index::{Base, Found, Position, Runs};
 use crate::log::{ChunkNo, ChunkState, Spare};
@@ -215,14 +215,14 @@ impl<W: World> Shared<W> {
         let (mut log, started) = (self.log.borrow_mut(), self.persists_started.get());
         let is_idle =
             self.persists_done.value() == started && self.persists_wanted.get() <= started;
-        if !log.is_building() && log.rhythm.take_due() && is_idle {
+        if !log.is_building() && log.flush_predictor.take_due() && is_idle {
             // Before the answer: a client on the same core takes it from us as soon as it has that.
             self.file.expect_persist(written);
             self.persists_wanted.set(started + 1);
             self.persist_wanted.notify_one();
-        } else if log.rhythm.is_crowd() {
+        } else if log.flush_predictor.is_crowd() {
             self.file.expect_persist(written);
-        } else if log.company.has_neighbours() {
+        } else if log.contention.has_neighbours() {
             self.file.write_behind(written);
         }
     }
@@ -254,7 +254,7 @@ impl<W: World> Shared<W> {
 
     /// Looks pages up, pins the chunks, and says whether some of them are not written yet.
     pub(super) fn look_up(self: &Rc<Self>, id: Id, pages: PageRange) -> (Runs, Pins<W>, bool) {
-        self.log.borrow_mut().rhythm.read();
+        self.log.borrow_mut().flush_predictor.read();
         self.look_up_as(Reading::ForClient, id, pages)
     }
 

@@ -17,14 +17,14 @@ use std::time::Duration;
 use futures_util::future::select;
 use world::{Buf, DiskError, DiskErrorKind, File, World};
 
+use super::evict::relocate::{is_held_by_cuts, lacks_room};
+use super::evict::second_chance::{copier, next_fills};
 use super::open::{put_superblock, write_superblock};
-use super::relocate::{is_held_by_cuts, lacks_room};
-use super::second_chance::{copier, next_fills};
 use super::{Cache, Shared, Spare};
-use crate::chunk::{ChunkKind, Superblock, Trailer, open_footer};
+use crate::format::chunk::{ChunkKind, Superblock, Trailer, open_footer};
+use crate::format::record::{PAGE, Record};
 use crate::index::Position;
 use crate::log::{Chunk, ChunkNo, ChunkState, Log, Sealing, Staged};
-use crate::record::{PAGE, Record};
 use crate::{CacheError, Id, PageRange};
 
 /// Ready write chunks that the reclaimer keeps ahead of the writers, at first and at most. A start reads them wholly.
@@ -113,8 +113,8 @@ async fn flusher<W: World>(shared: Rc<Shared<W>>) {
             let round = shared.persists_started.get() + 1;
             shared.persists_started.set(round);
             shared.persisting.set(covered);
-            shared.paving.borrow_mut().persists();
-            let is_alone = shared.log.borrow().rhythm.is_alone();
+            shared.prezero.borrow_mut().persists();
+            let is_alone = shared.log.borrow().flush_predictor.is_alone();
             let persisted = match is_alone {
                 true => shared.file.persist_in_place().await,
                 false => shared.file.persist().await,
@@ -249,7 +249,7 @@ impl<W: World> Shared<W> {
             self.log.borrow().chunk_pages,
         );
         let Some(zeros) = self
-            .paving
+            .prezero
             .borrow_mut()
             .before(next.chunk, pages, chunk_pages)
         else {
@@ -268,7 +268,8 @@ impl<W: World> Shared<W> {
 
     /// Whether the next append is all that a flush will find, which is about to come and to be waited for in place.
     fn is_lone_commit(&self) -> bool {
-        self.log.borrow().rhythm.is_alone() && self.durable.value() == self.committed.value()
+        self.log.borrow().flush_predictor.is_alone()
+            && self.durable.value() == self.committed.value()
     }
 
     /// The next full chunk that is to have its footer.
@@ -311,7 +312,7 @@ impl<W: World> Shared<W> {
             .borrow_mut()
             .chunks
             .set_state(sealing.chunk, ChunkState::Sealed);
-        self.paving.borrow_mut().sealed(sealing.chunk);
+        self.prezero.borrow_mut().sealed(sealing.chunk);
         Ok(())
     }
 
@@ -457,7 +458,7 @@ impl<W: World> Shared<W> {
                 log.chunk_bytes(),
             )
         };
-        let start = crate::chunk::SUPERBLOCK_BYTES + u64::from(count) * chunk_bytes;
+        let start = crate::format::chunk::SUPERBLOCK_BYTES + u64::from(count) * chunk_bytes;
         let room = match self.full_at.get() {
             // The one that was refused.
             Some(at) => u64::from(self.world.now() - at >= FULL_DISK_WAIT),
@@ -483,7 +484,7 @@ impl<W: World> Shared<W> {
             Ok(()) => {
                 let mut log = self.log.borrow_mut();
                 log.chunks.resize((count + more) as usize);
-                self.paving.borrow_mut().reserved(count..count + more);
+                self.prezero.borrow_mut().reserved(count..count + more);
                 if self.full_at.take().is_some() {
                     tracing::info!("the disk of `cache.dir` has space again; the cache can grow");
                     let size = start + chunk_bytes;
@@ -538,7 +539,7 @@ impl<W: World> Shared<W> {
     pub(super) fn overgrow(&self) -> bool {
         let log = self.log.borrow();
         let chunks = log.chunks.len() as u64 + 1;
-        let need = crate::chunk::SUPERBLOCK_BYTES + chunks * log.chunk_bytes();
+        let need = crate::format::chunk::SUPERBLOCK_BYTES + chunks * log.chunk_bytes();
         let most = self.config.size_bytes_max + OVERGROWN_CHUNKS_MAX * log.chunk_bytes();
         if self.full_at.get().is_some() || need > most {
             return false;
@@ -601,7 +602,7 @@ impl<W: World> Shared<W> {
         &self,
         no: ChunkNo,
         life: Id,
-    ) -> Result<Vec<crate::chunk::Batch>, CacheError> {
+    ) -> Result<Vec<crate::format::chunk::Batch>, CacheError> {
         let (end, chunk_bytes) = {
             let log = self.log.borrow();
             (log.byte_of(no, log.chunk_pages), log.chunk_bytes())

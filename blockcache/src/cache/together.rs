@@ -10,7 +10,7 @@ use std::time::Duration;
 use world::{ETag, World};
 
 use super::{Cache, CacheVolume, Cut, Intent};
-use crate::record::{INTENTS_MAX, LOSSES_MAX, TEXT_BYTES_MAX};
+use crate::format::record::{INTENTS_MAX, LOSSES_MAX, TEXT_BYTES_MAX};
 use crate::{CacheError, Id, Seq};
 
 /// Of the planted bug: long enough for some writes.

@@ -6,17 +6,17 @@ use std::time::Duration;
 use bytes::Bytes;
 use world::{Buf, Instant, World};
 
-use super::pages::Reading;
-use super::reader::is_unreadable;
+use super::read::pages::Reading;
+use super::read::scan::is_unreadable;
 use super::shared::{Look, Waiting};
 use super::{
     CacheVolume, Known, LocalVolume, Missing, Patch, Shared, WRITE_BYTES_MAX, dirty_age, local,
 };
-use crate::budget::{self, Verdict};
-use crate::company::Lead;
 use crate::index::{Found, Position, Runs};
 use crate::log::{Log, Spare, Volume, Written};
-use crate::turns::Turn;
+use crate::scheduling::dirty_budget::{self, Verdict};
+use crate::scheduling::fairness::Lead;
+use crate::scheduling::write_order::WritePermit;
 use crate::{
     CacheError, Epoch, Id, PAGE_BYTES, PageNo, PageRange, SECTOR_BYTES, Seq, VolumeCounts,
 };
@@ -87,7 +87,7 @@ impl<W: World> CacheVolume<W> {
     pub async fn flush(&self) -> Result<(), CacheError> {
         let lsn = {
             let mut log = self.shared().log.borrow_mut();
-            log.rhythm.flushed(self.id);
+            log.flush_predictor.flushed(self.id);
             log.volumes.get(&self.id).map_or(0, |v| v.last_lsn)
         };
         self.shared().flush_to(lsn).await
@@ -97,7 +97,7 @@ impl<W: World> CacheVolume<W> {
     /// returns, an append of so many pages succeeds without waiting, if nothing is awaited before
     /// it. The turn is kept until after the append: writes take effect in the order in which they
     /// were first polled, so that a stalled one never lands on top of its own repetition.
-    async fn admit(&self, pages: u64) -> Result<Turn, CacheError> {
+    async fn admit(&self, pages: u64) -> Result<WritePermit, CacheError> {
         let shared = self.shared();
         shared.is_closed.set(false);
         let turn = self.take_turn()?;
@@ -167,10 +167,10 @@ impl<W: World> CacheVolume<W> {
         Ok(turn)
     }
 
-    fn take_turn(&self) -> Result<Turn, CacheError> {
+    fn take_turn(&self) -> Result<WritePermit, CacheError> {
         self.shared().check()?;
         let mut log = self.shared().log.borrow_mut();
-        log.company.asked(self.id);
+        log.contention.asked(self.id);
         let volume = log.volumes.get(&self.id).ok_or(CacheError::Fenced)?;
         Ok(volume.turns.take())
     }
@@ -185,7 +185,7 @@ impl<W: World> CacheVolume<W> {
         if shared.committed.value() >= volume.last_lsn {
             volume.lead = Lead::default();
         }
-        if !log.company.admits(volume.lead) {
+        if !log.contention.admits(volume.lead) {
             return Err(volume.last_lsn);
         }
         volume.lead = volume.lead.and(pages);
@@ -199,22 +199,26 @@ impl<W: World> CacheVolume<W> {
             .volumes
             .get(&self.id)
             .map_or(0, |volume| volume.dirty_bytes);
-        let of_volume = budget::admit(own, bytes, shared.config.volume_dirty_bytes_max);
-        let of_all =
-            match budget::admit_among(log.dirty_bytes, own, bytes, shared.dirty_bytes_max()) {
-                Verdict::Go => Verdict::Go,
-                Verdict::After(_) | Verdict::Wait => {
-                    let (dirty, max) = shared.publishable(Look::Recent);
-                    match budget::admit_among(dirty, own, bytes, max) {
-                        // Nobody would wake one who waits for nothing.
-                        Verdict::Wait => {
-                            let (dirty, max) = shared.publishable(Look::Now);
-                            budget::admit_among(dirty, own, bytes, max)
-                        }
-                        verdict => verdict,
+        let of_volume = dirty_budget::admit(own, bytes, shared.config.volume_dirty_bytes_max);
+        let of_all = match dirty_budget::admit_among(
+            log.dirty_bytes,
+            own,
+            bytes,
+            shared.dirty_bytes_max(),
+        ) {
+            Verdict::Go => Verdict::Go,
+            Verdict::After(_) | Verdict::Wait => {
+                let (dirty, max) = shared.publishable(Look::Recent);
+                match dirty_budget::admit_among(dirty, own, bytes, max) {
+                    // Nobody would wake one who waits for nothing.
+                    Verdict::Wait => {
+                        let (dirty, max) = shared.publishable(Look::Now);
+                        dirty_budget::admit_among(dirty, own, bytes, max)
                     }
+                    verdict => verdict,
                 }
-            };
+            }
+        };
         match (of_volume, of_all) {
             (Verdict::Wait, _) | (_, Verdict::Wait) => Verdict::Wait,
             (Verdict::After(a), Verdict::After(b)) => Verdict::After(a.max(b)),
@@ -309,7 +313,7 @@ impl<W: World> CacheVolume<W> {
     /// Where these pages can be read, as long as the second is kept.
     async fn find(&self, pages: PageRange) -> Result<(Runs, impl Sized), CacheError> {
         let shared = self.shared();
-        shared.log.borrow_mut().company.asked(self.id);
+        shared.log.borrow_mut().contention.asked(self.id);
         let (runs, pins, staged) = shared.look_up(self.id, pages);
         if staged {
             // No second look: beside a writer of these pages each would find newer ones on their way.
@@ -608,10 +612,10 @@ impl<W: World> CacheVolume<W> {
             .map_or(0, |volume| volume.dirty_bytes);
         own > 0
             && (shared.awaits_publish()
-                || budget::pressed(own, shared.config.volume_dirty_bytes_max)
-                || budget::pressed(log.dirty_bytes, shared.dirty_bytes_max()) && {
+                || dirty_budget::pressed(own, shared.config.volume_dirty_bytes_max)
+                || dirty_budget::pressed(log.dirty_bytes, shared.dirty_bytes_max()) && {
                     let (dirty, max) = shared.publishable(Look::Recent);
-                    budget::pressed(dirty, max)
+                    dirty_budget::pressed(dirty, max)
                 })
     }
 }

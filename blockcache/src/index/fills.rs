@@ -20,7 +20,7 @@ const LOW_BITS: u32 = 2 * PAGE_BITS;
 /// Frames of one object whose parts can be kept.
 const PARTED_FRAMES_MAX: u32 = PART >> LOW_BITS;
 
-const _: () = assert!(PAGES_MAX as u64 <= crate::record::RECORD_PAGES_MAX);
+const _: () = assert!(PAGES_MAX as u64 <= crate::format::record::RECORD_PAGES_MAX);
 
 impl FillKey {
     /// The key of some pages of the frame. None: they are none, or too many, or the number of the frame is too large.

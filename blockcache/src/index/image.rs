@@ -1,7 +1,7 @@
 //! The index as bytes and back: a part of the log's image (`docs/format/index.md`). Pure.
 
 use super::{Overlay, Position, REGION_SLOTS, Region, Slots, VolumeIndex, ZeroedAt, short};
-use crate::codec::{Put, Take};
+use crate::format::codec::{Put, Take};
 use crate::{PageRange, Seq};
 
 const LIST: u8 = 0;

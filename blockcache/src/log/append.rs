@@ -4,9 +4,9 @@ use bytes::Bytes;
 use world::Instant;
 
 use super::{Appended, Dirty, Log, Written};
-use crate::codec::page_crc;
+use crate::format::codec::page_crc;
+use crate::format::record::{PAGE, PAGE_U32, RECORD_PAGES_MAX, Record, Stamp};
 use crate::index::{Overlay, Position};
-use crate::record::{PAGE, PAGE_U32, RECORD_PAGES_MAX, Record, Stamp};
 use crate::{Id, PageNo, PageRange};
 
 impl Log {
@@ -229,7 +229,7 @@ impl Log {
             since: now,
             moved: false,
         });
-        self.rhythm.wrote(stamp.volume);
+        self.flush_predictor.wrote(stamp.volume);
         Appended {
             seq: stamp.seq,
             lsn,

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::ops::{Index, IndexMut};
 
 use crate::Id;
-use crate::chunk::ChunkKind;
+use crate::format::chunk::ChunkKind;
 
 /// The number of a chunk in the file.
 pub(crate) type ChunkNo = u32;

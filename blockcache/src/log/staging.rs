@@ -5,10 +5,10 @@ use world::disk::LONG_WRITE_BYTES_MIN;
 use world::{Buf, Loan};
 
 use super::{ChunkNo, ChunkState, Log, Open, STAGED_PAGES_MAX, Sealing, Spare};
-use crate::chunk::{FooterBuilder, footer_cost};
-use crate::company::SHORT_PAGES_MAX;
+use crate::format::chunk::{FooterBuilder, footer_cost};
+use crate::format::record::{BATCH_HEAD_BYTES, BatchHead, PAGE, Record, Stamp, seal_batch};
 use crate::index::Position;
-use crate::record::{BATCH_HEAD_BYTES, BatchHead, PAGE, Record, Stamp, seal_batch};
+use crate::scheduling::fairness::SHORT_PAGES_MAX;
 
 /// Pages of one staging buffer: the largest single write to the disk.
 const STAGE_PAGES: u32 = 512;

@@ -2,8 +2,8 @@
 
 use super::*;
 use crate::PageRange;
+use crate::format::record::{Crcs, Record, Stamp};
 use crate::index::{Base, Found};
-use crate::record::{Crcs, Record, Stamp};
 use crate::{ForkBase, PendingFork};
 
 const VOLUME: Id = Id([7; 16]);

@@ -6,10 +6,10 @@ use super::backlog::Writers;
 use super::moved::Moved;
 use super::{Known, Moments, Outcome, Place, Plan};
 use crate::cache::{Reader, recovered};
-use crate::chunk::{Batch, ChunkHeader, FooterBuilder};
+use crate::format::chunk::{Batch, ChunkHeader, FooterBuilder};
+use crate::format::record::{Record, VolumeState};
 use crate::index::VolumeIndex;
 use crate::log::{ChunkNo, Log, Volume};
-use crate::record::{Record, VolumeState};
 use crate::{CacheError, Id, Seq};
 
 /// A chunk that counts.

@@ -13,10 +13,10 @@ use std::collections::{BTreeMap, VecDeque};
 use super::accept::learn_pages;
 use super::written;
 use crate::cache::recovered;
-use crate::chunk::{Batch, ChunkHeader, ChunkKind};
+use crate::format::chunk::{Batch, ChunkHeader, ChunkKind};
+use crate::format::record::{Record, Stamp, VolumeState};
 use crate::index::fills::FillAt;
 use crate::log::{Chunk, ChunkNo, ChunkState, Log};
-use crate::record::{Record, Stamp, VolumeState};
 use crate::{Epoch, Id, Seq};
 
 #[derive(Debug, Default)]

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use super::{Moments, Place};
-use crate::chunk::Batch;
+use crate::format::chunk::Batch;
+use crate::format::record::{Record, Stamp};
 use crate::log::{ChunkNo, Log};
-use crate::record::{Record, Stamp};
 use crate::{Id, Seq};
 
 /// Records that were moved, by their place in the order of their volumes.

@@ -8,9 +8,9 @@ use super::accept::install;
 use super::moved::Moved;
 use super::*;
 use crate::cache::PendingFork;
-use crate::chunk::Batch;
+use crate::format::chunk::Batch;
+use crate::format::record::{Crcs, VolumeState};
 use crate::log::{Chunk, Run};
-use crate::record::{Crcs, VolumeState};
 use crate::{Epoch, PageNo, Seq};
 
 const VOLUMES: [Id; 3] = [Id([1; 16]), Id([2; 16]), Id([3; 16])];

@@ -1,9 +1,10 @@
 //! `glidefs export cached`: how much of each volume is in this node's cache.
 
+use super::Remote;
 use super::client::{Client, block_on, export_path};
-use super::text::{bytes_text, table};
-use super::{Failure, Remote, output};
 use crate::control::CachedDocument;
+use crate::program::text::{bytes_text, table};
+use crate::program::{Failure, output};
 
 pub(super) fn run(remote: &Remote, name: Option<&str>, json: bool) -> Result<(), Failure> {
     let client = Client::new(remote)?;

@@ -9,12 +9,13 @@ use std::time::Duration;
 use rustix::fs::{Access, FsWord, StatVfs, access, statfs, statvfs};
 use serde::Serialize;
 
+use super::Remote;
 use super::client::{Client, block_on};
-use super::text::{bytes_text, table};
-use super::{Failure, Remote, output};
 use crate::api::HealthDocument;
 use crate::config::Config;
 use crate::daemon::{Finding, Why};
+use crate::program::text::{bytes_text, table};
+use crate::program::{Failure, output};
 
 /// Protocol rule 9: no memory tail exists in this version.
 const ANSWER_MODE: &str = "writes are acknowledged once in the kernel page cache; this version has no in-process write buffer";

@@ -10,9 +10,10 @@ use hyper_util::rt::TokioIo;
 use serde::de::DeserializeOwned;
 use tokio::net::TcpStream;
 
-use super::{Failure, Remote};
+use super::Remote;
 use crate::api::ErrorDocument;
 use crate::control::ExportDocument;
+use crate::program::Failure;
 
 /// A server that does not take the connection for so long is not there.
 const CONNECT_WAIT_MAX: Duration = Duration::from_secs(5);
@@ -239,8 +240,11 @@ fn dirty_text(export: &ExportDocument) -> String {
     if export.role == "read-only" && export.dirty_bytes == 0 {
         return "dirty data on the owner unknown".to_owned();
     }
-    let age = super::duration_text(Duration::from_millis(export.dirty_age_ms));
-    format!("{} dirty for {age}", super::bytes_text(export.dirty_bytes))
+    let age = crate::program::text::duration_text(Duration::from_millis(export.dirty_age_ms));
+    format!(
+        "{} dirty for {age}",
+        crate::program::text::bytes_text(export.dirty_bytes)
+    )
 }
 
 /// The path of an export, whatever is in its name.

@@ -10,9 +10,11 @@ use glidefs_doors::ublk::BlockDevice;
 use glidefs_doors::{OpenError, ServeError, Source, vhost_user};
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::{ConfigArgument, Failure, load_quietly, output};
+use super::ConfigArgument;
 use crate::config::Environment;
 use crate::daemon::start_logging;
+use crate::program::config_file::load_quietly;
+use crate::program::{Failure, output};
 
 /// Which export.
 #[derive(Debug, Args)]

@@ -7,12 +7,13 @@ use hyper::{Method, StatusCode};
 use serde::Serialize;
 
 use super::client::{Client, Said, block_on, escaped, export_path, owner_text, stored_path};
-use super::text::{bytes_text, duration_text, table};
-use super::{ExportCommand, Failure, Named, Remote, gc, operation, output};
+use super::{ExportCommand, Named, Remote, gc, operation};
 use crate::control::{
     AcceptLossDocument, DeleteQuery, ExportDocument, LimitsDocument, PrepareDocument,
     PromoteDocument, PutDocument, WarmDocument, WarmState,
 };
+use crate::program::text::{bytes_text, duration_text, table};
+use crate::program::{Failure, output};
 
 /// Pages of a list of everything.
 const PAGES_MAX: u32 = 1000;

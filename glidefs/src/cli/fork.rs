@@ -7,9 +7,10 @@ use hyper::{Method, StatusCode};
 use serde::Serialize;
 
 use super::client::{Client, Said, block_on, export_path};
-use super::text::{bytes_text, table};
-use super::{Failure, ForkArguments, Of, output};
+use super::{ForkArguments, Of};
 use crate::control::{ForkDocument, ForkWait, ForkedDocument, MakeForkDocument};
+use crate::program::text::{bytes_text, table};
+use crate::program::{Failure, output};
 
 /// Exports in one tree.
 const TREE_MAX: usize = 10_000;

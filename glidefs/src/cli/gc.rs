@@ -5,9 +5,10 @@ use std::process::ExitCode;
 use hyper::Method;
 
 use super::client::{Client, Said, block_on, operation_path};
-use super::text::{bytes_text, table};
-use super::{Failure, GcCommand, operation, output};
+use super::{GcCommand, operation};
 use crate::control::{CollectedDocument, GcDocument, OperationDocument, OperationState};
+use crate::program::text::{bytes_text, table};
+use crate::program::{Failure, output};
 
 pub(super) fn run(command: GcCommand) -> Result<ExitCode, Failure> {
     match command {

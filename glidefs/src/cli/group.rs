@@ -8,12 +8,13 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::client::{Client, Said, block_on, escaped, export_path};
-use super::text::{bytes_text, table};
-use super::{Failure, GroupCommand, OfGroup, Remote, gc, operation, output};
+use super::{GroupCommand, OfGroup, Remote, gc, operation};
 use crate::control::{
     ExportDocument, ForkGroupDocument, FormGroupDocument, GroupDocument, GroupSnapshotDocument,
     OperationDocument, RestoreDocument, TakeSnapshotDocument,
 };
+use crate::program::text::{bytes_text, table};
+use crate::program::{Failure, output};
 
 /// Pages of a list of groups.
 const PAGES_MAX: u32 = 1000;

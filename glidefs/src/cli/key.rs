@@ -15,12 +15,13 @@ use hyper::Method;
 use serde::Serialize;
 
 use super::client::{Client, block_on, export_path, within};
-use super::secret::new_password;
-use super::text::table;
-use super::{ConfigArgument, Failure, KeyCommand, NewSlot, Remote, output, setup};
+use super::{ConfigArgument, KeyCommand, NewSlot, Remote};
 use crate::config::{Config, Environment, Secret};
 use crate::control::{DataKeyDocument, RenewDataDocument};
 use crate::daemon::{self, KeyChanged, KeyWish, Renewed, SlotView};
+use crate::program::secret::new_password;
+use crate::program::text::table;
+use crate::program::{Failure, config_file, output};
 
 const ROTATED: &str = "Both passwords now unlock this prefix. Running servers are unaffected. Next:
   1. put the new password into the configuration of every node, and restart the nodes one by one
@@ -194,7 +195,7 @@ fn data_key_text(key: &DataKeyDocument) -> String {
 }
 
 fn load(argument: &ConfigArgument, environment: &Environment) -> Result<Config, Failure> {
-    setup::load(argument.config.as_deref(), environment).map(|full| full.base)
+    config_file::load(argument.config.as_deref(), environment).map(|full| full.base)
 }
 
 fn with_password(

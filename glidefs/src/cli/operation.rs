@@ -7,9 +7,9 @@ use hyper::Method;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressFinish, ProgressStyle};
 
 use super::client::{Client, Said, export_path, operation_path, within};
-use super::text::bytes_text;
-use super::{Failure, output};
 use crate::control::{ExportDocument, OperationDocument, OperationState};
+use crate::program::text::bytes_text;
+use crate::program::{Failure, output};
 
 /// Between two looks at an operation.
 const LOOK_EVERY: Duration = Duration::from_millis(200);

@@ -11,10 +11,11 @@ use std::process::ExitCode;
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 
+use super::SalvageCommand;
 use super::client::{Client, Said, block_on, salvage_path};
-use super::text::{bytes_text, table};
-use super::{Failure, SalvageCommand, output};
 use crate::control::{SalvageDocument, SalvageKind, SalvageRange, SalvageRanges};
+use crate::program::text::{bytes_text, table};
+use crate::program::{Failure, output};
 
 /// Bytes that are asked for at a time: what the API gives.
 const PIECE_BYTES: u64 = 1 << 20;

@@ -7,9 +7,10 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::client::{Client, Said, block_on, export_path, snapshot_path};
-use super::text::{bytes_text, table};
-use super::{Failure, Remote, SnapshotCommand, operation, output};
+use super::{Remote, SnapshotCommand, operation};
 use crate::control::{ExportDocument, RestoreDocument, SnapshotDocument, TakeSnapshotDocument};
+use crate::program::text::{bytes_text, table};
+use crate::program::{Failure, output};
 
 pub(super) fn run(command: SnapshotCommand) -> Result<ExitCode, Failure> {
     match command {

@@ -5,10 +5,11 @@ use std::time::Duration;
 
 use serde::Serialize;
 
+use super::Remote;
 use super::client::{Client, Said, block_on};
-use super::text::{bytes_text, duration_text, table};
-use super::{Failure, Remote, output};
 use crate::control::{ExportDocument, ServerDocument};
+use crate::program::text::{bytes_text, duration_text, table};
+use crate::program::{Failure, output};
 
 /// The answer.
 #[derive(Clone, Debug, PartialEq, Serialize)]

@@ -15,9 +15,10 @@ use std::time::Duration;
 use ratatui::DefaultTerminal;
 use ratatui::crossterm::event::{self, Event, KeyCode, KeyEvent, KeyEventKind, KeyModifiers};
 
+use super::Remote;
 use super::client::{Client, block_on};
-use super::{Failure, Remote, output};
 use crate::control::MetersDocument;
+use crate::program::{Failure, output};
 use model::{Choice, Key, Then, View};
 
 const METERS: &str = "/api/metrics";
@@ -79,7 +80,7 @@ fn table(view: &View) -> String {
         })
     };
     let rows: Vec<[String; view::COLUMNS.len() + 1]> = view.exports.iter().map(cells).collect();
-    format!("{lines}\n{}", super::text::table(head, &rows))
+    format!("{lines}\n{}", crate::program::text::table(head, &rows))
 }
 
 fn live(client: &Client<'_>, every: Duration) -> Result<(), Failure> {

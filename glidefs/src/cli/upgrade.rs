@@ -6,10 +6,11 @@ use std::time::Duration;
 use hyper::Method;
 use serde::Serialize;
 
+use super::Remote;
 use super::client::{Client, Said, block_on, within};
 use super::operation::waiting;
-use super::{Failure, Remote, output};
 use crate::api::{HealthDocument, UpgradeDocument};
+use crate::program::{Failure, output};
 
 /// Between two looks at the server, while one program ends and the next begins.
 const LOOK_EVERY: Duration = Duration::from_millis(50);

@@ -7,9 +7,11 @@ use std::time::Duration;
 use hyper::Method;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 
+use super::WarmArguments;
 use super::client::{Client, Said, block_on, export_path, within};
-use super::{Failure, WarmArguments, bytes_text, output};
 use crate::control::{ExportDocument, WarmDocument, WarmState, WarmUpDocument};
+use crate::program::text::bytes_text;
+use crate::program::{Failure, output};
 
 /// Between two looks at the export.
 const LOOK_EVERY: Duration = Duration::from_millis(200);

@@ -1,8 +1,9 @@
 //! Documents for the tests of those who show them.
 
+use world::meter::BOUNDS_NS;
+use world::meter::store::StoreLatency;
+
 use super::*;
-use crate::meter::BOUNDS_NS;
-use crate::meter::store::StoreLatency;
 
 /// `count` answers within 200 µs.
 pub(crate) fn latency(count: u64) -> Latency {

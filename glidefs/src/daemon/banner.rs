@@ -5,8 +5,8 @@ use std::net::SocketAddr;
 
 use world::Address;
 
-use crate::cli::bytes_text;
 use crate::config::Config;
+use crate::program::text::bytes_text;
 
 /// `doors` and `api` are the addresses in fact bound.
 pub(super) fn text(config: &Config, doors: &[Address], api: SocketAddr) -> String {

@@ -8,8 +8,9 @@ use std::time::Duration;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 
 use super::shard_thread::{Ended, Left};
-use crate::cli::{bytes_text, output};
 use crate::control::{Control, ExportDocument, Request};
+use crate::program::output;
+use crate::program::text::bytes_text;
 
 /// Between two looks at what is left.
 const LOOK_EVERY: Duration = Duration::from_millis(500);

@@ -13,6 +13,7 @@ use std::io::{self, IoSlice, IoSliceMut, Read, Seek, Write};
 use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
+use glidefs_nbd::{Handed, Visitor};
 use rustix::cmsg_space;
 use rustix::fs::MemfdFlags;
 use rustix::net::{
@@ -22,8 +23,7 @@ use rustix::net::{
 use serde::{Deserialize, Serialize};
 use world::linux::{LinuxWorld, LooseStream};
 
-use crate::export::former::Departed;
-use crate::nbd::{Handed, Visitor};
+use crate::export::clients::departed::Departed;
 
 const FORMAT: u16 = 1;
 /// Descriptors of one message; the kernel takes 253.

@@ -5,18 +5,18 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use blockcache::Id;
+use glidefs_volume::{Bucket, InUse, KeyChange, KeyringCost, Keyslots, Metered, VolumeError};
 use world::World;
 use world::linux::{LinuxStore, LinuxWorld};
 use zeroize::Zeroizing;
 
 use super::shard_thread::{linux, ring_text};
 use super::{EDGE_END_WAIT_MAX, edge, settings};
-use crate::cli::{Failure, output};
 use crate::config::{Config, Secret, StoreKind};
 use crate::control::DataKeyDocument;
+use crate::program::{Failure, output};
 use crate::shard::renew;
-pub(crate) use crate::volume::SlotView;
-use crate::volume::{Bucket, InUse, KeyChange, KeyringCost, Keyslots, Metered, VolumeError};
+pub(crate) use glidefs_volume::SlotView;
 
 /// Between two words to whoever waits.
 const WORD_EVERY: Duration = Duration::from_secs(2);

@@ -8,6 +8,7 @@ use std::io::ErrorKind;
 use std::path::Path;
 
 use blockcache::{Cache, CacheError, Looked};
+use glidefs_volume::{Bucket, Prefix, VolumeError, versions_hint};
 use tokio::runtime::Handle;
 use world::linux::{LinuxStore, LinuxWorld, StoreConfig};
 use world::{Address, World};
@@ -16,7 +17,6 @@ use super::shard_thread::{door_text, linux, ring_text};
 use super::{EDGE_END_WAIT_MAX, edge, settings};
 use crate::api;
 use crate::config::Config;
-use crate::volume::{Bucket, Prefix, VolumeError, versions_hint};
 
 /// One thing that was looked at: what it is, or why a start would fail on it.
 #[derive(Debug)]

@@ -15,8 +15,9 @@ use tokio::signal::unix::Signal;
 use world::sync::watch;
 
 use super::notify::Supervisor;
-use crate::cli::{Failure, load_quietly};
 use crate::config::{Environment, FullConfig};
+use crate::program::Failure;
+use crate::program::config_file::load_quietly;
 
 /// How long a look may take: files may be on a mount that hangs.
 const LOOK_MAX: Duration = Duration::from_secs(10);

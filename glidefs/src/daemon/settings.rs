@@ -5,16 +5,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use blockcache::{CACHE_BYTES_MAX, CacheConfig};
+use glidefs_volume::BucketConfig;
 use world::Address;
 use world::linux::{ReadKeys, StoreConfig, StoreKeys};
 
-use crate::cli::read_secret;
 use crate::config::{Config, SHARD_CACHE_BYTES_MAX, Secret, StoreAccess, StoreKind};
 use crate::export::clients::Sharing;
-use crate::export::site::ExportConfig;
+use crate::export::context::ExportConfig;
+use crate::export::context::SyncConfig;
+use crate::program::read_secret;
 use crate::shard::ShardConfig;
-use crate::sync::SyncConfig;
-use crate::volume::BucketConfig;
 
 // A configuration promises what a cache uses.
 const _: () = assert!(SHARD_CACHE_BYTES_MAX == CACHE_BYTES_MAX);

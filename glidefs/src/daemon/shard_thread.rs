@@ -1,7 +1,7 @@
 //! The threads that move data: on each one ring, one cache, its exports.
 //!
 //! The first one has the front doors. A client that asks it for an export of another one is sent there in the middle of its
-//! handshake ([`nbd::Visitor`]), so that afterwards no thread stands between.
+//! handshake ([`glidefs_nbd::Visitor`]), so that afterwards no thread stands between.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use blockcache::CacheError;
 use futures_util::future::{Either, select};
+use glidefs_nbd::Visitor;
 use tokio::runtime::Handle;
 use world::linux::{Door, LinuxConfig, LinuxListener, LinuxStore, LinuxWorld, StoreConfig};
 use world::sync::{Receiver, Sender, channel, oneshot, watch};
@@ -24,12 +25,11 @@ use world::{Address, Listener, World};
 
 use super::handover::Baton;
 use super::settings;
-use crate::cli::Failure;
 use crate::config::FullConfig;
 use crate::control::{Control, ExportDocument, Request};
+use crate::export::context::shard_map::ShardMap;
 use crate::export::registry::Registry;
-use crate::export::siblings::Siblings;
-use crate::nbd::{self, Visitor};
+use crate::program::Failure;
 use crate::shard::{Drain, Shard, ShardConfig, ShardError};
 use crate::switchboard::Switchboard;
 
@@ -139,7 +139,7 @@ impl ShardThreads {
                 "the cache was created with more shards than configured, so all of them run. To lower `cache.shards`, stop the server, wait until all data is in the store, then delete the `shard-N` directories in the cache directory"
             );
         }
-        let siblings = Siblings::new(count);
+        let siblings = ShardMap::new(count);
         let controls = controls(requests, &siblings, edge);
         let mut besides = besides(count);
         let (ready, is_ready) = oneshot::channel();
@@ -271,7 +271,7 @@ async fn first_ended(
 /// What each shard is asked. With several of them a switchboard stands before them.
 fn controls(
     requests: Receiver<Request>,
-    siblings: &[Siblings],
+    siblings: &[ShardMap],
     edge: &Handle,
 ) -> Vec<Receiver<Request>> {
     if siblings.len() == 1 {
@@ -426,7 +426,7 @@ async fn keep_memory_small(world: LinuxWorld, shard: Weak<Shard<LinuxWorld>>) {
     }
 }
 
-type Front = nbd::Server<LinuxWorld, Registry<LinuxWorld>>;
+type Front = glidefs_nbd::Server<LinuxWorld, Registry<LinuxWorld>>;
 
 /// What serves the clients, and who is sent to it by other shards.
 fn front(
@@ -436,12 +436,12 @@ fn front(
     beside: Option<Beside>,
 ) -> (Front, Option<Receiver<Visitor<LinuxWorld>>>) {
     let Some(beside) = beside else {
-        let limits = nbd::Limits::default();
-        let server = nbd::Server::new(world.clone(), exports, limits, closing);
+        let limits = glidefs_nbd::Limits::default();
+        let server = glidefs_nbd::Server::new(world.clone(), exports, limits, closing);
         return (server, None);
     };
     let doors = (beside.own, beside.doors);
-    let server = nbd::Server::beside(world.clone(), exports, closing, doors);
+    let server = glidefs_nbd::Server::beside(world.clone(), exports, closing, doors);
     (server, Some(beside.visitors))
 }
 

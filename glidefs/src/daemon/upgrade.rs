@@ -17,9 +17,9 @@ use world::sync::{OwnedSemaphorePermit, Receiver, watch};
 use super::handover::Baton;
 use super::reload::{Found, Reload, look};
 use crate::api::UpgradeDocument;
-use crate::cli::Failure;
 use crate::config::{Environment, FullConfig};
 use crate::control::{Control, ControlError, ControlErrorKind, Reply, Request};
+use crate::program::Failure;
 
 /// How often the process was replaced; set for none that was not.
 const UPGRADES: &str = "GLIDEFS_UPGRADES";

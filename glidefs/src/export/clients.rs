@@ -1,5 +1,8 @@
 //! Who is connected to an export, and who may join them (rule 17).
 
+pub mod departed;
+pub(crate) mod rate_limit;
+
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 

@@ -4,13 +4,13 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 
 use bytes::Bytes;
+use glidefs_nbd::device::{Access, BlockDevice, Fua, IoError, Lasting, Run};
+use world::meter::Histogram;
 use world::{Instant, Peer, World};
 
 use super::clients::Sharing;
-use super::former::Former;
+use super::clients::departed::DepartedClients;
 use super::{Export, PREFETCH_BYTES_MAX, Role};
-use crate::device::{Access, BlockDevice, Fua, IoError, Lasting, Run};
-use crate::meter::Histogram;
 
 /// Stands for one connection; its end may be the beginning of the export's (rule 15).
 #[derive(Debug)]
@@ -25,7 +25,7 @@ pub struct Connection<W: World> {
     sharing: Sharing,
     /// As announced; it stays the same until the client reconnects.
     size_bytes: u64,
-    former: Rc<Former>,
+    former: Rc<DepartedClients>,
     /// Here, by a connection before this one, or where the guest was before it moved: it may have a filesystem in memory.
     has_written: Cell<bool>,
     is_done: Cell<bool>,
@@ -35,7 +35,7 @@ impl<W: World> Connection<W> {
     pub(crate) fn new(
         export: Rc<Export<W>>,
         peer: &Peer,
-        former: &Rc<Former>,
+        former: &Rc<DepartedClients>,
         sharing: Sharing,
     ) -> Self {
         let known = export.local_state();

@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use blockcache::{CacheVolume, LocalVolume};
+use glidefs_volume::{BURST_MS_DEFAULT, Limits, Owner, RootView, VolumeState};
 use world::{UnixTime, World};
 
 use super::{Export, Role};
 use crate::control::{
     DamageDocument, ExportDocument, GroupNameDocument, IoDocument, LimitsDocument,
 };
-use crate::volume::{BURST_MS_DEFAULT, Limits, Owner, RootView, VolumeState};
 
 /// What an open export shows.
 pub(crate) fn of_export<W: World>(export: &Export<W>) -> ExportDocument {

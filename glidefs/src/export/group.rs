@@ -14,14 +14,14 @@ use std::cell::OnceCell;
 use std::rc::{Rc, Weak};
 
 use blockcache::LocalVolume;
+use glidefs_nbd::device::ConnectError;
+use glidefs_volume::{GroupState, Members, Volume};
 use world::World;
 use world::sync::OwnedSemaphorePermit;
 
 use super::Export;
-use super::decide::Seen;
-use super::site::Site;
-use crate::device::ConnectError;
-use crate::volume::{GroupState, Members, Volume};
+use super::context::ShardContext;
+use super::open::decide::Seen;
 
 /// The exports that one was opened together with, itself among them; empty of one that is in no group.
 #[derive(Debug)]
@@ -99,7 +99,7 @@ impl Door {
     }
 }
 
-impl<W: World> Site<W> {
+impl<W: World> ShardContext<W> {
     /// The names of what is published together with a volume, itself among them, as the log knows it. Only what this node
     /// may go on with: the others are opened by whoever has them.
     pub(super) fn known_together(&self, local: &LocalVolume) -> Vec<LocalVolume> {
@@ -156,7 +156,7 @@ impl<W: World> Site<W> {
                 group.name
             ))
         };
-        let bucket = self.shelf.bucket().await;
+        let bucket = self.lazy_bucket.bucket().await;
         let bucket = bucket.map_err(|error| unavailable(error.to_string()))?;
         let found = Box::pin(bucket.group(group.id)).await;
         let found = found.map_err(|error| unavailable(error.to_string()))?;

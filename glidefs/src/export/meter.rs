@@ -4,8 +4,9 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
+use world::meter::Histogram;
+
 use crate::control::{IoDocument, LatenciesDocument};
-use crate::meter::Histogram;
 
 /// Exports that are remembered. At the bound those that are not open are forgotten: their counts
 /// begin anew when they come back, as after a restart.

@@ -1,4 +1,4 @@
-//! Opening a volume: asks the store, decides ([`super::decide`]), performs.
+//! Opening a volume: asks the store, decides ([`decide`]), performs.
 //!
 //! The order of effects is the argument: stale records are dropped before anything can be attached
 //! over them; the intent to take a volume is durable before the compare-and-swap; the new
@@ -8,27 +8,33 @@
 //! What is published together is opened together (rule 30): of a group each step is done for all members before the
 //! next one, and there is one take of all. A volume in no group is one of one.
 
+pub(crate) mod confirm;
+pub(crate) mod decide;
+pub(crate) mod history;
+pub(crate) mod options;
+pub(crate) mod refusals;
+
 use std::rc::Rc;
 
 use blockcache::{CacheError, CacheVolume, Epoch, Id, LocalVolume, Opened};
-use world::World;
-
-use super::base::Base;
-use super::decide::{Joint, Ours, Plan, Records, Refusal, Seen, decide, join};
-use super::document::owner_text;
-use super::group::bind;
-use super::reader::{self, Reading};
-use super::refusals::{check_named, refused, unavailable, unfit_text};
-use super::registry::check_name;
-use super::shelf::Asked;
-use super::site::Site;
-use super::wish::{Purpose, Wish};
-use super::{Export, Parts, Role, wake};
-use crate::device::ConnectError;
-use crate::sync;
-use crate::volume::{
+use glidefs_nbd::device::ConnectError;
+use glidefs_volume::{
     Beside, Members, ObjectRef, Owner, RootView, Taker, Volume, VolumeError, VolumeState,
 };
+use world::World;
+
+use super::context::ShardContext;
+use super::context::lazy_bucket::Asked;
+use super::document::owner_text;
+use super::group::bind;
+use super::prefetch::boot;
+use super::read::fork_base::Base;
+use super::read::read_only::{self, Reading};
+use super::registry::check_name;
+use super::{Export, Parts, Role};
+use decide::{Joint, Ours, Plan, Records, Refusal, Seen, decide, join};
+use options::{OpenOptions, Purpose};
+use refusals::{check_named, refused, unavailable, unfit_text};
 
 /// How often an open that lost a race looks again.
 const OPEN_ATTEMPTS_MAX: u32 = 4;
@@ -51,50 +57,51 @@ enum Attempted<W: World> {
 
 /// What a wake does as soon as it has the root. A guest waits for it, so each round trip counts.
 struct Waking<'a, W: World> {
-    site: &'a Site<W>,
-    wish: Wish,
+    context: &'a ShardContext<W>,
+    options: OpenOptions,
     goes_on: bool,
 }
 
 impl<W: World> Beside for Waking<'_, W> {
     fn wants_boot(&self, boot: &ObjectRef) -> bool {
-        !self.goes_on && wake::is_wanted(&self.site.cache, boot)
+        !self.goes_on && boot::is_wanted(&self.context.cache, boot)
     }
 
     /// Where the log knows anything of the name, that is looked at first.
     fn taker(&self, root: &RootView) -> Option<Taker> {
-        let (site, wish) = (self.site, self.wish);
+        let (context, options) = (self.context, self.options);
         let is_free = root.state == VolumeState::Detached && root.owner.is_none();
-        let is_known = !site.local_volumes(&root.name, Some(root)).is_empty();
+        let is_known = !context.local_volumes(&root.name, Some(root)).is_empty();
         // Nothing is noted of it before it is taken.
-        let may_not = site.cache.check_room_for_volume().is_err() || site.cache.has_forgotten();
-        if !is_free || is_known || may_not || wish.purpose == Purpose::Prepare {
+        let may_not =
+            context.cache.check_room_for_volume().is_err() || context.cache.has_forgotten();
+        if !is_free || is_known || may_not || options.purpose == Purpose::Prepare {
             return None;
         }
-        wish.floor.check(&root.name, root.epoch, root.cut).ok()?;
-        let wish = wish.placed_on(root).ok()?;
-        let plan = site.plan(&root.name, wish, &Seen::Root(root.clone()));
+        options.floor.check(&root.name, root.epoch, root.cut).ok()?;
+        let options = options.placed_on(root).ok()?;
+        let plan = context.plan(&root.name, options, &Seen::Root(root.clone()));
         matches!(plan, Plan::Take { .. }).then(|| Taker {
-            owner: site.owner.clone(),
-            nonce: Id(site.world.random_id()),
-            generation: wish.generation,
+            owner: context.owner.clone(),
+            nonce: Id(context.world.random_id()),
+            generation: options.generation,
         })
     }
 }
 
-impl<W: World> Site<W> {
+impl<W: World> ShardContext<W> {
     /// Opens a volume with all that is published with it, read-write if it may be, and starts their sync task. `together`
     /// are names whose doors the caller has, and for which there is room; `asked` is what was seen just now, if it was.
     pub(super) async fn open(
         self: &Rc<Self>,
         name: &str,
-        wish: Wish,
+        options: OpenOptions,
         together: &[String],
         mut asked: Option<Asked<Members<W>>>,
     ) -> Result<Opening<W>, ConnectError> {
         // The store cannot know it yet.
         if let Some(local) = self.pending_fork(name) {
-            let fork = self.open_fork(local, wish)?;
+            let fork = self.open_fork(local, options)?;
             return Ok(Opening::Opened(vec![fork]));
         }
         for _attempt in 0..OPEN_ATTEMPTS_MAX {
@@ -103,13 +110,13 @@ impl<W: World> Site<W> {
                 None if let Err(error) = self.reaches_store_for(name).await => error.into(),
                 None => {
                     let beside = Waking {
-                        site: self,
-                        wish,
+                        context: self,
+                        options,
                         // A guest that goes on over a restart of this server, or that moves here, does not begin anew.
                         goes_on: self.local_volume(name, None).is_some_and(|it| it.attached)
-                            || wish.prepared && wish.purpose == Purpose::Promote,
+                            || options.prepared && options.purpose == Purpose::Promote,
                     };
-                    Box::pin(self.shelf.ask_all(name, &beside)).await
+                    Box::pin(self.lazy_bucket.ask_all(name, &beside)).await
                 }
             };
             let names = self.names_of(name, &asked.seen, asked.volume.as_ref());
@@ -117,14 +124,14 @@ impl<W: World> Site<W> {
                 return Ok(Opening::Needs(names, Box::new(asked)));
             }
             #[cfg(feature = "planted")]
-            let wish = self.unasked(wish, &asked.seen);
-            let attempted = Box::pin(self.perform(name, wish, asked)).await?;
+            let options = self.unasked(options, &asked.seen);
+            let attempted = Box::pin(self.perform(name, options, asked)).await?;
             if let Attempted::Opened(mut exports) = attempted {
                 exports.sort_by_key(|export| export.name() != name);
                 bind(&exports);
-                exports.iter().for_each(|export| wake::start(self, export));
+                exports.iter().for_each(|export| boot::start(self, export));
                 if exports.iter().all(|it| it.role() == Role::ReadWrite) {
-                    sync::start(self, &exports);
+                    (self.start_sync)(self, &exports);
                 }
                 return Ok(Opening::Opened(exports));
             }
@@ -159,11 +166,12 @@ impl<W: World> Site<W> {
     fn open_fork(
         self: &Rc<Self>,
         local: LocalVolume,
-        wish: Wish,
+        options: OpenOptions,
     ) -> Result<Rc<Export<W>>, ConnectError> {
         let gone =
             || ConnectError::Unavailable(format!("`{}` no longer exists on this node", local.name));
-        wish.floor
+        options
+            .floor
             .check(&local.name, local.epoch, local.published)?;
         if let Some(damage) = &local.damage {
             return Err(ConnectError::Refused(format!(
@@ -193,13 +201,13 @@ impl<W: World> Site<W> {
             read_wait: self.config.read_wait,
             limits: self.config.limits,
         });
-        export.firsts.begin();
-        sync::start(self, std::slice::from_ref(&export));
+        export.working_set.begin();
+        (self.start_sync)(self, std::slice::from_ref(&export));
         Ok(export)
     }
 
     /// What opening would mean now.
-    pub(crate) fn plan(&self, name: &str, wish: Wish, seen: &Seen) -> Plan {
+    pub(crate) fn plan(&self, name: &str, options: OpenOptions, seen: &Seen) -> Plan {
         let root = match seen {
             Seen::Root(root) => Some(root),
             Seen::Absent | Seen::Unreachable(_) | Seen::Unreadable(_) => None,
@@ -216,11 +224,11 @@ impl<W: World> Site<W> {
         let ours = Ours {
             cache: self.owner.cache,
             local: local.as_ref(),
-            create_bytes: wish.create_bytes,
-            over_deleted: wish.over_deleted,
+            create_bytes: options.create_bytes,
+            over_deleted: options.over_deleted,
         };
         let plan = decide(seen, ours);
-        let (Plan::ReadOnly, Some(force), Some(root)) = (&plan, wish.force, root) else {
+        let (Plan::ReadOnly, Some(force), Some(root)) = (&plan, options.force, root) else {
             return plan;
         };
         if root.epoch != force {
@@ -235,21 +243,21 @@ impl<W: World> Site<W> {
     }
 
     #[cfg(feature = "planted")]
-    fn unasked(&self, wish: Wish, seen: &Seen) -> Wish {
+    fn unasked(&self, options: OpenOptions, seen: &Seen) -> OpenOptions {
         let Seen::Root(root) = seen else {
-            return wish;
+            return options;
         };
-        let takes = self.config.takes_unasked && wish.purpose == Purpose::Promote;
-        let force = wish.force.or(takes.then_some(root.epoch));
-        let newest = wish.generation.map(|_| root.generation + 1);
+        let takes = self.config.takes_unasked && options.purpose == Purpose::Promote;
+        let force = options.force.or(takes.then_some(root.epoch));
+        let newest = options.generation.map(|_| root.generation + 1);
         let generation = match self.config.ignores_generation {
             true => newest,
-            false => wish.generation,
+            false => options.generation,
         };
-        Wish {
+        OpenOptions {
             force,
             generation,
-            ..wish
+            ..options
         }
     }
 
@@ -270,19 +278,19 @@ impl<W: World> Site<W> {
     async fn perform(
         &self,
         name: &str,
-        wish: Wish,
+        options: OpenOptions,
         asked: Asked<Members<W>>,
     ) -> Result<Attempted<W>, ConnectError> {
         let Some(members) = asked.volume else {
-            return self.perform_unseen(name, wish, &asked.seen).await;
+            return self.perform_unseen(name, options, &asked.seen).await;
         };
         let root = members.asked().root();
         if members.asked().is_ours() {
             return self.took(members.volumes(), vec![root], None).await;
         }
         // Before anything is dropped or taken.
-        wish.floor.check(name, root.epoch, root.cut)?;
-        let wish = wish.placed_on(&root)?;
+        options.floor.check(name, root.epoch, root.cut)?;
+        let options = options.placed_on(&root)?;
         for volume in members.volumes() {
             let root = volume.root();
             self.learn(&root).await?;
@@ -291,7 +299,7 @@ impl<W: World> Site<W> {
                 self.retire_namesakes(&root).await?;
             }
         }
-        let plans = self.plans(&members, wish);
+        let plans = self.plans(&members, options);
         if let [Plan::Create { size_bytes }] = plans.as_slice() {
             return self.create(name, *size_bytes).await;
         }
@@ -299,7 +307,7 @@ impl<W: World> Site<W> {
         let (joint, records) = join(plans).map_err(|unfit| unfit_text(&members, unfit))?;
         match joint {
             Joint::ReadOnly => {
-                let role = match wish.prepared {
+                let role = match options.prepared {
                     true => Role::Prepared,
                     false => Role::ReadOnly,
                 };
@@ -308,13 +316,13 @@ impl<W: World> Site<W> {
             Joint::Damaged => Ok(Attempted::Opened(self.damaged(&members, &records))),
             Joint::Resume => self.resume(&members, &records).await,
             // Not over writes that were kept of a loss: they would stay here, and a reader see the volume without them.
-            Joint::Take if wish.purpose == Purpose::Prepare && !self.is_ahead(&members) => {
+            Joint::Take if options.purpose == Purpose::Prepare && !self.is_ahead(&members) => {
                 self.read_only(members, Role::Prepared).await
             }
             Joint::Take => {
                 let is_known = |it: &Volume<W>| self.cache.volume(it.root().volume).is_some();
                 self.check_log(name, members.volumes().iter().all(is_known))?;
-                self.take(&members, &records, wish).await
+                self.take(&members, &records, options).await
             }
         }
     }
@@ -323,14 +331,14 @@ impl<W: World> Site<W> {
     async fn perform_unseen(
         &self,
         name: &str,
-        wish: Wish,
+        options: OpenOptions,
         seen: &Seen,
     ) -> Result<Attempted<W>, ConnectError> {
-        let plan = self.plan(name, wish, seen);
+        let plan = self.plan(name, options, seen);
         let local = self.local_volume(name, None);
         // Where the store cannot be asked, the log speaks for it.
         if let (Seen::Unreachable(_), Some(local)) = (seen, &local) {
-            wish.floor.check(name, local.epoch, local.published)?;
+            options.floor.check(name, local.epoch, local.published)?;
         }
         match (plan, local) {
             (Plan::Refuse(refusal), _) => Err(refused(name, refusal)),
@@ -341,13 +349,13 @@ impl<W: World> Site<W> {
     }
 
     /// What opening each would mean. The force that ends the epoch of the one that was asked for ends those of all.
-    fn plans(&self, members: &Members<W>, wish: Wish) -> Vec<Plan> {
-        let is_forced = wish.force == Some(members.asked().root().epoch);
+    fn plans(&self, members: &Members<W>, options: OpenOptions) -> Vec<Plan> {
+        let is_forced = options.force == Some(members.asked().root().epoch);
         let plans = members.volumes().iter().map(|volume| {
             let root = volume.root();
             let force = is_forced.then_some(root.epoch);
             let name = root.name.clone();
-            self.plan(&name, Wish { force, ..wish }, &Seen::Root(root))
+            self.plan(&name, OpenOptions { force, ..options }, &Seen::Root(root))
         });
         plans.collect()
     }
@@ -372,7 +380,7 @@ impl<W: World> Site<W> {
             return Err(ConnectError::Elsewhere(name.to_owned()));
         }
         let failed = |error: VolumeError| unavailable(name, &error);
-        let bucket = self.shelf.bucket().await.map_err(failed)?;
+        let bucket = self.lazy_bucket.bucket().await.map_err(failed)?;
         let nonce = Id(self.world.random_id());
         match Box::pin(bucket.create(name, size_bytes, &self.owner, nonce)).await {
             Ok(volume) => {
@@ -445,7 +453,7 @@ impl<W: World> Site<W> {
         &self,
         members: &Members<W>,
         records: &[Records],
-        wish: Wish,
+        options: OpenOptions,
     ) -> Result<Attempted<W>, ConnectError> {
         // One for all: by that the log knows who belongs together.
         let nonce = Id(self.world.random_id());
@@ -453,9 +461,9 @@ impl<W: World> Site<W> {
             self.intend_take(&volume.root(), *records, nonce).await?;
         }
         let before = members.asked().root();
-        let force = wish.force;
+        let force = options.force;
         let force = force.filter(|_| owned_elsewhere(&before.owner, self.owner.cache));
-        let taken = members.take(&self.owner, nonce, force, wish.generation);
+        let taken = members.take(&self.owner, nonce, force, options.generation);
         let taken = Box::pin(taken).await;
         let roots = match taken {
             Ok(roots) => roots,
@@ -543,7 +551,7 @@ impl<W: World> Site<W> {
         let attached = Box::pin(self.cache.attach(opened.clone())).await;
         let local = attached.map_err(|error| self.cache_failed(&root.name, &error))?;
         let export = self.export(Role::ReadWrite, opened, Some(local), Some(volume));
-        export.firsts.begin();
+        export.working_set.begin();
         Ok(export)
     }
 
@@ -631,7 +639,7 @@ impl<W: World> Site<W> {
             self.export(role, opened, None, Some(volume.clone()))
         });
         let exports: Vec<Rc<Export<W>>> = exports.collect();
-        reader::watch(self, &exports, Reading::Volumes(members), pin);
+        read_only::watch(self, &exports, Reading::Volumes(members), pin);
         Ok(Attempted::Opened(exports))
     }
 
@@ -650,7 +658,7 @@ impl<W: World> Site<W> {
             )),
             error => unavailable(&name, &error),
         };
-        let bucket = self.shelf.bucket().await.map_err(failed)?;
+        let bucket = self.lazy_bucket.bucket().await.map_err(failed)?;
         let opened = Box::pin(bucket.open_snapshot(volume, snapshot)).await;
         opened.map_err(failed)?.ok_or_else(|| {
             ConnectError::Unknown(format!(
@@ -677,7 +685,7 @@ impl<W: World> Site<W> {
         };
         let export = self.export(Role::ReadOnly, opened, None, Some(volume.clone()));
         let reading = Reading::Snapshot(volume);
-        reader::watch(self, std::slice::from_ref(&export), reading, pin);
+        read_only::watch(self, std::slice::from_ref(&export), reading, pin);
         Ok(export)
     }
 

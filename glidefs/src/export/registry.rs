@@ -12,21 +12,23 @@ use std::time::Duration;
 use world::sync::{OwnedSemaphorePermit, Semaphore};
 use world::{Peer, World};
 
+use glidefs_nbd::device::{Access, ConnectError, Exports, Look};
+use glidefs_volume::{GUESTS_MAX, Members, RootView, Volume, VolumeName};
+use world::race::race;
+
 use super::clients::Sharing;
-use super::confirm::confirm;
+use super::clients::departed::{Content, Departed, DepartedClients};
 use super::connection::Connection;
-use super::decide::{Plan, Seen};
-use super::former::{Content, Departed, Former};
+use super::context::ShardContext;
+use super::context::lazy_bucket::Asked;
 use super::group::Door;
 use super::open::Opening;
-use super::refusals::refused;
-use super::shelf::Asked;
-use super::site::Site;
-use super::wish::{Purpose, Wish};
-use super::{Export, Role, warm};
-use crate::device::{Access, ConnectError, Exports, Look};
-use crate::race::race;
-use crate::volume::{GUESTS_MAX, Members, RootView, Volume, VolumeName};
+use super::open::confirm::confirm;
+use super::open::decide::{Plan, Seen};
+use super::open::options::{OpenOptions, Purpose};
+use super::open::refusals::refused;
+use super::prefetch::warm_up;
+use super::{Export, Role};
 
 /// How often an open finds that a volume is published together with others than a moment ago.
 const GROUPS_MAX: u32 = 8;
@@ -49,22 +51,22 @@ enum Way {
 /// The exports of one shard.
 #[derive(Debug)]
 pub struct Registry<W: World> {
-    site: Rc<Site<W>>,
+    context: Rc<ShardContext<W>>,
     open: RefCell<BTreeMap<String, Rc<Export<W>>>>,
     doors: RefCell<BTreeMap<String, Weak<Semaphore>>>,
-    former: Rc<Former>,
+    former: Rc<DepartedClients>,
     /// Read-only exports that clients connected to. One name can have several, each at its own cut.
     read_only: RefCell<Vec<std::rc::Weak<Export<W>>>>,
     prepares_on_connect: Cell<bool>,
 }
 
 impl<W: World> Registry<W> {
-    pub(crate) fn new(site: Rc<Site<W>>, departed: &[Departed]) -> Self {
+    pub(crate) fn new(context: Rc<ShardContext<W>>, departed: &[Departed]) -> Self {
         Self {
-            site,
+            context,
             open: RefCell::default(),
             doors: RefCell::default(),
-            former: Rc::new(Former::of(departed)),
+            former: Rc::new(DepartedClients::of(departed)),
             read_only: RefCell::default(),
             prepares_on_connect: Cell::new(false),
         }
@@ -92,8 +94,8 @@ impl<W: World> Registry<W> {
         }
     }
 
-    pub(crate) fn site(&self) -> &Rc<Site<W>> {
-        &self.site
+    pub(crate) fn context(&self) -> &Rc<ShardContext<W>> {
+        &self.context
     }
 
     /// Open exports, by name.
@@ -190,8 +192,8 @@ impl<W: World> Registry<W> {
     ) -> Result<(Door, Asked<Volume<W>>), ConnectError> {
         let mut door = self.door(name).await;
         for _ in 0..GROUPS_MAX {
-            let asked = Box::pin(self.site.shelf.ask(name)).await;
-            let names = Box::pin(self.site.names_seen(name, &asked.seen)).await?;
+            let asked = Box::pin(self.context.lazy_bucket.ask(name)).await;
+            let names = Box::pin(self.context.names_seen(name, &asked.seen)).await?;
             if self.widen(&mut door, &names).await {
                 return Ok((door, asked));
             }
@@ -205,11 +207,11 @@ impl<W: World> Registry<W> {
         &self,
         door: &mut Door,
         name: &str,
-        wish: Wish,
+        options: OpenOptions,
     ) -> Result<Rc<Export<W>>, ConnectError> {
         let mut asked = None;
         for _ in 0..GROUPS_MAX {
-            let opening = self.open(&door.together, name, wish, asked.take());
+            let opening = self.open(&door.together, name, options, asked.take());
             let opening = Box::pin(opening).await?;
             match opening {
                 Opening::Opened(exports) => {
@@ -230,24 +232,24 @@ impl<W: World> Registry<W> {
         &self,
         together: &[String],
         name: &str,
-        wish: Wish,
+        options: OpenOptions,
         mut asked: Option<Asked<Members<W>>>,
     ) -> Result<Opening<W>, ConnectError> {
-        let mut wish = Wish {
-            prepared: wish.prepared || wish.purpose == Purpose::Prepare,
-            ..wish
+        let mut options = OpenOptions {
+            prepared: options.prepared || options.purpose == Purpose::Prepare,
+            ..options
         };
         if let Some(export) = self.get(name) {
             let is_open = match export.role() {
                 Role::ReadWrite => true,
-                Role::Prepared if wish.purpose == Purpose::Serve => true,
+                Role::Prepared if options.purpose == Purpose::Serve => true,
                 // A read-only connection sees the cut that is current when it connects. But all members of a group are
                 // shown at one moment for as long as somebody sees one of them: else two would see it torn.
                 Role::ReadOnly => {
-                    wish.purpose == Purpose::Serve && export.has_fellows() && export.is_used()
+                    options.purpose == Purpose::Serve && export.has_fellows() && export.is_used()
                 }
                 Role::Prepared => {
-                    wish.prepared = true;
+                    options.prepared = true;
                     false
                 }
                 Role::Leaving => {
@@ -268,14 +270,14 @@ impl<W: World> Registry<W> {
             }
         }
         for other in together.iter().filter(|other| *other != name) {
-            if self.make_way(other, wish).await? == Way::Waited {
+            if self.make_way(other, options).await? == Way::Waited {
                 asked = None;
             }
         }
-        let opened = Box::pin(self.site.open(name, wish, together, asked)).await;
+        let opened = Box::pin(self.context.open(name, options, together, asked)).await;
         let opening = opened.inspect_err(|error| {
             if let (ConnectError::Unavailable(why), Some(held_back)) =
-                (error, self.site.news("unavailable", name))
+                (error, self.context.news("unavailable", name))
             {
                 tracing::warn!(export = name, why, held_back, "the volume cannot be opened");
             }
@@ -287,7 +289,7 @@ impl<W: World> Registry<W> {
     }
 
     /// What there is under the name of another member of the group is over, or can be replaced.
-    async fn make_way(&self, other: &str, wish: Wish) -> Result<Way, ConnectError> {
+    async fn make_way(&self, other: &str, options: OpenOptions) -> Result<Way, ConnectError> {
         let Some(export) = self.get(other) else {
             return Ok(Way::IsFree);
         };
@@ -297,7 +299,7 @@ impl<W: World> Registry<W> {
                 self.wait_left(&export).await;
                 Ok(Way::Waited)
             }
-            Role::ReadOnly if wish.purpose == Purpose::Serve && export.is_used() => {
+            Role::ReadOnly if options.purpose == Purpose::Serve && export.is_used() => {
                 Err(still_used(
                     &export,
                     "is still serving its state from before it joined this group",
@@ -341,11 +343,11 @@ impl<W: World> Registry<W> {
             if let Some(before) = before.filter(|it| it.role() == Role::Prepared) {
                 before.give_way(&export);
                 if export.role() == Role::Prepared {
-                    warm::go_on(&self.site, &before, &export);
+                    warm_up::go_on(&self.context, &before, &export);
                 }
             }
             let name = export.name().to_owned();
-            self.site.siblings.keep(&name);
+            self.context.siblings.keep(&name);
             self.open.borrow_mut().insert(name, export);
         }
         asked
@@ -361,18 +363,18 @@ impl<W: World> Registry<W> {
     async fn snapshot(&self, volume: &str, snapshot: &str) -> Result<Rc<Export<W>>, ConnectError> {
         let name = format!("{volume}@{snapshot}");
         let _door = self.door(&name).await;
-        if self.site.closing.get() {
+        if self.context.closing.get() {
             return Err(ConnectError::ShuttingDown);
         }
         // Asked each time: it may have been deleted, or another may have the name now.
-        let opened = Box::pin(self.site.open_snapshot(volume, snapshot)).await?;
+        let opened = Box::pin(self.context.open_snapshot(volume, snapshot)).await?;
         let position = |root: RootView| (root.volume, root.cut_epoch, root.cut, root.cut_time);
         if let Some(before) = self.get(&name)
             && before.root().map(position) == Some(position(opened.root()))
         {
             return Ok(before);
         }
-        let export = Box::pin(self.site.snapshot_export(&name, opened)).await?;
+        let export = Box::pin(self.context.snapshot_export(&name, opened)).await?;
         self.let_go();
         self.open.borrow_mut().insert(name, Rc::clone(&export));
         Ok(export)
@@ -406,7 +408,7 @@ impl<W: World> Registry<W> {
         let (Peer::Process { uid, .. } | Peer::Hidden { uid, .. }) = peer else {
             return None;
         };
-        let first = self.site.config.guest_users_from?;
+        let first = self.context.config.guest_users_from?;
         uid.checked_sub(first).map(u64::from)
     }
 
@@ -437,14 +439,15 @@ impl<W: World> Registry<W> {
     /// and again would keep the volume from those that it belongs to.
     async fn would_be_refused(&self, name: &str, peer: &Peer) -> Option<ConnectError> {
         let is_open = self.get(name).is_some_and(|it| it.role() != Role::Closed);
-        let is_former = self.site.config.sharing == Sharing::OneClient && self.former.knows(peer);
+        let is_former =
+            self.context.config.sharing == Sharing::OneClient && self.former.knows(peer);
         let guest = self.guest(peer);
         if is_open || !is_former && guest.is_none() {
             return None;
         }
         // What is resumed unasked is judged when it is open.
-        self.site.reaches_store_for(name).await.ok()?;
-        let seen = Box::pin(self.site.shelf.ask(name)).await.seen;
+        self.context.reaches_store_for(name).await.ok()?;
+        let seen = Box::pin(self.context.lazy_bucket.ask(name)).await.seen;
         let generation = match &seen {
             Seen::Root(root) => root.generation,
             Seen::Absent | Seen::Unreachable(_) | Seen::Unreadable(_) => 0,
@@ -459,13 +462,13 @@ impl<W: World> Registry<W> {
     fn would_know_older(&self, name: &str, peer: &Peer, seen: Seen) -> bool {
         // One that another node has is shown, and nobody writes to it here.
         let is_taken = matches!(
-            self.site.plan(name, self.create_wish(), &seen),
+            self.context.plan(name, self.create_wish(), &seen),
             Plan::Take { .. }
         );
         let Seen::Root(root) = seen else {
             return false;
         };
-        let local = self.site.local_volume(name, Some(&root));
+        let local = self.context.local_volume(name, Some(&root));
         let content = Content {
             volume: root.volume,
             epoch: root.cut_epoch,
@@ -482,7 +485,7 @@ impl<W: World> Registry<W> {
         if self.is_anothers(&export, peer) {
             return Err(anothers(export.name(), peer));
         }
-        let one = self.site.config.sharing == Sharing::OneClient;
+        let one = self.context.config.sharing == Sharing::OneClient;
         if let (true, Access::ReadWrite, Some(other)) = (
             one,
             Connection::access_to(&export),
@@ -511,7 +514,7 @@ impl<W: World> Registry<W> {
             export,
             peer,
             &self.former,
-            self.site.config.sharing,
+            self.context.config.sharing,
         )))
     }
 
@@ -524,17 +527,17 @@ impl<W: World> Registry<W> {
             .get(name)
             .filter(|export| export.role() == Role::ReadWrite && export.clients.count() == 0);
         if let Some(export) = idle {
-            let confirmed = Box::pin(confirm(&self.site, &export));
+            let confirmed = Box::pin(confirm(&self.context, &export));
             // Unclear is no reason to refuse: it goes on as a restart would.
-            race(confirmed, self.site.world.sleep(LOOK_WAIT_MAX)).await;
+            race(confirmed, self.context.world.sleep(LOOK_WAIT_MAX)).await;
         }
     }
 
-    fn create_wish(&self) -> Wish {
-        Wish {
-            create_bytes: self.site.config.create_bytes,
+    fn create_wish(&self) -> OpenOptions {
+        OpenOptions {
+            create_bytes: self.context.config.create_bytes,
             prepared: self.prepares_on_connect.get(),
-            ..Wish::default()
+            ..OpenOptions::default()
         }
     }
 }
@@ -555,13 +558,13 @@ impl<W: World> Exports for Registry<W> {
     async fn reconnect(&self, name: &str, peer: &Peer) -> Result<Rc<Connection<W>>, ConnectError> {
         check_name(name)?;
         let mut door = self.door(name).await;
-        if self.site.closing.get() {
+        if self.context.closing.get() {
             return Err(ConnectError::ShuttingDown);
         }
         if let Some(why) = Box::pin(self.would_be_refused(name, peer)).await {
             drop(door);
             // It may ask again at once, and each time the store is asked.
-            self.site.world.sleep(REFUSED_PAUSE).await;
+            self.context.world.sleep(REFUSED_PAUSE).await;
             return Err(why);
         }
         let export = Box::pin(self.opened(&mut door, name, self.create_wish())).await?;
@@ -571,7 +574,7 @@ impl<W: World> Exports for Registry<W> {
 
     async fn look(&self, name: &str) -> Result<Look, ConnectError> {
         if let Some((volume, snapshot)) = name.split_once('@') {
-            let opened = Box::pin(self.site.open_snapshot(volume, snapshot)).await?;
+            let opened = Box::pin(self.context.open_snapshot(volume, snapshot)).await?;
             return Ok(Look {
                 size_bytes: opened.root().size_bytes,
                 access: Access::ReadOnly,
@@ -593,9 +596,10 @@ impl<W: World> Exports for Registry<W> {
                 access: Access::ReadOnly,
             });
         }
-        let seen = Box::pin(self.site.shelf.ask(name)).await.seen;
-        let local_bytes = self.site.local_volume(name, None).map(|l| l.size_bytes);
-        let (size_bytes, access) = match (self.site.plan(name, self.create_wish(), &seen), seen) {
+        let seen = Box::pin(self.context.lazy_bucket.ask(name)).await.seen;
+        let local_bytes = self.context.local_volume(name, None).map(|l| l.size_bytes);
+        let (size_bytes, access) = match (self.context.plan(name, self.create_wish(), &seen), seen)
+        {
             (Plan::Refuse(refusal), _) => return Err(refused(name, refusal)),
             (Plan::Create { size_bytes }, _) => (size_bytes, Access::ReadWrite),
             (Plan::ReadOnly, Seen::Root(root)) if self.prepares_on_connect.get() => {
@@ -615,14 +619,14 @@ impl<W: World> Exports for Registry<W> {
 
     fn elsewhere(&self, name: &str) -> Option<usize> {
         let volume = name.split_once('@').map_or(name, |(volume, _)| volume);
-        self.site.siblings.elsewhere(volume)
+        self.context.siblings.elsewhere(volume)
     }
 
     async fn names(&self) -> Vec<String> {
         let mut names: Vec<String> = self.open.borrow().keys().cloned().collect();
-        names.extend(self.site.cache.volumes().into_iter().map(|l| l.name));
+        names.extend(self.context.cache.volumes().into_iter().map(|l| l.name));
         // Best effort: a store that is down must not keep what is here from being listed.
-        if let Ok(bucket) = self.site.shelf.bucket().await
+        if let Ok(bucket) = self.context.lazy_bucket.bucket().await
             && let Ok(stored) = Box::pin(bucket.names()).await
         {
             names.extend(stored);

@@ -9,20 +9,22 @@ use world::World;
 use world::sync::Semaphore;
 
 use blockcache::{Epoch, Id, LocalVolume, Seq};
+use glidefs_nbd::device::ConnectError;
+use glidefs_volume::{Limits, RootView, VolumeError, VolumeState};
 
 use crate::control::{
     ControlError, ControlErrorKind, ExportDocument, OperationDocument, PlacementRequest,
     PutDocument, Reply, Request, ServerDocument,
 };
-use crate::device::ConnectError;
-use crate::export::confirm::confirm;
-use crate::export::decide::Seen;
 use crate::export::document::{of_export, of_parts, owner_text, to_limits};
-use crate::export::frames::is_temporary;
 use crate::export::group::{self, Door};
+use crate::export::open::confirm::confirm;
+use crate::export::open::decide::Seen;
+use crate::export::open::options::{OpenOptions, Purpose};
+use crate::export::prefetch::boot;
+use crate::export::read::frames::is_temporary;
 use crate::export::registry::{Registry, check_name};
-use crate::export::wish::{Purpose, Wish};
-use crate::export::{Export, Role, wake};
+use crate::export::{Export, Role};
 use crate::shard::loss::{accept_loss, has_more, is_ahead};
 use crate::shard::meters::meters;
 use crate::shard::stored::list_stored;
@@ -30,7 +32,6 @@ use crate::shard::{
     background, delete, forks, gc, groups, placement, prepare, promote, purge, renew, restore,
     salvage, snapshots, warm,
 };
-use crate::volume::{Limits, RootView, VolumeError, VolumeState};
 
 /// Requests being answered at a time; more wait for their turn.
 const ANSWERS_MAX: usize = 32;
@@ -72,7 +73,7 @@ impl<W: World> Answers<W> {
         let (asked, slots) = (Rc::clone(&self.asked), Arc::clone(&self.slots));
         asked.set(asked.get() + 1);
         let registry = Rc::clone(&self.registry);
-        self.registry.site().world.spawn(async move {
+        self.registry.context().world.spawn(async move {
             let slot = match is_quick {
                 true => None,
                 false => Some(slots.acquire_owned().await.expect("never closed")),
@@ -156,7 +157,7 @@ async fn perform<W: World>(registry: &Rc<Registry<W>>, request: Request) {
             send(reply, salvage::data(registry, &id, at, len).await);
         }
         Request::Gc(wanted, reply) => send(reply, gc::run(registry, &wanted)),
-        Request::Operations(reply) => send(reply, Ok(registry.site().operations.all())),
+        Request::Operations(reply) => send(reply, Ok(registry.context().operations.all())),
         Request::Operation(id, reply) => send(reply, operation(registry, &id)),
         Request::DrainAll(reply) => send(reply, Ok(drain_all(registry).await)),
         Request::Server(reply) => send(reply, Ok(server(registry))),
@@ -166,7 +167,7 @@ async fn perform<W: World>(registry: &Rc<Registry<W>>, request: Request) {
 }
 
 fn operation<W: World>(registry: &Registry<W>, id: &str) -> Answer<OperationDocument> {
-    let found = registry.site().operations.get(id);
+    let found = registry.context().operations.get(id);
     found.ok_or_else(|| {
         let id: String = id.chars().take(64).collect();
         let text = format!(
@@ -189,11 +190,11 @@ pub(super) fn list<W: World>(registry: &Registry<W>) -> Vec<ExportDocument> {
     let mut known: BTreeSet<String> = documents.iter().map(|d| d.name.clone()).collect();
     // Of one that was deleted here the log holds the name alone.
     let is_over = |local: &LocalVolume| local.epoch == Epoch(0) && local.last == Seq(0);
-    let locals = registry.site().cache.volumes().into_iter();
+    let locals = registry.context().cache.volumes().into_iter();
     for local in locals.filter(|local| local.attached || !is_over(local)) {
         if known.insert(local.name.clone()) {
             let mut document = of_parts(&local.name, Some(&local), None);
-            let meter = registry.site().meters.known(&local.name);
+            let meter = registry.context().meters.known(&local.name);
             document.io = meter.map(|meter| meter.io.get()).unwrap_or_default();
             documents.push(document);
         }
@@ -207,7 +208,7 @@ async fn get<W: World>(registry: &Registry<W>, name: &str) -> Answer<ExportDocum
     if let Some(export) = registry.get(name) {
         return Ok(of_export(&export));
     }
-    let seen = registry.site().shelf.ask(name).await.seen;
+    let seen = registry.context().lazy_bucket.ask(name).await.seen;
     closed(registry, name, &seen)
 }
 
@@ -221,7 +222,7 @@ pub(super) fn closed<W: World>(
         Seen::Root(root) => Some(root),
         Seen::Absent | Seen::Unreachable(_) | Seen::Unreadable(_) => None,
     };
-    let local = registry.site().local_volume(name, root);
+    let local = registry.context().local_volume(name, root);
     if root.is_none() && local.is_none() {
         check_seen(seen)?;
         return Err(no_export(name));
@@ -249,12 +250,12 @@ async fn put<W: World>(
         let text = format!("invalid limits for `{name}`: {why}");
         ControlError::new(ControlErrorKind::Invalid, text)
     })?;
-    let wish = Wish {
+    let options = OpenOptions {
         create_bytes: size_bytes,
         over_deleted: size_bytes.is_some(),
-        ..Wish::default()
+        ..OpenOptions::default()
     };
-    let (_door, export) = open(registry, name, wish).await?;
+    let (_door, export) = open(registry, name, options).await?;
     if let Some(why) = export.halted().filter(|_| export.role() == Role::Damaged) {
         return Err(conflict(&export, &format!("is read-only: {why}")));
     }
@@ -341,7 +342,7 @@ pub(super) async fn wait_for<W: World>(
 
 /// Drains and detaches now, with all that were opened together with it.
 pub(super) async fn leave<W: World>(registry: &Registry<W>, export: &Rc<Export<W>>) -> Answer<()> {
-    if registry.site().closing.get() {
+    if registry.context().closing.get() {
         return Err(unavailable("the server is shutting down".to_owned()));
     }
     check_unused(export)?;
@@ -355,7 +356,7 @@ pub(super) async fn leave<W: World>(registry: &Registry<W>, export: &Rc<Export<W
     let drained = group::drain(&together).await;
     drained.map_err(unavailable)?;
     // It would wait for ever behind a fork that a stopped log keeps from being published.
-    let checked = registry.site().cache.check();
+    let checked = registry.context().cache.check();
     checked.map_err(|error| unavailable(error.to_string()))?;
     let failures = export.orders.failures();
     export.orders.leave();
@@ -386,10 +387,10 @@ pub(super) fn check_unused<W: World>(export: &Rc<Export<W>>) -> Answer<()> {
 /// Returns when everything that was answered before the call is in the store: of a group, by any member of it.
 pub(super) async fn drain<W: World>(registry: &Registry<W>, name: &str) -> Answer<ExportDocument> {
     check_name(name).map_err(refusal)?;
-    let site = registry.site();
-    let local = || site.local_volume(name, None);
+    let context = registry.context();
+    let local = || context.local_volume(name, None);
     if registry.get(name).is_none() && !local().is_some_and(|it| it.attached) {
-        let seen = site.shelf.ask(name).await.seen;
+        let seen = context.lazy_bucket.ask(name).await.seen;
         let is_ours = match &seen {
             Seen::Root(root) => has_more(registry, root),
             _ => local().is_some_and(|it| is_ahead(&it)),
@@ -398,7 +399,7 @@ pub(super) async fn drain<W: World>(registry: &Registry<W>, name: &str) -> Answe
             return drained_already(registry, name, &seen);
         }
     }
-    let opened = open(registry, name, Wish::default()).await;
+    let opened = open(registry, name, OpenOptions::default()).await;
     let (door, export) = opened.map_err(|mut error| {
         // A conflict says that it is not this node's to drain, and an orchestrator would move on without what is left.
         if local().is_some_and(|it| it.damage.is_some()) {
@@ -432,7 +433,7 @@ pub(super) async fn explicit_drain<W: World>(
 ) -> Answer<ExportDocument> {
     let drained = drain(registry, name).await?;
     for member in registry.get(name).iter().flat_map(Export::together) {
-        member.clients.note_drain(registry.site().world.now());
+        member.clients.note_drain(registry.context().world.now());
     }
     Ok(drained)
 }
@@ -444,7 +445,7 @@ pub(super) async fn drain_with_boot<W: World>(
 ) -> Answer<ExportDocument> {
     let drained = explicit_drain(registry, name).await?;
     if let Some(export) = registry.get(name) {
-        wake::lay_out_drained(registry.site(), &export.together()).await;
+        boot::lay_out_drained(registry.context(), &export.together()).await;
     }
     Ok(drained)
 }
@@ -475,23 +476,23 @@ fn drain_there(name: &str, root: &RootView) -> String {
 pub(super) async fn open<W: World>(
     registry: &Registry<W>,
     name: &str,
-    wish: Wish,
+    options: OpenOptions,
 ) -> Answer<(Door, Rc<Export<W>>)> {
     check_name(name).map_err(refusal)?;
     // Who is told "read-write" lets a guest run here. In front of the door: clients that come back to an export that is
     // open must not wait for the store behind it.
     let owned = registry
         .get(name)
-        .filter(|it| wish.purpose != Purpose::Serve && it.role() == Role::ReadWrite);
+        .filter(|it| options.purpose != Purpose::Serve && it.role() == Role::ReadWrite);
     if let Some(export) = owned {
-        let confirmed = Box::pin(confirm(registry.site(), &export)).await;
+        let confirmed = Box::pin(confirm(registry.context(), &export)).await;
         confirmed.map_err(refusal)?;
     }
     let mut door = registry.door(name).await;
-    if registry.site().closing.get() {
+    if registry.context().closing.get() {
         return Err(refusal(ConnectError::ShuttingDown));
     }
-    let export = Box::pin(registry.opened(&mut door, name, wish)).await;
+    let export = Box::pin(registry.opened(&mut door, name, options)).await;
     Ok((door, export.map_err(refusal)?))
 }
 
@@ -514,17 +515,17 @@ pub(super) async fn drain_all<W: World>(registry: &Registry<W>) -> Vec<ExportDoc
 }
 
 pub(super) fn server<W: World>(registry: &Registry<W>) -> ServerDocument {
-    let (exports, usage) = (registry.exports(), registry.site().cache.stats());
+    let (exports, usage) = (registry.exports(), registry.context().cache.stats());
     ServerDocument {
         version: env!("CARGO_PKG_VERSION").to_owned(),
-        cache_id: registry.site().cache.id().to_string(),
+        cache_id: registry.context().cache.id().to_string(),
         cache_bytes: usage.size_bytes,
         cache_used_bytes: usage.used_bytes,
         dirty_bytes: usage.dirty_bytes,
         exports: u64::try_from(exports.len()).expect("usize fits u64"),
         clients: exports.iter().map(|e| u64::from(e.clients.count())).sum(),
         stopped: usage.stopped,
-        forgotten: registry.site().cache.has_forgotten(),
+        forgotten: registry.context().cache.has_forgotten(),
     }
 }
 

@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use blockcache::Id;
 use world::World;
+use world::race::{First, race};
 
 use super::answer::{Answer, drain_with_boot, explicit_drain, refusal};
 use super::{delete, restore};
 use crate::control::{Begin, OperationDocument};
 use crate::export::registry::{Registry, check_name};
 use crate::operations::running;
-use crate::race::{First, race};
 
 /// How often an operation is told how far it is.
 const TELL_EVERY: Duration = Duration::from_millis(200);
@@ -22,35 +22,35 @@ pub(super) fn run<W: World>(
     registry: &Rc<Registry<W>>,
     wanted: Begin,
 ) -> Answer<OperationDocument> {
-    let site = registry.site();
+    let context = registry.context();
     let (kind, name) = match &wanted {
         Begin::Drain(name) | Begin::DrainOnly(name) => ("drain", name.clone()),
         Begin::Delete(name, _) => ("delete", name.clone()),
         Begin::Restore(name, _) => ("restore", name.clone()),
     };
     check_name(&name).map_err(refusal)?;
-    let id = Id(site.world.random_id()).to_string();
+    let id = Id(context.world.random_id()).to_string();
     let (from, to) = writes(registry, &name);
     let operation = OperationDocument {
         at: name.clone(),
-        ..running(id.clone(), kind, to - from, site.world.unix_time())
+        ..running(id.clone(), kind, to - from, context.world.unix_time())
     };
-    site.operations.begin(operation.clone())?;
+    context.operations.begin(operation.clone())?;
     let registry = Rc::clone(registry);
-    site.world.clone().spawn(async move {
+    context.world.clone().spawn(async move {
         let work = Box::pin(perform(&registry, wanted));
         // What is dropped with the work done is a timer.
         let ended = match race(work, tell(&registry, &id, &name, from)).await {
             First::Left(ended) => ended,
             First::Right(never) => match never {},
         };
-        let site = registry.site();
-        let now = site.world.unix_time().to_string();
+        let context = registry.context();
+        let now = context.world.unix_time().to_string();
         if ended.is_ok() {
-            site.operations.reached(&id, u64::MAX);
+            context.operations.reached(&id, u64::MAX);
         }
         let error = ended.err().map(|error| error.message);
-        site.operations.end(&id, error, now);
+        context.operations.end(&id, error, now);
     });
     Ok(operation)
 }
@@ -65,17 +65,19 @@ async fn perform<W: World>(registry: &Rc<Registry<W>>, wanted: Begin) -> Answer<
 }
 
 async fn tell<W: World>(registry: &Registry<W>, id: &str, name: &str, from: u64) -> Infallible {
-    let site = registry.site();
+    let context = registry.context();
     loop {
-        site.world.sleep(TELL_EVERY).await;
+        context.world.sleep(TELL_EVERY).await;
         let (published, _) = writes(registry, name);
-        site.operations.reached(id, published.saturating_sub(from));
+        context
+            .operations
+            .reached(id, published.saturating_sub(from));
     }
 }
 
 /// Up to which write the store has everything, and which one was the last.
 fn writes<W: World>(registry: &Registry<W>, name: &str) -> (u64, u64) {
-    let local = registry.site().local_volume(name, None);
+    let local = registry.context().local_volume(name, None);
     local.map_or((0, 0), |local| {
         (local.published.0, local.last.0.max(local.published.0))
     })

@@ -4,6 +4,7 @@
 use std::rc::Rc;
 
 use blockcache::{Id, LocalVolume};
+use glidefs_volume::{RootView, VolumeState};
 use world::World;
 
 use super::answer::{
@@ -11,14 +12,13 @@ use super::answer::{
 };
 use super::loss::{is_ahead, is_loss, not_accepted};
 use crate::control::{ControlError, ControlErrorKind, DeleteQuery, ExportDocument};
-use crate::export::decide::{Claim, Plan, Refusal, Seen, claim};
+use crate::export::context::ShardContext;
 use crate::export::document::{of_parts, owner_text};
 use crate::export::group::Door;
+use crate::export::open::decide::{Claim, Plan, Refusal, Seen, claim};
+use crate::export::open::options::OpenOptions;
 use crate::export::registry::{Registry, check_name};
-use crate::export::site::Site;
-use crate::export::wish::Wish;
 use crate::export::{Export, Role};
-use crate::volume::{RootView, VolumeState};
 
 pub(super) async fn run<W: World>(
     registry: &Registry<W>,
@@ -50,13 +50,13 @@ pub(super) async fn delete<W: World>(
     check_clients(registry, name)?;
     let (mut door, asked) = registry.ask_behind_doors(name).await.map_err(refusal)?;
     check_clients(registry, name)?;
-    let site = registry.site();
+    let context = registry.context();
     let open = registry.get(name);
-    let plan = site.plan(name, Wish::default(), &asked.seen);
-    let (seen, is_broken) = Box::pin(site.shelf.root_beneath(name, asked)).await;
+    let plan = context.plan(name, OpenOptions::default(), &asked.seen);
+    let (seen, is_broken) = Box::pin(context.lazy_bucket.root_beneath(name, asked)).await;
     let root = root_of(&seen);
-    check_asked(site, name, how, &seen)?;
-    let locals = site.local_volumes(name, root);
+    check_asked(context, name, how, &seen)?;
+    let locals = context.local_volumes(name, root);
     // What the store said may be older than what was published here meanwhile: of an export that still
     // syncs only its own task can say that it is lost.
     let role = open.as_ref().map(|it| it.role());
@@ -64,10 +64,11 @@ pub(super) async fn delete<W: World>(
     let is_deleted = plan == Plan::Refuse(Refusal::Deleted);
     // A fork that is not in the store, or a volume that has lost an object, may wait for something that never comes: who
     // accepts the loss need not wait with it.
-    let is_given_up = how.accept_loss && (site.pending_fork(name).is_some() || is_broken && !syncs);
+    let is_given_up =
+        how.accept_loss && (context.pending_fork(name).is_some() || is_broken && !syncs);
     let is_over = is_given_up || !syncs && (is_loss(&plan) || is_deleted);
     // Ours is also one whose detach was given up, its answer lost: the log has noted it, the root has not.
-    let claim = claim(root, &locals, site.owner.cache);
+    let claim = claim(root, &locals, context.owner.cache);
     let drains = syncs || !is_over && claim == Claim::Ours;
     // Of an earlier volume of the name, which nobody can publish any more.
     let is_of_another = |local: &LocalVolume| root.is_some_and(|root| root.volume != local.id);
@@ -95,12 +96,12 @@ pub(super) async fn delete<W: World>(
         // It can never be drained: the operator says that the local copy may go, or there is nothing to lose.
         end(open.filter(|_| is_given_up));
         registry.remove(name);
-        left = release(site, root.filter(|_| is_broken && claim == Claim::Ours)).await?;
+        left = release(context, root.filter(|_| is_broken && claim == Claim::Ours)).await?;
     } else if open.is_some() || drains {
         let root = Box::pin(closed_behind(registry, &mut door, name)).await?;
         left = root.filter(|_| drains);
     }
-    let locals = site.local_volumes(name, root);
+    let locals = context.local_volumes(name, root);
     // The drain may not have been this node's to make: another has taken the volume meanwhile, or opening it has shown a loss.
     let lost = locals.iter().find(|local| is_ahead(local));
     if let Some(lost) = lost.filter(|_| !is_over && !how.accept_loss) {
@@ -119,7 +120,7 @@ async fn forget_all<W: World>(
     seen: &Seen,
     door: Door,
 ) -> Answer<Deleted> {
-    let locals = registry.site().local_volumes(name, root_of(seen));
+    let locals = registry.context().local_volumes(name, root_of(seen));
     let mut before = closed(registry, name, seen)?;
     let volume = volume_of(root_of(seen), locals.first());
     for local in &locals {
@@ -134,30 +135,38 @@ async fn forget_all<W: World>(
 }
 
 /// Whether the request is of what has the name, as far as the store shows it.
-fn check_asked<W: World>(site: &Site<W>, name: &str, how: &DeleteQuery, seen: &Seen) -> Answer<()> {
+fn check_asked<W: World>(
+    context: &ShardContext<W>,
+    name: &str,
+    how: &DeleteQuery,
+    seen: &Seen,
+) -> Answer<()> {
     let root = root_of(seen);
     check_alone(name, root.filter(|_| how.purge))?;
-    let pending = site.pending_fork(name);
+    let pending = context.pending_fork(name);
     // The log's volume of the name may be the one that came after the one that is meant.
     let is_unsure = how.volume.is_some() && pending.is_none();
     // Only the root can tell that writes of it are missing, and nobody asks for one that was forgotten on purpose.
-    if is_unsure || site.cache.has_forgotten() && !how.accept_loss {
+    if is_unsure || context.cache.has_forgotten() && !how.accept_loss {
         check_seen(seen)?;
     }
     // A fork takes the place of a tombstone.
     let root = root.filter(|it| pending.is_none() || it.state != VolumeState::Deleted);
-    let local = pending.or_else(|| site.local_volume(name, root));
+    let local = pending.or_else(|| context.local_volume(name, root));
     volume_of(root, local.as_ref()).map_or(Ok(()), |there| check_meant(name, how, there))
 }
 
 /// Of a volume that is ours and cannot be opened: nobody could restore or purge it while its root says that it is open. Not of
 /// a member of a group, whose epoch is that of all.
-async fn release<W: World>(site: &Site<W>, root: Option<&RootView>) -> Answer<Option<RootView>> {
+async fn release<W: World>(
+    context: &ShardContext<W>,
+    root: Option<&RootView>,
+) -> Answer<Option<RootView>> {
     let Some(root) = root.filter(|it| it.state == VolumeState::Open && it.group.is_none()) else {
         return Ok(None);
     };
     let failed = |error| volume_failure(&error);
-    let bucket = site.shelf.bucket().await.map_err(failed)?;
+    let bucket = context.lazy_bucket.bucket().await.map_err(failed)?;
     let released = Box::pin(bucket.release(root)).await.map_err(failed)?;
     Ok(Some(released))
 }
@@ -168,7 +177,7 @@ async fn closed_behind<W: World>(
     door: &mut Door,
     name: &str,
 ) -> Answer<Option<RootView>> {
-    let export = Box::pin(registry.opened(door, name, Wish::default())).await;
+    let export = Box::pin(registry.opened(door, name, OpenOptions::default())).await;
     let export = export.map_err(refusal)?;
     close(registry, &export).await?;
     Ok(export.root())
@@ -219,7 +228,7 @@ fn lost_with<W: World>(registry: &Registry<W>, door: &Door, name: &str) -> Vec<L
 
 /// One that is not held has nothing that could be published.
 fn lost_of<W: World>(registry: &Registry<W>, name: &str) -> Option<LocalVolume> {
-    let local = registry.site().local_volume(name, None);
+    let local = registry.context().local_volume(name, None);
     local.filter(|it| it.attached && (it.damage.is_some() || it.last > it.published))
 }
 
@@ -294,13 +303,13 @@ async fn forget<W: World>(registry: &Registry<W>, local: &LocalVolume) -> Answer
     if local.last > local.published {
         tracing::warn!(export = %local.name, bytes = local.dirty_bytes, from_seq = local.published.0 + 1, to_seq = local.last.0, "unpublished writes dropped from the cache log at the operator's request");
     }
-    let forgotten = registry.site().cache.forget(local.id).await;
+    let forgotten = registry.context().cache.forget(local.id).await;
     forgotten.map_err(|error| ControlError::new(ControlErrorKind::Failed, error.to_string()))?;
-    registry.site().siblings.forget(&local.name);
-    registry.site().residency.remove(&local.name);
+    registry.context().siblings.forget(&local.name);
+    registry.context().residency.remove(&local.name);
     if let Some(base) = &local.base {
         // What its parent holds for it goes with the next publish.
-        registry.site().lineage.left(base);
+        registry.context().lineage.left(base);
     }
     Ok(())
 }

@@ -12,21 +12,21 @@ use crate::export::registry::Registry;
 
 /// Until the store has answered for all volumes, or the server ends.
 pub(super) fn ask<W: World>(registry: &Rc<Registry<W>>) {
-    if !registry.site().cache.has_forgotten() {
+    if !registry.context().cache.has_forgotten() {
         return;
     }
-    let (registry, world) = (Rc::clone(registry), registry.site().world.clone());
+    let (registry, world) = (Rc::clone(registry), registry.context().world.clone());
     world.spawn(async move {
-        let site = registry.site();
+        let context = registry.context();
         let (mut left, mut failures) = (None, 0);
         loop {
             let asked = Box::pin(look(&registry, left.take())).await;
             // Those behind the end of the server were not asked for.
-            if site.closing.get() || site.cache.check().is_err() {
+            if context.closing.get() || context.cache.check().is_err() {
                 return;
             }
             let why = match asked {
-                Ok(None) => return site.cache.remembered(),
+                Ok(None) => return context.cache.remembered(),
                 Ok(Some(unclear)) => {
                     let why = unclear.why.clone();
                     left = Some(unclear.names);
@@ -39,9 +39,9 @@ pub(super) fn ask<W: World>(registry: &Rc<Registry<W>>) {
                 tracing::warn!(why, "part of the cache log is lost, and the affected volumes cannot be identified from the store yet; retrying");
             }
             let mut chance = [0; 4];
-            site.world.fill_random(&mut chance);
+            context.world.fill_random(&mut chance);
             let wait = BRING_BACK.wait(failures, u32::from_le_bytes(chance), None);
-            site.world.sleep(wait).await;
+            context.world.sleep(wait).await;
         }
     });
 }
@@ -58,8 +58,8 @@ async fn look<W: World>(
     registry: &Registry<W>,
     names: Option<Vec<String>>,
 ) -> Result<Option<Unclear>, String> {
-    let site = registry.site();
-    let bucket = site.shelf.bucket().await;
+    let context = registry.context();
+    let bucket = context.lazy_bucket.bucket().await;
     let bucket = bucket.map_err(|error| error.to_string())?;
     let names = match names {
         Some(names) => names,
@@ -73,7 +73,7 @@ async fn look<W: World>(
         why: String::new(),
     };
     for name in names {
-        if site.closing.get() {
+        if context.closing.get() {
             break;
         }
         // Who opens it meanwhile has noted less than the root says.
@@ -85,7 +85,10 @@ async fn look<W: World>(
             continue;
         }
         let learned = match Box::pin(bucket.root(&name)).await {
-            Ok(Some(root)) => site.learn(&root).await.map_err(|error| error.to_string()),
+            Ok(Some(root)) => context
+                .learn(&root)
+                .await
+                .map_err(|error| error.to_string()),
             Ok(None) => Ok(()),
             Err(error) => Err(error.to_string()),
         };

@@ -1,6 +1,8 @@
 //! Forks, as an operator asks for them.
 
 use blockcache::{CacheError, Epoch, FORKS_MAX, Id, LocalVolume, NewFork};
+use glidefs_nbd::device::ConnectError;
+use glidefs_volume::{Fork, ForkView, RootView, VolumeError};
 use world::World;
 
 use super::answer::{
@@ -10,11 +12,9 @@ use super::loss::has_newest;
 use crate::control::{
     ControlError, ControlErrorKind, ForkDocument, ForkWait, ForkedDocument, MakeForkDocument,
 };
-use crate::device::ConnectError;
+use crate::export::open::options::OpenOptions;
 use crate::export::registry::{Registry, check_name};
-use crate::export::wish::Wish;
 use crate::export::{Export, Role};
-use crate::volume::{Fork, ForkView, RootView, VolumeError};
 
 /// Forks in one answer. Who wants more asks again, from the last id on.
 const PAGE_MAX: usize = 200;
@@ -34,9 +34,10 @@ pub(super) async fn fork<W: World>(
     if let Some(snapshot) = &wanted.snapshot {
         check_name(snapshot).map_err(refusal)?;
     }
+    let context = registry.context();
     let ids = ids(registry, name, wanted)?;
     let is_local = wanted.wait == Some(ForkWait::Local) && wanted.snapshot.is_none();
-    let siblings = &registry.site().siblings;
+    let siblings = &context.siblings;
     // Where its parent is, so that they share what is cached of it. One that is not in the store yet can be nowhere else.
     if is_local || !siblings.is_crowded() {
         siblings.remember(&wanted.name);
@@ -66,7 +67,7 @@ pub(super) async fn fork<W: World>(
     let fork = Fork::new(name, snapshot, &wanted.name, id, nonce).map_err(failed)?;
     if is_taken {
         // By this very fork perhaps, which has an id of its own in the place of one that was purged.
-        let bucket = registry.site().shelf.bucket().await.map_err(failed)?;
+        let bucket = context.lazy_bucket.bucket().await.map_err(failed)?;
         let made = bucket.made(&fork).await.map_err(failed)?;
         let child = made.ok_or_else(|| taken(&wanted.name))?;
         return Ok(document(name, wanted, child));
@@ -76,19 +77,19 @@ pub(super) async fn fork<W: World>(
     if let Some(child) = Box::pin(made_of(registry, name, &fork, wanted)).await? {
         return Ok(document(name, wanted, child));
     }
-    let local = registry.site().local_volume(name, None);
+    let local = context.local_volume(name, None);
     if live && has_newest(registry, name, local).await {
         drain(registry, name).await?;
     }
-    let bucket = registry.site().shelf.bucket().await.map_err(failed)?;
+    let bucket = context.lazy_bucket.bucket().await.map_err(failed)?;
     if wanted.request_id.is_some() {
         // The answer may be lost, and the fork be made all the same.
-        registry.site().lineage.sent(id);
+        context.lineage.sent(id);
     }
     let child = Box::pin(bucket.fork(&fork)).await;
     let child = child.map_err(|error| match error {
         // Nobody here has seen it either.
-        VolumeError::Vanished { .. } if registry.site().local_volume(name, None).is_none() => {
+        VolumeError::Vanished { .. } if context.local_volume(name, None).is_none() => {
             no_export(name)
         }
         error => failed(error),
@@ -117,7 +118,12 @@ async fn made_of<W: World>(
         return Ok(None);
     }
     let failed = |error: VolumeError| volume_failure(&error);
-    let bucket = registry.site().shelf.bucket().await.map_err(failed)?;
+    let bucket = registry
+        .context()
+        .lazy_bucket
+        .bucket()
+        .await
+        .map_err(failed)?;
     if let Some(child) = bucket.made(fork).await.map_err(failed)? {
         return Ok(Some(child));
     }
@@ -128,33 +134,33 @@ async fn made_of<W: World>(
 /// What is only here would hide the fork from who connects here. What is left of one that was purged does not.
 fn is_taken<W: World>(registry: &Registry<W>, name: &str, id: Id) -> bool {
     let stays = |local: &LocalVolume| local.attached || local.last > local.published;
-    let mut known = registry.site().cache.volumes().into_iter();
+    let mut known = registry.context().cache.volumes().into_iter();
     known.any(|local| local.name == name && local.id != id && stays(&local))
 }
 
 /// Another volume of this name was open here once, and may be in the store still: who connects to it would get the fork.
 fn was_here<W: World>(registry: &Registry<W>, name: &str, id: Id) -> bool {
-    let mut known = registry.site().cache.volumes().into_iter();
+    let mut known = registry.context().cache.volumes().into_iter();
     known.any(|local| local.name == name && local.id != id && local.epoch > Epoch(0))
 }
 
 /// A fork that is here, and not in the store yet.
 fn pending<W: World>(registry: &Registry<W>, id: Id) -> Option<LocalVolume> {
-    let cache = &registry.site().cache;
+    let cache = &registry.context().cache;
     let state = cache.volume(id)?.state();
     state.filter(|_| cache.is_pending_fork(id))
 }
 
 /// A fork that is here and never came into the store.
 fn is_lost<W: World>(registry: &Registry<W>, id: Id) -> bool {
-    let cache = &registry.site().cache;
+    let cache = &registry.context().cache;
     let state = cache.volume(id).and_then(|volume| volume.state());
     state.is_some_and(|state| state.base.is_some()) && !cache.is_pending_fork(id)
 }
 
 /// One of its forks that is not in the store, and does not get there before somebody accepts a loss.
 pub(super) fn damaged<W: World>(registry: &Registry<W>, parent: &Export<W>) -> Option<String> {
-    let cache = &registry.site().cache;
+    let cache = &registry.context().cache;
     let forks = parent.local_state()?.forks;
     forks.iter().find_map(|fork| {
         let state = cache.volume(fork.child)?.state()?;
@@ -181,15 +187,15 @@ async fn fork_live<W: World>(
     wanted: &MakeForkDocument,
     id: Id,
 ) -> Answer<Option<ForkDocument>> {
-    let site = registry.site();
+    let context = registry.context();
     // One at a time: the second of two equal requests finds what the first has made.
     let mut door = registry.door(&wanted.name).await;
-    if site.closing.get() {
+    if context.closing.get() {
         return Err(refusal(ConnectError::ShuttingDown));
     }
     if let Some(made) = pending(registry, id) {
         // The first request may have failed as it made this durable.
-        let checked = site.cache.check();
+        let checked = context.cache.check();
         checked.map_err(|error| unavailable(error.to_string()))?;
         return Ok(Some(local_document(name, &made, false)));
     }
@@ -198,8 +204,8 @@ async fn fork_live<W: World>(
     let Some(parent) = parent.filter(|it| may_be_live(registry, it)) else {
         return Ok(None);
     };
-    let is_known = site.cache.volume(id).is_some() || site.lineage.was_sent(id);
-    let is_known = is_known || site.siblings.is_elsewhere(&wanted.name);
+    let is_known = context.cache.volume(id).is_some() || context.lineage.was_sent(id);
+    let is_known = is_known || context.siblings.is_elsewhere(&wanted.name);
     let is_known = is_known || was_here(registry, &wanted.name, id);
     if is_known || is_taken(registry, &wanted.name, id) || registry.get(&wanted.name).is_some() {
         // The store tells what was made before from what is in the way.
@@ -215,7 +221,7 @@ async fn fork_live<W: World>(
     }
     // Not the one that follows from the request: should this fork be lost and the request come again, what the store makes
     // of it then is not what this log holds (rule 11).
-    let nonce = Id(site.world.random_id());
+    let nonce = Id(context.world.random_id());
     let new = NewFork {
         child: id,
         name: wanted.name.clone(),
@@ -233,9 +239,9 @@ async fn fork_live<W: World>(
     // From here on it is there, whether this very answer arrives or not. Should it be published and then given up here,
     // the same request finds it in the store.
     if wanted.request_id.is_some() {
-        site.lineage.sent(id);
+        context.lineage.sent(id);
     }
-    let opened = registry.opened(&mut door, &wanted.name, Wish::default());
+    let opened = registry.opened(&mut door, &wanted.name, OpenOptions::default());
     Box::pin(opened).await.map_err(refusal)?;
     tracing::info!(export = name, fork = %wanted.name, %cut, "forked; publishing in the background");
     Ok(Some(ForkDocument {
@@ -260,10 +266,10 @@ fn may_be_live<W: World>(registry: &Registry<W>, parent: &Export<W>) -> bool {
     };
     let volume = parent.frames().volume();
     // Resumed in an outage, by itself: the log may know others of its group that it cannot go on with.
-    if volume.is_none() && registry.site().cache.together_with(state.id).len() > 1 {
+    if volume.is_none() && registry.context().cache.together_with(state.id).len() > 1 {
         return false;
     }
-    let most = registry.site().config.sync.cut_extents_max;
+    let most = registry.context().config.sync.cut_extents_max;
     let records = usize::try_from(state.last.0.saturating_sub(state.published.0));
     let noted = state.forks.iter().filter(|fork| !fork.is_carried).count();
     records.is_ok_and(|records| records <= most)
@@ -309,7 +315,12 @@ pub(super) async fn list<W: World>(
         })?),
     };
     let failed = |error: VolumeError| volume_failure(&error);
-    let bucket = registry.site().shelf.bucket().await.map_err(failed)?;
+    let bucket = registry
+        .context()
+        .lazy_bucket
+        .bucket()
+        .await
+        .map_err(failed)?;
     let forks = Box::pin(bucket.forks_after(name, after, PAGE_MAX)).await;
     let document = |fork: ForkView| ForkedDocument {
         name: fork.name,
@@ -335,7 +346,7 @@ pub(super) fn parsed(hex: &str) -> Option<Id> {
 
 /// The child's volume, and the nonce of its first root.
 fn ids<W: World>(registry: &Registry<W>, name: &str, wanted: &MakeForkDocument) -> Answer<[Id; 2]> {
-    let world = &registry.site().world;
+    let world = &registry.context().world;
     let Some(request) = &wanted.request_id else {
         return Ok([Id(world.random_id()), Id(world.random_id())]);
     };

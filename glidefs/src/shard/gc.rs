@@ -4,19 +4,19 @@
 use std::rc::Rc;
 
 use blockcache::Id;
+use glidefs_volume::{
+    Collected, Deletes, Flattened, KeptAll, MaintenanceReport, Scope, Swept, Volume, VolumeError,
+};
 use world::World;
 
 use super::answer::{Answer, ids_of_request, open, refusal, volume_failure, wait_for};
 use crate::control::{
     CollectedDocument, ControlError, ControlErrorKind, GcDocument, OperationDocument,
 };
+use crate::export::open::options::OpenOptions;
 use crate::export::registry::{Registry, check_name};
-use crate::export::wish::Wish;
 use crate::export::{Export, Role};
 use crate::operations::running;
-use crate::volume::{
-    Collected, Deletes, Flattened, KeptAll, Scope, Swept, Tidied, Volume, VolumeError,
-};
 
 /// Passes over one export: each but the last one moves as much as a pass may.
 const PASSES_MAX: u32 = 1000;
@@ -26,7 +26,7 @@ pub(super) fn run<W: World>(
     registry: &Rc<Registry<W>>,
     wanted: &GcDocument,
 ) -> Answer<OperationDocument> {
-    let site = registry.site();
+    let context = registry.context();
     if wanted.flatten && (wanted.dry_run || wanted.export.is_none()) {
         let text =
             "`flatten` copies data, so it requires an export name and does not support a dry run";
@@ -53,19 +53,19 @@ pub(super) fn run<W: World>(
             };
             ids_of_request(&["gc", export, what], request)?[0]
         }
-        None => Id(site.world.random_id()),
+        None => Id(context.world.random_id()),
     };
     let id = id.to_string();
-    if let Some(known) = site.operations.begun(&id) {
+    if let Some(known) = context.operations.begun(&id) {
         return Ok(known);
     }
-    let now = site.world.unix_time();
+    let now = context.world.unix_time();
     let operation = OperationDocument {
         dry_run: wanted.dry_run,
         ..running(id.clone(), "gc", names.len() as u64, now)
     };
-    site.operations.begin(operation.clone())?;
-    let wish = GcWish {
+    context.operations.begin(operation.clone())?;
+    let options = GcWish {
         deletes: match wanted.dry_run {
             true => Deletes::Not,
             false => Deletes::Really,
@@ -73,19 +73,19 @@ pub(super) fn run<W: World>(
         flattens: wanted.flatten,
     };
     let registry = Rc::clone(registry);
-    site.world.spawn(async move {
-        let site = registry.site();
+    context.world.spawn(async move {
+        let context = registry.context();
         let mut failure = None;
         for name in names {
-            site.operations.at(&id, &name);
-            match Box::pin(gc(&registry, &name, wish)).await {
-                Ok(collected) => site.operations.collected(&id, collected),
+            context.operations.at(&id, &name);
+            match Box::pin(gc(&registry, &name, options)).await {
+                Ok(collected) => context.operations.collected(&id, collected),
                 // The others are not to suffer from it.
                 Err(error) => failure = Some(format!("`{name}`: {error}")),
             }
         }
-        let now = site.world.unix_time().to_string();
-        site.operations.end(&id, failure, now);
+        let now = context.world.unix_time().to_string();
+        context.operations.end(&id, failure, now);
     });
     Ok(operation)
 }
@@ -100,14 +100,14 @@ struct GcWish {
 async fn gc<W: World>(
     registry: &Registry<W>,
     name: &str,
-    wish: GcWish,
+    options: GcWish,
 ) -> Answer<CollectedDocument> {
-    let (door, export) = open(registry, name, Wish::default()).await?;
+    let (door, export) = open(registry, name, OpenOptions::default()).await?;
     // So that it does not detach in the middle, if nobody is connected.
     export.clients.hold();
     drop(door);
-    let collected = Box::pin(gc_of(registry, &export, wish)).await;
-    export.clients.release(registry.site().world.now());
+    let collected = Box::pin(gc_of(registry, &export, options)).await;
+    export.clients.release(registry.context().world.now());
     export.orders.wake.notify_one();
     collected
 }
@@ -115,16 +115,16 @@ async fn gc<W: World>(
 async fn gc_of<W: World>(
     registry: &Registry<W>,
     export: &Export<W>,
-    wish: GcWish,
+    options: GcWish,
 ) -> Answer<CollectedDocument> {
-    let GcWish { deletes, flattens } = wish;
+    let GcWish { deletes, flattens } = options;
     let Some(volume) = export.frames().volume() else {
         let text = "the store has been unreachable since startup; try again when it is available";
         return Err(ControlError::new(ControlErrorKind::Unavailable, text));
     };
-    let tidy = registry.site().config.sync.tidy.thorough();
+    let tidy = registry.context().config.sync.tidy.thorough();
     let owns = export.role() == Role::ReadWrite;
-    let mut tidied = Tidied::default();
+    let mut tidied = MaintenanceReport::default();
     let mut flattened = None;
     if owns && flattens {
         flattened = Some(Box::pin(flatten(registry, export, &volume)).await?);
@@ -198,13 +198,13 @@ async fn repack<W: World>(
     registry: &Registry<W>,
     export: &Export<W>,
     volume: &Volume<W>,
-) -> Answer<Tidied> {
-    let tidy = registry.site().config.sync.tidy.thorough();
-    let mut all = Tidied::default();
+) -> Answer<MaintenanceReport> {
+    let tidy = registry.context().config.sync.tidy.thorough();
+    let mut all = MaintenanceReport::default();
     for _ in 0..PASSES_MAX {
         may_go_on(registry, export)?;
         publish_edits(export, volume).await?;
-        let turn = registry.site().tidying.acquire().await;
+        let turn = registry.context().tidying.acquire().await;
         may_go_on(registry, export)?;
         let tidied = Box::pin(volume.tidy_in_turn(&tidy)).await;
         drop(turn);
@@ -227,7 +227,7 @@ async fn flatten<W: World>(
     export: &Export<W>,
     volume: &Volume<W>,
 ) -> Answer<Flattened> {
-    let tidy = registry.site().config.sync.tidy.thorough();
+    let tidy = registry.context().config.sync.tidy.thorough();
     let mut moved_bytes = 0;
     loop {
         may_go_on(registry, export)?;
@@ -249,7 +249,7 @@ async fn flatten<W: World>(
 /// Whoever wants to delete, restore or stop must not wait for hours.
 fn may_go_on<W: World>(registry: &Registry<W>, export: &Export<W>) -> Answer<()> {
     let goes = export.role() == Role::ReadWrite && !export.orders.is_leaving();
-    if goes && !registry.site().closing.get() {
+    if goes && !registry.context().closing.get() {
         return Ok(());
     }
     let text = "the export is being released; progress so far is kept; try again once it is open";

@@ -6,6 +6,10 @@
 use std::rc::Rc;
 
 use blockcache::Id;
+use glidefs_nbd::device::ConnectError;
+use glidefs_volume::{
+    Bucket, Form, GroupFork, GroupState, GroupView, MemberView, Restore, VolumeError, is_of_fork,
+};
 use world::World;
 
 use super::answer::{
@@ -21,15 +25,11 @@ use crate::control::{
     FormGroupDocument, GroupDocument, GroupRequest, GroupSnapshotDocument, OperationDocument,
     OperationState, RestoreDocument, SnapshotDocument, TakeSnapshotDocument,
 };
-use crate::device::ConnectError;
 use crate::export::Role;
 use crate::export::document::{of_export, of_parts};
 use crate::export::group::Door;
 use crate::export::registry::{Registry, check_name};
 use crate::operations::running;
-use crate::volume::{
-    Bucket, Form, GroupFork, GroupState, GroupView, MemberView, Restore, VolumeError, is_of_fork,
-};
 
 /// Groups in one answer. Who wants more asks again, from the last id on.
 const PAGE_MAX: usize = 200;
@@ -97,7 +97,7 @@ async fn get<W: World>(registry: &Registry<W>, which: &str) -> Answer<GroupDocum
 }
 
 async fn bucket<W: World>(registry: &Registry<W>) -> Answer<Bucket<W>> {
-    let bucket = registry.site().shelf.bucket().await;
+    let bucket = registry.context().lazy_bucket.bucket().await;
     bucket.map_err(|error| volume_failure(&error))
 }
 
@@ -203,7 +203,9 @@ fn member<W: World>(registry: &Registry<W>, view: &MemberView) -> ExportDocument
     if let Some(open) = open.filter(|open| open.volume == volume) {
         return open;
     }
-    let local = registry.site().local_volume(&view.name, view.root.as_ref());
+    let local = registry
+        .context()
+        .local_volume(&view.name, view.root.as_ref());
     let local = local.filter(|local| local.id == view.volume);
     ExportDocument {
         volume,
@@ -232,18 +234,18 @@ fn asked<W: World>(
     (asked, request): (&[&str], Option<&String>),
     members: usize,
 ) -> Answer<Result<Asked, OperationDocument>> {
-    let site = registry.site();
+    let context = registry.context();
     let [id, request] = match request {
         Some(request) => ids_of_request(&[&[kind][..], asked].concat(), request)?,
-        None => [Id(site.world.random_id()), Id(site.world.random_id())],
+        None => [Id(context.world.random_id()), Id(context.world.random_id())],
     };
     let id = id.to_string();
-    if let Some(known) = site.operations.begun(&id) {
+    if let Some(known) = context.operations.begun(&id) {
         return Ok(Err(known));
     }
     // And the change itself.
     let total = u64::try_from(members).unwrap_or(u64::MAX).saturating_add(1);
-    let operation = running(id, kind, total, site.world.unix_time());
+    let operation = running(id, kind, total, context.world.unix_time());
     Ok(Ok(Asked { operation, request }))
 }
 
@@ -257,10 +259,10 @@ fn begin<W: World, F>(
 where
     F: Future<Output = Result<(), VolumeError>> + 'static,
 {
-    let site = registry.site();
-    site.operations.begin(operation.clone())?;
+    let context = registry.context();
+    context.operations.begin(operation.clone())?;
     let (registry, id) = (Rc::clone(registry), operation.id.clone());
-    site.world.spawn(async move {
+    context.world.spawn(async move {
         let done = async {
             // Held to the end: nobody opens one of them in between.
             let _door = Box::pin(give_up(&registry, &id, &members)).await?;
@@ -269,11 +271,11 @@ where
             changed.map_err(|error| volume_failure(&error))
         };
         let done: Answer<()> = Box::pin(done).await;
-        let operations = &registry.site().operations;
+        let operations = &registry.context().operations;
         if done.is_ok() {
             operations.passed(&id);
         }
-        let now = registry.site().world.unix_time().to_string();
+        let now = registry.context().world.unix_time().to_string();
         operations.end(&id, done.err().map(|error| error.message), now);
     });
     Ok(operation)
@@ -292,10 +294,10 @@ async fn give_up<W: World>(
     members: &Members,
 ) -> Answer<Door> {
     let mut door = registry.doors(&members.names).await;
-    if registry.site().closing.get() {
+    if registry.context().closing.get() {
         return Err(refusal(ConnectError::ShuttingDown));
     }
-    let operations = &registry.site().operations;
+    let operations = &registry.context().operations;
     for name in &members.names {
         operations.at(operation, name);
         if let Some(export) = held(registry, &mut door, name).await? {
@@ -407,14 +409,14 @@ fn done<W: World>(
     registry: &Registry<W>,
     operation: OperationDocument,
 ) -> Answer<OperationDocument> {
-    let site = registry.site();
+    let context = registry.context();
     let done = OperationDocument {
         state: OperationState::Done,
         done: operation.total,
-        ended_at: Some(site.world.unix_time().to_string()),
+        ended_at: Some(context.world.unix_time().to_string()),
         ..operation
     };
-    site.operations.begin(done.clone())?;
+    context.operations.begin(done.clone())?;
     Ok(done)
 }
 
@@ -481,7 +483,7 @@ async fn restore<W: World>(
     }
     check_members(registry, &names)?;
     let restore = Restore {
-        before: before_name(&registry.site().world, wanted.before)?,
+        before: before_name(&registry.context().world, wanted.before)?,
         snapshot: wanted.snapshot,
         id: asked.request,
     };
@@ -543,7 +545,7 @@ async fn fork<W: World>(
     let bucket = bucket(registry).await?;
     let id = match &wanted.request_id {
         Some(request) => fork_id(wanted, request)?,
-        None => Id(registry.site().world.random_id()),
+        None => Id(registry.context().world.random_id()),
     };
     let failed = |error: VolumeError| volume_failure(&error);
     let made = Box::pin(bucket.group(id)).await.map_err(failed)?;
@@ -565,7 +567,7 @@ async fn fork<W: World>(
     let forked = Box::pin(bucket.fork_group(&fork)).await.map_err(failed)?;
     names(&forked)
         .iter()
-        .for_each(|it| registry.site().siblings.remember(it));
+        .for_each(|it| registry.context().siblings.remember(it));
     tracing::info!(group = %view.name, fork = %forked.name, id = %forked.id, "forked");
     Ok(document(registry, &forked))
 }
@@ -599,7 +601,7 @@ fn check_fork<W: World>(
         return Err(ControlError::new(ControlErrorKind::Invalid, text));
     }
     // What is only here would hide the fork from who connects here.
-    let known = registry.site().cache.volumes();
+    let known = registry.context().cache.volumes();
     let mut stays = known
         .iter()
         .filter(|local| local.attached || local.last > local.published);
@@ -618,7 +620,7 @@ fn check_fork<W: World>(
 async fn drain_here<W: World>(registry: &Registry<W>, view: &GroupView) -> Answer<()> {
     for member in &view.members {
         let (name, root) = (&member.name, member.root.as_ref());
-        let local = registry.site().local_volume(name, root);
+        let local = registry.context().local_volume(name, root);
         if has_newest(registry, name, local.filter(|it| it.id == member.volume)).await {
             return Box::pin(drain(registry, name)).await.map(drop);
         }

@@ -11,12 +11,12 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use blockcache::LocalVolume;
+use world::race::{join_all, race};
 use world::{Instant, World};
 
 use super::purge::is_note;
 use crate::export::registry::Registry;
 use crate::export::{Export, Role};
-use crate::race::{join_all, race};
 use crate::sync::ENDING_ASKED_MAX;
 
 /// Detaches on their way to the store at a time; the next begins when one has ended.
@@ -30,7 +30,7 @@ const _: () = assert!(ENDING_ASKED_MAX.as_secs() * 2 <= DETACH_WAIT_MAX.as_secs(
 /// those whose detach is on its way, with an outcome that is not known.
 pub(super) async fn leave_all<W: World>(registry: &Registry<W>) -> Vec<String> {
     let exports = registry.exports();
-    let world = &registry.site().world;
+    let world = &registry.context().world;
     let next = Cell::new(0);
     // Each success gives the others their time anew: ten thousand exports take longer than ten.
     let give_up_at = Cell::new(world.now() + DETACH_WAIT_MAX);

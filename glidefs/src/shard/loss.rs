@@ -4,16 +4,16 @@
 use world::World;
 
 use blockcache::LocalVolume;
+use glidefs_volume::{RootView, VolumeState};
 
 use super::answer::Answer;
 use crate::control::{AcceptLossDocument, ControlError, ControlErrorKind, ExportDocument};
 use crate::export::Role;
-use crate::export::decide::{Plan, Refusal, Seen};
 use crate::export::document::{of_export, of_parts};
-use crate::export::refusals::refused;
+use crate::export::open::decide::{Plan, Refusal, Seen};
+use crate::export::open::options::OpenOptions;
+use crate::export::open::refusals::refused;
 use crate::export::registry::{Registry, check_name};
-use crate::export::wish::Wish;
-use crate::volume::{RootView, VolumeState};
 
 /// Accepts that the writes of a damaged volume after `kept_seq` are lost, and opens it with those
 /// before (rule 8). Refused if something else is left than who asks has seen. Of a group it is accepted for all members,
@@ -26,15 +26,15 @@ pub(super) async fn accept_loss<W: World>(
     check_name(name).map_err(super::answer::refusal)?;
     let asked = registry.ask_behind_doors(name).await;
     let (mut door, asked) = asked.map_err(super::answer::refusal)?;
-    let site = registry.site();
+    let context = registry.context();
     let seen = asked.seen;
     let root = match &seen {
         Seen::Root(root) => Some(root),
         Seen::Absent | Seen::Unreachable(_) | Seen::Unreadable(_) => None,
     };
-    let pending = site.pending_fork(name);
+    let pending = context.pending_fork(name);
     let is_fork = pending.is_some();
-    let Some(local) = pending.or_else(|| site.local_volume(name, root)) else {
+    let Some(local) = pending.or_else(|| context.local_volume(name, root)) else {
         let text = format!("this node's cache has no data for `{name}`");
         return Err(ControlError::new(ControlErrorKind::NotFound, text));
     };
@@ -44,7 +44,7 @@ pub(super) async fn accept_loss<W: World>(
         export: Some(Box::new(of_parts(name, Some(&local), root))),
         members: Vec::new(),
     };
-    match site.plan(name, Wish::default(), &seen) {
+    match context.plan(name, OpenOptions::default(), &seen) {
         Plan::Damaged { .. } => {}
         // Of a fork that is not in the store the log alone decides.
         Plan::Refuse(Refusal::Damaged(_)) if is_fork => {}
@@ -61,7 +61,7 @@ pub(super) async fn accept_loss<W: World>(
             local.kept, wanted.kept_seq
         )));
     }
-    let accepted = site.cache.accept_loss(local.id, local.kept).await;
+    let accepted = context.cache.accept_loss(local.id, local.kept).await;
     accepted.map_err(|error| conflict(error.to_string()))?;
     tracing::warn!(
         export = name,
@@ -75,9 +75,9 @@ pub(super) async fn accept_loss<W: World>(
         }
         registry.remove(name);
     }
-    let opened = Box::pin(registry.opened(&mut door, name, Wish::default())).await;
+    let opened = Box::pin(registry.opened(&mut door, name, OpenOptions::default())).await;
     // Nobody may ever connect, and what was kept is on a disk that has lost something.
-    let opened = opened.inspect_err(|_| site.lineage.want(name));
+    let opened = opened.inspect_err(|_| context.lineage.want(name));
     let export = opened.map_err(super::answer::refusal)?;
     Ok(of_export(&export))
 }
@@ -90,10 +90,11 @@ pub(super) fn is_ahead(local: &LocalVolume) -> bool {
 /// Whether this node has more of the volume of a root than the store, or may have had: where the log has lost a part of itself,
 /// opening a volume that is this cache's tells. Writes to an earlier volume of the name are none of this one.
 pub(super) fn has_more<W: World>(registry: &Registry<W>, root: &RootView) -> bool {
-    let site = registry.site();
-    let local = site.cache.volume(root.volume).and_then(|it| it.state());
-    let is_ours = root.owner.as_ref().map(|it| it.cache) == Some(site.owner.cache);
-    let may_be_forgotten = is_ours && root.state == VolumeState::Open && site.cache.has_forgotten();
+    let context = registry.context();
+    let local = context.cache.volume(root.volume).and_then(|it| it.state());
+    let is_ours = root.owner.as_ref().map(|it| it.cache) == Some(context.owner.cache);
+    let may_be_forgotten =
+        is_ours && root.state == VolumeState::Open && context.cache.has_forgotten();
     may_be_forgotten || local.is_some_and(|it| is_ahead(&it))
 }
 
@@ -104,16 +105,16 @@ pub(super) async fn has_newest<W: World>(
     name: &str,
     local: Option<LocalVolume>,
 ) -> bool {
-    let (site, open) = (registry.site(), registry.get(name));
+    let (context, open) = (registry.context(), registry.get(name));
     let owns = open.is_some_and(|it| matches!(it.role(), Role::ReadWrite | Role::Leaving));
     if owns || local.as_ref().is_some_and(|it| it.attached) {
         return true;
     }
-    if !local.as_ref().is_some_and(is_ahead) && !site.cache.has_forgotten() {
+    if !local.as_ref().is_some_and(is_ahead) && !context.cache.has_forgotten() {
         return false;
     }
-    let seen = Box::pin(site.shelf.ask(name)).await.seen;
-    match (site.plan(name, Wish::default(), &seen), &seen) {
+    let seen = Box::pin(context.lazy_bucket.ask(name)).await.seen;
+    match (context.plan(name, OpenOptions::default(), &seen), &seen) {
         (Plan::ReadOnly | Plan::Refuse(Refusal::Salvage(_)), _) | (_, Seen::Absent) => false,
         (Plan::Resume { .. }, _) => true,
         (_, Seen::Root(root)) => has_more(registry, root),

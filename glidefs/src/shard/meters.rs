@@ -18,17 +18,17 @@ use crate::export::registry::Registry;
 const EXPORTS_MAX: usize = 2000;
 
 pub(super) fn meters<W: World>(registry: &Registry<W>) -> MetersDocument {
-    let site = registry.site();
-    let (listed, usage) = (list(registry), site.cache.stats());
+    let context = registry.context();
+    let (listed, usage) = (list(registry), context.cache.stats());
     let left_out = listed.len().saturating_sub(EXPORTS_MAX);
     let exports = listed.into_iter().take(EXPORTS_MAX);
     // Once for all of them: clients wait meanwhile.
     let mut locals: Locals = BTreeMap::new();
-    for local in site.cache.volumes() {
+    for local in context.cache.volumes() {
         locals.entry(local.name.clone()).or_default().push(local);
     }
     MetersDocument {
-        at_ms: site.world.now().as_nanos() / 1_000_000,
+        at_ms: context.world.now().as_nanos() / 1_000_000,
         server: server(registry),
         cache: CacheDocument {
             evicted_chunks: usage.evictions,
@@ -41,7 +41,7 @@ pub(super) fn meters<W: World>(registry: &Registry<W>) -> MetersDocument {
             disk_full: usage.disk_full,
             indexing: usage.is_indexing,
         },
-        store: site.shelf.meter().snapshot(),
+        store: context.lazy_bucket.meter().snapshot(),
         exports: exports
             .map(|export| of_export(registry, &locals, export))
             .collect(),
@@ -57,12 +57,12 @@ fn of_export<W: World>(
     locals: &Locals,
     export: ExportDocument,
 ) -> ExportMeters {
-    let site = registry.site();
+    let context = registry.context();
     let open = registry.get(&export.name);
     // Of the log and not of the handle: they must not fall to nothing and come back whenever it is closed and opened.
     let held = locals.get(&export.name).map_or(&[][..], Vec::as_slice);
     let local = held.iter().find(|local| local.attached).or(held.first());
-    let local = local.and_then(|local| site.cache.volume(local.id));
+    let local = local.and_then(|local| context.cache.volume(local.id));
     let counts = local.map_or_else(VolumeCounts::default, |local| local.counts());
     let root = open.as_ref().and_then(|open| open.root());
     let salvage = held.iter().filter(|local| is_salvage(registry, local));
@@ -72,16 +72,16 @@ fn of_export<W: World>(
         0 => Duration::from_millis(export.dirty_age_ms),
         _ => Duration::ZERO,
     };
-    let latency = site.meters.known(&export.name);
+    let latency = context.meters.known(&export.name);
     ExportMeters {
         published_unix_ms: root.map_or(0, |root| root.cut_time.0),
-        sync_lag_ms: millis(age.saturating_sub(site.config.sync.delay)),
+        sync_lag_ms: millis(age.saturating_sub(context.config.sync.delay)),
         throttled_writes: counts.throttled,
         throttled_ms: millis(counts.throttled_for),
         evicted_pages: counts.evicted_pages,
         decayed_reads: counts.decayed_reads,
         salvage_bytes,
-        store: site.shelf.meter().of_volume(&export.name),
+        store: context.lazy_bucket.meter().of_volume(&export.name),
         latency: latency.map(|meter| meter.latencies()).unwrap_or_default(),
         export,
     }

@@ -5,18 +5,20 @@ use std::time::Duration;
 
 use world::World;
 
+use glidefs_volume::VolumeState;
+use world::race::{First, race};
+
 use super::answer::{
     Answer, check_unused, closed, drain, leave, no_export, open, refusal, send, unavailable,
 };
 use crate::control::{
     ConfirmDocument, ControlError, ControlErrorKind, ExportDocument, PlacementRequest,
 };
+use crate::export::Role;
 use crate::export::document::{of_export, owner_text};
+use crate::export::open::options::OpenOptions;
+use crate::export::prefetch::residency;
 use crate::export::registry::{Registry, check_name};
-use crate::export::wish::Wish;
-use crate::export::{Role, residency};
-use crate::race::{First, race};
-use crate::volume::VolumeState;
 
 /// How long an export publishes without the sync delay after a confirmation request.
 const NO_DELAY_FOR: Duration = Duration::from_secs(10);
@@ -39,7 +41,7 @@ pub(super) async fn perform<W: World>(registry: &Rc<Registry<W>>, request: Place
 
 /// Drains a volume and releases its ownership. Unlike a delete, this keeps its data in the cache.
 async fn detach<W: World>(registry: &Registry<W>, name: &str) -> Answer<ExportDocument> {
-    let site = registry.site();
+    let context = registry.context();
     if let Some(export) = registry.get(name) {
         check_unused(&export)?;
         if export.role() == Role::Leaving {
@@ -47,7 +49,7 @@ async fn detach<W: World>(registry: &Registry<W>, name: &str) -> Answer<ExportDo
         }
     }
     // An open intent can be a detach that never reached the store.
-    let may_own = site
+    let may_own = context
         .local_volume(name, None)
         .is_some_and(|it| it.attached || !it.intents.is_empty());
     if !may_own && registry.get(name).is_none() {
@@ -57,12 +59,12 @@ async fn detach<W: World>(registry: &Registry<W>, name: &str) -> Answer<ExportDo
             return Ok(drained);
         }
     }
-    let (lock, export) = open(registry, name, Wish::default()).await?;
+    let (lock, export) = open(registry, name, OpenOptions::default()).await?;
     if export.role() != Role::ReadWrite {
         drop(lock);
         // The drain reports why this node cannot publish.
         Box::pin(drain(registry, name)).await?;
-        return closed(registry, name, &site.shelf.ask(name).await.seen);
+        return closed(registry, name, &context.lazy_bucket.ask(name).await.seen);
     }
     leave(registry, &export).await?;
     registry.remove(name);
@@ -78,14 +80,14 @@ async fn confirm<W: World>(
     claim: ConfirmDocument,
 ) -> Answer<ConfirmDocument> {
     check_name(name).map_err(refusal)?;
-    let site = registry.site();
+    let context = registry.context();
     if let Some(export) = registry.get(name) {
         export
             .orders
-            .skip_delay_until(site.world.now() + NO_DELAY_FOR);
+            .skip_delay_until(context.world.now() + NO_DELAY_FOR);
     }
-    let read = Box::pin(async { site.shelf.bucket().await?.root(name).await });
-    let root = match race(read, site.world.sleep(CONFIRM_WAIT_MAX)).await {
+    let read = Box::pin(async { context.lazy_bucket.bucket().await?.root(name).await });
+    let root = match race(read, context.world.sleep(CONFIRM_WAIT_MAX)).await {
         First::Left(root) => root.map_err(|error| error.to_string()),
         First::Right(()) => Err("the store did not respond in time".to_owned()),
     };
@@ -95,7 +97,7 @@ async fn confirm<W: World>(
     let is_owner = root
         .owner
         .as_ref()
-        .is_some_and(|it| it.cache == site.owner.cache);
+        .is_some_and(|it| it.cache == context.owner.cache);
     if is_owner && root.state == VolumeState::Open && root.generation == claim.generation {
         return Ok(claim);
     }

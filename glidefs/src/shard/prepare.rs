@@ -9,9 +9,9 @@ use super::answer::{Answer, conflict, open};
 use crate::control::{ExportDocument, PrepareDocument};
 use crate::export::Role;
 use crate::export::document::of_export;
+use crate::export::open::options::{OpenOptions, Purpose};
+use crate::export::prefetch::warm_up;
 use crate::export::registry::Registry;
-use crate::export::warm;
-use crate::export::wish::{Purpose, Wish};
 
 /// Returns at once; of a volume that this node owns already nothing has to be prepared, and the store was asked whether
 /// it still does.
@@ -20,21 +20,24 @@ pub(super) async fn run<W: World>(
     name: &str,
     wanted: &PrepareDocument,
 ) -> Answer<ExportDocument> {
-    let wish = Wish {
+    let options = OpenOptions {
         purpose: Purpose::Prepare,
-        ..Wish::default()
+        ..OpenOptions::default()
     };
-    let (_door, export) = open(registry, name, wish).await?;
+    let (_door, export) = open(registry, name, options).await?;
     match export.role() {
         Role::Prepared => {
             // A migration waits until it is done, also with a small cache.
-            let room = warm::half_of_room(&registry.site().cache);
-            let wanted = warm::Wanted {
-                bytes: wanted.warm_bytes.unwrap_or(warm::BYTES_DEFAULT).min(room),
+            let room = warm_up::half_of_room(&registry.context().cache);
+            let wanted = warm_up::Wanted {
+                bytes: wanted
+                    .warm_bytes
+                    .unwrap_or(warm_up::BYTES_DEFAULT)
+                    .min(room),
                 pages: None,
             };
             // What an operator wants to be warm comes first; a later preparation finds it here.
-            let (Ok(()) | Err(warm::Busy)) = warm::start(registry.site(), &export, wanted);
+            let (Ok(()) | Err(warm_up::Busy)) = warm_up::start(registry.context(), &export, wanted);
             Ok(of_export(&export))
         }
         Role::ReadWrite => Ok(of_export(&export)),

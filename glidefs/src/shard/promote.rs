@@ -4,16 +4,16 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use blockcache::{Epoch, Seq};
+use glidefs_volume::VolumeState;
 use world::World;
 
 use super::answer::{Answer, conflict, open, refusal, unavailable, wait_for};
 use crate::control::{ControlError, ControlErrorKind, ExportDocument, PromoteDocument};
+use crate::export::context::ShardContext;
 use crate::export::document::{cut_text, of_export, owner_text};
+use crate::export::open::options::{Floor, OpenOptions, Purpose, outdated};
 use crate::export::registry::Registry;
-use crate::export::site::Site;
-use crate::export::wish::{Floor, Purpose, Wish, outdated};
 use crate::export::{Export, Role};
-use crate::volume::VolumeState;
 
 /// How long an unforced promote waits for the owner to finish a handover (rule 15), and how often it reads the root.
 const DETACH_WAIT_MAX: Duration = Duration::from_secs(2);
@@ -28,7 +28,7 @@ pub(super) async fn run<W: World>(
         let text = "`force` needs `expected_epoch`: the current owner's epoch, as shown by `glidefs export get`";
         return Err(ControlError::new(ControlErrorKind::Invalid, text));
     }
-    let wish = Wish {
+    let options = OpenOptions {
         force: how.expected_epoch.filter(|_| how.force).map(Epoch),
         generation: how.generation,
         floor: Floor {
@@ -36,16 +36,16 @@ pub(super) async fn run<W: World>(
             seq: Seq(how.min_seq.unwrap_or(0)),
         },
         purpose: Purpose::Promote,
-        ..Wish::default()
+        ..OpenOptions::default()
     };
-    let mut export = attempt(registry, name, wish).await?;
+    let mut export = attempt(registry, name, options).await?;
     let is_owned_elsewhere = matches!(export.role(), Role::ReadOnly | Role::Prepared);
-    if is_owned_elsewhere && !how.force && wait_for_detach(registry.site(), name).await {
-        export = attempt(registry, name, wish).await?;
+    if is_owned_elsewhere && !how.force && wait_for_detach(registry.context(), name).await {
+        export = attempt(registry, name, options).await?;
     }
     match export.role() {
         Role::ReadWrite => Ok(of_export(&export)),
-        _ => Err(still_owned(&export, wish.force)),
+        _ => Err(still_owned(&export, options.force)),
     }
 }
 
@@ -53,17 +53,17 @@ pub(super) async fn run<W: World>(
 async fn attempt<W: World>(
     registry: &Registry<W>,
     name: &str,
-    wish: Wish,
+    options: OpenOptions,
 ) -> Answer<Rc<Export<W>>> {
-    let (_lock, export) = open(registry, name, wish).await?;
+    let (_lock, export) = open(registry, name, options).await?;
     // The export may have been open already, in which case the open did not check the floor.
     let root = export.root().map(|root| (root.epoch, root.cut));
     let local = export.local_state().map(|it| (it.epoch, it.published));
     if let Some((epoch, cut)) = root.or(local) {
-        wish.floor.check(name, epoch, cut).map_err(refusal)?;
+        options.floor.check(name, epoch, cut).map_err(refusal)?;
     }
     if export.role() == Role::ReadWrite {
-        if let Some(generation) = wish.generation {
+        if let Some(generation) = options.generation {
             publish_generation(&export, generation).await?;
         }
         for member in export.together() {
@@ -73,12 +73,12 @@ async fn attempt<W: World>(
     Ok(export)
 }
 
-async fn wait_for_detach<W: World>(site: &Site<W>, name: &str) -> bool {
-    let deadline = site.world.now() + DETACH_WAIT_MAX;
-    while site.world.now() < deadline {
-        match Box::pin(async { site.shelf.bucket().await?.root(name).await }).await {
+async fn wait_for_detach<W: World>(context: &ShardContext<W>, name: &str) -> bool {
+    let deadline = context.world.now() + DETACH_WAIT_MAX;
+    while context.world.now() < deadline {
+        match Box::pin(async { context.lazy_bucket.bucket().await?.root(name).await }).await {
             Ok(Some(root)) if root.state == VolumeState::Open => {
-                site.world.sleep(DETACH_POLL_INTERVAL).await;
+                context.world.sleep(DETACH_POLL_INTERVAL).await;
             }
             changed => return changed.is_ok(),
         }

@@ -12,6 +12,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use blockcache::{CacheError, Epoch, Id, LocalVolume, Opened, Seq};
+use glidefs_volume::{Bucket, Purged, VolumeError};
 use world::World;
 
 use super::answer::{Answer, ids_of_request, volume_failure};
@@ -19,11 +20,10 @@ use super::delete::{Deleted, delete};
 use crate::control::{
     CollectedDocument, ControlError, ControlErrorKind, DeleteQuery, OperationDocument,
 };
-use crate::export::frames::is_temporary;
+use crate::export::context::ShardContext;
+use crate::export::read::frames::is_temporary;
 use crate::export::registry::Registry;
-use crate::export::site::Site;
 use crate::operations::{PURGE, running};
-use crate::volume::{Bucket, Purged, VolumeError};
 
 /// Between two looks at a volume that others need: a LIST each.
 const HELD_WAIT_MIN: Duration = Duration::from_secs(60);
@@ -36,13 +36,13 @@ pub(super) async fn run<W: World>(
     name: &str,
     how: &DeleteQuery,
 ) -> Answer<OperationDocument> {
-    let site = registry.site();
+    let context = registry.context();
     let id = match &how.request_id {
         Some(request) => ids_of_request(&[PURGE, name], request)?[0],
-        None => Id(site.world.random_id()),
+        None => Id(context.world.random_id()),
     };
     let id = id.to_string();
-    if let Some(known) = site.operations.begun(&id) {
+    if let Some(known) = context.operations.begun(&id) {
         return Ok(known);
     }
     let operation = begin(registry, id, name)?;
@@ -52,8 +52,9 @@ pub(super) async fn run<W: World>(
             Ok(operation)
         }
         Err(error) => {
-            let now = site.world.unix_time().to_string();
-            site.operations
+            let now = context.world.unix_time().to_string();
+            context
+                .operations
                 .end(&operation.id, Some(error.message.clone()), now);
             Err(error)
         }
@@ -66,10 +67,10 @@ pub(super) async fn go_on<W: World>(
     name: &str,
     volume: Id,
 ) -> Result<(), ControlError> {
-    let site = registry.site();
-    let bucket = site.shelf.bucket().await;
+    let context = registry.context();
+    let bucket = context.lazy_bucket.bucket().await;
     let bucket = bucket.map_err(|error| volume_failure(&error))?;
-    let operation = begin(registry, Id(site.world.random_id()).to_string(), name)?;
+    let operation = begin(registry, Id(context.world.random_id()).to_string(), name)?;
     tracing::info!(
         export = name,
         "resuming a purge that was interrupted when the server stopped"
@@ -84,13 +85,13 @@ pub(super) fn is_note(local: &LocalVolume) -> bool {
 }
 
 fn begin<W: World>(registry: &Registry<W>, id: String, name: &str) -> Answer<OperationDocument> {
-    let site = registry.site();
+    let context = registry.context();
     let operation = OperationDocument {
         at: name.to_owned(),
         // Nobody knows before how many objects there are.
-        ..running(id, PURGE, 0, site.world.unix_time())
+        ..running(id, PURGE, 0, context.world.unix_time())
     };
-    site.operations.begin(operation.clone())?;
+    context.operations.begin(operation.clone())?;
     Ok(operation)
 }
 
@@ -103,10 +104,10 @@ fn bury<W: World>(
     volume: Id,
 ) {
     let (registry, name) = (Rc::clone(registry), name.to_owned());
-    let world = registry.site().world.clone();
+    let world = registry.context().world.clone();
     world.spawn(async move {
-        let site = registry.site();
-        let operations = &site.operations;
+        let context = registry.context();
+        let operations = &context.operations;
         let before = Cell::new(0);
         let tell = |purged: &Purged| {
             if purged.deleted_objects == 1 {
@@ -127,15 +128,15 @@ fn bury<W: World>(
             )),
         };
         let is_over = failure.is_none();
-        operations.end(&id, failure, site.world.unix_time().to_string());
-        if !is_over || is_held && !let_go(site, &bucket, &name).await {
+        operations.end(&id, failure, context.world.unix_time().to_string());
+        if !is_over || is_held && !let_go(context, &bucket, &name).await {
             return;
         }
         // Not where somebody has brought the volume back meanwhile, and it is open.
-        let local = site.cache.volume(volume).and_then(|it| it.state());
+        let local = context.cache.volume(volume).and_then(|it| it.state());
         if local.is_some_and(|it| is_note(&it)) {
             // Or the next start looks for it once more, which does no harm.
-            if let Err(error) = site.cache.forget(volume).await {
+            if let Err(error) = context.cache.forget(volume).await {
                 tracing::warn!(export = name, %error, "failed to record the purge in the log");
             }
         }
@@ -144,11 +145,11 @@ fn bury<W: World>(
 
 /// Looks again and again whether those are done with it that needed it: a reader says nothing when it leaves, or dies. False if the
 /// server ends first; its next start goes on, by the note.
-async fn let_go<W: World>(site: &Site<W>, bucket: &Bucket<W>, name: &str) -> bool {
+async fn let_go<W: World>(context: &ShardContext<W>, bucket: &Bucket<W>, name: &str) -> bool {
     let mut wait = HELD_WAIT_MIN;
     loop {
-        site.world.sleep(wait).await;
-        if site.closing.get() {
+        context.world.sleep(wait).await;
+        if context.closing.get() {
             return false;
         }
         wait = HELD_WAIT_MAX.min(2 * wait);
@@ -200,15 +201,15 @@ async fn entombed<W: World>(
         }
         error => volume_failure(&error),
     };
-    let site = registry.site();
-    let bucket = site.shelf.bucket().await.map_err(failed)?;
+    let context = registry.context();
+    let bucket = context.lazy_bucket.bucket().await.map_err(failed)?;
     note(registry, name, volume).await?;
     let entombed = Box::pin(bucket.entomb(name, volume)).await;
     if let Err(error) = entombed {
         // After an unclear answer it may be one all the same, and only the next start would know.
-        let local = site.cache.volume(volume).and_then(|it| it.state());
+        let local = context.cache.volume(volume).and_then(|it| it.state());
         if !is_temporary(&error) && local.is_some_and(|it| is_note(&it)) {
-            let forgotten = site.cache.forget(volume).await;
+            let forgotten = context.cache.forget(volume).await;
             forgotten.map_err(|error| log_failed(&error))?;
         }
         return Err(failed(error));
@@ -220,16 +221,16 @@ async fn entombed<W: World>(
 /// An intent without an epoch: a start that finds it asks the store what became of the volume. Before the tombstone is
 /// there it is a volume like any other that this log has given up.
 async fn note<W: World>(registry: &Registry<W>, name: &str, volume: Id) -> Answer<()> {
-    let site = registry.site();
+    let context = registry.context();
     let intent = Opened {
         id: volume,
         name: name.to_owned(),
         size_bytes: 0,
         epoch: Epoch(0),
-        nonce: Id(site.world.random_id()),
+        nonce: Id(context.world.random_id()),
         published: Seq(0),
     };
-    let noted = site.cache.intend_open(&intent).await;
+    let noted = context.cache.intend_open(&intent).await;
     noted.map_err(|error| log_failed(&error))
 }
 

@@ -1,6 +1,7 @@
 //! A new data key for a volume, as an operator asks for it: its owner publishes it, whoever is connected.
 
 use blockcache::Id;
+use glidefs_volume::{DataKeyView, Renewal, VolumeError};
 use world::World;
 
 use super::answer::{Answer, conflict, ids_of_request, unavailable, volume_failure, wait_for};
@@ -8,7 +9,6 @@ use super::snapshots::{given_up, writable};
 use crate::control::{ControlError, DataKeyDocument, RenewDataDocument};
 use crate::export::document::of_export;
 use crate::export::registry::Registry;
-use crate::volume::{DataKeyView, Renewal, VolumeError};
 
 /// Returns once the root in the store lists the key. What is sealed from there on is sealed under it.
 pub(super) async fn run<W: World>(
@@ -18,7 +18,7 @@ pub(super) async fn run<W: World>(
 ) -> Answer<DataKeyDocument> {
     let request = match &wanted.request_id {
         Some(request) => request_of(name, request)?,
-        None => Id(registry.site().world.random_id()),
+        None => Id(registry.context().world.random_id()),
     };
     let export = writable(registry, name, "rotate its data key while it is open").await?;
     let is_other = |volume: &String| of_export(&export).volume != *volume;

@@ -3,6 +3,7 @@
 use std::rc::Rc;
 
 use blockcache::{Id, LocalVolume};
+use glidefs_volume::{Restore, VolumeError};
 use world::World;
 
 use super::answer::{
@@ -10,13 +11,12 @@ use super::answer::{
 };
 use super::snapshots::{BEFORE, check_is_free, dated};
 use crate::control::{ExportDocument, RestoreDocument};
-use crate::export::decide::{Claim, Seen, claim};
 use crate::export::document::of_parts;
 use crate::export::group::Door;
+use crate::export::open::decide::{Claim, Seen, claim};
+use crate::export::open::options::OpenOptions;
 use crate::export::registry::{Registry, check_name};
-use crate::export::wish::Wish;
 use crate::export::{Export, Role};
-use crate::volume::{Restore, VolumeError};
 
 /// Drains the export, gives it up, and makes it what the snapshot is. What it was until now is kept as another
 /// snapshot. Refused while clients are connected: a filesystem must not change under its reader.
@@ -27,7 +27,7 @@ pub(super) async fn restore<W: World>(
 ) -> Answer<ExportDocument> {
     check_name(name).map_err(refusal)?;
     check_name(&wanted.snapshot).map_err(refusal)?;
-    let world = &registry.site().world;
+    let world = &registry.context().world;
     let asked = wanted.before.clone().unwrap_or_default();
     let before = before_name(world, wanted.before)?;
     let failed = |error: VolumeError| volume_failure(&error);
@@ -36,7 +36,12 @@ pub(super) async fn restore<W: World>(
             let [id, _] = ids_of_request(&["restore", name, &wanted.snapshot, &asked], request)?;
             // Before its export is given up, or found to be in use: its guest may be back already, and only the answer was
             // lost.
-            let bucket = registry.site().shelf.bucket().await.map_err(failed)?;
+            let bucket = registry
+                .context()
+                .lazy_bucket
+                .bucket()
+                .await
+                .map_err(failed)?;
             if let Some(root) = bucket.made_by(name, id).await.map_err(failed)? {
                 return Ok(of_parts(name, None, Some(&root)));
             }
@@ -60,7 +65,12 @@ pub(super) async fn restore<W: World>(
         id,
         before,
     };
-    let bucket = registry.site().shelf.bucket().await.map_err(failed)?;
+    let bucket = registry
+        .context()
+        .lazy_bucket
+        .bucket()
+        .await
+        .map_err(failed)?;
     let root = Box::pin(bucket.restore(name, &restore))
         .await
         .map_err(failed)?;
@@ -82,13 +92,13 @@ async fn may_own<W: World>(registry: &Registry<W>, name: &str, local: Option<Loc
     if local.attached || local.intents.is_empty() {
         return local.attached;
     }
-    let site = registry.site();
-    let root = match Box::pin(site.shelf.ask(name)).await.seen {
+    let context = registry.context();
+    let root = match Box::pin(context.lazy_bucket.ask(name)).await.seen {
         Seen::Root(root) => root,
         Seen::Absent | Seen::Unreachable(_) | Seen::Unreadable(_) => return false,
     };
-    let locals = site.local_volumes(name, Some(&root));
-    claim(Some(&root), &locals, site.owner.cache) == Claim::Ours
+    let locals = context.local_volumes(name, Some(&root));
+    claim(Some(&root), &locals, context.owner.cache) == Claim::Ours
 }
 
 /// The name under which is kept what a restore replaces.
@@ -121,7 +131,7 @@ pub(super) async fn held<W: World>(
     door: &mut Door,
     name: &str,
 ) -> Answer<Option<Rc<Export<W>>>> {
-    let local = registry.site().local_volume(name, None);
+    let local = registry.context().local_volume(name, None);
     let open = registry.get(name);
     if let Some(export) = &open {
         check_unused(export)?;
@@ -129,7 +139,7 @@ pub(super) async fn held<W: World>(
     if open.is_none() && !Box::pin(may_own(registry, name, local)).await {
         return Ok(None);
     }
-    let export = Box::pin(registry.opened(door, name, Wish::default())).await;
+    let export = Box::pin(registry.opened(door, name, OpenOptions::default())).await;
     let export = export.map_err(refusal)?;
     match export.role() {
         Role::ReadWrite => Ok(Some(export)),

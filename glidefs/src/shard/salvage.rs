@@ -11,7 +11,7 @@ use super::answer::Answer;
 use crate::control::{
     ControlError, ControlErrorKind, SalvageDocument, SalvageKind, SalvageRange, SalvageRanges,
 };
-use crate::export::frames::index;
+use crate::export::read::frames::index;
 use crate::export::registry::Registry;
 use crate::export::{Export, Role};
 
@@ -21,7 +21,7 @@ const RANGES_MAX: usize = 4096;
 pub(crate) const SALVAGE_BYTES_MAX: u64 = 1 << 20;
 
 pub(super) fn list<W: World>(registry: &Registry<W>) -> Vec<SalvageDocument> {
-    let volumes = registry.site().cache.volumes().into_iter();
+    let volumes = registry.context().cache.volumes().into_iter();
     let lost = volumes.filter(|local| is_salvage(registry, local));
     lost.map(|local| document(&local)).collect()
 }
@@ -88,7 +88,7 @@ pub(super) async fn data<W: World>(
 }
 
 async fn opened<W: World>(registry: &Registry<W>, id: &str) -> Answer<(LocalVolume, Cut<W>)> {
-    let cache = &registry.site().cache;
+    let cache = &registry.context().cache;
     let mut volumes = cache.volumes().into_iter();
     let local = volumes.find(|it| it.id.to_string() == id && is_salvage(registry, it));
     let absent = || {

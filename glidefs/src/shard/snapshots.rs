@@ -4,6 +4,9 @@
 use std::rc::Rc;
 
 use blockcache::Id;
+use glidefs_volume::{
+    Members, SNAPSHOTS_MAX, SnapshotChange, SnapshotView, Volume, VolumeError, is_of_fork,
+};
 use world::{UnixTime, World};
 
 use super::answer::{
@@ -12,14 +15,11 @@ use super::answer::{
 use crate::control::{
     ControlError, ControlErrorKind, PruneQuery, SnapshotDocument, TakeSnapshotDocument,
 };
-use crate::export::decide::Seen;
 use crate::export::document::{of_export, owner_text};
+use crate::export::open::decide::Seen;
+use crate::export::open::options::OpenOptions;
 use crate::export::registry::{Registry, check_name};
-use crate::export::wish::Wish;
 use crate::export::{Export, Role};
-use crate::volume::{
-    Members, SNAPSHOTS_MAX, SnapshotChange, SnapshotView, Volume, VolumeError, is_of_fork,
-};
 
 /// In front of the date, where a restore names what it replaces.
 pub(super) const BEFORE: &str = "before-";
@@ -53,7 +53,7 @@ pub(super) async fn take<W: World>(
     name: &str,
     wanted: TakeSnapshotDocument,
 ) -> Answer<SnapshotDocument> {
-    let world = registry.site().world.clone();
+    let world = registry.context().world.clone();
     let asked = wanted.name.clone();
     let snapshot = match wanted.name {
         Some(snapshot) => snapshot,
@@ -138,7 +138,7 @@ pub(super) async fn delete<W: World>(
     let before = listed(&export);
     let found = before.iter().find(|it| it.name == snapshot);
     let found = found.ok_or_else(|| absent(name, snapshot))?;
-    if registry.site().cache.is_pending_fork(found.id) {
+    if registry.context().cache.is_pending_fork(found.id) {
         let text = format!(
             "`{name}@{snapshot}` is needed by an unpublished fork; it is deleted automatically once the fork is published"
         );
@@ -161,7 +161,7 @@ pub(super) async fn prune<W: World>(
         return Err(ControlError::new(ControlErrorKind::Invalid, text));
     }
     let export = writable(registry, name, CHANGES).await?;
-    let now = registry.site().world.unix_time();
+    let now = registry.context().world.unix_time();
     let mut all = listed(&export);
     all.retain(|it| !is_of_fork(&it.name) && (how.named || is_dated(&it.name)));
     let pruned = pruned(&all, how, now);
@@ -201,7 +201,7 @@ pub(super) async fn known<W: World>(
     if let Some(volume) = here.and_then(|export| export.frames().volume()) {
         return Ok(volume.snapshots());
     }
-    let asked = registry.site().shelf.ask(name).await;
+    let asked = registry.context().lazy_bucket.ask(name).await;
     match (asked.volume, asked.seen) {
         (Some(volume), _) => Ok(volume.snapshots()),
         (None, Seen::Unreachable(why)) => {
@@ -220,7 +220,7 @@ pub(super) async fn writable<W: World>(
     name: &str,
     change: &str,
 ) -> Answer<Rc<Export<W>>> {
-    let (door, export) = open(registry, name, Wish::default()).await?;
+    let (door, export) = open(registry, name, OpenOptions::default()).await?;
     drop(door);
     if export.role() == Role::ReadWrite {
         if export.is_pending_fork() {

@@ -6,12 +6,13 @@ use std::collections::BTreeMap;
 
 use world::World;
 
+use glidefs_volume::Bucket;
+use world::race::join_all;
+
 use super::answer::{Answer, unavailable};
 use crate::control::ExportDocument;
 use crate::export::document::of_parts;
 use crate::export::registry::Registry;
-use crate::race::join_all;
-use crate::volume::Bucket;
 
 /// Volumes in one answer. Who wants more asks again, from the last name on.
 const PAGE_MAX: usize = 200;
@@ -26,7 +27,12 @@ pub(super) async fn list_stored<W: World>(
     after: &str,
 ) -> Answer<Vec<ExportDocument>> {
     let failed = |error| unavailable(format!("the store is unavailable: {error}"));
-    let bucket = registry.site().shelf.bucket().await.map_err(failed)?;
+    let bucket = registry
+        .context()
+        .lazy_bucket
+        .bucket()
+        .await
+        .map_err(failed)?;
     let stored = Box::pin(bucket.names_after(after, PAGE_MAX)).await;
     let stored = stored.map_err(failed)?.into_iter();
     let stored = stored.map(|found| found.name.to_string()).collect();

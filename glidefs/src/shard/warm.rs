@@ -6,11 +6,11 @@ use world::World;
 use super::answer::{Answer, conflict, open, refusal};
 use crate::control::{ControlError, ControlErrorKind, ExportDocument, WarmUpDocument};
 use crate::export::Role;
-use crate::export::decide::Seen;
 use crate::export::document::of_export;
+use crate::export::open::decide::Seen;
+use crate::export::open::options::OpenOptions;
+use crate::export::prefetch::warm_up::{self, Busy, Wanted};
 use crate::export::registry::{Registry, check_name};
-use crate::export::warm::{self, Busy, Wanted};
-use crate::export::wish::Wish;
 
 /// Returns as soon as it is open: `warm` of the export says how far it is.
 pub(super) async fn run<W: World>(
@@ -23,10 +23,13 @@ pub(super) async fn run<W: World>(
         None => {
             // An open takes the volume: not for a request that is refused.
             check_name(name).map_err(refusal)?;
-            if let Seen::Root(root) = Box::pin(registry.site().shelf.ask(name)).await.seen {
+            if let Seen::Root(root) = Box::pin(registry.context().lazy_bucket.ask(name))
+                .await
+                .seen
+            {
                 pages(wanted, root.size_bytes)?;
             }
-            open(registry, name, Wish::default()).await?.1
+            open(registry, name, OpenOptions::default()).await?.1
         }
     };
     if export.role() == Role::ReadOnly && !export.is_used() {
@@ -44,7 +47,7 @@ pub(super) async fn run<W: World>(
     }
     let pages = pages(wanted, export.size_bytes())?;
     let bytes = wanted.bytes.unwrap_or(u64::MAX);
-    match warm::start(registry.site(), &export, Wanted { bytes, pages }) {
+    match warm_up::start(registry.context(), &export, Wanted { bytes, pages }) {
         Ok(()) => Ok(of_export(&export)),
         Err(Busy) => Err(conflict(
             &export,

@@ -2,12 +2,13 @@
 
 use std::collections::BTreeMap;
 
+use world::meter::store::StoreUse;
+
 use super::AND;
 use crate::control::{
     CacheDocument, ExportDocument, ExportMeters, MetersDocument, OperationDocument, OperationState,
     ServerDocument,
 };
-use crate::meter::store::StoreUse;
 
 /// Each name once, in order: as it is where it is open, or where most is known of it. Another shard may have what its log holds of
 /// it from before.

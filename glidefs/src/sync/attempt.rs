@@ -7,18 +7,19 @@ use std::cell::{Cell, OnceCell, RefCell};
 
 use blockcache::{Cut, CutPart, Id, NewIntent, PageRange, Seq};
 use futures_util::stream::{self, StreamExt};
+use glidefs_volume::{
+    BootObject, Limits, NewDataKey, Publish, RootView, SnapshotChange, Uploaded, VolumeError,
+    VolumeState, is_of_fork,
+};
 use world::World;
+use world::race::join_all;
 
 use super::fork::ForksDue;
 use super::member::Member;
 use super::plan::{SegmentLimits, SegmentPlan, plan, within};
 use super::{SyncError, Syncer};
-use crate::export::{Role, wake};
-use crate::race::join_all;
-use crate::volume::{
-    BootObject, Limits, NewDataKey, Publish, RootView, SnapshotChange, Uploaded, VolumeError,
-    VolumeState, is_of_fork,
-};
+use crate::export::Role;
+use crate::export::prefetch::boot;
 
 /// Segments of all exports that are read and sealed at a time.
 pub(crate) const PACKING_MAX: usize = 4;
@@ -154,7 +155,7 @@ impl Segment {
 impl<W: World> Syncer<W> {
     /// Takes the cut. None if there is nothing to change. What is `kept` is not uploaded again.
     pub(super) async fn begin(&self, kept: &Kept) -> Result<Option<Attempt<W>>, SyncError> {
-        let nonce = Id(self.site.world.random_id());
+        let nonce = Id(self.context.world.random_id());
         let leaving = self.export().role() == Role::Leaving;
         if leaving {
             self.reach().await?;
@@ -167,7 +168,7 @@ impl<W: World> Syncer<W> {
         // A detach goes with the last cut. Only what a vanished client had under way can be left for it.
         let extents_max = match leaving {
             true => usize::MAX,
-            false => self.site.config.sync.cut_extents_max,
+            false => self.context.config.sync.cut_extents_max,
         };
         let Some(cuts) = self.cut(nonce, extents_max, is_asked).await? else {
             return Ok(None);
@@ -216,7 +217,7 @@ impl<W: World> Syncer<W> {
             replaces: root.etag,
             unsent: self.unsent.replace(Some(nonce)),
         };
-        let (cache, locals) = (&self.site.cache, self.locals());
+        let (cache, locals) = (&self.context.cache, self.locals());
         let cuts = cache.cut_together(&locals, &intent, extents_max).await?;
         if cuts.is_some() || !is_asked {
             return Ok(cuts);
@@ -248,7 +249,7 @@ impl<W: World> Syncer<W> {
     /// before a detach keeps a restart from serving while the store is silent, so a store that is
     /// known to be silent must not cost that. Whatever the root says, the swap finds out.
     async fn reach(&self) -> Result<(), SyncError> {
-        let bucket = self.site.shelf.bucket().await?;
+        let bucket = self.context.lazy_bucket.bucket().await?;
         bucket.root(self.export().name()).await?;
         Ok(())
     }
@@ -279,7 +280,7 @@ impl<W: World> Syncer<W> {
         let members = self.members.iter().zip(&attempt.parts);
         let undecided = members.filter(|(_, part)| part.boot.get().is_none());
         let laid = undecided.map(async |(member, part)| {
-            let boot = Box::pin(wake::lay_out(&member.site, &member.export)).await;
+            let boot = Box::pin(boot::lay_out(&member.context, &member.export)).await;
             part.boot.get_or_init(|| boot);
         });
         join_all(laid.collect()).await;
@@ -304,8 +305,8 @@ impl<W: World> Syncer<W> {
             .then(async |(member, cut, segment)| {
                 // Before the data is read: it bounds the memory that all syncs together take. Few are
                 // packed at a time, so that what waits for a slow store is what is sealed.
-                let turn = self.site.uploads.turn().await;
-                let packing = self.site.packing.acquire().await.expect("never closed");
+                let turn = self.context.uploads.turn().await;
+                let packing = self.context.packing.acquire().await.expect("never closed");
                 ((member, cut, segment), turn, packing)
             });
         let uploads = turns.map(async |((member, cut, segment), turn, packing)| {
@@ -318,7 +319,7 @@ impl<W: World> Syncer<W> {
                 Err(error) => *failure.borrow_mut() = Some(error),
             }
         });
-        let uploads_max = self.site.config.sync.uploads_max.max(1);
+        let uploads_max = self.context.config.sync.uploads_max.max(1);
         uploads
             .buffer_unordered(uploads_max)
             .for_each(|()| std::future::ready(()))
@@ -328,7 +329,7 @@ impl<W: World> Syncer<W> {
 
     /// Makes it the state of all members.
     pub(super) async fn publish(&self, attempt: &Attempt<W>) -> Result<(), SyncError> {
-        self.site.world.sleep_until(self.turn.get()).await;
+        self.context.world.sleep_until(self.turn.get()).await;
         let together = self.together()?;
         // Both before and behind: an attempt that fails may have been carried out, and at any moment
         // between the two. Of one that is unclear the store has seen a write as well.
@@ -362,8 +363,8 @@ impl<W: World> Syncer<W> {
 
     /// The root is written now: the next write of it waits.
     fn take_turn(&self) {
-        let interval = self.site.config.sync.publish_interval_min;
-        self.turn.set(self.site.world.now() + interval);
+        let interval = self.context.config.sync.publish_interval_min;
+        self.turn.set(self.context.world.now() + interval);
     }
 
     fn changes(&self, attempt: &Attempt<W>) -> Vec<Publish> {
@@ -426,14 +427,14 @@ impl<W: World> Member<W> {
                 // Whatever else the cut holds, the one before held, and it is in the store.
                 let mut wanted = self.local.rewritten(kept.seq, cut.seq).await?;
                 #[cfg(feature = "planted")]
-                if self.site.config.keeps_rewritten {
+                if self.context.config.keeps_rewritten {
                     wanted.clear();
                 }
                 wanted.extend_from_slice(&kept.lacking);
                 within(&cut.extents, wanted)
             }
         };
-        let blocks = self.site.config.sync.blocks_per_batch;
+        let blocks = self.context.config.sync.blocks_per_batch;
         let planned = plan(&extents, &SegmentLimits::from_blocks_per_batch(blocks));
         let uploaded = kept.into_iter().flat_map(|kept| &kept.uploaded);
         let there = uploaded.map(|uploaded| Segment {
@@ -465,7 +466,7 @@ impl<W: World> Member<W> {
         }
         orders.carried();
         if part.forks != ForksDue::default() {
-            self.site.lineage.news.notify_waiters();
+            self.context.lineage.news.notify_waiters();
         }
         self.export.count(|io| io.syncs += 1);
     }

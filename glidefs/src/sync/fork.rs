@@ -15,16 +15,17 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use blockcache::{FORKS_MAX, ForkBase, Id, LocalVolume, Opened, PendingFork, Seq};
+use glidefs_volume::{Born, Fork, SnapshotChange, Volume, fork_snapshot};
 use world::World;
+use world::race::{First, race};
 
 use super::member::Member;
 use super::{BACKOFF, SyncError, Syncer, Task};
-use crate::export::base::Base;
-use crate::export::decide::{Ours, Plan, Refusal, Seen, decide};
-use crate::export::refusals::refused;
-use crate::export::{Role, wake};
-use crate::race::{First, race};
-use crate::volume::{Born, Fork, SnapshotChange, Volume, fork_snapshot};
+use crate::export::Role;
+use crate::export::open::decide::{Ours, Plan, Refusal, Seen, decide};
+use crate::export::open::refusals::refused;
+use crate::export::prefetch::boot;
+use crate::export::read::fork_base::Base;
 
 /// Snapshots that nobody needs any more wait for a publish; so many force one, or no more forks could be noted.
 const ENDED_MAX: usize = FORKS_MAX / 2;
@@ -129,7 +130,7 @@ impl ForksDue {
 impl<W: World> Member<W> {
     /// Whether forks of the volume are a reason to publish now, also if nothing was written.
     pub(super) fn forks_wait(&self, state: &LocalVolume) -> bool {
-        let cache = &self.site.cache;
+        let cache = &self.context.cache;
         let is_pending = |fork: &&PendingFork| cache.is_pending_fork(fork.child);
         let pending = state.forks.iter().filter(is_pending);
         let pending: Vec<bool> = pending.map(|fork| fork.is_carried).collect();
@@ -140,19 +141,21 @@ impl<W: World> Member<W> {
     pub(super) fn has_forks(&self, state: &LocalVolume) -> bool {
         let mut forks = state.forks.iter();
         self.export.orders.is_forking()
-            || forks.any(|fork| self.site.cache.is_pending_fork(fork.child))
+            || forks.any(|fork| self.context.cache.is_pending_fork(fork.child))
     }
 
     pub(super) fn forks_due(&self, cut: Seq) -> ForksDue {
         let forks = self.state().forks;
         #[cfg(feature = "planted")]
-        let late = match self.site.config.forks_of_any_cut {
+        let late = match self.context.config.forks_of_any_cut {
             true => Late::Taken,
             false => Late::Lost,
         };
         #[cfg(not(feature = "planted"))]
         let late = Late::Lost;
-        ForksDue::at(cut, &forks, late, |id| self.site.cache.is_pending_fork(id))
+        ForksDue::at(cut, &forks, late, |id| {
+            self.context.cache.is_pending_fork(id)
+        })
     }
 
     /// The publish is installed. In the same step, before the log calls anything clean.
@@ -162,7 +165,7 @@ impl<W: World> Member<W> {
         for id in &left {
             tracing::error!(export = %self.export.name(), fork = %id, "a fork is lost because the volume has too many snapshots to create one for it; delete the `live-fork.` snapshots whose forks no longer exist (docs/runbooks/export-fenced.md)");
         }
-        self.site.lineage.published(&carried, volume);
+        self.context.lineage.published(&carried, volume);
         let ended = [&*due.ended, &*left].concat();
         self.local.forks_published(&carried, &ended);
     }
@@ -185,7 +188,7 @@ impl<W: World> Syncer<W> {
         loop {
             self.lead().local.cuts_wanted().await;
             base.let_go();
-            self.site.world.sleep(LET_GO_PAUSE).await;
+            self.context.world.sleep(LET_GO_PAUSE).await;
         }
     }
 
@@ -193,7 +196,7 @@ impl<W: World> Syncer<W> {
         let mut way = Way::default();
         loop {
             // Made before the look: what comes in between wakes it.
-            let news = self.site.lineage.news.notified();
+            let news = self.context.lineage.news.notified();
             if self.export().role() != Role::ReadWrite {
                 return Task::Ends;
             }
@@ -211,16 +214,16 @@ impl<W: World> Syncer<W> {
                 Ok(Step::Done) => {
                     self.recovered();
                     self.export().orders.news.notify_waiters();
-                    self.site.lineage.left(&base.of);
+                    self.context.lineage.left(&base.of);
                     return Task::GoesOn;
                 }
                 Ok(Step::Waits) => {
-                    race(self.site.world.sleep(BACKOFF.longest), news).await;
+                    race(self.context.world.sleep(BACKOFF.longest), news).await;
                     self.hear_parent(base, &mut way.heard);
                 }
                 Ok(Step::Stuck(until, why)) => {
                     self.tell_stuck(base, until, &why);
-                    race(self.site.world.sleep(BACKOFF.longest), news).await;
+                    race(self.context.world.sleep(BACKOFF.longest), news).await;
                 }
                 Ok(Step::Orphan) => {
                     if self.orphaned(base, &mut way).await == Task::Ends {
@@ -250,10 +253,10 @@ impl<W: World> Syncer<W> {
         begun: &Cell<Option<Option<Id>>>,
     ) -> Result<Step, SyncError> {
         // Nothing comes of a parent that waits for a log which has stopped.
-        self.site.cache.check()?;
+        self.context.cache.check()?;
         // Before anything is waited for: it may be dropped from the log meanwhile.
         let state = self.lead().state();
-        let parent = self.site.cache.volume(base.of.parent);
+        let parent = self.context.cache.volume(base.of.parent);
         let parent = parent.and_then(|parent| parent.state());
         if let Some(parent) = parent {
             let mut forks = parent.forks.iter();
@@ -262,9 +265,9 @@ impl<W: World> Syncer<W> {
                 return Ok(step);
             }
         }
-        let owner = &self.site.owner;
+        let owner = &self.context.owner;
         let fork = Fork::live(&base.of.name, self.export().name(), base.child, state.nonce)?;
-        let bucket = self.site.shelf.bucket().await?;
+        let bucket = self.context.lazy_bucket.bucket().await?;
         match Box::pin(bucket.bear(&fork, owner, begun)).await? {
             Born::Never(why) => Ok(Step::Lost(why)),
             Born::Orphan => Ok(Step::Orphan),
@@ -278,7 +281,7 @@ impl<W: World> Syncer<W> {
         base: &Base<W>,
         parent: &LocalVolume,
     ) -> Result<Option<Step>, SyncError> {
-        if let Some(export) = self.site.lineage.writer(parent.id) {
+        if let Some(export) = self.context.lineage.writer(parent.id) {
             base.find(&export);
             return Ok(Some(Step::Waits));
         }
@@ -287,19 +290,23 @@ impl<W: World> Syncer<W> {
                 "writes to it are missing from this node's cache; accept their loss, or delete it";
             return Ok(Some(Step::Stuck(Until::Person, why.to_owned())));
         }
-        if self.site.closing.get() {
+        if self.context.closing.get() {
             let why = "the server is shutting down and cannot open volumes";
             return Ok(Some(Step::Stuck(Until::Person, why.to_owned())));
         }
-        let asked = self.site.shelf.ask(&base.of.name).await;
-        let now = self.site.cache.volume(parent.id).and_then(|it| it.state());
+        let asked = self.context.lazy_bucket.ask(&base.of.name).await;
+        let now = self
+            .context
+            .cache
+            .volume(parent.id)
+            .and_then(|it| it.state());
         let away = Away {
             of: &base.of,
             before: parent,
             now: now.as_ref(),
-            is_open: self.site.lineage.writer(parent.id).is_some(),
+            is_open: self.context.lineage.writer(parent.id).is_some(),
             seen: &asked.seen,
-            cache: self.site.owner.cache,
+            cache: self.context.owner.cache,
         };
         let step = away.step();
         let is_known = step != Step::Waits
@@ -310,19 +317,19 @@ impl<W: World> Syncer<W> {
             return Ok(None);
         }
         if let Step::Stuck(Until::Opened, _) = &step {
-            self.site.lineage.want(&base.of.name);
+            self.context.lineage.want(&base.of.name);
         }
         Ok(Some(step))
     }
 
     /// The root of the fork is there. Before anything of the fork may be published the log must know that.
     async fn own_fork(&self, state: &LocalVolume) -> Result<Step, SyncError> {
-        let bucket = self.site.shelf.bucket().await?;
+        let bucket = self.context.lazy_bucket.bucket().await?;
         let volume = Box::pin(bucket.open_volume(self.export().name())).await?;
-        Box::pin(wake::learn_index(&self.site.cache, &volume)).await;
+        Box::pin(boot::learn_index(&self.context.cache, &volume)).await;
         let root = volume.root();
         let is_ours = root.volume == state.id && root.nonce == state.nonce;
-        if !is_ours || volume.resume(&self.site.owner, root.epoch).is_err() {
+        if !is_ours || volume.resume(&self.context.owner, root.epoch).is_err() {
             let text = "another node took over the fork after it was created in the store";
             return Ok(Step::Lost(text.to_owned()));
         }
@@ -338,10 +345,10 @@ impl<W: World> Syncer<W> {
         if self.export().role() != Role::ReadWrite {
             return Ok(Step::Waits);
         }
-        self.site.cache.attach(opened).await?;
+        self.context.cache.attach(opened).await?;
         if self.export().role() != Role::ReadWrite {
             // It was dropped from the log in between, which this has undone.
-            self.site.cache.forget(state.id).await?;
+            self.context.cache.forget(state.id).await?;
             return Ok(Step::Waits);
         }
         tracing::info!(export = %self.export().name(), cut = %root.cut, "fork published");
@@ -352,7 +359,7 @@ impl<W: World> Syncer<W> {
 
     /// Those who wait for its parent must not wait for a store that says no.
     fn tell_parent(&self, base: &Base<W>, error: &str) {
-        if let Some(parent) = self.site.lineage.writer(base.of.parent) {
+        if let Some(parent) = self.context.lineage.writer(base.of.parent) {
             let name = self.export().name();
             let text = format!("its fork `{name}` is not published: {error}");
             parent.orders.failed(text);
@@ -363,7 +370,7 @@ impl<W: World> Syncer<W> {
     /// Says it to those who wait for a drain, and once to the log.
     fn tell_stuck(&self, base: &Base<W>, until: Until, why: &str) {
         let (name, parent) = (self.export().name(), &base.of.name);
-        let now = self.site.world.now();
+        let now = self.context.world.now();
         if until == Until::Person && self.export().causes.raise("sync fails", now) {
             tracing::error!(export = %name, parent = %parent, why, "the fork is waiting for its parent, which is not open on this node; its writes stay in the cache (docs/runbooks/export-fenced.md)");
         }
@@ -388,7 +395,7 @@ impl<W: World> Syncer<W> {
 
     /// What keeps the parent from publishing keeps the fork from it.
     fn hear_parent(&self, base: &Base<W>, seen: &mut Option<u64>) {
-        let Some(parent) = self.site.lineage.writer(base.of.parent) else {
+        let Some(parent) = self.context.lineage.writer(base.of.parent) else {
             return;
         };
         let failures = parent.orders.failures();
@@ -407,7 +414,7 @@ impl<W: World> Syncer<W> {
         self.export().end(Role::Fenced);
         base.let_go();
         self.give_up_epochs().await;
-        self.site.lineage.left(&base.of);
+        self.context.lineage.left(&base.of);
     }
 }
 
@@ -460,7 +467,7 @@ mod tests {
     use world::{ETag, UnixTime};
 
     use super::*;
-    use crate::volume::{Limits, Owner, RootView, VolumeState};
+    use glidefs_volume::{Limits, Owner, RootView, VolumeState};
 
     const HERE: Id = Id([1; 16]);
     const PARENT: Id = Id([2; 16]);

@@ -9,19 +9,19 @@ use std::time::Duration;
 use blockcache::{CacheVolume, Cut, LocalVolume, PAGE_BYTES, Seq};
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
+use glidefs_volume::{FrameContent, PlainFrame, Uploaded, Volume};
 use world::buf::is_zero;
+use world::race::race;
 use world::sync::{SemaphorePermit, oneshot};
 use world::{Instant, World};
 
 use super::plan::{FRAME_PAGES_MAX, FrameKind, FramePlan, SegmentLimits, SegmentPlan};
-use super::uploads::Turn;
 use super::{SyncError, count};
 use crate::export::apply_patches;
-use crate::export::frames::{index, place};
-use crate::export::site::Site;
+use crate::export::context::ShardContext;
+use crate::export::context::upload_limiter::UploadPermit;
+use crate::export::read::frames::{index, place};
 use crate::export::{Export, Role};
-use crate::race::race;
-use crate::volume::{FrameContent, PlainFrame, Uploaded, Volume};
 
 /// Groups of frames of one segment that are read at a time.
 const READS_MAX: usize = 8;
@@ -32,7 +32,7 @@ const DROP_WAIT_MAX: Duration = Duration::from_secs(1);
 /// An export, and its volume in the log.
 #[derive(Debug)]
 pub(super) struct Member<W: World> {
-    pub(super) site: Rc<Site<W>>,
+    pub(super) context: Rc<ShardContext<W>>,
     pub(super) export: Rc<Export<W>>,
     pub(super) local: CacheVolume<W>,
 }
@@ -68,7 +68,7 @@ impl<W: World> Member<W> {
     /// neighbour who keeps the shard busy would let the store fall behind a quick writer, however much it can take (promise 3).
     fn is_urgent(&self) -> bool {
         let state = self.state();
-        let is_late = state.dirty_age >= 2 * self.site.config.sync.delay;
+        let is_late = state.dirty_age >= 2 * self.context.config.sync.delay;
         is_late || !self.is_writable() || self.is_ordered(&state)
     }
 
@@ -97,8 +97,8 @@ impl<W: World> Member<W> {
             return Some(since);
         }
         // The grace time is not to end in the middle of a shutdown, which gives the order itself.
-        let end = (since + self.site.config.grace).max(self.site.clients_come_until);
-        (!self.site.closing.get() && !self.export.warm.is_running()).then_some(end)
+        let end = (since + self.context.config.grace).max(self.context.clients_come_until);
+        (!self.context.closing.get() && !self.export.warm.is_running()).then_some(end)
     }
 
     /// Waits until somebody gives an order; or writes, while all is published; or presses, while it is not.
@@ -133,7 +133,7 @@ impl<W: World> Member<W> {
     /// Snapshots that were asked for up to this write go with the cut.
     pub(super) fn snapshots_until(&self, cut: Seq) -> Seq {
         #[cfg(feature = "planted")]
-        if self.site.config.snapshots_of_any_cut {
+        if self.context.config.snapshots_of_any_cut {
             return Seq(u64::MAX);
         }
         cut
@@ -161,10 +161,10 @@ impl<W: World> Member<W> {
         if self.export.is_to_be_tidied.replace(true) {
             return;
         }
-        let (export, site) = (Rc::clone(&self.export), Rc::clone(&self.site));
-        self.site.world.spawn(async move {
-            let sync = &site.config.sync;
-            let turn = site.tidying.acquire().await.expect("never closed");
+        let (export, context) = (Rc::clone(&self.export), Rc::clone(&self.context));
+        self.context.world.spawn(async move {
+            let sync = &context.config.sync;
+            let turn = context.tidying.acquire().await.expect("never closed");
             export.is_to_be_tidied.set(false);
             // Whoever has the volume now would find what we move as garbage, if at all.
             if export.role() != Role::ReadWrite {
@@ -208,7 +208,7 @@ impl<W: World> Member<W> {
             return;
         };
         let export = Rc::clone(&self.export);
-        self.site.world.spawn(async move {
+        self.context.world.spawn(async move {
             let discarded = async {
                 Box::pin(volume.discard_fresh()).await?;
                 // Of an owner before this one; its turn among those that are tidied may not have come.
@@ -231,7 +231,7 @@ impl<W: World> Member<W> {
         };
         volume.resign();
         let export = Rc::clone(&self.export);
-        self.site.world.spawn(async move {
+        self.context.world.spawn(async move {
             if let Err(error) = Box::pin(volume.discard_fresh()).await {
                 tracing::info!(export = %export.name(), %error, "failed to delete unreferenced objects; `glidefs gc run` removes them");
             }
@@ -246,7 +246,7 @@ impl<W: World> Member<W> {
         };
         let (done, deleted) = oneshot::channel::<()>();
         let export = Rc::clone(&self.export);
-        self.site.world.spawn(async move {
+        self.context.world.spawn(async move {
             let _done = done;
             if let Err(error) = volume.delete_boot(&left).await {
                 tracing::info!(export = %export.name(), %error, "failed to delete the previous boot object; `glidefs gc run` removes it");
@@ -254,7 +254,7 @@ impl<W: World> Member<W> {
         });
         // The server may end behind a detach. The next sync of one that goes on is not held up.
         if !self.is_writable() {
-            race(deleted, self.site.world.sleep(DROP_WAIT_MAX)).await;
+            race(deleted, self.context.world.sleep(DROP_WAIT_MAX)).await;
         }
     }
 
@@ -262,7 +262,7 @@ impl<W: World> Member<W> {
         &self,
         cut: &Cut<W>,
         plan: &SegmentPlan,
-        turn: Turn<'_>,
+        turn: UploadPermit<'_>,
         packing: SemaphorePermit<'_>,
     ) -> Result<Uploaded, SyncError> {
         let volume = self.volume();
@@ -270,9 +270,9 @@ impl<W: World> Member<W> {
         let (frames, bytes) = self.read(cut, plan).await?;
         let sealed = Box::pin(volume.seal(frames, loan)).await;
         drop(packing);
-        let asked = self.site.world.now();
+        let asked = self.context.world.now();
         let uploaded = Box::pin(volume.put(sealed)).await;
-        let took = self.site.world.now().since(asked);
+        let took = self.context.world.now().since(asked);
         let uploaded = match uploaded {
             Ok(uploaded) => uploaded,
             Err(error) => {
@@ -281,7 +281,7 @@ impl<W: World> Member<W> {
             }
         };
         // A small one is answered sooner, which says nothing about a queue.
-        let blocks = self.site.config.sync.blocks_per_batch;
+        let blocks = self.context.config.sync.blocks_per_batch;
         let full = SegmentLimits::from_blocks_per_batch(blocks).pages_max * PAGE_BYTES;
         if bytes >= full / 2 {
             turn.answered(took);
@@ -304,7 +304,7 @@ impl<W: World> Member<W> {
         let is_urgent = self.is_urgent();
         let groups = stream::iter(groups(&plan.frames)).then(async |group| {
             // What the page cache holds is read without waiting: clients are served in between.
-            self.site.world.yield_to_clients(is_urgent).await;
+            self.context.world.yield_to_clients(is_urgent).await;
             group
         });
         let reads = groups.map(|group| self.read_group(cut, group));

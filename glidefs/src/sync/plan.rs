@@ -11,7 +11,7 @@ pub const FRAME_PAGES_MAX: u64 = 32;
 /// Frames in one segment, data and zero alike: bounds its index.
 pub const SEGMENT_FRAMES_MAX: usize = 1 << 15;
 
-const _: () = assert!(SEGMENT_FRAMES_MAX <= crate::volume::SEGMENT_ENTRIES_MAX);
+const _: () = assert!(SEGMENT_FRAMES_MAX <= glidefs_volume::SEGMENT_ENTRIES_MAX);
 
 /// Blocks in one segment at most: its bytes are in memory at a time.
 pub const BLOCKS_PER_BATCH_MAX: u32 = 1024;

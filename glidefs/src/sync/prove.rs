@@ -2,14 +2,14 @@
 //! (rule 14).
 
 use blockcache::Epoch;
+use glidefs_volume::{Alone, Members, Volume};
 use world::World;
 
 use super::{Syncer, Task};
 use crate::export::Role;
-use crate::export::decide::{Ours, Plan, Records, Seen, decide};
+use crate::export::context::lazy_bucket::{Asked, Trouble};
 use crate::export::open::adopt;
-use crate::export::shelf::{Asked, Trouble};
-use crate::volume::{Alone, Members, Volume};
+use crate::export::open::decide::{Ours, Plan, Records, Seen, decide};
 
 /// How often in all the store may answer with an unreadable root, before exports that were resumed
 /// without asking it end: what they serve may be over since long (promise 7).
@@ -36,7 +36,12 @@ impl<W: World> Syncer<W> {
                 volume,
                 trouble,
                 retry_after,
-            } = Box::pin(self.site.shelf.ask_all(self.export().name(), &Alone)).await;
+            } = Box::pin(
+                self.context
+                    .lazy_bucket
+                    .ask_all(self.export().name(), &Alone),
+            )
+            .await;
             let task = match seen {
                 // The password was changed elsewhere while the store was out of reach: guests go on as in the outage, and a
                 // person puts it right.
@@ -80,7 +85,7 @@ impl<W: World> Syncer<W> {
     /// Once per outage to the log, and to those who wait.
     fn say_unasked(&self, trouble: Trouble, why: &str) {
         let (names, causes) = (self.names(), &self.export().causes);
-        let now = self.site.world.now();
+        let now = self.context.world.now();
         match trouble {
             Trouble::Keys if causes.raise("sync fails", now) => {
                 tracing::error!(export = %names, error = %why, "cannot unlock the store's keys; the volume is served from the cache, and nothing is published; configure the current password on this node, stop the server with two SIGTERMs, and start it again (docs/runbooks/store-unavailable.md)");
@@ -117,7 +122,7 @@ impl<W: World> Syncer<W> {
                 self.end(Role::Closed);
                 // What was written to it in the outage must not wait for somebody who connects.
                 for member in &self.members {
-                    self.site.lineage.want(member.export.name());
+                    self.context.lineage.want(member.export.name());
                 }
                 Task::Ends
             }
@@ -131,7 +136,7 @@ impl<W: World> Syncer<W> {
         let is_whole = plans.len() == count && self.members.len() == count;
         let records = Records::Keep;
         let is_held = plans.iter().all(|plan| *plan == Plan::Resume { records });
-        if is_whole && is_held && members.resume(&self.site.owner, &epochs).is_ok() {
+        if is_whole && is_held && members.resume(&self.context.owner, &epochs).is_ok() {
             for volume in members.volumes() {
                 self.adopt(volume);
             }
@@ -158,7 +163,7 @@ impl<W: World> Syncer<W> {
                 .find(|it| it.local.id() == root.volume)?;
             let state = member.state();
             let ours = Ours {
-                cache: self.site.owner.cache,
+                cache: self.context.owner.cache,
                 local: Some(&state),
                 create_bytes: None,
                 over_deleted: false,

@@ -2,24 +2,24 @@
 
 use blockcache::{Cache, CacheConfig, Epoch, Opened, Seq};
 use bytes::Bytes;
+use glidefs_volume::{
+    BucketConfig, Compression, Form, Limits, Owner, Publish, RootView, VolumeState,
+};
 use world::Peer;
 use world::sim::{Crash, HostId, Sim, SimConfig, SimWorld};
 use world::sync::Semaphore;
 
 use super::attempt::PACKING_MAX;
-use super::uploads::Uploads;
 use super::*;
 use crate::export::Parts;
-use crate::export::base::Lineage;
 use crate::export::clients::Sharing;
+use crate::export::context::ExportConfig;
+use crate::export::context::lazy_bucket::LazyBucket;
+use crate::export::context::shard_map::ShardMap;
+use crate::export::context::upload_limiter::UploadLimiter;
 use crate::export::meter::Meters;
-use crate::export::shelf::Shelf;
-use crate::export::siblings::Siblings;
-use crate::export::site::ExportConfig;
-use crate::export::turns::Turns;
-use crate::volume::{
-    BucketConfig, Compression, Form, Limits, Owner, Publish, RootView, VolumeState,
-};
+use crate::export::read::fetch_scheduler::FetchScheduler;
+use crate::export::read::fork_base::Lineage;
 
 const NAMES: [&str; 3] = ["db-data", "db-index", "db-log"];
 const VOLUME_BYTES: u64 = 1 << 20;
@@ -71,34 +71,35 @@ fn config() -> ExportConfig {
     }
 }
 
-async fn site(world: &SimWorld) -> Rc<Site<SimWorld>> {
+async fn context(world: &SimWorld) -> Rc<ShardContext<SimWorld>> {
     let cache = Cache::open(world.clone(), CacheConfig::new("/cache", 256 << 20)).await;
     let cache = cache.expect("opens");
     let bucket = BucketConfig::new(Compression::Lz4);
     let config = config();
-    Rc::new(Site {
+    Rc::new(ShardContext {
         owner: Owner {
             cache: cache.id(),
             host: "node".into(),
         },
-        uploads: Uploads::new(config.sync.uploads_total_min, config.sync.uploads_total_max),
+        uploads: UploadLimiter::new(config.sync.uploads_total_min, config.sync.uploads_total_max),
+        start_sync: start,
         packing: Semaphore::new(PACKING_MAX),
         tidying: Semaphore::new(1),
-        turns: Turns::new(),
+        turns: FetchScheduler::new(),
         flights: Rc::default(),
         retaining: Semaphore::new(1),
-        residency: crate::export::residency::Residency::default(),
-        warming: Semaphore::new(crate::export::warm::READS_MAX),
+        residency: crate::export::prefetch::residency::Residency::default(),
+        warming: Semaphore::new(crate::export::prefetch::warm_up::READS_MAX),
         closing: Cell::new(false),
         clients_come_until: world.now(),
-        shelf: Shelf::new(world.clone(), world.store(), bucket),
+        lazy_bucket: LazyBucket::new(world.clone(), world.store(), bucket),
         world: world.clone(),
         cache,
         meters: Meters::default(),
         repeats: Default::default(),
         operations: Default::default(),
         lineage: Rc::new(Lineage::default()),
-        siblings: Siblings::none(),
+        siblings: ShardMap::none(),
         config,
     })
 }
@@ -121,13 +122,13 @@ fn change(nonce: Id) -> Publish {
 }
 
 /// Volumes that nobody owns, as a group.
-async fn form(site: &Site<SimWorld>) {
-    let bucket = site.shelf.bucket().await.expect("a store");
+async fn form(context: &ShardContext<SimWorld>) {
+    let bucket = context.lazy_bucket.bucket().await.expect("a store");
     for name in NAMES {
-        let nonce = Id(site.world.random_id());
-        let created = bucket.create(name, VOLUME_BYTES, &site.owner, nonce);
+        let nonce = Id(context.world.random_id());
+        let created = bucket.create(name, VOLUME_BYTES, &context.owner, nonce);
         let volume = Box::pin(created).await.expect("created");
-        let nonce = Id(site.world.random_id());
+        let nonce = Id(context.world.random_id());
         let detach = Publish {
             state: Some(VolumeState::Detached),
             ..change(nonce)
@@ -136,50 +137,50 @@ async fn form(site: &Site<SimWorld>) {
         volume.install(published);
     }
     let names = NAMES.map(str::to_owned);
-    let form = Form::new("db", Id(site.world.random_id()), &names).expect("a group");
+    let form = Form::new("db", Id(context.world.random_id()), &names).expect("a group");
     Box::pin(bucket.form(&form)).await.expect("formed");
 }
 
-async fn members(site: &Site<SimWorld>) -> Members<SimWorld> {
-    let bucket = site.shelf.bucket().await.expect("a store");
+async fn members(context: &ShardContext<SimWorld>) -> Members<SimWorld> {
+    let bucket = context.lazy_bucket.bucket().await.expect("a store");
     let opened = Box::pin(bucket.open_members(NAMES[2])).await;
     opened.expect("opened")
 }
 
-async fn roots(site: &Site<SimWorld>) -> Vec<RootView> {
-    let members = members(site).await;
+async fn roots(context: &ShardContext<SimWorld>) -> Vec<RootView> {
+    let members = members(context).await;
     members.volumes().iter().map(Volume::root).collect()
 }
 
 fn export(
-    site: &Site<SimWorld>,
+    context: &ShardContext<SimWorld>,
     local: CacheVolume<SimWorld>,
     volume: Option<Volume<SimWorld>>,
 ) -> Rc<Export<SimWorld>> {
     let name = local.state().expect("known").name;
     Export::new(Parts {
-        world: site.world.clone(),
-        cache: site.cache.clone(),
+        world: context.world.clone(),
+        cache: context.cache.clone(),
         role: Role::ReadWrite,
-        meter: site.meters.of(&name),
+        meter: context.meters.of(&name),
         name,
         size_bytes: VOLUME_BYTES,
         local: Some(local),
         volume,
         base: None,
-        turns: Rc::clone(&site.turns),
-        flights: Rc::clone(&site.flights),
-        lineage: Rc::clone(&site.lineage),
-        read_wait: site.config.read_wait,
-        limits: site.config.limits,
+        turns: Rc::clone(&context.turns),
+        flights: Rc::clone(&context.flights),
+        lineage: Rc::clone(&context.lineage),
+        read_wait: context.config.read_wait,
+        limits: context.config.limits,
     })
 }
 
 /// Takes the group, and starts its task. The exports are given in another order than the group has.
-async fn open(site: &Rc<Site<SimWorld>>) -> Vec<Rc<Export<SimWorld>>> {
-    let members = members(site).await;
-    let nonce = Id(site.world.random_id());
-    let roots = Box::pin(members.take(&site.owner, nonce, None, None)).await;
+async fn open(context: &Rc<ShardContext<SimWorld>>) -> Vec<Rc<Export<SimWorld>>> {
+    let members = members(context).await;
+    let nonce = Id(context.world.random_id());
+    let roots = Box::pin(members.take(&context.owner, nonce, None, None)).await;
     let mut exports = Vec::new();
     for (root, volume) in roots.expect("free").into_iter().zip(members.volumes()) {
         let opened = Opened {
@@ -190,11 +191,13 @@ async fn open(site: &Rc<Site<SimWorld>>) -> Vec<Rc<Export<SimWorld>>> {
             nonce: root.nonce,
             published: root.cut,
         };
-        let local = Box::pin(site.cache.attach(opened)).await.expect("attached");
-        exports.push(export(site, local, Some(volume.clone())));
+        let local = Box::pin(context.cache.attach(opened))
+            .await
+            .expect("attached");
+        exports.push(export(context, local, Some(volume.clone())));
     }
     exports.reverse();
-    start(site, &exports);
+    start(context, &exports);
     exports.reverse();
     exports
 }
@@ -222,15 +225,15 @@ fn has_ended(exports: &[Rc<Export<SimWorld>>], role: Role) -> bool {
 fn members_are_published_by_one_swap_and_given_up_together() {
     let (sim, host) = sim(1);
     on(&sim, host, |world| async move {
-        let site = site(&world).await;
-        form(&site).await;
-        let exports = open(&site).await;
+        let context = context(&world).await;
+        form(&context).await;
+        let exports = open(&context).await;
         write(&exports[0], 0, 1).await;
         write(&exports[2], 0, 2).await;
         write(&exports[2], 9, 3).await;
         // A drain of one is one of all.
         exports[0].drain().await.expect("drained");
-        let published = roots(&site).await;
+        let published = roots(&context).await;
         assert_eq!(cuts(&published), [Seq(1), Seq(0), Seq(2)]);
         let first = &published[0];
         let is_one = |it: &RootView| it.nonce == first.nonce && it.etag == first.etag;
@@ -249,10 +252,10 @@ fn members_are_published_by_one_swap_and_given_up_together() {
         exports[1].orders.wake.notify_one();
         world.sleep(Duration::from_secs(60)).await;
         assert!(has_ended(&exports, Role::Closed));
-        let left = roots(&site).await;
+        let left = roots(&context).await;
         let is_left = |it: &RootView| it.state == VolumeState::Detached && it.owner.is_none();
         assert!(left.iter().all(is_left), "{left:?}");
-        assert!(site.cache.volumes().iter().all(|local| !local.attached));
+        assert!(context.cache.volumes().iter().all(|local| !local.attached));
     });
     sim.end();
 }
@@ -262,9 +265,9 @@ fn what_was_written_in_an_outage_is_published_of_all_members_at_one_moment() {
     let (sim, host) = sim(2);
     let inside = sim.clone();
     on(&sim, host, move |world| async move {
-        let site = site(&world).await;
-        form(&site).await;
-        let exports = open(&site).await;
+        let context = context(&world).await;
+        form(&context).await;
+        let exports = open(&context).await;
         for (round, export) in (1..).zip(&exports) {
             write(export, 0, round).await;
         }
@@ -277,7 +280,7 @@ fn what_was_written_in_an_outage_is_published_of_all_members_at_one_moment() {
         }
         inside.set_store_outage(None, false);
         world.sleep(Duration::from_secs(120)).await;
-        assert_eq!(cuts(&roots(&site).await), lasts(&exports));
+        assert_eq!(cuts(&roots(&context).await), lasts(&exports));
         assert!(exports.iter().all(|it| it.meter().io.get().sync_errors > 0));
     });
     sim.end();
@@ -287,10 +290,10 @@ fn what_was_written_in_an_outage_is_published_of_all_members_at_one_moment() {
 fn the_force_of_one_ends_all_members() {
     let (sim, host) = sim(3);
     on(&sim, host, |world| async move {
-        let site = site(&world).await;
-        form(&site).await;
-        let exports = open(&site).await;
-        let members = members(&site).await;
+        let context = context(&world).await;
+        form(&context).await;
+        let exports = open(&context).await;
+        let members = members(&context).await;
         let other = Owner {
             cache: Id([9; 16]),
             host: "other".into(),
@@ -303,7 +306,7 @@ fn the_force_of_one_ends_all_members() {
         world.sleep(Duration::from_secs(10)).await;
         assert!(has_ended(&exports, Role::Fenced));
         // No start during an outage goes on with any of them.
-        assert!(site.cache.volumes().iter().all(|local| !local.attached));
+        assert!(context.cache.volumes().iter().all(|local| !local.attached));
     });
     sim.end();
 }
@@ -313,44 +316,44 @@ fn the_force_of_one_ends_all_members() {
 fn a_start_in_an_outage_goes_on_with_all_members_and_never_with_one() {
     let (sim, host) = sim(4);
     on(&sim, host, |world| async move {
-        let site = site(&world).await;
-        form(&site).await;
-        let exports = open(&site).await;
+        let context = context(&world).await;
+        form(&context).await;
+        let exports = open(&context).await;
         for export in &exports {
             write(export, 0, 1).await;
         }
         exports[0].drain().await.expect("drained");
         write(&exports[0], 1, 2).await;
         write(&exports[2], 1, 3).await;
-        site.cache.flush().await.expect("sound");
+        context.cache.flush().await.expect("sound");
     });
     sim.crash(host, Crash::Power);
     let inside = sim.clone();
     on(&sim, host, move |world| async move {
         inside.set_store_outage(None, true);
-        let site = site(&world).await;
+        let context = context(&world).await;
         let held = |name: &str| {
-            let mut known = site.cache.volumes().into_iter();
+            let mut known = context.cache.volumes().into_iter();
             let local = known.find(|local| local.name == name)?;
-            site.cache.volume(local.id)
+            context.cache.volume(local.id)
         };
         let alone = held(NAMES[0]).expect("in the log");
-        let together = site.cache.together_with(alone.id());
+        let together = context.cache.together_with(alone.id());
         assert_eq!(together.len(), NAMES.len());
         // As if nobody had asked.
-        let one = export(&site, alone, None);
-        start(&site, &[Rc::clone(&one)]);
+        let one = export(&context, alone, None);
+        start(&context, &[Rc::clone(&one)]);
         write(&one, 2, 4).await;
         inside.set_store_outage(None, false);
         world.sleep(Duration::from_secs(120)).await;
         assert_eq!(one.role(), Role::Closed);
-        let wanted = site.lineage.take_wanted();
+        let wanted = context.lineage.take_wanted();
         assert_eq!(wanted.as_deref(), Some(NAMES[0]), "opened with the others");
-        assert_eq!(cuts(&roots(&site).await), [Seq(1); 3]);
-        let all = together.iter().filter_map(|id| site.cache.volume(*id));
-        let all: Vec<_> = all.map(|local| export(&site, local, None)).collect();
+        assert_eq!(cuts(&roots(&context).await), [Seq(1); 3]);
+        let all = together.iter().filter_map(|id| context.cache.volume(*id));
+        let all: Vec<_> = all.map(|local| export(&context, local, None)).collect();
         inside.set_store_outage(None, true);
-        start(&site, &all);
+        start(&context, &all);
         write(&all[1], 2, 5).await;
         inside.set_store_outage(None, false);
         world.sleep(Duration::from_secs(120)).await;
@@ -360,7 +363,7 @@ fn a_start_in_an_outage_goes_on_with_all_members_and_never_with_one() {
             state.published == state.last
         };
         assert!(all.iter().all(is_clean));
-        let total: u64 = roots(&site).await.iter().map(|root| root.cut.0).sum();
+        let total: u64 = roots(&context).await.iter().map(|root| root.cut.0).sum();
         assert_eq!(total, 3 + 2 + 2);
     });
     sim.end();
@@ -371,18 +374,18 @@ fn a_start_in_an_outage_goes_on_with_all_members_and_never_with_one() {
 fn what_was_resumed_alone_ends_fenced_where_another_node_has_its_group() {
     let (sim, host) = sim(5);
     on(&sim, host, |world| async move {
-        let site = site(&world).await;
-        form(&site).await;
-        let exports = open(&site).await;
+        let context = context(&world).await;
+        form(&context).await;
+        let exports = open(&context).await;
         write(&exports[0], 0, 1).await;
         exports[0].drain().await.expect("drained");
-        site.cache.flush().await.expect("sound");
+        context.cache.flush().await.expect("sound");
     });
     sim.crash(host, Crash::Power);
     let inside = sim.clone();
     on(&sim, host, move |world| async move {
-        let site = site(&world).await;
-        let members = members(&site).await;
+        let context = context(&world).await;
+        let members = members(&context).await;
         let other = Owner {
             cache: Id([9; 16]),
             host: "other".into(),
@@ -391,18 +394,18 @@ fn what_was_resumed_alone_ends_fenced_where_another_node_has_its_group() {
         let taken = members.take(&other, Id([8; 16]), Some(epoch), None);
         Box::pin(taken).await.expect("taken");
         inside.set_store_outage(None, true);
-        let mut known = site.cache.volumes().into_iter();
+        let mut known = context.cache.volumes().into_iter();
         let known = known.find(|local| local.name == NAMES[0]);
-        let held = known.and_then(|local| site.cache.volume(local.id));
+        let held = known.and_then(|local| context.cache.volume(local.id));
         let held = held.expect("in the log");
-        let one = export(&site, held, None);
-        start(&site, &[Rc::clone(&one)]);
+        let one = export(&context, held, None);
+        start(&context, &[Rc::clone(&one)]);
         inside.set_store_outage(None, false);
         world.sleep(Duration::from_secs(120)).await;
         assert_eq!(one.role(), Role::Fenced);
         let local = one.local_state().expect("known");
         assert!(!local.attached, "{local:?}");
-        assert_eq!(site.lineage.take_wanted(), None);
+        assert_eq!(context.lineage.take_wanted(), None);
     });
     sim.end();
 }
@@ -413,12 +416,12 @@ fn what_was_resumed_alone_ends_fenced_where_another_node_has_its_group() {
 fn a_growth_that_landed_late_is_followed_and_may_be_asked_for_again() {
     let (sim, host) = sim(6);
     on(&sim, host, |world| async move {
-        let site = site(&world).await;
-        form(&site).await;
-        let exports = open(&site).await;
-        let before = members(&site).await;
+        let context = context(&world).await;
+        form(&context).await;
+        let exports = open(&context).await;
+        let before = members(&context).await;
         let epochs: Vec<Epoch> = before.volumes().iter().map(|it| it.root().epoch).collect();
-        let roots = before.resume(&site.owner, &epochs).expect("its own");
+        let roots = before.resume(&context.owner, &epochs).expect("its own");
         let nonce = Id(world.random_id());
         let locals = exports.iter().filter_map(|it| it.local().cloned());
         let intent = blockcache::NewIntent {
@@ -427,7 +430,7 @@ fn a_growth_that_landed_late_is_followed_and_may_be_asked_for_again() {
             unsent: None,
         };
         let locals: Vec<_> = locals.collect();
-        let intended = site.cache.intend_together(&locals, &intent);
+        let intended = context.cache.intend_together(&locals, &intent);
         intended.await.expect("durable");
         let grown = |size_bytes| Publish {
             size_bytes,

@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use blixard_api::model::NodeId;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::disks::GlideFs;
-use crate::model::NodeId;
-use crate::raft::{Cluster, REPORT_AGE_MAX};
-use crate::schedule::warmth::{CachedVolume, REPORT_VOLUMES_MAX};
+use crate::cluster::raft::{Cluster, REPORT_AGE_MAX};
+use crate::scheduler::warmth::{CachedVolume, REPORT_VOLUMES_MAX};
 use crate::state::{State, Vm};
+use crate::storage::GlideFs;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const REQUEST_WAIT_MAX: Duration = Duration::from_secs(5);

@@ -1,15 +1,16 @@
 //! Creates, opens, fences and deletes the disks of a VM.
 
-use super::guard::FENCE_WAIT;
-use super::resting::Cuts;
-use super::{Agent, StepError};
-use crate::disks::{DiskError, Disks};
-use crate::model::{DiskSpec, Generation, Name};
-use crate::raft::AskError;
-use crate::state::{Command, Vm};
-use crate::vmm::Hypervisor;
+use blixard_api::model::{DiskSpec, Generation, Name};
 
-impl<H: Hypervisor, D: Disks> Agent<H, D> {
+use super::guard::FENCE_WAIT;
+use super::suspend::Cuts;
+use super::{Agent, StepError};
+use crate::cluster::raft::AskError;
+use crate::hypervisor::Hypervisor;
+use crate::state::{Command, Vm};
+use crate::storage::{DiskError, Storage};
+
+impl<H: Hypervisor, D: Storage> Agent<H, D> {
     pub(super) async fn open_disks(
         &self,
         vm: &Vm,

@@ -14,13 +14,14 @@ pub(crate) mod process;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use blixard_api::model::{Generation, Name};
 use futures_util::StreamExt as _;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use tokio::time::{sleep, timeout};
 
 use super::plan::LEASE;
-use crate::model::{Generation, Name};
+pub(crate) use crate::hypervisor::Instance;
 use lease::{Lease, Roster};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
@@ -40,13 +41,6 @@ pub(crate) const FENCE_WAIT: Duration = with_drift(LEASE)
 /// How long to wait until `duration` has also passed on a clock that runs up to 10 % slower.
 pub(crate) const fn with_drift(duration: Duration) -> Duration {
     duration.saturating_add(duration.checked_div(8).expect("8 is not 0"))
-}
-
-/// A hypervisor process on this node.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Instance {
-    pub(crate) name: Name,
-    pub(crate) generation: Generation,
 }
 
 /// What the store says about the owner of a disk, from best to worst.

@@ -4,12 +4,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use blixard_api::model::{Generation, Name};
 use tokio::time::Instant;
 
-use crate::model::{Generation, Name};
-use crate::raft::{AskError, Cluster};
+use crate::cluster::raft::{AskError, Cluster};
+use crate::hypervisor::{Activity, Hypervisor, Status, VmInstance};
 use crate::state::{Command, Phase, Vm, Wanted};
-use crate::vmm::{Activity, Actual, Hypervisor, Status};
 
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// Between two looks that are compared: what a guest's kernel does by itself comes in bursts.
@@ -87,12 +87,12 @@ pub async fn watch(cluster: &Cluster, hypervisor: &impl Hypervisor) {
 }
 
 /// One that runs here undisturbed, and may rest after so long.
-fn candidate(cluster: &Cluster, vm: &Vm) -> Option<(Actual, Duration)> {
+fn candidate(cluster: &Cluster, vm: &Vm) -> Option<(VmInstance, Duration)> {
     let idle = vm.spec.idle?;
     let here = vm.placement.filter(|it| it.node == cluster.me)?;
     let runs = vm.phase == Phase::Running && vm.wanted == Wanted::Running;
     (runs && vm.moving.is_none()).then(|| {
-        let machine = Actual {
+        let machine = VmInstance {
             name: vm.spec.name.clone(),
             generation: here.generation,
             status: Status::Runs,
@@ -101,7 +101,7 @@ fn candidate(cluster: &Cluster, vm: &Vm) -> Option<(Actual, Duration)> {
     })
 }
 
-async fn rest(cluster: &Cluster, hypervisor: &impl Hypervisor, machine: Actual) {
+async fn rest(cluster: &Cluster, hypervisor: &impl Hypervisor, machine: VmInstance) {
     let (vm, generation) = (machine.name.clone(), machine.generation);
     let rest = Command::Rest {
         vm: vm.clone(),

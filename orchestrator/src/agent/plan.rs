@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
-use crate::model::Generation;
+use blixard_api::model::Generation;
+
+use crate::hypervisor::Status;
 use crate::state::{Found, Phase, Wanted};
-use crate::vmm::Status;
 
 /// What is left of a machine's memory when it is handed over is little.
 pub const ARRIVE_WAIT_MAX: Duration = Duration::from_secs(15);

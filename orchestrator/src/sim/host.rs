@@ -3,13 +3,13 @@
 use std::cell::RefCell;
 use std::time::Duration;
 
+use blixard_api::model::{Generation, Name};
 use tokio::time::Instant;
 
 use super::stage::Here;
 use crate::agent::guard::lease::{Grant, Lease, Roster};
 use crate::agent::guard::{Host, Instance, Ownership};
 use crate::agent::plan::LEASE;
-use crate::model::{Generation, Name};
 
 pub(super) struct SimHost {
     here: Here,

@@ -9,15 +9,15 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use blixard_api::model::{DiskSpec, Generation, Name, NodeId, VmSpec};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::time::Instant;
 
 use super::Chance;
 use super::linear::History;
 use crate::agent::guard::{Instance, Ownership};
-use crate::disks::{DiskError, Disks, ExistingDisk};
-use crate::model::{DiskSpec, Generation, Name, NodeId, VmSpec};
-use crate::vmm::{Activity, Actual, Capabilities, Hypervisor, Status, VmmError};
+use crate::hypervisor::{Activity, Capabilities, Hypervisor, HypervisorError, Status, VmInstance};
+use crate::storage::{DiskError, ExistingDisk, Storage};
 
 /// What a node that was in trouble had not published may be gone, for so long behind that.
 const TROUBLE: Duration = Duration::from_secs(40);
@@ -350,17 +350,17 @@ impl Stage {
         &self,
         (name, node): (&Name, NodeId),
         mut memory: impl AsyncRead + Unpin,
-    ) -> Result<(), VmmError> {
+    ) -> Result<(), HypervisorError> {
         let number = self.number(name, node);
         let mut text = String::new();
         let read = memory.read_to_string(&mut text).await;
         let wrote = read
             .ok()
             .and_then(|_| text.trim_end_matches('\0').parse().ok());
-        let broken = || VmmError("its memory did not arrive".to_owned());
+        let broken = || HypervisorError("its memory did not arrive".to_owned());
         let wrote = wrote.ok_or_else(broken)?;
         if number.is_none() || self.number(name, node) != number {
-            return Err(VmmError("it has ended".to_owned()));
+            return Err(HypervisorError("it has ended".to_owned()));
         }
         self.lock().go_on(name, node, wrote);
         Ok(())
@@ -390,24 +390,33 @@ pub(super) struct Here {
 }
 
 impl Here {
-    fn at(&self, machine: &Actual) -> (Name, NodeId) {
+    fn at(&self, machine: &VmInstance) -> (Name, NodeId) {
         (machine.name.clone(), self.node)
     }
 
-    fn change(&self, machine: &Actual, change: impl FnOnce(&mut Machine)) -> Result<(), VmmError> {
+    fn change(
+        &self,
+        machine: &VmInstance,
+        change: impl FnOnce(&mut Machine),
+    ) -> Result<(), HypervisorError> {
         let mut things = self.stage.lock();
         let found = things.machines.get_mut(&self.at(machine));
         let found = found.filter(|it| it.generation == machine.generation);
-        change(found.ok_or_else(|| VmmError("it is not there".to_owned()))?);
+        change(found.ok_or_else(|| HypervisorError("it is not there".to_owned()))?);
         Ok(())
     }
 
-    fn begin(&self, spec: &VmSpec, generation: Generation, status: Status) -> Result<(), VmmError> {
+    fn begin(
+        &self,
+        spec: &VmSpec,
+        generation: Generation,
+        status: Status,
+    ) -> Result<(), HypervisorError> {
         let mut things = self.stage.lock();
         let disk = spec.disks[0].name.clone();
         let volume = things.volumes.get(&disk).cloned().unwrap_or_default();
         if status == Status::Runs && volume.owner != Some(self.node) {
-            return Err(VmmError(format!("{disk} is not open here")));
+            return Err(HypervisorError(format!("{disk} is not open here")));
         }
         let machine = Machine {
             number: things.trace.len(),
@@ -422,7 +431,7 @@ impl Here {
         };
         let at = (spec.name.clone(), self.node);
         if things.machines.contains_key(&at) {
-            return Err(VmmError("it is there already".to_owned()));
+            return Err(HypervisorError("it is there already".to_owned()));
         }
         things.note(format!(
             "{} begins on {} as {status:?}",
@@ -503,13 +512,13 @@ impl Here {
 }
 
 impl Hypervisor for Here {
-    async fn list(&self) -> Result<Vec<Actual>, VmmError> {
+    async fn list(&self) -> Result<Vec<VmInstance>, HypervisorError> {
         let things = self.stage.lock();
         let here = things
             .machines
             .iter()
             .filter(|((_, on), _)| *on == self.node);
-        let actual = here.map(|((name, _), machine)| Actual {
+        let actual = here.map(|((name, _), machine)| VmInstance {
             name: name.clone(),
             generation: machine.generation,
             status: machine.status,
@@ -521,48 +530,48 @@ impl Hypervisor for Here {
         Capabilities { cpus_max: 8 }
     }
 
-    async fn lacks(&self, _spec: &VmSpec) -> Result<Option<String>, VmmError> {
+    async fn lacks(&self, _spec: &VmSpec) -> Result<Option<String>, HypervisorError> {
         Ok(None)
     }
 
-    async fn start(&self, spec: &VmSpec, generation: Generation) -> Result<(), VmmError> {
+    async fn start(&self, spec: &VmSpec, generation: Generation) -> Result<(), HypervisorError> {
         self.stage.take_time().await;
         self.begin(spec, generation, Status::Runs)
     }
 
-    async fn power_down(&self, machine: &Actual) -> Result<(), VmmError> {
+    async fn power_down(&self, machine: &VmInstance) -> Result<(), HypervisorError> {
         let ms = self.stage.lock().chance.below(SHUTDOWN_MS_MAX);
         let at = Instant::now() + Duration::from_millis(ms);
         self.change(machine, |it| it.off_at = it.off_at.or(Some(at)))
     }
 
-    async fn end(&self, machine: &Actual) -> Result<(), VmmError> {
+    async fn end(&self, machine: &VmInstance) -> Result<(), HypervisorError> {
         self.stage.take_time().await;
         self.stage.lock().machines.remove(&self.at(machine));
         Ok(())
     }
 
-    async fn forget(&self, _name: &Name) -> Result<(), VmmError> {
+    async fn forget(&self, _name: &Name) -> Result<(), HypervisorError> {
         Ok(())
     }
 
-    async fn pause(&self, machine: &Actual) -> Result<(), VmmError> {
+    async fn pause(&self, machine: &VmInstance) -> Result<(), HypervisorError> {
         self.change(machine, |it| {
             (it.status, it.is_paused_by_guard) = (Status::Paused, false);
         })
     }
 
-    async fn receive(&self, spec: &VmSpec, generation: Generation) -> Result<(), VmmError> {
+    async fn receive(&self, spec: &VmSpec, generation: Generation) -> Result<(), HypervisorError> {
         self.stage.take_time().await;
         self.begin(spec, generation, Status::Incoming)
     }
 
     async fn send<L>(
         &self,
-        machine: &Actual,
+        machine: &VmInstance,
         line: L,
         _downtime_max: Duration,
-    ) -> Result<(), VmmError>
+    ) -> Result<(), HypervisorError>
     where
         L: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
@@ -574,39 +583,41 @@ impl Hypervisor for Here {
         })
     }
 
-    async fn finish_sending(&self, machine: &Actual) -> Result<(), VmmError> {
+    async fn finish_sending(&self, machine: &VmInstance) -> Result<(), HypervisorError> {
         let mut memory = None;
         self.change(machine, |it| {
             memory = it.line.take().map(|line| (line, it.wrote));
         })?;
-        let (Line(mut line), wrote) = memory.ok_or_else(|| VmmError("no line".to_owned()))?;
+        let (Line(mut line), wrote) =
+            memory.ok_or_else(|| HypervisorError("no line".to_owned()))?;
         let sent = async {
             line.write_all(wrote.to_string().as_bytes()).await?;
             line.shutdown().await
         };
-        sent.await.map_err(|error| VmmError(error.to_string()))
+        sent.await
+            .map_err(|error| HypervisorError(error.to_string()))
     }
 
     async fn recall(
         &self,
-        machine: &Actual,
+        machine: &VmInstance,
         memory: impl AsyncRead + Unpin + Send,
-    ) -> Result<(), VmmError> {
+    ) -> Result<(), HypervisorError> {
         self.stage
             .arrive((&machine.name, self.node), memory)
             .await?;
         self.change(machine, |it| it.status = Status::Paused)
     }
 
-    async fn give_up_sending(&self, machine: &Actual) -> Result<(), VmmError> {
+    async fn give_up_sending(&self, machine: &VmInstance) -> Result<(), HypervisorError> {
         self.resume(machine).await
     }
 
-    async fn activity(&self, _machine: &Actual) -> Result<Activity, VmmError> {
+    async fn activity(&self, _machine: &VmInstance) -> Result<Activity, HypervisorError> {
         Ok(Activity::default())
     }
 
-    async fn resume(&self, machine: &Actual) -> Result<(), VmmError> {
+    async fn resume(&self, machine: &VmInstance) -> Result<(), HypervisorError> {
         self.change(machine, |it| {
             it.line = None;
             it.is_paused_by_guard = false;
@@ -615,7 +626,7 @@ impl Hypervisor for Here {
     }
 }
 
-impl Disks for Here {
+impl Storage for Here {
     async fn open(&self, disk: &Name, generation: Generation) -> Result<Option<u64>, DiskError> {
         self.stage.take_time().await;
         let mut things = self.stage.lock();

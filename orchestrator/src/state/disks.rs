@@ -1,7 +1,8 @@
 //! Tracks which disks a VM created, so that deleting the VM never deletes an export that it only used.
 
+use blixard_api::model::{Generation, Name, VmSpec};
+
 use super::{Refused, State, Vm, Wanted};
-use crate::model::{Generation, Name, VmSpec};
 
 impl State {
     /// The claim comes before the disk is created. After a crash in between, the VM still knows that the disk is its own.

@@ -1,8 +1,9 @@
 //! Records events. Their text is replicated state, so every version must store the same bytes for a given schema:
 //! rewording a stored text needs a new schema.
 
+use blixard_api::model::Name;
+
 use super::{EVENTS_MAX, Event, State};
-use crate::model::Name;
 
 const REJECTED: &str = "change rejected: ";
 /// The prefix of each reworded text: since schema 6, and before.

@@ -5,8 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::num::NonZeroU16;
 
+use blixard_api::model::{Name, NodeId, Port, Resources, VmSpec};
+
 use super::{Node, Vm};
-use crate::model::{Name, NodeId, Port, Resources, VmSpec};
 
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Index {

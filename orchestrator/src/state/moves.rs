@@ -7,10 +7,11 @@
 //!
 //! Whatever fails before the hand-over, it goes on where it was (protocol rule 35).
 
+use blixard_api::model::{Generation, Name, NodeId};
+
 use super::events::wording;
 use super::{Move, Moving, Phase, Placement, Refused, State, Vm, Wanted};
-use crate::model::{Generation, Name, NodeId};
-use crate::schedule;
+use crate::scheduler;
 
 impl State {
     pub(super) fn migrate(
@@ -24,7 +25,7 @@ impl State {
         let runs = vm.phase == Phase::Running && vm.wanted == Wanted::Running;
         let here = vm.placement.filter(|_| runs && vm.moving.is_none());
         let here = here.ok_or_else(|| Refused::NotRunning(name.clone()))?;
-        if here.node == node || schedule::why_not(self, vm, node).is_some() {
+        if here.node == node || scheduler::why_not(self, vm, node).is_some() {
             return Err(Refused::Stale(name.clone()));
         }
         let on = self.nodes.get(&node).ok_or(Refused::NoNode(node))?;

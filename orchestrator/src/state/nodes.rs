@@ -1,7 +1,8 @@
 //! How nodes come and go.
 
+use blixard_api::model::NodeId;
+
 use super::{Invitation, Node, Refused, State};
-use crate::model::NodeId;
 
 /// The oldest are forgotten first: their certificates are over by then.
 const GONE_MAX: usize = 10_000;

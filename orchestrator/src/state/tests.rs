@@ -1,6 +1,8 @@
+use blixard_api::resources::WhyNot;
+
 use super::*;
-use crate::reconcile::missing;
-use crate::schedule::{self, WhyNot, choose, plan};
+use crate::controllers::reconcile::missing;
+use crate::scheduler::{self, choose, plan};
 
 const A: NodeId = NodeId(1);
 const B: NodeId = NodeId(2);
@@ -359,7 +361,7 @@ fn what_keeps_a_machine_on_a_node_that_is_to_be_empty_is_said() {
     // What it takes itself is not in its way.
     let there = plan(&state, web).nodes[0].clone();
     assert_eq!((there.node, there.why_not), (A, None));
-    let why = schedule::stuck(&state, web).expect("there is no room");
+    let why = scheduler::stuck(&state, web).expect("there is no room");
     assert!(why.contains("b: 3000 MB"), "{why}");
     let left = |state: &State| state.left_on(A).count();
     assert_eq!(left(&state), 1);
@@ -706,9 +708,9 @@ fn a_machine_rests_as_its_spec_says_and_only_undisturbed() {
     let stale = Err(Refused::Stale(name("web")));
     assert_eq!(ask(&mut state, rest(1)), stale, "its spec says nothing");
     let vm = state.vms.get_mut(&name("web")).expect("there");
-    vm.spec.idle = Some(crate::model::Idle {
+    vm.spec.idle = Some(blixard_api::model::Idle {
         after_s: 10,
-        then: crate::model::Rest::Sleep,
+        then: blixard_api::model::Rest::Sleep,
     });
     assert_eq!(ask(&mut state, rest(0)), stale, "that one was before");
     ask(&mut state, rest(1)).expect("idle");

@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
+use blixard_api::model::{Generation, Name, NodeId, Rest, STOP_WAIT_S, VmSpec};
+
 use super::{
     DELETED_MAX, Found, Memory, NOTE_CHARS_MAX, Phase, Placement, Refused, State, Vm, Wanted,
 };
-use crate::model::{Generation, Name, NodeId, Rest, STOP_WAIT_S, VmSpec};
-use crate::schedule;
+use crate::scheduler;
 
 impl State {
     pub(super) fn create(&mut self, spec: &VmSpec, at_ms: u64) -> Result<(), Refused> {
@@ -305,7 +306,7 @@ impl State {
         let on = on.name.clone();
         let vm = self.vms.get(name);
         let vm = vm.ok_or_else(|| Refused::NoVm(name.clone()))?;
-        if !vm.needs_a_node() || schedule::why_not(self, vm, node).is_some() {
+        if !vm.needs_a_node() || scheduler::why_not(self, vm, node).is_some() {
             return Err(Refused::Stale(name.clone()));
         }
         // No other node has touched the disks, so the old instance may continue under its old generation.

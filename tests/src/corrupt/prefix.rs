@@ -7,9 +7,10 @@ use std::collections::BTreeMap;
 use anyhow::{Context, Result};
 use blockcache::{Id, PageRange};
 use bytes::Bytes;
-use glidefs::volume::{
+use glidefs_volume::{
     Bucket, BucketConfig, Compression, Fork, FrameContent, InUse, KeyChange, KeyringCost, Keyslots,
-    Metered, Owner, PlainFrame, Publish, SnapshotChange, Tidy, Uploaded, Volume, VolumeError,
+    MaintenanceConfig, Metered, Owner, PlainFrame, Publish, SnapshotChange, Uploaded, Volume,
+    VolumeError,
 };
 use world::World;
 use world::sim::{HostId, Sim, SimConfig, SimWorld};
@@ -265,9 +266,9 @@ impl Making {
         for _ in 0..PUBLISHES_PER_FOLD {
             self.sync().await?;
         }
-        let folds = Tidy {
+        let folds = MaintenanceConfig {
             tail_segments: 1,
-            ..Tidy::default()
+            ..MaintenanceConfig::default()
         };
         Box::pin(self.volume.tidy(&folds)).await?;
         let (nonce, epoch) = (Id(self.world.random_id()), self.volume.root().epoch);
@@ -277,11 +278,11 @@ impl Making {
 
     /// One run of everything, published. What it hides is counted by that, and nothing is deleted.
     async fn settle(&self) -> Result<()> {
-        let merges = Tidy {
+        let merges = MaintenanceConfig {
             waste_bytes: u64::MAX,
             dead_bytes: u64::MAX,
             dead_objects: u64::MAX,
-            ..Tidy::default().thorough()
+            ..MaintenanceConfig::default().thorough()
         };
         Box::pin(self.volume.tidy(&merges)).await?;
         self.write(Vec::new(), Vec::new()).await
@@ -300,7 +301,7 @@ impl Making {
         self.write(vec![zeros(BURST_START, KEPT)], Vec::new())
             .await?;
         self.settle().await?;
-        Box::pin(self.volume.tidy(&Tidy::default().thorough())).await?;
+        Box::pin(self.volume.tidy(&MaintenanceConfig::default().thorough())).await?;
         self.write(vec![zeros(KEPT + 1, KEPT + 2)], Vec::new())
             .await?;
         self.settle().await

@@ -7,9 +7,9 @@ use std::time::Duration;
 use anyhow::{Result, anyhow, bail, ensure};
 use blockcache::CacheConfig;
 use bytes::Bytes;
-use glidefs::nbd::wire::{allocation, export};
 use glidefs::shard::ShardConfig;
-use glidefs::volume::{BucketConfig, Compression, KeyringCost};
+use glidefs_nbd::wire::{allocation, export};
+use glidefs_volume::{BucketConfig, Compression, KeyringCost};
 use world::sim::{Delays, DiskImage, Sim, SimConfig, SimWorld, Spread};
 use world::{Address, World};
 

@@ -14,10 +14,10 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
 use bytes::Bytes;
-use glidefs::device::{
+use glidefs_nbd::device::{
     Access, BlockDevice, ConnectError, Exports, Fua, IoError, Look, Run, RunKind,
 };
-use glidefs::nbd::{Limits, Server};
+use glidefs_nbd::{Limits, Server};
 use world::linux::{LinuxConfig, LinuxWorld};
 use world::sync::watch;
 use world::{Address, Peer, World};

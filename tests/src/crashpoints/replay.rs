@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail};
 use futures_util::poll;
-use glidefs::nbd::wire::{command, flag};
+use glidefs_nbd::wire::{command, flag};
 use world::World;
 use world::sim::{Crash, Sim, SimWorld};
 

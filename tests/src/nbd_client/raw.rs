@@ -3,7 +3,7 @@
 use std::io::IoSlice;
 use std::rc::Rc;
 
-use glidefs::nbd::wire::{self, Cursor, OptionHeader, allocation, hello, info, option, reply};
+use glidefs_nbd::wire::{self, Cursor, OptionHeader, allocation, hello, info, option, reply};
 use world::{Address, Stream, World};
 
 use super::{ClientError, Export, REPLY_BYTES_MAX, broken, length};

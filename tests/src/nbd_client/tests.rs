@@ -3,8 +3,8 @@
 use std::future::Future;
 
 use futures_util::future::join_all;
-use glidefs::nbd::wire::{Errno, export};
-use glidefs::nbd::{Limits, Server};
+use glidefs_nbd::wire::{Errno, export};
+use glidefs_nbd::{Limits, Server};
 use world::sim::{Sim, SimConfig, SimWorld};
 use world::sync::watch;
 

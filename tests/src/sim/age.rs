@@ -67,7 +67,7 @@ fn sync_max(settings: &Settings) -> Duration {
     let pages = VOLUME_PAGES.into_iter().max().unwrap_or(0);
     let segment_pages = u64::from(settings.blocks_per_batch) * BLOCK_PAGES;
     let segments = (2 * pages).div_ceil(segment_pages).max(1);
-    let uploads = u64::try_from(glidefs::sync::SyncConfig::default().uploads_total_min);
+    let uploads = u64::try_from(glidefs::export::context::SyncConfig::default().uploads_total_min);
     let rounds = segments.div_ceil(uploads.expect("a few"));
     let requests = u32::try_from(rounds).expect("a few") + MAP_PUTS_MAX + 1;
     2 * STORE.longest() * requests + settings.interval + LOCAL_MAX

@@ -15,7 +15,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use blockcache::Id;
 use glidefs::control::{ExportDocument, ForkGroupDocument, FormGroupDocument, RestoreDocument};
-use glidefs::volume::GroupFork;
+use glidefs_volume::GroupFork;
 use world::sim::{Crash, DiskFaults, Odds, StoreFaults};
 
 use super::guest::{Guest, Load, Tolerance};

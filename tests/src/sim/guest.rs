@@ -12,7 +12,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use anyhow::{Result, bail};
-use glidefs::nbd::wire::{command, export, flag};
+use glidefs_nbd::wire::{command, export, flag};
 use world::World;
 use world::sim::{HostId, Pid, Sim, SimWorld};
 use world::sync::{Notify, oneshot};

@@ -5,7 +5,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail};
-use glidefs::nbd::wire::export;
+use glidefs_nbd::wire::export;
 use world::World;
 use world::sim::{Pid, SimWorld};
 

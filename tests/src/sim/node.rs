@@ -13,10 +13,10 @@ use glidefs::control::{
     OperationDocument, OperationState, PrepareDocument, PromoteDocument, RenewDataDocument, Reply,
     Request, RestoreDocument, ServerDocument, SnapshotDocument, TakeSnapshotDocument,
 };
-use glidefs::export::siblings::Siblings;
-use glidefs::nbd::{Limits, Server};
+use glidefs::export::context::shard_map::ShardMap;
 use glidefs::shard::{Shard, ShardConfig};
 use glidefs::switchboard::Switchboard;
+use glidefs_nbd::{Limits, Server};
 use world::sim::{HostId, Pid, Sim, SimWorld};
 use world::sync::{Receiver, Sender, channel, oneshot, watch};
 use world::{Address, World};
@@ -436,7 +436,7 @@ async fn serve(
         return serve_one(world, config).await;
     }
     let mut closers = Vec::new();
-    let siblings = Siblings::new(shards);
+    let siblings = ShardMap::new(shards);
     let (doors, visitors): (Vec<_>, Vec<_>) =
         siblings.iter().map(|_| channel(VISITORS_MAX)).unzip();
     let (mut controls, mut servers) = (Vec::new(), Vec::new());

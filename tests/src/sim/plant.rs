@@ -33,16 +33,16 @@ pub(super) fn plant(plant: Option<Plant>, config: &mut ShardConfig) {
     config.exports.keeps_rewritten = plant == Some(Plant::Rule2Kept);
     config.exports.forks_of_any_cut = plant == Some(Plant::Rule22Fork);
     config.bucket.planted = match plant {
-        Some(Plant::Rule13Conflict) => Some(glidefs::volume::Planted::OwnConflict),
-        Some(Plant::Rule20Flat) => Some(glidefs::volume::Planted::FlattenBlind),
-        Some(Plant::Rule20List) => Some(glidefs::volume::Planted::ListBeforePublish),
-        Some(Plant::Rule20Pin) => Some(glidefs::volume::Planted::PinAfterRoot),
-        Some(Plant::Rule20Purge) => Some(glidefs::volume::Planted::PurgeHeld),
-        Some(Plant::Rule21) => Some(glidefs::volume::Planted::SweepByAge),
-        Some(Plant::Rule21Tombstone) => Some(glidefs::volume::Planted::SweepTombstone),
-        Some(Plant::ReadsApart) => Some(glidefs::volume::Planted::ReadsApart),
-        Some(Plant::EpochOfOne) => Some(glidefs::volume::Planted::EpochOfOne),
-        Some(Plant::OpensForming) => Some(glidefs::volume::Planted::OpensForming),
+        Some(Plant::Rule13Conflict) => Some(glidefs_volume::Planted::OwnConflict),
+        Some(Plant::Rule20Flat) => Some(glidefs_volume::Planted::FlattenBlind),
+        Some(Plant::Rule20List) => Some(glidefs_volume::Planted::ListBeforePublish),
+        Some(Plant::Rule20Pin) => Some(glidefs_volume::Planted::PinAfterRoot),
+        Some(Plant::Rule20Purge) => Some(glidefs_volume::Planted::PurgeHeld),
+        Some(Plant::Rule21) => Some(glidefs_volume::Planted::SweepByAge),
+        Some(Plant::Rule21Tombstone) => Some(glidefs_volume::Planted::SweepTombstone),
+        Some(Plant::ReadsApart) => Some(glidefs_volume::Planted::ReadsApart),
+        Some(Plant::EpochOfOne) => Some(glidefs_volume::Planted::EpochOfOne),
+        Some(Plant::OpensForming) => Some(glidefs_volume::Planted::OpensForming),
         _ => None,
     };
 }

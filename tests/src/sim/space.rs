@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, anyhow};
 use blockcache::CacheConfig;
 use glidefs::shard::ShardConfig;
-use glidefs::volume::{BucketConfig, Compression, KeyringCost, Tidy};
+use glidefs_volume::{BucketConfig, Compression, KeyringCost, MaintenanceConfig};
 use world::World;
 use world::sim::{Sim, SimConfig, SimWorld};
 
@@ -94,9 +94,9 @@ impl SpaceRun {
         let mut config = ShardConfig::new(cache, bucket, "a".to_owned());
         config.exports.create_bytes = Some(bytes);
         // A volume of 20 GiB has a hundred times the pages; so have its segments, and so has what is worth a pass.
-        let usual = Tidy::default();
+        let usual = MaintenanceConfig::default();
         config.exports.sync.delay = Duration::from_secs(2);
-        config.exports.sync.tidy = Tidy {
+        config.exports.sync.tidy = MaintenanceConfig {
             waste_bytes: usual.waste_bytes / 64,
             dead_bytes: usual.dead_bytes / 64,
             hidden_bytes: usual.hidden_bytes / 64,

@@ -9,11 +9,11 @@ use anyhow::{Context, Result, anyhow, bail, ensure};
 use blockcache::CacheConfig;
 use bytes::Bytes;
 use glidefs::control::{ExportDocument, PromoteDocument};
-use glidefs::device::Access;
-use glidefs::nbd::wire::export;
 use glidefs::shard::ShardConfig;
-use glidefs::volume::{
-    Audit, Bucket, BucketConfig, Compression, KeyringCost, Metered, Tidy, Volume,
+use glidefs_nbd::device::Access;
+use glidefs_nbd::wire::export;
+use glidefs_volume::{
+    Audit, Bucket, BucketConfig, Compression, KeyringCost, MaintenanceConfig, Metered, Volume,
 };
 use world::World;
 use world::sim::{DiskFaults, HostId, Odds, Sim, SimWorld, StoreFaults};
@@ -156,20 +156,20 @@ impl Stage {
 
     /// How keen a node is to give space back: three of four are, so that all that can go wrong with it goes wrong with
     /// these few pages.
-    fn tidy(&self) -> Tidy {
-        let usual = Tidy::default();
+    fn tidy(&self) -> MaintenanceConfig {
+        let usual = MaintenanceConfig::default();
         match self.run.seed / 10 % 4 {
             0 => usual,
-            1 => Tidy {
+            1 => MaintenanceConfig {
                 tail_segments: 2,
                 childless_wait: Duration::from_secs(5),
                 ..usual.thorough()
             },
-            2 => Tidy {
+            2 => MaintenanceConfig {
                 blocked_wait: Duration::from_secs(2),
                 ..usual.thorough()
             },
-            _ => Tidy {
+            _ => MaintenanceConfig {
                 tail_segments: 4,
                 hidden_bytes: 64 << 10,
                 dead_objects: 8,

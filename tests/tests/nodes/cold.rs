@@ -14,8 +14,8 @@ use futures_util::future::{join, join_all};
 use glidefs::control::{
     ExportDocument, ForkWait, GcDocument, MakeForkDocument, MetersDocument, Request,
 };
-use glidefs::device::{Access, BlockDevice, Fua};
 use glidefs::shard::Drain;
+use glidefs_nbd::device::{Access, BlockDevice, Fua};
 use world::World;
 use world::sim::Sim;
 

@@ -16,8 +16,8 @@ use glidefs::control::{
     GroupSnapshotDocument, MakeForkDocument, OperationDocument, OperationState, PrepareDocument,
     PromoteDocument, Reply, Request, RestoreDocument, TakeSnapshotDocument,
 };
-use glidefs::device::{Access, BlockDevice, ConnectError, Exports, Fua, IoError};
 use glidefs::shard::Drain;
+use glidefs_nbd::device::{Access, BlockDevice, ConnectError, Exports, Fua, IoError};
 use world::World;
 use world::sim::{Corruption, Crash, DiskFaults, Odds, Sim};
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use blockcache::CacheConfig;
 use glidefs::control::{CacheDocument, Request};
-use glidefs::device::{BlockDevice, Fua};
+use glidefs_nbd::device::{BlockDevice, Fua};
 use world::sim::{Crash, Delays, HostId, Sim, SimConfig, Spread};
 
 use node::{Device, Node, VM};

@@ -1,6 +1,6 @@
 //! Changes of the password slots beside everything else, with a store that takes its time.
 
-use glidefs::volume::{
+use glidefs_volume::{
     Bucket, BucketConfig, Compression, InUse, KeyChange, KeyringCost, Keyslots, Metered,
 };
 use world::sim::{Sim, SimConfig, SimStore, SimWorld};

@@ -15,8 +15,8 @@ use glidefs::control::{
     ControlError, ControlErrorKind, DeleteQuery, ExportDocument, OperationDocument,
     PrepareDocument, PromoteDocument, Request, WarmDocument, WarmState,
 };
-use glidefs::device::{Access, BlockDevice, Fua, IoError};
 use glidefs::shard::{Drain, ShardConfig};
+use glidefs_nbd::device::{Access, BlockDevice, Fua, IoError};
 use world::sim::{HostId, Sim, StoreStats};
 
 use node::{Device, Node, PAGE, VM, simulate};

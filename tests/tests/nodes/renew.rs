@@ -12,7 +12,7 @@ use glidefs::control::{
     ControlError, ControlErrorKind, DataKeyDocument, ExportDocument, PrepareDocument,
     PromoteDocument, RenewDataDocument, Reply, Request,
 };
-use glidefs::device::{Access, BlockDevice, ConnectError, Fua};
+use glidefs_nbd::device::{Access, BlockDevice, ConnectError, Fua};
 use world::sim::{Odds, Sim, StoreFaults};
 
 use node::{Device, Node, PAGE, VM, config, simulate};

@@ -22,11 +22,11 @@ use glidefs::control::{
     Request, RestoreDocument, SalvageDocument, SalvageKind, SalvageRanges, SnapshotDocument,
     TakeSnapshotDocument,
 };
-use glidefs::device::{Access, BlockDevice, ConnectError, Exports, Fua, IoError, Run, RunKind};
 use glidefs::export::clients::Sharing;
-use glidefs::meter::store::StoreRequests;
 use glidefs::shard::{Drain, ShardConfig};
-use glidefs::volume::{Limits, Tidy};
+use glidefs_nbd::device::{Access, BlockDevice, ConnectError, Exports, Fua, IoError, Run, RunKind};
+use glidefs_volume::{Limits, MaintenanceConfig};
+use world::meter::store::StoreRequests;
 use world::sim::{Corruption, Crash, DiskFaults, HostId, Odds, Sim, SimConfig, StoreFaults};
 use world::{Peer, World};
 
@@ -3647,12 +3647,12 @@ fn waste_of_many_overwrites_is_gone_soon_after_the_last_of_them() {
     const PIECE: u64 = 128 << 10;
     simulate(506, |sim| async move {
         let mut busy = config(None);
-        busy.exports.sync.tidy = Tidy {
+        busy.exports.sync.tidy = MaintenanceConfig {
             waste_bytes: 1 << 20,
             dead_bytes: 1 << 20,
             hidden_bytes: 1 << 20,
             tail_segments: 2,
-            ..Tidy::default()
+            ..MaintenanceConfig::default()
         };
         let node = start_with(&sim, sim.host("a"), busy).await;
         let device = node.connect("vm").await.expect("created");
@@ -3690,12 +3690,12 @@ fn what_the_last_pass_moved_is_gone_though_nobody_writes_any_more() {
     for overwritten in [2, 3, 4, 5, 6, 7, 8] {
         simulate(507, move |sim| async move {
             let mut tidy = config(None);
-            tidy.exports.sync.tidy = Tidy {
+            tidy.exports.sync.tidy = MaintenanceConfig {
                 waste_bytes: WASTE,
                 dead_bytes: WASTE,
                 hidden_bytes: WASTE,
                 tail_segments: 2,
-                ..Tidy::default()
+                ..MaintenanceConfig::default()
             };
             let node = start_with(&sim, sim.host("a"), tidy).await;
             let device = node.connect("vm").await.expect("created");

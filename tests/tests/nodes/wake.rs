@@ -13,7 +13,7 @@ use glidefs::control::{
     ControlError, ControlErrorKind, ExportDocument, IoDocument, MakeForkDocument, PrepareDocument,
     PromoteDocument, Request, TakeSnapshotDocument, WarmState, WarmUpDocument,
 };
-use glidefs::device::{Access, BlockDevice, Fua};
+use glidefs_nbd::device::{Access, BlockDevice, Fua};
 use world::sim::{Corruption, Sim, SimConfig, Spread, StoreStats};
 
 use node::{Device, Node, PAGE, VM, simulate};

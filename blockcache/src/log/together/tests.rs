@@ -4,9 +4,9 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::cache::{Intent, PendingFork};
-use crate::chunk::ChunkKind;
+use crate::format::chunk::ChunkKind;
+use crate::format::record::VolumeState;
 use crate::log::{Chunk, ChunkNo, Run};
-use crate::record::VolumeState;
 
 const VOLUMES: [Id; 3] = [Id([1; 16]), Id([2; 16]), Id([3; 16])];
 

@@ -6,10 +6,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use serde::Serialize;
+use world::meter::Latency;
+use world::meter::store::{ANSWERED, StoreRequests};
 
 use crate::control::{ExportMeters, MetersDocument};
-use crate::meter::Latency;
-use crate::meter::store::{ANSWERED, StoreRequests};
 
 /// The document counts pages of so many bytes.
 const PAGE_BYTES: u64 = 4096;

@@ -10,7 +10,7 @@ use ratatui::text::Line;
 use ratatui::widgets::{Cell, Paragraph, Row as TableRow, Table};
 
 use super::model::{Choice, HALTED, Row, SORTS, Totals, View};
-use crate::cli::{bytes_text, duration_text};
+use crate::program::text::{bytes_text, duration_text};
 
 const NAME_WIDTH_MIN: u16 = 8;
 const NAME_WIDTH_MAX: u16 = 28;

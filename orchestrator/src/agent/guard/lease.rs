@@ -3,12 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use blixard_api::model::{Generation, Name, NodeId};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::agent::plan::LEASE;
-use crate::model::{Generation, Name, NodeId};
-use crate::raft::{AskError, Cluster};
+use crate::cluster::raft::{AskError, Cluster};
 use crate::state::{Command, State};
 
 const RENEW_INTERVAL: Duration = Duration::from_millis(250);

@@ -10,17 +10,17 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Stdio};
 use std::time::Duration;
 
+use blixard_api::client::{Address, Client};
+use blixard_api::model::{Generation, Name};
+use blixard_api::paths::SocketPath;
 use rustix::fs::FlockOperation;
 use rustix::time::{ClockId, clock_gettime};
 use serde::{Deserialize, Serialize};
 
 use super::lease::{Grant, Lease, Roster};
 use super::{Host, Instance, LEASE, Ownership, guard};
-use crate::client::{Address, Client};
-use crate::disks;
-use crate::model::{Generation, Name};
-use crate::paths::SocketPath;
-use crate::vmm::qemu::fencing;
+use crate::hypervisor::Fencing;
+use crate::storage;
 
 const SOCKET: &str = "guard.sock";
 const LOCK: &str = "guard.lock";
@@ -160,7 +160,7 @@ fn spawn(directory: &Path) -> io::Result<Child> {
 }
 
 /// The guard's main function. Returns when there is nothing to guard, or when another guard runs.
-pub(crate) async fn run(directory: &Path) -> io::Result<()> {
+pub(crate) async fn run(directory: &Path, fencing: impl Fencing) -> io::Result<()> {
     let mut lock = File::options()
         .write(true)
         .create(true)
@@ -170,7 +170,7 @@ pub(crate) async fn run(directory: &Path) -> io::Result<()> {
         return Ok(());
     }
     lock.write_all(VERSION.as_bytes())?;
-    let host = LocalHost::bind(directory)?;
+    let host = LocalHost::bind(directory, fencing)?;
     tokio::select! {
         () = guard(&host) => Ok(()),
         () = dismissed(&lock, directory) => Ok(()),
@@ -186,15 +186,16 @@ async fn dismissed(lock: &File, directory: &Path) {
     }
 }
 
-struct LocalHost {
+struct LocalHost<F> {
+    fencing: F,
     directory: PathBuf,
     socket: UnixDatagram,
     lease: Cell<Lease<Duration>>,
     orders: RefCell<Orders>,
 }
 
-impl LocalHost {
-    fn bind(directory: &Path) -> io::Result<Self> {
+impl<F> LocalHost<F> {
+    fn bind(directory: &Path, fencing: F) -> io::Result<Self> {
         let path = directory.join(SOCKET);
         if path.exists() {
             std::fs::remove_file(&path)?;
@@ -208,15 +209,12 @@ impl LocalHost {
             socket,
             lease,
             orders: RefCell::default(),
+            fencing,
         })
-    }
-
-    fn vms(&self) -> PathBuf {
-        self.directory.join("vms")
     }
 }
 
-impl Host for LocalHost {
+impl<F: Fencing> Host for LocalHost<F> {
     fn now(&self) -> Duration {
         clock()
     }
@@ -235,7 +233,7 @@ impl Host for LocalHost {
     }
 
     fn instances(&self) -> Vec<Instance> {
-        fencing::instances(&self.vms())
+        self.fencing.instances()
     }
 
     async fn confirm(&self, disk: &Name, generation: Generation) -> Ownership {
@@ -244,7 +242,7 @@ impl Host for LocalHost {
             address,
             token: self.orders.borrow().token.clone(),
         };
-        match disks::confirm_owner(&glidefs, disk, generation).await {
+        match storage::confirm_owner(&glidefs, disk, generation).await {
             Ok(()) => Ownership::Confirmed,
             Err(error) if error.is_conflict() => Ownership::Fenced,
             Err(_) => Ownership::Unknown,
@@ -252,13 +250,13 @@ impl Host for LocalHost {
     }
 
     async fn pause(&self, instance: &Instance) {
-        if let Ok(true) = fencing::pause(&self.vms(), instance).await {
+        if let Ok(true) = self.fencing.pause(instance).await {
             tracing::warn!(vm = %instance.name, "paused: neither the cluster nor the store confirms that this node owns the VM");
         }
     }
 
     async fn resume(&self, instance: &Instance) {
-        if let Ok(true) = fencing::resume(&self.vms(), instance).await {
+        if let Ok(true) = self.fencing.resume(instance).await {
             tracing::info!(vm = %instance.name, "resumed: the store confirms that this node owns the VM");
         }
     }
@@ -290,7 +288,9 @@ mod tests {
         let root = tempfile::tempdir().expect("a directory");
         let directory = root.path().join("long".repeat(40));
         std::fs::create_dir(&directory).expect("a directory");
-        let host = LocalHost::bind(&directory).expect("a socket");
+        let vms = directory.join("vms");
+        let fencing = crate::hypervisor::qemu::fencing::QemuFencing { vms };
+        let host = LocalHost::bind(&directory, fencing).expect("a socket");
         let mut guard = Guard::new(&directory).expect("a socket");
         let glidefs = Client {
             address: Address::Tcp("127.0.0.1:1".to_owned()),

@@ -3,7 +3,7 @@
 
 use anyhow::{Context, Result, bail};
 use blockcache::Id;
-use glidefs::volume::{
+use glidefs_volume::{
     Bucket, Form, GroupFork, GroupState, GroupView, Metered, Restore, VolumeError,
 };
 use world::sim::{Call, HostId, SimWorld};

@@ -5,10 +5,10 @@ use std::rc::Rc;
 
 use blockcache::CacheConfig;
 use glidefs::control::{Control, ControlError, Reply, Request};
-use glidefs::device::{ConnectError, Exports};
 use glidefs::export::connection::Connection;
 use glidefs::shard::{Shard, ShardConfig, ShardError};
-use glidefs::volume::{BucketConfig, Compression, KeyringCost};
+use glidefs_nbd::device::{ConnectError, Exports};
+use glidefs_volume::{BucketConfig, Compression, KeyringCost};
 use world::sim::{HostId, Sim, SimConfig, SimWorld};
 use world::{Peer, World};
 

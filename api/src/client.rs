@@ -1,0 +1,270 @@
+//! Asks an HTTP API that speaks JSON: that of this node's GlideFS, and our own, here and on other nodes.
+
+use std::future::Future;
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use http_body_util::{BodyExt as _, Full};
+use hyper::body::Incoming;
+use hyper::client::conn::http1;
+use hyper::header::{AUTHORIZATION, CONNECTION, CONTENT_TYPE, HOST, UPGRADE};
+use hyper::upgrade::Upgraded;
+use hyper::{Method, Request, Response, StatusCode};
+use hyper_util::rt::TokioIo;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpStream;
+
+use crate::model::NodeId;
+
+/// For an answer of another node. One that waits for a change answers within 20 s.
+const NODE_WAIT_MAX: Duration = Duration::from_secs(30);
+/// What becomes of a connection that is opened: bytes, both ways.
+pub const BYTES: &str = "blixard-bytes";
+
+/// Where an API listens.
+#[derive(Clone, Debug)]
+pub enum Address {
+    Unix(PathBuf),
+    /// `host:port`
+    Tcp(String),
+    /// Where this node and no other answers.
+    Node {
+        address: String,
+        node: NodeId,
+        dialer: Arc<dyn Dial>,
+    },
+}
+
+/// How other nodes are reached.
+pub trait Dial: std::fmt::Debug + Send + Sync {
+    /// Connects to a node, and makes sure that it is this one.
+    fn dial<'a>(&'a self, node: NodeId, address: &'a str) -> BoxFuture<'a, io::Result<Stream>>;
+}
+
+/// Bytes, both ways.
+pub type Stream = Box<dyn ReadWrite>;
+
+/// What is both.
+pub trait ReadWrite: AsyncRead + AsyncWrite + Unpin + Send {}
+impl<T: AsyncRead + AsyncWrite + Unpin + Send> ReadWrite for T {}
+
+impl std::fmt::Display for Address {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::Unix(path) => write!(f, "{}", path.display()),
+            Self::Tcp(address) => f.write_str(address),
+            Self::Node { address, node, .. } => write!(f, "node {node} at {address}"),
+        }
+    }
+}
+
+/// An API, by its address. A connection for each request.
+#[derive(Clone, Debug)]
+pub struct Client {
+    pub address: Address,
+    pub token: Option<String>,
+}
+
+/// Why there is no answer, or a bad one.
+#[derive(Debug, thiserror::Error)]
+pub enum ClientError {
+    #[error("{address}: {why}")]
+    Unreachable { address: Address, why: String },
+    /// In the API's own words.
+    #[error("{message}")]
+    Refused { status: StatusCode, message: String },
+}
+
+impl ClientError {
+    /// Something is in the way that does not go by itself.
+    pub fn is_conflict(&self) -> bool {
+        matches!(self, Self::Refused { status, .. } if *status == StatusCode::CONFLICT)
+    }
+
+    /// The cluster did not say what came of it: it has no leader, or lost it meanwhile.
+    pub fn is_unclear(&self) -> bool {
+        matches!(self, Self::Refused { status, .. } if *status == StatusCode::SERVICE_UNAVAILABLE)
+    }
+
+    /// Who asks is let in no more.
+    pub fn is_forbidden(&self) -> bool {
+        matches!(self, Self::Refused { status, .. } if *status == StatusCode::FORBIDDEN)
+    }
+
+    /// What was asked about is not there.
+    pub fn is_absent(&self) -> bool {
+        matches!(self, Self::Refused { status, .. } if *status == StatusCode::NOT_FOUND)
+    }
+}
+
+impl Client {
+    /// Asks, and reads the document that comes back.
+    pub async fn ask<T: DeserializeOwned>(
+        &self,
+        method: Method,
+        path: &str,
+        body: Option<&Value>,
+    ) -> Result<T, ClientError> {
+        let bytes = self.exchange(method, path, body).await?;
+        serde_json::from_slice(&bytes).map_err(|error| self.unreachable(&error))
+    }
+
+    /// Gets what is no document.
+    pub async fn bytes(&self, path: &str) -> Result<Bytes, ClientError> {
+        self.exchange(Method::GET, path, None).await
+    }
+
+    /// From here on the connection belongs to whoever asked, and to a machine's console or memory.
+    pub async fn open(&self, path: &str) -> Result<TokioIo<Upgraded>, ClientError> {
+        let request = self.request(Method::GET, path, None)?;
+        let (mut parts, body) = request.into_parts();
+        parts
+            .headers
+            .insert(CONNECTION, "upgrade".parse().expect("plain"));
+        parts.headers.insert(UPGRADE, BYTES.parse().expect("plain"));
+        let answer = self.send(Request::from_parts(parts, body));
+        let answer = self.in_time(answer).await?;
+        if answer.status() != StatusCode::SWITCHING_PROTOCOLS {
+            return Err(self.refused(answer).await);
+        }
+        let upgraded = hyper::upgrade::on(answer).await;
+        Ok(TokioIo::new(
+            upgraded.map_err(|error| self.unreachable(&error))?,
+        ))
+    }
+
+    async fn exchange(
+        &self,
+        method: Method,
+        path: &str,
+        body: Option<&Value>,
+    ) -> Result<Bytes, ClientError> {
+        let answer = self.send(self.request(method, path, body)?);
+        let answer = self.in_time(answer).await?;
+        if !answer.status().is_success() {
+            return Err(self.refused(answer).await);
+        }
+        let body = async { answer.into_body().collect().await.map_err(io::Error::other) };
+        Ok(self.in_time(body).await?.to_bytes())
+    }
+
+    /// Another node may lose its power in the middle of an answer, and nobody tells.
+    async fn in_time<T>(
+        &self,
+        work: impl Future<Output = io::Result<T>>,
+    ) -> Result<T, ClientError> {
+        let done = match &self.address {
+            Address::Node { .. } => match tokio::time::timeout(NODE_WAIT_MAX, work).await {
+                Ok(done) => done,
+                Err(late) => Err(io::Error::other(late)),
+            },
+            // What is asked of the own GlideFS may last, as a drain.
+            Address::Unix(_) | Address::Tcp(_) => work.await,
+        };
+        done.map_err(|error| self.unreachable(&error))
+    }
+
+    fn request(
+        &self,
+        method: Method,
+        path: &str,
+        body: Option<&Value>,
+    ) -> Result<Request<Full<Bytes>>, ClientError> {
+        let host = match &self.address {
+            Address::Unix(_) => "localhost",
+            Address::Tcp(address) | Address::Node { address, .. } => address,
+        };
+        let mut request = Request::builder()
+            .method(method)
+            .uri(path)
+            .header(HOST, host);
+        if let Some(token) = &self.token {
+            request = request.header(AUTHORIZATION, format!("Bearer {token}"));
+        }
+        let body = body.map_or_else(String::new, Value::to_string);
+        let request = request.header(CONTENT_TYPE, "application/json");
+        request
+            .body(Full::from(body))
+            .map_err(|error| ClientError::Refused {
+                status: StatusCode::BAD_REQUEST,
+                message: format!("{path}: {error}"),
+            })
+    }
+
+    async fn send(&self, request: Request<Full<Bytes>>) -> io::Result<Response<Incoming>> {
+        let mut line = self.connect().await?;
+        let answer = line.sender.send_request(request).await;
+        answer.map_err(io::Error::other)
+    }
+
+    /// A connection for many requests.
+    pub async fn connect(&self) -> io::Result<Connection> {
+        match &self.address {
+            Address::Unix(path) => Connection::over(crate::paths::connect(path).await?).await,
+            Address::Tcp(address) => Connection::over(TcpStream::connect(address).await?).await,
+            Address::Node {
+                address,
+                node,
+                dialer,
+            } => Connection::over(dialer.dial(*node, address).await?).await,
+        }
+    }
+
+    async fn refused(&self, answer: Response<Incoming>) -> ClientError {
+        let status = answer.status();
+        let body = answer.into_body().collect().await;
+        let body = body.map(|it| it.to_bytes()).unwrap_or_default();
+        let said: Value = serde_json::from_slice(&body).unwrap_or_default();
+        let message = said["error"]["message"]
+            .as_str()
+            .map_or_else(|| format!("{}: {status}", self.address), str::to_owned);
+        ClientError::Refused { status, message }
+    }
+
+    fn unreachable(&self, why: &dyn std::fmt::Display) -> ClientError {
+        ClientError::Unreachable {
+            address: self.address.clone(),
+            why: why.to_string(),
+        }
+    }
+}
+
+/// A connection that stays.
+#[derive(Debug)]
+pub struct Connection {
+    sender: http1::SendRequest<Full<Bytes>>,
+}
+
+impl Connection {
+    async fn over<S>(stream: S) -> io::Result<Self>
+    where
+        S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    {
+        let shaken = http1::handshake(TokioIo::new(stream)).await;
+        let (sender, connection) = shaken.map_err(io::Error::other)?;
+        // It ends with the last request, or with the console.
+        tokio::spawn(connection.with_upgrades());
+        Ok(Self { sender })
+    }
+
+    /// Sends bytes, and reads those that come back.
+    pub async fn post(&mut self, path: &str, body: Bytes) -> io::Result<Bytes> {
+        let request = Request::builder().method(Method::POST).uri(path);
+        let request = request.header(HOST, "node").body(Full::new(body));
+        let request = request.expect("names are plain");
+        self.sender.ready().await.map_err(io::Error::other)?;
+        let answer = self.sender.send_request(request).await;
+        let answer = answer.map_err(io::Error::other)?;
+        if !answer.status().is_success() {
+            return Err(io::Error::other(format!("{path}: {}", answer.status())));
+        }
+        let body = answer.into_body().collect().await;
+        Ok(body.map_err(io::Error::other)?.to_bytes())
+    }
+}

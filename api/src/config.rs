@@ -1,0 +1,245 @@
+//! What a node is told, checked once.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr};
+use std::path::{Path, PathBuf};
+
+use serde::Deserialize;
+
+use crate::model::{Labels, Name};
+use crate::paths;
+
+/// The configuration of `blixardd`. All of it may be left out.
+#[derive(Clone, Debug, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct Config {
+    /// The cluster's log, the machines' folders, and GlideFS's files where that is our own.
+    pub data_dir: PathBuf,
+    /// How people call this node; the host's name without it.
+    pub name: Option<Name>,
+    /// Where other nodes reach this one, as `192.0.2.1:7443`. Without it, it is a cluster by itself, and no port is opened.
+    pub listen: Option<SocketAddr>,
+    /// The same as the others see it, if that is another.
+    pub address: Option<String>,
+    /// Where the ports of machines are; the address of `listen`, or the loopback without it.
+    pub ports_on: Option<IpAddr>,
+    /// Machines may ask for nodes with these.
+    #[serde(deserialize_with = "crate::model::labels")]
+    pub labels: Labels,
+    /// Keep machines away that do not tolerate them.
+    pub taints: BTreeSet<Name>,
+    /// Memory that is promised to no machine: the system, GlideFS and QEMU itself need it. Without it a tenth, and 512 at least.
+    pub reserve_mb: Option<u64>,
+    pub glidefs: GlideFsConfig,
+    pub qemu: QemuConfig,
+    /// After a clean stop of `blixardd`, the node keeps its VMs for this many seconds. 0 turns the window off.
+    pub maintenance_window_s: u32,
+    pub raft: RaftConfig,
+}
+
+/// Raft timeouts. All nodes should use the same values.
+#[derive(Clone, Copy, Debug, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+#[non_exhaustive]
+pub struct RaftConfig {
+    /// Time between heartbeats, and also the deadline of each replication request.
+    pub heartbeat_ms: u64,
+    /// A follower starts an election after a random time in this range without a leader.
+    pub election_min_ms: u64,
+    pub election_max_ms: u64,
+}
+
+impl Default for RaftConfig {
+    fn default() -> Self {
+        Self {
+            heartbeat_ms: 100,
+            election_min_ms: 500,
+            election_max_ms: 1000,
+        }
+    }
+}
+
+impl RaftConfig {
+    /// Several heartbeats must fit into the 4 s lease, and requests wait 5 s for an election.
+    fn check(&self) -> Result<(), &'static str> {
+        if !(10..=500).contains(&self.heartbeat_ms) {
+            return Err("`raft.heartbeat_ms` must be from 10 to 500");
+        }
+        if self.election_min_ms < 2 * self.heartbeat_ms {
+            return Err("`raft.election_min_ms` must be at least twice `raft.heartbeat_ms`");
+        }
+        if self.election_max_ms <= self.election_min_ms || self.election_max_ms > 5000 {
+            return Err(
+                "`raft.election_max_ms` must be above `raft.election_min_ms`, and at most 5000",
+            );
+        }
+        Ok(())
+    }
+}
+
+/// The server of this node's disks.
+#[derive(Clone, Debug, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct GlideFsConfig {
+    /// What is started if none is named below.
+    pub program: String,
+    /// The store of the one that is started, the same for all nodes: `s3://BUCKET/PREFIX`. A folder below `data_dir` without it, which is for
+    /// one node alone.
+    pub store: Option<String>,
+    /// The file that holds the password with which the GlideFS that is started encrypts what it stores, the same for all nodes. To be
+    /// decided before the first start: what a store was begun with stays.
+    pub encryption_password_file: Option<PathBuf>,
+    /// One that runs: `http://HOST:PORT`, and where machines connect.
+    pub api: Option<String>,
+    pub socket: Option<PathBuf>,
+    /// The API's, if it wants one.
+    pub token: Option<String>,
+}
+
+/// What runs machines.
+#[derive(Clone, Debug, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct QemuConfig {
+    pub program: String,
+    /// Without it KVM, where the processor and the kernel have it.
+    pub accelerator: Option<Accelerator>,
+}
+
+/// What runs the guest's instructions.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Accelerator {
+    Kvm,
+    /// QEMU itself: anywhere, and many times slower.
+    Tcg,
+}
+
+impl Default for Config {
+    fn default() -> Self {
+        Self {
+            data_dir: "blixard-data".into(),
+            name: None,
+            listen: None,
+            address: None,
+            ports_on: None,
+            labels: Labels::new(),
+            taints: BTreeSet::new(),
+            reserve_mb: None,
+            glidefs: GlideFsConfig::default(),
+            qemu: QemuConfig::default(),
+            maintenance_window_s: 300,
+            raft: RaftConfig::default(),
+        }
+    }
+}
+
+impl Default for GlideFsConfig {
+    fn default() -> Self {
+        Self {
+            program: "glidefs".to_owned(),
+            store: None,
+            encryption_password_file: None,
+            api: None,
+            socket: None,
+            token: None,
+        }
+    }
+}
+
+impl Default for QemuConfig {
+    fn default() -> Self {
+        Self {
+            program: "qemu-system-x86_64".to_owned(),
+            accelerator: None,
+        }
+    }
+}
+
+/// What is wrong with a configuration.
+#[derive(Debug, thiserror::Error)]
+#[error("{file}: {why}")]
+pub struct ConfigError {
+    file: String,
+    why: String,
+}
+
+impl Config {
+    /// Reads a file.
+    pub fn read(path: &Path) -> Result<Self, ConfigError> {
+        let wrong = |why: String| ConfigError {
+            file: path.display().to_string(),
+            why,
+        };
+        let text = std::fs::read_to_string(path).map_err(|error| wrong(error.to_string()))?;
+        let mut config: Self = toml::from_str(&text).map_err(|error| wrong(error.to_string()))?;
+        config.raft.check().map_err(|why| wrong(why.to_owned()))?;
+        if config.maintenance_window_s > 86_400 {
+            return Err(wrong(
+                "`maintenance_window_s` must be at most 86400 (one day)".to_owned(),
+            ));
+        }
+        config.expand_paths().map_err(wrong)?;
+        let glidefs = &config.glidefs;
+        if glidefs.api.is_some() != glidefs.socket.is_some() {
+            let why = "[glidefs] needs both `api` and `socket` of a running server, or neither";
+            return Err(wrong(why.to_owned()));
+        }
+        let is_shared = glidefs.store.is_some() || glidefs.api.is_some();
+        if config.listen.is_some() && !is_shared {
+            let why = "`listen` requires a store that all nodes share; set `glidefs.store`, for example \"s3://bucket/prefix\"";
+            return Err(wrong(why.to_owned()));
+        }
+        Ok(config)
+    }
+
+    fn expand_paths(&mut self) -> Result<(), String> {
+        self.data_dir = paths::data_dir(&self.data_dir)?;
+        let glidefs = &mut self.glidefs;
+        for path in [&mut glidefs.encryption_password_file, &mut glidefs.socket]
+            .into_iter()
+            .flatten()
+        {
+            *path = paths::expand_home(path)?;
+        }
+        for program in [&mut glidefs.program, &mut self.qemu.program] {
+            *program = paths::expand_home(Path::new(program))?
+                .display()
+                .to_string();
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn read(text: &str) -> Result<Config, ConfigError> {
+        let file = tempfile::NamedTempFile::new().expect("a file");
+        std::fs::write(file.path(), text).expect("written");
+        Config::read(file.path())
+    }
+
+    #[test]
+    fn all_may_be_left_out_and_nothing_misspelt() {
+        assert_eq!(read("").expect("enough").qemu.program, "qemu-system-x86_64");
+        let config = read("[qemu]\naccelerator = \"tcg\"").expect("enough");
+        assert_eq!(config.qemu.accelerator, Some(Accelerator::Tcg));
+        for (text, named) in [
+            ("data_dri = \"/x\"", "data_dri"),
+            ("raft.heartbeat_ms = 0", "from 10 to 500"),
+            ("raft.heartbeat_ms = 400", "at least twice"),
+            ("raft.election_max_ms = 500", "must be above"),
+            ("data_dir = \"~alice/data\"", "absolute path"),
+            ("name = \"Node\"", "invalid name `Node`"),
+            ("listen = \"127.0.0.1:7443\"", "glidefs.store"),
+            (
+                "[glidefs]\napi = \"http://localhost:8080\"",
+                "both `api` and `socket`",
+            ),
+        ] {
+            let error = read(text).expect_err(text).to_string();
+            assert!(error.contains(named), "{text}: {error}");
+        }
+    }
+}

@@ -1,0 +1,611 @@
+//! The nouns of a cluster, valid by construction: what is wrong is refused where it comes in. Pure.
+//!
+//! Bounds may be loosened and never tightened: a log that was written under them must go on being read.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::num::{NonZeroU16, NonZeroU64};
+use std::path::PathBuf;
+use std::str::FromStr;
+
+use serde::{Deserialize, Serialize};
+
+const NAME_CHARS_MAX: usize = 63;
+const CPUS_MAX: u32 = 1024;
+const MEMORY_MB_MIN: u64 = 16;
+const MEMORY_MB_MAX: u64 = 64 << 20;
+const DISKS_MAX: usize = 16;
+const DISK_GB_MAX: f64 = 1_048_576.0;
+const COMMAND_LINE_CHARS_MAX: usize = 2000;
+const PORTS_MAX: usize = 64;
+const IDLE_SECONDS_MIN: u32 = 5;
+/// So long a guest has to shut down, if its machine says nothing else.
+pub const STOP_WAIT_S: u32 = 30;
+const STOP_WAIT_S_MAX: u32 = 24 * 60 * 60;
+
+/// What is wrong with something that was written down, and what it must be like.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{what}: {must}")]
+pub struct Invalid {
+    what: String,
+    must: &'static str,
+}
+
+impl Invalid {
+    fn new(what: impl fmt::Display, must: &'static str) -> Self {
+        let what = what.to_string();
+        Self { what, must }
+    }
+}
+
+/// What a machine, a disk or a node is called.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub struct Name(String);
+
+impl Name {
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+
+    /// What the memory of the machine of this name is called among the disks. Nobody can give a disk this name.
+    pub fn of_memory(&self) -> Self {
+        let name = format!("{self}.memory");
+        if name.len() <= NAME_CHARS_MAX {
+            return Self(name);
+        }
+        // GlideFS takes no longer ones.
+        let hash = blake3::hash(self.0.as_bytes()).to_hex();
+        Self(format!("{}.memory", &hash[..32]))
+    }
+}
+
+impl FromStr for Name {
+    type Err = Invalid;
+
+    fn from_str(text: &str) -> Result<Self, Invalid> {
+        let is_plain = |it: char| it.is_ascii_lowercase() || it.is_ascii_digit() || it == '-';
+        let is_name = (1..=NAME_CHARS_MAX).contains(&text.len())
+            && text.chars().all(is_plain)
+            && !text.starts_with('-')
+            && !text.ends_with('-');
+        match is_name {
+            true => Ok(Self(text.to_owned())),
+            false => Err(Invalid::new(
+                format_args!("invalid name `{text}`"),
+                "use 1 to 63 of a-z, 0-9 and `-`, with no `-` at either end",
+            )),
+        }
+    }
+}
+
+impl TryFrom<String> for Name {
+    type Error = Invalid;
+
+    fn try_from(text: String) -> Result<Self, Invalid> {
+        text.parse()
+    }
+}
+
+impl From<Name> for String {
+    fn from(name: Name) -> Self {
+        name.0
+    }
+}
+
+impl fmt::Display for Name {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(&self.0)
+    }
+}
+
+/// A node for good: made by chance with its Raft log, so that one that lost the log is another node (protocol rule 39).
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
+pub struct NodeId(pub u64);
+
+impl fmt::Display for NodeId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:016x}", self.0)
+    }
+}
+
+/// Grows with every placement in the cluster. What carries a lower one is out of date, wherever it is met.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Generation(pub u64);
+
+impl fmt::Display for Generation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+/// What a machine takes, and what a node has.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Resources {
+    pub cpus: u32,
+    pub memory_mb: u64,
+}
+
+/// A disk of a machine: an export of GlideFS.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(try_from = "WrittenDisk")]
+pub struct DiskSpec {
+    pub name: Name,
+    /// In GiB, for one that is not there yet.
+    pub size_gb: f64,
+    /// What it begins as: an export, or `EXPORT@SNAPSHOT`. Empty where nothing is said.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub from: Option<String>,
+    /// None: as its volume has them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub limits: Option<Limits>,
+}
+
+/// What a disk may do at most. Without a number it may do what it can.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct Limits {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub iops_max: Option<NonZeroU64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub bytes_per_s_max: Option<NonZeroU64>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct WrittenDisk {
+    name: Name,
+    #[serde(default = "one")]
+    size_gb: f64,
+    from: Option<String>,
+    limits: Option<Limits>,
+}
+
+fn one() -> f64 {
+    1.0
+}
+
+impl TryFrom<WrittenDisk> for DiskSpec {
+    type Error = Invalid;
+
+    fn try_from(written: WrittenDisk) -> Result<Self, Invalid> {
+        let WrittenDisk {
+            name,
+            size_gb,
+            from,
+            limits,
+        } = written;
+        if !(size_gb > 0.0 && size_gb <= DISK_GB_MAX) {
+            let what = format_args!("disk `{name}`: size_gb = {size_gb}");
+            return Err(Invalid::new(
+                what,
+                "must be more than 0 and at most 1048576 (1 PiB)",
+            ));
+        }
+        let is_plain = |it: char| it.is_ascii_alphanumeric() || "._-@".contains(it);
+        if from
+            .as_ref()
+            .is_some_and(|it| it.is_empty() || !it.chars().all(is_plain))
+        {
+            let what = format_args!("disk `{name}`: from = {from:?}");
+            return Err(Invalid::new(what, "must be EXPORT or EXPORT@SNAPSHOT"));
+        }
+        Ok(Self {
+            name,
+            size_gb,
+            from,
+            limits,
+        })
+    }
+}
+
+impl DiskSpec {
+    /// The export that it begins as, and which snapshot of it.
+    pub fn parent(&self) -> Option<(&str, Option<&str>)> {
+        let from = self.from.as_deref()?;
+        Some(match from.split_once('@') {
+            Some((export, snapshot)) => (export, Some(snapshot)),
+            None => (from, None),
+        })
+    }
+}
+
+/// What a node or a machine is called by, as `zone = "a"`.
+pub type Labels = BTreeMap<Name, Name>;
+
+/// Kubernetes allows a prefix of 253 characters, a slash and a name of 63.
+const LABEL_CHARS_MAX: usize = 317;
+
+/// Reads labels, whose keys and values allow more characters than names do.
+pub fn labels<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Labels, D::Error> {
+    let parse = |text: String| {
+        let is_plain = text
+            .chars()
+            .all(|it| it.is_ascii_alphanumeric() || "-_./".contains(it));
+        match is_plain && (1..=LABEL_CHARS_MAX).contains(&text.len()) {
+            true => Ok(Name(text)),
+            false => Err(serde::de::Error::custom(format!(
+                "invalid label `{text}`: use 1 to {LABEL_CHARS_MAX} letters, digits, `-`, `_`, `.` and `/`"
+            ))),
+        }
+    };
+    let pairs = BTreeMap::<String, String>::deserialize(deserializer)?;
+    pairs
+        .into_iter()
+        .map(|(key, value)| Ok((parse(key)?, parse(value)?)))
+        .collect()
+}
+
+/// Whether a node at schema 5 can read this label.
+pub fn is_plain_label(key: &Name, value: &Name) -> bool {
+    [key, value].iter().all(|it| it.0.parse::<Name>().is_ok())
+}
+
+/// Where a machine may be.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct Place {
+    /// Only on nodes that have all of these.
+    #[serde(deserialize_with = "labels", skip_serializing_if = "Labels::is_empty")]
+    pub on: Labels,
+    /// Also on nodes with these taints.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub tolerates: BTreeSet<Name>,
+    /// Rather where a machine is that has all of these.
+    #[serde(deserialize_with = "labels", skip_serializing_if = "Labels::is_empty")]
+    pub near: Labels,
+    /// Never where another one is that has all of these.
+    #[serde(deserialize_with = "labels", skip_serializing_if = "Labels::is_empty")]
+    pub apart: Labels,
+}
+
+impl Place {
+    fn is_anywhere(&self) -> bool {
+        *self == Self::default()
+    }
+}
+
+/// A way into a machine. Who comes by it wakes one that sleeps.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Port {
+    /// Of every node.
+    pub listen: NonZeroU16,
+    /// Of the guest.
+    pub to: NonZeroU16,
+}
+
+/// What becomes of a machine that nobody uses.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Idle {
+    pub after_s: u32,
+    #[serde(default)]
+    pub then: Rest,
+}
+
+/// How a machine rests.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Rest {
+    /// With its memory.
+    #[default]
+    Suspend,
+    /// It is shut down.
+    Sleep,
+}
+
+/// What becomes of a machine whose node the cluster does not hear. It is started elsewhere in any case.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum OnPartition {
+    /// It is held before that, so that one runs at a time.
+    #[default]
+    Pause,
+    /// It runs on, and two run for a while; one of them writes.
+    Run,
+}
+
+impl OnPartition {
+    fn is_pause(&self) -> bool {
+        *self == Self::Pause
+    }
+}
+
+/// A machine, as somebody wants it.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(try_from = "WrittenVm")]
+pub struct VmSpec {
+    pub name: Name,
+    pub cpus: u32,
+    pub memory_mb: u64,
+    /// On the node that it runs on. Without one it boots from its first disk.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub kernel: Option<PathBuf>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub initrd: Option<PathBuf>,
+    pub command_line: String,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub ports: Vec<Port>,
+    /// None: it runs until somebody stops it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub idle: Option<Idle>,
+    #[serde(default, skip_serializing_if = "Labels::is_empty")]
+    pub labels: Labels,
+    #[serde(default, skip_serializing_if = "Place::is_anywhere")]
+    pub place: Place,
+    #[serde(default, skip_serializing_if = "OnPartition::is_pause")]
+    pub on_partition: OnPartition,
+    /// Seconds that its guest has to shut down before its power is cut.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stop_wait_s: Option<u32>,
+    pub disks: Vec<DiskSpec>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct WrittenVm {
+    name: Name,
+    #[serde(default = "one_cpu")]
+    cpus: u32,
+    #[serde(default = "some_memory")]
+    memory_mb: u64,
+    kernel: Option<PathBuf>,
+    initrd: Option<PathBuf>,
+    #[serde(default = "serial_console")]
+    command_line: String,
+    #[serde(default)]
+    ports: Vec<Port>,
+    idle: Option<Idle>,
+    #[serde(default, deserialize_with = "labels")]
+    labels: Labels,
+    #[serde(default)]
+    place: Place,
+    #[serde(default)]
+    on_partition: OnPartition,
+    stop_wait_s: Option<u32>,
+    #[serde(default)]
+    disks: Vec<DiskSpec>,
+}
+
+fn one_cpu() -> u32 {
+    1
+}
+
+fn some_memory() -> u64 {
+    512
+}
+
+fn serial_console() -> String {
+    "console=ttyS0".to_owned()
+}
+
+impl VmSpec {
+    pub fn resources(&self) -> Resources {
+        Resources {
+            cpus: self.cpus,
+            memory_mb: self.memory_mb,
+        }
+    }
+
+    /// Whether both specs agree on all settings that take effect only at boot.
+    pub fn boots_like(&self, other: &Self) -> bool {
+        let disks = |spec: &Self| -> Vec<(Name, f64)> {
+            spec.disks
+                .iter()
+                .map(|it| (it.name.clone(), it.size_gb))
+                .collect()
+        };
+        self.resources() == other.resources()
+            && disks(self) == disks(other)
+            && (&self.kernel, &self.initrd, &self.command_line)
+                == (&other.kernel, &other.initrd, &other.command_line)
+    }
+
+    /// Another machine whose disks begin as those of this one, as they are then or as a snapshot has them.
+    pub fn fork(&self, name: &Name, snapshot: Option<&str>) -> Result<Self, Invalid> {
+        let at = snapshot.map_or_else(String::new, |it| format!("@{it}"));
+        let disk = |disk: &DiskSpec| {
+            // `web` and `web-data` of `web` are `web-2` and `web-2-data` of `web-2`.
+            let own = disk.name.as_str().strip_prefix(self.name.as_str());
+            let own = own.filter(|it| it.is_empty() || it.starts_with('-'));
+            let called = match own {
+                Some(rest) => format!("{name}{rest}"),
+                None => format!("{name}-{}", disk.name),
+            };
+            let written = WrittenDisk {
+                name: called.parse()?,
+                size_gb: disk.size_gb,
+                from: Some(format!("{}{at}", disk.name)),
+                limits: disk.limits,
+            };
+            DiskSpec::try_from(written)
+        };
+        let from = self.clone();
+        // Checked like any other: `web-log` and `log` of `web` would both be `b-log`.
+        Self::try_from(WrittenVm {
+            name: name.clone(),
+            cpus: from.cpus,
+            memory_mb: from.memory_mb,
+            kernel: from.kernel,
+            initrd: from.initrd,
+            command_line: from.command_line,
+            // They are the other one's.
+            ports: Vec::new(),
+            idle: from.idle,
+            labels: from.labels,
+            place: from.place,
+            on_partition: from.on_partition,
+            stop_wait_s: from.stop_wait_s,
+            disks: from.disks.iter().map(disk).collect::<Result<_, _>>()?,
+        })
+    }
+}
+
+impl TryFrom<WrittenVm> for VmSpec {
+    type Error = Invalid;
+
+    fn try_from(written: WrittenVm) -> Result<Self, Invalid> {
+        let name = &written.name;
+        let wrong = |what: fmt::Arguments<'_>, must| {
+            Err(Invalid::new(format_args!("VM `{name}`: {what}"), must))
+        };
+        if !(1..=CPUS_MAX).contains(&written.cpus) {
+            return wrong(format_args!("cpus = {}", written.cpus), "must be 1 to 1024");
+        }
+        if !(MEMORY_MB_MIN..=MEMORY_MB_MAX).contains(&written.memory_mb) {
+            let what = format_args!("memory_mb = {}", written.memory_mb);
+            return wrong(what, "must be 16 to 67108864 (64 TiB)");
+        }
+        if written.initrd.is_some() && written.kernel.is_none() {
+            return wrong(format_args!("initrd"), "requires a kernel");
+        }
+        if written.kernel.is_none() && written.disks.is_empty() {
+            return wrong(format_args!("nothing to boot"), "add a kernel or a disk");
+        }
+        if written.command_line.len() > COMMAND_LINE_CHARS_MAX {
+            return wrong(format_args!("command_line"), "use at most 2000 characters");
+        }
+        if written.disks.len() > DISKS_MAX {
+            let what = format_args!("{} disks", written.disks.len());
+            return wrong(what, "use at most 16");
+        }
+        if written.ports.len() > PORTS_MAX {
+            let what = format_args!("{} ports", written.ports.len());
+            return wrong(what, "use at most 64");
+        }
+        for (at, port) in written.ports.iter().enumerate() {
+            let same = |it: &Port| it.listen == port.listen;
+            if written.ports[..at].iter().any(same) {
+                return wrong(
+                    format_args!("duplicate listen = {}", port.listen),
+                    "must be unique",
+                );
+            }
+        }
+        if let Some(idle) = written.idle
+            && idle.after_s < IDLE_SECONDS_MIN
+        {
+            let what = format_args!("idle.after_s = {}", idle.after_s);
+            return wrong(what, "must be 5 or more");
+        }
+        if let Some(wait) = written.stop_wait_s
+            && !(1..=STOP_WAIT_S_MAX).contains(&wait)
+        {
+            return wrong(format_args!("stop_wait_s = {wait}"), "must be 1 to 86400");
+        }
+        for (at, disk) in written.disks.iter().enumerate() {
+            if written.disks[..at].iter().any(|it| it.name == disk.name) {
+                return wrong(format_args!("duplicate disk `{}`", disk.name), "rename it");
+            }
+        }
+        Ok(Self {
+            name: written.name,
+            cpus: written.cpus,
+            memory_mb: written.memory_mb,
+            kernel: written.kernel,
+            initrd: written.initrd,
+            command_line: written.command_line,
+            ports: written.ports,
+            idle: written.idle,
+            labels: written.labels,
+            place: written.place,
+            on_partition: written.on_partition,
+            stop_wait_s: written.stop_wait_s,
+            disks: written.disks,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn read(text: &str) -> Result<VmSpec, String> {
+        toml::from_str(text).map_err(|error| error.to_string())
+    }
+
+    #[test]
+    fn a_machine_needs_a_name_and_something_to_boot() {
+        let vm = read("name = \"web-1\"\ndisks = [{name = \"web-1\"}]").expect("enough is said");
+        assert_eq!((vm.cpus, vm.memory_mb), (1, 512));
+        assert_eq!(vm.disks[0].size_gb, 1.0);
+        // What is stored is read again as it was.
+        let stored = serde_json::to_string(&vm).expect("a document");
+        assert_eq!(serde_json::from_str::<VmSpec>(&stored).expect("ours"), vm);
+    }
+
+    #[test]
+    fn a_memory_has_a_name_that_is_short_and_nobody_elses() {
+        let memory = |name: &str| name.parse::<Name>().expect("a name").of_memory().0;
+        assert_eq!(memory("web"), "web.memory");
+        let (one, other) = (memory(&"a".repeat(63)), memory(&"a".repeat(62)));
+        assert!(one != other && one.len() <= NAME_CHARS_MAX, "{one}");
+        assert!(one.parse::<Name>().is_err(), "a disk may have it");
+    }
+
+    #[test]
+    fn the_disks_of_a_fork_are_called_like_it() {
+        let disks = "disks = [{name = \"web\"}, {name = \"web-log\"}, {name = \"webs\"}]";
+        let web = read(&format!("name = \"web\"\n{disks}")).expect("a machine");
+        let name: Name = "b".parse().expect("a name");
+        let fork = web.fork(&name, Some("v1")).expect("a fork");
+        let called = fork.disks.iter().map(|it| (it.name.as_str(), it.parent()));
+        let begin = |name| Some((name, Some("v1")));
+        assert!(called.eq([
+            ("b", begin("web")),
+            ("b-log", begin("web-log")),
+            ("b-webs", begin("webs")),
+        ]));
+        assert!(web.fork(&name, Some("my v1")).is_err());
+        let disks = "disks = [{name = \"web-log\"}, {name = \"log\"}]";
+        let web = read(&format!("name = \"web\"\n{disks}")).expect("a machine");
+        let error = web.fork(&name, None).expect_err("one name for both");
+        assert!(
+            error.to_string().contains("duplicate disk `b-log`"),
+            "{error}"
+        );
+    }
+
+    #[test]
+    fn what_cannot_be_is_named_with_what_it_must_be() {
+        for (text, named) in [
+            ("name = \"Web\"", "invalid name `Web`"),
+            ("name = \"-a\"", "no `-` at either end"),
+            ("name = \"a\"", "nothing to boot"),
+            ("name = \"a\"\nkernel = \"/k\"\ncpus = 0", "cpus = 0"),
+            ("name = \"a\"\nkernel = \"/k\"\nmemory_mb = 3", "16 to"),
+            ("name = \"a\"\nkernel = \"/k\"\nmemroy_mb = 3", "memroy_mb"),
+            ("name = \"a\"\ninitrd = \"/i\"", "requires a kernel"),
+            (
+                "name = \"a\"\nkernel = \"/k\"\nidle = {after_s = 0}",
+                "idle.after_s = 0",
+            ),
+            (
+                "name = \"a\"\nkernel = \"/k\"\nstop_wait_s = 0",
+                "1 to 86400",
+            ),
+            (
+                "name = \"a\"\nkernel = \"/k\"\nports = [{listen = 1, to = 0}]",
+                "nonzero",
+            ),
+            (
+                "name = \"a\"\ndisks = [{name = \"d\"}, {name = \"d\"}]",
+                "duplicate disk `d`",
+            ),
+            (
+                "name = \"a\"\ndisks = [{name = \"d\", size_gb = 0.0}]",
+                "size_gb = 0",
+            ),
+            (
+                "name = \"a\"\ndisks = [{name = \"d\", from = \"my golden\"}]",
+                "EXPORT@SNAPSHOT",
+            ),
+        ] {
+            let error = read(text).expect_err(text);
+            assert!(error.contains(named), "{text}: {error}");
+        }
+    }
+}

@@ -1,0 +1,59 @@
+//! The scheduler's ranking of the nodes for one VM.
+
+use serde::{Deserialize, Serialize};
+
+use crate::model::{Name, NodeId, Resources};
+
+/// What the scheduler thinks of the nodes, the best first.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Plan {
+    pub nodes: Vec<Verdict>,
+}
+
+/// What it thinks of one.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Verdict {
+    pub node: NodeId,
+    pub name: Name,
+    /// None: it may run there.
+    pub why_not: Option<WhyNot>,
+    /// Its disks are in the cache there.
+    pub is_warm: bool,
+    /// Estimated bytes of the VM's data in that cache, and their share of all its data.
+    #[serde(default)]
+    pub cached_bytes: u64,
+    #[serde(default)]
+    pub cached_percent: u64,
+    /// A machine is there that it wants to be near.
+    pub is_near: bool,
+    pub free: Resources,
+}
+
+/// What speaks against a node.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[serde(rename_all = "snake_case")]
+pub enum WhyNot {
+    #[error("the node is unreachable")]
+    Lost,
+    #[error("the node is draining")]
+    Drains,
+    #[error("{0}")]
+    Unfit(String),
+    #[error("the node has no label {0}")]
+    Label(String),
+    #[error("the VM does not tolerate the taint `{0}`")]
+    Taint(Name),
+    #[error("anti-affinity with VM `{0}` on this node")]
+    Apart(Name),
+    #[error("{wanted} vCPUs requested, {free} free")]
+    Cpus { wanted: u32, free: u32 },
+    #[error("{wanted} MB of memory requested, {free} free")]
+    Memory { wanted: u64, free: u64 },
+}
+
+impl Plan {
+    /// Where it goes.
+    pub fn chosen(&self) -> Option<&Verdict> {
+        self.nodes.first().filter(|it| it.why_not.is_none())
+    }
+}

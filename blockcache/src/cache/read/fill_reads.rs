@@ -1,0 +1,200 @@
+//! Reading kept frames: from memory at once, from the disk side by side, and neighbours there by one read.
+//!
+//! A MiB of a volume that was overwritten at random is a hundred pieces of frames. But frames that came together lie together, so
+//! it is about a dozen stretches of the log.
+
+use std::ops::Range;
+
+use futures_util::{StreamExt, stream};
+use smallvec::SmallVec;
+use world::steps::Steps;
+use world::{File, World};
+
+use super::pages::{PIECE_BYTES, WAITING_RUNS_MAX};
+use crate::cache::shared::Pins;
+use crate::cache::{Cache, FillKey};
+use crate::format::record::PAGE;
+use crate::index::Position;
+use crate::log::ChunkNo;
+use crate::{CacheError, PAGE_BYTES};
+
+/// Pages between two pieces that are read along: cheaper than a read.
+const GAP_PAGES_MAX: u64 = 4;
+
+/// Some pages of a frame, as a part of one buffer.
+#[derive(Clone, Debug)]
+pub struct FillRead {
+    pub key: FillKey,
+    /// Counted from the first of the frame; 32 at most.
+    pub pages: Range<u32>,
+    /// The byte of the buffer at which they begin.
+    pub to: usize,
+}
+
+/// One that waits for the disk.
+struct Waiting<W: World> {
+    number: usize,
+    found: Found,
+    to: Range<usize>,
+    _pins: Pins<W>,
+}
+
+#[derive(Clone, Copy)]
+struct Found {
+    /// Of the frame, or of a part of it.
+    key: FillKey,
+    chunk: ChunkNo,
+    at: Position,
+    end: Position,
+}
+
+impl<W: World> Cache<W> {
+    /// Whether a frame is here, as far as is known without reading it.
+    pub fn keeps(&self, key: FillKey) -> bool {
+        self.shared.log.borrow().fills.get(key).is_some()
+    }
+
+    /// The same of some pages of it.
+    pub fn keeps_part(&self, key: FillKey, pages: &Range<u32>) -> bool {
+        self.shared.log.borrow().fills.find(key, pages).is_some()
+    }
+
+    /// Has a frame count as read, for who uses a copy of it in memory.
+    pub fn renew(&self, key: FillKey) {
+        self.find(key, &(0..1));
+    }
+
+    /// Copies pages `pages` (relative to the frame) of a kept frame into `out`; false if the frame
+    /// is not here, or no longer what it was.
+    pub async fn filled(&self, key: FillKey, pages: Range<u32>, out: &mut [u8]) -> bool {
+        let Some(found) = self.find(key, &pages) else {
+            return false;
+        };
+        let _pins = Pins::of(&self.shared, found.chunk);
+        let read = self.shared.read_log(found.at, out).await;
+        read.inspect_err(|error| self.lose(found, error)).is_ok()
+    }
+
+    /// The same if they are in memory.
+    pub fn filled_now(&self, key: FillKey, pages: &Range<u32>, out: &mut [u8]) -> bool {
+        self.find(key, pages)
+            .is_some_and(|found| self.shared.read_now(found.at, out))
+    }
+
+    /// The same of many. Returns the numbers of those that were not copied, in any order.
+    pub async fn all_filled(
+        &self,
+        reads: impl Iterator<Item = FillRead>,
+        out: &mut [u8],
+    ) -> Vec<usize> {
+        let (shared, mut steps) = (&self.shared, Steps::of(out.len()));
+        let (mut lacking, mut waiting) = (Vec::new(), SmallVec::<[_; 1]>::new());
+        for (number, FillRead { key, pages, to }) in reads.enumerate() {
+            let to = to..to + pages.len() * PAGE;
+            steps.before(&shared.world, to.len()).await;
+            match self.find(key, &pages) {
+                None => lacking.push(number),
+                Some(found) if shared.read_now(found.at, &mut out[to.clone()]) => {}
+                Some(found) => waiting.push(Waiting {
+                    number,
+                    found,
+                    to,
+                    _pins: Pins::of(shared, found.chunk),
+                }),
+            }
+        }
+        match &mut waiting[..] {
+            [] => {}
+            [one] => {
+                if let Err(error) = shared
+                    .read_log(one.found.at, &mut out[one.to.clone()])
+                    .await
+                {
+                    self.lose(one.found, &error);
+                    lacking.push(one.number);
+                }
+            }
+            // Boxed, or each request would carry the memory for it.
+            several => Box::pin(self.read_stretches(several, out, &mut lacking)).await,
+        }
+        lacking
+    }
+
+    async fn read_stretches(
+        &self,
+        waiting: &mut [Waiting<W>],
+        out: &mut [u8],
+        lacking: &mut Vec<usize>,
+    ) {
+        let shared = &self.shared;
+        waiting.sort_unstable_by_key(|it| it.found.at);
+        let reads = stream::iter(stretches(waiting)).map(|(at, len, near)| async move {
+            let (buf, reader) = shared.spares.borrow_mut().take(len);
+            let (buf, read) = shared.file.read_at(at.0 * PAGE_BYTES, buf).await;
+            (at, near, buf, reader, read)
+        });
+        let mut reads = reads.buffer_unordered(WAITING_RUNS_MAX);
+        while let Some((at, near, buf, reader, read)) = reads.next().await {
+            for it in near {
+                let bytes = &buf[len(at, it.found.at)..][..it.to.len()];
+                let read = read.clone().map_err(CacheError::from);
+                match read.and_then(|()| shared.check_pages(it.found.at, bytes)) {
+                    Ok(()) => out[it.to.clone()].copy_from_slice(bytes),
+                    Err(error) => {
+                        self.lose(it.found, &error);
+                        lacking.push(it.number);
+                    }
+                }
+            }
+            shared.spares.borrow_mut().give_back(buf, reader);
+        }
+    }
+
+    /// For somebody who is about to read them.
+    fn find(&self, key: FillKey, pages: &Range<u32>) -> Option<Found> {
+        let mut log = self.shared.log.borrow_mut();
+        log.flush_predictor.read();
+        let (key, at) = log.fills.find(key, pages)?;
+        let (chunk, now) = (log.place_of(at).0, log.next_age);
+        log.chunk_mut(chunk).read_age = now;
+        let count = pages.len() as u64;
+        self.shared.expect_read(at, count);
+        Some(Found {
+            key,
+            chunk,
+            at,
+            end: Position(at.0 + count),
+        })
+    }
+
+    fn lose(&self, found: Found, error: &CacheError) {
+        let fills = &mut self.shared.log.borrow_mut().fills;
+        // Once for all its pieces.
+        if fills.get(found.key).is_some() {
+            tracing::warn!(%error, "dropping a damaged frame from the cache; it is fetched again");
+            fills.remove(found.key, found.at);
+        }
+    }
+}
+
+/// Pieces in order of position, as they are read: from where, how many bytes, and for which.
+fn stretches<W: World>(
+    mut rest: &[Waiting<W>],
+) -> impl Iterator<Item = (Position, usize, &[Waiting<W>])> {
+    std::iter::from_fn(move || {
+        let first = rest.first()?.found;
+        let (mut end, mut count) = (first.end, 1);
+        while let Some(Waiting { found, .. }) = rest.get(count)
+            && found.chunk == first.chunk
+            && found.at.0 <= end.0 + GAP_PAGES_MAX
+            && len(first.at, found.end) <= PIECE_BYTES
+        {
+            (end, count) = (end.max(found.end), count + 1);
+        }
+        Some((first.at, len(first.at, end), rest.split_off(..count)?))
+    })
+}
+
+fn len(from: Position, to: Position) -> usize {
+    usize::try_from(to.0 - from.0).expect("in one chunk") * PAGE
+}

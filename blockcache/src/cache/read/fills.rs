@@ -1,0 +1,282 @@
+//! Kept frames: immutable pieces of the store, by (object, frame), never by LBA, so nothing has to be
+//! invalidated and all forks of an image share them. Best effort: losing one costs a fetch.
+//!
+//! Fills have chunks of their own, written straight to the kernel; the frames of one write are one batch. Where not all of a
+//! frame is at hand, some pages of it are kept as if they were a frame, whose number says which ([`FillKey::part`]). They are read in
+//! [`super::fill_reads`].
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use world::disk::LONG_WRITE_BYTES_MIN;
+use world::sync::{Semaphore, SemaphorePermit};
+use world::{Buf, File, Loan, World};
+
+use crate::PAGE_BYTES;
+use crate::cache::shared::Pins;
+use crate::cache::{Cache, FillKey, Shared};
+use crate::format::chunk::{ChunkKind, FooterBuilder, footer_cost};
+use crate::format::codec::page_crc;
+use crate::format::record::{
+    BATCH_HEAD_BYTES, BatchHead, PAGE, RECORD_PAGES_MAX, Record, seal_batch,
+};
+use crate::index::Position;
+use crate::index::fills::FillAt;
+use crate::log::{ChunkNo, ChunkState, Log, Open};
+
+/// Room for fills is one flush of the disk away, and read-ahead keeps its turn meanwhile: so the pauses are short.
+const ROOM_PAUSE: Duration = Duration::from_millis(2);
+/// Short writes that may be under way.
+const SHORT_WRITES_MAX: u32 = 256;
+
+/// By what writes frames go to the disk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Way {
+    /// Into the page cache, while the shard serves nobody: no more than the longest frame.
+    Short,
+    /// Past it if there are enough: one huge page.
+    Long,
+}
+
+impl Way {
+    /// Of one write, without its header.
+    fn bytes_max(self) -> usize {
+        match self {
+            Self::Short => 128 << 10,
+            Self::Long => (2 << 20) - PAGE,
+        }
+    }
+}
+
+/// Whose turn it is to write fills. Beside a long write no other may be.
+#[derive(Debug)]
+pub(crate) struct Filling {
+    turns: Semaphore,
+    /// Passed by one long write at a time, or each short one would stand in line behind them all.
+    gate: Semaphore,
+}
+
+impl Filling {
+    pub(crate) fn new() -> Self {
+        Self {
+            turns: Semaphore::new(SHORT_WRITES_MAX as usize),
+            gate: Semaphore::new(1),
+        }
+    }
+
+    async fn turn(&self, way: Way) -> [Option<SemaphorePermit<'_>>; 2] {
+        let (passed, turns) = match way {
+            Way::Short => (None, 1),
+            Way::Long => (self.gate.acquire().await.ok(), SHORT_WRITES_MAX),
+        };
+        [self.turns.acquire_many(turns).await.ok(), passed]
+    }
+}
+
+impl Log {
+    /// How many of the first frames fit into the chunk as one batch.
+    fn fitting_fills(&self, open: &Open, frames: &[(FillKey, Bytes)]) -> usize {
+        let (mut used, mut end) = (BATCH_HEAD_BYTES, open.next_page + 1);
+        let fitting = frames.iter().take_while(|(_, data)| {
+            used += Record::fill_len(data.len() / PAGE);
+            end += u32::from(pages_of(data));
+            used <= PAGE && end + open.footer.pages_with(footer_cost(used)) <= self.chunk_pages
+        });
+        fitting.count()
+    }
+}
+
+impl<W: World> Cache<W> {
+    /// Keeps decoded frame bytes (a multiple of 4 KiB, at most 1 MiB) under (object, frame).
+    /// Best effort: where no chunk is at hand, it is dropped.
+    pub async fn fill(&self, key: FillKey, data: &Bytes) {
+        self.shared
+            .fill_some(&[(key, data.clone())], Way::Short)
+            .await;
+    }
+
+    /// As [`Cache::fill`] of each, but where no chunk is at hand it waits for one to be made: while there is `patience`, which that uses up, and
+    /// until the caller `gives_up`. Whether all of them are here then.
+    pub async fn fill_within(
+        &self,
+        frames: &[(FillKey, Bytes)],
+        patience: &mut Duration,
+        gives_up: impl Fn() -> bool,
+    ) -> bool {
+        self.fill_all(frames, Way::Short, patience, gives_up).await;
+        frames.iter().all(|(key, _)| self.keeps(*key))
+    }
+
+    /// The same by as few writes as can be. Those are long ones, and leave nothing in memory: for frames that are
+    /// not read again soon. So they wait for no room that a writer waits for. To be awaited to its end: a long write that is given
+    /// up goes on, and nothing would keep its chunk from being used again meanwhile.
+    pub async fn fill_together(&self, frames: &[(FillKey, Bytes)], mut patience: Duration) {
+        let gives_up = || self.shared.writers_waiting.get() > 0;
+        self.fill_all(frames, Way::Long, &mut patience, gives_up)
+            .await;
+    }
+
+    async fn fill_all(
+        &self,
+        mut frames: &[(FillKey, Bytes)],
+        way: Way,
+        patience: &mut Duration,
+        gives_up: impl Fn() -> bool,
+    ) {
+        while !frames.is_empty() {
+            // A frame goes into the page cache without waiting: many in a row would keep clients out for milliseconds.
+            self.shared.world.yield_now().await;
+            match self.shared.fill_some(frames, way).await {
+                0 if patience.is_zero() || gives_up() => return,
+                0 => {
+                    *patience = patience.saturating_sub(ROOM_PAUSE);
+                    self.shared.world.sleep(ROOM_PAUSE).await;
+                }
+                done => frames = &frames[done..],
+            }
+        }
+    }
+}
+
+impl<W: World> Shared<W> {
+    /// Writes the first frames, as many as lie in one chunk and one buffer. Returns how many are done with, which is none for want of
+    /// room alone: one that the disk refused would take another place with each try.
+    async fn fill_some(self: &Rc<Self>, frames: &[(FillKey, Bytes)], way: Way) -> usize {
+        // The index of a boot object may be longer than any frame.
+        let is_longer = frames[0].1.len() > Way::Short.bytes_max();
+        let way = if is_longer { Way::Long } else { way };
+        let _turn = self.filling.turn(way).await;
+        let mut bytes = 0;
+        let wanted = frames.iter().take_while(|frame| {
+            bytes += frame.1.len();
+            bytes <= way.bytes_max() && self.wants(frame)
+        });
+        let frames = &frames[..wanted.count()];
+        if frames.is_empty() {
+            return 1;
+        }
+        let Some(count) = self.room_for_fills(frames) else {
+            self.space_wanted.notify_one();
+            return 0;
+        };
+        let (frames, mut end) = (&frames[..count], PAGE);
+        let loans = frames.iter().map(|(_, data)| {
+            end += data.len();
+            Loan {
+                at: end - data.len(),
+                bytes: data.clone(),
+                whole_bytes: data.len(),
+            }
+        });
+        let loans: Vec<Loan> = loans.collect();
+        let mut buf = self.fill_buffer(end);
+        let (chunk, page) = self.place_fills(frames, &mut buf[..PAGE]);
+        let _pins = Pins::of(self, chunk);
+        let first = self.log.borrow().position(chunk, page).0;
+        let at = first * PAGE_BYTES;
+        let (buf, written) = self.file.write_lent_at(at, buf, &loans).await;
+        let spare = self.spare_fill.take();
+        self.spare_fill
+            .set(std::cmp::max_by_key(spare, buf, Buf::capacity));
+        let mut log = self.log.borrow_mut();
+        if log.contention.has_neighbours() {
+            self.file.write_behind(at..at + end as u64);
+        }
+        // A chunk that is being evicted has forgotten its frames already, these were not among
+        // them, and soon its space holds something else.
+        if written.is_ok() && log.chunk(chunk).state != ChunkState::Evicting {
+            for ((key, data), loan) in frames.iter().zip(&loans) {
+                let at = Position(first + (loan.at / PAGE) as u64);
+                let pages = pages_of(data);
+                log.fills.insert(*key, FillAt { at, pages });
+            }
+        }
+        loans.len()
+    }
+
+    fn wants(&self, (key, data): &(FillKey, Bytes)) -> bool {
+        let pages = (data.len() / PAGE) as u64;
+        let is_frame = data.len().is_multiple_of(PAGE) && (1..=RECORD_PAGES_MAX).contains(&pages);
+        is_frame && !self.is_over() && self.log.borrow().fills.get(*key).is_none()
+    }
+
+    fn fill_buffer(&self, len: usize) -> Buf {
+        let mut buf = self.spare_fill.take();
+        if buf.capacity() < len {
+            buf = match len {
+                LONG_WRITE_BYTES_MIN.. => Buf::contiguous(PAGE + Way::Long.bytes_max()),
+                _ => Buf::zeroed(len),
+            };
+        }
+        buf.set_len(len);
+        buf
+    }
+
+    /// How many of the first frames fit into the open chunk, which is the next one if need be.
+    fn room_for_fills(&self, frames: &[(FillKey, Bytes)]) -> Option<usize> {
+        let mut log = self.log.borrow_mut();
+        log.flush_predictor.read();
+        let mut open = self.open_fills.borrow_mut();
+        if open
+            .as_ref()
+            .is_none_or(|open| log.fitting_fills(open, &frames[..1]) == 0)
+        {
+            let next = log.ready_fills.take()?;
+            self.space_wanted.notify_one();
+            if let Some(full) = open.take() {
+                self.seal_fills(full);
+            }
+            let age = log.next_age;
+            log.next_age += 1;
+            assert_eq!(log.chunk(next).kind, ChunkKind::Fills);
+            log.chunks.change(next, |it| {
+                (it.state, it.age, it.written) = (ChunkState::Open, age, u32::MAX);
+            });
+            *open = Some(Open {
+                chunk: next,
+                next_page: 1,
+                footer: FooterBuilder::default(),
+            });
+        }
+        Some(log.fitting_fills(open.as_ref()?, frames)).filter(|count| *count > 0)
+    }
+
+    /// Gives frames that fit there the next pages of the open chunk, and builds the header of their batch. Returns where that goes.
+    fn place_fills(&self, frames: &[(FillKey, Bytes)], header: &mut [u8]) -> (ChunkNo, u32) {
+        let (mut log, mut open) = (self.log.borrow_mut(), self.open_fills.borrow_mut());
+        let open = open.as_mut().expect("room was made");
+        let (chunk, page) = (log.chunk_mut(open.chunk), open.next_page);
+        let (mut descriptors, mut data_pages) = (Vec::new(), 0);
+        for (key, data) in frames {
+            let crcs = data.chunks_exact(PAGE).map(page_crc).collect();
+            let record = Record::Fill { key: *key, crcs };
+            record.encode(&mut descriptors);
+            chunk.set_crcs(page + 1 + data_pages, record.crcs());
+            data_pages += u32::from(pages_of(data));
+        }
+        open.next_page += 1 + data_pages;
+        let used = BATCH_HEAD_BYTES + descriptors.len();
+        header[BATCH_HEAD_BYTES..used].copy_from_slice(&descriptors);
+        open.footer.add(u64::from(page), page, &descriptors);
+        let head = BatchHead {
+            lsn: u64::from(page),
+            durable_lsn: 0,
+            data_pages,
+        };
+        seal_batch(header, used, head, chunk.life);
+        (open.chunk, page)
+    }
+
+    /// Hands a full chunk to the sealer. Its footer needs no wait for its data: what a power cut
+    /// takes fails its checksum and is fetched again.
+    fn seal_fills(&self, full: Open) {
+        let queue = &mut self.sealing_fills.borrow_mut();
+        queue.push_back(full);
+        self.seal_wanted.notify_one();
+    }
+}
+
+fn pages_of(frame: &[u8]) -> u16 {
+    u16::try_from(frame.len() / PAGE).expect("a frame that is wanted")
+}

@@ -1,0 +1,358 @@
+//! Reading pages of a running log, each checked (rule 4): from memory at once, from the disk side by side.
+
+use std::ops::Range;
+use std::rc::Rc;
+
+use bytes::Bytes;
+use futures_util::{StreamExt, TryStreamExt, stream};
+use smallvec::SmallVec;
+use world::buf::Pool;
+use world::steps::Steps;
+use world::{Buf, File, World};
+
+use crate::cache::{Missing, Patch, Shared};
+use crate::format::codec::page_crc;
+use crate::format::record::PAGE;
+use crate::index::{Base, Found, Overlay, Position, Runs, covered};
+use crate::{CacheError, PAGE_BYTES, PageNo, PageRange};
+
+/// Runs of one read that wait for the disk at a time. Pages that were written at random are a run each.
+pub(crate) const WAITING_RUNS_MAX: usize = 16;
+/// And their bytes: the shard finds memory for all of them in one go, and copies them in another.
+const WAITING_BYTES_MAX: u64 = 2 << 20;
+/// Of one read from the disk. Where no spare one is left the heap has such a buffer at hand; a long one is a new mapping with a fault for each page.
+pub(crate) const PIECE_BYTES: usize = 128 << 10;
+/// Buffers of one page that are kept for the next read from the disk.
+const SPARE_PAGES_MAX: usize = 256;
+/// Buffers of a piece that are kept, in two huge pages: the disk fills each in one go, and nobody zeroes it first.
+const SPARE_PIECES: usize = 32;
+/// Of a read that gets one of those.
+const LONG_BYTES_MIN: usize = 32 << 10;
+
+/// Memory for reads from the disk. Whoever finds none here has it from the heap, and does not wait.
+#[derive(Debug, Default)]
+pub(crate) struct Spares {
+    pages: Vec<Buf>,
+    pieces: Pool,
+    /// Shared with each read that has one of the pieces: one that is given up does not bring it back.
+    readers: Rc<()>,
+}
+
+impl Spares {
+    /// A buffer of `len` bytes, at most a piece, with any content; and what is to be given back with it.
+    pub(crate) fn take(&mut self, len: usize) -> (Buf, Option<Rc<()>>) {
+        if len >= LONG_BYTES_MIN {
+            let pieces = self.pieces.bufs();
+            if pieces.is_empty() && Rc::strong_count(&self.readers) == 1 {
+                let memory = Buf::contiguous(SPARE_PIECES * PIECE_BYTES);
+                pieces.extend(memory.split(PIECE_BYTES));
+            }
+            if let Some(mut piece) = pieces.pop() {
+                piece.set_len(len);
+                return (piece, Some(Rc::clone(&self.readers)));
+            }
+        }
+        let page = self.pages.pop_if(|_| len == PAGE);
+        (page.unwrap_or_else(|| Buf::zeroed(len)), None)
+    }
+
+    pub(crate) fn give_back(&mut self, buf: Buf, reader: Option<Rc<()>>) {
+        match reader {
+            Some(_) => self.pieces.bufs().push(buf),
+            None if buf.len() == PAGE && self.pages.len() < SPARE_PAGES_MAX => self.pages.push(buf),
+            None => {}
+        }
+    }
+
+    /// Not while a piece is in use: it would keep the memory of all, and come back as the only one.
+    pub(crate) fn trim(&mut self) {
+        if Rc::strong_count(&self.readers) == 1 {
+            self.pieces.trim();
+        }
+    }
+}
+
+/// For whom pages are read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Reading {
+    /// They come into memory.
+    ForClient,
+    /// They do not: what a sync has read, nobody is more likely to want.
+    ForSync,
+}
+
+impl<W: World> Shared<W> {
+    /// Fills the parts of `out`, which holds `pages`, that belong to `runs`; returns what is missing, in order of address.
+    /// `read` is asked for each run that is not in memory, or not sound there.
+    pub(crate) async fn read_runs(
+        &self,
+        pages: PageRange,
+        runs: &Runs,
+        mut out: &mut [u8],
+        read: impl AsyncFn(PageRange, &Found, &mut [u8]) -> Result<Vec<Missing>, CacheError>,
+    ) -> Result<Vec<Missing>, CacheError> {
+        let mut waiting = SmallVec::<[_; 1]>::new();
+        let (mut at, mut steps) = (pages.start, Steps::of(out.len()));
+        for (run, found) in runs {
+            let into;
+            (into, out) = out[len(at, run.start)..].split_at_mut(len(run.start, run.end));
+            at = run.end;
+            match found {
+                Found::Zero => steps.zero(&self.world, into).await,
+                Found::Log(at) if self.read_from_memory(*at, into, &mut steps).await => {}
+                _ => waiting.push((*run, found, into)),
+            }
+        }
+        match &mut waiting[..] {
+            [] => Ok(Vec::new()),
+            [(run, found, into)] => read(*run, found, into).await,
+            // Boxed, or each request would carry the memory for it.
+            several => {
+                let at_once = runs_at_once(several.iter().map(|(run, found, _)| (*run, *found)));
+                let reads = stream::iter(several).map(|(run, found, into)| read(*run, found, into));
+                Box::pin(reads.buffered(at_once).try_concat()).await
+            }
+        }
+    }
+
+    /// Fills those parts of `out`, which holds `pages`, that lie in the log as they are. The disk writes to `out` itself: a copy is a
+    /// fifth of such a read. False: something is not sound, and [`Self::read_runs`] is to find out what that means.
+    pub(crate) async fn read_in_place(
+        &self,
+        pages: PageRange,
+        runs: &Runs,
+        mut out: Buf,
+    ) -> (Buf, bool) {
+        let (mut waiting, mut steps) = (Vec::new(), Steps::of(out.len()));
+        for (run, found) in runs {
+            let Found::Log(at) = found else { continue };
+            let place = len(pages.start, run.start)..len(pages.start, run.end);
+            let into = &mut out[place.clone()];
+            if !self.read_from_memory(*at, into, &mut steps).await {
+                let starts = (at.0..).step_by(PIECE_BYTES / PAGE).map(Position);
+                let pieces = place.clone().step_by(PIECE_BYTES);
+                waiting.extend(starts.zip(pieces.map(|it| it..place.end.min(it + PIECE_BYTES))));
+            }
+        }
+        let (mut filled, mut is_sound, mut taken) = (Buf::default(), true, 0);
+        let reads = stream::iter(waiting).map(|(at, place)| {
+            let before = out.split_to(place.start - taken);
+            let piece = out.split_to(place.len());
+            taken = place.end;
+            async move {
+                let (piece, read) = self.file.read_at(at.0 * PAGE_BYTES, piece).await;
+                let is_sound = read.is_ok() && self.check_pages(at, &piece).is_ok();
+                (before, piece, is_sound)
+            }
+        });
+        let reads = reads.buffered(WAITING_RUNS_MAX);
+        let joined = reads.for_each(|(before, piece, is_piece_sound)| {
+            filled.unsplit(before);
+            filled.unsplit(piece);
+            is_sound &= is_piece_sound;
+            std::future::ready(())
+        });
+        joined.await;
+        filled.unsplit(out);
+        (filled, is_sound)
+    }
+
+    /// Reads one run. Where the store must give its pages, returns what is to be put on top of them.
+    pub(crate) async fn read_found(
+        &self,
+        run: PageRange,
+        found: &Found,
+        into: &mut [u8],
+        reading: Reading,
+    ) -> Result<Option<Vec<Patch>>, CacheError> {
+        match found {
+            Found::Zero => into.fill(0),
+            Found::Log(at) => self.read_log_as(reading, *at, into).await?,
+            Found::Absent => return Ok(Some(Vec::new())),
+            Found::Overlaid { base, overlays } => {
+                return Box::pin(self.overlay_patches(run.start, *base, overlays, into)).await;
+            }
+        }
+        Ok(None)
+    }
+
+    /// A client is about to read so many pages.
+    pub(crate) fn expect_read(&self, at: Position, pages: u64) {
+        let bytes = at.0 * PAGE_BYTES..(at.0 + pages) * PAGE_BYTES;
+        self.file.expect_read(bytes);
+    }
+
+    /// False unless all of it is in memory, and sound.
+    pub(crate) fn read_now(&self, at: Position, into: &mut [u8]) -> bool {
+        self.file.read_now(at.0 * PAGE_BYTES, into) && self.check_pages(at, into).is_ok()
+    }
+
+    /// The same in steps.
+    async fn read_from_memory(&self, mut at: Position, into: &mut [u8], steps: &mut Steps) -> bool {
+        for piece in into.chunks_mut(steps.piece_bytes()) {
+            steps.before(&self.world, piece.len()).await;
+            if !self.read_now(at, piece) {
+                return false;
+            }
+            at.0 += (piece.len() / PAGE) as u64;
+        }
+        true
+    }
+
+    /// Reads consecutive pages of the log, which come into memory.
+    pub(crate) fn read_log(
+        &self,
+        at: Position,
+        into: &mut [u8],
+    ) -> impl Future<Output = Result<(), CacheError>> {
+        self.read_log_as(Reading::ForClient, at, into)
+    }
+
+    async fn read_log_as(
+        &self,
+        reading: Reading,
+        at: Position,
+        into: &mut [u8],
+    ) -> Result<(), CacheError> {
+        if self.file.read_now(at.0 * PAGE_BYTES, into) {
+            return self.check_pages(at, into);
+        }
+        if into.len() <= PIECE_BYTES {
+            return self.read_piece(reading, at, into).await;
+        }
+        let starts = (at.0..).step_by(PIECE_BYTES / PAGE).map(Position);
+        let pieces = stream::iter(starts.zip(into.chunks_mut(PIECE_BYTES)));
+        let reads = pieces.map(|(at, into)| self.read_piece(reading, at, into));
+        Box::pin(reads.buffered(WAITING_RUNS_MAX).try_collect()).await
+    }
+
+    async fn read_piece(
+        &self,
+        reading: Reading,
+        at: Position,
+        into: &mut [u8],
+    ) -> Result<(), CacheError> {
+        let byte = at.0 * PAGE_BYTES;
+        let (buf, reader) = self.spares.borrow_mut().take(into.len());
+        let (buf, read) = match reading {
+            Reading::ForClient => self.file.read_at(byte, buf).await,
+            // Boxed, or each request would carry the memory for it.
+            Reading::ForSync => Box::pin(self.file.read_once_at(byte, buf)).await,
+        };
+        read?;
+        into.copy_from_slice(&buf);
+        self.spares.borrow_mut().give_back(buf, reader);
+        self.check_pages(at, into)
+    }
+
+    pub(crate) fn check_pages(&self, first: Position, pages: &[u8]) -> Result<(), CacheError> {
+        let log = self.log.borrow();
+        for (at, page) in (first.0..).zip(pages.chunks_exact(PAGE)) {
+            let (chunk, page_no) = log.place_of(Position(at));
+            if log.chunk(chunk).crcs.get(page_no as usize) != Some(&page_crc(page)) {
+                let what = "page checksum mismatch";
+                return Err(CacheError::Damaged {
+                    at: at * PAGE_BYTES,
+                    what,
+                });
+            }
+        }
+        Ok(())
+    }
+
+    /// Puts a page together from its base and newer sectors. Where the store must give the base,
+    /// returns the sectors as patches.
+    async fn overlay_patches(
+        &self,
+        page: PageNo,
+        base: Base,
+        overlays: &[Overlay],
+        into: &mut [u8],
+    ) -> Result<Option<Vec<Patch>>, CacheError> {
+        let complete = covered(overlays) == crate::index::FULL_MASK;
+        match base {
+            _ if complete => {}
+            Base::Zero => into.fill(0),
+            Base::Log(at) => self.read_log(at, into).await?,
+            Base::Absent => {}
+        }
+        let mut patches = Vec::new();
+        for overlay in overlays {
+            let mut sectors = vec![0; PAGE];
+            self.read_log(overlay.at, &mut sectors).await?;
+            for run in mask_runs(overlay.mask) {
+                into[run.clone()].copy_from_slice(&sectors[run.clone()]);
+                let at = page.byte() + run.start as u64;
+                patches.push(Patch {
+                    at,
+                    bytes: Bytes::copy_from_slice(&sectors[run]),
+                });
+            }
+        }
+        let needs_base = !complete && base == Base::Absent;
+        Ok(needs_base.then_some(patches))
+    }
+}
+
+/// Bytes between two pages of one buffer.
+fn len(from: PageNo, to: PageNo) -> usize {
+    usize::try_from(to.0 - from.0).expect("in one buffer") * PAGE
+}
+
+/// How many of these runs wait for the disk at a time. By their mean length: one that is long must not put a thousand pages in a row.
+fn runs_at_once<'a>(runs: impl Iterator<Item = (PageRange, &'a Found)>) -> usize {
+    let on_disk = runs.filter(|(_, found)| **found != Found::Absent);
+    let (count, bytes) = on_disk.fold((0, 0), |(count, bytes), (run, _)| {
+        (count + 1, bytes + run.bytes())
+    });
+    let fitting = WAITING_BYTES_MAX * count / bytes.max(1);
+    usize::try_from(fitting).map_or(WAITING_RUNS_MAX, |it| it.clamp(2, WAITING_RUNS_MAX))
+}
+
+/// The bytes of a page that a sector mask covers, as runs.
+fn mask_runs(mask: u8) -> Vec<Range<usize>> {
+    let mut runs: Vec<Range<usize>> = Vec::new();
+    for sector in (0..8).filter(|sector| mask >> sector & 1 == 1) {
+        let bytes = sector * 512..(sector + 1) * 512;
+        match runs.last_mut() {
+            Some(last) if last.end == bytes.start => last.end = bytes.end,
+            _ => runs.push(bytes),
+        }
+    }
+    runs
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pieces_are_used_again_and_made_anew_only_when_all_are_gone() {
+        let mut spares = Spares::default();
+        let (first, reader) = spares.take(LONG_BYTES_MIN);
+        let memory = first.as_ptr();
+        spares.give_back(first, reader);
+        let all: Vec<_> = (0..SPARE_PIECES)
+            .map(|_| spares.take(PIECE_BYTES))
+            .collect();
+        assert_eq!((all[0].0.as_ptr(), all[0].0.len()), (memory, PIECE_BYTES));
+        let (more, reader) = spares.take(PIECE_BYTES);
+        spares.give_back(more, reader);
+        assert!(spares.pieces.bufs().is_empty());
+        drop(all);
+        assert!(spares.take(PIECE_BYTES).1.is_some());
+    }
+
+    #[test]
+    fn pieces_go_together_when_none_is_in_use() {
+        let mut spares = Spares::default();
+        let left = |spares: &mut Spares| {
+            (0..2).for_each(|_| spares.trim());
+            spares.pieces.bufs().len()
+        };
+        let (piece, reader) = spares.take(PIECE_BYTES);
+        assert_eq!(left(&mut spares), SPARE_PIECES - 1);
+        spares.give_back(piece, reader);
+        assert_eq!(left(&mut spares), 0);
+    }
+}

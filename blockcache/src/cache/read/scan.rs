@@ -1,0 +1,304 @@
+//! Reading chunks at start: headers, footers, and whole chunks where there is no footer.
+
+use std::cell::Cell;
+use std::time::Duration;
+
+use world::{Buf, DiskErrorKind, File, Instant, World};
+
+use crate::format::checkpoint::Place;
+use crate::format::chunk::{
+    Batch, ChunkHeader, ChunkKind, FooterBuilder, SUPERBLOCK_BYTES, Trailer, open_footer,
+};
+use crate::format::codec::page_crc;
+use crate::format::record::{PAGE, Record, is_decayed, open_batch, records};
+use crate::log::{Chunk, ChunkState};
+use crate::recover::ChunkScan;
+use crate::{CacheError, Id};
+
+/// Bytes of a footer that are read at first: all of it where writes were long.
+const FOOTER_READ_BYTES: usize = 16 * 1024;
+/// How long a start, or a move of records, tries to read what the disk does not give, and how often.
+const PATIENCE: Duration = Duration::from_secs(5);
+const READ_PAUSE: Duration = Duration::from_millis(250);
+/// Behind that each read is tried so often yet, in short order: a disk that fails now and then must not cost what it holds.
+const READS_LATE: u32 = 4;
+const READ_PAUSE_LATE: Duration = Duration::from_millis(5);
+/// Reads at a time: a start waits for thousands, and a device answers many as soon as one.
+pub(crate) const READS_MAX: usize = 32;
+
+/// Reads chunks at start, and pages that are moved.
+pub(crate) struct Reader<'a, W: World> {
+    pub(crate) world: &'a W,
+    pub(crate) file: &'a W::File,
+    pub(crate) chunk_bytes: u64,
+    /// The last run stopped: the page cache may show what the device never got (rule 8).
+    pub(crate) from_device: bool,
+    /// Until when what cannot be read is tried again: from the first error on, for all that it reads.
+    pub(crate) patient_until: Cell<Option<Instant>>,
+}
+
+impl<W: World> Reader<'_, W> {
+    /// A disk that is back after some seconds must not cost what it holds: what stays unreadable counts as lost, and its place
+    /// is used again.
+    pub(crate) async fn read(&self, at: u64, len: usize) -> Result<Buf, CacheError> {
+        let mut late = 0;
+        loop {
+            let buf = Buf::zeroed(len);
+            let (buf, read) = if self.from_device {
+                self.file.read_device_at(at, buf).await
+            } else {
+                self.file.read_at(at, buf).await
+            };
+            let Err(error) = read else {
+                return Ok(buf);
+            };
+            if !matches!(error.kind, DiskErrorKind::Io(_)) {
+                return Err(error.into());
+            }
+            let now = self.world.now();
+            let until = self.patient_until.get().unwrap_or(now + PATIENCE);
+            self.patient_until.set(Some(until));
+            if now < until {
+                self.world.sleep(READ_PAUSE).await;
+                continue;
+            }
+            late += 1;
+            if late == READS_LATE {
+                return Err(error.into());
+            }
+            self.world.sleep(READ_PAUSE_LATE).await;
+        }
+    }
+
+    /// The same, past the page cache.
+    pub(crate) fn of_device(&self) -> Self {
+        Self {
+            from_device: true,
+            patient_until: self.patient_until.clone(),
+            ..*self
+        }
+    }
+
+    /// Unreadable pages are zeros: no batch has a checksum that fits them.
+    async fn read_what_can_be(&self, at: u64, len: usize) -> Result<Buf, CacheError> {
+        match self.read(at, len).await {
+            Err(error) if is_unreadable(&error) => {}
+            other => return other,
+        }
+        let mut whole = Buf::zeroed(len);
+        let mut unreadable = 0;
+        for (n, page) in whole.chunks_exact_mut(PAGE).enumerate() {
+            match self.read(at + (n * PAGE) as u64, PAGE).await {
+                Ok(bytes) => page.copy_from_slice(&bytes),
+                Err(error) if is_unreadable(&error) => {
+                    unreadable += 1;
+                    tracing::debug!(%error, at, page = n, "unreadable page in the cache log");
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        // What that means is said once for the whole log, when all of it was read. Page by page the disk
+        // may have given all of it after all.
+        if unreadable > 0 {
+            tracing::warn!(at, pages = unreadable, "unreadable pages in the cache log");
+        }
+        Ok(whole)
+    }
+
+    /// Two reads of a chunk disagree.
+    pub(crate) fn changed(&self, no: u32) -> CacheError {
+        CacheError::Damaged {
+            at: self.start(no),
+            what: "the disk returned different data on a second read; restart the server",
+        }
+    }
+
+    /// Of a chunk, in the log.
+    pub(crate) fn start(&self, no: u32) -> u64 {
+        SUPERBLOCK_BYTES + u64::from(no) * self.chunk_bytes
+    }
+
+    pub(crate) fn chunk_pages(&self) -> u32 {
+        u32::try_from(self.chunk_bytes / PAGE as u64).expect("bounded")
+    }
+
+    /// Whether no batch of this life begins at a page or behind it. Of a chunk that nobody has begun, its first page
+    /// tells.
+    pub(crate) async fn is_end(&self, (no, page, life): Place) -> bool {
+        let pages = if page > 1 {
+            self.chunk_pages() - page
+        } else {
+            1
+        };
+        let at = self.start(no) + u64::from(page) * PAGE as u64;
+        let len = usize::try_from(pages).expect("within a chunk") * PAGE;
+        let read = self.read(at, len).await;
+        // Where it cannot be read, the replay judges.
+        read.is_ok_and(|rest| {
+            let mut pages = rest.chunks_exact(PAGE);
+            pages.all(|page| open_batch(page, life).is_none())
+        })
+    }
+
+    /// Header and trailer of one chunk.
+    pub(crate) async fn scan_head(&self, no: u32) -> Result<ChunkScan, CacheError> {
+        let page = match self.read(self.start(no), PAGE).await {
+            Ok(page) => page,
+            // An unreadable chunk is a missing one: what that means depends on the others.
+            Err(error) if is_unreadable(&error) => {
+                tracing::warn!(%error, chunk = no, "unreadable chunk in the cache log");
+                return Ok(ChunkScan {
+                    no,
+                    header: None,
+                    is_doubtful: true,
+                });
+            }
+            Err(error) => return Err(error),
+        };
+        let header = ChunkHeader::decode(&page);
+        Ok(ChunkScan {
+            no,
+            header,
+            is_doubtful: header.is_none() && page.iter().any(|byte| *byte != 0),
+        })
+    }
+
+    fn first_of_footer(&self) -> usize {
+        FOOTER_READ_BYTES.min(usize::try_from(self.chunk_bytes).expect("bounded") / 2)
+    }
+
+    /// The batches of a sealed chunk; none if it has no sound footer.
+    pub(crate) async fn footer(&self, no: u32, life: Id) -> Result<Option<Vec<Batch>>, CacheError> {
+        let end = self.start(no) + self.chunk_bytes;
+        let first = self.first_of_footer();
+        let tail = match self.read(end - first as u64, first).await {
+            Ok(tail) => tail,
+            // As good as none: what it would say is in the batches as well.
+            Err(error) if is_unreadable(&error) => return Ok(None),
+            Err(error) => return Err(error),
+        };
+        let chunk_len = usize::try_from(self.chunk_bytes).expect("bounded");
+        let Some(trailer) = Trailer::peek(&tail[first - PAGE..], chunk_len) else {
+            return Ok(None);
+        };
+        let len = trailer.footer_bytes();
+        if len <= first {
+            return Ok(open_footer(&tail[first - len..], life));
+        }
+        match self.read(end - len as u64, len).await {
+            Ok(whole) => Ok(open_footer(&whole, life)),
+            Err(error) if is_unreadable(&error) => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// The batches of a chunk without a footer, in order, as long as header and data are sound and
+    /// the batch numbers follow each other from `expected` (where given). Without it nobody knows what the first one is: if
+    /// that is not sound, and a later one tells that it was durable, they begin there.
+    pub(crate) async fn scan(
+        &self,
+        no: u32,
+        life: Id,
+        expected: Option<u64>,
+        last_lsn_max: u64,
+    ) -> Result<Scanned, CacheError> {
+        let len = usize::try_from(self.chunk_bytes).expect("bounded");
+        let chunk = self.read_what_can_be(self.start(no), len).await?;
+        let mut scanned = Scanned::default();
+        let mut next = expected;
+        let mut page = 1;
+        if expected.is_none()
+            && let Some(later) = headless(&chunk, life)
+        {
+            page = later;
+            scanned.is_headless = true;
+        }
+        while let Some((batch, durable_lsn, descriptors)) = sound_batch(&chunk, page, life) {
+            if next.is_some_and(|next| next != batch.lsn) || batch.lsn > last_lsn_max {
+                break;
+            }
+            next = Some(batch.lsn + 1);
+            page += batch.pages() as usize;
+            scanned.footer.add(batch.lsn, batch.page, descriptors);
+            scanned.durable_lsn = scanned.durable_lsn.max(durable_lsn);
+            scanned.batches.push(batch);
+        }
+        // Anything sound behind the break tells what was durable when it was written.
+        let beyond = (page..len / PAGE).filter_map(|page| open_batch(&chunk[page * PAGE..], life));
+        let durable = beyond.map(|(head, _)| head.durable_lsn).max().unwrap_or(0);
+        scanned.durable_lsn = scanned.durable_lsn.max(durable);
+        Ok(scanned)
+    }
+}
+
+/// The device does not give the bytes; others it may.
+pub(crate) fn is_unreadable(error: &CacheError) -> bool {
+    matches!(error, CacheError::Disk(error) if matches!(error.kind, DiskErrorKind::Io(_)))
+}
+
+/// A chunk without a footer, as far as it is sound.
+#[derive(Debug, Default)]
+pub(crate) struct Scanned {
+    pub(crate) batches: Vec<Batch>,
+    pub(crate) footer: FooterBuilder,
+    /// The highest durable batch number that the sound batches, and those behind a break, tell of.
+    pub(crate) durable_lsn: u64,
+    /// What it began with was durable, and is not there any more.
+    pub(crate) is_headless: bool,
+}
+
+/// Where the sound batches begin, if the first one is not sound and was durable: no torn tail does that.
+fn headless(chunk: &[u8], life: Id) -> Option<usize> {
+    if sound_batch(chunk, 1, life).is_some() {
+        return None;
+    }
+    let pages = 2..chunk.len() / PAGE;
+    let (page, first) = pages.clone().find_map(|page| {
+        let (batch, ..) = sound_batch(chunk, page, life)?;
+        Some((page, batch.lsn))
+    })?;
+    let heads = pages.filter_map(|page| open_batch(&chunk[page * PAGE..], life));
+    let durable = heads.map(|(head, _)| head.durable_lsn).max();
+    durable.is_some_and(|lsn| lsn + 1 >= first).then_some(page)
+}
+
+/// The batch whose header is at `page`, if header and every data page are as they were written.
+fn sound_batch(chunk: &[u8], page: usize, life: Id) -> Option<(Batch, u64, &[u8])> {
+    let header = chunk.get(page * PAGE..(page + 1) * PAGE)?;
+    let (head, descriptors) = open_batch(header, life)?;
+    let batch = Batch {
+        lsn: head.lsn,
+        page: u32::try_from(page).ok()?,
+        records: records(descriptors)?,
+    };
+    for (first, record) in batch.placed() {
+        let is_moved = matches!(record, Record::Moved(_));
+        let crcs = record.crcs();
+        for (n, crc) in crcs.iter().enumerate() {
+            let at = (first as usize + n) * PAGE;
+            let page = chunk.get(at..at + PAGE)?;
+            if page_crc(page) != *crc && !(is_moved && is_decayed(page)) {
+                return None;
+            }
+        }
+    }
+    Some((batch, head.durable_lsn, descriptors))
+}
+
+/// A chunk's state after recovery.
+pub(crate) fn recovered(header: &ChunkHeader, age: u64, written: u32) -> Chunk {
+    Chunk {
+        state: ChunkState::Sealed,
+        kind: header.kind,
+        life: header.life,
+        ordinal: header.ordinal,
+        age,
+        written,
+        ..Chunk::free()
+    }
+}
+
+/// Only fill chunks count for themselves.
+pub(crate) fn is_fill(header: &ChunkHeader) -> bool {
+    header.kind == ChunkKind::Fills
+}

@@ -1,0 +1,199 @@
+//! Whether a flush is about to come. Pure.
+//!
+//! A database that commits writes its log and flushes it, again and again. Who has done so a while will do it once more: the
+//! disk can begin as soon as the kernel has the write, while the answer and the flush are on their way. Only where one volume is
+//! at work: of several, each would have the disk for itself, where one flush could serve them all.
+//!
+//! Several share their flushes still, but the disk can have each write meanwhile, so that little is left for the flush
+//! ([`FlushPredictor::is_crowd`]).
+//!
+//! And where one volume's commits are all that the shard has done for long, it may wait for the disk itself ([`FlushPredictor::is_alone`]).
+
+use crate::Id;
+
+/// Rounds of the same length before the next one is counted on.
+const ROUNDS_MIN: u32 = 4;
+/// Such rounds without a read before nobody else is thought to come: some 50 ms. Who comes less often than that waits for
+/// one flush of the disk at most.
+const ALONE_ROUNDS_MIN: u32 = 256;
+/// Records for each flush of a client up to which all are taken for commits. With more, the device would be told too often.
+const COMMIT_RECORDS_MAX: u32 = 3;
+/// How far flushes can be ahead of that, in records; from half of it on more are counted on.
+const CREDIT_MAX: u32 = 64;
+
+/// How many records a volume appends from one flush to the next.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct FlushPredictor {
+    volume: Id,
+    /// Since the last flush.
+    records: u32,
+    /// In the round before.
+    usual: u32,
+    /// Rounds in a row that were as long as that.
+    rounds: u32,
+    /// Those of them since the last read.
+    alone_rounds: u32,
+    is_due: bool,
+    /// Of all volumes: flushes add to it, and records take from it.
+    credit: u32,
+}
+
+impl FlushPredictor {
+    /// A record was appended.
+    pub(crate) fn wrote(&mut self, volume: Id) {
+        self.is_about(volume);
+        self.credit = self.credit.saturating_sub(1);
+        self.records = self.records.saturating_add(1);
+        self.is_due = self.rounds >= ROUNDS_MIN && self.records == self.usual;
+    }
+
+    /// Whether a flush follows the newest record, as far as one can tell. Says so once.
+    pub(crate) fn take_due(&mut self) -> bool {
+        std::mem::take(&mut self.is_due)
+    }
+
+    /// Whether nearly every record is flushed soon, though nobody can tell after which one.
+    pub(crate) fn is_crowd(&self) -> bool {
+        self.credit >= CREDIT_MAX / 2 && self.rounds < ROUNDS_MIN
+    }
+
+    /// Pages were asked for or kept, of whatever volume.
+    pub(crate) fn read(&mut self) {
+        self.alone_rounds = 0;
+    }
+
+    /// Whether nothing but the commits of one volume has happened for long, and the next flush is for one of those.
+    pub(crate) fn is_alone(&self) -> bool {
+        self.alone_rounds >= ALONE_ROUNDS_MIN && self.records == self.usual
+    }
+
+    /// A client asked for a flush.
+    pub(crate) fn flushed(&mut self, volume: Id) {
+        self.is_about(volume);
+        self.credit = CREDIT_MAX.min(self.credit + COMMIT_RECORDS_MAX);
+        match std::mem::take(&mut self.records) {
+            // Nothing was written since the last: this one waits for nothing.
+            0 => {}
+            records if records == self.usual => {
+                self.rounds = self.rounds.saturating_add(1);
+                self.alone_rounds = self.alone_rounds.saturating_add(1);
+            }
+            records => (self.usual, self.rounds, self.alone_rounds) = (records, 0, 0),
+        }
+    }
+
+    fn is_about(&mut self, volume: Id) {
+        if self.volume != volume {
+            *self = Self {
+                volume,
+                credit: self.credit,
+                ..Self::default()
+            };
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const ONE: Id = Id([1; 16]);
+
+    fn is_due_after(flush_predictor: &mut FlushPredictor, volume: Id) -> bool {
+        flush_predictor.wrote(volume);
+        flush_predictor.take_due()
+    }
+
+    /// What is said of each record of a round that ends with a flush.
+    fn round(flush_predictor: &mut FlushPredictor, records: u32) -> Vec<bool> {
+        let said = (0..records)
+            .map(|_| is_due_after(flush_predictor, ONE))
+            .collect();
+        flush_predictor.flushed(ONE);
+        said
+    }
+
+    #[test]
+    fn the_last_record_before_a_flush_is_known_after_some_rounds() {
+        let mut flush_predictor = FlushPredictor::default();
+        for _ in 0..=ROUNDS_MIN {
+            assert_eq!(round(&mut flush_predictor, 2), [false, false]);
+        }
+        assert_eq!(round(&mut flush_predictor, 2), [false, true]);
+        flush_predictor.flushed(ONE);
+        assert_eq!(round(&mut flush_predictor, 2), [false, true]);
+    }
+
+    #[test]
+    fn who_changes_the_rhythm_is_not_counted_on() {
+        let mut flush_predictor = FlushPredictor::default();
+        for _ in 0..8 {
+            round(&mut flush_predictor, 1);
+        }
+        assert_eq!(round(&mut flush_predictor, 3), [true, false, false]);
+        assert_eq!(round(&mut flush_predictor, 1), [false]);
+        assert_eq!(round(&mut flush_predictor, 3), [false, false, false]);
+    }
+
+    #[test]
+    fn who_commits_is_alone_until_anything_else_happens() {
+        let others: [fn(&mut FlushPredictor); 3] = [
+            FlushPredictor::read,
+            |it| it.wrote(Id([2; 16])),
+            |it| it.wrote(ONE),
+        ];
+        for other in others {
+            let mut flush_predictor = FlushPredictor::default();
+            for _ in 0..=ALONE_ROUNDS_MIN {
+                flush_predictor.wrote(ONE);
+                assert!(!flush_predictor.is_alone());
+                flush_predictor.flushed(ONE);
+            }
+            flush_predictor.wrote(ONE);
+            assert!(flush_predictor.is_alone());
+            other(&mut flush_predictor);
+            assert!(!flush_predictor.is_alone());
+            flush_predictor.flushed(ONE);
+            flush_predictor.wrote(ONE);
+            assert!(!flush_predictor.is_alone(), "it has to be shown anew");
+        }
+    }
+
+    #[test]
+    fn who_never_flushes_is_not_counted_on() {
+        let mut flush_predictor = FlushPredictor::default();
+        assert!((0..1000).all(|_| !is_due_after(&mut flush_predictor, ONE)));
+    }
+
+    #[test]
+    fn several_that_flush_wait_for_one_another() {
+        let mut flush_predictor = FlushPredictor::default();
+        for _ in 0..20 {
+            assert_eq!(round(&mut flush_predictor, 1), [false]);
+            assert!(!is_due_after(&mut flush_predictor, Id([2; 16])));
+            flush_predictor.flushed(Id([2; 16]));
+        }
+    }
+
+    #[test]
+    fn several_that_commit_are_a_crowd_until_one_floods_or_is_left_alone() {
+        let commit = |flush_predictor: &mut FlushPredictor, records: u32| {
+            for volume in (1..=4).cycle().take(100).map(|it| Id([it; 16])) {
+                (0..records).for_each(|_| flush_predictor.wrote(volume));
+                flush_predictor.flushed(volume);
+            }
+            flush_predictor.is_crowd()
+        };
+        let mut flush_predictor = FlushPredictor::default();
+        assert!(commit(&mut flush_predictor, 2));
+        assert!(!commit(&mut flush_predictor, COMMIT_RECORDS_MAX + 1));
+        assert!(commit(&mut flush_predictor, 1));
+        (0..CREDIT_MAX).for_each(|_| flush_predictor.wrote(ONE));
+        assert!(!flush_predictor.is_crowd(), "beside a flood");
+        (0..100).for_each(|_| drop(round(&mut flush_predictor, 2)));
+        assert!(
+            !flush_predictor.is_crowd(),
+            "the disk waits for the last of a round"
+        );
+    }
+}

@@ -1,0 +1,262 @@
+//! Whose turn it is to ask the store: fetches that clients wait for, of all exports of a shard.
+//!
+//! Promises: at most [`FETCHES_MAX`] are under way, at most [`OF_EXPORT_MAX`] of one export; where more want to, the next
+//! turn goes to whoever has the fewest. So an export that reads a page does not stand behind those that read gigabytes.
+//! Read-ahead has a few turns of its own ([`FetchScheduler::ahead`]): it neither takes one of these nor waits in their line.
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, VecDeque};
+use std::rc::Rc;
+use std::sync::Arc;
+
+use world::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit, oneshot};
+
+/// Fetches of a shard in flight. With those of read-ahead well below what one client of the store sends at a time, so
+/// that uploads find room.
+const FETCHES_MAX: usize = 128;
+/// Of them, those of one export.
+const OF_EXPORT_MAX: usize = 32;
+/// Pieces that are read ahead at a time, by all exports.
+const AHEAD_MAX: usize = 16;
+/// Of them, bytes that are asked for and have not come: a store that answers after 50 ms gives 500 MB/s so. The other pieces
+/// are being opened and kept, for which the line need not stand still.
+const AHEAD_ASKED_BYTES_MAX: u32 = 24 << 20;
+/// Of them, bytes from their request until they are kept or held. Pieces are counted in pages of the volume, and where those were
+/// overwritten each brings half as much again.
+const AHEAD_BYTES_MAX: u32 = 32 << 20;
+/// Bytes that have come, and wait in memory for their readers without a turn.
+const AHEAD_HELD_BYTES_MAX: usize = 16 << 20;
+
+/// The turns of a shard.
+#[derive(Debug)]
+pub(crate) struct FetchScheduler {
+    line: RefCell<Line<oneshot::Sender<FetchPermit>>>,
+    ahead: Arc<Semaphore>,
+    ahead_bytes: Semaphore,
+    ahead_asked: Semaphore,
+    ahead_held: Arc<Semaphore>,
+}
+
+/// The right to one fetch, until it is dropped.
+#[derive(Debug)]
+pub(crate) struct FetchPermit {
+    turns: Rc<FetchScheduler>,
+    of: u64,
+}
+
+impl FetchScheduler {
+    pub(crate) fn new() -> Rc<Self> {
+        Rc::new(Self {
+            line: RefCell::new(Line::default()),
+            ahead: Arc::new(Semaphore::new(AHEAD_MAX)),
+            ahead_bytes: Semaphore::new(AHEAD_BYTES_MAX as usize),
+            ahead_asked: Semaphore::new(AHEAD_ASKED_BYTES_MAX as usize),
+            ahead_held: Arc::new(Semaphore::new(AHEAD_HELD_BYTES_MAX)),
+        })
+    }
+
+    /// A number for an export that is to be served as one of many.
+    pub(crate) fn newcomer(&self) -> u64 {
+        let mut line = self.line.borrow_mut();
+        line.newcomers += 1;
+        line.newcomers
+    }
+
+    /// A fetch that somebody waits for.
+    pub(crate) async fn turn(self: &Rc<Self>, of: u64) -> FetchPermit {
+        let (sender, receiver) = oneshot::channel();
+        self.line.borrow_mut().join(of, sender);
+        self.serve();
+        receiver.await.expect("who is in line is served")
+    }
+
+    /// A piece that nobody waits for yet.
+    pub(crate) async fn ahead(&self) -> OwnedSemaphorePermit {
+        let turn = Arc::clone(&self.ahead).acquire_owned().await;
+        turn.expect("never closed")
+    }
+
+    /// A request of such a piece: one permit until its bytes are kept or held, and one until its answer has come.
+    pub(crate) async fn ask_ahead(&self, bytes: u64) -> [SemaphorePermit<'_>; 2] {
+        let bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
+        let bytes = bytes.min(AHEAD_ASKED_BYTES_MAX);
+        let room = self.ahead_bytes.acquire_many(bytes).await;
+        let asking = self.ahead_asked.acquire_many(bytes).await;
+        [room, asking].map(|it| it.expect("never closed"))
+    }
+
+    /// Room for its bytes until they are read; none if there is none now.
+    pub(crate) fn hold_ahead(&self, bytes: u64) -> Option<OwnedSemaphorePermit> {
+        let bytes = u32::try_from(bytes).ok()?;
+        Arc::clone(&self.ahead_held)
+            .try_acquire_many_owned(bytes)
+            .ok()
+    }
+
+    fn serve(self: &Rc<Self>) {
+        loop {
+            let next = self.line.borrow_mut().next();
+            let Some((of, waiting)) = next else {
+                return;
+            };
+            // Not by a turn that is given back at once: many that went together would be served within each other, until
+            // the stack is full.
+            if waiting.is_closed() {
+                self.line.borrow_mut().leave(of);
+                continue;
+            }
+            let turns = Rc::clone(self);
+            drop(waiting.send(FetchPermit { turns, of }));
+        }
+    }
+}
+
+impl Drop for FetchPermit {
+    fn drop(&mut self) {
+        self.turns.line.borrow_mut().leave(self.of);
+        self.turns.serve();
+    }
+}
+
+/// Who waits, and who is served next.
+#[derive(Debug)]
+struct Line<T> {
+    /// Those that wait or are being served.
+    exports: BTreeMap<u64, Asking<T>>,
+    in_flight: usize,
+    served: u64,
+    newcomers: u64,
+}
+
+#[derive(Debug)]
+struct Asking<T> {
+    in_flight: usize,
+    waiting: VecDeque<T>,
+    /// Grows from one that is served to the next.
+    served: u64,
+}
+
+impl<T> Default for Line<T> {
+    fn default() -> Self {
+        Self {
+            exports: BTreeMap::new(),
+            in_flight: 0,
+            served: 0,
+            newcomers: 0,
+        }
+    }
+}
+
+impl<T> Line<T> {
+    fn join(&mut self, of: u64, waiting: T) {
+        let asking = self.exports.entry(of).or_insert_with(|| Asking {
+            in_flight: 0,
+            waiting: VecDeque::new(),
+            served: 0,
+        });
+        asking.waiting.push_back(waiting);
+    }
+
+    /// Of those that wait, one of the export with the fewest in flight; of equals, of the one that was served longest ago.
+    fn next(&mut self) -> Option<(u64, T)> {
+        if self.in_flight == FETCHES_MAX {
+            return None;
+        }
+        let able = self.exports.iter_mut();
+        let able = able.filter(|(_, it)| it.in_flight < OF_EXPORT_MAX && !it.waiting.is_empty());
+        let (of, asking) = able.min_by_key(|(_, it)| (it.in_flight, it.served))?;
+        let next = asking.waiting.pop_front()?;
+        self.served += 1;
+        self.in_flight += 1;
+        asking.in_flight += 1;
+        asking.served = self.served;
+        Some((*of, next))
+    }
+
+    fn leave(&mut self, of: u64) {
+        let asking = self.exports.get_mut(&of);
+        let asking = asking.expect("an export with a turn is in line");
+        asking.in_flight -= 1;
+        self.in_flight -= 1;
+        if asking.in_flight == 0 && asking.waiting.is_empty() {
+            self.exports.remove(&of);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn served(line: &mut Line<u32>) -> Vec<(u64, u32)> {
+        std::iter::from_fn(|| line.next()).collect()
+    }
+
+    #[test]
+    fn one_export_takes_its_share_and_in_order() {
+        let mut line = Line::default();
+        (0..100).for_each(|n| line.join(1, n));
+        let first: Vec<(u64, u32)> = (0..).take(OF_EXPORT_MAX).map(|n| (1, n)).collect();
+        assert_eq!(served(&mut line), first);
+        line.leave(1);
+        assert_eq!(served(&mut line), [(1, 32)]);
+    }
+
+    #[test]
+    fn who_reads_a_page_does_not_stand_behind_those_who_read_gigabytes() {
+        let mut line = Line::default();
+        for greedy in 1..=20 {
+            (0..1000).for_each(|n| line.join(greedy, n));
+        }
+        assert_eq!(served(&mut line).len(), FETCHES_MAX);
+        line.join(21, 7);
+        assert_eq!(served(&mut line), [], "all turns are taken");
+        line.leave(3);
+        assert_eq!(served(&mut line), [(21, 7)]);
+        // Of equals each has his turn.
+        let in_flight = |line: &Line<u32>, of| line.exports[&of].in_flight;
+        for _ in 0..1000 {
+            let most = (1..=20).max_by_key(|of| in_flight(&line, *of));
+            line.leave(most.expect("some"));
+            assert_eq!(served(&mut line).len(), 1);
+        }
+        let counts: Vec<usize> = (1..=20).map(|of| in_flight(&line, of)).collect();
+        assert!(counts.iter().all(|it| (6..=7).contains(it)), "{counts:?}");
+    }
+
+    /// As at the end of a process, whose tasks all go at once.
+    #[test]
+    fn many_that_do_not_wait_any_more_are_passed_by() {
+        let turns = FetchScheduler::new();
+        let of = turns.newcomer();
+        let held: Vec<FetchPermit> = {
+            let mut waiting = Vec::new();
+            for _ in 0..OF_EXPORT_MAX {
+                let (sender, receiver) = oneshot::channel();
+                turns.line.borrow_mut().join(of, sender);
+                waiting.push(receiver);
+            }
+            turns.serve();
+            let served = waiting.iter_mut().map(|it| it.try_recv());
+            served.map(|it| it.expect("a turn")).collect()
+        };
+        for _ in 0..200_000 {
+            let (sender, _gone) = oneshot::channel();
+            turns.line.borrow_mut().join(of, sender);
+        }
+        drop(held);
+        assert!(turns.line.borrow().exports.is_empty());
+    }
+
+    #[test]
+    fn who_is_served_leaves_nothing_behind() {
+        let mut line = Line::default();
+        for of in 0..10 {
+            line.join(of, 0);
+        }
+        for (of, _) in served(&mut line) {
+            line.leave(of);
+        }
+        assert!(line.exports.is_empty() && line.in_flight == 0);
+    }
+}

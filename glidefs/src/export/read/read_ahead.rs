@@ -1,0 +1,176 @@
+//! Read-ahead: what a reader in order will ask for is on its way before he does.
+//!
+//! It stands behind everybody else. Its turns are few and its own, so no read that a client waits for stands behind it; it
+//! rests while writers wait for room in the cache, where that takes no more, and after the store has failed; and it never
+//! brings more than half of what the cache may give, or its own pieces would push each other out. What it has begun to
+//! fetch is joined by whoever reads it, and by nobody before that. What is lacking at its end is fetched when it is read.
+//!
+//! How far it goes is decided in [`super::sequential`]. Absent: forks that are not in the store.
+
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+use std::time::Duration;
+
+use blockcache::{Cache, CacheVolume, Known, PAGE_BYTES, PageRange};
+use futures_util::StreamExt;
+use glidefs_volume::{FrameRef, Volume, VolumeError, in_place, together};
+use world::{Instant, World};
+
+use super::fetch_scheduler::FetchScheduler;
+use super::frames::Frames;
+use super::sequential::{SPLIT_PAGES_MIN, SequentialDetector};
+use crate::export::meter::Meter;
+use crate::export::prefetch::warm_up::half_of_room;
+
+/// Requests of one piece under way. Where pages were written in order a piece needs one or two.
+const READS_MAX: usize = 4;
+/// After it was stopped by the cache or the store.
+const REST: Duration = Duration::from_millis(500);
+/// So far behind a piece of a long window the map is looked at.
+const MAP_AHEAD_PAGES: u64 = (32 << 20) / PAGE_BYTES;
+
+/// The read-ahead of one export.
+#[derive(Debug)]
+pub(crate) struct ReadAhead<W: World> {
+    world: W,
+    cache: Cache<W>,
+    /// None for a read-only export.
+    local: Option<CacheVolume<W>>,
+    frames: Rc<Frames<W>>,
+    turns: Rc<FetchScheduler>,
+    meter: Rc<Meter>,
+    streams: RefCell<SequentialDetector>,
+    is_running: Cell<bool>,
+    rests_until: Cell<Instant>,
+}
+
+impl<W: World> ReadAhead<W> {
+    pub(crate) fn new(
+        (world, cache): (W, Cache<W>),
+        local: Option<CacheVolume<W>>,
+        frames: Rc<Frames<W>>,
+        turns: Rc<FetchScheduler>,
+        meter: Rc<Meter>,
+    ) -> Rc<Self> {
+        Rc::new(Self {
+            world,
+            cache,
+            local,
+            frames,
+            turns,
+            meter,
+            streams: RefCell::default(),
+            is_running: Cell::new(false),
+            rests_until: Cell::default(),
+        })
+    }
+
+    /// A client reads these pages, of so many that the export has. `misses`: not all of them are in the log, so what
+    /// comes behind them may not be there either.
+    pub(crate) fn follow(self: &Rc<Self>, read: PageRange, end: u64, misses: bool) {
+        // The boot object knows where each file that a guest reads first ends; a window would go as far again and further.
+        if misses && self.frames.is_foreseen(read) && !self.streams.borrow().knows(read) {
+            return;
+        }
+        self.streams.borrow_mut().follow(read);
+        if !misses || self.is_running.get() || !self.streams.borrow().lacks(end) {
+            return;
+        }
+        if self.world.now() < self.rests_until.get() {
+            return;
+        }
+        self.is_running.set(true);
+        let ahead = Rc::clone(self);
+        self.world.spawn(async move {
+            ahead.run(end).await;
+            ahead.is_running.set(false);
+        });
+    }
+
+    /// Begins one piece after the other, each once there is a turn for it: so what is next is decided late.
+    async fn run(self: &Rc<Self>, end: u64) {
+        loop {
+            let turn = self.turns.ahead().await;
+            let Some(volume) = self.frames.volume() else {
+                return self.rest();
+            };
+            let window_max = self.window_max();
+            if window_max == 0 {
+                return self.rest();
+            }
+            let next = self.streams.borrow_mut().next(window_max, end);
+            let Some(pages) = next else {
+                return;
+            };
+            let ahead = Rc::clone(self);
+            self.world.spawn(async move {
+                let brought = ahead.bring(&volume, pages);
+                let looked = look_far(&volume, pages, end);
+                let (brought, ()) = futures_util::join!(Box::pin(brought), Box::pin(looked));
+                if !brought {
+                    ahead.rest();
+                }
+                drop(turn);
+            });
+        }
+    }
+
+    /// Pages that may be fetched ahead of all readers; none while there is no room, or writers wait for it.
+    fn window_max(&self) -> u64 {
+        if self.cache.is_stopped() || self.cache.has_waiting_writers() {
+            return 0;
+        }
+        half_of_room(&self.cache) / PAGE_BYTES
+    }
+
+    fn rest(&self) {
+        self.rests_until.set(self.world.now() + REST);
+        self.streams.borrow_mut().forget();
+    }
+
+    /// Fetches what neither the log, the fill cache nor the boot object has of these pages. False if the store failed.
+    async fn bring(&self, volume: &Volume<W>, pages: PageRange) -> bool {
+        let Ok(lacking) = self.lacking(volume, pages).await else {
+            return false;
+        };
+        let mut rest = &lacking[..];
+        let spans = std::iter::from_fn(|| {
+            let (near, next) = rest.split_at(together(rest));
+            rest = next;
+            (!near.is_empty()).then(|| near.to_vec())
+        });
+        let fetches = spans.map(|near| self.frames.bring(volume, near));
+        let fetches = futures_util::stream::iter(fetches).buffer_unordered(READS_MAX);
+        let bytes: Option<Vec<u64>> = fetches.collect::<Vec<_>>().await.into_iter().collect();
+        let brought_bytes: u64 = bytes.iter().flatten().sum();
+        let mut io = self.meter.io.get();
+        io.ahead_bytes += brought_bytes;
+        self.meter.io.set(io);
+        bytes.is_some()
+    }
+
+    async fn lacking(
+        &self,
+        volume: &Volume<W>,
+        pages: PageRange,
+    ) -> Result<Vec<FrameRef>, VolumeError> {
+        let known = match &self.local {
+            Some(local) => local.known(pages),
+            None => vec![(pages, Known::Absent)],
+        };
+        let absent = known.into_iter().filter(|(_, it)| *it == Known::Absent);
+        let absent: Vec<PageRange> = absent.map(|(run, _)| run).collect();
+        let sources = Box::pin(volume.lookup_among(&absent)).await?.into_iter();
+        let frames = sources.filter_map(|(run, source)| self.frames.wanted(run, source));
+        Ok(in_place(frames.collect()))
+    }
+}
+
+/// Has the map read that a reader who goes on will need, or each of its leaves would hold him up for a round trip.
+async fn look_far<W: World>(volume: &Volume<W>, piece: PageRange, end: u64) {
+    let far = piece.end.0 + MAP_AHEAD_PAGES;
+    if piece.pages() > SPLIT_PAGES_MIN && far < end {
+        // Best effort: who needs it will hear what is wrong.
+        drop(volume.lookup(PageRange::new(far, far + 1)).await);
+    }
+}

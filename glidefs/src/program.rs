@@ -1,0 +1,40 @@
+//! Shared by the command line and the daemon: exit codes, output, secrets and the configuration file.
+
+pub(crate) mod config_file;
+pub(crate) mod output;
+pub(crate) mod process;
+pub(crate) mod secret;
+pub(crate) mod text;
+
+pub(crate) use secret::read as read_secret;
+
+/// Why a command did not end well: what to print, and the exit code.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Failure {
+    pub(crate) code: u8,
+    pub(crate) message: String,
+}
+
+impl Failure {
+    /// Tried, and the answer is no.
+    pub(crate) fn refused(message: impl Into<String>) -> Self {
+        Self {
+            code: 1,
+            message: message.into(),
+        }
+    }
+
+    /// Nothing was tried.
+    pub(crate) fn unusable(message: impl Into<String>) -> Self {
+        Self {
+            code: 2,
+            message: message.into(),
+        }
+    }
+}
+
+impl std::fmt::Display for Failure {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&self.message)
+    }
+}

@@ -1,0 +1,117 @@
+//! Finding the configuration, and writing the first one.
+
+use std::io::{ErrorKind, Write};
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use super::{Failure, output};
+use crate::config::{Config, Environment, FILE_NAME, FullConfig, TEMPLATE};
+
+/// The file named; else `./glidefs.toml`; else the embedded default. Says which on standard error
+/// where it was not named.
+pub(crate) fn load(named: Option<&Path>, environment: &Environment) -> Result<FullConfig, Failure> {
+    if place(named).is_none() {
+        output::notice(format!(
+            "No {FILE_NAME} here: using the embedded default, with all data in {}. Run \
+             `glidefs init` to create a configuration file.",
+            working_dir()?.join(crate::config::EMBEDDED_DIR).display()
+        ));
+    } else if named.is_none() {
+        output::notice(format!("Using ./{FILE_NAME}."));
+    }
+    load_quietly(named, environment)
+}
+
+/// The same without a word: what a start would use now. May block, and never touches what is in use.
+pub(crate) fn load_quietly(
+    named: Option<&Path>,
+    environment: &Environment,
+) -> Result<FullConfig, Failure> {
+    let Some(path) = place(named) else {
+        return Ok(Config::embedded(&working_dir()?, environment).into());
+    };
+    let text = std::fs::read_to_string(path).map_err(|error| {
+        Failure::unusable(format!(
+            "cannot read the configuration {}: {error}; create it with `glidefs init --path {}`",
+            path.display(),
+            path.display()
+        ))
+    })?;
+    let config = FullConfig::parse(&path.display().to_string(), &text, environment)
+        .map_err(|error| Failure::unusable(format!("invalid configuration\n{error}")))?;
+    if let Some(literal) = Config::unexpanded_cache_dir(&text, environment) {
+        // The likely working directories of the earlier run.
+        let home = environment.get("HOME").map(Path::new);
+        let bases = [
+            Some(Path::new(".")),
+            path.parent(),
+            home,
+            Some(Path::new("/")),
+        ];
+        for base in bases.into_iter().flatten() {
+            refuse_stranded_cache(&base.join(&literal), &config.cache.dir)?;
+        }
+    }
+    Ok(config)
+}
+
+/// Starting with an empty cache would hide the unpublished writes in the old one.
+fn refuse_stranded_cache(old: &Path, new: &Path) -> Result<(), Failure> {
+    match old.canonicalize() {
+        Ok(old) if old.join("log").exists() && new.canonicalize().ok().as_ref() != Some(&old) => {
+            Err(Failure::unusable(format!(
+                "`cache.dir` expands to {new}, but an earlier version did not expand `~` and left a cache in {old}. \
+             It may hold unpublished writes. Move it to {new}, or set `cache.dir` to \"{old}\"",
+                old = old.display(),
+                new = new.display(),
+            )))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Where the configuration is; none: there is no file, and none was named.
+fn place(named: Option<&Path>) -> Option<&Path> {
+    let here = Path::new(FILE_NAME);
+    named.or_else(|| here.exists().then_some(here))
+}
+
+/// Writes the commented template to a path where nothing is.
+pub(crate) fn init(path: &Path) -> Result<ExitCode, Failure> {
+    match write_new(path) {
+        Ok(()) => {
+            output::line(format!(
+                "Wrote {}. Start the server with: glidefs run -c {}",
+                path.display(),
+                path.display()
+            ));
+            Ok(ExitCode::SUCCESS)
+        }
+        Err(error) if error.kind() == ErrorKind::AlreadyExists => Err(Failure::refused(format!(
+            "{} already exists and was not changed; choose another file with --path",
+            path.display()
+        ))),
+        Err(error) => Err(Failure::refused(format!(
+            "cannot write {}: {error}",
+            path.display()
+        ))),
+    }
+}
+
+/// Passwords will be written into it: readable by its owner alone.
+fn write_new(path: &Path) -> std::io::Result<()> {
+    use std::os::unix::fs::OpenOptionsExt;
+    let mut file = std::fs::OpenOptions::new()
+        .write(true)
+        .create_new(true)
+        .mode(0o600)
+        .open(path)?;
+    file.write_all(TEMPLATE.as_bytes())?;
+    file.sync_all()
+}
+
+fn working_dir() -> Result<PathBuf, Failure> {
+    std::env::current_dir().map_err(|error| {
+        Failure::unusable(format!("the working directory cannot be used: {error}"))
+    })
+}

@@ -1,0 +1,165 @@
+//! The two ends of a machine that moves while it runs. What the steps mean is in `state/moves.rs`.
+
+use std::time::Duration;
+
+use blixard_api::model::{Generation, Name};
+use hyper::Method;
+use tokio::time::Instant;
+
+use super::{Agent, StepError};
+use crate::cluster::raft::{AskError, Cluster};
+use crate::hypervisor::{Hypervisor, HypervisorError, VmInstance};
+use crate::state::{Command, Move, Moving, Refused, Vm};
+use crate::storage::Storage;
+
+/// Of unpublished bytes: with less the machine may be paused.
+const LITTLE_BYTES: u64 = 4 << 20;
+/// Drains before that; one that writes faster than the store takes it is paused all the same.
+const DRAINS_MAX: usize = 8;
+/// For the last of its memory, however long its disks take.
+const MEMORY_TIME_MIN: Duration = Duration::from_millis(20);
+
+/// Makes the disks of a machine that was handed over to this node its own, before it goes on here.
+pub(crate) async fn take(
+    cluster: &Cluster,
+    disks: &impl Storage,
+    (name, generation): (&Name, Generation),
+) -> Result<(), StepError> {
+    let replica = cluster.current().await?;
+    let taken = replica.look(|state| {
+        let vm = state.vms.get(name)?;
+        let here = vm.placement?;
+        let is_ours = here.node == cluster.me && here.generation == generation;
+        is_ours.then(|| vm.spec.disks.clone())
+    });
+    let taken = taken.ok_or_else(|| AskError::Refused(Refused::Stale(name.clone())))?;
+    for disk in &taken {
+        disks.open(&disk.name, generation).await?;
+    }
+    Ok(())
+}
+
+impl<H: Hypervisor, D: Storage> Agent<H, D> {
+    /// Waits for a machine that is to come.
+    pub(super) async fn receive(&self, vm: &Vm) -> Result<(), StepError> {
+        let Some(moves) = vm.moving else {
+            return Ok(());
+        };
+        let prepared = async {
+            self.able(vm).await?;
+            for disk in &vm.spec.disks {
+                self.prepare_disk(vm, &disk.name).await?;
+            }
+            let generation = moves.to.generation;
+            self.hypervisor.receive(&vm.spec, generation).await?;
+            Ok::<_, StepError>(())
+        };
+        if let Err(error) = prepared.await {
+            let why = error.to_string();
+            return self.tell_moving(vm, moves, Moving::Failed { why }).await;
+        }
+        self.tell_ready(vm).await
+    }
+
+    pub(super) async fn tell_ready(&self, vm: &Vm) -> Result<(), StepError> {
+        match vm.moving {
+            Some(moves) => self.tell_moving(vm, moves, Moving::Ready).await,
+            None => Ok(()),
+        }
+    }
+
+    /// Sends one that runs here. If anything fails before it is handed over, it goes on.
+    pub(super) async fn send(&self, vm: &Vm, machine: &VmInstance) -> Result<(), StepError> {
+        let Some(moves) = vm.moving else {
+            return Ok(());
+        };
+        let sent = Box::pin(self.try_to_send(vm, machine, moves)).await;
+        let Err(error) = sent else {
+            return Ok(());
+        };
+        tracing::warn!(machine = %machine.name, %error, "migration failed");
+        let why = error.to_string();
+        // Refused if it was handed over. Then it must not go on here, and the next look ends it; nor if nobody can say.
+        self.tell_moving(vm, moves, Moving::Failed { why }).await?;
+        let is_ours = self.cluster.known().look(|state| {
+            let placement = state.vms.get(&machine.name)?.placement?;
+            Some(placement.generation == machine.generation)
+        });
+        if is_ours == Some(true) {
+            self.hypervisor.give_up_sending(machine).await?;
+        }
+        Ok(())
+    }
+
+    async fn try_to_send(
+        &self,
+        vm: &Vm,
+        machine: &VmInstance,
+        moves: Move,
+    ) -> Result<(), StepError> {
+        let mut storage;
+        let mut drains = 0;
+        loop {
+            let began = Instant::now();
+            let came = self.drain(vm).await?;
+            storage = began.elapsed();
+            drains += 1;
+            if came <= LITTLE_BYTES || drains == DRAINS_MAX {
+                break;
+            }
+        }
+        let name = &machine.name;
+        tracing::debug!(machine = %name, "initial drain finished; transferring memory");
+        let there = self.cluster.client(moves.to.node)?;
+        let path = format!("/cluster/incoming/{name}/{}", moves.to.generation);
+        let line = there.open(&path).await.map_err(AskError::from)?;
+        // The last drain says what its disks will take of the pause.
+        let downtime = Duration::from_millis(u64::from(moves.downtime_max_ms));
+        let memory = downtime.saturating_sub(storage).max(MEMORY_TIME_MIN);
+        self.hypervisor.send(machine, line, memory).await?;
+        tracing::debug!(machine = %name, "paused");
+        // From here on.
+        let paused = Instant::now();
+        self.drain(vm).await?;
+        self.tell_moving(vm, moves, Moving::HandOver).await?;
+        let path = format!("/cluster/take/{name}/{}", moves.to.generation);
+        let taken = there.ask::<()>(Method::POST, &path, None);
+        taken.await.map_err(AskError::from)?;
+        let storage_ms = paused.elapsed().as_millis();
+        self.hypervisor.finish_sending(machine).await?;
+        let paused_ms = u64::try_from(paused.elapsed().as_millis()).unwrap_or(u64::MAX);
+        tracing::info!(machine = %name, paused_ms, storage_ms, "migrated");
+        let arrived = Moving::Arrived { paused_ms };
+        if let Err(error) = self.tell_moving(vm, moves, arrived).await {
+            tracing::debug!(%error, "cannot report the migration downtime");
+        }
+        Ok(self.hypervisor.end(machine).await?)
+    }
+
+    /// Returns how many bytes have come since.
+    pub(super) async fn drain(&self, vm: &Vm) -> Result<u64, StepError> {
+        let mut left = 0_u64;
+        for disk in &vm.spec.disks {
+            left = left.saturating_add(self.disks.drain(&disk.name).await?);
+        }
+        Ok(left)
+    }
+
+    async fn tell_moving(&self, vm: &Vm, moves: Move, step: Moving) -> Result<(), StepError> {
+        let command = Command::Moving {
+            vm: vm.spec.name.clone(),
+            generation: moves.to.generation,
+            step,
+        };
+        let told = self.cluster.ask(None, command).await;
+        told.map_err(|error| match error {
+            AskError::Refused(_) => StepError::Vmm(HypervisorError(
+                "another request superseded the migration".to_owned(),
+            )),
+            error @ (AskError::Unavailable(_) | AskError::Senseless(_) | AskError::TooNew) => {
+                error.into()
+            }
+        })?;
+        Ok(())
+    }
+}

@@ -1,0 +1,7 @@
+//! Consensus, membership and authenticated connections between nodes.
+
+pub mod identity;
+pub mod invitation;
+pub(crate) mod peer_listener;
+pub mod raft;
+pub(crate) mod tls;

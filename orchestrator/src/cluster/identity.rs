@@ -1,0 +1,307 @@
+//! Who a node is to the others: a certificate that the cluster issued, for a name made of its id.
+//!
+//! Each node has the cluster's own key, so that any of them lets the next one in, and makes itself a new certificate long before its own
+//! is over. Nothing is answered to who has no certificate but the request for one, and nothing to a node that was let go.
+
+use std::io::Write as _;
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use blixard_api::model::NodeId;
+use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, KeyUsagePurpose};
+use rustls::client::verify_server_name;
+use rustls::crypto::CryptoProvider;
+use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
+use rustls::{ClientConfig, RootCertStore, ServerConfig};
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+
+use crate::clock::now_ms;
+
+const FILE: &str = "identity.json";
+const DAY_MS: u64 = 24 * 60 * 60 * 1000;
+/// A certificate is good for so long, and renewed after a third of it.
+const VALID_MS: u64 = 90 * DAY_MS;
+const FRESH_MS: u64 = 30 * DAY_MS;
+/// Of the clocks of two nodes.
+const SKEW_MS: u64 = DAY_MS;
+const LOOK_EVERY: Duration = Duration::from_secs(60 * 60);
+
+/// A node's certificate and keys, and the cluster's. All are PEM.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct Identity {
+    pub cluster: String,
+    cluster_key: String,
+    certificate: String,
+    key: String,
+    #[serde(default)]
+    issued_ms: u64,
+}
+
+/// What a node shows to others now.
+#[derive(Debug)]
+pub(crate) struct TlsConfigs {
+    /// To who calls.
+    pub(crate) server: watch::Sender<Arc<ServerConfig>>,
+    /// To who is called.
+    pub(crate) client: watch::Sender<Arc<ClientConfig>>,
+}
+
+impl std::fmt::Debug for Identity {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Identity(…)")
+    }
+}
+
+/// What is wrong with one.
+#[derive(Debug, thiserror::Error)]
+#[error("node identity: {0}")]
+pub struct IdentityError(String);
+
+impl IdentityError {
+    fn new(error: impl std::fmt::Display) -> Self {
+        Self(error.to_string())
+    }
+}
+
+type Made<T> = Result<T, IdentityError>;
+
+/// By which name others call a node.
+pub(crate) fn host(node: NodeId) -> String {
+    format!("{node}.blixard")
+}
+
+/// The same each time, so that what it signs is always from the same issuer.
+fn of_the_cluster() -> CertificateParams {
+    let mut params = CertificateParams::default();
+    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+    params
+        .distinguished_name
+        .push(DnType::CommonName, "a Blixard cluster");
+    params
+}
+
+impl Identity {
+    /// Of a new cluster's first node.
+    pub fn found(node: NodeId) -> Made<Self> {
+        let key = KeyPair::generate().map_err(IdentityError::new)?;
+        let cluster = of_the_cluster().self_signed(&key);
+        let founder = Self {
+            cluster: cluster.map_err(IdentityError::new)?.pem(),
+            cluster_key: key.serialize_pem(),
+            certificate: String::new(),
+            key: String::new(),
+            issued_ms: 0,
+        };
+        founder.issue(node)
+    }
+
+    /// Of another node of the same cluster.
+    pub fn issue(&self, node: NodeId) -> Made<Self> {
+        let cluster_key = KeyPair::from_pem(&self.cluster_key).map_err(IdentityError::new)?;
+        let issuer = Issuer::new(of_the_cluster(), cluster_key);
+        let key = KeyPair::generate().map_err(IdentityError::new)?;
+        let mut params = CertificateParams::new([host(node)]).map_err(IdentityError::new)?;
+        let issued_ms = now_ms();
+        let began = rcgen::date_time_ymd(1970, 1, 1);
+        params.not_before = began + Duration::from_millis(issued_ms.saturating_sub(SKEW_MS));
+        params.not_after = began + Duration::from_millis(issued_ms + VALID_MS);
+        let certificate = params.signed_by(&key, &issuer);
+        Ok(Self {
+            cluster: self.cluster.clone(),
+            cluster_key: self.cluster_key.clone(),
+            certificate: certificate.map_err(IdentityError::new)?.pem(),
+            key: key.serialize_pem(),
+            issued_ms,
+        })
+    }
+
+    /// Or made while the clock was ahead: for the others it is not valid yet.
+    fn is_old(&self) -> bool {
+        let now = now_ms();
+        now > self.issued_ms + FRESH_MS || now < self.issued_ms
+    }
+
+    /// As it is, or with a new certificate.
+    pub(crate) fn renewed(self, node: NodeId, folder: &Path) -> Made<Self> {
+        if !self.is_old() {
+            return Ok(self);
+        }
+        let renewed = self.issue(node)?;
+        renewed.write(folder)?;
+        Ok(renewed)
+    }
+
+    pub(crate) fn show(&self) -> Made<TlsConfigs> {
+        Ok(TlsConfigs {
+            server: watch::Sender::new(self.server()?),
+            client: watch::Sender::new(self.client()?),
+        })
+    }
+
+    /// Renews it and shows the new one, for as long as the process runs.
+    pub(crate) async fn keep_fresh(mut self, (node, folder): (NodeId, PathBuf), shown: TlsConfigs) {
+        loop {
+            tokio::time::sleep(LOOK_EVERY).await;
+            if !self.is_old() {
+                continue;
+            }
+            let renewed = self.clone().renewed(node, &folder);
+            let configs = renewed.and_then(|it| Ok((it.server()?, it.client()?, it)));
+            match configs {
+                Ok((server, client, renewed)) => {
+                    shown.server.send_replace(server);
+                    shown.client.send_replace(client);
+                    self = renewed;
+                }
+                Err(error) => {
+                    tracing::error!(%error, "cannot renew this node's certificate; other nodes will reject this node when it expires");
+                }
+            }
+        }
+    }
+
+    /// The one that a folder has, if it has one.
+    pub fn read(folder: &Path) -> Made<Option<Self>> {
+        match std::fs::read(folder.join(FILE)) {
+            Ok(bytes) => Ok(Some(
+                serde_json::from_slice(&bytes).map_err(IdentityError::new)?,
+            )),
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(IdentityError::new(error)),
+        }
+    }
+
+    /// For its owner's eyes alone.
+    pub fn write(&self, folder: &Path) -> Made<()> {
+        let part = folder.join("identity.part");
+        let written = || {
+            let mut file = std::fs::File::options()
+                .write(true)
+                .create(true)
+                .truncate(true)
+                .mode(0o600)
+                .open(&part)?;
+            file.write_all(&serde_json::to_vec(self)?)?;
+            file.sync_all()?;
+            std::fs::rename(&part, folder.join(FILE))?;
+            // Its name too: the others let in nobody else by the invitation that this came by.
+            std::fs::File::open(folder)?.sync_all()
+        };
+        written().map_err(IdentityError::new)
+    }
+
+    /// For who is called. Strangers get in, and no further than to ask for an identity.
+    fn server(&self) -> Made<Arc<ServerConfig>> {
+        let roots = Arc::new(roots(&self.cluster)?);
+        let verifier = WebPkiClientVerifier::builder_with_provider(roots, provider());
+        let verifier = verifier.allow_unauthenticated().build();
+        let (chain, key) = self.own()?;
+        let config = ServerConfig::builder_with_provider(provider())
+            .with_safe_default_protocol_versions()
+            .map_err(IdentityError::new)?
+            .with_client_cert_verifier(verifier.map_err(IdentityError::new)?)
+            .with_single_cert(chain, key);
+        Ok(Arc::new(config.map_err(IdentityError::new)?))
+    }
+
+    /// For who calls.
+    fn client(&self) -> Made<Arc<ClientConfig>> {
+        let (chain, key) = self.own()?;
+        let config = ClientConfig::builder_with_provider(provider())
+            .with_safe_default_protocol_versions()
+            .map_err(IdentityError::new)?
+            .with_root_certificates(roots(&self.cluster)?)
+            .with_client_auth_cert(chain, key);
+        Ok(Arc::new(config.map_err(IdentityError::new)?))
+    }
+
+    fn own(&self) -> Made<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>)> {
+        let certificate = CertificateDer::from_pem_slice(self.certificate.as_bytes());
+        let key = PrivateKeyDer::from_pem_slice(self.key.as_bytes());
+        Ok((
+            vec![certificate.map_err(IdentityError::new)?],
+            key.map_err(IdentityError::new)?,
+        ))
+    }
+}
+
+/// Whether a certificate is this node's.
+pub(crate) fn is_of(certificate: &CertificateDer<'_>, node: NodeId) -> bool {
+    let parsed = ParsedCertificate::try_from(certificate);
+    let name = ServerName::try_from(host(node));
+    parsed.is_ok_and(|it| name.is_ok_and(|name| verify_server_name(&it, &name).is_ok()))
+}
+
+/// For who has no identity, and knows the cluster's certificate.
+pub(crate) fn stranger(cluster: &str) -> Made<Arc<ClientConfig>> {
+    let config = ClientConfig::builder_with_provider(provider())
+        .with_safe_default_protocol_versions()
+        .map_err(IdentityError::new)?
+        .with_root_certificates(roots(cluster)?);
+    Ok(Arc::new(config.with_no_client_auth()))
+}
+
+/// By name: where another crate of the same build brings a second one, none would be the default.
+fn provider() -> Arc<CryptoProvider> {
+    Arc::new(rustls::crypto::aws_lc_rs::default_provider())
+}
+
+fn roots(cluster: &str) -> Made<RootCertStore> {
+    let mut roots = RootCertStore::empty();
+    let certificate = CertificateDer::from_pem_slice(cluster.as_bytes());
+    let certificate = certificate.map_err(IdentityError::new)?;
+    roots.add(certificate).map_err(IdentityError::new)?;
+    Ok(roots)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_identity_is_kept_and_issues_others() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let none = Identity::read(folder.path()).expect("no file is no error");
+        assert!(none.is_none());
+        let first = Identity::found(NodeId(1)).expect("made");
+        first.write(folder.path()).expect("written");
+        let first = Identity::read(folder.path()).expect("read");
+        let second = first.expect("there").issue(NodeId(2)).expect("issued");
+        second.server().expect("usable");
+        second.client().expect("usable");
+        let third = second.issue(NodeId(3)).expect("anybody may");
+        assert_eq!(third.cluster, second.cluster);
+        assert!(!format!("{third:?}").contains("KEY"));
+    }
+
+    #[test]
+    fn a_certificate_is_renewed_long_before_it_is_over_and_names_its_node() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let (me, other) = (NodeId(1), NodeId(2));
+        let fresh = Identity::found(me).expect("made");
+        let same = fresh.clone().renewed(me, folder.path()).expect("fresh");
+        assert_eq!(same.certificate, fresh.certificate);
+        let renewed = |issued_ms| {
+            let issued = Identity {
+                issued_ms,
+                ..fresh.clone()
+            };
+            issued.renewed(me, folder.path()).expect("renewed")
+        };
+        // By a clock that was ahead: nobody lets it in before then.
+        let early = renewed(now_ms() + FRESH_MS);
+        assert_ne!(early.certificate, fresh.certificate);
+        let renewed = renewed(now_ms() - FRESH_MS - 1000);
+        assert_ne!(renewed.certificate, fresh.certificate);
+        let kept = Identity::read(folder.path()).expect("read").expect("there");
+        assert_eq!(kept.certificate, renewed.certificate);
+        let (chain, _) = kept.own().expect("whole");
+        assert!(is_of(&chain[0], me) && !is_of(&chain[0], other));
+    }
+}

@@ -1,0 +1,513 @@
+//! The only door to consensus: commands go in, and every node has the same state.
+//!
+//! Raft is `openraft`; what it keeps is in `raft.redb`, and for a moment in `raft.journal` beside it ([`log`]), the state in memory is made again from it at each start.
+//! A node that does not lead passes on what it is asked to the one that does.
+
+mod batch;
+mod cache_reports;
+#[cfg(test)]
+mod disk;
+mod journal;
+mod log;
+mod members;
+mod network;
+mod quorum_contact;
+mod state_machine;
+
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use blixard_api::client::{Client, ClientError};
+use blixard_api::config::RaftConfig;
+use blixard_api::model::NodeId;
+use openraft::error::{CheckIsLeaderError, ClientWriteError, ForwardToLeader, RaftError};
+use openraft::{BasicNode, Config, Raft};
+use tokio::time::Instant;
+
+use crate::clock::now_ms;
+use crate::state::{Command, Done, Outcome, Refused, Request};
+use batch::{Batch, Batches};
+use cache_reports::CacheReports;
+pub(crate) use cache_reports::{CacheReport, REPORT_AGE_MAX};
+#[cfg(test)]
+pub(crate) use disk::Disk;
+use log::Log;
+pub(crate) use members::Place;
+pub(crate) use network::Peers;
+use quorum_contact::QuorumContact;
+pub use state_machine::Replica;
+use state_machine::StateMachine;
+
+openraft::declare_raft_types!(
+    pub(crate) Types:
+        D = Batch,
+        R = Vec<Outcome>,
+        NodeId = NodeId,
+        Node = BasicNode,
+        SnapshotData = Vec<u8>,
+);
+
+const FILE: &str = "raft.redb";
+const NO_QUORUM: &str = "no quorum: this node cannot reach a majority of the voters; `blixard nodes` names the missing nodes";
+/// A cluster without a leader for so long answers so.
+const LEADER_WAIT_MAX: Duration = Duration::from_secs(15);
+/// Who asks in the middle of an election waits so long for its end.
+const ELECTION_WAIT_MAX: Duration = Duration::from_secs(5);
+const LOOK_EVERY: Duration = Duration::from_millis(50);
+/// For this node to apply what the leader has.
+const CATCH_UP_WAIT_MAX: Duration = Duration::from_secs(10);
+
+/// This node's part in the cluster.
+#[derive(Clone)]
+pub struct Cluster {
+    raft: Raft<Types>,
+    batches: Batches,
+    replica: Arc<Replica>,
+    peers: Peers,
+    led: QuorumContact,
+    log: Log,
+    cache_reports: CacheReports,
+    /// This process has committed an entry as leader.
+    has_committed: Arc<AtomicBool>,
+    pub me: NodeId,
+}
+
+impl std::fmt::Debug for Cluster {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "Cluster(node {})", self.me)
+    }
+}
+
+/// What a folder has of a cluster, and who that makes this node.
+#[derive(Clone, Debug)]
+pub struct Stored(Log);
+
+/// Why there is no cluster to be part of.
+#[derive(Debug, thiserror::Error)]
+pub enum OpenError {
+    #[error("{file}: {why}; is another blixardd using this data directory?")]
+    File { file: String, why: String },
+    #[error("cannot start Raft: {0}")]
+    Raft(String),
+    #[error("the cluster has no leader; check that a majority of its nodes is running")]
+    NoLeader,
+}
+
+/// Why a command has no effect, or none that is known.
+#[derive(Clone, Debug, thiserror::Error)]
+pub enum AskError {
+    #[error(transparent)]
+    Refused(#[from] Refused),
+    /// It may be done all the same: ask again with the same id.
+    #[error("the cluster is unavailable ({0}); try again")]
+    Unavailable(String),
+    #[error("invalid request: {0}")]
+    Senseless(String),
+    #[error("some nodes do not support this request; upgrade blixardd on all nodes first")]
+    TooNew,
+}
+
+impl AskError {
+    fn unavailable(error: &dyn std::fmt::Display) -> Self {
+        Self::Unavailable(error.to_string())
+    }
+}
+
+impl From<ClientError> for AskError {
+    fn from(error: ClientError) -> Self {
+        Self::unavailable(&error)
+    }
+}
+
+impl Stored {
+    /// Opens what is there, or makes a new node.
+    pub fn open(folder: &Path) -> Result<Self, OpenError> {
+        let path = folder.join(FILE);
+        let log = Log::open(&path).map_err(|error| OpenError::File {
+            file: path.display().to_string(),
+            why: error.to_string(),
+        })?;
+        Ok(Self(log))
+    }
+
+    /// In a simulation.
+    #[cfg(test)]
+    pub(crate) fn in_memory(disk: &Disk, node: NodeId) -> Self {
+        Self(Log::in_memory(disk, node))
+    }
+
+    pub fn node(&self) -> NodeId {
+        self.0.node()
+    }
+
+    /// Whether it has led a cluster. One that was begun by itself has, and one that waits to be let into another has not.
+    pub(crate) fn has_led(&self) -> bool {
+        self.0.has_voted_for(self.0.node())
+    }
+}
+
+impl Cluster {
+    /// Takes part from here on. Without a leader yet: see [`Cluster::wait_for_a_leader`].
+    pub(crate) async fn open(
+        stored: Stored,
+        peers: Peers,
+        timeouts: RaftConfig,
+    ) -> Result<Self, OpenError> {
+        let Stored(log) = stored;
+        let me = log.node();
+        let raft_error = |error: &dyn std::fmt::Display| OpenError::Raft(error.to_string());
+        let machine = StateMachine::open(log.clone()).map_err(|error| raft_error(&error))?;
+        let replica = machine.replica();
+        let config = Config {
+            cluster_name: "blixard".to_owned(),
+            heartbeat_interval: timeouts.heartbeat_ms,
+            election_timeout_min: timeouts.election_min_ms,
+            election_timeout_max: timeouts.election_max_ms,
+            ..Config::default()
+        };
+        let config = Arc::new(config.validate().map_err(|error| raft_error(&error))?);
+        let raft = Raft::new(me, config, peers.clone(), log.clone(), machine).await;
+        let raft = raft.map_err(|error| raft_error(&error))?;
+        let led = QuorumContact::new();
+        tokio::spawn(led.clone().follow(raft.metrics(), me));
+        peers.know(led.clone());
+        Ok(Self {
+            batches: Batches::new(raft.clone()),
+            raft,
+            replica,
+            peers,
+            led,
+            log,
+            cache_reports: CacheReports::default(),
+            has_committed: Arc::default(),
+            me,
+        })
+    }
+
+    /// With one, all that was ever committed is applied here too.
+    pub async fn wait_for_a_leader(&self) -> Result<(), OpenError> {
+        let wait = self.raft.wait(Some(LEADER_WAIT_MAX));
+        let led = wait.metrics(|it| it.current_leader.is_some(), "a leader");
+        led.await.map_err(|_late| OpenError::NoLeader)?;
+        if let Err(error) = self.current().await {
+            tracing::debug!(%error, "the leader has no quorum yet");
+            return Err(OpenError::NoLeader);
+        }
+        Ok(())
+    }
+
+    /// Has a command applied on all nodes, and returns what came of it.
+    pub async fn ask(&self, id: Option<String>, command: Command) -> Result<Done, AskError> {
+        if command.schema() > self.replica.look(|state| state.schema) {
+            return Err(AskError::TooNew);
+        }
+        let request = Request {
+            id,
+            at_ms: now_ms(),
+            command,
+        };
+        // An entry that cannot be read back would end every node that has it, at each start again.
+        let written = serde_json::to_vec(&request).expect("a document");
+        serde_json::from_slice::<Request>(&written)
+            .map_err(|error| AskError::Senseless(error.to_string()))?;
+        // Most of those who wait for an answer have little more than the question.
+        Ok(Box::pin(self.propose(request)).await??)
+    }
+
+    /// Has a decision of the leader applied, if this node leads still: one that was cut off thinks that all others are lost, and must
+    /// not have that passed on to whoever leads by then.
+    pub(crate) async fn decide(&self, command: Command) -> Result<Done, AskError> {
+        let request = Request {
+            id: None,
+            at_ms: now_ms(),
+            command,
+        };
+        match self.batches.write(request).await {
+            Some(Ok(outcome)) => Ok(outcome?),
+            Some(Err(error)) => Err(AskError::unavailable(&error)),
+            None => Err(AskError::unavailable(&"the Raft log has stopped")),
+        }
+    }
+
+    pub(crate) async fn propose(&self, request: Request) -> Result<Outcome, AskError> {
+        let began = Instant::now();
+        loop {
+            let to = match self.batches.write(request.clone()).await {
+                Some(Ok(outcome)) => return Ok(outcome),
+                Some(Err(RaftError::APIError(ClientWriteError::ForwardToLeader(to)))) => to,
+                Some(Err(error)) => return Err(AskError::unavailable(&error)),
+                None => return Err(AskError::unavailable(&"the Raft log has stopped")),
+            };
+            if is_between_leaders(&to, began).await {
+                continue;
+            }
+            let body = serde_json::to_value(&request).expect("a document");
+            let leader = self.leader(&to)?;
+            let asked = leader.ask(hyper::Method::POST, "/cluster/propose", Some(&body));
+            return Ok(asked.await?);
+        }
+    }
+
+    /// The state as of now: all that was answered before, by any node, is in it.
+    pub async fn current(&self) -> Result<&Replica, AskError> {
+        let began = Instant::now();
+        loop {
+            let to = match self.raft.ensure_linearizable().await {
+                Ok(_) => return self.commit_once().await.map(|()| &*self.replica),
+                Err(RaftError::APIError(CheckIsLeaderError::ForwardToLeader(to))) => to,
+                Err(RaftError::APIError(CheckIsLeaderError::QuorumNotEnough(_))) => {
+                    return Err(AskError::unavailable(&NO_QUORUM));
+                }
+                Err(error) => return Err(AskError::unavailable(&error)),
+            };
+            if is_between_leaders(&to, began).await {
+                continue;
+            }
+            let leader = self.leader(&to)?;
+            let index = leader.ask(hyper::Method::GET, "/cluster/index", None);
+            let index: Option<u64> = index.await?;
+            let wait = self.raft.wait(Some(CATCH_UP_WAIT_MAX));
+            let applied = wait.applied_index_at_least(index, "the leader's log index");
+            let behind = "this node lags behind the leader, or has left the cluster";
+            applied
+                .await
+                .map_err(|_late| AskError::unavailable(&behind))?;
+            return Ok(&self.replica);
+        }
+    }
+
+    /// How far the others have to apply, to know what is known here now. Of a leader.
+    pub(crate) async fn index(&self) -> Result<Option<u64>, AskError> {
+        let has_committed = self.has_committed.load(Ordering::Acquire);
+        let index = self.read_index().await?;
+        if has_committed {
+            return Ok(index);
+        }
+        self.commit_once().await?;
+        self.read_index().await
+    }
+
+    async fn read_index(&self) -> Result<Option<u64>, AskError> {
+        match self.raft.get_read_log_id().await {
+            Ok((index, _)) => Ok(index.map(|it| it.index)),
+            Err(RaftError::APIError(_)) => Err(AskError::unavailable(&NO_QUORUM)),
+            Err(error) => Err(AskError::unavailable(&error)),
+        }
+    }
+
+    /// A leader that restarts keeps its term, but not its commit index. Until it commits a new entry, its read index can be
+    /// older than writes that it acknowledged before the restart.
+    async fn commit_once(&self) -> Result<(), AskError> {
+        if !self.has_committed.load(Ordering::Acquire) {
+            let write = Box::pin(self.raft.client_write(Batch(Vec::new())));
+            let Ok(Ok(_)) = tokio::time::timeout(CATCH_UP_WAIT_MAX, write).await else {
+                return Err(AskError::unavailable(&NO_QUORUM));
+            };
+            self.has_committed.store(true, Ordering::Release);
+        }
+        Ok(())
+    }
+
+    /// Logs a warning about a VM, and adds it to the cluster's events if that is possible now.
+    pub(crate) async fn warn(&self, vm: &blixard_api::model::Name, what: String) {
+        tracing::warn!(%vm, "{what}");
+        drop(
+            self.ask(
+                None,
+                Command::Warn {
+                    vm: vm.clone(),
+                    what,
+                },
+            )
+            .await,
+        );
+    }
+
+    pub(crate) fn node_name(&self) -> String {
+        let name = self
+            .replica
+            .look(|state| Some(state.nodes.get(&self.me)?.name.to_string()));
+        name.unwrap_or_else(|| self.me.to_string())
+    }
+
+    /// The best available state without a quorum, for display only.
+    ///
+    /// The commit index is not stored, so after a restart Raft applies nothing until it has a leader. In that case the state
+    /// comes from the whole local log, whose last entries may never be committed.
+    pub(crate) async fn last_known(&self) -> crate::state::State {
+        use openraft::RaftLogReader as _;
+        let applied = self.raft.metrics().borrow().last_applied;
+        let mut state = self.replica.look(Clone::clone);
+        if self.led_at().is_none() {
+            let next = applied.map_or(0, |it| it.index + 1);
+            for entry in self
+                .log
+                .clone()
+                .try_get_log_entries(next..)
+                .await
+                .unwrap_or_default()
+            {
+                if let openraft::EntryPayload::Normal(Batch(requests)) = entry.payload {
+                    for request in &requests {
+                        drop(state.apply(request));
+                    }
+                }
+            }
+        }
+        state
+    }
+
+    /// The state as this node knows it.
+    pub fn known(&self) -> &Replica {
+        &self.replica
+    }
+
+    /// Whether it is this node that decides.
+    pub fn is_leader(&self) -> bool {
+        self.raft.metrics().borrow().current_leader == Some(self.me)
+    }
+
+    /// For how long this node has not been part of a majority, as far as it can tell: nobody leads it, or nobody follows it.
+    pub fn cut_off_for(&self) -> Duration {
+        if self.ended().is_some() {
+            return Duration::MAX;
+        }
+        match self.is_alone() && self.is_leader() {
+            true => Duration::ZERO,
+            false => self.led.elapsed(),
+        }
+    }
+
+    /// When it was last. None: not since this process began.
+    pub(crate) fn led_at(&self) -> Option<Instant> {
+        self.led.last()
+    }
+
+    /// Whether there is no other node.
+    pub(crate) fn is_alone(&self) -> bool {
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow();
+        metrics.membership_config.membership().nodes().count() == 1
+    }
+
+    /// Why Raft has ended, if it has: its disk fails, mostly.
+    pub(crate) fn ended(&self) -> Option<String> {
+        let metrics = self.raft.metrics();
+        let state = metrics.borrow().running_state.clone();
+        state.err().map(|error| error.to_string())
+    }
+
+    /// For how long a node has not answered, while this one leads.
+    pub(crate) fn silent_for(&self, node: NodeId) -> Option<Duration> {
+        self.peers.heard(node).map(|at| at.elapsed())
+    }
+
+    fn leader(&self, to: &ForwardToLeader<NodeId, BasicNode>) -> Result<Client, AskError> {
+        let none = || AskError::unavailable(&NO_QUORUM);
+        let (id, node) = to.leader_id.zip(to.leader_node.as_ref()).ok_or_else(none)?;
+        let client = self.peers.client(id, &node.addr);
+        client.map_err(|error| AskError::unavailable(&error))
+    }
+
+    /// Writes nothing more.
+    pub async fn close(self) {
+        if let Err(error) = self.raft.shutdown().await {
+            tracing::warn!(%error, "Raft did not shut down cleanly");
+        }
+    }
+}
+
+/// True after a moment without a leader, unless there has been none for too long. Nothing was done by then.
+async fn is_between_leaders(to: &ForwardToLeader<NodeId, BasicNode>, began: Instant) -> bool {
+    let is_between = to.leader_id.is_none() && began.elapsed() < ELECTION_WAIT_MAX;
+    if is_between {
+        tokio::time::sleep(LOOK_EVERY).await;
+    }
+    is_between
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use blixard_api::model::Resources;
+
+    async fn open(folder: &Path) -> Cluster {
+        let stored = Stored::open(folder).expect("a folder of ours");
+        let cluster = Cluster::open(stored, Peers::new(None), RaftConfig::default()).await;
+        let cluster = cluster.expect("opened");
+        cluster.found("").await.expect("a cluster of one");
+        cluster.wait_for_a_leader().await.expect("itself");
+        cluster
+    }
+
+    fn join(node: NodeId, memory_mb: u64) -> Command {
+        Command::Join {
+            node,
+            name: "a".parse().expect("a name"),
+            resources: Resources { cpus: 1, memory_mb },
+            labels: blixard_api::model::Labels::new(),
+            taints: std::collections::BTreeSet::new(),
+            schema: 1,
+        }
+    }
+
+    #[tokio::test]
+    async fn what_was_answered_is_there_after_a_start() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let cluster = open(folder.path()).await;
+        let me = cluster.me;
+        let id = Some("once".to_owned());
+        let done = cluster.ask(id.clone(), join(me, 100)).await.expect("done");
+        cluster.close().await;
+        let stored = Stored::open(folder.path()).expect("whole");
+        assert!(stored.has_led());
+        drop(stored);
+
+        let cluster = open(folder.path()).await;
+        assert_eq!(cluster.me, me);
+        let memory = |replica: &Replica| replica.look(|state| state.nodes[&me].resources.memory_mb);
+        assert_eq!(memory(cluster.current().await.expect("current")), 100);
+        let again = cluster.ask(id, join(me, 200)).await.expect("known");
+        assert_eq!(again, done);
+        assert_eq!(memory(cluster.known()), 100);
+        cluster.close().await;
+    }
+
+    #[tokio::test]
+    async fn what_nobody_could_read_is_not_written() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let cluster = open(folder.path()).await;
+        let spec = r#"{"name": "web", "disks": [{"name": "web"}]}"#;
+        let mut spec: blixard_api::model::VmSpec = serde_json::from_str(spec).expect("a machine");
+        spec.disks.push(spec.disks[0].clone());
+        let refused = cluster.ask(None, Command::Create { spec }).await;
+        let refused = refused.expect_err("two disks of one name").to_string();
+        assert!(refused.contains("duplicate disk `web`"), "{refused}");
+        let joined = cluster.ask(None, join(cluster.me, 1)).await;
+        joined.expect("the cluster goes on");
+        cluster.close().await;
+        open(folder.path()).await.close().await;
+    }
+
+    #[tokio::test]
+    async fn a_snapshot_is_as_good_as_the_log() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let cluster = open(folder.path()).await;
+        for memory_mb in 1..=20 {
+            let joined = cluster.ask(None, join(cluster.me, memory_mb)).await;
+            joined.expect("done");
+        }
+        let raft = &cluster.raft;
+        raft.trigger().snapshot().await.expect("asked for");
+        let wait = raft.wait(Some(LEADER_WAIT_MAX));
+        let made = wait.metrics(|it| it.snapshot.is_some(), "a snapshot").await;
+        made.expect("made");
+        let before = cluster.known().look(Clone::clone);
+        cluster.close().await;
+        let cluster = open(folder.path()).await;
+        assert_eq!(cluster.known().look(Clone::clone), before);
+        cluster.close().await;
+    }
+}

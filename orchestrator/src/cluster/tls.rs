@@ -1,0 +1,54 @@
+//! Outgoing TLS connections to other nodes, and TCP keepalive.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use blixard_api::client::{Dial, Stream};
+use blixard_api::model::NodeId;
+use futures_util::future::BoxFuture;
+use rustix::net::sockopt;
+use rustls::ClientConfig;
+use rustls::pki_types::ServerName;
+use tokio::net::TcpStream;
+use tokio::sync::watch;
+use tokio_rustls::TlsConnector;
+
+use super::identity::host;
+
+/// A connection between nodes is over after so many signs of life that were not answered.
+const KEEPALIVE: Duration = Duration::from_secs(2);
+
+const KEEPALIVES: u32 = 3;
+
+/// By the certificates of a cluster, as they are at the moment.
+#[derive(Debug)]
+pub(crate) struct Tls(pub(crate) watch::Receiver<Arc<ClientConfig>>);
+
+impl Dial for Tls {
+    fn dial<'a>(&'a self, node: NodeId, address: &'a str) -> BoxFuture<'a, io::Result<Stream>> {
+        // What a handshake needs is large, and most of those who wait for a connection have none.
+        Box::pin(async move {
+            let stream = TcpStream::connect(address).await?;
+            set_up(&stream)?;
+            let name = ServerName::try_from(host(node)).map_err(io::Error::other)?;
+            let tls = TlsConnector::from(Arc::clone(&self.0.borrow()));
+            Ok(Box::new(tls.connect(name, stream).await?) as Stream)
+        })
+    }
+}
+
+/// As both ends of a connection between nodes are.
+pub(crate) fn set_up(stream: &TcpStream) -> io::Result<()> {
+    // A node that lost its power closes nothing, and a machine's memory may be waited for.
+    set_keepalive(stream, KEEPALIVE, KEEPALIVES)
+}
+
+/// Sends at once; and has it end if its other end says nothing to so many questions, so far apart.
+pub(crate) fn set_keepalive(stream: &TcpStream, apart: Duration, questions: u32) -> io::Result<()> {
+    stream.set_nodelay(true)?;
+    sockopt::set_socket_keepalive(stream, true)?;
+    sockopt::set_tcp_keepidle(stream, apart)?;
+    sockopt::set_tcp_keepintvl(stream, apart)?;
+    Ok(sockopt::set_tcp_keepcnt(stream, questions)?)
+}

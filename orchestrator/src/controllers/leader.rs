@@ -1,0 +1,126 @@
+//! What the leader does beside the others: it decides what is missing, which nodes are lost, and who votes.
+
+use std::time::Duration;
+
+use blixard_api::model::NodeId;
+use tokio::time::Instant;
+
+use super::reconcile;
+use crate::agent::guard::with_drift;
+use crate::agent::plan::LEASE;
+use crate::cluster::raft::{AskError, Cluster};
+use crate::state::{Command, Refused, State};
+
+/// A node that has not answered for so long is lost: by then it holds its machines.
+const LOST_AFTER: Duration = Duration::from_secs(LEASE.as_secs() + 2);
+/// One that is let in has so long to come, or is forgotten. It may come again.
+const COMING_MAX: Duration = Duration::from_secs(10 * 60);
+const LOOK_EVERY: Duration = Duration::from_millis(500);
+
+/// Leads, while this node is the one that does. Ends with its Raft: nothing can be decided or heard here any more, and the process says why.
+pub(crate) async fn lead(cluster: &Cluster) {
+    // A change of who votes may wait for a node for long, and machines must not wait for that.
+    tokio::join!(decide(cluster), preside(cluster));
+}
+
+/// Does what the state lacks.
+async fn decide(cluster: &Cluster) {
+    let mut changes = cluster.known().changes();
+    let mut leads_since = None;
+    let mut last = None;
+    while cluster.ended().is_none() {
+        if cluster.is_leader() {
+            let since = *leads_since.get_or_insert_with(Instant::now);
+            let look = |state: &State| {
+                cluster
+                    .cache_reports()
+                    .with(|warmth| reconcile::next_commands(state, warmth, &mut last))
+            };
+            let missing = cluster.known().look(look);
+            for command in heard(cluster, since).into_iter().chain(missing) {
+                // Decided a moment ago, and what came before it may have waited long for a majority: of nodes that are back by now.
+                if let Command::Evict { node, .. } = command
+                    && !cluster
+                        .known()
+                        .look(|state| is_silent(cluster, state, node, since))
+                {
+                    continue;
+                }
+                match cluster.decide(command).await {
+                    // Decided by a state that has moved on: the next look is of the new one.
+                    Ok(_) | Err(AskError::Refused(Refused::Stale(_))) => {}
+                    Err(error) => {
+                        tracing::warn!(%error, "cannot commit a leader decision; retrying");
+                    }
+                }
+            }
+        } else {
+            leads_since = None;
+        }
+        tokio::select! {
+            _ = changes.changed() => {}
+            () = tokio::time::sleep(LOOK_EVERY) => {}
+        }
+    }
+}
+
+/// Sees off who was let go, and lets others vote in their place: whoever was asked for that may have ended in the middle.
+async fn preside(cluster: &Cluster) {
+    let mut leads_since = None;
+    while cluster.ended().is_none() {
+        if cluster.is_leader() {
+            let since = *leads_since.get_or_insert_with(Instant::now);
+            let mut done = cluster.end_change().await;
+            // Before others go: the last one that votes cannot.
+            if let Some(node) = cluster.standing() {
+                done = done.and(cluster.seat(node).await);
+            }
+            let silent_for = |node| cluster.silent_for(node).unwrap_or(since.elapsed());
+            let mut gone = cluster.unfinished();
+            gone.retain(|it| silent_for(*it).min(since.elapsed()) > COMING_MAX);
+            for node in gone.into_iter().chain(cluster.left_behind()) {
+                done = done.and(cluster.dismiss(node).await);
+            }
+            if let Err(error) = done {
+                tracing::warn!(%error, "cannot update the Raft membership; retrying");
+            }
+        } else {
+            leads_since = None;
+        }
+        tokio::time::sleep(LOOK_EVERY).await;
+    }
+}
+
+/// Nodes that have fallen silent, or speak again. A new leader listens for a whole lease first (protocol rule 33), and one that is not heard
+/// itself cannot tell.
+fn heard(cluster: &Cluster, leads_since: Instant) -> Vec<Command> {
+    if cluster.cut_off_for() > LEASE {
+        return Vec::new();
+    }
+    cluster.known().look(|state| {
+        let others = state.nodes.iter().filter(|(id, _)| **id != cluster.me);
+        let changed = others.filter_map(|(id, node)| {
+            let is_lost = match node.is_lost {
+                // A lost node is back only once it responds, not because the leader is new.
+                true => cluster.silent_for(*id).is_none_or(|it| it > LOST_AFTER),
+                false => is_silent(cluster, state, *id, leads_since),
+            };
+            (is_lost != node.is_lost).then_some(Command::Hear { node: *id, is_lost })
+        });
+        // Who leads is heard.
+        let me = state.nodes.get(&cluster.me).filter(|it| it.is_lost);
+        let back = me.map(|_| Command::Hear {
+            node: cluster.me,
+            is_lost: false,
+        });
+        changed.chain(back).collect()
+    })
+}
+
+fn is_silent(cluster: &Cluster, state: &State, node: NodeId, leads_since: Instant) -> bool {
+    let leads_for = leads_since.elapsed();
+    let silent_for = cluster.silent_for(node);
+    let window_s = state.nodes.get(&node).and_then(|it| it.maintenance_s);
+    let window = with_drift(Duration::from_secs(window_s.unwrap_or(0).into()));
+    silent_for.map_or(leads_for, |it| it.min(leads_for)) > LOST_AFTER + window
+}

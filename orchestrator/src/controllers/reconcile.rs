@@ -1,0 +1,115 @@
+//! What the state lacks to become what is wanted, as commands. Pure; the leader asks, and whatever it proposes is checked again
+//! when it is applied.
+
+use std::collections::BTreeSet;
+
+use blixard_api::model::{Name, NodeId};
+
+use crate::scheduler;
+use crate::scheduler::warmth::Warmth;
+use crate::state::{Command, Moving, Phase, State, Wanted, downtime_max_ms};
+
+/// At most so many at a time: each is decided without the others.
+const COMMANDS_MAX: usize = 64;
+
+/// Of those that leave a node so many move at a time: each takes its share of the network.
+const MOVES_MAX: usize = 2;
+
+/// So many machines have a place looked for at a time: where nothing fits, that takes a look at many nodes.
+const LOOKS_MAX: usize = 256;
+
+/// What is to be done next. Nothing, where no node has room.
+pub fn missing(state: &State) -> Vec<Command> {
+    missing_behind(state, &mut None)
+}
+
+/// The same for who looks again and again: machines that nothing fits must not keep others waiting.
+pub fn missing_behind(state: &State, last: &mut Option<Name>) -> Vec<Command> {
+    next_commands(state, &Warmth::default(), last)
+}
+
+/// The same, placing VMs by the nodes' cache reports.
+pub(crate) fn next_commands(
+    state: &State,
+    warmth: &Warmth,
+    last: &mut Option<Name>,
+) -> Vec<Command> {
+    let lost = state.left().filter(|(_, it)| it.is_lost);
+    let evicted = lost.flat_map(|(node, _)| evicted(state, node));
+    let draining = state
+        .left()
+        .filter(|(_, it)| it.is_draining && it.maintenance_s.is_none());
+    let drained = draining.flat_map(|(node, _)| leaving(state, warmth, node));
+    let urgent = evicted.chain(stranded(state)).chain(drained);
+    let mut commands: Vec<Command> = urgent.take(COMMANDS_MAX).collect();
+    let behind = last.clone();
+    let mut given = BTreeSet::new();
+    for vm in state.waiting(behind.as_ref()).take(LOOKS_MAX) {
+        if commands.len() == COMMANDS_MAX {
+            break;
+        }
+        let vm_name = &vm.spec.name;
+        *last = Some(vm_name.clone());
+        if let Some(node) = scheduler::choose_with(state, warmth, vm, &given) {
+            given.insert(node);
+            let vm = vm_name.clone();
+            commands.push(Command::Place { vm, node });
+        }
+    }
+    commands
+}
+
+/// Machines of a node that is lost.
+fn evicted(state: &State, node: NodeId) -> impl Iterator<Item = Command> {
+    let there = state
+        .on(node)
+        .filter(move |vm| vm.placement.is_some_and(|it| it.node == node));
+    there.map(move |vm| {
+        let vm = vm.spec.name.clone();
+        Command::Evict { vm, node }
+    })
+}
+
+/// Machines on their way to a node that is lost.
+fn stranded(state: &State) -> impl Iterator<Item = Command> {
+    let moving = state.moving_ones();
+    let moving = moving.filter_map(|vm| Some((vm, vm.moving?.to)));
+    let is_lost = |node| {
+        state
+            .nodes
+            .get(&node)
+            .is_none_or(|it| it.is_lost || it.maintenance_s.is_some())
+    };
+    let stranded = moving.filter(move |(_, to)| is_lost(to.node));
+    stranded.map(|(vm, to)| Command::Moving {
+        vm: vm.spec.name.clone(),
+        generation: to.generation,
+        step: Moving::Failed {
+            why: "the target node is lost or in maintenance".to_owned(),
+        },
+    })
+}
+
+/// Machines that leave a node which is to be empty. One that could not move stays until somebody asks again.
+fn leaving(state: &State, warmth: &Warmth, node: NodeId) -> Vec<Command> {
+    let there = || {
+        let on = state.on(node);
+        on.filter(|vm| vm.placement.is_some_and(|it| it.node == node))
+    };
+    let moving = there().filter(|vm| vm.moving.is_some()).count();
+    let ready = there().filter(|vm| {
+        let runs = vm.phase == Phase::Running && vm.wanted == Wanted::Running;
+        runs && vm.moving.is_none() && vm.why.is_none()
+    });
+    let moves = ready.filter_map(|vm| {
+        let node =
+            scheduler::choose_with(state, warmth, &scheduler::leaving(vm), &BTreeSet::new())?;
+        let vm = vm.spec.name.clone();
+        Some(Command::Migrate {
+            vm,
+            node,
+            downtime_max_ms: downtime_max_ms(),
+        })
+    });
+    moves.take(MOVES_MAX.saturating_sub(moving)).collect()
+}

@@ -1,0 +1,444 @@
+//! Machines of QEMU, with or without KVM.
+//!
+//! Each is a daemon of its own with a folder, named by machine and generation, that holds its sockets: `qmp`, where QEMU is told things,
+//! and `console`. So whoever comes later finds all machines by looking. What a console says also goes to a log that stays.
+
+mod boot_failure;
+mod command_line;
+pub(crate) mod fencing;
+mod files;
+mod firewall;
+mod log;
+mod migration;
+mod ports;
+mod process;
+mod qmp;
+mod sandbox;
+mod socket;
+
+use std::num::NonZeroU16;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use blixard_api::client::Stream;
+use blixard_api::model::{Generation, Name, OnPartition, VmSpec};
+use serde_json::json;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::{TcpStream, UnixStream};
+
+use super::{Activity, Capabilities, Hypervisor, HypervisorError, Status, VmInstance};
+pub use blixard_api::config::Accelerator;
+use command_line::{Machine, StartMode};
+pub(crate) use sandbox::GROUP;
+
+/// For a machine to be gone that was told to quit. Then it is killed.
+const END_WAIT_MAX: Duration = Duration::from_secs(10);
+const LOOK_EVERY: Duration = Duration::from_millis(20);
+/// For an answer to what it does, while all others wait.
+const LOOK_WAIT_MAX: Duration = Duration::from_secs(2);
+
+/// For how long guests may reach too much, if somebody removes the rules; and until that is tried again where it failed.
+const WALL_LOOK_EVERY: Duration = Duration::from_secs(5);
+const WALL_RETRY: Duration = Duration::from_secs(60);
+/// In the folder of a machine that is not held when its node is cut off.
+const RUNS_ON: &str = "runs-on";
+
+/// All machines of a node.
+#[derive(Clone, Debug)]
+pub struct Qemu {
+    pub program: String,
+    /// Its version, as `(7, 2)`.
+    pub version: (u32, u32),
+    pub accelerator: Accelerator,
+    /// A folder for each machine.
+    pub machines: PathBuf,
+    /// A log for each machine, of all its lives.
+    pub logs: PathBuf,
+    /// Where their disks are, over NBD.
+    pub disks: PathBuf,
+}
+
+impl Qemu {
+    /// Before the first machine. Without it they run as well.
+    pub async fn wall_off() -> bool {
+        let built = firewall::build().await;
+        if let Err(error) = &built {
+            tracing::warn!(%error, "guests can reach this node's loopback services and the cloud metadata address; run blixardd as root with nftables installed (docs/reference/blixard.md)");
+        }
+        built.is_ok()
+    }
+
+    /// Puts back what somebody has removed, for as long as the process runs.
+    pub async fn keep_wall() {
+        loop {
+            tokio::time::sleep(WALL_LOOK_EVERY).await;
+            if !firewall::stands().await {
+                tracing::warn!(
+                    "restoring the firewall rules that block guests from this node's loopback; a firewall reload may have removed them"
+                );
+                while !Self::wall_off().await {
+                    tokio::time::sleep(WALL_RETRY).await;
+                }
+            }
+        }
+    }
+
+    /// A machine's console, while it runs. It has one at a time; others wait for theirs.
+    pub async fn console(
+        &self,
+        name: &Name,
+        generation: Generation,
+    ) -> std::io::Result<UnixStream> {
+        socket::connect(&self.folder(name, generation), "console").await
+    }
+
+    /// The end of what its console has said, in all its lives on this node.
+    pub fn said(&self, name: &Name, bytes_max: u64) -> std::io::Result<Vec<u8>> {
+        log::end(&self.log(name), bytes_max)
+    }
+
+    /// A connection to a port of its guest, once somebody there accepts it.
+    pub async fn enter(
+        &self,
+        name: &Name,
+        (generation, port): (Generation, NonZeroU16),
+    ) -> Result<TcpStream, HypervisorError> {
+        ports::enter(&self.folder(name, generation), port).await
+    }
+
+    fn log(&self, name: &Name) -> PathBuf {
+        self.logs.join(format!("{name}.log"))
+    }
+
+    /// On a thread of its own: a disk that is slow must not keep the machines of a node that is cut off from being held.
+    async fn cut_log(&self, name: &Name) {
+        let log = self.log(name);
+        let cut = tokio::task::spawn_blocking(move || log::cut(&log)).await;
+        if let Err(error) = cut.unwrap_or_else(|ended| Err(std::io::Error::other(ended))) {
+            tracing::warn!(machine = %name, %error, "some console output was lost; check the disk of the data directory");
+        }
+    }
+
+    fn folder(&self, name: &Name, generation: Generation) -> PathBuf {
+        self.machines.join(format!("{name}.{generation}"))
+    }
+
+    fn folder_of(&self, machine: &VmInstance) -> PathBuf {
+        self.folder(&machine.name, machine.generation)
+    }
+
+    fn folders(&self) -> std::io::Result<Vec<(Name, Generation, PathBuf)>> {
+        folders(&self.machines)
+    }
+
+    async fn begin(
+        &self,
+        spec: &VmSpec,
+        (generation, beginning): (Generation, StartMode),
+    ) -> Result<(), HypervisorError> {
+        let folder = self.folder(&spec.name, generation);
+        let leftovers = self.folders().map_err(failed(&self.machines))?;
+        for (_, _, path) in leftovers.iter().filter(|(name, ..)| *name == spec.name) {
+            if process::of(path).map_err(failed(path))?.is_some() {
+                return Err(HypervisorError(format!(
+                    "VM `{}` already exists",
+                    spec.name
+                )));
+            }
+            std::fs::remove_dir_all(path).map_err(failed(path))?;
+        }
+        sandbox::sweep(&self.machines);
+        std::fs::create_dir_all(&folder).map_err(failed(&folder))?;
+        if spec.on_partition == OnPartition::Run {
+            std::fs::write(folder.join(RUNS_ON), "").map_err(failed(&folder))?;
+        }
+        self.launch(Machine {
+            spec,
+            beginning,
+            accelerator: self.accelerator,
+            user: sandbox::user(generation),
+            version: self.version,
+            folder: &folder,
+            log: &self.log(&spec.name),
+            disks: &self.disks,
+        })
+        .await?;
+        let held = process::of(&folder).and_then(|pid| {
+            pid.map_or(Ok(()), |pid| {
+                sandbox::hold(pid, &folder, (spec, self.accelerator))
+            })
+        });
+        if let Err(error) = held {
+            tracing::warn!(machine = %spec.name, %error, "cgroups are unavailable, so the VM runs without resource limits");
+        }
+        Ok(())
+    }
+
+    #[expect(clippy::disallowed_methods, reason = "QEMU itself")]
+    async fn launch(&self, machine: Machine<'_>) -> Result<(), HypervisorError> {
+        let mut command = std::process::Command::new(&self.program);
+        // Its sockets are named from there: whole paths may be too long for the kernel.
+        command.current_dir(machine.folder);
+        command.args(machine.arguments());
+        let program = self.program.clone();
+        // It becomes a daemon once it has all that it was told of, or says what it lacks.
+        let started = tokio::task::spawn_blocking(move || command.output()).await;
+        let started = started.map_err(|error| HypervisorError(error.to_string()))?;
+        let said = started.map_err(|error| {
+            HypervisorError(format!(
+                "cannot run `{program}`: {error}; install QEMU on this node"
+            ))
+        })?;
+        match said.status.success() {
+            true => Ok(()),
+            false => Err(HypervisorError(
+                String::from_utf8_lossy(&said.stderr).trim().to_owned(),
+            )),
+        }
+    }
+}
+
+impl Hypervisor for Qemu {
+    async fn list(&self) -> Result<Vec<VmInstance>, HypervisorError> {
+        let folders = self.folders().map_err(failed(&self.machines))?;
+        for (name, ..) in &folders {
+            if log::is_full(&self.log(name)) {
+                self.cut_log(name).await;
+            }
+        }
+        // All at once: a guest can keep its QEMU from answering, and must not hold up the others.
+        let looks = folders
+            .into_iter()
+            .map(|(name, generation, folder)| async move {
+                let status = status(&folder).await?;
+                Some(VmInstance {
+                    name,
+                    generation,
+                    status,
+                })
+            });
+        let found = futures_util::future::join_all(looks).await;
+        Ok(found.into_iter().flatten().collect())
+    }
+
+    fn capabilities(&self) -> Capabilities {
+        Capabilities {
+            cpus_max: command_line::CPUS_MAX,
+        }
+    }
+
+    async fn lacks(&self, spec: &VmSpec) -> Result<Option<String>, HypervisorError> {
+        for path in [&spec.kernel, &spec.initrd].into_iter().flatten() {
+            if let Some(why) = files::look(path).await? {
+                return Ok(Some(format!("{}: {why}", path.display())));
+            }
+        }
+        Ok(None)
+    }
+
+    async fn start(&self, spec: &VmSpec, generation: Generation) -> Result<(), HypervisorError> {
+        self.begin(spec, (generation, StartMode::Boot)).await
+    }
+
+    async fn receive(&self, spec: &VmSpec, generation: Generation) -> Result<(), HypervisorError> {
+        self.begin(spec, (generation, StartMode::Incoming)).await
+    }
+
+    async fn send<L>(
+        &self,
+        machine: &VmInstance,
+        line: L,
+        downtime_max: Duration,
+    ) -> Result<(), HypervisorError>
+    where
+        L: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    {
+        self.send_over(machine, line, downtime_max).await
+    }
+
+    async fn finish_sending(&self, machine: &VmInstance) -> Result<(), HypervisorError> {
+        self.finish(machine).await
+    }
+
+    async fn recall(
+        &self,
+        machine: &VmInstance,
+        memory: impl AsyncRead + Unpin + Send,
+    ) -> Result<(), HypervisorError> {
+        self.take_memory(machine, memory).await
+    }
+
+    async fn give_up_sending(&self, machine: &VmInstance) -> Result<(), HypervisorError> {
+        self.resume(machine).await
+    }
+
+    async fn power_down(&self, machine: &VmInstance) -> Result<(), HypervisorError> {
+        let folder = self.folder_of(machine);
+        qmp::tell(&folder, "system_powerdown", json!({}))
+            .await
+            .map(drop)
+    }
+
+    async fn end(&self, machine: &VmInstance) -> Result<(), HypervisorError> {
+        let folder = self.folder_of(machine);
+        let quits = qmp::tell(&folder, "quit", json!({}));
+        // One that hears nobody is killed at once. Ended already is fine.
+        let is_deaf = tokio::time::timeout(LOOK_WAIT_MAX, quits).await.is_err();
+        let began = tokio::time::Instant::now();
+        // It has closed its socket long before it lets its disks go.
+        while let Some(pid) = process::of(&folder).map_err(failed(&folder))? {
+            if is_deaf || began.elapsed() > END_WAIT_MAX {
+                process::kill(pid);
+            }
+            tokio::time::sleep(LOOK_EVERY).await;
+        }
+        std::fs::remove_dir_all(&folder).map_err(failed(&folder))?;
+        sandbox::sweep(&self.machines);
+        Ok(())
+    }
+
+    async fn forget(&self, name: &Name) -> Result<(), HypervisorError> {
+        // Of one that ended by itself.
+        let leftovers = self.folders().map_err(failed(&self.machines))?;
+        for (_, _, path) in leftovers.iter().filter(|(it, ..)| it == name) {
+            if process::of(path).map_err(failed(path))?.is_none() {
+                std::fs::remove_dir_all(path).map_err(failed(path))?;
+            }
+        }
+        sandbox::sweep(&self.machines);
+        let log = self.log(name);
+        log::delete(&log).map_err(failed(&log))
+    }
+
+    async fn pause(&self, machine: &VmInstance) -> Result<(), HypervisorError> {
+        let folder = self.folder_of(machine);
+        fencing::take_over(&folder);
+        qmp::tell(&folder, "stop", json!({})).await.map(drop)
+    }
+
+    async fn connect_console(
+        &self,
+        name: &Name,
+        generation: Generation,
+    ) -> std::io::Result<Stream> {
+        Ok(Box::new(self.console(name, generation).await?))
+    }
+
+    async fn console_log(&self, name: &Name, bytes_max: u64) -> std::io::Result<Vec<u8>> {
+        let (qemu, name) = (self.clone(), name.clone());
+        tokio::task::spawn_blocking(move || qemu.said(&name, bytes_max)).await?
+    }
+
+    async fn connect_port(
+        &self,
+        name: &Name,
+        generation: Generation,
+        port: NonZeroU16,
+    ) -> std::io::Result<Stream> {
+        let stream = self.enter(name, (generation, port)).await;
+        Ok(Box::new(stream.map_err(std::io::Error::other)?))
+    }
+
+    async fn connect_migration(
+        &self,
+        name: &Name,
+        generation: Generation,
+    ) -> std::io::Result<Stream> {
+        let directory = self.folder(name, generation);
+        Ok(Box::new(socket::connect(&directory, "incoming").await?))
+    }
+
+    fn guest_failure(&self, machine: &VmInstance) -> Option<String> {
+        boot_failure::find(&self.folder_of(machine), &self.log(&machine.name))
+    }
+
+    async fn activity(&self, machine: &VmInstance) -> Result<Activity, HypervisorError> {
+        let folder = self.folder_of(machine);
+        let status = qmp::tell(&folder, "query-status", json!({})).await?;
+        if status["status"] != "running" {
+            return Err(HypervisorError("the VM is not running".to_owned()));
+        }
+        let said = qmp::tell(&folder, "query-blockstats", json!({})).await?;
+        let disks = said.as_array().into_iter().flatten();
+        let written = disks.filter_map(|disk| disk["stats"]["wr_bytes"].as_u64());
+        let gone = || HypervisorError("QEMU has exited".to_owned());
+        Ok(Activity {
+            busy: process::of(&folder)
+                .map_err(failed(&folder))?
+                .and_then(process::busy)
+                .ok_or_else(gone)?,
+            written_bytes: written.sum(),
+            connections: ports::connections(&folder).await?,
+            is_kept_awake: is_kept_awake(&folder).await?,
+        })
+    }
+
+    async fn resume(&self, machine: &VmInstance) -> Result<(), HypervisorError> {
+        let folder = self.folder_of(machine);
+        fencing::take_over(&folder);
+        // It may have been held in the middle of a move that nobody goes on with.
+        qmp::tell(&folder, "migrate_cancel", json!({})).await?;
+        // Or by its guest (S3), which it is denied, and can do all the same. An error where it was not.
+        qmp::tell(&folder, "system_wakeup", json!({})).await.ok();
+        qmp::tell(&folder, "cont", json!({})).await.map(drop)
+    }
+}
+
+/// What a machine does. None: it has ended, and left its folder.
+async fn status(folder: &Path) -> Option<Status> {
+    let said = qmp::tell(folder, "query-status", json!({}));
+    let said = tokio::time::timeout(LOOK_WAIT_MAX, said).await;
+    let Ok(Ok(said)) = said else {
+        // Where that is not known, it is not taken for dead.
+        let is_gone = matches!(process::of(folder), Ok(None));
+        return (!is_gone).then_some(Status::Silent);
+    };
+    Some(match said["status"].as_str() {
+        Some("running") => Status::Runs,
+        Some("shutdown") => Status::Off,
+        Some("inmigrate") => Status::Incoming,
+        // It cannot go on, whatever it is told.
+        Some("internal-error") => Status::Broken,
+        _ => Status::Paused,
+    })
+}
+
+/// Whether somebody in the guest has the port open that is for this.
+async fn is_kept_awake(folder: &Path) -> Result<bool, HypervisorError> {
+    let said = qmp::tell(folder, "query-chardev", json!({})).await?;
+    let mut ports = said.as_array().into_iter().flatten();
+    let port = ports.find(|it| it["label"] == command_line::AWAKE);
+    Ok(port.is_some_and(|it| it["frontend-open"] == true))
+}
+
+fn folders(machines: &Path) -> std::io::Result<Vec<(Name, Generation, PathBuf)>> {
+    let mut found = Vec::new();
+    for entry in std::fs::read_dir(machines)? {
+        let path = entry?.path();
+        let name = path.file_name().and_then(|it| it.to_str());
+        let parts = name.and_then(|it| it.split_once('.'));
+        let parts = parts.and_then(|(name, generation)| {
+            let generation = generation.parse().ok().map(Generation);
+            Some((name.parse().ok()?, generation?))
+        });
+        if let Some((name, generation)) = parts {
+            found.push((name, generation, path));
+        }
+    }
+    found.sort();
+    Ok(found)
+}
+
+/// Which QEMU a program is. One that does not say is taken for an old one, or does not run at all, and then a machine says so.
+#[expect(clippy::disallowed_methods, reason = "QEMU itself")]
+pub(crate) fn version(program: &str) -> (u32, u32) {
+    let said = std::process::Command::new(program)
+        .arg("--version")
+        .output();
+    let said = said.map(|it| String::from_utf8_lossy(&it.stdout).into_owned());
+    command_line::version(&said.unwrap_or_default()).unwrap_or_default()
+}
+
+fn failed(path: &Path) -> impl Fn(std::io::Error) -> HypervisorError {
+    move |error| HypervisorError(format!("{}: {error}", path.display()))
+}

@@ -1,0 +1,247 @@
+//! The machine that QEMU is told to be: its command line. Pure.
+
+use std::path::Path;
+
+use blixard_api::config::Accelerator;
+use blixard_api::model::{Name, VmSpec};
+use serde_json::json;
+
+use super::{process, sandbox};
+
+/// For so long a disk whose server is away lets requests wait.
+const RECONNECT_SECONDS: u32 = 3600;
+
+/// From here on QEMU has another word for who it becomes, and from 10 on the old one is gone.
+const RUN_WITH: (u32, u32) = (9, 1);
+/// Since which QEMU the machine is known that all get.
+const MACHINE_FROM: (u32, u32) = (7, 2);
+/// What virtio knows of a disk's name, and how much of that tells apart those that begin alike.
+const SERIAL_CHARS: usize = 20;
+const SERIAL_HASH_CHARS: usize = 8;
+
+/// Of `q35` without an interrupt controller of its own for them.
+pub(super) const CPUS_MAX: u32 = 255;
+
+/// A port that leads nowhere: a guest is not idle while somebody in it has this open.
+pub(super) const AWAKE: &str = "awake";
+
+/// Nobody could wake a guest that suspends itself (S3), and it would hear no power button.
+const ALWAYS: [&str; 5] = [
+    "-nodefaults",
+    "-no-user-config",
+    "-daemonize",
+    "-global",
+    "ICH9-LPC.disable_s3=1",
+];
+
+/// For QEMU, with the processor that it makes best.
+fn accel_and_cpu(accelerator: Accelerator) -> (&'static str, &'static str) {
+    match accelerator {
+        Accelerator::Kvm => ("kvm", "host"),
+        Accelerator::Tcg => ("tcg,thread=multi", "max"),
+    }
+}
+
+/// How it begins.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum StartMode {
+    Boot,
+    /// With the memory of one that runs elsewhere.
+    Incoming,
+}
+
+pub(super) struct Machine<'a> {
+    pub(super) spec: &'a VmSpec,
+    pub(super) beginning: StartMode,
+    pub(super) accelerator: Accelerator,
+    /// Who it becomes before its guest begins. None: it stays who we are.
+    pub(super) user: Option<u32>,
+    pub(super) version: (u32, u32),
+    /// Where it is started, and has its sockets.
+    pub(super) folder: &'a Path,
+    pub(super) log: &'a Path,
+    pub(super) disks: &'a Path,
+}
+
+impl Machine<'_> {
+    pub(super) fn arguments(&self) -> Vec<String> {
+        let spec = self.spec;
+        let mut arguments = ALWAYS.map(str::to_owned).to_vec();
+        let mut add = |name: &str, value: String| arguments.extend([name.to_owned(), value]);
+        add("-name", format!("guest={}", spec.name));
+        add("-display", "none".to_owned());
+        // A guest that breaks out mounts nothing and loads no kernel. More cannot be denied to one that becomes a daemon.
+        let sandbox = "on,obsolete=deny,resourcecontrol=deny";
+        add("-sandbox", sandbox.to_owned());
+        if let Some(user) = self.user {
+            let group = sandbox::GROUP;
+            match self.version >= RUN_WITH {
+                true => add("-run-with", format!("user={user}:{group}")),
+                false => add("-runas", format!("{user}:{group}")),
+            }
+        }
+        let (accelerator, cpu) = accel_and_cpu(self.accelerator);
+        add("-machine", machine(self.version).to_owned());
+        add("-accel", accelerator.to_owned());
+        add("-cpu", cpu.to_owned());
+        add("-smp", spec.cpus.to_string());
+        // QEMU (7.2, in software) forgets some of what a guest writes while it moves, if its memory is whole in pieces of 256 KiB.
+        let odd = match self.accelerator {
+            Accelerator::Kvm => 0,
+            Accelerator::Tcg => 8,
+        };
+        add("-m", format!("{}K", spec.memory_mb * 1024 + odd));
+        if self.beginning == StartMode::Incoming {
+            add("-incoming", "unix:incoming".to_owned());
+        }
+        // So that a guest that powered itself off is told from a machine that died.
+        add("-action", "shutdown=pause".to_owned());
+        if let Some(kernel) = &spec.kernel {
+            add("-kernel", kernel.display().to_string());
+            add("-append", spec.command_line.clone());
+        } else {
+            // The firmware and the boot loader then print to the serial console.
+            add("-machine", "graphics=off".to_owned());
+        }
+        if let Some(initrd) = &spec.initrd {
+            add("-initrd", initrd.display().to_string());
+        }
+        let pid = self.folder.join(process::FILE);
+        add("-pidfile", pid.display().to_string());
+        add("-qmp", "unix:qmp,server=on,wait=off".to_owned());
+        // Each has one client at a time, and a blixardd that hangs lets go of nothing.
+        add("-qmp", "unix:guard,server=on,wait=off".to_owned());
+        let log = escaped(self.log);
+        add(
+            "-chardev",
+            format!("socket,id=console,path=console,server=on,wait=off,logfile={log},logappend=on"),
+        );
+        add("-serial", "chardev:console".to_owned());
+        add("-device", "virtio-rng-pci".to_owned());
+        add("-netdev", self.network());
+        add(
+            "-device",
+            "virtio-net-pci,netdev=network,romfile=".to_owned(),
+        );
+        for (number, disk) in spec.disks.iter().enumerate() {
+            add("-blockdev", self.blockdev(number, &disk.name));
+            let serial = serial(spec, &disk.name);
+            // A kernel that is given has the first place.
+            let boot = match spec.kernel {
+                Some(_) => String::new(),
+                None => format!(",bootindex={number}"),
+            };
+            let device = format!("virtio-blk-pci,drive=disk{number},serial={serial}");
+            add("-device", format!("{device},write-cache=on{boot}"));
+        }
+        // Behind all others: guests call their network by its place.
+        add("-chardev", format!("null,id={AWAKE}"));
+        let awake = format!("virtserialport,chardev={AWAKE},name=blixard.awake");
+        for device in ["virtio-serial-pci", &awake] {
+            add("-device", device.to_owned());
+        }
+        arguments
+    }
+
+    fn network(&self) -> String {
+        // At a port that is free; QEMU tells which (`ports.rs`).
+        let ways = self.spec.ports.iter();
+        let ways = ways.map(|port| format!(",hostfwd=tcp:127.0.0.1:0-:{}", port.to));
+        format!("user,id=network{}", ways.collect::<String>())
+    }
+
+    /// The guest's flush is the disk's flush, and what it discards is discarded.
+    fn blockdev(&self, number: usize, export: &Name) -> String {
+        let document = json!({
+            "driver": "nbd",
+            "node-name": format!("disk{number}"),
+            "export": export,
+            "server": {"type": "unix", "path": self.disks},
+            "reconnect-delay": RECONNECT_SECONDS,
+            "cache": {"direct": true, "no-flush": false},
+            "discard": "unmap",
+        });
+        document.to_string()
+    }
+}
+
+/// `QEMU emulator version 7.2.22 (Debian …)`
+pub(super) fn version(said: &str) -> Option<(u32, u32)> {
+    let (_, version) = said.split_once("version ")?;
+    let mut numbers = version.split(|it: char| !it.is_ascii_digit());
+    Some((numbers.next()?.parse().ok()?, numbers.next()?.parse().ok()?))
+}
+
+/// QEMU's options end at a comma, unless it is doubled.
+fn escaped(path: &Path) -> String {
+    path.display().to_string().replace(',', ",,")
+}
+
+/// By its number: `q35` is another one with each version of QEMU, which takes no memory of those before.
+fn machine(version: (u32, u32)) -> &'static str {
+    match version >= MACHINE_FROM {
+        true => "pc-q35-7.2",
+        false => "q35",
+    }
+}
+
+/// By what a guest finds a disk (`/dev/disk/by-id`): its name, of which virtio knows 20 characters. Where several of a machine begin alike,
+/// as those of a fork do, their ends are told apart.
+fn serial(spec: &VmSpec, disk: &Name) -> String {
+    let short = |name: &Name| name.as_str().chars().take(SERIAL_CHARS).collect::<String>();
+    let alike = spec
+        .disks
+        .iter()
+        .filter(|it| short(&it.name) == short(disk));
+    if alike.count() < 2 {
+        return short(disk);
+    }
+    let hash = blake3::hash(disk.as_str().as_bytes()).to_hex();
+    let (hash, name) = (&hash[..SERIAL_HASH_CHARS], disk.as_str());
+    format!("{}-{hash}", &name[..SERIAL_CHARS - 1 - SERIAL_HASH_CHARS])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_machine_is_what_its_spec_says() {
+        let spec: VmSpec = serde_json::from_value(json!({
+            "name": "web", "cpus": 2, "memory_mb": 256, "kernel": "/k", "initrd": "/i",
+            "disks": [{"name": "web"}, {"name": "a-disk-whose-name-is-long"}],
+        }))
+        .expect("a machine");
+        let machine = Machine {
+            spec: &spec,
+            beginning: StartMode::Boot,
+            accelerator: Accelerator::Kvm,
+            user: Some(7),
+            version: version("QEMU emulator version 7.2.22 (Debian 1)").expect("a version"),
+            folder: Path::new("/m/web.1"),
+            log: Path::new("/l/web,1.log"),
+            disks: Path::new("/d/nbd.sock"),
+        };
+        let arguments = machine.arguments();
+        let says = |name: &str, value: &str| {
+            let pair = arguments.windows(2);
+            pair.into_iter().any(|it| it[0] == name && it[1] == value)
+        };
+        assert!(says("-m", "262144K") && says("-smp", "2") && says("-kernel", "/k"));
+        assert!(says("-append", "console=ttyS0"));
+        assert!(says("-runas", "7:1879048192"));
+        let log = "logfile=/l/web,,1.log,";
+        assert!(arguments.iter().any(|it| it.contains(log)));
+        let disks = arguments
+            .iter()
+            .filter(|it| it.contains("\"driver\":\"nbd\""));
+        let disks: Vec<serde_json::Value> = disks
+            .map(|it| serde_json::from_str(it).expect("a document"))
+            .collect();
+        assert_eq!(disks.len(), 2);
+        assert_eq!(disks[0]["export"], "web");
+        assert_eq!(disks[0]["cache"]["no-flush"], false);
+        let serial = "serial=a-disk-whose-name-is,";
+        assert!(arguments.iter().any(|it| it.contains(serial)));
+    }
+}

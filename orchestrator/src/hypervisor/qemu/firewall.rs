@@ -1,0 +1,93 @@
+//! What guests do not reach through their node: its loopback, where services trust who asks, and the addresses at which clouds give away
+//! the keys of a node.
+//!
+//! QEMU connects for its guests, so it is by its users ([`super::sandbox`]) that the kernel knows them. Machines outlive this process, so the
+//! rules stay when it ends.
+
+use std::io;
+
+use blixard_api::model::Generation;
+
+use super::sandbox::{self, GROUP, USERS};
+
+/// What begins a connection is refused, but for questions to a name server, which may listen there. Answers to who came in pass.
+fn rules() -> String {
+    let (first, last) = (GROUP, GROUP + USERS);
+    format!(
+        "add table inet blixard
+        delete table inet blixard
+        table inet blixard {{
+            chain guests {{
+                type filter hook output priority filter; policy accept;
+                meta skuid < {first} accept
+                meta skuid > {last} accept
+                meta l4proto {{ tcp, udp }} th dport 53 accept
+                tcp flags & (syn | ack) != syn accept
+                ip daddr {{ 127.0.0.0/8, 169.254.0.0/16 }} meta l4proto tcp reject with tcp reset
+                ip daddr {{ 127.0.0.0/8, 169.254.0.0/16 }} reject
+                ip6 daddr {{ ::1, fe80::/10, fd00:ec2::254 }} reject
+            }}
+        }}"
+    )
+}
+
+/// Puts the rules in the place of those of an earlier process.
+#[expect(clippy::disallowed_methods, reason = "nft itself")]
+pub(super) async fn build() -> io::Result<()> {
+    if sandbox::user(Generation(0)).is_none() {
+        return Err(io::Error::other("VMs do not run as separate users"));
+    }
+    let told = move || std::process::Command::new("nft").arg(rules()).output();
+    let told = tokio::task::spawn_blocking(told).await;
+    let said = told.unwrap_or_else(|ended| Err(io::Error::other(ended)))?;
+    match said.status.success() {
+        true => Ok(()),
+        false => Err(io::Error::other(
+            String::from_utf8_lossy(&said.stderr).trim().to_owned(),
+        )),
+    }
+}
+
+/// Whether the rules are there still. A firewall that is loaded anew begins by removing all that there is.
+#[expect(clippy::disallowed_methods, reason = "nft itself")]
+pub(super) async fn stands() -> bool {
+    let list = ["list", "chain", "inet", "blixard", "guests"];
+    let told = move || std::process::Command::new("nft").args(list).output();
+    let told = tokio::task::spawn_blocking(told).await;
+    // One that cannot be asked now is asked again.
+    !matches!(told, Ok(Ok(said)) if !said.status.success())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::{Ipv4Addr, TcpListener};
+    use std::os::unix::process::CommandExt as _;
+    use std::process::Command;
+
+    use super::*;
+
+    #[tokio::test]
+    #[expect(clippy::disallowed_methods, reason = "another user connects")]
+    async fn a_guest_does_not_reach_what_its_node_keeps_to_itself() {
+        let Some(guest) = sandbox::user(Generation(7)) else {
+            return;
+        };
+        build().await.expect("nftables is installed");
+        let service = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("a port");
+        let port = service.local_addr().expect("its address").port();
+        let reaches = |user| {
+            let mut shell = Command::new("bash");
+            shell.args(["-c", &format!("exec 3<>/dev/tcp/127.0.0.1/{port}")]);
+            shell.uid(user).output().expect("bash").status.success()
+        };
+        assert!(reaches(0) && reaches(GROUP - 1));
+        assert!(!reaches(guest) && stands().await);
+        let flushed = Command::new("nft")
+            .arg("delete table inet blixard")
+            .status();
+        assert!(flushed.expect("nft").success() && !stands().await);
+        assert!(reaches(guest), "nothing else keeps it away");
+        build().await.expect("again");
+        assert!(!reaches(guest) && stands().await);
+    }
+}

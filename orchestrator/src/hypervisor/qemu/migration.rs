@@ -1,0 +1,211 @@
+//! A machine's memory on its way to another QEMU, or from the store.
+
+use std::os::fd::AsFd as _;
+use std::path::Path;
+use std::time::Duration;
+
+use rustix::io::ioctl_fionbio;
+use rustix::net::{Shutdown, shutdown};
+use serde_json::json;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::UnixStream;
+use tokio::time::Instant;
+
+use super::{LOOK_EVERY, Qemu, failed, qmp};
+use crate::hypervisor::{Hypervisor as _, HypervisorError, VmInstance};
+
+const BYTES_PER_S_MAX: u64 = 1 << 32;
+/// For all of a large memory.
+const SEND_WAIT_MAX: Duration = Duration::from_secs(3600);
+const FINISH_WAIT_MAX: Duration = Duration::from_secs(60);
+
+impl Qemu {
+    /// Until the guest is paused, and all but a little of it is there.
+    pub(super) async fn send_over<L>(
+        &self,
+        machine: &VmInstance,
+        mut line: L,
+        downtime_max: Duration,
+    ) -> Result<(), HypervisorError>
+    where
+        L: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    {
+        let path = self.folder_of(machine);
+        self.end_older(&path).await?;
+        // A guest that writes faster than its memory goes over is slowed down, until it fits into the pause.
+        let on = ["pause-before-switchover", "auto-converge"];
+        let on = on.map(|it| json!({"capability": it, "state": true}));
+        let capabilities = json!({"capabilities": on});
+        qmp::tell(&path, "migrate-set-capabilities", capabilities).await?;
+        let downtime_ms = u64::try_from(downtime_max.as_millis()).unwrap_or(u64::MAX);
+        let limits = json!({"downtime-limit": downtime_ms, "max-bandwidth": BYTES_PER_S_MAX});
+        qmp::tell(&path, "migrate-set-parameters", limits).await?;
+        let (mut memory, theirs) = UnixStream::pair().map_err(failed(&path))?;
+        let uri = json!({"uri": "fd:memory"});
+        let given = Some(("memory", theirs.as_fd()));
+        qmp::tell_with(&path, given, ("migrate", uri)).await?;
+        drop(theirs);
+        // One that runs goes on by itself if nobody has the other end any more. Behind the hand-over that would be a second one of
+        // it, should this process die: so it holds that end too, and waits.
+        let status = qmp::tell(&path, "query-status", json!({})).await?;
+        if status["status"] == "running" {
+            let held = Some(("held", memory.as_fd()));
+            qmp::tell_with(&path, held, ("query-status", json!({}))).await?;
+            // QEMU has made it one that blocks, which is true of all who have it: a thread of ours would wait with the guest.
+            ioctl_fionbio(&memory, true).map_err(|error| failed(&path)(error.into()))?;
+        }
+        let relay = tokio::spawn(async move {
+            tokio::io::copy_bidirectional(&mut memory, &mut line)
+                .await
+                .ok();
+            memory
+        });
+        let paused = ("pre-switchover", SEND_WAIT_MAX);
+        tokio::select! {
+            paused = self.wait_for(machine, paused) => paused,
+            ended = relay => {
+                // Before the hand-over it is to go on, and is told so.
+                if let Ok(memory) = ended {
+                    shutdown(&memory, Shutdown::Both).ok();
+                }
+                self.wait_for(machine, paused).await
+            }
+        }
+    }
+
+    /// What a process of ours began that died: it waits for somebody who takes its memory.
+    async fn end_older(&self, folder: &Path) -> Result<(), HypervisorError> {
+        qmp::tell(folder, "migrate_cancel", json!({})).await?;
+        let began = Instant::now();
+        while began.elapsed() < FINISH_WAIT_MAX {
+            let said = qmp::tell(folder, "query-migrate", json!({})).await?;
+            if !matches!(said["status"].as_str(), Some("active" | "cancelling")) {
+                return Ok(());
+            }
+            tokio::time::sleep(LOOK_EVERY).await;
+        }
+        let text = "an earlier memory transfer has not finished";
+        Err(HypervisorError(text.to_owned()))
+    }
+
+    pub(super) async fn finish(&self, machine: &VmInstance) -> Result<(), HypervisorError> {
+        let state = json!({"state": "pre-switchover"});
+        qmp::tell(&self.folder_of(machine), "migrate-continue", state).await?;
+        self.wait_for(machine, ("completed", FINISH_WAIT_MAX)).await
+    }
+
+    pub(super) async fn take_memory(
+        &self,
+        machine: &VmInstance,
+        mut memory: impl AsyncRead + Unpin + Send,
+    ) -> Result<(), HypervisorError> {
+        let folder = self.folder_of(machine);
+        let line = self
+            .connect_migration(&machine.name, machine.generation)
+            .await;
+        let mut line = line.map_err(failed(&folder))?;
+        // It takes what it needs. Whether that was enough, it says below.
+        tokio::io::copy(&mut memory, &mut line).await.ok();
+        drop(line);
+        let began = Instant::now();
+        while began.elapsed() < FINISH_WAIT_MAX {
+            let said = qmp::tell(&folder, "query-status", json!({})).await?;
+            match said["status"].as_str() {
+                Some("paused") => return Ok(()),
+                Some("inmigrate") => tokio::time::sleep(LOOK_EVERY).await,
+                status => {
+                    return Err(HypervisorError(format!(
+                        "cannot load the memory: {status:?}"
+                    )));
+                }
+            }
+        }
+        Err(HypervisorError("memory transfer incomplete".to_owned()))
+    }
+
+    async fn wait_for(
+        &self,
+        machine: &VmInstance,
+        (wanted, wait_max): (&str, Duration),
+    ) -> Result<(), HypervisorError> {
+        let folder = self.folder_of(machine);
+        let began = Instant::now();
+        loop {
+            let said = qmp::tell(&folder, "query-migrate", json!({})).await?;
+            let status = said["status"].as_str().unwrap_or_default();
+            if status == wanted {
+                return Ok(());
+            }
+            if matches!(status, "failed" | "cancelled") || began.elapsed() > wait_max {
+                let why = said["error-desc"].as_str().unwrap_or(status);
+                return Err(HypervisorError(format!("memory transfer failed: {why}")));
+            }
+            tokio::time::sleep(LOOK_EVERY).await;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::AsyncReadExt as _;
+
+    use super::*;
+    use crate::hypervisor::qemu::{Accelerator, process, version};
+    use crate::hypervisor::{Hypervisor as _, Status};
+    use blixard_api::model::Generation;
+
+    const PROGRAM: &str = "qemu-system-x86_64";
+
+    /// Jumps to itself, behind the sector that a kernel has for its loader.
+    fn kernel() -> Vec<u8> {
+        let mut bytes = vec![0; 64 << 10];
+        bytes[0x200..0x202].copy_from_slice(&[0xeb, 0xfe]);
+        bytes
+    }
+
+    #[tokio::test]
+    async fn a_machine_that_was_handed_over_stands_still_though_nobody_takes_its_memory_any_more() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let at = |name| folder.path().join(name);
+        let qemu = Qemu {
+            program: PROGRAM.to_owned(),
+            version: version(PROGRAM),
+            accelerator: Accelerator::Tcg,
+            machines: at("machines"),
+            logs: at("logs"),
+            disks: at("disks"),
+        };
+        for folder in [&qemu.machines, &qemu.logs, &qemu.disks] {
+            std::fs::create_dir(folder).expect("a folder");
+        }
+        std::fs::write(at("kernel"), kernel()).expect("written");
+        let spec = json!({"name": "web", "memory_mb": 64, "kernel": at("kernel")});
+        let spec = serde_json::from_value(spec).expect("a machine");
+        qemu.start(&spec, Generation(1)).await.expect("started");
+        let machine = qemu.list().await.expect("listed").remove(0);
+        assert_eq!(machine.status, Status::Runs);
+
+        let (theirs, mut ours) = tokio::io::duplex(1 << 20);
+        let reads = async {
+            let mut memory = vec![0; 1 << 20];
+            while ours.read(&mut memory).await.is_ok_and(|read| read > 0) {}
+        };
+        let sent = qemu.send(&machine, theirs, Duration::from_secs(1));
+        tokio::select! {
+            sent = sent => sent.expect("all but a little"),
+            () = reads => panic!("it breaks off"),
+        }
+        drop(ours);
+        // Whatever it says: nobody has heard the end.
+        let finished = qemu.finish_sending(&machine);
+        drop(tokio::time::timeout(Duration::from_secs(1), finished).await);
+        let status = qemu.list().await.expect("listed").remove(0).status;
+        // Its QEMU waits, and hears nobody.
+        assert!(
+            matches!(status, Status::Silent | Status::Paused),
+            "{status:?}"
+        );
+        let pid = process::of(&qemu.folder_of(&machine)).expect("known");
+        process::kill(pid.expect("it is there"));
+    }
+}

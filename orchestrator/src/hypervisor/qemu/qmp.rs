@@ -1,0 +1,95 @@
+//! QEMU's way to be told things: a JSON document a line, over a unix socket.
+
+use std::io;
+use std::os::fd::BorrowedFd;
+use std::path::Path;
+use std::time::Duration;
+
+use serde_json::{Value, json};
+use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
+use tokio::net::UnixStream;
+
+use super::socket;
+use crate::hypervisor::HypervisorError;
+
+/// QEMU answers at once, unless it hangs.
+const ANSWER_WAIT_MAX: Duration = Duration::from_secs(10);
+
+/// One command to the machine of a folder, over a connection of its own.
+pub(super) async fn tell(
+    folder: &Path,
+    command: &str,
+    arguments: Value,
+) -> Result<Value, HypervisorError> {
+    exchange(folder, "qmp", (None, command, arguments)).await
+}
+
+/// Sends a command over the guard's own monitor socket.
+pub(super) async fn as_guard(folder: &Path, command: &str) -> Result<Value, HypervisorError> {
+    exchange(folder, "guard", (None, command, json!({}))).await
+}
+
+/// The same with a socket that it knows by a name. It could not open one of ours: it is somebody else.
+pub(super) async fn tell_with(
+    folder: &Path,
+    given: Given<'_>,
+    (command, arguments): (&str, Value),
+) -> Result<Value, HypervisorError> {
+    exchange(folder, "qmp", (given, command, arguments)).await
+}
+
+type Given<'a> = Option<(&'a str, BorrowedFd<'a>)>;
+
+async fn exchange(
+    folder: &Path,
+    way: &str,
+    (given, command, arguments): (Given<'_>, &str, Value),
+) -> Result<Value, HypervisorError> {
+    let exchange = async {
+        let mut lines = BufReader::new(socket::connect(folder, way).await?);
+        hear(&mut lines).await?;
+        say(&mut lines, "qmp_capabilities", json!({})).await?;
+        if let Some((name, socket)) = given {
+            let document = json!({"execute": "getfd", "arguments": {"fdname": name}});
+            let text = format!("{document}\n");
+            socket::give(lines.get_ref(), text.as_bytes(), socket).await?;
+            answer(&mut lines).await?;
+        }
+        say(&mut lines, command, arguments).await
+    };
+    let said = tokio::time::timeout(ANSWER_WAIT_MAX, exchange).await;
+    let said =
+        said.map_err(|_late| HypervisorError(format!("{command}: QEMU is not responding")))?;
+    said.map_err(|error| HypervisorError(format!("{command}: {error}")))
+}
+
+async fn say(
+    lines: &mut BufReader<UnixStream>,
+    command: &str,
+    arguments: Value,
+) -> io::Result<Value> {
+    let document = json!({"execute": command, "arguments": arguments});
+    lines.write_all(format!("{document}\n").as_bytes()).await?;
+    answer(lines).await
+}
+
+async fn answer(lines: &mut BufReader<UnixStream>) -> io::Result<Value> {
+    loop {
+        let mut said = hear(lines).await?;
+        if let Some(why) = said["error"]["desc"].as_str() {
+            return Err(io::Error::other(why.to_owned()));
+        }
+        // What happens meanwhile is told in between.
+        if said.get("return").is_some() {
+            return Ok(said["return"].take());
+        }
+    }
+}
+
+async fn hear(lines: &mut BufReader<UnixStream>) -> io::Result<Value> {
+    let mut line = String::new();
+    if lines.read_line(&mut line).await? == 0 {
+        return Err(io::ErrorKind::UnexpectedEof.into());
+    }
+    Ok(serde_json::from_str(&line)?)
+}

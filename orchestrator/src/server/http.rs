@@ -1,0 +1,230 @@
+//! The routes under `/v1`. Each handler is one call to the service.
+
+use axum::extract::{Path, Query, Request, State};
+use axum::http::header;
+use axum::middleware::{self, Next};
+use axum::response::{IntoResponse as _, Response};
+use axum::routing::{delete, get, post};
+use axum::{Json, Router};
+use blixard_api::model::{Name, VmSpec};
+use blixard_api::requests::{
+    Drain, Fork, Invite, Migrate, Options, Restart, SetState, TakeSnapshot,
+};
+use blixard_api::resources::{
+    Done, Event, Invitation, LastKnown, NodeDocument, Plan, Snapshot, VmActivity, VmDocument,
+};
+
+use super::{Reply, upgrade};
+use crate::service::{ApiError, Node};
+
+const ERROR_BYTES_MAX: usize = 64 << 10;
+
+pub(super) fn routes(node: &Node) -> Router {
+    Router::new()
+        .route("/v1/vms", get(list_vms).post(create_vm))
+        .route("/v1/vms/{name}", get(get_vm).put(update_vm))
+        .route("/v1/vms/{name}/want", post(set_state))
+        .route("/v1/vms/{name}/restart", post(restart))
+        .route("/v1/vms/{name}/migrate", post(migrate))
+        .route("/v1/vms/{name}/fork", post(fork))
+        .route(
+            "/v1/vms/{name}/snapshots",
+            get(list_snapshots).post(take_snapshot),
+        )
+        .route(
+            "/v1/vms/{name}/snapshots/{snapshot}",
+            delete(delete_snapshot),
+        )
+        .route("/v1/vms/{name}/plan", get(plan))
+        .route("/v1/vms/{name}/log", get(console_log))
+        .route("/v1/vms/{name}/console", get(console))
+        .route("/v1/plan", post(plan_new))
+        .route("/v1/nodes", get(list_nodes))
+        .route("/v1/nodes/{name}", delete(remove_node))
+        .route("/v1/nodes/{name}/drain", post(drain))
+        .route("/v1/nodes/{name}/vms", get(vms_on))
+        .route("/v1/leave", post(leave))
+        .route("/v1/invitations", post(invite))
+        .route("/v1/events", get(events))
+        .route("/v1/activity", get(activity))
+        .route("/v1/validate", post(validate))
+        .layer(middleware::from_fn_with_state(node.clone(), once_ready))
+        .route("/v1/last-known", get(last_known))
+        .layer(middleware::map_response(as_json_error))
+        .with_state(node.clone())
+}
+
+async fn once_ready(node: State<Node>, request: Request, next: Next) -> Result<Response, ApiError> {
+    node.wait_until_ready().await?;
+    Ok(next.run(request).await)
+}
+
+/// axum rejects a malformed request in plain text. Clients look for the cause in the JSON error.
+async fn as_json_error(response: Response) -> Response {
+    let content_type = response.headers().get(header::CONTENT_TYPE);
+    let is_text = content_type.is_some_and(|it| it.as_bytes().starts_with(b"text/plain"));
+    let status = response.status();
+    if !status.is_client_error() || !is_text {
+        return response;
+    }
+    let body = axum::body::to_bytes(response.into_body(), ERROR_BYTES_MAX)
+        .await
+        .unwrap_or_default();
+    let text = String::from_utf8_lossy(&body);
+    let cause =
+        text.trim_start_matches("Failed to deserialize the JSON body into the target type: ");
+    let cause = cause.split(" at line 1 column ").next().unwrap_or(cause);
+    ApiError(status, cause.to_owned()).into_response()
+}
+
+async fn list_vms(node: State<Node>) -> Reply<Vec<VmDocument>> {
+    node.list_vms().await.map(Json)
+}
+
+async fn get_vm(node: State<Node>, name: Path<Name>, options: Query<Options>) -> Reply<VmDocument> {
+    node.get_vm(&name, options.after).await.map(Json)
+}
+
+async fn create_vm(node: State<Node>, options: Query<Options>, spec: Json<VmSpec>) -> Reply<Done> {
+    node.create_vm(spec.0, &options).await.map(Json)
+}
+
+async fn update_vm(
+    node: State<Node>,
+    name: Path<Name>,
+    options: Query<Options>,
+    spec: Json<VmSpec>,
+) -> Reply<Done> {
+    node.update_vm(&name, spec.0, &options).await.map(Json)
+}
+
+async fn set_state(
+    node: State<Node>,
+    name: Path<Name>,
+    options: Query<Options>,
+    body: Json<SetState>,
+) -> Reply<Done> {
+    node.set_state(name.0, body.0, &options).await.map(Json)
+}
+
+async fn restart(
+    node: State<Node>,
+    name: Path<Name>,
+    options: Query<Options>,
+    body: Json<Restart>,
+) -> Reply<Done> {
+    node.restart(name.0, body.0, &options).await.map(Json)
+}
+
+async fn migrate(
+    node: State<Node>,
+    name: Path<Name>,
+    options: Query<Options>,
+    body: Json<Migrate>,
+) -> Reply<Done> {
+    node.migrate(name.0, body.0, &options).await.map(Json)
+}
+
+async fn fork(
+    node: State<Node>,
+    name: Path<Name>,
+    options: Query<Options>,
+    body: Json<Fork>,
+) -> Reply<Done> {
+    node.fork(&name, body.0, &options).await.map(Json)
+}
+
+async fn list_snapshots(
+    node: State<Node>,
+    name: Path<Name>,
+    options: Query<Options>,
+) -> Reply<Vec<Snapshot>> {
+    node.list_snapshots(&name, &options).await.map(Json)
+}
+
+async fn take_snapshot(
+    node: State<Node>,
+    name: Path<Name>,
+    options: Query<Options>,
+    body: Json<TakeSnapshot>,
+) -> Reply<TakeSnapshot> {
+    node.take_snapshot(&name, body.0, &options).await.map(Json)
+}
+
+async fn delete_snapshot(
+    node: State<Node>,
+    Path((name, snapshot)): Path<(Name, String)>,
+    options: Query<Options>,
+) -> Reply<()> {
+    node.delete_snapshot(&name, &snapshot, &options)
+        .await
+        .map(Json)
+}
+
+async fn plan(node: State<Node>, name: Path<Name>) -> Reply<Plan> {
+    node.plan(&name).await.map(Json)
+}
+
+async fn plan_new(node: State<Node>, spec: Json<VmSpec>) -> Reply<Plan> {
+    node.plan_new(spec.0).await.map(Json)
+}
+
+async fn validate(node: State<Node>, specs: Json<Vec<VmSpec>>) -> Reply<Vec<Option<String>>> {
+    node.validate(&specs).await.map(Json)
+}
+
+async fn console_log(
+    node: State<Node>,
+    name: Path<Name>,
+    options: Query<Options>,
+) -> Result<Vec<u8>, ApiError> {
+    node.console_log(&name, &options).await
+}
+
+async fn console(
+    node: State<Node>,
+    name: Path<Name>,
+    options: Query<Options>,
+    mut request: Request,
+) -> Result<Response, ApiError> {
+    Ok(upgrade(
+        &mut request,
+        node.open_console(&name, &options).await?,
+    ))
+}
+
+async fn list_nodes(node: State<Node>) -> Reply<Vec<NodeDocument>> {
+    node.list_nodes().await.map(Json)
+}
+
+async fn remove_node(node: State<Node>, name: Path<Name>) -> Reply<()> {
+    node.remove_node(&name).await.map(Json)
+}
+
+async fn drain(node: State<Node>, name: Path<Name>, body: Json<Drain>) -> Reply<Done> {
+    node.drain(&name, body.is_draining).await.map(Json)
+}
+
+async fn vms_on(node: State<Node>, name: Path<Name>) -> Reply<Vec<VmDocument>> {
+    node.vms_on(&name).await.map(Json)
+}
+
+async fn leave(node: State<Node>) -> Reply<()> {
+    node.leave().await.map(Json)
+}
+
+async fn invite(node: State<Node>, body: Json<Invite>) -> Reply<Invitation> {
+    node.invite(body.minutes).await.map(Json)
+}
+
+async fn events(node: State<Node>) -> Reply<Vec<Event>> {
+    node.events().await.map(Json)
+}
+
+async fn activity(node: State<Node>, options: Query<Options>) -> Json<Vec<VmActivity>> {
+    Json(node.activity(&options).await)
+}
+
+async fn last_known(node: State<Node>) -> Json<LastKnown> {
+    Json(node.last_known().await)
+}

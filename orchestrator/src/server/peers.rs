@@ -1,0 +1,148 @@
+//! What nodes ask each other, and what who wants to be one may ask.
+
+use std::num::NonZeroU16;
+
+use axum::extract::{self, DefaultBodyLimit, Path, State};
+use axum::http::StatusCode;
+use axum::response::Response;
+use axum::routing::{get, post};
+use axum::{Json, Router};
+use blixard_api::model::{Generation, Name, NodeId};
+use bytes::Bytes;
+use serde::Deserialize;
+
+use super::{Reply, upgrade};
+use crate::cluster::identity::Identity;
+use crate::cluster::peer_listener::Routes;
+use crate::cluster::raft::{Cluster, Place};
+use crate::service::{ApiError, Node};
+use crate::state::{Outcome, Request};
+
+/// All that somebody without a certificate may say.
+const STRANGER_BYTES_MAX: usize = 4096;
+
+/// A snapshot of a large cluster is one message.
+const MESSAGE_BYTES_MAX: usize = 1 << 30;
+
+/// What the door answers to whom. Members may ask all that a person may.
+pub(crate) fn routes(node: &Node) -> Routes {
+    let members = Router::new()
+        .route("/cluster/incoming/{name}/{generation}", get(incoming))
+        .route("/cluster/ports/{name}/{generation}/{port}", get(enter))
+        .route("/cluster/take/{name}/{generation}", post(take));
+    let strangers = Router::new()
+        .route("/join", post(join))
+        .layer(DefaultBodyLimit::max(STRANGER_BYTES_MAX));
+    let members = members.with_state(node.clone()).merge(super::routes(node));
+    Routes {
+        members: members.merge(raft_routes(&node.cluster)),
+        strangers: strangers.with_state(node.clone()),
+        gone: Router::new().fallback(removed),
+    }
+}
+
+async fn removed() -> ApiError {
+    let text = "this node was removed from the cluster; to rejoin, stop its blixardd, delete its data directory, and start it with a new invitation";
+    ApiError(StatusCode::FORBIDDEN, text.to_owned())
+}
+
+/// What a node hears as a part of its cluster.
+pub(crate) fn raft_routes(cluster: &Cluster) -> Router {
+    let raft = Router::new().route("/raft/{what}", post(raft));
+    Router::new()
+        .route("/cluster/propose", post(propose))
+        .route("/cluster/index", get(index))
+        .route("/cluster/cache", post(cache_report))
+        .route("/cluster/plan", post(plan))
+        .route("/cluster/members", post(admit))
+        .route("/cluster/voters", post(seat))
+        .route("/cluster/dismiss", post(dismiss))
+        .merge(raft.layer(DefaultBodyLimit::max(MESSAGE_BYTES_MAX)))
+        .with_state(cluster.clone())
+}
+
+async fn raft(
+    State(cluster): State<Cluster>,
+    Path(what): Path<String>,
+    body: Bytes,
+) -> Result<Vec<u8>, ApiError> {
+    let answer = cluster.hear(&what, &body).await;
+    let senseless = || ApiError(StatusCode::BAD_REQUEST, format!("unknown message: {what}"));
+    answer.ok_or_else(senseless)
+}
+
+async fn propose(State(cluster): State<Cluster>, Json(request): Json<Request>) -> Reply<Outcome> {
+    Ok(Json(cluster.propose(request).await?))
+}
+
+async fn cache_report(
+    State(cluster): State<Cluster>,
+    Json(report): Json<crate::cluster::raft::CacheReport>,
+) -> Json<()> {
+    cluster.cache_reports().insert(report);
+    Json(())
+}
+
+async fn plan(
+    State(cluster): State<Cluster>,
+    Json(vm): Json<crate::state::Vm>,
+) -> Json<blixard_api::resources::Plan> {
+    Json(cluster.plan_locally(&vm))
+}
+
+async fn index(State(cluster): State<Cluster>) -> Reply<Option<u64>> {
+    Ok(Json(cluster.index().await?))
+}
+
+async fn admit(State(cluster): State<Cluster>, Json(place): Json<Place>) -> Reply<()> {
+    Ok(Json(cluster.admit(&place).await?))
+}
+
+async fn seat(State(cluster): State<Cluster>, Json(who): Json<NodeId>) -> Reply<()> {
+    Ok(Json(cluster.seat(who).await?))
+}
+
+async fn dismiss(State(cluster): State<Cluster>, Json(who): Json<NodeId>) -> Reply<()> {
+    Ok(Json(cluster.dismiss(who).await?))
+}
+
+async fn incoming(
+    node: State<Node>,
+    Path((name, generation)): Path<(Name, u64)>,
+    mut request: extract::Request,
+) -> Result<Response, ApiError> {
+    Ok(upgrade(
+        &mut request,
+        node.receive_memory(&name, Generation(generation)).await?,
+    ))
+}
+
+async fn enter(
+    node: State<Node>,
+    Path((name, generation, port)): Path<(Name, u64, NonZeroU16)>,
+    mut request: extract::Request,
+) -> Result<Response, ApiError> {
+    let stream = node.connect_port(&name, Generation(generation), port).await;
+    Ok(upgrade(
+        &mut request,
+        stream.map_err(|why| ApiError::conflict(format!("`{name}`: {why}")))?,
+    ))
+}
+
+async fn take(node: State<Node>, Path((name, generation)): Path<(Name, u64)>) -> Reply<()> {
+    node.take_disks(&name, Generation(generation))
+        .await
+        .map(Json)
+}
+
+#[derive(Deserialize)]
+struct JoinRequest {
+    secret: String,
+    node: NodeId,
+}
+
+async fn join(node: State<Node>, Json(body): Json<JoinRequest>) -> Reply<Identity> {
+    node.redeem_invitation(&body.secret, body.node)
+        .await
+        .map(Json)
+}

@@ -1,0 +1,328 @@
+//! Ports of machines: this node listens at each of them, and leads to where its machine is. Who comes wakes one that rests.
+//!
+//! ```text
+//! client ─► any node ─► (wakes it, waits until it runs) ─► the node that has it ─► QEMU ─► guest
+//! ```
+//!
+//! One that somebody stopped stays stopped: its clients are turned away.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::num::NonZeroU16;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use blixard_api::client::Stream;
+use blixard_api::model::{Generation, Name, NodeId};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::task::JoinHandle;
+use tokio::time::Instant;
+
+use crate::cluster::raft::{AskError, Replica};
+use crate::cluster::tls::set_keepalive;
+use crate::service::Node;
+use crate::state::{Command, Phase, State, Vm, Wanted};
+
+/// For a machine to run, from the moment when somebody comes. It goes on to wake behind that.
+const WAKE_WAIT_MAX: Duration = Duration::from_secs(120);
+/// Of one port. Further ones wait in the kernel.
+const CONNECTIONS_MAX: usize = 4096;
+/// A client that answers none of so many questions, so far apart, is gone.
+const CLIENT_ASKED_EVERY: Duration = Duration::from_secs(60);
+const CLIENT_QUESTIONS: u32 = 5;
+/// At least: a port that another program has may be free by then.
+const LOOK_EVERY: Duration = Duration::from_secs(5);
+/// After a failure to accept, as of too many open files, and after the first to listen.
+const PAUSE: Duration = Duration::from_millis(200);
+
+/// Where a port leads.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct PortTarget {
+    vm: Name,
+    to: NonZeroU16,
+}
+
+/// One finds out whether a guest listens, and the others follow at once.
+#[derive(Debug)]
+struct ConnectGate {
+    one: Semaphore,
+    /// The generation in which somebody got in; 0: none.
+    entered: AtomicU64,
+}
+
+impl ConnectGate {
+    fn new() -> Self {
+        Self {
+            one: Semaphore::new(1),
+            entered: AtomicU64::new(0),
+        }
+    }
+
+    /// None where it is known: there nobody waits for another one's way through the network.
+    async fn wait(&self, generation: Generation) -> Option<SemaphorePermit<'_>> {
+        let is_known = || self.entered.load(Ordering::Relaxed) == generation.0;
+        if is_known() {
+            return None;
+        }
+        let turn = self.one.acquire().await.ok();
+        turn.filter(|_| !is_known())
+    }
+}
+
+/// For as long as the process runs.
+pub(crate) async fn serve(node: &Node, on: IpAddr) {
+    let listens = |listener, way| tokio::spawn(listen(node.clone(), listener, way));
+    let fails = |way: &PortTarget, why: String| {
+        let (cluster, vm) = (node.cluster.clone(), way.vm.clone());
+        let what = format!(
+            "{} {why}; clients cannot reach the VM through this node until the port is free",
+            cluster.node_name()
+        );
+        tokio::spawn(async move { cluster.warn(&vm, what).await });
+    };
+    keep_open(node.cluster.known(), on, fails, listens).await;
+}
+
+/// Listens at a port as soon as this node knows of it: a machine may run some milliseconds later, and who is told so comes at once.
+async fn keep_open(
+    known: &Replica,
+    on: IpAddr,
+    fails: impl Fn(&PortTarget, String),
+    listens: impl Fn(TcpListener, PortTarget) -> JoinHandle<()>,
+) {
+    let mut reported: BTreeMap<NonZeroU16, PortTarget> = BTreeMap::new();
+    let mut open: BTreeMap<NonZeroU16, (PortTarget, JoinHandle<()>)> = BTreeMap::new();
+    let mut changes = known.changes();
+    let mut retry = PAUSE;
+    loop {
+        let (wanted, digest) = known.look(|state| (ways(state), state.ports_digest()));
+        let ended = open.extract_if(.., |port, (way, listens)| {
+            wanted.get(port) != Some(way) || listens.is_finished()
+        });
+        for (_, (_, listens)) in ended.collect::<Vec<_>>() {
+            // Connections that are open go on. The port may lead elsewhere now, and is free only once the task is gone.
+            listens.abort();
+            listens.await.ok();
+        }
+        reported.retain(|port, way| wanted.get(port) == Some(way) && !open.contains_key(port));
+        let count = wanted.len();
+        for (port, way) in wanted {
+            if open.contains_key(&port) {
+                continue;
+            }
+            match TcpListener::bind((on, port.get())).await {
+                Ok(listener) => {
+                    open.insert(port, (way.clone(), listens(listener, way)));
+                }
+                Err(error) => {
+                    if reported.insert(port, way.clone()).is_none() {
+                        fails(&way, format!("cannot listen on {on}:{port}: {error}"));
+                    }
+                }
+            }
+        }
+        let pause;
+        (pause, retry) = match open.len() == count {
+            true => (LOOK_EVERY, PAUSE),
+            false => (retry, LOOK_EVERY.min(2 * retry)),
+        };
+        // A cluster at work changes all the time, and its ports seldom.
+        let others = changes.wait_for(|_| known.look(State::ports_digest) != digest);
+        tokio::time::timeout(pause, others).await.ok();
+    }
+}
+
+fn ways(state: &State) -> BTreeMap<NonZeroU16, PortTarget> {
+    let ports = state.vms.values().flat_map(|vm| {
+        let way = |to| PortTarget {
+            vm: vm.spec.name.clone(),
+            to,
+        };
+        vm.spec.ports.iter().map(move |it| (it.listen, way(it.to)))
+    });
+    ports.collect()
+}
+
+async fn listen(node: Node, listener: TcpListener, way: PortTarget) {
+    let room = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+    let turn = Arc::new(ConnectGate::new());
+    loop {
+        let place = Arc::clone(&room).acquire_owned().await;
+        let (client, from) = match listener.accept().await {
+            Ok(accepted) => accepted,
+            Err(error) => {
+                tracing::warn!(machine = %way.vm, %error, "cannot accept a connection on a forwarded port");
+                tokio::time::sleep(PAUSE).await;
+                continue;
+            }
+        };
+        let (node, way, turn) = (node.clone(), way.clone(), Arc::clone(&turn));
+        tokio::spawn(async move {
+            if let Err(why) = Box::pin(lead(&node, (&way, &turn), client)).await {
+                tracing::info!(machine = %way.vm, port = %way.to, %from, why, "connection rejected");
+            }
+            drop(place);
+        });
+    }
+}
+
+async fn lead(
+    node: &Node,
+    (way, turn): (&PortTarget, &ConnectGate),
+    mut client: TcpStream,
+) -> Result<(), String> {
+    // One that lost its network closes nothing, and would keep the machine awake for ever.
+    set_keepalive(&client, CLIENT_ASKED_EVERY, CLIENT_QUESTIONS).ok();
+    let began = Instant::now();
+    loop {
+        let left = WAKE_WAIT_MAX.saturating_sub(began.elapsed());
+        let woken = tokio::time::timeout(left, wake(node, &way.vm)).await;
+        let at = woken.map_err(|_late| "the VM is not running yet".to_owned())??;
+        let entered = async {
+            let _turn = turn.wait(at.1).await;
+            tokio::select! {
+                entered = enter(node, way, at) => entered,
+                // A node that is lost answers nobody, and its machine is elsewhere long before that is certain.
+                () = leaves(node, &way.vm, at) => Err("the VM left the node".to_owned()),
+            }
+        };
+        match Box::pin(entered).await {
+            Ok(mut line) => {
+                turn.entered.store(at.1.0, Ordering::Relaxed);
+                let copied = tokio::io::copy_bidirectional(&mut client, &mut line).await;
+                // Either end may leave as it likes.
+                drop(copied);
+                return Ok(());
+            }
+            // It may have moved meanwhile, or boot still.
+            Err(why) if left.is_zero() => return Err(why),
+            Err(_) => tokio::time::sleep(PAUSE).await,
+        }
+    }
+}
+
+async fn enter(
+    node: &Node,
+    way: &PortTarget,
+    (on, generation): (NodeId, Generation),
+) -> Result<Stream, String> {
+    if on == node.cluster.me {
+        return node.connect_port(&way.vm, generation, way.to).await;
+    }
+    let there = node.cluster.client(on).map_err(|error| error.to_string())?;
+    let path = format!("/cluster/ports/{}/{generation}/{}", way.vm, way.to);
+    match there.open(&path).await {
+        Ok(line) => Ok(Box::new(line)),
+        Err(error) => Err(error.to_string()),
+    }
+}
+
+/// Where it runs, once it does.
+async fn wake(node: &Node, name: &Name) -> Result<(NodeId, Generation), String> {
+    let mut changes = node.cluster.known().changes();
+    loop {
+        let found = node.cluster.known().look(|state| {
+            let vm = state.vms.get(name)?;
+            Some((vm.wanted, runs_at(vm)))
+        });
+        let wanted = match found {
+            None | Some((Wanted::Deleted, _)) => return Err("VM not found".to_owned()),
+            Some((Wanted::Stopped, _)) => return Err("the VM was stopped".to_owned()),
+            Some((Wanted::Running, Some(at))) => return Ok(at),
+            Some((wanted, _)) => wanted,
+        };
+        if wanted != Wanted::Running {
+            // Refused, if somebody has stopped it meanwhile: the next look tells.
+            let wake = Command::Wake { vm: name.clone() };
+            match node.cluster.ask(None, wake).await {
+                Ok(_) | Err(AskError::Refused(_)) => {}
+                // It may look for a leader. Who comes has more patience than one question.
+                Err(error) => {
+                    tracing::debug!(machine = %name, %error, "cannot wake the VM yet");
+                    tokio::time::sleep(PAUSE).await;
+                    continue;
+                }
+            }
+        }
+        changes.changed().await.map_err(|error| error.to_string())?;
+    }
+}
+
+/// Returns once it does not run there any more, as far as this node knows.
+async fn leaves(node: &Node, name: &Name, at: (NodeId, Generation)) {
+    let mut changes = node.cluster.known().changes();
+    let is_there = |state: &State| state.vms.get(name).and_then(runs_at) == Some(at);
+    while node.cluster.known().look(is_there) && changes.changed().await.is_ok() {}
+}
+
+fn runs_at(vm: &Vm) -> Option<(NodeId, Generation)> {
+    let placement = vm.placement.filter(|_| vm.phase == Phase::Running)?;
+    Some((placement.node, placement.generation))
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+
+    use super::*;
+    use crate::state::Request;
+
+    /// Time stands still here, so a pause behind a look would never end.
+    #[tokio::test(start_paused = true)]
+    async fn ports_follow_their_machines_without_a_pause() {
+        let here = IpAddr::from([127, 0, 2, 1]);
+        let free = [(); 2].map(|()| std::net::TcpListener::bind((here, 0)).expect("a free port"));
+        let [first, second] = free.map(|it| it.local_addr().expect("bound").port());
+        let known = Replica::of(State::default());
+        let (opened, mut ways) = tokio::sync::mpsc::channel(4);
+        let mut keeper = std::pin::pin!(keep_open(
+            &known,
+            here,
+            |_, _| {},
+            |listener, way| {
+                let port = listener.local_addr().expect("bound").port();
+                opened.try_send((port, way.to.get())).expect("room");
+                tokio::spawn(async move {
+                    let _open = listener;
+                    std::future::pending::<()>().await;
+                })
+            }
+        ));
+        let spec = |name: &str, listen: u16, to: u16| {
+            let ports = [serde_json::json!({"listen": listen, "to": to})];
+            let spec = serde_json::json!({"name": name, "kernel": "/k", "ports": ports});
+            serde_json::from_value(spec).expect("a machine")
+        };
+        let began = Instant::now();
+        for (name, listen, to) in [("a", first, 80), ("b", second, 80), ("a", first, 81)] {
+            let spec = spec(name, listen, to);
+            let command = match to {
+                80 => Command::Create { spec },
+                _ => Command::Change { spec },
+            };
+            let (id, at_ms) = (None, 7);
+            let done = known.change(|state| state.apply(&Request { id, at_ms, command }));
+            done.expect("accepted");
+            tokio::select! {
+                () = &mut keeper => unreachable!("it never ends"),
+                way = ways.recv() => assert_eq!(way, Some((listen, to))),
+            }
+            assert_eq!(began.elapsed(), Duration::ZERO, "{name} to {to}");
+        }
+    }
+
+    #[test]
+    fn only_the_first_of_a_generation_holds_up_the_others() {
+        let turn = ConnectGate::new();
+        let asked = |generation| turn.wait(Generation(generation)).now_or_never();
+        let first = asked(3).expect("nobody else is there");
+        assert!(first.is_some());
+        assert!(asked(3).is_none(), "whether it listens is not known");
+        turn.entered.store(3, Ordering::Relaxed);
+        assert!(matches!(asked(3), Some(None)));
+        drop(first);
+        assert!(matches!(asked(4), Some(Some(_))), "it has begun anew");
+    }
+}

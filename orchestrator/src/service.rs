@@ -1,0 +1,117 @@
+//! The operations of the API, independent of any transport: validate a request, then propose it to Raft or carry it out.
+
+mod access;
+mod activity;
+mod admission;
+mod console_lock;
+mod error;
+mod nodes;
+mod placement;
+mod snapshots;
+mod views;
+mod vms;
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use blixard_api::client::Client;
+use blixard_api::model::{Name, NodeId};
+use blixard_api::requests::Options;
+use hyper::StatusCode;
+use tokio::sync::watch;
+
+use crate::cluster::identity::Identity;
+use crate::cluster::raft::Cluster;
+use crate::hypervisor::qemu::Qemu;
+use crate::state::{Command, Done, Refused, State, Vm};
+use crate::storage::GlideFs;
+pub(crate) use console_lock::Consoles;
+pub(crate) use error::ApiError;
+
+const READY_WAIT_MAX: Duration = Duration::from_secs(3);
+
+type Result<T, E = ApiError> = std::result::Result<T, E>;
+
+/// The service of one node, over a hypervisor driver `H` and a storage driver `S`.
+#[derive(Clone, Debug)]
+pub struct Node<H = Qemu, S = GlideFs> {
+    pub cluster: Cluster,
+    pub hypervisor: H,
+    pub disks: S,
+    /// `None` on a single node that does not listen for others.
+    pub identity: Option<Identity>,
+    /// The address that other nodes connect to.
+    pub address: Option<String>,
+    /// The address on which the node listens for the VMs' ports.
+    pub(crate) ports_on: IpAddr,
+    pub(crate) consoles: Consoles,
+    /// False until the node has joined its cluster after a start.
+    pub(crate) is_ready: watch::Sender<bool>,
+}
+
+impl<H, S> Node<H, S> {
+    pub(crate) async fn wait_until_ready(&self) -> Result<()> {
+        let mut ready = self.is_ready.subscribe();
+        let waited = tokio::time::timeout(READY_WAIT_MAX, ready.wait_for(|it| *it)).await;
+        let text = "this node is starting and has not reached a quorum of its cluster yet";
+        waited
+            .map(drop)
+            .map_err(|_late| ApiError(StatusCode::SERVICE_UNAVAILABLE, text.to_owned()))
+    }
+
+    /// A linearizable read.
+    async fn read<T>(&self, read: impl FnOnce(&State) -> T) -> Result<T> {
+        Ok(Box::pin(self.cluster.current()).await?.look(read))
+    }
+
+    async fn propose(&self, command: Command, options: &Options) -> Result<Done> {
+        Ok(self
+            .cluster
+            .ask(options.request_id.clone(), command)
+            .await?)
+    }
+
+    /// Runs an admission check. A repeated request skips it, because its first attempt may have changed the state.
+    async fn admit(
+        &self,
+        options: &Options,
+        check: impl FnOnce(&State) -> Result<(), String>,
+    ) -> Result<()> {
+        match self.read(check).await? {
+            Err(why)
+                if self
+                    .earlier_result(options.request_id.as_deref())
+                    .await?
+                    .is_none() =>
+            {
+                Err(ApiError::conflict(why))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    async fn earlier_result(&self, request_id: Option<&str>) -> Result<Option<Done>> {
+        match request_id {
+            Some(id) => Ok(self.read(|state| state.answered(id)).await?.transpose()?),
+            None => Ok(None),
+        }
+    }
+
+    async fn find_vm(&self, name: &Name) -> Result<Vm> {
+        let vm = self.read(|state| state.vms.get(name).cloned()).await?;
+        Ok(vm.ok_or_else(|| Refused::NoVm(name.clone()))?)
+    }
+
+    /// A client for `node`, if the request has to be forwarded there.
+    fn forward_to(&self, node: Option<NodeId>, options: &Options) -> Result<Option<Client>> {
+        let other = node.filter(|it| *it != self.cluster.me && !options.passed_on);
+        Ok(other.map(|it| self.cluster.client(it)).transpose()?)
+    }
+}
+
+fn random_token() -> Result<String> {
+    let mut bytes = [0; 32];
+    let flags = rustix::rand::GetRandomFlags::empty();
+    rustix::rand::getrandom(&mut bytes, flags).map_err(ApiError::internal)?;
+    Ok(bytes.iter().map(|byte| format!("{byte:02x}")).collect())
+}

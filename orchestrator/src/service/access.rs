@@ -1,0 +1,89 @@
+//! Access to a guest's console and ports. All of it works without a quorum.
+
+use std::num::NonZeroU16;
+
+use blixard_api::client::Stream;
+use blixard_api::model::{Generation, Name};
+use blixard_api::requests::Options;
+
+use super::{ApiError, Node, Result};
+use crate::hypervisor::Hypervisor;
+use crate::state::{Phase, Refused, Vm, Wanted};
+
+const LOG_BYTES_MAX: u64 = 1 << 20;
+
+impl<H: Hypervisor, S> Node<H, S> {
+    /// The end of the console output on the VM's current or last node.
+    pub(crate) async fn console_log(&self, name: &Name, options: &Options) -> Result<Vec<u8>> {
+        let node = self.last_known_vm(name).await?.disks_are_on();
+        if let Some(other) = self.forward_to(node, options)? {
+            let path = format!("/v1/vms/{name}/log?passed_on=true");
+            return Ok(other.bytes(&path).await?.to_vec());
+        }
+        let log = self.hypervisor.console_log(name, LOG_BYTES_MAX).await;
+        log.map_err(|error| {
+            ApiError::not_found(format!(
+                "VM `{name}` has no console log on this node ({error})"
+            ))
+        })
+    }
+
+    pub(crate) async fn open_console(&self, name: &Name, options: &Options) -> Result<Stream> {
+        let stopped = || {
+            ApiError::conflict(format!(
+                "VM `{name}` is not running; run `blixard vm start {name}` first"
+            ))
+        };
+        let placement = self
+            .last_known_vm(name)
+            .await?
+            .placement
+            .ok_or_else(stopped)?;
+        if let Some(other) = self.forward_to(Some(placement.node), options)? {
+            let path = format!("/v1/vms/{name}/console?passed_on=true");
+            return Ok(Box::new(other.open(&path).await?));
+        }
+        let Some(session) = self.consoles.acquire(name).await else {
+            return Err(ApiError::conflict(format!(
+                "the console of VM `{name}` is in use; close the other session, or read its output with `blixard vm log {name}`"
+            )));
+        };
+        let console = self
+            .hypervisor
+            .connect_console(name, placement.generation)
+            .await;
+        Ok(Box::new(
+            session.attach(console.map_err(|_absent| stopped())?),
+        ))
+    }
+
+    /// Connects to a port of a local guest.
+    ///
+    /// The state is checked after the connect. So either the idle check sees this connection, or this call sees the pending
+    /// suspend and fails, and the caller wakes the VM.
+    pub(crate) async fn connect_port(
+        &self,
+        name: &Name,
+        generation: Generation,
+        port: NonZeroU16,
+    ) -> Result<Stream, String> {
+        let stream = self.hypervisor.connect_port(name, generation, port).await;
+        let stream = stream.map_err(|error| error.to_string())?;
+        let stays = self.cluster.known().look(|state| {
+            let vm = state.vms.get(name)?;
+            let placement = vm.placement.filter(|_| vm.phase == Phase::Running)?;
+            let is_here = (placement.node, placement.generation) == (self.cluster.me, generation);
+            Some(is_here && vm.wanted == Wanted::Running)
+        });
+        match stays {
+            Some(true) => Ok(stream),
+            _ => Err("the VM is stopping, suspending or no longer on this node".to_owned()),
+        }
+    }
+
+    async fn last_known_vm(&self, name: &Name) -> Result<Vm, Refused> {
+        let replica = self.cluster.current().await.unwrap_or(self.cluster.known());
+        let vm = replica.look(|state| state.vms.get(name).cloned());
+        vm.ok_or_else(|| Refused::NoVm(name.clone()))
+    }
+}

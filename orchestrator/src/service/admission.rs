@@ -1,0 +1,91 @@
+//! Checks a request against the cluster's state before it is proposed. Pure.
+
+use std::collections::BTreeSet;
+
+use blixard_api::model::{Name, VmSpec};
+use blixard_api::requests::SetState;
+
+use crate::state::{Command, Phase, Refused, Request, State, Wanted};
+
+/// Refuses a change of an existing VM that would be accepted and then have no effect.
+pub(crate) fn check_change(state: &State, spec: &VmSpec) -> Result<(), String> {
+    let Some(vm) = state.vms.get(&spec.name) else {
+        return Ok(());
+    };
+    if vm.wanted == Wanted::Deleted {
+        return Err(Refused::Deleted(spec.name.clone()).to_string());
+    }
+    for new in spec.disks.iter().filter(|it| vm.made.contains(&it.name)) {
+        let Some(old) = vm.spec.disks.iter().find(|it| it.name == new.name) else {
+            continue;
+        };
+        if new.from.is_some() && new.from != old.from {
+            return Err(format!(
+                "disk `{}` already exists, so `from` cannot change; give the new disk another name",
+                new.name
+            ));
+        }
+        if new.size_gb < old.size_gb {
+            return Err(format!(
+                "disk `{}` has {} GiB and cannot shrink; keep that size or raise it",
+                new.name, old.size_gb
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// Refuses a change that would discard the memory of a suspended VM.
+pub(super) fn check_fits_memory(state: &State, spec: &VmSpec) -> Result<(), String> {
+    if state.outgrows_memory(spec) {
+        return Err(format!(
+            "VM `{}` is suspended, and this change needs a reboot; use `blixard apply --restart`",
+            spec.name
+        ));
+    }
+    Ok(())
+}
+
+/// Refuses a desired state that the VM cannot reach from its phase, or not without losing data.
+pub(super) fn check_state(state: &State, name: &Name, request: &SetState) -> Result<(), String> {
+    let Some(vm) = state.vms.get(name) else {
+        return Ok(());
+    };
+    let is_suspended =
+        vm.memory.is_some() && matches!(vm.wanted, Wanted::Suspended | Wanted::Running);
+    match request.wanted {
+        // The state machine refuses this too, but only after it has cancelled a pending restart.
+        Wanted::Suspended if vm.phase != Phase::Running && vm.wanted != Wanted::Suspended => {
+            Err(Refused::NotRunning(name.clone()).to_string())
+        }
+        // An idle VM suspends itself, so the user may expect a clean shutdown.
+        Wanted::Stopped | Wanted::Asleep if is_suspended && !request.at_once => {
+            Err(Refused::Suspended(name.clone()).to_string())
+        }
+        _ => Ok(()),
+    }
+}
+
+/// For each spec, the reason why applying the specs in this order would be refused.
+pub(crate) fn dry_run(mut state: State, specs: &[VmSpec]) -> Vec<Option<String>> {
+    let mut names = BTreeSet::new();
+    let mut check = |spec: &VmSpec| {
+        if !names.insert(spec.name.clone()) {
+            return Err(format!("VM `{}` is defined twice", spec.name));
+        }
+        check_change(&state, spec)?;
+        // A changed VM ends up as if it had been created with the new spec.
+        state.remove_for_dry_run(&spec.name);
+        let command = Command::Create { spec: spec.clone() };
+        if command.schema() > state.schema {
+            return Err(crate::cluster::raft::AskError::TooNew.to_string());
+        }
+        let outcome = state.apply(&Request {
+            id: None,
+            at_ms: 0,
+            command,
+        });
+        outcome.map_err(|error| error.to_string())
+    };
+    specs.iter().map(|spec| check(spec).err()).collect()
+}

@@ -1,0 +1,171 @@
+//! Cluster membership and status.
+
+use blixard_api::model::{Name, NodeId};
+use blixard_api::resources::{Invitation, LastKnown, NodeDocument, Role, VmDocument};
+use hyper::Method;
+
+use super::{ApiError, Node, Result, random_token, views};
+use crate::clock::now_ms;
+use crate::cluster::identity::Identity;
+use crate::cluster::invitation;
+use crate::scheduler;
+use crate::state::{Command, Done, Event, Phase, Refused};
+
+impl<H, S> Node<H, S> {
+    pub(crate) async fn list_nodes(&self) -> Result<Vec<NodeDocument>> {
+        let replica = self.cluster.current().await?;
+        let (voters, leader) = self.cluster.voters();
+        let role = |id: NodeId| match voters.contains(&id) {
+            true if leader == Some(id) => Role::Leads,
+            true => Role::Votes,
+            false => Role::Listens,
+        };
+        Ok(replica.look(|state| views::nodes(state, self.cluster.me, role)))
+    }
+
+    pub(crate) async fn events(&self) -> Result<Vec<Event>> {
+        self.read(|state| state.events.iter().cloned().collect())
+            .await
+    }
+
+    /// Works without a quorum.
+    pub(crate) async fn last_known(&self) -> LastKnown {
+        let unreachable = self.cluster.unreachable().await;
+        let state = self.cluster.last_known().await;
+        let (voters, _) = self.cluster.voters();
+        let role = |id| match voters.contains(&id) {
+            true => Role::Votes,
+            false => Role::Listens,
+        };
+        LastKnown {
+            nodes: views::nodes(&state, self.cluster.me, role),
+            vms: views::vms(&state),
+            events: state.events.into(),
+            unreachable,
+        }
+    }
+
+    pub(crate) async fn drain(&self, name: &Name, is_draining: bool) -> Result<Done> {
+        let node = self.find_node(name).await?;
+        Ok(self
+            .cluster
+            .ask(None, Command::Drain { node, is_draining })
+            .await?)
+    }
+
+    /// The VMs that a drain still has to move, each with the reason if it cannot be moved.
+    pub(crate) async fn vms_on(&self, name: &Name) -> Result<Vec<VmDocument>> {
+        let id = self.find_node(name).await?;
+        Ok(self.cluster.known().look(|state| {
+            let remaining = state.left_on(id).map(|vm| {
+                let mut view = views::vm(state, vm);
+                if vm.moving.is_none() && vm.phase == Phase::Running {
+                    view.why = view.why.or_else(|| scheduler::stuck(state, vm));
+                }
+                view
+            });
+            remaining.collect()
+        }))
+    }
+
+    pub(crate) async fn invite(&self, minutes: u64) -> Result<Invitation> {
+        let (Some(identity), Some(address)) = (&self.identity, &self.address) else {
+            return Err(ApiError::conflict(
+                "other nodes cannot reach this node; set `listen` in its configuration, for example \"192.0.2.1:7443\", and restart it",
+            ));
+        };
+        let secret = random_token()?;
+        let until_ms = now_ms().saturating_add(minutes.saturating_mul(60_000));
+        let hash = invitation::hash(&secret);
+        self.cluster
+            .ask(None, Command::Invite { hash, until_ms })
+            .await?;
+        Ok(Invitation {
+            address: address.clone(),
+            node: self.cluster.me,
+            cluster: identity.cluster.clone(),
+            secret,
+        })
+    }
+
+    /// Issues a certificate to an invited node.
+    pub(crate) async fn redeem_invitation(&self, secret: &str, node: NodeId) -> Result<Identity> {
+        let hash = invitation::hash(secret);
+        // The caller is unauthenticated, so a wrong guess must not grow the Raft log.
+        if !self.read(|state| state.knows_invitation(&hash)).await? {
+            return Err(Refused::NotInvited.into());
+        }
+        self.cluster
+            .ask(None, Command::Admit { hash, node })
+            .await?;
+        let issuer = self.identity.as_ref();
+        let issuer = issuer.ok_or_else(|| ApiError::internal("this node has no identity"))?;
+        issuer.issue(node).map_err(ApiError::internal)
+    }
+
+    pub(crate) async fn remove_node(&self, name: &Name) -> Result<()> {
+        let node = self.find_node(name).await?;
+        if node == self.cluster.me {
+            return self.leave().await;
+        }
+        let silent = self.cluster.silent_without(node);
+        if !silent.is_empty() {
+            let silent: Vec<String> = silent.iter().map(ToString::to_string).collect();
+            return Err(ApiError::conflict(format!(
+                "without this node, quorum would depend on {}; restore or remove the unreachable nodes first",
+                silent.join(" and ")
+            )));
+        }
+        // After this entry the node gets no VMs and its certificate is refused.
+        self.cluster.ask(None, Command::Leave { node }).await?;
+        if let Err(error) = self.cluster.dismiss(node).await {
+            tracing::debug!(%error, "leaving the membership change to the leader");
+        }
+        Ok(self.cluster.see_off(node).await?)
+    }
+
+    /// Removes this node. It must run until this returns, because the change may need its vote.
+    pub(crate) async fn leave(&self) -> Result<()> {
+        let me = self.cluster.me;
+        // A removed node gets no more log entries, so another node has to observe the result.
+        let (other, is_gone) = self.cluster.known().look(|state| {
+            let other = state
+                .nodes
+                .iter()
+                .find(|(id, it)| **id != me && !it.is_lost);
+            (other.map(|(id, _)| *id), state.is_gone(me))
+        });
+        let other =
+            other.ok_or_else(|| ApiError::conflict("this is the only node in the cluster"))?;
+        let (other, path) = (self.cluster.client(other)?, format!("/v1/nodes/{me}"));
+        match other.ask(Method::DELETE, &path, None).await {
+            Err(error) if is_gone && (error.is_absent() || error.is_forbidden()) => Ok(()),
+            removed => Ok(removed?),
+        }
+    }
+
+    /// Finds a node by its name or ID.
+    async fn find_node(&self, name: &Name) -> Result<NodeId> {
+        let has_id = |id: &NodeId| id.to_string() == name.as_str();
+        let mut found: Vec<NodeId> = self
+            .read(|state| {
+                let found = state
+                    .nodes
+                    .iter()
+                    .filter(|(id, it)| it.name == *name || has_id(id));
+                found.map(|(id, _)| *id).collect()
+            })
+            .await?;
+        // An interrupted removal leaves a Raft member that the state no longer lists.
+        found.extend(self.cluster.left_behind().into_iter().filter(has_id));
+        match found[..] {
+            [id] => Ok(id),
+            [] => Err(ApiError::not_found(format!(
+                "node `{name}` not found; see `blixard nodes`"
+            ))),
+            _ => Err(ApiError::conflict(format!(
+                "several nodes are named `{name}`; use the ID from `blixard nodes`"
+            ))),
+        }
+    }
+}

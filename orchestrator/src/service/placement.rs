@@ -1,0 +1,88 @@
+//! Placement plans and live migration.
+
+use blixard_api::client::Stream;
+use blixard_api::model::{Generation, Name, VmSpec};
+use blixard_api::requests::{Migrate, Options};
+
+use super::{ApiError, Node, Result};
+use crate::agent::migration;
+use crate::hypervisor::Hypervisor;
+use crate::scheduler::{self, Plan};
+use crate::state::{self, Command, Done, Phase, Refused, Vm, Wanted};
+use crate::storage::Storage;
+
+impl<H: Hypervisor, S: Storage> Node<H, S> {
+    /// Ranks the nodes as if the VM were started now.
+    pub(crate) async fn plan(&self, name: &Name) -> Result<Plan> {
+        let mut vm = self.find_vm(name).await?;
+        vm.wanted = Wanted::Running;
+        Ok(self.cluster.plan(&vm).await?)
+    }
+
+    /// Ranks the nodes for a VM that does not exist yet.
+    pub(crate) async fn plan_new(&self, spec: VmSpec) -> Result<Plan> {
+        self.read(|state| state.may_create(&spec)).await??;
+        self.check_spec(&spec).await?;
+        Ok(self.cluster.plan(&Vm::new(spec, 0)).await?)
+    }
+
+    pub(crate) async fn migrate(
+        &self,
+        name: Name,
+        request: Migrate,
+        options: &Options,
+    ) -> Result<Done> {
+        if let Some(done) = self.earlier_result(options.request_id.as_deref()).await? {
+            return Ok(done);
+        }
+        let vm = self.find_vm(&name).await?;
+        if vm.phase != Phase::Running || vm.moving.is_some() {
+            return Err(Refused::NotRunning(name).into());
+        }
+        let mut targets = self.cluster.plan(&scheduler::leaving(&vm)).await?.nodes;
+        targets
+            .retain(|it| !vm.is_on(it.node) && request.to.as_ref().is_none_or(|to| it.name == *to));
+        let Some(best) = targets.first() else {
+            return Err(ApiError::conflict(match request.to {
+                Some(to) => format!(
+                    "cannot migrate `{name}` to `{to}`: the VM is already there, or there is no such node"
+                ),
+                None => "there is no other node".to_owned(),
+            }));
+        };
+        if let Some(why) = &best.why_not {
+            return Err(ApiError::conflict(format!(
+                "cannot migrate `{name}` to `{}`: {why}",
+                best.name
+            )));
+        }
+        let downtime_max_ms = request
+            .downtime_max_ms
+            .unwrap_or_else(state::downtime_max_ms);
+        let command = Command::Migrate {
+            vm: name,
+            node: best.node,
+            downtime_max_ms,
+        };
+        self.propose(command, options).await
+    }
+
+    /// On the target of a migration: opens the stream for the VM's memory.
+    pub(crate) async fn receive_memory(
+        &self,
+        name: &Name,
+        generation: Generation,
+    ) -> Result<Stream> {
+        let stream = self.hypervisor.connect_migration(name, generation).await;
+        stream.map_err(|error| {
+            ApiError::conflict(format!(
+                "this node is not expecting a migration of `{name}`: {error}"
+            ))
+        })
+    }
+
+    /// On the target of a migration: promotes the VM's disks.
+    pub(crate) async fn take_disks(&self, name: &Name, generation: Generation) -> Result<()> {
+        Ok(migration::take(&self.cluster, &self.disks, (name, generation)).await?)
+    }
+}

@@ -1,0 +1,71 @@
+//! What the API answers with.
+
+use blixard_api::model::NodeId;
+use blixard_api::resources::{NodeDocument, Role, VmDocument};
+
+use crate::scheduler::CPU_OVERCOMMIT;
+use crate::state::{State, Vm};
+
+pub(crate) fn vm(state: &State, vm: &Vm) -> VmDocument {
+    let name = |id: NodeId| state.nodes.get(&id).map(|it| it.name.clone());
+
+    VmDocument {
+        name: vm.spec.name.clone(),
+        phase: vm.phase,
+        wanted: vm.wanted,
+        why: vm.why.clone().or_else(|| obstacle(state, vm)),
+        created_disks: vm.created.clone(),
+        node: vm.placement.and_then(|it| name(it.node)),
+        moving_to: vm.moving.and_then(|it| name(it.to.node)),
+        warm_on: vm.last_node.and_then(name),
+        generation: vm.placement.map(|it| it.generation.0),
+        changed: vm.changed,
+        spec: vm.spec.clone(),
+    }
+}
+
+/// What keeps the cluster from acting on a VM.
+fn obstacle(state: &State, vm: &Vm) -> Option<String> {
+    let Some(placement) = vm.placement else {
+        let is_stuck = vm.needs_a_node() && crate::scheduler::choose(state, vm).is_none();
+        return is_stuck.then(|| {
+            format!(
+                "no node can take the VM; see `blixard plan {}`",
+                vm.spec.name
+            )
+        });
+    };
+    let node = state.nodes.get(&placement.node)?;
+    if node.maintenance_s.is_some() {
+        return Some(format!(
+            "blixardd is stopped on {}; this is the last reported phase",
+            node.name
+        ));
+    }
+    vm.must_fence
+        .then(|| "waiting for the lease of the instance on the lost node to expire".to_owned())
+}
+
+pub(crate) fn nodes(state: &State, me: NodeId, role: impl Fn(NodeId) -> Role) -> Vec<NodeDocument> {
+    let nodes = state.nodes.iter();
+    let document = |(id, node): (&NodeId, &crate::state::Node)| NodeDocument {
+        id: *id,
+        name: node.name.clone(),
+        role: role(*id),
+        is_asked: *id == me,
+        resources: node.resources,
+        taken: state.taken(*id),
+        cpu_overcommit: CPU_OVERCOMMIT,
+        vms: state.on(*id).count(),
+        labels: node.labels.clone(),
+        taints: node.taints.clone(),
+        is_lost: node.is_lost,
+        is_draining: node.is_draining,
+        is_in_maintenance: node.maintenance_s.is_some() && !node.is_lost,
+    };
+    nodes.map(document).collect()
+}
+
+pub(super) fn vms(state: &State) -> Vec<VmDocument> {
+    state.vms.values().map(|it| vm(state, it)).collect()
+}

@@ -1,0 +1,161 @@
+//! Reads, creates and changes VMs.
+
+use std::time::Duration;
+
+use blixard_api::model::{Name, VmSpec};
+use blixard_api::requests::{Options, Restart, SetState};
+use blixard_api::resources::VmDocument;
+use tokio::net::TcpListener;
+use tokio::time::Instant;
+
+use super::{ApiError, Node, Result, admission, views};
+use crate::hypervisor::Hypervisor;
+use crate::state::{Command, Done, Refused, Wanted};
+
+/// A long poll returns the unchanged VM after this time.
+const CHANGE_WAIT_MAX: Duration = Duration::from_secs(20);
+/// This node may still hold the port of a VM that was deleted a moment ago.
+const PORT_RELEASE_WAIT_MAX: Duration = Duration::from_millis(500);
+const PORT_RETRY_INTERVAL: Duration = Duration::from_millis(200);
+
+impl<H: Hypervisor, S> Node<H, S> {
+    pub(crate) async fn list_vms(&self) -> Result<Vec<VmDocument>> {
+        self.read(views::vms).await
+    }
+
+    /// With `after`, waits for a change after that revision.
+    pub(crate) async fn get_vm(&self, name: &Name, after: Option<u64>) -> Result<VmDocument> {
+        let replica = self.cluster.current().await?;
+        let mut changes = replica.changes();
+        let deadline = Instant::now() + CHANGE_WAIT_MAX;
+        loop {
+            let vm = replica.look(|state| Some(views::vm(state, state.vms.get(name)?)));
+            let vm = vm.ok_or_else(|| Refused::NoVm(name.clone()))?;
+            if after.is_none_or(|after| vm.changed > after) || Instant::now() >= deadline {
+                return Ok(vm);
+            }
+            tokio::time::timeout_at(deadline, changes.changed())
+                .await
+                .ok();
+        }
+    }
+
+    pub(crate) async fn create_vm(&self, spec: VmSpec, options: &Options) -> Result<Done> {
+        self.check_spec(&spec).await?;
+        self.propose(Command::Create { spec }, options).await
+    }
+
+    pub(crate) async fn update_vm(
+        &self,
+        name: &Name,
+        spec: VmSpec,
+        options: &Options,
+    ) -> Result<Done> {
+        self.check_update(name, &spec, options).await?;
+        self.admit(options, |state| admission::check_fits_memory(state, &spec))
+            .await?;
+        self.propose(Command::Change { spec }, options).await
+    }
+
+    pub(crate) async fn set_state(
+        &self,
+        vm: Name,
+        request: SetState,
+        options: &Options,
+    ) -> Result<Done> {
+        self.admit(options, |state| {
+            admission::check_state(state, &vm, &request)
+        })
+        .await?;
+        let command = match request.wanted {
+            Wanted::Deleted if request.keep_disks => Command::DeleteKeepingDisks { vm },
+            wanted => Command::Want {
+                vm,
+                wanted,
+                at_once: request.at_once,
+            },
+        };
+        self.propose(command, options).await
+    }
+
+    pub(crate) async fn restart(
+        &self,
+        vm: Name,
+        request: Restart,
+        options: &Options,
+    ) -> Result<Done> {
+        let Restart { at_once, next } = request;
+        if let Some(next) = &next {
+            self.check_update(&vm, next, options).await?;
+        }
+        self.propose(Command::Restart { vm, at_once, next }, options)
+            .await
+    }
+
+    /// For each spec, why it would be refused. Changes nothing.
+    pub(crate) async fn validate(&self, specs: &[VmSpec]) -> Result<Vec<Option<String>>> {
+        let mut refusals = admission::dry_run(self.read(Clone::clone).await?, specs);
+        for (spec, refusal) in specs.iter().zip(&mut refusals) {
+            if refusal.is_none() {
+                *refusal = self.check_spec(spec).await.err().map(|it| it.1);
+            }
+        }
+        Ok(refusals)
+    }
+
+    async fn check_update(&self, name: &Name, spec: &VmSpec, options: &Options) -> Result<()> {
+        if spec.name != *name {
+            return Err(ApiError::invalid(format!(
+                "the VM is named `{name}` in the path but `{}` in the body",
+                spec.name
+            )));
+        }
+        self.check_spec(spec).await?;
+        self.admit(options, |state| admission::check_change(state, spec))
+            .await
+    }
+
+    /// Refuses a spec that could not work, whatever the cluster's state.
+    pub(super) async fn check_spec(&self, spec: &VmSpec) -> Result<()> {
+        if let Some(why) = self.hypervisor.capabilities().refuse(spec) {
+            return Err(ApiError::invalid(why));
+        }
+        if let Some(path) = spec
+            .kernel
+            .iter()
+            .chain(&spec.initrd)
+            .find(|it| it.is_relative())
+        {
+            return Err(ApiError::invalid(format!(
+                "{} is a relative path; give the kernel and initrd as absolute paths on the nodes",
+                path.display()
+            )));
+        }
+        self.check_ports_free(spec).await
+    }
+
+    /// Fails if another program on this node holds a port that the VM would get.
+    async fn check_ports_free(&self, spec: &VmSpec) -> Result<()> {
+        let (address, name) = (self.ports_on, &spec.name);
+        let deadline = Instant::now() + PORT_RELEASE_WAIT_MAX;
+        for port in &spec.ports {
+            let port = port.listen;
+            while self
+                .cluster
+                .known()
+                .look(|state| state.port_owner(port).is_none())
+            {
+                let Err(error) = TcpListener::bind((address, port.get())).await else {
+                    break;
+                };
+                if Instant::now() >= deadline {
+                    return Err(ApiError::conflict(format!(
+                        "cannot listen on {address}:{port} for VM `{name}`: {error}; free the port or choose another"
+                    )));
+                }
+                tokio::time::sleep(PORT_RETRY_INTERVAL).await;
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,391 @@
+//! Disks that are exports of this node's GlideFS.
+
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use blixard_api::client::{Client, ClientError};
+use blixard_api::model::{DiskSpec, Generation, Name};
+use blixard_api::resources::Snapshot;
+use glidefs_doors::{ServeError, Source, stream};
+use hyper::Method;
+use serde_json::{Value, json};
+use tokio::io::{AsyncRead, AsyncWrite};
+
+use super::{DiskError, ExistingDisk, Storage, salvage};
+use crate::clock::ms_of;
+use crate::hypervisor::qemu::GROUP;
+use crate::scheduler::warmth::CachedVolume;
+
+const GIB: f64 = 1_073_741_824.0;
+const LOOK_EVERY: Duration = Duration::from_secs(1);
+/// To connect, one has to be allowed to write.
+const GROUP_MAY: u32 = 0o060;
+
+/// A GlideFS that runs.
+#[derive(Clone, Debug)]
+pub struct GlideFs {
+    pub api: Client,
+    pub socket: PathBuf,
+}
+
+impl GlideFs {
+    fn source(&self, disk: &Name) -> Source {
+        Source {
+            export: disk.to_string(),
+            server: self.socket.clone(),
+        }
+    }
+
+    async fn ask(
+        &self,
+        method: Method,
+        path: &str,
+        body: Option<Value>,
+    ) -> Result<Value, ClientError> {
+        let path = format!("/api/exports/{path}");
+        self.api.ask(method, &path, body.as_ref()).await
+    }
+
+    /// Lets machines connect again when the server was started again: they are other users than it. For as long as the process runs.
+    pub(crate) async fn let_machines_in(&self) {
+        if !rustix::process::geteuid().is_root() {
+            // They are the same one.
+            std::future::pending::<()>().await;
+        }
+        let mut told = None;
+        loop {
+            let why = let_in(&self.socket).err().map(|it| it.to_string());
+            if let Some(why) = why.as_ref().filter(|_| why != told) {
+                tracing::warn!(socket = %self.socket.display(), %why, "VMs will be unable to reconnect to their disks after a GlideFS restart");
+            }
+            told = why;
+            tokio::time::sleep(LOOK_EVERY).await;
+        }
+    }
+
+    /// How much of each volume is in the cache, the most cached first.
+    pub(crate) async fn cached(&self) -> Result<Vec<CachedVolume>, ClientError> {
+        self.api.ask(Method::GET, "/api/cache", None).await
+    }
+
+    /// Updates the estimate for an export or `EXPORT@SNAPSHOT` from the store.
+    pub(crate) async fn measure_cached(&self, name: &str) -> Result<(), ClientError> {
+        self.ask(Method::GET, &format!("{name}/cache"), None)
+            .await
+            .map(drop)
+    }
+
+    /// Keeps what a disk is now under a name.
+    pub async fn snapshot(&self, disk: &Name, name: &str) -> Result<(), ClientError> {
+        let path = format!("{disk}/snapshots");
+        let body = json!({"name": name});
+        self.ask(Method::POST, &path, Some(body)).await.map(drop)
+    }
+
+    /// The snapshots of a disk, the oldest first.
+    pub async fn snapshots(&self, disk: &Name) -> Result<Vec<Snapshot>, ClientError> {
+        let path = format!("/api/exports/{disk}/snapshots");
+        self.api.ask(Method::GET, &path, None).await
+    }
+
+    pub async fn delete_snapshot(&self, disk: &Name, name: &str) -> Result<(), ClientError> {
+        let path = format!("{disk}/snapshots/{name}");
+        self.ask(Method::DELETE, &path, None).await.map(drop)
+    }
+
+    /// Begins a disk as its spec says. One that begins as another has what that one is now; if its name is taken, that is an error.
+    pub async fn begin(&self, disk: &DiskSpec) -> Result<(), ClientError> {
+        if disk.from.is_some() {
+            return self.fork(disk, "").await;
+        }
+        let size = json!({"size_gb": disk.size_gb});
+        let made = self.ask(Method::PUT, disk.name.as_str(), Some(size));
+        made.await.map(drop)
+    }
+
+    /// The same of one that begins as another. Asked again with the same id, it is the one that was made then; without one, a name that is
+    /// taken is an error.
+    pub async fn fork(&self, disk: &DiskSpec, id: &str) -> Result<(), ClientError> {
+        let (export, snapshot) = disk.parent().unwrap_or_default();
+        let mut fork = json!({"name": disk.name, "snapshot": snapshot});
+        if !id.is_empty() {
+            fork["request_id"] = json!(format!("{id}-{}", disk.name));
+        }
+        let path = format!("{export}/fork");
+        self.ask(Method::POST, &path, Some(fork)).await.map(drop)
+    }
+}
+
+impl GlideFs {
+    /// Deletes one that was begun here, and that nobody has.
+    pub async fn take_back(&self, disk: &Name) -> Result<(), ClientError> {
+        let export = self.ask(Method::GET, disk.as_str(), None).await?;
+        let volume = export["volume"].as_str().unwrap_or_default();
+        let path = format!("{disk}?purge=true&accept_loss=true&volume={volume}");
+        self.ask(Method::DELETE, &path, None).await.map(drop)
+    }
+}
+
+impl Storage for GlideFs {
+    async fn open(&self, disk: &Name, generation: Generation) -> Result<Option<u64>, DiskError> {
+        let path = format!("{disk}/promote");
+        let order = json!({"generation": generation});
+        // Not `done`: a machine must not start without one of its disks.
+        let opened = self.ask(Method::POST, &path, Some(order)).await;
+        cut(disk, opened)
+    }
+
+    async fn cut(&self, disk: &Name) -> Result<Option<u64>, DiskError> {
+        cut(disk, self.ask(Method::GET, disk.as_str(), None).await)
+    }
+
+    async fn make(&self, disk: &DiskSpec) -> Result<(), DiskError> {
+        if self.find(&disk.name).await?.is_some() {
+            return Ok(());
+        }
+        self.begin(disk)
+            .await
+            .map_err(|error| failed(&disk.name, &error))
+    }
+
+    async fn take_snapshot(&self, disk: &Name, name: &str) -> Result<(), ClientError> {
+        self.snapshot(disk, name).await
+    }
+
+    async fn list_snapshots(&self, disk: &Name) -> Result<Vec<Snapshot>, ClientError> {
+        self.snapshots(disk).await
+    }
+
+    async fn remove_snapshot(&self, disk: &Name, name: &str) -> Result<(), ClientError> {
+        self.delete_snapshot(disk, name).await
+    }
+
+    async fn fork_disk(&self, disk: &DiskSpec, request_id: &str) -> Result<(), ClientError> {
+        self.fork(disk, request_id).await
+    }
+
+    async fn discard_fork(&self, disk: &Name) -> Result<(), ClientError> {
+        self.take_back(disk).await
+    }
+
+    async fn find(&self, disk: &Name) -> Result<Option<ExistingDisk>, DiskError> {
+        match self.ask(Method::GET, disk.as_str(), None).await {
+            Ok(export) if export["role"] == "deleted" => Ok(None),
+            // Only the cache knows the name. The store did not say what became of the volume.
+            Ok(export) if export["role"] == "closed" && export["published_at"] == "" => {
+                Err(broken(disk, &"its root cannot be read from the store"))
+            }
+            Ok(export) => Ok(Some(ExistingDisk {
+                parent: export["parent"].as_str().map(str::to_owned),
+            })),
+            Err(error) if error.is_absent() => Ok(None),
+            Err(error) => Err(failed(disk, &error)),
+        }
+    }
+
+    async fn set_salvage_aside(
+        &self,
+        disk: &Name,
+        directory: &Path,
+    ) -> Result<Option<PathBuf>, DiskError> {
+        let saved = salvage::set_aside(&self.api, disk, directory).await;
+        saved.map_err(|error| {
+            broken(
+                disk,
+                &format!(
+                    "cannot save its unpublished writes to {}: {error}",
+                    directory.display()
+                ),
+            )
+        })
+    }
+
+    async fn fit(&self, disk: &DiskSpec) -> Result<(), DiskError> {
+        let name = disk.name.as_str();
+        let fitted = async {
+            let is = self.ask(Method::GET, name, None).await?;
+            let size_bytes = is["size_bytes"].as_u64().unwrap_or(u64::MAX);
+            if disk.size_gb * GIB > size_bytes as f64 {
+                let order = json!({"size_gb": disk.size_gb});
+                self.ask(Method::PUT, name, Some(order)).await?;
+            }
+            if let Some(limits) = disk.limits {
+                let order = json!({"limits": limits});
+                self.ask(Method::PUT, name, Some(order)).await?;
+            }
+            Ok(())
+        };
+        let fitted: Result<(), ClientError> = fitted.await;
+        fitted.map_err(|error| failed(&disk.name, &error))
+    }
+
+    async fn published_ms(&self, disk: &Name) -> Result<Option<u64>, DiskError> {
+        let is = self.ask(Method::GET, disk.as_str(), None).await;
+        let is = is.map_err(|error| failed(disk, &error))?;
+        Ok(is["published_at"].as_str().and_then(ms_of))
+    }
+
+    async fn prepare(&self, disk: &Name) -> Result<(), DiskError> {
+        let path = format!("{disk}/prepare");
+        done(disk, self.ask(Method::POST, &path, None).await)
+    }
+
+    async fn drain(&self, disk: &Name) -> Result<u64, DiskError> {
+        // Its guest stands still, or the time is taken for when it will; or the disk is given up next, which lays that out.
+        let path = format!("{disk}/drain?boot=false");
+        done(disk, self.ask(Method::POST, &path, None).await)?;
+        match self.ask(Method::GET, disk.as_str(), None).await {
+            Ok(export) => Ok(export["dirty_bytes"].as_u64().unwrap_or(0)),
+            Err(error) if error.is_absent() => Ok(0),
+            Err(error) => Err(failed(disk, &error)),
+        }
+    }
+
+    async fn release(&self, disk: &Name) -> Result<(), DiskError> {
+        match self
+            .ask(Method::POST, &format!("{disk}/detach"), None)
+            .await
+        {
+            // GlideFS 0.1.0 has no detach, and a disk that another node owns cannot be detached. Delete handles both.
+            Err(error) if error.is_absent() || error.is_conflict() => {
+                done(disk, self.ask(Method::DELETE, disk.as_str(), None).await)
+            }
+            detached => done(disk, detached),
+        }
+    }
+
+    async fn delete(&self, disk: &Name, generation: Generation) -> Result<(), DiskError> {
+        // Ours first: so an order that comes late deletes nothing, and one whose owner is lost is deleted all the same.
+        let path = format!("{disk}/promote");
+        let order = json!({"generation": generation});
+        let ours = match self.ask(Method::POST, &path, Some(order)).await {
+            Ok(ours) => ours,
+            Err(error) => return done(disk, Err(error)),
+        };
+        // This volume, and not one that has its name by then. Whatever only this node has of it is not wanted either.
+        let volume = ours["volume"].as_str().unwrap_or_default();
+        let path = format!("{disk}?purge=true&accept_loss=true&volume={volume}");
+        done(disk, self.ask(Method::DELETE, &path, None).await)
+    }
+
+    async fn write(
+        &self,
+        disk: &Name,
+        mut from: impl AsyncRead + Unpin + Send,
+    ) -> Result<u64, DiskError> {
+        let (mut ours, theirs) = pipe(disk)?;
+        let to = self.source(disk);
+        let written = tokio::task::spawn_blocking(move || stream::write(&to, theirs));
+        // If this breaks off, the other end says why.
+        tokio::io::copy(&mut from, &mut ours).await.ok();
+        drop(ours);
+        streamed(disk, written.await)
+    }
+
+    async fn read(
+        &self,
+        disk: &Name,
+        bytes: u64,
+        mut into: impl AsyncWrite + Unpin + Send,
+    ) -> Result<(), DiskError> {
+        let (mut ours, theirs) = pipe(disk)?;
+        let from = self.source(disk);
+        let read = tokio::task::spawn_blocking(move || stream::read(&from, bytes, theirs));
+        tokio::io::copy(&mut ours, &mut into).await.ok();
+        drop(ours);
+        streamed(disk, read.await)
+    }
+
+    fn socket(&self) -> &Path {
+        &self.socket
+    }
+}
+
+/// Asks the store whether this node still owns a disk at this generation. A conflict means that it does not.
+pub(crate) async fn confirm_owner(
+    glidefs: &Client,
+    disk: &Name,
+    generation: Generation,
+) -> Result<(), ClientError> {
+    let (path, claim) = (
+        format!("/api/exports/{disk}/confirm"),
+        json!({"generation": generation}),
+    );
+    glidefs
+        .ask::<Value>(Method::POST, &path, Some(&claim))
+        .await
+        .map(drop)
+}
+
+fn let_in(socket: &Path) -> std::io::Result<()> {
+    let now = match std::fs::metadata(socket) {
+        Ok(now) => now,
+        // Its server starts.
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(()),
+        Err(error) => return Err(error),
+    };
+    let mode = now.permissions().mode();
+    if now.gid() != GROUP || mode & GROUP_MAY != GROUP_MAY {
+        std::os::unix::fs::chown(socket, None, Some(GROUP))?;
+        let mode = std::fs::Permissions::from_mode(mode | GROUP_MAY);
+        std::fs::set_permissions(socket, mode)?;
+    }
+    for folder in socket.ancestors().skip(1) {
+        if std::fs::metadata(folder)?.permissions().mode() & 0o001 == 0 {
+            let folder = folder.display();
+            let why = format!("other users cannot traverse {folder}; run chmod o+x {folder}");
+            return Err(std::io::Error::other(why));
+        }
+    }
+    Ok(())
+}
+
+/// Between what waits and what blocks.
+fn pipe(disk: &Name) -> Result<(tokio::net::UnixStream, UnixStream), DiskError> {
+    let made = UnixStream::pair().and_then(|(ours, theirs)| {
+        ours.set_nonblocking(true)?;
+        Ok((tokio::net::UnixStream::from_std(ours)?, theirs))
+    });
+    made.map_err(|error| broken(disk, &error))
+}
+
+fn streamed<T>(
+    disk: &Name,
+    done: Result<Result<T, ServeError>, tokio::task::JoinError>,
+) -> Result<T, DiskError> {
+    let done = done.map_err(|ended| broken(disk, &ended))?;
+    done.map_err(|error| broken(disk, &error))
+}
+
+fn broken(disk: &Name, why: &dyn std::fmt::Display) -> DiskError {
+    DiskError {
+        disk: disk.clone(),
+        why: why.to_string(),
+        is_final: false,
+    }
+}
+
+fn cut(disk: &Name, said: Result<Value, ClientError>) -> Result<Option<u64>, DiskError> {
+    let said = said.map_err(|error| failed(disk, &error))?;
+    let is_all = said["dirty_bytes"] == 0;
+    Ok(said["published_seq"].as_u64().filter(|_| is_all))
+}
+
+/// What is not there needs no more.
+fn done(disk: &Name, said: Result<Value, ClientError>) -> Result<(), DiskError> {
+    match said {
+        Ok(_) => Ok(()),
+        Err(error) if error.is_absent() => Ok(()),
+        Err(error) => Err(failed(disk, &error)),
+    }
+}
+
+fn failed(disk: &Name, error: &ClientError) -> DiskError {
+    DiskError {
+        disk: disk.clone(),
+        why: error.to_string(),
+        is_final: error.is_conflict(),
+    }
+}

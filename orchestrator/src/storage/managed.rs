@@ -1,0 +1,416 @@
+//! A GlideFS of our own, where none is named: it keeps everything in the data folder, and outlives us as the machines do.
+
+use std::fs::Permissions;
+use std::io::Write as _;
+use std::net::{SocketAddr, TcpListener};
+use std::os::unix::fs::{
+    DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _,
+};
+use std::os::unix::process::CommandExt as _;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Stdio};
+use std::time::Duration;
+
+use blixard_api::client::{Address, Client, ClientError};
+use blixard_api::config::GlideFsConfig;
+use hyper::Method;
+use rustix::process::{Pid, Signal, kill_process};
+use serde::Deserialize;
+use serde_json::Value;
+
+use super::GlideFs;
+use crate::hypervisor::qemu::GROUP;
+
+const CONFIG: &str = "glidefs.toml";
+/// Where the API is looked for a port.
+const PORTS_FROM: u16 = 20_000;
+const PORTS_COUNT: u16 = 12_000;
+/// A start reads the cache's log first.
+const START_WAIT_MAX: Duration = Duration::from_secs(300);
+const LOOK_EVERY: Duration = Duration::from_millis(50);
+const WATCH_EVERY: Duration = Duration::from_secs(1);
+/// One that is busy may take its time.
+const ANSWER_WAIT_MAX: Duration = Duration::from_secs(10);
+/// Where machines connect, which are other users: the data folder is its owner's alone.
+const RUN: &str = "/run/blixard";
+/// Holds the NBD socket of an unprivileged node whose data directory is too long for a socket address.
+const TMP: &str = "/tmp";
+
+/// Why there are no disks.
+#[derive(Debug, thiserror::Error)]
+pub enum ManagedError {
+    #[error("{file}: {why}")]
+    File { file: String, why: String },
+    #[error(
+        "cannot start `{program}`: {why}; install GlideFS, set `glidefs.program` to its path, or set `glidefs.api` and `glidefs.socket` to use a running server"
+    )]
+    Program { program: String, why: String },
+    /// It would go on with disks that the other nodes do not have, or lack a password.
+    #[error(
+        "`glidefs.{key}` is {named}, but {file}, generated at this node's first start, has {there}; make them match, or use an empty `data_dir` (existing VMs and disks remain in the old store)"
+    )]
+    Other {
+        key: &'static str,
+        named: String,
+        there: String,
+        file: String,
+    },
+    #[error("GlideFS exited during startup ({status}); see {log}")]
+    Ended { status: String, log: String },
+    #[error("GlideFS is not responding; see {log}")]
+    Silent { log: String },
+}
+
+/// What we need to know of the configuration that we wrote.
+#[derive(Deserialize)]
+struct Written {
+    servers: Servers,
+    storage: Storage,
+}
+
+#[derive(Deserialize)]
+struct Storage {
+    url: String,
+    encryption_password_file: Option<PathBuf>,
+}
+
+#[derive(Deserialize)]
+struct Servers {
+    api: Api,
+    nbd: Nbd,
+}
+
+#[derive(Deserialize)]
+struct Nbd {
+    unix_socket: PathBuf,
+}
+
+#[derive(Deserialize)]
+struct Api {
+    address: String,
+    token: String,
+}
+
+/// A GlideFS of this node, which is started again when it ends.
+#[derive(Debug)]
+pub struct ManagedGlideFs {
+    pub glidefs: GlideFs,
+    program: String,
+    folder: PathBuf,
+    /// If it was started by this process.
+    child: Option<Child>,
+}
+
+impl ManagedGlideFs {
+    /// Finds the one that runs, or starts it.
+    pub async fn start(folder: &Path, named: &GlideFsConfig) -> Result<Self, ManagedError> {
+        let config = folder.join(CONFIG);
+        let file_error = |why: &dyn std::fmt::Display| ManagedError::File {
+            file: config.display().to_string(),
+            why: why.to_string(),
+        };
+        let is_new = !config.exists();
+        if is_new {
+            write(folder, &config, named).map_err(|error| file_error(&error))?;
+        }
+        let text = std::fs::read_to_string(&config).map_err(|error| file_error(&error))?;
+        let written: Written = toml::from_str(&text).map_err(|error| file_error(&error))?;
+        written.storage.check(named, &config)?;
+        let mut own = Self {
+            glidefs: GlideFs {
+                api: Client {
+                    address: Address::Tcp(written.servers.api.address),
+                    token: Some(written.servers.api.token),
+                },
+                socket: written.servers.nbd.unix_socket,
+            },
+            program: named.program.clone(),
+            folder: folder.to_owned(),
+            child: None,
+        };
+        if is_there(&own.glidefs).await {
+            tracing::info!("GlideFS is already running");
+        } else if let Err(error) = own.run().await {
+            // Otherwise a corrected `glidefs.store` would be refused as a change of store.
+            if is_new && !matches!(error, ManagedError::Silent { .. }) {
+                drop(std::fs::remove_file(&config));
+            }
+            return Err(error);
+        }
+        Ok(own)
+    }
+
+    /// Asks GlideFS to drain and exit, if this daemon started it.
+    pub(crate) fn stop_if_ours(&mut self) {
+        if let Some(child) = &mut self.child
+            && matches!(child.try_wait(), Ok(None))
+        {
+            kill_process(Pid::from_child(child), Signal::TERM).ok();
+        }
+    }
+
+    /// Until it answers.
+    async fn run(&mut self) -> Result<(), ManagedError> {
+        if let Some(socket) = self.glidefs.socket.parent() {
+            // It is gone after a restart of the host.
+            make_way(socket).map_err(|error| ManagedError::File {
+                file: socket.display().to_string(),
+                why: error.to_string(),
+            })?;
+        }
+        let log = self.folder.join("glidefs.log");
+        let child = spawn(&self.program, &self.folder.join(CONFIG), &log);
+        let child = child.map_err(|error| ManagedError::Program {
+            program: self.program.clone(),
+            why: error.to_string(),
+        })?;
+        let child = self.child.insert(child);
+        let log = log.display().to_string();
+        let began = tokio::time::Instant::now();
+        while !answers(&self.glidefs).await {
+            if let Ok(Some(status)) = child.try_wait() {
+                let status = status.to_string();
+                return Err(ManagedError::Ended { status, log });
+            }
+            if began.elapsed() > START_WAIT_MAX {
+                return Err(ManagedError::Silent { log });
+            }
+            tokio::time::sleep(LOOK_EVERY).await;
+        }
+        Ok(())
+    }
+
+    /// Starts it again whenever it has ended, for as long as this process runs. Machines wait for their disks meanwhile.
+    pub async fn keep(mut self) {
+        self.supervise().await;
+    }
+
+    pub(crate) async fn supervise(&mut self) {
+        loop {
+            tokio::time::sleep(WATCH_EVERY).await;
+            if let Some(child) = &mut self.child {
+                // Or what is left of it would stay.
+                child.try_wait().ok();
+            }
+            if is_there(&self.glidefs).await {
+                continue;
+            }
+            // It may have been replaced a moment ago.
+            tokio::time::sleep(WATCH_EVERY).await;
+            if is_there(&self.glidefs).await {
+                continue;
+            }
+            tracing::error!("GlideFS is not responding; restarting it");
+            // If it runs all the same, the new one finds its cache in use, and ends.
+            if let Err(error) = self.run().await {
+                tracing::error!(%error, "cannot restart GlideFS, so disks are unavailable; check its log");
+            }
+        }
+    }
+}
+
+impl Storage {
+    /// Whether it is what this node is told now. What it is not told may be as it is.
+    fn check(&self, told: &GlideFsConfig, file: &Path) -> Result<(), ManagedError> {
+        let password = |path: &PathBuf| path.display().to_string();
+        let there = self.encryption_password_file.as_ref().map(password);
+        let told_password = told.encryption_password_file.as_ref().map(password);
+        let url = |url: &str| url.trim_end_matches('/').to_owned();
+        let both = [
+            (
+                "store",
+                told.store.as_deref().map(url),
+                Some(url(&self.url)),
+            ),
+            ("encryption_password_file", told_password, there),
+        ];
+        for (key, told, there) in both {
+            if let Some(named) = told.filter(|told| there.as_ref() != Some(told)) {
+                return Err(ManagedError::Other {
+                    key,
+                    named,
+                    there: there.unwrap_or_else(|| "none".to_owned()),
+                    file: file.display().to_string(),
+                });
+            }
+        }
+        Ok(())
+    }
+}
+
+async fn answers(glidefs: &GlideFs) -> bool {
+    matches!(ask(glidefs).await, Some(Ok(_)))
+}
+
+/// Also if it is not well.
+async fn is_there(glidefs: &GlideFs) -> bool {
+    matches!(
+        ask(glidefs).await,
+        Some(Ok(_) | Err(ClientError::Refused { .. }))
+    )
+}
+
+async fn ask(glidefs: &GlideFs) -> Option<Result<Value, ClientError>> {
+    let health = glidefs.api.ask(Method::GET, "/healthz", None);
+    tokio::time::timeout(ANSWER_WAIT_MAX, health).await.ok()
+}
+
+/// In a session of its own, so that what ends us does not end it.
+#[expect(clippy::disallowed_methods, reason = "the server of our disks")]
+fn spawn(program: &str, config: &Path, log: &Path) -> std::io::Result<Child> {
+    let log = std::fs::File::options()
+        .create(true)
+        .append(true)
+        .open(log)?;
+    let mut command = std::process::Command::new(program);
+    command.arg("run").arg("-c").arg(config);
+    command
+        .stdin(Stdio::null())
+        .stdout(log.try_clone()?)
+        .stderr(log);
+    command.process_group(0).spawn()
+}
+
+/// Who knows the way may go it, and see nothing; whatever our own mask says.
+fn make_way(folder: &Path) -> std::io::Result<()> {
+    if !folder.starts_with(RUN) {
+        std::fs::DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(folder)?;
+        // In the shared temporary directory another user could have created it.
+        let owner = std::fs::symlink_metadata(folder)?.uid();
+        return match owner == rustix::process::geteuid().as_raw() || !folder.starts_with(TMP) {
+            true => Ok(()),
+            false => Err(std::io::Error::other(
+                "the directory belongs to another user; remove it",
+            )),
+        };
+    }
+    for folder in [Path::new(RUN), folder] {
+        std::fs::create_dir_all(folder)?;
+        std::fs::set_permissions(folder, Permissions::from_mode(0o711))?;
+    }
+    Ok(())
+}
+
+/// A free one, that stays free: the kernel gives those from 32768 on to whoever connects anywhere, and one of them may have it at the
+/// next start.
+fn free_address() -> std::io::Result<SocketAddr> {
+    let mut chance = [0; 2];
+    rustix::rand::getrandom(&mut chance, rustix::rand::GetRandomFlags::empty())?;
+    let first = u16::from_le_bytes(chance) % PORTS_COUNT;
+    let ports = (0..PORTS_COUNT).map(|next| PORTS_FROM + (first + next) % PORTS_COUNT);
+    let mut free = ports.filter_map(|port| TcpListener::bind(("127.0.0.1", port)).ok());
+    let free = free.next().ok_or(std::io::ErrorKind::AddrInUse)?;
+    free.local_addr()
+}
+
+/// A path that unprivileged hypervisors can reach and that fits in a socket address.
+fn socket_path(folder: &Path, token: &str) -> PathBuf {
+    let hash = |bytes: &[u8]| blake3::hash(bytes).to_hex()[..16].to_owned();
+    let dir = if rustix::process::geteuid().is_root() {
+        Path::new(RUN).join(hash(folder.as_os_str().as_encoded_bytes()))
+    } else if folder.join("nbd.sock").as_os_str().len() > blixard_api::paths::SOCKET_PATH_BYTES_MAX
+    {
+        Path::new(TMP).join(format!("blixard-{}", hash(token.as_bytes())))
+    } else {
+        folder.to_owned()
+    };
+    dir.join("nbd.sock")
+}
+
+fn write(folder: &Path, config: &Path, named: &GlideFsConfig) -> std::io::Result<()> {
+    let address = free_address()?;
+    let mut token = [0; 16];
+    rustix::rand::getrandom(&mut token, rustix::rand::GetRandomFlags::empty())?;
+    let token: String = token.iter().map(|byte| format!("{byte:02x}")).collect();
+    let socket = socket_path(folder, &token);
+    let quoted = |text: String| toml::Value::String(text).to_string();
+    // GlideFS expands `${NAME}`. The user's own settings may rely on that, but the data directory is literal.
+    let literal = |path: &Path| path.display().to_string().replace('$', "$$");
+    let (cache, socket, guests) = (
+        quoted(literal(&folder.join("cache"))),
+        quoted(literal(&socket)),
+        GROUP + 1,
+    );
+    let store = quoted(
+        named
+            .store
+            .clone()
+            .unwrap_or_else(|| format!("file://{}/store", literal(folder))),
+    );
+    let password = match &named.encryption_password_file {
+        Some(file) => format!(
+            "encryption_password_file = {}\n",
+            quoted(file.display().to_string())
+        ),
+        None => String::new(),
+    };
+    if named.store.is_some() && password.is_empty() {
+        tracing::warn!(
+            store,
+            "disks and the memory of suspended VMs are stored unencrypted; set `glidefs.encryption_password_file` before the first start, because it cannot be changed later"
+        );
+    }
+    let text = format!(
+        "# Generated by blixardd for its GlideFS server. You can edit everything except the sockets. The values of `glidefs.store` and
+# `glidefs.encryption_password_file` in the blixardd configuration must match this file.
+[cache]
+dir = {cache}
+disk_size_gb = 10.0
+
+[storage]
+# Must be the same on all nodes. For S3 credentials, set the standard AWS_* environment variables or see docs/reference/configuration.md.
+url = {store}
+{password}
+[servers.nbd]
+unix_socket = {socket}
+# Each VM runs as a separate user and can access only its own disks.
+guest_users_from = {guests}
+
+[servers.api]
+address = \"{address}\"
+token = \"{token}\"
+"
+    );
+    let mut file = std::fs::File::options()
+        .write(true)
+        .create_new(true)
+        .mode(0o600)
+        .open(config)?;
+    file.write_all(text.as_bytes())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_a_node_is_told_later_is_compared_with_what_it_began_with() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let file = folder.path().join(CONFIG);
+        let mut told = GlideFsConfig {
+            store: Some("s3://bucket/vms".to_owned()),
+            encryption_password_file: Some("/etc/blixard/password".into()),
+            ..GlideFsConfig::default()
+        };
+        write(folder.path(), &file, &told).expect("written");
+        let text = std::fs::read_to_string(&file).expect("there");
+        let written: Written = toml::from_str(&text).expect("as we write it");
+        written.storage.check(&told, &file).expect("the same");
+        let port: SocketAddr = written.servers.api.address.parse().expect("an address");
+        assert!((PORTS_FROM..PORTS_FROM + PORTS_COUNT).contains(&port.port()));
+        let nothing = GlideFsConfig::default();
+        written.storage.check(&nothing, &file).expect("as it is");
+        told.store = Some("s3://bucket/vms/".to_owned());
+        written.storage.check(&told, &file).expect("the same");
+        told.store = Some("s3://bucket/other".to_owned());
+        let refused = written.storage.check(&told, &file).expect_err("another");
+        let refused = refused.to_string();
+        assert!(
+            refused.contains("s3://bucket/other") && refused.contains("s3://bucket/vms"),
+            "{refused}"
+        );
+    }
+}

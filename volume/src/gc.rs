@@ -1,0 +1,11 @@
+//! Garbage collection: accounts for live data, and deletes or repacks the rest.
+
+pub(crate) mod audit;
+pub(crate) mod cache_transfer;
+pub(crate) mod collect;
+pub(crate) mod ledger;
+pub(crate) mod ledger_store;
+pub(crate) mod maintenance;
+pub(crate) mod purge;
+pub(crate) mod repack;
+pub(crate) mod sweep;

@@ -1,0 +1,11 @@
+//! Requests to the object store: reads, retries, and the compare-and-swap of roots.
+
+pub(crate) mod bucket;
+pub(crate) mod buffer_pool;
+pub(crate) mod hedge;
+pub(crate) mod metered;
+pub(crate) mod probe;
+pub(crate) mod publish;
+pub(crate) mod reader;
+pub(crate) mod retry;
+pub(crate) mod root_swap;
