@@ -1,8 +1,8 @@
-//! GlideFS: block devices for microVMs that live in an object store.
+//! GlideFS: block devices for microVMs, backed by an object store.
 //!
-//! `nbd` speaks to clients, `device` is what stands behind a front door, `export` fills it with the
-//! cache and the `volume` in the store, `sync` carries cuts from one to the other, `shard` owns all of
-//! it on one thread; `daemon` puts a shard and the `api` together, `cli` is the command line.
+//! `export` implements the block device of `glidefs_nbd` on top of the local cache (`blockcache`) and the stored volume
+//! (`glidefs_volume`). `sync` publishes cuts from the cache to the store, and `shard` runs all of this on one thread.
+//! `daemon` combines shards with the `api`, and `cli` is the command line.
 
 pub mod api;
 mod backoff;

@@ -8,7 +8,7 @@ pub(crate) mod text;
 
 pub(crate) use secret::read as read_secret;
 
-/// Why a command did not end well: what to print, and the exit code.
+/// A failed command's exit code and message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Failure {
     pub(crate) code: u8,
@@ -16,7 +16,7 @@ pub(crate) struct Failure {
 }
 
 impl Failure {
-    /// Tried, and the answer is no.
+    /// The operation was attempted and failed.
     pub(crate) fn refused(message: impl Into<String>) -> Self {
         Self {
             code: 1,
@@ -24,7 +24,7 @@ impl Failure {
         }
     }
 
-    /// Nothing was tried.
+    /// A usage or configuration error: nothing was attempted.
     pub(crate) fn unusable(message: impl Into<String>) -> Self {
         Self {
             code: 2,

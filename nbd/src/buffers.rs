@@ -1,7 +1,7 @@
-//! Memory of requests, used again and again. New memory costs its zeros, and for a long one the kernel the search
-//! for its pages: a fifth of the time of such a read, and more of a write.
+//! Reusable request buffers. A new buffer must be zeroed, and a large one also faults in its pages. That takes a fifth
+//! of a large read's time, and more of a write's.
 //!
-//! What is in it is whatever the last request left, perhaps of another client. Who takes it fills all of it, or drops it.
+//! A reused buffer holds stale data, possibly another client's. The caller must overwrite all of it or drop it.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -11,13 +11,13 @@ use bytes::{Bytes, BytesMut};
 use world::Buf;
 use world::buf::{PAGE_BYTES, Pool};
 
-/// Single pages that are kept, for each thread.
+/// Single-page buffers pooled per thread.
 const PAGES_MAX: usize = 128;
-/// Requests between a page and these have memory from the heap: they are of too many sizes. Longer ones are rare.
+/// Pooled sizes, besides single pages. Smaller requests vary too much in size to pool, and larger ones are rare.
 const KEPT_BYTES: RangeInclusive<usize> = (64 << 10)..=(1 << 20);
-/// Pieces that wait for their next use, for each thread. A client has that many long requests in flight.
+/// Idle large buffers per thread: the number of large requests that a client keeps in flight.
 const KEPT_MAX: usize = 8;
-/// Such requests have a slot in a huge page while one is free: of those a few make a write that goes past the page cache.
+/// Sizes that get a huge-page slot if one is free. A few such requests form one direct I/O write.
 const SLOT_BYTES: RangeInclusive<usize> = (256 << 10)..=(1 << 20);
 const SLOTS_MAX: usize = 10;
 
@@ -25,11 +25,11 @@ thread_local! {
     /// The newest last.
     static KEPT: RefCell<Pool> = RefCell::default();
     static SLOTS: RefCell<Slots> = RefCell::default();
-    /// The newest last. They are here while they are in use, too: to hear of the end of that would cost an allocation.
+    /// Newest last. Includes pages in use, because a drop notification would cost an allocation.
     static PAGES: RefCell<VecDeque<Bytes>> = const { RefCell::new(VecDeque::new()) };
 }
 
-/// Gives back what this thread has kept for long requests, if there were none since the last call.
+/// Frees this thread's large buffers if none was used since the last call.
 pub fn trim() {
     KEPT.with_borrow_mut(Pool::trim);
     SLOTS.with_borrow_mut(Slots::trim);
@@ -44,7 +44,7 @@ pub enum Payload {
 }
 
 impl Payload {
-    /// So many bytes, of whatever value.
+    /// Returns `len` bytes with unspecified contents.
     pub fn take(len: usize) -> Self {
         if len >= *KEPT_BYTES.start() {
             return Self::Long(Long::take(len));
@@ -52,7 +52,7 @@ impl Payload {
         if len != PAGE_BYTES {
             return Self::Other(vec![0; len]);
         }
-        // The newest is in the processor's cache; the oldest is the likeliest to be free.
+        // The newest page is in the CPU cache; the oldest is the most likely to be free.
         let free = PAGES.with_borrow_mut(|pages| {
             let is_free = |page: &mut Bytes| page.is_unique();
             pages
@@ -70,14 +70,14 @@ impl Payload {
         }
     }
 
-    /// Shares what was taken and filled. It comes back when nobody holds a part of it any more.
+    /// Freezes the filled buffer. It becomes reusable when the last reference is dropped.
     pub fn share(self) -> Bytes {
         let mut page = match self {
             Self::Page(page) => page,
             Self::Long(memory) => return Bytes::from_owner(memory),
             Self::Other(memory) => return memory.into(),
         };
-        // Only a part that was split off keeps its count of users from one use to the next.
+        // Only a split buffer keeps its reference count allocation across uses.
         let page = page.split().freeze();
         PAGES.with_borrow_mut(|pages| {
             if pages.len() == PAGES_MAX {
@@ -89,7 +89,7 @@ impl Payload {
     }
 }
 
-/// A copy, in such memory if it is of one page.
+/// Copies `bytes`, into a pooled buffer if they are exactly one page.
 pub(crate) fn copy_of(bytes: &[u8]) -> Bytes {
     if bytes.len() != PAGE_BYTES {
         return Bytes::copy_from_slice(bytes);
@@ -99,7 +99,7 @@ pub(crate) fn copy_of(bytes: &[u8]) -> Bytes {
     payload.share()
 }
 
-/// Memory that a long payload arrives in. It begins at a page, from where a disk takes it without a copy.
+/// Receive buffer for a large payload. Page-aligned, so it can be written to disk without a copy.
 #[derive(Debug, Default)]
 pub(crate) struct Arrival {
     memory: Long,
@@ -116,7 +116,7 @@ impl Arrival {
         &self.memory.buf[..self.arrived]
     }
 
-    /// Where the rest goes; [`Arrival::advance`] says how much of it has.
+    /// The unfilled part. Call [`Arrival::advance`] after writing to it.
     pub(crate) fn missing(&mut self) -> &mut [u8] {
         &mut self.memory.buf[self.arrived..]
     }
@@ -126,7 +126,7 @@ impl Arrival {
         self.arrived += count;
     }
 
-    /// Takes as many of these bytes as are missing, and says how many.
+    /// Appends as many bytes as fit and returns the count.
     pub(crate) fn append(&mut self, bytes: &[u8]) -> usize {
         let count = bytes.len().min(self.missing().len());
         self.missing()[..count].copy_from_slice(&bytes[..count]);
@@ -141,7 +141,7 @@ impl Arrival {
     }
 }
 
-/// Of a long request. It goes back to where it came from when it is dropped.
+/// A large request's buffer. Returns to its pool on drop.
 #[derive(Debug, Default)]
 pub struct Long {
     buf: Buf,
@@ -149,7 +149,7 @@ pub struct Long {
 }
 
 impl Long {
-    /// So many bytes, of whatever value.
+    /// Returns `len` bytes with unspecified contents.
     fn take(len: usize) -> Self {
         let slot = SLOT_BYTES
             .contains(&len)
@@ -168,12 +168,12 @@ impl Long {
         Self { buf, is_slot }
     }
 
-    /// Whether a disk fills it in one go. Scattered pages cost it more than a copy does.
+    /// Whether the disk can fill the buffer in one transfer. Scattered pages cost more than a copy.
     pub fn is_contiguous(&self) -> bool {
         self.is_slot
     }
 
-    /// To an operation that must own what it fills. If that is given up, the memory goes with it.
+    /// Lends the buffer to an operation that needs ownership. Cancelling the operation loses the buffer.
     pub async fn lend<T, F>(&mut self, fill: impl FnOnce(Buf) -> F) -> T
     where
         F: Future<Output = (Buf, T)>,
@@ -193,7 +193,7 @@ impl AsRef<[u8]> for Long {
 impl Drop for Long {
     fn drop(&mut self) {
         let buf = std::mem::take(&mut self.buf);
-        // An error: the thread ends, and its memory with it.
+        // `try_with` fails only at thread exit, when the pool is freed anyway.
         if self.is_slot {
             let _kept = SLOTS.try_with(|slots| slots.borrow_mut().give_back(buf));
         } else if KEPT_BYTES.contains(&buf.len()) {
@@ -201,7 +201,7 @@ impl Drop for Long {
                 let mut pool = kept.borrow_mut();
                 let kept = pool.bufs();
                 if kept.len() == KEPT_MAX {
-                    // The one that was not used for the longest time.
+                    // Evict the least recently used buffer.
                     kept.remove(0);
                 }
                 kept.push(buf);
@@ -221,12 +221,13 @@ struct Slots {
 impl Slots {
     fn take(&mut self) -> Option<Buf> {
         let free = self.free.bufs();
-        // At first, after a trim, and when one went with a read that was given up. Not while one is in use: it would keep all the old ones.
+        // Allocate on first use, after a trim, or after a cancelled read lost a slot. Not while a slot is in use,
+        // because it would keep the whole old allocation alive.
         if self.taken == 0 && free.len() < SLOTS_MAX {
             let len = *SLOT_BYTES.end();
             free.clear();
             free.extend(Buf::contiguous(SLOTS_MAX * len).split(len));
-            // The first last: as few huge pages are touched as can be.
+            // Hand out low addresses first, to touch as few huge pages as possible.
             free.reverse();
         }
         free.pop().inspect(|_| self.taken += 1)
@@ -238,7 +239,7 @@ impl Slots {
         self.free.bufs().extend(slot);
     }
 
-    /// Not while one is in use: a client that stalls in it would leave all others without.
+    /// Does nothing while a slot is in use, or one stalled client would leave all others without slots.
     fn trim(&mut self) {
         if self.taken == 0 {
             self.free.trim();
@@ -328,7 +329,7 @@ mod tests {
         });
     }
 
-    /// Slots, and others.
+    /// Counts of free slots and of other pooled buffers.
     fn waiting() -> [usize; 2] {
         let slots = SLOTS.with_borrow_mut(|it| it.free.bufs().len());
         [slots, KEPT.with_borrow_mut(|it| it.bufs().len())]

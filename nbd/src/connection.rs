@@ -1,24 +1,20 @@
-//! One connection, one task.
+//! Serves one NBD connection in one task.
 //!
-//! During the transmission the task does three things at the same time, in turns: it starts the
-//! requests that have come in, works on those in flight, and moves bytes in both directions. They
-//! share [`Pipeline`], and since one task polls them all, a change to it needs no waker: it counts a
-//! turn, and the task goes round again until nothing changes. A request that the device answers at
-//! once is read, worked on and answered in three turns of one poll. A connection that reads much
-//! gives way to the others after each quantum (`quantum.rs`).
+//! In the transmission phase the task loops over three jobs: starting received requests, polling those in flight, and
+//! socket I/O. They share a [`Pipeline`]. One task polls them all, so changes need no waker: each increments a counter,
+//! and the loop repeats until it is stable. A request that completes immediately takes three iterations of one poll. A
+//! read-heavy connection yields after each quantum (`quantum.rs`).
 //!
 //! ```text
 //! serving --DISC, EOF, error, violation, stop--> ending --all answered and sent--> closed
 //! ```
 //!
-//! A server whose process is replaced ends its connections in the same way, but for the last step: what the next one needs
-//! to go on with a connection is a [`Handed`], and the client notices a pause.
+//! A process handover follows the same steps, but passes a [`Handed`] to the next process instead of closing. The
+//! client sees only a pause.
 //!
-//! While ending, nothing more is read or started, but what was started is finished and answered if
-//! anybody listens. Where the client has gone this has a bound: a write that stalls (the cache is
-//! full, the store is out) would keep the export in use by a client that is no more, and so keep out
-//! the same guest with a new process. It is dropped before it counts: a device appends a write in
-//! one step, or not at all.
+//! While ending, nothing new is read or started. Started requests finish, and get replies if the client is listening.
+//! If the client has gone, a timeout applies: a stalled write (full cache, store outage) would keep the export in use
+//! and lock out the restarted guest. Cancelling a write is safe because a device appends it atomically.
 
 mod in_flight;
 mod pipeline;
@@ -50,14 +46,14 @@ use crate::decoder::{Request, Spares};
 use crate::device::{BlockDevice, ConnectError, Exports, Lasting, Look};
 use crate::memory_budget::MemoryBudget;
 
-/// Rounds of one poll before other tasks get their turn.
+/// Iterations per poll before yielding to other tasks.
 const TURNS_MAX: usize = 64;
 
-/// How long a client that came from the process before waits for its export, and how often that is asked for.
+/// Timeout and retry interval for reopening an export after a handover.
 const GO_ON_WAIT_MAX: Duration = Duration::from_secs(60);
 const GO_ON_PAUSE: Duration = Duration::from_millis(50);
 
-/// How often a client is sent to another shard: more often than any export moves in the time of a handshake.
+/// Limit on redirects between shards. No export moves this often during a handshake.
 const HOPS_MAX: u32 = 8;
 
 /// Why a connection ended.
@@ -80,7 +76,7 @@ pub(crate) enum End {
 }
 
 impl End {
-    /// What it is said under, and of which export: a client that tries again and again is said once.
+    /// The log throttling key (kind, export), so that a retrying client is logged once.
     pub(crate) fn cause(&self) -> (&'static str, &str) {
         match self {
             Self::Refused { name, why } => (kind_of(why), name),
@@ -116,42 +112,42 @@ pub(crate) struct Server<W, E> {
     pub(crate) pool: Rc<MemoryBudget>,
     /// The number of this shard.
     pub(crate) own: usize,
-    /// Another process goes on with the connections.
+    /// Connections are being handed over to another process.
     pub(crate) hands_over: Cell<bool>,
 }
 
-/// A connection that is through with its handshake.
+/// A connection that has completed its handshake.
 pub(crate) struct Opened<D> {
     pub(crate) name: String,
     pub(crate) device: Rc<D>,
     features: Features,
-    /// What came behind the last option.
+    /// Bytes received after the last option.
     rest: Vec<u8>,
 }
 
-/// What came of a handshake.
+/// The outcome of a handshake.
 pub(crate) enum Negotiated<D> {
     Opened(Opened<D>),
-    /// Another shard has what the client asks for, and is to go on from here.
+    /// The given shard has the export and must take over the connection.
     Elsewhere(usize, Paused),
 }
 
-/// A connection in the middle, where another shard or another process goes on.
+/// Connection state for another shard or process to resume.
 #[derive(Debug)]
 pub(crate) enum Paused {
     Handshake(Half),
     Transmission(Handed),
 }
 
-/// What a transmission needs to go on elsewhere. The order of the fields is a format (`docs/format/handover.md`).
+/// State needed to resume the transmission phase. Field order is part of the format (`docs/format/handover.md`).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Handed {
-    /// Of the export.
+    /// The export name.
     name: String,
-    /// What must stand behind that name.
+    /// The identity that the reopened export must have.
     lasting: Lasting,
     features: Features,
-    /// What has arrived and was not begun.
+    /// Received bytes of requests that have not started.
     rest: Vec<u8>,
 }
 
@@ -166,20 +162,20 @@ impl Handed {
     }
 }
 
-/// A handshake, at an option that another shard is to answer.
+/// A handshake paused at an option that another shard must handle.
 #[derive(Debug)]
 pub(crate) struct Half {
     handshake: Handshake,
     option: (u32, Option<Vec<u8>>),
-    /// What came behind that.
+    /// Bytes received after that option.
     received: Vec<u8>,
     deadline: world::Instant,
-    /// How often it went over.
+    /// Redirects so far.
     hops: u32,
 }
 
 impl<W: World, E: Exports> Server<W, E> {
-    /// Speaks the handshake to its end, from its beginning or from where another shard left it.
+    /// Runs the handshake, from the start or from where another shard paused it.
     pub(crate) async fn negotiate(
         &self,
         stream: &W::Stream,
@@ -214,7 +210,7 @@ impl<W: World, E: Exports> Server<W, E> {
             if shard.is_none() {
                 match talk.act(&handshake, action, name.is_some()).await? {
                     Acted::GoOn => {
-                        // One that asks about many exports crosses for each.
+                        // The limit is per option: a client may query many exports on different shards.
                         hops = 0;
                         continue;
                     }
@@ -238,13 +234,13 @@ impl<W: World, E: Exports> Server<W, E> {
                 deadline: talk.deadline,
                 hops: hops + 1,
             });
-            // If it came back meanwhile, this shard asks itself again.
+            // If the export moved back meanwhile, redirect to this shard.
             return Ok(Negotiated::Elsewhere(shard.unwrap_or(self.own), paused));
         }
     }
 
-    /// Opens the export again for a client that does not know that it was closed. It waits for its answers already, so
-    /// whatever may pass is waited for.
+    /// Reopens the export after a handover. The client is unaware and waiting for replies, so transient errors are
+    /// retried.
     async fn go_on(
         &self,
         stream: &W::Stream,
@@ -257,7 +253,7 @@ impl<W: World, E: Exports> Server<W, E> {
                 return Ok(Negotiated::Elsewhere(shard, paused));
             }
             let connected = self.exports.reconnect(&handed.name, &stream.peer()).await;
-            // It has lost patience, and may be back by another connection: what it left here must not land on what it wrote there.
+            // The client gave up and may have reconnected. Its stale requests must not overwrite newer writes.
             if stream.has_left() {
                 return Err(End::Vanished);
             }
@@ -290,8 +286,8 @@ impl<W: World, E: Exports> Server<W, E> {
         }
     }
 
-    /// Serves requests until the connection ends, and finishes what was started. Not the last word for the client where
-    /// something is handed on.
+    /// Serves requests until the connection ends, and finishes those in flight. Returns a [`Handed`] if the next
+    /// process should resume the connection.
     pub(crate) async fn transmit(
         &self,
         stream: &W::Stream,
@@ -306,7 +302,7 @@ impl<W: World, E: Exports> Server<W, E> {
         let begin = |request: Request| {
             let held = pipeline::held(&request.header);
             let device = Rc::clone(&device);
-            // Made in there: one that is moved in takes its memory twice, in each request.
+            // Create the inner future inside the block. Moving it in would double its memory in every request.
             async move {
                 let reply = request::answer(device, features, request).await;
                 Worked { reply, held }
@@ -332,7 +328,7 @@ impl<W: World, E: Exports> Server<W, E> {
                 if given_up.as_mut().poll(cx).is_ready() {
                     return Poll::Ready(false);
                 }
-                // Once a poll is enough: its waker wakes the task.
+                // Checking `stop` once per poll is enough, because it registers a waker.
                 if turn == 0 && line.is_serving() && stop.as_mut().poll(cx).is_ready() {
                     line.end_by(End::Stopped);
                 }
@@ -352,7 +348,7 @@ impl<W: World, E: Exports> Server<W, E> {
             Poll::Pending
         })
         .await;
-        // One that waits for an answer asks again by another connection.
+        // A client that is owed a reply is not handed over. It must reconnect and retry.
         let is_left = is_answered && !line.owes.get() && self.hands_over.get() && line.is_stopped();
         let handed = match device.lasting().filter(|_| is_left) {
             Some(lasting) => line.rest(fill).await.map(|rest| (lasting, rest)),
@@ -363,7 +359,7 @@ impl<W: World, E: Exports> Server<W, E> {
     }
 }
 
-/// Why a client has left, which its export is told if it matters there.
+/// Returns why the connection ended, and notifies the device of a clean disconnect.
 fn parted(device: &impl BlockDevice, end: Option<End>) -> End {
     let end = end.unwrap_or(End::Vanished);
     if matches!(end, End::Goodbye) {
@@ -372,13 +368,12 @@ fn parted(device: &impl BlockDevice, end: Option<End>) -> End {
     end
 }
 
-/// Returns once the server stops, or whoever could stop it is gone.
+/// Returns once the server stops or the sender is dropped.
 pub(crate) async fn stopped(mut stop: watch::Receiver<bool>) {
-    // An error says that the sender is gone, which is a stop too.
     drop(stop.wait_for(|is_stopped| *is_stopped).await);
 }
 
-/// The acting half of the handshake.
+/// Performs the I/O for a [`Handshake`].
 struct Talk<'a, W: World, E> {
     server: &'a Server<W, E>,
     stream: &'a W::Stream,
@@ -386,17 +381,17 @@ struct Talk<'a, W: World, E> {
     received: Vec<u8>,
 }
 
-/// What came of an option.
+/// The outcome of handling an option.
 enum Acted<D> {
     GoOn,
     /// The transmission begins.
     Opened(String, Rc<D>),
-    /// It was not answered: another shard has the export.
+    /// No reply was sent, because another shard has the export.
     Elsewhere,
 }
 
 impl<W: World, E: Exports> Talk<'_, W, E> {
-    /// Does what the handshake decided. `may_leave`: another shard may be asked instead.
+    /// Executes `action`. `may_leave` allows a redirect to another shard.
     async fn act(
         &mut self,
         handshake: &Handshake,
@@ -412,7 +407,7 @@ impl<W: World, E: Exports> Talk<'_, W, E> {
                 return Err(End::Goodbye);
             }
             Action::List => {
-                // It takes a request for each volume: nobody who stops the server waits for that.
+                // Listing takes one store request per volume and must not delay shutdown.
                 let stop = stopped(self.server.stop.clone());
                 let First::Left(names) = race(exports.names(), stop).await else {
                     return Err(End::Stopped);
@@ -455,7 +450,7 @@ impl<W: World, E: Exports> Talk<'_, W, E> {
         Ok(Acted::GoOn)
     }
 
-    /// One option with its data, or without if that is too long to be looked at.
+    /// Receives one option. Oversized data is discarded and returned as `None`.
     async fn receive_option(&mut self) -> Result<(u32, Option<Vec<u8>>), End> {
         let header = OptionHeader::parse(&self.receive_array::<OPTION_HEADER_BYTES>().await?)?;
         let length = usize::try_from(header.length).expect("this runs on 64-bit machines");
@@ -500,7 +495,7 @@ impl<W: World, E: Exports> Talk<'_, W, E> {
         }
     }
 
-    /// The deadline holds for sending as well: a client that does not read its answers is slow.
+    /// The deadline also covers sending, so a client that does not read its replies times out.
     async fn send(&self, bytes: &[u8]) -> Result<(), End> {
         let mut parts = [IoSlice::new(bytes)];
         let writing = self.stream.write_all(&mut parts);
@@ -509,7 +504,7 @@ impl<W: World, E: Exports> Talk<'_, W, E> {
 }
 
 impl<W: World, E> Server<W, E> {
-    /// Waits for the client, but not beyond the deadline or the server's end.
+    /// Awaits `waiting` until the deadline or server shutdown.
     async fn in_time<T>(
         &self,
         deadline: world::Instant,

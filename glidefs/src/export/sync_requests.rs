@@ -1,4 +1,4 @@
-//! What others ask of the one task that publishes an export, and how they learn the outcome.
+//! Requests to an export's sync task, and notification of their outcome.
 
 use std::cell::{Cell, RefCell};
 
@@ -7,10 +7,10 @@ use glidefs_volume::{BootObject, Limits, NewDataKey, SnapshotChange};
 use world::Instant;
 use world::sync::Notify;
 
-/// Changes of the list of snapshots that wait for a publish. At the bound, who asks for more is refused.
+/// Limit on snapshot changes awaiting a publish. Further requests are rejected.
 pub(crate) const SNAPSHOT_ORDERS_MAX: usize = 256;
 
-/// Orders for an export's sync task. Levels, not messages: asking twice is asking once.
+/// Pending work for an export's sync task. Level-triggered: repeating a request has no further effect.
 #[derive(Debug, Default)]
 pub(crate) struct SyncRequests {
     /// Publish at least up to here, without delay.
@@ -19,37 +19,36 @@ pub(crate) struct SyncRequests {
     no_delay_until: Cell<Instant>,
     /// Publish this size.
     grow_to: Cell<Option<u64>>,
-    /// This size was sent to the store, and may be there at any moment.
+    /// A size that was sent to the store and may take effect at any time.
     growing: Cell<u64>,
     /// Publish these limits.
     limits: Cell<Option<Limits>>,
-    /// Publish the generation of this placement.
+    /// Publish this placement generation.
     generation: Cell<Option<u64>>,
-    /// Change the list of snapshots, at a cut that is not before the one named: whatever was answered when
-    /// it was asked for is in it.
+    /// Snapshot changes, each with the earliest cut that includes all writes acknowledged before the request.
     snapshots: RefCell<Vec<(Seq, SnapshotChange)>>,
-    /// Publish this data key, so that what is sealed from there on is sealed under it. One at a time.
+    /// Publish this data key and encrypt later data with it. Only one can be pending.
     data_key: RefCell<Option<NewDataKey>>,
     /// Publish this boot object, which is in the store.
     boot: Cell<Option<BootObject>>,
-    /// Publish what was done to the map, also if nothing was written.
+    /// Publish map changes, even without new writes.
     carry: Cell<bool>,
-    /// Forks that are being noted: their cuts must be published by this very task.
+    /// Number of forks being recorded in the log. This same task must publish their cuts.
     forking: Cell<u32>,
-    /// Detach as soon as nobody is connected and nothing is dirty, not after the grace time.
+    /// Detach as soon as there are no clients and no dirty data, skipping the grace period.
     leave: Cell<bool>,
-    /// Somebody waits to open the volume again: give a detach up that does not get through.
+    /// A caller is waiting to reopen the volume: abandon a failing detach.
     stay: Cell<bool>,
     /// Attempts to publish that failed since the export was opened.
     failures: Cell<u64>,
     last_failure: RefCell<String>,
-    /// A fork that waits for something that only a person can bring about.
+    /// The export is a fork that is blocked until an operator intervenes.
     stuck: Cell<bool>,
-    /// Why the task ended while the export goes on (the log stopped).
+    /// Why the task exited while the export is still open (the log stopped).
     halted: RefCell<Option<String>>,
-    /// To the task: look at the orders.
+    /// Wakes the sync task to check for requests.
     pub(crate) wake: Notify,
-    /// To those who wait: something was published, failed, or ended.
+    /// Notifies waiters of a publish, a failure or the task's exit.
     pub(crate) news: Notify,
 }
 
@@ -72,7 +71,7 @@ impl SyncRequests {
         self.drain_to.get()
     }
 
-    /// In the place of an earlier order: who asked for too much, and got no answer, may take it back.
+    /// Replaces any pending resize, so that a caller can correct an unacknowledged size that was too large.
     pub(crate) fn grow(&self, size_bytes: u64) {
         self.grow_to.set(Some(size_bytes));
         self.wake.notify_one();
@@ -82,12 +81,12 @@ impl SyncRequests {
         self.growing.set(self.growing.get().max(size_bytes));
     }
 
-    /// The size that it may have at any moment, whatever is ordered now.
+    /// The largest size sent to the store, which may take effect regardless of the current request.
     pub(crate) fn may_have(&self) -> u64 {
         self.growing.get()
     }
 
-    /// What was sent has come, or never will.
+    /// Records that the resize in flight has either taken effect or never will.
     pub(crate) fn grows_no_more(&self) {
         self.growing.set(0);
     }
@@ -96,7 +95,7 @@ impl SyncRequests {
         self.grow_to.get()
     }
 
-    /// The size is published; a larger order that came since stays.
+    /// Clears the request after a publish, unless a larger size was requested since.
     pub(crate) fn grown(&self, size_bytes: u64) {
         if self
             .grow_to
@@ -116,7 +115,7 @@ impl SyncRequests {
         self.limits.get()
     }
 
-    /// They are published; others that were ordered since stay.
+    /// Clears the request after a publish, unless different limits were requested since.
     pub(crate) fn limited(&self, limits: Limits) {
         if self.limits.get() == Some(limits) {
             self.limits.set(None);
@@ -133,7 +132,7 @@ impl SyncRequests {
         self.generation.get()
     }
 
-    /// The root has it, or a newer one.
+    /// Clears the request once the root has that generation or a newer one.
     pub(crate) fn placed(&self, generation: u64) {
         if self.generation.get().is_some_and(|it| it <= generation) {
             self.generation.set(None);
@@ -149,14 +148,14 @@ impl SyncRequests {
         self.boot.get()
     }
 
-    /// It is published; one that was ordered since stays.
+    /// Clears the request after a publish, unless another boot object was submitted since.
     pub(crate) fn boot_named(&self, boot: Option<BootObject>) {
         if self.boot.get() == boot {
             self.boot.set(None);
         }
     }
 
-    /// Something of the root is to be changed that has nothing to do with what was written.
+    /// Whether a root change unrelated to writes is pending.
     pub(crate) fn has_settings(&self) -> bool {
         self.has_data_key()
             || self.limits().is_some()
@@ -164,7 +163,7 @@ impl SyncRequests {
             || self.boot().is_some()
     }
 
-    /// False if too many wait already. Asked twice, it is done once.
+    /// Queues a snapshot change, ignoring duplicates. Returns false if the queue is full.
     pub(crate) fn snapshot(&self, target: Seq, change: SnapshotChange) -> bool {
         let mut waiting = self.snapshots.borrow_mut();
         if waiting.iter().any(|(_, known)| *known == change) {
@@ -187,25 +186,25 @@ impl SyncRequests {
         waiting.iter().any(|(_, known)| known == change)
     }
 
-    /// What a publish of this cut carries.
+    /// The snapshot changes to publish with `cut`.
     pub(crate) fn snapshots_at(&self, cut: Seq) -> Vec<SnapshotChange> {
         let waiting = self.snapshots.borrow();
         let due = waiting.iter().filter(|(target, _)| *target <= cut);
         due.map(|(_, change)| change.clone()).collect()
     }
 
-    /// Nobody waits for them any more. What an attempt carries already may still come.
+    /// Cancels changes. A publish already in flight may still apply them.
     pub(crate) fn withdraw(&self, changes: &[SnapshotChange]) {
         self.snapshots_done(changes);
     }
 
-    /// They are published. What was asked for since stays.
+    /// Removes published changes from the queue.
     pub(crate) fn snapshots_done(&self, done: &[SnapshotChange]) {
         let mut waiting = self.snapshots.borrow_mut();
         waiting.retain(|(_, change)| !done.contains(change));
     }
 
-    /// False if one for another request waits already. Asked twice, it is done once.
+    /// Queues a data key, ignoring duplicates. Returns false if another request's key is pending.
     pub(crate) fn renew(&self, key: NewDataKey) -> bool {
         let mut waiting = self.data_key.borrow_mut();
         if let Some(known) = &*waiting {
@@ -216,7 +215,7 @@ impl SyncRequests {
         true
     }
 
-    /// What the next publish carries.
+    /// The key to include in the next publish.
     pub(crate) fn data_key(&self) -> Option<NewDataKey> {
         self.data_key.borrow().clone()
     }
@@ -225,14 +224,13 @@ impl SyncRequests {
         self.data_key.borrow().is_some()
     }
 
-    /// One for the same request waits.
+    /// Whether a key from the same request is pending.
     pub(crate) fn renews(&self, key: &NewDataKey) -> bool {
         let waiting = self.data_key.borrow();
         waiting.as_ref().is_some_and(|known| known.is_same(key))
     }
 
-    /// It is published, or nobody waits for it any more. What an attempt carries already may still come; one that was
-    /// asked for since stays.
+    /// Clears a published or cancelled key, but not one requested since. A publish in flight may still apply it.
     pub(crate) fn renewed(&self, key: &NewDataKey) {
         let mut waiting = self.data_key.borrow_mut();
         waiting.take_if(|known| known.is_same(key));
@@ -247,12 +245,12 @@ impl SyncRequests {
         self.carry.get()
     }
 
-    /// Something was published.
+    /// Called after any publish.
     pub(crate) fn carried(&self) {
         self.carry.set(false);
     }
 
-    /// Until it is dropped, the export is not given up.
+    /// Prevents a detach until the guard is dropped.
     pub(crate) fn forking(&self) -> Forking<'_> {
         self.forking.set(self.forking.get() + 1);
         Forking(self)
@@ -286,7 +284,7 @@ impl SyncRequests {
         self.news.notify_waiters();
     }
 
-    /// Whoever ends the server does not wait for it.
+    /// Server shutdown does not wait for a stuck export.
     pub(crate) fn stick(&self, is_stuck: bool) {
         self.stuck.set(is_stuck);
     }
@@ -313,7 +311,7 @@ impl SyncRequests {
     }
 }
 
-/// A fork that is being noted.
+/// Guard held while a fork is recorded in the log.
 #[derive(Debug)]
 pub(crate) struct Forking<'a>(&'a SyncRequests);
 

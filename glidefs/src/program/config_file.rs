@@ -1,4 +1,4 @@
-//! Finding the configuration, and writing the first one.
+//! Finds, loads and creates the configuration file.
 
 use std::io::{ErrorKind, Write};
 use std::path::{Path, PathBuf};
@@ -7,8 +7,7 @@ use std::process::ExitCode;
 use super::{Failure, output};
 use crate::config::{Config, Environment, FILE_NAME, FullConfig, TEMPLATE};
 
-/// The file named; else `./glidefs.toml`; else the embedded default. Says which on standard error
-/// where it was not named.
+/// Loads `named`, else `./glidefs.toml`, else the embedded default. Reports a fallback on standard error.
 pub(crate) fn load(named: Option<&Path>, environment: &Environment) -> Result<FullConfig, Failure> {
     if place(named).is_none() {
         output::notice(format!(
@@ -22,7 +21,7 @@ pub(crate) fn load(named: Option<&Path>, environment: &Environment) -> Result<Fu
     load_quietly(named, environment)
 }
 
-/// The same without a word: what a start would use now. May block, and never touches what is in use.
+/// Like [`load`], but prints nothing. May block. Does not affect the running configuration.
 pub(crate) fn load_quietly(
     named: Option<&Path>,
     environment: &Environment,
@@ -70,13 +69,13 @@ fn refuse_stranded_cache(old: &Path, new: &Path) -> Result<(), Failure> {
     }
 }
 
-/// Where the configuration is; none: there is no file, and none was named.
+/// The configuration path. `None` if none was given and the default file does not exist.
 fn place(named: Option<&Path>) -> Option<&Path> {
     let here = Path::new(FILE_NAME);
     named.or_else(|| here.exists().then_some(here))
 }
 
-/// Writes the commented template to a path where nothing is.
+/// Writes the commented template. Fails if `path` exists.
 pub(crate) fn init(path: &Path) -> Result<ExitCode, Failure> {
     match write_new(path) {
         Ok(()) => {
@@ -98,7 +97,7 @@ pub(crate) fn init(path: &Path) -> Result<ExitCode, Failure> {
     }
 }
 
-/// Passwords will be written into it: readable by its owner alone.
+/// Uses mode 0600 because the file will hold passwords.
 fn write_new(path: &Path) -> std::io::Result<()> {
     use std::os::unix::fs::OpenOptionsExt;
     let mut file = std::fs::OpenOptions::new()

@@ -1,4 +1,4 @@
-//! The one place that prints.
+//! All command output goes through this module.
 #![expect(
     clippy::print_stderr,
     reason = "the command line talks to people and pipes"
@@ -9,43 +9,43 @@ use std::process::ExitCode;
 
 use serde::Serialize;
 
-/// A result, to standard output. A closed pipe (`| head`) is no error.
+/// Prints to standard output. A closed pipe (`| head`) is not an error.
 pub(crate) fn line(text: impl AsRef<str>) {
     let mut out = io::stdout().lock();
     if writeln!(out, "{}", text.as_ref()).is_err() {
-        // Whoever read has seen enough.
+        // The reader closed the pipe.
     }
 }
 
-/// A result for programs, to standard output.
+/// Prints JSON to standard output.
 pub(crate) fn json(value: &impl Serialize) {
     line(serde_json::to_string_pretty(value).expect("our documents are JSON"));
 }
 
-/// Something for people beside the result, to standard error.
+/// Prints a diagnostic to standard error.
 pub(crate) fn notice(text: impl AsRef<str>) {
     eprintln!("{}", text.as_ref());
 }
 
-/// A question to whoever sits at the terminal, whose answer stands on the same line.
+/// Prints a prompt without a newline.
 pub(crate) fn question(text: &str) {
     eprint!("{text}");
 }
 
-/// Why a command failed, to standard error.
+/// Prints an error to standard error.
 pub(crate) fn failure(message: &str) {
     eprintln!("glidefs: {message}");
 }
 
-/// clap's own help, version and usage errors; usage errors end with 2.
+/// Prints clap's help, version or usage error. Usage errors exit with 2.
 pub(crate) fn usage(error: &clap::Error) -> ExitCode {
     if error.print().is_err() {
-        // Nobody reads.
+        // There is nowhere to report the failure.
     }
     ExitCode::from(u8::try_from(error.exit_code()).unwrap_or(2))
 }
 
-/// Whether a person watches standard error.
+/// Whether standard error is a terminal.
 pub(crate) fn is_watched() -> bool {
     io::stderr().is_terminal()
 }

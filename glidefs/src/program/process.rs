@@ -1,4 +1,4 @@
-//! What is set for the whole process before it holds a secret, and before anything can take time.
+//! Process-wide setup that runs before any secret is loaded or slow work starts.
 
 use std::ffi::OsString;
 use std::io;
@@ -9,36 +9,35 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use super::output;
 
-/// What a server hears of SIGHUP, from its first moment on.
+/// The server's SIGHUP listener, installed at process start.
 #[derive(Debug)]
 pub struct Hangups(Option<Signal>);
 
 impl Hangups {
-    /// From here on SIGHUP ends no process whose arguments ask for a server; one that comes before the server can
-    /// answer is answered then. Every other command still ends with its terminal. To be called first of all: until then
-    /// the kernel's own answer holds, which is the end.
+    /// Installs a SIGHUP handler for `glidefs run`. An early signal is handled once the server is ready. Other commands
+    /// still exit with their terminal. Call this first: until then SIGHUP kills the process.
     pub fn of(arguments: &[OsString]) -> Self {
         let is_server = arguments.get(1).is_some_and(|word| word == "run");
-        // What fails here fails again where the server takes it over, and is said there.
+        // On failure, the server tries again later and reports the error.
         Self(is_server.then(hear).and_then(Result::ok))
     }
 
-    /// Nothing if it was not heard until now.
+    /// `None` if no handler was installed.
     pub(crate) fn into_signal(self) -> Option<Signal> {
         self.0
     }
 }
 
-/// The runtime, which has no thread, is the way to a handler without unsafe code of ours. The handler outlives it, and
-/// what it noted is told by the next one.
+/// Uses a temporary, threadless runtime to install the handler without unsafe code. The handler outlives it, and the
+/// next runtime delivers any pending signal.
 fn hear() -> io::Result<Signal> {
     let runtime = Builder::new_current_thread().enable_io().build()?;
     let _inside = runtime.enter();
     signal(SignalKind::hangup())
 }
 
-/// No core dumps: they would put keys on a disk. The limit alone does not hold where the kernel pipes
-/// dumps into a program; not being dumpable does, and keeps other processes of this user out as well.
+/// Disables core dumps, which would write keys to disk. `RLIMIT_CORE` does not apply to piped dumps. Clearing the
+/// dumpable flag does, and also stops this user's other processes from inspecting this one.
 pub(crate) fn protect() {
     let none = Rlimit {
         current: Some(0),

@@ -1,5 +1,4 @@
-//! Secrets from files, from standard input, from a terminal. Never from an argument: those can be
-//! seen by everybody on the machine.
+//! Reads secrets from files, standard input or a terminal. Never from arguments, which all users on the host can see.
 
 use std::io::{IsTerminal, Read, stdin};
 use std::os::unix::fs::PermissionsExt;
@@ -11,13 +10,13 @@ use zeroize::Zeroizing;
 use super::{Failure, output};
 use crate::config::{Environment, Secret, SecretFile};
 
-/// A longer file was not meant.
+/// A larger file is assumed to be the wrong file.
 const SECRET_BYTES_MAX: usize = 4096;
 const NEW_PASSWORD: &str = "GLIDEFS_NEW_PASSWORD";
 const OTHERS_READ: u32 = 0o004;
 const STDIN: &str = "-";
 
-/// Reads a file that holds a secret. What is wrong, and what to do, hold nothing of its content.
+/// Reads a secret file. The error is a (problem, fix) pair that never includes the contents.
 pub(crate) fn read(path: &Path) -> Result<SecretFile, (String, String)> {
     let file = std::fs::OpenOptions::new()
         .read(true)
@@ -40,7 +39,7 @@ pub(crate) fn read(path: &Path) -> Result<SecretFile, (String, String)> {
     Ok(SecretFile { secret, is_public })
 }
 
-/// The new password: from the file that was named, the environment, or whoever sits there.
+/// Reads the new password from `file`, else the environment, else a terminal prompt.
 pub(crate) fn new_password(
     file: Option<&Path>,
     environment: &Environment,
@@ -72,7 +71,7 @@ pub(crate) fn new_password(
     }
 }
 
-/// The whole text, without the line end behind it.
+/// Reads all input and strips one trailing line ending.
 fn text(from: impl Read) -> Result<Secret, String> {
     let mut bytes = Zeroizing::new(Vec::with_capacity(SECRET_BYTES_MAX + 2));
     let most = u64::try_from(SECRET_BYTES_MAX).map_or(u64::MAX, |most| most + 1);
@@ -101,7 +100,7 @@ fn ask_twice() -> Result<Secret, Failure> {
     }
 }
 
-/// One line from the terminal, which shows nothing of it.
+/// Prompts for one line with echo disabled.
 fn ask(question: &str) -> Result<Secret, Failure> {
     let unusable =
         |error| Failure::unusable(format!("cannot prompt for the new password: {error}"));

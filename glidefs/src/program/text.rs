@@ -1,8 +1,8 @@
-//! Numbers and tables for people.
+//! Human-readable sizes, durations and tables.
 
 use std::time::Duration;
 
-/// `1.5 GiB`, `12 KiB`, `7 B`: three digits at most where they say enough.
+/// Formats as `1.5 GiB`, `12 KiB` or `7 B`. Only values below 10 get a decimal.
 pub(crate) fn bytes_text(bytes: u64) -> String {
     const UNITS: [&str; 6] = ["KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
     if bytes < 1024 {
@@ -14,7 +14,7 @@ pub(crate) fn bytes_text(bytes: u64) -> String {
         unit += 1;
         shift += 10;
     }
-    // Tenths, rounded down: never say more than there is.
+    // Round down, so that the size is never overstated.
     let tenths = (u128::from(bytes) * 10) >> shift;
     if tenths >= 100 || tenths.is_multiple_of(10) {
         format!("{} {}", tenths / 10, UNITS[unit])
@@ -35,7 +35,7 @@ pub(crate) fn duration_text(duration: Duration) -> String {
     }
 }
 
-/// Columns as wide as they need to be, two spaces between.
+/// Formats left-aligned columns separated by two spaces.
 pub(crate) fn table<const COLUMNS: usize>(
     head: [&str; COLUMNS],
     rows: &[[String; COLUMNS]],

@@ -1,8 +1,7 @@
-//! The requests that one connection works on, in memory that the next ones use again.
+//! A connection's in-flight requests. Like `FuturesUnordered`, but reuses slots instead of allocating per future.
 //!
-//! Promises: each is polled first when it begins, and later in the order in which they were woken. Writes take effect in
-//! that order. One that wakes itself gives way to other tasks by that.
-//! `FuturesUnordered` does the same with an allocation for each.
+//! Each future is polled when added, and afterwards in wake order. Writes take effect in that order. A future that
+//! wakes itself yields to other tasks.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -16,12 +15,12 @@ use futures_util::task::AtomicWaker;
 /// Futures of one kind, polled by one task.
 pub(super) struct InFlight<F> {
     slots: Vec<Slot<F>>,
-    /// The one that was used last is the next: the processor has it in its cache.
+    /// Free slots, reused LIFO for CPU cache locality.
     vacant: Vec<usize>,
     woken: Arc<Woken>,
-    /// Those that woke themselves, and wait for [`InFlight::resume`].
+    /// Futures that woke themselves and wait for [`InFlight::resume`].
     yielded: VecDeque<Name>,
-    /// Futures so far.
+    /// Number of futures added so far.
     begun: u64,
 }
 
@@ -33,12 +32,12 @@ struct Slot<F> {
 
 #[derive(Default)]
 struct Woken {
-    /// Each future once at most.
+    /// Holds each future at most once.
     queue: SegQueue<Name>,
     task: AtomicWaker,
 }
 
-/// A late wake of the slot's last future must not put the next one in front of those that began before it.
+/// Identifies a future, so that a stale wake for a reused slot cannot move its new future ahead of older ones.
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct Name {
     slot: usize,
@@ -89,12 +88,12 @@ impl<F: Future> InFlight<F> {
         self.vacant.len() == self.slots.len()
     }
 
-    /// For how many futures it has memory.
+    /// Number of allocated slots.
     pub(super) fn capacity(&self) -> usize {
         self.slots.len()
     }
 
-    /// Gives all memory back, if nothing is in flight.
+    /// Frees all slots if nothing is in flight.
     pub(super) fn shrink(&mut self) {
         if self.is_empty() {
             (self.slots, self.vacant) = (Vec::new(), Vec::new());
@@ -102,7 +101,7 @@ impl<F: Future> InFlight<F> {
         }
     }
 
-    /// Works on a new future as far as it goes, and on those that were woken before it; `done` is told of all that end.
+    /// Polls the futures already woken, then the new one. Calls `done` for each that completes.
     pub(super) fn begin(&mut self, future: F, mut done: impl FnMut(F::Output)) {
         self.poll_woken(&mut done);
         self.begun += 1;
@@ -129,7 +128,7 @@ impl<F: Future> InFlight<F> {
         }
     }
 
-    /// Works on those that were woken; the task is woken when there are more.
+    /// Polls woken futures and registers the task for further wakes.
     pub(super) fn work(&mut self, cx: &Context<'_>, mut done: impl FnMut(F::Output)) {
         self.woken.task.register(cx.waker());
         self.poll_woken(&mut done);
@@ -138,7 +137,7 @@ impl<F: Future> InFlight<F> {
         }
     }
 
-    /// Other tasks have had their turn: the next of those that gave way may go on.
+    /// Requeues one future that yielded. Call after other tasks have run.
     pub(super) fn resume(&mut self) {
         if let Some(name) = self.yielded.pop_front() {
             self.woken.queue.push(name);
@@ -163,7 +162,7 @@ impl<F: Future> InFlight<F> {
             self.yielded.push_back(name);
             return None;
         }
-        // Before the poll: a wake during it must queue it again.
+        // Clear the flag first, so that a wake during the poll requeues the future.
         slot.waker.is_queued.swap(false, Ordering::AcqRel);
         let waker = Waker::from(Arc::clone(&slot.waker));
         let Poll::Ready(output) = future.poll(&mut Context::from_waker(&waker)) else {
@@ -183,7 +182,7 @@ mod tests {
 
     use super::*;
 
-    /// Ends at its second poll, and leaves its waker at the first.
+    /// Saves its waker on the first poll and completes on the second.
     fn waiting(number: u32, wakers: &RefCell<Vec<Waker>>) -> impl Future<Output = u32> {
         let mut has_waited = false;
         poll_fn(move |cx| {
@@ -217,7 +216,7 @@ mod tests {
         flight.begin(waiting(3, &wakers), |it| ended.push(it));
         assert_eq!((&ended[..], flight.capacity()), (&[0][..], 3));
         flight.shrink();
-        // The first is late: number 3 has its slot.
+        // The wake of future 0 is stale: future 3 now has its slot.
         [0, 2, 1, 2, 3].into_iter().for_each(wake);
         flight.work(&Context::from_waker(Waker::noop()), |it| ended.push(it));
         assert_eq!(ended, [0, 2, 1, 3]);

@@ -1,4 +1,4 @@
-//! What is between the first byte of a request and the last of its answer, on one connection.
+//! A connection's request pipeline: receive, admit, execute and reply.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -22,48 +22,47 @@ use crate::memory_budget::{Part, Share};
 use crate::request::Reply;
 use crate::wire::{RequestHeader, command};
 
-/// Replies gathered into one write: two parts each, and the system takes 1024 parts.
+/// Replies per vectored write. Each takes two iovecs, and `IOV_MAX` is 1024.
 pub(super) const GATHERED_REPLIES_MAX: usize = 512;
 /// Bytes after which no more replies are gathered.
 const GATHERED_BYTES_MAX: usize = 4 << 20;
-/// Until requests that wait for memory that other connections hold are looked at again.
+/// Retry interval for requests waiting for memory that other connections hold.
 pub(super) const CROWDED_PAUSE: Duration = Duration::from_millis(5);
 
-/// So long a connection keeps the memory of a burst for the next one: a thousand idle clients must not hold what each
-/// once needed. That of a few requests it keeps for good.
+/// How long a connection keeps memory after a burst, so that idle clients do not hold their peak usage. Memory for up
+/// to `REQUESTS_KEPT` requests is kept indefinitely.
 pub(super) const BURST_KEPT: Duration = Duration::from_millis(100);
 const REQUESTS_KEPT: usize = 4;
 
-/// The state of a transmission, shared by what one task does in turns.
+/// Transmission state, shared by the futures of the connection's task.
 pub(super) struct Pipeline<F> {
     pub(super) decoder: RefCell<Decoder>,
     pub(super) working: RefCell<InFlight<F>>,
-    /// Reads that have their room, and wait for the next quantum.
+    /// Admitted reads waiting for the next quantum.
     put_off: RefCell<VecDeque<Request>>,
     quantum: RefCell<Quantum>,
     pub(super) replies: RefCell<VecDeque<Reply>>,
-    /// Empty: the memory of the replies that were sent last.
+    /// The last batch's empty vector, kept for reuse.
     sent: RefCell<Vec<Reply>>,
-    /// Requests started and not yet answered on the socket, and the payload that they hold, with that of one that
-    /// is on its way in.
+    /// Started requests whose reply is not sent yet. `payload` counts their memory, plus any payload being received.
     pub(super) requests: Cell<usize>,
     pub(super) payload: Share,
     /// A request waits for memory that other connections hold.
     pub(super) is_crowded: Cell<bool>,
     pub(super) limits: Limits,
     pub(super) end: RefCell<Option<End>>,
-    /// [`Share::connections`] when the client was found to send no more.
+    /// [`Share::connections`] when the client's EOF was detected.
     connections_at_end: Cell<Option<u64>>,
-    /// A request will have no answer.
+    /// Some request will never get a reply.
     pub(super) owes: Cell<bool>,
-    /// Grows with every change that may let one of the others go on.
+    /// Incremented on every change that may unblock another stage.
     pub(super) turn: Cell<u64>,
 }
 
-/// A request that was carried out.
+/// A completed request.
 pub(super) struct Worked {
     pub(super) reply: Option<Reply>,
-    /// What it held while it was worked on.
+    /// The memory reserved while it ran.
     pub(super) held: (u64, Part),
 }
 
@@ -99,7 +98,8 @@ impl<F: Future<Output = Worked>> Pipeline<F> {
         matches!(*self.end.borrow(), Some(End::Stopped))
     }
 
-    /// What has arrived and was not begun; none if the client has left. A buffer that is lent holds the last of it.
+    /// Received bytes of unstarted requests, or `None` if the client has left. Waits for any buffer lent to `fill`,
+    /// which holds the last bytes.
     pub(super) async fn rest(
         &self,
         mut fill: Pin<&mut impl Future<Output = End>>,
@@ -118,13 +118,13 @@ impl<F: Future<Output = Worked>> Pipeline<F> {
         is_there.await.then(|| self.decoder.borrow().rest())?
     }
 
-    /// The first reason counts: the others follow from it.
+    /// Keeps only the first reason, since later ones are its consequences.
     pub(super) fn end_by(&self, end: End) {
         self.end.borrow_mut().get_or_insert(end);
         self.changed();
     }
 
-    /// A poll of the task begins.
+    /// Call at the start of each poll of the task.
     pub(super) fn renew_quantum(&self) {
         self.working.borrow_mut().resume();
         let of_others = self.payload.requests_of_others();
@@ -136,13 +136,13 @@ impl<F: Future<Output = Worked>> Pipeline<F> {
         !self.put_off.borrow().is_empty()
     }
 
-    /// Whether a read may begin in this poll, which it counts for then.
+    /// Charges a read to the quantum. Returns false if it must wait for a later poll.
     fn takes_quantum(&self, header: &RequestHeader) -> bool {
         let bytes = decoder::occupied_bytes(header);
         self.quantum.borrow_mut().takes(bytes)
     }
 
-    /// Starts every request that has come in whole and for which there is room; reads as far as the quantum goes.
+    /// Starts every fully received request that fits the limits. Defers reads that exceed the quantum.
     pub(super) fn start(&self, begin: &impl Fn(Request) -> F) {
         let (mut decoder, mut put_off) = (self.decoder.borrow_mut(), self.put_off.borrow_mut());
         let begin = |request| {
@@ -154,8 +154,8 @@ impl<F: Future<Output = Worked>> Pipeline<F> {
             begin(request);
             self.changed();
         }
-        // Whether a client still listens behind its goodbye cannot be told. If it is back, what it left must not land on what it
-        // writes now.
+        // The server cannot tell whether a client still listens after `NBD_CMD_DISC`. If it has reconnected, its stale
+        // requests must not overwrite newer writes.
         let at_end = self.connections_at_end.get();
         if self.is_serving() && at_end.is_some_and(|it| it != self.payload.connections()) {
             self.end_by(End::Vanished);
@@ -180,7 +180,7 @@ impl<F: Future<Output = Worked>> Pipeline<F> {
         }
     }
 
-    /// Room for one more request, which has it from here on.
+    /// Reserves memory for a request. Returns false if a limit is reached.
     pub(super) fn takes_room(&self, header: &RequestHeader) -> bool {
         let (bytes, part) = held(header);
         let held = self.payload.held_bytes();
@@ -197,7 +197,7 @@ impl<F: Future<Output = Worked>> Pipeline<F> {
         has_room
     }
 
-    /// What other connections hold they give back without telling this one.
+    /// Retries admission periodically, because other connections release memory without notifying this one.
     pub(super) async fn look_again(&self, world: &impl World) -> Infallible {
         loop {
             until(|| self.is_crowded.get()).await;
@@ -207,7 +207,7 @@ impl<F: Future<Output = Worked>> Pipeline<F> {
         }
     }
 
-    /// Works on the requests in flight.
+    /// Polls the requests in flight.
     pub(super) fn work(&self, cx: &Context<'_>) {
         self.working.borrow_mut().work(cx, |it| self.queue(it));
     }
@@ -227,7 +227,7 @@ impl<F: Future<Output = Worked>> Pipeline<F> {
         }
     }
 
-    /// Gives the memory of a burst back, at the first moment without a request that is [`BURST_KEPT`] behind it.
+    /// Frees a burst's memory at the first idle moment after [`BURST_KEPT`].
     pub(super) async fn shrink(&self, world: &impl World) -> Infallible {
         loop {
             until(|| self.capacity() > REQUESTS_KEPT).await;
@@ -238,7 +238,7 @@ impl<F: Future<Output = Worked>> Pipeline<F> {
         }
     }
 
-    /// For how many requests it has memory.
+    /// Allocated capacity, in requests.
     pub(super) fn capacity(&self) -> usize {
         let waiting = self
             .put_off
@@ -248,8 +248,7 @@ impl<F: Future<Output = Worked>> Pipeline<F> {
         waiting.max(self.working.borrow().capacity())
     }
 
-    /// Writes the replies, all that are ready at once. When nobody listens any more they are
-    /// dropped, so that what is still in flight can end.
+    /// Writes ready replies in batches. After a write error it discards them, so that in-flight requests can finish.
     pub(super) async fn send(&self, stream: &impl Stream) {
         let mut is_heard = true;
         while let Some(mut batch) = self.gather().await {
@@ -263,7 +262,7 @@ impl<F: Future<Output = Worked>> Pipeline<F> {
                 }
                 if let Err(error) = stream.write_batched(&mut parts).await {
                     is_heard = false;
-                    // Also behind a stop, whose reason counts: without its answers it cannot go on with the next process.
+                    // Set this even if a stop came first: a client that lost replies cannot be handed over.
                     self.owes.set(true);
                     self.end_by(End::Broken(error));
                 }
@@ -277,7 +276,7 @@ impl<F: Future<Output = Worked>> Pipeline<F> {
         }
     }
 
-    /// Waits for replies and takes them. None: there will be no more.
+    /// Waits for the next batch of replies. `None` means there will be no more.
     pub(super) async fn gather(&self) -> Option<Vec<Reply>> {
         poll_fn(|_| {
             let mut replies = self.replies.borrow_mut();
@@ -300,16 +299,16 @@ impl<F: Future<Output = Worked>> Pipeline<F> {
         !self.is_serving() && self.working.borrow().is_empty() && !self.has_put_off()
     }
 
-    /// Returns once a connection that ends has waited long enough: for its client to take the last answers, or for the
-    /// requests of one that has gone.
+    /// Returns when a closing connection times out, waiting either for the client to read its last replies or for a
+    /// disconnected client's requests to finish.
     pub(super) async fn given_up(&self, world: &impl World) {
         let lingered = async {
-            // Only the client can hold up the end from here on.
+            // After this, only the client can delay the close.
             until(|| self.is_worked_off()).await;
             world.sleep(self.limits.linger_timeout).await;
         };
         let orphaned = async {
-            // Only a server that stops has a client that waits.
+            // On a server stop the client is still waiting, so this timeout does not apply.
             let has_left = || self.connections_at_end.get().is_some();
             until(|| !self.is_stopped() && (!self.is_serving() || has_left())).await;
             world.sleep(self.limits.orphan_timeout).await;
@@ -317,7 +316,7 @@ impl<F: Future<Output = Worked>> Pipeline<F> {
         race(lingered, orphaned).await;
     }
 
-    /// Reads into the inbox until the client breaks the connection, or closes it without a goodbye.
+    /// Reads into the decoder until the connection fails, or closes without `NBD_CMD_DISC`.
     pub(super) async fn fill(&self, stream: &impl Stream, spares: &RefCell<Spares>) -> End {
         loop {
             let Some(mut room) = self.lent(stream, spares).await else {
@@ -359,7 +358,7 @@ impl<F: Future<Output = Worked>> Pipeline<F> {
                 return End::Broken(error);
             }
         }
-        // The goodbye ends the connection, when its turn has come.
+        // The buffered `NBD_CMD_DISC` ends the connection once it is decoded.
         self.note_end();
         std::future::pending().await
     }
@@ -370,7 +369,7 @@ impl<F: Future<Output = Worked>> Pipeline<F> {
         self.changed();
     }
 
-    /// None: the client sends no more, and the inbox is full.
+    /// Borrows a receive buffer. `None` if the decoder is full and the client has stopped sending.
     pub(super) async fn lent(
         &self,
         stream: &impl Stream,
@@ -389,7 +388,7 @@ impl<F: Future<Output = Worked>> Pipeline<F> {
     }
 }
 
-/// Waits for something of the line. It needs no waker: the task goes round again after each change.
+/// Waits for a condition on the pipeline. Needs no waker, because the task loops after every change.
 fn until(holds: impl Fn() -> bool) -> impl Future<Output = ()> {
     poll_fn(move |_| {
         if holds() {
@@ -400,7 +399,7 @@ fn until(holds: impl Fn() -> bool) -> impl Future<Output = ()> {
     })
 }
 
-/// The memory of a request while it is worked on, and what it is for.
+/// The bytes that a running request reserves, and the budget they count against.
 pub(super) fn held(header: &RequestHeader) -> (u64, Part) {
     let part = match header.command {
         command::WRITE => Part::Sent,
@@ -409,7 +408,7 @@ pub(super) fn held(header: &RequestHeader) -> (u64, Part) {
     (decoder::occupied_bytes(header), part)
 }
 
-/// Whether it counts as a read: it changes nothing, and may be done without ever waiting.
+/// Whether the request counts as a read: it changes nothing and may complete without suspending.
 fn only_looks(header: &RequestHeader) -> bool {
     matches!(
         header.command,

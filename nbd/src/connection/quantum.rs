@@ -1,31 +1,31 @@
-//! How much a connection reads before the others have their turn. Pure.
+//! Limits how much a connection reads before yielding to others. Pure.
 //!
-//! Long turns share the system calls among many requests; short ones keep nobody waiting. So they are short while
-//! other exports of the shard are in use.
+//! A large quantum amortizes system calls, and a small one keeps latency low. The small one applies while other exports
+//! of the shard are active.
 //!
-//! Only reads are put off, with CACHE and BLOCK_STATUS. Writes give way by themselves, as they wait for the log; and one that began later than it could
-//! might land on what its client has written by another connection since, or be lost with the goodbye behind it.
+//! Only READ, CACHE and BLOCK_STATUS are deferred. Writes already yield while waiting for the log. A deferred write
+//! could also overwrite newer data from another connection, or be lost at a following disconnect.
 
-/// Of one turn: some 200 µs of work alone, and 30 in company. The client has the first answers meanwhile.
+/// Quantum sizes: about 200 µs of work uncontended, and 30 µs contended. Replies are sent between quanta.
 const ALONE_BYTES: u64 = 512 << 10;
 const IN_COMPANY_BYTES: u64 = 64 << 10;
-/// What a request counts for at least.
+/// Minimum charge per request.
 const REQUEST_BYTES_MIN: u64 = 16 << 10;
-/// Turns that are short after a request to another export: a good tenth of a second of a flood, in which that one's next
-/// is likely to come.
+/// Number of small quanta after a request to another export. Under saturating load they last just over 100 ms, in which
+/// that export's next request is likely to arrive.
 const SHORT_TURNS: u32 = 4096;
 
-/// The turns of one connection.
+/// One connection's read budget.
 #[derive(Debug)]
 pub(super) struct Quantum {
-    /// Of this turn; none while it lets the others go first.
+    /// Remaining budget. `None` while the connection skips a poll.
     left_bytes: Option<u64>,
     short_turns: u32,
     requests_of_others: u64,
 }
 
 impl Quantum {
-    /// `requests_of_others`, here and below, grows with each request to another export.
+    /// `requests_of_others` is a running count of requests to other exports.
     pub(super) fn new(requests_of_others: u64) -> Self {
         Self {
             left_bytes: None,
@@ -34,8 +34,8 @@ impl Quantum {
         }
     }
 
-    /// A turn begins. One that spent its last and `has_more` stood in line again before those whose requests came
-    /// meanwhile, so it sits one out.
+    /// Starts a quantum. A connection that exhausted the last one and `has_more` skips this one, because it was
+    /// requeued ahead of connections whose requests arrived meanwhile.
     pub(super) fn renew(&mut self, has_more: bool, requests_of_others: u64) {
         if std::mem::replace(&mut self.requests_of_others, requests_of_others) != requests_of_others
         {
@@ -50,7 +50,7 @@ impl Quantum {
         self.left_bytes = (!sits_out).then_some(bytes);
     }
 
-    /// Whether a read of so many bytes may begin in this turn, which it counts for then.
+    /// Charges a read to this quantum. Returns false if no budget is left.
     pub(super) fn takes(&mut self, bytes: u64) -> bool {
         let Some(left @ 1..) = &mut self.left_bytes else {
             return false;
@@ -64,7 +64,7 @@ impl Quantum {
 mod tests {
     use super::*;
 
-    /// Pages that a flood reads in its next turn.
+    /// Pages that a saturating reader gets in its next quantum.
     fn turn(quantum: &mut Quantum, requests_of_others: u64) -> usize {
         quantum.renew(true, requests_of_others);
         (0..1000).take_while(|_| quantum.takes(4096)).count()

@@ -41,7 +41,7 @@ fn greeted(house: &TestServer) -> Client {
     client
 }
 
-/// Kind of the last reply to options that is in the bytes.
+/// The type of the last option reply in `bytes`.
 fn last_kind(bytes: &[u8]) -> u32 {
     let mut cursor = Cursor::new(bytes);
     let mut last = None;
@@ -97,7 +97,7 @@ fn failed(cookie: u64, errno: Errno) -> Vec<u8> {
     wire::simple_reply(cookie, errno.number()).to_vec()
 }
 
-/// Flags, kind and data of the one chunk in the bytes.
+/// The type and data of the only chunk in `bytes`.
 fn one_chunk(bytes: &[u8], cookie: u64) -> (u16, Vec<u8>) {
     let mut cursor = Cursor::new(bytes);
     assert_eq!(cursor.u32(), Some(wire::CHUNK_MAGIC));
@@ -210,7 +210,7 @@ fn faults_have_their_numbers_and_words() {
     }
 }
 
-/// An error would make a filesystem read-only, where the next server has the answer.
+/// An error would make the guest filesystem read-only, although the next server could serve the request.
 #[test]
 fn who_waits_while_the_server_ends_is_disconnected_without_an_answer() {
     let house = TestServer::new();
@@ -273,7 +273,6 @@ fn many_answers_leave_in_one_write() {
     assert_eq!(client.moves().1, writes + 1);
 }
 
-/// What the device answers to one request.
 fn reply_to(house: &TestServer, command: u16, length: u32) -> Reply {
     let header = RequestHeader {
         flags: 0,
@@ -292,7 +291,7 @@ fn reply_to(house: &TestServer, command: u16, length: u32) -> Reply {
     }
 }
 
-/// The replies that go out next.
+/// The next batch of replies.
 fn gather(line: &Pipeline<std::future::Ready<Worked>>) -> Vec<Reply> {
     let mut cx = Context::from_waker(Waker::noop());
     match pin!(line.gather()).poll(&mut cx) {
@@ -330,7 +329,7 @@ fn a_burst_of_answers_leaves_in_bounded_writes_and_leaves_no_memory_behind() {
     assert_eq!(batches, [2, 2, 1]);
 }
 
-/// A thousand idle clients must not hold what each of them once needed.
+/// Idle clients must not hold their peak memory.
 #[test]
 fn clients_that_wait_hold_no_buffer_of_the_burst_before() {
     let house = TestServer::new();
@@ -340,7 +339,7 @@ fn clients_that_wait_hold_no_buffer_of_the_burst_before() {
         assert_eq!(client.talk(&burst).len(), 32 * ok(0).len());
     }
     let open_and_spare = || (house.server.connections(), house.server.spare_buffers());
-    // They took turns with one small and one large buffer.
+    // All clients shared one small and one large buffer.
     assert_eq!(open_and_spare(), (20, 2));
     for client in &clients {
         assert_eq!(client.talk(&ask(command::FLUSH, 0, 1, 0, 0)), ok(1));
@@ -428,7 +427,7 @@ fn a_client_that_does_not_take_its_answers_is_not_asked_for_more() {
     assert_eq!(client.hear().len(), 10 * (16 + (1 << 20)));
 }
 
-/// Many connections, each with a little: together they must not have all of the server's memory.
+/// Many connections, each within its own limit, must not exhaust the server's memory.
 #[test]
 fn what_clients_leave_unread_is_bounded_over_all_their_connections() {
     let limits = Limits {
@@ -443,7 +442,7 @@ fn what_clients_leave_unread_is_bounded_over_all_their_connections() {
         assert_eq!(client.talk(&read), b"");
     }
     assert_eq!(house.device.asked.borrow().len(), 4);
-    // What takes no memory is done at once.
+    // A request that needs no memory is served immediately.
     let client = plain(&house);
     assert_eq!(client.talk(&ask(command::FLUSH, 0, 2, 0, 0)), ok(2));
     let waits = client.talk(&read);
@@ -538,7 +537,7 @@ fn what_a_vanished_client_had_not_started_is_dropped() {
     assert_eq!(house.server.connections(), 0);
 }
 
-/// It has sent all of that again meanwhile, by another connection, and newer writes.
+/// The client may have reconnected, resent these requests and written newer data.
 #[test]
 fn a_client_is_seen_to_be_gone_behind_more_than_is_read_ahead() {
     let limits = Limits {
@@ -556,7 +555,7 @@ fn a_client_is_seen_to_be_gone_behind_more_than_is_read_ahead() {
     assert_eq!(house.server.connections(), 0, "nobody has heard its end");
 }
 
-/// So many writes, of which one stalls and the others wait for room; then `last`, and the client sends no more.
+/// Sends `writes` writes (one stalls and the rest queue), then `last`, then half-closes the connection.
 fn shut_behind(writes: u64, last: &[u8]) -> (TestServer, Client) {
     let house = TestServer::with(Limits {
         requests_in_flight_max: 1,
@@ -574,7 +573,7 @@ fn shut_behind(writes: u64, last: &[u8]) -> (TestServer, Client) {
 #[test]
 fn what_waits_before_a_goodbye_is_done_though_the_client_sends_no_more() {
     let goodbye = ask(command::DISC, 0, 0, 0, 0);
-    // The second is more than is read ahead.
+    // 1000 writes exceed the receive buffer.
     for writes in [3, 1000] {
         let (house, client) = shut_behind(writes, &goodbye);
         house.device.stall_writes(false);
@@ -689,7 +688,7 @@ fn a_stop_finishes_what_is_in_flight_and_closes() {
     assert!(busy.is_closed() && house.is_closed.get());
 }
 
-/// The server of the process after this one.
+/// The server that takes over after a handover.
 fn the_next(house: &TestServer) -> (Server<TestWorld, TestExports>, watch::Sender<bool>) {
     let exports = TestExports {
         device: Rc::clone(&house.device),
@@ -699,7 +698,7 @@ fn the_next(house: &TestServer) -> (Server<TestWorld, TestExports>, watch::Sende
     (Server::new(world, Rc::new(exports), limits, stopped), stop)
 }
 
-/// A file system is mounted there: it must not find what somebody else wrote meanwhile.
+/// A mounted filesystem must not resume on a volume that another writer changed.
 #[test]
 fn a_client_does_not_go_on_with_something_else() {
     let house = TestServer::new();
@@ -723,7 +722,7 @@ fn a_client_does_not_go_on_with_something_else() {
     assert!(reader.is_closed() && house.server.handed().is_empty());
 }
 
-/// Wherever the bytes of its requests were cut by that: each is carried out and answered once.
+/// Each request runs and gets a reply exactly once, wherever the handover splits the byte stream.
 #[test]
 fn a_client_goes_on_with_the_next_server() {
     let long = 100 << 10;
@@ -744,7 +743,7 @@ fn a_client_goes_on_with_the_next_server() {
         house.stop.send_replace(true);
         house.world.run();
         assert!(house.is_closed.get() && !client.is_closed());
-        // What comes while nobody is there.
+        // These bytes arrive while no server is running.
         let later = cut + (bytes.len() - cut) / 2;
         heard.extend(client.talk(&bytes[cut..later]));
         let (next, _stop) = the_next(&house);
@@ -780,7 +779,7 @@ fn what_cannot_be_answered_is_not_handed_over() {
     }
 }
 
-/// It may be back by another connection, and have written the same place anew.
+/// The client may have reconnected and overwritten the same range.
 #[test]
 fn what_a_client_has_sent_and_given_up_on_between_two_servers_is_not_written() {
     let house = TestServer::new();
@@ -946,7 +945,7 @@ fn a_failed_accept_is_tried_again() {
     assert_eq!(client.hear(), Handshake::greeting());
 }
 
-/// What came out of any bytes: the server is still whole.
+/// Asserts that the server still works after receiving `bytes`.
 fn survives(house: &TestServer, bytes: &[u8], client: &Client) {
     client.talk(bytes);
     client.vanish();
@@ -956,7 +955,7 @@ fn survives(house: &TestServer, bytes: &[u8], client: &Client) {
     after.vanish();
 }
 
-/// Bytes that are sometimes what the protocol wants.
+/// A mix of well-formed messages and random bytes.
 fn noise() -> impl Strategy<Value = Vec<u8>> {
     let request = (0..10_u16, any::<u16>(), any::<u64>(), any::<u32>()).prop_map(
         |(command, flags, offset, length)| {

@@ -1,5 +1,5 @@
-//! What the log notes when it sees a root: which of its publishes landed, and which of its epochs are over. A start during
-//! an outage has only the log to go by (rule 14).
+//! Updates the log from a root: which publishes succeeded and which epochs have ended. A start during a store outage
+//! relies on the log alone (rule 14).
 
 use blockcache::CacheVolume;
 use glidefs_nbd::device::ConnectError;
@@ -11,12 +11,12 @@ use super::{opened, owned_elsewhere};
 use crate::export::context::ShardContext;
 
 impl<W: World> ShardContext<W> {
-    /// What a root tells of this node's own past. To be called behind the door of the volume, before it is opened.
+    /// Reconciles the log with `root`. Call with the volume's open lock held, before opening it.
     pub(crate) async fn learn(&self, root: &RootView) -> Result<(), ConnectError> {
         let held = self.cache.volume(root.volume);
         let local = held.as_ref().and_then(CacheVolume::state);
-        // An epoch is noted before its first write. Only a log that has lost a part of itself does not know its own.
-        // Where it knows the root's last change, and no epoch, a person has given the volume up here.
+        // An epoch is logged before its first write, so only a log that lost records can lack its own epoch. If the log
+        // has the root's nonce but no epoch, an operator discarded the local copy.
         let is_known = local
             .as_ref()
             .is_some_and(|it| it.epoch >= root.epoch || it.nonce == root.nonce);
@@ -29,8 +29,8 @@ impl<W: World> ShardContext<W> {
             let presumed = self.cache.presume_lost(&opened(root)).await;
             presumed.map_err(|error| self.cache_failed(&root.name, &error))?;
         }
-        // A node that died before it heard that its last publish had landed takes what that brought for unpublished. The next
-        // owner's root says it.
+        // A node that crashed before its last publish was acknowledged still counts those writes as dirty. The next
+        // owner's root shows that they were published.
         if let (Some(held), Some(local)) = (held, local)
             && let Some(change) = landed(root, &local)
         {
@@ -39,8 +39,8 @@ impl<W: World> ShardContext<W> {
         Ok(())
     }
 
-    /// The epoch of those is over of which this node has what can never be published. Else that would count as if it were
-    /// to be, against the writers of others.
+    /// Ends the local epoch of members whose writes can never be published. Otherwise those writes would count as
+    /// pending and throttle other volumes.
     pub(crate) async fn strand(
         &self,
         members: &Members<W>,
@@ -59,8 +59,8 @@ impl<W: World> ShardContext<W> {
         Ok(())
     }
 
-    /// Another volume that had this name is over, and so is one that was purged. A start during an outage knows names
-    /// alone, and must not resume either.
+    /// Ends the local epoch of a purged volume, and of any other volume with the same name. A start during an outage
+    /// finds volumes by name and must not resume either.
     pub(crate) async fn retire_namesakes(&self, root: &RootView) -> Result<(), ConnectError> {
         let known = self.cache.volumes().into_iter();
         let is_purged = root.state == VolumeState::Deleted;
@@ -76,7 +76,7 @@ impl<W: World> ShardContext<W> {
         Ok(())
     }
 
-    /// Where another node owns it, the epoch is over: no start during an outage may go on with it.
+    /// Ends the local epoch if another node owns the volume, so that a start during an outage cannot resume it.
     pub(crate) async fn note_taken(&self, root: &RootView) -> Result<(), ConnectError> {
         if owned_elsewhere(&root.owner, self.owner.cache)
             && let Some(local) = self.cache.volume(root.volume)

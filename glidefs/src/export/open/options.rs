@@ -1,39 +1,38 @@
-//! What is asked of an open beyond what there is: values that callers fill in, and what speaks against them.
+//! Options for opening a volume, and their validation against its current state.
 
 use blockcache::{Epoch, Seq};
 use glidefs_nbd::device::ConnectError;
 use glidefs_volume::RootView;
 
-/// What the opener wants beyond what is there.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct OpenOptions {
     pub(crate) create_bytes: Option<u64>,
-    /// Create it also where a volume of the name was deleted.
+    /// Allow reusing the name of a deleted volume.
     pub(crate) over_deleted: bool,
     /// Take the volume from another owner, if the root still has this epoch.
     pub(crate) force: Option<Epoch>,
-    /// Of the placement that an orchestrator carries out (rule 19).
+    /// The orchestrator's placement generation (rule 19).
     pub(crate) generation: Option<u64>,
     pub(crate) floor: Floor,
     pub(crate) purpose: Purpose,
-    /// What another node owns is announced writable all the same: it is prepared.
+    /// Advertise the export as writable even if another node owns the volume, because it is prepared.
     pub(crate) prepared: bool,
 }
 
-/// What it is opened for.
+/// Why the volume is being opened.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Purpose {
-    /// Clients, or work of ours: one that was prepared stays so.
+    /// For clients or internal work. A prepared export stays prepared.
     #[default]
     Serve,
-    /// To be promoted later, while its owner goes on.
+    /// For a later promote, while the current owner keeps writing.
     Prepare,
-    /// To be its owner, also in the place of one that was prepared.
+    /// To take ownership, replacing any prepared export.
     Promote,
 }
 
-/// An older state of the volume is not opened (rule 24). Both numbers grow with every owner and every
-/// publish, so either may be asked for alone; zero asks for nothing.
+/// The oldest volume state that may be opened (rule 24). Both numbers only increase, so either can be set alone. Zero
+/// means no minimum.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Floor {
     pub(crate) epoch: Epoch,
@@ -41,7 +40,7 @@ pub(crate) struct Floor {
 }
 
 impl Floor {
-    /// What is there, root or log, must be as new as what somebody saw.
+    /// Rejects a root or log that is older than the minimum.
     pub(crate) fn check(self, name: &str, epoch: Epoch, cut: Seq) -> Result<(), ConnectError> {
         if epoch >= self.epoch && cut >= self.seq {
             return Ok(());
@@ -54,8 +53,8 @@ impl Floor {
 }
 
 impl OpenOptions {
-    /// Of two placements the newer one holds, in whatever order they come: it takes the volume from another owner, as the
-    /// force of an operator would, and the older one is refused, also where the volume is free by now (rule 19).
+    /// Lets the newer placement win regardless of arrival order (rule 19). A newer generation forces a takeover. An
+    /// older one is rejected, even if the volume has no owner.
     pub(crate) fn placed_on(self, root: &RootView) -> Result<Self, ConnectError> {
         match self.generation {
             Some(ours) if ours > root.generation => Ok(Self {
@@ -68,7 +67,7 @@ impl OpenOptions {
     }
 }
 
-/// The refusal of an order behind which there was another one.
+/// The error for a request from a superseded generation.
 pub(crate) fn outdated(name: &str, ours: u64, root: &RootView) -> ConnectError {
     ConnectError::Refused(format!(
         "`{name}` was placed by generation {}, so the request from generation {ours} is out of date; nothing was changed",

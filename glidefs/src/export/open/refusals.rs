@@ -1,4 +1,4 @@
-//! The sentences for the person at a client whose volume is not opened: what is wrong, and what to do.
+//! User-facing errors for a volume that cannot be opened, with cause and fix.
 
 use blockcache::LocalVolume;
 use glidefs_nbd::device::ConnectError;
@@ -7,7 +7,7 @@ use world::World;
 
 use super::decide::{Refusal, Unfit};
 
-/// Why some are not opened, for who asked for one of them.
+/// The error for the member that prevents the open. It names the group, if there is one.
 pub(crate) fn unfit_text<W: World>(members: &Members<W>, unfit: Unfit) -> ConnectError {
     let found = members.volumes().get(unfit.number);
     let name = found.map_or_else(|| members.asked().root().name, |it| it.root().name);
@@ -35,8 +35,8 @@ pub(crate) fn unavailable(name: &str, error: &VolumeError) -> ConnectError {
     ConnectError::Unavailable(format!("`{name}` cannot be opened: {error}"))
 }
 
-/// Before a volume is created. A fork that was not in the store yet has no root: where the log has lost its name, its guest would find
-/// an empty disk under that.
+/// Refuses to create a volume while the log has a damaged one whose name was lost. That could be an unpublished fork
+/// with this name, which has no root yet. Its guest would get an empty disk.
 pub(crate) fn check_named(name: &str, locals: &[LocalVolume]) -> Result<(), ConnectError> {
     let mut damaged = locals.iter().filter(|it| it.damage.is_some());
     let Some(LocalVolume { id, .. }) = damaged.find(|it| it.name == it.id.to_string()) else {
@@ -47,7 +47,7 @@ pub(crate) fn check_named(name: &str, locals: &[LocalVolume]) -> Result<(), Conn
     )))
 }
 
-/// The sentence for the person at the client.
+/// Converts a refusal into a user-facing error.
 pub(crate) fn refused(name: &str, refusal: Refusal) -> ConnectError {
     match refusal {
         Refusal::Unknown => ConnectError::Unknown(format!(

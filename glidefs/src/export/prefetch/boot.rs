@@ -1,16 +1,16 @@
-//! A guest that wakes, and one that goes to sleep: what it read first last time comes into the cache in one piece, and
-//! what it read first this time is laid out as the next one (rule 28).
+//! Prefetches the boot object on open, and builds the next one from the guest's first reads (rule 28).
 //!
 //! ```text
-//! opened    -> the boot object comes, beside the map -> its parts into the cache, in the order of the first reads
-//! drained,
-//! given up  -> first reads -> where the map has them -> their bytes, as far as they are here -> one object
+//! open      -> fetch boot object and map concurrently -> cache the parts in first-read order
+//! drain or
+//! detach    -> working set -> look up extents -> read the cached ones -> upload one object
 //! ```
 //!
-//! Promises: neither is waited for beyond a bound; to lay out asks the store for none of the pages; and nothing here changes
-//! what is read, for parts are kept by the frame that they are of, and hold no byte that was written since. The index is kept as well: where it is, the parts were,
-//! so that a guest that wakes where it fell asleep asks for nothing. Absent: reads that arrive while the boot object
-//! does, which find its parts by themselves ([`crate::export::read::frames`]).
+//! Waits for either operation are bounded, and building fetches no pages from the store. Neither changes read results:
+//! parts are keyed by source frame and never contain later writes. The index is cached too and marks the object as
+//! fetched, so reopening on the same node needs no request.
+//!
+//! [`crate::export::read::frames`] handles reads that arrive during the download.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -34,24 +34,24 @@ use crate::export::{Export, Role, apply_patches};
 
 /// How long one part waits for room in the cache.
 const ROOM_WAIT_MAX: Duration = Duration::from_secs(1);
-/// How long all parts together wait while writers do, and the pause between two looks. Readers have them from memory meanwhile.
+/// Total time the prefetch yields to blocked writers, and its poll interval. Reads are served from memory meanwhile.
 const BUSY_WAIT_MAX: Duration = Duration::from_secs(10);
 const BUSY_PAUSE: Duration = Duration::from_millis(20);
-/// So long a drain or a detach waits for the boot object; then it goes on without.
+/// How long a drain or detach waits for the boot object before continuing without it.
 const LAY_OUT_MAX: Duration = Duration::from_secs(3);
-/// Plain bytes of a boot object that are read before they are sealed.
+/// Plaintext bytes read per batch before compression and encryption.
 const PACKED_BYTES_MAX: usize = 4 << 20;
-/// A guest that reads less than this share of what the boot object has did not begin: somebody had a look.
+/// A client that reads less than 1/N of the boot object probed the disk and did not boot.
 const LOOK_SHARE: u64 = 8;
-/// Whoever reads more has begun all the same. A search for partitions and file systems reads about half of that.
+/// Reading more than this counts as a boot. A partition and filesystem scan reads about half as much.
 const LOOK_BYTES_MAX: u64 = 2 << 20;
-/// A boot object is made anew if it is by more than this share larger than what the guest read: with the index and the map
-/// a wake fetches 1.2 times that at most.
+/// The boot object is rebuilt if it exceeds the working set by more than 1/N. With index and map, a boot then fetches
+/// at most 1.2 times the working set.
 const EXCESS_SHARE: u64 = 8;
-/// What is fetched again if more than this share of a boot object was evicted since.
+/// The boot object is fetched again if more than 1/N of it was evicted.
 const GONE_SHARE: u64 = 4;
 
-/// Whether a boot object is worth its request: not where it was made, or came before.
+/// Whether to fetch a boot object: it must fit, and not have been built or fetched on this node already.
 pub(crate) fn is_wanted<W: World>(cache: &Cache<W>, boot: &ObjectRef) -> bool {
     fits(cache, boot) && !cache.keeps(index_key(Id(boot.id)))
 }
@@ -60,14 +60,14 @@ fn fits<W: World>(cache: &Cache<W>, boot: &ObjectRef) -> bool {
     boot.bytes <= half_of_room(cache)
 }
 
-/// How far a guest has come with its first reads.
+/// How complete the guest's recorded working set is.
 #[derive(Clone, Copy, Debug)]
 enum Guest {
-    /// There may be more of them.
+    /// Recording is in progress.
     Begins,
-    /// It is gone, and read nothing else.
+    /// The guest left during recording.
     Left,
-    /// It has read more later.
+    /// The guest read past the recording limit.
     ReadOn,
 }
 
@@ -81,7 +81,7 @@ impl Guest {
     }
 }
 
-/// Whether a boot object stays behind a guest that has read so many bytes first.
+/// Whether to keep the existing boot object, given a working set of `bytes`.
 fn stays(boot: Worth, bytes: u64, guest: Guest) -> bool {
     let says_little = match guest {
         Guest::Begins => bytes < boot.bytes,
@@ -96,7 +96,7 @@ fn stays(boot: Worth, bytes: u64, guest: Guest) -> bool {
     }
 }
 
-/// The index of a boot object is kept as if it were a frame of it.
+/// The index is cached as frame 0 of the boot object.
 fn index_key(boot: Id) -> FillKey {
     FillKey {
         object: boot,
@@ -104,7 +104,7 @@ fn index_key(boot: Id) -> FillKey {
     }
 }
 
-/// Brings what the boot object has into the cache, in the background, if an export has one.
+/// Prefetches the export's boot object, if any, in the background.
 pub(crate) fn start<W: World>(context: &Rc<ShardContext<W>>, export: &Rc<Export<W>>) {
     let Some(volume) = export.frames().volume() else {
         return;
@@ -132,7 +132,7 @@ struct Waking<'a, W: World> {
 }
 
 impl<W: World> Waking<'_, W> {
-    /// None: it is over before all is there.
+    /// Returns `None` if the prefetch was skipped or incomplete.
     async fn run(&self, object: &ObjectRef) -> Option<()> {
         if self.volume.waking().is_none() {
             let index = recall(&self.context.cache, self.volume, object).await?;
@@ -140,7 +140,7 @@ impl<W: World> Waking<'_, W> {
                 return None;
             }
         }
-        // A drain may have made another one meanwhile, of what is here.
+        // A drain may have built a newer object from cached data meanwhile.
         if !fits(&self.context.cache, object) || self.volume.boot() != Some(*object) {
             return None;
         }
@@ -153,7 +153,7 @@ impl<W: World> Waking<'_, W> {
                 continue;
             }
             let Some(bytes) = wake.part(&index, &part).await else {
-                // The others are worth as much as before.
+                // The remaining parts are still useful.
                 is_whole = false;
                 continue;
             };
@@ -166,12 +166,12 @@ impl<W: World> Waking<'_, W> {
         Some(())
     }
 
-    /// A guest begins now, as far as is known. One that goes on over a restart of this server does not.
+    /// Whether the guest appears to be booting, as opposed to running on across a server restart.
     fn begins(&self) -> bool {
         self.export.role() != Role::ReadWrite || self.export.working_set.are_on()
     }
 
-    /// Whether most of it was not evicted.
+    /// Whether most of the boot object is still cached.
     fn is_here(&self, index: &BootIndex) -> bool {
         let parts = index.in_order();
         let bytes = |part: &BootPart| part.extent.pages.bytes();
@@ -196,7 +196,7 @@ impl<W: World> Waking<'_, W> {
             .filter(|_| bytes.len() as u64 == part.extent.pages.bytes())?;
         let (cache, export, mut patience) = (&self.context.cache, &self.export, ROOM_WAIT_MAX);
         let is_over = || export.stops() || export.role() == Role::Closed;
-        // Who writes needs the room more. And the guest may fetch the whole frame meanwhile.
+        // Writers have priority for space. The guest may also fetch the whole frame meanwhile.
         let gives_way = || is_over() || cache.has_waiting_writers() || self.has(part);
         while !is_over() {
             if !gives_way() {
@@ -225,14 +225,14 @@ async fn keep_index<W: World>(cache: &Cache<W>, object: &ObjectRef, stored: &Byt
     cache.fill(index_key(Id(object.id)), &padded.into()).await;
 }
 
-/// Has a volume know the index of its boot object, if that was kept: also a fork, of what its parent's wake has brought.
+/// Loads the boot index from the cache, if present. A fork can use the index that its parent fetched.
 pub(crate) async fn learn_index<W: World>(cache: &Cache<W>, volume: &Volume<W>) {
     if let Some(object) = volume.unknown_boot() {
         recall(cache, volume, &object).await;
     }
 }
 
-/// The index, if it was kept.
+/// Reads the index from the fill cache.
 async fn recall<W: World>(
     cache: &Cache<W>,
     volume: &Volume<W>,
@@ -248,8 +248,8 @@ async fn recall<W: World>(
     volume.recall(object, stored.into()).await.ok()
 }
 
-/// Lays out what the guest of an export read first, for the publish that gives it up. None: the boot object that there is
-/// stays, or there is none. Returns after [`LAY_OUT_MAX`] at the latest.
+/// Builds and uploads a boot object for the publish that releases the export. `None` leaves the current one, if any, in
+/// place. Returns within [`LAY_OUT_MAX`].
 pub(crate) async fn lay_out<W: World>(
     context: &Rc<ShardContext<W>>,
     export: &Rc<Export<W>>,
@@ -260,7 +260,7 @@ pub(crate) async fn lay_out<W: World>(
     }
     let (done, laid) = oneshot::channel();
     let (ours, export) = (Rc::clone(context), Rc::clone(export));
-    // A task of its own, for an upload is not to be left where it stands.
+    // A separate task, so that the timeout does not cancel the upload.
     context.world.spawn(async move {
         let laid = uploaded(&ours, &export, &volume).await;
         if let Err(Some(late)) = done.send(laid.ok().flatten()) {
@@ -273,9 +273,9 @@ pub(crate) async fn lay_out<W: World>(
     }
 }
 
-/// The same behind a drain of exports that are published together, with a publish of its own: so forks, and whoever takes over from
-/// a node that dies, begin warm too. Returns once the root names all, and after [`LAY_OUT_MAX`] at the latest; the work goes on.
-/// Most drains have nothing to do, and none waits for that of another.
+/// Builds and publishes boot objects after a drain of exports that publish together, so that forks and failover targets
+/// also start warm. Returns once the root references them all, or after [`LAY_OUT_MAX`] while the work continues. Most
+/// drains have nothing to build, and none waits for another drain's build.
 pub(crate) async fn lay_out_drained<W: World>(
     context: &Rc<ShardContext<W>>,
     exports: &[Rc<Export<W>>],
@@ -294,7 +294,7 @@ pub(crate) async fn lay_out_drained<W: World>(
     context.world.spawn(async move {
         let _done = done;
         let laid = due.iter().map(|(it, volume)| uploaded(&ours, it, volume));
-        // Then all orders in one step, or each would wait for a publish of its own.
+        // Submit all requests together so that they share one publish.
         for ((export, volume), laid) in due.iter().zip(join_all(laid).await) {
             export.working_set.laid_out(laid.is_ok());
             match laid {
@@ -307,14 +307,14 @@ pub(crate) async fn lay_out_drained<W: World>(
     let named = async {
         let _over = ordered.await;
         while exports.iter().any(|it| it.orders.boot().is_some()) && lead.halted().is_none() {
-            // No wait in between: nothing is missed.
+            // There is no await since the check, so no notification is lost.
             lead.orders.news.notified().await;
         }
     };
     race(named, context.world.sleep(LAY_OUT_MAX)).await;
 }
 
-/// What is not indexed yet would be left out as if it were evicted.
+/// Pages that are not indexed yet would be omitted as if evicted.
 fn is_indexed<W: World>(export: &Export<W>) -> bool {
     export.local().is_some_and(CacheVolume::is_indexed)
 }
@@ -325,7 +325,7 @@ async fn give_back<W: World>(export: &Export<W>, volume: &Volume<W>, late: &Boot
     }
 }
 
-/// A new boot object that is in the store, if one is worth it. An error is told already.
+/// Builds and uploads a boot object if that is worthwhile. Logs any error.
 async fn uploaded<W: World>(
     context: &ShardContext<W>,
     export: &Export<W>,
@@ -347,17 +347,17 @@ async fn laid_out<W: World>(
     if bytes == 0 {
         return Ok(None);
     }
-    // Of one that a drain has made.
+    // A drain may have built the current object.
     learn_index(&context.cache, volume).await;
     let before = volume.boot_worth(&layout).await?;
     if before.is_some_and(|boot| stays(boot, bytes, Guest::of(export))) {
         return Ok(None);
     }
-    // They bound the memory that all that is on its way to the store takes, as for segments.
+    // As for segments, these permits bound the memory of pending uploads.
     let _turn = context.uploads.turn().await;
     let packing = context.packing.acquire().await.expect("never closed");
     let boot = packed(context, export, volume, &layout).await?;
-    // Behind a guest that ran for long the cache has little left of its first reads, and the old object nearly all.
+    // After a long run, the cache may hold less of the working set than the old object does.
     let bytes = boot.plain_bytes();
     if bytes == 0 || before.is_some_and(|before| bytes < before.useful_bytes) {
         return Ok(None);
@@ -372,7 +372,7 @@ async fn laid_out<W: World>(
     Ok(Some(boot))
 }
 
-/// What is here of a layout, and has not changed.
+/// Packs the extents of `layout` that are cached and unchanged.
 async fn packed<W: World>(
     context: &ShardContext<W>,
     export: &Export<W>,
@@ -384,13 +384,13 @@ async fn packed<W: World>(
     while extents.peek().is_some() {
         let (mut laid, mut bytes) = (Vec::new(), 0);
         while let Some(&(extent, said_by)) = extents.next_if(|_| bytes < PACKED_BYTES_MAX) {
-            // What the page cache holds is read without waiting: clients of others are served in between.
+            // Page cache hits never suspend, so yield to other clients explicitly.
             context.world.yield_now().await;
             let data = match extent.spot {
                 None => None,
                 Some(_) => match here(context, export, &extent).await {
                     Some(data) => Some(data),
-                    // It was evicted since. To get it would cost who waits more than it spares the guest.
+                    // Evicted. Fetching it would cost the caller more time than it saves the guest.
                     None => continue,
                 },
             };
@@ -407,11 +407,11 @@ async fn packed<W: World>(
     Ok(boot)
 }
 
-/// Those of the parts that have the bytes of their frames. The log gives what was written last: under the name of an older frame,
-/// that would reach whoever reads an older cut, a fork or the next owner after a crash.
+/// Keeps the parts whose data still matches their frames. The log returns the latest write. Stored under an older
+/// frame's key, that would leak to readers of an older cut, such as a fork or the next owner after a crash.
 ///
-/// A write that was read is unpublished still, or has changed the map. So the log is asked first: one that is published
-/// between the two looks is found by the second.
+/// Such a write is either unpublished or has changed the map. The log is checked first, so the map check catches a
+/// write that is published in between.
 async fn unchanged<W: World>(
     export: &Export<W>,
     volume: &Volume<W>,
@@ -431,15 +431,15 @@ async fn unchanged<W: World>(
     Ok(unchanged)
 }
 
-/// In order of address. None: the log cannot tell.
+/// Unpublished ranges, sorted by address. `None` if the log cannot determine them.
 async fn unpublished<W: World>(export: &Export<W>) -> Option<Vec<PageRange>> {
     let (local, state) = (export.local()?, export.local_state()?);
     let written = local.rewritten(state.published, state.last).await.ok()?;
-    // Another export may have the volume in the log by now, with writes and a map of its own.
+    // If this export closed, another may have reopened the volume, with its own writes and map.
     matches!(export.role(), Role::ReadWrite | Role::Leaving).then_some(written)
 }
 
-/// The bytes of some pages of one frame, if they are here: in the log, kept, or in the log of a parent.
+/// Reads an extent from the log, the fill cache or a parent's log. `None` if any page is missing.
 async fn here<W: World>(
     context: &ShardContext<W>,
     export: &Export<W>,

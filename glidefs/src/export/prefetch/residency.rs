@@ -1,8 +1,8 @@
 //! Estimates how much of each volume is in this shard's cache.
 //!
-//! Fetched frames belong to no volume, so the cache cannot count them per volume. Instead each volume has a sample of its
-//! pages, drawn from its map. Checking the sample against the cache needs no request to the store, so a report on a sleeping
-//! volume is free and still follows eviction. Nothing is sampled until a client asks for a report.
+//! Fetched frames belong to no volume, so the cache cannot count them per volume. Instead each volume has a sample of
+//! its pages, drawn from its map. Checking the sample against the cache needs no request to the store, so a report on a
+//! sleeping volume is free and still follows eviction. Nothing is sampled until a client asks for a report.
 
 use std::cell::{Cell, RefCell};
 use std::cmp::Reverse;

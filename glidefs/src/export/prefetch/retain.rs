@@ -1,12 +1,12 @@
 //! Keeps a volume's published data usable in the cache after this node stops owning the volume.
 //!
-//! The log indexes written pages by address. They are all dropped once another node opens the volume (rule 11), because the
-//! log cannot tell which of them that node changed. So after a detach or a fence, a background task copies them into the
-//! fill cache under the keys of the frames that hold them in the store. Frames are immutable: a later reader uses a copy
-//! only if the volume's current map still names that frame. Forks and snapshots share the copies.
+//! The log indexes written pages by address. They are all dropped once another node opens the volume (rule 11), because
+//! the log cannot tell which of them that node changed. So after a detach or a fence, a background task copies them
+//! into the fill cache under the keys of the frames that hold them in the store. Frames are immutable: a later reader
+//! uses a copy only if the volume's current map still names that frame. Forks and snapshots share the copies.
 //!
-//! The copy is best effort. It stops when the volume is opened again or a writer waits for space, and uses at most half of
-//! the evictable cache.
+//! The copy is best effort. It stops when the volume is opened again or a writer waits for space, and uses at most half
+//! of the evictable cache.
 
 use std::rc::Rc;
 use std::time::Duration;

@@ -1,17 +1,16 @@
-//! Warming up: what an export holds is brought into the cache before anybody reads it. Of one that is prepared, so that its
-//! guest does not begin on a cold disk; of any that is open, if an operator asks. What was written last comes first, or
-//! some stretch of addresses.
+//! Loads an export's data into the cache before it is read: for a prepared export, or for any open one on request.
+//! Fetches either an address range or the most recently written data first.
 //!
 //! ```text
-//! asked -> Running --> Done      what was asked for is there, or all that there is
-//!             |  '---> Stopped   something is left out: the store fails too often, or the cache takes no more
-//!             '------> over: promoted, closed, or prepared anew (which goes on with the newer cut)
+//! start -> Running --> Done      the requested amount, or all data, is cached
+//!             |  '---> Stopped   incomplete: repeated store failures, or no cache space
+//!             '------> cancelled: promoted, closed, or prepared again (continues with the newer cut)
 //! ```
 //!
-//! A level: what is in the cache already counts, so asking again costs next to nothing, and never brings more than was
-//! asked for last. It stands behind everybody else: [`READS_MAX`] short requests at a time of all warm-ups of a shard, or a few
-//! long ones; none while clients wait for room in the cache; and never more than half of what the cache
-//! may give. Nobody waits for it, and what it could not bring is fetched when it is read.
+//! Requests are idempotent: cached data counts toward the latest target, so repeating one is cheap. Warm-up has the
+//! lowest priority. A shard runs at most [`READS_MAX`] small requests, or a few large ones, and none while clients wait
+//! for cache space. A warm-up uses at most half of the evictable cache. Nothing blocks on it, and data that it skips is
+//! fetched on demand.
 
 use std::cell::{Cell, RefCell};
 use std::pin::pin;
@@ -29,48 +28,47 @@ use crate::control::{WarmDocument, WarmState};
 use crate::export::context::ShardContext;
 use crate::export::{Export, Role};
 
-/// Requests of all warm-ups under way at a time; further ones wait their turn.
+/// Permits for concurrent store requests, shared by a shard's warm-ups.
 pub(crate) const READS_MAX: usize = 32;
-/// A request counts once for each so many bytes that it holds: 8 MiB for all. What was written at random comes by a few pages each.
+/// Buffered bytes per permit, 8 MiB in total. Randomly written data yields only a few pages per request.
 const READ_BYTES: u64 = 256 << 10;
-/// A look at the map counts as so many: it may ask for as many leaves at a time.
+/// Permits per map lookup, which can fetch this many leaves concurrently.
 const LOOKUP_READS: u32 = 16;
-/// Where nobody says how much.
 pub(crate) const BYTES_DEFAULT: u64 = 256 << 20;
-/// A leaf of the map is looked at for each so many bytes that are asked for: where little lies far apart the map would
-/// cost more than it brings. Full ones stand for 8 MiB at least.
+/// At most one map leaf is read per this many requested bytes, or a sparse map would cost more than its data. A full
+/// leaf covers at least 8 MiB.
 const LEAF_WORTH_BYTES: u64 = 2 << 20;
-/// Times that requests fail, each after several attempts. Then it is over, until somebody prepares again.
+/// Failed requests, each already retried, after which the warm-up stops until it is requested again.
 const FAILURES_MAX: u32 = 4;
-/// Over what is wanted. Each one but the last has left something out: a request failed, or pages were moved since the look.
+/// Limit on passes. A pass is repeated if a request failed or pages were relocated after the lookup.
 const PASSES_MAX: u32 = 4;
-/// How long a few frames wait for room in the cache.
+/// How long a batch of frames waits for cache space.
 const ROOM_WAIT_MAX: Duration = Duration::from_secs(1);
-/// Before it is looked again whether clients still wait for room.
+/// Poll interval while clients wait for cache space.
 const BUSY_PAUSE: Duration = Duration::from_millis(200);
-/// Half a minute of those in a row end it: it keeps its export open, and so its volume from other nodes.
+/// Give up after 30 s of consecutive pauses: a warm-up keeps its export open, which blocks other nodes.
 const BUSY_PAUSES_MAX: u32 = 150;
 
-/// Addresses that are looked up at a time: 64 MiB.
+/// Pages per map lookup.
 const WINDOW_PAGES: u64 = (64 << 20) / PAGE_BYTES;
 
-/// What is to be brought.
+/// The data to prefetch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Wanted {
-    /// At most.
+    /// Upper limit.
     pub(crate) bytes: u64,
-    /// None: what was written last first, from anywhere.
+    /// `None` selects the whole volume, most recently written first.
     pub(crate) pages: Option<PageRange>,
 }
 
-/// One is under way that brings other pages.
+/// A warm-up of a different range is running.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Busy;
 
-/// How warm an export is.
+/// An export's warm-up progress.
 #[derive(Debug, Default)]
 pub(crate) struct Warm {
-    /// None: nobody asked.
+    /// `None` if no warm-up was requested.
     state: Cell<Option<WarmState>>,
     wanted: Cell<Option<Wanted>>,
     bytes_max: Cell<u64>,
@@ -99,8 +97,7 @@ impl Warm {
     }
 }
 
-/// Brings what is wanted of an export into the cache, in the background; one that is under way for the same pages goes on
-/// to the new bound.
+/// Starts a background warm-up. If one is running for the same range, updates its byte limit.
 pub(crate) fn start<W: World>(
     context: &Rc<ShardContext<W>>,
     export: &Rc<Export<W>>,
@@ -125,7 +122,7 @@ pub(crate) fn start<W: World>(
     Ok(())
 }
 
-/// A prepared export that takes the place of another one is as warm as that was asked to be.
+/// Carries the warm-up request of `before` over to the prepared export that replaces it.
 pub(crate) fn go_on<W: World>(
     context: &Rc<ShardContext<W>>,
     before: &Export<W>,
@@ -137,19 +134,19 @@ pub(crate) fn go_on<W: World>(
     }
 }
 
-/// What is fetched before anybody asks for it gets no more, or its own frames would push each other out.
+/// The limit for any prefetch, so that it does not evict its own frames.
 pub(crate) fn half_of_room<W: World>(cache: &Cache<W>) -> u64 {
     cache.clean_room_bytes() / 2
 }
 
-/// What a frame takes in the cache at most.
+/// Upper bound on a frame's size in the cache.
 fn cost(frame: &FrameRef) -> u64 {
     frame.pages.bytes() + PAGE_BYTES
 }
 
-/// Why it ends before all is there.
+/// Why a warm-up ended early.
 enum Stop {
-    /// Nobody wants it any more.
+    /// Cancelled.
     Over,
     Failed(String),
 }
@@ -174,7 +171,7 @@ async fn run<W: World>(context: &ShardContext<W>, export: &Export<W>, pages: Opt
         Err(Stop::Over) => export.warm.end(WarmState::Stopped, None),
         Err(Stop::Failed(why)) => export.warm.end(WarmState::Stopped, Some(why)),
     }
-    // Whoever asked is to find it open, and so is the guest that it was for.
+    // Restart the idle timer so that the requester and the guest find the export still open.
     export.clients.renew(context.world.now());
     export.orders.wake.notify_one();
     let fetched_bytes = export.meter().io.get().warmed_bytes - before;
@@ -182,29 +179,29 @@ async fn run<W: World>(context: &ShardContext<W>, export: &Export<W>, pages: Opt
     tracing::info!(export = %export.name(), bytes, fetched_bytes, "warm-up finished");
 }
 
-/// A warm-up under way.
+/// A running warm-up.
 struct Warming<'a, W: World> {
     context: &'a ShardContext<W>,
     export: &'a Export<W>,
     volume: Volume<W>,
-    /// With which it began.
+    /// The export's role at the start.
     role: Role,
     pass: Pass,
     failures: u32,
-    /// One fetch at a time waits for room, or some would lose their patience to the others.
+    /// Only one fetch at a time waits for space, so that fetches do not time out competing with each other.
     keeping: Semaphore,
 }
 
-/// Once over what is wanted.
+/// One pass over the requested data.
 #[derive(Default)]
 struct Pass {
-    /// Of the map when it began.
+    /// The map version at the start of the pass.
     version: u64,
-    /// Bytes that are there, or were asked for.
+    /// Bytes cached or requested.
     planned: u64,
-    /// There is more than this bound allows.
+    /// The byte limit that truncated this pass, if any.
     cut_at: Option<u64>,
-    /// Another one may bring what this one could not.
+    /// Some data was skipped, and another pass may get it.
     has_skipped: bool,
 }
 
@@ -221,7 +218,7 @@ impl<W: World> Warming<'_, W> {
                 None => Box::pin(self.bring_recent()).await?,
                 Some(pages) => Box::pin(self.bring_pages(pages)).await?,
             }
-            // Somebody may have asked for more since.
+            // The limit may have been raised during the pass.
             let is_raised = self.pass.cut_at.is_some_and(|it| it < self.bytes_max());
             if self.pass.has_skipped || is_raised {
                 continue;
@@ -253,7 +250,7 @@ impl<W: World> Warming<'_, W> {
                 Err(error) => self.failed(&error)?,
             }
             start = end;
-            // Where nothing is, nothing is waited for.
+            // Empty ranges never suspend, so yield explicitly.
             self.context.world.yield_now().await;
         }
         Ok(())
@@ -264,7 +261,7 @@ impl<W: World> Warming<'_, W> {
         while self.pass.cut_at.is_none() && recent.leaves() < self.leaves_max() {
             self.calm().await?;
             let looked = {
-                // It may read leaves.
+                // The lookup may fetch map leaves.
                 let turn = self.context.warming.acquire_many(LOOKUP_READS).await;
                 let _turn = turn.expect("never closed");
                 Box::pin(recent.more()).await
@@ -291,7 +288,8 @@ impl<W: World> Warming<'_, W> {
         Ok(())
     }
 
-    /// Takes frames away and fetches them, side by side. Those that are under way when one fails are awaited, and count as one failure.
+    /// Removes frames from `rest` and fetches them concurrently. After a failure, awaits the fetches in flight and
+    /// reports only the first error.
     async fn fetch_until_failure(
         &self,
         rest: &mut &[FrameRef],
@@ -301,7 +299,7 @@ impl<W: World> Warming<'_, W> {
             true => None,
             false => rest.split_off(..together(rest)),
         });
-        // One at a time stands in line: warm-ups take turns, and one that is over leaves nothing there.
+        // Queue one batch at a time, so that warm-ups alternate and a cancelled one leaves no waiters.
         let begun = stream::iter(batches).then(async |batch| (batch, self.turn(batch).await));
         let fetches = begun.map(async |(batch, turn)| {
             let _turn = turn?;
@@ -316,7 +314,7 @@ impl<W: World> Warming<'_, W> {
         outcome
     }
 
-    /// The right to have the bytes of these neighbours in memory.
+    /// Acquires permits for the memory that `batch` needs.
     async fn turn(&self, batch: &[FrameRef]) -> Result<SemaphorePermit<'_>, Stop> {
         self.calm().await?;
         let opened = &batch[openings(batch).next().unwrap_or_default()];
@@ -331,13 +329,13 @@ impl<W: World> Warming<'_, W> {
         Ok(turn.await.expect("never closed"))
     }
 
-    /// Those of the frames that are not here, as many as there is room for.
+    /// Returns the uncached frames that fit within the byte limit.
     fn lacking(&mut self, frames: Vec<FrameRef>) -> Vec<FrameRef> {
         let mut lacking = Vec::new();
         for frame in frames {
             let cost = cost(&frame);
             if self.pass.planned + cost > self.bytes_max() {
-                // Enough: what is smaller is not worth another look.
+                // Searching for a smaller frame that fits is not worthwhile.
                 self.pass.cut_at = Some(self.bytes_max());
                 break;
             }
@@ -351,13 +349,12 @@ impl<W: World> Warming<'_, W> {
         lacking
     }
 
-    /// It was written here.
     fn is_in_log(&self, frame: &FrameRef) -> bool {
         let known = self.export.known(frame.pages);
         known.iter().all(|(_, known)| *known != Known::Absent)
     }
 
-    /// Neighbours, by one request. The inner error is the store's.
+    /// Fetches adjacent frames with one request. The inner error comes from the store.
     async fn fetch(&self, batch: &[FrameRef]) -> Result<Result<(), VolumeError>, Stop> {
         let span = match Box::pin(self.volume.span(batch)).await {
             Ok(span) => span,
@@ -377,12 +374,12 @@ impl<W: World> Warming<'_, W> {
         Ok(Ok(()))
     }
 
-    /// The first of these frames, as many as have bytes.
+    /// Caches the first `bytes.len()` frames.
     async fn keep(&self, frames: &[FrameRef], bytes: Vec<Bytes>) -> Result<(), Stop> {
         let _turn = self.keeping.acquire().await.map_err(|_closed| no_room())?;
         let (frames, cache) = (&frames[..bytes.len()], &self.context.cache);
         let is_here = |frame: &FrameRef| self.export.frames().keeps(frame);
-        // A reader may have been faster.
+        // A client read may have cached some already.
         let new = frames.iter().zip(bytes).filter(|(it, _)| !is_here(it));
         let new: Vec<_> = new
             .map(|(it, bytes)| (crate::export::read::frames::key(it), bytes))
@@ -429,7 +426,7 @@ impl<W: World> Warming<'_, W> {
     fn failed(&mut self, error: &VolumeError) -> Result<(), Stop> {
         self.pass.has_skipped = true;
         if error.is_missing() && self.volume.version() != self.pass.version {
-            // It was moved since the look.
+            // The data was relocated after the lookup.
             return Ok(());
         }
         self.failures += 1;
@@ -441,7 +438,7 @@ impl<W: World> Warming<'_, W> {
         )))
     }
 
-    /// Promoted, prepared anew, or let go.
+    /// Whether the export was promoted, prepared again or closed.
     fn is_over(&self) -> bool {
         self.export.role() != self.role || self.export.stops()
     }

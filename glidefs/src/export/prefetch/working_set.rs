@@ -1,8 +1,7 @@
-//! What a guest reads first after an open: its working set, which is laid out when the export is drained or given up (rule 28).
+//! Records a guest's first reads after an open. A drain or detach builds the boot object from them (rule 28).
 //!
-//! Pages are remembered as ranges, in the order in which they were touched first, until [`TIME`] has passed since the
-//! first read or there are more of them than a boot object can hold. From then on a read costs one look at a flag.
-//! Absent: what of them is worth keeping, for only the map knows what they are by then.
+//! Ranges are recorded in first-access order, until [`TIME`] after the first read or until they would fill a boot
+//! object. After that a read costs one flag check. They are filtered later, because that needs the current map.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -12,25 +11,25 @@ use blockcache::{PAGE_BYTES, PageRange};
 use glidefs_volume::BOOT_BYTES_MAX;
 use world::Instant;
 
-/// A guest has begun by then.
+/// A guest is assumed to boot within this time.
 const TIME: Duration = Duration::from_secs(60);
-/// Ranges that do not touch each other. Those of more than a boot object can have are no use.
+/// Limit on separate ranges. A boot object cannot hold more.
 const RANGES_MAX: usize = 4096;
 
 /// The first reads of an export.
 #[derive(Debug, Default)]
 pub(crate) struct WorkingSet {
     is_on: Cell<bool>,
-    /// Of the first read.
+    /// Time of the first read.
     since: Cell<Option<Instant>>,
     ranges: RefCell<Ranges>,
-    /// So many pages there were at the last drain that laid them out.
+    /// Page count at the last drain that built a boot object.
     laid_pages: Cell<u64>,
-    /// And at the one that does so now.
+    /// Page count for the build in progress.
     laying_pages: Cell<Option<u64>>,
 }
 
-/// Disjoint ranges that do not touch, by where they start.
+/// Disjoint, non-adjacent ranges, keyed by first page.
 #[derive(Debug, Default)]
 struct Ranges {
     by_start: BTreeMap<u64, Range>,
@@ -41,17 +40,17 @@ struct Ranges {
 #[derive(Clone, Copy, Debug)]
 struct Range {
     end: u64,
-    /// Its place in the order of the first touches.
+    /// Position in first-access order.
     order: u32,
 }
 
 impl WorkingSet {
-    /// A guest begins.
+    /// Starts recording.
     pub(crate) fn begin(&self) {
         self.is_on.set(true);
     }
 
-    /// What was begun goes on elsewhere, or went on from there: that is no beginning.
+    /// Stops and discards the recording: the reads of an already running guest are not a boot.
     pub(crate) fn forget(&self) {
         self.is_on.set(false);
         self.ranges.take();
@@ -65,8 +64,8 @@ impl WorkingSet {
         self.ranges.borrow().pages
     }
 
-    /// Whether a drain is to lay them out, which then says [`WorkingSet::laid_out`]. One at a time, and only if they have more than
-    /// doubled: however often an export is drained, all that it uploads for that is less than twice the last.
+    /// Whether this drain should build a boot object, and then call [`WorkingSet::laid_out`]. Builds run one at a time,
+    /// and only once the set has more than doubled, so all uploads total less than twice the last.
     pub(crate) fn begin_lay_out(&self) -> bool {
         let is_due = self.laying_pages.get().is_none() && self.pages() > 2 * self.laid_pages.get();
         if is_due {
@@ -75,14 +74,14 @@ impl WorkingSet {
         is_due
     }
 
-    /// If not, the next drain tries again.
+    /// Ends a build. Unless `is_done`, the next drain retries.
     pub(crate) fn laid_out(&self, is_done: bool) {
         if let Some(pages) = self.laying_pages.take().filter(|_| is_done) {
             self.laid_pages.set(pages);
         }
     }
 
-    /// These pages are read.
+    /// Records a read.
     pub(crate) fn touch(&self, pages: PageRange, now: Instant) {
         let since = self.since.get().unwrap_or(now);
         self.since.set(Some(since));
@@ -96,7 +95,7 @@ impl WorkingSet {
         }
     }
 
-    /// All of them, in the order in which they were read first.
+    /// All ranges, in first-access order.
     pub(crate) fn in_order(&self) -> Vec<PageRange> {
         let ranges = self.ranges.borrow();
         let all = ranges.by_start.iter();
@@ -109,7 +108,7 @@ impl WorkingSet {
 }
 
 impl Ranges {
-    /// Ranges that meet or touch become one, with the place of the earliest.
+    /// Merges overlapping and adjacent ranges, keeping the earliest position.
     fn add(&mut self, pages: PageRange) {
         let (mut start, mut end, mut order) = (pages.start.0, pages.end.0, self.next);
         self.next = self.next.saturating_add(1);
@@ -159,7 +158,7 @@ mod tests {
         read(&working_set, 100..108, 10);
         read(&working_set, 0..1, 11);
         read(&working_set, 50..60, 12);
-        // What goes on where another one ends is one with it.
+        // Adjacent and overlapping reads merge.
         read(&working_set, 108..110, 13);
         read(&working_set, 55..70, 14);
         assert_eq!(ranges(&working_set), [(100, 110), (0, 1), (50, 70)]);

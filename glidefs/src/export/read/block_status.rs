@@ -1,4 +1,4 @@
-//! Which parts of an export hold data: the log's knowledge first, the published map below it.
+//! Reports data and holes, from the log first and then from the published map.
 
 use blockcache::{Known, PageRange};
 use glidefs_nbd::device::{IoError, Run, RunKind};
@@ -7,14 +7,14 @@ use world::World;
 
 use crate::export::Export;
 
-/// A status request looks at the log and the map in windows: a client may want one run, and a window has one for each page at worst. Where
-/// there is little to see they grow...
+/// The log and map are scanned in windows, because a client may want only one run and a window can have one per page.
+/// The window grows while it contains few runs.
 const WINDOW_BYTES_MIN: u64 = 16 << 20;
 const WINDOW_BYTES_MAX: u64 = 128 << 20;
 const FEW_RUNS: usize = 64;
-/// ...and it looks at no more than so much; the rest of the range is the client's next question.
+/// Bytes scanned per request. The client must request the rest separately.
 const STATUS_BYTES_MAX: u64 = 64 << 30;
-/// Runs, and look-ups of the map, until others have their turn.
+/// Runs and map lookups to process before yielding.
 const RUNS_IN_A_ROW: usize = 1024;
 const LOOKUPS_IN_A_ROW: u32 = 32;
 
@@ -73,7 +73,7 @@ impl<W: World> Export<W> {
             Some(volume) => volume.lookup(pages).await.ok(),
             None => None,
         };
-        // "Data" is always a true answer: it promises nothing.
+        // Reporting data is always safe: it implies nothing about the contents.
         let Some(found) = found else {
             return runs.add(pages, RunKind::Data);
         };
@@ -90,19 +90,19 @@ impl<W: World> Export<W> {
     }
 }
 
-/// Runs of a status answer being put together.
+/// Builds a block status response.
 #[derive(Debug)]
 struct Runs {
     runs: Vec<Run>,
-    /// Covered so far.
+    /// End of the range covered so far.
     at: u64,
     end: u64,
     runs_max: usize,
-    /// Runs of the log and extents of the map since others had their turn, also those that joined the one before.
+    /// Log runs and map extents processed since the last yield, including merged ones.
     seen: usize,
 }
 
-/// Whether an answer may go on.
+/// Whether the response can take more runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Room {
     Left,
@@ -110,7 +110,7 @@ enum Room {
 }
 
 impl Runs {
-    /// Adds the part of `pages` that lies between what is covered and the end.
+    /// Adds the part of `pages` between `at` and `end`.
     fn add(&mut self, pages: PageRange, kind: RunKind) -> Room {
         self.seen += 1;
         let end = pages.end.byte().min(self.end);

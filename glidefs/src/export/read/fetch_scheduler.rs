@@ -1,8 +1,8 @@
-//! Whose turn it is to ask the store: fetches that clients wait for, of all exports of a shard.
+//! Schedules store fetches fairly among a shard's exports.
 //!
-//! Promises: at most [`FETCHES_MAX`] are under way, at most [`OF_EXPORT_MAX`] of one export; where more want to, the next
-//! turn goes to whoever has the fewest. So an export that reads a page does not stand behind those that read gigabytes.
-//! Read-ahead has a few turns of its own ([`FetchScheduler::ahead`]): it neither takes one of these nor waits in their line.
+//! At most [`FETCHES_MAX`] demand fetches are in flight, and [`OF_EXPORT_MAX`] per export. The export with the fewest
+//! in flight goes next, so a small read does not queue behind bulk reads. Read-ahead has separate permits and a
+//! separate queue ([`FetchScheduler::ahead`]).
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
@@ -11,23 +11,23 @@ use std::sync::Arc;
 
 use world::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit, oneshot};
 
-/// Fetches of a shard in flight. With those of read-ahead well below what one client of the store sends at a time, so
-/// that uploads find room.
+/// Fetches in flight per shard. Even with read-ahead this is well below the store client's concurrency limit, which
+/// leaves capacity for uploads.
 const FETCHES_MAX: usize = 128;
-/// Of them, those of one export.
+/// Fetches in flight per export.
 const OF_EXPORT_MAX: usize = 32;
-/// Pieces that are read ahead at a time, by all exports.
+/// Concurrent read-ahead pieces per shard.
 const AHEAD_MAX: usize = 16;
-/// Of them, bytes that are asked for and have not come: a store that answers after 50 ms gives 500 MB/s so. The other pieces
-/// are being opened and kept, for which the line need not stand still.
+/// Read-ahead bytes requested but not received: 500 MB/s at 50 ms latency. Pieces being decoded or cached do not count,
+/// so they do not idle the network.
 const AHEAD_ASKED_BYTES_MAX: u32 = 24 << 20;
-/// Of them, bytes from their request until they are kept or held. Pieces are counted in pages of the volume, and where those were
-/// overwritten each brings half as much again.
+/// Read-ahead bytes between the request and being cached or held. Pieces are sized in volume pages, and can fetch 50%
+/// more where pages were overwritten.
 const AHEAD_BYTES_MAX: u32 = 32 << 20;
-/// Bytes that have come, and wait in memory for their readers without a turn.
+/// Read-ahead bytes held in memory for their readers after the piece's permit is released.
 const AHEAD_HELD_BYTES_MAX: usize = 16 << 20;
 
-/// The turns of a shard.
+/// A shard's fetch queue and read-ahead limits.
 #[derive(Debug)]
 pub(crate) struct FetchScheduler {
     line: RefCell<Line<oneshot::Sender<FetchPermit>>>,
@@ -37,7 +37,7 @@ pub(crate) struct FetchScheduler {
     ahead_held: Arc<Semaphore>,
 }
 
-/// The right to one fetch, until it is dropped.
+/// Allows one fetch. Released on drop.
 #[derive(Debug)]
 pub(crate) struct FetchPermit {
     turns: Rc<FetchScheduler>,
@@ -55,14 +55,14 @@ impl FetchScheduler {
         })
     }
 
-    /// A number for an export that is to be served as one of many.
+    /// Allocates an export's scheduling ID.
     pub(crate) fn newcomer(&self) -> u64 {
         let mut line = self.line.borrow_mut();
         line.newcomers += 1;
         line.newcomers
     }
 
-    /// A fetch that somebody waits for.
+    /// Acquires a permit for a demand fetch by export `of`.
     pub(crate) async fn turn(self: &Rc<Self>, of: u64) -> FetchPermit {
         let (sender, receiver) = oneshot::channel();
         self.line.borrow_mut().join(of, sender);
@@ -70,13 +70,14 @@ impl FetchScheduler {
         receiver.await.expect("who is in line is served")
     }
 
-    /// A piece that nobody waits for yet.
+    /// Acquires a permit for one read-ahead piece.
     pub(crate) async fn ahead(&self) -> OwnedSemaphorePermit {
         let turn = Arc::clone(&self.ahead).acquire_owned().await;
         turn.expect("never closed")
     }
 
-    /// A request of such a piece: one permit until its bytes are kept or held, and one until its answer has come.
+    /// Acquires two permits for a read-ahead request. Keep the first until the data is cached or held, and the second
+    /// until the response arrives.
     pub(crate) async fn ask_ahead(&self, bytes: u64) -> [SemaphorePermit<'_>; 2] {
         let bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
         let bytes = bytes.min(AHEAD_ASKED_BYTES_MAX);
@@ -85,7 +86,7 @@ impl FetchScheduler {
         [room, asking].map(|it| it.expect("never closed"))
     }
 
-    /// Room for its bytes until they are read; none if there is none now.
+    /// Tries to reserve memory to hold read-ahead data until it is read.
     pub(crate) fn hold_ahead(&self, bytes: u64) -> Option<OwnedSemaphorePermit> {
         let bytes = u32::try_from(bytes).ok()?;
         Arc::clone(&self.ahead_held)
@@ -99,8 +100,8 @@ impl FetchScheduler {
             let Some((of, waiting)) = next else {
                 return;
             };
-            // Not by a turn that is given back at once: many that went together would be served within each other, until
-            // the stack is full.
+            // Create no permit for a cancelled waiter. Dropping it calls `serve` recursively, and many cancellations
+            // would overflow the stack.
             if waiting.is_closed() {
                 self.line.borrow_mut().leave(of);
                 continue;
@@ -118,10 +119,10 @@ impl Drop for FetchPermit {
     }
 }
 
-/// Who waits, and who is served next.
+/// The fair queue of waiting fetches.
 #[derive(Debug)]
 struct Line<T> {
-    /// Those that wait or are being served.
+    /// Exports with fetches queued or in flight.
     exports: BTreeMap<u64, Asking<T>>,
     in_flight: usize,
     served: u64,
@@ -132,7 +133,7 @@ struct Line<T> {
 struct Asking<T> {
     in_flight: usize,
     waiting: VecDeque<T>,
-    /// Grows from one that is served to the next.
+    /// Value of `Line::served` when this export was last served.
     served: u64,
 }
 
@@ -157,7 +158,7 @@ impl<T> Line<T> {
         asking.waiting.push_back(waiting);
     }
 
-    /// Of those that wait, one of the export with the fewest in flight; of equals, of the one that was served longest ago.
+    /// Dequeues from the export with the fewest fetches in flight. Ties go to the least recently served.
     fn next(&mut self) -> Option<(u64, T)> {
         if self.in_flight == FETCHES_MAX {
             return None;
@@ -213,7 +214,7 @@ mod tests {
         assert_eq!(served(&mut line), [], "all turns are taken");
         line.leave(3);
         assert_eq!(served(&mut line), [(21, 7)]);
-        // Of equals each has his turn.
+        // Equally busy exports get equal shares.
         let in_flight = |line: &Line<u32>, of| line.exports[&of].in_flight;
         for _ in 0..1000 {
             let most = (1..=20).max_by_key(|of| in_flight(&line, *of));
@@ -224,7 +225,7 @@ mod tests {
         assert!(counts.iter().all(|it| (6..=7).contains(it)), "{counts:?}");
     }
 
-    /// As at the end of a process, whose tasks all go at once.
+    /// This happens at process exit, when all tasks are dropped at once.
     #[test]
     fn many_that_do_not_wait_any_more_are_passed_by() {
         let turns = FetchScheduler::new();

@@ -1,5 +1,4 @@
-//! Where a fork reads that is open here and not in the store: its parent's cut, and what the parent had published
-//! below it (rules 2, 22).
+//! Reads for an unpublished fork: from its parent's cut, then from the parent's published data (rules 2, 22).
 //!
 //! ```text
 //! Unknown ── the parent is open here for writing ─► Cut ── its root has a snapshot of the cut ─► Stored
@@ -7,14 +6,14 @@
 //!    '-- the store has the fork itself: no base any more <-----------------------------------------'
 //! ```
 //!
-//! While it is `Cut`, the parent publishes nothing behind the cut, so that its map is that of the cut or of one
-//! before, and the cut's pages go on top of either. What is read while that ends is read again. That holds for one
-//! export of the parent: once it has ended, the next one may be made of something else, so nothing is read through it any more.
+//! In state `Cut`, the parent publishes nothing after the cut. Its map is therefore at or before the cut, and the cut's
+//! pages overlay it. A read that races with a state change is retried. This holds for one export of the parent only: a
+//! reopened parent may have different contents, so a closed export is never read.
 //!
-//! A cut that is held keeps the log from being reused. It is let go whenever its parent cannot publish it, and while a
-//! writer of any export waits for the room; until that has passed, reads that need it wait, as for the store.
+//! Holding a cut prevents reuse of log space. The cut is released while the parent cannot publish it or any writer
+//! waits for the space. Reads that need it then wait, as in a store outage.
 //!
-//! Absent: who takes these steps ([`crate::sync`]).
+//! [`crate::sync`] drives the transitions.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -28,7 +27,7 @@ use world::sync::Notify;
 use super::frames::{Frames, ReadError, place};
 use crate::export::{Export, Role, apply_patches};
 
-/// What a fork is made of, for reading.
+/// The source of an unpublished fork's inherited data.
 #[derive(Debug)]
 pub(crate) struct Base<W: World> {
     /// The fork's volume.
@@ -44,8 +43,8 @@ enum Below<W: World> {
     /// The parent is not open here, or not yet.
     Unknown,
     Cut {
-        /// None until it is read. What it holds can neither go nor be moved, nor can what is behind it in the log: so
-        /// it is let go whenever its parent cannot publish it.
+        /// `None` until the first read. A cut blocks eviction and relocation of its records and all later ones, so it
+        /// is released whenever the parent cannot publish it.
         cut: Option<Rc<Cut<W>>>,
         parent: Rc<Export<W>>,
     },
@@ -85,7 +84,7 @@ impl<W: World> Base<W> {
         self.version.set(self.version.get() + 1);
     }
 
-    /// The parent is open here for writing: its cut is in what it has not published.
+    /// Starts reading through `parent`, if it is open for writing and its log still has the cut.
     pub(crate) fn find(&self, parent: &Rc<Export<W>>) {
         let is_stored = matches!(*self.below.borrow(), Below::Stored(_));
         if !is_stored && !self.is_read_from(parent) && self.may_read(parent) {
@@ -94,7 +93,7 @@ impl<W: World> Base<W> {
         }
     }
 
-    /// The export that it is read from, and that asks the store for it.
+    /// The parent export that serves this fork's reads and store fetches.
     pub(crate) fn parent(&self) -> Option<Rc<Export<W>>> {
         match &*self.below.borrow() {
             Below::Cut { parent, .. } => Some(Rc::clone(parent)),
@@ -107,33 +106,33 @@ impl<W: World> Base<W> {
             .is_some_and(|known| Rc::ptr_eq(&known, parent))
     }
 
-    /// The export of the parent goes on, and its log has the cut still.
+    /// Whether the parent export is still open and its log still has the cut.
     fn may_read(&self, parent: &Export<W>) -> bool {
         let is_open = matches!(parent.role(), Role::ReadWrite | Role::Leaving);
         let local = parent.local().filter(|_| is_open);
         local.is_some_and(|local| local.holds_cut_of(self.child))
     }
 
-    /// The export of the parent is over, or what the cut is made of was dropped.
+    /// Stops reading through `parent`, after it closed or the cut's records were dropped.
     fn part(&self, parent: &Rc<Export<W>>) {
         if self.is_read_from(parent) {
             self.set(Below::Unknown);
         }
     }
 
-    /// Nothing is held for it until it is read again.
+    /// Releases the cut until the next read.
     pub(crate) fn let_go(&self) {
         if let Below::Cut { cut, .. } = &mut *self.below.borrow_mut() {
             cut.take();
         }
     }
 
-    /// The cut, taken again where it was let go. None if it was published meanwhile, or others need the room.
+    /// Returns the cut, reacquiring it if needed. `None` if it was published meanwhile or writers need the space.
     async fn cut(&self, parent: &Rc<Export<W>>) -> Result<Option<Rc<Cut<W>>>, CacheError> {
         let Some(local) = parent.local() else {
             return Ok(None);
         };
-        // Who reads steadily would take it again at once, and writers of others would wait for ever.
+        // Otherwise a steady reader would keep reacquiring the cut and starve other exports' writers.
         if local.wants_cuts() {
             self.let_go();
             return Ok(None);
@@ -150,7 +149,7 @@ impl<W: World> Base<W> {
         })
     }
 
-    /// As [`Frames::read`], of the parent at the cut. `own` are the frames of the fork.
+    /// Like [`Frames::read`], for the parent at the cut. `own` belongs to the fork.
     pub(crate) async fn read(
         &self,
         own: &Rc<Frames<W>>,
@@ -163,7 +162,7 @@ impl<W: World> Base<W> {
             Below::Unknown => return Err(ReadError::NotYet),
             Below::Stored(volume) => return own.read_of(&volume, wanted, whole, out).await,
             Below::Cut { cut, parent } => {
-                // What is kept here would be held for as long as the store takes.
+                // Do not hold the cut while waiting for the store.
                 drop(cut);
                 parent
             }
@@ -173,7 +172,7 @@ impl<W: World> Base<W> {
             return Err(ReadError::NotYet);
         }
         let read = Box::pin(self.read_cut(&parent, wanted, whole, out)).await;
-        // It ended meanwhile: what was read or failed is read again from what takes its place.
+        // If the parent closed meanwhile, the version change makes the caller retry with the new source.
         if !self.may_read(&parent) {
             self.part(&parent);
         }
@@ -193,7 +192,7 @@ impl<W: World> Base<W> {
             let part = &mut out[place(whole, *pages)];
             missing.extend(cut.read_all(*pages, part).await?);
         }
-        // The store may take minutes, and what the cut holds keeps the log from being reused.
+        // The store may take minutes, and the cut prevents reuse of log space.
         drop(cut);
         if missing.is_empty() {
             return Ok(());
@@ -205,21 +204,21 @@ impl<W: World> Base<W> {
     }
 }
 
-/// Forks that were asked for and went to the store, of which this process remembers the ids; the oldest are forgotten.
+/// How many IDs of forks sent to the store are remembered. The oldest are dropped first.
 const SENT_KEPT_MAX: usize = 4096;
 
-/// Who is open here for writing, and what is made of it that is not in the store.
+/// Tracks the shard's writable exports and their unpublished forks.
 #[derive(Debug)]
 pub(crate) struct Lineage<W: World> {
     writers: RefCell<BTreeMap<Id, Weak<Export<W>>>>,
     bases: RefCell<BTreeMap<Id, Weak<Base<W>>>>,
     /// Oldest first.
     sent: RefCell<VecDeque<Id>>,
-    /// Names of parents that are not open here, and that forks wait for: until somebody has tried to open them.
+    /// Closed parents that forks are waiting for. A name stays until an open attempt finishes.
     wanted: RefCell<BTreeSet<String>>,
-    /// Those of them that nobody tries to open so far.
+    /// The names in `wanted` with no open attempt yet.
     unheard: RefCell<VecDeque<String>>,
-    /// To who opens them.
+    /// Wakes the task that opens them.
     pub(crate) wants: Notify,
     /// A volume was opened for writing, published for a fork, failed, or ended.
     pub(crate) news: Notify,
@@ -254,7 +253,7 @@ impl<W: World> Lineage<W> {
         found.filter(|export| matches!(export.role(), Role::ReadWrite | Role::Leaving))
     }
 
-    /// The store may hear of a fork with this id: one that is begun in the log under the same could never be published.
+    /// Records that the store may know this fork ID. A fork started in the log with the same ID could never publish.
     pub(crate) fn sent(&self, fork: Id) {
         let mut sent = self.sent.borrow_mut();
         if sent.contains(&fork) {
@@ -270,8 +269,8 @@ impl<W: World> Lineage<W> {
         self.sent.borrow().contains(&fork)
     }
 
-    /// A fork waits for its parent, which is to be opened; or one was closed, to be opened with others. While somebody tries
-    /// to, asking again changes nothing.
+    /// Requests an open of a fork's parent, or of a volume that was closed to reopen with its group. Does nothing while
+    /// an attempt is pending.
     pub(crate) fn want(&self, parent: &str) {
         if self.wanted.borrow_mut().insert(parent.to_owned()) {
             self.unheard.borrow_mut().push_back(parent.to_owned());
@@ -279,17 +278,17 @@ impl<W: World> Lineage<W> {
         }
     }
 
-    /// One that is to be opened now.
+    /// The next volume to open.
     pub(crate) fn take_wanted(&self) -> Option<String> {
         self.unheard.borrow_mut().pop_front()
     }
 
-    /// It is open, or cannot be opened now.
+    /// Marks an open attempt as finished, successful or not.
     pub(crate) fn settled(&self, parent: &str) {
         self.wanted.borrow_mut().remove(parent);
     }
 
-    /// A fork ended, was published, or was dropped: who publishes its parent need not wait for it any more.
+    /// Tells the parent's sync task to stop waiting for a fork that was closed, published or dropped.
     pub(crate) fn left(&self, of: &ForkBase) {
         if let Some(parent) = self.writer(of.parent) {
             parent.orders.wake.notify_one();
@@ -303,8 +302,8 @@ impl<W: World> Lineage<W> {
         bases.insert(base.child, Rc::downgrade(base));
     }
 
-    /// The volume was published at exactly the cuts of these forks. To be called in the same step that installs the
-    /// map: what is read later through the parent's frames is not of the cut any more.
+    /// Records that `volume` was published at exactly these forks' cuts. Call with no await after installing the map:
+    /// later reads through the parent no longer reflect the cut.
     pub(crate) fn published(&self, children: &[Id], volume: &Volume<W>) {
         let bases = self.bases.borrow();
         let open = children

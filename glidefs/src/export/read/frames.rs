@@ -1,11 +1,11 @@
-//! Pages that the own log lacks: fill cache, else the log of a [`parent`], else a fetch, however many wait for it.
+//! Reads pages missing from the export's log: from the fill cache, a parent's log ([`parent_log`]) or the store.
 //!
-//! Promises: a frame is fetched once at a time, and neighbours of one object by one request ([`together`]): whoever needs a
-//! frame that is under way waits for the request that brings it, and for no other; also if that is of another export
-//! ([`InFlightFetches`]). What cannot be read of one frame fails nobody who reads its neighbours. Fetches wait their turn ([`FetchScheduler`]);
-//! what is here already waits for none of them. A fetched frame goes into the fill cache behind the reader's back, best effort,
-//! and is served from memory until it is there; what is read ahead waits a little for its reader first. Absent: retries (the
-//! reader decides how long it is worth waiting), and what will be read next ([`super::read_ahead`]).
+//! Concurrent readers of a frame share one fetch, even across exports ([`InFlightFetches`]), and wait only for that
+//! request. Adjacent frames share a request ([`together`]), but a damaged frame does not fail its neighbours. Fetches
+//! queue in the [`FetchScheduler`]; cache hits never do. A fetched frame is cached in the background, best effort, and
+//! served from memory until then. Read-ahead data first waits briefly for its reader.
+//!
+//! The caller handles retries, and [`super::read_ahead`] predicts reads.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -30,67 +30,67 @@ use super::fetch_scheduler::FetchScheduler;
 use super::fork_base::{Base, Lineage};
 use super::parent_log;
 
-/// Look-ups of one read: each one but the last met a map that changed under it.
+/// Lookup attempts per read when the map changes concurrently.
 const LOOKS_MAX: u32 = 8;
-/// Pages that are on their way to the SSD, of one export; what comes beyond that is not kept, and so is missing from the
-/// next boot object.
+/// Fetched pages per export awaiting a write to the SSD. Any excess is not cached, so the next boot object omits it.
 const FILL_PAGES_MAX: u32 = 8192;
-/// Parts of one request that are checked and decoded at a time.
+/// Parts of one response that are verified and decoded concurrently.
 const OPENED_MAX: usize = 2;
-/// Frames of a request that failed which are asked for by themselves at a time.
+/// Concurrent single-frame fetches after a combined request fails.
 const APART_MAX: usize = 4;
-/// How long what one request has brought waits for room in the fill cache.
+/// How long a response waits for space in the fill cache.
 const ROOM_WAIT_MAX: Duration = Duration::from_secs(1);
-/// The same once it was read: for the flush that the next chunk takes, and so short that read-ahead keeps its pace where none comes.
+/// The wait for space once the data has been read. Long enough for the flush that a new chunk needs, and short enough
+/// not to slow read-ahead if no space appears.
 const READ_ROOM_WAIT_MAX: Duration = Duration::from_millis(50);
-/// How long what was read ahead waits in memory for its reader, who may be waiting for a piece before it.
+/// How long read-ahead data stays in memory for a reader that may be waiting for an earlier piece.
 const READER_WAIT_MAX: Duration = Duration::from_millis(100);
 
-/// Where an export reads what its cache does not hold.
+/// An export's read path for pages missing from its log.
 #[derive(Debug)]
 pub(crate) struct Frames<W: World> {
     world: W,
     cache: Cache<W>,
-    /// None after a restart during an outage, until the store has been asked.
+    /// `None` after a restart during an outage, until the store responds.
     volume: RefCell<Option<Volume<W>>>,
-    /// Of a fork that is not in the store: what it is made of. Then there is no volume.
+    /// Set instead of `volume` for an unpublished fork.
     base: RefCell<Option<Rc<Base<W>>>>,
     /// Frames that are being fetched, or that the fill cache does not have yet.
     joined: Fetches,
     flights: Rc<InFlightFetches>,
     lineage: Rc<Lineage<W>>,
     turns: Rc<FetchScheduler>,
-    /// As which it is in line for them.
+    /// This export's ID in the fetch scheduler.
     place: u64,
     fills: Semaphore,
-    /// For [`Frames::expect_lookup`].
+    /// A [`Frames::expect_lookup`] task is running.
     is_looking: Cell<bool>,
-    /// Of the last fetch that ended or look-up that failed, and when: if the store may answer it later.
+    /// Time and error of the latest fetch or failed lookup, if it failed transiently.
     failure: RefCell<Option<(Instant, VolumeError)>>,
 }
 
-/// Frames that an export of the shard has asked the store for, until the fill cache has them: forks of one image boot together.
+/// Frames requested by any export of the shard and not cached yet. Shared because forks of one image boot together.
 ///
-/// A fetch that still waits for its turn is not among them, or a quiet export would stand in the line of a flooding one.
+/// Queued fetches are excluded, or a quiet export would wait in a busy export's queue.
 #[derive(Debug, Default)]
 pub(crate) struct InFlightFetches(Fetches);
 
 type Fetches = RefCell<BTreeMap<FillKey, Rc<Joined>>>;
 
-/// One frame of a fetch, and all who wait for it.
+/// The fetch state of one frame, shared by its waiters.
 #[derive(Debug, Default)]
 struct Joined {
     result: RefCell<Option<Result<Bytes, VolumeError>>>,
-    /// Of the result, and of `is_read`.
+    /// Signals changes to `result` and `is_read`.
     changed: Notify,
-    /// Somebody has read it to its end.
+    /// A reader has reached the end of the frame.
     is_read: Cell<bool>,
 }
 
-/// Neighbours that one request brings, as they lie in their object.
+/// Adjacent frames fetched by one request, in object order.
 type Span = Vec<(FrameRef, Rc<Joined>)>;
 
-/// A part of what a read wants, in a frame.
+/// The part of a read that lies in one frame.
 #[derive(Clone)]
 pub(crate) struct Piece {
     pub(crate) run: PageRange,
@@ -99,7 +99,7 @@ pub(crate) struct Piece {
 }
 
 impl Piece {
-    /// In the frame.
+    /// The page range relative to the frame.
     fn pages(&self) -> Range<u32> {
         self.skip..self.skip + u32::try_from(self.run.pages()).expect("a frame has few pages")
     }
@@ -113,13 +113,13 @@ pub(crate) enum ReadError {
     NotYet,
     #[error(transparent)]
     Volume(#[from] VolumeError),
-    /// The parent of a fork, as it is here, cannot be read.
+    /// The local log of a fork's parent cannot be read.
     #[error(transparent)]
     Cache(#[from] CacheError),
 }
 
 impl ReadError {
-    /// It passes by itself.
+    /// Whether the error can clear without intervention.
     pub(crate) fn is_temporary(&self) -> bool {
         match self {
             Self::NotYet => true,
@@ -128,7 +128,7 @@ impl ReadError {
         }
     }
 
-    /// For how long the store asked to be left alone, if it did.
+    /// The retry delay that the store requested, if any.
     pub(crate) fn retry_after(&self) -> Option<Duration> {
         match self {
             Self::NotYet | Self::Cache(_) => None,
@@ -136,8 +136,8 @@ impl ReadError {
         }
     }
 
-    /// A reader had better wait: also where credentials ran out, a clock is off, or a gateway knows no
-    /// bucket. Such a thing is put right in a moment, and a guest's filesystem does not survive an error.
+    /// Whether the reader should wait and retry. Includes expired credentials, clock skew and a gateway reporting no
+    /// bucket: these are quick to fix, and a guest filesystem does not survive an I/O error.
     pub(crate) fn may_pass(&self) -> bool {
         let is_refused = match self {
             Self::Volume(VolumeError::Store(error)) => error.kind == StoreErrorKind::Refused,
@@ -147,7 +147,7 @@ impl ReadError {
     }
 }
 
-/// The store may answer the same request later.
+/// Whether the same request may succeed later.
 pub(crate) fn is_temporary(error: &VolumeError) -> bool {
     let VolumeError::Store(error) = error else {
         return false;
@@ -190,21 +190,21 @@ impl<W: World> Frames<W> {
         self.base.borrow().clone()
     }
 
-    /// The fork is in the store: from here on it is read there.
+    /// Switches a newly published fork from its base to its own volume.
     pub(crate) fn settle(&self, volume: Volume<W>) {
         self.set_volume(volume);
         self.base.take();
     }
 
-    /// The store has answered at last.
+    /// Sets the volume once it is available from the store.
     pub(crate) fn set_volume(&self, volume: Volume<W>) {
         volume.keep_frames_in(&self.cache);
         let before = self.volume.replace(Some(volume));
         assert!(before.is_none(), "an export's volume is set once");
     }
 
-    /// Fills `out` with a few pages, if they and their part of the map are in memory. Without a task, a timer or an allocation: for a guest
-    /// that woke here this is the hot path. False: `out` holds anything, and [`Frames::read`] is to be asked.
+    /// Reads a few pages if they and their map entries are in memory. This is the hot path after a boot prefetch, so it
+    /// uses no task, timer or allocation. On `false`, `out` is unspecified: use [`Frames::read`].
     pub(crate) fn read_now(&self, pages: PageRange, out: &mut [u8]) -> bool {
         let Some(volume) = &*self.volume.borrow() else {
             return false;
@@ -220,11 +220,10 @@ impl<W: World> Frames<W> {
         })
     }
 
-    /// Fills the parts of `out` (which holds `whole`) that belong to `wanted` (in order, within
-    /// `whole`) as the published map has them. All fetches are begun before one is waited for.
+    /// Reads `wanted` through the published map into `out`, which covers `whole`. The ranges must be sorted and within
+    /// `whole`. Starts all fetches before awaiting any.
     ///
-    /// What a look-up found may be collected before it is fetched, if the map was changed in between: then
-    /// it is looked up again.
+    /// If the map changes and a segment is garbage collected before the fetch, the lookup is repeated.
     pub(crate) async fn read(
         self: &Rc<Self>,
         wanted: &[PageRange],
@@ -235,7 +234,7 @@ impl<W: World> Frames<W> {
         while let Some(base) = self.base() {
             let version = base.version();
             let read = Box::pin(base.read(self, wanted, whole, out)).await;
-            // It changes a few times in its life. What was read or failed before may be of another cut.
+            // The base changes only a few times. A result from before a change may belong to another cut.
             if base.version() == version {
                 return read;
             }
@@ -244,7 +243,7 @@ impl<W: World> Frames<W> {
         self.read_of(&volume, wanted, whole, out).await
     }
 
-    /// The same, as a volume has them.
+    /// Like [`Frames::read`], through the map of `volume`.
     pub(crate) async fn read_of(
         self: &Rc<Self>,
         volume: &Volume<W>,
@@ -252,7 +251,7 @@ impl<W: World> Frames<W> {
         whole: PageRange,
         out: &mut [u8],
     ) -> Result<(), ReadError> {
-        // That of a parent too.
+        // `volume` may be a parent, which needs this too.
         volume.keep_frames_in(&self.cache);
         let mut looks = 1;
         loop {
@@ -298,7 +297,7 @@ impl<W: World> Frames<W> {
                 out,
             ))
             .await;
-            // They may have come meanwhile.
+            // Some pieces may have been cached during the await.
             pieces.extend(lacking.extract_if(.., |piece| !lacks(piece)));
         }
         let mut waiting = self.join(volume, lacking);
@@ -307,14 +306,14 @@ impl<W: World> Frames<W> {
             pages: piece.pages(),
             to: place(whole, piece.run).start,
         });
-        // They were damaged or evicted meanwhile.
+        // Fetch the pieces that turn out to be damaged or evicted.
         let lost = self.cache.all_filled(kept, out).await.into_iter();
         waiting.extend(self.join(volume, lost.map(|at| pieces[at].clone()).collect()));
         for (piece, fetch) in waiting {
             let part = &mut out[place(whole, piece.run)];
             steps.before(world, part.len()).await;
             fetch.copy(&piece, part).await?;
-            // Also where its last pages were overwritten, and are never read.
+            // Compare with `whole`: the frame's last pages may be overwritten and so never read.
             if whole.end >= piece.frame.pages.end && !fetch.is_read.replace(true) {
                 fetch.changed.notify_waiters();
             }
@@ -322,27 +321,27 @@ impl<W: World> Frames<W> {
         Ok(())
     }
 
-    /// Has the map of these pages come into memory, for one look-up at a time.
+    /// Loads the map for `pages` in the background, unless such a lookup is already running.
     pub(crate) fn expect_lookup(self: &Rc<Self>, pages: PageRange) {
         let Some(volume) = self.volume().filter(|_| !self.is_looking.replace(true)) else {
             return;
         };
         let frames = Rc::clone(self);
         self.world.spawn(async move {
-            // Best effort: who needs it will hear what is wrong.
+            // Best effort: a later read reports any error.
             drop(volume.lookup(pages).await);
             frames.is_looking.set(false);
         });
     }
 
-    /// Whether the fill cache has it, as far as is known without reading it. From a boot object a whole one is a part too.
+    /// Whether the fill cache lists the frame, without reading it. Boot objects cache even whole frames as parts.
     pub(crate) fn keeps(&self, frame: &FrameRef) -> bool {
         let pages = u32::try_from(frame.pages.pages());
         pages.is_ok_and(|pages| self.cache.keeps_part(key(frame), &(0..pages)))
     }
 
-    /// What the guest read first last time may be on its way in one piece ([`crate::export::prefetch::boot`]): that is waited for, and not
-    /// asked for again. Returns the other pieces.
+    /// Serves pieces from a boot object download in progress ([`crate::export::prefetch::boot`]), to avoid fetching
+    /// them twice. Returns the other pieces.
     async fn without_woken(
         &self,
         volume: &Volume<W>,
@@ -367,7 +366,7 @@ impl<W: World> Frames<W> {
         rest
     }
 
-    /// As [`Frames::lacks`], of these pages of a frame alone.
+    /// Like [`Frames::lacks`], for only the piece's pages.
     fn misses(&self, piece: &Piece) -> bool {
         !self.joined.borrow().contains_key(&key(&piece.frame)) && !self.keeps_piece(piece)
     }
@@ -376,16 +375,16 @@ impl<W: World> Frames<W> {
         self.cache.keeps_part(key(&piece.frame), &piece.pages())
     }
 
-    /// Whether it is to come from the fill cache. Also while a fetch is under way for the rest of a frame of which the boot object has brought
-    /// these pages: a hit would wait for the store, and fail with it.
+    /// Whether to read the piece from the fill cache. Also true for boot object pages while the rest of their frame is
+    /// being fetched, or a cache hit would wait for the store and fail with it.
     fn is_of_cache(&self, piece: &Piece) -> bool {
         let fetch = self.joined(&piece.frame);
         fetch.is_none_or(|it| it.result.borrow().is_none()) && self.keeps_piece(piece)
     }
 
-    /// Whether the boot object provides for these pages ([`Volume::is_foreseen`]).
+    /// Whether the boot object covers these pages ([`Volume::is_foreseen`]).
     pub(crate) fn is_foreseen(&self, pages: PageRange) -> bool {
-        // Zeros never are: whatever was written there since would go without read-ahead for as long as the object stays.
+        // Zero extents never count, or data written there later would get no read-ahead until the object is replaced.
         let is_kept = |extent: &Extent| {
             let key = extent.fill_key();
             key.is_some_and(|key| self.cache.keeps_part(key, &extent.in_frame()))
@@ -394,7 +393,7 @@ impl<W: World> Frames<W> {
             .is_some_and(|volume| volume.is_foreseen(pages, is_kept))
     }
 
-    /// The frame that is to be fetched for these pages, unless they are here, on their way, or come with the boot object.
+    /// The frame to fetch for `run`, unless the pages are local, in flight or covered by the boot object.
     pub(crate) fn wanted(&self, run: PageRange, source: Source) -> Option<FrameRef> {
         let Source::Frame { frame, skip } = source else {
             return None;
@@ -405,7 +404,7 @@ impl<W: World> Frames<W> {
         (lacks && !parent_log::has(&self.lineage, &volume, &piece)).then_some(piece.frame)
     }
 
-    /// Why the last fetch has failed, if that was since then, and may pass.
+    /// The last fetch's error, if it is transient and no older than `since`.
     pub(crate) fn failure_since(&self, since: Instant) -> Option<ReadError> {
         if let Some(parent) = self.base().and_then(|base| base.parent()) {
             return parent.frames().failure_since(since);
@@ -418,13 +417,13 @@ impl<W: World> Frames<W> {
         self.joined.borrow().get(&key(frame)).map(Rc::clone)
     }
 
-    /// It is neither here nor on its way.
+    /// Whether the frame is neither cached nor being fetched.
     fn lacks(&self, frame: &FrameRef) -> bool {
         !self.joined.borrow().contains_key(&key(frame)) && !self.keeps(frame)
     }
 
-    /// Fetches frames that are lacking, in place, and that somebody waits for. That runs as tasks of its own, so that those who wait
-    /// do not depend on the one who came first.
+    /// Starts demand fetches for `lacking`, which is in object order. Each runs in its own task, so cancelling the
+    /// first reader does not affect the others.
     fn begin(self: &Rc<Self>, volume: &Volume<W>, mut lacking: &[FrameRef]) {
         while !lacking.is_empty() {
             let (near, rest) = lacking.split_at(together(lacking));
@@ -434,7 +433,8 @@ impl<W: World> Frames<W> {
             self.world.spawn(async move {
                 {
                     let _turn = frames.turns.turn(frames.place).await;
-                    // Their readers have given up: only `joined` and this task have them. In a long outage the line would grow for ever.
+                    // Only `joined` and this task hold references, so all readers gave up. Skip the fetch, or the queue
+                    // would grow without bound in a long outage.
                     if span.iter().all(|(_, it)| Rc::strong_count(it) == 2) {
                         return frames.forget(&span);
                     }
@@ -450,7 +450,7 @@ impl<W: World> Frames<W> {
         }
     }
 
-    /// Each piece with the fetch in flight for its frame, or a new one. In one step: a fetch that is done may be forgotten.
+    /// Pairs each piece with an existing or new fetch. Must not await, because a finished fetch could be removed.
     fn join(self: &Rc<Self>, volume: &Volume<W>, pieces: Vec<Piece>) -> Vec<(Piece, Rc<Joined>)> {
         let frames = pieces.iter().map(|piece| &piece.frame);
         let new = frames.filter(|frame| self.joined(frame).is_none());
@@ -462,14 +462,14 @@ impl<W: World> Frames<W> {
         joined.collect()
     }
 
-    /// Fetches frames as they lie in their object before anybody has asked for them, as far as they are lacking still.
-    /// Returns once they take no memory that has no other bound: how many bytes came, none if the store failed.
+    /// Reads ahead the frames of `near` (in object order) that are still missing. Returns once their memory is freed or
+    /// covered by another limit. The result is the bytes fetched, or `None` if the store failed.
     pub(crate) async fn bring(
         self: &Rc<Self>,
         volume: &Volume<W>,
         mut near: Vec<FrameRef>,
     ) -> Option<u64> {
-        // Before they are announced: a reader must not stand in this line.
+        // Acquire before `announce`, so that no client read waits in the read-ahead queue.
         let [_room, asking] = self.turns.ask_ahead(span_bytes(&near)).await;
         near.retain(|frame| self.lacks(frame));
         let span = self.announce(near.into_iter());
@@ -494,8 +494,8 @@ impl<W: World> Frames<W> {
         bytes
     }
 
-    /// A reader who is close behind has them from where they are, and the page cache is spared what he is done with: its
-    /// pages would cost more than to fetch and open the frames. For one who is not, they are kept as all others.
+    /// Lets a prompt reader consume the frames from memory, then caches them bypassing the page cache, which would cost
+    /// more than fetching and decoding them. If the reader is late, caches them normally.
     async fn keep_behind_reader(&self, span: &Span) {
         let read = async {
             for (_, fetch) in span {
@@ -510,7 +510,7 @@ impl<W: World> Frames<W> {
             .await;
     }
 
-    /// From here on others wait for these frames.
+    /// Registers frames as being fetched, so that other readers wait for them.
     fn announce(&self, near: impl Iterator<Item = FrameRef>) -> Span {
         let mut joined = self.joined.borrow_mut();
         let span = near.map(|frame| {
@@ -522,7 +522,7 @@ impl<W: World> Frames<W> {
         span.collect()
     }
 
-    /// Gives each of these neighbours to those who wait for it: from the request of another export, or else from its own.
+    /// Delivers each frame to its waiters, from another export's request if one is in flight, or else from a new one.
     async fn fetch(&self, volume: &Volume<W>, span: &Span, asking: Option<SemaphorePermit<'_>>) {
         let (mut own, mut others) = (Span::new(), Vec::new());
         for it in span {
@@ -535,7 +535,7 @@ impl<W: World> Frames<W> {
             }
         }
         let follow = async |(it, other): (&(FrameRef, _), Rc<Joined>)| {
-            // What the store says holds for all. Another error may be of that export's keys or root, and names them.
+            // Store errors apply to every export. Other errors may concern, and name, that export's keys or root.
             if let result @ (Ok(_) | Err(VolumeError::Store(_))) = other.wait().await {
                 self.finish(it, result);
             }
@@ -546,7 +546,7 @@ impl<W: World> Frames<W> {
         self.ask(volume, &left.cloned().collect(), None).await;
     }
 
-    /// Gets neighbours by one request. `asking` is held until the answer has come.
+    /// Fetches adjacent frames with one request. Holds `asking` until the response arrives.
     async fn ask(&self, volume: &Volume<W>, span: &Span, asking: Option<SemaphorePermit<'_>>) {
         if span.is_empty() {
             return;
@@ -565,7 +565,7 @@ impl<W: World> Frames<W> {
                 let parts = stream::iter(openings(&near));
                 parts.for_each_concurrent(OPENED_MAX, open).await;
             }
-            // An object that was cut short lacks its last frames only.
+            // A truncated object has lost only its last frames.
             Err(VolumeError::Damaged { .. }) if near.len() > 1 => {
                 let fetch = async |it: &(FrameRef, _)| self.finish(it, volume.fetch(&it.0).await);
                 stream::iter(span)
@@ -581,21 +581,21 @@ impl<W: World> Frames<W> {
     fn finish(&self, it: &(FrameRef, Rc<Joined>), result: Result<Bytes, VolumeError>) {
         self.note(result.as_ref().err());
         if result.is_err() {
-            // The next read tries anew.
+            // Let the next read retry.
             self.forget(std::slice::from_ref(it));
         }
         it.1.finish(result);
     }
 
-    /// For those who stand in line behind it.
+    /// Records the outcome for queued readers ([`Frames::failure_since`]).
     fn note(&self, failure: Option<&VolumeError>) {
         let failure = failure.filter(|error| is_temporary(error));
         let failure = failure.map(|error| (self.world.now(), error.clone()));
         self.failure.replace(failure);
     }
 
-    /// Puts what was fetched into the fill cache. Where no room is ready some is made, and meanwhile it stays in memory:
-    /// for [`ROOM_WAIT_MAX`] all together, or for [`READ_ROOM_WAIT_MAX`] if it was read to its end.
+    /// Writes fetched frames to the fill cache. They stay in memory while space is freed: up to [`ROOM_WAIT_MAX`] in
+    /// total, or [`READ_ROOM_WAIT_MAX`] once fully read.
     async fn keep_all(&self, span: &Span) {
         let mut patience = ROOM_WAIT_MAX;
         let is_read = || {
@@ -609,7 +609,7 @@ impl<W: World> Frames<W> {
             .await;
     }
 
-    /// What was fetched leaves the memory. What failed left it before, and may be on its way again.
+    /// Unregisters these fetches. A failed one was removed earlier, and its key may now belong to a retry.
     fn forget(&self, span: &[(FrameRef, Rc<Joined>)]) {
         for mut fetches in [&self.joined, &self.flights.0].map(RefCell::borrow_mut) {
             for (frame, fetch) in span {
@@ -628,14 +628,14 @@ impl Joined {
         self.changed.notify_waiters();
     }
 
-    /// None if it was not fetched.
+    /// `None` if the fetch is pending or failed.
     fn bytes(&self) -> Option<Bytes> {
         self.result.borrow().clone()?.ok()
     }
 
     async fn wait(&self) -> Result<Bytes, VolumeError> {
         loop {
-            // Made before the look: a result that comes in between wakes it.
+            // Register before checking, to avoid a lost wakeup.
             let done = self.changed.notified();
             if let Some(result) = self.result.borrow().clone() {
                 return result;
@@ -653,7 +653,7 @@ impl Joined {
         Ok(())
     }
 
-    /// Waits until somebody has read it to its end.
+    /// Waits until a reader reaches the end of the frame.
     async fn read(&self) {
         while !self.is_read.get() {
             self.changed.notified().await;
@@ -661,7 +661,7 @@ impl Joined {
     }
 }
 
-/// What has come of these frames, as the fill cache takes it.
+/// The successfully fetched frames, as fill cache entries.
 fn fetched(span: &Span) -> Vec<(FillKey, Bytes)> {
     let frames = span.iter();
     frames
@@ -693,7 +693,7 @@ pub(crate) fn place(pages: PageRange, run: PageRange) -> Range<usize> {
     from..from + index(run.bytes())
 }
 
-/// A length in memory: buffers are far smaller than the address space.
+/// Converts a buffer length or offset, which always fits in `usize`.
 pub(crate) fn index(bytes: u64) -> usize {
     usize::try_from(bytes).expect("a buffer's length fits the address space")
 }

@@ -1,8 +1,9 @@
-//! Pages of frames that were made on this node, from the log of the volume that made them.
+//! Reads a frame's pages from the local log of the volume that wrote them.
 //!
-//! The log knows pages by volume and address, a fork or a snapshot by frame. Without this a fork of a guest that runs here would be cold
-//! from the moment that it is published, beside all its bytes. A page of the parent's log is that of a frame if it is published and the
-//! parent's map names that frame for it, both at one moment. Absent: parents that are not open for writing on this shard.
+//! The log indexes pages by volume and address, but forks and snapshots look them up by frame. Without this module a
+//! fork of a local guest would turn cold when published, although its data is on this node. A logged page matches a
+//! frame if, at one instant, it is published and the parent's map points to that frame. Only parents open for writing
+//! on this shard are used.
 
 use std::collections::BTreeSet;
 
@@ -14,7 +15,8 @@ use super::fork_base::Lineage;
 use super::frames::Piece;
 use crate::export::{Export, Role};
 
-/// Fills the parts of `out`, which holds `whole`, that parents have of these pieces of a volume, and takes those away. They are in order of address.
+/// Reads the pieces found in parents' logs into `out`, which covers `whole`, and removes them from `pieces`. `pieces`
+/// must be sorted by address.
 pub(crate) async fn read<W: World>(
     lineage: &Lineage<W>,
     volume: &Volume<W>,
@@ -27,7 +29,7 @@ pub(crate) async fn read<W: World>(
         let Some(local) = parent.local() else {
             continue;
         };
-        // No await from here to the look at the log: a write that is published in between would pass for the old frame.
+        // No await until the log lookup: a write published in between would be mistaken for the old frame.
         let same = pieces.iter().filter(|it| is_of(&parent, it));
         let same = same.map(|it| it.run).collect();
         let read = local.read_published(same, whole, out).await;
@@ -38,14 +40,14 @@ pub(crate) async fn read<W: World>(
     }
 }
 
-/// Whether that is likely to find this piece.
+/// Whether [`read`] is likely to find this piece.
 pub(crate) fn has<W: World>(lineage: &Lineage<W>, volume: &Volume<W>, piece: &Piece) -> bool {
     let parent = lineage.writer(volume.maker_of(&piece.frame));
     parent.is_some_and(|parent| is_of(&parent, piece))
 }
 
-/// Whether its log has these pages, and its map names their frame for them. As far as that is in memory: a fork must not wait for the
-/// store twice, nor in the line of its parent.
+/// Whether the parent's log has the pages and its map points to the same frame. Checks only the in-memory map: a fork
+/// must not wait for the store twice, or in its parent's queue.
 fn is_of<W: World>(parent: &Export<W>, piece: &Piece) -> bool {
     let is_here = parent.role() == Role::ReadWrite
         && parent

@@ -1,11 +1,10 @@
-//! Read-ahead: what a reader in order will ask for is on its way before he does.
+//! Prefetches data for sequential readers.
 //!
-//! It stands behind everybody else. Its turns are few and its own, so no read that a client waits for stands behind it; it
-//! rests while writers wait for room in the cache, where that takes no more, and after the store has failed; and it never
-//! brings more than half of what the cache may give, or its own pieces would push each other out. What it has begun to
-//! fetch is joined by whoever reads it, and by nobody before that. What is lacking at its end is fetched when it is read.
+//! Read-ahead has a few permits of its own, so it never delays a demand fetch. It pauses while writers wait for space,
+//! when the cache is full or stopped, and after a store failure. It uses at most half of the evictable cache, to avoid
+//! evicting its own data. Readers join its fetches only once they have started, and fetch anything else on demand.
 //!
-//! How far it goes is decided in [`super::sequential`]. Absent: forks that are not in the store.
+//! [`super::sequential`] sizes the window. Unpublished forks get no read-ahead.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -22,11 +21,11 @@ use super::sequential::{SPLIT_PAGES_MIN, SequentialDetector};
 use crate::export::meter::Meter;
 use crate::export::prefetch::warm_up::half_of_room;
 
-/// Requests of one piece under way. Where pages were written in order a piece needs one or two.
+/// Concurrent requests per piece. Sequentially written data needs one or two.
 const READS_MAX: usize = 4;
-/// After it was stopped by the cache or the store.
+/// Pause after cache pressure or a store failure.
 const REST: Duration = Duration::from_millis(500);
-/// So far behind a piece of a long window the map is looked at.
+/// How far past a piece the map is prefetched when the window is large.
 const MAP_AHEAD_PAGES: u64 = (32 << 20) / PAGE_BYTES;
 
 /// The read-ahead of one export.
@@ -65,10 +64,10 @@ impl<W: World> ReadAhead<W> {
         })
     }
 
-    /// A client reads these pages, of so many that the export has. `misses`: not all of them are in the log, so what
-    /// comes behind them may not be there either.
+    /// Records a client read. `end` is the export's size in pages. `misses` means that some pages were not in the log,
+    /// so the following ones may not be either.
     pub(crate) fn follow(self: &Rc<Self>, read: PageRange, end: u64, misses: bool) {
-        // The boot object knows where each file that a guest reads first ends; a window would go as far again and further.
+        // The boot object covers exactly the files read at boot. A window would fetch at least as much again.
         if misses && self.frames.is_foreseen(read) && !self.streams.borrow().knows(read) {
             return;
         }
@@ -87,7 +86,7 @@ impl<W: World> ReadAhead<W> {
         });
     }
 
-    /// Begins one piece after the other, each once there is a turn for it: so what is next is decided late.
+    /// Fetches pieces, choosing each only after acquiring its permit so that the choice is current.
     async fn run(self: &Rc<Self>, end: u64) {
         loop {
             let turn = self.turns.ahead().await;
@@ -115,7 +114,7 @@ impl<W: World> ReadAhead<W> {
         }
     }
 
-    /// Pages that may be fetched ahead of all readers; none while there is no room, or writers wait for it.
+    /// The window limit in pages. Zero while the cache has no space or writers wait for it.
     fn window_max(&self) -> u64 {
         if self.cache.is_stopped() || self.cache.has_waiting_writers() {
             return 0;
@@ -128,7 +127,7 @@ impl<W: World> ReadAhead<W> {
         self.streams.borrow_mut().forget();
     }
 
-    /// Fetches what neither the log, the fill cache nor the boot object has of these pages. False if the store failed.
+    /// Fetches the pages that are not in the log, fill cache or boot object. Returns false if the store failed.
     async fn bring(&self, volume: &Volume<W>, pages: PageRange) -> bool {
         let Ok(lacking) = self.lacking(volume, pages).await else {
             return false;
@@ -166,11 +165,11 @@ impl<W: World> ReadAhead<W> {
     }
 }
 
-/// Has the map read that a reader who goes on will need, or each of its leaves would hold him up for a round trip.
+/// Prefetches the map, so that each new leaf does not stall the reader for a round trip.
 async fn look_far<W: World>(volume: &Volume<W>, piece: PageRange, end: u64) {
     let far = piece.end.0 + MAP_AHEAD_PAGES;
     if piece.pages() > SPLIT_PAGES_MIN && far < end {
-        // Best effort: who needs it will hear what is wrong.
+        // Best effort: a later read reports any error.
         drop(volume.lookup(PageRange::new(far, far + 1)).await);
     }
 }

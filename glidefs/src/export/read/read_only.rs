@@ -1,6 +1,7 @@
-//! A read-only export, of a snapshot or of a volume that another node owns, also one that is prepared: as long as somebody is connected, or may
-//! be about to connect, its owner keeps what the export reads (`volume/reading.rs`). Those of a group are read at one
-//! moment, so they are closed together, once nobody uses any of them.
+//! Lifetime of read-only exports: snapshots, and volumes owned by another node, including prepared ones.
+//!
+//! While a client is connected or expected, a [`ReadPin`] stops the owner from collecting the data. A group's members
+//! are read at one point in time, so they close together, once all are idle.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -13,16 +14,16 @@ use world::race::{First, any, race};
 use crate::export::context::ShardContext;
 use crate::export::{Export, Role};
 
-/// From the open, or from the end of the last connection, until the export is closed.
+/// Idle timeout, counted from the open or the last disconnect.
 const UNUSED_MAX: Duration = Duration::from_secs(60);
-/// The same of one that is prepared: a guest's other half takes a while to start, or never comes.
+/// Idle timeout for a prepared export: the migration's target VM may start slowly, or never.
 const PREPARED_MAX: Duration = Duration::from_secs(600);
 
-/// What is read.
+/// The data that the pin protects.
 #[derive(Debug)]
 pub(crate) enum Reading<W: World> {
     Volumes(Members<W>),
-    /// A snapshot, of which a member of a group has its own.
+    /// A snapshot of one volume, even if it belongs to a group.
     Snapshot(Volume<W>),
 }
 
@@ -35,7 +36,7 @@ impl<W: World> Reading<W> {
     }
 }
 
-/// Closes the exports, and lets their pin go, once nobody uses them.
+/// Renews the pin while the exports are in use. Closes them and releases the pin once they are idle.
 pub(crate) fn watch<W: World>(
     context: &ShardContext<W>,
     exports: &[Rc<Export<W>>],
@@ -56,7 +57,7 @@ pub(crate) fn watch<W: World>(
         let is_any_used = || exports.iter().any(|it| it.clients.count() > 0);
         loop {
             let is_used = is_any_used();
-            // Clients that come and go do not put it off.
+            // Connects and disconnects do not postpone the renewal.
             let wake_at = if is_used {
                 renew_at
             } else {

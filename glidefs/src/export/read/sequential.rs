@@ -1,42 +1,41 @@
-//! Who reads in order, and what he will ask for next. Pure: pages in, pages out.
+//! Detects sequential read streams and predicts their next pages. Pure: pages in, pages out.
 //!
 //! ```text
 //!  begun          next                       next + window
 //!    |-- was read --|-- was fetched --|-- next piece --|
 //! ```
 //!
-//! The window is as long as what was read in order before it, and twice as long once that is more than a guest's small files
-//! are, up to [`WINDOW_PAGES_MAX`]: it doubles as a reader goes on, and no more than that is fetched in vain.
-//! A read that continues nothing has no window, so whoever reads at random gets what he asks for and no more. Only a long one
-//! from the first page on is taken for the beginning of a copy, whose window grows faster ([`COPY_TIMES`]).
+//! The window equals the amount read sequentially so far, or twice that once it exceeds a typical small file, up to
+//! [`WINDOW_PAGES_MAX`]. That also bounds wasted fetches. An isolated read has no window, so random reads trigger no
+//! read-ahead. The exception is a large read at page 0, which is treated as a disk copy and whose window grows faster
+//! ([`COPY_TIMES`]).
 //!
-//! Several readers are followed at a time; the one heard of longest ago makes room for a new one.
+//! Several streams are tracked. A new one replaces the least recently used.
 
 use blockcache::{PAGE_BYTES, PageRange};
 
-/// Readers that are followed at a time.
 const STREAMS_MAX: usize = 8;
-/// What is fetched ahead of a reader at most. More than can be under way ([`super::fetch_scheduler`]): pieces come in any order, and
-/// while he waits for one, those behind it that are here must not keep the next from being asked for.
+/// The window limit exceeds the in-flight limit ([`super::fetch_scheduler`]): pieces complete out of order, and one
+/// slow piece must not block new requests.
 const WINDOW_PAGES_MAX: u64 = (40 << 20) / PAGE_BYTES;
-/// Who has read more in order is trusted with twice as much: a round trip less until the window is full.
+/// Past this length a stream gets a double window, and reaches the maximum one round trip sooner.
 const TRUSTED_PAGES: u64 = (1 << 20) / PAGE_BYTES;
-/// Who has read [`SPLIT_PAGES_MIN`] from the first page on is taken to copy the disk, and trusted with so many times as much, up to
-/// half a window: that spares him one to three round trips. If he stops, that much was fetched in vain.
+/// Window multiplier, up to half the maximum window, for a stream that has read [`SPLIT_PAGES_MIN`] from page 0. It
+/// saves a disk copy one to three round trips, and wastes that much data if the stream stops.
 const COPY_TIMES: u64 = 8;
-/// What is fetched at a time: at most so much, for the first of it is wanted soon; and at least a frame, which is the least that
-/// comes: who reads a few pages in two steps would cost ten times that.
-/// The most is a frame less than one request brings: sixteen are too long for that once they are sealed.
+/// Piece size limits. Pieces are capped because their first pages are needed soon. The cap is one frame below the
+/// request limit, which sixteen encrypted frames would exceed. The minimum is one frame, the smallest fetch, or two
+/// small consecutive reads would fetch ten times their size.
 const PIECE_PAGES_MAX: u64 = (2 << 20) / PAGE_BYTES - PIECE_PAGES_MIN;
 const PIECE_PAGES_MIN: u64 = 32;
-/// A window that is still short comes in so many pieces: side by side they are here sooner than by one connection. But not in
-/// shorter ones than this, for which the request takes longer than the bytes.
+/// A short window is split into this many pieces, since parallel connections are faster than one. It is not split below
+/// [`SPLIT_PAGES_MIN`], where latency exceeds transfer time.
 const PIECES: u64 = 8;
 pub(crate) const SPLIT_PAGES_MIN: u64 = (512 << 10) / PAGE_BYTES;
-/// Requests of one reader that may come in another order than they were made in.
+/// Reordering tolerated within a stream, in requests.
 const DISORDER: u64 = 8;
 
-/// The readers of one export.
+/// The read streams of one export.
 #[derive(Debug, Default)]
 pub(crate) struct SequentialDetector {
     streams: Vec<Stream>,
@@ -47,20 +46,20 @@ pub(crate) struct SequentialDetector {
 #[derive(Clone, Copy, Debug)]
 struct Stream {
     begun: u64,
-    /// The first page that he has not read.
+    /// The first unread page.
     next: u64,
     /// Pages read since `begun`.
     pages: u64,
-    /// Was continued: one read by itself is no order, but for a long one from the first page on, as copies begin.
+    /// Known to be sequential: a second read extended the stream, or it began with a large read at page 0.
     is_proved: bool,
-    /// Up to here it was fetched, or begun to be.
+    /// End of the range fetched or being fetched.
     ahead: u64,
-    /// Which read was his last one.
+    /// Value of the read counter at this stream's last read.
     seen: u64,
 }
 
 impl SequentialDetector {
-    /// Somebody has read these pages.
+    /// Records a read.
     pub(crate) fn follow(&mut self, read: PageRange) {
         self.reads += 1;
         let seen = self.reads;
@@ -85,18 +84,18 @@ impl SequentialDetector {
         }
     }
 
-    /// Whether it is a read of somebody who is followed already.
+    /// Whether `read` continues a tracked stream.
     pub(crate) fn knows(&self, read: PageRange) -> bool {
         self.streams.iter().any(|it| it.is_continued_by(read))
     }
 
-    /// Whether there is something to fetch, in an export of so many pages.
+    /// Whether any stream needs a fetch. `end` is the export's size in pages.
     pub(crate) fn lacks(&self, end: u64) -> bool {
         let mut lacking = self.streams.iter();
         lacking.any(|it| it.piece(WINDOW_PAGES_MAX, end).is_some())
     }
 
-    /// What to fetch next, for the reader who will lack it first. It is taken for fetched from here on.
+    /// Returns the next piece for the stream that will run out first, and marks it as fetched.
     pub(crate) fn next(&mut self, window_max: u64, end: u64) -> Option<PageRange> {
         let lacking = self.streams.iter_mut().filter_map(|stream| {
             let piece = stream.piece(window_max, end)?;
@@ -108,14 +107,14 @@ impl SequentialDetector {
         Some(piece)
     }
 
-    /// What was to be fetched could not be: everybody has to show anew that he reads in order.
+    /// Drops all streams after read-ahead failed, so each must be detected again.
     pub(crate) fn forget(&mut self) {
         self.streams.clear();
     }
 }
 
 impl Stream {
-    /// Near enough, for requests overtake each other: but never further off than he has come.
+    /// Tolerates reordered requests, within a distance that is bounded by the stream's length.
     fn is_continued_by(&self, read: PageRange) -> bool {
         let near = (DISORDER * read.pages()).min(self.next - self.begun);
         (self.next.saturating_sub(2 * near)..=self.next + near).contains(&read.start.0)
@@ -126,7 +125,7 @@ impl Stream {
         self.is_proved |= read.start.0 < self.begun || read.end.0 > self.next;
         self.begun = self.begun.min(read.start.0);
         self.next = self.next.max(read.end.0);
-        // Somebody who begins to leave pages out is found out soon, however long he has not.
+        // Decay the history, so that a long stream that starts skipping pages is detected quickly.
         let span = self.next - self.begun;
         if span > 2 * WINDOW_PAGES_MAX {
             self.begun += span / 2;
@@ -152,7 +151,7 @@ impl Stream {
         let from = self.ahead.max(self.next);
         let to = (self.next + window).min(end);
         let lacking = to.checked_sub(from).filter(|pages| *pages > 0)?;
-        // Large pieces, but for the last one of the export.
+        // Wait until a large piece is due, except at the end of the export.
         let most = (window / PIECES).clamp(SPLIT_PAGES_MIN, PIECE_PAGES_MAX);
         let worth = (window / 2).clamp(PIECE_PAGES_MIN, most);
         let is_worth_it = lacking >= worth || to == end;
@@ -165,10 +164,10 @@ mod tests {
     use super::*;
 
     const END: u64 = 1 << 24;
-    /// Of a reader who does not copy the disk.
+    /// A nonzero start, so that the stream does not count as a disk copy.
     const BEGUN: u64 = 1 << 20;
 
-    /// What is fetched for a read, all at once.
+    /// Records a read and returns all pieces that it triggers.
     fn read(streams: &mut SequentialDetector, start: u64, pages: u64, end: u64) -> Vec<PageRange> {
         streams.follow(PageRange::new(start, start + pages));
         let pieces = std::iter::from_fn(|| streams.next(u64::MAX, end));
@@ -205,7 +204,7 @@ mod tests {
         }
     }
 
-    /// As before a far store: he reads what was asked for, and then waits.
+    /// Models a high-latency store: the client consumes all requested data, then waits.
     #[test]
     fn the_window_is_full_after_few_round_trips_of_several_requests_each() {
         let (mut streams, mut at, mut ahead) = (SequentialDetector::default(), 0, 0);
@@ -262,7 +261,7 @@ mod tests {
         for n in 0..1000 {
             assert_eq!(read(&mut streams, n * 128, 32, END), []);
         }
-        // Also if he has read everything for long.
+        // This also holds after a long sequential run.
         let mut streams = SequentialDetector::default();
         (0..1000).for_each(|n| drop(read(&mut streams, n * 32, 32, END)));
         let after = (0..1000).map(|n| count(&read(&mut streams, 32_000 + n * 128, 32, END)));

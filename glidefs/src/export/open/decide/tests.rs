@@ -100,10 +100,10 @@ fn unpublished_records_become_salvage_once_somebody_else_published() {
     let salvage = Plan::Refuse(Refusal::Salvage(4096));
     let seen = Seen::Root(root(ELSEWHERE, VolumeState::Detached, FOREIGN));
     assert_eq!(open(seen, Some(&local())), salvage);
-    // An old copy of our own folder: the owner is "us", the nonce is not known here.
+    // A stale copy of this cache directory: the owner matches, but the log does not know the nonce.
     let seen = Seen::Root(root(HERE, VolumeState::Open, FOREIGN));
     assert_eq!(open(seen, Some(&local())), salvage);
-    // Reading needs nothing of the log.
+    // A read-only export does not use the log.
     let seen = Seen::Root(root(ELSEWHERE, VolumeState::Open, FOREIGN));
     assert_eq!(open(seen, Some(&local())), Plan::ReadOnly);
 }
@@ -132,7 +132,7 @@ fn a_cache_that_detached_finds_its_records_warm() {
     let seen = Seen::Root(root(HERE, VolumeState::Detached, INTENDED));
     let records = Records::Keep;
     assert_eq!(open(seen, Some(&left)), Plan::Take { records });
-    // The detach did not land, yet: the epoch is raised, so that it never will.
+    // The detach has not reached the store. Raising the epoch ensures that it never takes effect.
     let seen = Seen::Root(root(HERE, VolumeState::Open, KNOWN));
     assert_eq!(open(seen, Some(&left)), Plan::Take { records });
 }
@@ -180,7 +180,7 @@ fn an_outage_resumes_held_epochs_only() {
     };
     let refusal = Plan::Refuse(Refusal::Unavailable("no route".to_owned()));
     assert_eq!(open(down.clone(), Some(&left)), refusal);
-    // Above all: nothing is created while the store cannot say that nothing is there.
+    // Never create a volume unless the store confirms that it does not exist.
     assert_eq!(open(down, None), refusal);
 }
 
@@ -239,7 +239,7 @@ fn a_damaged_log_opens_nothing_for_writing() {
         open(Seen::Root(root), Some(&damaged))
     };
     assert_eq!(open_with(ours(), ours().cut.0), shown(Records::Keep));
-    // The store has what is missing here, and what is left is older than that.
+    // The store has the lost writes, and the surviving records are older.
     assert_eq!(open_with(ours(), ours().cut.0 - 1), shown(Records::Drop));
     let strange = root(HERE, VolumeState::Open, FOREIGN);
     assert_eq!(open_with(strange, 120), refusal);
@@ -257,7 +257,7 @@ fn a_volume_is_given_up_by_the_log_that_made_its_last_change_and_by_no_copy_of_i
         ..local()
     };
     for nonce in [KNOWN, INTENDED] {
-        // Also after a detach that did not get through.
+        // This also holds after a failed detach.
         for local in [local(), left.clone()] {
             assert_eq!(claimed(HERE, VolumeState::Open, nonce, local), Claim::Ours);
         }
@@ -272,7 +272,7 @@ fn a_volume_is_given_up_by_the_log_that_made_its_last_change_and_by_no_copy_of_i
     }
     let there = root(HERE, VolumeState::Open, FOREIGN);
     assert_eq!(claim(Some(&there), &[], HERE), Claim::Copied);
-    // Nobody can ask: as the log says.
+    // The store is unreachable, so the log decides.
     assert_eq!(claim(None, &[local()], HERE), Claim::Ours);
     assert_eq!(claim(None, &[left], HERE), Claim::Nothing);
 }
@@ -307,7 +307,7 @@ fn volumes_that_are_published_together_are_opened_as_the_one_that_can_least() {
     assert_eq!(all, Ok((Joint::Damaged, vec![keep, drop, keep])));
     let all = joined(&[Plan::ReadOnly, Plan::ReadOnly]);
     assert_eq!(all, Ok((Joint::ReadOnly, vec![keep, keep])));
-    // Writes of one that nobody will publish: those of the other must not be published without them.
+    // One member has unpublishable writes, so the other member's writes must not be published either.
     let salvage = Plan::Refuse(Refusal::Salvage(4096));
     let unfit = Unfit {
         number: 1,
