@@ -1,18 +1,15 @@
-//! Cuts the bytes of a connection into requests. Pure: it lends a buffer to read into, takes it
-//! back, and hands out requests as long as there is room for them.
+//! Splits a connection's byte stream into requests. Pure: the decoder lends the caller a buffer to read into, takes it
+//! back, and yields requests while the in-flight limits admit them.
 //!
-//! Small payloads are copied out, so that the buffer is used again and again and a stalled 4 KiB
-//! write holds 4 KiB, not the buffer it came in. Large ones get memory of their own, into which
-//! the socket is read directly.
+//! Small payloads are copied out, so the buffer can be reused and a stalled 4 KiB write holds only 4 KiB. Large
+//! payloads are read directly into their own allocation.
 //!
-//! A connection has a buffer only while there is something to read: one for which nothing has
-//! arrived gives it to [`Spares`], where all connections of a server find it. So a thousand that
-//! were busy once and are idle now hold what one needs, without a timer that takes it away.
+//! An idle connection returns its buffer to the server-wide [`Spares`] pool, so idle connections hold no buffers and no
+//! timer has to reclaim them.
 //!
-//! While whole requests wait for room, reading goes on a little: a client that has gone is noticed
-//! early, and what it left unstarted is dropped. Otherwise such a write could be carried out late,
-//! over what the same client wrote through its next connection. But not if the last that it sent is a goodbye: libnbd
-//! closes its half of the socket right behind that, and waits for the answers.
+//! While requests wait for admission, the decoder reads ahead a little to detect a disconnect and drop the unstarted
+//! requests. Otherwise a late write could overwrite data that the client wrote after reconnecting. Requests followed by
+//! NBD_CMD_DISC are kept: libnbd half-closes the socket after DISC and still waits for the replies.
 
 use bytes::Bytes;
 
@@ -21,29 +18,27 @@ use super::wire::{self, REQUEST_HEADER_BYTES, RequestHeader, Violation};
 use crate::buffers::{self, Arrival};
 use crate::device::PREFETCH_HELD_BYTES;
 
-/// The usual receive buffer: little of a large payload lands in it, from where it has to be copied.
+/// Default receive buffer size. Small, because any part of a large payload that lands here must be copied.
 const SMALL_BUFFER_BYTES: usize = 16 << 10;
-/// The receive buffer of a client that fills the usual one with short requests, and of one whose
-/// requests wait for room.
+/// Receive buffer size when short requests fill the default buffer, or requests wait for admission.
 const LARGE_BUFFER_BYTES: usize = 256 << 10;
-/// Buffers of each size that wait for a connection; one more is freed.
+/// Pooled buffers per size; further buffers are freed.
 const SPARES_MAX: usize = 8;
-/// What is left of a request, up to which it is copied out of the buffer when nothing follows it.
+/// Largest incomplete request that an idle connection copies out in order to release its buffer.
 const REST_BYTES_MAX: usize = 8 << 10;
 /// A payload up to this is copied out of the receive buffer.
 const COPIED_PAYLOAD_BYTES_MAX: usize = 64 << 10;
-/// Bytes that are read beyond a request that waits for room: what a socket may hold, so that its
-/// end is seen.
+/// Read-ahead limit while a request waits for admission. Covers a socket buffer, so that EOF is reached.
 const AHEAD_BYTES_MAX: usize = 1 << 20;
-/// The same once the client sends no more, to find its goodbye: more than Linux lets a socket hold unless it is told to.
+/// Read-ahead limit after a half-close, to find DISC. Exceeds Linux's default socket buffer limits.
 const LAST_BYTES_MAX: usize = 16 << 20;
-/// Payload of a write that is too long which is read and thrown away. More ends the connection.
+/// Largest oversized write whose payload is read and discarded. A larger write closes the connection.
 const SKIPPED_BYTES_MAX: u32 = 256 << 20;
 
 const _: () = assert!(REST_BYTES_MAX < SMALL_BUFFER_BYTES);
 const _: () = assert!(REQUEST_HEADER_BYTES + COPIED_PAYLOAD_BYTES_MAX < LARGE_BUFFER_BYTES);
 
-/// A request with what it carries. A write that was too long comes without its payload.
+/// A decoded request. The payload of an oversized write is empty.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Request {
     pub(crate) header: RequestHeader,
@@ -53,12 +48,12 @@ pub(crate) struct Request {
 #[derive(Debug, Default)]
 pub(crate) struct Decoder {
     buffer: Vec<u8>,
-    /// Where the first byte that was not handed out lies in the buffer.
+    /// Offset of the first unconsumed byte in `buffer`.
     at: usize,
     /// A write whose payload is being read.
     partial: Option<Partial>,
     lent: Option<Lent>,
-    /// What the client sends fits this.
+    /// The buffer size that suits the client's traffic.
     size: Size,
     /// The last read left no room in the buffer.
     is_filled: bool,
@@ -66,14 +61,14 @@ pub(crate) struct Decoder {
     sender: Sender,
 }
 
-/// Whether more may come.
+/// State of the client's sending half of the socket.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Sender {
     #[default]
     Open,
-    /// Only what the socket holds. Nothing begins until it is known whether that ends with a goodbye.
+    /// Half-closed. No request starts unless the remaining input turns out to contain DISC.
     Closed,
-    /// All is here, and it does.
+    /// All input was read, and it contains DISC.
     Parted,
 }
 
@@ -106,17 +101,17 @@ enum Partial {
 /// Memory to read into.
 #[derive(Debug)]
 pub(crate) enum Room {
-    /// With spare capacity.
+    /// A receive buffer with spare capacity.
     Buffer(Vec<u8>),
-    /// Of which something is missing.
+    /// An incomplete large payload.
     Payload(Arrival),
 }
 
-/// Which memory is out for reading.
+/// The buffer that is currently lent to the caller.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Lent {
     Buffer,
-    /// A second buffer, while the first holds requests that wait for room.
+    /// A read-ahead buffer, used while the main buffer holds requests that wait for admission.
     Ahead,
     Payload,
 }
@@ -127,12 +122,12 @@ enum Waits {
     #[default]
     Bytes,
     Room,
-    /// Nobody has looked since bytes came.
+    /// New bytes have not been parsed yet.
     Look,
 }
 
 impl Decoder {
-    /// Begins with what came behind the handshake.
+    /// `rest` holds the bytes already received after the handshake.
     pub(crate) fn new(rest: Vec<u8>) -> Self {
         Self {
             buffer: rest,
@@ -141,8 +136,8 @@ impl Decoder {
         }
     }
 
-    /// The next whole request. None if bytes are missing, or if `has_room` says no to what
-    /// it will occupy. Where that says yes, the request comes, now or once its payload is there.
+    /// Returns the next complete request, or `None` if bytes are missing or `has_room` rejects it. A request that
+    /// `has_room` admits is returned now or once its payload arrives.
     pub(crate) fn next(
         &mut self,
         has_room: impl FnOnce(&RequestHeader) -> bool,
@@ -168,7 +163,7 @@ impl Decoder {
         Ok(request)
     }
 
-    /// Takes a header, and with it a request that is short and complete, or begins a partial one.
+    /// Consumes a header. Returns the request if it is complete; otherwise may start a partial write.
     fn header(
         &mut self,
         has_room: impl FnOnce(&RequestHeader) -> bool,
@@ -200,7 +195,7 @@ impl Decoder {
             return Ok(None);
         }
         if !is_copied {
-            // The next of its kind is to arrive in memory of its own.
+            // With a small buffer, most of the next large payload is read directly into its own allocation.
             self.size = Size::Small;
         }
         if let Some(payload) = rest.get(..length) {
@@ -214,13 +209,13 @@ impl Decoder {
         Ok(None)
     }
 
-    /// Whether somebody reads into memory of it now.
+    /// Whether a buffer is lent out for a read.
     pub(crate) fn is_lent(&self) -> bool {
         self.lent.is_some()
     }
 
-    /// All that has arrived and was not handed out, from the beginning of a request on. None: the beginning is gone, as
-    /// it was of a write that is refused; or the client may be.
+    /// Returns the unconsumed input, starting at a request boundary. `None` if an oversized write is being discarded or
+    /// the client has half-closed.
     pub(crate) fn rest(&self) -> Option<Vec<u8>> {
         let mut rest = match &self.partial {
             _ if self.sender != Sender::Open => return None,
@@ -236,7 +231,7 @@ impl Decoder {
         Some(rest)
     }
 
-    /// Moves what the buffer holds of a payload to where it belongs.
+    /// Moves buffered bytes into the partial write, and returns the request once it is complete.
     fn finish_partial(&mut self) -> Option<Request> {
         let unread = &self.buffer[self.at..];
         let (taken, is_whole) = match self.partial.as_mut()? {
@@ -266,7 +261,7 @@ impl Decoder {
         }
     }
 
-    /// It holds all that may wait for room: nobody reads the socket.
+    /// Whether the read-ahead limit is reached, which stops socket reads.
     pub(crate) fn is_full(&self) -> bool {
         let bytes_max = match self.sender {
             Sender::Open => AHEAD_BYTES_MAX,
@@ -275,12 +270,13 @@ impl Decoder {
         matches!(self.waits, Waits::Room) && self.buffer.len() - self.at >= bytes_max
     }
 
-    /// It is full, and the client has closed its half of the socket. Whether there is room for the rest of that: only once.
+    /// Records a half-close while the decoder is full. Returns whether that raised the read-ahead limit, which happens
+    /// only once.
     pub(crate) fn expect_end(&mut self) -> bool {
         std::mem::replace(&mut self.sender, Sender::Closed) == Sender::Open
     }
 
-    /// All that the client sent is here. Whether a goodbye is among it; else nothing of it is handed out any more.
+    /// Records EOF and returns whether the input contains DISC. If it does not, no further request is yielded.
     pub(crate) fn end(&mut self) -> bool {
         let mut unread = &self.buffer[self.at..];
         let mut headers = std::iter::from_fn(|| {
@@ -289,7 +285,7 @@ impl Decoder {
             unread = rest.get(length_in_memory(header.payload_bytes())..)?;
             Some(header)
         });
-        // Else the bytes are in the middle of a payload, and only look like requests.
+        // Payload bytes must not be mistaken for request headers.
         let is_at_header = self.partial.is_none();
         let has_goodbye = is_at_header && headers.any(|it| it.command == wire::command::DISC);
         self.sender = match has_goodbye {
@@ -299,7 +295,7 @@ impl Decoder {
         has_goodbye
     }
 
-    /// None as long as reading would not help.
+    /// Lends a buffer for the next socket read. `None` if reading would not help.
     pub(crate) fn lend(&mut self, spares: &mut Spares) -> Option<Room> {
         assert!(self.lent.is_none(), "one read at a time");
         match self.waits {
@@ -327,7 +323,7 @@ impl Decoder {
         }
         let fits = match self.size {
             Size::Small => rest.capacity() == SMALL_BUFFER_BYTES,
-            // One that grew while requests waited for room serves as well: they may wait again.
+            // Keep a buffer that grew during read-ahead: requests may have to wait again.
             Size::Large => rest.capacity() >= LARGE_BUFFER_BYTES,
         };
         if fits {
@@ -340,7 +336,7 @@ impl Decoder {
         Room::Buffer(buffer)
     }
 
-    /// Takes back what [`Decoder::lend`] gave, with what was read appended.
+    /// Takes back the buffer from [`Decoder::lend`], with the received bytes appended.
     pub(crate) fn put(&mut self, room: Room, spares: &mut Spares) {
         let lent = self.lent.take().expect("only what was lent comes back");
         match room {
@@ -358,8 +354,8 @@ impl Decoder {
         self.waits = Waits::Look;
     }
 
-    /// Takes back what [`Decoder::lend`] gave, as nothing had arrived. The next bytes may be days away:
-    /// until then a buffer is kept only where much of a request lies in it.
+    /// Takes back the buffer from [`Decoder::lend`] when no data was available. The connection may stay idle for days,
+    /// so it keeps a buffer only if much unconsumed input remains.
     pub(crate) fn put_unread(&mut self, room: Room, spares: &mut Spares) {
         let lent = self.lent.take().expect("only what was lent comes back");
         match room {
@@ -375,7 +371,7 @@ impl Decoder {
         }
     }
 
-    /// Makes room where the requests were that have been handed out.
+    /// Removes consumed bytes from the buffer.
     fn drop_taken(&mut self) {
         self.buffer.drain(..self.at);
         self.at = 0;
@@ -403,7 +399,7 @@ impl Spares {
         let kept = match buffer.capacity() {
             SMALL_BUFFER_BYTES => &mut self.small,
             LARGE_BUFFER_BYTES => &mut self.large,
-            // What came behind a handshake, or grew while requests waited for room.
+            // A nonstandard size, left from the handshake or grown during read-ahead.
             _ => return,
         };
         if kept.len() < SPARES_MAX {

@@ -1,4 +1,4 @@
-//! What stands behind a front door: one block device, whoever speaks to it (NBD now).
+//! The protocol-independent block device interface that a front end such as NBD serves.
 
 use std::future::Future;
 use std::rc::Rc;
@@ -7,22 +7,22 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use world::Peer;
 
-/// What [`BlockDevice::prefetch`] has in memory at a time.
+/// Bytes that [`BlockDevice::prefetch`] holds in memory at a time.
 pub const PREFETCH_HELD_BYTES: u64 = 4 << 20;
 
-/// An open export. Offsets and lengths are multiples of 512 bytes and lie within the size: the
-/// front door checks that, the device asserts it.
+/// An open export. Offsets and lengths are multiples of 512 bytes and lie within the size: the front end validates
+/// this, and the device asserts it.
 pub trait BlockDevice: 'static {
-    /// By what another process finds exactly this again. None: something else may stand here by then, and no client may go
-    /// on with that unseen.
+    /// Identifies this device across a process handover. `None` if the contents may change meanwhile, so the connection
+    /// must not silently continue.
     fn lasting(&self) -> Option<Lasting> {
         None
     }
 
-    /// The client has said that it is done: whatever it knew of the content, it will not go on with that.
+    /// The client disconnected cleanly and will not rely on data that it cached.
     fn goodbye(&self) {}
 
-    /// The client was connected to just this by the process before.
+    /// The client's connection to this same device was inherited from the previous process.
     fn goes_on(&self) {}
 
     fn size_bytes(&self) -> u64;
@@ -31,17 +31,16 @@ pub trait BlockDevice: 'static {
 
     fn read(&self, at: u64, len: u64) -> impl Future<Output = Result<Bytes, IoError>>;
 
-    /// Returns once the write outlives the process; with [`Fua::Yes`], a power cut.
+    /// Returns once the write survives a process crash or, with [`Fua::Yes`], a power loss.
     ///
-    /// Writes and zeros of the same bytes take effect in the order in which their futures were first
-    /// polled, on whatever connection: a client that lost its connection sends a stalled write again
-    /// through a new one, and the old one must not come last.
+    /// Overlapping writes and zeroes take effect in the order in which their futures were first polled, across all
+    /// connections. A client resends a stalled write after reconnecting, and the old write must not be applied last.
     fn write(&self, at: u64, data: Bytes, fua: Fua) -> impl Future<Output = Result<(), IoError>>;
 
     /// The range reads as zeros from now on, in O(1).
     fn zero(&self, at: u64, len: u64, fua: Fua) -> impl Future<Output = Result<(), IoError>>;
 
-    /// Every write answered before this call, on any connection, survives a power cut after it.
+    /// Makes every write acknowledged before this call, on any connection, survive a power loss.
     fn flush(&self) -> impl Future<Output = Result<(), IoError>>;
 
     /// Brings the range into the cache; best effort.
@@ -56,26 +55,26 @@ pub trait BlockDevice: 'static {
     ) -> impl Future<Output = Result<Vec<Run>, IoError>>;
 }
 
-/// A volume that this server may write: as long as both are the same, nobody else has written it.
+/// Identifies a volume that this server owns. While both fields are unchanged, no other server has written it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lasting {
     pub volume: [u8; 16],
     pub epoch: u64,
 }
 
-/// Finds exports for a front door.
+/// Resolves export names for a front end.
 pub trait Exports: 'static {
     type Device: BlockDevice;
 
-    /// Opens the export for a new connection. The value returned stands for that connection: when
-    /// the last of an export is dropped, the export may drain and detach (rule 15).
+    /// Opens the export for a new connection and returns that connection's handle. When its last handle is dropped, the
+    /// export may drain and detach (rule 15).
     fn connect(
         &self,
         name: &str,
         peer: &Peer,
     ) -> impl Future<Output = Result<Rc<Self::Device>, ConnectError>>;
 
-    /// The same for a client of the process before. It goes before those who have come since.
+    /// Like `connect`, for a client inherited from the previous process, which takes precedence over newer clients.
     fn reconnect(
         &self,
         name: &str,
@@ -84,10 +83,10 @@ pub trait Exports: 'static {
         self.connect(name, peer)
     }
 
-    /// What connecting would give, without opening anything for writing.
+    /// Returns the export's size and access mode without opening it for writing.
     fn look(&self, name: &str) -> impl Future<Output = Result<Look, ConnectError>>;
 
-    /// The shard of this server that is to be asked for this name, if it is another one than this.
+    /// The shard that serves this name, or `None` for this shard.
     fn elsewhere(&self, _name: &str) -> Option<usize> {
         None
     }
@@ -96,7 +95,7 @@ pub trait Exports: 'static {
     fn names(&self) -> impl Future<Output = Vec<String>>;
 }
 
-/// What NBD_OPT_INFO tells.
+/// The export properties that NBD_OPT_INFO reports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Look {
     pub size_bytes: u64,
@@ -109,7 +108,7 @@ pub enum Access {
     ReadOnly,
 }
 
-/// Force unit access: durable before it is answered.
+/// Force unit access: the write is durable before it is acknowledged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fua {
     No,
@@ -140,14 +139,14 @@ pub enum IoError {
     /// Fenced, shut down: this server will not serve the export any more.
     #[error("the export is shut down")]
     Shutdown,
-    /// The server ends before there is an answer. The client gets none, and asks the next server.
+    /// The server is exiting. The client gets no reply and resends the request to the next server.
     #[error("the server is exiting")]
     Stopped,
     #[error("input/output error")]
     Io,
 }
 
-/// Why a client cannot have an export. The text is for the person at the client.
+/// Why a client cannot connect to an export. The text is shown to the client's user.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ConnectError {
     /// No such export, and none is created by connecting.
@@ -156,16 +155,15 @@ pub enum ConnectError {
     /// The name or the request breaks a rule.
     #[error("{0}")]
     Invalid(String),
-    /// Another client, another node, or the operator stands in the way.
+    /// Another client, another node or the operator blocks access.
     #[error("{0}")]
     Refused(String),
-    /// The store cannot be asked now.
+    /// The store is unreachable.
     #[error("{0}")]
     Unavailable(String),
-    /// Another shard of this server has it: [`Exports::elsewhere`] says which.
+    /// Another shard serves the export: see [`Exports::elsewhere`].
     #[error("export `{0}` was just opened by another shard of this server; try again")]
     Elsewhere(String),
-    /// The server is going down.
     #[error("the server is shutting down; connect again when it is back")]
     ShuttingDown,
 }

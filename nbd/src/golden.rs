@@ -1,12 +1,11 @@
-//! The numbers of the NBD specification, written out once more as it has them: a constant that is
-//! wrong by itself is right to a server and a client that share it. `docs/format/nbd.md` shows the
-//! same numbers to people, and is held to them as well.
+//! Checks the wire constants and `docs/format/nbd.md` against an independent copy of the NBD specification's numbers. A
+//! server and a test client that share a wrong constant would not notice it.
 
 use super::wire::{
     self, Errno, allocation, chunk, command, export, flag, hello, info, option, reply,
 };
 
-/// A group of numbers: its name in the docs, and for each what the code has, then the specification.
+/// One row of the docs table. Each entry is (name, value in the code, value in the specification).
 struct Group {
     name: &'static str,
     numbers: Vec<(&'static str, u64, u64)>,
@@ -134,7 +133,7 @@ fn transmission() -> Vec<Group> {
     ]
 }
 
-/// Small numbers in tens, flags and large ones in sixteens, as the specification has them.
+/// Formats small numbers in decimal, and flags and large numbers in hex, as the specification does.
 fn row(group: &Group) -> String {
     let sixteens = group.name.ends_with("flag");
     let numbers = group.numbers.iter().map(|(name, _, number)| {

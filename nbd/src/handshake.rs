@@ -1,13 +1,12 @@
-//! The handshake as a state machine: an option in, bytes and the next thing to do out. Pure.
+//! The handshake state machine: maps each option to reply bytes and the next action. Pure.
 //!
 //! ```text
 //! greeting -> client flags -> option* -> GO, EXPORT_NAME -> transmission
 //!                                     -> ABORT           -> closed
 //! ```
 //!
-//! Every option but EXPORT_NAME has an error reply, so a refusal leaves the client free to ask for
-//! something else. What an export is, only its own side knows: [`Action::Info`] and its like tell
-//! the caller to find out and come back.
+//! Every option except EXPORT_NAME has an error reply, after which the client may send another option. Actions such as
+//! [`Action::Info`] tell the caller to look up the export and then build the reply.
 
 use serde::{Deserialize, Serialize};
 
@@ -16,9 +15,9 @@ use crate::device::{Access, ConnectError, Look};
 
 /// Options that a client may send; one more ends the connection.
 pub(crate) const OPTIONS_MAX: u32 = 256;
-/// Data of an option that is looked at. More is refused with ERR_TOO_BIG.
+/// Largest option payload that is parsed. Larger payloads get ERR_TOO_BIG.
 pub(crate) const OPTION_DATA_MAX: u32 = 64 << 10;
-/// Data of a refused option that is read and thrown away. More ends the connection.
+/// Largest rejected option payload that is read and discarded. A larger payload closes the connection.
 pub(crate) const OPTION_SKIP_MAX: u32 = 4 << 20;
 /// Names in the answer to LIST; the rest are left out.
 pub(crate) const NAMES_LISTED_MAX: usize = 16 << 10;
@@ -42,7 +41,7 @@ pub(crate) struct Features {
 }
 
 impl Action {
-    /// The export that has to be asked for it.
+    /// The export that this action refers to.
     pub(crate) fn export(&self) -> Option<&str> {
         match self {
             Self::Info(question) | Self::Go(question) => Some(&question.name),
@@ -55,21 +54,21 @@ impl Action {
 /// What to do about an option.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Action {
-    /// Send this and go on.
+    /// Send this reply and continue.
     Reply(Vec<u8>),
-    /// Find the names, send [`Handshake::listed`], go on.
+    /// List the exports, send [`Handshake::listed`] and continue.
     List,
-    /// Look at the export, send [`Handshake::described`] or [`Handshake::refused`], go on.
+    /// Look up the export, send [`Handshake::described`] or [`Handshake::refused`], and continue.
     Info(Question),
-    /// As above, but open it, and after success the transmission begins.
+    /// Like `Info`, but open the export and, on success, enter the transmission phase.
     Go(Question),
-    /// Open the export and send [`Handshake::old_answer`]; a refusal can only be a closed door.
+    /// Open the export and send [`Handshake::old_answer`]. The only way to refuse is to close the connection.
     ExportName(String),
     /// Send this and close.
     Leave(Vec<u8>),
 }
 
-/// What INFO and GO carry.
+/// The payload of INFO or GO.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Question {
     pub(crate) option: u32,
@@ -143,12 +142,12 @@ impl Handshake {
         })
     }
 
-    /// The contexts are the same for every export, so the name is remembered and not looked up:
-    /// the GO that follows does that, and a look costs a request to the store.
+    /// All exports have the same contexts, so the name is only recorded. A lookup costs a store request, and the
+    /// following GO does it anyway.
     fn meta_context(&mut self, kind: u32, data: &[u8]) -> Action {
         let is_set = kind == option::SET_META_CONTEXT;
         if is_set {
-            // Whatever comes of this one, it replaces the last.
+            // Each SET replaces the previous selection, even if it fails.
             self.allocation_for = None;
         }
         if !self.structured {
@@ -184,7 +183,7 @@ impl Handshake {
         bytes
     }
 
-    /// The answer to INFO or GO about an export that can be had.
+    /// The success reply to INFO or GO.
     pub(crate) fn described(&self, question: &Question, look: Look) -> Vec<u8> {
         let mut bytes = Vec::new();
         let mut push = |data: &[u8]| {
@@ -199,7 +198,7 @@ impl Handshake {
             name.extend_from_slice(question.name.as_bytes());
             push(&name);
         }
-        // Told to everybody: a smaller minimum than 512 is not served to anybody.
+        // Sent even if not requested, because the 512-byte minimum applies to every client.
         let mut sizes = info::BLOCK_SIZE.to_be_bytes().to_vec();
         for size in [
             wire::BLOCK_BYTES_MIN,
@@ -213,14 +212,13 @@ impl Handshake {
         bytes
     }
 
-    /// The answer to INFO or GO about an export that cannot be had, with the reason in words.
+    /// The error reply to INFO or GO, with a message.
     pub(crate) fn refused(question: &Question, why: &ConnectError) -> Vec<u8> {
         let kind = match why {
             ConnectError::Unknown(_) => reply::ERR_UNKNOWN,
             ConnectError::Invalid(_) => reply::ERR_INVALID,
             ConnectError::Refused(_) => reply::ERR_POLICY,
-            // The only error that tells the client to come back: it must not take a store that is
-            // out of reach for an export that does not exist.
+            // Only this error tells the client to retry. An unreachable store must not look like a missing export.
             ConnectError::Unavailable(_)
             | ConnectError::Elsewhere(_)
             | ConnectError::ShuttingDown => reply::ERR_SHUTDOWN,
@@ -242,7 +240,7 @@ impl Handshake {
         bytes
     }
 
-    /// What holds for the transmission with this export.
+    /// The features negotiated for this export.
     pub(crate) fn features(&self, name: &str) -> Features {
         Features {
             structured: self.structured,
@@ -255,7 +253,7 @@ impl Handshake {
         let mut flags = export::HAS_FLAGS
             | export::SEND_FLUSH
             | export::SEND_CACHE
-            // A flush covers what was answered on every connection (promise 1).
+            // A flush covers the acknowledged writes of every connection (promise 1).
             | export::CAN_MULTI_CONN;
         flags |= match access {
             Access::ReadOnly => export::READ_ONLY,
@@ -321,7 +319,7 @@ fn parse_queries(data: &[u8], is_set: bool) -> Option<(&str, bool)> {
     let mut cursor = Cursor::new(data);
     let name = cursor.string()?;
     let count = cursor.u32()?;
-    // No query in a list means: everything there is. In a set it means: nothing.
+    // An empty query list selects all contexts for LIST and none for SET.
     let mut wanted = count == 0 && !is_set;
     // Each round takes at least four bytes of the data or ends the loop.
     for _ in 0..count {

@@ -1,20 +1,22 @@
-//! The NBD server: many clients, many requests in flight on each, answered out of order.
+//! The NBD server: many clients, each with many requests in flight and out-of-order replies.
 //!
-//! - [`wire`]: the bytes. Pure.
-//! - `handshake`: what an option is answered with. Pure.
-//! - `decoder`: cuts the byte stream into requests. Pure.
-//! - `request`: judges a request, asks the device, makes the reply.
-//! - `conn`: one connection, one task: reads, works and writes at the same time.
-//! - `pool`: the memory of all requests, and who may have how much of it. Pure.
-//! - `listener`: accepts, counts, stops ([`Server`]).
+//! - [`wire`]: the wire format. Pure.
+//! - `handshake`: option negotiation. Pure.
+//! - `decoder`: splits the byte stream into requests. Pure.
+//! - `request`: validates a request, calls the device and builds the reply.
+//! - `connection`: one task per connection, which reads, executes and replies concurrently.
+//! - `memory_budget`: divides request memory among connections. Pure.
+//! - `listener`: accepts and limits connections, and handles shutdown ([`Server`]).
 //!
-//! Promises: an answered write, zero or flush is what [`crate::device::BlockDevice`] says it is; nothing a
-//! client sends can hurt another client or grow memory beyond [`Limits`]; a request that was
-//! started is carried out even if its client has gone, unless it stalls for longer than
-//! [`ORPHAN_TIMEOUT`]; a request that stalls holds up no other.
+//! Guarantees:
 //!
-//! Deliberately absent: TLS, oldstyle negotiation, extended headers, export descriptions.
-//! The details are in `docs/format/nbd.md`.
+//! - An acknowledged write, zero or flush has the semantics of [`crate::device::BlockDevice`].
+//! - No client input can harm another client or grow memory beyond [`Limits`].
+//! - A started request completes even after a disconnect, unless it stalls for longer than [`ORPHAN_TIMEOUT`].
+//! - A stalled request blocks no other request.
+//!
+//! Deliberately unsupported: TLS, oldstyle negotiation, extended headers and export descriptions. See
+//! `docs/format/nbd.md`.
 
 pub mod buffers;
 mod connection;
@@ -40,25 +42,22 @@ pub const CONNECTIONS_MAX: usize = 4096;
 /// Requests of one connection that are read and not yet answered. At the bound no more are started
 /// until one is answered.
 pub const REQUESTS_IN_FLIGHT_MAX: usize = 256;
-/// Bytes of reads and writes of one connection in flight. A single request always fits. At the
-/// bound no more are started: this is the pool where stalled writes wait (protocol rule 10).
+/// In-flight read and write bytes per connection, including stalled writes (protocol rule 10). At the limit no further
+/// request starts. A single request always fits.
 pub const PAYLOAD_IN_FLIGHT_MAX_BYTES: u64 = 64 << 20;
-/// The same of all connections together: of one export a third to a half of that, and less where others ask for as much. Beyond it
-/// each export may hold so much all the same, and one request.
+/// In-flight bytes across all connections. One export gets a third to a half of this, and less under contention. Even
+/// above the limit, each export may hold [`PAYLOAD_OF_ONE_MIN_BYTES`] or one request.
 pub const PAYLOAD_OF_ALL_MAX_BYTES: u64 = 512 << 20;
 pub const PAYLOAD_OF_ONE_MIN_BYTES: u64 = 16 << 20;
-/// Connections of one user, or of one host, that are not through with their handshake: a quarter of all. Of root's there may be
-/// as many as there are.
+/// Pending handshakes per user or host. Root is exempt.
 pub const HANDSHAKES_OF_ONE_MAX: usize = CONNECTIONS_MAX / 4;
 /// How long a client may take between connecting and its last option. Opening the export does not
 /// count.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long a client that has left, or that is being sent away, may take to accept the answers
-/// that are still owed to it.
+/// How long a closing connection waits for the client to accept outstanding replies.
 pub const LINGER_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long requests of a client that has gone may still take. What has not ended then is dropped:
-/// nobody was told that it happened. Until then the client counts as connected, so another one that
-/// comes finds either all of a write or nothing, and nothing that lands behind its back.
+/// How long a disconnected client's requests may keep running before they are dropped unacknowledged. Until then the
+/// client counts as connected, so the next client sees each write entirely or not at all, and no late write.
 pub const ORPHAN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The bounds of a server; the default is the constants of this module.

@@ -1,4 +1,4 @@
-//! Accepts connections, bounds and counts them, and stops.
+//! Accepts and limits connections, and handles shutdown.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -20,13 +20,12 @@ use crate::memory_budget::MemoryBudget;
 /// How long to wait after the system refused to accept (out of files or memory, mostly).
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// The front door: serves the same exports on any number of listeners, with one bound on all
-/// connections. A cheap handle.
+/// Serves the same exports on any number of listeners, under one connection limit. Cheap to clone.
 #[derive(Debug)]
 pub struct Server<W: World, E> {
     conn: Rc<connection::Server<W, E>>,
     open: Rc<Open>,
-    /// The front doors of all shards, in order; none where there is one shard.
+    /// Channels for passing connections to each shard, by shard index. Empty if there is only one shard.
     doors: Rc<[Sender<Visitor<W>>]>,
     handed: Rc<RefCell<Vec<Visitor<W>>>>,
 }
@@ -42,7 +41,7 @@ impl<W: World, E> Clone for Server<W, E> {
     }
 }
 
-/// A client that another shard or another process goes on with: in the middle of its handshake, or of its work.
+/// A connection in transit to another shard or process, in its handshake or transmission phase.
 #[derive(Debug)]
 pub struct Visitor<W: World> {
     stream: <W::Stream as Stream>::Loose,
@@ -50,13 +49,13 @@ pub struct Visitor<W: World> {
 }
 
 impl<W: World> Visitor<W> {
-    /// One that is at work.
+    /// Wraps a connection in the transmission phase.
     pub fn new(stream: <W::Stream as Stream>::Loose, handed: Handed) -> Self {
         let paused = Paused::Transmission(handed);
         Self { stream, paused }
     }
 
-    /// None if it is at its handshake still.
+    /// Returns `None` for a connection in the handshake phase.
     pub fn into_parts(self) -> Option<(<W::Stream as Stream>::Loose, Handed)> {
         match self.paused {
             Paused::Transmission(handed) => Some((self.stream, handed)),
@@ -65,11 +64,11 @@ impl<W: World> Visitor<W> {
     }
 }
 
-/// How one task is done with a connection.
+/// How a connection's task ended.
 enum Outcome<W: World> {
     Closed,
     Elsewhere(usize, Visitor<W>),
-    /// Another process goes on.
+    /// The connection is handed over to another process.
     Handed(Visitor<W>),
 }
 
@@ -77,15 +76,15 @@ enum Outcome<W: World> {
 #[derive(Debug, Default)]
 struct Open {
     count: watch::Sender<usize>,
-    /// Connections that are not through with their handshake, of each but root.
+    /// Pending handshakes per user or host, except root.
     greeted: RefCell<BTreeMap<Who, usize>>,
     /// The bound was reached and has been logged.
     is_full: Cell<bool>,
-    /// The system refuses to accept, and that has been logged.
+    /// `accept` is failing, and the error has been logged.
     is_deaf: Cell<bool>,
 }
 
-/// Who may have only so many of them.
+/// The key for the limit on pending handshakes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Who {
     User(u32),
@@ -93,7 +92,7 @@ enum Who {
 }
 
 impl Who {
-    /// None for root, which could do worse.
+    /// Returns `None` for root, which could do worse harm anyway.
     fn of(peer: &Peer) -> Option<Self> {
         match peer {
             Peer::Process { uid: 0, .. } | Peer::Hidden { uid: 0, .. } => None,
@@ -103,7 +102,7 @@ impl Who {
     }
 }
 
-/// A client at its handshake.
+/// Counts one pending handshake until dropped.
 #[derive(Debug)]
 struct Greeted {
     open: Rc<Open>,
@@ -159,8 +158,8 @@ impl<W: World, E: Exports> Server<W, E> {
         }
     }
 
-    /// Of a server with several shards: this one is number `own`, and sends clients through these doors. `stop` is as in
-    /// [`Server::new`].
+    /// Creates the server of shard `own`, which passes connections to other shards through `doors`. See [`Server::new`]
+    /// for `stop`.
     pub fn beside(
         world: W,
         exports: Rc<E>,
@@ -177,20 +176,19 @@ impl<W: World, E: Exports> Server<W, E> {
         }
     }
 
-    /// From here on a stop closes no connection that is at work: another process goes on with it. To be called before the
-    /// stop.
+    /// Makes shutdown keep established connections open for the next process. Call this before stopping.
     pub fn hand_over(&self) {
         self.conn.hands_over.set(true);
     }
 
-    /// Those connections, once the server has stopped.
+    /// Takes the connections kept for handover, once the server has stopped.
     pub fn handed(&self) -> Vec<Visitor<W>> {
         self.handed.take()
     }
 
-    /// Goes on with a client that another shard or another process has let go.
+    /// Resumes a connection from another shard or process.
     pub fn take_up(&self, visitor: Visitor<W>) {
-        // One that is at work had its place already, if on another shard.
+        // An established connection has already passed the limit, possibly on another shard.
         let has_place = matches!(visitor.paused, Paused::Transmission(_));
         match self.conn.world.take_up(visitor.stream) {
             Ok(stream) if has_place || self.has_room() => {
@@ -215,8 +213,8 @@ impl<W: World, E: Exports> Server<W, E> {
         self.closed().await;
     }
 
-    /// Serves a listener until the server stops. Returns once the last connection of the server,
-    /// of whatever listener, has finished what it had started and is closed.
+    /// Serves a listener until the server stops. Returns once all connections, on any listener, have finished their
+    /// started requests and closed.
     pub async fn serve(&self, listener: W::Listener) {
         let address = listener.address();
         tracing::info!(%address, "serving NBD");
@@ -249,7 +247,7 @@ impl<W: World, E: Exports> Server<W, E> {
                     if self.open.is_deaf.replace(false) {
                         tracing::info!("NBD connections are accepted again");
                     }
-                    // Else closed by dropping it: the client sees the end of the stream at once.
+                    // Otherwise the stream is dropped, and the client sees EOF immediately.
                     if self.has_room() && self.may_greet(&stream.peer()) {
                         self.open(stream, None);
                     }
@@ -267,7 +265,7 @@ impl<W: World, E: Exports> Server<W, E> {
         }
     }
 
-    /// Says once, not for every client that tries again, that there is no room.
+    /// Checks the connection limit. Warns once when it is reached, not on every retry.
     fn has_room(&self) -> bool {
         let connections_max = self.conn.limits.connections_max;
         let has_room = self.connections() < connections_max;
@@ -281,7 +279,7 @@ impl<W: World, E: Exports> Server<W, E> {
         has_room
     }
 
-    /// One guest that connects and says nothing must not take the places of all others.
+    /// Limits pending handshakes, so that one guest cannot fill all slots with silent connections.
     fn may_greet(&self, peer: &Peer) -> bool {
         let Some(who) = Who::of(peer) else {
             return true;
@@ -304,7 +302,7 @@ impl<W: World, E: Exports> Server<W, E> {
         self.conn.world.spawn(async move {
             match run(&conn, stream, paused, greeted).await {
                 Outcome::Closed => {}
-                // Gone only if the server stops.
+                // The send fails only during shutdown.
                 Outcome::Elsewhere(shard, visitor) => drop(doors[shard].send(visitor).await),
                 Outcome::Handed(visitor) => handed.borrow_mut().push(visitor),
             }
@@ -314,12 +312,12 @@ impl<W: World, E: Exports> Server<W, E> {
 
     async fn closed(&self) {
         let mut count = self.open.count.subscribe();
-        // The sender is ours, so this ends by the count alone.
+        // `self` owns the sender, so the wait cannot fail.
         drop(count.wait_for(|count| *count == 0).await);
     }
 }
 
-/// One connection, from greeting to goodbye; or to where another shard or process is to go on with it.
+/// Serves one connection until it closes or moves to another shard or process.
 async fn run<W: World, E: Exports>(
     server: &connection::Server<W, E>,
     stream: W::Stream,
@@ -327,7 +325,7 @@ async fn run<W: World, E: Exports>(
     greeted: Greeted,
 ) -> Outcome<W> {
     let peer = stream.peer();
-    // The two halves are boxed: a task has the size of the larger for all its life.
+    // Box both phases, or the task would keep the size of the larger future for its whole life.
     let negotiated = Box::pin(server.negotiate(&stream, paused)).await;
     drop(greeted);
     let opened = match negotiated {

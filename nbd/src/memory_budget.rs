@@ -1,36 +1,35 @@
-//! The memory that the requests of all connections hold, and who may have how much of it.
+//! Divides the memory for in-flight requests among exports and connections.
 //!
-//! An export may always hold [`super::PAYLOAD_OF_ONE_MIN_BYTES`]. Beyond that a connection may hold, with all that its export holds, as
-//! much as is free; so where some ask for all that they can get there is always something left for whoever comes next, of another export
-//! or of the same (Choudhury, Hahne: "Dynamic queue length thresholds for shared-memory packet switches", 1998). One that holds nothing may
-//! always begin a request.
+//! An export may always hold [`super::PAYLOAD_OF_ONE_MIN_BYTES`]. Beyond that, a connection's usage plus its export's
+//! usage must not exceed the free memory. Greedy clients therefore always leave memory for the next connection to any
+//! export (Choudhury, Hahne: "Dynamic queue length thresholds for shared-memory packet switches", 1998). An export that
+//! holds nothing may always start a request.
 //!
-//! Answers have a little for themselves: writes that wait for a store that is out must not keep a guest from what its node has in the cache
-//! (protocol rule 10).
+//! Replies have a small reserve: writes stalled by a store outage must not block cached reads (protocol rule 10).
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::{Rc, Weak};
 
-/// Answers that an export may hold whatever else is held.
+/// Reply bytes that an export may hold regardless of other usage.
 const ANSWERS_MIN_BYTES: u64 = 2 << 20;
 
-/// What memory is for.
+/// The direction of a payload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Part {
-    /// What a client sent.
+    /// From the client.
     Sent,
-    /// What it is to be sent.
+    /// To the client.
     Answer,
 }
 
-/// Of one server.
+/// The budget of one server.
 #[derive(Debug)]
 pub(crate) struct MemoryBudget {
     max_bytes: u64,
     min_bytes: u64,
     held: Held,
-    /// What each export holds that has a connection.
+    /// Usage of each export that has a connection.
     exports: RefCell<BTreeMap<String, Weak<Held>>>,
 }
 
@@ -38,13 +37,13 @@ pub(crate) struct MemoryBudget {
 struct Held {
     sent_bytes: Cell<u64>,
     answer_bytes: Cell<u64>,
-    /// Requests that were given room, ever.
+    /// Cumulative count of admitted requests.
     requests: Cell<u64>,
-    /// Connections that came, ever.
+    /// Cumulative count of connections.
     connections: Cell<u64>,
 }
 
-/// What one connection holds, which it gives back with its end.
+/// One connection's usage, released on drop.
 #[derive(Debug)]
 pub(crate) struct Share {
     pool: Rc<MemoryBudget>,
@@ -75,7 +74,7 @@ impl MemoryBudget {
         })
     }
 
-    /// For one more connection to the export.
+    /// Registers a new connection to `export`.
     pub(crate) fn share(self: &Rc<Self>, export: &str) -> Share {
         let mut exports = self.exports.borrow_mut();
         exports.retain(|_name, held| held.strong_count() > 0);
@@ -95,12 +94,12 @@ impl MemoryBudget {
 }
 
 impl Share {
-    /// Of this connection.
+    /// Bytes held by this connection.
     pub(crate) fn held_bytes(&self) -> u64 {
         self.own.bytes()
     }
 
-    /// For a request that holds so much.
+    /// Whether a request that needs `bytes` can be admitted.
     pub(crate) fn has_room(&self, bytes: u64, part: Part) -> bool {
         let (held, pool) = (self.of_export.bytes(), &self.pool);
         let free = pool.max_bytes.saturating_sub(pool.held.bytes());
@@ -112,7 +111,7 @@ impl Share {
             || part == Part::Answer && answers <= ANSWERS_MIN_BYTES
     }
 
-    /// A request is given room, and holds so much from here on.
+    /// Counts a request and charges `bytes` for it.
     pub(crate) fn admit(&self, bytes: u64, part: Part) {
         for held in [&*self.of_export, &self.pool.held] {
             held.requests.update(|requests| requests + 1);
@@ -185,7 +184,7 @@ mod tests {
             held.is_sorted_by(|a, b| a >= b) && held[19] == 40,
             "{held:?}"
         );
-        // Who reads what is there does not wait for what the others wait for.
+        // Cached reads must not wait for stalled writes.
         for share in [&greedy, &others[19]] {
             assert!(share.has_room(ANSWERS_MIN_BYTES, Part::Answer));
             share.hold(ANSWERS_MIN_BYTES, Part::Answer);

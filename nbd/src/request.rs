@@ -1,4 +1,4 @@
-//! Judges a request, asks the device, makes the reply. Judging and replying are pure.
+//! Validates a request, calls the device and builds the reply. Validation and encoding are pure.
 
 use std::rc::Rc;
 
@@ -13,7 +13,7 @@ use crate::device::{Access, BlockDevice, Fua, IoError, Run, RunKind};
 
 /// Runs in one answer to BLOCK_STATUS; a client asks again from where they end.
 pub(crate) const STATUS_RUNS_MAX: usize = 2048;
-/// Of such an answer: the context, and length and flags of each run.
+/// Largest BLOCK_STATUS reply body: the context ID, plus the length and flags of each run.
 pub(crate) const STATUS_BYTES_MAX: u64 = 4 + 8 * STATUS_RUNS_MAX as u64;
 
 const HEAD_BYTES_MAX: usize = CHUNK_HEADER_BYTES + 8;
@@ -42,7 +42,7 @@ impl Reply {
     }
 }
 
-/// A request that may be put to the device.
+/// A validated request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Operation {
     Read { at: u64, len: u64 },
@@ -54,7 +54,7 @@ enum Operation {
     Nothing,
 }
 
-/// What the device had to say.
+/// The result of a successful operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Answer {
     Done,
@@ -62,8 +62,8 @@ enum Answer {
     Status(Vec<Run>),
 }
 
-/// Carries out one request. Whether the client is still there is not its business: what was
-/// started is finished. None: the server ends before, and a machine must not take that for an error of its disk.
+/// Executes one request to completion, even if the client has disconnected. Returns `None` if the server exits first,
+/// which a VM must not see as a disk error.
 pub(crate) async fn answer<D: BlockDevice>(
     device: Rc<D>,
     features: Features,
@@ -88,7 +88,7 @@ pub(crate) async fn answer<D: BlockDevice>(
     })
 }
 
-/// Why a request is not put to the device.
+/// Why a request failed validation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Refusal {
     errno: Errno,
@@ -136,13 +136,12 @@ fn judge(
         command::READ => Operation::Read { at, len },
         command::WRITE => Operation::Write { at, data, fua },
         command::CACHE => Operation::Prefetch { at, len },
-        // Both read as zeros from now on, and both cost nothing: so zeroing is always fast, and
-        // there is no such thing as a hole that is not wanted.
+        // TRIM and WRITE_ZEROES both zero the range in O(1), so FAST_ZERO always holds and NO_HOLE is ignored.
         _ => Operation::Zero { at, len, fua },
     })
 }
 
-/// FUA is allowed on everything, as the protocol wants it; other flags where they mean something.
+/// The protocol allows FUA on every command. Other flags are allowed only where they apply.
 fn check_flags(header: &RequestHeader, features: Features) -> Result<(), Refusal> {
     let known = match header.command {
         command::READ if features.structured => flag::DF,
@@ -183,7 +182,7 @@ fn check_place(header: &RequestHeader, size_bytes: u64, access: Access) -> Resul
     }
     let block = u64::from(wire::BLOCK_BYTES_MIN);
     let is_aligned = at.is_multiple_of(block) && len.is_multiple_of(block);
-    // Reads are widened instead: that costs nothing, and clients that negotiate no block size try.
+    // Unaligned reads are widened instead: that is free, and clients that negotiate no block size send them.
     if !is_aligned && header.command != command::READ {
         return Err(invalid("not a multiple of 512 bytes"));
     }
@@ -216,7 +215,7 @@ async fn perform<D: BlockDevice>(device: &D, operation: Operation) -> Result<Ans
         Operation::Write { at, data, fua } => done(device.write(at, data, fua).await),
         Operation::Zero { at, len, fua } => done(device.zero(at, len, fua).await),
         Operation::Flush => done(device.flush().await),
-        // Rare, and each request would carry the memory for them.
+        // Box these rare futures so that they do not enlarge every request's future.
         Operation::Prefetch { at, len } => done(Box::pin(device.prefetch(at, len)).await),
         Operation::Status { at, len, runs_max } => {
             let runs = Box::pin(device.status(at, len, runs_max)).await?;
@@ -242,8 +241,8 @@ async fn read<D: BlockDevice>(device: &D, at: u64, len: u64) -> Result<Bytes, Io
     Ok(bytes.slice(skip..skip + len))
 }
 
-/// Joins neighbours of one kind and cuts to what was asked, as the protocol forbids empty runs and,
-/// with REQ_ONE, ones beyond the request. Where the device said nothing, "data" is always true.
+/// Merges adjacent runs of one kind and clips them to the request. The protocol forbids empty runs and, with REQ_ONE,
+/// runs beyond the request. Without any run, reports data, which is always safe.
 fn whole_runs(runs: Vec<Run>, len: u64, runs_max: usize) -> Vec<Run> {
     let mut whole: Vec<Run> = Vec::new();
     let mut left = len;
@@ -281,7 +280,7 @@ fn simple_reply(header: &RequestHeader, answer: Answer) -> Reply {
     let body = match answer {
         Answer::Data(data) => data,
         Answer::Done => Bytes::new(),
-        // A context can only be set once structured replies are: `judge_status` saw to it.
+        // `judge_status` requires a metadata context, which requires structured replies.
         Answer::Status(_) => unreachable!("block status without structured replies"),
     };
     Reply::new(&wire::simple_reply(header.cookie, 0), body)
@@ -301,9 +300,9 @@ fn structured_reply(header: &RequestHeader, answer: Answer) -> Reply {
             head[CHUNK_HEADER_BYTES..].copy_from_slice(&header.offset.to_be_bytes());
             Reply::new(&head, data)
         }
-        // The protocol has no chunk with no data.
+        // The protocol forbids empty data chunks.
         Answer::Data(_) => Reply::new(&last_chunk(header, chunk::NONE, 0), Bytes::new()),
-        // Allowed for all but reads. libnbd reads it by one system call, and a chunk by two.
+        // A simple reply is allowed except for reads. libnbd reads it with one system call, and a chunk with two.
         Answer::Done => simple_reply(header, answer),
         Answer::Status(runs) => {
             let mut body = allocation::CONTEXT_ID.to_be_bytes().to_vec();

@@ -1,6 +1,5 @@
-//! The smallest world that a server can live in, for the tests of this module: time that moves by
-//! hand, sockets in memory, a device in memory. A test acts as the client, without any waiting:
-//! it sends bytes, lets the server run until nothing is ready, and looks at what came back.
+//! Test fixtures: a manual clock, in-memory sockets and an in-memory device. A test acts as the client and never waits:
+//! it sends bytes, runs the server until it is idle, and inspects the replies.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -117,7 +116,7 @@ impl World for TestWorld {
     }
 }
 
-/// What the server never touches.
+/// Placeholder for the file and store types, which the server never uses.
 #[derive(Clone, Debug)]
 pub(crate) enum Never {}
 
@@ -187,9 +186,9 @@ impl Store for Never {
 struct Pipe {
     bytes: RefCell<VecDeque<u8>>,
     closed: Cell<bool>,
-    /// Whoever writes waits while this is set: the reader has stopped reading.
+    /// Blocks writes, as if the reader had stopped reading.
     stuck: Cell<bool>,
-    /// Calls of read or write that moved something.
+    /// Number of completed read or write calls.
     moves: Cell<usize>,
     waiting: RefCell<Vec<Waker>>,
 }
@@ -337,12 +336,12 @@ pub(crate) struct TestDevice {
     pub(crate) access: Cell<Access>,
     pub(crate) epoch: Cell<u64>,
     bytes: RefCell<Vec<u8>>,
-    /// What is returned by everything from now on.
+    /// If set, every operation fails with this error.
     pub(crate) fault: Cell<Option<IoError>>,
     /// Writes wait while this is set.
     stalled: watch::Sender<bool>,
     pub(crate) runs: RefCell<Vec<Run>>,
-    /// What was asked, in the order in which it was begun.
+    /// The operations received, in start order.
     pub(crate) asked: RefCell<Vec<String>>,
     pub(crate) writes_done: Cell<usize>,
 }
@@ -434,7 +433,7 @@ impl BlockDevice for TestDevice {
     }
 }
 
-/// One export, `disk`; other names say what is wrong with them.
+/// Serves one export, `disk`. Other names select the error to return.
 #[derive(Debug)]
 pub(crate) struct TestExports {
     pub(crate) device: Rc<TestDevice>,
@@ -538,7 +537,7 @@ impl TestServer {
     }
 }
 
-/// The client's end of a connection, in the hands of a test.
+/// The client's end of a connection.
 pub(crate) struct Client {
     world: TestWorld,
     sends: Rc<Pipe>,
@@ -546,7 +545,7 @@ pub(crate) struct Client {
 }
 
 impl Client {
-    /// Sends, lets everybody run, and returns all that came back.
+    /// Sends `bytes`, runs the server until it is idle, and returns its output.
     pub(crate) fn talk(&self, bytes: &[u8]) -> Vec<u8> {
         self.sends.bytes.borrow_mut().extend(bytes);
         self.sends.changed();
@@ -558,20 +557,20 @@ impl Client {
         self.receives.bytes.take().into()
     }
 
-    /// Sends nothing more and hears nothing more, as a process that was killed.
+    /// Closes both directions, like a killed process.
     pub(crate) fn vanish(&self) {
         self.sends.close();
         self.receives.close();
         self.world.run();
     }
 
-    /// Sends nothing more and goes on listening, as libnbd does behind its goodbye.
+    /// Half-closes the connection, as libnbd does after DISC.
     pub(crate) fn shut(&self) {
         self.sends.close();
         self.world.run();
     }
 
-    /// Stops or goes on accepting answers.
+    /// Stops or resumes reading replies.
     pub(crate) fn stick(&self, stuck: bool) {
         self.receives.stuck.set(stuck);
         self.receives.changed();

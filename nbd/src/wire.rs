@@ -1,8 +1,8 @@
-//! The bytes of the NBD protocol, both directions: numbers, fixed headers, and a reader for what
-//! comes from outside. Pure, and total: no bytes make it panic.
+//! The NBD wire format: constants, fixed headers and a reader for untrusted input. Pure, and total: no input causes a
+//! panic.
 //!
-//! All integers are big-endian. The tables are in `docs/format/nbd.md`. Absent: oldstyle
-//! negotiation, TLS, extended (64-bit) headers.
+//! All integers are big-endian. See `docs/format/nbd.md` for the tables. Unsupported: oldstyle negotiation, TLS and
+//! extended (64-bit) headers.
 
 /// "NBDMAGIC", the first bytes of a server.
 pub const GREETING_MAGIC: u64 = 0x4e42_444d_4147_4943;
@@ -27,7 +27,7 @@ pub const REQUEST_BYTES_MAX: u32 = 32 << 20;
 /// Offsets and lengths of requests are multiples of this (reads may be anything).
 pub const BLOCK_BYTES_MIN: u32 = 512;
 pub const BLOCK_BYTES_PREFERRED: u32 = 4096;
-/// Any string of the protocol: the protocol's own limit.
+/// The protocol's limit on string length.
 pub const STRING_BYTES_MAX: usize = 4096;
 
 /// Handshake flags, the same bits in both directions.
@@ -36,7 +36,7 @@ pub mod hello {
     pub const NO_ZEROES: u16 = 2;
 }
 
-/// What a client may ask during the handshake.
+/// Handshake options.
 pub mod option {
     pub const EXPORT_NAME: u32 = 1;
     pub const ABORT: u32 = 2;
@@ -50,7 +50,7 @@ pub mod option {
     pub const EXTENDED_HEADERS: u32 = 11;
 }
 
-/// What an option is answered with. Errors have the top bit set.
+/// Option reply types. Errors have the top bit set.
 pub mod reply {
     pub const ACK: u32 = 1;
     pub const SERVER: u32 = 2;
@@ -76,7 +76,7 @@ pub mod info {
     pub const BLOCK_SIZE: u16 = 3;
 }
 
-/// What an export can do: transmission flags.
+/// Transmission flags, which advertise an export's capabilities.
 pub mod export {
     pub const HAS_FLAGS: u16 = 1;
     pub const READ_ONLY: u16 = 1 << 1;
@@ -123,7 +123,7 @@ pub mod chunk {
     pub const ERROR_OFFSET: u16 = (1 << 15) + 2;
 }
 
-/// Of the metadata context `base:allocation`.
+/// The `base:allocation` metadata context.
 pub mod allocation {
     pub const CONTEXT: &str = "base:allocation";
     /// Chosen by the server, the same on every connection.
@@ -154,7 +154,7 @@ impl Errno {
     }
 }
 
-/// What a client did that ends its connection. For the log: it gets no answer.
+/// A protocol violation that closes the connection. It is logged, and the client gets no reply.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Violation {
     #[error("the client sent unknown handshake flags {0:#x}")]
@@ -175,7 +175,7 @@ pub enum Violation {
     WriteTooLong(u32),
 }
 
-/// An option of the handshake: what, and how many bytes of data follow.
+/// A handshake option's type and payload length.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OptionHeader {
     pub option: u32,
@@ -203,7 +203,7 @@ impl OptionHeader {
     }
 }
 
-/// A request as it stands on the wire, before anybody has judged it.
+/// A request header as received, before validation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RequestHeader {
     pub flags: u16,
@@ -289,19 +289,19 @@ pub fn push_option_reply(into: &mut Vec<u8>, option: u32, kind: u32, data: &[u8]
     into.extend_from_slice(data);
 }
 
-/// A string as it stands in options and their replies: its length, then its bytes.
+/// Appends a length-prefixed string.
 pub fn push_string(into: &mut Vec<u8>, string: &str) {
     let length = u32::try_from(string.len()).expect("strings of the protocol are bounded");
     into.extend_from_slice(&length.to_be_bytes());
     into.extend_from_slice(string.as_bytes());
 }
 
-/// The longest beginning of a text that the protocol allows as one string.
+/// Truncates `text` to the protocol's string limit.
 pub fn clip(text: &str) -> &str {
     &text[..text.floor_char_boundary(STRING_BYTES_MAX)]
 }
 
-/// Takes values off the front of bytes from outside. Every take says when there is no such value.
+/// Reads values from untrusted bytes. Each read returns `None` if the input is short or invalid.
 #[derive(Clone, Copy, Debug)]
 pub struct Cursor<'a> {
     rest: &'a [u8],
@@ -333,7 +333,7 @@ impl<'a> Cursor<'a> {
         Some(be_u64(bytes, 0))
     }
 
-    /// A length and so many bytes of UTF-8, within the protocol's limit for strings.
+    /// Reads a length-prefixed UTF-8 string within the protocol's limit.
     pub fn string(&mut self) -> Option<&'a str> {
         let length = usize::try_from(self.u32()?).ok()?;
         if length > STRING_BYTES_MAX {
@@ -342,7 +342,7 @@ impl<'a> Cursor<'a> {
         std::str::from_utf8(self.bytes(length)?).ok()
     }
 
-    /// Nothing is left: what was taken is the whole message.
+    /// Whether all input was consumed.
     pub fn is_empty(&self) -> bool {
         self.rest.is_empty()
     }

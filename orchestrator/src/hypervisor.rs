@@ -1,4 +1,4 @@
-//! What runs machines.
+//! The interface to hypervisor drivers.
 
 pub mod qemu;
 
@@ -10,7 +10,7 @@ use blixard_api::client::Stream;
 use blixard_api::model::{Generation, Name, VmSpec};
 use tokio::io::{AsyncRead, AsyncWrite};
 
-/// A machine that is there, whoever started it.
+/// A VM process on this node, possibly started by an earlier daemon.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct VmInstance {
     pub name: Name,
@@ -18,42 +18,41 @@ pub struct VmInstance {
     pub status: Status,
 }
 
-/// What it does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Status {
     Runs,
-    /// Held, by somebody or by an error.
+    /// Paused on request or by an error.
     Paused,
-    /// It waits for the memory of one that runs elsewhere.
+    /// Waiting for an incoming migration.
     Incoming,
-    /// It is there, and does not say what it does.
+    /// The process exists but does not respond.
     Silent,
-    /// Its guest has powered it off. What is left of it is to be ended.
+    /// The guest has powered off. The process must still be stopped.
     Off,
-    /// Its processor has failed: it is as one that died.
+    /// A vCPU has failed. Treated as a crash.
     Broken,
 }
 
-/// What a machine did since it was started, and what is done with it now.
+/// A VM's cumulative usage and current activity.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Activity {
-    /// Processor time, with that of its devices.
+    /// CPU time, including device emulation.
     pub busy: Duration,
     pub written_bytes: u64,
-    /// Connections that came in by its ports.
+    /// Open connections to forwarded ports.
     pub connections: usize,
-    /// Somebody in the guest wants it to stay awake.
+    /// A guest process is inhibiting idle sleep.
     pub is_kept_awake: bool,
 }
 
-/// What machines of a driver can be, on any node.
+/// A driver's limits, which are the same on every node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Capabilities {
     pub cpus_max: u32,
 }
 
 impl Capabilities {
-    /// What a machine needs beyond that.
+    /// Returns the reason if `spec` exceeds these limits.
     pub fn refuse(&self, spec: &VmSpec) -> Option<String> {
         let (name, cpus) = (&spec.name, spec.cpus);
         let is_more = cpus > self.cpus_max;
@@ -66,40 +65,39 @@ impl Capabilities {
     }
 }
 
-/// Why it did not do what it was told.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub struct HypervisorError(pub String);
 
-/// Starts and ends machines. They outlive this process, and are found again. Each verb may be repeated.
+/// Starts and stops VMs. They outlive this process and are rediscovered after a restart. Every operation may be
+/// retried.
 pub trait Hypervisor {
     async fn list(&self) -> Result<Vec<VmInstance>, HypervisorError>;
 
     fn capabilities(&self) -> Capabilities;
 
-    /// What this node lacks to run such a machine, if another one may have it. An error: nobody knows now.
+    /// Returns a requirement of the VM that this node lacks and another node might meet. An error means unknown.
     async fn lacks(&self, spec: &VmSpec) -> Result<Option<String>, HypervisorError>;
 
-    /// Starts one whose disks are open. It has its console from its first byte on.
+    /// Starts a VM whose disks are open. Console output is captured from the first byte.
     async fn start(&self, spec: &VmSpec, generation: Generation) -> Result<(), HypervisorError>;
 
-    /// Presses its power button. What comes of it is its guest's affair.
+    /// Presses the virtual power button. The guest may ignore it.
     async fn power_down(&self, machine: &VmInstance) -> Result<(), HypervisorError>;
 
-    /// Ends it at once, as a power cut would.
+    /// Kills the VM immediately, like a power cut.
     async fn end(&self, machine: &VmInstance) -> Result<(), HypervisorError>;
 
-    /// Deletes what is left here of one that is no more.
+    /// Deletes the local files of a VM that no longer exists.
     async fn forget(&self, name: &Name) -> Result<(), HypervisorError>;
 
-    /// Holds it.
     async fn pause(&self, machine: &VmInstance) -> Result<(), HypervisorError>;
 
-    /// Starts one that waits for the memory of another, which is the same but for its generation.
+    /// Starts a migration target, which differs from the source only in its generation.
     async fn receive(&self, spec: &VmSpec, generation: Generation) -> Result<(), HypervisorError>;
 
-    /// Sends its memory over a line that leads to the one that waits. Returns when it is paused, and so little is left that the rest of
-    /// the pause takes no longer than this.
+    /// Streams the VM's memory to the target over `line`. Returns once the VM is paused and the remainder can be sent
+    /// within `downtime_max`.
     async fn send<L>(
         &self,
         machine: &VmInstance,
@@ -109,23 +107,21 @@ pub trait Hypervisor {
     where
         L: AsyncRead + AsyncWrite + Unpin + Send + 'static;
 
-    /// Sends the rest: it goes on there.
+    /// Sends the remaining state, after which the VM continues on the target.
     async fn finish_sending(&self, machine: &VmInstance) -> Result<(), HypervisorError>;
 
-    /// Gives one that waits its memory. It stands still behind that, as it did when its memory was taken.
+    /// Loads saved memory into a waiting instance. The VM stays paused, as it was when saved.
     async fn recall(
         &self,
         machine: &VmInstance,
         memory: impl AsyncRead + Unpin + Send,
     ) -> Result<(), HypervisorError>;
 
-    /// It goes on here.
+    /// Cancels the migration and resumes the VM here.
     async fn give_up_sending(&self, machine: &VmInstance) -> Result<(), HypervisorError>;
 
-    /// What it did so far.
     async fn activity(&self, machine: &VmInstance) -> Result<Activity, HypervisorError>;
 
-    /// Lets it go on.
     async fn resume(&self, machine: &VmInstance) -> Result<(), HypervisorError>;
 
     /// Connects to the serial console.

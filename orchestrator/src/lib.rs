@@ -1,24 +1,22 @@
-//! Blixard: microVMs on a cluster of machines, each placed where the cache of its disks is warm.
+//! Blixard runs microVMs on a cluster and places each on a node that has its disks cached.
 //!
 //! ```text
-//! blixard ── HTTP ──► api ──► raft ──► state (one pure value, on every node)
-//!                                        │ changes
-//!                  ┌─────────────────────┴───────────────┐
-//!                  ▼ on the leader                       ▼ on every node
-//!              reconcile: what is missing?            agent: what is wanted here, and what runs?
-//!                  │ asks schedule                       │ one step at a time
-//!                  └──► raft                             ├──► vmm (QEMU)   ├──► disks (GlideFS)
-//!                                                        └──► raft: what was found
+//! blixard ── HTTP ──► server ──► service ──► cluster::raft ──► state (replicated on every node)
+//!
+//! state changes ─┬─► controllers (leader) ──► scheduler ──► cluster::raft (commands)
+//!                └─► agent (every node, one step at a time) ─┬─► hypervisor (QEMU)
+//!                                                            ├─► storage (GlideFS)
+//!                                                            └─► cluster::raft (observed state)
 //! ```
 //!
-//! Wanted state flows down, reports flow up. `state`, `schedule`, `reconcile` and `agent/plan` are pure: values in, values out. Machines
-//! go on running while this process does not; it finds them again.
+//! Desired state flows down and reports flow up. `state`, `scheduler`, `controllers::reconcile` and `agent::plan` are
+//! pure: values in, values out. VMs keep running while this process is down and are rediscovered at startup.
 //!
-//! Every node listens at the ports of all machines (`ports`), and who comes by one wakes its machine; one that nobody uses is let rest
-//! (`agent/idle`).
+//! Every node listens on the ports of all VMs (`server::ports`), and a connection wakes its VM. Idle VMs sleep or
+//! suspend (`agent::idle`).
 //!
-//! Nodes talk to each other over TLS with certificates that the cluster issues (`identity`, `door`). A node that is cut off holds its
-//! machines, and then they are started elsewhere.
+//! Nodes communicate over TLS with cluster-issued certificates (`cluster::identity`, `cluster::peer_listener`). A
+//! partitioned node pauses its VMs, which then fail over to other nodes.
 
 pub mod agent;
 mod clock;

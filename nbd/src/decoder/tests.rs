@@ -29,7 +29,7 @@ fn bytes_of(requests: &[Request]) -> Vec<u8> {
     bytes
 }
 
-/// As a socket: gives what fits of so many bytes, and says how many.
+/// Simulates a socket read of up to `count_max` bytes and returns the count.
 fn receive(room: &mut Room, rest: &mut &[u8], count_max: usize) -> usize {
     let some = &rest[..count_max.min(rest.len())];
     let count = match room {
@@ -48,12 +48,12 @@ fn receive(room: &mut Room, rest: &mut &[u8], count_max: usize) -> usize {
     count
 }
 
-/// Reads the stream in the pieces that a socket might give, and takes what comes out.
+/// Feeds `stream` to the decoder in reads of the given sizes and collects the requests.
 fn run(decoder: &mut Decoder, stream: &[u8], pieces: &[usize]) -> Result<Vec<Request>, Violation> {
     run_with(decoder, &mut Spares::default(), stream, pieces)
 }
 
-/// The same with buffers that others may have used. A piece of 0 bytes: nothing has arrived.
+/// Like `run`, with a shared buffer pool. A size of 0 simulates a read that would block.
 fn run_with(
     decoder: &mut Decoder,
     spares: &mut Spares,
@@ -82,14 +82,14 @@ fn run_with(
     }
 }
 
-/// Looks for more, and finds that nothing has arrived.
+/// Simulates a read that would block.
 fn fall_idle(decoder: &mut Decoder, spares: &mut Spares) {
     assert_eq!(decoder.next(|_| true), Ok(None), "a request was left");
     let buffer = decoder.lend(spares).expect("all has been looked at");
     decoder.put_unread(buffer, spares);
 }
 
-/// What the connection holds, and what waits for any other.
+/// Buffer bytes held by the connection and by the pool.
 fn held(decoder: &Decoder, spares: &Spares) -> (usize, usize) {
     let kept = spares.small.iter().chain(&spares.large);
     (decoder.buffer.capacity(), kept.map(Vec::capacity).sum())
@@ -114,7 +114,7 @@ fn any_request() -> impl Strategy<Value = Request> {
     })
 }
 
-/// What one look at the socket brings; often nothing, or little.
+/// The size of one socket read; often zero or small.
 fn any_piece() -> impl Strategy<Value = usize> {
     prop_oneof![Just(0_usize), 1..100_usize, 1..100_000_usize]
 }
@@ -129,7 +129,7 @@ proptest! {
         last_piece in 1..100_000_usize,
         handshake_rest in prop_oneof![0..200_usize, 0..70_000_usize],
     ) {
-        // Else nothing would ever arrive.
+        // At least one read must be nonempty to make progress.
         let pieces = [pieces, vec![last_piece]].concat();
         let stream = bytes_of(&requests);
         let (first, rest) = stream.split_at(handshake_rest.min(stream.len()));
@@ -137,7 +137,6 @@ proptest! {
         prop_assert_eq!(run(&mut decoder, rest, &pieces), Ok(requests));
     }
 
-    /// A buffer that another connection has used is as good as a new one.
     #[test]
     fn connections_that_share_buffers_share_no_bytes(
         all in prop::collection::vec(prop::collection::vec(any_request(), 0..4), 2..4),
@@ -150,7 +149,7 @@ proptest! {
         let mut sent = vec![0; all.len()];
         let mut got = vec![Vec::new(); all.len()];
         let mut pieces = pieces.into_iter().cycle();
-        // At the end each gets what is left for it.
+        // Finally, deliver each connection's remaining bytes.
         let last = (0..all.len()).flat_map(|one| std::iter::repeat_n(one, 4));
         for (turn, is_last) in turns.into_iter().map(|turn| (turn, false)).chain(last.map(|one| (one, true))) {
             let one = turn % all.len();
@@ -181,7 +180,7 @@ proptest! {
         drop(run(&mut Decoder::new(Vec::new()), &stream, &[100]));
     }
 
-    /// Room comes and goes while a read is out: nothing is lost, nothing changes its place.
+    /// Admission may change during a pending read without losing or reordering requests.
     #[test]
     fn waiting_for_room_loses_nothing(
         requests in prop::collection::vec(any_request(), 1..12),
@@ -193,7 +192,7 @@ proptest! {
         let mut spares = Spares::default();
         let mut out = Vec::new();
         let mut lent: Option<Room> = None;
-        // At the end there is always room, and always something that has arrived.
+        // End with rounds that always admit requests and deliver data.
         let rooms = rooms.into_iter().chain(std::iter::repeat_n((true, true), 200));
         for (has_room, has_arrived) in rooms {
             if let Some(mut buffer) = lent.take() {
@@ -204,7 +203,7 @@ proptest! {
                     decoder.put_unread(buffer, &mut spares);
                 }
             }
-            // Looked at before anything is lent, and again while it is.
+            // Decode both before and while a buffer is lent.
             for _ in 0..2 {
                 while let Some(request) = decoder.next(|_| has_room).expect("well-formed") {
                     out.push(request);
@@ -237,7 +236,7 @@ fn reading_ahead_of_a_request_without_room_is_bounded() {
         (AHEAD_BYTES_MAX..AHEAD_BYTES_MAX + LARGE_BUFFER_BYTES).contains(&read),
         "{read}"
     );
-    // What was read ahead goes, and the memory that it took is nobody's then.
+    // Consuming the read-ahead data frees its memory.
     let got = run_with(&mut decoder, &mut spares, rest, &[usize::MAX]);
     assert_eq!(got, Ok(all));
     fall_idle(&mut decoder, &mut spares);
@@ -279,7 +278,6 @@ fn a_payload_that_was_promised_and_not_sent_takes_no_memory() {
     assert_eq!(decoder.buffer.capacity(), REQUEST_HEADER_BYTES);
 }
 
-/// A thousand idle connections must not hold what each of them once needed, nor what one needs.
 #[test]
 fn a_thousand_connections_that_were_busy_hold_no_buffer() {
     let mut spares = Spares::default();
@@ -299,7 +297,7 @@ fn a_thousand_connections_that_were_busy_hold_no_buffer() {
     }
     let of_all: usize = idle.iter().map(|decoder| held(decoder, &spares).0).sum();
     assert_eq!(of_all, 0);
-    // They took turns with one of each size.
+    // All connections reused one buffer of each size.
     assert_eq!(spares.count(), 2);
 }
 
@@ -325,7 +323,7 @@ fn spare_buffers_are_bounded() {
     assert!(spares.small.len() <= SPARES_MAX);
 }
 
-/// Depth 1 costs no memory that has to be made and freed again for each request.
+/// Queue depth 1 must not allocate a buffer per request.
 #[test]
 fn a_request_at_depth_one_comes_into_a_buffer_that_was_there() {
     let mut spares = Spares::default();
@@ -342,7 +340,7 @@ fn a_request_at_depth_one_comes_into_a_buffer_that_was_there() {
     assert!(places.iter().all(|place| *place == places[0]), "{places:?}");
 }
 
-/// The half of a request that is here is kept, and the buffer around it is not.
+/// The partial request is kept, but its receive buffer is released.
 #[test]
 fn a_connection_that_waits_for_the_rest_of_a_request_holds_what_is_here_of_it() {
     let all = [burst(), burst()].concat();
@@ -358,7 +356,7 @@ fn a_connection_that_waits_for_the_rest_of_a_request_holds_what_is_here_of_it() 
     assert_eq!(got, all);
 }
 
-/// Bytes that land in the buffer are copied out of it, so of a large payload few should.
+/// Bytes in the receive buffer must be copied, so most of a large payload should bypass it.
 #[test]
 fn large_payloads_come_into_their_own_memory_also_behind_a_burst() {
     let mut spares = Spares::default();

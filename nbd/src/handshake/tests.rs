@@ -264,7 +264,7 @@ fn a_context_is_set_for_one_export_and_only_by_its_whole_name() {
     assert_eq!(got, [context, (reply::ACK, vec![])]);
     assert!(handshake.features("disk").allocation);
     assert!(!handshake.features("other").allocation);
-    // Each set replaces the last, also if it sets nothing or cannot be read.
+    // Each SET replaces the previous selection, even if it is empty or malformed.
     for data in [queries("disk", &["base:"]), queries("disk", &[]), vec![1]] {
         let mut handshake = structured();
         let first = queries("disk", &["base:allocation"]);

@@ -1,4 +1,4 @@
-//! The two ends of a machine that moves while it runs. What the steps mean is in `state/moves.rs`.
+//! The source and target sides of a live migration. `state/moves.rs` defines the steps.
 
 use std::time::Duration;
 
@@ -12,14 +12,14 @@ use crate::hypervisor::{Hypervisor, HypervisorError, VmInstance};
 use crate::state::{Command, Move, Moving, Refused, Vm};
 use crate::storage::Storage;
 
-/// Of unpublished bytes: with less the machine may be paused.
+/// The VM may be paused once its unpublished bytes are at most this.
 const LITTLE_BYTES: u64 = 4 << 20;
-/// Drains before that; one that writes faster than the store takes it is paused all the same.
+/// Drains before the pause. A VM that writes faster than the store accepts is then paused anyway.
 const DRAINS_MAX: usize = 8;
-/// For the last of its memory, however long its disks take.
+/// Minimum downtime allowed for the final memory transfer, however long the disks take.
 const MEMORY_TIME_MIN: Duration = Duration::from_millis(20);
 
-/// Makes the disks of a machine that was handed over to this node its own, before it goes on here.
+/// Takes ownership of the disks of a VM that was handed over to this node, before the VM resumes.
 pub(crate) async fn take(
     cluster: &Cluster,
     disks: &impl Storage,
@@ -40,7 +40,7 @@ pub(crate) async fn take(
 }
 
 impl<H: Hypervisor, D: Storage> Agent<H, D> {
-    /// Waits for a machine that is to come.
+    /// Prepares the disks and the hypervisor for an incoming VM.
     pub(super) async fn receive(&self, vm: &Vm) -> Result<(), StepError> {
         let Some(moves) = vm.moving else {
             return Ok(());
@@ -68,7 +68,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         }
     }
 
-    /// Sends one that runs here. If anything fails before it is handed over, it goes on.
+    /// Migrates a local VM away. After a failure before the handover, the VM keeps running here.
     pub(super) async fn send(&self, vm: &Vm, machine: &VmInstance) -> Result<(), StepError> {
         let Some(moves) = vm.moving else {
             return Ok(());
@@ -79,7 +79,8 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         };
         tracing::warn!(machine = %machine.name, %error, "migration failed");
         let why = error.to_string();
-        // Refused if it was handed over. Then it must not go on here, and the next look ends it; nor if nobody can say.
+        // This is refused after the handover; the next agent pass then kills the local instance. The VM must not resume
+        // here in that case, or if the outcome is unknown.
         self.tell_moving(vm, moves, Moving::Failed { why }).await?;
         let is_ours = self.cluster.known().look(|state| {
             let placement = state.vms.get(&machine.name)?.placement?;
@@ -113,12 +114,12 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         let there = self.cluster.client(moves.to.node)?;
         let path = format!("/cluster/incoming/{name}/{}", moves.to.generation);
         let line = there.open(&path).await.map_err(AskError::from)?;
-        // The last drain says what its disks will take of the pause.
+        // The last drain's duration estimates the disks' share of the downtime.
         let downtime = Duration::from_millis(u64::from(moves.downtime_max_ms));
         let memory = downtime.saturating_sub(storage).max(MEMORY_TIME_MIN);
         self.hypervisor.send(machine, line, memory).await?;
         tracing::debug!(machine = %name, "paused");
-        // From here on.
+        // Downtime is measured from here.
         let paused = Instant::now();
         self.drain(vm).await?;
         self.tell_moving(vm, moves, Moving::HandOver).await?;
@@ -136,7 +137,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         Ok(self.hypervisor.end(machine).await?)
     }
 
-    /// Returns how many bytes have come since.
+    /// Drains the VM's disks and returns the bytes written meanwhile.
     pub(super) async fn drain(&self, vm: &Vm) -> Result<u64, StepError> {
         let mut left = 0_u64;
         for disk in &vm.spec.disks {

@@ -1,12 +1,13 @@
-//! Machines whose memory is in the store while they rest: a volume like a disk, that is read once.
+//! Suspend and resume. A suspended VM's memory is saved to a volume in the store and used once.
 //!
 //! ```text
-//! held ─► memory and disks to the store ─► Keep: it must not go on here ─► it ends, its disks are let go ─► rests
-//!      ─► placed ─► disks opened ─► loaded, and stands still ─► Recall: this memory is used now or never ─► goes on, or boots
+//! suspend: pause ─► publish memory and disks ─► Keep (must not resume here) ─► kill, release disks
+//! resume:  place ─► open disks ─► load memory, paused ─► Recall (consumes the memory) ─► resume or boot
 //! ```
 //!
-//! A memory fits its disks only as they were when it was taken. So it is called back in the state, by one node and once, before anything
-//! runs with it; and a disk that has been written to since is another cut. Whatever fails before `Keep`, the machine goes on.
+//! Saved memory is valid only with the disk contents it was saved with. One node therefore consumes it in the cluster
+//! state, once, before the guest runs, and a changed cut reveals a modified disk. The VM survives any failure before
+//! `Keep`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -20,22 +21,22 @@ use crate::hypervisor::{Hypervisor, HypervisorError, Status, VmInstance};
 use crate::state::{Command, Found, Memory, Refused, State, Vm, Wanted};
 use crate::storage::Storage;
 
-/// Between QEMU and the volume.
+/// Buffer size between QEMU and the memory volume.
 const PIPE_BYTES: usize = 1 << 20;
-/// For what is left of it at the end.
+/// Downtime limit for the final part of the memory transfer.
 const SEND_TIME: Duration = Duration::from_secs(1);
-/// How often a memory is loaded, and how long apart at first: half a minute in all, as a store may be away for a moment. Then it boots:
-/// what cannot be read would keep it down for ever.
+/// Attempts to load saved memory. The backoff totals half a minute, to outlast a short store outage. The VM then boots,
+/// because unreadable memory would otherwise keep it down forever.
 const LOADS_MAX: u32 = 7;
 const LOAD_PAUSE: Duration = Duration::from_millis(500);
-/// What a memory takes beside itself, as the state of devices. What is not written takes no space.
+/// Extra volume space for overhead such as device state. Unwritten space costs nothing.
 const MORE_MB: u64 = 512;
 
-/// Which cut each disk is, as it was opened. None: it holds writes of which no cut is made yet.
+/// Each disk's cut when it was opened. `None` if the disk has writes that are in no cut yet.
 pub(super) type Cuts = BTreeMap<Name, Option<u64>>;
 
 impl<H: Hypervisor, D: Storage> Agent<H, D> {
-    /// Until all of it is in the store, and the cluster knows.
+    /// Saves the VM to the store and records that in the cluster state.
     pub(super) async fn suspend(
         &self,
         vm: &Vm,
@@ -58,8 +59,8 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         }
     }
 
-    /// Returns once it is not to be suspended any more: somebody needs it, and must not wait until all of its memory has gone to the store
-    /// and come back (protocol rule 36).
+    /// Returns when the suspend is cancelled. A VM that is needed again must not wait for its memory to be saved and
+    /// reloaded (protocol rule 36).
     async fn wanted_otherwise(&self, vm: &Vm) {
         let mut changes = self.cluster.known().changes();
         let is_same = |state: &State| {
@@ -73,9 +74,9 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         }
     }
 
-    /// It was held, if at all, for something that is not wanted any more.
+    /// Resumes the VM after a cancelled suspend, if it should still run here.
     async fn runs_on(&self, vm: &Vm, machine: &VmInstance) -> Result<(), StepError> {
-        // A node that was away may know what was wanted before another one got it.
+        // After a partition, the local state may predate the VM's placement on another node.
         let current = self.cluster.current().await?;
         let is_to_run = current.look(|state| {
             let here = state.nodes.get(&self.cluster.me);
@@ -87,7 +88,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
             self.still_ours()?;
             self.hypervisor.resume(machine).await?;
         }
-        // What is in the store of its memory goes before the next one, or with the machine: it must not wait for that now.
+        // Do not delay the VM for cleanup. The memory volume is deleted before the next suspend or with the VM.
         Ok(())
     }
 
@@ -98,7 +99,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         generation: Generation,
     ) -> Result<Memory, StepError> {
         let name = vm.spec.name.of_memory();
-        // Of another time.
+        // Delete any volume left by an earlier suspend.
         self.disks.delete(&name, generation).await?;
         let size_mb = vm.spec.memory_mb.saturating_add(MORE_MB);
         let volume = DiskSpec {
@@ -109,13 +110,13 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         };
         self.disks.make(&volume).await?;
         self.disks.open(&name, generation).await?;
-        // Most of it while it runs.
+        // Publish most disk data while the VM still runs.
         self.drain(vm).await?;
-        // One that writes to its memory all the time would never be all there.
+        // Pause first, or the transfer might never converge for a guest that keeps dirtying memory.
         self.hypervisor.pause(machine).await?;
         let (theirs, ours) = tokio::io::duplex(PIPE_BYTES);
         let sent = async {
-            // It stands still already.
+            // The VM is already paused.
             self.hypervisor.send(machine, theirs, SEND_TIME).await?;
             Ok(self.hypervisor.finish_sending(machine).await?)
         };
@@ -133,7 +134,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         Ok(Memory { bytes, cuts })
     }
 
-    /// Lets go of it, and says how the machine rests.
+    /// Releases or deletes the memory volume, and returns whether the VM is suspended or asleep.
     pub(super) async fn release_memory(
         &self,
         vm: &Vm,
@@ -147,7 +148,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         Ok(Found::Asleep)
     }
 
-    /// Lets it go on where it was. False: it has to boot.
+    /// Resumes the VM from saved memory. Returns false if the VM must boot instead.
     pub(super) async fn recall(
         &self,
         vm: &Vm,
@@ -169,9 +170,11 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         if loaded.is_err() {
             self.hypervisor.end(&machine).await.ok();
         }
-        // That took a while. Until it is used up it is whole, here or elsewhere, whatever becomes of this process and its node.
+        // Loading is slow, so recheck ownership. Until consumed, the saved memory stays usable on any node, even if
+        // this process or node fails.
         self.still_ours()?;
-        // If it is not known whether it is, the next look is: one that stands still goes on, unless its memory is in the store.
+        // If the outcome is unknown, the next agent pass resolves it: a paused VM resumes unless its saved memory is
+        // still unconsumed.
         if !self.use_up(vm, generation).await? {
             self.hypervisor.end(&machine).await.ok();
             let why = "an earlier resume already used its saved memory";
@@ -186,7 +189,8 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         Ok(true)
     }
 
-    /// From here on nobody else goes on with its memory. False: somebody has, and may have written.
+    /// Consumes the saved memory so that no other instance resumes from it. Returns false if an earlier instance
+    /// consumed it and may have written to the disks.
     async fn use_up(&self, vm: &Vm, generation: Generation) -> Result<bool, StepError> {
         let recall = Command::Recall {
             vm: vm.spec.name.clone(),
@@ -197,7 +201,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
             Err(AskError::Refused(Refused::Stale(_))) => {}
             Err(error) => return Err(error.into()),
         }
-        // Or it was placed elsewhere while its memory came.
+        // The refusal can also mean that the VM was placed elsewhere while its memory loaded.
         let is_here = self.cluster.current().await?.look(|state| {
             let placement = state.vms.get(&vm.spec.name)?.placement?;
             Some((placement.node, placement.generation) == (self.cluster.me, generation))
@@ -208,7 +212,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         }
     }
 
-    /// Whoever used it is to know that what it had in memory is gone. Returns whether it goes on.
+    /// Tells the user that the VM's memory is lost. Always returns false (not resumed).
     async fn must_boot(&self, (vm, generation): (&Vm, Generation), why: &str) -> bool {
         let what = format!("booting instead of resuming: {why}");
         tracing::warn!(machine = %vm.spec.name, "{what}");
@@ -216,7 +220,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         false
     }
 
-    /// A store or a GlideFS that is away for a moment must not cost it.
+    /// Loads with retries, so that a short store or GlideFS outage does not lose the saved memory.
     async fn load_patiently(
         &self,
         vm: &Vm,
@@ -248,13 +252,13 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         let read = self.disks.read(&name, memory.bytes, theirs);
         let (read, runs) = join(read, self.hypervisor.recall(machine, ours)).await;
         if let Err(error) = runs {
-            // The first of the two to break off knows why.
+            // Prefer the read error, which is the root cause if there is one.
             return read.map_err(StepError::from).and(Err(error.into()));
         }
         Ok(())
     }
 
-    /// Nobody needs it any more. What cannot be deleted now is deleted before the next one, or with the machine.
+    /// Deletes the obsolete memory volume. On failure it is deleted before the next suspend or with the VM.
     pub(super) async fn forget_memory(&self, vm: &Vm, generation: Generation) {
         if vm.memory.is_none() {
             return;

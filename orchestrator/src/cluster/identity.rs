@@ -1,7 +1,7 @@
-//! Who a node is to the others: a certificate that the cluster issued, for a name made of its id.
+//! Node identity: a certificate from the cluster CA for a name derived from the node ID.
 //!
-//! Each node has the cluster's own key, so that any of them lets the next one in, and makes itself a new certificate long before its own
-//! is over. Nothing is answered to who has no certificate but the request for one, and nothing to a node that was let go.
+//! Every node has the CA key, so any node can admit a new node and renew its own certificate well before expiry. A peer
+//! without a certificate may only request one. Removed nodes are refused.
 
 use std::io::Write as _;
 use std::os::unix::fs::OpenOptionsExt as _;
@@ -24,14 +24,14 @@ use crate::clock::now_ms;
 
 const FILE: &str = "identity.json";
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
-/// A certificate is good for so long, and renewed after a third of it.
+/// Certificate lifetime. A certificate is renewed after a third of it.
 const VALID_MS: u64 = 90 * DAY_MS;
 const FRESH_MS: u64 = 30 * DAY_MS;
-/// Of the clocks of two nodes.
+/// Tolerated clock skew between nodes.
 const SKEW_MS: u64 = DAY_MS;
 const LOOK_EVERY: Duration = Duration::from_secs(60 * 60);
 
-/// A node's certificate and keys, and the cluster's. All are PEM.
+/// The certificates and keys of a node and of the cluster CA, in PEM.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct Identity {
     pub cluster: String,
@@ -42,12 +42,12 @@ pub struct Identity {
     issued_ms: u64,
 }
 
-/// What a node shows to others now.
+/// TLS configurations with the node's current certificate.
 #[derive(Debug)]
 pub(crate) struct TlsConfigs {
-    /// To who calls.
+    /// For incoming connections.
     pub(crate) server: watch::Sender<Arc<ServerConfig>>,
-    /// To who is called.
+    /// For outgoing connections.
     pub(crate) client: watch::Sender<Arc<ClientConfig>>,
 }
 
@@ -57,7 +57,6 @@ impl std::fmt::Debug for Identity {
     }
 }
 
-/// What is wrong with one.
 #[derive(Debug, thiserror::Error)]
 #[error("node identity: {0}")]
 pub struct IdentityError(String);
@@ -70,12 +69,12 @@ impl IdentityError {
 
 type Made<T> = Result<T, IdentityError>;
 
-/// By which name others call a node.
+/// The node's TLS server name.
 pub(crate) fn host(node: NodeId) -> String {
     format!("{node}.blixard")
 }
 
-/// The same each time, so that what it signs is always from the same issuer.
+/// The CA parameters. They are fixed so that all certificates have the same issuer.
 fn of_the_cluster() -> CertificateParams {
     let mut params = CertificateParams::default();
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -87,7 +86,7 @@ fn of_the_cluster() -> CertificateParams {
 }
 
 impl Identity {
-    /// Of a new cluster's first node.
+    /// Creates a cluster CA and the first node's identity.
     pub fn found(node: NodeId) -> Made<Self> {
         let key = KeyPair::generate().map_err(IdentityError::new)?;
         let cluster = of_the_cluster().self_signed(&key);
@@ -101,7 +100,7 @@ impl Identity {
         founder.issue(node)
     }
 
-    /// Of another node of the same cluster.
+    /// Issues an identity for a node of this cluster.
     pub fn issue(&self, node: NodeId) -> Made<Self> {
         let cluster_key = KeyPair::from_pem(&self.cluster_key).map_err(IdentityError::new)?;
         let issuer = Issuer::new(of_the_cluster(), cluster_key);
@@ -121,13 +120,14 @@ impl Identity {
         })
     }
 
-    /// Or made while the clock was ahead: for the others it is not valid yet.
+    /// Whether renewal is due. Includes a certificate issued while the clock was ahead, which peers see as not yet
+    /// valid.
     fn is_old(&self) -> bool {
         let now = now_ms();
         now > self.issued_ms + FRESH_MS || now < self.issued_ms
     }
 
-    /// As it is, or with a new certificate.
+    /// Renews and saves the certificate if renewal is due.
     pub(crate) fn renewed(self, node: NodeId, folder: &Path) -> Made<Self> {
         if !self.is_old() {
             return Ok(self);
@@ -144,7 +144,7 @@ impl Identity {
         })
     }
 
-    /// Renews it and shows the new one, for as long as the process runs.
+    /// Periodically renews the certificate and updates the TLS configurations. Never returns.
     pub(crate) async fn keep_fresh(mut self, (node, folder): (NodeId, PathBuf), shown: TlsConfigs) {
         loop {
             tokio::time::sleep(LOOK_EVERY).await;
@@ -166,7 +166,7 @@ impl Identity {
         }
     }
 
-    /// The one that a folder has, if it has one.
+    /// Reads the identity saved in a directory, if any.
     pub fn read(folder: &Path) -> Made<Option<Self>> {
         match std::fs::read(folder.join(FILE)) {
             Ok(bytes) => Ok(Some(
@@ -177,7 +177,7 @@ impl Identity {
         }
     }
 
-    /// For its owner's eyes alone.
+    /// Saves the identity atomically, with mode 0600.
     pub fn write(&self, folder: &Path) -> Made<()> {
         let part = folder.join("identity.part");
         let written = || {
@@ -190,13 +190,13 @@ impl Identity {
             file.write_all(&serde_json::to_vec(self)?)?;
             file.sync_all()?;
             std::fs::rename(&part, folder.join(FILE))?;
-            // Its name too: the others let in nobody else by the invitation that this came by.
+            // Make the rename durable: the invitation is spent and admits no other node.
             std::fs::File::open(folder)?.sync_all()
         };
         written().map_err(IdentityError::new)
     }
 
-    /// For who is called. Strangers get in, and no further than to ask for an identity.
+    /// Accepts clients without a certificate too, so that they can request an identity.
     fn server(&self) -> Made<Arc<ServerConfig>> {
         let roots = Arc::new(roots(&self.cluster)?);
         let verifier = WebPkiClientVerifier::builder_with_provider(roots, provider());
@@ -210,7 +210,6 @@ impl Identity {
         Ok(Arc::new(config.map_err(IdentityError::new)?))
     }
 
-    /// For who calls.
     fn client(&self) -> Made<Arc<ClientConfig>> {
         let (chain, key) = self.own()?;
         let config = ClientConfig::builder_with_provider(provider())
@@ -238,7 +237,7 @@ pub(crate) fn is_of(certificate: &CertificateDer<'_>, node: NodeId) -> bool {
     parsed.is_ok_and(|it| name.is_ok_and(|name| verify_server_name(&it, &name).is_ok()))
 }
 
-/// For who has no identity, and knows the cluster's certificate.
+/// Client configuration for a joining node, which has only the CA certificate.
 pub(crate) fn stranger(cluster: &str) -> Made<Arc<ClientConfig>> {
     let config = ClientConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()
@@ -247,7 +246,7 @@ pub(crate) fn stranger(cluster: &str) -> Made<Arc<ClientConfig>> {
     Ok(Arc::new(config.with_no_client_auth()))
 }
 
-/// By name: where another crate of the same build brings a second one, none would be the default.
+/// Selected explicitly: rustls has no default if another crate in the build enables a second provider.
 fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::aws_lc_rs::default_provider())
 }
@@ -294,7 +293,7 @@ mod tests {
             };
             issued.renewed(me, folder.path()).expect("renewed")
         };
-        // By a clock that was ahead: nobody lets it in before then.
+        // Issued while the clock was ahead, so peers would reject it as not yet valid.
         let early = renewed(now_ms() + FRESH_MS);
         assert_ne!(early.certificate, fresh.certificate);
         let renewed = renewed(now_ms() - FRESH_MS - 1000);

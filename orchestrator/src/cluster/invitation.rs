@@ -1,4 +1,4 @@
-//! How a node comes into a cluster: by a text that somebody brings there, good for one node and for a while.
+//! Joining a cluster with an invitation: an expiring token that admits one node.
 
 use std::sync::Arc;
 
@@ -12,12 +12,11 @@ use tokio::sync::watch;
 use super::identity::{self, Identity, IdentityError};
 use super::tls::Tls;
 
-/// What the cluster knows of a secret.
+/// The cluster stores only this hash of an invitation's secret.
 pub(crate) fn hash(secret: &str) -> String {
     blake3::hash(secret.as_bytes()).to_hex().to_string()
 }
 
-/// Why it is of no use.
 #[derive(Debug, thiserror::Error)]
 pub enum JoinError {
     #[error("{0}")]
@@ -26,7 +25,7 @@ pub enum JoinError {
     Identity(#[from] IdentityError),
 }
 
-/// Becomes somebody. May be repeated by the same node.
+/// Exchanges the invitation for an identity. The same node may retry.
 pub(crate) async fn accept(invitation: &Invitation, me: NodeId) -> Result<Identity, JoinError> {
     let (_, stranger) = watch::channel(identity::stranger(&invitation.cluster)?);
     let client = Client {

@@ -1,4 +1,4 @@
-//! Where other nodes come in: TLS, with a certificate of the cluster on both sides.
+//! Accepts connections from other nodes over mutual TLS.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -18,27 +18,27 @@ use super::identity;
 use super::raft::Cluster;
 use super::tls::set_up;
 
-/// Handshakes at a time: one more ends the oldest. Guests reach this door too, and one that says nothing must keep no
-/// node out. Far more than all nodes have at once, whose every request is a connection.
+/// Concurrent handshakes; another one evicts the oldest. Guests can reach this port, and their silent connections must
+/// not lock nodes out. The limit is far above the nodes' needs, even at one connection per request.
 const HANDSHAKES_MAX: usize = 2048;
 /// Connections at a time; further ones wait.
 const MEMBERS_MAX: usize = 1024;
 const STRANGERS_MAX: usize = 16;
-/// All that somebody without a certificate has: one request.
+/// Timeout for a handshake, and for the request of a peer without a certificate.
 const STRANGER_TIME: Duration = Duration::from_secs(10);
-/// After an error that may last, as too many open files.
+/// Delay after an accept error that may persist, such as EMFILE.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// What is answered to whom.
+/// The routes for each kind of peer.
 #[derive(Clone, Debug)]
 pub(crate) struct Routes {
     pub(crate) members: Router,
     pub(crate) strangers: Router,
-    /// To nodes that were let go.
+    /// For removed nodes.
     pub(crate) gone: Router,
 }
 
-/// For as long as the process runs.
+/// Accepts connections until the process exits.
 pub(crate) async fn serve(
     listener: TcpListener,
     tls: watch::Receiver<Arc<ServerConfig>>,
@@ -65,12 +65,12 @@ pub(crate) async fn serve(
     }
 }
 
-/// Those that are under way, the oldest first.
+/// Pending handshakes, oldest first.
 #[derive(Debug, Default)]
 struct Handshakes(VecDeque<oneshot::Sender<()>>);
 
 impl Handshakes {
-    /// One more. What is returned is over once it has to give way.
+    /// Registers a handshake. The receiver completes when that handshake is evicted.
     fn begin(&mut self) -> oneshot::Receiver<()> {
         self.0.retain(|under_way| !under_way.is_closed());
         if self.0.len() == HANDSHAKES_MAX {
@@ -82,7 +82,7 @@ impl Handshakes {
     }
 }
 
-/// Who has no certificate must not be in the way of who has one.
+/// Has separate connection limits so that unauthenticated peers cannot starve members.
 #[derive(Clone)]
 struct PeerListener {
     tls: watch::Receiver<Arc<ServerConfig>>,
@@ -109,7 +109,7 @@ impl PeerListener {
         let is_member = certificates.is_some() && !is_gone;
         let builder = Builder::new(TokioExecutor::new());
         let stream = TokioIo::new(stream);
-        // Whoever left in the middle knows why.
+        // Connection errors are ignored: a peer that disconnects knows the cause.
         if is_member {
             let _permit = acquire(&self.members).await;
             let service = TowerToHyperService::new(self.routes.members);
@@ -118,7 +118,7 @@ impl PeerListener {
                 .await
                 .ok();
         } else {
-            // Those who wait have a connection each.
+            // Bound the wait, because each waiter holds a connection.
             let permit = tokio::time::timeout(STRANGER_TIME, acquire(&self.strangers)).await;
             let Ok(_permit) = permit else {
                 return;
@@ -127,7 +127,7 @@ impl PeerListener {
                 true => self.routes.gone,
                 false => self.routes.strangers,
             });
-            // One request at a time, each with a body of its own: HTTP/2 would allow hundreds.
+            // Allow one request body at a time. HTTP/2 would allow hundreds.
             let builder = builder.http1_only();
             let served = builder.serve_connection(stream, service);
             tokio::time::timeout(STRANGER_TIME, served).await.ok();
@@ -137,7 +137,7 @@ impl PeerListener {
 
 impl PeerListener {
     fn is_gone(&self, certificates: &[CertificateDer<'_>]) -> bool {
-        // One whose vote counts still is needed for the change by which it does not: it may even lead.
+        // A removed node that is still a Raft member is needed to commit its removal, and may even be the leader.
         let counts = self.cluster.left_behind();
         self.cluster.known().look(|state| {
             let mut gone = state.gone().filter(|it| !counts.contains(it));
@@ -165,7 +165,7 @@ mod tests {
         assert!(!silent.iter_mut().any(is_over));
         let mut next = handshakes.begin();
         assert!(is_over(&mut silent[0]) && !is_over(&mut silent[1]));
-        // One that is done makes room, wherever it stands.
+        // A finished handshake frees a slot, wherever it is in the queue.
         drop(silent.remove(7));
         let _another = handshakes.begin();
         assert!(!is_over(&mut silent[1]) && !is_over(&mut next));

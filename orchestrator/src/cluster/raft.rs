@@ -1,7 +1,7 @@
-//! The only door to consensus: commands go in, and every node has the same state.
+//! The only interface to consensus: replicates commands so that every node has the same state.
 //!
-//! Raft is `openraft`; what it keeps is in `raft.redb`, and for a moment in `raft.journal` beside it ([`log`]), the state in memory is made again from it at each start.
-//! A node that does not lead passes on what it is asked to the one that does.
+//! Built on `openraft`. Persistent data is in `raft.redb`, with the newest entries in `raft.journal` ([`log`]). The
+//! in-memory state is rebuilt at startup. Followers forward requests to the leader.
 
 mod batch;
 mod cache_reports;
@@ -51,15 +51,15 @@ openraft::declare_raft_types!(
 
 const FILE: &str = "raft.redb";
 const NO_QUORUM: &str = "no quorum: this node cannot reach a majority of the voters; `blixard nodes` names the missing nodes";
-/// A cluster without a leader for so long answers so.
+/// How long to wait for a leader before reporting that there is none.
 const LEADER_WAIT_MAX: Duration = Duration::from_secs(15);
-/// Who asks in the middle of an election waits so long for its end.
+/// How long a request waits for an election to finish.
 const ELECTION_WAIT_MAX: Duration = Duration::from_secs(5);
 const LOOK_EVERY: Duration = Duration::from_millis(50);
-/// For this node to apply what the leader has.
+/// How long to wait for this node to catch up with the leader.
 const CATCH_UP_WAIT_MAX: Duration = Duration::from_secs(10);
 
-/// This node's part in the cluster.
+/// This node's handle to the Raft cluster.
 #[derive(Clone)]
 pub struct Cluster {
     raft: Raft<Types>,
@@ -80,11 +80,10 @@ impl std::fmt::Debug for Cluster {
     }
 }
 
-/// What a folder has of a cluster, and who that makes this node.
+/// The Raft data and node ID stored in a data directory.
 #[derive(Clone, Debug)]
 pub struct Stored(Log);
 
-/// Why there is no cluster to be part of.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
     #[error("{file}: {why}; is another blixardd using this data directory?")]
@@ -95,12 +94,12 @@ pub enum OpenError {
     NoLeader,
 }
 
-/// Why a command has no effect, or none that is known.
+/// Why a command failed or has an unknown outcome.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum AskError {
     #[error(transparent)]
     Refused(#[from] Refused),
-    /// It may be done all the same: ask again with the same id.
+    /// The command may still be applied: retry with the same ID.
     #[error("the cluster is unavailable ({0}); try again")]
     Unavailable(String),
     #[error("invalid request: {0}")]
@@ -122,7 +121,7 @@ impl From<ClientError> for AskError {
 }
 
 impl Stored {
-    /// Opens what is there, or makes a new node.
+    /// Opens the stored data, or creates it with a new node ID.
     pub fn open(folder: &Path) -> Result<Self, OpenError> {
         let path = folder.join(FILE);
         let log = Log::open(&path).map_err(|error| OpenError::File {
@@ -132,7 +131,7 @@ impl Stored {
         Ok(Self(log))
     }
 
-    /// In a simulation.
+    /// Opens a simulated disk.
     #[cfg(test)]
     pub(crate) fn in_memory(disk: &Disk, node: NodeId) -> Self {
         Self(Log::in_memory(disk, node))
@@ -142,14 +141,14 @@ impl Stored {
         self.0.node()
     }
 
-    /// Whether it has led a cluster. One that was begun by itself has, and one that waits to be let into another has not.
+    /// Whether the stored vote is for this node. Distinguishes a node that founded a cluster from one waiting to join.
     pub(crate) fn has_led(&self) -> bool {
         self.0.has_voted_for(self.0.node())
     }
 }
 
 impl Cluster {
-    /// Takes part from here on. Without a leader yet: see [`Cluster::wait_for_a_leader`].
+    /// Starts Raft. There may be no leader yet: see [`Cluster::wait_for_a_leader`].
     pub(crate) async fn open(
         stored: Stored,
         peers: Peers,
@@ -186,7 +185,7 @@ impl Cluster {
         })
     }
 
-    /// With one, all that was ever committed is applied here too.
+    /// Waits until there is a leader and this node has applied all committed entries.
     pub async fn wait_for_a_leader(&self) -> Result<(), OpenError> {
         let wait = self.raft.wait(Some(LEADER_WAIT_MAX));
         let led = wait.metrics(|it| it.current_leader.is_some(), "a leader");
@@ -198,7 +197,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Has a command applied on all nodes, and returns what came of it.
+    /// Replicates a command and returns its outcome.
     pub async fn ask(&self, id: Option<String>, command: Command) -> Result<Done, AskError> {
         if command.schema() > self.replica.look(|state| state.schema) {
             return Err(AskError::TooNew);
@@ -208,16 +207,16 @@ impl Cluster {
             at_ms: now_ms(),
             command,
         };
-        // An entry that cannot be read back would end every node that has it, at each start again.
+        // An entry that cannot be deserialized would stop every node that has it, again at every restart.
         let written = serde_json::to_vec(&request).expect("a document");
         serde_json::from_slice::<Request>(&written)
             .map_err(|error| AskError::Senseless(error.to_string()))?;
-        // Most of those who wait for an answer have little more than the question.
+        // Boxed to keep the callers' futures small.
         Ok(Box::pin(self.propose(request)).await??)
     }
 
-    /// Has a decision of the leader applied, if this node leads still: one that was cut off thinks that all others are lost, and must
-    /// not have that passed on to whoever leads by then.
+    /// Commits a leader decision without forwarding. A partitioned leader considers all other nodes lost, and its
+    /// decisions must not reach the new leader.
     pub(crate) async fn decide(&self, command: Command) -> Result<Done, AskError> {
         let request = Request {
             id: None,
@@ -250,7 +249,7 @@ impl Cluster {
         }
     }
 
-    /// The state as of now: all that was answered before, by any node, is in it.
+    /// Linearizable read: the state includes every command that any node acknowledged before this call.
     pub async fn current(&self) -> Result<&Replica, AskError> {
         let began = Instant::now();
         loop {
@@ -278,7 +277,7 @@ impl Cluster {
         }
     }
 
-    /// How far the others have to apply, to know what is known here now. Of a leader.
+    /// The log index that a follower must apply for a linearizable read. Leader only.
     pub(crate) async fn index(&self) -> Result<Option<u64>, AskError> {
         let has_committed = self.has_committed.load(Ordering::Acquire);
         let index = self.read_index().await?;
@@ -297,8 +296,8 @@ impl Cluster {
         }
     }
 
-    /// A leader that restarts keeps its term, but not its commit index. Until it commits a new entry, its read index can be
-    /// older than writes that it acknowledged before the restart.
+    /// A leader that restarts keeps its term, but not its commit index. Until it commits a new entry, its read index
+    /// can be older than writes that it acknowledged before the restart.
     async fn commit_once(&self) -> Result<(), AskError> {
         if !self.has_committed.load(Ordering::Acquire) {
             let write = Box::pin(self.raft.client_write(Batch(Vec::new())));
@@ -334,8 +333,8 @@ impl Cluster {
 
     /// The best available state without a quorum, for display only.
     ///
-    /// The commit index is not stored, so after a restart Raft applies nothing until it has a leader. In that case the state
-    /// comes from the whole local log, whose last entries may never be committed.
+    /// The commit index is not stored, so after a restart Raft applies nothing until it has a leader. In that case the
+    /// state comes from the whole local log, whose last entries may never be committed.
     pub(crate) async fn last_known(&self) -> crate::state::State {
         use openraft::RaftLogReader as _;
         let applied = self.raft.metrics().borrow().last_applied;
@@ -359,17 +358,16 @@ impl Cluster {
         state
     }
 
-    /// The state as this node knows it.
+    /// The local state, which may be stale.
     pub fn known(&self) -> &Replica {
         &self.replica
     }
 
-    /// Whether it is this node that decides.
     pub fn is_leader(&self) -> bool {
         self.raft.metrics().borrow().current_leader == Some(self.me)
     }
 
-    /// For how long this node has not been part of a majority, as far as it can tell: nobody leads it, or nobody follows it.
+    /// Time since this node last knew itself to be part of a quorum, as leader or follower.
     pub fn cut_off_for(&self) -> Duration {
         if self.ended().is_some() {
             return Duration::MAX;
@@ -380,7 +378,7 @@ impl Cluster {
         }
     }
 
-    /// When it was last. None: not since this process began.
+    /// Time of the last quorum contact, or `None` if there was none since the process started.
     pub(crate) fn led_at(&self) -> Option<Instant> {
         self.led.last()
     }
@@ -392,7 +390,7 @@ impl Cluster {
         metrics.membership_config.membership().nodes().count() == 1
     }
 
-    /// Why Raft has ended, if it has: its disk fails, mostly.
+    /// The error that stopped Raft, if any. Usually a disk failure.
     pub(crate) fn ended(&self) -> Option<String> {
         let metrics = self.raft.metrics();
         let state = metrics.borrow().running_state.clone();
@@ -411,7 +409,7 @@ impl Cluster {
         client.map_err(|error| AskError::unavailable(&error))
     }
 
-    /// Writes nothing more.
+    /// Shuts Raft down; no writes follow.
     pub async fn close(self) {
         if let Err(error) = self.raft.shutdown().await {
             tracing::warn!(%error, "Raft did not shut down cleanly");
@@ -419,7 +417,8 @@ impl Cluster {
     }
 }
 
-/// True after a moment without a leader, unless there has been none for too long. Nothing was done by then.
+/// During an election, sleeps briefly and returns true, up to `ELECTION_WAIT_MAX`. The request has had no effect, so
+/// the caller can retry.
 async fn is_between_leaders(to: &ForwardToLeader<NodeId, BasicNode>, began: Instant) -> bool {
     let is_between = to.leader_id.is_none() && began.elapsed() < ELECTION_WAIT_MAX;
     if is_between {

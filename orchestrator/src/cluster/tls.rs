@@ -16,18 +16,18 @@ use tokio_rustls::TlsConnector;
 
 use super::identity::host;
 
-/// A connection between nodes is over after so many signs of life that were not answered.
+/// TCP keepalive interval and probe count between nodes.
 const KEEPALIVE: Duration = Duration::from_secs(2);
 
 const KEEPALIVES: u32 = 3;
 
-/// By the certificates of a cluster, as they are at the moment.
+/// Connects with the node's current certificate.
 #[derive(Debug)]
 pub(crate) struct Tls(pub(crate) watch::Receiver<Arc<ClientConfig>>);
 
 impl Dial for Tls {
     fn dial<'a>(&'a self, node: NodeId, address: &'a str) -> BoxFuture<'a, io::Result<Stream>> {
-        // What a handshake needs is large, and most of those who wait for a connection have none.
+        // The handshake state is large and most callers never need it, so keep it out of their futures.
         Box::pin(async move {
             let stream = TcpStream::connect(address).await?;
             set_up(&stream)?;
@@ -38,13 +38,13 @@ impl Dial for Tls {
     }
 }
 
-/// As both ends of a connection between nodes are.
+/// Sets the socket options for either end of a connection between nodes.
 pub(crate) fn set_up(stream: &TcpStream) -> io::Result<()> {
-    // A node that lost its power closes nothing, and a machine's memory may be waited for.
+    // A node that loses power closes no connections, and a migration could wait for it forever.
     set_keepalive(stream, KEEPALIVE, KEEPALIVES)
 }
 
-/// Sends at once; and has it end if its other end says nothing to so many questions, so far apart.
+/// Enables TCP_NODELAY and keepalive, with `questions` probes at intervals of `apart`.
 pub(crate) fn set_keepalive(stream: &TcpStream, apart: Duration, questions: u32) -> io::Result<()> {
     stream.set_nodelay(true)?;
     sockopt::set_socket_keepalive(stream, true)?;

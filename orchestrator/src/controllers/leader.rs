@@ -1,4 +1,4 @@
-//! What the leader does beside the others: it decides what is missing, which nodes are lost, and who votes.
+//! The leader's loops: reconciliation, failure detection and Raft membership.
 
 use std::time::Duration;
 
@@ -11,19 +11,19 @@ use crate::agent::plan::LEASE;
 use crate::cluster::raft::{AskError, Cluster};
 use crate::state::{Command, Refused, State};
 
-/// A node that has not answered for so long is lost: by then it holds its machines.
+/// A node that is silent for this long is lost. By then it has paused its VMs.
 const LOST_AFTER: Duration = Duration::from_secs(LEASE.as_secs() + 2);
-/// One that is let in has so long to come, or is forgotten. It may come again.
+/// A learner that has not finished joining is removed after this much silence. It may join again.
 const COMING_MAX: Duration = Duration::from_secs(10 * 60);
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 
-/// Leads, while this node is the one that does. Ends with its Raft: nothing can be decided or heard here any more, and the process says why.
+/// Runs the control loops whenever this node is the leader. Returns when Raft stops; the daemon reports the cause.
 pub(crate) async fn lead(cluster: &Cluster) {
-    // A change of who votes may wait for a node for long, and machines must not wait for that.
+    // Separate loops, so that a membership change waiting for a node does not delay VMs.
     tokio::join!(decide(cluster), preside(cluster));
 }
 
-/// Does what the state lacks.
+/// Commits node liveness changes and the reconciler's commands.
 async fn decide(cluster: &Cluster) {
     let mut changes = cluster.known().changes();
     let mut leads_since = None;
@@ -38,7 +38,7 @@ async fn decide(cluster: &Cluster) {
             };
             let missing = cluster.known().look(look);
             for command in heard(cluster, since).into_iter().chain(missing) {
-                // Decided a moment ago, and what came before it may have waited long for a majority: of nodes that are back by now.
+                // Recheck: earlier commands may have waited long for a quorum, and the node may be back.
                 if let Command::Evict { node, .. } = command
                     && !cluster
                         .known()
@@ -47,7 +47,7 @@ async fn decide(cluster: &Cluster) {
                     continue;
                 }
                 match cluster.decide(command).await {
-                    // Decided by a state that has moved on: the next look is of the new one.
+                    // A stale decision is recomputed in the next iteration.
                     Ok(_) | Err(AskError::Refused(Refused::Stale(_))) => {}
                     Err(error) => {
                         tracing::warn!(%error, "cannot commit a leader decision; retrying");
@@ -64,14 +64,14 @@ async fn decide(cluster: &Cluster) {
     }
 }
 
-/// Sees off who was let go, and lets others vote in their place: whoever was asked for that may have ended in the middle.
+/// Completes node removals and fills voter vacancies, because the node handling the request may have crashed.
 async fn preside(cluster: &Cluster) {
     let mut leads_since = None;
     while cluster.ended().is_none() {
         if cluster.is_leader() {
             let since = *leads_since.get_or_insert_with(Instant::now);
             let mut done = cluster.end_change().await;
-            // Before others go: the last one that votes cannot.
+            // Add voters first: the last voter cannot be removed.
             if let Some(node) = cluster.standing() {
                 done = done.and(cluster.seat(node).await);
             }
@@ -91,8 +91,8 @@ async fn preside(cluster: &Cluster) {
     }
 }
 
-/// Nodes that have fallen silent, or speak again. A new leader listens for a whole lease first (protocol rule 33), and one that is not heard
-/// itself cannot tell.
+/// Commands that mark nodes lost or recovered. A new leader first waits a full lease (protocol rule 33). A leader
+/// without a quorum cannot judge other nodes.
 fn heard(cluster: &Cluster, leads_since: Instant) -> Vec<Command> {
     if cluster.cut_off_for() > LEASE {
         return Vec::new();
@@ -107,7 +107,7 @@ fn heard(cluster: &Cluster, leads_since: Instant) -> Vec<Command> {
             };
             (is_lost != node.is_lost).then_some(Command::Hear { node: *id, is_lost })
         });
-        // Who leads is heard.
+        // The leader itself is never lost.
         let me = state.nodes.get(&cluster.me).filter(|it| it.is_lost);
         let back = me.map(|_| Command::Hear {
             node: cluster.me,

@@ -1,5 +1,5 @@
-//! What the state lacks to become what is wanted, as commands. Pure; the leader asks, and whatever it proposes is checked again
-//! when it is applied.
+//! Computes the commands that move the cluster toward its desired state. Pure; the leader proposes them, and each is
+//! validated again when applied.
 
 use std::collections::BTreeSet;
 
@@ -9,26 +9,26 @@ use crate::scheduler;
 use crate::scheduler::warmth::Warmth;
 use crate::state::{Command, Moving, Phase, State, Wanted, downtime_max_ms};
 
-/// At most so many at a time: each is decided without the others.
+/// Commands per pass. Limited because each is computed without the effects of the others.
 const COMMANDS_MAX: usize = 64;
 
-/// Of those that leave a node so many move at a time: each takes its share of the network.
+/// Concurrent migrations from a draining node, which share its bandwidth.
 const MOVES_MAX: usize = 2;
 
-/// So many machines have a place looked for at a time: where nothing fits, that takes a look at many nodes.
+/// Placement attempts per pass. A VM that fits nowhere costs a scan of many nodes.
 const LOOKS_MAX: usize = 256;
 
-/// What is to be done next. Nothing, where no node has room.
+/// The next commands to propose. A VM that fits on no node yields none.
 pub fn missing(state: &State) -> Vec<Command> {
     missing_behind(state, &mut None)
 }
 
-/// The same for who looks again and again: machines that nothing fits must not keep others waiting.
+/// Like [`missing`], but continues after `last`, so that unschedulable VMs do not starve others.
 pub fn missing_behind(state: &State, last: &mut Option<Name>) -> Vec<Command> {
     next_commands(state, &Warmth::default(), last)
 }
 
-/// The same, placing VMs by the nodes' cache reports.
+/// Like [`missing_behind`], using the nodes' cache reports for placement.
 pub(crate) fn next_commands(
     state: &State,
     warmth: &Warmth,
@@ -59,7 +59,7 @@ pub(crate) fn next_commands(
     commands
 }
 
-/// Machines of a node that is lost.
+/// Evicts the VMs of a lost node.
 fn evicted(state: &State, node: NodeId) -> impl Iterator<Item = Command> {
     let there = state
         .on(node)
@@ -70,7 +70,7 @@ fn evicted(state: &State, node: NodeId) -> impl Iterator<Item = Command> {
     })
 }
 
-/// Machines on their way to a node that is lost.
+/// Fails migrations whose target is lost or in maintenance.
 fn stranded(state: &State) -> impl Iterator<Item = Command> {
     let moving = state.moving_ones();
     let moving = moving.filter_map(|vm| Some((vm, vm.moving?.to)));
@@ -90,7 +90,7 @@ fn stranded(state: &State) -> impl Iterator<Item = Command> {
     })
 }
 
-/// Machines that leave a node which is to be empty. One that could not move stays until somebody asks again.
+/// Migrates VMs off a draining node. A failed migration is retried only on request.
 fn leaving(state: &State, warmth: &Warmth, node: NodeId) -> Vec<Command> {
     let there = || {
         let on = state.on(node);

@@ -1,7 +1,7 @@
-//! Machines of QEMU, with or without KVM.
+//! The QEMU driver, with or without KVM.
 //!
-//! Each is a daemon of its own with a folder, named by machine and generation, that holds its sockets: `qmp`, where QEMU is told things,
-//! and `console`. So whoever comes later finds all machines by looking. What a console says also goes to a log that stays.
+//! Each VM is a separate daemon with a directory, named by VM and generation, for its `qmp` and `console` sockets. A
+//! restarted blixardd finds all VMs by listing these directories. Console output also goes to a persistent log.
 
 mod boot_failure;
 mod command_line;
@@ -31,35 +31,35 @@ pub use blixard_api::config::Accelerator;
 use command_line::{Machine, StartMode};
 pub(crate) use sandbox::GROUP;
 
-/// For a machine to be gone that was told to quit. Then it is killed.
+/// How long QEMU may take to quit before it is killed.
 const END_WAIT_MAX: Duration = Duration::from_secs(10);
 const LOOK_EVERY: Duration = Duration::from_millis(20);
-/// For an answer to what it does, while all others wait.
+/// Timeout for a status query, which delays the handling of all other VMs.
 const LOOK_WAIT_MAX: Duration = Duration::from_secs(2);
 
-/// For how long guests may reach too much, if somebody removes the rules; and until that is tried again where it failed.
+/// Interval for checking the firewall rules, which bounds the exposure if they are removed; then the retry delay.
 const WALL_LOOK_EVERY: Duration = Duration::from_secs(5);
 const WALL_RETRY: Duration = Duration::from_secs(60);
-/// In the folder of a machine that is not held when its node is cut off.
+/// Marker file for a VM that keeps running when its node is partitioned.
 const RUNS_ON: &str = "runs-on";
 
-/// All machines of a node.
+/// Runs the VMs of one node.
 #[derive(Clone, Debug)]
 pub struct Qemu {
     pub program: String,
-    /// Its version, as `(7, 2)`.
+    /// The QEMU version, such as `(7, 2)`.
     pub version: (u32, u32),
     pub accelerator: Accelerator,
-    /// A folder for each machine.
+    /// Holds one subdirectory per VM.
     pub machines: PathBuf,
-    /// A log for each machine, of all its lives.
+    /// Holds one console log per VM, across boots.
     pub logs: PathBuf,
-    /// Where their disks are, over NBD.
+    /// The NBD socket that serves the disks.
     pub disks: PathBuf,
 }
 
 impl Qemu {
-    /// Before the first machine. Without it they run as well.
+    /// Installs the firewall rules and returns whether that succeeded. Call before starting VMs, which run either way.
     pub async fn wall_off() -> bool {
         let built = firewall::build().await;
         if let Err(error) = &built {
@@ -68,7 +68,7 @@ impl Qemu {
         built.is_ok()
     }
 
-    /// Puts back what somebody has removed, for as long as the process runs.
+    /// Restores the firewall rules whenever they are removed. Never returns.
     pub async fn keep_wall() {
         loop {
             tokio::time::sleep(WALL_LOOK_EVERY).await;
@@ -83,7 +83,7 @@ impl Qemu {
         }
     }
 
-    /// A machine's console, while it runs. It has one at a time; others wait for theirs.
+    /// Connects to a running VM's console. It serves one client at a time; others wait.
     pub async fn console(
         &self,
         name: &Name,
@@ -92,12 +92,12 @@ impl Qemu {
         socket::connect(&self.folder(name, generation), "console").await
     }
 
-    /// The end of what its console has said, in all its lives on this node.
+    /// The tail of the console log, across all boots on this node.
     pub fn said(&self, name: &Name, bytes_max: u64) -> std::io::Result<Vec<u8>> {
         log::end(&self.log(name), bytes_max)
     }
 
-    /// A connection to a port of its guest, once somebody there accepts it.
+    /// Connects to a guest port and waits until the guest accepts.
     pub async fn enter(
         &self,
         name: &Name,
@@ -110,7 +110,7 @@ impl Qemu {
         self.logs.join(format!("{name}.log"))
     }
 
-    /// On a thread of its own: a disk that is slow must not keep the machines of a node that is cut off from being held.
+    /// Rotates the log on a blocking thread: a slow disk must not delay pausing VMs during a partition.
     async fn cut_log(&self, name: &Name) {
         let log = self.log(name);
         let cut = tokio::task::spawn_blocking(move || log::cut(&log)).await;
@@ -177,11 +177,11 @@ impl Qemu {
     #[expect(clippy::disallowed_methods, reason = "QEMU itself")]
     async fn launch(&self, machine: Machine<'_>) -> Result<(), HypervisorError> {
         let mut command = std::process::Command::new(&self.program);
-        // Its sockets are named from there: whole paths may be too long for the kernel.
+        // Socket paths are relative, because absolute paths may exceed the kernel's limit.
         command.current_dir(machine.folder);
         command.args(machine.arguments());
         let program = self.program.clone();
-        // It becomes a daemon once it has all that it was told of, or says what it lacks.
+        // QEMU daemonizes once it is initialized, or exits with an error message.
         let started = tokio::task::spawn_blocking(move || command.output()).await;
         let started = started.map_err(|error| HypervisorError(error.to_string()))?;
         let said = started.map_err(|error| {
@@ -206,7 +206,7 @@ impl Hypervisor for Qemu {
                 self.cut_log(name).await;
             }
         }
-        // All at once: a guest can keep its QEMU from answering, and must not hold up the others.
+        // Query concurrently: a guest can stall its QEMU and must not delay other VMs.
         let looks = folders
             .into_iter()
             .map(|(name, generation, folder)| async move {
@@ -282,10 +282,10 @@ impl Hypervisor for Qemu {
     async fn end(&self, machine: &VmInstance) -> Result<(), HypervisorError> {
         let folder = self.folder_of(machine);
         let quits = qmp::tell(&folder, "quit", json!({}));
-        // One that hears nobody is killed at once. Ended already is fine.
+        // Kill an unresponsive QEMU immediately. It may also have exited already.
         let is_deaf = tokio::time::timeout(LOOK_WAIT_MAX, quits).await.is_err();
         let began = tokio::time::Instant::now();
-        // It has closed its socket long before it lets its disks go.
+        // Wait for the process: QEMU closes its socket long before it releases its disks.
         while let Some(pid) = process::of(&folder).map_err(failed(&folder))? {
             if is_deaf || began.elapsed() > END_WAIT_MAX {
                 process::kill(pid);
@@ -298,7 +298,7 @@ impl Hypervisor for Qemu {
     }
 
     async fn forget(&self, name: &Name) -> Result<(), HypervisorError> {
-        // Of one that ended by itself.
+        // Remove the directories of instances that exited on their own.
         let leftovers = self.folders().map_err(failed(&self.machines))?;
         for (_, _, path) in leftovers.iter().filter(|(it, ..)| it == name) {
             if process::of(path).map_err(failed(path))?.is_none() {
@@ -376,20 +376,20 @@ impl Hypervisor for Qemu {
     async fn resume(&self, machine: &VmInstance) -> Result<(), HypervisorError> {
         let folder = self.folder_of(machine);
         fencing::take_over(&folder);
-        // It may have been held in the middle of a move that nobody goes on with.
+        // An abandoned migration may have paused the VM.
         qmp::tell(&folder, "migrate_cancel", json!({})).await?;
-        // Or by its guest (S3), which it is denied, and can do all the same. An error where it was not.
+        // A guest can enter ACPI S3 even though it is disabled. The command fails harmlessly if the guest is awake.
         qmp::tell(&folder, "system_wakeup", json!({})).await.ok();
         qmp::tell(&folder, "cont", json!({})).await.map(drop)
     }
 }
 
-/// What a machine does. None: it has ended, and left its folder.
+/// Returns `None` if the process has exited and left its directory behind.
 async fn status(folder: &Path) -> Option<Status> {
     let said = qmp::tell(folder, "query-status", json!({}));
     let said = tokio::time::timeout(LOOK_WAIT_MAX, said).await;
     let Ok(Ok(said)) = said else {
-        // Where that is not known, it is not taken for dead.
+        // If the check fails, assume that the process is alive.
         let is_gone = matches!(process::of(folder), Ok(None));
         return (!is_gone).then_some(Status::Silent);
     };
@@ -397,13 +397,13 @@ async fn status(folder: &Path) -> Option<Status> {
         Some("running") => Status::Runs,
         Some("shutdown") => Status::Off,
         Some("inmigrate") => Status::Incoming,
-        // It cannot go on, whatever it is told.
+        // QEMU cannot resume from this state.
         Some("internal-error") => Status::Broken,
         _ => Status::Paused,
     })
 }
 
-/// Whether somebody in the guest has the port open that is for this.
+/// Whether a guest process has the keep-awake port open.
 async fn is_kept_awake(folder: &Path) -> Result<bool, HypervisorError> {
     let said = qmp::tell(folder, "query-chardev", json!({})).await?;
     let mut ports = said.as_array().into_iter().flatten();
@@ -429,7 +429,7 @@ fn folders(machines: &Path) -> std::io::Result<Vec<(Name, Generation, PathBuf)>>
     Ok(found)
 }
 
-/// Which QEMU a program is. One that does not say is taken for an old one, or does not run at all, and then a machine says so.
+/// Detects the QEMU version, assuming an old one on failure. A program that cannot run is reported at VM start.
 #[expect(clippy::disallowed_methods, reason = "QEMU itself")]
 pub(crate) fn version(program: &str) -> (u32, u32) {
     let said = std::process::Command::new(program)

@@ -1,5 +1,5 @@
-//! Commands that come at the same time are one entry of the log: each entry costs a flush of the disk on every node, however much is in
-//! it. One that comes alone waits for nobody.
+//! Batches concurrent commands into one log entry, because each entry costs a disk flush on every node. A lone command
+//! is not delayed.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,15 +15,15 @@ use crate::state::{Outcome, Request};
 
 /// Commands of one entry.
 const BATCH_MAX: usize = 256;
-/// Commands that wait for the next entry; who asks further ones waits to ask.
+/// Queued commands; further callers block.
 const QUEUE_MAX: usize = 4096;
-/// Entries on their way. While one is written, the next one fills.
+/// Entries in flight. The next batch fills while an entry is written.
 const ENTRIES_MAX: usize = 2;
 
-/// An entry that is not written by then may never be: its leader has become another, and got a snapshot in its place.
+/// A write may never complete if the leader steps down and receives a snapshot in place of the entry.
 const WRITE_WAIT_MAX: Duration = Duration::from_secs(20);
 
-/// What one entry holds. The first logs had one command in each.
+/// The commands of one entry. Older logs have a single command per entry.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(from = "Written")]
 pub(crate) struct Batch(pub(super) Vec<Request>);
@@ -47,19 +47,19 @@ impl From<Written> for Batch {
 pub(super) type Refusal = RaftError<NodeId, ClientWriteError<NodeId, openraft::BasicNode>>;
 type Answer = oneshot::Sender<Result<Outcome, Refusal>>;
 
-/// The way into the log.
+/// The queue of commands to append.
 #[derive(Clone)]
 pub(super) struct Batches(mpsc::Sender<(Request, Answer)>);
 
 impl Batches {
-    /// Writes for as long as somebody has a clone of it.
+    /// Spawns the writer task, which runs until the last clone is dropped.
     pub(super) fn new(raft: Raft<Types>) -> Self {
         let (queue, waiting) = mpsc::channel(QUEUE_MAX);
         tokio::spawn(write(raft, waiting));
         Self(queue)
     }
 
-    /// What came of a command. None: nobody knows, as Raft has ended.
+    /// Returns the command's outcome, or `None` if it is unknown because Raft stopped or the write timed out.
     pub(super) async fn write(&self, request: Request) -> Option<Result<Outcome, Refusal>> {
         let (answer, answered) = oneshot::channel();
         self.0.send((request, answer)).await.ok()?;
@@ -81,9 +81,9 @@ async fn write(raft: Raft<Types>, mut waiting: mpsc::Receiver<(Request, Answer)>
             let written = raft.client_write(Batch(requests));
             let written = tokio::time::timeout(WRITE_WAIT_MAX, Box::pin(written)).await;
             drop(place);
-            // Who has gone needs no answer.
+            // A failed send only means that the caller is gone.
             match written {
-                // They hear that nobody knows.
+                // Dropping the senders reports an unknown outcome.
                 Err(_late) => {}
                 Ok(Ok(written)) => {
                     for (answer, outcome) in answers.into_iter().zip(written.data) {

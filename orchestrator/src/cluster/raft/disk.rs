@@ -1,4 +1,4 @@
-//! A disk in memory, for simulations: what was not flushed is gone when its power is cut.
+//! An in-memory disk for simulations. A power cut loses unflushed writes.
 
 #![expect(
     clippy::disallowed_types,
@@ -12,24 +12,24 @@ use redb::StorageBackend;
 
 use super::journal::{self, Medium};
 
-/// All clones are the same one.
+/// Clones share the same contents.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Disk(Arc<Mutex<Files>>);
 
 #[derive(Clone, Debug, Default)]
 struct Files {
-    /// The database as it is read.
+    /// The database contents, including unflushed writes.
     database: Vec<u8>,
     flushed: Vec<u8>,
-    /// Written since, and where.
+    /// Offset and data of each unflushed write.
     fresh: Vec<(usize, Vec<u8>)>,
     journal: Vec<u8>,
-    /// Says that a write is flushed which is not.
+    /// Acknowledge journal writes without storing them.
     lies: bool,
 }
 
 impl Disk {
-    /// One with a broken promise, which a simulation has to find.
+    /// A disk that loses acknowledged writes, which the simulation must detect.
     pub(crate) fn that_lies() -> Self {
         let files = Files {
             lies: true,
@@ -38,7 +38,7 @@ impl Disk {
         Self(Arc::new(Mutex::new(files)))
     }
 
-    /// What the next start finds. This one may be written to still: nobody will know.
+    /// Returns a copy of the durable contents. Later writes to `self` do not affect it.
     pub(crate) fn after_a_power_cut(&self) -> Self {
         let files = self.lock().clone();
         let left = Files {
@@ -87,7 +87,7 @@ impl StorageBackend for Disk {
         let files = &mut *self.lock();
         files.flushed.resize(files.database.len(), 0);
         for (at, bytes) in files.fresh.drain(..) {
-            // What was cut off since is not written any more.
+            // Skip writes that have since been truncated away.
             if at + bytes.len() <= files.flushed.len() {
                 put(&mut files.flushed, at, &bytes);
             }

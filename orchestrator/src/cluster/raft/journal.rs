@@ -1,24 +1,24 @@
-//! The newest entries of the log, one behind the other (drawn in `docs/format/raft-journal.md`).
+//! A write-ahead journal for the newest Raft entries (see `docs/format/raft-journal.md`).
 //!
-//! `raft.redb` writes pages in seven places for each change, and flushes them all; a command would wait for that on every node. Here it
-//! waits for one write to a place that the disk knows already. What the file has on the disk begins the journal anew, under the next
-//! generation: so it never has to be emptied, and what is left of older ones is told by its number.
+//! A durable `raft.redb` commit writes and flushes pages in seven places, which would delay each command on every node.
+//! The journal needs one write to preallocated space. Each durable database commit restarts the journal with the next
+//! generation number. That number identifies stale records, so the file never has to be cleared.
 
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
-/// With this much in it, the next entries go to the database itself.
+/// Journal size. Entries that do not fit are committed directly to the database.
 pub(super) const BYTES_MAX: usize = 4 << 20;
-/// A record begins on a page of its own: one that is torn takes no older one with it.
+/// Records are page-aligned so that a torn write cannot damage an earlier record.
 const PAGE: usize = 4096;
 const HEAD_BYTES: usize = 16;
 
-/// An entry as it is kept: its index, and its text.
+/// An entry's index and serialized bytes.
 pub(super) type Written = (u64, Vec<u8>);
 
-/// Bytes that are on the disk when a write returns.
+/// Storage whose writes are durable when they return.
 pub(super) trait Medium: Send {
     fn read(&mut self) -> io::Result<Vec<u8>>;
     fn write(&mut self, at: usize, bytes: &[u8]) -> io::Result<()>;
@@ -37,7 +37,7 @@ impl Medium for File {
     }
 }
 
-/// Makes a new one, or opens that which is there.
+/// Creates or opens the journal file.
 pub(super) fn file(path: &Path, is_new: bool) -> io::Result<File> {
     let mut options = File::options();
     options.read(true).write(true);
@@ -45,7 +45,7 @@ pub(super) fn file(path: &Path, is_new: bool) -> io::Result<File> {
         return options.open(path);
     }
     let file = options.create(true).truncate(true).open(path)?;
-    // Written, and not only reserved: else each flush would have to note where its bytes are.
+    // Write zeros instead of only reserving space, or each flush would also update extent metadata.
     file.write_all_at(&vec![0; BYTES_MAX], 0)?;
     file.sync_all()?;
     let folder = path.parent().unwrap_or(Path::new("."));
@@ -60,7 +60,7 @@ pub(super) struct Journal {
 }
 
 impl Journal {
-    /// Reads what one generation has left. Nothing may be appended before the next one has begun.
+    /// Reads the entries of `generation`. Appends are refused until the next generation begins.
     pub(super) fn open(
         mut medium: Box<dyn Medium>,
         generation: u64,
@@ -88,25 +88,25 @@ impl Journal {
         Ok((journal, written))
     }
 
-    /// Takes nothing more until a generation begins, and says which is the next.
+    /// Refuses appends until `begin` is called. Returns the next generation number.
     pub(super) fn close(&mut self) -> u64 {
         self.end = BYTES_MAX;
         self.generation + 1
     }
 
-    /// All that was in it is in the database, on the disk.
+    /// Starts a generation. All earlier entries must be durable in the database.
     pub(super) fn begin(&mut self, generation: u64) {
         self.generation = generation;
         self.end = 0;
     }
 
-    /// On the disk when it returns true; false if there is no room for it.
+    /// Returns true once the entries are durable, or false if they do not fit.
     pub(super) fn append(&mut self, entries: &[Written]) -> io::Result<bool> {
         let record = pack(entries, self.generation);
         if record.len() > BYTES_MAX - self.end {
             return Ok(false);
         }
-        // A disk that has failed once may say that all is well when it is asked again.
+        // Stay closed after an error: a retried fsync can falsely report success.
         let at = std::mem::replace(&mut self.end, BYTES_MAX);
         self.medium.write(at, &record)?;
         self.end = at + record.len();
@@ -131,7 +131,7 @@ fn pack(entries: &[Written], generation: u64) -> Vec<u8> {
     record
 }
 
-/// The first record, and where the next would begin. None: there is none, of this generation and whole.
+/// Parses the first record into its entries and padded length. `None` unless it is intact and of this generation.
 fn record(bytes: &[u8], generation: u64) -> Option<(Vec<Written>, usize)> {
     let (sum, length) = (number(bytes, 0)?, number(bytes, 4)? as usize);
     let record = bytes.get(..length)?;

@@ -1,8 +1,8 @@
-//! What Raft must not forget: the log, the vote, the newest snapshot, and who this node is.
+//! Persistent Raft state: the log, the vote, the latest snapshot and the node ID.
 //!
-//! All of it is in one file of `redb`, which writes each change whole or not at all. It has a change on the disk before it says so, but for
-//! new entries: they are in the [`journal`] by then, which is quicker, and are put in again from there by the next start. Entries are
-//! JSON: a log is read by versions that come years later, and by people on a bad day.
+//! All of it is in one `redb` file with atomic transactions. Commits are durable, except for new entries, which are
+//! made durable in the faster [`journal`] and replayed at startup. Entries are JSON so that future versions and
+//! operators can read them.
 
 #![expect(
     clippy::disallowed_types,
@@ -42,20 +42,20 @@ const SNAPSHOT_INDEX: &str = "snapshot-index";
 /// The generation of the journal whose entries the file may lack.
 const JOURNAL: &str = "journal";
 
-/// For a snapshot that is there to be on the disk. Longer, and whoever writes it has ended: Raft must not wait for that for ever.
+/// Timeout for a snapshot to become durable. Raft must not wait forever if the writing task has died.
 const COVER_WAIT_MAX: Duration = Duration::from_secs(120);
-/// Of entries that are sent together.
+/// Size limit for the entries of one replication message.
 const MESSAGE_BYTES_MAX: usize = 1 << 20;
 
 type Stored<T> = Result<T, StorageError<NodeId>>;
 
-/// The files. All clones are the same ones.
+/// The database and journal, shared by all clones.
 #[derive(Clone)]
 pub(super) struct Log {
     file: Arc<Database>,
     journal: Arc<Mutex<Journal>>,
     node: NodeId,
-    /// Up to which entry there is a snapshot. None: the one that was to come does not.
+    /// The last index covered by a durable snapshot. `None` if the expected snapshot was abandoned.
     covered: watch::Sender<Option<u64>>,
 }
 
@@ -66,7 +66,7 @@ impl Debug for Log {
 }
 
 impl Log {
-    /// Makes it, and a new node with it, if it is not there.
+    /// Opens the log, or creates it with a new node ID.
     pub(super) fn open(path: &Path) -> Result<Self, redb::Error> {
         let file = Database::create(path)?;
         let is_new = {
@@ -109,7 +109,7 @@ impl Log {
         self.node
     }
 
-    /// Something that is known by a name.
+    /// Reads a metadata value.
     pub(super) fn fact<T: DeserializeOwned>(&self, name: &str) -> Result<Option<T>, redb::Error> {
         let facts = self.file.begin_read()?.open_table(FACTS)?;
         let fact = facts.get(name)?.map(|it| decode(it.value()));
@@ -121,12 +121,12 @@ impl Log {
         vote.is_some_and(|vote| vote.leader_id().voted_for() == Some(node))
     }
 
-    /// On the disk when it returns.
+    /// Writes a metadata value durably.
     pub(super) async fn note(&self, name: &'static str, fact: Vec<u8>) -> Result<(), redb::Error> {
         self.change(move |change| note(change, name, &fact)).await
     }
 
-    /// Keeps a snapshot up to an entry, unless a later one is there: one that this node makes and one that it is sent may cross.
+    /// Saves a snapshot unless a newer one exists: a local snapshot can race with a received one.
     pub(super) async fn keep_snapshot(
         &self,
         index: u64,
@@ -145,19 +145,19 @@ impl Log {
         Ok(())
     }
 
-    /// The snapshot that this node was sent is not kept: nobody is to wait for it.
+    /// Tells waiters that the received snapshot will not be saved.
     pub(super) fn give_up_snapshot(&self) {
         self.covered.send_replace(None);
     }
 
-    /// Waits until a snapshot has an entry. False: none will have it.
+    /// Waits until a durable snapshot covers `index`. Returns false if the snapshot was abandoned.
     async fn is_covered(&self, index: u64) -> bool {
         let mut covered = self.covered.subscribe();
         let covered = covered.wait_for(|it| it.is_none_or(|known| known >= index));
         covered.await.is_ok_and(|it| it.is_some())
     }
 
-    /// On the disk when it returns, with all that was written before.
+    /// Commits a transaction, making it and all earlier writes durable.
     async fn change(
         &self,
         work: impl FnOnce(&WriteTransaction) -> Result<(), redb::Error> + Send + 'static,
@@ -169,7 +169,8 @@ impl Log {
         .await
     }
 
-    /// Here and now: to have another thread wait for the disk would take as long as the disk does. Others go on with what this one had to do.
+    /// Blocks in place, because a handoff to another thread would take as long as the disk write. Tokio moves this
+    /// thread's other tasks elsewhere.
     async fn write(
         &self,
         work: impl FnOnce(WriteTransaction, &mut Journal) -> Result<(), redb::Error> + Send,
@@ -192,7 +193,8 @@ impl Log {
         entries.collect()
     }
 
-    /// At least one, and no more than a message may hold: a node that is behind would never hear the end of a longer one.
+    /// Reads entries up to the message size limit, but at least one. A lagging follower would never finish receiving a
+    /// larger message.
     fn first_of(&self, range: Range<u64>) -> Result<Vec<Entry<Types>>, redb::Error> {
         let entries = self.file.begin_read()?.open_table(ENTRIES)?;
         let mut found = Vec::new();
@@ -274,7 +276,7 @@ impl RaftLogStorage<Types> for Log {
             if !journal.append(&entries)? {
                 return commit(change, journal);
             }
-            // It may be lost from here on, until the next change that is not.
+            // The journal protects these entries until the next durable commit.
             change.set_durability(Durability::None)?;
             Ok(change.commit()?)
         });
@@ -295,8 +297,8 @@ impl RaftLogStorage<Types> for Log {
     }
 
     async fn purge(&mut self, to: LogId<NodeId>) -> Stored<()> {
-        // Raft purges what a snapshot has that another task of its is still to keep. With the power cut between the two, the log would begin
-        // behind the snapshot, and what is between them would be nowhere.
+        // openraft purges entries while another task is still saving their snapshot. A power loss in between would
+        // leave a gap between the old snapshot and the log.
         let covered = tokio::time::timeout(COVER_WAIT_MAX, self.is_covered(to.index));
         let covered = covered.await.map_err(|_late| {
             let why =
@@ -307,7 +309,7 @@ impl RaftLogStorage<Types> for Log {
             return Ok(());
         }
         let purged = self.change(move |change| {
-            // Both or neither: a log that begins later than it is known to would look like one with a hole.
+            // Update both atomically, or the log could appear to have a hole.
             note(change, PURGED, &encode(&to))?;
             let mut entries = change.open_table(ENTRIES)?;
             entries.retain_in(..=to.index, |_, _| false)?;
@@ -318,9 +320,9 @@ impl RaftLogStorage<Types> for Log {
     }
 }
 
-/// Has a change on the disk with all before it, and begins the journal anew.
+/// Makes this and all earlier transactions durable, then restarts the journal.
 fn commit(change: WriteTransaction, journal: &mut Journal) -> Result<(), redb::Error> {
-    // If this fails, nobody knows which generation the disk has.
+    // If the commit fails, the generation on disk is unknown, so the journal stays closed.
     let next = journal.close();
     note(&change, JOURNAL, &encode(&next))?;
     change.commit()?;

@@ -1,4 +1,4 @@
-//! Who takes part: nodes come in one at a time, first to listen, then to vote; and they leave.
+//! Raft membership changes. Nodes join one at a time, first as learners and then as voters.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -16,14 +16,14 @@ use super::network::{APPEND, SNAPSHOT, VOTE, unpack};
 use super::{AskError, Cluster, OpenError};
 use crate::state::State;
 
-/// Further ones listen: a larger majority is slower, and no safer in practice.
+/// Further nodes stay learners: a larger quorum is slower and no safer in practice.
 const VOTERS_MAX: usize = 5;
 const PROBE_WAIT_MAX: Duration = Duration::from_secs(1);
 
-/// For a new leader to be there, if it was the one, and to have all agree.
+/// Timeout for a removal to commit, including an election if the removed node was the leader.
 const FAREWELL_WAIT_MAX: Duration = Duration::from_secs(20);
 
-/// A node, and where the others reach it.
+/// A node and its peer address.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Place {
     pub(crate) node: NodeId,
@@ -31,7 +31,7 @@ pub(crate) struct Place {
 }
 
 impl Cluster {
-    /// Begins a cluster of this node alone, unless it is in one.
+    /// Initializes a single-node cluster unless this node is already a member.
     pub(crate) async fn found(&self, address: &str) -> Result<(), OpenError> {
         let raft_error = |error: &dyn std::fmt::Display| OpenError::Raft(error.to_string());
         let is_old = self.raft.is_initialized().await;
@@ -43,12 +43,12 @@ impl Cluster {
         begun.map_err(|error| raft_error(&error))
     }
 
-    /// Whether it is in a cluster, or waits to be let into one.
+    /// False while this node is waiting to join a cluster.
     pub(crate) async fn is_member(&self) -> bool {
         self.raft.is_initialized().await.unwrap_or(false)
     }
 
-    /// Lets a node listen, or notes that it has moved. May be repeated.
+    /// Adds a learner or updates a member's address. Idempotent.
     pub(crate) async fn admit(&self, place: &Place) -> Result<(), AskError> {
         let Place { node, address } = place;
         let known = self.members(|it| it.get_node(node).cloned());
@@ -65,8 +65,8 @@ impl Cluster {
             .await
     }
 
-    /// Lets a node vote that listens, if there is a seat. Only one that has joined: its identity is on its disk by then. If it could vote
-    /// before and ended in the middle of coming in, a cluster of one would wait for it, and it for the cluster. May be repeated.
+    /// Makes a learner a voter, up to `VOTERS_MAX`. Idempotent. The node must have joined, so that its identity is on
+    /// disk: a voter that crashed while joining would deadlock with a single-node cluster.
     pub(crate) async fn seat(&self, node: NodeId) -> Result<(), AskError> {
         let (votes, voters) = self.members(|it| {
             let votes = it.voter_ids().any(|voter| voter == node);
@@ -81,7 +81,7 @@ impl Cluster {
             .await
     }
 
-    /// Who could vote, and listens: a voter has left, or somebody ended while this node was let in.
+    /// A learner that can fill a vacancy left by a removed voter or an interrupted join.
     pub(crate) fn standing(&self) -> Option<NodeId> {
         let listeners: Vec<NodeId> = self.members(|it| {
             let has_seat = it.voter_ids().count() < VOTERS_MAX;
@@ -93,7 +93,8 @@ impl Cluster {
         })
     }
 
-    /// Ends a change of who votes that whoever led before did not end. Until then both the old and the new ones have to agree.
+    /// Completes a joint-consensus change left by a previous leader. Until then, commits need both the old and the new
+    /// quorum.
     pub(crate) async fn end_change(&self) -> Result<(), AskError> {
         if self.members(|it| it.get_joint_config().len()) < 2 {
             return Ok(());
@@ -104,13 +105,13 @@ impl Cluster {
             .map_err(|error| AskError::unavailable(&error))
     }
 
-    /// Who votes, and who leads them.
+    /// The voters and the current leader.
     pub(crate) fn voters(&self) -> (BTreeSet<NodeId>, Option<NodeId>) {
         let leader = self.raft.metrics().borrow().current_leader;
         (self.members(|it| it.voter_ids().collect()), leader)
     }
 
-    /// Nodes whose votes are missing once this one has left, if the others that vote are no majority then.
+    /// The unavailable voters, if removing `node` would leave no quorum. Otherwise empty.
     pub(crate) fn silent_without(&self, node: NodeId) -> Vec<NodeId> {
         let mut others = self.members(|it| it.voter_ids().collect::<BTreeSet<_>>());
         others.remove(&node);
@@ -131,7 +132,7 @@ impl Cluster {
         }
     }
 
-    /// Who listens and never became a node of the cluster: it ended while it came in.
+    /// Learners that have not finished joining and are absent from the cluster state.
     pub(crate) fn unfinished(&self) -> Vec<NodeId> {
         let mut listeners: Vec<NodeId> = self.members(|it| it.learner_ids().collect());
         self.replica
@@ -145,7 +146,7 @@ impl Cluster {
         look(metrics.membership_config.membership())
     }
 
-    /// Nodes that take part and were let go: whoever asked for that may have ended in the middle.
+    /// Removed nodes that are still Raft members, for example after an interrupted removal.
     pub(crate) fn left_behind(&self) -> Vec<NodeId> {
         let mut nodes: Vec<NodeId> = self.members(|it| it.nodes().map(|(node, _)| *node).collect());
         self.replica
@@ -153,7 +154,7 @@ impl Cluster {
         nodes
     }
 
-    /// Lets a node go. May be repeated.
+    /// Removes a node from the Raft membership. Idempotent.
     pub(crate) async fn dismiss(&self, node: NodeId) -> Result<(), AskError> {
         let is_voter = self.members(|it| {
             it.get_node(&node)?;
@@ -177,7 +178,8 @@ impl Cluster {
             .await
     }
 
-    /// Waits until a node that was let go does not count any more. If it ended before, one of two would wait for it for ever.
+    /// Waits until a removed node has left the membership. If it stopped earlier, a two-node cluster would lose quorum
+    /// permanently.
     pub(crate) async fn see_off(&self, node: NodeId) -> Result<(), AskError> {
         let wait = self.raft.wait(Some(FAREWELL_WAIT_MAX));
         let is_gone = wait.metrics(
@@ -191,7 +193,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Only a leader changes who takes part.
+    /// Forwards a membership change if this node is not the leader.
     async fn passed_on(
         &self,
         done: Result<(), Refusal>,
@@ -208,18 +210,18 @@ impl Cluster {
         Ok(asked.ask(hyper::Method::POST, path, Some(&body)).await?)
     }
 
-    /// What another node's Raft says, and the answer to it. None: it makes no sense.
+    /// Handles a Raft RPC and returns the response. `None` if the request is malformed.
     pub(crate) async fn hear(&self, what: &str, body: &[u8]) -> Option<Vec<u8>> {
         match what {
             APPEND => {
                 let (majority_ms, rpc) = unpack::<Option<u64>>(body).ok()?;
-                // The leader heard its majority before it said this, however long this node's disk takes.
+                // Take the time before appending, so that a slow local disk cannot make the quorum contact seem newer.
                 let heard = Instant::now();
                 let said = self
                     .raft
                     .append_entries(serde_json::from_slice(rpc).ok()?)
                     .await;
-                // One that is turned down leads nobody.
+                // A rejected append does not count as contact with a leader.
                 let is_led = matches!(
                     said,
                     Ok(AppendEntriesResponse::Success | AppendEntriesResponse::PartialSuccess(_))
@@ -253,7 +255,7 @@ impl Cluster {
         }
     }
 
-    /// A node that is not known here yet.
+    /// A client for a node that is not in the local membership yet.
     pub(crate) fn at(
         &self,
         node: NodeId,
@@ -283,7 +285,7 @@ impl Cluster {
             .collect()
     }
 
-    /// Where a node is reached.
+    /// A client for a member.
     pub(crate) fn client(&self, node: NodeId) -> Result<blixard_api::client::Client, AskError> {
         let known = self.members(|it| it.get_node(&node).cloned());
         let known = known.ok_or_else(|| AskError::Unavailable(format!("node {node} has left")))?;

@@ -1,7 +1,7 @@
-//! How this node's Raft talks to the others': requests over connections that are kept, and made anew when they break.
+//! Raft transport: RPCs over pooled connections, which are reopened when they break.
 //!
-//! Raft waits for an answer as long as a heartbeat takes, and asks again. A request goes on behind that: what a slow disk or a busy
-//! processor answers late says all the same that its node lives.
+//! Raft times out after one heartbeat interval and retries. The request continues in the background, because a response
+//! delayed by a slow disk or busy CPU still proves that the peer is alive.
 
 #![expect(
     clippy::disallowed_types,
@@ -37,14 +37,14 @@ use super::quorum_contact::QuorumContact;
 
 /// A snapshot is larger than other messages.
 const SNAPSHOT_WAIT_MAX: Duration = Duration::from_secs(60);
-/// For any other answer, whether somebody waits for it or not. Well below what is between the end of a lease and its machines being
-/// started elsewhere: a node that hears its leader so late takes it for new.
+/// Timeout for other responses, even if Raft has stopped waiting. Must be well below the margin between lease expiry
+/// and failover, because a follower treats a delayed message from the leader as fresh.
 const LATE_WAIT_MAX: Duration = Duration::from_secs(1);
-/// For a connection, which takes three round trips. One that was begun while the network was cut is no faster behind that: then a new
-/// one is.
+/// Timeout for connecting, which takes three round trips. After a partition heals, a new attempt is faster than one
+/// started during it.
 const CONNECT_WAIT_MAX: Duration = Duration::from_secs(1);
-/// Requests to one node under way, and connections that are kept for the next: more than there are heartbeats in the time that a late
-/// one has, or a node that comes back would not be asked.
+/// Per-peer limits on in-flight requests and pooled connections. The request limit must exceed the heartbeats sent in
+/// `LATE_WAIT_MAX`, or a recovered peer would not be contacted.
 const UNDER_WAY_MAX: usize = 64;
 const LINES_MAX: usize = 16;
 
@@ -54,14 +54,14 @@ pub(super) const SNAPSHOT: &str = "snapshot";
 
 type Said<T> = Result<T, RPCError<NodeId, BasicNode, RaftError<NodeId>>>;
 
-/// The other nodes. All clones are the same.
+/// Connections to the other nodes, shared by all clones.
 #[derive(Clone, Debug)]
 pub(crate) struct Peers {
     /// None: this node is alone, and has no identity.
     dialer: Option<Arc<dyn Dial>>,
     heard: Arc<Mutex<BTreeMap<NodeId, Instant>>>,
     others: Arc<Mutex<Others>>,
-    /// Once this node's Raft runs.
+    /// Set once Raft has started.
     led: Arc<OnceLock<QuorumContact>>,
 }
 
@@ -81,13 +81,12 @@ impl Peers {
         self.led.set(led).ok();
     }
 
-    /// Since when a majority has answered this node as its leader, in ms. None: none has yet.
+    /// Milliseconds since this node's last quorum contact, if any.
     fn majority_ms(&self) -> Option<u64> {
         let at = self.led.get()?.last()?;
         u64::try_from(at.elapsed().as_millis()).ok()
     }
 
-    /// Asks one of them.
     pub(crate) fn client(&self, node: NodeId, address: &str) -> io::Result<Client> {
         let alone = || io::Error::other("this node has no identity: it needs `listen`");
         Ok(Client {
@@ -100,7 +99,7 @@ impl Peers {
         })
     }
 
-    /// When it last answered, while this node leads.
+    /// When `node` last responded to this node as leader.
     pub(crate) fn heard(&self, node: NodeId) -> Option<Instant> {
         self.lock().get(&node).copied()
     }
@@ -117,10 +116,10 @@ impl Peers {
 impl RaftNetworkFactory<Types> for Peers {
     type Network = Member;
 
-    /// For each question whether this node leads still there is a new one, and it has no time to connect.
+    /// openraft creates a client for each leadership check and leaves it no time to connect, so clients share a pool.
     async fn new_client(&mut self, target: NodeId, node: &BasicNode) -> Member {
         let mut others = self.others.lock().unwrap_or_else(PoisonError::into_inner);
-        // It has moved.
+        // Drop the pool for the node's old address.
         others.retain(|(node_id, address), _| *node_id != target || *address == node.addr);
         let other = others.entry((target, node.addr.clone())).or_default();
         Member {
@@ -135,10 +134,10 @@ impl RaftNetworkFactory<Types> for Peers {
 /// By node and address.
 type Others = BTreeMap<(NodeId, String), Arc<Other>>;
 
-/// What there is to one other node.
+/// The connection pool and request limit for one peer.
 #[derive(Debug)]
 struct Other {
-    /// That nobody uses now; the last was used last.
+    /// Idle connections, most recently used last.
     lines: Mutex<Vec<Connection>>,
     turns: Arc<Semaphore>,
 }
@@ -157,7 +156,7 @@ impl Other {
         self.lines.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Over a connection that is there, or a new one: those that were kept may all have ended with the process at the other end.
+    /// Tries pooled connections, then a new one: a peer restart may have closed them all.
     async fn ask(&self, client: &Client, path: &str, body: Bytes) -> io::Result<Bytes> {
         loop {
             let kept = self.lines().pop();
@@ -181,7 +180,7 @@ impl Other {
     }
 }
 
-/// One other node.
+/// The Raft RPC client for one peer.
 #[derive(Clone, Debug)]
 pub(crate) struct Member {
     peers: Peers,
@@ -191,7 +190,7 @@ pub(crate) struct Member {
 }
 
 impl Member {
-    /// Says something, and hears what came of it there.
+    /// Sends an RPC and decodes the response.
     async fn say<T: DeserializeOwned>(
         &self,
         what: &str,
@@ -211,7 +210,7 @@ impl Member {
         outcome.map_err(|error| RemoteError::new(self.node, error).into())
     }
 
-    /// Goes on if it is dropped.
+    /// The request continues even if this future is dropped.
     async fn exchange(self, path: String, body: Vec<u8>, wait_max: Duration) -> io::Result<Bytes> {
         let client = self.peers.client(self.node, &self.address)?;
         let turn = Arc::clone(&self.other.turns).acquire_owned().await;
@@ -236,7 +235,7 @@ impl RaftNetwork<Types> for Member {
         rpc: AppendEntriesRequest<Types>,
         option: RPCOption,
     ) -> Said<AppendEntriesResponse<NodeId>> {
-        // A leader that has lost its majority does not know it, and whoever follows it must.
+        // A leader that has lost quorum keeps leading, so followers need the age of its last quorum contact.
         let body = pack(&self.peers.majority_ms(), &encode(&rpc));
         self.say(APPEND, body, option.hard_ttl()).await
     }
@@ -266,7 +265,7 @@ impl RaftNetwork<Types> for Member {
     }
 }
 
-/// A document on the first line, and bytes behind it.
+/// Encodes one line of JSON followed by raw bytes.
 pub(super) fn pack(head: &impl Serialize, bytes: &[u8]) -> Vec<u8> {
     let mut packed = encode(head);
     packed.push(b'\n');

@@ -1,4 +1,4 @@
-//! When this node was last part of a majority: its machines are its own for a while behind that, and no longer (protocol rule 33).
+//! Tracks this node's last contact with a quorum. Its VM leases expire a fixed time later (protocol rule 33).
 
 use std::time::Duration;
 
@@ -8,10 +8,10 @@ use tokio::time::Instant;
 
 use super::network::Metrics;
 
-/// All clones are the same.
+/// Clones share the same state.
 #[derive(Clone, Debug)]
 pub(super) struct QuorumContact {
-    /// When the process began, which says nothing.
+    /// The start time, which does not count as contact.
     began: Instant,
     at: watch::Sender<Instant>,
 }
@@ -33,7 +33,7 @@ impl QuorumContact {
         });
     }
 
-    /// None: not since this process began.
+    /// `None` if there was no contact since the process started.
     pub(super) fn last(&self) -> Option<Instant> {
         let at = *self.at.borrow();
         (at > self.began).then_some(at)
@@ -43,7 +43,8 @@ impl QuorumContact {
         self.at.borrow().elapsed()
     }
 
-    /// As a leader, by what Raft says when it says it: while it waits for its disk it says nothing, and what it said last grows old.
+    /// Records quorum acknowledgements while this node leads. Reads the metrics as they change, because their relative
+    /// age goes stale while Raft is blocked on disk.
     pub(super) async fn follow(self, mut metrics: Metrics, me: NodeId) {
         while metrics.changed().await.is_ok() {
             let acknowledged = {

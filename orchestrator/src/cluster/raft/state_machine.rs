@@ -1,4 +1,4 @@
-//! The state as Raft drives it, and as everybody else on this node looks at it.
+//! The Raft state machine, and the local replica that the rest of the node reads.
 
 #![expect(
     clippy::disallowed_types,
@@ -39,12 +39,12 @@ impl Replica {
         }
     }
 
-    /// Looks at the state. Nothing changes meanwhile, so it must be short.
+    /// Reads the state under a lock that blocks updates, so the closure must be short.
     pub fn look<T>(&self, look: impl FnOnce(&State) -> T) -> T {
         look(&self.state.read().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// The revision, whenever it grows.
+    /// Subscribes to revision changes.
     pub fn changes(&self) -> watch::Receiver<u64> {
         self.revision.subscribe()
     }
@@ -63,7 +63,7 @@ impl Replica {
     }
 }
 
-/// What Raft applies commands to.
+/// Applies committed entries to the replica.
 #[derive(Debug)]
 pub(super) struct StateMachine {
     log: Log,
@@ -72,14 +72,14 @@ pub(super) struct StateMachine {
     membership: Membership,
 }
 
-/// As it is stored, and sent to a node that lacks too much of the log.
+/// A snapshot, as stored and as sent to a lagging node.
 #[derive(Serialize, Deserialize)]
 struct Stand {
     meta: SnapshotMeta<NodeId, BasicNode>,
     state: State,
 }
 
-/// This node would make another state than the others of what follows.
+/// The cluster's schema is too new: applying further entries would make this replica diverge.
 #[derive(Debug, thiserror::Error)]
 #[error(
     "the cluster uses schema {theirs}, but this blixardd supports only up to {SCHEMA}; install the version that the other nodes run"
@@ -102,7 +102,7 @@ impl Stand {
 }
 
 impl StateMachine {
-    /// From the newest snapshot; Raft applies what came after it.
+    /// Loads the latest snapshot; Raft replays the later entries.
     pub(super) fn open(log: Log) -> Result<Self, String> {
         let stand: Option<Stand> = log.fact(SNAPSHOT).map_err(|error| error.to_string())?;
         let stand = stand.map(Stand::known).transpose();
@@ -148,7 +148,7 @@ impl RaftStateMachine<Types> for StateMachine {
                 }
                 EntryPayload::Blank => Vec::new(),
             });
-            // Of a log that a later version has gone on with.
+            // A newer version may have raised the schema in this log.
             check(self.replica.look(|state| state.schema))
                 .map_err(|error| StorageIOError::apply(entry.log_id, AnyError::new(&error)))?;
         }
@@ -202,7 +202,7 @@ impl RaftStateMachine<Types> for StateMachine {
     }
 }
 
-/// Writes down how the state was when it was asked for.
+/// Saves the state captured when the snapshot was requested.
 #[derive(Debug)]
 pub(super) struct SnapshotWriter {
     log: Log,

@@ -1,4 +1,4 @@
-//! The machine that QEMU is told to be: its command line. Pure.
+//! Builds the QEMU command line. Pure.
 
 use std::path::Path;
 
@@ -8,24 +8,24 @@ use serde_json::json;
 
 use super::{process, sandbox};
 
-/// For so long a disk whose server is away lets requests wait.
+/// How long disk requests wait for the NBD server to return.
 const RECONNECT_SECONDS: u32 = 3600;
 
-/// From here on QEMU has another word for who it becomes, and from 10 on the old one is gone.
+/// First QEMU version with `-run-with user=`. QEMU 10 removes `-runas`.
 const RUN_WITH: (u32, u32) = (9, 1);
-/// Since which QEMU the machine is known that all get.
+/// First QEMU version that supports the pinned machine type.
 const MACHINE_FROM: (u32, u32) = (7, 2);
-/// What virtio knows of a disk's name, and how much of that tells apart those that begin alike.
+/// Length of a virtio disk serial, and of the hash that distinguishes names with a common prefix.
 const SERIAL_CHARS: usize = 20;
 const SERIAL_HASH_CHARS: usize = 8;
 
-/// Of `q35` without an interrupt controller of its own for them.
+/// The limit of `q35` without interrupt remapping.
 pub(super) const CPUS_MAX: u32 = 255;
 
-/// A port that leads nowhere: a guest is not idle while somebody in it has this open.
+/// A dummy virtio-serial port. A guest is not idle while it has this port open.
 pub(super) const AWAKE: &str = "awake";
 
-/// Nobody could wake a guest that suspends itself (S3), and it would hear no power button.
+/// ACPI S3 is disabled: nothing would wake a guest that suspends itself, and it would ignore the power button.
 const ALWAYS: [&str; 5] = [
     "-nodefaults",
     "-no-user-config",
@@ -34,7 +34,7 @@ const ALWAYS: [&str; 5] = [
     "ICH9-LPC.disable_s3=1",
 ];
 
-/// For QEMU, with the processor that it makes best.
+/// The `-accel` value and the best `-cpu` model for it.
 fn accel_and_cpu(accelerator: Accelerator) -> (&'static str, &'static str) {
     match accelerator {
         Accelerator::Kvm => ("kvm", "host"),
@@ -42,11 +42,10 @@ fn accel_and_cpu(accelerator: Accelerator) -> (&'static str, &'static str) {
     }
 }
 
-/// How it begins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum StartMode {
     Boot,
-    /// With the memory of one that runs elsewhere.
+    /// Wait for an incoming memory stream.
     Incoming,
 }
 
@@ -54,10 +53,10 @@ pub(super) struct Machine<'a> {
     pub(super) spec: &'a VmSpec,
     pub(super) beginning: StartMode,
     pub(super) accelerator: Accelerator,
-    /// Who it becomes before its guest begins. None: it stays who we are.
+    /// The UID that QEMU switches to before the guest starts. `None` keeps the daemon's user.
     pub(super) user: Option<u32>,
     pub(super) version: (u32, u32),
-    /// Where it is started, and has its sockets.
+    /// QEMU's working directory, which holds its sockets.
     pub(super) folder: &'a Path,
     pub(super) log: &'a Path,
     pub(super) disks: &'a Path,
@@ -70,7 +69,7 @@ impl Machine<'_> {
         let mut add = |name: &str, value: String| arguments.extend([name.to_owned(), value]);
         add("-name", format!("guest={}", spec.name));
         add("-display", "none".to_owned());
-        // A guest that breaks out mounts nothing and loads no kernel. More cannot be denied to one that becomes a daemon.
+        // Seccomp keeps an escaped guest from mounting or loading a kernel. Stricter settings break `-daemonize`.
         let sandbox = "on,obsolete=deny,resourcecontrol=deny";
         add("-sandbox", sandbox.to_owned());
         if let Some(user) = self.user {
@@ -85,7 +84,7 @@ impl Machine<'_> {
         add("-accel", accelerator.to_owned());
         add("-cpu", cpu.to_owned());
         add("-smp", spec.cpus.to_string());
-        // QEMU (7.2, in software) forgets some of what a guest writes while it moves, if its memory is whole in pieces of 256 KiB.
+        // QEMU 7.2 with TCG loses some guest writes during migration if the memory size is a multiple of 256 KiB.
         let odd = match self.accelerator {
             Accelerator::Kvm => 0,
             Accelerator::Tcg => 8,
@@ -94,7 +93,7 @@ impl Machine<'_> {
         if self.beginning == StartMode::Incoming {
             add("-incoming", "unix:incoming".to_owned());
         }
-        // So that a guest that powered itself off is told from a machine that died.
+        // Distinguishes a guest power-off from a crash.
         add("-action", "shutdown=pause".to_owned());
         if let Some(kernel) = &spec.kernel {
             add("-kernel", kernel.display().to_string());
@@ -109,7 +108,7 @@ impl Machine<'_> {
         let pid = self.folder.join(process::FILE);
         add("-pidfile", pid.display().to_string());
         add("-qmp", "unix:qmp,server=on,wait=off".to_owned());
-        // Each has one client at a time, and a blixardd that hangs lets go of nothing.
+        // The guard needs its own monitor: each serves one client, and a hung blixardd keeps its connection.
         add("-qmp", "unix:guard,server=on,wait=off".to_owned());
         let log = escaped(self.log);
         add(
@@ -126,7 +125,7 @@ impl Machine<'_> {
         for (number, disk) in spec.disks.iter().enumerate() {
             add("-blockdev", self.blockdev(number, &disk.name));
             let serial = serial(spec, &disk.name);
-            // A kernel that is given has the first place.
+            // With `-kernel`, the kernel takes the first boot index.
             let boot = match spec.kernel {
                 Some(_) => String::new(),
                 None => format!(",bootindex={number}"),
@@ -134,7 +133,7 @@ impl Machine<'_> {
             let device = format!("virtio-blk-pci,drive=disk{number},serial={serial}");
             add("-device", format!("{device},write-cache=on{boot}"));
         }
-        // Behind all others: guests call their network by its place.
+        // Add these last: guests name their network interface after its PCI slot.
         add("-chardev", format!("null,id={AWAKE}"));
         let awake = format!("virtserialport,chardev={AWAKE},name=blixard.awake");
         for device in ["virtio-serial-pci", &awake] {
@@ -144,13 +143,13 @@ impl Machine<'_> {
     }
 
     fn network(&self) -> String {
-        // At a port that is free; QEMU tells which (`ports.rs`).
+        // QEMU picks a free host port, which `ports.rs` looks up.
         let ways = self.spec.ports.iter();
         let ways = ways.map(|port| format!(",hostfwd=tcp:127.0.0.1:0-:{}", port.to));
         format!("user,id=network{}", ways.collect::<String>())
     }
 
-    /// The guest's flush is the disk's flush, and what it discards is discarded.
+    /// Passes the guest's flushes and discards through to the export.
     fn blockdev(&self, number: usize, export: &Name) -> String {
         let document = json!({
             "driver": "nbd",
@@ -177,7 +176,7 @@ fn escaped(path: &Path) -> String {
     path.display().to_string().replace(',', ",,")
 }
 
-/// By its number: `q35` is another one with each version of QEMU, which takes no memory of those before.
+/// Pins the machine type: `q35` changes with each QEMU version and then cannot load memory from older versions.
 fn machine(version: (u32, u32)) -> &'static str {
     match version >= MACHINE_FROM {
         true => "pc-q35-7.2",
@@ -185,8 +184,8 @@ fn machine(version: (u32, u32)) -> &'static str {
     }
 }
 
-/// By what a guest finds a disk (`/dev/disk/by-id`): its name, of which virtio knows 20 characters. Where several of a machine begin alike,
-/// as those of a fork do, their ends are told apart.
+/// The disk's serial (`/dev/disk/by-id`): its name, truncated to virtio's 20 characters. Names that collide within a
+/// VM, as a fork's disks do, get a hash suffix.
 fn serial(spec: &VmSpec, disk: &Name) -> String {
     let short = |name: &Name| name.as_str().chars().take(SERIAL_CHARS).collect::<String>();
     let alike = spec

@@ -31,7 +31,8 @@ impl Fencing for QemuFencing {
         let status = qmp::as_guard(&directory, "query-status").await?;
         let is_running = status["status"] == "running";
         if is_running {
-            // Before `stop`, whose response waits for outstanding disk requests. Without the file the daemon resumes the guest.
+            // Before `stop`, whose response waits for outstanding disk requests. Without the file the daemon resumes
+            // the guest.
             drop(std::fs::write(directory.join(PAUSED_BY_GUARD), ""));
         }
         // An incoming migration would otherwise start the guest when it completes.
@@ -47,7 +48,8 @@ impl Fencing for QemuFencing {
         if !marker.exists() {
             return Ok(false);
         }
-        // A guest whose memory is being sent, or has been sent, must not run on. In the second case its status is `postmigrate`.
+        // A guest whose memory is being sent, or has been sent, must not run on. In the second case its status is
+        // `postmigrate`.
         let migration = qmp::as_guard(&directory, "query-migrate").await?;
         let is_idle = matches!(
             migration["status"].as_str(),

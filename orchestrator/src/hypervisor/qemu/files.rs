@@ -1,5 +1,5 @@
-//! Whether a file of a machine can be read. On a filesystem whose server is away nobody comes back from that question, so it is
-//! asked on a thread that nobody waits for, and of each file once at a time.
+//! Checks that a VM's files are readable. The check can hang forever on an unreachable network filesystem, so it runs
+//! on a detached thread, at most one per path.
 
 #![expect(
     clippy::disallowed_types,
@@ -17,14 +17,14 @@ use rustix::io::Errno;
 
 use crate::hypervisor::HypervisorError;
 
-/// For an answer. One that is later may come at the next try.
+/// Timeout for a check. A retry may still succeed.
 const WAIT_MAX: Duration = Duration::from_secs(5);
 const LOOK_EVERY: Duration = Duration::from_millis(20);
 
-/// Those that are being looked at: each may hold a thread for ever.
+/// Paths with a check in progress. Each may block a thread forever.
 static ASKED: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
 
-/// Says why it cannot be read, for people. An error: that is not known.
+/// Returns a message if the file is unreadable. An error means unknown.
 pub(super) async fn look(path: &Path) -> Result<Option<String>, HypervisorError> {
     let looking = async {
         while !asked().insert(path.to_owned()) {
@@ -46,10 +46,10 @@ pub(super) async fn look(path: &Path) -> Result<Option<String>, HypervisorError>
     })
 }
 
-/// An error: this process cannot look now. Another node would be no better.
+/// An error means that this process is temporarily out of resources, which is no reason to choose another node.
 fn open(path: &Path) -> io::Result<Option<String>> {
     let opened = std::fs::metadata(path).and_then(|about| {
-        // To open a pipe is to wait for its other end.
+        // Opening a FIFO would block until it has a writer.
         match about.is_dir() || about.file_type().is_fifo() {
             true => Ok(Some("not a regular file".to_owned())),
             false => std::fs::File::open(path).map(|_| None),
@@ -92,7 +92,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn one_that_never_answers_is_said_in_time() {
         let path = Path::new("/mnt/gone/kernel");
-        // As if somebody had not come back from it.
+        // Simulate a hung check.
         asked().insert(path.to_owned());
         let why = look(path).await.expect_err("late");
         assert!(why.to_string().contains("is not responding"), "{why}");

@@ -1,8 +1,8 @@
-//! What guests do not reach through their node: its loopback, where services trust who asks, and the addresses at which clouds give away
-//! the keys of a node.
+//! Blocks guests from the node's loopback, whose services trust local clients, and from cloud metadata addresses, which
+//! expose the node's credentials.
 //!
-//! QEMU connects for its guests, so it is by its users ([`super::sandbox`]) that the kernel knows them. Machines outlive this process, so the
-//! rules stay when it ends.
+//! QEMU makes connections for its guest, so the rules match the per-VM UIDs ([`super::sandbox`]). VMs outlive this
+//! process, so the rules stay when it exits.
 
 use std::io;
 
@@ -10,7 +10,8 @@ use blixard_api::model::Generation;
 
 use super::sandbox::{self, GROUP, USERS};
 
-/// What begins a connection is refused, but for questions to a name server, which may listen there. Answers to who came in pass.
+/// Rejects new connections except DNS, since a resolver may listen on these addresses. Replies on inbound connections
+/// pass.
 fn rules() -> String {
     let (first, last) = (GROUP, GROUP + USERS);
     format!(
@@ -31,7 +32,7 @@ fn rules() -> String {
     )
 }
 
-/// Puts the rules in the place of those of an earlier process.
+/// Installs the rules, replacing those of an earlier process.
 #[expect(clippy::disallowed_methods, reason = "nft itself")]
 pub(super) async fn build() -> io::Result<()> {
     if sandbox::user(Generation(0)).is_none() {
@@ -48,13 +49,13 @@ pub(super) async fn build() -> io::Result<()> {
     }
 }
 
-/// Whether the rules are there still. A firewall that is loaded anew begins by removing all that there is.
+/// Whether the rules still exist. A firewall reload flushes the whole ruleset.
 #[expect(clippy::disallowed_methods, reason = "nft itself")]
 pub(super) async fn stands() -> bool {
     let list = ["list", "chain", "inet", "blixard", "guests"];
     let told = move || std::process::Command::new("nft").args(list).output();
     let told = tokio::task::spawn_blocking(told).await;
-    // One that cannot be asked now is asked again.
+    // If `nft` cannot run, assume that they do until the next check.
     !matches!(told, Ok(Ok(said)) if !said.status.success())
 }
 

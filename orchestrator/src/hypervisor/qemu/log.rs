@@ -1,23 +1,23 @@
-//! What consoles say, as far as there is room: a guest that says much must not fill the disk that the cache is on.
+//! Rotates console logs so that a noisy guest cannot fill the cache's disk.
 //!
-//! QEMU goes on writing to the file that it has opened, wherever that is moved. So what is in it is copied aside, and it is emptied; a
-//! line that comes between the two is lost.
+//! QEMU keeps writing to its open file after a rename, so rotation copies and truncates. Output between those two steps
+//! is lost.
 
 use std::fs::File;
 use std::io::{self, Read as _, Seek as _, SeekFrom};
 use std::path::Path;
 
-/// Of each machine, twice: what it says, and what it said before.
+/// Limit for each of a VM's two logs, current and rotated.
 const LOG_BYTES_MAX: u64 = 16 << 20;
 
 pub(super) fn is_full(log: &Path) -> bool {
     std::fs::metadata(log).is_ok_and(|it| it.len() > LOG_BYTES_MAX)
 }
 
-/// What was said goes aside, and what was said before that goes.
+/// Rotates the log, replacing the previous rotated file.
 pub(super) fn cut(log: &Path) -> io::Result<()> {
     let kept = tail(log, LOG_BYTES_MAX).and_then(|said| std::fs::write(before(log), said));
-    // Also where it could not be kept: a disk that is full gets its room back.
+    // Truncate even if the copy failed, to free space on a full disk.
     File::options().write(true).open(log)?.set_len(0)?;
     kept
 }
@@ -32,11 +32,11 @@ pub(super) fn delete(log: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// The last that was said.
+/// The last `bytes_max` bytes across both files.
 pub(super) fn end(log: &Path, bytes_max: u64) -> io::Result<Vec<u8>> {
     let now = tail(log, bytes_max)?;
     let room = bytes_max.saturating_sub(now.len() as u64);
-    // Most have said little.
+    // Most VMs have no rotated log.
     let before = tail(&before(log), room).unwrap_or_default();
     Ok([before, now].concat())
 }
@@ -64,7 +64,7 @@ mod tests {
     fn a_log_is_cut_and_read_as_one() -> io::Result<()> {
         let folder = tempfile::tempdir()?;
         let log = folder.path().join("web.log");
-        // As QEMU has it.
+        // Append mode, as in QEMU.
         let mut console = File::options().append(true).create(true).open(&log)?;
         io::copy(
             &mut io::repeat(b'a').take(100 + LOG_BYTES_MAX),

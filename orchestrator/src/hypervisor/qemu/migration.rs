@@ -1,4 +1,4 @@
-//! A machine's memory on its way to another QEMU, or from the store.
+//! Transfers VM memory for live migration, suspend and resume.
 
 use std::os::fd::AsFd as _;
 use std::path::Path;
@@ -15,12 +15,12 @@ use super::{LOOK_EVERY, Qemu, failed, qmp};
 use crate::hypervisor::{Hypervisor as _, HypervisorError, VmInstance};
 
 const BYTES_PER_S_MAX: u64 = 1 << 32;
-/// For all of a large memory.
+/// Long enough to transfer a large VM's memory.
 const SEND_WAIT_MAX: Duration = Duration::from_secs(3600);
 const FINISH_WAIT_MAX: Duration = Duration::from_secs(60);
 
 impl Qemu {
-    /// Until the guest is paused, and all but a little of it is there.
+    /// Returns at `pre-switchover`, when the guest is paused and little memory remains to send.
     pub(super) async fn send_over<L>(
         &self,
         machine: &VmInstance,
@@ -32,7 +32,7 @@ impl Qemu {
     {
         let path = self.folder_of(machine);
         self.end_older(&path).await?;
-        // A guest that writes faster than its memory goes over is slowed down, until it fits into the pause.
+        // `auto-converge` throttles a guest that dirties memory too fast to meet the downtime limit.
         let on = ["pause-before-switchover", "auto-converge"];
         let on = on.map(|it| json!({"capability": it, "state": true}));
         let capabilities = json!({"capabilities": on});
@@ -45,13 +45,13 @@ impl Qemu {
         let given = Some(("memory", theirs.as_fd()));
         qmp::tell_with(&path, given, ("migrate", uri)).await?;
         drop(theirs);
-        // One that runs goes on by itself if nobody has the other end any more. Behind the hand-over that would be a second one of
-        // it, should this process die: so it holds that end too, and waits.
+        // QEMU resumes a running guest if the socket's peer closes. If this process died after the handover, the VM
+        // would run twice. Give QEMU a copy of our end so that it waits instead.
         let status = qmp::tell(&path, "query-status", json!({})).await?;
         if status["status"] == "running" {
             let held = Some(("held", memory.as_fd()));
             qmp::tell_with(&path, held, ("query-status", json!({}))).await?;
-            // QEMU has made it one that blocks, which is true of all who have it: a thread of ours would wait with the guest.
+            // QEMU cleared O_NONBLOCK, which all copies of the descriptor share. Restore it, or our thread would block.
             ioctl_fionbio(&memory, true).map_err(|error| failed(&path)(error.into()))?;
         }
         let relay = tokio::spawn(async move {
@@ -64,7 +64,7 @@ impl Qemu {
         tokio::select! {
             paused = self.wait_for(machine, paused) => paused,
             ended = relay => {
-                // Before the hand-over it is to go on, and is told so.
+                // The relay ended before the handover. Shut the socket down so that QEMU resumes the guest.
                 if let Ok(memory) = ended {
                     shutdown(&memory, Shutdown::Both).ok();
                 }
@@ -73,7 +73,7 @@ impl Qemu {
         }
     }
 
-    /// What a process of ours began that died: it waits for somebody who takes its memory.
+    /// Cancels a migration left waiting by a crashed daemon.
     async fn end_older(&self, folder: &Path) -> Result<(), HypervisorError> {
         qmp::tell(folder, "migrate_cancel", json!({})).await?;
         let began = Instant::now();
@@ -104,7 +104,7 @@ impl Qemu {
             .connect_migration(&machine.name, machine.generation)
             .await;
         let mut line = line.map_err(failed(&folder))?;
-        // It takes what it needs. Whether that was enough, it says below.
+        // QEMU reads only as much as it needs. Its status below shows whether the load succeeded.
         tokio::io::copy(&mut memory, &mut line).await.ok();
         drop(line);
         let began = Instant::now();
@@ -156,7 +156,7 @@ mod tests {
 
     const PROGRAM: &str = "qemu-system-x86_64";
 
-    /// Jumps to itself, behind the sector that a kernel has for its loader.
+    /// A kernel image with an infinite loop after the boot sector.
     fn kernel() -> Vec<u8> {
         let mut bytes = vec![0; 64 << 10];
         bytes[0x200..0x202].copy_from_slice(&[0xeb, 0xfe]);
@@ -196,11 +196,11 @@ mod tests {
             () = reads => panic!("it breaks off"),
         }
         drop(ours);
-        // Whatever it says: nobody has heard the end.
+        // The result is irrelevant: no target received the end of the stream.
         let finished = qemu.finish_sending(&machine);
         drop(tokio::time::timeout(Duration::from_secs(1), finished).await);
         let status = qemu.list().await.expect("listed").remove(0).status;
-        // Its QEMU waits, and hears nobody.
+        // QEMU may be blocked and unresponsive.
         assert!(
             matches!(status, Status::Silent | Status::Paused),
             "{status:?}"

@@ -1,7 +1,7 @@
-//! Ways into a guest: QEMU's user network listens on the loopback for each of its ports.
+//! Port forwarding into guests. QEMU's user-mode network listens on loopback for each forwarded port.
 //!
-//! It accepts a connection before the guest does, and drops it if the guest does not. A guest that boots listens after a while: until
-//! somebody has come in, each attempt is followed to its end. From then on the port that QEMU chose is in a file of the machine's folder.
+//! QEMU accepts a connection before the guest does, and drops it if the guest refuses. A booting guest listens only
+//! after a while, so each attempt is verified until one succeeds. The host port is then cached in the VM's directory.
 
 use std::net::Ipv4Addr;
 use std::num::NonZeroU16;
@@ -17,14 +17,14 @@ use tokio::time::Instant;
 use super::qmp;
 use crate::hypervisor::HypervisorError;
 
-/// For a guest that boots. Who asked may ask again.
+/// How long to wait for a booting guest to listen. The caller may retry.
 const ENTER_WAIT_MAX: Duration = Duration::from_secs(20);
-/// A guest without a network yet hears nothing, and what was said to it is said again later and later.
+/// Timeout per attempt. A guest whose network is not up drops the SYN, and retransmissions back off.
 const HEAR_WAIT_MAX: Duration = Duration::from_millis(500);
 const LOOK_EVERY: Duration = Duration::from_millis(20);
 const TRY_EVERY: Duration = Duration::from_millis(100);
 
-/// What QEMU tells of its network, a line each.
+/// One TCP line of QEMU's `info usernet`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Way<'a> {
     state: &'a str,
@@ -62,9 +62,9 @@ pub(super) async fn enter(folder: &Path, port: NonZeroU16) -> Result<TcpStream, 
     )))
 }
 
-/// QEMU does not tell whose the connections are. An earlier attempt, which a guest without a network did not hear, is repeated by QEMU and
-/// may be accepted while this one was refused a moment before: so a line that has ended is none, whatever else is established. The guest
-/// answers in order, and who is not refused by the time that another is accepted will be accepted too.
+/// QEMU does not show which connection is ours. An earlier, retransmitted attempt may be accepted just after this one
+/// was refused, so a closed stream means failure even if another is established. The guest responds in order: if this
+/// attempt is still open when another is accepted, it will be accepted too.
 async fn is_accepted(
     folder: &Path,
     port: NonZeroU16,
@@ -85,7 +85,7 @@ async fn is_accepted(
     Ok(false)
 }
 
-/// Without a wait, and without taking what the guest may have said.
+/// Checks for a closed stream without blocking or consuming data.
 fn has_ended(stream: &TcpStream) -> bool {
     let look = RecvFlags::PEEK | RecvFlags::DONTWAIT;
     match rustix::net::recv(stream, &mut [0_u8; 1][..], look) {
@@ -94,7 +94,7 @@ fn has_ended(stream: &TcpStream) -> bool {
     }
 }
 
-/// Those that are open, to any port that has a way.
+/// Counts open connections to forwarded ports.
 pub(super) async fn connections(folder: &Path) -> Result<usize, HypervisorError> {
     let said = tell(folder).await?;
     let listens = ways(&said).filter(|it| it.state == "HOST_FORWARD");
@@ -116,7 +116,7 @@ async fn connect(here: u16) -> Result<TcpStream, HypervisorError> {
     })
 }
 
-/// `TCP[STATE]  FD  ADDRESS  PORT  ADDRESS  PORT  …`: of what came in, the first address is ours.
+/// Parses `TCP[STATE] FD ADDRESS PORT ADDRESS PORT …`. For inbound connections, the first address is the host's.
 fn ways(said: &str) -> impl Iterator<Item = Way<'_>> {
     said.lines().filter_map(|line| {
         let (state, rest) = line.trim().strip_prefix("TCP[")?.split_once(']')?;

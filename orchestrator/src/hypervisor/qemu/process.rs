@@ -1,4 +1,4 @@
-//! The process of a machine, by the id that QEMU wrote down: one that is silent is not one that has ended.
+//! Finds a VM's process by its PID file, to distinguish an unresponsive QEMU from one that has exited.
 
 use std::io;
 use std::path::Path;
@@ -8,11 +8,11 @@ use rustix::io::Errno;
 use rustix::process::{Pid, Signal, kill_process};
 
 pub(super) const FILE: &str = "pid";
-/// As the kernel counts for people, on every platform that QEMU has KVM on.
+/// USER_HZ on every platform where QEMU supports KVM.
 const TICKS_PER_S: u64 = 100;
 
-/// The process that has this folder, if it is there. An error: that is not known, as where this process has too many files open, and
-/// a machine that runs must not be taken for one that died.
+/// The live process for a VM directory, if any. An error such as EMFILE means unknown: a running VM must not be treated
+/// as dead.
 pub(super) fn of(folder: &Path) -> io::Result<Option<Pid>> {
     let file = folder.join(FILE);
     let Some(pid) = there(std::fs::read_to_string(&file))? else {
@@ -21,7 +21,7 @@ pub(super) fn of(folder: &Path) -> io::Result<Option<Pid>> {
     let Some(pid) = pid.trim().parse().ok().and_then(Pid::from_raw) else {
         return Ok(None);
     };
-    // The id may be another's by now. Its command line names the file.
+    // The PID may have been reused. The right process has the PID file on its command line.
     let command = std::fs::read(format!("/proc/{}/cmdline", pid.as_raw_nonzero()));
     let command = there(command)?.unwrap_or_default();
     let mut words = command.split(|it| *it == 0);
@@ -33,16 +33,16 @@ fn there<T>(read: io::Result<T>) -> io::Result<Option<T>> {
     match read {
         Ok(read) => Ok(Some(read)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        // It ended while it was read.
+        // The process exited during the read.
         Err(error) if error.raw_os_error() == Some(Errno::SRCH.raw_os_error()) => Ok(None),
         Err(error) => Err(error),
     }
 }
 
-/// Processor time that it has had.
+/// The process's total CPU time.
 pub(super) fn busy(pid: Pid) -> Option<Duration> {
     let stat = std::fs::read_to_string(format!("/proc/{}/stat", pid.as_raw_nonzero())).ok()?;
-    // Behind its name, which may have anything in it: 11 others, then user and system time.
+    // The name may contain any character. It is followed by 11 fields, then utime and stime.
     let (_, fields) = stat.rsplit_once(')')?;
     let mut fields = fields.split_whitespace().skip(11);
     let mut ticks = || fields.next()?.parse::<u64>().ok();
@@ -50,8 +50,7 @@ pub(super) fn busy(pid: Pid) -> Option<Duration> {
     Some(Duration::from_millis(ticks * 1000 / TICKS_PER_S))
 }
 
-/// Ends it at once.
 pub(super) fn kill(pid: Pid) {
-    // It may have ended by itself.
+    // The process may have exited already.
     kill_process(pid, Signal::KILL).ok();
 }

@@ -1,4 +1,4 @@
-//! QEMU's way to be told things: a JSON document a line, over a unix socket.
+//! A QEMU Machine Protocol (QMP) client: line-delimited JSON over a Unix socket.
 
 use std::io;
 use std::os::fd::BorrowedFd;
@@ -15,7 +15,7 @@ use crate::hypervisor::HypervisorError;
 /// QEMU answers at once, unless it hangs.
 const ANSWER_WAIT_MAX: Duration = Duration::from_secs(10);
 
-/// One command to the machine of a folder, over a connection of its own.
+/// Sends one command over a new connection.
 pub(super) async fn tell(
     folder: &Path,
     command: &str,
@@ -29,7 +29,7 @@ pub(super) async fn as_guard(folder: &Path, command: &str) -> Result<Value, Hype
     exchange(folder, "guard", (None, command, json!({}))).await
 }
 
-/// The same with a socket that it knows by a name. It could not open one of ours: it is somebody else.
+/// Like [`tell`], but first passes a named file descriptor. QEMU runs as another user and cannot open our sockets.
 pub(super) async fn tell_with(
     folder: &Path,
     given: Given<'_>,
@@ -79,7 +79,7 @@ async fn answer(lines: &mut BufReader<UnixStream>) -> io::Result<Value> {
         if let Some(why) = said["error"]["desc"].as_str() {
             return Err(io::Error::other(why.to_owned()));
         }
-        // What happens meanwhile is told in between.
+        // Skip asynchronous events.
         if said.get("return").is_some() {
             return Ok(said["return"].take());
         }

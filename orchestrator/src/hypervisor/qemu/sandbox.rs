@@ -1,6 +1,6 @@
-//! What keeps a machine in its place: a user of its own, who owns nothing, and a share of the node, which the kernel holds it to.
+//! Confines each VM with its own unprivileged UID and cgroup limits.
 //!
-//! Both need root. Somebody else runs machines as himself, and they take what they get.
+//! Both need root. Otherwise VMs run as the daemon's user, without limits.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -10,25 +10,25 @@ use rustix::process::Pid;
 
 use super::Accelerator;
 
-/// Users from here on belong to nobody: systemd's list of ranges ends below. The first is the group of all machines, which may connect to
-/// their disks.
+/// Start of an unassigned ID range, above systemd's ranges. This first ID is the group of all VMs, which may connect to
+/// the disk socket.
 pub(crate) const GROUP: u32 = 0x7000_0000;
 pub(super) const USERS: u32 = 0x0fff_0000;
 
 const CGROUPS: &str = "/sys/fs/cgroup";
 const OURS: &str = "blixard";
 const KINDS: [&str; 3] = ["cpu", "memory", "pids"];
-/// QEMU takes this beside the guest's memory: without KVM, translated code is 1 GiB of it.
+/// QEMU's memory overhead. Without KVM, translated code needs another 1 GiB.
 const MORE_MB: u64 = 512;
 const TRANSLATED_MB: u64 = 1024;
-/// Beside one for each processor.
+/// Threads allowed in addition to one per vCPU.
 const THREADS: u32 = 128;
 
-/// Of two machines of a node no two have the same.
+/// The VM's UID, unique on this node. `None` if this process cannot switch to it.
 pub(super) fn user(generation: Generation) -> Option<u32> {
     let number = u32::try_from(generation.0 % u64::from(USERS)).ok()?;
     let is_root = rustix::process::geteuid().is_root();
-    // Root of a container may be nobody outside, and have no such users.
+    // In a container, the user namespace may not map this range.
     let has_them = ["/proc/self/uid_map", "/proc/self/gid_map"].map(|map| {
         let map = std::fs::read_to_string(map).unwrap_or_default();
         map.lines().any(has_users)
@@ -36,7 +36,7 @@ pub(super) fn user(generation: Generation) -> Option<u32> {
     (is_root && has_them == [true; 2]).then_some(GROUP + 1 + number)
 }
 
-/// `INSIDE OUTSIDE COUNT`
+/// Whether an ID map line (`INSIDE OUTSIDE COUNT`) covers the VM range.
 fn has_users(line: &str) -> bool {
     let mut numbers = line.split_whitespace().map(str::parse::<u64>);
     let (Some(Ok(inside)), Some(Ok(_)), Some(Ok(count))) =
@@ -47,14 +47,14 @@ fn has_users(line: &str) -> bool {
     inside <= u64::from(GROUP) && inside + count > u64::from(GROUP + USERS)
 }
 
-/// What one file of the kernel is told.
+/// One cgroup setting.
 #[derive(Debug, PartialEq, Eq)]
 struct Limit {
     kind: &'static str,
-    /// Where all kinds are in one tree.
+    /// The cgroup v2 file.
     file: &'static str,
     value: String,
-    /// Where each kind has its own, as the kernel had it before.
+    /// The cgroup v1 file and value.
     old: (&'static str, String),
 }
 
@@ -65,13 +65,13 @@ fn limits(spec: &VmSpec, accelerator: Accelerator) -> [Limit; 4] {
         value,
         old,
     };
-    // Half a processor for its devices.
+    // Add half a CPU for device emulation.
     let quota = u64::from(spec.cpus) * 100_000 + 50_000;
     let translated = match accelerator {
         Accelerator::Kvm => 0,
         Accelerator::Tcg => TRANSLATED_MB,
     };
-    // Its own tables grow with it.
+    // QEMU's tables grow with guest memory.
     let memory = (spec.memory_mb + spec.memory_mb / 8 + MORE_MB + translated) << 20;
     let memory = memory.to_string();
     let threads = (spec.cpus + THREADS).to_string();
@@ -99,7 +99,7 @@ fn limits(spec: &VmSpec, accelerator: Accelerator) -> [Limit; 4] {
     ]
 }
 
-/// Holds a process and its children to the share of a machine.
+/// Puts a process and its future children in a cgroup with the VM's limits.
 pub(super) fn hold(
     pid: Pid,
     folder: &Path,
@@ -143,12 +143,12 @@ fn enter(its: &Path, pid: Pid) -> io::Result<()> {
     std::fs::write(its.join("cgroup.procs"), pid)
 }
 
-/// Clears away what machines of this node had that have ended. One that ended a moment ago may need its share still: it is the next one's.
+/// Removes the cgroups of this node's exited VMs. A cgroup that is still busy is left for the next sweep.
 pub(super) fn sweep(machines: &Path) {
     let trees = KINDS.iter().map(|kind| Path::new(CGROUPS).join(kind));
     let trees = trees.chain([PathBuf::from(CGROUPS)]);
     for tree in trees {
-        // It is in one of them, if there are shares at all.
+        // Only the v1 or the v2 hierarchy exists, or neither.
         let shares = std::fs::read_dir(tree.join(OURS));
         for share in shares.into_iter().flatten().flatten() {
             let share = share.path();
@@ -161,14 +161,14 @@ pub(super) fn sweep(machines: &Path) {
     }
 }
 
-/// As the folder of its machine, and of this node.
+/// The cgroup name: the VM's directory name plus a node suffix.
 fn name(folder: &Path) -> String {
     let name = folder.file_name().unwrap_or_default();
     let machines = folder.parent().unwrap_or(folder);
     format!("{}{}", name.to_string_lossy(), node(machines))
 }
 
-/// Several may share a host.
+/// A suffix that distinguishes nodes on the same host.
 fn node(machines: &Path) -> String {
     let hash = blake3::hash(machines.as_os_str().as_encoded_bytes()).to_hex();
     format!(".{}", &hash[..8])

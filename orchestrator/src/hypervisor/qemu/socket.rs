@@ -1,4 +1,4 @@
-//! Sockets in a machine's folder, however long its path is: the kernel takes 107 characters, and a short way leads through an open folder.
+//! Unix sockets in a VM's directory. Paths over the kernel's 107-byte limit go through an open directory descriptor.
 
 use std::io::{self, IoSlice};
 use std::mem::MaybeUninit;
@@ -11,11 +11,10 @@ use tokio::io::Interest;
 use tokio::net::UnixStream;
 use tokio::time::Instant;
 
-/// QEMU lets in one at a time, and has room for one more to wait. Others are turned away at once, and try again.
+/// QEMU serves one client and queues one more. Other clients get EAGAIN and retry for this long.
 const TURN_WAIT_MAX: Duration = Duration::from_secs(10);
 const TRY_EVERY: Duration = Duration::from_millis(5);
 
-/// Connects to a socket in a folder.
 pub(super) async fn connect(folder: &Path, name: &str) -> io::Result<UnixStream> {
     let path = blixard_api::paths::SocketPath::new(&folder.join(name))?;
     let began = Instant::now();
@@ -31,7 +30,7 @@ pub(super) async fn connect(folder: &Path, name: &str) -> io::Result<UnixStream>
     }
 }
 
-/// Says something, and gives a socket with it.
+/// Sends `text` with a file descriptor attached (SCM_RIGHTS).
 pub(super) async fn give(line: &UnixStream, text: &[u8], socket: BorrowedFd<'_>) -> io::Result<()> {
     let sent = line.async_io(Interest::WRITABLE, || {
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
