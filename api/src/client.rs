@@ -1,4 +1,4 @@
-//! Asks an HTTP API that speaks JSON: that of this node's GlideFS, and our own, here and on other nodes.
+//! JSON-over-HTTP client for the local GlideFS API and for the Blixard API of any node.
 
 use std::future::Future;
 use std::io;
@@ -22,9 +22,9 @@ use tokio::net::TcpStream;
 
 use crate::model::NodeId;
 
-/// For an answer of another node. One that waits for a change answers within 20 s.
+/// Timeout for a response from another node. Long polls respond within 20 s.
 const NODE_WAIT_MAX: Duration = Duration::from_secs(30);
-/// What becomes of a connection that is opened: bytes, both ways.
+/// The `Upgrade` protocol name for a raw bidirectional byte stream.
 pub const BYTES: &str = "blixard-bytes";
 
 /// Where an API listens.
@@ -33,7 +33,7 @@ pub enum Address {
     Unix(PathBuf),
     /// `host:port`
     Tcp(String),
-    /// Where this node and no other answers.
+    /// A cluster node, whose identity is verified on connect.
     Node {
         address: String,
         node: NodeId,
@@ -43,14 +43,14 @@ pub enum Address {
 
 /// How other nodes are reached.
 pub trait Dial: std::fmt::Debug + Send + Sync {
-    /// Connects to a node, and makes sure that it is this one.
+    /// Connects to `address` and verifies that the peer is `node`.
     fn dial<'a>(&'a self, node: NodeId, address: &'a str) -> BoxFuture<'a, io::Result<Stream>>;
 }
 
-/// Bytes, both ways.
+/// A bidirectional byte stream.
 pub type Stream = Box<dyn ReadWrite>;
 
-/// What is both.
+/// Combines `AsyncRead` and `AsyncWrite` for use in a trait object.
 pub trait ReadWrite: AsyncRead + AsyncWrite + Unpin + Send {}
 impl<T: AsyncRead + AsyncWrite + Unpin + Send> ReadWrite for T {}
 
@@ -64,47 +64,47 @@ impl std::fmt::Display for Address {
     }
 }
 
-/// An API, by its address. A connection for each request.
+/// An API client that opens one connection per request.
 #[derive(Clone, Debug)]
 pub struct Client {
     pub address: Address,
     pub token: Option<String>,
 }
 
-/// Why there is no answer, or a bad one.
+/// A transport failure or an error response.
 #[derive(Debug, thiserror::Error)]
 pub enum ClientError {
     #[error("{address}: {why}")]
     Unreachable { address: Address, why: String },
-    /// In the API's own words.
+    /// An error response, with the server's message.
     #[error("{message}")]
     Refused { status: StatusCode, message: String },
 }
 
 impl ClientError {
-    /// Something is in the way that does not go by itself.
+    /// The request conflicts with the current state; retrying alone will not help.
     pub fn is_conflict(&self) -> bool {
         matches!(self, Self::Refused { status, .. } if *status == StatusCode::CONFLICT)
     }
 
-    /// The cluster did not say what came of it: it has no leader, or lost it meanwhile.
+    /// The outcome is unknown: the cluster has no leader, or lost it during the request.
     pub fn is_unclear(&self) -> bool {
         matches!(self, Self::Refused { status, .. } if *status == StatusCode::SERVICE_UNAVAILABLE)
     }
 
-    /// Who asks is let in no more.
+    /// The caller is no longer authorized.
     pub fn is_forbidden(&self) -> bool {
         matches!(self, Self::Refused { status, .. } if *status == StatusCode::FORBIDDEN)
     }
 
-    /// What was asked about is not there.
+    /// The resource does not exist.
     pub fn is_absent(&self) -> bool {
         matches!(self, Self::Refused { status, .. } if *status == StatusCode::NOT_FOUND)
     }
 }
 
 impl Client {
-    /// Asks, and reads the document that comes back.
+    /// Sends a request and parses the JSON response.
     pub async fn ask<T: DeserializeOwned>(
         &self,
         method: Method,
@@ -115,12 +115,12 @@ impl Client {
         serde_json::from_slice(&bytes).map_err(|error| self.unreachable(&error))
     }
 
-    /// Gets what is no document.
+    /// Sends a GET request and returns the raw body.
     pub async fn bytes(&self, path: &str) -> Result<Bytes, ClientError> {
         self.exchange(Method::GET, path, None).await
     }
 
-    /// From here on the connection belongs to whoever asked, and to a machine's console or memory.
+    /// Upgrades a connection to a byte stream for a VM's console or memory.
     pub async fn open(&self, path: &str) -> Result<TokioIo<Upgraded>, ClientError> {
         let request = self.request(Method::GET, path, None)?;
         let (mut parts, body) = request.into_parts();
@@ -154,7 +154,7 @@ impl Client {
         Ok(self.in_time(body).await?.to_bytes())
     }
 
-    /// Another node may lose its power in the middle of an answer, and nobody tells.
+    /// Applies a timeout to other nodes, which may lose power mid-response without closing the connection.
     async fn in_time<T>(
         &self,
         work: impl Future<Output = io::Result<T>>,
@@ -164,7 +164,7 @@ impl Client {
                 Ok(done) => done,
                 Err(late) => Err(io::Error::other(late)),
             },
-            // What is asked of the own GlideFS may last, as a drain.
+            // Requests to the local GlideFS, such as a drain, may take a long time.
             Address::Unix(_) | Address::Tcp(_) => work.await,
         };
         done.map_err(|error| self.unreachable(&error))
@@ -203,7 +203,7 @@ impl Client {
         answer.map_err(io::Error::other)
     }
 
-    /// A connection for many requests.
+    /// Opens a persistent connection.
     pub async fn connect(&self) -> io::Result<Connection> {
         match &self.address {
             Address::Unix(path) => Connection::over(crate::paths::connect(path).await?).await,
@@ -235,7 +235,7 @@ impl Client {
     }
 }
 
-/// A connection that stays.
+/// A persistent HTTP connection.
 #[derive(Debug)]
 pub struct Connection {
     sender: http1::SendRequest<Full<Bytes>>,
@@ -248,12 +248,12 @@ impl Connection {
     {
         let shaken = http1::handshake(TokioIo::new(stream)).await;
         let (sender, connection) = shaken.map_err(io::Error::other)?;
-        // It ends with the last request, or with the console.
+        // The task exits after the last request or an upgrade.
         tokio::spawn(connection.with_upgrades());
         Ok(Self { sender })
     }
 
-    /// Sends bytes, and reads those that come back.
+    /// Sends a POST request and returns the response body.
     pub async fn post(&mut self, path: &str, body: Bytes) -> io::Result<Bytes> {
         let request = Request::builder().method(Method::POST).uri(path);
         let request = request.header(HOST, "node").body(Full::new(body));

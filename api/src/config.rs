@@ -1,4 +1,4 @@
-//! What a node is told, checked once.
+//! Node configuration, validated on load.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -9,26 +9,27 @@ use serde::Deserialize;
 use crate::model::{Labels, Name};
 use crate::paths;
 
-/// The configuration of `blixardd`. All of it may be left out.
+/// The configuration of `blixardd`. Every field is optional.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Config {
-    /// The cluster's log, the machines' folders, and GlideFS's files where that is our own.
+    /// Holds the Raft log, the VM directories and the files of a managed GlideFS.
     pub data_dir: PathBuf,
-    /// How people call this node; the host's name without it.
+    /// The node name. Defaults to the hostname.
     pub name: Option<Name>,
-    /// Where other nodes reach this one, as `192.0.2.1:7443`. Without it, it is a cluster by itself, and no port is opened.
+    /// Listen address for peers, such as `192.0.2.1:7443`. If unset, the node forms a single-node cluster and opens no
+    /// peer port.
     pub listen: Option<SocketAddr>,
-    /// The same as the others see it, if that is another.
+    /// The address advertised to peers, if it differs from `listen`.
     pub address: Option<String>,
-    /// Where the ports of machines are; the address of `listen`, or the loopback without it.
+    /// Bind address for VM ports. Defaults to the IP of `listen`, or else loopback.
     pub ports_on: Option<IpAddr>,
-    /// Machines may ask for nodes with these.
+    /// Labels by which VMs can select this node.
     #[serde(deserialize_with = "crate::model::labels")]
     pub labels: Labels,
-    /// Keep machines away that do not tolerate them.
+    /// Only VMs that tolerate these taints are scheduled here.
     pub taints: BTreeSet<Name>,
-    /// Memory that is promised to no machine: the system, GlideFS and QEMU itself need it. Without it a tenth, and 512 at least.
+    /// Memory reserved for the OS, GlideFS and QEMU overhead. Defaults to 10%, and at least 512 MB.
     pub reserve_mb: Option<u64>,
     pub glidefs: GlideFsConfig,
     pub qemu: QemuConfig,
@@ -77,40 +78,40 @@ impl RaftConfig {
     }
 }
 
-/// The server of this node's disks.
+/// The GlideFS server for this node's disks: either managed (started by `blixardd`) or external.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct GlideFsConfig {
-    /// What is started if none is named below.
+    /// The executable to start if `api` is unset.
     pub program: String,
-    /// The store of the one that is started, the same for all nodes: `s3://BUCKET/PREFIX`. A folder below `data_dir` without it, which is for
-    /// one node alone.
+    /// The managed server's store, identical on all nodes: `s3://BUCKET/PREFIX`. Defaults to a directory under
+    /// `data_dir`, which works only for a single node.
     pub store: Option<String>,
-    /// The file that holds the password with which the GlideFS that is started encrypts what it stores, the same for all nodes. To be
-    /// decided before the first start: what a store was begun with stays.
+    /// File with the managed server's encryption password, identical on all nodes. Set it before the first start:
+    /// encryption cannot be turned on or off for an existing store.
     pub encryption_password_file: Option<PathBuf>,
-    /// One that runs: `http://HOST:PORT`, and where machines connect.
+    /// The API of an external server, as `http://HOST:PORT`. VMs connect to its `socket`.
     pub api: Option<String>,
     pub socket: Option<PathBuf>,
-    /// The API's, if it wants one.
+    /// Bearer token for `api`, if required.
     pub token: Option<String>,
 }
 
-/// What runs machines.
+/// Hypervisor settings.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct QemuConfig {
     pub program: String,
-    /// Without it KVM, where the processor and the kernel have it.
+    /// Defaults to KVM if the CPU and kernel support it.
     pub accelerator: Option<Accelerator>,
 }
 
-/// What runs the guest's instructions.
+/// How QEMU executes guest code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Accelerator {
     Kvm,
-    /// QEMU itself: anywhere, and many times slower.
+    /// Software emulation: works anywhere, but is many times slower.
     Tcg,
 }
 
@@ -155,7 +156,7 @@ impl Default for QemuConfig {
     }
 }
 
-/// What is wrong with a configuration.
+/// An unreadable or invalid configuration file.
 #[derive(Debug, thiserror::Error)]
 #[error("{file}: {why}")]
 pub struct ConfigError {
@@ -164,7 +165,7 @@ pub struct ConfigError {
 }
 
 impl Config {
-    /// Reads a file.
+    /// Reads and validates a TOML file.
     pub fn read(path: &Path) -> Result<Self, ConfigError> {
         let wrong = |why: String| ConfigError {
             file: path.display().to_string(),

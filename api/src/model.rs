@@ -1,6 +1,6 @@
-//! The nouns of a cluster, valid by construction: what is wrong is refused where it comes in. Pure.
+//! The cluster's domain types, validated when parsed. Pure.
 //!
-//! Bounds may be loosened and never tightened: a log that was written under them must go on being read.
+//! Limits may be relaxed but never tightened, because existing Raft logs must stay readable.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -19,11 +19,11 @@ const DISK_GB_MAX: f64 = 1_048_576.0;
 const COMMAND_LINE_CHARS_MAX: usize = 2000;
 const PORTS_MAX: usize = 64;
 const IDLE_SECONDS_MIN: u32 = 5;
-/// So long a guest has to shut down, if its machine says nothing else.
+/// Default grace period for a guest shutdown.
 pub const STOP_WAIT_S: u32 = 30;
 const STOP_WAIT_S_MAX: u32 = 24 * 60 * 60;
 
-/// What is wrong with something that was written down, and what it must be like.
+/// A validation error: the offending value and the requirement it violates.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{what}: {must}")]
 pub struct Invalid {
@@ -38,7 +38,7 @@ impl Invalid {
     }
 }
 
-/// What a machine, a disk or a node is called.
+/// The name of a VM, disk or node.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Name(String);
@@ -48,13 +48,13 @@ impl Name {
         &self.0
     }
 
-    /// What the memory of the machine of this name is called among the disks. Nobody can give a disk this name.
+    /// The name of the volume for this VM's saved memory. It cannot collide with a valid disk name.
     pub fn of_memory(&self) -> Self {
         let name = format!("{self}.memory");
         if name.len() <= NAME_CHARS_MAX {
             return Self(name);
         }
-        // GlideFS takes no longer ones.
+        // GlideFS rejects longer names.
         let hash = blake3::hash(self.0.as_bytes()).to_hex();
         Self(format!("{}.memory", &hash[..32]))
     }
@@ -99,7 +99,8 @@ impl fmt::Display for Name {
     }
 }
 
-/// A node for good: made by chance with its Raft log, so that one that lost the log is another node (protocol rule 39).
+/// A permanent node ID, generated randomly with the Raft log. A node that loses its log therefore becomes a new node
+/// (protocol rule 39).
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
@@ -111,7 +112,7 @@ impl fmt::Display for NodeId {
     }
 }
 
-/// Grows with every placement in the cluster. What carries a lower one is out of date, wherever it is met.
+/// Increases with every VM placement in the cluster. A request or state with a lower generation is stale.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Generation(pub u64);
 
@@ -121,29 +122,29 @@ impl fmt::Display for Generation {
     }
 }
 
-/// What a machine takes, and what a node has.
+/// A VM's resource request or a node's capacity.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Resources {
     pub cpus: u32,
     pub memory_mb: u64,
 }
 
-/// A disk of a machine: an export of GlideFS.
+/// A VM disk, backed by a GlideFS export.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(try_from = "WrittenDisk")]
 pub struct DiskSpec {
     pub name: Name,
-    /// In GiB, for one that is not there yet.
+    /// Size in GiB, used if the disk does not exist yet.
     pub size_gb: f64,
-    /// What it begins as: an export, or `EXPORT@SNAPSHOT`. Empty where nothing is said.
+    /// The source to fork: `EXPORT` or `EXPORT@SNAPSHOT`. By default the disk starts empty.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub from: Option<String>,
-    /// None: as its volume has them.
+    /// `None` keeps the volume's existing limits.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub limits: Option<Limits>,
 }
 
-/// What a disk may do at most. Without a number it may do what it can.
+/// A disk's I/O rate limits. `None` means unlimited.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Limits {
@@ -202,7 +203,7 @@ impl TryFrom<WrittenDisk> for DiskSpec {
 }
 
 impl DiskSpec {
-    /// The export that it begins as, and which snapshot of it.
+    /// Splits `from` into the source export and its optional snapshot.
     pub fn parent(&self) -> Option<(&str, Option<&str>)> {
         let from = self.from.as_deref()?;
         Some(match from.split_once('@') {
@@ -212,7 +213,7 @@ impl DiskSpec {
     }
 }
 
-/// What a node or a machine is called by, as `zone = "a"`.
+/// Key-value labels of a node or VM, such as `zone = "a"`.
 pub type Labels = BTreeMap<Name, Name>;
 
 /// Kubernetes allows a prefix of 253 characters, a slash and a name of 63.
@@ -243,20 +244,20 @@ pub fn is_plain_label(key: &Name, value: &Name) -> bool {
     [key, value].iter().all(|it| it.0.parse::<Name>().is_ok())
 }
 
-/// Where a machine may be.
+/// A VM's placement constraints.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Place {
-    /// Only on nodes that have all of these.
+    /// Node selector: the node must have all of these labels.
     #[serde(deserialize_with = "labels", skip_serializing_if = "Labels::is_empty")]
     pub on: Labels,
-    /// Also on nodes with these taints.
+    /// Node taints that the VM tolerates.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub tolerates: BTreeSet<Name>,
-    /// Rather where a machine is that has all of these.
+    /// Preferred affinity: favors nodes with a VM that has all of these labels.
     #[serde(deserialize_with = "labels", skip_serializing_if = "Labels::is_empty")]
     pub near: Labels,
-    /// Never where another one is that has all of these.
+    /// Required anti-affinity: excludes nodes with another VM that has all of these labels.
     #[serde(deserialize_with = "labels", skip_serializing_if = "Labels::is_empty")]
     pub apart: Labels,
 }
@@ -267,17 +268,17 @@ impl Place {
     }
 }
 
-/// A way into a machine. Who comes by it wakes one that sleeps.
+/// A port forwarded to a VM. An incoming connection wakes a sleeping VM.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Port {
-    /// Of every node.
+    /// The port opened on every node.
     pub listen: NonZeroU16,
-    /// Of the guest.
+    /// The guest port.
     pub to: NonZeroU16,
 }
 
-/// What becomes of a machine that nobody uses.
+/// The policy for an idle VM.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Idle {
@@ -286,25 +287,25 @@ pub struct Idle {
     pub then: Rest,
 }
 
-/// How a machine rests.
+/// The action to take on an idle VM.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Rest {
-    /// With its memory.
+    /// Save the VM's memory.
     #[default]
     Suspend,
-    /// It is shut down.
+    /// Shut the VM down.
     Sleep,
 }
 
-/// What becomes of a machine whose node the cluster does not hear. It is started elsewhere in any case.
+/// What a partitioned node does with a VM. The cluster restarts the VM elsewhere in either case.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum OnPartition {
-    /// It is held before that, so that one runs at a time.
+    /// Pause the VM before failover, so that only one instance runs at a time.
     #[default]
     Pause,
-    /// It runs on, and two run for a while; one of them writes.
+    /// Keep the VM running. Two instances run for a while, but only one can publish writes.
     Run,
 }
 
@@ -314,14 +315,14 @@ impl OnPartition {
     }
 }
 
-/// A machine, as somebody wants it.
+/// A VM's desired configuration.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(try_from = "WrittenVm")]
 pub struct VmSpec {
     pub name: Name,
     pub cpus: u32,
     pub memory_mb: u64,
-    /// On the node that it runs on. Without one it boots from its first disk.
+    /// A path on the VM's node. If unset, the VM boots from its first disk.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub kernel: Option<PathBuf>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -329,7 +330,7 @@ pub struct VmSpec {
     pub command_line: String,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ports: Vec<Port>,
-    /// None: it runs until somebody stops it.
+    /// `None` keeps the VM running while idle.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub idle: Option<Idle>,
     #[serde(default, skip_serializing_if = "Labels::is_empty")]
@@ -338,7 +339,7 @@ pub struct VmSpec {
     pub place: Place,
     #[serde(default, skip_serializing_if = "OnPartition::is_pause")]
     pub on_partition: OnPartition,
-    /// Seconds that its guest has to shut down before its power is cut.
+    /// Seconds the guest has to shut down before it is powered off.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stop_wait_s: Option<u32>,
     pub disks: Vec<DiskSpec>,
@@ -404,11 +405,11 @@ impl VmSpec {
                 == (&other.kernel, &other.initrd, &other.command_line)
     }
 
-    /// Another machine whose disks begin as those of this one, as they are then or as a snapshot has them.
+    /// Returns the spec of a new VM whose disks fork this VM's disks, at their current state or at `snapshot`.
     pub fn fork(&self, name: &Name, snapshot: Option<&str>) -> Result<Self, Invalid> {
         let at = snapshot.map_or_else(String::new, |it| format!("@{it}"));
         let disk = |disk: &DiskSpec| {
-            // `web` and `web-data` of `web` are `web-2` and `web-2-data` of `web-2`.
+            // Forking `web` as `web-2` maps disks `web` and `web-data` to `web-2` and `web-2-data`.
             let own = disk.name.as_str().strip_prefix(self.name.as_str());
             let own = own.filter(|it| it.is_empty() || it.starts_with('-'));
             let called = match own {
@@ -424,7 +425,7 @@ impl VmSpec {
             DiskSpec::try_from(written)
         };
         let from = self.clone();
-        // Checked like any other: `web-log` and `log` of `web` would both be `b-log`.
+        // Validate again: forking `web` as `b` would map both `web-log` and `log` to `b-log`.
         Self::try_from(WrittenVm {
             name: name.clone(),
             cpus: from.cpus,
@@ -432,7 +433,7 @@ impl VmSpec {
             kernel: from.kernel,
             initrd: from.initrd,
             command_line: from.command_line,
-            // They are the other one's.
+            // The source VM keeps its ports.
             ports: Vec::new(),
             idle: from.idle,
             labels: from.labels,
@@ -532,7 +533,7 @@ mod tests {
         let vm = read("name = \"web-1\"\ndisks = [{name = \"web-1\"}]").expect("enough is said");
         assert_eq!((vm.cpus, vm.memory_mb), (1, 512));
         assert_eq!(vm.disks[0].size_gb, 1.0);
-        // What is stored is read again as it was.
+        // The stored form round-trips.
         let stored = serde_json::to_string(&vm).expect("a document");
         assert_eq!(serde_json::from_str::<VmSpec>(&stored).expect("ours"), vm);
     }

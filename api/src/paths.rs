@@ -5,7 +5,7 @@ use std::io;
 use std::os::fd::AsRawFd as _;
 use std::path::{Path, PathBuf};
 
-/// Where `blixard` finds a node, below its data folder. Who may open it may do everything, and the folder is its owner's alone.
+/// The API socket in a node's data directory. It grants full access, so the directory is private to its owner.
 pub const SOCKET: &str = "blixard.sock";
 
 /// The kernel's limit for the path in a Unix socket address.

@@ -1,6 +1,7 @@
 //! Response bodies of the HTTP API. Field names and enum values are stable.
 //!
-//! The replicated state also stores `Wanted`, `Phase`, `Event` and `Done`, so changing those needs a new cluster schema.
+//! The replicated state also stores `Wanted`, `Phase`, `Event` and `Done`, so changing those needs a new cluster
+//! schema.
 
 mod cluster;
 mod plan;

@@ -1,16 +1,15 @@
-//! A log-structured write-back cache on a local SSD. Knows no NBD and no S3.
+//! A log-structured write-back cache on a local SSD, independent of NBD and S3.
 //!
-//! Promises (the numbers are those of `docs/internals/promises.md`): an answered flush survives power loss (1);
-//! an answered write survives the end of the process (2); a cut is an exact prefix of the writes and
-//! never ahead of the disk (3); every page is checked as it is read (5); nothing dirty is evicted, and
-//! a full cache slows writers down (6); a failed fsync stops the log for good (8).
+//! Guarantees, numbered as in `docs/internals/promises.md`: an acknowledged flush survives power loss (1); an
+//! acknowledged write survives a process crash (2); a cut is an exact prefix of the writes and never ahead of the disk
+//! (3); every page is verified on read (5); dirty data is never evicted, and a full cache throttles writers (6); a
+//! failed fsync stops the log permanently (8).
 //!
-//! Reading order: `types`, `record` and `chunk` (the bytes), `log` (what is decided in memory),
-//! `cache` (effects in order) with `cache/volume` and `cache/tasks` (the background), `recover` (a
-//! start).
+//! Reading order: `types`, `format` (on-disk layout), `log` (in-memory state), `cache` (I/O ordering) with
+//! `cache/volume` and `cache/tasks` (background work), `recover` (startup).
 //!
-//! Deliberately absent: a journal beside the data (the log is the metadata), sizes of volumes as
-//! limits (the front door checks ranges), any knowledge of object stores beyond an opaque tag.
+//! By design there is no separate journal (the log is the metadata), no check against volume sizes (the front end
+//! checks ranges), and no knowledge of object stores beyond an opaque tag.
 
 mod cache;
 mod error;

@@ -1,10 +1,9 @@
-//! How long to wait before the next attempt. Pure: chance is passed in, and what the store asked for.
+//! Exponential backoff with jitter. Pure: the caller supplies randomness and the store's `Retry-After`.
 
 use std::time::Duration;
 
-/// Doubles from `first` to `longest`, each time shortened by up to a half, so that many exports
-/// do not return to a recovering store in step. A store that asks to be left alone for longer (at most
-/// [`world::store::RETRY_AFTER_MAX`]) is; who were told the same are scattered behind that.
+/// Doubles from `first` to `longest`, less up to 50% jitter, so that exports do not retry a recovering store in
+/// lockstep. A longer `Retry-After` (at most [`world::store::RETRY_AFTER_MAX`]) is honored, with jitter added.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Backoff {
     pub(crate) first: Duration,
@@ -12,13 +11,13 @@ pub(crate) struct Backoff {
 }
 
 impl Backoff {
-    /// The wait after `failures` failures in a row (at least one). `chance` is any random number, `asked` what the
-    /// last of them asked for.
+    /// The delay after `failures` consecutive failures (at least one). `chance` is a random number, and `asked` is the
+    /// last failure's `Retry-After`.
     pub(crate) fn wait(&self, failures: u32, chance: u32, asked: Option<Duration>) -> Duration {
         let doublings = failures.saturating_sub(1).min(16);
         let full = self.first.saturating_mul(1 << doublings).min(self.longest);
         let half = full / 2;
-        // 0..=1 in steps of 2^-16: enough to scatter, and exact in a simulation.
+        // 0..=1 in steps of 2^-16: fine enough for jitter, and exact in simulation.
         let scatter = half.saturating_mul(chance & 0xffff) / 0xffff;
         half.max(asked.unwrap_or_default()) + scatter
     }
@@ -53,7 +52,7 @@ mod tests {
         assert_eq!(wait(3, u32::MAX, 20), 22);
         assert_eq!(wait(u32::MAX, 0, 60), 60);
         assert_eq!(wait(u32::MAX, u32::MAX, 60), 75);
-        // Our own wait is longer.
+        // The backoff exceeds `Retry-After`.
         assert_eq!(wait(u32::MAX, 0, 7), 15);
         assert_eq!(wait(u32::MAX, u32::MAX, 7), 30);
     }

@@ -7,31 +7,31 @@ use serde::{Deserialize, Serialize};
 use super::VmDocument;
 use crate::model::{Labels, Name, NodeId, Resources};
 
-/// A node, and what is promised of it.
+/// A node and its allocated resources.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct NodeDocument {
     pub id: NodeId,
     pub name: Name,
     pub role: Role,
-    /// It is the one that answers.
+    /// This node served the request.
     pub is_asked: bool,
     pub resources: Resources,
     pub taken: Resources,
-    /// Processors may be promised so many times.
+    /// Allocatable vCPUs per CPU.
     pub cpu_overcommit: u32,
     pub vms: usize,
     pub labels: Labels,
     pub taints: BTreeSet<Name>,
-    /// The others do not hear it.
+    /// The cluster cannot reach the node.
     pub is_lost: bool,
-    /// Its machines move away, and none comes.
+    /// The node is migrating its VMs away and accepts no new ones.
     pub is_draining: bool,
     /// Its daemon stopped cleanly, and it keeps its VMs until the maintenance window ends.
     #[serde(default)]
     pub is_in_maintenance: bool,
 }
 
-/// Its part in what the cluster decides.
+/// A node's Raft role: leader, voter or learner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Role {
@@ -50,7 +50,7 @@ pub struct LastKnown {
     pub unreachable: std::collections::BTreeMap<NodeId, String>,
 }
 
-/// One thing that happened.
+/// An entry in the cluster's event log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Event {
     pub revision: u64,
@@ -59,19 +59,19 @@ pub struct Event {
     pub what: String,
 }
 
-/// At this revision it is so.
+/// The revision at which a change took effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Done {
     pub revision: u64,
 }
 
-/// All that a node has to know. Whoever has it may become one.
+/// The credentials to join a cluster. Any holder can join as a node.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct Invitation {
-    /// Of the node that made it.
+    /// The address of the inviting node.
     pub address: String,
     pub node: NodeId,
-    /// The cluster's certificate, so that nobody else can answer.
+    /// The cluster's certificate, which authenticates the inviting node.
     pub cluster: String,
     pub secret: String,
 }

@@ -4,32 +4,32 @@ use serde::{Deserialize, Serialize};
 
 use crate::model::{Name, NodeId, Resources};
 
-/// What the scheduler thinks of the nodes, the best first.
+/// The evaluated nodes, best first.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Plan {
     pub nodes: Vec<Verdict>,
 }
 
-/// What it thinks of one.
+/// The scheduler's evaluation of one node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Verdict {
     pub node: NodeId,
     pub name: Name,
-    /// None: it may run there.
+    /// `None` if the node is eligible.
     pub why_not: Option<WhyNot>,
-    /// Its disks are in the cache there.
+    /// The node has the VM's disks cached.
     pub is_warm: bool,
     /// Estimated bytes of the VM's data in that cache, and their share of all its data.
     #[serde(default)]
     pub cached_bytes: u64,
     #[serde(default)]
     pub cached_percent: u64,
-    /// A machine is there that it wants to be near.
+    /// The node has a VM that matches the `near` affinity.
     pub is_near: bool,
     pub free: Resources,
 }
 
-/// What speaks against a node.
+/// Why a node is ineligible.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[serde(rename_all = "snake_case")]
 pub enum WhyNot {
@@ -52,7 +52,7 @@ pub enum WhyNot {
 }
 
 impl Plan {
-    /// Where it goes.
+    /// The best eligible node.
     pub fn chosen(&self) -> Option<&Verdict> {
         self.nodes.first().filter(|it| it.why_not.is_none())
     }

@@ -6,19 +6,19 @@ use serde::{Deserialize, Serialize};
 
 use crate::model::{Name, VmSpec};
 
-/// A machine.
+/// A VM's spec and status.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct VmDocument {
     pub name: Name,
     pub phase: Phase,
     pub wanted: Wanted,
-    /// Why it is not as it is wanted.
+    /// Why the VM is not in its desired state.
     pub why: Option<String>,
-    /// Where it runs.
+    /// The node that runs the VM.
     pub node: Option<Name>,
-    /// Where it goes while it runs.
+    /// The target of a live migration in progress.
     pub moving_to: Option<Name>,
-    /// Where its disks are in the cache.
+    /// The node that has the VM's disks cached.
     pub warm_on: Option<Name>,
     pub generation: Option<u64>,
     /// The revision of its last change.
@@ -29,22 +29,22 @@ pub struct VmDocument {
     pub spec: VmSpec,
 }
 
-/// What somebody asked for.
+/// A VM's desired state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Wanted {
     Running,
-    /// Its disks stay where they are, for a while.
+    /// Shut down. The disks stay on the node for a while.
     Stopped,
-    /// Nothing of it is on any node.
+    /// Shut down, with the disks drained and released.
     Asleep,
-    /// The same, and it goes on where it was instead of booting.
+    /// Like `Asleep`, but the VM resumes from saved memory instead of booting.
     Suspended,
-    /// Nor in the store.
+    /// Removed from the nodes and the store.
     Deleted,
 }
 
-/// What is.
+/// A VM's observed state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Phase {
@@ -55,24 +55,24 @@ pub enum Phase {
     Stopped,
     Asleep,
     Suspended,
-    /// It does not start; its node tries again.
+    /// The VM failed to start; its node retries.
     Failed,
 }
 
-/// What a machine did since it was started. Two of these, and the time between, say what it does.
+/// A VM's usage counters since it started. Compare two samples to get rates.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VmActivity {
     pub name: Name,
     pub node: Name,
     pub generation: u64,
-    /// Processor time.
+    /// CPU time.
     pub busy_ms: u64,
     pub written_bytes: u64,
-    /// That came in by its ports.
+    /// Connections through the VM's forwarded ports.
     pub connections: usize,
 }
 
-/// What a disk was at a moment.
+/// A point-in-time snapshot of a disk.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Snapshot {
     pub name: String,

@@ -1,8 +1,8 @@
-//! What memory knows of the log, as bytes for the next start, which reads it instead of all footers. No I/O here;
-//! `docs/format/index.md` draws it.
+//! Serializes the log's in-memory state, so that startup need not read every footer. Does no I/O. See
+//! `docs/format/index.md` for the layout.
 //!
-//! It is never needed: the log tells the same, in some 60 ms for each gigabyte of small writes. So whatever is unclear is no
-//! image, and nothing here repairs anything.
+//! A checkpoint is only an optimization: replay rebuilds the same state in about 60 ms per GB of small writes. A
+//! doubtful checkpoint is therefore ignored, never repaired.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -19,9 +19,9 @@ use crate::recover::{Outcome, Plan};
 use crate::{Id, PageRange};
 
 const MAGIC: &[u8; 8] = b"GLIDEIDX";
-/// A start reads this one alone: after an upgrade to another it reads the log.
+/// The only version accepted. After a format change, startup replays the log.
 const FORMAT: u16 = 1;
-/// Longer ones are not written: the process that ends would need so much memory once more.
+/// Larger checkpoints are skipped, because the exiting process would need this much extra memory.
 const BYTES_MAX: usize = 1 << 30;
 
 const GONE: u8 = 0;
@@ -31,10 +31,10 @@ const FILLS: u8 = 2;
 const PAGES: u8 = 1;
 const SECTORS: u8 = 2;
 const ZEROS: u8 = 3;
-/// Of one unpublished record.
+/// Minimum encoded size of an unpublished record.
 const DIRTY_BYTES_MIN: usize = 42;
 
-/// The first page of the file: whose image follows, and of what moment.
+/// The file's first page. Identifies the cache and superblock generation of the checkpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct CheckpointHeader {
     cache: Id,
@@ -64,7 +64,7 @@ impl CheckpointHeader {
         sealed_page(out)
     }
 
-    /// None: no image follows, or one that this version does not read.
+    /// Returns `None` if the header is invalid or has an unsupported version.
     pub(crate) fn decode(page: &[u8]) -> Option<Self> {
         let mut take = Take(page.get(..PAGE)?);
         if take.bytes(8)? != MAGIC || take.u16()? != FORMAT || !is_sound(page) {
@@ -80,7 +80,7 @@ impl CheckpointHeader {
         })
     }
 
-    /// Whether it is of this log as it is now, as far as the superblock tells.
+    /// Whether the checkpoint matches the log's current state, according to the superblock.
     pub(crate) fn is_of(&self, superblock: &Superblock) -> bool {
         let is_well = !superblock.stopped && !superblock.damaged;
         is_well && (self.cache, self.generation) == (superblock.cache, superblock.generation)
@@ -91,27 +91,26 @@ impl CheckpointHeader {
     }
 }
 
-/// A page of a chunk, and the life of that chunk.
+/// A chunk number, a page in that chunk, and the chunk's life ID.
 pub(crate) type Place = (ChunkNo, u32, Id);
 
-/// What a start takes from an image.
+/// The state restored from a checkpoint.
 pub(crate) struct Checkpoint {
     pub(crate) log: Log,
     pub(crate) outcome: Outcome,
-    /// Where the next batch would have begun, with the life of that chunk: if one is there, somebody wrote
-    /// behind the image.
+    /// Positions where the next batch could start. A batch at any of them means the checkpoint is stale.
     pub(crate) next: Vec<Place>,
 }
 
 impl Log {
-    /// Not one with damage, which each start judges anew, nor a very large one.
+    /// Whether a checkpoint is allowed. Excludes very large logs, and damaged ones, which each startup must reassess.
     pub(crate) fn may_have_image(&self) -> bool {
         let mut volumes = self.volumes.values();
         let is_well = volumes.all(|it| it.damage.is_none() && !it.rolls_back);
         is_well && self.image_bytes() <= BYTES_MAX
     }
 
-    /// About.
+    /// Estimated checkpoint size.
     fn image_bytes(&self) -> usize {
         let chunks = self.chunks.iter().map(|it| 48 + 4 * it.crcs.len());
         let volumes = self.volumes.values();
@@ -119,7 +118,7 @@ impl Log {
         chunks.chain(volumes).sum::<usize>() + 32 * self.fills.len()
     }
 
-    /// None while anything is on its way to the disk. Whoever changes the log afterwards makes the image worthless.
+    /// Encodes a checkpoint, or returns `None` while writes are in flight. Any later change to the log invalidates it.
     pub(crate) fn image(&mut self) -> Option<Vec<u8>> {
         let ids: Vec<Id> = self.volumes.keys().copied().collect();
         for id in ids {
@@ -129,7 +128,7 @@ impl Log {
             return None;
         }
         let mut out = Vec::with_capacity(self.image_bytes() + PAGE);
-        // The ready ones begin anew, as at any start: with the ordinals that they have, and new lives.
+        // As on any startup, ready chunks are prepared again with the same ordinals and new life IDs.
         let next_ordinal = self.ready.front().map(|no| self.chunk(*no).ordinal);
         for number in [
             self.next_lsn,
@@ -170,7 +169,7 @@ impl Log {
             .chunks
             .iter()
             .filter(|it| it.kind == ChunkKind::Writes && it.state == ChunkState::Sealing);
-        // One more, and a footer is on its way.
+        // A sealing chunk that is not in the queue has a footer write in flight.
         let is_sealed = full.count() == self.sealing.len();
         !self.is_building() && is_durable && is_prepared && is_sealed
     }
@@ -183,7 +182,7 @@ impl Log {
                     ChunkKind::Writes,
                     ChunkState::Open | ChunkState::Sealing | ChunkState::Sealed,
                 ) => WRITES,
-                // Without a footer it is empty space.
+                // A fill chunk without a footer counts as free space.
                 (ChunkKind::Fills, ChunkState::Sealed) => FILLS,
                 _ => GONE,
             };
@@ -217,7 +216,7 @@ impl Log {
         out.put_u32(page);
     }
 
-    /// None if the log is not as the image knows it.
+    /// Decodes a checkpoint. Returns `None` if it does not match the log on disk.
     pub(crate) fn remembered(
         chunk_pages: u32,
         body: &[u8],
@@ -233,12 +232,12 @@ impl Log {
         log.next_age = take.u64()?;
         log.last_kept_lsn = take.u64()?;
         let last_moment = Instant::from_nanos(take.u64()?);
-        // Since another boot of the machine, whose clock may have been ahead. Writes from before this one's beginning have no
-        // moment on its clock: a cut would not tell them apart, and pass the one where a fork begins.
+        // Shift timestamps from an earlier boot, whose clock may have been ahead. Reject any that would precede this
+        // clock's zero: a cut could not tell those writes apart and could pass a fork point.
         let ahead = nanos(last_moment.since(now));
         let moment = |at: u64| at.checked_sub(ahead).map(Instant::from_nanos);
         log.begin_at(moment(last_moment.as_nanos())?);
-        // Somebody has prepared chunks since.
+        // Chunks were prepared after the checkpoint.
         if plan.newest_ordinal + 1 != after || plan.next_fill_ordinal > log.next_fill_ordinal {
             return None;
         }
@@ -299,7 +298,7 @@ impl Log {
         let mut next = Vec::new();
         for ordinal in (self.next_ordinal..).take(usize::try_from(take.u32()?).ok()?) {
             let (no, life) = (self.take_chunk_no(take)?, take.id()?);
-            // Begun anew by somebody who did not know of the image, as an older version: it holds his writes.
+            // A process unaware of the checkpoint, such as an older version, reused this chunk for its writes.
             if on_disk.get(&no) != Some(&life) {
                 return None;
             }
@@ -319,7 +318,7 @@ impl Log {
         (usize::try_from(no).ok()? < self.chunks.len()).then_some(no)
     }
 
-    /// Of a page that is in the log.
+    /// Decodes a position and checks that it is inside the log.
     fn take_position(&self, take: &mut Take<'_>) -> Option<Position> {
         let at = Position(take.u64()?);
         let range = self.position(0, 0)..self.positions_end();
@@ -346,7 +345,7 @@ impl Log {
         volume.state_chunk = self.take_chunk_no(take)?;
         volume.index = VolumeIndex::take(take, self.positions_end())?;
         let count = take.u32()?;
-        // Not more than there can be, whatever the bytes say.
+        // The count is untrusted, so bound the allocation by the remaining input.
         let most = take.0.len() / DIRTY_BYTES_MIN;
         volume.dirty = VecDeque::with_capacity(usize::try_from(count).ok()?.min(most));
         for _ in 0..count {
@@ -563,7 +562,7 @@ mod tests {
         for at in 0..body.len() {
             let mut bad = body.clone();
             bad[at] = !bad[at];
-            // Its checksum tells; here it must only do no harm.
+            // The checksum detects corruption; decoding only has to avoid a panic.
             remembered(&bad, &plan(header()));
         }
         let other = |change: fn(&mut ChunkHeader)| {
@@ -590,7 +589,7 @@ mod tests {
         assert!(log().may_have_image() && !damaged.may_have_image());
     }
 
-    /// Unpublished writes of another boot are not of the future, and stay in their order.
+    /// Unpublished writes from an earlier boot keep their order and get no future timestamps.
     #[test]
     fn after_another_boot_nothing_is_younger_than_now() {
         let body = log().image().expect("at rest");
@@ -599,7 +598,7 @@ mod tests {
         let volume = &remembered.log.volumes[&VOLUME];
         assert!(volume.dirty.iter().all(|record| record.since <= early));
         assert!(remembered.log.newest_moment() <= early);
-        // Those that have no moment on its clock are found by a replay, which keeps them apart.
+        // Writes that predate this clock's zero force a replay, which keeps them distinct.
         let earlier = Instant::from_nanos(0);
         assert!(Log::remembered(16, &body, &plan(header()), earlier).is_none());
     }

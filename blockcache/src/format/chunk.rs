@@ -1,9 +1,8 @@
-//! Chunk headers, chunk footers and the superblock, as bytes and back. Pure; `docs/format/log.md`
-//! draws them.
+//! Encodes and decodes chunk headers, footers and the superblock. Pure; see `docs/format/log.md` for the layout.
 //!
-//! A chunk is one life of a fixed piece of the log file: a header page, batches, and a footer at its
-//! end that repeats every descriptor, so that a start reads headers and footers and no data. A chunk
-//! without a footer is scanned batch by batch.
+//! A chunk is a fixed region of the log file, and each reuse of it is a new "life". It holds a header page, batches,
+//! and a footer that repeats every descriptor, so that recovery need not read data. A chunk without a footer is scanned
+//! batch by batch.
 
 use world::buf::is_zero;
 
@@ -13,14 +12,14 @@ use crate::{CacheError, Id};
 
 /// The format that this version writes and the highest that it reads (rule 31).
 pub(crate) const FORMAT: u16 = 1;
-/// Bytes before the first chunk: two copies of the superblock, and room.
+/// Bytes before the first chunk: two superblock copies and padding.
 pub(crate) const SUPERBLOCK_BYTES: u64 = 64 * 1024;
-/// Where the copies are.
+/// Byte offsets of the superblock copies.
 pub(crate) const SUPERBLOCK_AT: [u64; 2] = [0, 4096];
 
-/// The unit that a disk writes wholly or not at all.
+/// The disk's atomic write unit.
 const SECTOR: usize = 512;
-/// A smaller chunk has no room for a header, a batch and a footer to speak of.
+/// The smallest useful size for a header, a batch and a footer.
 pub(crate) const CHUNK_BYTES_MIN: u32 = 64 * 1024;
 
 const SUPER_MAGIC: &[u8; 8] = b"GLIDELOG";
@@ -34,21 +33,21 @@ pub(crate) const FOOTER_BATCH_BYTES: usize = 16;
 /// The first page of the file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Superblock {
-    /// Random; names this cache as an owner (rule 18).
+    /// Random ID that identifies this cache as an owner (rule 18).
     pub(crate) cache: Id,
     pub(crate) chunk_bytes: u32,
-    /// Of two copies the higher generation counts.
+    /// The copy with the higher generation wins.
     pub(crate) generation: u64,
-    /// Write chunks with lower ordinals are gone for good: durable before the first of them is
-    /// overwritten, so that one that is missing later was not evicted but lost.
+    /// Write chunks with lower ordinals are evicted. Persisted before any of them is overwritten, so that recovery can
+    /// tell eviction from loss.
     pub(crate) oldest_live: u64,
     /// A write or fsync failed; memory and disk may differ (rule 8).
     pub(crate) stopped: bool,
-    /// A start found durable records missing, and has not yet noted so with each volume.
+    /// Recovery found durable records missing and has not yet recorded that for each volume.
     pub(crate) damaged: bool,
-    /// Where it stopped: the last batch whose writes were answered.
+    /// If `stopped`, the last batch whose writes were acknowledged.
     pub(crate) answered_lsn: u64,
-    /// A start found a part of the log gone with all that it said, so there may have been volumes that are not known here.
+    /// Recovery found part of the log lost with its metadata, so entire volumes may be missing.
     pub(crate) forgot: bool,
 }
 
@@ -68,8 +67,8 @@ impl Superblock {
         sealed_page(out)
     }
 
-    /// Whether the page can be what a power cut left of a superblock on a new file: of its first
-    /// sector and its checksum, each is there or zero, and there is nothing else.
+    /// Whether the page could be a torn superblock write to a new file: the first sector and the checksum are each
+    /// present or zero, and all other bytes are zero.
     pub(crate) fn may_be_torn(page: &[u8]) -> bool {
         let (first, rest) = page.split_at(512);
         (first.starts_with(SUPER_MAGIC) || is_zero(first)) && is_zero(&rest[..rest.len() - 4])
@@ -90,7 +89,7 @@ impl Superblock {
             let (generation, oldest_live) = (take.u64()?, take.u64()?);
             let (stopped, damaged) = (take.u8()? != 0, take.u8()? != 0);
             let answered_lsn = take.u64()?;
-            // Builds before this one left a 0 there.
+            // Older versions wrote 0 here.
             let forgot = take.u8()? != 0;
             let sound = is_sound(page);
             Some((
@@ -126,8 +125,8 @@ impl Superblock {
     }
 }
 
-/// A page whose content, with its checksum, lies in its first sector: a power cut leaves the old one
-/// or the new one, never a mix that is neither. A chunk that is prepared again keeps its place so.
+/// Builds a page with its content and checksum in the first sector, so that a power failure leaves either the old or
+/// the new version. A chunk that is prepared again thus keeps its place in the log.
 pub(crate) fn sealed_page(mut out: Vec<u8>) -> Vec<u8> {
     out.resize(SECTOR - 4, 0);
     let crc = crc32c(&[&out]);
@@ -140,8 +139,8 @@ pub(crate) fn is_sound(page: &[u8]) -> bool {
     page[SECTOR - 4..SECTOR] == crc32c(&[&page[..SECTOR - 4]]).to_le_bytes()
 }
 
-/// Whether it is a superblock of this format but for the number that says so. A later format may have its checksum elsewhere, so
-/// that one which does not fit says nothing.
+/// Whether this is a current-format superblock with only its version field corrupted. A checksum mismatch alone proves
+/// nothing, because a later format may move the checksum.
 fn is_of_spoiled_format(page: &[u8]) -> bool {
     let mut sector = page[..SECTOR].to_vec();
     sector[SUPER_MAGIC.len()..][..2].copy_from_slice(&FORMAT.to_le_bytes());
@@ -159,17 +158,17 @@ pub(crate) enum ChunkKind {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ChunkHeader {
     pub(crate) kind: ChunkKind,
-    /// Random; in the CRC of everything in the chunk.
+    /// Random ID for this use of the chunk, included in its batch and footer CRCs.
     pub(crate) life: Id,
-    /// Dense over all write chunks ever (fill chunks count for themselves).
+    /// Consecutive across all write chunks. Fill chunks have their own sequence.
     pub(crate) ordinal: u64,
-    /// Write chunks with lower ordinals are gone for good, even if their bytes are still there.
+    /// Write chunks with lower ordinals are evicted, even if their bytes remain.
     pub(crate) oldest_live: u64,
-    /// Write chunks up to this ordinal had durable headers when this one was written: one of them
-    /// that is missing was lost, one beyond may never have been.
+    /// Write chunks up to this ordinal had durable headers when this header was written. If one is missing, it was
+    /// lost; a later one may never have existed.
     pub(crate) durable_ordinal: u64,
-    /// The start record, repeated in every chunk of the process: which run of the server wrote this,
-    /// which one came before it, and the last batch that counted then.
+    /// The start record, repeated in every chunk that a process writes: its ID, the previous process's ID, and the last
+    /// batch that its recovery accepted.
     pub(crate) process: Id,
     pub(crate) previous: Id,
     pub(crate) accepted_lsn: u64,
@@ -221,7 +220,7 @@ impl ChunkHeader {
     }
 }
 
-/// One batch as a footer or a scan tells of it.
+/// A batch decoded from a footer or a scan.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Batch {
     pub(crate) lsn: u64,
@@ -276,7 +275,7 @@ impl FooterBuilder {
         self.body.put(descriptors);
     }
 
-    /// As a part of the log's image.
+    /// Encodes the builder for a checkpoint.
     pub(crate) fn put(&self, out: &mut Vec<u8>) {
         out.put_u32(self.batches);
         out.put_u64(self.first_lsn);
@@ -328,7 +327,7 @@ pub(crate) struct Trailer {
 }
 
 impl Trailer {
-    /// From the last page of a chunk. Only plausible yet: the CRC is checked over the whole footer.
+    /// Parses a chunk's last page. Checks only plausibility, because the CRC covers the whole footer.
     pub(crate) fn peek(last_page: &[u8], chunk_bytes: usize) -> Option<Self> {
         let mut take = Take(last_page.get(PAGE - TRAILER_BYTES..PAGE)?);
         if take.u32()? != FOOTER_MAGIC {
@@ -350,8 +349,7 @@ impl Trailer {
     }
 }
 
-/// Parses a whole footer (as many bytes as [`Trailer::footer_bytes`]); none unless it is sound and
-/// of this life.
+/// Parses a footer of [`Trailer::footer_bytes`] bytes. Returns `None` if it is corrupt or has another life ID.
 pub(crate) fn open_footer(footer: &[u8], life: Id) -> Option<Vec<Batch>> {
     let (covered, crc) = footer.split_at_checked(footer.len().checked_sub(4)?)?;
     if crc != crc32c(&[&life.0, covered]).to_le_bytes() {
@@ -375,7 +373,7 @@ pub(crate) fn open_footer(footer: &[u8], life: Id) -> Option<Vec<Batch>> {
     Some(batches)
 }
 
-/// What a batch with so many descriptor bytes adds to a footer.
+/// Footer bytes needed for a batch that uses `header_used` bytes of its header page.
 pub(crate) fn footer_cost(header_used: usize) -> usize {
     FOOTER_BATCH_BYTES + header_used.saturating_sub(BATCH_HEAD_BYTES)
 }

@@ -1,4 +1,4 @@
-//! Little-endian bytes in and out. Reading never panics: bytes from a disk are parsed, not trusted.
+//! Little-endian encoding and decoding. Bytes from disk are untrusted, so decoding never panics.
 
 use crate::{Id, PageNo, Seq};
 
@@ -11,7 +11,7 @@ pub(crate) fn crc32c(parts: &[&[u8]]) -> u32 {
 
 /// CRC32C of one page.
 pub(crate) fn page_crc(page: &[u8]) -> u32 {
-    // Without those, `crc-fast` reads a page at four places at once, which the processor's prefetcher does not follow.
+    // Without these CPU features, `crc-fast` reads at four offsets at once, which defeats the hardware prefetcher.
     #[cfg(target_arch = "x86_64")]
     if !(is_x86_feature_detected!("avx512vl") && is_x86_feature_detected!("vpclmulqdq")) {
         return crc32c::crc32c(page);
@@ -20,7 +20,7 @@ pub(crate) fn page_crc(page: &[u8]) -> u32 {
     u32::try_from(crc).expect("a 32-bit checksum")
 }
 
-/// Numbers that are put at a time.
+/// Values encoded per `put` call.
 const TOGETHER: usize = 512;
 
 /// Appends numbers and ids.
@@ -43,7 +43,7 @@ pub(crate) trait Put {
         self.put(&value.to_le_bytes());
     }
 
-    /// Many at a time: an index has millions, and each by itself would cost a call to copy four bytes.
+    /// Encodes in bulk: an index has millions of values, and a four-byte copy call for each is slow.
     fn put_u32s(&mut self, values: &[u32]) {
         let mut bytes = [0; 4 * TOGETHER];
         for part in values.chunks(TOGETHER) {
@@ -55,14 +55,14 @@ pub(crate) trait Put {
         }
     }
 
-    /// A length in 16 bits, then the bytes; longer texts are a fault of ours.
+    /// Appends a 16-bit length and the bytes. Panics if the length does not fit.
     fn put_text(&mut self, text: &str) {
         self.put_u16(u16::try_from(text.len()).expect("names and tags are short"));
         self.put(text.as_bytes());
     }
 }
 
-/// Fills it from the front.
+/// Writes to the front of the slice and advances it.
 impl Put for &mut [u8] {
     fn put(&mut self, bytes: &[u8]) {
         let front = self.split_off_mut(..bytes.len());
@@ -131,7 +131,7 @@ impl<'a> Take<'a> {
 mod tests {
     use super::*;
 
-    /// A log may move to another processor.
+    /// A log may be reopened on a different CPU.
     #[test]
     fn the_checksum_of_a_page_is_the_same_by_either_library() {
         let page: Vec<u8> = (0..=250).cycle().take(4099).collect();

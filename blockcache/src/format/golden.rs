@@ -1,4 +1,4 @@
-//! The bytes of the log, pinned: a change here is a new format (`docs/format/log.md`, rule 31).
+//! Golden tests of the log's encoding. A change here is a new format (`docs/format/log.md`, rule 31).
 
 use world::ETag;
 
@@ -164,7 +164,7 @@ fn a_state_record_has_these_bytes() {
         "01".into(),
         "ff".repeat(16),
         "02007061".into(),
-        // The zeros behind it are the page's.
+        // `hex` trims the trailing zeros.
         "09".into(),
     ];
     assert_eq!(descriptor(&state), expected.concat());

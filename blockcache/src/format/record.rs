@@ -1,8 +1,8 @@
-//! Records and batches of the log, as bytes and back. Pure; `docs/format/log.md` draws them.
+//! Encodes and decodes the log's records and batches. Pure; see `docs/format/log.md` for the layout.
 //!
-//! A batch is one header page and the data pages of its records. The header's CRC covers the chunk's
-//! random life id, so a batch of an earlier life of the same chunk never counts (rule 4). Every data
-//! page has its own CRC in its record's descriptor, so a page is checked whenever it is read.
+//! A batch is one header page followed by its records' data pages. The header CRC covers the chunk's random life ID, so
+//! batches from an earlier use of the chunk are invalid (rule 4). Each data page has a CRC in its record's descriptor,
+//! verified on every read.
 
 use smallvec::SmallVec;
 use world::ETag;
@@ -11,21 +11,21 @@ use super::codec::{Put, Take, crc32c};
 use crate::cache::{FillKey, ForkBase, Intent, PendingFork};
 use crate::{Epoch, Id, PageNo, PageRange, Seq};
 
-/// Bytes of a page, as the size of a buffer, and in 32 bits for counts within a chunk.
+/// Page size in bytes.
 pub(crate) const PAGE: usize = 4096;
 pub(crate) const PAGE_U32: u32 = 4096;
 /// Fixed part of a batch header.
 pub(crate) const BATCH_HEAD_BYTES: usize = 32;
-/// What the descriptors of one batch may take.
+/// Space for descriptors in one batch header.
 pub(crate) const DESCRIPTORS_BYTES_MAX: usize = PAGE - BATCH_HEAD_BYTES;
 /// Data pages of one record: its checksums must fit a header with room for others.
 pub(crate) const RECORD_PAGES_MAX: u64 = 256;
-/// Publishes of one volume with unknown outcome; more wait until one is resolved.
+/// Maximum publishes with unknown outcome per volume. Further publishes wait until one is resolved.
 pub(crate) const INTENTS_MAX: usize = 8;
-/// Accepted losses of one volume. Each is a branch that its log must know not to follow; a volume that
-/// is dropped from the log begins anew.
+/// Maximum accepted losses per volume. Each marks a branch of history that replay must skip. Dropping the volume from
+/// the log resets the count.
 pub(crate) const LOSSES_MAX: usize = 4;
-/// Forks of one volume that are noted here and not done in the store. At the bound no more are noted.
+/// Maximum forks per volume that are recorded in the log but not yet complete in the store.
 pub const FORKS_MAX: usize = 16;
 /// Longest volume name and longest ETag that a state record takes.
 pub(crate) const TEXT_BYTES_MAX: usize = 255;
@@ -52,10 +52,10 @@ const _: () = assert!(
     "a full state record fits one batch"
 );
 
-/// Checksums of a record's data pages. A start reads millions of short records: theirs take no memory of their own.
+/// Checksums of a record's data pages. Inline for short records, because recovery reads millions of them.
 pub(crate) type Crcs = SmallVec<[u32; 4]>;
 
-/// Whose write it is, and which.
+/// Identifies a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Stamp {
     pub(crate) volume: Id,
@@ -64,8 +64,8 @@ pub(crate) struct Stamp {
 }
 
 impl Stamp {
-    /// The seq of published pages that were appended again. No write has it, and it is published whatever a start knows of the
-    /// volume: so a copy is never taken for a write that is missing.
+    /// The sequence number of copies of published pages. No write uses it and it always counts as published, so
+    /// recovery never mistakes a copy for a missing write.
     pub(crate) const COPY: Seq = Seq(0);
 }
 
@@ -87,17 +87,16 @@ pub(crate) enum Record {
     },
     /// These pages are zeros.
     Zero { stamp: Stamp, pages: PageRange },
-    /// What the log knows of a volume; the newest counts. Long and seldom: it must not make the others as long.
+    /// A volume's state; the newest record wins. Boxed because it is large and rare.
     State(Box<VolumeState>),
     /// A decoded frame of an immutable object.
     Fill { key: FillKey, crcs: Crcs },
-    /// A write, partial or zero record that was taken along from a chunk that had to go. It has its
-    /// old place in the order of its volume, and counts only while it is unpublished: what was
-    /// written after it may lie before it in the log.
+    /// A write, partial or zero record relocated from an evicted chunk. It keeps its sequence number and is valid only
+    /// while unpublished, because newer writes may precede it in the log.
     Moved(Box<Record>),
 }
 
-/// The durable knowledge of one volume.
+/// A volume's persistent state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct VolumeState {
     pub(crate) id: Id,
@@ -106,23 +105,23 @@ pub(crate) struct VolumeState {
     pub(crate) epoch: Epoch,
     pub(crate) nonce: Id,
     pub(crate) published: Seq,
-    /// The last write when this was written down: if it is not there at a start, it was lost.
+    /// The last write when this state was recorded. If recovery does not find it, it was lost.
     pub(crate) last: Seq,
-    /// LBA-keyed records in batches before this one do not count (rule 11).
+    /// LBA-keyed records in earlier batches are invalid (rule 11).
     pub(crate) valid_lsn: u64,
     pub(crate) attached: bool,
-    /// A start found unpublished records of it missing, and nobody has accepted the loss yet.
+    /// Recovery found unpublished records missing, and no operator has accepted the loss yet.
     pub(crate) damaged: bool,
     pub(crate) intents: Vec<Intent>,
     pub(crate) losses: Vec<Loss>,
-    /// Forks of it that are not done in the store.
+    /// Forks of this volume that are not yet complete in the store.
     pub(crate) forks: Vec<PendingFork>,
-    /// Of a fork that is not in the store: what it is made of.
+    /// The parent and cut, if this volume is a fork that is not yet in the store.
     pub(crate) base: Option<ForkBase>,
 }
 
-/// A loss that an operator has accepted (rule 8): of the records in batches before `lsn` only those up
-/// to `kept` count. What lay behind the hole must not come back beside what was written since.
+/// A loss accepted by an operator (rule 8). In batches before `lsn`, only records up to `kept` are valid. Records after
+/// the hole must not reappear alongside newer writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Loss {
     pub(crate) lsn: u64,
@@ -130,7 +129,7 @@ pub(crate) struct Loss {
 }
 
 impl VolumeState {
-    /// Of a volume to test with, whose cache took part in nothing so far.
+    /// The state of a new volume, for tests.
     #[cfg(test)]
     pub(crate) fn sample(id: Id) -> Self {
         Self {
@@ -151,7 +150,7 @@ impl VolumeState {
         }
     }
 
-    /// Whether a record of the volume that stands in batch `lsn` counts.
+    /// Whether this volume's record `seq` in batch `lsn` is valid.
     pub(crate) fn counts(&self, lsn: u64, seq: Seq) -> bool {
         let mut losses = self.losses.iter();
         lsn >= self.valid_lsn && losses.all(|loss| lsn >= loss.lsn || seq <= loss.kept)
@@ -159,7 +158,7 @@ impl VolumeState {
 }
 
 impl Record {
-    /// Bytes of the descriptor of a frame of so many pages.
+    /// Descriptor size in bytes for a frame of `pages` pages.
     pub(crate) fn fill_len(pages: usize) -> usize {
         1 + 16 + 4 + 4 + 4 * pages
     }
@@ -174,7 +173,7 @@ impl Record {
         }
     }
 
-    /// Whose write it is, if it is one where it stands.
+    /// The stamp of a write, partial or zero record that has not been relocated.
     pub(crate) fn stamp(&self) -> Option<Stamp> {
         match self {
             Self::Write { stamp, .. } | Self::Partial { stamp, .. } | Self::Zero { stamp, .. } => {
@@ -260,7 +259,7 @@ impl Record {
         );
     }
 
-    /// The next descriptor; none if the bytes are not one.
+    /// Decodes the next descriptor, or returns `None` if it is malformed.
     pub(crate) fn decode(take: &mut Take<'_>) -> Option<Self> {
         match take.u8()? {
             WRITE => {
@@ -299,7 +298,7 @@ impl Record {
                     crcs: take_crcs(take)?,
                 })
             }
-            // The kinds that may be moved, so that nothing nests.
+            // Accept only relocatable kinds, which prevents nesting.
             MOVED if matches!(take.0.first(), Some(&(WRITE | PARTIAL | ZERO))) => {
                 Some(Self::Moved(Box::new(Self::decode(take)?)))
             }
@@ -437,10 +436,10 @@ fn take_state(take: &mut Take<'_>) -> Option<VolumeState> {
     })
 }
 
-/// The head of a batch.
+/// The fixed fields of a batch header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct BatchHead {
-    /// Position in the log's total order; dense.
+    /// Log sequence number; consecutive across batches.
     pub(crate) lsn: u64,
     /// Everything up to this batch was durable when this one was written. A hole at or below it is
     /// damage, not a torn tail.
@@ -462,7 +461,7 @@ pub(crate) fn seal_batch(page: &mut [u8], used: usize, head: BatchHead, life: Id
     page[4..8].copy_from_slice(&crc.to_le_bytes());
 }
 
-/// Checks a header page of the chunk life `life`; gives the head and the bytes of the descriptors.
+/// Verifies a header page against the chunk's life ID. Returns the fixed fields and the descriptor bytes.
 pub(crate) fn open_batch(page: &[u8], life: Id) -> Option<(BatchHead, &[u8])> {
     let page = page.get(..PAGE)?;
     let mut take = Take(page);
@@ -482,8 +481,8 @@ pub(crate) fn open_batch(page: &[u8], life: Id) -> Option<(BatchHead, &[u8])> {
     Some((head, page.get(BATCH_HEAD_BYTES..used)?))
 }
 
-/// In place of a page that the disk has lost, where its record is moved. Its checksum stays, so it is read as damaged; but a start must not
-/// take it for a write that a crash has torn, behind which nothing counts.
+/// Replaces a lost page in a relocated record. The original checksum stays, so reads report damage. The marker stops
+/// recovery from treating the page as a torn write and discarding everything after it.
 const DECAYED: [u8; 16] = *b"GlideFS: decayed";
 
 pub(crate) fn decay(page: &mut [u8]) {

@@ -1,31 +1,31 @@
-//! How much may be dirty, and how writers slow down on the way there. Pure.
+//! Limits dirty data and throttles writers as they approach the limit. Pure.
 
 use std::time::Duration;
 
 /// The longest a write is delayed below the bound.
 const DELAY_MAX: Duration = Duration::from_millis(20);
-/// The share of the bound (in eighths) up to which nobody is delayed.
+/// The soft limit, in eighths of the limit. Writes below it are not delayed.
 const FREE_EIGHTHS: u64 = 5;
-/// The share of a common bound (in eighths) that is for volumes with little of it...
+/// Eighths of a shared limit reserved for volumes with little dirty data.
 const RESERVED_EIGHTHS: u64 = 1;
-/// ...which is so much of the whole.
+/// A volume may use the reserve while it holds at most `1 / LITTLE_SHARE` of the limit.
 const LITTLE_SHARE: u64 = 16;
-/// The share of the bound (in eighths) from which a sync should not wait for its delay.
+/// Eighths of the limit above which a sync starts without its delay.
 const PRESSED_EIGHTHS: u64 = 4;
 
-/// What a write that would make so much dirty must do first.
+/// The admission decision for a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
     Go,
-    /// Once; then go. Grows with the square of how far the soft share is exceeded, so that the rate
-    /// of writing meets the rate of publishing without a cliff.
+    /// Delay once, then proceed. The delay grows quadratically above the soft limit, so that the write rate converges
+    /// smoothly to the publish rate.
     After(Duration),
-    /// Wait until something was published.
+    /// Wait for a publish.
     Wait,
 }
 
-/// `dirty` are the unpublished bytes now, `more` those of the write, `max` the bound.
-/// A write larger than the bound goes when nothing else is dirty.
+/// Decides on a write of `more` bytes, given `dirty` unpublished bytes and the limit `max`. A write larger than the
+/// limit proceeds when nothing else is dirty.
 pub(crate) fn admit(dirty: u64, more: u64, max: u64) -> Verdict {
     let after = dirty.saturating_add(more);
     let soft = max / 8 * FREE_EIGHTHS;
@@ -42,8 +42,8 @@ pub(crate) fn admit(dirty: u64, more: u64, max: u64) -> Verdict {
     ))
 }
 
-/// The same for a bound that all volumes share, of which this one has `own`. Those that have much of it leave the last part to
-/// the others, if there are any: or one or two that write faster than the store takes would hold up everybody.
+/// Like [`admit`] for a shared limit, of which this volume uses `own`. Heavy writers leave a reserve if other volumes
+/// are dirty, so that a few volumes that outpace the store cannot stall the rest.
 pub(crate) fn admit_among(dirty: u64, own: u64, more: u64, max: u64) -> Verdict {
     let reserve = max / 8 * RESERVED_EIGHTHS;
     let common = max - reserve;
@@ -71,12 +71,12 @@ mod tests {
     #[test]
     fn who_has_little_is_not_held_up_by_who_has_much() {
         let max = 1600;
-        // Two that write all they can.
+        // Two saturating writers.
         assert_eq!(admit_among(1400, 700, 10, max), Verdict::Wait);
         assert!(matches!(admit_among(1300, 600, 10, max), Verdict::After(_)));
         assert_eq!(admit_among(1390, 0, 10, max), Verdict::Go);
         assert_eq!(admit_among(1410, 40, 10, max), Verdict::Go);
-        // Many with little meet the bound as well.
+        // Many light writers also reach the limit.
         assert!(matches!(admit_among(1580, 90, 10, max), Verdict::After(_)));
         assert_eq!(admit_among(1595, 90, 10, max), Verdict::Wait);
         assert_eq!(admit_among(0, 0, 10_000, max), Verdict::Go);

@@ -1,33 +1,33 @@
-//! How far one volume's writes may be ahead of the kernel, and of the device, while others are in use. Pure.
+//! Limits how far one volume's writes may run ahead of the kernel and the device while other volumes are active. Pure.
 //!
-//! The log is one line: a write is answered when all before it are with the kernel. So a client with a deep queue would have
-//! each write of a neighbour wait for the whole of it. In company it stands in that line with a few, and the rest waits
-//! before it (`docs/internals/data-path.md`).
+//! The log is a single queue: a write is acknowledged once all earlier writes have reached the kernel. A client with a
+//! deep queue would delay every write of other volumes. Under contention it may therefore queue only a few writes; the
+//! rest wait for admission.
 //!
-//! And a flush is answered when all before it are on the device. In company they go there unasked
-//! (`docs/internals/data-path.md`).
+//! Likewise, a flush waits until all earlier writes are on the device, so under contention writeback starts early. See
+//! `docs/internals/data-path.md`.
 
 use crate::Id;
 
-/// Requests of one volume in a row behind which it is alone: a good tenth of a second of a flood, in which a neighbour's
-/// next is likely to come.
+/// Consecutive requests from one volume after which the shard counts as uncontended. About 0.1 s at saturation, in
+/// which another active volume would likely send a request.
 const ALONE_AFTER: u32 = 16 << 10;
-/// The same behind which no neighbour's flush is thought to come: ten seconds of a flood. A guest flushes every five.
+/// Consecutive requests after which no other volume's flush is expected: 10 s at saturation. Guests flush every 5 s.
 const NEIGHBOURS_GONE_AFTER: u32 = 1 << 20;
-/// Short writes in the line.
+/// Maximum queued short writes per volume under contention.
 const WRITES_MAX: u64 = 8;
-/// Pages of a short write, on average. Of longer ones a deep queue makes one long write, which costs less than its parts.
+/// Largest mean size of writes that count as short. A deep queue of longer writes merges into one cheaper write.
 pub(crate) const SHORT_PAGES_MAX: u64 = 3;
 
 /// Whether several volumes are in use.
 #[derive(Debug, Default)]
 pub(crate) struct Contention {
     last: Option<Id>,
-    /// Since one of another volume; none if there never was one.
+    /// Requests since the active volume last changed; `None` if it never has.
     requests: Option<u32>,
 }
 
-/// What a volume has appended since the kernel last had all of it.
+/// A volume's appends since all its writes last reached the kernel.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Lead {
     writes: u64,
@@ -35,7 +35,7 @@ pub(crate) struct Lead {
 }
 
 impl Contention {
-    /// A client reads or writes.
+    /// Records a client read or write.
     pub(crate) fn asked(&mut self, volume: Id) {
         self.requests = match self.last.replace(volume) {
             Some(last) if last != volume => Some(0),
@@ -57,7 +57,7 @@ impl Contention {
 }
 
 impl Lead {
-    /// With one more write.
+    /// Adds one write.
     pub(crate) fn and(self, pages: u64) -> Self {
         Self {
             writes: self.writes + 1,
@@ -72,7 +72,7 @@ mod tests {
 
     const FLOOD: Id = Id([1; 16]);
 
-    /// Writes of so many pages that are let into the line, of a hundred.
+    /// How many of 100 writes of this size are admitted.
     fn admitted(contention: &Contention, pages: u64) -> usize {
         let leads = std::iter::successors(Some(Lead::default()), |it| Some(it.and(pages)));
         leads

@@ -1,40 +1,40 @@
-//! Whether a flush is about to come. Pure.
+//! Predicts client flushes. Pure.
 //!
-//! A database that commits writes its log and flushes it, again and again. Who has done so a while will do it once more: the
-//! disk can begin as soon as the kernel has the write, while the answer and the flush are on their way. Only where one volume is
-//! at work: of several, each would have the disk for itself, where one flush could serve them all.
+//! A committing database repeats a round of writes and a flush. Once the pattern is stable, the disk flush can start as
+//! soon as the kernel has the write, overlapping the client's round trip. This applies only to a single active volume:
+//! several would each trigger a disk flush where one could serve them all.
 //!
-//! Several share their flushes still, but the disk can have each write meanwhile, so that little is left for the flush
+//! Several volumes still share flushes, but early writeback leaves little for each flush to do
 //! ([`FlushPredictor::is_crowd`]).
 //!
-//! And where one volume's commits are all that the shard has done for long, it may wait for the disk itself ([`FlushPredictor::is_alone`]).
+//! A shard that has long served only one volume's commits may block on the disk ([`FlushPredictor::is_alone`]).
 
 use crate::Id;
 
-/// Rounds of the same length before the next one is counted on.
+/// Rounds of equal length required before predicting the next.
 const ROUNDS_MIN: u32 = 4;
-/// Such rounds without a read before nobody else is thought to come: some 50 ms. Who comes less often than that waits for
-/// one flush of the disk at most.
+/// Equal rounds without a read after which no other client is expected: about 50 ms. A less frequent client waits for
+/// at most one disk flush.
 const ALONE_ROUNDS_MIN: u32 = 256;
-/// Records for each flush of a client up to which all are taken for commits. With more, the device would be told too often.
+/// Maximum records per flush for a workload to count as commits. With more, writeback would start too often.
 const COMMIT_RECORDS_MAX: u32 = 3;
-/// How far flushes can be ahead of that, in records; from half of it on more are counted on.
+/// Cap on `credit`, in records. From half of it upward, more flushes are expected.
 const CREDIT_MAX: u32 = 64;
 
 /// How many records a volume appends from one flush to the next.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct FlushPredictor {
     volume: Id,
-    /// Since the last flush.
+    /// Records since the last flush.
     records: u32,
-    /// In the round before.
+    /// Records in the previous round.
     usual: u32,
-    /// Rounds in a row that were as long as that.
+    /// Consecutive rounds of `usual` records.
     rounds: u32,
-    /// Those of them since the last read.
+    /// How many of `rounds` followed the last read.
     alone_rounds: u32,
     is_due: bool,
-    /// Of all volumes: flushes add to it, and records take from it.
+    /// Shared by all volumes: flushes add credit and records consume it.
     credit: u32,
 }
 
@@ -47,22 +47,22 @@ impl FlushPredictor {
         self.is_due = self.rounds >= ROUNDS_MIN && self.records == self.usual;
     }
 
-    /// Whether a flush follows the newest record, as far as one can tell. Says so once.
+    /// Whether a flush is predicted after the newest record. Clears the prediction.
     pub(crate) fn take_due(&mut self) -> bool {
         std::mem::take(&mut self.is_due)
     }
 
-    /// Whether nearly every record is flushed soon, though nobody can tell after which one.
+    /// Whether flushes are frequent but follow no predictable pattern.
     pub(crate) fn is_crowd(&self) -> bool {
         self.credit >= CREDIT_MAX / 2 && self.rounds < ROUNDS_MIN
     }
 
-    /// Pages were asked for or kept, of whatever volume.
+    /// Records a read or fill for any volume.
     pub(crate) fn read(&mut self) {
         self.alone_rounds = 0;
     }
 
-    /// Whether nothing but the commits of one volume has happened for long, and the next flush is for one of those.
+    /// Whether one volume's commits have long been the only activity, and the next flush fits their pattern.
     pub(crate) fn is_alone(&self) -> bool {
         self.alone_rounds >= ALONE_ROUNDS_MIN && self.records == self.usual
     }
@@ -72,7 +72,7 @@ impl FlushPredictor {
         self.is_about(volume);
         self.credit = CREDIT_MAX.min(self.credit + COMMIT_RECORDS_MAX);
         match std::mem::take(&mut self.records) {
-            // Nothing was written since the last: this one waits for nothing.
+            // A flush without new writes is not a round.
             0 => {}
             records if records == self.usual => {
                 self.rounds = self.rounds.saturating_add(1);
@@ -104,7 +104,7 @@ mod tests {
         flush_predictor.take_due()
     }
 
-    /// What is said of each record of a round that ends with a flush.
+    /// The prediction after each record of one round.
     fn round(flush_predictor: &mut FlushPredictor, records: u32) -> Vec<bool> {
         let said = (0..records)
             .map(|_| is_due_after(flush_predictor, ONE))

@@ -1,11 +1,11 @@
-//! Where zeros are written ahead of the log. Pure.
+//! Decides where to write zeros ahead of the log. Pure.
 //!
-//! The file grows by blocks that are only reserved. An fdatasync after the first write to such a block also changes the
-//! file system's map, which a long copy does not notice and which is a third of a small commit. Zeros for all would halve
-//! what the disk takes of a copy. So they are written for those who gain: a stretch at a time, just ahead of small commits.
+//! The file grows by unwritten extents. An fdatasync after the first write to one must also update filesystem metadata,
+//! which is negligible for a bulk copy but a third of a small commit's cost. Zeroing everything would halve bulk
+//! throughput, so zeros are written one stretch at a time, just ahead of small commits.
 //!
-//! Short appends that nobody flushes gain from zeros of another kind. Each would have the page cache find its pages one by
-//! one, which is four fifths of the call. Short stretches of zeros have it find many at once, in large pieces.
+//! Short unflushed appends benefit differently. Allocating page cache pages one by one is 80% of their system call
+//! time; writing a short stretch of zeros allocates many at once.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -14,35 +14,34 @@ use crate::log::ChunkNo;
 
 /// Pages of one stretch: one commit in a hundred waits for it.
 const STRETCH_PAGES: u32 = 256;
-/// Pages between two fdatasyncs up to which their zeros cost less than they save.
+/// Maximum pages between fdatasyncs for zeroing to pay off.
 const SMALL_PAGES_MAX: u32 = 24;
-/// Small rounds in a row before more are counted on. More than an open or a sync makes.
+/// Consecutive small commits required before zeroing. More than an open or a sync produces.
 const ROUNDS_MIN: u32 = 16;
-/// Pages of a stretch for the page cache: no long write, which would go past it.
+/// Maximum stretch for the page cache. A long write would bypass it.
 const CACHED_STRETCH_PAGES_MAX: u32 = 64;
-/// Pages of an append that gains from them. Longer ones find their pages in few pieces anyway, and beside them a stretch only
-/// keeps neighbours waiting.
+/// The largest append that benefits. Longer ones already allocate in bulk, so zeroing would only delay other volumes.
 const PAVED_PAGES_MAX: u32 = 5;
-/// So many such stretches are appended without an fdatasync before zeros are: those that are left over when one comes go to
-/// the device for nothing.
+/// Stretches appended without an fdatasync before zeroing starts. An fdatasync needlessly writes any leftover zeros to
+/// the device.
 const UNFLUSHED_STRETCHES_MIN: u32 = 8;
 
 /// Which blocks of the file were never written, and whether that matters now.
 #[derive(Debug, Default)]
 pub(crate) struct Prezero {
-    /// Chunks that this run added and has not filled, with the page from which on they have no zeros.
+    /// Unfilled chunks that this process added, each with its first unzeroed page.
     reserved: BTreeMap<ChunkNo, u32>,
-    /// Written since the last fdatasync began.
+    /// Pages written since the last fdatasync began.
     pages: u32,
     small_rounds: u32,
-    /// Those of `pages` since the last append that was not short. A long one would wait for the zeros to be written.
+    /// How many of `pages` followed the last long append. A long append would wait for the zeros to be written.
     short_pages: u32,
-    /// Up to where the page cache was given zeros last.
+    /// The end of the last stretch zeroed in the page cache.
     cached: (ChunkNo, u32),
 }
 
 impl Prezero {
-    /// The file grew by these.
+    /// Records chunks newly added to the file.
     pub(crate) fn reserved(&mut self, chunks: Range<ChunkNo>) {
         self.reserved.extend(chunks.map(|no| (no, 0)));
     }
@@ -61,8 +60,7 @@ impl Prezero {
         };
     }
 
-    /// These pages are appended next to a chunk of `chunk_pages`. Returns those that are to be zeroed first: never one
-    /// before them, never one of another chunk.
+    /// Returns the range to zero before appending `pages`. It never starts before `pages` or leaves the chunk.
     pub(crate) fn before(
         &mut self,
         chunk: ChunkNo,
@@ -84,7 +82,7 @@ impl Prezero {
         }
     }
 
-    /// The stretch in which these pages end, unless it has its zeros.
+    /// The stretch in which `pages` ends, unless it is already zeroed.
     fn for_page_cache(
         &mut self,
         chunk: ChunkNo,
@@ -108,7 +106,7 @@ impl Prezero {
             .get_mut(&chunk)
             .filter(|paved| **paved < pages.end)?;
         let start = pages.start.max(*paved);
-        // The last stretch takes the rest along: a short write would go through the page cache.
+        // The last stretch includes the remainder, because a short write would go through the page cache.
         *paved = match start + 2 * STRETCH_PAGES > chunk_pages {
             true => chunk_pages,
             false => start + STRETCH_PAGES,
@@ -117,7 +115,7 @@ impl Prezero {
     }
 }
 
-/// In proportion, or small chunks would be sealed, and flushed for that, before any got zeros.
+/// Scales with the chunk size. Otherwise small chunks would be sealed, and thus flushed, before zeroing began.
 fn cached_stretch(chunk_pages: u32) -> u32 {
     (chunk_pages / 32).clamp(3, CACHED_STRETCH_PAGES_MAX)
 }
@@ -128,7 +126,7 @@ mod tests {
 
     const CHUNK_PAGES: u32 = 1024;
 
-    /// Fills chunk 0 with commits of so many pages; what is zeroed meanwhile.
+    /// Fills chunk 0 with commits of `pages` pages and returns the zeroed ranges.
     fn zeroed(prezero: &mut Prezero, pages: u32) -> Vec<Range<u32>> {
         let starts = (1..CHUNK_PAGES - pages).step_by(pages as usize);
         let commit = |start| {
@@ -152,7 +150,7 @@ mod tests {
         assert_eq!(zeroed(&mut prezero, 3), []);
     }
 
-    /// Appends of these lengths, again and again, that nobody flushes; what is zeroed meanwhile.
+    /// Repeats unflushed appends of these lengths and returns the zeroed ranges.
     fn zeroed_unflushed(lengths: &[u32]) -> Vec<Range<u32>> {
         let (mut prezero, mut at, mut zeroed) = (Prezero::default(), 1, Vec::new());
         for pages in lengths.iter().cycle() {

@@ -1,4 +1,4 @@
-//! In which order the writers of one volume are appended: that in which they came.
+//! Ensures that a volume's writes are appended in arrival order.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -6,19 +6,19 @@ use std::future::poll_fn;
 use std::rc::Rc;
 use std::task::{Poll, Waker};
 
-/// Writers that look again when one has gone. Several, so that they are appended for one write to the disk, and not each for
-/// its own; not all, or each would look once for each that is before it.
+/// Writers woken when one leaves the queue. Waking several lets them share a disk write; waking all would cause a
+/// quadratic number of polls.
 const WOKEN_MAX: usize = 8;
 
-/// The writers that were not appended yet.
+/// The queue of writers that have not appended yet.
 #[derive(Debug, Default)]
 pub(crate) struct WriteOrder {
-    /// By their numbers, each with its waker while it waits.
+    /// Sorted by ticket number, with a waker for each waiting writer.
     line: RefCell<VecDeque<(u64, Option<Waker>)>>,
     next: Cell<u64>,
 }
 
-/// A writer's place; given up when it is dropped.
+/// A position in the queue, released on drop.
 #[derive(Debug)]
 pub(crate) struct WritePermit {
     of: Rc<WriteOrder>,
@@ -26,7 +26,7 @@ pub(crate) struct WritePermit {
 }
 
 impl WriteOrder {
-    /// The place behind all others.
+    /// Joins the end of the queue.
     pub(crate) fn take(self: &Rc<Self>) -> WritePermit {
         let number = self.next.replace(self.next.get() + 1);
         self.line.borrow_mut().push_back((number, None));
@@ -43,7 +43,7 @@ impl WritePermit {
         line.partition_point(|(number, _)| *number < self.number)
     }
 
-    /// False if nobody is before. Otherwise waits until that is so, and returns true.
+    /// Waits until this writer is first. Returns whether it had to wait.
     pub(crate) async fn waits(&self) -> bool {
         let mut has_waited = false;
         poll_fn(|cx| match self.place() {
@@ -63,7 +63,7 @@ impl Drop for WritePermit {
         let place = self.place();
         let mut line = self.of.line.borrow_mut();
         line.remove(place);
-        // Under the borrow: a wake only queues its task.
+        // Safe while borrowed: waking only schedules the task.
         let next = line.iter_mut().take(WOKEN_MAX);
         next.filter_map(|(_, waker)| waker.take())
             .for_each(Waker::wake);

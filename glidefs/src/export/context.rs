@@ -1,4 +1,4 @@
-//! What all exports of a shard stand on: cache, store, identity, settings.
+//! State shared by all exports of a shard: cache, store, identity and settings.
 
 pub mod lazy_bucket;
 pub mod shard_map;
@@ -42,33 +42,33 @@ pub struct ShardContext<W: World> {
     pub(crate) lineage: Rc<Lineage<W>>,
     /// The other shards of this server.
     pub(crate) siblings: ShardMap,
-    /// What our roots name as owner (rule 18).
+    /// The owner that this shard writes into roots (rule 18).
     pub(crate) owner: Owner,
     pub(crate) config: ExportConfig,
     pub(crate) start_sync: StartSync<W>,
-    /// Segments of all exports in memory and on their way to the store; whoever waits is served in turn.
+    /// Limits the segments in memory or uploading, across all exports, in FIFO order.
     pub(crate) uploads: UploadLimiter,
-    /// Of them, those that are being read and sealed.
+    /// Limits how many of those segments are being read and sealed.
     pub(crate) packing: Semaphore,
-    /// Exports whose maps and segments are being tidied: each pass has up to 16 MiB of what it moves in memory,
-    /// compressed, and again as it was.
+    /// Limits concurrent map and segment maintenance. Each pass holds up to 16 MiB of data in memory, both compressed
+    /// and uncompressed.
     pub(crate) tidying: Semaphore,
-    /// Of exports that read from the store.
+    /// Schedules the exports' reads from the store.
     pub(crate) turns: Rc<FetchScheduler>,
     pub(crate) flights: Rc<InFlightFetches>,
-    /// Requests of warm-ups under way.
+    /// Limits in-flight warm-up requests.
     pub(crate) warming: Semaphore,
     /// One closed volume at a time is copied into the fill cache.
     pub(crate) retaining: Semaphore,
     pub(crate) residency: super::prefetch::residency::Residency,
-    /// The server is going down: nothing new is opened, and nothing detaches but by its order.
+    /// The server is shutting down: no export opens, and only the shutdown sequence detaches exports.
     pub(crate) closing: Cell<bool>,
-    /// Until then clients of the process before may be on their way.
+    /// Clients of the previous server process may still be reconnecting until this time.
     pub(crate) clients_come_until: Instant,
 }
 
 impl<W: World> ShardContext<W> {
-    /// How often this was held back since it was said last, if it is to be said now.
+    /// If the message should be logged now, returns how many repeats were suppressed.
     pub(crate) fn news(&self, what: &'static str, name: &str) -> Option<u64> {
         self.repeats.news(what, name, self.world.now())
     }
@@ -77,45 +77,46 @@ impl<W: World> ShardContext<W> {
 /// How exports behave.
 #[derive(Clone, Debug)]
 pub struct ExportConfig {
-    /// Set: connecting to a name that nobody has creates a volume of this size.
+    /// If set, connecting to an unknown name creates a volume of this size.
     pub create_bytes: Option<u64>,
     pub sharing: Sharing,
-    /// From the end of the last connection to drain and detach (rule 15).
+    /// Delay between the last disconnect and the drain and detach (rule 15).
     pub grace: Duration,
-    /// How long a read asks a store that is down before it is an error, which few filesystems survive. And then as long as
-    /// its last request takes.
+    /// How long a read retries an unavailable store, plus the duration of its last request. It then returns an error,
+    /// which few filesystems survive.
     pub read_wait: Duration,
-    /// Users from here on are machines of an orchestrator: see [`glidefs_volume::GUESTS_MAX`].
+    /// The first UID of an orchestrator's VMs: see [`glidefs_volume::GUESTS_MAX`].
     pub guest_users_from: Option<u32>,
-    /// Of each export on this server; its volume may have lower ones.
+    /// Rate limits for each export. A volume may have lower ones.
     pub limits: Limits,
     pub sync: SyncConfig,
-    /// Rule 11 is broken on purpose, for the simulation to find: whoever published last, the log's
-    /// records count.
+    /// Planted bug for the simulation to find, breaking rule 11: the log's records stay valid regardless of which node
+    /// published last.
     #[cfg(feature = "planted")]
     pub trust_any_nonce: bool,
-    /// Rule 13 the same way: a write of the root that landed unheard is taken for a stranger's.
+    /// Breaks rule 13: a root write whose response was lost is attributed to another node.
     #[cfg(feature = "planted")]
     pub forgets_intents: bool,
-    /// Rule 15 the same way: a promotion without force takes a volume from its owner.
+    /// Breaks rule 15: an unforced promotion takes a volume from its owner.
     #[cfg(feature = "planted")]
     pub takes_unasked: bool,
-    /// Rule 19 the same way: an order of an orchestrator that comes late is carried out.
+    /// Breaks rule 19: a stale orchestrator request is executed.
     #[cfg(feature = "planted")]
     pub ignores_generation: bool,
-    /// Rule 2 the same way: what is in the store of an older cut counts for the newer one, whatever was written since.
+    /// Breaks rule 2: data uploaded for an older cut is reused even if it was overwritten since.
     #[cfg(feature = "planted")]
     pub keeps_rewritten: bool,
-    /// Rule 22 the same way: a snapshot goes with any cut.
+    /// Breaks rule 22: a snapshot uses any cut.
     #[cfg(feature = "planted")]
     pub snapshots_of_any_cut: bool,
-    /// The same for the cut of a fork, with `blockcache::Planted::ForkCutPassed`.
+    /// Likewise for a fork's cut, together with `blockcache::Planted::ForkCutPassed`.
     #[cfg(feature = "planted")]
     pub forks_of_any_cut: bool,
 }
 
 impl<W: World> ShardContext<W> {
-    /// An error: the log has a volume of this name that can go on without the store, and had better (rule 14).
+    /// Fails if the bucket does not open promptly and the log has this volume attached. The volume should then resume
+    /// without the store (rule 14).
     pub(super) async fn reaches_store_for(&self, name: &str) -> Result<(), VolumeError> {
         match self.local_volume(name, None) {
             Some(local) if local.attached => self.lazy_bucket.bucket_soon().await.map(drop),

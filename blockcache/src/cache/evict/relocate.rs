@@ -1,12 +1,10 @@
-//! Taking along what cannot go: unpublished records of the oldest chunk are appended again, so that the
-//! chunk, and the clean ones behind it, can be evicted.
+//! Moves the oldest chunk's unpublished records to the end of the log, so that this chunk and the clean ones after it
+//! can be evicted.
 //!
-//! Chunks go in their order (rule 1), so one volume that publishes nothing (fenced, damaged, not
-//! opened since a start) would hold everything behind its oldest record, and in the end stop all
-//! volumes of the log. Only done while a writer waits, while at least a quarter of the log would
-//! be won by going once around. Once around without room for anybody ends it until something is
-//! published: what is full then is full of unpublished records, and moving them again would wear the
-//! disk out for nothing.
+//! Chunks are evicted in order (rule 1). A volume that does not publish (fenced, damaged, or unopened since startup)
+//! would pin everything after its oldest record and eventually stall all volumes. Relocation runs only while a writer
+//! is waiting and a full pass would free at least a quarter of the log. After a pass that unblocks no writer, it stops
+//! until the next publish: moving the same records again would only wear the SSD.
 
 use std::rc::Rc;
 
@@ -20,14 +18,13 @@ use crate::format::record::{Crcs, PAGE, Record, Stamp, decay};
 use crate::log::{ChunkNo, ChunkState, Dirty, Log, Spare, Written};
 use crate::{CacheError, Id, PAGE_BYTES};
 
-/// The share of the log (in quarters) that may be unpublished for it to be worth the writing.
+/// Largest dirty fraction of the log, in quarters, at which relocation is worthwhile.
 const DIRTY_QUARTERS_MAX: u64 = 3;
-/// Records without data pages that fit one batch: 50 bytes each in a page of which 32 are the head.
+/// Records without data that fit in one batch: 50 bytes each, in a page with a 32-byte header.
 const RECORDS_PER_BATCH: u64 = 64;
 
 impl<W: World> Shared<W> {
-    /// Moves what is unpublished in the oldest chunk to the end of the log. True if the chunk can go
-    /// now.
+    /// Relocates the oldest chunk's unpublished records. Returns whether the chunk is now evictable.
     pub(crate) async fn relocate(self: &Rc<Self>) -> Result<bool, CacheError> {
         let Some(source) = source(&self.log.borrow()) else {
             return Ok(false);
@@ -39,13 +36,14 @@ impl<W: World> Shared<W> {
             "moving unpublished writes to the end of the cache log"
         );
         self.log.borrow_mut().relocated += 1;
-        // A disk that is away for a moment must not cost what it holds: what is moved as lost stays lost.
+        // This reader retries transient disk errors, because a page relocated as lost stays lost.
         let reader = self.reader();
         for (id, record) in records {
             let data = self.raw_pages(source, &record, &reader).await;
             let mut log = self.log.borrow_mut();
             let volume = log.volumes.get_mut(&id);
-            // Published or dropped meanwhile. One that only waits for the sweep would land behind the last state of its volume.
+            // Skip records published or dropped meanwhile. A record that only awaits the sweep would land after its
+            // volume's last state record.
             let volume = volume.filter(|volume| record.seq > volume.state.published);
             let Some(now) = volume.and_then(|volume| volume.dirty_at(record.seq)) else {
                 continue;
@@ -64,7 +62,7 @@ impl<W: World> Shared<W> {
         Ok(log.chunk(source).dirty == 0 && log.chunk(source).cuts == 0)
     }
 
-    /// The data pages of a record. One that does not fit its checksum is moved with that, as one that the disk has lost.
+    /// Reads a record's data pages. A page that fails its checksum is marked as lost and keeps its original checksum.
     async fn raw_pages(
         self: &Rc<Self>,
         source: ChunkNo,
@@ -80,7 +78,7 @@ impl<W: World> Shared<W> {
         let len = usize::try_from(pages * PAGE_BYTES).expect("one record");
         let (mut buf, read) = self.file.read_at(at.0 * PAGE_BYTES, Buf::zeroed(len)).await;
         if read.is_err() {
-            // Of many pages one may be gone.
+            // Retry page by page: only some may be unreadable.
             for (n, page) in buf.chunks_exact_mut(PAGE).enumerate() {
                 let from = (at.0 + n as u64) * PAGE_BYTES;
                 match reader.read(from, PAGE).await {
@@ -112,13 +110,13 @@ impl<W: World> Shared<W> {
     }
 }
 
-/// Whether moving what is unpublished would win room.
+/// Whether relocation would free enough space.
 fn is_worth(log: &Log) -> bool {
     let capacity = log.chunks.len() as u64 * log.chunk_bytes();
     log.dirty_bytes <= capacity / 4 * DIRTY_QUARTERS_MAX && log.relocated < log.chunks.len()
 }
 
-/// The oldest chunk could go, or be emptied, if no cut held it.
+/// Whether only cuts prevent evicting or relocating the oldest chunk.
 pub(crate) fn is_held_by_cuts(log: &Log) -> bool {
     log.chunks.oldest_writes().is_some_and(|(_, chunk)| {
         let is_held = chunk.state == ChunkState::Sealed && chunk.cuts > 0;
@@ -126,26 +124,26 @@ pub(crate) fn is_held_by_cuts(log: &Log) -> bool {
     })
 }
 
-/// The oldest chunk, if unpublished records are all that keeps it, and moving them would win room.
+/// The oldest chunk, if only unpublished records prevent its eviction and relocation is worthwhile.
 fn kept_by_records(log: &Log) -> Option<ChunkNo> {
     let (no, oldest) = log.chunks.oldest_writes()?;
     let may = oldest.state == ChunkState::Sealed && oldest.dirty > 0 && oldest.cuts == 0;
     (may && is_worth(log)).then_some(no)
 }
 
-/// The same, if they fit elsewhere now.
+/// Like [`kept_by_records`], but only if there is space for the records now.
 fn source(log: &Log) -> Option<ChunkNo> {
     let no = kept_by_records(log)?;
     log.has_room(pages_of(log, no), Spare::None).then_some(no)
 }
 
-/// Moving records would win room, and there is none to move them to. A record is not split, so where they are long each chunk that
-/// they fill keeps some pages less than the one that they came from, and what was spared for them is used up in the end.
+/// Whether relocation is worthwhile but has no space to write to. Records are not split, so long ones waste a few pages
+/// in each destination chunk, which eventually exhausts the reserve.
 pub(crate) fn lacks_room(log: &Log) -> bool {
     kept_by_records(log).is_some_and(|no| !log.would_fit(pages_of(log, no), Spare::None))
 }
 
-/// What the unpublished records of a chunk take elsewhere.
+/// Pages needed to relocate a chunk's unpublished records.
 fn pages_of(log: &Log, chunk: ChunkNo) -> u64 {
     let pages = |(_, record): &(Id, Dirty)| match record.what() {
         Written::Pages { pages, .. } => pages.pages(),
@@ -153,7 +151,7 @@ fn pages_of(log: &Log, chunk: ChunkNo) -> u64 {
         Written::Zeros { .. } => 0,
     };
     let records = unpublished(log, chunk);
-    // Of records without data a batch takes so many at least.
+    // Each batch needs a header page, even if its records have no data.
     let batches = (records.len() as u64).div_ceil(RECORDS_PER_BATCH);
     records.iter().map(pages).sum::<u64>() + batches
 }
@@ -166,7 +164,7 @@ fn unpublished(log: &Log, chunk: ChunkNo) -> Vec<(Id, Dirty)> {
         .collect()
 }
 
-/// The record as it is appended again.
+/// Rebuilds a dirty record for appending.
 fn again(log: &Log, volume: Id, record: &Dirty) -> Record {
     let stamp = Stamp {
         volume,

@@ -1,16 +1,16 @@
-//! Published pages that are in use are appended again before their chunk goes.
+//! Copies published pages that are still in use to the end of the log before their chunk is evicted.
 //!
-//! Chunks go in their order (rule 1), so without this a guest that overwrites a part of its disk pushes the rest out of a
-//! cache that is many times as large as the disk.
+//! Chunks are evicted in order (rule 1). Without copying, a guest that keeps overwriting part of its disk would push
+//! the rest out of a cache many times the disk's size.
 //!
 //! ```text
 //!  oldest                                                     end
 //!    | evicted next | <-- lead --> looked at here ... ...      | copies, between the clients' writes
 //! ```
 //!
-//! Best effort, by a task that nobody waits for: where it falls behind, pages are evicted and fetched again. A chunk is the
-//! unit of "in use", as a page is in the clock (Corbató: "A paging experiment with the Multics system", 1968);
-//! `docs/internals/cache.md` has the rest.
+//! Copying is a best-effort background task: if it falls behind, pages are evicted and fetched again. Use is tracked
+//! per chunk, as the CLOCK algorithm does per page (Corbató: "A paging experiment with the Multics system", 1968). See
+//! `docs/internals/cache.md`.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -25,20 +25,20 @@ use crate::index::{Found, Position};
 use crate::log::{Chunk, ChunkNo, ChunkState, Log, Spare, Volume};
 use crate::{Id, PAGE_BYTES, PageRange};
 
-/// A chunk is looked at when so much of the log, as one in so many, is left to be used before it.
+/// A chunk is examined when it is within `1 / LEAD_SHARE` of the log from eviction.
 const LEAD_SHARE: u64 = 8;
 const LEAD_CHUNKS_MIN: u64 = 2;
-/// Nothing is copied while more than so many eighths of the room for writes are live. Each turn of the log copies what is
-/// live and wins the rest: at this bound the disk takes 3.5 pages for each that a client writes.
+/// Copying stops while more than this many eighths of the write space are live. Each pass over the log copies the live
+/// pages and frees the rest; at this limit, write amplification is 3.5.
 const LIVE_EIGHTHS_MAX: u64 = 5;
-/// Chunks for which one look counts.
+/// Maximum chunks selected per iteration.
 const DUE_CHUNKS_MAX: usize = 256;
-/// Read and appended at a time. Clients' writes and flushes wait behind that much at most.
+/// Pages copied per step. Bounds the delay to client writes and flushes.
 const STEP_PAGES_MAX: u32 = 64;
-/// After each step: 128 MB/s at most.
+/// Limits copying to 128 MB/s.
 const STEP_PAUSE: Duration = Duration::from_millis(2);
 
-/// Pages of a volume that lie one after the other in the log.
+/// Pages of a volume that are contiguous in the log.
 #[derive(Clone, Copy, Debug)]
 struct Stretch {
     volume: Id,
@@ -57,10 +57,10 @@ impl Stretch {
     }
 }
 
-/// A chunk in one of its lives.
+/// A chunk number and its life ID, which changes when the chunk is reused.
 type Source = (ChunkNo, Id);
 
-/// Ends when the log stops.
+/// Runs until the log stops.
 pub(crate) async fn copier<W: World>(shared: Rc<Shared<W>>) {
     let mut next_ordinal = 0;
     while shared.check().is_ok() {
@@ -80,7 +80,7 @@ pub(crate) async fn copier<W: World>(shared: Rc<Shared<W>>) {
 }
 
 impl<W: World> Shared<W> {
-    /// That the file may have.
+    /// The number of chunks that the file's size limit allows.
     fn chunks_max(&self) -> u64 {
         self.size_limit.get().saturating_sub(SUPERBLOCK_BYTES) / self.log.borrow().chunk_bytes()
     }
@@ -140,21 +140,21 @@ impl<W: World> Shared<W> {
         }
     }
 
-    /// There is room that no client waits for.
+    /// Whether there is free space and no client is waiting for it.
     fn may_copy(&self, pages: u64) -> bool {
         let is_wanted = self.writers_waiting.get() + self.states_waiting.get() > 0;
         !is_wanted && !self.is_over() && self.log.borrow().has_room(pages, Spare::States)
     }
 
-    /// `read` holds the log from `from` on, and their chunk is pinned.
+    /// `read` contains the log's bytes starting at `from`. The source chunk must be pinned.
     async fn copy(&self, wanted: &[Stretch], from: Position, read: &[u8]) {
         let byte = |at: u64| usize::try_from(at - from.0).expect("one step") * PAGE;
         let mut copies = Vec::new();
-        // Asked again, and no await until they are appended: a copy must not land behind a write that came meanwhile.
+        // Recheck liveness and do not await before appending: a copy must not land after a newer write.
         let wanted = live(&self.log.borrow(), wanted);
         for stretch in wanted {
             let data = &read[byte(stretch.at.0)..byte(stretch.end())];
-            // What has decayed would get a sound checksum.
+            // Copying a corrupt page would give it a valid checksum.
             if self.check_pages(stretch.at, data).is_ok() {
                 let mut log = self.log.borrow_mut();
                 let placed = log.append_copy(stretch.volume, stretch.pages.start, data);
@@ -166,7 +166,7 @@ impl<W: World> Shared<W> {
             }
         }
         self.space_wanted.notify_one();
-        // Reads go to the old place until then: if the log stops first, nothing is at the new one.
+        // Reads use the old position until the copies are committed, because the log may stop before writing them.
         if self.all_committed().await.is_err() {
             return;
         }
@@ -179,8 +179,7 @@ impl<W: World> Shared<W> {
     }
 }
 
-/// Chunks of writes from this ordinal on that go soon, with their ordinals and in their order, up to the first that is not
-/// all published.
+/// Write chunks near eviction, with their ordinals, in order from `ordinal` up to the first dirty chunk.
 fn due(log: &Log, ordinal: u64, chunks_max: u64) -> Vec<(u64, Source)> {
     let lead = (chunks_max / LEAD_SHARE).max(LEAD_CHUNKS_MIN);
     let soon = lead.saturating_sub(unused(log, chunks_max));
@@ -189,7 +188,7 @@ fn due(log: &Log, ordinal: u64, chunks_max: u64) -> Vec<(u64, Source)> {
     };
     let writes = log.chunks.writes_from(ordinal);
     let writes = writes.filter(|(_, it)| it.state != ChunkState::Evicting);
-    // Ordinals are dense.
+    // Ordinals have no gaps.
     let writes_before = |it: &Chunk| it.ordinal - oldest.ordinal;
     let near = writes.take_while(|(_, it)| {
         it.state == ChunkState::Sealed && it.dirty == 0 && writes_before(it) < soon
@@ -200,7 +199,7 @@ fn due(log: &Log, ordinal: u64, chunks_max: u64) -> Vec<(u64, Source)> {
         let room = usize::try_from(soon - writes_before(it)).unwrap_or(usize::MAX);
         fills.is_none_or(|fills| fills.are_fewer_before(log, it.age, room))
     };
-    // Mostly not even the first is.
+    // Usually not even the first chunk is due.
     let count = match near.first().is_some_and(is_due) {
         true => near.partition_point(is_due),
         false => 0,
@@ -209,18 +208,18 @@ fn due(log: &Log, ordinal: u64, chunks_max: u64) -> Vec<(u64, Source)> {
     due.map(|(no, it)| (it.ordinal, (*no, it.life))).collect()
 }
 
-/// The chunk of frames that goes first.
+/// The next fill chunk to evict.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct NextFills {
     pub(crate) chunk: ChunkNo,
-    /// As which it goes.
+    /// The chunk's effective age in the eviction order.
     pub(crate) age: u64,
-    /// The same of the others.
+    /// Computes the effective age of other fill chunks.
     age_of: fn(&Chunk) -> u64,
 }
 
 impl NextFills {
-    /// Whether fewer than `count` chunks of frames go before one of this age. Takes a look at that many.
+    /// Whether fewer than `count` fill chunks are evicted before a chunk of this age. Stops at `count` matches.
     fn are_fewer_before(self, log: &Log, age: u64, count: usize) -> bool {
         let older = log.chunks.fills().take_while(|(_, it)| it.age < age);
         let before = older.filter(|(_, it)| (self.age_of)(it) < age);
@@ -228,10 +227,10 @@ impl NextFills {
     }
 }
 
-/// Chunks of frames may go in any order, so they need no copy: one is as young as its last read.
+/// Picks the least recently used fill chunk. Fill chunks can be evicted in any order, so they need no copying.
 ///
-/// Unless that passes over more than a third of all that may go. One page that is in use keeps a whole chunk, and in the end each would
-/// have one; and a warm-up counts on half of the cache. Takes a look at each that is passed over.
+/// Falls back to FIFO if LRU would skip over a third of the clean chunks: one hot page retains a whole chunk,
+/// eventually every chunk would have one, and a warm-up relies on half the cache. Linear in the chunks skipped.
 pub(crate) fn next_fills(log: &Log) -> Option<NextFills> {
     let by = |age_of: fn(&Chunk) -> u64, (chunk, it)| NextFills {
         chunk,
@@ -253,7 +252,7 @@ pub(crate) fn next_fills(log: &Log) -> Option<NextFills> {
     Some(next)
 }
 
-/// Whether a turn of the log wins enough if all that may be copied is.
+/// Whether a pass over the log frees enough space even if all eligible pages are copied.
 fn is_roomy(log: &Log, chunks_max: u64) -> bool {
     let sealed = log.chunks.sealed_writes_count() as u64;
     let room = (unused(log, chunks_max) + sealed) * u64::from(log.chunk_pages);
@@ -261,7 +260,7 @@ fn is_roomy(log: &Log, chunks_max: u64) -> bool {
     served.map(|volume| volume.index.pages()).sum::<u64>() <= room / 8 * LIVE_EIGHTHS_MAX
 }
 
-/// Chunks that can be had without evicting any.
+/// Chunks available without eviction.
 fn unused(log: &Log, chunks_max: u64) -> u64 {
     chunks_max.saturating_sub(log.chunks.used_count() as u64)
 }
@@ -274,13 +273,13 @@ fn is_here(log: &Log, (no, life): Source) -> bool {
     is_sealed_writes(log.chunk(no)) && log.chunk(no).life == life
 }
 
-/// What a volume has here that has left, or is about to, ages out.
+/// Pages of detached, fenced or damaged volumes are left to age out.
 fn is_served(volume: &Volume) -> bool {
     volume.state.attached && !volume.fenced && volume.damage.is_none()
 }
 
-/// The whole pages of a chunk's writes, in its order, in stretches of so many pages at most. Not those of moved records, which
-/// the index has forgotten by the time that they are published.
+/// A chunk's full-page writes in log order, split into at most `pages_max` pages each. Skips relocated records, which
+/// leave the index by the time they are published.
 fn written(log: &Log, no: ChunkNo, batches: &[Batch], pages_max: u64) -> Vec<Stretch> {
     let mut stretches = Vec::new();
     for (page, record) in batches.iter().flat_map(Batch::placed) {
@@ -302,8 +301,8 @@ fn written(log: &Log, no: ChunkNo, batches: &[Batch], pages_max: u64) -> Vec<Str
     stretches
 }
 
-/// The parts of them that a read would get, and nothing else. Not a page with newer sectors: its copy would lie behind
-/// them, and outlive them (rule 1).
+/// The parts of `stretches` that a read would return unchanged. Excludes pages with newer sector writes: the copy would
+/// follow those in the log and outlive them (rule 1).
 fn live(log: &Log, stretches: &[Stretch]) -> Vec<Stretch> {
     let mut live = Vec::new();
     for stretch in stretches {

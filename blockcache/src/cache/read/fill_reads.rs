@@ -1,7 +1,7 @@
-//! Reading kept frames: from memory at once, from the disk side by side, and neighbours there by one read.
+//! Reads cached frames. Page cache hits complete immediately; disk reads are coalesced and run concurrently.
 //!
-//! A MiB of a volume that was overwritten at random is a hundred pieces of frames. But frames that came together lie together, so
-//! it is about a dozen stretches of the log.
+//! One MiB of a randomly overwritten volume spans about a hundred frame fragments. Frames fetched together are adjacent
+//! in the log, so about a dozen reads cover them.
 
 use std::ops::Range;
 
@@ -18,20 +18,20 @@ use crate::index::Position;
 use crate::log::ChunkNo;
 use crate::{CacheError, PAGE_BYTES};
 
-/// Pages between two pieces that are read along: cheaper than a read.
+/// Largest gap that is cheaper to read through than to skip with a second read.
 const GAP_PAGES_MAX: u64 = 4;
 
-/// Some pages of a frame, as a part of one buffer.
+/// A request to read pages of a frame into part of a buffer.
 #[derive(Clone, Debug)]
 pub struct FillRead {
     pub key: FillKey,
-    /// Counted from the first of the frame; 32 at most.
+    /// Relative to the start of the frame; at most 32.
     pub pages: Range<u32>,
-    /// The byte of the buffer at which they begin.
+    /// Byte offset in the output buffer.
     pub to: usize,
 }
 
-/// One that waits for the disk.
+/// A read that needs disk I/O.
 struct Waiting<W: World> {
     number: usize,
     found: Found,
@@ -41,7 +41,7 @@ struct Waiting<W: World> {
 
 #[derive(Clone, Copy)]
 struct Found {
-    /// Of the frame, or of a part of it.
+    /// The key of the whole or partial frame.
     key: FillKey,
     chunk: ChunkNo,
     at: Position,
@@ -49,23 +49,22 @@ struct Found {
 }
 
 impl<W: World> Cache<W> {
-    /// Whether a frame is here, as far as is known without reading it.
+    /// Whether the index has this frame. Does not verify the data.
     pub fn keeps(&self, key: FillKey) -> bool {
         self.shared.log.borrow().fills.get(key).is_some()
     }
 
-    /// The same of some pages of it.
+    /// Like [`Self::keeps`], for some pages of a frame.
     pub fn keeps_part(&self, key: FillKey, pages: &Range<u32>) -> bool {
         self.shared.log.borrow().fills.find(key, pages).is_some()
     }
 
-    /// Has a frame count as read, for who uses a copy of it in memory.
+    /// Marks a frame as recently read, for callers that use an in-memory copy.
     pub fn renew(&self, key: FillKey) {
         self.find(key, &(0..1));
     }
 
-    /// Copies pages `pages` (relative to the frame) of a kept frame into `out`; false if the frame
-    /// is not here, or no longer what it was.
+    /// Copies `pages` (relative to the frame) into `out`. Returns false if the frame is missing or damaged.
     pub async fn filled(&self, key: FillKey, pages: Range<u32>, out: &mut [u8]) -> bool {
         let Some(found) = self.find(key, &pages) else {
             return false;
@@ -75,13 +74,13 @@ impl<W: World> Cache<W> {
         read.inspect_err(|error| self.lose(found, error)).is_ok()
     }
 
-    /// The same if they are in memory.
+    /// Like [`Self::filled`], but succeeds only if the pages are in memory.
     pub fn filled_now(&self, key: FillKey, pages: &Range<u32>, out: &mut [u8]) -> bool {
         self.find(key, pages)
             .is_some_and(|found| self.shared.read_now(found.at, out))
     }
 
-    /// The same of many. Returns the numbers of those that were not copied, in any order.
+    /// Batch form of [`Self::filled`]. Returns the indices of the reads that missed, in any order.
     pub async fn all_filled(
         &self,
         reads: impl Iterator<Item = FillRead>,
@@ -114,7 +113,7 @@ impl<W: World> Cache<W> {
                     lacking.push(one.number);
                 }
             }
-            // Boxed, or each request would carry the memory for it.
+            // Boxed to keep every request's future small.
             several => Box::pin(self.read_stretches(several, out, &mut lacking)).await,
         }
         lacking
@@ -150,7 +149,7 @@ impl<W: World> Cache<W> {
         }
     }
 
-    /// For somebody who is about to read them.
+    /// Locates the pages and records the upcoming read.
     fn find(&self, key: FillKey, pages: &Range<u32>) -> Option<Found> {
         let mut log = self.shared.log.borrow_mut();
         log.flush_predictor.read();
@@ -169,7 +168,7 @@ impl<W: World> Cache<W> {
 
     fn lose(&self, found: Found, error: &CacheError) {
         let fills = &mut self.shared.log.borrow_mut().fills;
-        // Once for all its pieces.
+        // Warn once per frame, not per fragment.
         if fills.get(found.key).is_some() {
             tracing::warn!(%error, "dropping a damaged frame from the cache; it is fetched again");
             fills.remove(found.key, found.at);
@@ -177,7 +176,7 @@ impl<W: World> Cache<W> {
     }
 }
 
-/// Pieces in order of position, as they are read: from where, how many bytes, and for which.
+/// Coalesces reads sorted by position. Yields the start, the byte length and the reads covered.
 fn stretches<W: World>(
     mut rest: &[Waiting<W>],
 ) -> impl Iterator<Item = (Position, usize, &[Waiting<W>])> {

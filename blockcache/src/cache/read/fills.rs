@@ -1,9 +1,8 @@
-//! Kept frames: immutable pieces of the store, by (object, frame), never by LBA, so nothing has to be
-//! invalidated and all forks of an image share them. Best effort: losing one costs a fetch.
+//! The fill cache: immutable frames from the store. Keys are (object, frame), never LBAs, so entries need no
+//! invalidation and all forks of an image share them. Best effort: a lost entry costs one fetch.
 //!
-//! Fills have chunks of their own, written straight to the kernel; the frames of one write are one batch. Where not all of a
-//! frame is at hand, some pages of it are kept as if they were a frame, whose number says which ([`FillKey::part`]). They are read in
-//! [`super::fill_reads`].
+//! Fills have their own chunks and are written directly to the file, one batch per write. A partial frame is cached
+//! under a frame number that encodes its page range ([`FillKey::part`]). [`super::fill_reads`] is the read path.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -25,22 +24,22 @@ use crate::index::Position;
 use crate::index::fills::FillAt;
 use crate::log::{ChunkNo, ChunkState, Log, Open};
 
-/// Room for fills is one flush of the disk away, and read-ahead keeps its turn meanwhile: so the pauses are short.
+/// Poll interval for space. It is short because space takes one disk flush and read-ahead holds its slot meanwhile.
 const ROOM_PAUSE: Duration = Duration::from_millis(2);
-/// Short writes that may be under way.
+/// Maximum concurrent short writes.
 const SHORT_WRITES_MAX: u32 = 256;
 
-/// By what writes frames go to the disk.
+/// How frames are written to disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Way {
-    /// Into the page cache, while the shard serves nobody: no more than the longest frame.
+    /// Through the page cache. This blocks the shard, so it is limited to the largest frame size.
     Short,
-    /// Past it if there are enough: one huge page.
+    /// Up to one huge page, bypassing the page cache if large enough.
     Long,
 }
 
 impl Way {
-    /// Of one write, without its header.
+    /// Maximum size of one write, excluding its header.
     fn bytes_max(self) -> usize {
         match self {
             Self::Short => 128 << 10,
@@ -49,11 +48,11 @@ impl Way {
     }
 }
 
-/// Whose turn it is to write fills. Beside a long write no other may be.
+/// Limits concurrent fill writes. A long write runs exclusively.
 #[derive(Debug)]
 pub(crate) struct Filling {
     turns: Semaphore,
-    /// Passed by one long write at a time, or each short one would stand in line behind them all.
+    /// Lets one long write queue at a time, so that short writes do not wait for all of them.
     gate: Semaphore,
 }
 
@@ -88,16 +87,15 @@ impl Log {
 }
 
 impl<W: World> Cache<W> {
-    /// Keeps decoded frame bytes (a multiple of 4 KiB, at most 1 MiB) under (object, frame).
-    /// Best effort: where no chunk is at hand, it is dropped.
+    /// Caches a decoded frame (a multiple of 4 KiB, at most 1 MiB). Drops it if no chunk is available.
     pub async fn fill(&self, key: FillKey, data: &Bytes) {
         self.shared
             .fill_some(&[(key, data.clone())], Way::Short)
             .await;
     }
 
-    /// As [`Cache::fill`] of each, but where no chunk is at hand it waits for one to be made: while there is `patience`, which that uses up, and
-    /// until the caller `gives_up`. Whether all of them are here then.
+    /// Like [`Cache::fill`] for each frame, but waits for space until `patience` is used up or `gives_up` returns true.
+    /// Returns whether all frames are cached.
     pub async fn fill_within(
         &self,
         frames: &[(FillKey, Bytes)],
@@ -108,9 +106,9 @@ impl<W: World> Cache<W> {
         frames.iter().all(|(key, _)| self.keeps(*key))
     }
 
-    /// The same by as few writes as can be. Those are long ones, and leave nothing in memory: for frames that are
-    /// not read again soon. So they wait for no room that a writer waits for. To be awaited to its end: a long write that is given
-    /// up goes on, and nothing would keep its chunk from being used again meanwhile.
+    /// Caches frames that will not be read soon, using few long writes that bypass the page cache. Does not wait for
+    /// space while a writer needs it. Not cancel-safe: a dropped long write continues, and its chunk could be reused
+    /// meanwhile.
     pub async fn fill_together(&self, frames: &[(FillKey, Bytes)], mut patience: Duration) {
         let gives_up = || self.shared.writers_waiting.get() > 0;
         self.fill_all(frames, Way::Long, &mut patience, gives_up)
@@ -125,7 +123,7 @@ impl<W: World> Cache<W> {
         gives_up: impl Fn() -> bool,
     ) {
         while !frames.is_empty() {
-            // A frame goes into the page cache without waiting: many in a row would keep clients out for milliseconds.
+            // Page cache writes never yield, so a series of them would block clients for milliseconds.
             self.shared.world.yield_now().await;
             match self.shared.fill_some(frames, way).await {
                 0 if patience.is_zero() || gives_up() => return,
@@ -140,8 +138,8 @@ impl<W: World> Cache<W> {
 }
 
 impl<W: World> Shared<W> {
-    /// Writes the first frames, as many as lie in one chunk and one buffer. Returns how many are done with, which is none for want of
-    /// room alone: one that the disk refused would take another place with each try.
+    /// Writes as many leading frames as fit in one chunk and buffer. Returns the number consumed, which is zero only if
+    /// space is lacking. Failed writes count as consumed, because each retry would use more space.
     async fn fill_some(self: &Rc<Self>, frames: &[(FillKey, Bytes)], way: Way) -> usize {
         // The index of a boot object may be longer than any frame.
         let is_longer = frames[0].1.len() > Way::Short.bytes_max();
@@ -183,8 +181,8 @@ impl<W: World> Shared<W> {
         if log.contention.has_neighbours() {
             self.file.write_behind(at..at + end as u64);
         }
-        // A chunk that is being evicted has forgotten its frames already, these were not among
-        // them, and soon its space holds something else.
+        // Do not index frames in a chunk under eviction: its entries were already removed, and its space will be
+        // reused.
         if written.is_ok() && log.chunk(chunk).state != ChunkState::Evicting {
             for ((key, data), loan) in frames.iter().zip(&loans) {
                 let at = Position(first + (loan.at / PAGE) as u64);
@@ -213,7 +211,7 @@ impl<W: World> Shared<W> {
         buf
     }
 
-    /// How many of the first frames fit into the open chunk, which is the next one if need be.
+    /// How many leading frames fit in the open chunk. Opens the next chunk if needed.
     fn room_for_fills(&self, frames: &[(FillKey, Bytes)]) -> Option<usize> {
         let mut log = self.log.borrow_mut();
         log.flush_predictor.read();
@@ -242,7 +240,8 @@ impl<W: World> Shared<W> {
         Some(log.fitting_fills(open.as_ref()?, frames)).filter(|count| *count > 0)
     }
 
-    /// Gives frames that fit there the next pages of the open chunk, and builds the header of their batch. Returns where that goes.
+    /// Allocates pages in the open chunk and builds the batch header. The frames must fit. Returns the header's
+    /// position.
     fn place_fills(&self, frames: &[(FillKey, Bytes)], header: &mut [u8]) -> (ChunkNo, u32) {
         let (mut log, mut open) = (self.log.borrow_mut(), self.open_fills.borrow_mut());
         let open = open.as_mut().expect("room was made");
@@ -268,8 +267,8 @@ impl<W: World> Shared<W> {
         (open.chunk, page)
     }
 
-    /// Hands a full chunk to the sealer. Its footer needs no wait for its data: what a power cut
-    /// takes fails its checksum and is fetched again.
+    /// Queues a full chunk for sealing. The footer need not wait for the data: pages lost in a power failure fail their
+    /// checksums and are fetched again.
     fn seal_fills(&self, full: Open) {
         let queue = &mut self.sealing_fills.borrow_mut();
         queue.push_back(full);

@@ -1,4 +1,4 @@
-//! Reading pages of a running log, each checked (rule 4): from memory at once, from the disk side by side.
+//! Reads and verifies pages of an open log (rule 4). Page cache hits complete immediately; disk reads run concurrently.
 
 use std::ops::Range;
 use std::rc::Rc;
@@ -16,30 +16,31 @@ use crate::format::record::PAGE;
 use crate::index::{Base, Found, Overlay, Position, Runs, covered};
 use crate::{CacheError, PAGE_BYTES, PageNo, PageRange};
 
-/// Runs of one read that wait for the disk at a time. Pages that were written at random are a run each.
+/// Maximum runs that one request reads from disk concurrently. Each randomly written page is its own run.
 pub(crate) const WAITING_RUNS_MAX: usize = 16;
-/// And their bytes: the shard finds memory for all of them in one go, and copies them in another.
+/// Byte limit for those runs: the shard allocates, and later copies, all of them without yielding.
 const WAITING_BYTES_MAX: u64 = 2 << 20;
-/// Of one read from the disk. Where no spare one is left the heap has such a buffer at hand; a long one is a new mapping with a fault for each page.
+/// Maximum size of one disk read. If the pool is empty, the heap serves this size cheaply; a larger buffer needs a new
+/// mapping and a fault per page.
 pub(crate) const PIECE_BYTES: usize = 128 << 10;
-/// Buffers of one page that are kept for the next read from the disk.
+/// Maximum pooled single-page buffers.
 const SPARE_PAGES_MAX: usize = 256;
-/// Buffers of a piece that are kept, in two huge pages: the disk fills each in one go, and nobody zeroes it first.
+/// Pooled buffers of `PIECE_BYTES`, in two huge pages. Each takes one contiguous transfer and needs no zeroing.
 const SPARE_PIECES: usize = 32;
-/// Of a read that gets one of those.
+/// The smallest read that uses a pooled piece.
 const LONG_BYTES_MIN: usize = 32 << 10;
 
-/// Memory for reads from the disk. Whoever finds none here has it from the heap, and does not wait.
+/// Buffer pool for disk reads. When empty, it allocates from the heap instead of waiting.
 #[derive(Debug, Default)]
 pub(crate) struct Spares {
     pages: Vec<Buf>,
     pieces: Pool,
-    /// Shared with each read that has one of the pieces: one that is given up does not bring it back.
+    /// Counts the reads that hold a piece. A cancelled read drops its reference but does not return the piece.
     readers: Rc<()>,
 }
 
 impl Spares {
-    /// A buffer of `len` bytes, at most a piece, with any content; and what is to be given back with it.
+    /// Returns `len` bytes (at most `PIECE_BYTES`) with arbitrary content, and a token for [`Self::give_back`].
     pub(crate) fn take(&mut self, len: usize) -> (Buf, Option<Rc<()>>) {
         if len >= LONG_BYTES_MIN {
             let pieces = self.pieces.bufs();
@@ -64,7 +65,7 @@ impl Spares {
         }
     }
 
-    /// Not while a piece is in use: it would keep the memory of all, and come back as the only one.
+    /// Does nothing while a piece is in use: it would keep the whole allocation alive and return as the only piece.
     pub(crate) fn trim(&mut self) {
         if Rc::strong_count(&self.readers) == 1 {
             self.pieces.trim();
@@ -72,18 +73,18 @@ impl Spares {
     }
 }
 
-/// For whom pages are read.
+/// The purpose of a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Reading {
-    /// They come into memory.
+    /// Populates the page cache.
     ForClient,
-    /// They do not: what a sync has read, nobody is more likely to want.
+    /// Does not populate the page cache: a sync's read does not predict client reads.
     ForSync,
 }
 
 impl<W: World> Shared<W> {
-    /// Fills the parts of `out`, which holds `pages`, that belong to `runs`; returns what is missing, in order of address.
-    /// `read` is asked for each run that is not in memory, or not sound there.
+    /// Reads `runs` into `out`, which spans `pages`, and returns the missing ranges in address order. Calls `read` for
+    /// each run that is not in memory or fails its checksum there.
     pub(crate) async fn read_runs(
         &self,
         pages: PageRange,
@@ -106,7 +107,7 @@ impl<W: World> Shared<W> {
         match &mut waiting[..] {
             [] => Ok(Vec::new()),
             [(run, found, into)] => read(*run, found, into).await,
-            // Boxed, or each request would carry the memory for it.
+            // Boxed to keep every request's future small.
             several => {
                 let at_once = runs_at_once(several.iter().map(|(run, found, _)| (*run, *found)));
                 let reads = stream::iter(several).map(|(run, found, into)| read(*run, found, into));
@@ -115,8 +116,8 @@ impl<W: World> Shared<W> {
         }
     }
 
-    /// Fills those parts of `out`, which holds `pages`, that lie in the log as they are. The disk writes to `out` itself: a copy is a
-    /// fifth of such a read. False: something is not sound, and [`Self::read_runs`] is to find out what that means.
+    /// Reads the `Found::Log` runs directly into `out`, which spans `pages`; a copy would be a fifth of the cost.
+    /// Returns false on an I/O or checksum error, and the caller must then fall back to [`Self::read_runs`].
     pub(crate) async fn read_in_place(
         &self,
         pages: PageRange,
@@ -157,7 +158,7 @@ impl<W: World> Shared<W> {
         (filled, is_sound)
     }
 
-    /// Reads one run. Where the store must give its pages, returns what is to be put on top of them.
+    /// Reads one run. If its pages must come from the store, returns the patches to apply to them.
     pub(crate) async fn read_found(
         &self,
         run: PageRange,
@@ -176,18 +177,18 @@ impl<W: World> Shared<W> {
         Ok(None)
     }
 
-    /// A client is about to read so many pages.
+    /// Hints that a client is about to read these pages.
     pub(crate) fn expect_read(&self, at: Position, pages: u64) {
         let bytes = at.0 * PAGE_BYTES..(at.0 + pages) * PAGE_BYTES;
         self.file.expect_read(bytes);
     }
 
-    /// False unless all of it is in memory, and sound.
+    /// Succeeds only if all pages are in memory and pass their checksums.
     pub(crate) fn read_now(&self, at: Position, into: &mut [u8]) -> bool {
         self.file.read_now(at.0 * PAGE_BYTES, into) && self.check_pages(at, into).is_ok()
     }
 
-    /// The same in steps.
+    /// Like [`Self::read_now`], but yields between steps.
     async fn read_from_memory(&self, mut at: Position, into: &mut [u8], steps: &mut Steps) -> bool {
         for piece in into.chunks_mut(steps.piece_bytes()) {
             steps.before(&self.world, piece.len()).await;
@@ -199,7 +200,7 @@ impl<W: World> Shared<W> {
         true
     }
 
-    /// Reads consecutive pages of the log, which come into memory.
+    /// Reads consecutive pages of the log through the page cache.
     pub(crate) fn read_log(
         &self,
         at: Position,
@@ -236,7 +237,7 @@ impl<W: World> Shared<W> {
         let (buf, reader) = self.spares.borrow_mut().take(into.len());
         let (buf, read) = match reading {
             Reading::ForClient => self.file.read_at(byte, buf).await,
-            // Boxed, or each request would carry the memory for it.
+            // Boxed to keep every request's future small.
             Reading::ForSync => Box::pin(self.file.read_once_at(byte, buf)).await,
         };
         read?;
@@ -260,8 +261,8 @@ impl<W: World> Shared<W> {
         Ok(())
     }
 
-    /// Puts a page together from its base and newer sectors. Where the store must give the base,
-    /// returns the sectors as patches.
+    /// Assembles a page from its base and newer sectors. If the base must come from the store, returns the sectors as
+    /// patches.
     async fn overlay_patches(
         &self,
         page: PageNo,
@@ -299,7 +300,7 @@ fn len(from: PageNo, to: PageNo) -> usize {
     usize::try_from(to.0 - from.0).expect("in one buffer") * PAGE
 }
 
-/// How many of these runs wait for the disk at a time. By their mean length: one that is long must not put a thousand pages in a row.
+/// How many runs to read concurrently. Uses their mean length, so that one long run cannot serialize many short ones.
 fn runs_at_once<'a>(runs: impl Iterator<Item = (PageRange, &'a Found)>) -> usize {
     let on_disk = runs.filter(|(_, found)| **found != Found::Absent);
     let (count, bytes) = on_disk.fold((0, 0), |(count, bytes), (run, _)| {

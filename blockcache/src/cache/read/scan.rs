@@ -1,4 +1,4 @@
-//! Reading chunks at start: headers, footers, and whole chunks where there is no footer.
+//! Reads chunks during recovery: headers, footers, and whole chunks that have no footer.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -15,31 +15,31 @@ use crate::log::{Chunk, ChunkState};
 use crate::recover::ChunkScan;
 use crate::{CacheError, Id};
 
-/// Bytes of a footer that are read at first: all of it where writes were long.
+/// Size of the first footer read. It covers the whole footer if the chunk's writes were large.
 const FOOTER_READ_BYTES: usize = 16 * 1024;
-/// How long a start, or a move of records, tries to read what the disk does not give, and how often.
+/// How long recovery or relocation retries failed reads.
 const PATIENCE: Duration = Duration::from_secs(5);
 const READ_PAUSE: Duration = Duration::from_millis(250);
-/// Behind that each read is tried so often yet, in short order: a disk that fails now and then must not cost what it holds.
+/// Quick attempts per read after `PATIENCE` expires, so that intermittent disk errors do not lose data.
 const READS_LATE: u32 = 4;
 const READ_PAUSE_LATE: Duration = Duration::from_millis(5);
-/// Reads at a time: a start waits for thousands, and a device answers many as soon as one.
+/// Concurrent reads. Recovery needs thousands, and the device serves them in parallel.
 pub(crate) const READS_MAX: usize = 32;
 
-/// Reads chunks at start, and pages that are moved.
+/// A retrying reader for recovery and relocation.
 pub(crate) struct Reader<'a, W: World> {
     pub(crate) world: &'a W,
     pub(crate) file: &'a W::File,
     pub(crate) chunk_bytes: u64,
-    /// The last run stopped: the page cache may show what the device never got (rule 8).
+    /// Bypass the page cache: after a failed write or fsync, it may hold data that the device never got (rule 8).
     pub(crate) from_device: bool,
-    /// Until when what cannot be read is tried again: from the first error on, for all that it reads.
+    /// The retry deadline, set at the first error and shared by all reads.
     pub(crate) patient_until: Cell<Option<Instant>>,
 }
 
 impl<W: World> Reader<'_, W> {
-    /// A disk that is back after some seconds must not cost what it holds: what stays unreadable counts as lost, and its place
-    /// is used again.
+    /// Retries I/O errors to survive a brief disk outage. Data that stays unreadable counts as lost, and its space is
+    /// reused.
     pub(crate) async fn read(&self, at: u64, len: usize) -> Result<Buf, CacheError> {
         let mut late = 0;
         loop {
@@ -70,7 +70,7 @@ impl<W: World> Reader<'_, W> {
         }
     }
 
-    /// The same, past the page cache.
+    /// A copy of this reader that bypasses the page cache.
     pub(crate) fn of_device(&self) -> Self {
         Self {
             from_device: true,
@@ -79,7 +79,7 @@ impl<W: World> Reader<'_, W> {
         }
     }
 
-    /// Unreadable pages are zeros: no batch has a checksum that fits them.
+    /// Returns unreadable pages as zeros, which then fail the batch's checksums.
     async fn read_what_can_be(&self, at: u64, len: usize) -> Result<Buf, CacheError> {
         match self.read(at, len).await {
             Err(error) if is_unreadable(&error) => {}
@@ -97,15 +97,15 @@ impl<W: World> Reader<'_, W> {
                 Err(error) => return Err(error),
             }
         }
-        // What that means is said once for the whole log, when all of it was read. Page by page the disk
-        // may have given all of it after all.
+        // Recovery reports the consequences once, after reading the whole log. The per-page reads may all have
+        // succeeded.
         if unreadable > 0 {
             tracing::warn!(at, pages = unreadable, "unreadable pages in the cache log");
         }
         Ok(whole)
     }
 
-    /// Two reads of a chunk disagree.
+    /// The error for two reads of a chunk that disagree.
     pub(crate) fn changed(&self, no: u32) -> CacheError {
         CacheError::Damaged {
             at: self.start(no),
@@ -113,7 +113,7 @@ impl<W: World> Reader<'_, W> {
         }
     }
 
-    /// Of a chunk, in the log.
+    /// The chunk's byte offset in the log.
     pub(crate) fn start(&self, no: u32) -> u64 {
         SUPERBLOCK_BYTES + u64::from(no) * self.chunk_bytes
     }
@@ -122,8 +122,7 @@ impl<W: World> Reader<'_, W> {
         u32::try_from(self.chunk_bytes / PAGE as u64).expect("bounded")
     }
 
-    /// Whether no batch of this life begins at a page or behind it. Of a chunk that nobody has begun, its first page
-    /// tells.
+    /// Whether no batch with this life ID starts at or after `page`. For an unused chunk, one page is enough to check.
     pub(crate) async fn is_end(&self, (no, page, life): Place) -> bool {
         let pages = if page > 1 {
             self.chunk_pages() - page
@@ -133,18 +132,18 @@ impl<W: World> Reader<'_, W> {
         let at = self.start(no) + u64::from(page) * PAGE as u64;
         let len = usize::try_from(pages).expect("within a chunk") * PAGE;
         let read = self.read(at, len).await;
-        // Where it cannot be read, the replay judges.
+        // On a read error, leave the decision to the replay.
         read.is_ok_and(|rest| {
             let mut pages = rest.chunks_exact(PAGE);
             pages.all(|page| open_batch(page, life).is_none())
         })
     }
 
-    /// Header and trailer of one chunk.
+    /// Reads one chunk's header.
     pub(crate) async fn scan_head(&self, no: u32) -> Result<ChunkScan, CacheError> {
         let page = match self.read(self.start(no), PAGE).await {
             Ok(page) => page,
-            // An unreadable chunk is a missing one: what that means depends on the others.
+            // Treat an unreadable chunk as missing. The other chunks determine whether data was lost.
             Err(error) if is_unreadable(&error) => {
                 tracing::warn!(%error, chunk = no, "unreadable chunk in the cache log");
                 return Ok(ChunkScan {
@@ -167,13 +166,13 @@ impl<W: World> Reader<'_, W> {
         FOOTER_READ_BYTES.min(usize::try_from(self.chunk_bytes).expect("bounded") / 2)
     }
 
-    /// The batches of a sealed chunk; none if it has no sound footer.
+    /// The batches of a sealed chunk, or `None` if it has no valid footer.
     pub(crate) async fn footer(&self, no: u32, life: Id) -> Result<Option<Vec<Batch>>, CacheError> {
         let end = self.start(no) + self.chunk_bytes;
         let first = self.first_of_footer();
         let tail = match self.read(end - first as u64, first).await {
             Ok(tail) => tail,
-            // As good as none: what it would say is in the batches as well.
+            // Treat the footer as absent: the batch headers have the same information.
             Err(error) if is_unreadable(&error) => return Ok(None),
             Err(error) => return Err(error),
         };
@@ -192,9 +191,8 @@ impl<W: World> Reader<'_, W> {
         }
     }
 
-    /// The batches of a chunk without a footer, in order, as long as header and data are sound and
-    /// the batch numbers follow each other from `expected` (where given). Without it nobody knows what the first one is: if
-    /// that is not sound, and a later one tells that it was durable, they begin there.
+    /// Scans a chunk without a footer while its batches are valid and numbered consecutively from `expected`. Without
+    /// `expected`, the scan skips a corrupt first batch if a later one proves that it was durable.
     pub(crate) async fn scan(
         &self,
         no: u32,
@@ -223,7 +221,7 @@ impl<W: World> Reader<'_, W> {
             scanned.durable_lsn = scanned.durable_lsn.max(durable_lsn);
             scanned.batches.push(batch);
         }
-        // Anything sound behind the break tells what was durable when it was written.
+        // Valid headers after the break still record what was durable when they were written.
         let beyond = (page..len / PAGE).filter_map(|page| open_batch(&chunk[page * PAGE..], life));
         let durable = beyond.map(|(head, _)| head.durable_lsn).max().unwrap_or(0);
         scanned.durable_lsn = scanned.durable_lsn.max(durable);
@@ -231,23 +229,23 @@ impl<W: World> Reader<'_, W> {
     }
 }
 
-/// The device does not give the bytes; others it may.
+/// Whether this is an I/O error, which may affect only the requested range.
 pub(crate) fn is_unreadable(error: &CacheError) -> bool {
     matches!(error, CacheError::Disk(error) if matches!(error.kind, DiskErrorKind::Io(_)))
 }
 
-/// A chunk without a footer, as far as it is sound.
+/// The valid part of a chunk without a footer.
 #[derive(Debug, Default)]
 pub(crate) struct Scanned {
     pub(crate) batches: Vec<Batch>,
     pub(crate) footer: FooterBuilder,
-    /// The highest durable batch number that the sound batches, and those behind a break, tell of.
+    /// The highest durable batch number in any valid header, including those after a break.
     pub(crate) durable_lsn: u64,
-    /// What it began with was durable, and is not there any more.
+    /// The chunk's first batches were durable but are lost.
     pub(crate) is_headless: bool,
 }
 
-/// Where the sound batches begin, if the first one is not sound and was durable: no torn tail does that.
+/// The page of the first valid batch, if an earlier one was durable but is corrupt. A torn tail cannot cause that.
 fn headless(chunk: &[u8], life: Id) -> Option<usize> {
     if sound_batch(chunk, 1, life).is_some() {
         return None;
@@ -298,7 +296,7 @@ pub(crate) fn recovered(header: &ChunkHeader, age: u64, written: u32) -> Chunk {
     }
 }
 
-/// Only fill chunks count for themselves.
+/// Fill chunks have their own ordinal sequence.
 pub(crate) fn is_fill(header: &ChunkHeader) -> bool {
     header.kind == ChunkKind::Fills
 }

@@ -1,7 +1,7 @@
-//! Who lost a disk without a goodbye, and what it held then.
+//! Tracks clients that disconnected uncleanly, and the volume state they last saw.
 //!
-//! A guest that was left running where its volume was given up, or taken, knows an old content. Should its program find the
-//! volume here again once somebody else has written to it, its next write of what it remembers would destroy the newer filesystem.
+//! A guest that keeps running after its volume is released or taken over has stale cached state. If its hypervisor
+//! reconnected after another client had written to the volume, its next write would corrupt the newer filesystem.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -10,28 +10,29 @@ use blockcache::{Epoch, Id, Seq};
 use serde::{Deserialize, Serialize};
 use world::Peer;
 
-/// Beyond this the oldest are let in again unseen.
+/// Beyond this limit the oldest entries are dropped, and those clients can reconnect unchecked.
 const LEFT_MAX: usize = 4096;
 
-/// What a volume holds: its last write, and the epoch of who made or published it.
+/// Identifies a volume's content by its last write and the epoch that made or published it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Content {
     pub(crate) volume: Id,
     pub(crate) epoch: Epoch,
     pub(crate) last: Seq,
-    /// The store has its last write. Else this log alone has, which nobody else writes to.
+    /// The store has the last write. Otherwise it is only in this log, which no other node writes to.
     pub(crate) is_stored: bool,
 }
 
 impl Content {
-    /// Whether nobody has written since it was as `known`.
+    /// Whether the content is unchanged since `known`.
     pub(crate) fn is_still(&self, known: &Self) -> bool {
         let is_same = (self.volume, self.last) == (known.volume, known.last);
         is_same && (self.epoch == known.epoch || !self.is_stored)
     }
 }
 
-/// One who lost a disk, as the next process is told. The order of the fields is a format (`docs/format/handover.md`).
+/// A departed client, as handed to the next server process. Field order is part of the format
+/// (`docs/format/handover.md`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Departed {
     pid: u32,
@@ -42,12 +43,12 @@ pub struct Departed {
     is_stored: bool,
 }
 
-/// Processes of this machine. Another host is many guests, and a new one of them knows nothing.
+/// Tracks local processes only. A remote host may run many guests, and a new one has no stale state.
 #[derive(Debug, Default)]
 pub(crate) struct DepartedClients(RefCell<VecDeque<(Peer, Content)>>);
 
 impl DepartedClients {
-    /// Begins with what the process before knew.
+    /// Restores the entries from the previous server process.
     pub(crate) fn of(departed: &[Departed]) -> Self {
         let left = departed.iter().take(LEFT_MAX).map(|it| {
             let content = Content {
@@ -62,7 +63,7 @@ impl DepartedClients {
         Self(RefCell::new(left.collect()))
     }
 
-    /// All but those who have what they knew still.
+    /// Lists the clients, except those for which `has` reports that they still have the content they knew.
     pub(crate) fn departed(&self, has: impl Fn(&Peer, &Content) -> bool) -> Vec<Departed> {
         let left = self.0.borrow();
         let departed = left.iter().filter_map(|(peer, known)| match *peer {
@@ -79,7 +80,7 @@ impl DepartedClients {
         departed.collect()
     }
 
-    /// Its last connection broke. What it knew before of the same volume is over.
+    /// Records that the peer's last connection broke, replacing its earlier entry for the volume.
     pub(crate) fn lost(&self, peer: &Peer, content: Content) {
         if !matches!(peer, Peer::Process { .. }) {
             return;
@@ -92,18 +93,18 @@ impl DepartedClients {
         left.push_back((peer.clone(), content));
     }
 
-    /// It is done with the volume, and knows nothing of it any more.
+    /// Removes the entry of a peer that has finished with the volume.
     pub(crate) fn forget(&self, peer: &Peer, volume: Id) {
         let mut left = self.0.borrow_mut();
         left.retain(|(who, known)| who != peer || known.volume != volume);
     }
 
-    /// Whether it has lost anything.
+    /// Whether the peer has an entry for any volume.
     pub(crate) fn knows(&self, peer: &Peer) -> bool {
         self.0.borrow().iter().any(|(who, _)| who == peer)
     }
 
-    /// What it knows of a volume; none if it never wrote to it, or is done with it.
+    /// The content the peer last saw, or `None` if it never wrote to the volume or has finished with it.
     pub(crate) fn known(&self, peer: &Peer, volume: Id) -> Option<Content> {
         let left = self.0.borrow();
         let mut known = left.iter().filter(|(who, _)| who == peer);

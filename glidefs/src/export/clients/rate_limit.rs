@@ -1,14 +1,14 @@
-//! Keeps the clients of an export within its limits: says when each request may begin. Pure but for the wait.
+//! Enforces an export's rate limits by delaying requests. Pure but for the wait.
 //!
-//! Each request costs time at the full rate, and begins once what came before it is paid for, less the burst that may be
-//! owed: the generic cell rate algorithm (ITU-T I.371, annex A). So the average is exact however late a timer is, and
-//! nothing is counted while nobody asks.
+//! Uses the generic cell rate algorithm (ITU-T I.371, annex A). Each request costs time at the configured rate, and
+//! starts once earlier requests are paid for, less the burst allowance. The average stays exact despite late timers,
+//! and an idle limiter does no work.
 //!
-//! Requests begin in the order in which they came, whatever they cost. A write that waits and is repeated by its client on
-//! another connection must not land behind what that client writes there next.
+//! Requests start in arrival order, regardless of cost. If a client retries a queued write on another connection, the
+//! original must not land after that client's later writes.
 //!
-//! Only the first in line has a time, and pays as it begins. With a time for each from its arrival on, a client that gives up and asks
-//! again would wait for the places of what it never got, and give up again, for ever.
+//! Only the head of the queue has a start time, and it is charged when it starts. With charging on arrival, a client
+//! that times out and retries would wait for its own cancelled requests and keep timing out.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -19,19 +19,19 @@ use world::{Instant, World};
 use glidefs_volume::Limits;
 use world::race::race;
 
-/// Who has to wait does so for this long at least, so that those behind him fall due with him, and share a wake-up and a send.
+/// Minimum delay, so that queued requests become due together and share a wake-up and a send.
 const WAIT_MIN: Duration = Duration::from_millis(1);
 
-/// What the limits of one export come to.
+/// One export's rate limiter state.
 #[derive(Debug)]
 pub(crate) struct RateLimiter {
     limits: Cell<Limits>,
     /// When all requests that have begun, and their bytes, are paid for.
     requests_paid: Cell<Instant>,
     bytes_paid: Cell<Instant>,
-    /// Of one permit, which the first of those that wait has.
+    /// A single permit, held by the head of the queue.
     line: Semaphore,
-    /// To that one: the limits are others, or the export has ended.
+    /// Wakes the head of the queue when the limits change or the export stops.
     changed: Notify,
 }
 
@@ -50,7 +50,7 @@ impl RateLimiter {
         self.limits.get()
     }
 
-    /// With other limits all debts are gone, and they hold for those who wait as well.
+    /// Changing the limits clears all debt and also affects queued requests.
     pub(crate) fn set(&self, limits: Limits, now: Instant) {
         if self.limits.replace(limits) != limits {
             self.requests_paid.set(now);
@@ -63,7 +63,7 @@ impl RateLimiter {
         self.changed.notify_waiters();
     }
 
-    /// Returns when a request of so many bytes may begin, and how long that took. Nobody waits once the export `is_over`.
+    /// Waits until a request of `bytes` may start or the export `is_over`. Returns the time waited.
     pub(crate) async fn admit<W: World>(
         &self,
         world: &W,
@@ -82,7 +82,7 @@ impl RateLimiter {
             }
         };
         while self.begins(came) > now && !is_over() {
-            // Within the burst, out of which a client with few requests in flight makes up for it.
+            // Keep the minimum delay within the burst, so that a client with a shallow queue can catch up.
             let soonest = now + WAIT_MIN.min(self.burst() / 4);
             let due = world.sleep_until(self.begins(came).max(soonest));
             race(due, self.changed.notified()).await;
@@ -92,18 +92,18 @@ impl RateLimiter {
         now - came
     }
 
-    /// When the next request may begin, which `came` then.
+    /// The start time of the next request, which arrived at `came`.
     fn begins(&self, came: Instant) -> Instant {
         let paid = self.requests_paid.get().max(self.bytes_paid.get()) - Instant::default();
         came.max(Instant::default() + paid.saturating_sub(self.burst()))
     }
 
-    /// What may be owed.
+    /// The maximum debt.
     fn burst(&self) -> Duration {
         Duration::from_millis(self.limits.get().burst_ms)
     }
 
-    /// From when it was to begin, and not from when a timer said so.
+    /// Charges from the scheduled start, not from when the timer fired.
     fn pay(&self, begins: Instant, bytes: u64) {
         let limits = self.limits.get();
         for (paid, cost) in [
@@ -115,7 +115,7 @@ impl RateLimiter {
     }
 }
 
-/// The time that so much takes at a rate; none at no rate.
+/// The time that `amount` takes at the given rate. A rate of 0 means unlimited.
 fn cost(amount: u64, per_second_max: u64) -> Duration {
     let nanos = u128::from(amount) * 1_000_000_000;
     let nanos = nanos.checked_div(u128::from(per_second_max)).unwrap_or(0);
@@ -146,7 +146,7 @@ mod tests {
         ended.expect("no deadlock").expect("lives");
     }
 
-    /// So many requests of 1 MiB at once; how long each has waited.
+    /// Submits concurrent 1 MiB requests, each of which yields its wait time.
     fn queue(
         rate_limiter: &RateLimiter,
         world: &SimWorld,
@@ -155,7 +155,7 @@ mod tests {
         join_all((0..count).map(|_| rate_limiter.admit(world, 1 << 20, || false)))
     }
 
-    /// One client with requests in flight all the time; how many begin within a time.
+    /// Counts the requests that a saturating client starts within `nanos`.
     fn begun(rate_limiter: &RateLimiter, from: u64, nanos: u64, bytes: u64) -> u64 {
         let mut now = Instant::from_nanos(from);
         let mut count = 0;
@@ -171,7 +171,7 @@ mod tests {
 
     #[test]
     fn a_busy_export_has_its_rate_and_one_burst() {
-        // 5000 a second, and what a tenth of one allows.
+        // 5000 per second, plus a 100 ms burst.
         assert_eq!(
             begun(&rate_limiter(5000, 0, 100), SECOND, 10 * SECOND, 4096),
             50_500
@@ -181,7 +181,7 @@ mod tests {
             begun(&rate_limiter(0, 10 << 20, 0), SECOND, 10 * SECOND, 1 << 20),
             100
         );
-        // Whichever is less.
+        // The stricter limit applies.
         assert_eq!(
             begun(&rate_limiter(50, 10 << 20, 0), SECOND, 10 * SECOND, 1 << 20),
             100
@@ -202,7 +202,7 @@ mod tests {
     #[test]
     fn what_one_limit_has_held_up_saves_nothing_of_the_other() {
         let rate_limiter = rate_limiter(100, 10 << 20, 100);
-        // All come at once: the small ones take two seconds, and so do the long ones behind them.
+        // All arrive at once: the small requests take two seconds, then the large ones take two more.
         let begin = |bytes| {
             let begins = rate_limiter.begins(Instant::default());
             rate_limiter.pay(begins, bytes);
@@ -230,7 +230,7 @@ mod tests {
         });
     }
 
-    /// The requests of a connection that has ended stay for a moment, so the same ones come again behind them.
+    /// A closed connection's requests stay queued briefly, so their retries queue after them.
     #[test]
     fn a_client_that_gives_up_owes_nothing_for_what_never_began() {
         simulate(|world| async move {

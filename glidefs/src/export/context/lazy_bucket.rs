@@ -1,5 +1,4 @@
-//! The bucket, opened when the store first answers: a restart during an outage must not wait for
-//! it (rule 14).
+//! Opens the bucket on first use, so that a restart does not block on a store outage (rule 14).
 
 use std::cell::{Cell, RefCell};
 use std::time::Duration;
@@ -15,43 +14,43 @@ use world::race::{First, race};
 
 use crate::export::open::decide::Seen;
 
-/// The way to the store.
+/// A shard's handle to the store.
 #[derive(Debug)]
 pub struct LazyBucket<W: World> {
     world: W,
     store: Metered<W>,
     config: BucketConfig,
     bucket: RefCell<Option<Bucket<W>>>,
-    /// One opens, the others wait for its outcome.
+    /// One caller opens the bucket; the others wait for its result.
     opening: Semaphore,
-    /// Our password opened nothing: when, and what was said.
+    /// The time and message of the last password failure.
     locked_out: RefCell<Option<(Instant, String)>>,
-    /// How often the store failed on the way to a bucket, and how the last time.
+    /// The number of store errors while opening. `failed` holds the latest.
     failures: Cell<u64>,
     failed: RefCell<Option<StoreError>>,
     /// The store sent `Retry-After`: no caller probes it again before this time.
     retry_at: Cell<Option<Instant>>,
-    /// When somebody last gave up waiting for the bucket.
+    /// When a caller last timed out waiting for the bucket.
     silent_at: Cell<Option<Instant>>,
 }
 
-/// So long guests wait for the first answers of a store. One whose packets are dropped takes minutes to fail, and a guest gives
-/// its disk up after 30 s.
+/// How long guests wait for the bucket to open. With dropped packets the store takes minutes to fail, but a guest's
+/// disk times out after 30 s.
 const SILENCE_MAX: Duration = Duration::from_secs(10);
-/// So long the others take it for silent without waiting themselves.
+/// After a timeout, other callers fail immediately for this long.
 const SILENT_FOR: Duration = Duration::from_secs(30);
 
-/// So long nobody tries the password again: it costs time and memory on purpose, and all exports would one after the other.
+/// Delay before retrying the password. Key derivation is deliberately expensive, and every export would repeat it.
 const LOCKED_OUT: Duration = Duration::from_secs(30);
 
-/// What the store knows of a name: for a root, the volume opened at its cut, alone or with all that is published with it.
+/// The result of a lookup in the store. If the root exists, includes the volume or its group, opened at its cut.
 #[derive(Debug)]
 pub(crate) struct Asked<T> {
     pub(crate) seen: Seen,
     pub(crate) volume: Option<T>,
-    /// Where nothing was seen: why not.
+    /// The cause, if the lookup failed.
     pub(crate) trouble: Trouble,
-    /// And for how long the store asked to be left alone, if it did.
+    /// The store's `Retry-After`, if any.
     pub(crate) retry_after: Option<Duration>,
 }
 
@@ -67,8 +66,8 @@ impl<T> From<VolumeError> for Asked<T> {
                 _ => Trouble::Content,
             },
             retry_after: error.retry_after(),
-            // An outage, or what was read: a node that goes on from its log while the root is
-            // not readable would serve what a newer owner may have replaced.
+            // Distinguish an outage from unreadable data: resuming from the log despite an unreadable root could serve
+            // data that a newer owner has replaced.
             seen: match error {
                 VolumeError::Store(error) => Seen::Unreachable(error.to_string()),
                 error => Seen::Unreadable(error.to_string()),
@@ -78,13 +77,13 @@ impl<T> From<VolumeError> for Asked<T> {
     }
 }
 
-/// What keeps a root from being seen.
+/// Why a root could not be read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Trouble {
     Passing,
-    /// The store does not let us: credentials, a clock.
+    /// The store denied access, for example due to credentials or clock skew.
     Refused,
-    /// It is there, and our password does not open it.
+    /// The configured password does not decrypt the data.
     Keys,
     Content,
 }
@@ -105,7 +104,7 @@ impl<W: World> LazyBucket<W> {
         }
     }
 
-    /// What was asked of the store since the start.
+    /// Store request metrics since startup.
     pub(crate) fn meter(&self) -> &StoreMeter {
         self.store.meter()
     }
@@ -120,7 +119,7 @@ impl<W: World> LazyBucket<W> {
         if let Some(bucket) = self.bucket.borrow().clone() {
             return Ok(bucket);
         }
-        // Somebody was told while we waited: behind each other all exports of a start would wait for hours.
+        // Share a failure that occurred while waiting. Serial attempts by all exports at startup could take hours.
         if let Some(error) = self.failed.borrow().clone()
             && self.failures.get() > before
         {
@@ -157,7 +156,7 @@ impl<W: World> LazyBucket<W> {
         Ok(bucket)
     }
 
-    /// The same for whoever can go on without it: a store that keeps him waiting is one that is down.
+    /// Like [`Self::bucket`], but treats a slow store as down. For callers that can proceed without it.
     pub(crate) async fn bucket_soon(&self) -> Result<Bucket<W>, VolumeError> {
         let lately = |at| self.world.now() - at < SILENT_FOR;
         if self.bucket.borrow().is_some() || !self.silent_at.get().is_some_and(lately) {
@@ -178,23 +177,23 @@ impl<W: World> LazyBucket<W> {
         }))
     }
 
-    /// Reads a name's root and opens its volume for reading, without those that are published with it. Only "no such key"
-    /// is absence (rule 16); any other failure means that nothing is known.
+    /// Reads a root and opens its volume for reading, without the rest of its group. Only "no such key" means absent
+    /// (rule 16); any other failure means unknown.
     pub(crate) async fn ask(&self, name: &str) -> Asked<Volume<W>> {
         let opening = async |bucket: Bucket<W>| Box::pin(bucket.open_volume(name)).await;
         Box::pin(self.ask_store(name, opening, Volume::root)).await
     }
 
-    /// The same of the volume and all that are published with it, at one moment. What is done `beside` is on its way then,
-    /// or done.
+    /// Like [`Self::ask`], but opens the whole group at one point in time. On return, the `beside` work has started or
+    /// finished.
     pub(crate) async fn ask_all(&self, name: &str, beside: &impl Beside) -> Asked<Members<W>> {
         let opening = async |bucket: Bucket<W>| Box::pin(bucket.open_waking(name, beside)).await;
         let root = |members: &Members<W>| members.asked().root();
         Box::pin(self.ask_store(name, opening, root)).await
     }
 
-    /// What was seen, or the root alone where only what it names could not be read; and whether the store says that the root
-    /// or such an object is missing or damaged.
+    /// Returns the lookup result, or just the root if only objects it references were unreadable. The flag tells
+    /// whether the root or such an object is missing or damaged.
     pub(crate) async fn root_beneath<T>(&self, name: &str, asked: Asked<T>) -> (Seen, bool) {
         if asked.trouble != Trouble::Content {
             return (asked.seen, false);
@@ -225,7 +224,7 @@ impl<W: World> LazyBucket<W> {
         }
     }
 
-    /// None: it is absent.
+    /// Returns `None` if the volume does not exist.
     async fn opened<T>(
         &self,
         name: &str,
@@ -234,7 +233,7 @@ impl<W: World> LazyBucket<W> {
         let bucket = self.bucket().await?;
         match opening(bucket.clone()).await {
             Ok(opened) => Ok(Some(opened)),
-            // Asked again by itself: what is missing may be some other object than the root.
+            // Read the root alone, because the missing object may be a different one.
             Err(error) if may_be_absent(&error) => match bucket.root(name).await? {
                 None => Ok(None),
                 // Another node may have created the volume between the two requests.

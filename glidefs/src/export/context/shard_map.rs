@@ -1,10 +1,10 @@
-//! Which shard of this server has which export.
+//! Maps export names to this server's shards.
 //!
-//! To the store each shard is a node of its own: it has a cache log, whose id stands in the roots that it owns. So a volume is
-//! open on one of them at a time for the same reason as on one node at a time, and what is kept here decides nothing: it saves the
-//! way to the shard that has it. Where it is wrong, the root says so ([`ShardMap::of_cache`]), and it is corrected.
+//! To the store each shard is a separate node, whose cache ID appears in the roots it owns. Root ownership already
+//! keeps a volume on one shard at a time, so this map is only a routing hint. Wrong entries are corrected from the root
+//! ([`ShardMap::of_cache`]).
 //!
-//! A name that nobody has asked for yet goes to the shard with the fewest.
+//! A new name goes to the shard with the fewest names.
 
 #![expect(
     clippy::disallowed_types,
@@ -16,11 +16,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use blockcache::Id;
 
-/// Names that were asked for and are on no shard, as far as is known. At the bound they are forgotten, which costs nothing but a
-/// detour.
+/// Maximum unconfirmed assignments. At the limit all are dropped, which costs at most a redirect each.
 const GUESSES_MAX: usize = 4096;
-/// Names by which a shard may be ahead of the one with the fewest, so that forks share what it has cached. Beyond that a fleet
-/// of one template would have one core, and one part of the cache.
+/// How many more names than the least loaded shard a shard may take so that forks share its cache. Without a limit, all
+/// forks of one template would use one core and one share of the cache.
 const LEAD_MAX: usize = 4;
 
 /// A shard's view of the others.
@@ -32,7 +31,7 @@ pub struct ShardMap {
 
 #[derive(Debug)]
 struct Board {
-    /// The log of each shard, once it is open.
+    /// Each shard's cache ID, once its log is open.
     caches: Vec<Option<Id>>,
     homes: BTreeMap<String, Home>,
     guesses: usize,
@@ -41,7 +40,7 @@ struct Board {
 #[derive(Clone, Copy, Debug)]
 struct Home {
     shard: usize,
-    /// The shard has said that it has it.
+    /// The assignment is confirmed.
     is_known: bool,
 }
 
@@ -60,23 +59,23 @@ impl ShardMap {
         (0..count).map(view).collect()
     }
 
-    /// Of the only shard.
+    /// The map for a single-shard server.
     pub fn none() -> Self {
         let mut all = Self::new(1);
         all.remove(0)
     }
 
-    /// This shard's log is open.
+    /// Registers this shard's cache ID.
     pub(crate) fn introduce(&self, cache: Id) {
         self.board().caches[self.own] = Some(cache);
     }
 
-    /// This shard has it from now on.
+    /// Assigns the name to this shard.
     pub(crate) fn keep(&self, name: &str) {
         self.board().settle(name, self.own);
     }
 
-    /// This shard has it, unless another one says so.
+    /// Assigns the name to this shard unless it has a confirmed assignment.
     pub(crate) fn remember(&self, name: &str) {
         let mut board = self.board();
         if !board.homes.get(name).is_some_and(|home| home.is_known) {
@@ -84,7 +83,7 @@ impl ShardMap {
         }
     }
 
-    /// Whether it has so many more than another one that a fork had better go there.
+    /// Whether a new fork should go to a less loaded shard.
     pub(crate) fn is_crowded(&self) -> bool {
         let counts = self.board().counts();
         counts
@@ -92,7 +91,7 @@ impl ShardMap {
             .any(|count| count + LEAD_MAX <= counts[self.own])
     }
 
-    /// This shard has nothing of it any more.
+    /// Removes the name's confirmed assignment to this shard.
     pub(crate) fn forget(&self, name: &str) {
         let mut board = self.board();
         let home = board.homes.get(name).copied();
@@ -101,30 +100,30 @@ impl ShardMap {
         }
     }
 
-    /// Another shard has it, for certain.
+    /// Whether the name is confirmed to be on another shard.
     pub(crate) fn is_elsewhere(&self, name: &str) -> bool {
         let board = self.board();
         let home = board.homes.get(name);
         home.is_some_and(|home| home.is_known && home.shard != self.own)
     }
 
-    /// The other shard that is to be asked for this name.
+    /// The shard to route the name to, unless it is this shard.
     pub(crate) fn elsewhere(&self, name: &str) -> Option<usize> {
         let home = self.home(name);
         (home != self.own).then_some(home)
     }
 
-    /// From now on that shard is asked for this name.
+    /// Assigns the name to `shard`.
     pub(crate) fn settle(&self, name: &str, shard: usize) {
         self.board().settle(name, shard);
     }
 
-    /// The shard that is to be asked for this name.
+    /// The shard to route the name to. Assigns a new name tentatively.
     pub fn home(&self, name: &str) -> usize {
         self.board().home(name)
     }
 
-    /// Whether the log of another shard has this id. Then that shard has these names.
+    /// If `cache` belongs to another shard, assigns `names` to it and returns true.
     pub(crate) fn of_cache<'a>(&self, cache: Id, names: impl Iterator<Item = &'a str>) -> bool {
         let mut board = self.board();
         let owner = board.caches.iter().position(|it| *it == Some(cache));
@@ -136,7 +135,7 @@ impl ShardMap {
     }
 
     fn board(&self) -> MutexGuard<'_, Board> {
-        // Every change is one step, so a thread that died has left nothing half-done.
+        // Every update is a single step, so a panicked thread leaves no partial state.
         self.board.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -156,7 +155,7 @@ impl Board {
         }
     }
 
-    /// Of the names of each shard.
+    /// The number of names per shard.
     fn counts(&self) -> Vec<usize> {
         let mut counts = vec![0; self.caches.len()];
         self.homes.values().for_each(|home| counts[home.shard] += 1);
@@ -198,10 +197,10 @@ mod tests {
         assert_eq!(homes, [0, 1, 2, 0]);
         assert_eq!(shards[1].elsewhere("b"), None);
         assert_eq!(shards[2].elsewhere("b"), Some(1));
-        // It was opened there after all, with others of its group.
+        // Shard 2 opens it instead, with the rest of its group.
         shards[2].keep("b");
         assert_eq!(shards[1].elsewhere("b"), Some(2));
-        // What a log has left of it does not count against that.
+        // Leftover data in another log does not override that.
         shards[0].remember("b");
         assert_eq!(shards[0].home("b"), 2);
         shards[1].forget("b");

@@ -11,19 +11,18 @@ pub struct SyncConfig {
     pub delay: Duration,
     /// Blocks of 128 KiB in one segment.
     pub blocks_per_batch: u32,
-    /// Between two writes of one root: some stores limit how often one object may change (rule 29).
+    /// Minimum time between writes of one root: some stores rate-limit updates to an object (rule 29).
     pub publish_interval_min: Duration,
-    /// Extents in one cut, of which neighbours within a frame are one. Bounds its memory until it is in the map: some 300
-    /// bytes for each, and what the index of the cache takes for its pages. What more is dirty goes with the next cut, at once.
+    /// Maximum extents per cut; adjacent extents within a frame count as one. Bounds memory until the cut is in the
+    /// map: about 300 bytes per extent, plus its cache index entries. The next cut takes the remainder immediately.
     pub cut_extents_max: usize,
-    /// Segments of one export on their way at a time.
+    /// Maximum concurrent segment uploads per export.
     pub uploads_max: usize,
-    /// Segments of all on their way at a time: how many follows the store's answers, within these. As
-    /// many for one as for all: exports take turns, and one alone has them all. 16 of 3.2 MB are at most
-    /// 500 MB/s where a store takes 100 ms.
+    /// Bounds on concurrent uploads across exports; the limit adapts to store latency. The maximum matches
+    /// `uploads_max`, so a lone export can use every slot. 16 segments of 3.2 MB allow 500 MB/s at 100 ms latency.
     pub uploads_total_min: usize,
     pub uploads_total_max: usize,
-    /// When space in the store is given back.
+    /// When to reclaim space in the store.
     pub tidy: MaintenanceConfig,
 }
 

@@ -1,47 +1,45 @@
-//! How many segments are on their way to the store at a time.
+//! Adaptive concurrency limit for segment uploads.
 //!
-//! Each one holds its sealed bytes in memory until the store has answered. A far store needs many of
-//! them to be kept busy; a near one is kept busy by few, and more of them only wait in memory for the
-//! same processor. So the number follows what the store's answers say, as TCP Vegas does with packets
-//! (Brakmo, O'Malley, Peterson: "TCP Vegas: new techniques for congestion detection and avoidance", 1994):
-//! what an answer took beyond the fastest one of late was spent in a queue.
+//! Each upload holds its segment in memory until the store responds. A high-latency store needs many uploads to stay
+//! busy; with a nearby store, extra uploads only wait for the CPU. The limit therefore follows latency as in TCP Vegas
+//! (Brakmo, O'Malley, Peterson: "TCP Vegas: new techniques for congestion detection and avoidance", 1994): latency
+//! above the recent minimum counts as queueing time.
 
 use std::cell::RefCell;
 use std::time::Duration;
 
 use world::sync::{Semaphore, SemaphorePermit};
 
-/// Fewer uploads than this in the queue: one more will be faster. More than [`QUEUE_MAX`]: one less will
-/// not be slower. Vegas' alpha and beta.
+/// The limit grows below this many queued uploads and shrinks above [`QUEUE_MAX`]. These are Vegas' alpha and beta.
 const QUEUE_MIN: f64 = 2.0;
 const QUEUE_MAX: f64 = 4.0;
 
-/// How often in one round trip the number may grow by one: a drain of a second should not wait for it.
+/// Maximum increments per round trip, so that even a one-second drain ramps up in time.
 const GROWTH: usize = 4;
 
-/// Answers, after which the fastest one is forgotten, for a store may have moved away: the number goes back to the
-/// least, and the fastest is looked for among so few. Looked for among many it would be one that waited itself.
+/// Responses after which the minimum latency is measured again, since it may have risen. The limit first drops to its
+/// minimum, so that the measurement excludes queueing.
 const MEMORY: u32 = 1024;
 
-/// The same where the number is the least anyway, so that forgetting costs nothing: few, or one answer that was faster
-/// than any will be again keeps a drain of a minute slow.
+/// Replaces [`MEMORY`] at the minimum limit, where measuring again is free. It is small so that one unusually fast
+/// response cannot slow a long drain.
 const MEMORY_OF_FEW: u32 = 32;
 
-/// An upload that took so long was given up by the client of the store at least once, or is close to it: so many at a time are too much
-/// for the line. On a slow one all would be given up together, again and again, and nothing would ever be there.
+/// An upload this slow has hit or nearly hit the store client's timeout, so the link is overloaded. Without a lower
+/// limit, all uploads on a slow link would keep timing out together.
 const LATE: Duration = Duration::from_secs(25);
 
-/// Answers after a late one, before there may be more again.
+/// Responses after a late one before the limit may grow again.
 const LATE_PAUSE: usize = 16;
 
-/// The turns of a shard's uploads; whoever waits is served in order.
+/// Grants a shard's upload permits in FIFO order.
 #[derive(Debug)]
 pub(crate) struct UploadLimiter {
     turns: Semaphore,
     window: RefCell<Window>,
 }
 
-/// One upload's place. Dropped without a word (it failed at once), it says nothing about the store.
+/// A permit for one upload. Dropping it, as after an immediate failure, does not affect the limit.
 #[derive(Debug)]
 pub(crate) struct UploadPermit<'a> {
     permit: SemaphorePermit<'a>,
@@ -49,7 +47,7 @@ pub(crate) struct UploadPermit<'a> {
 }
 
 impl UploadLimiter {
-    /// Begins with `min` (one at least) at a time; never more than `max`.
+    /// The limit starts at `min` (at least one) and never exceeds `max`.
     pub(crate) fn new(min: usize, max: usize) -> Self {
         let window = Window::new(min, max);
         Self {
@@ -67,7 +65,7 @@ impl UploadLimiter {
 }
 
 impl UploadPermit<'_> {
-    /// The store has answered, `took` after it was asked.
+    /// Records a response with latency `took`.
     pub(crate) fn answered(self, took: Duration) {
         let is_full = self.of.turns.available_permits() == 0;
         let change = match took >= LATE {
@@ -77,7 +75,7 @@ impl UploadPermit<'_> {
         self.follow(change);
     }
 
-    /// It was given up after so long.
+    /// Records a failure after `took`.
     pub(crate) fn failed(self, took: Duration) {
         if took >= LATE {
             let change = self.of.window.borrow_mut().late();
@@ -101,17 +99,16 @@ enum Change {
     Less,
 }
 
-/// Decides from the answers' times alone.
+/// Computes the limit from response latencies.
 #[derive(Debug)]
 struct Window {
     limit: usize,
     min: usize,
     max: usize,
-    /// The fastest answer since it was forgotten last, so many answers ago.
+    /// The minimum latency since the last reset, `answers` responses ago.
     fastest: Duration,
     answers: u32,
-    /// Answers until the limit may change again: those to what was asked under the limit before say
-    /// nothing about this one.
+    /// Responses to skip before the next change, because their requests started under the previous limit.
     pause: usize,
 }
 
@@ -128,7 +125,7 @@ impl Window {
         }
     }
 
-    /// Each of those that were too many tells: so half of them are gone soon, and one stays.
+    /// Each late upload lowers the limit by one, so it falls quickly, but never below one.
     fn late(&mut self) -> Change {
         self.pause = LATE_PAUSE;
         if self.limit == 1 {
@@ -138,12 +135,12 @@ impl Window {
         Change::Less
     }
 
-    /// `is_full`: all turns were taken; otherwise more of them would change nothing.
+    /// `is_full` means all permits were in use. Otherwise a higher limit would have no effect.
     fn answered(&mut self, took: Duration, is_full: bool) -> Change {
         self.answers += 1;
         if self.answers >= MEMORY && self.limit > self.min {
             self.limit -= 1;
-            // Those that were asked beside many more say nothing.
+            // Ignore uploads that started at the higher concurrency.
             self.pause = 2 * self.max;
             return Change::Less;
         }
@@ -171,7 +168,7 @@ impl Window {
     }
 }
 
-/// How many of `limit` uploads waited behind others, if an answer took `took` where `fastest` is possible.
+/// Estimates how many of `limit` uploads were queued, from the observed and minimum latencies.
 fn queued(limit: usize, fastest: Duration, took: Duration) -> f64 {
     if took.is_zero() {
         return 0.0;
@@ -184,7 +181,7 @@ fn queued(limit: usize, fastest: Duration, took: Duration) -> f64 {
 mod tests {
     use super::*;
 
-    /// A store whose answers take `far`, and that takes one upload after another, each for `work`.
+    /// The steady-state limit for a store with latency `far` that handles uploads serially, each taking `work`.
     fn settled(far: Duration, work: Duration) -> usize {
         let mut window = Window::new(4, 16);
         for _ in 0..10 * MEMORY + 500 {
@@ -196,7 +193,7 @@ mod tests {
 
     const MS: Duration = Duration::from_millis(1);
 
-    /// 4 Mbit/s, shared by all: four at a time would take 26 s each, and more are given up.
+    /// On a shared 4 Mbit/s link, four concurrent uploads take 26 s each, and more time out.
     #[test]
     fn a_slow_line_gets_no_more_than_arrives() {
         let one = Duration::from_millis(6500);
@@ -243,7 +240,7 @@ mod tests {
         assert!(run(Duration::ZERO) <= 7);
     }
 
-    /// An answer that came while the store was nearer, or from something that stood in between.
+    /// The fast response may come from a proxy, or from a period of lower latency.
     #[test]
     fn one_fast_answer_does_not_keep_the_number_small() {
         let mut window = Window::new(4, 16);
@@ -283,7 +280,7 @@ mod tests {
         first.answered(MS);
         let [slow, failed] = [turn(), turn()];
         assert!(is_full());
-        // One that failed gives its turn back, and says nothing.
+        // A failed upload returns its permit without changing the limit.
         drop(failed);
         let _kept = turn();
         assert!(is_full());

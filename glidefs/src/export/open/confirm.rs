@@ -1,14 +1,14 @@
-//! Whether what this node believes to own is still its own: asked before it says so to somebody who is about to let a
-//! guest run here, or to let its other half.
+//! Verifies that this node still owns a volume, before reporting so to a caller that is about to start or migrate a
+//! guest.
 //!
 //! ```text
-//! GET root: the last that this log made? -> yes, it is the owner
-//!                 | no, or not known to be
-//!                 '-> its sync task publishes what is there: it lands, or the export is fenced or vanished
+//! GET root: last written by this log? -> yes: this node is the owner
+//!                 | no, or unknown
+//!                 '-> the sync task publishes: it succeeds, or the export is fenced or vanished
 //! ```
 //!
-//! A root is not judged here beyond that: only the sync task ends an export, in its own order, so that nothing of it is
-//! left to note the end of an epoch when a later one has begun.
+//! This module draws no other conclusion from the root. Only the sync task stops an export, so that no leftover task
+//! can record the end of an epoch after a later one has begun.
 
 use world::World;
 
@@ -19,14 +19,14 @@ use super::decide::owns;
 use crate::export::context::ShardContext;
 use crate::export::{Export, Role};
 
-/// Returns once the role of an export that is `ReadWrite` says what is true: it still is, or was ended. An error where
-/// nobody can tell now.
+/// Returns once a `ReadWrite` export is confirmed as the owner or has lost that role. Fails if ownership cannot be
+/// determined now.
 pub(crate) async fn confirm<W: World>(
     context: &ShardContext<W>,
     export: &Export<W>,
 ) -> Result<(), ConnectError> {
     if export.is_pending_fork() {
-        // The store knows nothing of it yet.
+        // The fork is not in the store yet.
         return Ok(());
     }
     let name = export.name();
@@ -38,8 +38,8 @@ pub(crate) async fn confirm<W: World>(
     let failed = |error: VolumeError| unclear(error.to_string());
     let bucket = context.lazy_bucket.bucket().await.map_err(failed)?;
     let root = Box::pin(bucket.root(name)).await.map_err(failed)?;
-    // Behind the answer: whatever was published until then is noted, or durably intended. One that was published right
-    // after it may hide it, which costs a publish more.
+    // Read local state after the response, when every earlier publish is recorded or has a durable intent. A publish
+    // just after the response may cause a mismatch, which only costs an extra publish.
     let local = export.local_state();
     let is_owner = root.zip(local);
     if is_owner.is_some_and(|(root, local)| owns(&root, &local, context.owner.cache)) {

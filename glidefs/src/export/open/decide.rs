@@ -1,4 +1,4 @@
-//! What opening a volume means, given what the log and the root say. Pure.
+//! Decides how to open a volume, given the state of the log and the root. Pure.
 //!
 //! ```text
 //!  root \ log            knows it, its nonce is the root's    knows it, root moved on    does not know it
@@ -8,25 +8,25 @@
 //!  open, another's       read-only                            read-only                  read-only
 //!  absent                refuse: vanished                     refuse: vanished           create, or unknown
 //!  unreadable            refuse                               refuse                     refuse
-//!  not to be asked       resume if the epoch is held, else unavailable
+//!  store unreachable     resume if the epoch is held, else unavailable
 //! ```
 //!
-//! Where unpublished records are missing, "resume" and "take" become "damaged": read-only.
-//! Volumes that are published together have one plan for all of them: [`join`].
+//! If unpublished records are missing, "resume" and "take" become "damaged", which is read-only. All volumes of a group
+//! share one plan: see [`join`].
 //!
-//! (*) Unpublished records are salvage then (rule 11): the volume stays closed here until an
-//! operator accepts their loss, so that nothing answered is dropped in silence. A root whose last
-//! nonce is one that this log made or durably intended is the only proof that its records still
-//! count. A read-only export reads no records of the log, so it needs none of this.
-//! A root that is older than what this log has seen published is refused, whoever owns it (rule 24).
-//! "Take, records stay" also covers an open root after a detach that was intended
-//! here: raising the epoch changes the root's version, so a detach that is still on its way to the
-//! store can no longer land.
+//! (*) Any unpublished records then need salvage (rule 11). The volume stays closed here until an operator accepts
+//! their loss, so that no acknowledged write is silently dropped. The records are valid only if this log wrote the
+//! root's last nonce or has a durable intent for it. A read-only export reads no log records and skips this check.
+//!
+//! A root older than a publish that this log has seen is refused, regardless of its owner (rule 24).
+//!
+//! "Take, records stay" also covers a root that is still open after this node began a detach. Raising the epoch changes
+//! the root's version, so the in-flight detach can no longer succeed.
 
 use blockcache::{Id, LocalVolume, Seq};
 use glidefs_volume::{Change, RootView, VolumeState};
 
-/// What the store answered about a name.
+/// The result of looking up a name in the store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(
     clippy::large_enum_variant,
@@ -35,9 +35,9 @@ use glidefs_volume::{Change, RootView, VolumeState};
 pub(crate) enum Seen {
     Root(RootView),
     Absent,
-    /// It could not be asked: why, for people.
+    /// The store request failed, with this message.
     Unreachable(String),
-    /// It answered, and what is there cannot be read (damage, a newer format, another password).
+    /// The store responded, but the data is unreadable (damage, a newer format or another password).
     Unreadable(String),
 }
 
@@ -53,20 +53,20 @@ pub(crate) enum Records {
 /// How to open.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Plan {
-    /// The epoch is held still; the log goes on where it was.
+    /// This node still holds the epoch and continues from its log.
     Resume {
         records: Records,
     },
-    /// The same, without asking the store (rule 14).
+    /// Resume without contacting the store (rule 14).
     ResumeUnasked,
-    /// Become the owner by epoch + 1.
+    /// Take ownership by incrementing the epoch.
     Take {
         records: Records,
     },
-    /// Somebody else owns it: serve its cut.
+    /// Another node owns the volume: serve its published cut.
     ReadOnly,
-    /// Unpublished records are missing: show what is left, over the store's or the store's alone, until
-    /// an operator accepts the loss (rule 8).
+    /// Unpublished records are missing. Serve the store's data, overlaid with any records kept, until an operator
+    /// accepts the loss (rule 8).
     Damaged {
         records: Records,
     },
@@ -76,22 +76,22 @@ pub(crate) enum Plan {
     Refuse(Refusal),
 }
 
-/// Why it cannot be opened.
+/// Why a volume cannot be opened.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Refusal {
     /// No such volume, and none is created by connecting.
     Unknown,
-    /// The log knows the volume and the store does not: never invent it (promise 7).
+    /// The volume is in the log but not in the store. It must never be recreated implicitly (promise 7).
     Vanished,
     Deleted,
     /// Pending or suspended: states of a later version.
     NotInThisVersion,
     Unavailable(String),
-    /// The root, or what it names, is there and not readable (promise 7): which object, and why.
+    /// The root or an object it references is unreadable (promise 7). The message gives the object and cause.
     Unreadable(String),
-    /// So many bytes were answered here and never published, and somebody else published since.
+    /// This many bytes were acknowledged here but never published, and another node has published since.
     Salvage(u64),
-    /// Unpublished records of the log are unreadable: what, for people.
+    /// Unpublished log records are unreadable. The message describes the damage.
     Damaged(String),
     /// The root is older than one that this log has seen published (rule 24).
     RolledBack {
@@ -100,14 +100,14 @@ pub(crate) enum Refusal {
     },
 }
 
-/// What this node knows and wants.
+/// The local state and the open options.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Ours<'a> {
-    /// The owner that our roots name.
+    /// The cache ID that identifies this node as an owner in roots.
     pub(crate) cache: Id,
     pub(crate) local: Option<&'a LocalVolume>,
     pub(crate) create_bytes: Option<u64>,
-    /// Also where a volume of the name was deleted.
+    /// Create the volume even if one with this name was deleted.
     pub(crate) over_deleted: bool,
 }
 
@@ -128,7 +128,7 @@ pub(crate) fn decide(seen: &Seen, ours: Ours<'_>) -> Plan {
         },
         Seen::Root(root) => match root.state {
             VolumeState::Open | VolumeState::Detached => decide_with_root(root, ours),
-            // Only who asks for a new volume gets one: a guest that was away must not find an empty disk.
+            // Require an explicit create: a reconnecting guest must not find an empty disk.
             VolumeState::Deleted => match ours.create_bytes.filter(|_| ours.over_deleted) {
                 Some(size_bytes) => Plan::Create { size_bytes },
                 None => Plan::Refuse(Refusal::Deleted),
@@ -145,7 +145,7 @@ fn decide_with_root(root: &RootView, ours: Ours<'_>) -> Plan {
     let local = ours.local.filter(|local| local.id == root.volume);
     let detached = root.state == VolumeState::Detached;
     let owned_here = root.owner.as_ref().is_some_and(|o| o.cache == ours.cache);
-    // Whoever takes a volume begins at its cut, so neither number ever falls.
+    // A new owner starts from the current cut, so neither cut nor epoch ever decreases.
     if let Some(local) = local.filter(|l| root.cut < l.published || root.epoch < l.epoch) {
         return Plan::Refuse(Refusal::RolledBack {
             cut: root.cut,
@@ -173,7 +173,7 @@ fn decide_with_root(root: &RootView, ours: Ours<'_>) -> Plan {
     let records = match (is_ours(root, local), local.last > local.published) {
         (false, true) => return Plan::Refuse(Refusal::Salvage(local.dirty_bytes)),
         (false, false) => Records::Drop,
-        // The store is ahead of the disk (rule 5): what is here is older than what is there.
+        // The store is ahead of the disk (rule 5), so the local records are stale.
         (true, _) if root.cut > local.last => Records::Drop,
         (true, _) => Records::Keep,
     };
@@ -185,7 +185,7 @@ fn decide_with_root(root: &RootView, ours: Ours<'_>) -> Plan {
     }
 }
 
-/// What is done with all volumes that are published together (rule 30), the mildest first.
+/// The plan for a whole group (rule 30), in increasing order of precedence.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Joint {
     Resume,
@@ -194,17 +194,16 @@ pub(crate) enum Joint {
     ReadOnly,
 }
 
-/// Why some volumes are not opened together.
+/// Why a group cannot be opened.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Unfit {
-    /// The place of the one that it is about.
+    /// The index of the refused volume.
     pub(crate) number: usize,
     pub(crate) refusal: Refusal,
 }
 
-/// What the plans for volumes that are published together come to, and what becomes of the records of each: one that
-/// cannot be opened keeps the others closed, one that has to be taken has them taken, and what is missing of one makes
-/// them all read-only. The other way round an order between them would be lost.
+/// Combines a group's plans, and returns the action for each member's records. If one member is refused, must be taken
+/// or is damaged, that applies to all. Otherwise write order across the members would be lost.
 pub(crate) fn join(plans: Vec<Plan>) -> Result<(Joint, Vec<Records>), Unfit> {
     let mut joint = Joint::Resume;
     let mut all = Vec::with_capacity(plans.len());
@@ -215,7 +214,7 @@ pub(crate) fn join(plans: Vec<Plan>) -> Result<(Joint, Vec<Records>), Unfit> {
             Plan::Damaged { records } => (Joint::Damaged, records),
             Plan::ReadOnly => (Joint::ReadOnly, Records::Keep),
             Plan::Refuse(refusal) => return Err(Unfit { number, refusal }),
-            // It has a root, so all that this can be is a fork of the same name, which is here alone.
+            // The volume has a root, so this can only be a local, unpublished fork with the same name.
             Plan::ResumeUnasked | Plan::Create { .. } => {
                 let why = "this node is still publishing a fork with the same name".to_owned();
                 let refusal = Refusal::Unavailable(why);
@@ -228,18 +227,18 @@ pub(crate) fn join(plans: Vec<Plan>) -> Result<(Joint, Vec<Records>), Unfit> {
     Ok((joint, all))
 }
 
-/// What this log may give up of a volume.
+/// Whether this log may release a volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Claim {
-    /// It made the root's last change as its owner; or the root is not known, and the log says that it is the owner.
+    /// This log made the root's last change as owner, or the root is unknown and the log has the volume attached.
     Ours,
-    /// The root's owner has the id of this cache, and another log made its last change: one that is a copy of this, or
-    /// that this is an old copy of. Taking the volume in order to give it up would fence whoever has it.
+    /// The root names this cache ID, but another copy of the cache made its last change. Taking the volume to release
+    /// it would fence the real owner.
     Copied,
     Nothing,
 }
 
-/// `locals` are what the log knows under the name of the root.
+/// `locals` are the log's volumes with the root's name.
 pub(crate) fn claim(root: Option<&RootView>, locals: &[LocalVolume], cache: Id) -> Claim {
     let Some(root) = root else {
         return match locals.iter().any(|local| local.attached) {
@@ -258,16 +257,16 @@ pub(crate) fn claim(root: Option<&RootView>, locals: &[LocalVolume], cache: Id) 
     }
 }
 
-/// Whether the root is what an owner of the volume knows it to be: the last that this log made, of the epoch that it
-/// holds. A copy of the cache folder has the same id, and the owner's name in the root says nothing of which it is.
+/// Whether this log made the root's last change and holds its epoch. The owner ID alone is not enough, because a copy
+/// of the cache directory has the same ID.
 pub(crate) fn owns(root: &RootView, local: &LocalVolume, cache: Id) -> bool {
     let is_owner = root.owner.as_ref().is_some_and(|o| o.cache == cache);
     let is_same = root.volume == local.id && root.epoch == local.epoch;
     is_owner && root.state == VolumeState::Open && is_same && is_ours(root, local)
 }
 
-/// Whether nobody needs this log to have the volume back: it is free, somebody else published it since, and nothing here
-/// is unpublished. Opened here without a client, it would be kept from whoever is to have it next.
+/// Whether the volume is released, was since published by another node, and has no unpublished data here. Reopening it
+/// without a client would only block its next owner.
 pub(crate) fn is_passed_on(root: &RootView, local: &LocalVolume) -> bool {
     let is_clean = local.last <= local.published && local.damage.is_none();
     let is_free = root.volume == local.id && root.state == VolumeState::Detached;
@@ -283,7 +282,7 @@ pub(crate) fn is_ours(root: &RootView, local: &LocalVolume) -> bool {
     root.nonce == local.nonce || local.intents.iter().any(|i| i.nonce == root.nonce)
 }
 
-/// The last change that this log made before somebody else took the volume, if it only intended it as far as it knows.
+/// This log's last root change before another node took the volume, if the log recorded it only as an intent.
 pub(crate) fn landed(root: &RootView, local: &LocalVolume) -> Option<Change> {
     let mut intents = local.intents.iter();
     let change = root.before_taken.filter(|_| !is_ours(root, local))?;
