@@ -1,15 +1,14 @@
-//! The root of a group: one object that holds, for each of its members, all that its root would say, so that they
-//! change together or not at all (rule 30). Pure: bytes to [`Group`] and back. `docs/format/group.md`,
-//! `docs/internals/volumes.md`.
+//! The group root: one object that holds the roots of all members, so that they change atomically (rule 30). Pure:
+//! encodes and decodes [`Group`]. See `docs/format/group.md` and `docs/internals/volumes.md`.
 //!
 //! ```text
-//! a member's root    plain ──────────────► names the group ──────────────► plain
+//! member root        standalone ─────────► references the group ─────────► standalone
 //!                                     │                        ▲
-//! the group's root           forming ─┴─► formed ──► dissolved ┘   (or at once: given up)
+//! group root                 forming ─┴─► formed ──► dissolved ┘   (forming -> dissolved: aborted)
 //! ```
 //!
-//! While it is forming the roots of its members count, and from then on they do not. An id is used once, so no root
-//! names a group that it has left.
+//! The members' own roots are authoritative until the group is formed. Group ids are never reused, so no root
+//! references a group that it has left.
 
 pub(crate) mod fork;
 pub(crate) mod members;
@@ -29,13 +28,12 @@ use crate::format::name::VolumeName;
 use crate::format::root::{GroupRef, Home, Root, Snapshot, State, Stored, TAIL_SEGMENTS_MAX};
 
 pub(crate) const FORMAT: u16 = 1;
-/// Everything that belongs to groups lies under this.
+/// Key prefix of all group objects.
 pub(crate) const GROUPS: &str = "groups/";
-/// Members of a group.
 pub const GROUP_MEMBERS_MIN: usize = 2;
 pub const GROUP_MEMBERS_MAX: usize = 16;
-/// Of the body of a group's root, beyond which nothing is done that makes it larger for good: no group is formed or
-/// forked, no snapshot kept. What is left to [`Envelope::body_bytes_max`] is for what comes and goes.
+/// Soft limit on the body of a group root. Above it, permanent growth is refused: forming, forking and snapshots. The
+/// headroom up to [`Envelope::body_bytes_max`] is for temporary growth.
 pub(crate) const GROWTH_BYTES_MAX: usize = 2 << 20;
 
 pub(crate) const ENVELOPE: Envelope = Envelope {
@@ -44,13 +42,13 @@ pub(crate) const ENVELOPE: Envelope = Envelope {
     body_bytes_max: 4 << 20,
 };
 
-/// Everything that the root of a group says. The order of the fields is the format.
+/// The contents of a group root. Field order is part of the stored format.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Group {
     pub(crate) id: [u8; 16],
-    /// For people.
+    /// Display name.
     pub(crate) name: String,
-    /// Of the change that made this version (rule 13).
+    /// Identifies the change that wrote this version (rule 13).
     pub(crate) nonce: [u8; 16],
     pub(crate) phase: Phase,
     pub(crate) members: Vec<Member>,
@@ -58,12 +56,12 @@ pub(crate) struct Group {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Phase {
-    /// The roots of its members count.
+    /// The members' own roots are authoritative.
     Forming,
-    /// This one counts.
+    /// The group root is authoritative.
     Formed,
-    /// What it says was the last, until a member's own root says more. One that says nothing was given up while it was
-    /// forming: then the members' own roots count.
+    /// Holds each member's final state until its own root supersedes it. If it holds no member roots, the group was
+    /// aborted while forming and the members' own roots are authoritative.
     Dissolved,
 }
 
@@ -71,7 +69,7 @@ pub(crate) enum Phase {
 pub(crate) struct Member {
     pub(crate) volume: [u8; 16],
     pub(crate) name: String,
-    /// Names no group. While the group is forming: of a fork, what its members will say; else none.
+    /// Has no group reference. While forming: the member's initial root for a group fork, otherwise `None`.
     pub(crate) root: Option<Root>,
 }
 
@@ -82,17 +80,17 @@ pub(crate) struct StoredGroup {
     pub(crate) etag: ETag,
 }
 
-/// How far a group is.
+/// A group's lifecycle state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum GroupState {
     Forming,
     Formed,
     Dissolved,
-    /// Dissolved before it was formed.
+    /// Aborted: dissolved before it was formed.
     GivenUp,
 }
 
-/// A group as others see it.
+/// Public view of a group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GroupView {
     pub id: Id,
@@ -101,29 +99,29 @@ pub struct GroupView {
     pub members: Vec<MemberView>,
 }
 
-/// A member of a group as others see it.
+/// Public view of a group member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MemberView {
     pub name: String,
     pub volume: Id,
-    /// As the group's root has it. None where that does not count: it is forming, or was given up.
+    /// The member's entry in the group root. `None` if the group is forming or was aborted.
     pub root: Option<RootView>,
 }
 
-/// Where the root of a group lies.
+/// Object key of a group root.
 pub(crate) fn key(id: Id) -> String {
     format!("{GROUPS}{id}")
 }
 
-/// Segments that the tail of one of so many volumes may have, which are published together: 64 in all, so that the
-/// root of a group is not larger than that of a volume can be, but for its fixed part.
+/// Tail segment limit per member. Members share a total of 64, so that apart from its fixed fields a group root is no
+/// larger than a volume root can be.
 pub(crate) fn tail_segments_max(members: usize) -> usize {
     let share = TAIL_SEGMENTS_MAX / members.max(1);
     share.max(TAIL_SEGMENTS_MAX / GROUP_MEMBERS_MAX)
 }
 
 impl Group {
-    /// The body of one that has grown too large is an error of who wants it so, and found before anything is sent.
+    /// Encodes the root. An oversized body is a caller error, detected before anything is sent.
     pub(crate) fn encode(&self, mac_key: Option<&Secret>) -> Result<Vec<u8>, VolumeError> {
         let body = self.body();
         if body.len() > ENVELOPE.body_bytes_max {
@@ -141,12 +139,12 @@ impl Group {
         postcard::to_stdvec(self).expect("plain data always encodes")
     }
 
-    /// Whether it is small enough for what stays.
+    /// Whether the body is within [`GROWTH_BYTES_MAX`].
     pub(crate) fn has_room(&self) -> bool {
         self.body().len() <= GROWTH_BYTES_MAX
     }
 
-    /// Whether it would be with one more snapshot of each member.
+    /// Whether the body would still fit with one more snapshot per member.
     pub(crate) fn has_room_for_snapshot(&self) -> bool {
         let mut next = self.clone();
         for root in next.members.iter_mut().filter_map(|it| it.root.as_mut()) {
@@ -160,7 +158,7 @@ impl Group {
         next.has_room()
     }
 
-    /// Parses and checks the root of a group that was found under its key.
+    /// Parses and validates the root read from the key of group `id`.
     pub(crate) fn decode(
         id: Id,
         bytes: &[u8],
@@ -205,7 +203,7 @@ impl Group {
         self.check_phase()
     }
 
-    /// What one member is, all are.
+    /// Checks that all members have the same owner and state, and that the phase allows that state.
     fn check_phase(&self) -> Result<(), &'static str> {
         let count = self.roots().count();
         if count != 0 && count != self.members.len() || count == 0 && self.phase == Phase::Formed {
@@ -229,12 +227,12 @@ impl Group {
         Ok(())
     }
 
-    /// As far as it says what its members are.
+    /// The member roots: either all or none.
     pub(crate) fn roots(&self) -> impl Iterator<Item = &Root> {
         self.members.iter().filter_map(|it| it.root.as_ref())
     }
 
-    /// Whether what it says of its members counts: it does from the moment on at which it was formed.
+    /// Whether the member roots stored here are authoritative, which they are once the group has been formed.
     pub(crate) fn counts(&self) -> bool {
         match self.phase {
             Phase::Forming => false,
@@ -243,7 +241,6 @@ impl Group {
         }
     }
 
-    /// How far it is.
     pub(crate) fn state(&self) -> GroupState {
         match self.phase {
             Phase::Forming => GroupState::Forming,
@@ -257,7 +254,7 @@ impl Group {
         self.members.iter().find(|it| it.name == name)
     }
 
-    /// As a member's root names it.
+    /// The reference that a member's root stores.
     pub(crate) fn reference(&self) -> GroupRef {
         GroupRef {
             id: self.id,
@@ -265,7 +262,7 @@ impl Group {
         }
     }
 
-    /// The same with other roots of some members.
+    /// Returns a copy with the given member roots replaced.
     pub(crate) fn with(&self, roots: &[Root], nonce: [u8; 16]) -> Self {
         let mut next = self.clone();
         next.nonce = nonce;
@@ -280,21 +277,21 @@ impl Group {
         next
     }
 
-    /// The same in another phase.
+    /// Returns a copy in another phase.
     pub(crate) fn turned(&self, phase: Phase, nonce: Id) -> Self {
         let mut next = Self {
             nonce: nonce.0,
             phase,
             ..self.clone()
         };
-        // One that is given up says nothing of its members: it stays for good.
+        // An aborted group is never deleted, and holds no member roots.
         if self.phase == Phase::Forming && phase == Phase::Dissolved {
             next.members.iter_mut().for_each(|it| it.root = None);
         }
         next
     }
 
-    /// For people: which volumes.
+    /// Comma-separated member names, for messages.
     pub(crate) fn names(&self) -> String {
         let names = self.members.iter().map(|it| it.name.as_str());
         names.collect::<Vec<_>>().join(", ")
@@ -302,7 +299,7 @@ impl Group {
 }
 
 impl StoredGroup {
-    /// A member's part, where the group's root counts.
+    /// A member's root, if the group root is authoritative.
     pub(crate) fn of_member(self: &Rc<Self>, member: &Member) -> Option<Stored> {
         let root = member.root.clone().filter(|_| self.group.counts())?;
         Some(Stored {
@@ -315,7 +312,7 @@ impl StoredGroup {
         })
     }
 
-    /// In the order of the group.
+    /// All member roots, in group order.
     pub(crate) fn of_all(self: &Rc<Self>) -> Vec<Stored> {
         let members = self.group.members.iter();
         members.filter_map(|it| self.of_member(it)).collect()

@@ -1,23 +1,23 @@
-//! A volume in the object store: its root, its map, its segments (DESIGN sections 5 and 6).
+//! A volume in the object store: its root, map and segments.
 //!
-//! One [`Bucket`] per shard stands for the prefix; one [`Volume`] per open export. Everything in
-//! the store is immutable but the root, and the root changes only by compare-and-swap: so whatever
-//! dies, the store holds an exact cut (promise 3), and of two writers one is fenced (promise 4).
-//! Every byte read is bound to its place by hash, and by AEAD where a password is set (promise 5).
+//! Each shard has one [`Bucket`] for the prefix, and each open export has one [`Volume`]. Only the root is mutable, and
+//! only by compare-and-swap. So the store holds an exact cut after any crash (promise 3), and one of two competing
+//! writers is fenced (promise 4). Every byte read is bound to its location by a hash, and by AEAD if a password is set
+//! (promise 5).
 //!
 //! ```text
-//! root -> tail: up to 64 segments, one extent map in memory          tail.rs
-//!      -> map index -> runs -> parts -> leaves, read when needed     runs.rs leaf.rs nodes.rs
-//!                                        |
-//!                        segments: frames of pages                   segment.rs sealed.rs
+//! root -> tail: up to 64 segments, one extent map in memory          map/tail.rs
+//!      -> map index -> runs -> parts -> leaves, read on demand       map/{runs,leaf,node_cache}.rs
+//!                                        │
+//!                        segments: frames of pages                   format/{segment,container}.rs
 //! ```
 //!
-//! Volumes may be changed together, as a group (`group.rs`): then one object holds the roots of all, and only `home.rs`
-//! knows where a root lies.
+//! In a group (`group.rs`), one object holds the roots of several volumes. `store/root_swap.rs` resolves where a root
+//! is stored.
 //!
-//! Deciding is pure (`merge.rs`, `runs.rs`, `tail.rs`, all formats); acting is `bucket.rs`, `home.rs`, `members.rs`,
-//! `publish.rs`, `lookup.rs`, `compact.rs`. Deliberately absent: any cache of data (blockcache; `warmth.rs` only feeds it),
-//! any clock that decides, deletion of anything.
+//! Decision logic does no I/O (`map/{merge,runs,tail}.rs`, `format/`). I/O is in modules such as `store/`,
+//! `group/members.rs` and `map/{lookup,compact}.rs`. Data caching belongs to `blockcache`; `gc/cache_transfer.rs` only
+//! feeds it. Ownership and publishing never depend on a clock.
 
 mod crypto;
 mod error;
@@ -43,29 +43,29 @@ use bytes::Bytes;
 use world::sync::Semaphore;
 use world::{ETag, UnixTime, World};
 
-/// Which rule of the store a build for tests breaks.
+/// A bug that a test build injects to violate one rule.
 #[cfg(feature = "planted")]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Planted {
-    /// Rule 13: a failed condition is taken for a fence, and nobody reads back whose write it was.
+    /// Rule 13: a failed precondition counts as fencing, without reading back whose write won.
     OwnConflict,
-    /// Rule 20: the collector goes by pins that it listed before the root was published.
+    /// Rule 20: the collector uses pins that it listed before the root was published.
     ListBeforePublish,
-    /// Rule 20: the forker reads the root first, and pins then.
+    /// Rule 20: a fork reads the root before it writes its pin.
     PinAfterRoot,
-    /// Rule 20: a volume is purged whoever needs it.
+    /// Rule 20: a volume is purged while still needed.
     PurgeHeld,
-    /// Rule 20: a volume that is flat lets go of others, whoever reads what it was.
+    /// Rule 20: flattening drops ancestors that snapshots or readers still need.
     FlattenBlind,
-    /// Rule 21: whatever the root does not name is swept.
+    /// Rule 21: every unreferenced object is swept, regardless of epoch.
     SweepByAge,
-    /// Rule 21: also of a tombstone, which names nothing.
+    /// Rule 21: a tombstoned volume is swept, although its root references nothing.
     SweepTombstone,
-    /// Rule 30: a reader believes what it read of the members of a group at several moments.
+    /// Rule 30: a reader accepts group members read at different times.
     ReadsApart,
-    /// Rule 30: whoever takes a group raises the epoch of the member that was asked for alone.
+    /// Rule 30: taking a group raises only the requested member's epoch.
     EpochOfOne,
-    /// Rule 30: a member of a group that is forming changes hands, and that is not given up.
+    /// Rule 30: a member of a forming group is taken without aborting the group.
     OpensForming,
 }
 
@@ -124,11 +124,11 @@ use store::bucket::Loaded;
 use store::buffer_pool::Loan;
 use store::reader::{Reader, Volumes};
 
-/// Each machine is the user that the generation of its placement, modulo this, is behind the first. So one that has broken out of its guest
-/// has the disks of its placement, and no other.
+/// Size of the VM uid range. A VM runs as the first uid plus its placement generation modulo this value, so an escaped
+/// guest can access only its own placement's disks.
 pub const GUESTS_MAX: u32 = 0x0fff_0000;
 
-/// The part of a root that others look at. The rest (map pointer, tail, keys) stays inside.
+/// Public view of a root. Omits the map pointer, tail and keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RootView {
     pub volume: Id,
@@ -136,9 +136,9 @@ pub struct RootView {
     pub size_bytes: u64,
     pub epoch: Epoch,
     pub state: VolumeState,
-    /// Who may publish: a cache folder's id and a host name for people.
+    /// The server allowed to publish: its cache id, and a host name for display.
     pub owner: Option<Owner>,
-    /// Of the newest placement by an orchestrator that was carried out; 0: none (rule 19).
+    /// The latest orchestrator placement applied, or 0 if none (rule 19).
     pub generation: u64,
     /// The volume that it was forked from.
     pub parent: Option<String>,
@@ -146,30 +146,30 @@ pub struct RootView {
     /// The epoch whose owner published the cut (it may be older than `epoch`).
     pub cut_epoch: Epoch,
     pub cut_time: UnixTime,
-    /// Of the last change.
+    /// Identifies the last change.
     pub nonce: Id,
-    /// The last change before the volume was taken by whoever published since.
+    /// The last change before the most recent publisher took ownership.
     pub before_taken: Option<Change>,
-    /// Of the object that says so: the volume's own, or that of its group.
+    /// ETag of the authoritative root object: the volume's or its group's.
     pub etag: ETag,
-    /// The group that it is a member of. None while that is forming, and once it is dissolved.
+    /// The volume's group. `None` while the group is forming and after it is dissolved.
     pub group: Option<GroupName>,
-    /// Of its clients.
+    /// Client I/O rate limits.
     pub limits: Limits,
 }
 
-/// What became of a change of a root: the cut that the volume had with it.
+/// A root change and the cut that resulted from it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Change {
     pub nonce: Id,
     pub cut: Seq,
 }
 
-/// A group, as its members name it.
+/// Identifies a member's group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GroupName {
     pub id: Id,
-    /// For people.
+    /// Display name.
     pub name: String,
 }
 
@@ -188,7 +188,7 @@ pub enum VolumeState {
     Deleted,
 }
 
-/// A volume opened from a root that was read. A cheap handle.
+/// A handle to an open volume. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Volume<W: World> {
     inner: Rc<Inner<W>>,
@@ -207,52 +207,52 @@ struct Inner<W: World> {
     /// One round of the collector at a time.
     collecting: Semaphore,
     pins: PinCache,
-    /// Objects that this handle made, or is making, and that no root is known to name.
+    /// Objects that this handle created or is creating, and that no root is known to reference.
     fresh: Fresh,
     /// One pass of [`Volume::tidy`] at a time.
     tidying: Semaphore,
-    /// What the guest read first last time, on its way.
+    /// The boot object prefetch in progress.
     wake: RefCell<Option<Rc<BootReader<W>>>>,
     /// A boot object that was found to be gone or damaged.
     spoiled_boot: Cell<Option<ObjectRef>>,
-    /// Where its frames are kept, if it is served.
+    /// The cache for the volume's frames, if it is exported.
     cache: OnceCell<Cache<W>>,
-    /// Reads of clients that have found a frame by this handle.
+    /// Number of client reads that resolved to a frame through this handle.
     frame_reads: Cell<u64>,
 }
 
-/// Names that were given out.
+/// Newly allocated object names.
 type Fresh = Rc<RefCell<BTreeMap<ObjectId, ObjectName>>>;
 
-/// What the volume is now, as far as this handle knows.
+/// This handle's view of the volume's current state.
 #[derive(Debug)]
 struct Now {
     stored: Stored,
     volumes: Rc<Volumes>,
     map: Map,
     tail: Tail,
-    /// Finished work on the map, for the next publish to carry.
+    /// Finished map edits awaiting the next publish.
     edits: Vec<Edit>,
-    /// Objects that were deleted in the store, and their bytes, until the ledger has forgotten them.
+    /// Sizes of deleted objects that the ledger still lists.
     gone: BTreeMap<ObjectId, u64>,
     round: Round,
     flattening: Flattening,
     hold: Hold,
-    /// The store has said so: this handle opened or published the volume. Until then nothing is deleted (rule 14).
+    /// The store confirmed ownership when this handle took or published the volume. Required for deletes (rule 14).
     is_proved: bool,
-    /// An epoch that did not end with a detach: uploads of it may lie about.
+    /// An epoch that ended without a detach and may have left orphaned uploads.
     leavings: Option<Epoch>,
-    /// Changes of root and map.
+    /// Number of root and map changes.
     installs: u64,
-    /// What the boot object holds that the root names, where that is known.
+    /// Index of the root's boot object, if known.
     boot: Option<Rc<BootIndex>>,
-    /// The one that it does not name any more.
+    /// The previous boot object, which the root no longer references.
     left_boot: Option<Boot>,
 }
 
 impl Now {
-    /// Whether what has the epoch of the root is this handle's alone: while it holds that, and once it has given the volume up,
-    /// for as long as nobody took it since.
+    /// Whether all objects of the root's epoch belong to this handle. True while it owns the volume, and after release
+    /// until another owner takes over.
     fn is_own(&self) -> bool {
         let is_given_up = self.stored.root.state == format::root::State::Detached;
         self.is_proved && (self.hold == Hold::Held || is_given_up)
@@ -266,7 +266,7 @@ enum Hold {
     Held,
 }
 
-/// Where the bytes of some pages are.
+/// Where the data of a page range is stored.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Source {
     /// Nothing was ever written, or it was trimmed.
@@ -275,18 +275,18 @@ pub enum Source {
     Frame { frame: FrameRef, skip: u32 },
 }
 
-/// One frame of one segment: all that is needed to get and to check it.
+/// Everything needed to fetch and verify one frame of a segment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FrameRef {
     /// The segment's id and the frame's number: the key of the fill cache.
     pub segment: Id,
     pub number: u32,
-    /// The pages of the volume that it was made for.
+    /// The volume pages that the frame was written for.
     pub pages: PageRange,
     pub epoch: Epoch,
-    /// Where in the object.
+    /// Byte range within the segment.
     pub bytes: Range<u64>,
-    /// Index into the volumes that this map names (0 is the volume itself; others are parents).
+    /// Index into the root's volume list: 0 is the volume itself, the rest are ancestors.
     pub volume: u16,
     pub codec: u8,
     /// BLAKE3 of the stored bytes, first half.
@@ -294,7 +294,7 @@ pub struct FrameRef {
 }
 
 impl FrameRef {
-    /// Whether an extent, of whichever volume, lies in this frame.
+    /// Whether an extent of any volume points into this frame.
     pub fn holds(&self, extent: &Extent) -> bool {
         extent.spot.is_some_and(|it| {
             let pages = it.frame_range(extent.pages.start);
@@ -314,11 +314,11 @@ pub struct PlainFrame {
 #[derive(Clone, Debug)]
 pub enum FrameContent {
     Data(Bytes),
-    /// The pages are zero from now on: costs an entry, no bytes. May be longer than a frame.
+    /// Zeroes the pages. Costs an entry but no data, and may exceed the frame size limit.
     Zero,
 }
 
-/// A segment that is in the store and that no root names yet.
+/// An uploaded segment that no root references yet.
 #[derive(Clone, Debug)]
 pub struct Uploaded {
     reference: ObjectRef,
@@ -326,12 +326,12 @@ pub struct Uploaded {
 }
 
 impl Uploaded {
-    /// Bytes of the object.
+    /// Size of the stored object.
     pub fn bytes(&self) -> u64 {
         self.reference.bytes
     }
 
-    /// As the root of the cut that names it first has it in its tail.
+    /// The segment's tail entry, given the first cut that references it.
     fn in_tail(&self, cut: u64) -> TailSegment {
         let data = self.extents.iter().filter(|extent| extent.spot.is_some());
         TailSegment {
@@ -346,25 +346,25 @@ impl Uploaded {
 #[derive(Clone, Debug)]
 pub struct Publish {
     pub nonce: Id,
-    /// Intents of this log that may still land.
+    /// Nonces of this log's publish attempts that may still succeed.
     pub ours: Vec<Id>,
     pub cut: Seq,
     pub segments: Vec<Uploaded>,
-    /// None: as it is. Set: the new size (grow), state or limits.
+    /// New size (growth only). Here and in `state` and `limits`, `None` means unchanged.
     pub size_bytes: Option<u64>,
     pub state: Option<VolumeState>,
     pub limits: Option<Limits>,
-    /// Of the placement that wants the volume where it is. A lower one than the root's changes nothing.
+    /// Generation of the requesting placement. Ignored if lower than the root's.
     pub generation: Option<u64>,
-    /// In this order, at the cut.
+    /// Applied in order, at the cut.
     pub snapshots: Vec<SnapshotChange>,
-    /// What is sealed behind this publish is sealed under it.
+    /// New key for objects encrypted after this publish.
     pub data_key: Option<NewDataKey>,
-    /// Set: it takes the place of the one that the root names.
+    /// If set, replaces the root's boot object.
     pub boot: Option<BootObject>,
 }
 
-/// A boot object that is in the store and that no root names yet.
+/// An uploaded boot object that no root references yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BootObject(pub ObjectRef);
 
@@ -413,8 +413,8 @@ impl<W: World> Volume<W> {
         now.stored.root.view(&now.stored.etag)
     }
 
-    /// What is published now, for reading, whatever is published later. Only what a snapshot or a pin holds of it stays
-    /// in the store.
+    /// A read-only handle fixed at the current published cut. Only a snapshot or pin protects its data from garbage
+    /// collection.
     pub fn frozen(&self) -> Self {
         let loaded = {
             let now = self.inner.state.borrow();
@@ -429,12 +429,12 @@ impl<W: World> Volume<W> {
         Self::new(bucket, name, loaded, Hold::Free)
     }
 
-    /// A number that changes with the map: what a look-up found before may be gone by now.
+    /// A counter that changes with the map. After a change, earlier lookup results may point to deleted objects.
     pub fn version(&self) -> u64 {
         self.inner.state.borrow().installs
     }
 
-    /// Bytes in the store of what the map names and named. Segments of the tail are counted as live.
+    /// Stored bytes that the map references or used to reference. Tail segments count as live.
     pub fn totals(&self) -> Totals {
         let state = self.inner.state.borrow();
         let tail = &state.stored.root.content.tail;
@@ -450,7 +450,7 @@ impl<W: World> Volume<W> {
         }
     }
 
-    /// Whether the next publish would bring finished work on the map, or what came of it.
+    /// Whether map edits or flattening results await the next publish.
     pub fn has_edits(&self) -> bool {
         let state = self.inner.state.borrow();
         !state.edits.is_empty() || state.flattening.has_news()
@@ -461,13 +461,13 @@ impl<W: World> Volume<W> {
         self.inner.state.borrow().stored.clone()
     }
 
-    /// Where the bytes of the pages are, as runs in order that cover the range. Reads the map from
-    /// the store where it is not in memory. All of it is the answer of one cut.
+    /// Resolves pages to their sources, as ordered ranges that cover `pages`, all from one cut. Loads map nodes that
+    /// are not in memory.
     pub async fn lookup(&self, pages: PageRange) -> Result<Vec<(PageRange, Source)>, VolumeError> {
         self.lookup_among(&[pages]).await
     }
 
-    /// The same of several stretches in order, which lie near each other: by one look-up, or each would wait for the same leaves by itself.
+    /// Like [`Self::lookup`] for several sorted, nearby ranges, so that they wait for shared leaves only once.
     pub async fn lookup_among(
         &self,
         wanted: &[PageRange],
@@ -498,7 +498,7 @@ impl<W: World> Volume<W> {
         Ok(sources)
     }
 
-    /// The frame of one of its extents. None of zeros.
+    /// The frame that holds one of this volume's extents. `None` for zeros.
     pub fn frame_of(&self, extent: &Extent) -> Option<FrameRef> {
         match source(&self.reader(&self.inner.state.borrow()), extent).ok()? {
             Source::Frame { frame, .. } => Some(frame),
@@ -506,19 +506,19 @@ impl<W: World> Volume<W> {
         }
     }
 
-    /// The volume in whose folder a frame lies that this one has looked up.
+    /// The volume whose directory stores `frame`, which must come from a lookup on this volume.
     pub fn maker_of(&self, frame: &FrameRef) -> Id {
         let maker = self.inner.state.borrow().volumes.id(frame.volume);
         maker.expect("the look-up found it in the list")
     }
 
-    /// A look-up without waiting, for a few pages: `takes` is given their extents in order. False as soon as it refuses one, or the next is
-    /// not known from memory.
+    /// Non-blocking lookup of a few pages. Passes their extents to `takes` in order. Returns false as soon as `takes`
+    /// does, or a needed map node is not in memory.
     pub fn lookup_now(&self, pages: PageRange, mut takes: impl FnMut(Extent) -> bool) -> bool {
         let now = self.inner.state.borrow();
         let mut found = |extent: Extent| {
             if let Some(spot) = extent.spot {
-                // A bad map: the cache may have that frame, of somebody else.
+                // A corrupt map could otherwise expose an unrelated volume's cached frame.
                 now.volumes.number(spot.segment.volume)?;
             }
             takes(extent).then_some(())
@@ -527,7 +527,7 @@ impl<W: World> Volume<W> {
         map::lookup::from_memory(nodes, (&now.tail, &now.map.runs), pages, &mut found).is_some()
     }
 
-    /// In order. They cover these stretches, and may reach in between them.
+    /// Sorted extents that cover `wanted` and may extend into the gaps between its ranges.
     async fn extents(&self, wanted: &[PageRange]) -> Result<Vec<Extent>, VolumeError> {
         let Some((first, last)) = wanted.first().zip(wanted.last()) else {
             return Ok(Vec::new());
@@ -563,7 +563,7 @@ impl<W: World> Volume<W> {
         Ok(Bytes::from(plain))
     }
 
-    /// For a segment whose frames are about to be read.
+    /// Borrows from the buffer pool for a segment whose frames are about to be read.
     pub fn loan(&self) -> Loan {
         self.inner.bucket.bodies().lend()
     }
@@ -580,8 +580,7 @@ impl<W: World> Volume<W> {
         (self.inner.bucket.world().compute(sealing).await, loan)
     }
 
-    /// Uploads a segment. Temporary failures are retried within a bound; an upload that fails for good
-    /// is abandoned with its id.
+    /// Uploads a segment, with bounded retries of transient errors. The id of a failed upload is not reused.
     pub async fn put(&self, (sealed, loan): (Sealed, Loan)) -> Result<Uploaded, VolumeError> {
         let maker = self.maker(&self.inner.state.borrow());
         let body = sealed.body.clone();
@@ -593,7 +592,7 @@ impl<W: World> Volume<W> {
         })
     }
 
-    /// Both, one after the other.
+    /// [`Self::seal`] followed by [`Self::put`].
     pub async fn upload(&self, frames: Vec<PlainFrame>) -> Result<Uploaded, VolumeError> {
         let sealed = self.seal(frames, self.loan()).await;
         self.put(sealed).await
@@ -627,7 +626,7 @@ impl<W: World> Volume<W> {
 }
 
 impl Now {
-    /// What is known to be dead, and not to be gone.
+    /// Ledger totals, excluding dead objects that are already deleted.
     fn dead(&self) -> Totals {
         let totals = self.map.ledger.totals();
         let gone: u64 = self.gone.values().sum();
@@ -638,7 +637,7 @@ impl Now {
         }
     }
 
-    /// Runs and tail as they will be once the finished work is published, and what that counted.
+    /// The runs and tail after applying the pending edits, and the tallies of those edits.
     fn shape(&self) -> (Shape, Vec<&Tally>) {
         let mut shape = Shape {
             runs: self.map.runs.clone(),
@@ -654,7 +653,7 @@ impl Now {
     }
 }
 
-/// A frame as its segment has it.
+/// Locates a frame within its segment.
 fn target<W: World>(reader: &Reader<W>, frame: &FrameRef) -> Target {
     let volume = reader.volumes.id(frame.volume);
     let volume = volume.expect("a frame is fetched through the volume that looked it up");

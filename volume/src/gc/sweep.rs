@@ -1,8 +1,8 @@
-//! The sweep: deletes objects that no root ever named and none will: left behind by uploads of the dead (rule 21).
+//! Deletes orphans: objects from interrupted uploads that no root has referenced or ever will (rule 21).
 //!
-//! An object that the root does not name may be on its way into the next one. So its epoch decides: one that is
-//! lower than that of a root which was read *after* the listing can be named by nobody any more. Of the root's
-//! own epoch only the owner knows what is under way. Age decides nothing (`docs/internals/model.md`, mistake `sweep-by-age`).
+//! An unreferenced object may be about to be published, so its epoch decides. If that is lower than the epoch of a root
+//! read *after* the listing, the object can no longer be published. In the current epoch, only the owner knows which
+//! uploads are in progress. Age is not a safe test (`docs/internals/model.md`, mistake `sweep-by-age`).
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -25,11 +25,11 @@ use crate::store::reader::{Reader, Volumes};
 use crate::store::retry;
 use crate::{Fresh, Hold, Uploaded, Volume, VolumeError};
 
-/// Of a volume, with objects that have an epoch in their keys.
+/// A volume's subdirectories whose object keys contain an epoch.
 const FOLDERS: [&str; 3] = ["seg", "map", "boot"];
 const PAGE: usize = 1000;
 const DELETES_MAX: usize = 8;
-/// Objects that a sweep looks at at a time: bounds its memory.
+/// Objects per batch. Bounds the sweep's memory.
 const FOUND_MAX: usize = 1 << 20;
 
 /// What a sweep found and did.
@@ -38,32 +38,32 @@ pub struct Swept {
     pub listed_objects: u64,
     pub deleted_objects: u64,
     pub deleted_bytes: u64,
-    /// What is needed is not known, so nothing was deleted.
+    /// Set if deletion was skipped because the set of needed objects is unknown.
     pub kept_all: Option<KeptAll>,
 }
 
 /// Why a sweep deleted nothing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum KeptAll {
-    /// The ledger does not know all that snapshots need.
+    /// The ledger may omit objects that snapshots need.
     HasGaps,
-    /// A tombstone names nothing, and forks may need all that it held. What is not needed goes with the purge.
+    /// The root is a tombstone: it references nothing, but forks may still need its objects. Purge handles these.
     Deleted,
 }
 
-/// Whose leavings are looked for.
+/// Which objects a sweep lists.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Scope {
-    /// Of one epoch: a LIST or two, where it ended cleanly.
+    /// One epoch. Costs only a few LISTs if the epoch ended cleanly.
     Epoch(Epoch),
-    /// Lists everything that the volume has.
+    /// All of the volume's objects.
     All,
 }
 
-/// How far a sweep has listed.
+/// The sweep's listing cursor.
 #[derive(Default)]
 struct Place {
-    /// Of [`FOLDERS`].
+    /// Index into [`FOLDERS`].
     folder: usize,
     after: Option<String>,
 }
@@ -75,7 +75,7 @@ pub(crate) struct Found {
     bytes: u64,
 }
 
-/// What a volume has of its own.
+/// The objects that a volume accounts for, if they can be determined.
 enum Named {
     All(Box<Names>),
     Unknown(KeptAll),
@@ -83,19 +83,19 @@ enum Named {
 
 struct Names {
     root: Root,
-    /// The root's epoch is this handle's.
+    /// This handle owns the root's epoch.
     is_own: bool,
-    /// Everything that the root knows of.
+    /// Every object that the root or its ledger lists.
     ids: BTreeSet<ObjectId>,
 }
 
 impl<W: World> Volume<W> {
-    /// One sweep. Any node may, whoever owns the volume; of the epoch that is going on only its owner finds anything.
+    /// Runs one sweep. Safe on any node, but only the owner deletes orphans of the current epoch.
     pub async fn sweep(&self, scope: Scope, deletes: crate::Deletes) -> Result<Swept, VolumeError> {
         self.sweep_by(scope, deletes, FOUND_MAX).await
     }
 
-    /// So many objects at a time.
+    /// Sweeps in batches of about `count` objects.
     pub(crate) async fn sweep_by(
         &self,
         scope: Scope,
@@ -126,9 +126,10 @@ impl<W: World> Volume<W> {
         if found.is_empty() {
             return Ok(swept);
         }
-        // Before the root is read: what is published in between is in the root then.
+        // Copy before reading the root, so that an object published in between is in at least one of the two.
         let under_way = self.inner.fresh.borrow().clone();
-        // Before it too: the publish that proves a handle may adopt one of the process before, which that root does not show yet.
+        // Also before reading the root: the publish that confirms ownership may adopt a publish of the previous
+        // process, which the root read here might not show yet.
         let was_own = self.inner.state.borrow().is_own();
         let Names { root, is_own, ids } = match Box::pin(self.named()).await? {
             Named::All(names) => *names,
@@ -140,7 +141,7 @@ impl<W: World> Volume<W> {
         let may_go = |it: &Found| match it.epoch.cmp(&root.epoch) {
             std::cmp::Ordering::Less => true,
             std::cmp::Ordering::Equal => was_own && is_own && !under_way.contains_key(&it.id),
-            // Of an owner that came after the root was read.
+            // Written by an owner that took over after the root was read.
             std::cmp::Ordering::Greater => false,
         };
         #[cfg(feature = "planted")]
@@ -165,9 +166,9 @@ impl<W: World> Volume<W> {
         Ok(swept)
     }
 
-    /// Without what forks of another volume may need: an object's key says an epoch and no volume, and where a root was
-    /// lost and its name given to a fork, both have theirs in one folder (`docs/internals/volumes.md`). Who
-    /// made an object stands at its end; only if somebody else did, the pins are read.
+    /// Filters out objects that forks of another volume may need. Keys contain no volume id, so if a root was lost and
+    /// a fork reused its name, two volumes share one directory (`docs/internals/volumes.md`). An object's trailer
+    /// identifies its volume. Pins are read only if some object may be foreign.
     async fn spare(&self, orphans: Vec<Found>, volume: Id) -> Result<Vec<Found>, VolumeError> {
         let (bucket, name) = (&self.inner.bucket, &self.inner.name);
         let looked = orphans.into_iter().map(|it| async move {
@@ -175,10 +176,10 @@ impl<W: World> Volume<W> {
             let got = retry::get(bucket.world(), bucket.store(), &it.key, end).await;
             match got {
                 Ok(object) => Ok((volume_of(&object.bytes) == Some(volume), it)),
-                // Gone already, whosever it was.
+                // Already deleted, so its volume is irrelevant.
                 Err(error) if error.kind == StoreErrorKind::NotFound => Ok((true, it)),
                 Err(error) if is_passing(&error) => Err(VolumeError::from(error)),
-                // One that cannot be read (another storage class, a policy) must not stop the sweep for good.
+                // An unreadable object (storage class, bucket policy) must not block the sweep forever.
                 Err(_) => Ok((false, it)),
             }
         });
@@ -189,7 +190,7 @@ impl<W: World> Volume<W> {
         if !others.is_empty() {
             let book = PinCache::default();
             let held = Box::pin(bucket.held(name, volume, &book, None)).await?;
-            // What a purged volume of the name left late is nobody's.
+            // Late uploads from a purged volume of the same name are safe to delete.
             if !held.has_strangers && held.blocked_by.is_none() {
                 may_go.extend(others);
             }
@@ -197,7 +198,7 @@ impl<W: World> Volume<W> {
         Ok(may_go.into_iter().map(|(_, it)| it).collect())
     }
 
-    /// Looks once for what an epoch left that did not end with a detach. To be called after a publish.
+    /// Sweeps, once, an earlier epoch that ended without a detach. Call after a publish.
     pub async fn sweep_leavings(&self) -> Result<(), VolumeError> {
         let leavings = {
             let state = self.inner.state.borrow();
@@ -219,14 +220,14 @@ impl<W: World> Volume<W> {
         Ok(())
     }
 
-    /// Deletes what this handle made and no root names, after the publish with which it gave the volume up: nothing
-    /// that it sent before can land any more.
+    /// Deletes the unreferenced objects that this handle created. Call after the publish that released the volume, when
+    /// no earlier publish can still succeed.
     pub async fn discard_fresh(&self) -> Result<(), VolumeError> {
         assert_eq!(self.inner.state.borrow().hold, Hold::Free, "it is given up");
-        // A pass that is under way makes more of them.
+        // Wait for a running maintenance pass, which may create more objects.
         let turn = self.inner.tidying.acquire().await;
         let _turn = turn.expect("nobody closes the semaphore");
-        // A publish may have landed without an answer, and the one that repeated it planned other objects.
+        // A publish may have succeeded without a response, while its retry planned different objects.
         let Named::All(named) = Box::pin(self.named()).await? else {
             return Ok(());
         };
@@ -242,15 +243,14 @@ impl<W: World> Volume<W> {
         Ok(())
     }
 
-    /// The same for segments of a cut that will not be published.
+    /// Deletes the uploaded segments of a cut that will not be published.
     pub async fn give_back_uploads(&self, uploads: &[Uploaded]) {
         let segments: Vec<TailSegment> = uploads.iter().map(|it| it.in_tail(0)).collect();
         self.give_back(&Fresh::default(), &segments).await;
     }
 
-    /// Deletes what work made that came to nothing: the edit that would have brought it was never finished, so no root
-    /// names it and none will. Its names stay among the fresh ones: what was sent without an answer may land later, and
-    /// goes when the volume is given up, as does what cannot be deleted now.
+    /// Deletes the objects of an unfinished edit, which no root will ever reference. They stay in `fresh`, because an
+    /// unacknowledged upload may arrive later or a delete may fail. Releasing the volume cleans those up.
     pub(crate) async fn give_back(&self, made: &Fresh, uploads: &[TailSegment]) {
         let parts: Vec<ObjectName> = made.borrow().values().copied().collect();
         let parts = parts.into_iter().map(|part| (Kind::MapPart, part));
@@ -269,7 +269,7 @@ impl<W: World> Volume<W> {
         }
     }
 
-    /// The next ones.
+    /// Lists the next batch of objects and advances `place`.
     async fn found(
         &self,
         scope: Scope,
@@ -373,7 +373,7 @@ fn is_passing(error: &StoreError) -> bool {
     matches!(error.kind, StoreErrorKind::Retry | StoreErrorKind::Unknown)
 }
 
-/// What the key of an object says; none if it is not one that we make.
+/// Parses an object key. `None` if it is not a segment, map or boot object key.
 pub(crate) fn parse(listed: &Listed) -> Option<Found> {
     let (folder, name) = listed.key.rsplit_once('/')?;
     if !FOLDERS.iter().any(|it| folder.ends_with(&format!("/{it}"))) {

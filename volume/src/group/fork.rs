@@ -1,14 +1,14 @@
-//! Forks of whole groups: another group, of which each member is a fork of one of the first, all of one moment.
+//! Group forks: a new group that forks every member of another at the same point in time.
 //!
 //! ```text
-//! a pin in each member's folder -> read the group, once -> create the fork's group, forming, with what it will hold
-//!     -> create each member's root, pending, which names it -> the fork's group is formed
+//! pin each member -> read the group -> create the new group root (forming, with all contents)
+//!     -> create each member's root (pending, references the group) -> mark the new group formed
 //! ```
 //!
-//! The pins come first, as for any fork (`fork.rs`), and the group is read once, or the members would be of several
-//! moments (`docs/internals/model.md`, mistakes `pins-one`, `forks-apart`): also by a call that is repeated, so what it read stays in
-//! the fork's group. Roots that are pending are opened by nobody. Whoever cleans up after one who died gives the fork's
-//! group up first, and burns its members then (`burns-undissolved`): [`Bucket::abandon`].
+//! Pins come first, as in `lineage/fork.rs`. All contents come from a single read of the group, or the members would be
+//! inconsistent (`docs/internals/model.md`, mistakes `pins-one`, `forks-apart`). The new group root stores that read so
+//! that retries use it too. Pending roots cannot be opened. After a crash, [`Bucket::abandon`] aborts the new group
+//! before it tombstones the members (`burns-undissolved`).
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -24,19 +24,19 @@ use crate::format::root::{Home, Root, State, Stored};
 use crate::lineage::fork::{Fork, changed, source};
 use crate::store::bucket::{Bucket, exists, vanished};
 
-/// A fork of a group that is to be made. May be tried again as it is: it is made once.
+/// An idempotent request to fork a group.
 #[derive(Clone, Debug)]
 pub struct GroupFork {
     of: Id,
     name: VolumeName,
     id: Id,
-    /// One of each member.
+    /// One per member.
     forks: Vec<Fork>,
 }
 
 impl GroupFork {
-    /// `id`, of the new group, is random, or follows from the request, so that a repeated one is the same. `members` are
-    /// names of members of the group `of`, each with that of its fork.
+    /// `id` identifies the new group: random, or derived from the request so that retries match. `members` holds a
+    /// (parent, child) name pair for each member of group `of`.
     pub fn new(
         of: Id,
         snapshot: Option<&str>,
@@ -71,18 +71,18 @@ impl GroupFork {
     }
 }
 
-/// A member that is to be made.
+/// A member to create.
 struct Making {
     fork: Fork,
-    /// What its root takes the place of.
+    /// The tombstone that its root replaces.
     tomb: Option<Stored>,
 }
 
 impl<W: World> Bucket<W> {
-    /// Makes a fork of what the group's root names now, or of a snapshot of it: some requests for each member, whatever
-    /// the size. The new group is detached: whoever opens it first owns it.
+    /// Forks the group's current cut or a snapshot. Costs a few requests per member, regardless of size. The new group
+    /// is detached, so the first node to open it becomes its owner.
     ///
-    /// After an error the pins stay, as those of any fork do: who collects the garbage of a member cleans up.
+    /// On error the pins remain, as for any fork. Each member's garbage collector cleans them up.
     pub async fn fork_group(&self, fork: &GroupFork) -> Result<GroupView, VolumeError> {
         if let Some(done) = Box::pin(self.made_group(fork)).await? {
             return Ok(done);
@@ -120,7 +120,7 @@ impl<W: World> Bucket<W> {
             };
             let is_ours = fork.is_of(&there.root) || there.root.volume == fork.id.0;
             match (there.root.state, &there.home) {
-                // It is in the making.
+                // Still being created.
                 (State::Pending, _) if is_ours => {}
                 (State::Open | State::Detached, Home::Group(group)) if is_ours => {
                     return Ok(Some(group.view()));
@@ -138,9 +138,9 @@ impl<W: World> Bucket<W> {
         Ok(None)
     }
 
-    /// Pins and reads the group, and puts down what the fork will hold.
+    /// Pins and reads the parent group, then stores the new group root in the forming phase.
     async fn begin_fork(&self, fork: &GroupFork) -> Result<Rc<StoredGroup>, VolumeError> {
-        // So that no pins lie where no member is, or for a snapshot that there is not: each keeps the collector waiting.
+        // Validate first: a pin for a nonexistent member or snapshot would stall garbage collection.
         let group = self.forkable_group(fork).await?;
         for member in &fork.forks {
             source(member, parent_of(&group, member)?)?;
@@ -174,7 +174,7 @@ impl<W: World> Bucket<W> {
         let group = Group {
             id: fork.id.0,
             name: fork.name.to_string(),
-            // Each attempt to create it has its own.
+            // `create_group` sets a new nonce per attempt.
             nonce: [0; 16],
             phase: Phase::Forming,
             members,
@@ -183,7 +183,7 @@ impl<W: World> Bucket<W> {
         Box::pin(self.create_group(group)).await
     }
 
-    /// Where a volume of the child's name was deleted, the child takes its place, with ids of its own.
+    /// If the child's name has a tombstone, the child replaces it, with newly derived ids.
     async fn making(&self, fork: &Fork) -> Result<Making, VolumeError> {
         Ok(match self.read_root(&fork.child).await? {
             None => Making {
@@ -200,8 +200,8 @@ impl<W: World> Bucket<W> {
         })
     }
 
-    /// The group behind the pins. What its members name of others is pinned too, and then the group is read again: they
-    /// may have let go of it in between.
+    /// Reads the group after its members were pinned. If they depend on ancestors, pins those too and rereads the
+    /// group, because a member may have dropped an ancestor in between.
     async fn read_pinned(
         &self,
         fork: &GroupFork,
@@ -230,13 +230,13 @@ impl<W: World> Bucket<W> {
         }
         match (found, making.first()) {
             (Ok(()), _) => Ok(again),
-            // It may have been let go just then.
+            // The ancestor may have just been dropped.
             (Err(_), Some(first)) if needed.len() < pinned.len() => Err(changed(&first.fork)),
             (Err(error), _) => Err(error),
         }
     }
 
-    /// The group, if a fork of it may be made.
+    /// Reads the parent group and checks that it can be forked.
     async fn forkable_group(&self, fork: &GroupFork) -> Result<Rc<StoredGroup>, VolumeError> {
         let invalid = |text: String| VolumeError::Invalid(text);
         let group = self.read_group(fork.of).await?.ok_or_else(|| {
@@ -268,7 +268,7 @@ impl<W: World> Bucket<W> {
         Ok(group)
     }
 
-    /// The root of each member, pending, where none is, or in the place of a tombstone.
+    /// Creates each member's pending root, replacing a tombstone if there is one.
     pub(crate) async fn create_members(
         &self,
         fork: &GroupFork,
@@ -305,8 +305,8 @@ impl<W: World> Bucket<W> {
                 Home::Group(group) => group.group.id == forming.group.id,
                 Home::Own => false,
             };
-            // Burned by somebody who took this process for dead; or the group was formed by another call, and is over:
-            // formed again, it would say of volumes what they were once, and forks would be made of that.
+            // Either a collector presumed this process dead and tombstoned the member, or another call formed the group
+            // and it has been dissolved since. Forming it again would expose stale member state to forks.
             if !is_in {
                 return Err(over(&forming.group));
             }
@@ -314,7 +314,7 @@ impl<W: World> Bucket<W> {
         Ok(())
     }
 
-    /// It will not come. Its names are free again.
+    /// Aborts the fork and frees its member names.
     async fn abandon_fork(&self, forming: &StoredGroup) -> Result<(), VolumeError> {
         let state = Box::pin(self.give_up(Id(forming.group.id))).await?;
         if state != Some(GroupState::GivenUp) {
@@ -338,8 +338,8 @@ fn parent_of<'a>(group: &'a StoredGroup, fork: &Fork) -> Result<&'a Root, Volume
     root.ok_or_else(|| changed(fork))
 }
 
-/// All are of the group's last cut, or all of one snapshot of it: two members may have had snapshots of one name before
-/// they came into the group.
+/// Checks that all members fork the group's latest cut or the same group snapshot. Members may have unrelated snapshots
+/// of the same name from before they joined.
 fn check_one_moment(parents: &StoredGroup, members: &[Member]) -> Result<(), VolumeError> {
     let roots = members.iter().filter_map(|it| it.root.as_ref());
     let snapshots = roots.filter_map(|it| it.parent.as_ref());

@@ -1,8 +1,8 @@
-//! Volumes that are taken and published together, by one compare-and-swap (rule 30): one that is in no group, or all
-//! members of one. There is no other way to publish a volume.
+//! Takes ownership of and publishes a standalone volume, or all members of a group, with one compare-and-swap (rule
+//! 30). Every publish goes through this module.
 //!
-//! Taking raises the epoch of each: raised for the one that was asked for alone, a zombie would take another
-//! member's epoch for its own, and sweep what the new owner uploads for it (`docs/internals/model.md`, mistake `epoch-of-one`).
+//! Taking ownership raises every member's epoch. Otherwise a stale owner would treat another member's epoch as its own
+//! and sweep the new owner's uploads (`docs/internals/model.md`, mistake `epoch-of-one`).
 
 use std::rc::Rc;
 
@@ -24,30 +24,29 @@ use crate::{
     BootReader, GroupName, Hold, Owner, Publish, RootView, Volume, VolumeError, VolumeState,
 };
 
-/// Own older intents that may be found landed during one publish.
+/// Limit on this cache's delayed earlier publishes that one publish may discover and adopt.
 const ADOPTIONS_MAX: usize = 16;
 
-/// Volumes that are taken and published together. A cheap handle.
+/// Volumes that are owned and published together. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Members<W: World> {
-    /// In the order of the group.
+    /// In group order.
     volumes: Rc<[Volume<W>]>,
-    /// The place of the one that was asked for.
+    /// Index of the requested volume.
     asked: usize,
 }
 
-/// What begins as soon as the root of a volume is read, beside the load of its map: each would cost a wake a round trip
-/// of its own.
+/// Selects work to run concurrently with the map load once the root is read. Each item saves a round trip on open.
 pub trait Beside {
-    /// Whether its boot object is worth its requests.
+    /// Whether to prefetch the boot object.
     fn wants_boot(&self, boot: &ObjectRef) -> bool;
 
-    /// Who takes it at once, if anybody does. Only one that was given up, and of which nothing is known here that speaks against
-    /// it: should its map turn out to be unreadable, it is given back.
+    /// The owner that takes the volume immediately, if any. Only for a released volume with no conflicting local state.
+    /// If the map turns out to be unreadable, the volume is released again.
     fn taker(&self, root: &RootView) -> Option<Taker>;
 }
 
-/// Nothing.
+/// A [`Beside`] that starts no extra work.
 #[derive(Clone, Copy, Debug)]
 pub struct Alone;
 
@@ -61,7 +60,7 @@ impl Beside for Alone {
     }
 }
 
-/// Who takes a volume, as [`Members::take`] is told.
+/// Arguments for taking ownership, as in [`Members::take`].
 #[derive(Clone, Debug)]
 pub struct Taker {
     pub owner: Owner,
@@ -69,16 +68,16 @@ pub struct Taker {
     pub generation: Option<u64>,
 }
 
-/// Where each map is that a publish planned, and what it is.
+/// Location and contents of each map that a publish planned.
 type Planned = Vec<(Option<ObjectRef>, Map)>;
 
 impl<W: World> Bucket<W> {
-    /// Opens a volume for reading, with all that is published with it, at one moment. Takes nothing.
+    /// Opens a volume and the rest of its group for reading, at one point in time. Does not take ownership.
     pub async fn open_members(&self, name: &str) -> Result<Members<W>, VolumeError> {
         self.open_waking(name, &Alone).await
     }
 
-    /// The same, with what is done `beside` the load of the maps.
+    /// Like [`Self::open_members`], but runs the work that `beside` selects while the maps load.
     pub async fn open_waking(
         &self,
         name: &str,
@@ -99,7 +98,7 @@ impl<W: World> Bucket<W> {
             let is_wanted = boot.is_some_and(|boot| beside.wants_boot(boot));
             let taker = match &stored.home {
                 Home::Own => beside.taker(&stored.view()),
-                // All are taken by one swap.
+                // Group members must be taken together, in one swap.
                 Home::Group(_) | Home::Forming(_) => None,
             };
             async move {
@@ -125,14 +124,14 @@ impl<W: World> Bucket<W> {
         Ok(Members { volumes, asked })
     }
 
-    /// It was taken, and cannot be read: whoever tries elsewhere must find it as free as it was.
+    /// Releases a volume that was taken but is unreadable, so that another node can try.
     async fn give_back(&self, name: &VolumeName, taken: &Stored) {
         let mut root = taken.root.clone();
         root.state = State::Detached;
         root.owner = None;
         root.nonce = self.world().random_id();
         match Box::pin(self.swap(name, taken, root)).await {
-            // Lost: somebody has it by now, and knows more.
+            // `Lost` is fine: another owner has taken over.
             Ok(Swapped::Landed(_) | Swapped::Lost(_)) => {}
             Err(error) => {
                 let epoch = taken.root.epoch;
@@ -141,8 +140,8 @@ impl<W: World> Bucket<W> {
         }
     }
 
-    /// None: it is not ours, or not known to be. Whoever opens the volume takes it as if nothing had been tried: should
-    /// this have landed all the same, that attempt loses, and the next one finds that the owner is this cache.
+    /// Returns `None` if ownership was not acquired or the outcome is unknown. The caller then takes the volume
+    /// normally. If this swap did succeed, that attempt conflicts and the next finds this cache as the owner.
     async fn take_beside(
         &self,
         name: &VolumeName,
@@ -153,7 +152,7 @@ impl<W: World> Bucket<W> {
         let root = taken(&base.root, &by.owner, by.nonce, None, by.generation).ok()?;
         let swapped = Box::pin(self.swap(name, base, root)).await;
         match swapped {
-            // The map that is loaded is that of the root which was read.
+            // The map being loaded belongs to `base`, so the contents must match.
             Ok(Swapped::Landed(now)) => (now.root.content == base.root.content).then_some(*now),
             Ok(Swapped::Lost(_)) | Err(_) => None,
         }
@@ -161,7 +160,7 @@ impl<W: World> Bucket<W> {
 }
 
 impl<W: World> Volume<W> {
-    /// For what is done with one volume. Of a member of a group hardly anything can be.
+    /// Wraps this volume as a set of one. Most operations on the set fail if the volume is in a group.
     pub(crate) fn alone(&self) -> Members<W> {
         Members {
             volumes: Rc::new([self.clone()]),
@@ -173,12 +172,12 @@ impl<W: World> Volume<W> {
         self.inner.state.borrow().stored.clone()
     }
 
-    /// Whether this handle may publish it: it was taken, or resumed.
+    /// Whether this handle may publish: it took or resumed ownership.
     pub fn is_ours(&self) -> bool {
         self.inner.state.borrow().hold == Hold::Held
     }
 
-    /// The group that it lies in.
+    /// The group root that holds this volume's root.
     fn group(&self) -> Option<Rc<StoredGroup>> {
         match &self.inner.state.borrow().stored.home {
             Home::Own | Home::Forming(_) => None,
@@ -186,15 +185,15 @@ impl<W: World> Volume<W> {
         }
     }
 
-    /// Segments that its tail may have: fewer, if others are published with it.
+    /// Maximum number of tail segments. Lower for group members.
     pub fn tail_max(&self) -> usize {
         self.inner.state.borrow().stored.tail_max()
     }
 }
 
 impl<W: World> Members<W> {
-    /// Handles that are open already, in any order: one volume that is in no group, or each member of one once. The one
-    /// that was asked for is the first.
+    /// Combines open handles: one standalone volume, or every member of a group exactly once, in any order. The first
+    /// handle becomes the requested volume.
     pub fn of(mut volumes: Vec<Volume<W>>) -> Result<Self, VolumeError> {
         let first = volumes.first().map(|it| it.inner.name.clone());
         let first = first.ok_or_else(|| VolumeError::Invalid("no volume given".to_owned()))?;
@@ -216,17 +215,17 @@ impl<W: World> Members<W> {
         Ok(members)
     }
 
-    /// In the order of the group, as all lists are.
+    /// In group order, like all per-member lists.
     pub fn volumes(&self) -> &[Volume<W>] {
         &self.volumes
     }
 
-    /// The one that was asked for.
+    /// The requested volume.
     pub fn asked(&self) -> &Volume<W> {
         self.volumes.get(self.asked).expect("it is one of them")
     }
 
-    /// None: one volume, which is in no group.
+    /// `None` for a standalone volume.
     pub fn group(&self) -> Option<GroupName> {
         let group = self.asked().group()?;
         Some(GroupName {
@@ -235,7 +234,7 @@ impl<W: World> Members<W> {
         })
     }
 
-    /// These and no others lie in one object.
+    /// Checks that the handles are exactly the volumes of one root object, at the same version.
     fn check_whole(&self, what: &str) -> Result<(), VolumeError> {
         let ours = self.volumes.iter().map(|it| it.root().volume.0);
         let name = &self.asked().inner.name;
@@ -265,9 +264,9 @@ impl<W: World> Members<W> {
         )))
     }
 
-    /// Becomes the owner of all by one swap, which raises the epoch of each. Refused while another cache owns them and
-    /// they are not detached, unless `force` names the epoch expected of the one that was asked for: the force of one
-    /// is the force of all. A group that is forming is given up. `generation` is that of the placement that wants it so.
+    /// Takes ownership of all members with one swap that raises each epoch. Fails if another cache owns them and they
+    /// are not detached, unless `force` matches the requested volume's epoch, which forces all members. Aborts a
+    /// forming group. `generation` identifies the requesting placement.
     pub async fn take(
         &self,
         owner: &Owner,
@@ -290,7 +289,7 @@ impl<W: World> Members<W> {
         match Box::pin(self.swap(&bases, roots)).await? {
             SwappedAll::Landed(now) => {
                 for (base, now) in bases.iter().zip(&now) {
-                    // The map in memory is that of the root which was loaded.
+                    // The in-memory map belongs to `base`, so the contents must match.
                     if now.root.content != base.root.content {
                         let what = "it has a takeover's nonce but a different cut";
                         let key = format!("nbd/{}/root", base.root.name);
@@ -310,8 +309,8 @@ impl<W: World> Members<W> {
         }
     }
 
-    /// Goes on as the owner of all that the roots name already (a restart, rule 14), or of none. The next publish proves
-    /// it. `epochs` are what the log holds.
+    /// Resumes ownership of all members, or none, after a restart (rule 14). The roots must already record `owner`, and
+    /// the next publish confirms it. `epochs` come from the log.
     pub fn resume(&self, owner: &Owner, epochs: &[Epoch]) -> Result<Vec<RootView>, VolumeError> {
         self.check_whole("resumed")?;
         assert_eq!(
@@ -328,12 +327,13 @@ impl<W: World> Members<W> {
             .collect()
     }
 
-    /// Makes the cuts of all members their state: one compare-and-swap of the root that names the segments (in write
-    /// order; later ones win). Unclear answers are resolved by reading back (rule 13): `ours` of the changes are the
-    /// nonces of all intents that may still land. After [`VolumeError::Store`] the outcome is open, and the same
-    /// changes may be tried again. After [`VolumeError::Overtaken`] a later cut of this log is published and
-    /// installed, and the changes are void.
-    /// Returns the new roots, whose maps are not yet installed: see [`Members::install`].
+    /// Publishes the cuts of all members with one compare-and-swap. Segments are in write order; later ones win. An
+    /// ambiguous response is resolved by reading the root back (rule 13), using the nonces in [`Publish::ours`].
+    ///
+    /// After [`VolumeError::Store`] the outcome is unknown and the same changes may be retried. After
+    /// [`VolumeError::Overtaken`] a later cut of this log is published and installed, and the changes are obsolete.
+    ///
+    /// Returns the new roots. Their maps take effect with [`Members::install`].
     pub async fn publish(&self, changes: &[Publish]) -> Result<Vec<Published>, VolumeError> {
         self.check_whole("published")?;
         self.check(changes)?;
@@ -343,7 +343,7 @@ impl<W: World> Members<W> {
             let bases = bases.collect::<Result<Vec<Stored>, _>>()?;
             let mut both = bases.iter().zip(changes);
             if both.all(|(base, change)| base.root.nonce == change.nonce.0) {
-                // An earlier call landed, and was installed when its turn came.
+                // An earlier call succeeded and is already installed.
                 return Box::pin(self.prepare(bases, changes, Vec::new())).await;
             }
             let (roots, planned) = Box::pin(self.plan(&bases, changes)).await?;
@@ -356,12 +356,12 @@ impl<W: World> Members<W> {
                     for (((volume, base), now), change) in lost {
                         volume.check_lost(base, now, change)?;
                     }
-                    // Its map may be installed before anybody calls it clean; not after.
+                    // Adopt our earlier publish. Its map must be installed before its data is marked clean.
                     let older = Box::pin(self.prepare(now, changes, planned)).await?;
                     let roots = self.install(older);
                     let mut both = roots.into_iter().zip(changes);
-                    // A cut may be smaller than one before a restart: it has a bound by extents. Of a group the cuts of
-                    // all are one moment, so what is beyond in one member is behind in none.
+                    // Cuts have an extent limit, so this one may end before a cut taken prior to a restart. A group's
+                    // cuts are simultaneous: if one member is ahead, none is behind.
                     if let Some((root, _)) = both.find(|(root, change)| root.cut > change.cut) {
                         return Err(VolumeError::Overtaken {
                             name: root.name,
@@ -376,7 +376,7 @@ impl<W: World> Members<W> {
         Err(VolumeError::damaged(&key, text))
     }
 
-    /// Puts the maps of published roots in place, in one step. Look-ups see them from now on.
+    /// Atomically makes the maps of published roots visible to lookups.
     pub fn install(&self, published: Vec<Published>) -> Vec<RootView> {
         assert_eq!(
             published.len(),
@@ -392,7 +392,7 @@ impl<W: World> Members<W> {
             .collect()
     }
 
-    /// Whether one more snapshot that a person asks for would be listed.
+    /// Whether another user snapshot would fit.
     pub fn has_room_for_snapshot(&self) -> bool {
         let has_room = |it: &Volume<W>| it.inner.state.borrow().stored.root.has_room();
         let group = self.asked().group();
@@ -400,7 +400,7 @@ impl<W: World> Members<W> {
         has_bytes && self.volumes.iter().all(has_room)
     }
 
-    /// In one order, so that nobody waits for one who waits for him.
+    /// Acquires each member's publish permit, in group order to avoid deadlock.
     async fn turns(&self) -> Vec<SemaphorePermit<'_>> {
         let mut turns = Vec::with_capacity(self.volumes.len());
         for volume in self.volumes.iter() {
@@ -424,7 +424,7 @@ impl<W: World> Members<W> {
         if changes.iter().any(|it| it.nonce != first.nonce) {
             return refused("their cuts have different nonces");
         }
-        // An owner of half a group would keep the other half from being opened.
+        // Owning part of a group would prevent the rest from being opened.
         let state = |it: &Publish| it.state.unwrap_or(VolumeState::Open);
         if changes.iter().any(|it| state(it) != state(first)) {
             return refused("only some would be released");
@@ -432,8 +432,8 @@ impl<W: World> Members<W> {
         Ok(())
     }
 
-    /// The roots that the changes ask for, on top of `bases`. Members are worked on at the same time; none is given up in
-    /// the middle of an upload because another one failed.
+    /// Builds the new roots from `bases` and `changes`. Members run concurrently, and a failure in one does not cancel
+    /// another's upload.
     async fn plan(
         &self,
         bases: &[Stored],
@@ -493,7 +493,7 @@ impl<W: World> Members<W> {
 
 #[cfg(feature = "planted")]
 impl<W: World> Members<W> {
-    /// As [`crate::Planted::ReadsApart`]: each as it is when its turn comes, while the owner of all goes on.
+    /// Injects [`crate::Planted::ReadsApart`]: reads members one by one while the owner keeps publishing.
     pub async fn read_apart(&self) -> Result<Self, VolumeError> {
         let bucket = &self.asked().inner.bucket;
         if self.volumes.len() == 1 || !bucket.is_planted(crate::Planted::ReadsApart) {
@@ -510,7 +510,7 @@ impl<W: World> Members<W> {
         })
     }
 
-    /// As [`crate::Planted::EpochOfOne`].
+    /// Injects [`crate::Planted::EpochOfOne`].
     fn raised(&self, bases: &[Stored], mut roots: Vec<Root>) -> Vec<Root> {
         let bucket = &self.asked().inner.bucket;
         if bucket.is_planted(crate::Planted::EpochOfOne) {

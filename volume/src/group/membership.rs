@@ -1,18 +1,20 @@
-//! Into a group and out of it (rule 30): volumes that nobody owns, all at once. Each object says which other one to ask,
-//! so a process may stop between any two steps, or be slow.
+//! Atomically forms and dissolves groups of detached volumes (rule 30). Each object indicates which one is
+//! authoritative, so a process may crash or stall between any two steps.
 //!
 //! ```text
-//! create the group, forming -> each member's root names it, and says what it said -> the group is formed of that
-//! the group is dissolved, with all contents -> each member's root says its own again -> the group is deleted
+//! form:     create the group (forming) -> add its reference to each member's root -> commit those roots to the group
+//! dissolve: mark the group dissolved (contents kept) -> restore each member's own root -> delete the group
 //! ```
 //!
-//! In this order: formed of roots that were read before they named it, a group would hold what an owner has replaced
-//! since (`docs/internals/model.md`, mistake `commits-first`). Whoever wants to open a member meanwhile gives the group up
-//! ([`Bucket::swap`] does). One that was given up is never deleted, for whoever was forming it may name it yet
-//! (`deletes-given-up`); one that was formed is, once no root names it (`deletes-early`). So a member is told only at the
-//! epoch that the group's id is made of: two calls of one request may form the same group, and one of them may be slow
-//! until that is formed, dissolved and deleted; what it tells a member then, nobody could open (`tells-what-is-over`). Such
-//! a call may also create the group again, forming, and does so in bytes that no other one has sent (`creates-alike`).
+//! Each constraint prevents the named mistake in `docs/internals/model.md`:
+//!
+//! - Only roots that already reference the group are committed. An owner may have replaced a root read earlier
+//!   (`commits-first`). Taking a member in between aborts the group ([`Bucket::swap`]).
+//! - An aborted group is never deleted, because its creator may still add references to it (`deletes-given-up`).
+//! - A formed group is deleted only when no root references it (`deletes-early`).
+//! - A member gets the reference only at the epoch from which the group id was derived. Otherwise a duplicate call that
+//!   stalled until the group was deleted would make the member impossible to open (`tells-what-is-over`).
+//! - Such a call may also recreate the forming group, so every create sends unique bytes (`creates-alike`).
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -35,14 +37,14 @@ use crate::store::retry;
 use crate::store::root_swap::{SwappedGroup, SwappedOwn};
 use crate::{VolumeError, VolumeState};
 
-/// Members whose roots are read at a time.
+/// Maximum concurrent root reads.
 const READS_MAX: usize = 8;
-/// Groups that one call tries to form: what an earlier one began, and another, if a member was changed since.
+/// Attempts per call: resume an earlier call's group, then start a new one if a member has changed since.
 const ROUNDS_MAX: usize = 2;
-/// Keys of groups in one answer of the store.
+/// Keys per LIST page.
 const PAGE: usize = 1000;
 
-/// Volumes that are to be a group. May be tried again as it is: it is done once.
+/// An idempotent request to form a group.
 #[derive(Clone, Debug)]
 pub struct Form {
     name: VolumeName,
@@ -51,7 +53,7 @@ pub struct Form {
 }
 
 impl Form {
-    /// `request` is random, or follows from what was asked, so that a repeated one is the same.
+    /// `request` is random, or derived from the request so that retries match.
     pub fn new(name: &str, request: Id, members: &[String]) -> Result<Self, VolumeError> {
         let name = VolumeName::parse(name)?;
         let members = members.iter().map(|it| VolumeName::parse(it));
@@ -64,9 +66,8 @@ impl Form {
         })
     }
 
-    /// Of the group. No epoch of a volume comes again, so the id does not either: a request that is repeated after the
-    /// group was dissolved must not bring back what is being deleted. `epochs` are of before the group. The first half
-    /// tells the request alone.
+    /// Derives the group id from the members' `epochs` before joining. Epochs never repeat, so a retry after a dissolve
+    /// cannot resurrect the group being deleted. The first half of the id depends only on the request.
     fn id(&self, stored: &[Stored], epochs: &[u64]) -> Id {
         let mut hasher = blake3::Hasher::new_derive_key("glidefs 1 id of a group");
         hasher.update(&self.request.0);
@@ -89,7 +90,7 @@ impl Form {
         *hasher.finalize().as_bytes().first_chunk().expect("8 of 32")
     }
 
-    /// By a call of this request.
+    /// Whether a call of this request created `group`.
     fn is_begun(&self, group: &Group) -> bool {
         group.id.starts_with(&self.first_half()) && self.is_of(group)
     }
@@ -100,7 +101,7 @@ impl Form {
     }
 }
 
-/// If it is done.
+/// The group, if it is already formed.
 fn formed(form: &Form, stored: &[Stored]) -> Option<GroupView> {
     let Home::Group(group) = &stored.first()?.home else {
         return None;
@@ -108,7 +109,7 @@ fn formed(form: &Form, stored: &[Stored]) -> Option<GroupView> {
     form.is_of(&group.group).then(|| group.view())
 }
 
-/// They are so many as a group may have, and different ones.
+/// Checks that the members are distinct and their count is within the limits.
 pub(crate) fn check_members(name: &VolumeName, members: &[VolumeName]) -> Result<(), VolumeError> {
     let count = members.iter().collect::<BTreeSet<_>>().len();
     if count != members.len() {
@@ -125,8 +126,8 @@ pub(crate) fn check_members(name: &VolumeName, members: &[VolumeName]) -> Result
 }
 
 impl<W: World> Bucket<W> {
-    /// Makes a group of detached volumes. May be repeated as it is. What cannot be done is given up at once, so that the
-    /// members are as they were; after an error of the store it may be tried again.
+    /// Forms a group of detached volumes. Idempotent, and may be retried after a store error. Other failures abort the
+    /// group immediately, leaving the members standalone.
     pub async fn form(&self, form: &Form) -> Result<GroupView, VolumeError> {
         for _ in 0..ROUNDS_MAX {
             let reads = form.members.iter().map(|name| async move {
@@ -149,7 +150,7 @@ impl<W: World> Bucket<W> {
             if form.id(&stored, &epochs) == id {
                 return Box::pin(self.finish(&forming, &epochs)).await;
             }
-            // An earlier call began it, and a member that it had not told has changed since.
+            // An earlier call created the group, and a member that it had not yet updated has changed since.
             Box::pin(self.give_up(id)).await?;
         }
         Err(VolumeError::Invalid(format!(
@@ -158,7 +159,7 @@ impl<W: World> Bucket<W> {
         )))
     }
 
-    /// Each member names the group, and it is formed of what they say.
+    /// Adds the group reference to each member, then commits the group.
     async fn finish(
         &self,
         forming: &Rc<StoredGroup>,
@@ -167,10 +168,10 @@ impl<W: World> Bucket<W> {
         let id = Id(forming.group.id);
         match Box::pin(self.tell_all(forming, epochs)).await {
             Ok(roots) => Box::pin(self.commit(forming, &roots)).await,
-            // What became of it is not known: the next try goes on.
+            // The outcome is unknown. A retry resumes from here.
             Err(error @ VolumeError::Store(_)) => Err(error),
             Err(error) => match Box::pin(self.give_up(id)).await? {
-                // By another call of the same request.
+                // Another call of the same request formed it.
                 Some(GroupState::Formed) => {
                     let now = self.read_group(id).await?;
                     now.map(|now| now.view()).ok_or(error)
@@ -182,7 +183,7 @@ impl<W: World> Bucket<W> {
         }
     }
 
-    /// The group that is to be formed: that of an earlier call, which some of its members may name already, or a new one.
+    /// Returns an earlier call's forming group, which some members may already reference, or creates one.
     async fn forming(
         &self,
         form: &Form,
@@ -209,7 +210,7 @@ impl<W: World> Bucket<W> {
         let group = Group {
             id: form.id(stored, &epochs).0,
             name: form.name.to_string(),
-            // Each attempt to create it has its own.
+            // `create_group` sets a new nonce per attempt.
             nonce: [0; 16],
             phase: Phase::Forming,
             members: members.collect(),
@@ -219,11 +220,10 @@ impl<W: World> Bucket<W> {
         Box::pin(self.create_group(group)).await
     }
 
-    /// Puts the root of a group, which is forming, where none is. An earlier or another call of the same request may have
-    /// been faster: then that one counts.
+    /// Creates a forming group root, or returns the root that another call of the same request created.
     ///
-    /// Each attempt sends another nonce: one that lands late, once the group is over and deleted, puts the same id there
-    /// again. With the bytes of before, and so the ETag, a commit that lands late as well would form it of what is over.
+    /// Each attempt uses a new nonce, because a delayed PUT can recreate a deleted group. With identical bytes, and so
+    /// the same ETag, a delayed commit could then form the group from stale roots.
     pub(crate) async fn create_group(&self, group: Group) -> Result<Rc<StoredGroup>, VolumeError> {
         let id = Id(group.id);
         let key = group::key(id);
@@ -241,7 +241,7 @@ impl<W: World> Bucket<W> {
             if is_conflict && let Some(there) = self.read_group(id).await? {
                 return Ok(there);
             }
-            // Some stores answer so for reasons of their own.
+            // Some stores report spurious conflicts.
             let is_passing = is_conflict && !retry::is_last(&error, attempt);
             if !is_passing && !retry::may_repeat(&error, attempt) {
                 return Err(error.into());
@@ -253,7 +253,7 @@ impl<W: World> Bucket<W> {
         there.ok_or_else(|| gone(id, &group.name))
     }
 
-    /// Each member's root names the group from here on. What they say. `epochs` are those of before.
+    /// Adds the group reference to each member's root and returns the roots. `epochs` are from before joining.
     pub(crate) async fn tell_all(
         &self,
         forming: &StoredGroup,
@@ -266,7 +266,7 @@ impl<W: World> Bucket<W> {
         Ok(told)
     }
 
-    /// It goes on saying what it said, with the nonce of its last publish: caches that know that stay good (rule 11).
+    /// Adds the reference to one member. Keeps its contents and last publish nonce, so caches stay valid (rule 11).
     async fn tell(
         &self,
         member: &Member,
@@ -284,11 +284,11 @@ impl<W: World> Bucket<W> {
         }
         let id = forming.group.id;
         if base.home == Home::Forming(Id(id)) {
-            // By an earlier call.
+            // An earlier call already added it.
             return Ok(base.root);
         }
         check_free(&base)?;
-        // It may have been in this very group, which is over and deleted.
+        // At another epoch, the member may already have joined and left this group, which is now deleted.
         if base.root.epoch != epoch {
             return Err(changed(&name));
         }
@@ -308,7 +308,7 @@ impl<W: World> Bucket<W> {
         }
     }
 
-    /// Forms a group of what the roots of its members say, which name it.
+    /// Marks the group formed with these roots. Every member must already reference the group.
     pub(crate) async fn commit(
         &self,
         forming: &Rc<StoredGroup>,
@@ -329,8 +329,8 @@ impl<W: World> Bucket<W> {
         }
     }
 
-    /// Makes plain volumes of the members of a group that nobody has open. May be repeated, and goes on where it stopped;
-    /// a group that is not there is dissolved. One that is forming, or was given up, is tidied up after.
+    /// Turns the members of a detached group into standalone volumes. Idempotent and resumable: a missing group counts
+    /// as dissolved. Also cleans up after a forming or aborted group.
     pub async fn dissolve(&self, id: Id) -> Result<Option<GroupView>, VolumeError> {
         let Some(base) = self.read_group(id).await? else {
             return Ok(None);
@@ -373,7 +373,7 @@ impl<W: World> Bucket<W> {
         Ok(Some(dissolved.view()))
     }
 
-    /// A member of a group that is over says its own again. False: nobody can tell whether it names the group.
+    /// Restores the own root of a dissolved group's member. Returns false if it may still reference the group.
     async fn let_out(&self, member: &Member, id: Id) -> Result<bool, VolumeError> {
         let name = VolumeName::parse(&member.name)?;
         let Some((own, etag)) = self.read_own(&name).await? else {
@@ -390,7 +390,7 @@ impl<W: World> Bucket<W> {
             return Ok(true);
         }
         if now.etag != etag || now.home != Home::Own {
-            // Somebody opened it, or has put it into another group. Or the same bytes were put there again, and need the group still.
+            // The member was opened or joined another group, or the same bytes were rewritten and still need the group.
             let own = self.read_own(&name).await?;
             return Ok(own.is_some_and(|(own, _)| !does_name(&own, id.0)));
         }
@@ -403,7 +403,7 @@ impl<W: World> Bucket<W> {
         }
     }
 
-    /// The group that a volume is a member of; none if it is in none that is formed.
+    /// The formed group that a volume belongs to, if any.
     pub async fn group_of(&self, name: &str) -> Result<Option<GroupView>, VolumeError> {
         let name = VolumeName::parse(name)?;
         let stored = self.read_root(&name).await?;
@@ -414,14 +414,14 @@ impl<W: World> Bucket<W> {
         })
     }
 
-    /// A group by its id. None: there is no such object.
+    /// Reads a group by id. `None` if its root does not exist.
     pub async fn group(&self, id: Id) -> Result<Option<GroupView>, VolumeError> {
         let group = self.read_group(id).await?;
         Ok(group.map(|group| group.view()))
     }
 
-    /// Groups by the ids behind `after`, at most so many; those that are forming or over among them. For people: it costs
-    /// a LIST and a GET for each.
+    /// Lists up to `count_max` groups in any state with ids after `after`. For operator commands: it costs a LIST, plus
+    /// a GET per group.
     pub async fn groups_after(
         &self,
         after: Option<Id>,
@@ -448,7 +448,7 @@ impl<W: World> Bucket<W> {
     }
 }
 
-/// As ids are written in keys.
+/// Parses the id from a canonical group key.
 fn id_of(key: &str) -> Option<Id> {
     let digits = key.strip_prefix(GROUPS)?;
     let number = u128::from_str_radix(digits, 16).ok()?;
@@ -461,17 +461,17 @@ fn does_name(root: &Root, group: [u8; 16]) -> bool {
     named.is_some_and(|GroupRef { id, .. }| *id == group)
 }
 
-/// The epochs of volumes, of those that name the group already as before that.
+/// Each volume's epoch before it referenced `group`.
 fn epochs_before(stored: &[Stored], group: Id) -> Vec<u64> {
     let before = stored.iter().map(|it| match it.home {
-        // As `later` counts.
+        // Undo the increment in `later`.
         Home::Forming(named) if named == group => it.root.epoch.saturating_sub(1),
         Home::Own | Home::Forming(_) | Home::Group(_) => it.root.epoch,
     });
     before.collect()
 }
 
-/// The same volume, said in another place. Its nonce stays, for nothing was published.
+/// The next root for a volume that joins or leaves a group. Keeps the nonce, because nothing was published.
 fn later(root: &Root) -> Root {
     Root {
         predecessor: Some(root.as_predecessor()),
@@ -480,7 +480,7 @@ fn later(root: &Root) -> Root {
     }
 }
 
-/// Nobody has it open, and it is in no other group.
+/// Checks that the volume is detached and in no group.
 fn check_free(stored: &Stored) -> Result<(), VolumeError> {
     let root = &stored.root;
     let name = &root.name;
@@ -523,7 +523,7 @@ pub(crate) fn check_room(group: &Group) -> Result<(), VolumeError> {
     )))
 }
 
-/// It will never be formed again.
+/// The error for a group that can never be formed again.
 pub(crate) fn over(group: &Group) -> VolumeError {
     VolumeError::Invalid(format!(
         "group `{}` ({}) was aborted or dissolved: one of {} was opened or modified concurrently; \

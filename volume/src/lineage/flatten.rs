@@ -1,19 +1,17 @@
-//! Flattening: what a fork shares with the volumes that it came from becomes its own, so that it needs them no more,
-//! and their owners may delete them.
+//! Flattening copies the data that a fork shares with its ancestors, so that they can be deleted.
 //!
 //! ```text
-//! count what the map names of each of them -> choose
-//!   -> move what it names of the chosen, some at a time, each time an edit of the map   (as repacking does)
-//!   -> leaves and indices in their folders written anew
-//!   -> the whole map looked through: nothing is named of them
-//!   -> publish: `unnamed_from` is this cut
-//!   -> no snapshot and no reader of this cut or before -> publish: not in the list any more -> the pins go
+//! count the pages referenced in each ancestor -> choose ancestors to drop
+//!   -> copy their data in batches, one map edit each (as repacking does)
+//!   -> rewrite the leaves and indices that they store
+//!   -> scan the whole map to confirm that no reference remains
+//!   -> publish `unnamed_from` = this cut
+//!   -> wait until no snapshot or reader is at or before this cut -> publish without the ancestors -> delete the pins
 //! ```
 //!
-//! In this order: a pin that goes before the root that no longer lists its volume is published lets somebody fork this
-//! one and find the data gone (`docs/internals/model.md`, mistake `unpin-before-flat`). Forks of this volume hold what they need
-//! by pins of their own; readers do not, so theirs are listed here, behind the publish from which on a new one reads
-//! a map without these volumes.
+//! Pins are deleted last. Otherwise a new fork of this volume could reference data that is already gone
+//! (`docs/internals/model.md`, mistake `unpin-before-flat`). Forks pin ancestors themselves, but readers do not. So
+//! read pins are listed here, after the publish that gives new readers a map without those ancestors.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
@@ -39,47 +37,47 @@ use crate::{Hold, Now, Volume, VolumeError};
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Flattened {
     pub moved_bytes: u64,
-    /// Another pass has more to do: at once, or once what [`Volume::has_edits`] says is published.
+    /// More work remains, either now or once pending edits ([`Volume::has_edits`]) are published.
     pub goes_on: bool,
-    /// Other volumes whose data the volume needs still.
+    /// Ancestors that the volume still depends on.
     pub needs: Vec<String>,
-    /// Why some of them, though the map does not name them.
+    /// The reason for retaining ancestors that the map no longer references.
     pub held_by: Option<String>,
 }
 
-/// How far it is. Lost at a restart, which costs a look through the map.
+/// Flattening progress. A restart loses it, which costs one map scan.
 #[derive(Debug, Default)]
 pub(crate) struct Flattening {
     chosen: BTreeSet<[u8; 16]>,
-    /// Before this page nothing is named of the chosen: all of it was moved by passes of this process.
+    /// This process has copied all data of the chosen ancestors below this page.
     from: u64,
-    /// All runs were merged since nothing was left to be moved.
+    /// All runs have been merged since copying finished.
     is_merged: bool,
-    /// For the next publish to say: the map does not name them, and nobody needs them.
+    /// Ancestors that the next publish marks as unreferenced (`unnamed`) or removes from the root (`unneeded`).
     unnamed: BTreeSet<[u8; 16]>,
     unneeded: BTreeSet<[u8; 16]>,
-    /// Not in the published list any more, and pinned still.
+    /// Ancestors removed from the published root but still pinned.
     pinned: Vec<NamedVolume>,
-    /// When somebody needed what the map does not name, or a pass failed.
+    /// When a pass last failed or could not drop an unreferenced ancestor.
     held_at: Option<Instant>,
-    /// Snapshots and readers are not looked at.
+    /// Injected bug: ignore snapshots and readers.
     #[cfg(feature = "planted")]
     is_blind: bool,
 }
 
 impl Flattening {
-    /// Whether the next publish would bring something.
+    /// Whether changes await the next publish.
     pub(crate) fn has_news(&self) -> bool {
         !self.unnamed.is_empty() || !self.unneeded.is_empty()
     }
 
-    /// Whether the map index itself must be written anew, for it lies in the folder of a volume that is let go.
+    /// Whether the map index must be rewritten because it belongs to an ancestor being dropped.
     pub(crate) fn needs_index(&self, root: &Root) -> bool {
         let map = root.content.map;
         map.is_some_and(|map| self.unnamed.contains(&map.volume))
     }
 
-    /// Says it in the next root.
+    /// Applies the pending changes to the next root.
     pub(crate) fn apply(&self, root: &mut Root) {
         let cut = root.content.cut_seq;
         let oldest = oldest_snapshot(root);
@@ -96,7 +94,7 @@ impl Flattening {
         }
     }
 
-    /// A root is published, in the place of another one.
+    /// Updates progress after a publish replaced `before` with `now`.
     pub(crate) fn landed(&mut self, before: &Root, now: &Root) {
         self.unnamed.retain(|id| {
             let named = now.volumes.iter().find(|it| it.volume == *id);
@@ -105,26 +103,26 @@ impl Flattening {
         let is_listed = |id: &[u8; 16]| now.volumes.iter().any(|it| it.volume == *id);
         let gone = before.volumes.iter().filter(|it| !is_listed(&it.volume));
         self.pinned.extend(gone.cloned());
-        // If a snapshot was in the way it must be asked for again.
+        // If a snapshot blocked the removal, a later pass must request it again.
         self.unneeded.clear();
     }
 }
 
-/// Of what is needed in the store at least, or beyond all.
+/// The oldest snapshot's cut, or `u64::MAX` if there are no snapshots.
 fn oldest_snapshot(root: &Root) -> u64 {
     let cuts = root.snapshots.iter().map(|it| it.content.cut_seq);
     cuts.min().unwrap_or(u64::MAX)
 }
 
 impl<W: World> Volume<W> {
-    /// Other volumes that the map names, as far as is known.
+    /// Number of ancestors that the map may reference.
     pub fn chain(&self) -> usize {
         let state = self.inner.state.borrow();
         named(&state.stored.root).count()
     }
 
-    /// One pass towards a map that names `keep` other volumes at most: those of which the most would have to be copied.
-    /// Does nothing where the volume is not open for writing, or a publish has to come first.
+    /// Runs one pass towards a map that references at most `keep` ancestors, keeping those most expensive to copy. Does
+    /// nothing if the volume is not open for writing or a publish must come first.
     pub async fn flatten(
         &self,
         keep: usize,
@@ -144,7 +142,7 @@ impl<W: World> Volume<W> {
             let state = self.inner.state.borrow();
             let waits = !state.edits.is_empty()
                 || state.flattening.has_news()
-                // Looked at together with the map: a publish may fold it in at any time.
+                // Check in the same borrow as the map: a publish may fold the tail at any time.
                 || has_foreign(&state);
             if state.hold != Hold::Held || !state.is_proved || waits {
                 let goes_on = state.hold == Hold::Held;
@@ -161,7 +159,7 @@ impl<W: World> Volume<W> {
         Box::pin(self.move_some(&root, &map, keep)).await
     }
 
-    /// The tail of the volume that it was forked from, while nothing has folded it.
+    /// Whether the tail still contains inherited segments.
     fn has_foreign_tail(&self) -> bool {
         has_foreign(&self.inner.state.borrow())
     }
@@ -174,7 +172,7 @@ impl<W: World> Volume<W> {
     ) -> Result<Flattened, VolumeError> {
         let reader = self.reader(&self.inner.state.borrow());
         let more = || flattened(root, true);
-        // A publish may be merging some of them.
+        // A publish may be merging some of the runs.
         let Some(_taken) = self.inner.aside.take(&map.runs) else {
             return Ok(more());
         };
@@ -187,7 +185,7 @@ impl<W: World> Volume<W> {
             known => known,
         };
         let left = named_of(&reader, map, &chosen, from).await?;
-        // Once nothing is left behind it, all is looked through.
+        // At the end of the map, restart at page 0 for a full scan.
         let next = left.last().map_or(0, Extent::end);
         let goes_to = |page: u64| {
             let flattening = &mut self.inner.state.borrow_mut().flattening;
@@ -221,7 +219,7 @@ impl<W: World> Volume<W> {
             return Ok(more());
         }
         let is_merged = self.inner.state.borrow().flattening.is_merged;
-        // Once in any case: what newer runs hide may name them still.
+        // Merge at least once: extents shadowed by newer runs may still reference the ancestors.
         if !is_merged && map.runs.len() > 1 || Box::pin(has_parts_of(&reader, map, &chosen)).await?
         {
             let input = MergeInput {
@@ -238,7 +236,7 @@ impl<W: World> Volume<W> {
         Ok(more())
     }
 
-    /// Finds out who needs the volumes that the map does not name any more. The root that says so is published.
+    /// Schedules the removal of unreferenced ancestors that no snapshot or reader needs. `root` must be published.
     async fn let_go(
         &self,
         root: &Root,
@@ -267,7 +265,7 @@ impl<W: World> Volume<W> {
                 is_held.then(|| format!("earlier snapshots: {}", snapshots.join(", "))),
             ));
         }
-        // One list of the pins at a time: each takes the marker of another one away.
+        // Serialize pin listings: concurrent ones would delete each other's markers.
         let turn = self.inner.collecting.acquire().await;
         let _turn = turn.expect("nobody closes the semaphore");
         let (bucket, name) = (&self.inner.bucket, &self.inner.name);
@@ -300,15 +298,15 @@ impl<W: World> Volume<W> {
         if is_blind { u64::MAX } else { oldest }
     }
 
-    /// Whether somebody may have stopped needing what the map does not name.
+    /// Whether an unreferenced ancestor is waiting to be dropped or unpinned.
     fn may_let_go(&self) -> bool {
         let state = self.inner.state.borrow();
         let has_pins = !state.flattening.pinned.is_empty();
         has_pins || unnamed(&state.stored.root).next().is_some()
     }
 
-    /// Copies the smallest parts of others where they are too many, and lets go of what nobody needs any more. Not again
-    /// soon after it failed or was held up.
+    /// Flattens the cheapest ancestors if the chain is too long, and drops unneeded ones. Backs off after a failed or
+    /// blocked pass.
     pub(crate) async fn shorten(&self, tidy: &MaintenanceConfig) -> Result<Flattened, VolumeError> {
         let now = self.inner.bucket.world().now();
         let held_at = self.inner.state.borrow().flattening.held_at;
@@ -328,8 +326,8 @@ impl<W: World> Volume<W> {
         done
     }
 
-    /// Removes the pins in volumes that the published root does not list any more. Nobody else would: it is known here
-    /// alone. So it has its turn when the volume is given up, too.
+    /// Deletes this volume's pins on ancestors that the published root no longer lists. Only this handle tracks them,
+    /// so this also runs when the volume is released.
     pub async fn unpin(&self) -> Result<(), VolumeError> {
         let (own, pinned) = {
             let state = self.inner.state.borrow();
@@ -341,7 +339,7 @@ impl<W: World> Volume<W> {
             let key = pin::key(of.as_str(), own);
             let (world, store) = (self.inner.bucket.world(), self.inner.bucket.store());
             retry::delete(world, store, &key).await?;
-            // One that was deleted, and that this pin held, is nobody's to look after any more.
+            // A deleted ancestor that this pin retained has no owner to finish purging it.
             let bucket = &self.inner.bucket;
             let left = bucket.read_root(&of).await?;
             let is_deleted = left.is_some_and(|it| {
@@ -364,13 +362,13 @@ fn has_foreign(now: &Now) -> bool {
     now.tail.segments().any(|it| it.object.volume != own)
 }
 
-/// Volumes that the map may name, but for the volume itself.
+/// Ancestors that the map may reference.
 fn named(root: &Root) -> impl Iterator<Item = &NamedVolume> {
     let others = root.volumes[1..].iter();
     others.filter(|named| named.unnamed_from.is_none())
 }
 
-/// Those that it does not name since a cut.
+/// Ancestors that the map no longer references, each with the first such cut.
 fn unnamed(root: &Root) -> impl Iterator<Item = (&NamedVolume, u64)> {
     let others = root.volumes[1..].iter();
     others.filter_map(|named| Some((named, named.unnamed_from?)))
@@ -384,7 +382,7 @@ fn flattened(root: &Root, goes_on: bool) -> Flattened {
     }
 }
 
-/// The volumes of which the least has to be copied, all but `keep`.
+/// Chooses all but `keep` ancestors, preferring those with the least data to copy.
 async fn choose<W: World>(
     reader: &Reader<W>,
     root: &Root,
@@ -406,7 +404,7 @@ async fn choose<W: World>(
     Ok(pages.into_iter().map(|(_, id)| id).collect())
 }
 
-/// What the map names of these volumes from a page on, as much as one pass moves.
+/// One pass's batch of extents stored in the chosen ancestors, starting at page `from`.
 async fn named_of<W: World>(
     reader: &Reader<W>,
     map: &Map,
@@ -430,7 +428,7 @@ async fn named_of<W: World>(
     Ok(left)
 }
 
-/// Whether directories or leaves of the map lie in the folders of these volumes.
+/// Whether the chosen ancestors store any of the map's directories or leaves.
 async fn has_parts_of<W: World>(
     reader: &Reader<W>,
     map: &Map,

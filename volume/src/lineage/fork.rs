@@ -1,15 +1,14 @@
-//! Forks: a volume that begins with all that another one holds, and copies nothing (rule 20).
+//! Forks: volumes that start with another volume's contents without copying them (rule 20).
 //!
 //! ```text
-//! pin in the parent's folder -> read the parent's root -> create the child's root
-//!                                     | its map names further volumes
-//!                                     '-> a pin in each, then read the parent's root again
+//! pin the parent -> read the parent's root -> create the child's root
+//!                       │ if its map references ancestors
+//!                       └-> pin each, then reread the parent's root
 //! ```
 //!
-//! In this order, so that whoever collects the parent's garbage either sees the pin, or has deleted it
-//! before the root was read, which does not name it then. A fork of a fork reads the root again, for between
-//! the first look and its pins the parent may have been deleted or flattened. Why each step is needed is in
-//! `docs/internals/model.md`: `pin-after-root`, `pin-only-child`, `trusts-first-look`.
+//! With this order, the parent's collector either sees the pin or deletes only objects that the root read here no
+//! longer references. A fork of a fork rereads the root, because the parent may have been deleted or flattened before
+//! its ancestors were pinned. See `docs/internals/model.md`: `pin-after-root`, `pin-only-child`, `trusts-first-look`.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -29,48 +28,48 @@ use crate::store::bucket::{Bucket, exists, vanished};
 use crate::store::retry;
 use crate::{Owner, RootView, VolumeError};
 
-/// A fork as its parent's folder has it.
+/// A fork as recorded by its pin on an ancestor.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ForkView {
     pub id: Id,
     pub name: String,
-    /// It is not a fork of a fork.
+    /// The fork is a direct child of the pinned volume.
     pub is_direct: bool,
-    /// Why nothing but its id is known: its pin cannot be read. It may be a reader's.
+    /// Set if the pin cannot be decoded. Then only `id` is valid, and the pin may be a reader's.
     pub error: Option<String>,
 }
 
-/// A fork to be made. May be tried again as it is: it is made once.
+/// An idempotent request to fork a volume.
 #[derive(Clone, Debug)]
 pub struct Fork {
     pub(crate) parent: VolumeName,
     snapshot: Option<String>,
     pub(crate) child: VolumeName,
-    /// The child's volume.
+    /// The child's volume id.
     pub(crate) id: Id,
-    /// Of the child's first root.
+    /// Nonce of the child's first root.
     nonce: Id,
-    /// The nonce of the tombstone that the child takes the place of.
+    /// Nonce of the tombstone that the child replaces.
     over: Option<Id>,
-    /// The same, whatever it takes the place of.
+    /// The original `id`, unchanged when the child replaces a tombstone.
     request: Id,
-    /// It is open already, by this one. None: whoever opens it first owns it.
+    /// The server that already has the fork open. If `None`, the first to open it becomes the owner.
     owner: Option<Owner>,
 }
 
-/// What became of a fork that is open already.
+/// Outcome of storing a live fork, which is open before its root exists.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Born {
-    /// Its root is there, or was: whoever made it looks at it.
+    /// The root was created. The caller must check its current state.
     Made,
-    /// The root of its parent is not there: deleted by accident, or for a moment alone. Nothing is known by one answer.
+    /// The parent's root is missing. One response cannot distinguish accidental deletion from a transient fault.
     Orphan,
-    /// It can never be: why.
+    /// The fork can never be created, for the given reason.
     Never(String),
 }
 
 impl Fork {
-    /// `id` and `nonce` are random, or follow from the request, so that a repeated one is the same.
+    /// `id` and `nonce` are random, or derived from the request so that retries match.
     pub fn new(
         parent: &str,
         snapshot: Option<String>,
@@ -95,13 +94,13 @@ impl Fork {
         })
     }
 
-    /// A fork that is open already, of the snapshot that its parent's owner has published for it.
+    /// A fork that is already open, based on the snapshot that the parent's owner published for it.
     pub fn live(parent: &str, child: &str, id: Id, nonce: Id) -> Result<Self, VolumeError> {
         Self::new(parent, Some(fork_snapshot(id)), child, id, nonce)
     }
 
-    /// The same fork in the place of a tombstone. With ids of its own: an id is used for one state of the child's
-    /// name alone, so once that is over, nothing that is late can bring it back, and its pin may go.
+    /// Derives new ids for replacing a tombstone. An id is valid for only one state of the child's name. Once that
+    /// state changes, no delayed request can create the child, so its pin can be deleted.
     pub(crate) fn over(&self, tomb: Id) -> Self {
         let mut hasher = blake3::Hasher::new_derive_key("glidefs 1 ids of a fork over a tombstone");
         for id in [self.id, self.nonce, tomb] {
@@ -118,15 +117,14 @@ impl Fork {
         }
     }
 
-    /// Other volumes of which the child will need something: those that the parent's map names, or that a snapshot of it
-    /// may name.
+    /// The parent's ancestors that the child needs: those that the map references, or all when forking a snapshot.
     pub(crate) fn needs<'a>(&self, parent: &'a Root) -> impl Iterator<Item = &'a NamedVolume> {
         let live = self.snapshot.is_none();
         let others = parent.volumes.get(1..).unwrap_or_default().iter();
         others.filter(move |it| !live || it.unnamed_from.is_none())
     }
 
-    /// Whether this root is of the fork, whatever it took the place of.
+    /// Whether this request created `root`, with or without replacing a tombstone.
     pub(crate) fn is_of(&self, root: &Root) -> bool {
         let mut request = root.parent.iter().map(|parent| parent.request);
         request.any(|request| request == self.request.0)
@@ -144,15 +142,14 @@ impl Fork {
 }
 
 impl<W: World> Bucket<W> {
-    /// Makes the fork of what the parent's root names now: three requests, whatever the size, and a few more
-    /// for each further volume that the parent is made of itself. The child is detached: whoever opens it first
-    /// owns it. Nobody looks whether its folder is empty (`docs/internals/volumes.md`).
+    /// Forks the parent's published state. Costs three requests regardless of size, plus a few per ancestor. The child
+    /// is detached, so the first node to open it becomes its owner. Does not check that the child's directory is empty
+    /// (`docs/internals/volumes.md`).
     ///
-    /// After an error the pin stays, for a repeated or delayed request of the same fork may have gone further: it
-    /// may be removed only once nobody can create the child any more. Until then it keeps garbage, no more.
+    /// On error the pin remains, because a retried or delayed request may have progressed further. It can be deleted
+    /// only when the child can no longer be created. Until then it only retains garbage.
     ///
-    /// Where a volume of the child's name was deleted, and nobody needs it any more, the child takes its place, by a
-    /// few requests more.
+    /// The child can replace a deleted volume of the same name that is no longer needed, for a few more requests.
     pub async fn fork(&self, fork: &Fork) -> Result<RootView, VolumeError> {
         let there = match Box::pin(self.fork_as(fork, None)).await {
             Ok(child) if child.root.state != State::Deleted => return Ok(child.view()),
@@ -161,15 +158,15 @@ impl<W: World> Bucket<W> {
                 let there = self.read_root(&fork.child).await?;
                 there.ok_or_else(|| vanished(&fork.child))?
             }
-            // Its pin is there with other bytes: of a live fork, which is in the place of a tombstone. If that is done, it is
-            // the answer.
+            // The pin exists with different contents, from a live fork that replaces a tombstone. Return that fork if
+            // it is complete.
             Err(VolumeError::Store(error)) if error.kind == StoreErrorKind::Conflict => {
                 return Box::pin(self.made(fork)).await?.ok_or(error.into());
             }
             Err(error) => return Err(error),
         };
-        // No child of this id comes any more, so what was to hold its data may go. Not that of one which was deleted and is
-        // read still: who buries it removes the pin.
+        // No child with this id can be created now, so its pin can go. But a deleted child may still have readers, so
+        // in that case `bury` removes the pin.
         let mut named = there.root.volumes.iter();
         let is_ours = there.root.volume == fork.id.0;
         if is_ours && named.any(|it| it.name == fork.parent.as_str()) {
@@ -204,11 +201,11 @@ impl<W: World> Bucket<W> {
         Ok(made.map(|it| it.view()))
     }
 
-    /// Makes a fork that its owner has open already: from the first moment on nobody else can take it without force.
-    /// May be repeated as it is, also after a restart.
+    /// Stores a fork that `owner` already has open. It is created owned, so other nodes can take it only by force.
+    /// Idempotent, including across restarts.
     ///
-    /// `begun` is what the first try found under the name: nothing, or the tombstone with this nonce. An id is good for
-    /// one state of the name alone, or what is late of an earlier state could take its pin away.
+    /// `begun` records what the first attempt found under the name: nothing, or a tombstone's nonce. The id is valid
+    /// only for that state. Otherwise a delayed request from an earlier state could delete the pin.
     pub async fn bear(
         &self,
         fork: &Fork,
@@ -253,17 +250,17 @@ impl<W: World> Bucket<W> {
         match Box::pin(self.bear_over(&fork, over)).await {
             Ok(there) => Ok(born(&there)),
             Err(VolumeError::Vanished { .. }) => Ok(Born::Orphan),
-            // Its name is not free, or nothing can be made of its parent: the store says the same for ever.
+            // The name is in use or the parent cannot be forked. Retrying will not help.
             Err(error @ (VolumeError::Needed { .. } | VolumeError::Invalid(_))) => {
                 never(error.to_string())
             }
             Err(VolumeError::Exists { .. }) => {
-                // An earlier try may have landed just then, in the place of the tombstone.
+                // An earlier attempt may have just replaced the tombstone.
                 let there = self.read_root(&fork.child).await?;
                 if let Some(there) = there.filter(|there| there.root.volume == fork.id.0) {
                     return Ok(born(&there));
                 }
-                // Nobody can create the child any more, so its pin holds nothing.
+                // The child can no longer be created, so its pin protects nothing.
                 let key = fork.pin(None).key(fork.parent.as_str());
                 retry::delete(self.world(), self.store(), &key).await?;
                 never(format!("another volume is now named `{}`", fork.child))
@@ -272,8 +269,8 @@ impl<W: World> Bucket<W> {
         }
     }
 
-    /// An earlier process of ours has pinned its parent for another state of the name, and only the pin tells: pinned
-    /// again for this one, it would be refused for ever.
+    /// Whether an earlier process pinned the parent for a different state of the child's name. Only the pin records
+    /// this, and pinning again would conflict forever.
     async fn is_pinned_over_another(
         &self,
         fork: &Fork,
@@ -290,7 +287,7 @@ impl<W: World> Bucket<W> {
         }
     }
 
-    /// In the place of the tombstone with this nonce, or where there must be nothing.
+    /// Creates the child in place of the tombstone with nonce `over`. If `None`, the name must be unused.
     async fn bear_over(&self, fork: &Fork, over: Option<Id>) -> Result<Stored, VolumeError> {
         if over.is_none() {
             return Box::pin(self.fork_as(fork, None)).await;
@@ -306,7 +303,7 @@ impl<W: World> Bucket<W> {
         Box::pin(self.fork_as(&fork, Some(vacant))).await
     }
 
-    /// One try, in the place of `tomb` or where there must be nothing.
+    /// Makes one attempt to create the child in place of `tomb`. If `None`, the name must be unused.
     async fn fork_as(&self, fork: &Fork, tomb: Option<Stored>) -> Result<Stored, VolumeError> {
         self.check_parent(fork).await?;
         #[cfg(feature = "planted")]
@@ -337,7 +334,7 @@ impl<W: World> Bucket<W> {
             let is_less = needed.len() < pinned.len();
             match found {
                 Ok(()) if is_known => {}
-                // It may have been let go just then.
+                // If fewer ancestors are needed now, the failing one may have just been dropped: report a change.
                 Err(error) if is_known && !is_less => return Err(error),
                 _ => return Err(changed(fork)),
             }
@@ -353,8 +350,8 @@ impl<W: World> Bucket<W> {
         }
     }
 
-    /// Forks that were made of a volume, by the ids behind `after`, at most so many. For people: it costs a LIST
-    /// and a GET for each. A pin that cannot be read hides no other one; it keeps the collector from deleting anything.
+    /// Lists up to `count_max` forks with ids after `after`. For operator commands: each costs a LIST and a GET. An
+    /// undecodable pin does not stop the listing, but it does block garbage collection.
     pub async fn forks_after(
         &self,
         parent: &str,
@@ -369,7 +366,7 @@ impl<W: World> Bucket<W> {
             && let Some(key) = self.first_key(&folder, after.as_deref()).await?
         {
             if key[folder.len()..].starts_with('~') {
-                // A collector's, and behind all pins.
+                // A collector's marker, which sorts after all pins.
                 break;
             }
             let object = retry::get(self.world(), self.store(), &key, Part::All).await;
@@ -387,8 +384,8 @@ impl<W: World> Bucket<W> {
         Ok(forks)
     }
 
-    /// So that no pins lie where no volume is, or for a snapshot that it has not: nobody could tell such a pin from one
-    /// whose fork is on its way. What was found before is not looked for again.
+    /// Avoids pinning a nonexistent volume or snapshot: such a pin is indistinguishable from a fork in progress.
+    /// Successful checks are cached.
     async fn check_parent(&self, fork: &Fork) -> Result<(), VolumeError> {
         if self.has_seen(&fork.parent, fork.snapshot.as_deref()) {
             return Ok(());
@@ -397,7 +394,7 @@ impl<W: World> Bucket<W> {
         source(fork, &stored.root).map(drop)
     }
 
-    /// The parent's root, if a fork may be made of it.
+    /// Reads the parent's root and checks that it can be forked.
     async fn forkable(&self, fork: &Fork) -> Result<Stored, VolumeError> {
         let stored = self.read_root(&fork.parent).await?;
         let stored = stored.ok_or_else(|| vanished(&fork.parent))?;
@@ -416,7 +413,7 @@ impl<W: World> Bucket<W> {
         }
     }
 
-    /// Pins what the parent's map names of others, at the cuts at which the parent, or its parents, came from them.
+    /// Pins each needed ancestor at the cut from which the parent's lineage forked it.
     pub(crate) async fn pin_ancestors(&self, fork: &Fork, root: &Root) -> Result<(), VolumeError> {
         let parent = root.parent.as_ref();
         for named in fork.needs(root) {
@@ -429,7 +426,7 @@ impl<W: World> Bucket<W> {
         Ok(())
     }
 
-    /// What the parent's own pin in an older volume says.
+    /// The cut recorded in the parent's own pin on an ancestor.
     async fn pinned_cut(
         &self,
         named: &NamedVolume,
@@ -470,7 +467,7 @@ impl<W: World> Bucket<W> {
             )));
         }
         let mut root = self.empty_root(&fork.child, fork.id, size_bytes);
-        // What of them the child's map names is not known: it may begin with a snapshot of long ago.
+        // The child may start from an old snapshot, so assume that its map references all of these.
         let named = parent.volumes.iter().take(1).chain(fork.needs(parent));
         let named = named.map(|named| NamedVolume {
             unnamed_from: None,
@@ -489,8 +486,8 @@ impl<W: World> Bucket<W> {
             cut_epoch: root.epoch,
             ..content
         };
-        // Its guest begins as the parent's did. Nothing holds the object there: once it is gone, the fork reads what it
-        // needs as it needs it.
+        // The child's guest boots like the parent's, so inherit the boot object. It is not pinned: once it is deleted,
+        // the fork reads on demand.
         let boot = parent.boot.as_ref();
         let is_named = |id| root.volumes.iter().any(|named| named.volume == id);
         root.boot = boot.filter(|it| is_named(it.object.volume)).copied();
@@ -504,7 +501,7 @@ impl<W: World> Bucket<W> {
     }
 }
 
-/// What a pin of this name says of a fork. None: it is a reader's, or what is there is no pin.
+/// Describes the fork that a pin belongs to. `None` for a read pin or an object that is not a pin.
 fn pinned_fork(name: &str, pin: Result<Pin, VolumeError>) -> Option<ForkView> {
     match pin {
         Ok(pin) => {
@@ -525,7 +522,7 @@ fn pinned_fork(name: &str, pin: Result<Pin, VolumeError>) -> Option<ForkView> {
     }
 }
 
-/// As ids are written in keys.
+/// Parses an id from a key: 32 lowercase hex digits.
 fn id_of(name: &str) -> Option<Id> {
     let is_digit = |byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f');
     let is_id = name.len() == 32 && name.bytes().all(is_digit);
@@ -545,7 +542,7 @@ pub(crate) fn changed(fork: &Fork) -> VolumeError {
     VolumeError::Changed { name }
 }
 
-/// Size and content with which the child begins, and the snapshot that they are of.
+/// The child's initial size and content, and the id of the source snapshot, if any.
 pub(crate) fn source(
     fork: &Fork,
     parent: &Root,

@@ -1,5 +1,5 @@
-//! What the pins of a volume hold (rule 20): listed by whoever collects its garbage, and cleaned up after those
-//! that made forks and died.
+//! Lists a volume's pins to find the cuts that garbage collection must keep (rule 20), and cleans up after crashed fork
+//! attempts.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,21 +16,21 @@ use crate::format::root::{Root, State, Stored};
 use crate::store::bucket::Bucket;
 use crate::store::retry;
 
-/// With this begins what is no pin: see `put_marker`. Ids are hexadecimal, and sort before it.
+/// Name prefix of listing markers (see `put_marker`). Sorts after the hexadecimal pin ids.
 const MARKER: &str = "~";
-/// Names of forks that one list remembers, for people.
+/// Maximum fork names kept per listing, for display.
 const SHOWN_MAX: usize = 8;
-/// Pins in one answer of the store.
+/// Keys per LIST page.
 const PAGE: usize = 1000;
-/// Pins without a child that a shard remembers.
+/// Maximum childless pins tracked per shard.
 const CHILDLESS_MAX: usize = 4096;
 
-/// What was learned of a volume's pins, and stays true while they are there.
+/// Facts about a volume's pins that stay true as long as the pins exist.
 #[derive(Debug, Default)]
 pub(crate) struct PinCache {
-    /// Cuts by the keys of the pins that hold them.
+    /// Pinned cut by pin key.
     held: RefCell<BTreeMap<String, u64>>,
-    /// The list before this one, for a build that breaks rule 20.
+    /// The previous listing, for the injected violation of rule 20.
     #[cfg(feature = "planted")]
     pub(crate) before: RefCell<Option<Held>>,
 }
@@ -41,8 +41,8 @@ impl PinCache {
     }
 }
 
-/// Pins without a child, of any volume, and when they were seen first. Not with a volume's handle: one that is never open for an
-/// hour would be blocked for good.
+/// When each pin without a child was first seen. Kept per shard, not per handle: otherwise a volume that never stays
+/// open for an hour would have its garbage collection blocked forever.
 #[derive(Debug, Default)]
 pub(crate) struct Childless(RefCell<BTreeMap<String, Instant>>);
 
@@ -50,7 +50,7 @@ impl Childless {
     fn since(&self, key: &str, now: Instant) -> Instant {
         let mut all = self.0.borrow_mut();
         if all.len() == CHILDLESS_MAX && !all.contains_key(key) {
-            // Its volume has gone to another node, most likely.
+            // Evict the oldest entry. Its volume has probably moved to another node.
             let oldest = all.iter().min_by_key(|(_, at)| **at);
             let oldest = oldest.map(|(key, _)| key.clone()).unwrap_or_default();
             all.remove(&oldest);
@@ -62,25 +62,25 @@ impl Childless {
         self.0.borrow_mut().remove(key);
     }
 
-    /// These are all pins of the folder.
+    /// Forgets pins under `folder` that are absent from `keys`, its complete listing.
     fn listed(&self, folder: &str, keys: &BTreeSet<String>) {
         let mut all = self.0.borrow_mut();
         all.retain(|key, _| !key.starts_with(folder) || keys.contains(key));
     }
 }
 
-/// What a list of the pins says.
+/// The result of listing a volume's pins.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Held {
     pub(crate) cuts: BTreeSet<u64>,
-    /// Those of readers.
+    /// The cuts pinned by readers.
     pub(crate) read_cuts: BTreeSet<u64>,
-    /// Some of the forks that hold them.
+    /// Names of some of the pinning forks.
     pub(crate) forks: BTreeSet<String>,
-    /// Forks of another volume need what lies in this folder: it had the name, and its root was lost.
+    /// Forks of an earlier volume of this name, whose root was lost, need objects in this directory.
     pub(crate) has_strangers: bool,
-    /// A pin of which nobody knows what it holds, or that holds nothing any more but may have been followed by
-    /// another one that is not in the list.
+    /// A key that blocks collection: a marker missing from the listing, a pin whose cut is unknown, or an obsolete pin
+    /// whose successor the listing may have missed.
     pub(crate) blocked_by: Option<String>,
 }
 
@@ -93,34 +93,33 @@ impl Held {
     }
 }
 
-/// Whether a list of pins is cleaned up on the way: pins that hold nothing go, and children that do not come are
-/// burned.
+/// Cleanup policy for a listing, which deletes obsolete pins and tombstones children that never appeared.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Cleans {
-    /// Once nothing was seen of a child for so long (`MaintenanceConfig::childless_wait`).
+    /// Abort a fork whose child has been missing for this long (`MaintenanceConfig::childless_wait`).
     AfterWait(Duration),
-    /// The volume is a tombstone, so forks of it that are not there yet are given up at once. Not forks of its forks:
-    /// those are given up where they have their first pin, if at all.
+    /// The volume is a tombstone, so abort its incomplete direct forks immediately. An indirect fork can be aborted
+    /// only through its own parent.
     Purged,
 }
 
-/// What one pin says.
+/// What one pin protects.
 enum Pinned {
-    /// For this fork, as long as it is there.
+    /// The named fork needs this cut for as long as the pin exists.
     Cut(u64, String),
-    /// Its child is not there yet, or it is a reader's, which may die.
+    /// Not cacheable: the child does not exist yet, or the pin is a reader's and may expire.
     CutForNow(u64, Option<String>),
-    /// For this fork of a volume that had the name before, and whose root was lost.
+    /// The fork descends from an earlier volume of this name whose root was lost.
     Stranger(String),
-    /// For this fork, which has lived, and whose root is not there: nobody can say what it needs.
+    /// The fork existed but its root is missing, so its needs are unknown.
     Lost(String),
-    /// A reader died. Nobody makes a fork of what it read.
+    /// An expired read pin. It has no successor, because a reader cannot be forked.
     Nothing,
     Unclear,
 }
 
 impl<W: World> Bucket<W> {
-    /// Lists the pins of a volume, and reads what was not read before: two requests for each new pin.
+    /// Lists a volume's pins and resolves the uncached ones, at two requests each.
     pub(crate) async fn held(
         &self,
         name: &VolumeName,
@@ -135,7 +134,7 @@ impl<W: World> Bucket<W> {
         };
         let mut held = Held::default();
         let seen = self.pin_keys(&folder).await?;
-        // First, or a pin that cannot be read would leave one behind with each round.
+        // Delete markers first, or an unreadable pin would leak one per round.
         if let Some(marker) = marker {
             if !seen.contains(&marker) {
                 held.blocked_by = Some(marker.clone());
@@ -182,9 +181,9 @@ impl<W: World> Bucket<W> {
         Ok(held)
     }
 
-    /// The keys of all pins. While a long list is read, a fork may pin what another lets go of, the one on a page that was
-    /// listed already and the other on one that is not yet: both are missing then. So there is another list, as it takes two
-    /// publishes between the two, and no list takes so long.
+    /// Lists all pin keys. A paginated listing can miss both a new pin on a page already read and its deleted
+    /// predecessor on a later page, so it is repeated once. Two listings suffice: such a handover takes two publishes,
+    /// which is assumed to be longer than a listing.
     async fn pin_keys(&self, folder: &str) -> Result<BTreeSet<String>, VolumeError> {
         let mut keys = BTreeSet::new();
         for _list in 0..2 {
@@ -207,8 +206,8 @@ impl<W: World> Bucket<W> {
         Ok(keys)
     }
 
-    /// A list that is old, or cut short, or the empty answer of something on the way, would cost a fork its data. So
-    /// what was put right before must be in it; it sorts behind all pins.
+    /// Writes a marker that sorts after all pins and must appear in the next listing. This detects a stale, truncated
+    /// or falsely empty listing, which would cause a fork's data to be deleted.
     async fn put_marker(&self, folder: &str) -> Result<String, VolumeError> {
         let key = format!("{folder}{MARKER}{}", Id(self.world().random_id()));
         let body =
@@ -217,7 +216,7 @@ impl<W: World> Bucket<W> {
         Ok(key)
     }
 
-    /// What a pin holds.
+    /// Determines what a pin protects, and cleans up as `cleans` allows.
     async fn pinned(
         &self,
         key: &str,
@@ -247,15 +246,15 @@ impl<W: World> Bucket<W> {
             if self.is_late(key, &pin, cleans)
                 && let Some(of) = self.still(name, volume).await?
             {
-                // Of a live fork: its node was answered for it, and brings it whenever that may be. The snapshot goes
-                // when it is there, when it can never be, or when a person deletes it; until then it says what is needed.
+                // A live fork is already acknowledged, and its node may store it at any time. Its snapshot gives the
+                // needed cut until the fork is stored or fails permanently, or a user deletes the snapshot.
                 let mut snapshots = of.root.snapshots.iter();
                 if let Some(snapshot) = snapshots.find(|it| it.id == pin.child)
                     && of.root.state != State::Deleted
                 {
                     return Ok(Pinned::CutForNow(snapshot.content.cut_seq, Some(pin.name)));
                 }
-                // Its root was lost, and can be brought back, as long as what it names is there.
+                // The child's root was lost. It can be restored as long as the data that it references is kept.
                 if root.is_none() && self.first_key(&child.prefix(), None).await?.is_some() {
                     tracing::error!(volume = %name, fork = %child, "a fork's root is missing from the store but its other objects exist: keeping all data that the fork may need; restore its root (docs/runbooks/volume-vanished.md)");
                     return Ok(Pinned::Lost(pin.name));
@@ -266,7 +265,7 @@ impl<W: World> Bucket<W> {
             let cut = pin.cut.map(|(_, cut)| Pinned::CutForNow(cut, Some(name)));
             return Ok(cut.unwrap_or(Pinned::Unclear));
         };
-        // Of a fork of a group that is not formed yet, or never will be.
+        // The child belongs to a group fork that is incomplete or aborted.
         if root.root.state == State::Pending && root.root.volume == pin.child {
             if self.is_late(key, &pin, cleans) && self.still(name, volume).await?.is_some() {
                 tracing::warn!(export = %child, "the process creating this group fork died; the fork is aborted and its name can be reused");
@@ -278,12 +277,12 @@ impl<W: World> Bucket<W> {
                 Needs::Nothing | Needs::Unclear => Pinned::Unclear,
             });
         }
-        // Should its root be missed later, the wait begins anew.
+        // Restart the wait if the child's root goes missing later.
         self.childless().forget(key);
         match needs(&pin, &root.root, (name, volume)) {
             Needs::Cut(cut) => return Ok(Pinned::Cut(cut, pin.name)),
             Needs::Stranger => return Ok(Pinned::Stranger(pin.name)),
-            // Else the folder is another volume's by now, and this may be the pin of a fork of that one.
+            // If the directory now belongs to another volume, the pin may protect a fork of that volume.
             Needs::Nothing if cleans.is_some() && self.still(name, volume).await?.is_some() => {
                 retry::delete(self.world(), self.store(), key).await?;
             }
@@ -292,20 +291,20 @@ impl<W: World> Bucket<W> {
         Ok(Pinned::Unclear)
     }
 
-    /// Whether whoever was to make the child is taken for dead.
+    /// Whether the process creating the child is presumed dead.
     fn is_late(&self, key: &str, pin: &Pin, cleans: Option<Cleans>) -> bool {
         let now = self.world().now();
         let first = self.childless().since(key, now);
         match cleans {
-            // One that says its cut is of a fork of a fork: its parent knows whether it is answered for.
+            // A pin with a cut belongs to an indirect fork. Only its parent knows whether it was acknowledged.
             Some(Cleans::AfterWait(wait)) => pin.cut.is_none() && now.since(first) >= wait,
             Some(Cleans::Purged) => pin.cut.is_none(),
             None => false,
         }
     }
 
-    /// Puts a tombstone where a child's root may still land, or another version in the place of the one that it is to
-    /// replace: nobody can create it any more.
+    /// Prevents the child from ever being created, by writing a tombstone or a new version of the tombstone that the
+    /// child was to replace.
     async fn burn(
         &self,
         name: &VolumeName,
@@ -314,7 +313,7 @@ impl<W: World> Bucket<W> {
     ) -> Result<(), VolumeError> {
         tracing::warn!(export = %name, "the process creating this fork died; the fork is aborted and its name can be reused");
         if let Some(tomb) = tomb {
-            // All else that it says is still needed.
+            // The tombstone's other fields are still needed.
             let root = self.after(&tomb.root);
             return Box::pin(self.swap(name, tomb, root)).await.map(drop);
         }
@@ -322,20 +321,20 @@ impl<W: World> Bucket<W> {
         root.state = State::Deleted;
         root.nonce = self.world().random_id();
         match self.create_root(name, root).await {
-            // It was made at last, or something else was.
+            // `Exists`: the child or another volume was created first.
             Ok(_) | Err(VolumeError::Exists { .. }) => Ok(()),
             Err(error) => Err(error),
         }
     }
 
-    /// The root, if the folder is still that volume's.
+    /// The root, if `name` still belongs to `volume`.
     async fn still(&self, name: &VolumeName, volume: Id) -> Result<Option<Stored>, VolumeError> {
         let stored = self.read_root(name).await?;
         Ok(stored.filter(|stored| stored.root.volume == volume.0))
     }
 }
 
-/// Whether the pin's child is to take the place of this root, which is a tombstone, and still may.
+/// Whether `root` is the tombstone that the pin's child may still replace.
 fn may_replace(pin: &Pin, root: &Root) -> bool {
     root.state == State::Deleted && root.volume != pin.child && pin.over == Some(root.nonce)
 }
@@ -343,8 +342,8 @@ fn may_replace(pin: &Pin, root: &Root) -> bool {
 /// What a child needs of the volume.
 enum Needs {
     Cut(u64),
-    /// What another volume has in the folder of this one. A purged one gives its name up only once nobody needs it, so
-    /// its root was lost.
+    /// Objects of an earlier volume in this directory. That volume's root must have been lost, because a purge frees
+    /// the name only when no fork needs the data.
     Stranger,
     /// Nothing, and it never will again.
     Nothing,
@@ -352,9 +351,9 @@ enum Needs {
 }
 
 fn needs(pin: &Pin, child: &Root, (name, volume): (&VolumeName, Id)) -> Needs {
-    // Of another child: a root is never absent again once it was there, and no version of it comes again, so the
-    // pin's cannot come any more. A child that was deleted still needs what it names, for its own forks and readers:
-    // who buries it removes the pin.
+    // If the root is another volume's, the pin's child can no longer be created: roots are never removed and versions
+    // never repeat. A deleted child still needs its ancestors for its own forks and readers, until `bury` removes the
+    // pin.
     let is_other = child.volume != pin.child;
     let mut named = child.volumes.iter();
     if is_other || named.all(|it| it.volume != volume.0) {
@@ -369,7 +368,7 @@ fn needs(pin: &Pin, child: &Root, (name, volume): (&VolumeName, Id)) -> Needs {
     let parent = child.parent.as_ref();
     let parent = parent.filter(|parent| parent.volume == volume.0);
     let cut = pin.cut.map(|(_, cut)| cut);
-    // A child that names the volume and not as its parent has a pin that says the cut.
+    // An indirect fork records the cut in its pin, a direct fork in its root.
     match cut.or(parent.map(|parent| parent.cut_seq)) {
         Some(cut) => Needs::Cut(cut),
         None => Needs::Unclear,

@@ -1,16 +1,16 @@
-//! Read pins: who reads a snapshot, or a volume that another node owns, sees one cut, and says so in the volume's
-//! folder, so that the owner keeps what that cut needs (rule 23), also when the snapshot is deleted.
+//! Read pins: a reader of a snapshot, or of a volume that another node owns, pins its cut. The owner then keeps that
+//! cut's data (rule 23), even if the snapshot is deleted.
 //!
 //! ```text
-//! read the root, load the map -> put a pin of its cut -> read the root again: does it still name all of that?
+//! read the root, load the map -> pin its cut -> reread the root and check that it still references that data
 //! ```
 //!
-//! Of a group that is all members at one moment: a pin in each folder, and one look at the group behind all of them
-//! (`docs/internals/model.md`, mistakes `reads-apart`, `reader-trusts-first-look`).
+//! For a group, the reader pins every member and then rereads the group root once (`docs/internals/model.md`, mistakes
+//! `reads-apart`, `reader-trusts-first-look`).
 //!
-//! Only what a root still named behind the pin is held by it. An owner that publishes all the time puts more segments behind
-//! those that the reader saw, and takes none away: that is no reason to begin again. A reader that dies leaves its pin; it is
-//! taken away when it is old, which costs a reader that lives an error at most, and never data.
+//! A pin protects only data that the root still referenced after the pin was written. Publishes that only append tail
+//! segments do not force a retry. A crashed reader's pin expires. Expiring a live reader's pin can cause a read error,
+//! but never data loss.
 
 use std::time::Duration;
 
@@ -23,12 +23,12 @@ use crate::store::bucket::Bucket;
 use crate::store::retry;
 use crate::{Members, Volume, VolumeError, VolumeName};
 
-/// A pin that is older is that of a reader that died.
+/// Age after which a pin's reader is presumed dead.
 const AGE_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
-/// Before a reader renews its own.
+/// Interval at which a reader renews its pin.
 pub const RENEW_AFTER: Duration = Duration::from_secs(24 * 3600);
 
-/// Pins that hold what handles of volumes read.
+/// Pins that protect the cuts being read, one per volume.
 #[derive(Debug)]
 pub struct ReadPin<W: World> {
     bucket: Bucket<W>,
@@ -39,19 +39,18 @@ pub struct ReadPin<W: World> {
 #[derive(Debug)]
 struct Held {
     key: String,
-    /// The one that it took the place of. It goes at the next renewal, for a list of many pages that is read right
-    /// now may show neither the new one nor an old one that is gone.
+    /// The previous pin, kept until the next renewal. Otherwise a concurrent paginated listing could miss both.
     before: Option<String>,
 }
 
 impl<W: World> Volume<W> {
-    /// Holds what this handle reads. None if the root names something else by now, and what it no longer names may
-    /// be gone: then open the volume, or the snapshot, again.
+    /// Pins this handle's cut. `None` if the root no longer references all its data, which may be deleted: reopen the
+    /// volume or snapshot.
     pub async fn pin_to_read(&self, host: &str) -> Result<Option<ReadPin<W>>, VolumeError> {
         Box::pin(self.alone().pin_to_read(host)).await
     }
 
-    /// Another pin in its place, of which the age begins anew. What it holds is held by the old one until then.
+    /// Writes a new pin to reset the expiry. The old pin protects the cut in the meantime.
     pub async fn renew_read_pin(
         &self,
         pin: &mut ReadPin<W>,
@@ -60,7 +59,7 @@ impl<W: World> Volume<W> {
         Box::pin(self.alone().renew_read_pin(pin, host)).await
     }
 
-    /// Whether what this handle reads is held by a pin that was there before `now` was read.
+    /// Whether a pin written before `now` was read protects this handle's cut.
     fn is_held(&self, now: &Root) -> bool {
         let seen = &self.inner.state.borrow().stored.root;
         let mut contents = now.snapshots.iter().map(|it| &it.content);
@@ -92,8 +91,7 @@ impl<W: World> Volume<W> {
 }
 
 impl<W: World> Members<W> {
-    /// Holds what these handles read: a pin in the folder of each, and one more look at all of them. None if that shows
-    /// something else.
+    /// Pins every member's cut, then rereads the roots. `None` if they no longer reference all the pinned data.
     pub async fn pin_to_read(&self, host: &str) -> Result<Option<ReadPin<W>>, VolumeError> {
         let bucket = self.asked().inner.bucket.clone();
         let mut held = Vec::with_capacity(self.volumes().len());
@@ -119,7 +117,7 @@ impl<W: World> Members<W> {
         Ok(None)
     }
 
-    /// Others in the place of all pins.
+    /// Renews every member's pin.
     pub async fn renew_read_pin(
         &self,
         pin: &mut ReadPin<W>,
@@ -138,7 +136,7 @@ impl<W: World> Members<W> {
 }
 
 impl<W: World> ReadPin<W> {
-    /// Nobody reads by it any more.
+    /// Deletes the pins. Call after all reads have finished.
     pub async fn release(self) -> Result<(), VolumeError> {
         let bucket = &self.bucket;
         for held in &self.held {
@@ -151,7 +149,7 @@ impl<W: World> ReadPin<W> {
 }
 
 impl Reader {
-    /// By the clock of who asks. Both are wrong by less than days.
+    /// Whether the pin has expired by the caller's clock. Assumes that clock skew is less than days.
     pub(crate) fn is_gone(&self, now: UnixTime) -> bool {
         let age = Duration::from_millis(now.0.saturating_sub(self.since_ms));
         age > AGE_MAX

@@ -1,9 +1,8 @@
-//! Restoring a snapshot in place: the volume becomes what it was, and what it was until now stays as a snapshot
-//! (rule 22).
+//! Restores a snapshot in place and keeps the replaced state as a new snapshot (rule 22).
 //!
-//! On a volume that nobody owns, by the compare-and-swap with which an opener raises the epoch. The nonce is
-//! nobody's, so no log takes its records of before for those of the restored state (rule 11); the cut goes
-//! on, so no node takes it for an older root that was put back (rule 24).
+//! The volume must be detached. One compare-and-swap raises the epoch, as on open. The nonce is new, so no log mistakes
+//! its old records for the restored state (rule 11). The cut number increases, so no node mistakes the restore for a
+//! rolled-back root (rule 24).
 
 use std::collections::BTreeSet;
 
@@ -22,20 +21,19 @@ use crate::store::reader::Reader;
 use crate::store::root_swap::{Swapped, SwappedAll};
 use crate::{RootView, Volume, VolumeError, VolumeName};
 
-/// What is to be restored, and how what it replaces is kept. May be tried again as it is: it is done once.
+/// An idempotent request to restore a snapshot.
 #[derive(Clone, Debug)]
 pub struct Restore {
     pub snapshot: String,
-    /// Id and name of the new snapshot.
+    /// Id of the new snapshot, named `before`, that keeps the replaced state.
     pub id: Id,
     pub before: String,
 }
 
 impl<W: World> Bucket<W> {
-    /// Restores a detached volume. Refused while it is open anywhere, and of a member of a group: the others would stay
-    /// at another moment.
+    /// Restores a detached volume. Fails if it is open, or in a group, whose members would become inconsistent.
     pub async fn restore(&self, name: &str, wanted: &Restore) -> Result<RootView, VolumeError> {
-        // The root alone: what it names now may be damaged, which is when a restore is needed.
+        // Read only the root: the current contents may be damaged, which is when a restore is needed.
         let name = VolumeName::parse(name)?;
         let base = self.read_root(&name).await?;
         let base = base.ok_or_else(|| vanished(&name))?;
@@ -52,14 +50,14 @@ impl<W: World> Bucket<W> {
         let root = Box::pin(self.restored(&name, &base, wanted, moment)).await?;
         match self.swap(&name, &base, root).await? {
             Swapped::Landed(now) => Ok(now.view()),
-            // The answer was lost, and somebody has opened it since.
+            // The swap succeeded but its response was lost, and the volume has been opened since.
             Swapped::Lost(now) if was_restored(&now.root, wanted.id) => Ok(now.view()),
             Swapped::Lost(now) => Err(outrun(&now.root)),
         }
     }
 
-    /// Ends an epoch without a publish, by the root alone: of a volume whose map or tail is lost, which cannot be opened, and
-    /// so not be detached. Then it can be restored, or purged. Nothing is done unless `seen` is its root still.
+    /// Releases a volume by changing only its root. A volume with a lost map or tail cannot be opened and detached, so
+    /// it needs this before a restore or purge. Fails unless `seen` is still the current root.
     pub async fn release(&self, seen: &RootView) -> Result<RootView, VolumeError> {
         let name = VolumeName::parse(&seen.name)?;
         let base = self.read_root(&name).await?;
@@ -78,7 +76,7 @@ impl<W: World> Bucket<W> {
         }
     }
 
-    /// The volume, if this restore was done before: what it replaced is kept under its id.
+    /// The volume's root, if restore `id` has already completed.
     pub async fn made_by(&self, name: &str, id: Id) -> Result<Option<RootView>, VolumeError> {
         let root = self.read_root(&VolumeName::parse(name)?).await?;
         let root = root.filter(|it| was_restored(&it.root, id));
@@ -118,7 +116,7 @@ impl<W: World> Bucket<W> {
                 None => return Err(no_group(id)),
             },
         };
-        // It is done, whatever has become of the group since: an error would have it tried again.
+        // Report success even if the group has changed since: an error would cause a retry.
         Ok(match now.first().map(|it| &it.home) {
             Some(Home::Group(group)) => group.view(),
             Some(Home::Own | Home::Forming(_)) | None => {
@@ -128,7 +126,7 @@ impl<W: World> Bucket<W> {
         })
     }
 
-    /// The root with the snapshot's content, of which the map is written.
+    /// Builds the restored root and uploads its map index.
     async fn restored(
         &self,
         name: &VolumeName,
@@ -137,7 +135,7 @@ impl<W: World> Bucket<W> {
         (nonce, now_ms): (Id, u64),
     ) -> Result<Root, VolumeError> {
         let mut root = restored(&base.root, wanted, nonce, now_ms)?;
-        // And nothing is restored that cannot be read.
+        // Opening the snapshot also checks that it is readable.
         let snapshot = self.snapshot_of(name.clone(), base.clone(), &wanted.snapshot);
         let snapshot = Box::pin(snapshot).await?;
         let volume: Volume<W> = snapshot.ok_or_else(|| outrun(&base.root))?;
@@ -146,7 +144,7 @@ impl<W: World> Bucket<W> {
     }
 }
 
-/// What the restore of this id replaced is kept under it.
+/// A completed restore leaves a snapshot with its id.
 fn was_restored(root: &Root, id: Id) -> bool {
     root.snapshots.iter().any(|it| it.id == id.0)
 }
@@ -158,8 +156,8 @@ fn no_group(id: Id) -> VolumeError {
     ))
 }
 
-/// A snapshot that one member had before it came into the group is of another moment than those of the others, also if
-/// they have the same name.
+/// Checks that the snapshot has the same id in all members. Snapshots from before the group was formed may share a name
+/// but not a point in time.
 fn check_is_of_group(group: &StoredGroup, snapshot: &str) -> Result<(), VolumeError> {
     let found = |root: &Root| {
         let found = root.snapshots.iter().find(|it| it.name == snapshot);
@@ -178,9 +176,8 @@ fn check_is_of_group(group: &StoredGroup, snapshot: &str) -> Result<(), VolumeEr
 }
 
 impl<W: World> Volume<W> {
-    /// Writes the map of the snapshot, which this handle is, with the ledger of all that the volume has: what the
-    /// snapshot names is live again, and all else that `base` knows of is dead. It may be held by what is restored
-    /// over, which becomes a snapshot itself.
+    /// Writes this snapshot handle's map with a ledger for the whole volume. The snapshot's objects become live and all
+    /// others known to `base` become dead, although the pre-restore snapshot may still retain them.
     async fn restored_map(&self, base: &Stored, root: &Root) -> Result<ObjectRef, VolumeError> {
         let (reader, map, maker) = {
             let state = self.inner.state.borrow();
@@ -190,7 +187,7 @@ impl<W: World> Volume<W> {
             };
             (self.reader(&state), state.map.clone(), maker)
         };
-        // A lost part of the ledger may have listed what is live again, so nothing is said to be dead.
+        // A lost ledger chunk may have listed objects that are live again, so in that case mark nothing dead.
         let (live, is_lost) = match ledger_store::known(load_all(&reader, &map.ledger).await)? {
             Ok(table) => (table.live, map.ledger.has_gaps),
             Err(_lost) => (Vec::new(), true),
@@ -200,7 +197,7 @@ impl<W: World> Volume<W> {
         let (mut dead, has_gaps) = match ended(&reader, &base.root).await {
             Ok((dead, has_gaps)) if !is_lost => (dead, has_gaps),
             Ok(_) => (Vec::new(), true),
-            // It is restored because of that, perhaps.
+            // This damage may be the reason for the restore.
             Err(VolumeError::Damaged { .. } | VolumeError::Missing { .. }) => (Vec::new(), true),
             Err(error) => return Err(error),
         };
@@ -216,8 +213,7 @@ impl<W: World> Volume<W> {
     }
 }
 
-/// Everything of its own that a root names or knows to be dead, as if nothing named it any more; and whether
-/// there may be more.
+/// Lists all of the volume's own objects known to `root` as dead. Also returns whether the list may be incomplete.
 async fn ended<W: World>(
     reader: &Reader<W>,
     root: &Root,
@@ -279,19 +275,19 @@ fn restored(base: &Root, wanted: &Restore, nonce: Id, now_ms: u64) -> Result<Roo
     root.epoch += 1;
     root.nonce = nonce.0;
     root.content = found.content.clone();
-    // It may name again what the map did not name any more.
+    // The snapshot may reference ancestors that the current map does not.
     for named in &mut root.volumes {
         named.unnamed_from = None;
     }
     root.content.cut_seq = base.content.cut_seq + 1;
     root.content.cut_epoch = root.epoch;
     root.content.cut_time_ms = now_ms;
-    // A volume never shrinks: behind the end of the snapshot there are zeros, as there were before it grew.
+    // A volume never shrinks. Pages past the snapshot's end read as zeros.
     root.size_bytes = base.size_bytes.max(found.size_bytes);
     Ok(root)
 }
 
-/// Somebody was faster, of whom this is.
+/// The error for losing a race against the change that wrote `root`.
 pub(crate) fn outrun(root: &Root) -> VolumeError {
     if root.state == State::Open {
         return in_use(root);

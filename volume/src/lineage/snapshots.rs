@@ -1,6 +1,6 @@
-//! Snapshots: entries of the volume's root, so that one exists exactly if the published root lists it
-//! (rule 22). As an object of its own it could name what a collector, which saw the root alone, has
-//! deleted (`docs/internals/model.md`, mistake `snapshot-apart`).
+//! Snapshots are entries in the volume's root, and exist exactly when the published root lists them (rule 22). A
+//! separate snapshot object could reference data deleted by a collector that saw only the root
+//! (`docs/internals/model.md`, mistake `snapshot-apart`).
 
 use std::collections::BTreeSet;
 
@@ -11,17 +11,17 @@ use crate::format::root::{Home, LISTED_MAX, Root, SNAPSHOTS_MAX, Snapshot, Store
 use crate::store::bucket::Bucket;
 use crate::{Publish, Volume, VolumeError, VolumeName};
 
-/// A change of the list, carried by a publish. Carried twice, it changes nothing more.
+/// An idempotent change to the snapshot list, applied by a publish.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SnapshotChange {
-    /// Lists the state at the cut that the publish brings. Without effect where another snapshot has the name,
-    /// or the list is full: whoever asked looks for the id.
+    /// Snapshots the published cut. Ignored if the name is taken or the list is full, so the caller must check for `id`
+    /// afterwards.
     Take { id: Id, name: String },
-    /// Takes it off the list. Without effect where it is not there.
+    /// Deletes the snapshot if it exists.
     Drop { id: Id },
 }
 
-/// What the snapshots begin with that hold a cut for a fork until that is in the store. Nobody else may take them.
+/// Reserved name prefix of snapshots that retain a live fork's cut until the fork is stored.
 const FORK_PREFIX: &str = "live-fork.";
 
 /// The name of the snapshot that holds a cut for a fork.
@@ -29,27 +29,26 @@ pub fn fork_snapshot(child: Id) -> String {
     format!("{FORK_PREFIX}{child}")
 }
 
-/// Whether a snapshot of this name is, or would be, of a fork and not of a person.
+/// Whether this snapshot name is reserved for live forks.
 pub fn is_of_fork(name: &str) -> bool {
     name.starts_with(FORK_PREFIX)
 }
 
-/// A snapshot as others see it.
+/// Public view of a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SnapshotView {
     pub id: Id,
     pub name: String,
     pub size_bytes: u64,
-    /// Whose state it is: the write up to which it holds everything, and by whom that was published.
+    /// The last write included. The owner in `cut_epoch` published it.
     pub cut: Seq,
     pub cut_epoch: Epoch,
-    /// When it was taken, by the clock of the node that did.
+    /// Creation time, by the creating node's clock.
     pub taken: UnixTime,
 }
 
-/// Changes the lists of roots that are published together, and of which the contents are already those of the cut.
-/// `before` are the roots that they take the place of. A snapshot that a person asks for is listed by all of them or by
-/// none: of a group it is one moment, and can be restored.
+/// Applies snapshot changes to `roots`, which already hold the new cut and will replace `before`. A user snapshot is
+/// added to all group members or none, so that it is consistent and can be restored.
 pub(crate) fn apply(before: &[Stored], roots: &mut [Root], changes: &[Publish], now_ms: u64) {
     for (root, change) in roots.iter_mut().zip(changes) {
         apply_one(root, &change.snapshots, now_ms);
@@ -111,14 +110,14 @@ fn apply_one(root: &mut Root, changes: &[SnapshotChange], now_ms: u64) {
 }
 
 impl<W: World> Volume<W> {
-    /// As last read or published.
+    /// Checks the root as last read or published.
     pub fn has_snapshot(&self, id: Id) -> bool {
         let now = self.inner.state.borrow();
         now.stored.root.snapshots.iter().any(|it| it.id == id.0)
     }
 
-    /// Whether the cut of one more fork can be held, and the fork be made of it. `noted` forks are to come before it, with
-    /// no snapshot so far. Left-over ones count too: nobody knows here whether a fork elsewhere needs them.
+    /// Whether the snapshot and chain limits allow another live fork. `noted` counts queued forks that have no snapshot
+    /// yet. Leftover fork snapshots count too, because a fork on another node may need them.
     pub fn has_room_for_fork(&self, noted: usize) -> bool {
         let now = self.inner.state.borrow();
         let root = &now.stored.root;
@@ -140,7 +139,7 @@ impl<W: World> Volume<W> {
 }
 
 impl<W: World> Bucket<W> {
-    /// Opens a snapshot for reading: the volume as it was. None if the current root lists none of that name.
+    /// Opens a snapshot for reading. `None` if the current root has no snapshot of that name.
     pub async fn open_snapshot(
         &self,
         volume: &str,
@@ -152,7 +151,7 @@ impl<W: World> Bucket<W> {
         Box::pin(self.snapshot_of(name, stored, snapshot)).await
     }
 
-    /// The same of a root that was read.
+    /// Like [`Self::open_snapshot`], for a root that was already read.
     pub(crate) async fn snapshot_of(
         &self,
         name: VolumeName,

@@ -1,6 +1,5 @@
-//! Folding the tail into a run, and merging runs, beside whatever else the volume does. Objects are
-//! written here; nothing refers to them before the publish that carries the resulting [`Edit`]. One
-//! that is never carried leaves garbage, no more.
+//! Background map compaction: folds the tail into a run, and merges runs. The objects written here stay unreferenced
+//! until a publish includes the resulting [`Edit`]. An unpublished edit leaves only garbage.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::rc::Rc;
@@ -24,44 +23,41 @@ use crate::gc::ledger::{Counts, ObjectId};
 use crate::store::reader::Reader;
 use crate::{Hold, Now, Volume, VolumeError};
 
-/// A smaller leaf is carried over only where it is alone in its slot: else leaves would crumble.
+/// A smaller leaf is reused only if it is alone in its slot, to limit fragmentation.
 const CARRY_ENTRIES_MIN: usize = LEAF_ENTRIES_MAX / 4;
 
-/// Finished pieces of work on the map that wait for a publish. At the bound no more is begun.
+/// Maximum edits awaiting a publish. No new compaction starts at this limit.
 const EDITS_MAX: usize = 8;
 
-/// Stored bytes of leaves that a merge reads at a time, shared by its inputs: a leaf in a request of its own
-/// cost as many requests as there are leaves, and a round trip for each.
+/// Read-ahead budget of a merge in stored bytes, shared by its inputs. Avoids one round trip per leaf.
 pub(crate) const READ_AHEAD_BYTES: u32 = 4 << 20;
 
-/// What is left as it is.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct CompactionThresholds {
-    /// Segments and extents of the tail from which it is folded.
+    /// The tail is folded when it reaches this many segments, or `tail_extents` extents.
     pub(crate) tail_segments: usize,
     pub(crate) tail_extents: usize,
-    /// Runs of one level, beyond which they are merged.
+    /// A level is merged when it has more runs than this.
     pub(crate) level_runs: usize,
     pub(crate) hidden: Hidden,
 }
 
-/// What the tail and the runs above the oldest may hide of it, beyond which the tail is folded and all runs are merged:
-/// space that is not counted before. The largest of these counts.
+/// Limit on data in the oldest run that the tail and newer runs may shadow. Exceeding it triggers a fold and a full
+/// merge; only then is that space counted as garbage. The largest of the three limits applies.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Hidden {
     pub(crate) bytes: u64,
-    /// This share of what is live.
+    /// Divisor of the live bytes.
     pub(crate) share: u64,
-    /// So much for each entry of the oldest run: a merge writes most of them again.
+    /// Allowance per entry of the oldest run, because a merge rewrites most entries.
     pub(crate) bytes_per_entry: u64,
 }
 
-/// Of pages that became zero: a guest has said that nobody needs them, where of those that are written over it is only
-/// possible that there was something.
+/// Weight of zeroed pages in the garbage estimate. A trim explicitly frees data, while a write may replace nothing.
 const TRIMMED_WEIGHT: u64 = 4;
 
 impl CompactionThresholds {
-    /// Well before a publish must.
+    /// Compacts well before a publish would be forced to.
     pub(crate) const USUAL: Self = Self {
         tail_segments: 32,
         tail_extents: 48 << 10,
@@ -71,16 +67,16 @@ impl CompactionThresholds {
 }
 
 impl Hidden {
-    /// An entry takes about 32 bytes in the store, so a merge writes an eighth of what it may find at most.
+    /// An entry takes about 32 stored bytes, so a merge writes at most an eighth of what it may reclaim.
     ///
-    /// Looking for less than 64 MiB costs more than it finds: a PUT has the price of keeping them for two hours, and a small
-    /// volume that is written all the time would pay for several every minute.
+    /// Reclaiming less than 64 MiB does not pay: one PUT costs as much as storing that for two hours, and a small, busy
+    /// volume would issue several per minute.
     pub(crate) const USUAL: Self = Self {
         bytes: 64 << 20,
         share: 16,
         bytes_per_entry: 256,
     };
-    /// No merge of all runs for this.
+    /// Shadowed data never triggers a full merge.
     #[cfg(test)]
     pub(crate) const UNBOUNDED: Self = Self {
         bytes: u64::MAX,
@@ -97,16 +93,16 @@ impl Hidden {
 }
 
 impl<W: World> Volume<W> {
-    /// Works on the map: folds a long tail into a run, merges runs of one level that have become
-    /// many. To be called after each publish, in a task of its own: publishes go on beside it, and
-    /// a later one carries the result. Does nothing if there is nothing to do, or one call runs.
+    /// Folds a long tail into a run and merges a level that has too many runs. Call in a separate task after each
+    /// publish. Publishes continue meanwhile, and a later one includes the result. Does nothing if a compaction is
+    /// already running.
     pub async fn compact_map(&self) -> Result<(), VolumeError> {
         self.compact_beyond(CompactionThresholds::USUAL)
             .await
             .map(drop)
     }
 
-    /// True if the next publish uncovers what was hidden: space that may be worth a pass of its own.
+    /// Returns true if the next publish exposes shadowed data as garbage, which may justify a maintenance pass.
     pub(crate) async fn compact_beyond(
         &self,
         patience: CompactionThresholds,
@@ -151,13 +147,13 @@ impl<W: World> Volume<W> {
         }
     }
 
-    /// Runs that a merge is not to touch now.
+    /// Runs currently excluded from merges.
     fn aside(&self, runs: &[Rc<Run>]) -> BTreeSet<[u8; 16]> {
         self.inner.aside.of(runs, self.inner.bucket.world().now())
     }
 
-    /// A publish that must fold needs room for one more run. Merging is far ahead of this unless nobody calls
-    /// [`Volume::compact_map`], or a pass over a large map holds it up for hours: then the publish merges what came since.
+    /// Merges until there is room for the run that a publish must fold. Only has work if [`Volume::compact_map`] is not
+    /// called, or is blocked for hours by a pass over a large map. It then merges the runs added since.
     pub async fn make_room(&self) -> Result<(), VolumeError> {
         loop {
             let turn = self.inner.compacting.try_acquire().ok();
@@ -167,7 +163,7 @@ impl<W: World> Volume<W> {
             }
             if let Some(plan) = plan_merge(&runs, 1, &self.aside(&runs)) {
                 match Box::pin(self.merge(plan)).await {
-                    // It is left aside from now on.
+                    // The unreadable run is now excluded from merges.
                     Err(error) if error.is_unreadable() => {}
                     merged => merged?,
                 }
@@ -175,7 +171,7 @@ impl<W: World> Volume<W> {
                 let turn = self.inner.compacting.acquire().await;
                 drop(turn.expect("nobody closes the semaphore"));
             } else {
-                // Or somebody else has the volume, and has deleted what was of no use to him.
+                // Rule out fencing first: a new owner may have deleted runs that it no longer needs.
                 Box::pin(self.check_epoch()).await?;
                 let key = self.inner.name.root_key();
                 let what = "too many parts of its map are unreadable, so no more can be added";
@@ -192,7 +188,7 @@ impl<W: World> Volume<W> {
         Box::pin(self.merge_with(&reader, &plan, MergeInput::default(), &[])).await
     }
 
-    /// [`Volume::merge_with`] of all runs, if there are any. The caller has taken them.
+    /// [`Volume::merge_with`] for all runs, if any. The caller must have reserved them.
     pub(crate) async fn merge_all(
         &self,
         reader: &Reader<W>,
@@ -211,9 +207,8 @@ impl<W: World> Volume<W> {
         Box::pin(self.merge_with(reader, &plan, input, uploads)).await
     }
 
-    /// Merges runs, with what was moved for it into these segments. If it fails, no edit will ever bring them, nor what
-    /// was written of the run: all of it is given back. Else each try would leave as much in the store as it moved, until
-    /// the volume is given up.
+    /// Merges runs with the extents that were copied into `uploads`. On failure, deletes those segments and the partial
+    /// run. Otherwise each attempt would leak them until the volume is released.
     async fn merge_with(
         &self,
         reader: &Reader<W>,
@@ -250,14 +245,14 @@ impl<W: World> Volume<W> {
         let state = self.inner.state.borrow();
         let Now { tail, edits, .. } = &*state;
         let waiting = edits.iter().any(|edit| matches!(edit, Edit::Fold { .. }));
-        // Of a member of a group the tail is short, and a publish that folds holds up all of them.
+        // Fold early: group members have short tails, and folding during a publish delays all of them.
         let segments_max = state.stored.tail_max() / 2;
         let held = state.hold == Hold::Held;
         if !held || waiting || edits.len() >= EDITS_MAX {
             return None;
         }
         let runs = state.shape().0.runs;
-        // The last place is for a publish that must fold.
+        // The last run slot is reserved for a publish that must fold.
         if !has_room(&runs) {
             return None;
         }
@@ -265,7 +260,7 @@ impl<W: World> Volume<W> {
             || tail.extents_count() >= patience.tail_extents;
         let hides = || {
             let bytes: u64 = tail.segments().map(|it| it.object.bytes).sum();
-            // What is trimmed is no more than there is: most of what a guest trims was free before.
+            // Cap trimmed bytes at the stored size: guests mostly trim space that was already free.
             let there = state.map.ledger.totals().live_bytes.saturating_add(bytes);
             let trimmed = tail.trimmed_bytes().min(there);
             let max = hidden_bytes_max(&state, &runs, &patience);
@@ -273,7 +268,7 @@ impl<W: World> Volume<W> {
             let hidden = bytes.saturating_add(trimmed);
             bytes > 0 && hidden.saturating_add(hidden_bytes(&runs)) > max
         };
-        // Where no merge can uncover it, each publish would add a run for nothing.
+        // While a full merge is impossible, folding would add a useless run per publish.
         let hides = self.aside(&runs).is_empty() && hides();
         (long || hides).then(|| FoldWork {
             segments: tail.segments().copied().collect(),
@@ -284,7 +279,7 @@ impl<W: World> Volume<W> {
     }
 }
 
-/// For one more.
+/// Whether another run fits without using the last slot.
 fn has_room(runs: &[Rc<Run>]) -> bool {
     runs.len() + 1 < RUNS_MAX
 }
@@ -300,7 +295,7 @@ struct FoldWork {
     segments: Vec<TailSegment>,
     extents: Vec<Extent>,
     zeros: Zeros,
-    /// It may hide as much as is worth a look, also of its own older segments.
+    /// The tail may shadow enough data, including its own older segments, to be worth reclaiming.
     hides: bool,
 }
 
@@ -333,18 +328,18 @@ pub(crate) async fn fold<W: World>(
     Ok(written)
 }
 
-/// What a merge takes in beside the runs.
+/// Merge inputs other than the runs.
 #[derive(Debug, Default)]
 pub(crate) struct MergeInput {
     /// Newer than all runs, in order of address.
     pub(crate) moved: Vec<Extent>,
-    /// Parts of which no leaf is carried over.
+    /// Parts whose leaves must be rewritten.
     pub(crate) stale_parts: BTreeSet<ObjectId>,
-    /// Volumes of whose parts none is.
+    /// Volumes whose leaves must be rewritten.
     pub(crate) stale_volumes: BTreeSet<Id>,
 }
 
-/// Writes the union of runs as one. Holds a directory and a leaf per input, and [`READ_AHEAD_BYTES`].
+/// Merges runs into one. Memory use is one directory and one leaf per input, plus [`READ_AHEAD_BYTES`].
 async fn merge<W: World>(
     reader: &Reader<W>,
     maker: Maker<W>,
@@ -379,7 +374,7 @@ async fn merge<W: World>(
             let head = cursor.head(carries, zeros).await;
             heads.push(head.inspect_err(|error| cursor.blame(aside, error))?);
         }
-        // First, so that it is the newest; and as the last of the inputs it has no number of a run.
+        // Moved extents are the newest input, so they go first. Head `i` then belongs to cursor `i - 1`.
         heads.insert(0, moved.front().map_or(Head::Done, |it| Head::Extent(*it)));
         match decide(&heads) {
             Step::Finished => {
@@ -404,7 +399,7 @@ async fn merge<W: World>(
     }
 }
 
-/// Drops what lies before a page.
+/// Drops everything before page `to`.
 fn pass(extents: &mut VecDeque<Extent>, to: u64) {
     while let Some(extent) = extents.pop_front() {
         if let Some(left) = Head::Extent(extent).after(to) {
@@ -414,7 +409,7 @@ fn pass(extents: &mut VecDeque<Extent>, to: u64) {
     }
 }
 
-/// A place in a run.
+/// A read position in a run.
 #[derive(Debug)]
 pub(crate) struct Cursor<'a, W: World> {
     reader: &'a Reader<W>,
@@ -422,19 +417,19 @@ pub(crate) struct Cursor<'a, W: World> {
     next_part: usize,
     rows: VecDeque<LeafRow>,
     extents: VecDeque<Extent>,
-    /// Stored bytes from the leaf that was read last, as many as `ahead_max` allows.
+    /// Read-ahead buffer, starting at the last leaf fetched and limited by `ahead_max`.
     ahead: Option<Ahead>,
     ahead_max: u32,
     /// Leaves before this page are not read at all.
     from: u64,
     /// Everything before this page is in the result.
     done: u64,
-    /// What the run named and was passed by. All of it has been read, also what is hidden: else nobody would know
-    /// that it was the last that named something.
+    /// Negative counts for the references consumed so far. Shadowed leaves are read too, because they may hold the last
+    /// reference to an object.
     left: Counts,
 }
 
-/// A stretch of an object that holds leaves.
+/// A buffered byte range of a part object.
 #[derive(Debug)]
 struct Ahead {
     object: ObjectName,
@@ -467,7 +462,7 @@ impl<'a, W: World> Cursor<'a, W> {
         }
     }
 
-    /// The same for who has no use for what lies before a page. It does not know all that it passed by.
+    /// Starts the cursor at page `from`. Skipped leaves are not counted in `left`.
     pub(crate) fn from(self, from: u64) -> Self {
         let next_part = self.run.parts.partition_point(|part| part.end <= from);
         Self {
@@ -478,13 +473,13 @@ impl<'a, W: World> Cursor<'a, W> {
         }
     }
 
-    /// Reading its run has failed.
+    /// Records a failure to read this run.
     fn blame(&self, aside: &ReservedRuns, error: &VolumeError) {
         let now = self.reader.bucket.world().now();
         aside.failed(self.run, error, now);
     }
 
-    /// `carries` says which leaves may be carried over as they are.
+    /// Peeks at the next extent or leaf. `carries` selects the leaves that may be reused unchanged.
     pub(crate) async fn head(
         &mut self,
         carries: impl Fn(&LeafRow) -> bool,
@@ -498,7 +493,7 @@ impl<'a, W: World> Cursor<'a, W> {
                 return Ok(Head::Done);
             };
             if row.pages.start.0 < self.done {
-                // Newer extents reach into it, or hide all of it.
+                // Newer extents shadow part or all of the leaf.
                 self.load().await?;
                 continue;
             }

@@ -1,5 +1,5 @@
-//! The two lower levels of a run: leaves of extents, and the directory of a part object that lists
-//! its leaves. Pure: bytes to structs and back. `docs/format/map.md`.
+//! The two lower levels of a run: leaves of extents, and the directory that lists a part object's leaves. Pure:
+//! encoding and decoding only. See `docs/format/map.md`.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -12,29 +12,27 @@ use crate::format::container::{Frame, Hash, INDEX_FRAME, Kind, OBJECT_BYTES_MAX,
 use crate::format::extent::{Extent, ObjectName, VOLUME_PAGES_MAX};
 use crate::format::row::{self, ROW_BYTES};
 
-/// Entries of one leaf at most.
 pub(crate) const LEAF_ENTRIES_MAX: usize = 2048;
-/// Plain bytes of a leaf at most: as a frame, so that leaves can be kept where frames are.
+/// Maximum decoded leaf size. Equals the frame limit, so that leaves can be cached like frames.
 pub(crate) const LEAF_BYTES_MAX: usize = 128 << 10;
-/// A leaf's entries all start in one such stretch of addresses: 64 MiB.
+/// All entries of a leaf start within one aligned 64 MiB slot.
 pub(crate) const SLOT_PAGES: u64 = (64 << 20) / blockcache::PAGE_BYTES;
-/// Leaves that one part lists at most.
 pub(crate) const PART_LEAVES_MAX: usize = 1024;
 
 const LEAF_HEADER_BYTES: usize = 8;
 const OBJECT_BYTES: usize = 40;
 const LEAF_ROW_BYTES: usize = 56;
-/// Rows of one stride of a leaf in memory, on average and at least.
+/// Minimum average number of rows per stride of an in-memory leaf.
 const STRIDE_ROWS: u64 = 4;
 const HAS_ZEROS: u8 = 1;
 
-/// A leaf in memory: its plain bytes, checked once.
+/// A decoded leaf in memory, validated once.
 #[derive(Debug, Default)]
 pub(crate) struct Leaf {
     segments: Vec<ObjectName>,
     rows: Vec<u8>,
-    /// From the first row on, in strides of `1 << stride_bits` pages: how many rows start before each. To halve all rows would miss the
-    /// processor's caches ten times for each run, which was a sixth of a hot read.
+    /// Search index: the number of rows that start before each stride of `1 << stride_bits` pages, from `first`. A
+    /// binary search of all rows would cost ten CPU cache misses per run, a sixth of a hot read.
     strides: Vec<u32>,
     stride_bits: u32,
     first: u64,
@@ -89,7 +87,7 @@ impl Leaf {
         self.rows.len() / ROW_BYTES
     }
 
-    /// Memory that it takes.
+    /// Memory footprint.
     pub(crate) fn bytes(&self) -> usize {
         size_of::<Self>()
             + self.rows.len()
@@ -106,12 +104,12 @@ impl Leaf {
         row::get(&self.rows()[at], segment).expect("checked when the leaf was parsed")
     }
 
-    /// What it says of the pages, in order of address, cut to them.
+    /// The extents that overlap `pages`, clipped to it, in address order.
     pub(crate) fn within(&self, pages: PageRange) -> impl Iterator<Item = Extent> {
         self.numbered_within(pages).map(|(_, extent)| extent)
     }
 
-    /// The same, each with its number in the leaf.
+    /// Like [`Self::within`], with each extent's row index.
     pub(crate) fn numbered_within(
         &self,
         pages: PageRange,
@@ -135,13 +133,13 @@ impl Leaf {
     }
 }
 
-/// The rows of a leaf that are about some pages, without the table of the objects that they name: of a large volume that was written at
-/// random that is half of the leaf, and most runs have no row for a page.
+/// The rows of a leaf that overlap a page range, without the object table. On a large, randomly written volume that
+/// table is half of the leaf, and most runs have no row for a given page.
 #[derive(Debug)]
 pub(crate) struct Excerpt<'a>(Vec<&'a [u8; ROW_BYTES]>);
 
 impl<'a> Excerpt<'a> {
-    /// Of rows among which they are. None if one makes no sense.
+    /// Selects the rows that overlap `pages`. `None` if any row is invalid.
     pub(crate) fn new(rows: &'a [u8], pages: PageRange) -> Option<Self> {
         let mut met = Vec::new();
         for row in rows.as_chunks().0 {
@@ -151,14 +149,14 @@ impl<'a> Excerpt<'a> {
         Some(Self(met))
     }
 
-    /// The bytes of the leaf that have their objects, if they name any.
+    /// The leaf's byte range that holds the object table entries of these rows, if they have any.
     pub(crate) fn objects(&self) -> Option<Range<usize>> {
         let numbers = self.0.iter().map(|it| row::segment(it));
         let starts = numbers.filter(|it| *it != row::ZERO).map(object_at);
         Some(starts.clone().min()?..starts.max()? + OBJECT_BYTES)
     }
 
-    /// With those bytes, as a leaf.
+    /// Builds a leaf from the rows and the bytes at [`Self::objects`].
     pub(crate) fn leaf(&self, objects: &[u8]) -> Option<Leaf> {
         let from = self.objects().unwrap_or_default().start;
         let object = |number| {
@@ -185,7 +183,7 @@ impl<'a> Excerpt<'a> {
     }
 }
 
-/// Where in a leaf the object of this number is.
+/// Byte offset of an object table entry in a leaf.
 fn object_at(number: u16) -> usize {
     LEAF_HEADER_BYTES + usize::from(number) * OBJECT_BYTES
 }
@@ -212,13 +210,13 @@ impl LeafBuilder {
         self.extents.is_empty()
     }
 
-    /// False if a leaf must end before an extent that starts there.
+    /// Whether page `start` is in the current leaf's slot. If not, its extent needs a new leaf.
     pub(crate) fn same_slot(&self, start: u64) -> bool {
         let first = self.extents.first();
         first.is_some_and(|(first, _)| first.start() / SLOT_PAGES == start / SLOT_PAGES)
     }
 
-    /// Takes the extent, or gives it back because a new leaf must begin with it.
+    /// Appends the extent, or returns it if it must start a new leaf.
     pub(crate) fn push(&mut self, extent: Extent) -> Result<(), Extent> {
         let end = self.extents.last().map_or(0, |(last, _)| last.end());
         assert!(end <= extent.start(), "extents of a leaf come in order");
@@ -245,7 +243,7 @@ impl LeafBuilder {
         number
     }
 
-    /// The leaf so far, and starts the next one. None if it is empty.
+    /// Finishes the current leaf and resets the builder. `None` if it is empty.
     pub(crate) fn take(&mut self) -> Option<LeafBody> {
         let (first, last) = (self.extents.first()?.0, self.extents.last()?.0);
         let entries = u32::try_from(self.extents.len()).expect("bounded");
@@ -278,7 +276,7 @@ impl LeafBuilder {
     }
 }
 
-/// Some thousand extents at most, in order of address and from anywhere, as [`Leaf::parse`] reads them.
+/// Encodes up to a few thousand sorted extents for [`Leaf::parse`], ignoring slot boundaries.
 pub(crate) fn encode(extents: impl Iterator<Item = Extent>) -> Vec<u8> {
     let mut all = LeafBuilder::default();
     for extent in extents {
@@ -288,8 +286,8 @@ pub(crate) fn encode(extents: impl Iterator<Item = Extent>) -> Vec<u8> {
     all.encode()
 }
 
-/// Where a leaf is. It may be in another object than the part that lists it: a merge carries leaves
-/// over that nothing newer or older overlaps.
+/// A leaf's location. It may be outside the part that lists it, because a merge reuses leaves that no other input
+/// overlaps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct LeafRow {
     pub(crate) pages: PageRange,
@@ -415,7 +413,7 @@ impl Directory {
         size_of::<Self>() + self.leaves.capacity() * size_of::<LeafRow>()
     }
 
-    /// The leaves that meet the pages.
+    /// The leaves that overlap `pages`.
     pub(crate) fn within(&self, pages: PageRange) -> &[LeafRow] {
         let from = self
             .leaves

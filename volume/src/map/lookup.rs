@@ -1,8 +1,8 @@
-//! Where pages are: the tail over the runs, newest first.
+//! Resolves pages to extents by searching the tail and then the runs, newest first.
 //!
-//! For each stretch of addresses everything that may be needed is read in two rounds (directories,
-//! then leaves), each in parallel: a cold look-up costs two round trips, however many runs there are. A short one is tried
-//! [`from_memory`] first, which asks no run about pages that a newer one knows.
+//! Each address window is read in two rounds of parallel requests (directories, then leaves), so a cold lookup costs
+//! two round trips regardless of the number of runs. Short lookups first try [`from_memory`], which skips older runs
+//! for pages that a newer run covers.
 
 use std::rc::Rc;
 
@@ -18,20 +18,21 @@ use crate::VolumeError;
 use crate::format::extent::Extent;
 use crate::store::reader::Reader;
 
-/// Reads in flight of one look-up or one open.
+/// Maximum concurrent reads per lookup or open.
 pub(crate) const READS_MAX: usize = 16;
-/// Addresses that one round of reads is about: bounds the leaves held at once. 16 MiB.
+/// Address range per round of reads (16 MiB). Bounds the leaves held at once.
 pub(crate) const WINDOW_PAGES: u64 = (16 << 20) / blockcache::PAGE_BYTES;
-/// Of a look-up for which it costs more to prepare rounds of reads, or to read a whole leaf, than to copy the pages.
+/// Up to this size, setting up parallel reads or reading a whole leaf costs more than copying the pages.
 pub const SHORT_LOOKUP_PAGES_MAX: u64 = 32;
 
-/// Leaves of one run that meet a window, in order.
+/// Leaves of one run that overlap a window, in order.
 type Leaves = Vec<(LeafRow, Rc<Leaf>)>;
 
-/// Takes the next extent of a look-up, or ends it.
+/// Callback for each extent found. Returns `None` to stop the lookup.
 type Found<'a> = &'a mut dyn FnMut(Extent) -> Option<()>;
 
-/// The extents of these pages in order, zeros too. None if that ends before the last one, as it does at a node that is not in memory.
+/// Passes the extents of `pages` to `found` in order, including zeros. `None` if `found` stops early or a node is not
+/// in memory.
 pub(crate) fn from_memory(
     nodes: &Nodes,
     (tail, runs): (&Tail, &[Rc<Run>]),
@@ -42,7 +43,7 @@ pub(crate) fn from_memory(
     descend(nodes, runs, rest, found)
 }
 
-/// The same of runs alone.
+/// Like [`from_memory`], without the tail.
 fn descend(nodes: &Nodes, runs: &[Rc<Run>], pages: PageRange, found: Found<'_>) -> Option<()> {
     if pages.is_empty() {
         return Some(());
@@ -65,7 +66,7 @@ fn descend(nodes: &Nodes, runs: &[Rc<Run>], pages: PageRange, found: Found<'_>) 
     descend(nodes, older, rest, found)
 }
 
-/// Each of `newer`, and before it what `older` say of the gap. Returns the pages behind the last.
+/// Emits each extent of `newer`, filling the gap before it from `older`. Returns the pages after the last extent.
 fn over(
     nodes: &Nodes,
     newer: impl Iterator<Item = Extent>,
@@ -86,7 +87,7 @@ fn over(
     Some(pages)
 }
 
-/// Completes `known` (in order, disjoint, within `wanted`) by what the runs say, and by zeros.
+/// Fills the gaps in `known` (sorted, disjoint, within `wanted`) from the runs, and the rest with zeros.
 pub(crate) async fn complete<W: World>(
     reader: &Reader<W>,
     runs: &[Rc<Run>],
@@ -97,7 +98,7 @@ pub(crate) async fn complete<W: World>(
     while let Some((first, last)) = holes.first().zip(holes.last()) {
         let (from, end) = (first.start.0, last.end.0);
         let window = match first_part(runs, from) {
-            // No run says anything from here on.
+            // No run covers any page from here on.
             None => PageRange::new(from, end),
             Some(at) if at > from => PageRange::new(from, at.min(end)),
             Some(_) => PageRange::new(from, (from + WINDOW_PAGES).min(end)),
@@ -111,7 +112,7 @@ pub(crate) async fn complete<W: World>(
     Ok(known)
 }
 
-/// Adds what somebody else knows of the pages that are not known (in order, disjoint, within `wanted`).
+/// Adds the extents that `said` returns for the gaps in `known` (sorted, disjoint, within `wanted`).
 pub(crate) fn add<I: IntoIterator<Item = Extent>>(
     wanted: &[PageRange],
     known: &mut Vec<Extent>,
@@ -142,12 +143,12 @@ async fn resolve<W: World>(
         }
         holes = left;
     }
-    // What nobody knows was never written.
+    // Pages that no run covers read as zeros.
     known.extend(holes.into_iter().map(|pages| Extent { pages, spot: None }));
     Ok(())
 }
 
-/// Per run, newest first, the leaves that meet any of the holes.
+/// The leaves that overlap any hole, per run, newest first.
 pub(crate) async fn leaves<W: World>(
     reader: &Reader<W>,
     runs: &[Rc<Run>],
@@ -204,7 +205,7 @@ fn first_part(runs: &[Rc<Run>], from: u64) -> Option<u64> {
     starts.min()
 }
 
-/// The pages of these stretches that no extent (in order, disjoint, each within one of them) covers.
+/// The parts of `wanted` not covered by `known` (sorted, disjoint, each within one wanted range).
 fn gaps(wanted: &[PageRange], known: &[Extent]) -> Vec<PageRange> {
     let (mut gaps, mut known) = (Vec::new(), known.iter().peekable());
     for pages in wanted {

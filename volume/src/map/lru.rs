@@ -1,13 +1,13 @@
-//! A map bounded by bytes that forgets what was not used for longest.
+//! An LRU cache bounded by size in bytes.
 
 use std::fmt;
 use std::hash::Hash;
 
 use lru::LruCache;
 
-/// Least recently used goes first. Nothing depends on the order of its hashes.
+/// Deterministic: behavior does not depend on hash order.
 pub(crate) struct Lru<K, V> {
-    /// With the bytes of each.
+    /// Each value with its size in bytes.
     entries: LruCache<K, (V, usize)>,
     bytes: usize,
     bytes_max: usize,
@@ -27,7 +27,7 @@ impl<K: Hash + Eq + Copy, V: Clone> Lru<K, V> {
         self.bytes
     }
 
-    /// Whether so many more bytes would push nothing out.
+    /// Whether `bytes` more would fit without eviction.
     pub(crate) fn has_room(&self, bytes: usize) -> bool {
         self.bytes + bytes <= self.bytes_max
     }
@@ -36,7 +36,7 @@ impl<K: Hash + Eq + Copy, V: Clone> Lru<K, V> {
         self.entries.get(&key).map(|(value, _)| value.clone())
     }
 
-    /// Keeps a value, unless it alone is more than may be kept.
+    /// Inserts a value, unless it exceeds the whole capacity.
     pub(crate) fn put(&mut self, key: K, value: V, bytes: usize) {
         self.bytes -= self.entries.pop(&key).map_or(0, |(_, bytes)| bytes);
         if bytes > self.bytes_max {

@@ -1,14 +1,13 @@
-//! Merging runs, decided one step at a time. Pure: who acts on the steps is `compact.rs`.
+//! Decides a merge of runs one step at a time. Pure: `compact.rs` executes the steps.
 //!
-//! Each input is a cursor that shows its head: an extent, or a whole leaf that is not in memory. A
-//! leaf that no other input overlaps is carried over by reference; else it is loaded, and its
-//! extents come out one by one, the newest input first where several say something.
+//! Each input is a cursor whose head is an extent or an unloaded leaf. A leaf that no other input overlaps is carried
+//! over by reference. Otherwise it is loaded and its extents are emitted one by one. The newest input wins an overlap.
 
 use blockcache::PageRange;
 
 use crate::format::extent::Extent;
 
-/// What the next of an input is.
+/// An input's next item.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Head {
     Done,
@@ -30,8 +29,8 @@ pub(crate) enum Step {
     Carry(usize),
     /// The input's next leaf must be read.
     Load(usize),
-    /// The extent is part of the result. All inputs move on to its end: they drop what lies before
-    /// it, and never show a leaf that begins there.
+    /// The extent is part of the result. All inputs must advance to its end, and never again offer an extent or leaf
+    /// that starts before that page.
     Emit(Extent),
 }
 
@@ -44,7 +43,7 @@ impl Head {
         }
     }
 
-    /// What is left of an extent after all up to `to` is done.
+    /// The part of an extent from page `to` on.
     pub(crate) fn after(self, to: u64) -> Option<Extent> {
         match self {
             Self::Extent(extent) if extent.start() >= to => Some(extent),
@@ -62,7 +61,7 @@ pub(crate) fn decide(heads: &[Head]) -> Step {
             .enumerate()
             .filter_map(|(i, h)| Some((i, h.start()?)))
     };
-    // The first of equals, so the newest: min_by_key keeps it.
+    // On a tie, `min_by_key` returns the first, which is the newest.
     let Some((winner, start)) = starts().min_by_key(|(_, start)| *start) else {
         return Step::Finished;
     };
@@ -74,7 +73,7 @@ pub(crate) fn decide(heads: &[Head]) -> Step {
             None | Some(_) => Step::Load(winner),
         },
         Head::Extent(extent) => {
-            // A leaf begins with an extent, so a newer one cuts at its start, loaded or not.
+            // A leaf starts with an extent, so a newer leaf truncates this extent without being loaded.
             let newer = starts()
                 .take_while(|(i, _)| *i < winner)
                 .map(|(_, start)| start);
@@ -118,7 +117,7 @@ mod tests {
         }
     }
 
-    /// Disjoint extents of one run, cut in leaves.
+    /// Disjoint extents of one run, split into leaves.
     fn any_run(run: u8) -> impl Strategy<Value = Vec<Vec<Extent>>> {
         let step = (0_u64..6, 1_u8..6, any::<bool>());
         (prop::collection::vec(step, 0..12), 1_usize..4).prop_map(move |(steps, leaf)| {

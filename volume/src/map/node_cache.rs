@@ -1,5 +1,5 @@
-//! Directories and leaves of maps: from memory, else from the SSD ([`ssd`]), else from the store. One bounded cache for all volumes of a
-//! shard, where misses for the same node join.
+//! A bounded cache of map nodes (directories and leaves), shared by all volumes of a shard. Reads try memory, then the
+//! SSD ([`ssd`]), then the store. Concurrent misses for one node share a read.
 
 mod search;
 mod ssd;
@@ -25,46 +25,47 @@ use crate::format::container::{INDEX_FRAME, Kind};
 use crate::store::reader::{Reader, Volumes};
 use ssd::OnSsd;
 
-/// Memory for directories and leaves, per shard. Beyond it, the least recently used are read again.
+/// Memory limit for nodes, per shard, enforced by LRU eviction.
 pub(crate) const NODES_BYTES_MAX: usize = 24 << 20;
 
-/// What a node takes beside its own bytes, about: its key, its places in a list and a table, and its allocations. Most of the memory of
-/// one that has a few extents, as those of thinly written volumes do.
+/// Approximate overhead per node: key, LRU list and table entries, and allocations. Dominates for the small nodes of
+/// sparse volumes.
 const ENTRY_BYTES: usize = 3 * size_of::<(Key, Node)>();
 
-/// A part up to this long comes whole with its directory: that takes a tenth of the round trip that its leaves would.
+/// A part up to this size is fetched whole with its directory, which costs a tenth of the round trip it saves.
 const WHOLE_BYTES_MAX: u32 = 256 << 10;
 
-/// Whole nodes that are read from the SSD at a time; more wait.
+/// Maximum concurrent reads of whole nodes from the SSD. Further reads wait.
 const SSD_READS_MAX: usize = 16;
-/// Nodes that are on their way to the SSD. One that comes beyond them does not get there.
+/// Maximum node writes in flight to the SSD. Further writes are dropped.
 const SSD_WRITES_MAX: usize = 64;
 /// A shorter leaf is read from the SSD as a whole.
 const EXCERPT_FROM_BYTES: u32 = 12 << 10;
-/// While the memory is full, one in so many short look-ups brings its leaf there: those that are wanted most get in by and by.
+/// While memory is full, one in this many short lookups caches its whole leaf, so hot leaves are eventually admitted.
 const WHOLE_ONE_IN: u64 = 61;
 
-/// A node by what refers to it: object, frame, and what it was checked against.
+/// Object id, frame number, and the values that the node was validated against.
 type Key = (Id, u32, Option<Checked>);
-/// The hash of its bytes, its first page and its end, its plain bytes and its entries: who names it as anything else is not given it unchecked.
+/// Hash, first page, end page, decoded size and entry count. A reference with other values misses the cache, so it
+/// cannot bypass validation.
 type Checked = ([u8; 16], u64, u64, u32, u32);
 
 #[derive(Clone, Debug)]
 enum Node {
     Directory(Rc<Directory>),
     Leaf(Rc<Leaf>),
-    /// What lies before the directory of a short part, as it is stored.
+    /// The stored bytes that precede a small part's directory.
     Leaves(Bytes),
 }
 
 #[derive(Debug)]
 pub(crate) struct Nodes {
     kept: RefCell<Lru<Key, Node>>,
-    /// Being read. Whoever else wants one waits until the semaphore is closed.
+    /// Reads in flight. Other readers of the node wait until its semaphore is closed.
     flights: RefCell<BTreeMap<Key, Rc<Semaphore>>>,
     ssd_reads: Semaphore,
     ssd_writes: Arc<Semaphore>,
-    /// Look-ups so far for which an excerpt would do.
+    /// Number of lookups so far that qualified for an excerpt.
     excerpts: Cell<u64>,
 }
 
@@ -84,7 +85,7 @@ impl Nodes {
         self.kept.borrow().bytes()
     }
 
-    /// If it is in memory.
+    /// The directory, if it is in memory.
     pub(crate) fn directory_now(&self, part: &Part) -> Option<Rc<Directory>> {
         match self.kept.borrow_mut().get(directory_key(part))? {
             Node::Directory(directory) => Some(directory),
@@ -99,7 +100,7 @@ impl Nodes {
     ) -> Result<Rc<Directory>, VolumeError> {
         match self.directory_now(part) {
             Some(directory) => Ok(directory),
-            // Boxed, or each look-up would carry the memory for it.
+            // Boxed to keep every lookup's future small.
             None => Box::pin(self.load_directory(reader, part)).await,
         }
     }
@@ -132,7 +133,7 @@ impl Nodes {
         Ok(directory)
     }
 
-    /// Its plain bytes.
+    /// Fetches a directory's decoded bytes. For a small part, also caches the stored leaves.
     async fn fetch_directory<W: World>(
         &self,
         reader: &Reader<W>,
@@ -152,8 +153,8 @@ impl Nodes {
         reader.open(reference.target(Kind::MapPart), stored).await
     }
 
-    /// A directory for who walks through a whole run, and it is not kept. Most such runs are about to be replaced: a volume that
-    /// is only written would fill the whole bound with dead directories.
+    /// Reads a directory for a full scan of a run, without caching it. Most scanned runs are about to be replaced, so a
+    /// write-only volume would fill the cache with dead directories.
     pub(crate) async fn directory_in_passing<W: World>(
         &self,
         reader: &Reader<W>,
@@ -166,7 +167,7 @@ impl Nodes {
         parse_directory(reader, part, &plain)
     }
 
-    /// If it is in memory.
+    /// The leaf, if it is in memory.
     pub(crate) fn leaf_now(&self, row: &LeafRow) -> Option<Rc<Leaf>> {
         match self.kept.borrow_mut().get(leaf_key(row))? {
             Node::Leaf(leaf) => Some(leaf),
@@ -174,8 +175,8 @@ impl Nodes {
         }
     }
 
-    /// The leaf, or as much of it as is about these pages. Where the maps outgrow the memory, each read of a page would else cost
-    /// twenty of each run.
+    /// The leaf, or an excerpt that covers `pages`. Without excerpts, once maps outgrow memory, reading one page would
+    /// read twenty pages of map per run.
     pub(crate) async fn leaf_about<W: World>(
         &self,
         reader: &Reader<W>,
@@ -185,7 +186,7 @@ impl Nodes {
         if let Some(leaf) = self.leaf_now(row) {
             return Ok(leaf);
         }
-        // Both boxed, or each look-up would carry the memory for them.
+        // Both are boxed to keep every lookup's future small.
         if self.prefers_excerpt(row, pages)
             && let Some(ssd) = on_ssd(reader, &leaf_key(row))
             && let Some(excerpt) = Box::pin(ssd.excerpt(row, pages)).await
@@ -216,7 +217,7 @@ impl Nodes {
     ) -> Result<Rc<Leaf>, VolumeError> {
         let key = leaf_key(row);
         let (ssd, brought) = (on_ssd(reader, &key), self.brought(row));
-        // What is here does not stand in line behind what the store is asked for.
+        // Locally available leaves do not queue behind store requests.
         let line = (ssd.is_none() && brought.is_none()).then_some(&*reader.volumes);
         let _right = match self.seen(key, line).await {
             Ok(Node::Leaf(leaf)) => return Ok(leaf),
@@ -238,7 +239,7 @@ impl Nodes {
         Ok(leaf)
     }
 
-    /// A node of so many plain bytes. Whatever is wrong with it there, the store is asked.
+    /// Reads a node from the SSD. Returns `None` on any failure, so that the caller falls back to the store.
     async fn read_ssd<W: World, T>(
         &self,
         ssd: Option<OnSsd<W>>,
@@ -250,7 +251,8 @@ impl Nodes {
         parse(&ssd.read(0..plain_bytes as usize).await?).ok()
     }
 
-    /// The nodes of these pages count as read on the SSD. Those that are used most never leave the memory, and would be the first to go there.
+    /// Marks the nodes of `pages` as recently read on the SSD. The hottest nodes are always served from memory, so the
+    /// SSD would otherwise evict them first.
     pub(crate) fn renew<W: World>(&self, cache: &Cache<W>, runs: &[Rc<Run>], pages: PageRange) {
         for part in runs.iter().flat_map(|run| run.within(pages)) {
             let directory = self.directory_now(part);
@@ -276,14 +278,15 @@ impl Nodes {
         Some(leaves.slice_ref(stored))
     }
 
-    /// The node if it is here, or once somebody else has read it; else the right to read it. After
-    /// one wait in vain (an error, or it did not fit) everybody reads for himself: a queue of
-    /// failing reads one after another would take for ever.
+    /// Returns the cached node, waiting for a read in flight if there is one, or else the right to read it. After one
+    /// unsuccessful wait (the read failed or the node did not fit), each waiter reads independently, because
+    /// serializing failing reads would take too long.
     ///
-    /// Who waits for a turn of `line` has no flight yet, or a quiet fork would stand in the line of a flooding one.
+    /// A read is registered only after it has a permit from `line`. Otherwise a quiet fork could wait in the queue of a
+    /// saturated one.
     async fn seen<'a>(&'a self, key: Key, line: Option<&'a Volumes>) -> Result<Node, Right<'a>> {
         let (mut turn, mut has_waited) = (None, false);
-        // Two turns and one flight at most.
+        // Waits at most twice for a permit and once for another read.
         loop {
             if let Some(node) = self.kept.borrow_mut().get(key) {
                 return Ok(node);
@@ -307,10 +310,10 @@ impl Nodes {
     }
 }
 
-/// What is held while a node is read.
+/// Guards held while a node is read.
 type Right<'a> = (Option<Landing<'a>>, Option<SemaphorePermit<'a>>);
 
-/// Ends a flight also when its future is dropped half-way.
+/// Unregisters a read in flight and wakes its waiters, even on cancellation.
 #[derive(Debug)]
 struct Landing<'a> {
     nodes: &'a Nodes,
@@ -353,7 +356,7 @@ fn leaf_key(row: &LeafRow) -> Key {
     (row.object.id, row.number, Some(checked))
 }
 
-/// For who counted on the SSD, and has to ask the store after all.
+/// Acquires a store read permit, if `is_due`, after an SSD read failed.
 async fn late_turn<W: World>(reader: &Reader<W>, is_due: bool) -> Option<SemaphorePermit<'_>> {
     Some(is_due.then(|| reader.volumes.turn())?.await)
 }
@@ -373,7 +376,7 @@ fn parse_directory<W: World>(
     Ok(Rc::new(directory))
 }
 
-/// The plain bytes of a leaf. One that was `brought` and damaged on its way is asked for again.
+/// Fetches a leaf's decoded bytes. Uses the prefetched copy in `brought` unless it is corrupt.
 async fn fetch_leaf<W: World>(
     reader: &Reader<W>,
     row: &LeafRow,
@@ -387,7 +390,7 @@ async fn fetch_leaf<W: World>(
     reader.frame(row.target()).await
 }
 
-/// A leaf of which the stored bytes are here.
+/// Decodes and validates a leaf from its stored bytes.
 pub(crate) async fn open_leaf<W: World>(
     reader: &Reader<W>,
     row: &LeafRow,
