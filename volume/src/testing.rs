@@ -1,5 +1,5 @@
-//! A world for the unit tests of volumes: an object store in memory that counts, fails and lies on
-//! demand; time that passes when somebody sleeps; chance from a counter. No disk, no sockets.
+//! A `World` for volume unit tests: an in-memory store with request counts and fault injection, a clock that advances
+//! on sleep, and deterministic randomness. It has no disk or sockets.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
@@ -38,7 +38,7 @@ impl TestWorld {
         }))
     }
 
-    /// Runs until the future is done; panics if it waits for something that never comes.
+    /// Runs the future to completion. Panics on deadlock.
     pub(crate) fn run<T: 'static>(&self, work: impl Future<Output = T> + 'static) -> T {
         let result = Rc::new(RefCell::new(None));
         let slot = Rc::clone(&result);
@@ -174,18 +174,17 @@ impl Stream for None {
     }
 }
 
-/// What the next request of a kind meets.
+/// A fault injected into the next request of a kind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Fault {
-    /// Nothing.
     None,
-    /// It has no effect, and fails so.
+    /// The request fails without taking effect.
     Before(StoreErrorKind),
-    /// The same as a temporary failure, and the store asks to be left alone for so long.
+    /// The request fails transiently with this `Retry-After` delay.
     Asks(Duration),
-    /// It takes effect, and fails so.
+    /// The request takes effect but reports failure.
     After(StoreErrorKind),
-    /// It fails so, and takes effect right before the next request of the kind.
+    /// The request reports failure, then takes effect just before the next request of its kind.
     Late(StoreErrorKind),
 }
 
@@ -200,7 +199,7 @@ pub(crate) struct Counts {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct TestStore(Rc<RefCell<Objects>>);
 
-/// What somebody else makes of an object.
+/// A concurrent writer's change to an object.
 type Change = fn(&[u8]) -> Vec<u8>;
 
 #[derive(Debug, Default)]
@@ -215,18 +214,18 @@ struct Objects {
     meanwhile: Option<Change>,
 }
 
-/// What a store that will not do gets wrong.
+/// A persistent misbehaviour of the store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Flaw {
     /// Any put succeeds.
     IgnoresConditions,
-    /// A create is exact; a replace is not.
+    /// Preconditions are enforced on create but not on replace.
     IgnoresIfMatch,
-    /// A replace is exact where there is something, and else a create.
+    /// Replacing an absent object creates it.
     CreatesAbsent,
-    /// A replace is told that its condition failed, whatever it says.
+    /// Every replace fails its precondition.
     RefusesIfMatch,
-    /// Who reads is told other versions than who writes.
+    /// Reads and writes report different ETags.
     RenamesVersions,
     /// Lists show nothing.
     ListsLate,
@@ -234,9 +233,9 @@ pub(crate) enum Flaw {
     ReadsLate,
     /// A read of a part returns the whole object.
     IgnoresRanges,
-    /// No flaw: a part that the object does not have in full is refused, as S3 does.
+    /// Valid behaviour: a range that extends beyond the object is refused, as with S3.
     RefusesBeyond,
-    /// Nor this: what is read may be out of date when it arrives.
+    /// Valid behaviour: a read can be stale by the time its response arrives.
     AnswersLate,
 }
 
@@ -247,7 +246,7 @@ impl TestStore {
         store
     }
 
-    /// From here on.
+    /// Applies `flaw` to all later requests.
     pub(crate) fn flawed(&self, flaw: Flaw) {
         self.0.borrow_mut().flaw = Some(flaw);
     }
@@ -267,7 +266,7 @@ impl TestStore {
         inner.faults.entry(operation).or_default().extend(faults);
     }
 
-    /// The first requests of the kind go well.
+    /// Injects `faults` after `good` successful requests of this kind.
     pub(crate) fn fail_after(
         &self,
         operation: &'static str,
@@ -278,7 +277,7 @@ impl TestStore {
         self.fail(operation, faults);
     }
 
-    /// What the next change puts that fails after it took effect, somebody else changes before it is looked at.
+    /// Applies `change` to the next write that takes effect but reports failure, before the writer can read it back.
     pub(crate) fn meanwhile(&self, change: Change) {
         self.0.borrow_mut().meanwhile = Some(change);
     }
@@ -299,7 +298,7 @@ impl TestStore {
         self.0.borrow().objects[key].0.clone()
     }
 
-    /// Puts bytes there, past all conditions.
+    /// Writes an object unconditionally.
     pub(crate) fn set(&self, key: &str, body: Bytes) {
         self.0.borrow_mut().put(key, body);
     }
@@ -418,7 +417,7 @@ impl Objects {
             return Err(error(operation, key, StoreErrorKind::Conflict));
         }
         if self.flaw == Some(Flaw::ReadsLate) && seen.is_some() && there.as_ref() == seen {
-            // It says so, and goes on showing the old one; its version is another.
+            // Report success with a new ETag, but keep serving the old contents.
             let old = self.objects[key].0.clone();
             return Ok(self.put(key, old));
         }

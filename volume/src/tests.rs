@@ -1,4 +1,4 @@
-//! Volumes end to end against a store in memory.
+//! End-to-end volume tests against an in-memory store.
 
 use std::collections::BTreeSet;
 
@@ -79,7 +79,7 @@ impl Node {
             .run(async move { bucket.open_volume(name).await })
     }
 
-    /// Opens it and becomes its owner.
+    /// Opens a volume and takes ownership.
     fn own(&self, name: &'static str) -> Volume<TestWorld> {
         let volume = self.open(name).expect("opens");
         let (taken, nonce) = (volume.clone(), self.nonce());
@@ -187,7 +187,7 @@ fn usize(number: u64) -> usize {
     usize::try_from(number).expect("small")
 }
 
-/// A page that says what it is: half of it compresses, half does not.
+/// A half-compressible page whose contents identify `stamp`.
 fn page(stamp: u64) -> Vec<u8> {
     let mut page = vec![0; usize(PAGE)];
     let mut noise = blake3::Hasher::new()

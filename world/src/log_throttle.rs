@@ -1,6 +1,5 @@
-//! Log lines whose cause comes again and again (a client that reconnects every second): said once, then
-//! held back and counted, and said again with that count when some time has passed. Troubles that an
-//! export has until they end are `export/causes.rs`.
+//! Throttles repeated log messages, such as those for a client that reconnects every second. The first is logged.
+//! Repeats are suppressed for a period, then logged with their count. Exports track their ongoing faults separately.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -8,13 +7,12 @@ use std::time::Duration;
 
 use crate::Instant;
 
-/// How long a cause is held back after it was said.
+/// How long repeats are suppressed after a message is logged.
 const QUIET: Duration = Duration::from_secs(600);
-/// Causes that are remembered; at the bound the one that was said longest ago is forgotten, and would be
-/// said again.
+/// Maximum causes tracked. When full, the least recently logged is evicted and may be logged again early.
 const CAUSES_MAX: usize = 1024;
 
-/// What was said, and when.
+/// Tracks when each cause was last logged.
 #[derive(Debug, Default)]
 pub struct LogThrottle {
     said: RefCell<BTreeMap<(&'static str, String), Said>>,
@@ -27,8 +25,8 @@ struct Said {
 }
 
 impl LogThrottle {
-    /// How often this was held back since it was said last, if it is to be said now: of what, and whose
-    /// (an export's name).
+    /// Returns the number of suppressed repeats if the message should be logged now, otherwise `None`. `what`
+    /// identifies the message and `whose` its subject, such as an export name.
     pub fn news(&self, what: &'static str, whose: &str, now: Instant) -> Option<u64> {
         let mut said = self.said.borrow_mut();
         let cause = (what, whose.to_owned());

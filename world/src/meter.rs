@@ -1,8 +1,7 @@
-//! Latencies, counted where they arise: plain cells of one thread, no allocation and no lock.
+//! Single-threaded latency histograms that record without allocating or locking.
 //!
-//! [`Histogram`] is what counts, [`Latency`] what of it goes to the edge; two of the latter, one after the
-//! other, give what happened between. [`store`] does the same for requests to the object store.
-//! Absent: the clock (whoever counts says how long it took) and names of metrics.
+//! [`Histogram`] records samples, and [`Latency`] is its serializable snapshot. Subtracting two snapshots gives the
+//! samples in between. [`store`] covers object store requests. Callers measure durations and name the metrics.
 
 pub mod store;
 
@@ -11,8 +10,8 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-/// Upper bounds of the buckets in nanoseconds, from an answer out of memory to a store that is nearly
-/// lost; what took longer goes into one more. A step is a factor of 2 to 2.5.
+/// Upper bucket bounds in nanoseconds, from an in-memory response to a barely responsive store, in steps of 2x to 3x.
+/// Longer durations go into an overflow bucket.
 pub const BOUNDS_NS: [u64; 19] = [
     20_000,
     50_000,
@@ -44,7 +43,7 @@ pub struct Histogram {
 }
 
 impl Histogram {
-    /// Some nanoseconds: a search in one short array and two additions.
+    /// Records a sample. Costs a few nanoseconds: a short search and two additions.
     pub fn record(&self, took: Duration) {
         let ns = u64::try_from(took.as_nanos()).unwrap_or(u64::MAX);
         let bucket = &self.counts[BOUNDS_NS.partition_point(|bound| *bound < ns)];
@@ -52,7 +51,7 @@ impl Histogram {
         self.sum_ns.set(self.sum_ns.get().saturating_add(ns));
     }
 
-    /// The counts as they are now.
+    /// Takes a snapshot.
     pub fn latency(&self) -> Latency {
         let counts: Vec<u64> = self.counts.iter().map(Cell::get).collect();
         if counts.iter().all(|count| *count == 0) {
@@ -65,11 +64,11 @@ impl Histogram {
     }
 }
 
-/// What a histogram held at one moment.
+/// A snapshot of a [`Histogram`].
 #[derive(Clone, Debug, Default, Serialize, Deserialize, PartialEq, Eq)]
 #[serde(default)]
 pub struct Latency {
-    /// One number for each of [`BOUNDS_NS`] and one for what took longer; none at all before the first.
+    /// One count per entry of [`BOUNDS_NS`], plus the overflow bucket. Empty before the first sample.
     pub counts: Vec<u64>,
     pub sum_ns: u64,
 }
@@ -79,8 +78,8 @@ impl Latency {
         self.counts.iter().sum()
     }
 
-    /// What was counted since `earlier`. After a restart of the server `earlier` holds more: then it
-    /// is what was counted since that.
+    /// The samples recorded since `earlier`. If a counter decreased, the server restarted, and this returns all samples
+    /// since the restart.
     #[must_use]
     pub fn since(&self, earlier: &Self) -> Self {
         let before = |index: usize| earlier.counts.get(index).copied().unwrap_or(0);
@@ -94,7 +93,7 @@ impl Latency {
         }
     }
 
-    /// Both together.
+    /// The sum of two snapshots.
     #[must_use]
     pub fn and(&self, other: &Self) -> Self {
         let len = self.counts.len().max(other.counts.len());
@@ -105,8 +104,8 @@ impl Latency {
         }
     }
 
-    /// The time within which so many of 1,000 were answered, as if they lay evenly in their bucket;
-    /// none before the first. Of what lies above the last bound only the bound is known.
+    /// Estimates a quantile by linear interpolation within its bucket, capped at the last bound. Returns `None` if
+    /// there are no samples.
     pub fn quantile(&self, per_mille: u64) -> Option<Duration> {
         let count = self.count();
         if count == 0 {
@@ -174,7 +173,7 @@ mod tests {
         let second = histogram.latency();
         assert_eq!(second.since(&first).count(), 1);
         assert_eq!(second.since(&Latency::default()), second);
-        // A restart: the later look holds less.
+        // After a restart, the later snapshot has lower counts.
         assert_eq!(first.since(&second), first);
         assert_eq!(first.and(&second).count(), 11);
         assert_eq!(Latency::default().and(&first), first);

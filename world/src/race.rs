@@ -1,20 +1,20 @@
-//! Waiting for whichever of two things comes first; the other is dropped where it stands.
+//! Waits for the first of several futures and drops the rest.
 //!
-//! Only for futures that lose nothing when dropped: timers, notifications, looks at a state. Never
-//! for a write, a cut or a publish.
+//! Race only cancellation-safe futures, such as timers, notifications and state checks. Never race a write, a cut or a
+//! publish.
 
 use std::future::Future;
 use std::pin::pin;
 use std::task::Poll;
 
-/// Which one came first.
+/// The output of the future that finished first.
 #[derive(Debug)]
 pub enum First<A, B> {
     Left(A),
     Right(B),
 }
 
-/// If both are ready, the left one wins: the order is fixed, so a simulation repeats.
+/// If both are ready, `left` wins, which keeps simulations deterministic.
 pub async fn race<A, B>(left: A, right: B) -> First<A::Output, B::Output>
 where
     A: Future,
@@ -30,7 +30,7 @@ where
     .await
 }
 
-/// Returns once one of them is done; the others are dropped where they stand.
+/// Returns when any future completes, dropping the others.
 pub async fn any<F: Future<Output = ()>>(futures: Vec<F>) {
     let mut waiting: Vec<_> = futures.into_iter().map(Box::pin).collect();
     std::future::poll_fn(|cx| {
@@ -43,7 +43,7 @@ pub async fn any<F: Future<Output = ()>>(futures: Vec<F>) {
     .await;
 }
 
-/// Drives all futures to their end within this task, so that none is left behind if it ends.
+/// Runs all futures to completion within this task, so that none outlives it.
 pub async fn join_all<F: Future<Output = ()>>(futures: Vec<F>) {
     let mut running: Vec<_> = futures.into_iter().map(Box::pin).collect();
     std::future::poll_fn(|cx| {

@@ -1,4 +1,4 @@
-//! Runs of the map that a merge leaves as they are: somebody is at work on them, or they cannot be read.
+//! Tracks the map runs that a merge must skip because they are reserved by another task or unreadable.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,7 +10,7 @@ use world::Instant;
 use super::runs::Run;
 use crate::VolumeError;
 
-/// After that an unreadable one is tried again: somebody may have brought its object back.
+/// Delay before retrying an unreadable run, whose object may have been restored.
 const UNREADABLE_PAUSE: Duration = Duration::from_secs(3600);
 
 type RunId = [u8; 16];
@@ -18,11 +18,11 @@ type RunId = [u8; 16];
 #[derive(Debug, Default)]
 pub(crate) struct ReservedRuns {
     busy: RefCell<BTreeSet<RunId>>,
-    /// And when that was found.
+    /// The time at which each run was found unreadable.
     unreadable: RefCell<BTreeMap<RunId, Instant>>,
 }
 
-/// Work on these runs, until it is dropped. What comes of it counts only if they are all there still.
+/// Reserves runs until dropped. The holder's result is valid only if all of them are still in the map.
 #[derive(Debug)]
 pub(crate) struct Taken {
     aside: Rc<ReservedRuns>,
@@ -30,7 +30,7 @@ pub(crate) struct Taken {
 }
 
 impl ReservedRuns {
-    /// None if somebody is at work on one of them.
+    /// Reserves the runs. Returns `None` if any is already reserved.
     pub(crate) fn take(self: &Rc<Self>, runs: &[Rc<Run>]) -> Option<Taken> {
         let mut busy = self.busy.borrow_mut();
         if runs.iter().any(|run| busy.contains(&run.id)) {
@@ -46,14 +46,14 @@ impl ReservedRuns {
         !self.busy.borrow().is_empty()
     }
 
-    /// Notes that reading this run failed, if it will fail again.
+    /// Marks the run as unreadable if the error is permanent.
     pub(crate) fn failed(&self, run: &Run, error: &VolumeError, now: Instant) {
         if error.is_unreadable() {
             self.unreadable.borrow_mut().insert(run.id, now);
         }
     }
 
-    /// What a merge may not touch now.
+    /// Returns the runs that a merge must currently skip.
     pub(crate) fn of(&self, runs: &[Rc<Run>], now: Instant) -> BTreeSet<RunId> {
         let mut unreadable = self.unreadable.borrow_mut();
         unreadable.retain(|_, found| now - *found < UNREADABLE_PAUSE);

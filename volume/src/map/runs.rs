@@ -1,5 +1,5 @@
-//! The upper level of the map: sorted runs, newest first, each a list of part objects; and what
-//! folding and merging do to that list. Pure. `docs/format/map.md`.
+//! The upper level of the map: sorted runs, newest first, each a list of part objects. Also defines how folds and
+//! merges change that list. Pure. See `docs/format/map.md`.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -12,18 +12,18 @@ use crate::format::extent::VOLUME_PAGES_MAX;
 use crate::format::root::TailSegment;
 use crate::gc::ledger::{Ledger, ObjectId, Tally};
 
-/// Runs of one map at most. A publish that would make more waits for a merge.
+/// Maximum runs per map. A publish that would exceed it waits for a merge.
 pub(crate) const RUNS_MAX: usize = 48;
-/// Runs of one level that are left alone.
+/// Runs a level may hold before it is merged.
 pub(crate) const LEVEL_RUNS_MAX: usize = 3;
-/// Parts of all runs at most: 1024 leaves each, so far more than any volume needs.
+/// Maximum parts across all runs. At 1024 leaves per part, this is far more than any volume needs.
 pub(crate) const PARTS_MAX: usize = 1 << 16;
 const LEVEL_MAX: u8 = 30;
 
 /// The map index object's body.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct MapIndex {
-    /// The cut of the root that named it first.
+    /// The cut of the first root that referenced this index.
     pub(crate) birth: u64,
     /// Newest first.
     pub(crate) runs: Vec<Run>,
@@ -35,22 +35,22 @@ pub(crate) struct MapIndex {
 pub(crate) struct Map {
     pub(crate) birth: u64,
     pub(crate) runs: Vec<Rc<Run>>,
-    /// Empty where the index is another volume's, of which this one is a fork.
+    /// Empty if this volume is a fork that still uses an ancestor's index.
     pub(crate) ledger: Rc<Ledger>,
-    /// Objects that are gone, and that the ledger listed until this version.
+    /// Deleted objects that this version dropped from the ledger.
     pub(crate) forgotten: Rc<[ObjectId]>,
-    /// Objects that it names, and earlier ones did not.
+    /// Objects first referenced by this version.
     pub(crate) named: Rc<[ObjectId]>,
 }
 
-/// Extents of many segments in order of address. It hides what older runs say of the same pages.
+/// Extents from many segments, sorted by address. A run shadows older runs for the same pages.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Run {
     pub(crate) id: [u8; 16],
-    /// How often it was merged. Never falls from newer to older runs.
+    /// Merge depth. Never decreases from newer to older runs.
     pub(crate) level: u8,
-    /// What it may hide of older runs: bytes of the segments that were folded into it, and of pages that became zero. The
-    /// oldest hides nothing.
+    /// Upper bound on the bytes shadowed in older runs: the folded segments plus zeroed pages. The oldest run shadows
+    /// nothing.
     pub(crate) hides_bytes: u64,
     pub(crate) parts: Vec<Part>,
 }
@@ -73,11 +73,11 @@ impl Part {
 impl Run {
     pub(crate) fn entries(&self) -> u64 {
         let entries = self.parts.iter().map(|part| part.entries);
-        // Nothing checks them, and only when to merge depends on it.
+        // The counts are not validated. They only affect merge scheduling.
         entries.fold(0, u64::saturating_add).min(VOLUME_PAGES_MAX)
     }
 
-    /// The parts that meet the pages.
+    /// The parts that overlap `pages`.
     pub(crate) fn within(&self, pages: PageRange) -> &[Part] {
         let from = self.parts.partition_point(|part| part.end <= pages.start.0);
         let to = self.parts.partition_point(|part| part.first < pages.end.0);
@@ -119,17 +119,16 @@ impl MapIndex {
     }
 }
 
-/// A change of the map that is in the store and in no root yet.
+/// A map change that is uploaded but not yet published.
 #[derive(Clone, Debug)]
 pub(crate) enum Edit {
-    /// The oldest segments of the tail became a run (or nothing, if they held only zeros that hid
-    /// nothing).
+    /// The oldest tail segments became a run. There is no run if they held only zeros that shadowed nothing.
     Fold {
         segments: Vec<Id>,
         run: Option<Rc<Run>>,
         tally: Tally,
     },
-    /// Neighbouring runs became one.
+    /// Adjacent runs were merged into one.
     Merge {
         inputs: Vec<[u8; 16]>,
         output: Option<Rc<Run>>,
@@ -145,7 +144,7 @@ impl Edit {
     }
 }
 
-/// What edits work on: the runs and the tail's segments.
+/// The state that an [`Edit`] applies to: the runs and the tail's segments.
 #[derive(Clone, Debug)]
 pub(crate) struct Shape {
     pub(crate) runs: Vec<Rc<Run>>,
@@ -153,8 +152,7 @@ pub(crate) struct Shape {
 }
 
 impl Shape {
-    /// Makes the change, or returns false because it is no longer about this shape: it is done
-    /// already, since a root that carried it has landed.
+    /// Applies the edit. Returns false if its inputs are gone, which means that a published root already includes it.
     pub(crate) fn apply(&mut self, edit: &Edit) -> bool {
         match edit {
             Edit::Fold { segments, run, .. } => {
@@ -185,17 +183,17 @@ impl Shape {
     }
 }
 
-/// Neighbouring runs that should become one.
+/// Adjacent runs to merge.
 #[derive(Debug)]
 pub(crate) struct MergePlan {
     pub(crate) inputs: Vec<Rc<Run>>,
     pub(crate) level: u8,
-    /// Nothing older lies below: zeros need not be said.
+    /// The inputs include the oldest run, so zero extents can be dropped.
     pub(crate) bottom: bool,
 }
 
 impl MergePlan {
-    /// Of the run that comes out.
+    /// The `hides_bytes` of the output run.
     pub(crate) fn hides_bytes(&self) -> u64 {
         let inputs = self.inputs.iter().map(|run| run.hides_bytes);
         if self.bottom {
@@ -206,7 +204,7 @@ impl MergePlan {
     }
 }
 
-/// What the runs above the oldest may hide of it: space that nobody knows of.
+/// Upper bound on the bytes that newer runs shadow in the oldest: garbage that is not yet accounted for.
 pub(crate) fn hidden_bytes(runs: &[Rc<Run>]) -> u64 {
     let upper = runs.split_last().map_or(runs, |(_oldest, upper)| upper);
     upper
@@ -214,7 +212,7 @@ pub(crate) fn hidden_bytes(runs: &[Rc<Run>]) -> u64 {
         .fold(0, |sum, run| sum.saturating_add(run.hides_bytes))
 }
 
-/// All runs, if those above the oldest hide more than this.
+/// Plans a merge of all runs if the newer ones shadow more than `hidden_bytes_max`.
 pub(crate) fn plan_merge_all(runs: &[Rc<Run>], hidden_bytes_max: u64) -> Option<MergePlan> {
     let oldest = runs.last()?;
     if hidden_bytes(runs) <= hidden_bytes_max {
@@ -227,8 +225,8 @@ pub(crate) fn plan_merge_all(runs: &[Rc<Run>], hidden_bytes_max: u64) -> Option<
     })
 }
 
-/// Picks the lowest level that has too many runs, beside each other and none of them `aside`. Each entry is rewritten once
-/// per level.
+/// Picks the lowest level with too many adjacent runs, excluding those in `aside`. Each entry is rewritten once per
+/// level.
 pub(crate) fn plan_merge(
     runs: &[Rc<Run>],
     level_runs_max: usize,
@@ -239,7 +237,7 @@ pub(crate) fn plan_merge(
     for level in runs.chunk_by(|a, b| a.level == b.level && may(a) && may(b)) {
         let end = start + level.len();
         if level.len() > level_runs_max {
-            // Of the same level as the next where that is left aside.
+            // The output must not exceed the level of the next older run, which may have been skipped.
             let level_max = runs.get(end).map_or(LEVEL_MAX, |next| next.level);
             return Some(MergePlan {
                 inputs: level.to_vec(),
@@ -269,7 +267,7 @@ mod tests {
 
     #[test]
     fn runs_become_one_when_they_hide_too_much_of_the_oldest() {
-        // What the oldest hid once is nowhere any more.
+        // The oldest run has nothing left to shadow.
         let runs = [run(0, 40), run(1, 30), run(2, 1 << 40)];
         assert!(plan_merge_all(&runs, 70).is_none());
         let plan = plan_merge_all(&runs, 69).expect("70 are hidden");
@@ -294,7 +292,7 @@ mod tests {
             let ids: Vec<u8> = plan.inputs.iter().map(|run| run.id[0]).collect();
             Some((ids, plan.level, plan.bottom))
         };
-        // Levels never fall from newer to older ones.
+        // Levels never decrease from newer to older runs.
         assert_eq!(planned(2), Some((vec![0, 1], 0, false)));
         assert_eq!(planned(0), Some((vec![1, 2, 3, 4], 1, true)));
         assert_eq!(planned(9), Some((vec![0, 1, 2, 3, 4], 1, true)));

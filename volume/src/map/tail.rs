@@ -1,8 +1,8 @@
-//! The youngest part of the map: the segments that the root names one by one, as one extent map in
-//! memory, later ones over earlier ones.
+//! The newest part of the map: the segments listed directly in the root, merged into one in-memory extent map. Later
+//! segments shadow earlier ones.
 //!
-//! Each open volume has one, with up to tens of thousands of extents, also while it is idle. So it is a sorted array of
-//! small pieces: it changes by whole segments, which are sorted too, and a tree took four times the memory.
+//! Every open volume, even an idle one, has a tail of up to tens of thousands of extents, so it is a compact sorted
+//! array. Updates arrive as whole sorted segments, and a tree needs four times the memory.
 
 use std::ops::Range;
 
@@ -23,9 +23,9 @@ pub(crate) struct Tail {
 #[derive(Clone, Copy, Debug)]
 struct Piece {
     pages: PageRange,
-    /// Which of the segments said so.
+    /// Index into `Tail::segments`.
     segment: u8,
-    /// None of them: the pages are zero, and the other fields of a [`Spot`] mean nothing.
+    /// 0 marks a zero extent, for which the other [`Spot`] fields are unused.
     frame_pages: u8,
     skip: u8,
     codec: u8,
@@ -35,7 +35,7 @@ struct Piece {
     hash: [u8; 16],
 }
 
-// `docs/reference/performance.md` says so.
+// This size is documented in `docs/reference/performance.md`.
 const _: () = assert!(size_of::<Piece>() == 48);
 const _: () = assert!(TAIL_SEGMENTS_MAX <= u8::MAX as usize);
 
@@ -73,25 +73,25 @@ impl Tail {
         self.pieces.len()
     }
 
-    /// Of the volume, not of the store: what lies under it may be nothing.
+    /// Logical bytes zeroed. The store may hold no data for these ranges.
     pub(crate) fn trimmed_bytes(&self) -> u64 {
         let zeros = self.pieces.iter().filter(|piece| piece.is_zero());
         zeros.map(|piece| piece.pages.bytes()).sum()
     }
 
-    /// Everything, in order of address.
+    /// All extents, sorted by address.
     pub(crate) fn extents(&self) -> Vec<Extent> {
         self.pieces.iter().map(|it| self.extent(it)).collect()
     }
 
-    /// What is left of one of its segments: data that no later one covers, in order of address.
+    /// The segment's data extents that no later segment shadows, sorted by address.
     pub(crate) fn of_segment(&self, segment: Id) -> Vec<Extent> {
         let all = self.pieces.iter().map(|it| self.extent(it));
         all.filter(|it| it.spot.is_some_and(|spot| spot.segment.id == segment))
             .collect()
     }
 
-    /// What it says of the pages, in order of address, cut to them.
+    /// The extents that overlap `pages`, clipped to that range and sorted by address.
     pub(crate) fn within(&self, pages: PageRange) -> impl Iterator<Item = Extent> {
         let first = self
             .pieces
@@ -102,7 +102,7 @@ impl Tail {
         })
     }
 
-    /// Adds the next segment over all that is there. Its extents are disjoint and in order of address.
+    /// Adds a segment that shadows all earlier ones. Its extents must be disjoint and sorted by address.
     pub(crate) fn push(&mut self, segment: TailSegment, extents: &[Extent]) {
         assert!(
             extents.is_sorted_by(|a, b| a.end() <= b.start()),
@@ -125,8 +125,8 @@ impl Tail {
         self.pieces.splice(met, all);
     }
 
-    /// Drops the segments that are not `kept`, and what only they said. Only the oldest may go:
-    /// what lies under a younger one is gone already, and is in the run that took their place.
+    /// Drops the segments that are not `kept`, with their extents. Only the oldest may be dropped, because the tail
+    /// does not retain shadowed extents. The run that replaces the segments holds their data.
     pub(crate) fn keep(&mut self, kept: impl Fn(Id) -> bool) {
         let gone = self.first_kept(kept);
         if gone == 0 {
@@ -140,12 +140,13 @@ impl Tail {
         self.pieces.shrink_to_fit();
     }
 
-    /// Its extents as they would be after [`Tail::keep`] and a [`Tail::push`] of each of `new`, however many those are.
+    /// The extents that would result from [`Tail::keep`] and a [`Tail::push`] of each of `new`, with no limit on the
+    /// segment count.
     pub(crate) fn with(&self, kept: impl Fn(Id) -> bool, new: &[&[Extent]]) -> Vec<Extent> {
         let from = self.first_kept(kept);
         let old = self.pieces.iter().filter(|piece| piece.segment >= from);
         let old: Vec<Extent> = old.map(|it| self.extent(it)).collect();
-        // The segments of one cut follow one another.
+        // The segments of one cut cover ascending, disjoint ranges.
         let cuts = new.chunk_by(|a, b| {
             a.last()
                 .zip(b.first())
@@ -157,13 +158,13 @@ impl Tail {
         })
     }
 
-    /// How many segments are before the first that is kept.
+    /// Index of the first kept segment.
     fn first_kept(&self, kept: impl Fn(Id) -> bool) -> u8 {
         let gone = self.segments().take_while(|it| !kept(Id(it.id())));
         u8::try_from(gone.count()).expect("a root names few segments")
     }
 
-    /// Which pieces have some of these pages.
+    /// Indexes of the pieces that overlap `pages`.
     fn meeting(&self, pages: PageRange) -> Range<usize> {
         let first = self
             .pieces
@@ -189,7 +190,7 @@ impl Tail {
     }
 }
 
-/// `over`, and what it leaves of `under`. Both are disjoint and in order of address, and so is the result. `part` is as
+/// Overlays `over` on `under`. Each input, and the result, is disjoint and sorted by address. `part` clips an item like
 /// [`Extent::part`].
 fn covered<T: Copy>(
     under: &[T],

@@ -1,5 +1,4 @@
-//! Writing runs: extents and carried leaves in order of address become leaves, parts, a run. Memory
-//! is one leaf and one part.
+//! Builds a run from extents and reused leaves, supplied in address order. Holds one leaf and one part in memory.
 
 use std::rc::Rc;
 
@@ -20,10 +19,10 @@ use crate::store::reader::Volumes;
 use crate::store::retry;
 use crate::{Fresh, VolumeError};
 
-/// A part is ended when it holds so many bytes of leaves.
+/// A part is closed once its leaves reach this size.
 const PART_BYTES: usize = 8 << 20;
 
-/// What the objects of a volume are made with.
+/// The context for naming, sealing and uploading a volume's objects.
 #[derive(Clone, Debug)]
 pub(crate) struct Maker<W: World> {
     pub(crate) bucket: Bucket<W>,
@@ -32,14 +31,15 @@ pub(crate) struct Maker<W: World> {
     pub(crate) epoch: Epoch,
     pub(crate) volumes: Rc<Volumes>,
     pub(crate) fresh: Fresh,
-    /// Of those, the names that this maker and its clones gave out: what goes if the work comes to nothing.
+    /// The subset of `fresh` allocated by this maker and its clones. These objects are deleted if the work is
+    /// abandoned.
     pub(crate) made: Fresh,
-    /// Where new nodes of the map are kept, if somebody will look for them.
+    /// The cache for new map nodes, if lookups are expected.
     pub(crate) cache: Option<Cache<W>>,
 }
 
 impl<W: World> Maker<W> {
-    /// A name that never was and never will be again (rule 12).
+    /// Allocates a unique object name that is never reused (rule 12).
     pub(crate) fn fresh_name(&self) -> ObjectName {
         let id = self.bucket.world().random_id();
         let name = ObjectName {
@@ -52,8 +52,8 @@ impl<W: World> Maker<W> {
         name
     }
 
-    /// Forgets a name under which nothing was sent. No root would ever name it: it would be kept, and deleted in vain when the
-    /// volume is given up.
+    /// Forgets a name that was never uploaded. Otherwise it would stay tracked and cause a needless DELETE when the
+    /// volume is released.
     fn unused(&self, name: ObjectName) {
         self.fresh.borrow_mut().remove(&name.id.0);
         self.made.borrow_mut().remove(&name.id.0);
@@ -63,7 +63,7 @@ impl<W: World> Maker<W> {
         self.bucket.compression()
     }
 
-    /// Asked for anew by each object: long work goes on over a change of the key.
+    /// The current data key. Fetch it for each object, because long-running work can span a key rotation.
     pub(crate) fn key(&self) -> Option<Secret> {
         self.volumes.writing_key(self.epoch)
     }
@@ -98,12 +98,12 @@ impl<W: World> Maker<W> {
     }
 }
 
-/// What becomes of zeros.
+/// How a run treats zero extents.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Zeros {
-    /// They hide older extents.
+    /// They shadow older extents.
     Keep,
-    /// Nothing older is below them.
+    /// There is no older run to shadow.
     Drop,
 }
 
@@ -112,7 +112,7 @@ pub(crate) struct RunWriter<W: World> {
     maker: Maker<W>,
     keeper: Option<RunKeeper<W>>,
     zeros: Zeros,
-    /// The part in the making; absent only while a leaf of it is being compressed.
+    /// The part being built. `None` only while one of its leaves is being compressed.
     sealer: Option<Sealer>,
     object: ObjectName,
     leaves: Directory,
@@ -120,11 +120,11 @@ pub(crate) struct RunWriter<W: World> {
     /// Not in the leaf yet: the next extent may continue it.
     last: Option<Extent>,
     parts: Vec<Part>,
-    /// Of what was written so far, and carried over.
+    /// Accounting for everything written or reused so far.
     tally: Tally,
 }
 
-/// A run that is in the store.
+/// An uploaded run.
 #[derive(Debug)]
 pub(crate) struct Written {
     /// None: nothing was added.
@@ -169,8 +169,7 @@ impl<W: World> RunWriter<W> {
         self.add(last).await
     }
 
-    /// True if a leaf that starts there can be carried over without cutting another one short that
-    /// the next extents would have filled.
+    /// Whether a leaf beginning at `start` can be reused without closing the current leaf before it is full.
     pub(crate) fn between_leaves(&self, start: u64) -> bool {
         let near = self.last.is_some_and(|last| {
             last.start() / super::leaf::SLOT_PAGES == start / super::leaf::SLOT_PAGES
@@ -178,7 +177,7 @@ impl<W: World> RunWriter<W> {
         !near && !self.leaf.same_slot(start)
     }
 
-    /// Adds a leaf of an input as it is.
+    /// Reuses a leaf of an input run without rewriting it.
     pub(crate) async fn carry(&mut self, row: LeafRow) -> Result<(), VolumeError> {
         self.end_leaf().await?;
         self.tally.counts.add(&row.object, i64::from(row.stored));

@@ -1,4 +1,5 @@
-//! Boot objects in use: laid out when a volume is drained or given up, and got when it is opened, beside its map (rule 28).
+//! Builds a boot object when a volume is drained or released, and fetches it in parallel with the map when the volume
+//! opens (rule 28).
 //!
 //! ```text
 //! root -> boot object: its end, with the index and what was read first ─► readers, the cache
@@ -6,9 +7,9 @@
 //!     '-> map index, tail
 //! ```
 //!
-//! Promises: what it gives are the bytes that the map names now, for it is asked by segment and frame; whoever looks
-//! something up, or reads it, waits for a boot object that is on its way, and no longer than [`WAIT_MAX`]. One that is
-//! gone, late or damaged is one that there is not. Absent: what is worth laying out, and where it is kept.
+//! Data is looked up by segment and frame, so it always matches the current map. Lookups and reads wait for an
+//! in-flight boot object for at most [`WAIT_MAX`]. A missing, late or corrupt object is treated as absent. The caller
+//! chooses the pages to include and where to cache them.
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::ops::Range;
@@ -34,49 +35,50 @@ use crate::store::reader::{Reader, Volumes};
 use crate::store::retry;
 use crate::{BootObject, FrameRef, Volume, VolumeError};
 
-/// Of boot objects in memory, all together, in MiB. Those beyond wait, and their guests read as if there were none.
+/// Total memory for boot objects. Further fetches wait, and their guests read on demand.
 pub(crate) const ROOM_MIB: usize = 256;
-/// From the first request on. A store that takes longer for this may be as slow for single frames, but those are asked
-/// for again, and by those who need them.
+/// Timeout, measured from the first request. Reads of single frames may be just as slow, but the readers that need them
+/// retry.
 const WAIT_MAX: Duration = Duration::from_secs(3);
-/// The end of the object comes by requests of its own, the last bytes alone, so that the guest's first reads do not wait for the
-/// others: a connection of 100 MB/s takes 10 ms for a MiB.
+/// Sizes of separate requests for the end of the object, last piece first, so that the guest's first reads do not wait
+/// for the rest. One MiB takes 10 ms on a 100 MB/s connection.
 const ENDS_BYTES: [u32; 2] = [256 << 10, 1 << 20];
-/// Nothing is cut off what is not so many times as long: two pieces share the longest part.
+/// An end piece is split off only if the remainder is over this many times its size, because each split fetches up to
+/// `PART_BYTES_MAX` twice.
 const CUT_FROM: u32 = 4;
-/// The rest comes in pieces of at most so much, at the same time: what bounds a wake is what one connection gives.
+/// The rest is fetched in parallel pieces of at most this size, because per-connection throughput is the bottleneck.
 const PIECE_BYTES_MAX: u32 = 4 << 20;
-/// The longest part: what lies across two pieces is whole in the first.
+/// Maximum part size. Pieces overlap by this much, so a part that crosses a boundary is complete in the earlier piece.
 const PART_BYTES_MAX: u32 = (128 << 10) + 16;
 
-// The largest object has room.
+// The largest object must fit in the memory budget.
 const _: () = assert!((ROOM_MIB as u64) << 20 > 2 * BOOT_BYTES_MAX);
 
-/// A boot object on its way, and until its parts are where they are kept.
+/// Fetches a boot object and holds it in memory until its parts are cached.
 #[derive(Debug)]
 pub struct BootReader<W: World> {
     reader: Reader<W>,
     object: ObjectRef,
-    /// One behind the other. The last is the end of the object.
+    /// Sorted by offset. The last piece is the end of the object.
     pieces: Vec<Piece>,
-    /// It has room. Nobody waits for one that has none yet.
+    /// Memory is reserved. Until then, readers do not wait for the object.
     has_begun: Cell<bool>,
     room: RefCell<Option<OwnedSemaphorePermit>>,
     index: Arrival<Rc<BootIndex>>,
-    /// Its damage was told.
+    /// An error has already been logged.
     is_told: Cell<bool>,
-    /// It is gone or damaged, and not only late.
+    /// The object is missing or corrupt, not just late.
     is_spoiled: Cell<bool>,
 }
 
-/// What comes by one request.
+/// The range fetched by one request.
 #[derive(Debug)]
 struct Piece {
     start: u32,
     bytes: Arrival<Bytes>,
 }
 
-/// Where the pieces of an object begin whose index is at `index`.
+/// Start offsets of the pieces of an object whose index is at offset `index`.
 fn starts(index: u32) -> Vec<u32> {
     let (mut rest, mut ends) = (index, Vec::new());
     for bytes in ENDS_BYTES {
@@ -90,36 +92,36 @@ fn starts(index: u32) -> Vec<u32> {
     starts.chain(ends.into_iter().rev()).collect()
 }
 
-/// What many may wait for; none if it does not come.
+/// A one-time result that many tasks can await. `None` means that the fetch failed.
 #[derive(Debug)]
 struct Arrival<T> {
     value: OnceCell<Option<T>>,
     come: Notify,
 }
 
-/// What a volume's pages are now, for a boot object.
+/// The current locations of the pages selected for a boot object.
 #[derive(Clone, Debug)]
 pub struct Layout {
     map: Option<ObjectRef>,
-    /// In the order that was asked for.
+    /// In the requested order.
     pub extents: Vec<(Extent, MapLevel)>,
 }
 
-/// A boot object beside a [`Layout`]. Of one whose index was never read only the size in the store is known.
+/// How well an existing boot object matches a [`Layout`]. If its index was never read, only its stored size is known.
 #[derive(Clone, Copy, Debug)]
 pub struct Worth {
-    /// Of its parts.
+    /// Total size of the object's parts.
     pub bytes: u64,
-    /// Of those that were written or moved since.
+    /// Size of the parts that have since been overwritten or moved.
     pub stale_bytes: u64,
-    /// Of the layout's bytes, those that it has; a half where that is not known.
+    /// Bytes of the layout that the object contains. Estimated at half if unknown.
     pub useful_bytes: u64,
-    /// It has all that the layout has, and spares whoever reads that the map as a new one would.
+    /// The object covers the whole layout and avoids as many map reads as a new one would.
     pub has_all: bool,
 }
 
 impl Layout {
-    /// Without zeros.
+    /// Data size, excluding zero extents.
     pub fn bytes(&self) -> u64 {
         let data = self.extents.iter().filter(|(it, _)| it.spot.is_some());
         data.map(|(extent, _)| extent.pages.bytes()).sum()
@@ -142,7 +144,7 @@ impl<T: Clone> Arrival<T> {
 
     async fn wait(&self) -> Option<T> {
         loop {
-            // Made before the look: what comes in between wakes it.
+            // Register before checking, to avoid a lost wakeup.
             let come = self.come.notified();
             if let Some(value) = self.value.get() {
                 return value.clone();
@@ -153,8 +155,8 @@ impl<T: Clone> Arrival<T> {
 }
 
 impl<W: World> BootReader<W> {
-    /// Begins to get the boot object that a root names. None if there is none, or it is of a volume that the root does
-    /// not name any more.
+    /// Starts fetching the root's boot object. Returns `None` if there is none, it is too large, or it belongs to a
+    /// volume that the root no longer lists.
     pub(crate) fn begin(bucket: &Bucket<W>, root: &Root) -> Option<Rc<Self>> {
         let object = root.boot.as_ref()?.object;
         if object.bytes > 2 * BOOT_BYTES_MAX {
@@ -164,7 +166,7 @@ impl<W: World> BootReader<W> {
         volumes.number(Id(object.volume))?;
         let mut wakes = bucket.wakes.borrow_mut();
         wakes.retain(|it| it.strong_count() > 0);
-        // Forks of one image begin together.
+        // Forks of one image often start together, so share the fetch.
         let is_same = |it: &Rc<Self>| it.object == object && !it.has_failed();
         if let Some(same) = wakes.iter().filter_map(Weak::upgrade).find(is_same) {
             return Some(same);
@@ -205,7 +207,7 @@ impl<W: World> BootReader<W> {
         self.room
             .replace(Some(room.expect("nobody closes the semaphore")));
         if Rc::strong_count(&self) == 1 {
-            // Whoever wanted it is gone.
+            // No volume needs the object any more.
             return;
         }
         self.has_begun.set(true);
@@ -258,7 +260,7 @@ impl<W: World> BootReader<W> {
         index.inspect_err(|error| self.tell(error)).ok()
     }
 
-    /// What it holds, once that is known. None if it does not come, or waits for room.
+    /// Waits for the index. Returns `None` if the fetch fails or is still waiting for memory.
     pub async fn index(&self) -> Option<Rc<BootIndex>> {
         match self.has_begun.get() {
             true => self.index.wait().await,
@@ -266,12 +268,12 @@ impl<W: World> BootReader<W> {
         }
     }
 
-    /// The same for whoever has time.
+    /// Like [`Self::index`], but also waits for a fetch that has not started.
     pub async fn arrives(&self) -> Option<Rc<BootIndex>> {
         self.index.wait().await
     }
 
-    /// The bytes of a part, once they are here.
+    /// Waits for a part and decodes it.
     pub async fn part(&self, index: &BootIndex, part: &BootPart) -> Option<Bytes> {
         let target = index.target(&self.object, part);
         let mut pieces = self.pieces.iter().rev();
@@ -293,7 +295,7 @@ impl<W: World> BootReader<W> {
             return;
         }
         match error {
-            // Its volume has a newer one by now: this is a fork, or a reader of an older root.
+            // Expected for a fork or a reader of an older root: the owning volume has replaced the object.
             VolumeError::Missing { .. } => {
                 tracing::debug!(%error, "the boot object no longer exists");
             }
@@ -307,7 +309,7 @@ impl<W: World> BootReader<W> {
     }
 }
 
-/// Whatever holds the stored bytes of an index, and more behind them.
+/// Decodes the index at the start of `stored`, ignoring trailing bytes.
 async fn open_index<W: World>(
     reader: &Reader<W>,
     object: &ObjectRef,
@@ -332,13 +334,13 @@ impl<W: World> Volume<W> {
         state.stored.root.boot.as_ref().map(|boot| boot.object)
     }
 
-    /// The same, if what it holds is not known.
+    /// The root's boot object, if its index is not loaded.
     pub fn unknown_boot(&self) -> Option<ObjectRef> {
         self.boot()
             .filter(|_| self.inner.state.borrow().boot.is_none())
     }
 
-    /// Begins to get it, unless it is on its way.
+    /// Starts fetching the boot object, unless a fetch is in progress.
     pub fn wake(&self) -> Option<Rc<BootReader<W>>> {
         let mut wake = self.inner.wake.borrow_mut();
         if wake.is_none() {
@@ -348,12 +350,12 @@ impl<W: World> Volume<W> {
         wake.clone()
     }
 
-    /// The one that is on its way.
+    /// The boot object fetch in progress.
     pub fn waking(&self) -> Option<Rc<BootReader<W>>> {
         self.inner.wake.borrow().clone()
     }
 
-    /// All of it is where it is kept, as far as it came.
+    /// Ends the fetch. Call this once all received parts are cached.
     pub fn awake(&self) {
         self.inner.spoiled_boot.set(self.spoiled_boot());
         self.inner.wake.take();
@@ -365,8 +367,8 @@ impl<W: World> Volume<W> {
         spoiled.or(self.inner.spoiled_boot.get())
     }
 
-    /// Whether the boot object brings all of these pages, or has brought them and each extent `is_kept` still. A guess that waits
-    /// for nothing: it goes by addresses, whatever was written there since, and an index that is on its way is trusted.
+    /// Whether the boot object will supply all of `pages`, or has supplied them and `is_kept` still holds for each
+    /// extent. This is a non-blocking estimate: it ignores later writes, and returns true while the index is in flight.
     pub fn is_foreseen(&self, pages: PageRange, is_kept: impl Fn(&Extent) -> bool) -> bool {
         if let Some(wake) = self.waking().filter(|wake| wake.has_begun.get()) {
             return match wake.index.value.get() {
@@ -379,7 +381,7 @@ impl<W: World> Volume<W> {
         index.is_some_and(|index| index.covers(pages, is_kept))
     }
 
-    /// Waits for the index of a boot object that is on its way: it spares most look-ups their requests.
+    /// Waits for the index of an in-flight boot object, which lets most lookups avoid store requests.
     pub(crate) async fn wait_for_boot(&self) -> Option<(Rc<BootReader<W>>, Rc<BootIndex>)> {
         let wake = self.waking()?;
         let index = wake.index().await?;
@@ -395,7 +397,7 @@ impl<W: World> Volume<W> {
         }
     }
 
-    /// Learns the index from its stored bytes, which were kept.
+    /// Loads the index from a copy of its stored bytes.
     pub async fn recall(
         &self,
         object: &ObjectRef,
@@ -407,7 +409,7 @@ impl<W: World> Volume<W> {
         Ok(index)
     }
 
-    /// The stored bytes of the index of the boot object that is on its way, to be kept.
+    /// The stored bytes of the in-flight boot object's index, for caching.
     pub async fn boot_index_bytes(&self) -> Option<Bytes> {
         let wake = self.waking()?;
         let head = wake.pieces.last()?;
@@ -416,7 +418,7 @@ impl<W: World> Volume<W> {
         head.get(start..).map(|_| head.slice(start..))
     }
 
-    /// Some pages of a frame, if a boot object that is on its way has them.
+    /// Reads pages of a frame from the in-flight boot object, if it contains them.
     pub async fn woken(&self, frame: &FrameRef, pages: Range<u32>) -> Option<Bytes> {
         let (wake, index) = self.wait_for_boot().await?;
         let part = index.find(frame.segment, frame.number, &pages)?;
@@ -427,7 +429,7 @@ impl<W: World> Volume<W> {
         bytes.get(from..to).map(|_| bytes.slice(from..to))
     }
 
-    /// Whether the map still names what a part of a boot object has, or a piece of it.
+    /// Whether the map still references any of this part's data.
     pub async fn names(&self, part: &BootPart) -> Result<bool, VolumeError> {
         let spot = part.extent.spot.as_ref();
         let frame = spot.map(|spot| (spot.segment, spot.number));
@@ -436,9 +438,9 @@ impl<W: World> Volume<W> {
         Ok(now.any(|spot| Some((spot.segment, spot.number)) == frame))
     }
 
-    /// Whether the map has all of these pages there still.
+    /// Whether all pages of `extent` still map to the same location.
     pub async fn has(&self, extent: &Extent) -> Result<bool, VolumeError> {
-        // In pieces, where the index of a boot object answers for some of them.
+        // The result is split if the boot index resolves only some of the pages.
         let mut now = self.extents(&[extent.pages]).await?.into_iter();
         let whole = now
             .next()
@@ -446,7 +448,7 @@ impl<W: World> Volume<W> {
         Ok(whole == Some(*extent))
     }
 
-    /// Where these pages are now, as many as one boot object can have.
+    /// Looks up the current locations of `wanted`, up to the size limits of a boot object.
     pub async fn lay_out(&self, wanted: &[PageRange]) -> Result<Layout, VolumeError> {
         let map = self.inner.state.borrow().stored.root.content.map;
         let version = self.version();
@@ -459,7 +461,7 @@ impl<W: World> Volume<W> {
                     break 'all;
                 }
                 let state = self.inner.state.borrow();
-                // Behind a publish the runs may be others than those of `map`, and the tail another than was asked.
+                // After a concurrent publish, the runs may differ from `map` and the tail from the one just queried.
                 let is_same = self.version() == version;
                 let said_by = match is_same && state.tail.within(extent.pages).next().is_none() {
                     true => MapLevel::Runs,
@@ -471,7 +473,7 @@ impl<W: World> Volume<W> {
         Ok(Layout { map, extents })
     }
 
-    /// What the boot object that there is would be to a guest that reads this. None if there is none, or it cannot be read.
+    /// Compares the current boot object with `layout`. Returns `None` if it is absent or unreadable.
     pub async fn boot_worth(&self, layout: &Layout) -> Result<Option<Worth>, VolumeError> {
         let Some(object) = self.boot().filter(|it| Some(*it) != self.spoiled_boot()) else {
             return Ok(None);
@@ -487,7 +489,7 @@ impl<W: World> Volume<W> {
         let wanted = layout.extents.iter();
         let useful_bytes = wanted.clone().map(|(it, _)| index.bytes_of(it)).sum();
         let needs_runs = wanted.clone().any(|(_, by)| *by == MapLevel::Runs);
-        // With the next publish a new one would be of a map that is gone as well.
+        // With pending edits, the next publish would outdate a new object's map too.
         let spares_map = !needs_runs || self.has_edits() || index.is_of(layout.map.as_ref());
         let mut worth = Worth {
             bytes: 0,
@@ -504,7 +506,7 @@ impl<W: World> Volume<W> {
         Ok(Some(worth))
     }
 
-    /// Begins a boot object of these pages, or of some of them.
+    /// Starts building a boot object for all or part of `layout`.
     pub fn begin_boot(&self, layout: &Layout) -> BootBuilder {
         let maker = self.maker(&self.inner.state.borrow());
         let (name, key, compression) = (maker.fresh_name(), maker.key(), maker.compression());
@@ -513,7 +515,7 @@ impl<W: World> Volume<W> {
         BootBuilder::new(name, key.as_ref(), compression, map, extents)
     }
 
-    /// [`BootBuilder::push`] beside the shard.
+    /// Runs [`BootBuilder::push`] off the shard thread.
     pub async fn add_to_boot(&self, mut boot: BootBuilder, laid: Vec<BootExtent>) -> BootBuilder {
         let sealing = move || {
             boot.push(laid);
@@ -522,7 +524,7 @@ impl<W: World> Volume<W> {
         self.inner.bucket.world().compute(sealing).await
     }
 
-    /// Its bytes, and how the next publish may name it once it is uploaded.
+    /// Returns the object's bytes and the reference to publish after uploading them.
     pub async fn seal_boot(&self, boot: BootBuilder) -> (Bytes, BootObject) {
         let (body, object) = self.inner.bucket.world().compute(|| boot.finish()).await;
         (body, BootObject(object))
@@ -533,13 +535,13 @@ impl<W: World> Volume<W> {
         maker.put(Kind::Boot, &boot.0, body).await
     }
 
-    /// The boot object that the last publish did not name any more, to be deleted.
+    /// Takes the boot object that the last publish replaced, for deletion.
     pub fn take_left_boot(&self) -> Option<BootObject> {
         let left = self.inner.state.borrow_mut().left_boot.take();
         left.map(|left| BootObject(left.object))
     }
 
-    /// Deletes one that no root names, and none will.
+    /// Deletes a boot object. No current or future root may reference it.
     pub async fn delete_boot(&self, boot: &BootObject) -> Result<(), VolumeError> {
         let (bucket, name) = (&self.inner.bucket, boot.0.name());
         let volume = self.inner.name.as_str();

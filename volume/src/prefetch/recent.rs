@@ -1,8 +1,8 @@
-//! What was written last, for who wants it before he is asked for it: the segments of the tail, the newest first, then
-//! the runs of the map, the newest first, each in order of address. What newer ones hide is left out.
+//! Lists a volume's frames for prefetching, newest first: tail segments, then map runs, each in address order. Shadowed
+//! data is skipped.
 //!
-//! Whether a run is hidden is asked of the map, so the leaves that readers of these pages will need are read on the way.
-//! Absent: how much of it is worth having, and where it is put.
+//! Shadowing is checked by map lookups, which also load the leaves that later reads will need. The caller decides how
+//! much to fetch and where to cache it.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -19,31 +19,30 @@ use crate::map::runs::Run;
 use crate::store::reader::{FramePart, Reader};
 use crate::{Extent, FrameRef, Source, Volume, VolumeError, source, target};
 
-/// Stored bytes of frames that are read by one request.
+/// Maximum stored bytes per request.
 const READ_BYTES_MAX: u64 = 2 << 20;
-/// Bytes between two frames that are read along: cheaper than a request.
+/// Gaps between frames up to this size are read through, which is cheaper than another request.
 const GAP_BYTES_MAX: u64 = 64 << 10;
-/// Plain bytes that are opened by one piece of work: four long frames. To hand a page to a thread costs more than to open it.
+/// Decoded bytes per compute job: four large frames. Handing a single page to a thread costs more than decoding it.
 const OPENING_BYTES_MAX: u64 = 512 << 10;
 
-/// A way through what a volume holds.
+/// A cursor over a volume's frames, newest first.
 #[derive(Debug)]
 pub struct Recent<W: World> {
     volume: Volume<W>,
-    /// Segments of the tail that are left, the newest last.
+    /// Remaining tail segments, newest last.
     segments: Vec<Id>,
-    /// Runs that are left, the newest last.
+    /// Remaining runs, newest last.
     runs: Vec<Rc<Run>>,
-    /// Of that run: the next part.
+    /// Index of the next part in the current run.
     part: usize,
-    /// Of the part before: the leaves that are left, the first last.
+    /// Remaining leaves of the current part, in reverse order.
     rows: Vec<LeafRow>,
     leaves: u64,
 }
 
 impl<W: World> Volume<W> {
-    /// From what was written last on. It goes by the map as it is now: of a volume that is published meanwhile it may
-    /// leave something out.
+    /// Returns a cursor over the current map. It may miss data if the volume is published during iteration.
     pub fn recent(&self) -> Recent<W> {
         let state = self.inner.state.borrow();
         Recent {
@@ -56,7 +55,7 @@ impl<W: World> Volume<W> {
         }
     }
 
-    /// The frames that hold these pages, each once, in the order in which they lie in their segments.
+    /// The distinct frames that hold `pages`, sorted by segment and offset.
     pub async fn frames_of(&self, pages: PageRange) -> Result<Vec<FrameRef>, VolumeError> {
         let found = Box::pin(self.lookup(pages)).await?.into_iter();
         let found = found.filter_map(|(_, source)| match source {
@@ -66,7 +65,7 @@ impl<W: World> Volume<W> {
         Ok(in_place(found.collect()))
     }
 
-    /// Gets the bytes of frames that lie [`together`], in one request.
+    /// Fetches frames grouped by [`together`] in one request.
     pub async fn span(&self, frames: &[FrameRef]) -> Result<Bytes, VolumeError> {
         let Some((first, end)) = ends(frames) else {
             return Ok(Bytes::new());
@@ -79,7 +78,7 @@ impl<W: World> Volume<W> {
             .await
     }
 
-    /// Some of the frames of such bytes, each checked and decoded: by one piece of work, so one of [`openings`].
+    /// Verifies and decodes `some` of the frames in `span`. Uses one compute job, so pass one batch from [`openings`].
     pub async fn opened(
         &self,
         frames: &[FrameRef],
@@ -106,13 +105,13 @@ impl<W: World> Volume<W> {
 }
 
 impl<W: World> Recent<W> {
-    /// Leaves of runs that were looked at.
+    /// Number of leaves visited.
     pub fn leaves(&self) -> u64 {
         self.leaves
     }
 
-    /// Some frames, each once, in the order in which they lie in their segments; there may be none in one step. None
-    /// at the end. After an error it goes on behind what could not be read.
+    /// Returns the next batch of distinct frames, sorted by segment and offset, or `None` at the end. A batch may be
+    /// empty. After an error, the next call skips the unreadable node.
     pub async fn more(&mut self) -> Result<Option<Vec<FrameRef>>, VolumeError> {
         if let Some(segment) = self.segments.pop() {
             let state = self.volume.inner.state.borrow();
@@ -150,7 +149,7 @@ impl<W: World> Recent<W> {
         }
     }
 
-    /// What is still to be seen of a leaf.
+    /// The leaf's frames that are not shadowed.
     async fn of_leaf(&self, row: LeafRow) -> Result<Vec<FrameRef>, VolumeError> {
         let reader = self.volume.reader(&self.volume.inner.state.borrow());
         let leaf = reader.bucket.nodes().leaf(&reader, &row).await?;
@@ -159,7 +158,7 @@ impl<W: World> Recent<W> {
         let spots = data.iter().filter_map(|extent| extent.spot);
         let named: BTreeSet<(Id, u32)> = spots.map(|it| (it.segment.id, it.number)).collect();
         let mut seen = Vec::new();
-        // Not all that the leaf covers: a trim of a large volume is terabytes, window by window.
+        // Look up only ranges near data: a trim can span terabytes, which a lookup would scan window by window.
         for near in data.chunk_by(|a, b| b.start() - a.end() <= WINDOW_PAGES) {
             let pages = PageRange::new(near[0].start(), near[near.len() - 1].end());
             seen.extend(Box::pin(self.volume.lookup(pages)).await?);
@@ -183,17 +182,17 @@ fn frames<W: World>(reader: &Reader<W>, extents: &[Extent]) -> Result<Vec<FrameR
     Ok(in_place(frames))
 }
 
-/// Each frame once, as they lie in their segments.
+/// Deduplicates frames and sorts them by segment and offset.
 pub fn in_place(mut frames: Vec<FrameRef>) -> Vec<FrameRef> {
-    // By number first: a bad map may have one at two places.
+    // Deduplicate by number: a corrupt map may list one frame at two offsets.
     frames.sort_unstable_by_key(|frame| (frame.segment, frame.number));
     frames.dedup_by_key(|frame| (frame.segment, frame.number));
     frames.sort_unstable_by_key(|frame| (frame.segment, frame.bytes.start));
     frames
 }
 
-/// How many of the first of these frames, which are in order of place, are read together: neighbours in one segment.
-/// One at least.
+/// Counts the leading frames that are close enough in one segment to share a request. `frames` must be sorted by
+/// location. Returns at least 1 unless it is empty.
 pub fn together(frames: &[FrameRef]) -> usize {
     let Some(first) = frames.first() else {
         return 0;
@@ -209,7 +208,7 @@ pub fn together(frames: &[FrameRef]) -> usize {
     near.count().max(1)
 }
 
-/// Frames in the parts that are opened at once, by their places.
+/// Splits frames into index ranges, one per decoding job.
 pub fn openings(frames: &[FrameRef]) -> impl Iterator<Item = Range<usize>> {
     let mut end = 0;
     std::iter::from_fn(move || {
@@ -221,12 +220,12 @@ pub fn openings(frames: &[FrameRef]) -> impl Iterator<Item = Range<usize>> {
     })
 }
 
-/// What the request for such neighbours brings.
+/// Size of the request that fetches these frames.
 pub fn span_bytes(frames: &[FrameRef]) -> u64 {
     ends(frames).map_or(0, |(first, end)| end.saturating_sub(first.bytes.start))
 }
 
-/// The frame with which such bytes begin, and where they end.
+/// The first frame of a span and the span's end offset.
 fn ends(frames: &[FrameRef]) -> Option<(&FrameRef, u64)> {
     let end = frames.iter().map(|frame| frame.bytes.end).max()?;
     Some((frames.first()?, end))

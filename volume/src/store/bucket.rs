@@ -1,4 +1,4 @@
-//! The prefix in the object store: its keyring, its list of volumes, and where volumes begin.
+//! Opens the store prefix and its keyring, and lists, creates and opens volumes.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -39,11 +39,11 @@ use crate::map::tail::Tail;
 use crate::prefetch::boot::{BootReader, ROOM_MIB};
 use crate::{Limits, Owner, RootView, Volume, VolumeError};
 
-/// Volumes that [`Bucket::names`] lists at most: it is for people.
+/// Maximum volumes listed by [`Bucket::names`], which is for interactive use.
 const NAMES_MAX: usize = 100_000;
-/// What we advise to keep old versions for: time to bring back what a person deleted by mistake.
+/// Recommended retention of noncurrent versions: long enough to undo an accidental deletion.
 const OLD_VERSION_DAYS: u32 = 7;
-/// Volumes that are remembered as parents. At the bound all are forgotten.
+/// Capacity of the cache of known fork parents. It is cleared when full.
 const PARENTS_MAX: usize = 1024;
 
 /// The prefix in the object store: the keyring and all volumes. A cheap handle; one per shard.
@@ -52,7 +52,7 @@ pub struct Bucket<W: World> {
     world: W,
     store: Metered<W>,
     shared: Rc<Shared>,
-    /// Boot objects that are on their way.
+    /// Boot object fetches in progress.
     pub(crate) wakes: Rc<RefCell<Vec<Weak<BootReader<W>>>>>,
 }
 
@@ -60,21 +60,21 @@ pub struct Bucket<W: World> {
 #[derive(Clone)]
 pub struct BucketConfig {
     pub compression: Compression,
-    /// Set: everything is sealed under the keyring. Not set: hash-chained.
+    /// With a password, objects are encrypted under the keyring. Without one, they are hash-chained.
     pub password: Option<String>,
-    /// Of stretching the password, if this node begins the prefix.
+    /// Key derivation cost, used if this node creates the keyring.
     pub cost: KeyringCost,
-    /// Where the prefix begins in its bucket, without slashes around it: for what a person is told to set there.
+    /// The prefix's path in its bucket, without leading or trailing slashes. Used in hints to the operator.
     pub place: String,
     /// Memory for directories and leaves of maps.
     pub nodes_bytes_max: usize,
-    /// A rule broken on purpose, for the simulation to find.
+    /// A deliberate bug that the simulation must detect.
     #[cfg(feature = "planted")]
     pub planted: Option<crate::Planted>,
 }
 
 impl BucketConfig {
-    /// Without a password, at the shipped cost.
+    /// Defaults: no password and the standard key derivation cost.
     pub fn new(compression: Compression) -> Self {
         Self {
             compression,
@@ -97,17 +97,16 @@ impl std::fmt::Debug for BucketConfig {
     }
 }
 
-/// What a look at a prefix found.
+/// The result of [`Bucket::look`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Looked {
     pub prefix: Prefix,
-    /// The store keeps what is replaced or deleted: [`versions_hint`].
+    /// The bucket is versioned: see [`versions_hint`].
     pub keeps_versions: bool,
 }
 
-/// What to do about a store that keeps old versions, for the prefix that begins at `place` in its bucket: the rules
-/// themselves, so that nobody has to look for them. They are about that prefix alone: without one, only about what volumes
-/// and groups hold, as the bucket may be somebody else's too.
+/// Advice for a versioned bucket, including ready-to-use lifecycle rules. The bucket may be shared, so the rules cover
+/// only the prefix `place`, or only the volume and group directories if `place` is empty.
 pub fn versions_hint(place: &str) -> String {
     let folders = match place {
         "" => vec![VOLUMES.to_owned(), GROUPS.to_owned()],
@@ -136,12 +135,12 @@ pub fn versions_hint(place: &str) -> String {
     )
 }
 
-/// How far a prefix has come.
+/// Whether a prefix is initialized.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Prefix {
-    /// Its keyring is there, and opens.
+    /// The keyring exists and can be unlocked.
     Begun,
-    /// It has no keyring: the first start makes one, encrypted or plain for good.
+    /// There is no keyring. The first start creates it, permanently choosing whether the prefix is encrypted.
     New,
 }
 
@@ -152,10 +151,10 @@ struct Shared {
     nodes: Nodes,
     hedge: Hedge,
     bodies: Rc<BufferPool>,
-    /// For boot objects in memory, by MiB.
+    /// Memory budget for boot objects, one permit per MiB.
     waking: Arc<Semaphore>,
     childless: Childless,
-    /// Volumes that were forked, and their snapshots, so that the next fork need not look whether they are there.
+    /// Volumes and snapshots already forked, so that later forks can skip the existence check.
     parents: RefCell<BTreeSet<(VolumeName, Option<String>)>>,
     #[cfg(feature = "planted")]
     planted: Option<crate::Planted>,
@@ -165,11 +164,11 @@ struct Shared {
 #[derive(Clone, Debug)]
 pub struct FoundName {
     pub name: VolumeName,
-    /// A root is all that there is: it is a new volume, or was purged.
+    /// The root is the only object: the volume is new or purged.
     pub is_bare: bool,
 }
 
-/// A root with the map that it names, as far as an open reads it.
+/// A root with the parts of its map that are loaded on open.
 #[derive(Debug)]
 pub(crate) struct Loaded {
     pub(crate) stored: Stored,
@@ -179,7 +178,7 @@ pub(crate) struct Loaded {
 }
 
 impl<W: World> Bucket<W> {
-    /// Checks that the store can do what is asked of it, then reads or creates the keyring.
+    /// Probes the store's capabilities, then reads or creates the keyring.
     pub async fn open(
         world: W,
         store: Metered<W>,
@@ -210,8 +209,8 @@ impl<W: World> Bucket<W> {
         })
     }
 
-    /// Whether [`Bucket::open`] would succeed. Begins nothing: a new prefix stays without a keyring,
-    /// so that whether it is encrypted is decided by its first start.
+    /// Checks whether [`Bucket::open`] would succeed. Creates no keyring, so the first start still decides whether a
+    /// new prefix is encrypted.
     pub async fn look(
         world: &W,
         store: &impl Store,
@@ -240,7 +239,7 @@ impl<W: World> Bucket<W> {
         Ok(Prefix::New)
     }
 
-    /// The same prefix with another bound on the map's nodes in memory, so that a test reaches it.
+    /// Overrides the memory limit for map nodes, so that a test can reach it.
     #[cfg(test)]
     pub(crate) fn with_nodes_bytes(mut self, bytes_max: usize) -> Self {
         self.shared = Rc::new(Shared {
@@ -299,7 +298,7 @@ impl<W: World> Bucket<W> {
         self.shared.keys.as_ref()
     }
 
-    /// It was read here before, as a parent.
+    /// Whether this volume or snapshot was already read as a fork parent.
     pub(crate) fn has_seen(&self, parent: &VolumeName, snapshot: Option<&str>) -> bool {
         let parents = self.shared.parents.borrow();
         parents.contains(&(parent.clone(), snapshot.map(str::to_owned)))
@@ -317,14 +316,14 @@ impl<W: World> Bucket<W> {
         Some(&self.shared.keys.as_ref()?.root_mac)
     }
 
-    /// Reads and checks a volume's root; none if the store says that there is no such key.
+    /// Reads and verifies a volume's root. Returns `None` if the key does not exist.
     pub async fn root(&self, name: &str) -> Result<Option<RootView>, VolumeError> {
         let stored = self.read_root(&VolumeName::parse(name)?).await?;
         Ok(stored.map(|stored| stored.root.view(&stored.etag)))
     }
 
-    /// Names of all volumes, in order, without those that were purged. One LIST of one key for each: it hops from
-    /// volume to volume past all their objects; and a GET for each that holds nothing. For people, never steady state.
+    /// Sorted names of all volumes that are not purged. Costs one small LIST per volume, plus a GET for each that has
+    /// only a root. For interactive use, never for steady-state operation.
     pub async fn names(&self) -> Result<Vec<String>, VolumeError> {
         let mut names = Vec::new();
         for found in self.names_after("", NAMES_MAX).await? {
@@ -335,15 +334,14 @@ impl<W: World> Bucket<W> {
         Ok(names)
     }
 
-    /// The first names behind `after`, at most `count_max`, in the order of their keys; those of volumes that were
-    /// purged among them.
+    /// Lists up to `count_max` names after `after`, in key order, including purged volumes.
     pub async fn names_after(
         &self,
         after: &str,
         count_max: usize,
     ) -> Result<Vec<FoundName>, VolumeError> {
         let mut names = Vec::new();
-        // No key that we make has a `~`, and all that we make sort before it.
+        // `~` sorts after every character in our keys, so this skips the volume's objects.
         let past = |name: &str| format!("{VOLUMES}{name}/~");
         let mut after = (!after.is_empty()).then(|| past(after));
         while names.len() < count_max {
@@ -367,7 +365,7 @@ impl<W: World> Bucket<W> {
         Ok(names)
     }
 
-    /// One that cannot be read is not hidden.
+    /// An unreadable root counts as not deleted, so the volume stays listed.
     async fn is_deleted(&self, name: &VolumeName) -> bool {
         let stored = self.read_root(name).await;
         stored.is_ok_and(|it| it.is_some_and(|it| it.root.state == State::Deleted))
@@ -381,8 +379,8 @@ impl<W: World> Bucket<W> {
         first_key(&self.world, &self.store, prefix, after).await
     }
 
-    /// Creates a volume (rule 16: nothing may be there, or a tombstone that nobody needs) open for `owner`. `nonce` is
-    /// that of the root; the intent is durable before the call. May be repeated with the same nonce.
+    /// Creates a volume that is open for `owner`. The name must be unused or hold only an unneeded tombstone (rule 16).
+    /// The caller must first persist its intent with the root's `nonce`, and may retry with the same nonce.
     pub async fn create(
         &self,
         name: &str,
@@ -396,14 +394,14 @@ impl<W: World> Bucket<W> {
             None => {
                 let root = self.first_root(&name, size_bytes, owner, nonce);
                 let stored = Box::pin(self.create_root(&name, root)).await?;
-                // It landed, its answer was lost, and somebody has taken it over since: not ours any more.
+                // The create succeeded, its response was lost, and another owner has since taken the volume.
                 if stored.root.nonce != nonce.0 {
                     return Err(exists(&name));
                 }
                 stored
             }
             Some(found) => match Box::pin(self.read_root(&name)).await? {
-                // An earlier call of ours landed, and its answer was lost.
+                // An earlier call succeeded, but its response was lost.
                 Some(stored) if stored.root.nonce == nonce.0 => stored,
                 Some(stored) if stored.root.state == State::Deleted => {
                     let tomb = Box::pin(self.vacant(&name)).await?;
@@ -426,7 +424,8 @@ impl<W: World> Bucket<W> {
         Ok(Volume::new(self.clone(), name, loaded, crate::Hold::Held))
     }
 
-    /// Puts a volume's first root where none may be. One with the same nonce, or the same id, is an earlier call's.
+    /// Creates a volume's first root. An existing root with the same nonce or volume ID comes from an earlier attempt
+    /// and counts as success.
     pub(crate) async fn create_root(
         &self,
         name: &VolumeName,
@@ -471,7 +470,7 @@ impl<W: World> Bucket<W> {
         }
     }
 
-    /// Nobody's, with a data key of its own, holding nothing.
+    /// Builds an empty, unowned root, with a new data key if the prefix is encrypted.
     pub(crate) fn empty_root(&self, name: &VolumeName, volume: Id, size_bytes: u64) -> Root {
         let volume = volume.0;
         let epoch = 1;
@@ -518,8 +517,8 @@ impl<W: World> Bucket<W> {
         }
     }
 
-    /// Opens a volume for reading at its current cut: reads root, then map index and tail in
-    /// parallel. Takes nothing.
+    /// Opens a volume for reading at its current cut, without taking ownership. Reads the root, then the map index and
+    /// tail in parallel.
     pub async fn open_volume(&self, name: &str) -> Result<Volume<W>, VolumeError> {
         let name = VolumeName::parse(name)?;
         let stored = self.read_root(&name).await?;
@@ -527,7 +526,7 @@ impl<W: World> Bucket<W> {
         Box::pin(self.opened(name, stored)).await
     }
 
-    /// A volume of which the root was read.
+    /// Opens a volume from a root that was already read.
     pub(crate) async fn opened(
         &self,
         name: VolumeName,
@@ -583,7 +582,7 @@ pub(crate) async fn load_map<W: World>(
     })
 }
 
-/// The tail of a root: some indexes at a time, each dropped once it is merged with the others.
+/// Loads a root's tail a few segment indexes at a time, dropping each once it is merged.
 async fn load_tail<W: World>(
     reader: &Reader<W>,
     tail: &[TailSegment],
@@ -600,7 +599,7 @@ async fn load_tail<W: World>(
     Ok(tail)
 }
 
-/// What a segment holds, from its index.
+/// Reads a segment's extents from its index.
 pub(crate) async fn load_segment<W: World>(
     reader: &Reader<W>,
     reference: &ObjectRef,
@@ -619,7 +618,7 @@ async fn open_keyring<W: World>(
     for attempt in 0..retry::ATTEMPTS_MAX {
         if let Some((keyring, _)) = rollback::read(world, store).await? {
             let keys = unlock(world, keyring.clone(), password).await?;
-            // No reason not to start: all that is lost until then is that the old one, put back, would be noticed.
+            // Not fatal: until this succeeds, only detection of a rollback to the previous keyring is lost.
             if let Err(error) = rollback::catch_up(world, store, &keyring).await {
                 tracing::warn!(%error, "cannot record that `glidefs key` replaced the previous keyring; retrying at the next start");
             }
@@ -628,7 +627,7 @@ async fn open_keyring<W: World>(
         if let Begun::Ours(keys) = begin_prefix(world, store, password.clone(), cost).await? {
             return Ok(keys);
         }
-        // Another server was faster, or the store says "exists already" for reasons of its own.
+        // Another server won the race, or the store reported a spurious conflict.
         if attempt > 0 {
             retry::back_off(world, attempt, None).await;
         }
@@ -692,8 +691,8 @@ async fn begin_prefix<W: World>(
     }
 }
 
-/// Volumes without a keyring: it was lost. A plain one holds no secret and is made again; an
-/// encrypted one cannot be.
+/// Checks that a lost keyring can be recreated for existing volumes. That is possible only for an unencrypted prefix,
+/// whose keyring holds no secret.
 async fn adopt_plain<W: World>(
     world: &W,
     store: &impl Store,

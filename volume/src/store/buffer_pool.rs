@@ -1,15 +1,14 @@
-//! The memory that segments are made in. While several are under way, the next is made where another was sent from: its
-//! pages are there already, and to have the kernel find and clear new ones was a sixth of a sync's processor time.
-//! Once none is under way nothing is kept.
+//! Reuses segment buffers while uploads are in progress. Faulting in and zeroing new pages would take a sixth of a
+//! sync's CPU time. An idle pool frees all its buffers.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 
 use bytes::Bytes;
 
-/// Kept at most; those that are under way have their own.
+/// Maximum spare buffers, not counting those in use.
 const SPARES_MAX: usize = 4;
-/// A larger one is an exception, and goes.
+/// Larger buffers are rare and are not pooled.
 const SPARE_BYTES_MAX: usize = 8 << 20;
 
 #[derive(Debug, Default)]
@@ -18,14 +17,15 @@ pub(crate) struct BufferPool {
     under_way: Cell<usize>,
 }
 
-/// A segment is under way as long as this lives.
+/// Marks a segment as in progress until dropped.
 #[derive(Debug)]
 pub struct Loan {
     of: Rc<BufferPool>,
 }
 
 impl BufferPool {
-    /// A segment is under way, from when its pages are read: a near store has answered before the next one is sealed.
+    /// Call this before reading the segment's pages. A fast store responds before the next segment is sealed, so the
+    /// pool would otherwise go idle in between.
     pub(crate) fn lend(self: &Rc<Self>) -> Loan {
         self.under_way.update(|count| count + 1);
         let of = Rc::clone(self);
@@ -34,12 +34,12 @@ impl BufferPool {
 }
 
 impl Loan {
-    /// An empty buffer, which has room if there was a spare one.
+    /// Returns an empty buffer, reusing a spare if there is one.
     pub(crate) fn room(&self) -> Vec<u8> {
         self.of.spares.borrow_mut().pop().unwrap_or_default()
     }
 
-    /// The segment is in the store. Its body is of use again if nobody else has a part of it any more.
+    /// Returns an uploaded segment's buffer to the pool, unless it is still shared.
     pub(crate) fn give_back(self, body: Bytes) {
         let Ok(body) = body.try_into_mut() else {
             return;
@@ -72,7 +72,7 @@ mod tests {
         room.extend_from_slice(&[7; 100]);
         let at = room.as_ptr();
         let body = Bytes::from(room);
-        // The store has it too, until it has answered.
+        // The store holds a reference until it responds.
         drop(body.clone());
         loan.give_back(body);
         at

@@ -1,8 +1,8 @@
-//! Asking a second time for what takes long: of many requests a few are slow, and the same request is fast a moment later.
+//! Hedged reads: duplicates a slow request, because a second attempt is usually fast.
 //!
-//! Promises: only objects that never change are asked for so, and the first good answer counts; at most one request in
-//! [`SHARE`] is a second one; none is made before a request has taken longer than 95 of 100 like it, nor while the store fails or
-//! asks to be left alone, when more requests are the last thing that it needs.
+//! Only immutable objects are hedged, and the first good response wins. At most one request in [`SHARE`] is hedged, and
+//! only after it exceeds the p95 latency for its size. Hedging pauses while the store fails or throttles, to avoid
+//! adding load.
 
 use std::cell::RefCell;
 use std::pin::pin;
@@ -14,28 +14,28 @@ use world::{Instant, Object, Store, StoreError, StoreErrorKind, World};
 
 use super::metered::Metered;
 
-/// Requests for each that may be made a second time.
+/// Requests needed to earn one hedge.
 const SHARE: u32 = 20;
-/// How many second requests may be saved up.
+/// Maximum burst of hedges.
 const SAVED_MAX: u32 = 8;
-/// A request that has taken less is not late, however fast the others are.
+/// Minimum delay before hedging.
 const WAIT_MIN: Duration = Duration::from_millis(20);
-/// After a request that the store failed.
+/// How long hedging pauses after a store failure.
 const CALM: Duration = Duration::from_secs(10);
-/// Bytes up to which answers are compared with each other; larger ones are of one more size.
+/// Upper bounds of the response size classes, in bytes. Larger responses form one more class.
 const SIZES: [u64; 4] = [16 << 10, 160 << 10, 640 << 10, 1280 << 10];
-/// Answers of each size that are remembered, and how many it takes to know what is late.
+/// Latency samples kept per size class, and the minimum needed to hedge.
 const ANSWERS: usize = 64;
 const ANSWERS_MIN: usize = 20;
 
-/// How fast the store answers, and what that allows.
+/// Tracks store latency and the hedging budget.
 #[derive(Debug, Default)]
 pub(crate) struct Hedge {
     pace: RefCell<Pace>,
 }
 
 impl Hedge {
-    /// Gets a part of so many bytes of an object that never changes.
+    /// Reads `part`, which is `bytes` long, from an immutable object.
     pub(crate) async fn get<W: World>(
         &self,
         world: &W,
@@ -72,7 +72,8 @@ impl Hedge {
     }
 }
 
-/// The answer that comes first, but for a failure: then the other one. And whether it is the second's.
+/// Returns the first response, or the other if the first is a transient failure. The flag is true if `second` supplied
+/// it.
 async fn good<F, G>(first: F, second: G) -> (Result<Object, StoreError>, bool)
 where
     F: Future<Output = Result<Object, StoreError>> + Unpin,
@@ -86,25 +87,26 @@ where
     }
 }
 
-/// Another request may do better.
+/// Whether the error is transient.
 fn is_failure(error: &StoreError) -> bool {
     matches!(error.kind, StoreErrorKind::Retry | StoreErrorKind::Unknown)
 }
 
-/// Decides from answers and times alone.
+/// The hedging policy. Performs no I/O.
 #[derive(Debug, Default)]
 struct Pace {
-    /// The last answers by size: how long each took.
+    /// Ring buffers of recent latencies, one per size class.
     answers: [Vec<Duration>; SIZES.len() + 1],
-    /// Where the next one of each size goes.
+    /// The next write position in each ring buffer.
     next: [usize; SIZES.len() + 1],
-    /// [`SHARE`] of them are one second request.
+    /// Tokens: each request adds one, and a hedge costs [`SHARE`].
     saved: u32,
     calm_until: Instant,
 }
 
 impl Pace {
-    /// A request begins: after how long it is late, if that is known and anything could be done about it.
+    /// Records a new request and returns its hedge delay. Returns `None` if hedging is paused or there are too few
+    /// samples.
     fn begin(&mut self, bytes: u64, now: Instant) -> Option<Duration> {
         self.saved = (self.saved + 1).min(SHARE * SAVED_MAX);
         if now < self.calm_until {
@@ -120,7 +122,7 @@ impl Pace {
         Some((*late).max(WAIT_MIN))
     }
 
-    /// A request is late: whether a second one may be made.
+    /// Spends the tokens for one hedge. Returns false if hedging is not allowed now.
     fn take(&mut self, now: Instant) -> bool {
         let may = self.saved >= SHARE && now >= self.calm_until;
         if may {
@@ -159,7 +161,7 @@ mod tests {
         Instant::default() + Duration::from_millis(ms)
     }
 
-    /// A pace that knows a store of 30 to 93 ms.
+    /// A `Pace` with latency samples from 30 to 93 ms.
     fn known() -> Pace {
         let mut pace = Pace::default();
         for ms in 30..94 {
@@ -173,9 +175,9 @@ mod tests {
     fn a_request_is_late_when_it_takes_longer_than_95_of_100_like_it() {
         let mut pace = known();
         assert_eq!(pace.begin(4096, at(0)), Some(90 * MS));
-        // Nothing is known of larger ones.
+        // Larger size classes have no samples.
         assert_eq!(pace.begin(1 << 20, at(0)), None);
-        // What is old is forgotten, and there is a bound below.
+        // Old samples are replaced, and the delay has a floor.
         (0..ANSWERS).for_each(|_| pace.answered(4096, MS));
         assert_eq!(pace.begin(4096, at(0)), Some(WAIT_MIN));
     }
@@ -190,7 +192,7 @@ mod tests {
             assert!(seconds * SHARE <= requests);
         }
         assert_eq!(seconds, 500);
-        // Saved up within a bound.
+        // The burst is capped.
         for _ in 0..10_000 {
             pace.begin(4096, at(0));
         }

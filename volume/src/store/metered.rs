@@ -1,5 +1,4 @@
-//! The store with every request counted: by kind, outcome and latency, and for the volume whose object
-//! it is about. Adds nothing else: what the store answers is what the caller gets.
+//! Wraps the store to record each request's kind, outcome, latency and volume. Responses pass through unchanged.
 
 use std::rc::Rc;
 
@@ -10,7 +9,7 @@ use world::{ETag, Listed, Object, Store, StoreError, World};
 
 use crate::format::name::VOLUMES;
 
-/// A store and what is counted of it. A cheap handle.
+/// A store with request metrics. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Metered<W: World> {
     world: W,
@@ -114,7 +113,7 @@ impl<W: World> Store for Metered<W> {
     }
 }
 
-/// The volume that an object belongs to; none for those of the prefix.
+/// The volume that owns an object, or `None` for prefix-level objects.
 fn volume_of(key: &str) -> Option<&str> {
     let (name, _) = key.strip_prefix(VOLUMES)?.split_once('/')?;
     Some(name)

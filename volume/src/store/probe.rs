@@ -1,7 +1,8 @@
-//! Can the store do what everything else builds on? One that ignores conditions would let two owners
-//! publish (promise 4), or make a root again that vanished (promise 7); one that refuses conditions that
-//! hold would take no cut, ever; one that shows a write late, or sends whole objects for parts, would make
-//! a wake wrong or slow. It is refused before anything else is done with it, by the name of what it lacks.
+//! Checks the store's capabilities before first use, and rejects it with an error that names the missing one.
+//!
+//! A store that ignores preconditions would let two owners publish (promise 4) or recreate a vanished root (promise 7).
+//! One that rejects valid preconditions would block every publish. Stale reads or ignored ranges would make opening a
+//! volume incorrect or slow.
 
 use bytes::Bytes;
 use world::store::Part;
@@ -12,26 +13,26 @@ use crate::VolumeError;
 
 /// Extra keys for the check of listing order. They are written in neither ascending nor descending order.
 const ORDER_SUFFIXES: [&str; 3] = ["-b", "-c", "-a"];
-/// So many times in a row a condition that holds is refused before that is what the store does. Less often it is the
-/// weather: some stores and gateways say so for reasons of their own.
+/// Consecutive rejections of a valid precondition before the probe fails. Some stores and gateways report occasional
+/// spurious conflicts.
 const REFUSALS_MAX: u32 = 6;
 
-/// What is written first, and what replaces it.
+/// The probe object's initial and replacement contents.
 const FIRST: &[u8] = b"written first";
 const SECOND: &[u8] = b"replaces what was written first";
-/// Bytes asked of it.
+/// The range used to test ranged reads.
 const PART: std::ops::Range<u64> = 9..17;
 
-/// What a store lacks.
+/// A missing store capability.
 #[derive(Clone, Copy, Debug)]
 enum Lack {
     CreateOnly,
     ReplaceOnly,
-    /// An absent object is created by the replacement of what it was.
+    /// A conditional replace recreates a deleted object.
     ReplaceAbsent,
-    /// Not even the version that is there is replaced.
+    /// A conditional replace fails even with the current ETag.
     Replace,
-    /// What an object is called depends on who is told.
+    /// Reads and writes report different ETags for the same version.
     Versions,
     ListAfterWrite,
     ListOrder,
@@ -39,14 +40,15 @@ enum Lack {
     Parts,
 }
 
-/// What there is to know of a store that will do.
+/// Properties of a store that passed the probe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Probed {
-    /// What is replaced or deleted stays, and is paid for.
+    /// Replaced and deleted objects are retained and billed.
     pub(crate) keeps_versions: bool,
 }
 
-/// Each step is retried by itself. Restarting the whole probe would never succeed on a store that fails every few requests.
+/// Each step is retried by itself. Restarting the whole probe would never succeed on a store that fails every few
+/// requests.
 pub(crate) async fn probe<W: World>(world: &W, store: &impl Store) -> Result<Probed, VolumeError> {
     let key = format!("probe/{}", blockcache::Id(world.random_id()));
     let outcome = Box::pin(abilities(world, store, &key)).await;
@@ -61,8 +63,8 @@ pub(crate) async fn probe<W: World>(world: &W, store: &impl Store) -> Result<Pro
     }
 }
 
-/// Of keys that nobody else can have, a conflict says that requests are repeated on the way, time and
-/// again. It says nothing of what the store can do, and it passes.
+/// Probe keys are unique, so a conflict means that requests are being duplicated in transit. That is transient, not a
+/// missing capability.
 fn as_temporary(error: StoreError) -> StoreError {
     let kind = match error.kind {
         StoreErrorKind::Conflict => StoreErrorKind::Retry,
@@ -114,7 +116,7 @@ async fn abilities<W: World>(
     makes_again(world, store, key, &second).await
 }
 
-/// Replaces what was written first, which nobody else can have changed: the key is random.
+/// Replaces the probe object. Its key is random, so no other writer can have changed it.
 async fn replace<W: World>(
     world: &W,
     store: &impl Store,
@@ -149,8 +151,8 @@ async fn replace<W: World>(
     }
 }
 
-/// Whether the replacement of an object that is gone creates it. What is gone is one that was there, as a root that
-/// vanishes was; or never was, for whom the store does not let delete anything.
+/// Checks whether a conditional replace recreates a deleted object, as it would a vanished root. Without permission to
+/// delete, uses a key that never existed.
 async fn makes_again<W: World>(
     world: &W,
     store: &impl Store,
@@ -172,8 +174,7 @@ async fn makes_again<W: World>(
     }
 }
 
-/// Whether a list shows the key, which was written a moment ago. It begins right before the key: what
-/// other probes left behind is not looked at.
+/// Whether a LIST shows the key just written. Starts right before the key, to skip leftovers of other probes.
 async fn is_listed<S: Store>(store: &S, key: &str) -> Result<bool, StoreError> {
     let before = &key[..key.len() - 1];
     let rows = store.list(before, Some(before), 1).await?;
@@ -181,7 +182,7 @@ async fn is_listed<S: Store>(store: &S, key: &str) -> Result<bool, StoreError> {
     Ok(rows.iter().any(|row| row.key == key && row.size == size))
 }
 
-/// Reads a part of what was written last.
+/// Checks a ranged read of the latest write.
 async fn part<S: Store>(store: &S, key: &str, last: &ETag) -> Result<Option<Lack>, StoreError> {
     let [start, end] = [PART.start, PART.end].map(|at| usize::try_from(at).expect("short"));
     match store.get(key, Part::Range(PART)).await {
@@ -265,8 +266,8 @@ impl Lack {
                  every read would fetch whole objects; use a store (or proxy) that honours it",
             ),
         };
-        // Seen with Ceph's gateway (16.2): exact in a plain bucket, careless in a versioned one. Garage
-        // (2.5) is careless, and names versions though it keeps none.
+        // Ceph RGW 16.2 enforces preconditions in unversioned buckets but not in versioned ones. Garage 2.5 does not
+        // enforce them, and returns version IDs although it keeps no versions.
         let hint = if keeps_versions {
             " (the store returns version IDs: if the bucket is versioned, try one that is not)"
         } else {

@@ -1,5 +1,5 @@
-//! Changing the root: taking a volume, publishing cuts, and carrying finished work on the map. Here is one volume's
-//! part in that; `members.rs` does it for all that lie in one object.
+//! Root updates for one volume: taking ownership, and publishing cuts and finished map edits. `group/members.rs`
+//! coordinates them for all volumes that share a root object.
 //!
 //! ```text
 //!            replace If-Match                    read back
@@ -10,8 +10,8 @@
 //!                                            \-> anything else ---> Fenced; no root: Vanished
 //! ```
 //!
-//! A body once sent may land at any later time. So it is repeated byte by byte while the version is
-//! the same, and what is installed afterwards is what was read back, never what was meant.
+//! A request that was sent can take effect at any later time. Retries therefore send identical bytes while the ETag is
+//! unchanged, and after an ambiguous result the handle installs the root it read back, never the one it planned.
 
 use std::rc::Rc;
 
@@ -29,13 +29,12 @@ use crate::map::compact::{fold, zeros_over};
 use crate::map::runs::{Map, MapIndex, Run};
 use crate::{Hold, Owner, Publish, RootView, Uploaded, Volume, VolumeError, VolumeState};
 
-/// Extents of the tail in memory at which a publish must fold.
+/// Number of tail extents above which a publish must fold the tail into a run.
 const TAIL_EXTENTS_MAX: usize = 128 << 10;
 
-/// A root that is in the store, with what is needed to put its map in place.
+/// A published root, with the data needed to install its map.
 #[derive(Debug)]
 pub struct Published {
-    /// As published.
     pub root: RootView,
     stored: Stored,
     map: Map,
@@ -43,16 +42,16 @@ pub struct Published {
     fresh: Vec<(TailSegment, Rc<[Extent]>)>,
 }
 
-/// What a publish wants the root to be, and the map that it will name.
+/// The root that a publish will write, and its map.
 pub(crate) struct Plan {
     pub(crate) root: Root,
     pub(crate) map: Map,
 }
 
 impl<W: World> Volume<W> {
-    /// Becomes the owner by compare-and-swap of epoch + 1. Refused while another cache owns it
-    /// and it is not detached, unless `force` names the epoch expected. A member of a group is taken with
-    /// all others, and an order of an orchestrator carried out: [`crate::Members::take`].
+    /// Takes ownership by a compare-and-swap that increments the epoch. Fails while another cache owns the volume,
+    /// unless `force` matches the current epoch. For group members and orchestrator requests, use
+    /// [`crate::Members::take`].
     pub async fn take(
         &self,
         owner: &Owner,
@@ -63,7 +62,7 @@ impl<W: World> Volume<W> {
         Ok(taken.into_iter().next().expect("one was taken"))
     }
 
-    /// It is taken, by a swap of what this handle had loaded.
+    /// Records that this handle took ownership by swapping `base` for `now`.
     pub(crate) fn took(&self, base: &Stored, now: Stored) -> RootView {
         let mut state = self.inner.state.borrow_mut();
         state.stored = now;
@@ -74,8 +73,8 @@ impl<W: World> Volume<W> {
         state.stored.view()
     }
 
-    /// Goes on as the owner that the root names already (a restart, rule 14). The next publish
-    /// proves it. Fenced if the root says otherwise.
+    /// Resumes as the root's recorded owner after a restart (rule 14). The next publish confirms ownership. Fails as
+    /// fenced if the root does not match.
     pub fn resume(&self, owner: &Owner, epoch: Epoch) -> Result<RootView, VolumeError> {
         self.may_resume(owner, epoch)?;
         let mut state = self.inner.state.borrow_mut();
@@ -96,26 +95,26 @@ impl<W: World> Volume<W> {
         Ok(())
     }
 
-    /// Makes `change.cut` the state of the volume, as [`crate::Members::publish`] does. A member of a group is published with all
-    /// others.
+    /// Publishes `change.cut` for a standalone volume. Group members are published together by
+    /// [`crate::Members::publish`].
     pub async fn publish(&self, change: &Publish) -> Result<Published, VolumeError> {
         let published = Box::pin(self.alone().publish(std::slice::from_ref(change))).await?;
         Ok(published.into_iter().next().expect("one was published"))
     }
 
-    /// Nothing is changed through this handle any more. The epoch may go on with another one, of whose uploads a sweep that
-    /// this one began knows nothing.
+    /// Stops all changes through this handle. Another handle may continue the epoch, and a sweep started by this one
+    /// would not know about its uploads.
     pub fn resign(&self) {
         self.inner.state.borrow_mut().hold = Hold::Free;
     }
 
-    /// Puts a published root's map in place, in one step. Lookups see it from now on.
+    /// Atomically makes a published root's map visible to lookups.
     pub fn install(&self, published: Published) -> RootView {
         let installed = self.alone().install(vec![published]);
         installed.into_iter().next().expect("one was installed")
     }
 
-    /// A publish after it found it landed, and has put it, or more, in place already.
+    /// Whether a later publish has already installed this root or a newer one.
     pub(crate) fn is_beyond(&self, published: &Published) -> bool {
         let now = &self.inner.state.borrow().stored;
         let there = &published.stored;
@@ -158,7 +157,7 @@ impl<W: World> Volume<W> {
         });
         if boot_of(&state.stored) != boot {
             state.boot = None;
-            // A fork begins with that of its parent, which is the parent's.
+            // A fork starts with its parent's boot object and must not delete it.
             let left = state.stored.root.boot.take();
             state.left_boot = left.filter(|it| it.object.volume == stored.root.volume);
         }
@@ -178,8 +177,8 @@ impl<W: World> Volume<W> {
         view
     }
 
-    /// Asks the store whether this handle's epoch is still the current one. What the map names may be gone only
-    /// because it is not (rule 23).
+    /// Checks with the store that this handle's epoch is current. A stale epoch can explain why objects in the map are
+    /// missing (rule 23).
     pub async fn check_epoch(&self) -> Result<(), VolumeError> {
         let ours = self.inner.state.borrow().stored.root.clone();
         let now = self.inner.bucket.read_root(&self.inner.name).await?;
@@ -206,7 +205,7 @@ impl<W: World> Volume<W> {
         }
     }
 
-    /// Fine only if what is there is an older intent of this very log.
+    /// Checks a lost compare-and-swap. It is recoverable only if the winner was an earlier publish from this same log.
     pub(crate) fn check_lost(
         &self,
         base: &Stored,
@@ -231,8 +230,8 @@ impl<W: World> Volume<W> {
         Err(fenced(base.root.epoch, &now.root))
     }
 
-    /// The root that the change asks for, on top of `base`, but for its snapshots. Uploads a map index if work on the map
-    /// is finished, and folds in place if the tail would grow beyond its bound.
+    /// Builds the root for `change` on top of `base`, excluding snapshot changes. Uploads a map index if map edits are
+    /// ready, and folds inline if the tail would exceed its limit.
     pub(crate) async fn plan(
         &self,
         base: &Stored,
@@ -251,7 +250,7 @@ impl<W: World> Volume<W> {
             (shape, tallies, self.maker(&state))
         };
         let cut = root.content.cut_seq;
-        // Work on the map may have taken the tail in meanwhile; nobody else makes it longer.
+        // Check again: compaction may have folded the tail meanwhile. No other task can grow it.
         if self.must_fold(base, &new) {
             let extents = self.tail_with(&shape.tail, &new);
             let all = shape.tail.iter().copied();
@@ -290,7 +289,7 @@ impl<W: World> Volume<W> {
         segments > base.tail_max() || state.tail.extents_count() + extents > TAIL_EXTENTS_MAX
     }
 
-    /// Writes a map index that names these runs, with the ledger that goes with them.
+    /// Uploads a map index for these runs, with the matching ledger.
     async fn index(
         &self,
         base: &Stored,
@@ -343,15 +342,15 @@ impl<W: World> Volume<W> {
         Ok((map, index))
     }
 
-    /// Everything that these segments of the tail and then the new ones say.
+    /// The extents of the `kept` tail segments, overlaid with `new`.
     fn tail_with(&self, kept: &[TailSegment], new: &[&Uploaded]) -> Vec<Extent> {
         let tail = &self.inner.state.borrow().tail;
         let new: Vec<&[Extent]> = new.iter().map(|segment| &*segment.extents).collect();
         tail.with(|id| kept.iter().any(|segment| segment.id() == id.0), &new)
     }
 
-    /// What is needed to install a root that is in the store. Reads what this handle lacks, which
-    /// is nothing unless an earlier, forgotten publish of ours was found.
+    /// Gathers the data needed to install a published root. Reads from the store only if the root came from an earlier
+    /// publish of ours that this handle no longer tracks.
     pub(crate) async fn prepare(
         &self,
         stored: Stored,
@@ -359,7 +358,7 @@ impl<W: World> Volume<W> {
         planned: Option<(Option<ObjectRef>, Map)>,
     ) -> Result<Published, VolumeError> {
         let reader = self.reader(&self.inner.state.borrow());
-        // It is in the store: what it lists seals from here on.
+        // The root is published, so its newest key can now encrypt objects.
         let prefix_keys = self.inner.bucket.prefix_keys();
         reader.volumes.learn(&stored.root, prefix_keys)?;
         let content = &stored.root.content;
@@ -370,8 +369,8 @@ impl<W: World> Volume<W> {
             }
             _ => {
                 let map = load_map(&reader, content.map.as_ref()).await?;
-                // Which of the objects that are gone its ledger lists no more is not known, and counted as gone for ever they would
-                // hide as much that is dead. What is still listed is deleted once more.
+                // We cannot tell which deleted objects this ledger has dropped, and counting them forever would mask as
+                // much garbage. Any that it still lists are deleted again.
                 self.inner.state.borrow_mut().gone.clear();
                 map
             }
@@ -406,14 +405,14 @@ impl<W: World> Volume<W> {
     }
 }
 
-/// The segments of a change that the root does not name yet: all, unless the change landed before.
+/// The segments of `change` that `base` does not list: all of them, unless the change was already published.
 fn new_segments<'a>(base: &Root, change: &'a Publish) -> impl Iterator<Item = &'a Uploaded> {
     let known = base.content.tail.clone();
     let new = change.segments.iter();
     new.filter(move |new| !known.iter().any(|it| it.object == new.reference))
 }
 
-/// The root with everything of the change but its map.
+/// Applies `change` to a root, except for the map.
 fn changed(base: &Root, change: &Publish, now_ms: u64) -> Result<Root, VolumeError> {
     let mut root = base.clone();
     root.nonce = change.nonce.0;
@@ -423,7 +422,7 @@ fn changed(base: &Root, change: &Publish, now_ms: u64) -> Result<Root, VolumeErr
             root.name, root.content.cut_seq, change.cut
         )));
     }
-    // A change of state alone does not make the data younger.
+    // A state-only change keeps the cut's timestamp.
     if change.cut.0 > root.content.cut_seq || !change.segments.is_empty() {
         root.content.cut_seq = change.cut.0;
         root.content.cut_epoch = root.epoch;
@@ -431,7 +430,7 @@ fn changed(base: &Root, change: &Publish, now_ms: u64) -> Result<Root, VolumeErr
     }
     if let Some(size_bytes) = change.size_bytes {
         check_size(size_bytes)?;
-        // More may have been asked for before a restart, and have landed meanwhile: nothing shrinks.
+        // Never shrink: a larger resize sent before a restart may have taken effect since.
         root.size_bytes = root.size_bytes.max(size_bytes);
     }
     if let Some(limits) = change.limits {
@@ -457,8 +456,8 @@ fn changed(base: &Root, change: &Publish, now_ms: u64) -> Result<Root, VolumeErr
     Ok(root)
 }
 
-/// The root after a take-over, if it may be taken. It remembers the newest placement, so that an order that comes late is
-/// known for what it is (rule 19).
+/// Builds the root for a takeover, if it is allowed. Records the newest placement generation, so that stale
+/// orchestrator requests can be rejected (rule 19).
 pub(crate) fn taken(
     base: &Root,
     owner: &Owner,

@@ -1,4 +1,4 @@
-//! Reading by reference: a range of an object, checked, opened, decoded. An error names the object.
+//! Fetches, verifies, decrypts and decompresses ranges of objects. Errors name the object.
 
 use std::cell::RefCell;
 use std::ops::Range;
@@ -20,15 +20,14 @@ use crate::format::extent::ObjectName;
 use crate::format::name::{VOLUMES, object_key};
 use crate::format::root::{NamedVolume, Root};
 
-/// Nodes that the look-ups of one handle read at a time; more wait. A deep queue on a large cold volume wants thousands, behind
-/// which all other exports would stand in the line of the store's client.
+/// Maximum concurrent map node reads per handle. A deep queue on a large cold volume would otherwise issue thousands,
+/// delaying all other exports in the store client's queue.
 pub(crate) const NODE_READS_MAX: usize = 32;
 
-/// What is wrong with an object that was cut.
 const TOO_SHORT: &str = "it is truncated: a frame is missing";
 
-/// The volumes that a map names, with their keys: from the root. Shared by all who read or seal for one
-/// handle, so that a new data key is known to work that has begun before it.
+/// The volumes that a root lists, with their data keys. Shared by all readers and writers of a handle, so that running
+/// work sees a new key.
 #[derive(Debug)]
 pub(crate) struct Volumes {
     named: Vec<Named>,
@@ -39,7 +38,7 @@ pub(crate) struct Volumes {
 struct Named {
     volume: Id,
     name: String,
-    /// As the root lists them. Grows, for the volume itself.
+    /// In the root's order. Only the handle's own volume gains keys.
     keys: RefCell<Vec<OpenKey>>,
 }
 
@@ -50,11 +49,11 @@ struct OpenKey {
     secret: Secret,
 }
 
-/// An object as a reader needs it.
+/// An object's store key and candidate data keys.
 #[derive(Debug)]
 pub(crate) struct Address {
     pub(crate) key: String,
-    /// Of which one has sealed it; none in a plain prefix.
+    /// One of these encrypted the object. Empty in an unencrypted prefix.
     data_keys: Vec<Secret>,
 }
 
@@ -73,12 +72,12 @@ impl Volumes {
         })
     }
 
-    /// For a look-up that has to ask the store for a node of the map.
+    /// Waits for a permit to read a map node from the store.
     pub(crate) async fn turn(&self) -> SemaphorePermit<'_> {
         self.node_reads.acquire().await.expect("never closed")
     }
 
-    /// Takes the volume's own keys from a newer root of it, which is in the store: the newest seals from here on.
+    /// Updates the volume's own keys from a newer published root. The newest key encrypts from now on.
     pub(crate) fn learn(&self, root: &Root, keys: Option<&PrefixKeys>) -> Result<(), VolumeError> {
         let (Some(own), Some(named)) = (self.named.first(), root.volumes.first()) else {
             return Ok(());
@@ -104,7 +103,7 @@ impl Volumes {
         format!("{VOLUMES}{}/root", own.name)
     }
 
-    /// The volume's place in the root's list.
+    /// The volume's index in the root's list.
     pub(crate) fn number(&self, volume: Id) -> Option<u16> {
         let place = self.named.iter().position(|named| named.volume == volume)?;
         u16::try_from(place).ok()
@@ -114,7 +113,7 @@ impl Volumes {
         Some(self.named.get(usize::from(number))?.volume)
     }
 
-    /// The key under which the volume itself seals now.
+    /// The key that encrypts the volume's new objects.
     pub(crate) fn writing_key(&self, epoch: Epoch) -> Option<Secret> {
         self.named.first()?.keys(epoch).into_iter().next()
     }
@@ -134,8 +133,8 @@ impl Volumes {
 }
 
 impl Named {
-    /// Keys that may have sealed an object of this epoch, the newest first: those that were new in it, and the one
-    /// with which it began.
+    /// Keys that may have encrypted an object of this epoch, newest first: those added during it, then the key current
+    /// at its start.
     fn keys(&self, epoch: Epoch) -> Vec<Secret> {
         let keys = self.keys.borrow();
         let begun = keys.iter().rev();
@@ -154,7 +153,7 @@ impl Named {
     }
 }
 
-/// The data keys of a volume that a root names.
+/// Unwraps the data keys of a volume listed in `root`.
 fn opened(
     root: &Root,
     named: &NamedVolume,
@@ -176,7 +175,7 @@ fn opened(
     open.collect()
 }
 
-/// Some plain bytes of a frame whose stored bytes are here.
+/// A fetched frame and the wanted range of its decoded bytes.
 #[derive(Debug)]
 pub(crate) struct FramePart {
     pub(crate) target: Target,
@@ -189,19 +188,19 @@ pub(crate) struct FramePart {
 pub(crate) struct Reader<W: World> {
     pub(crate) bucket: Bucket<W>,
     pub(crate) volumes: Rc<Volumes>,
-    /// Where the nodes of their maps are kept, if they are served.
+    /// The SSD cache for map nodes, if the volume is exported.
     pub(crate) cache: Option<Cache<W>>,
 }
 
 impl<W: World> Reader<W> {
-    /// A frame's plain bytes.
+    /// Fetches and decodes a frame.
     pub(crate) async fn frame(&self, target: Target) -> Result<Vec<u8>, VolumeError> {
         let stored = target.offset..target.offset + target.stored;
         let got = self.stored(target.kind, target.object, stored).await?;
         self.open(target, got).await
     }
 
-    /// A range of an object's bytes, as they are in the store.
+    /// Fetches a raw byte range of an object.
     pub(crate) async fn stored(
         &self,
         kind: Kind,
@@ -234,8 +233,8 @@ impl<W: World> Reader<W> {
         }
     }
 
-    /// Why a part that ends there is refused. Stores say the same of what we may not read and of what the object does not
-    /// have; the size tells which. One that was cut short is damaged, and nobody's credentials help.
+    /// Classifies a refused read that ends at `end`. Denied access and an out-of-range read give the same error kind,
+    /// so the object's size decides. A truncated object is corruption, not a credentials problem.
     async fn refused(&self, error: StoreError, end: u64) -> VolumeError {
         match self.bucket.store().get(&error.key, Part::Range(0..0)).await {
             Ok(object) if object.size < end => VolumeError::damaged(&error.key, TOO_SHORT),
@@ -243,7 +242,7 @@ impl<W: World> Reader<W> {
         }
     }
 
-    /// Checks, opens and decodes a frame of which the stored bytes are here.
+    /// Verifies, decrypts and decompresses a fetched frame.
     pub(crate) async fn open(&self, target: Target, stored: Bytes) -> Result<Vec<u8>, VolumeError> {
         let Address { key, data_keys } = self.volumes.address(target.kind, target.object)?;
         let opening = move || container::open(&target, &data_keys, &stored);
@@ -251,8 +250,8 @@ impl<W: World> Reader<W> {
         opened.map_err(|what| VolumeError::damaged(&key, what))
     }
 
-    /// The same for many parts of frames, each with its own outcome. A frame is opened once for all its parts that follow
-    /// one another, and all by one piece of work: to hand a page to another thread costs more than to open it.
+    /// Like [`Self::open`] for many frame parts, with one result each. Consecutive parts of a frame share one decode.
+    /// All run in one compute job, because handing a page to a thread costs more than decoding it.
     pub(crate) async fn open_parts(
         &self,
         parts: Vec<Result<FramePart, VolumeError>>,
@@ -279,7 +278,7 @@ impl<W: World> Reader<W> {
                 if part.wanted == (0..plain.len()) {
                     return Ok(plain);
                 }
-                // A copy: a page that is left of a frame would keep the memory of all of it.
+                // Copy, because a slice would keep the whole frame allocated.
                 let wanted = plain.get(part.wanted).map(<[u8]>::to_vec);
                 last = Some((part.target, plain));
                 wanted.ok_or_else(|| damaged("it is shorter than the map says"))
@@ -289,7 +288,7 @@ impl<W: World> Reader<W> {
         self.bucket.world().compute(opening).await
     }
 
-    /// The plain bytes of an object's index.
+    /// Fetches and decodes an object's index.
     pub(crate) async fn index(
         &self,
         kind: Kind,

@@ -1,5 +1,5 @@
-//! Repeating what is safe to repeat: reads, deletes, and the creation of an object whose name and
-//! bytes nobody else can have. Changes of a root are not here: `publish.rs`.
+//! Retries idempotent requests: reads, deletes, and creation of uniquely named objects. For root updates, see
+//! `root_swap.rs`.
 
 use std::time::Duration;
 
@@ -7,13 +7,13 @@ use bytes::Bytes;
 use world::store::Part;
 use world::{Listed, Object, Store, StoreError, StoreErrorKind, World};
 
-/// Attempts of one request, the first included. Then the caller hears of it, and waits himself.
+/// Attempts per request, including the first. Further retries are up to the caller.
 pub(crate) const ATTEMPTS_MAX: u32 = 5;
 const WAIT_MIN: Duration = Duration::from_millis(50);
 const WAIT_MAX: Duration = Duration::from_secs(2);
 
-/// Waits before the attempt after number `attempt` (from 0): doubling, with a random half so that
-/// many who failed together do not come back together; and never less than the store `asked` for.
+/// Sleeps after `attempt` (from 0) with exponential backoff. Half of the delay is jitter, to spread out simultaneous
+/// retries. Waits at least as long as the store `asked`.
 pub(crate) async fn back_off<W: World>(world: &W, attempt: u32, asked: Option<Duration>) {
     let whole = WAIT_MIN.saturating_mul(1 << attempt.min(10)).min(WAIT_MAX);
     let mut chance = [0; 1];
@@ -33,7 +33,7 @@ pub(crate) async fn get<W: World>(
     read(world, || store.get(key, part.clone())).await
 }
 
-/// Repeats a request that changes nothing.
+/// Retries a read-only request.
 pub(crate) async fn read<W: World, T, F>(
     world: &W,
     request: impl Fn() -> F,
@@ -53,10 +53,11 @@ where
     }
 }
 
-/// Creates an object whose key holds a fresh random id, so that only this very call writes it. A
-/// conflict therefore means that an attempt of ours landed, and somebody on the way repeated it or
-/// lost its answer: with the same bytes, so nothing is sealed twice (rule 12). But some stores answer
-/// 409 for reasons of their own, and a root must never name what is not there: so it is read back.
+/// Creates an object whose key contains a new random ID, so only this call writes it. Retries send the same bytes, so
+/// nothing is sealed twice (rule 12).
+///
+/// A conflict normally means that an attempt succeeded but was duplicated or lost its response. The object is still
+/// read back, because some stores return spurious 409s and a root must never reference a missing object.
 pub(crate) async fn create<W: World>(
     world: &W,
     store: &impl Store,
@@ -80,8 +81,8 @@ pub(crate) async fn create<W: World>(
     }
 }
 
-/// True if the store has exactly these bytes there; false if it has nothing. Other bytes under a name
-/// that is ours alone are a reason to stop.
+/// Returns true if the object equals `body`, and false if it is absent. Different contents are an error, since no other
+/// writer uses the key.
 async fn holds<W: World>(
     world: &W,
     store: &impl Store,
@@ -115,15 +116,13 @@ pub(crate) fn may_repeat(error: &StoreError, attempt: u32) -> bool {
     temporary && !is_last(error, attempt)
 }
 
-/// True if no other attempt follows number `attempt`, which failed so. If the store asks for more patience than
-/// [`WAIT_MAX`], the caller hears of it at once, with the wait in the error: he knows who waits for him, and for how long
-/// they can. A minute in here would be a minute for each export of a start, one behind the other.
+/// Whether to stop retrying after `attempt` failed with `error`. A requested delay above [`WAIT_MAX`] goes straight to
+/// the caller in the error, since the caller knows its deadline. Waiting here would delay startup once per export.
 pub(crate) fn is_last(error: &StoreError, attempt: u32) -> bool {
     error.retry_after > Some(WAIT_MAX) || attempt + 1 >= ATTEMPTS_MAX
 }
 
-/// Deletes an object; one that is gone is no error. What is deleted has a name that never comes again, so a
-/// request that takes effect late does no harm.
+/// Deletes an object, succeeding if it is absent. Names are never reused, so a delayed DELETE is harmless.
 pub(crate) async fn delete<W: World>(
     world: &W,
     store: &impl Store,
@@ -162,7 +161,7 @@ mod tests {
 
     const SECOND: Duration = Duration::from_secs(1);
 
-    /// Reads an object whose store answers so: what came of it, in how many requests, after how long.
+    /// Reads an object under `faults`. Returns the result, the request count and the elapsed time.
     fn read(faults: &[Fault]) -> (Result<Object, StoreError>, usize, Duration) {
         let (world, store) = (TestWorld::new(1), TestStore::default());
         store.set("key", Bytes::from_static(b"there"));
@@ -182,7 +181,7 @@ mod tests {
         outcome.expect("it is there");
         assert_eq!(gets, 2);
         assert!((2 * SECOND..3 * SECOND).contains(&took), "{took:?}");
-        // Less than we would have waited anyway changes nothing.
+        // A requested delay below the normal backoff has no effect.
         let (_, _, unasked) = read(&[Fault::Before(StoreErrorKind::Retry)]);
         let (_, _, asked) = read(&[Fault::Asks(Duration::from_millis(1))]);
         assert_eq!(asked, unasked);
@@ -199,7 +198,7 @@ mod tests {
         let (outcome, gets, took) = read(&[failures, failures, asks]);
         outcome.expect_err("not after others that failed");
         assert!(gets == 3 && took < SECOND, "{gets} {took:?}");
-        // A short wait is as good as our own.
+        // Short requested delays use the normal attempt limit.
         let (outcome, gets, _) = read(&[Fault::Asks(SECOND); 5]);
         outcome.expect_err("it asks for ever");
         assert_eq!(gets, usize::try_from(ATTEMPTS_MAX).expect("few"));

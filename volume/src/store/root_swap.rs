@@ -1,20 +1,22 @@
-//! Where a root lies, and how it is replaced: everybody reads roots by [`Bucket::read_root`] and changes them by
-//! [`Bucket::swap`], whether they lie in objects of their own or in that of a group (`group.rs`).
+//! Locates and replaces roots. [`Bucket::read_root`] and [`Bucket::swap`] handle both a volume's own root object and a
+//! root stored in a group object (`group.rs`).
 //!
 //! ```text
-//! the volume's own object -> names no group --------------------------------------> it counts
-//!                         -> names one -> forming, or given up -------------------> it counts
-//!                                      -> formed: what that says counts, and is replaced there
-//!                                      -> dissolved: what that said last counts, and is replaced here
-//!                                      -> not there: it was deleted, so the volume's own object names it no more
+//! group named by the volume's object   authoritative root
+//! none, forming or abandoned           the volume's object
+//! formed                               the group's entry; updates go to the group
+//! dissolved                            the group's last entry; updates go to the volume's object
+//! missing                              read again: a deleted group is no longer named
 //! ```
 //!
-//! What is not there is never taken for one that is not formed yet: a group whose root was lost would be opened as its
-//! members were long ago (`docs/internals/model.md`, mistake `gone-is-forming`). Where the volume's own object counts although it
-//! names a group, it is read again behind that: the group may be over and deleted, and created anew by who was slow
-//! (`looks-once`). And whoever changes a member of a group that is forming gives that up first, or it could be formed of
-//! what is old by then (`opens-forming`); if it was formed before he came, what he has seen is over
-//! (`swaps-what-was-forming`).
+//! Each of these rules prevents a mistake listed in `docs/internals/model.md`:
+//!
+//! - Never treat a missing group as still forming. If it was lost, its members would open with stale data
+//!   (`gone-is-forming`).
+//! - Before trusting a volume's object that names a group, read it again after the group. A slow caller may have
+//!   recreated a dissolved and deleted group (`looks-once`).
+//! - Abandon a forming group before changing a member, or it could form from stale roots (`opens-forming`). If it has
+//!   formed meanwhile, the root read earlier is stale (`swaps-what-was-forming`).
 
 use std::rc::Rc;
 
@@ -32,37 +34,37 @@ use crate::format::name::VolumeName;
 use crate::format::root::{Home, Root, Stored};
 use crate::group::{self, Group, GroupState, Phase, StoredGroup};
 
-/// Looks at a volume that leaves one group after the other while it is read: two for each.
+/// Maximum reads of a volume that keeps changing groups. Each group takes two.
 const LOOKS_MAX: u32 = 8;
 
-/// How an attempt to replace a root ended.
+/// The outcome of a compare-and-swap of a root.
 pub(crate) enum Swapped {
     Landed(Box<Stored>),
-    /// This is there instead.
+    /// Holds the root found instead.
     Lost(Box<Stored>),
 }
 
-/// The same of several that lie in one object.
+/// The outcome of swapping several roots that share an object.
 pub(crate) enum SwappedAll {
     Landed(Vec<Stored>),
     Lost(Vec<Stored>),
 }
 
-/// The same of the root of a group.
+/// The outcome of swapping a group's root.
 pub(crate) enum SwappedGroup {
     Landed(Rc<StoredGroup>),
     /// None: it was deleted.
     Lost(Option<Rc<StoredGroup>>),
 }
 
-/// The same of a volume's own object, whatever it says of groups.
+/// The outcome of swapping a volume's own object, regardless of group membership.
 pub(crate) enum SwappedOwn {
     Landed,
-    /// This is there instead.
+    /// Holds the root found instead.
     Lost(Box<Root>),
 }
 
-/// One body on its way into the place of one version, until what became of it is known.
+/// A conditional PUT, retried with the same body and ETag until its outcome is known.
 struct Sending<'a, W: World> {
     bucket: &'a Bucket<W>,
     key: String,
@@ -71,11 +73,11 @@ struct Sending<'a, W: World> {
     attempt: u32,
 }
 
-/// What the store said.
+/// The store's response to a conditional PUT.
 enum Answer {
     Replaced(ETag),
     Gone,
-    /// Somebody has to look.
+    /// The caller must read the object to learn the outcome.
     Unclear(StoreError),
 }
 
@@ -99,7 +101,7 @@ impl<W: World> Sending<'_, W> {
         }
     }
 
-    /// It had no effect yet: the identical body once more, if that is not too often.
+    /// Backs off before resending a request that has not taken effect. Fails once retries are exhausted.
     async fn again(&mut self, error: StoreError) -> Result<(), VolumeError> {
         if retry::is_last(&error, self.attempt) {
             return Err(error.into());
@@ -111,10 +113,10 @@ impl<W: World> Sending<'_, W> {
 }
 
 impl<W: World> Bucket<W> {
-    /// Reads and checks what a volume is; none if the store says that there is no such key.
+    /// Reads and verifies a volume's authoritative root. Returns `None` if its key does not exist.
     pub(crate) async fn read_root(&self, name: &VolumeName) -> Result<Option<Stored>, VolumeError> {
         let mut missing = None;
-        // The group that this version names, where that is to count.
+        // The previous iteration's ETag and group, if the volume's own object looked authoritative.
         let mut before: Option<(ETag, Rc<StoredGroup>)> = None;
         for _ in 0..LOOKS_MAX {
             let Some((own, etag)) = self.read_own(name).await? else {
@@ -135,8 +137,8 @@ impl<W: World> Bucket<W> {
                 Some(group) if group.group.counts() => {
                     return resolved(name, own, etag, &group).map(Some);
                 }
-                // The id may have come again, by who was slow to create the group until it was over and deleted. If the
-                // volume names it still, it is not over.
+                // A slow caller may have recreated this group after it was dissolved and deleted. Read the volume
+                // again: if it still names the group, that did not happen.
                 Some(group) => before = Some((etag, group)),
                 None => missing = Some(named),
             }
@@ -148,7 +150,7 @@ impl<W: World> Bucket<W> {
         })
     }
 
-    /// The volume's own object, whether it counts or not.
+    /// Reads the volume's own root object, which may not be authoritative.
     pub(crate) async fn read_own(
         &self,
         name: &VolumeName,
@@ -156,7 +158,7 @@ impl<W: World> Bucket<W> {
         let key = name.root_key();
         let object = match retry::get(self.world(), self.store(), &key, Part::All).await {
             Ok(object) => object,
-            // Nothing else means that it is not there (rule 16).
+            // Only `NotFound` proves absence (rule 16).
             Err(error) if error.kind == StoreErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(error.into()),
         };
@@ -176,7 +178,7 @@ impl<W: World> Bucket<W> {
         Ok(Some(Rc::new(StoredGroup { group, etag })))
     }
 
-    /// What these volumes are now, of members of one group at one moment.
+    /// Reads the current roots. Members of one group are read atomically.
     pub(crate) async fn read_roots(
         &self,
         names: &[VolumeName],
@@ -199,7 +201,7 @@ impl<W: World> Bucket<W> {
         Ok(roots)
     }
 
-    /// Replaces the version `base` of a root, whatever answers are lost on the way.
+    /// Compare-and-swaps the root `base`, tolerating lost responses.
     pub(crate) async fn swap(
         &self,
         name: &VolumeName,
@@ -214,8 +216,8 @@ impl<W: World> Bucket<W> {
             }
             Home::Forming(group) => match Box::pin(self.give_up(*group)).await? {
                 Some(GroupState::GivenUp) => Box::pin(self.swap_alone(name, base, root)).await,
-                // It was formed since `base` was read, and may be over again: what `base` says is of before that, though
-                // the volume's own object can still be the same.
+                // The group has formed, and possibly dissolved, since `base` was read. `base` is stale even if the
+                // volume's own object is unchanged.
                 Some(GroupState::Forming | GroupState::Formed | GroupState::Dissolved) | None => {
                     let now = self.read_root(name).await?;
                     let now = now.ok_or_else(|| vanished(name))?;
@@ -272,7 +274,7 @@ impl<W: World> Bucket<W> {
                 return Ok(Swapped::Landed(now));
             }
             if !now.is_same_as(base) {
-                // The same bytes, put there again by whoever encrypts or restores objects: nobody has changed the volume.
+                // Re-encrypting or restoring an object can change its ETag but not its contents. That is no conflict.
                 return match now.root == base.root {
                     true => Box::pin(self.swap_alone(name, &now, root)).await,
                     false => Ok(Swapped::Lost(now)),
@@ -282,7 +284,7 @@ impl<W: World> Bucket<W> {
         }
     }
 
-    /// Replaces what a group's root says of these members, who all get the same nonce. The answer is in their order.
+    /// Replaces these members' entries in the group's root. All must have the same nonce. Results are in input order.
     pub(crate) async fn swap_members(
         &self,
         base: &Rc<StoredGroup>,
@@ -307,7 +309,8 @@ impl<W: World> Bucket<W> {
             }
             SwappedGroup::Lost(_) => {
                 let now = Box::pin(self.read_roots(&names)).await?;
-                // It landed, its answer was lost, and somebody has changed the group since, but not these.
+                // Matching nonces mean that the swap succeeded, its response was lost, and a later group update left
+                // these members unchanged.
                 match now.iter().all(|it| it.root.nonce == nonce) {
                     true => Ok(SwappedAll::Landed(now)),
                     false => Ok(SwappedAll::Lost(now)),
@@ -316,7 +319,7 @@ impl<W: World> Bucket<W> {
         }
     }
 
-    /// Replaces the root of a group, whatever answers are lost on the way.
+    /// Compare-and-swaps a group's root, tolerating lost responses.
     pub(crate) async fn swap_group(
         &self,
         base: &Rc<StoredGroup>,
@@ -362,8 +365,8 @@ impl<W: World> Bucket<W> {
         }
     }
 
-    /// Replaces a volume's own object by one that says the same of the volume, so with the nonce of its last change, and
-    /// something else of groups. `is_done` tells from what is there whether it was.
+    /// Changes only the group reference in a volume's own object. The nonce stays the same, so `is_done` decides from
+    /// the root read back whether the swap succeeded.
     pub(crate) async fn swap_own(
         &self,
         name: &VolumeName,
@@ -396,9 +399,9 @@ impl<W: World> Bucket<W> {
         }
     }
 
-    /// A group that is forming will never be formed, so that the roots of its members count for good. What it is then:
-    /// it may have been formed just before, and be dissolved since. None: it is not there, so it was formed and is over,
-    /// or was lost.
+    /// Abandons a forming group, so that its members' own roots stay authoritative. Returns the resulting state, which
+    /// can be formed or dissolved if formation won the race. `None` means that the group was deleted after dissolving,
+    /// or lost.
     pub(crate) async fn give_up(&self, id: Id) -> Result<Option<GroupState>, VolumeError> {
         let Some(group) = self.read_group(id).await? else {
             return Ok(None);
@@ -411,13 +414,13 @@ impl<W: World> Bucket<W> {
             .turned(Phase::Dissolved, Id(self.world().random_id()));
         match Box::pin(self.swap_group(&group, next)).await? {
             SwappedGroup::Landed(now) => Ok(Some(now.group.state())),
-            // From forming there is one step, whoever takes it.
+            // Any competing update also ends the forming phase, so no retry is needed.
             SwappedGroup::Lost(now) => Ok(now.map(|now| now.group.state())),
         }
     }
 }
 
-/// What the volume is of which the own object says `own`, and names this group.
+/// Resolves the authoritative root from a volume's own object and the group that it names.
 fn resolved(
     name: &VolumeName,
     own: Root,
@@ -436,7 +439,7 @@ fn resolved(
         let own = Stored::own(own, etag);
         return Ok(match group.group.phase {
             Phase::Forming | Phase::Formed => own,
-            // Given up: there is nothing left to be given up first.
+            // The group is already abandoned, so a swap need not abandon it first.
             Phase::Dissolved => Stored {
                 home: Home::Own,
                 ..own
@@ -452,7 +455,7 @@ fn resolved(
     }
     match group.group.phase {
         Phase::Formed => Ok(theirs),
-        // What is said of it next, it says itself.
+        // The next update goes to the volume's own object.
         Phase::Forming | Phase::Dissolved => Ok(Stored::own(
             Root {
                 group: None,

@@ -1,4 +1,4 @@
-//! Boot objects: their bytes, what they may be used for, and who deletes them.
+//! Boot objects: format, validity and deletion.
 
 use super::golden::{bytes_of_hex, golden, object};
 use super::*;
@@ -37,7 +37,7 @@ fn data(seed: u8, pages: usize) -> Bytes {
     bytes.collect::<Vec<u8>>().into()
 }
 
-/// In the order of the first reads.
+/// Sample extents, in order of first read.
 fn laid() -> Vec<BootExtent> {
     let laid = |extent: Extent, data, said_by| BootExtent {
         extent,
@@ -66,7 +66,7 @@ fn sealed_with(key: Option<&Secret>) -> (Bytes, ObjectRef) {
     maker.finish()
 }
 
-/// Reads an object through nothing but its reference.
+/// Reads an object using only its reference.
 fn read(body: &[u8], object: &ObjectRef, keys: &[Secret]) -> (BootIndex, Vec<Vec<u8>>) {
     let open = |target: &Target| {
         let start = usize(u64::from(target.offset));
@@ -156,7 +156,7 @@ fn any_change_of_an_index_is_refused_or_sound() {
     }
 }
 
-/// Lays out pages that the volume holds, as a detach does.
+/// Builds a boot object for these pages, as a detach does.
 fn lay_out(node: &Node, volume: &Volume<TestWorld>, wanted: &[PageRange]) -> BootObject {
     let (volume, wanted) = (volume.clone(), wanted.to_vec());
     let laid = node.world.run(async move {
@@ -189,7 +189,7 @@ fn lay_out(node: &Node, volume: &Volume<TestWorld>, wanted: &[PageRange]) -> Boo
     laid.expect("laid out")
 }
 
-/// Publishes the next cut with it.
+/// Publishes the next cut with this boot object.
 fn name_boot(
     node: &Node,
     volume: &Volume<TestWorld>,
@@ -216,12 +216,12 @@ impl Beside for Waking {
     }
 }
 
-/// Opens a volume, with its boot object on the way.
+/// Opens a volume and starts fetching its boot object.
 fn wake(node: &Node, name: &'static str) -> Volume<TestWorld> {
     wake_for(node, name, None)
 }
 
-/// The same, and takes it beside, if that is allowed.
+/// Like `wake`, but also takes ownership for `owner` if allowed.
 fn wake_for(node: &Node, name: &'static str, owner: Option<u8>) -> Volume<TestWorld> {
     let taker = owner.map(|number| Taker {
         owner: Node::owner(number),
@@ -286,7 +286,7 @@ fn data_of(start: u64, stamp: u64) -> PlainFrame {
     super::data(start, &[stamp])
 }
 
-/// The object was laid out when the tail knew more than it did at the snapshot, and the map was the same.
+/// The boot object has the same map index as the snapshot, but was built from a newer tail.
 #[test]
 fn a_fork_of_an_older_snapshot_reads_what_was_then_whatever_its_parent_read_first() {
     let store = TestStore::default();
@@ -297,7 +297,7 @@ fn a_fork_of_an_older_snapshot_reads_what_was_then_whatever_its_parent_read_firs
         node.compact(&parent);
     }
     let map = |volume: &Volume<TestWorld>| volume.stored().root.content.map.map(|map| map.id);
-    // What is finished of the map is published, so that it stays as it is from here on.
+    // Publish finished map edits, so that the map stays fixed from here on.
     node.sync(&parent, vec![data_of(9, 9)]);
     let change = Publish {
         snapshots: vec![SnapshotChange::Take {
@@ -331,7 +331,7 @@ fn a_fork_of_an_older_snapshot_reads_what_was_then_whatever_its_parent_read_firs
     let now = wake(&there, "parent");
     let newer = [page(500), page(77), vec![0; usize(PAGE)], page(79)];
     assert!(there.read(&now, 0, 4) == newer.concat());
-    // And a fork does without it.
+    // A fork also works without the boot object.
     for key in boots(&store) {
         store.remove(&key);
     }
@@ -393,7 +393,7 @@ fn the_one_before_is_deleted_by_its_owner_behind_the_publish_and_a_sweep_finds_w
     drop_boot(&volume);
     assert_eq!(boots(&store).len(), 1);
     assert_ne!(boots(&store), named);
-    // One that was never named, of an owner who is gone.
+    // An unpublished boot object left by a former owner.
     let named = boots(&store);
     lay_out(&node, &volume, &[pages(0, 1)]);
     let there = Node::new(2, &store, None);

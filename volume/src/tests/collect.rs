@@ -1,4 +1,4 @@
-//! Garbage: what goes, what stays, and for whom.
+//! Garbage collection: which objects are deleted and which are retained.
 
 use std::time::Duration;
 
@@ -65,7 +65,7 @@ fn sleep(node: &Node, seconds: u64) {
         .run(async move { world.sleep(Duration::from_secs(seconds)).await });
 }
 
-/// Objects that a pass deletes by itself, which moves nothing.
+/// Counts the objects deleted by a maintenance pass without repacking.
 fn tidied(node: &Node, volume: &Volume<TestWorld>) -> u64 {
     let tidy = MaintenanceConfig {
         dead_objects: 1,
@@ -77,7 +77,7 @@ fn tidied(node: &Node, volume: &Volume<TestWorld>) -> u64 {
     tidied.expect("tidied").collected.deleted_objects
 }
 
-/// Lets it take so many steps, then something else happen, then lets it end. None: it had ended before.
+/// Polls `work` `steps` times, runs `other`, then finishes `work`. Returns `None` if `work` finished early.
 fn overtaken<T>(work: impl Future<Output = T>, steps: usize, other: impl FnOnce()) -> Option<T> {
     let mut work = Box::pin(work);
     let mut step = || (&mut work).now_or_never();
@@ -112,7 +112,7 @@ fn space_comes_back_and_what_is_needed_stays() {
     let (mut peak, mut moved) = (0, 0);
     for round in 0..30 {
         overwrite(&node, &volume, 20, round * 20);
-        // Carries what was compacted; the next one what is repacked.
+        // This sync publishes the compaction. The next publishes the repack.
         node.sync(&volume, vec![data(3, &[round])]);
         let again = volume.clone();
         let repacked = async move { again.repack(&MaintenanceConfig::default().thorough()).await };
@@ -154,7 +154,7 @@ fn a_fork_keeps_what_it_needs_and_nothing_newer() {
     );
     let child = node.open("child").expect("opens");
     assert!(node.read(&child, 0, 70) == before);
-    // Nobody needs the pin of a child whose name another volume has.
+    // A child's pin is obsolete once another volume has its name.
     store.remove("nbd/child/root");
     node.create("child");
     let second = collect(&node, &volume, Deletes::Really);
@@ -194,10 +194,10 @@ fn a_pin_without_a_child_blocks_until_its_child_is_burned() {
     assert_eq!(blocked_by(&volume), pin.key("a"));
     assert!(!store.keys().contains(&"nbd/late/root".to_owned()));
     sleep(&node, 3600);
-    // It need not be open all that time.
+    // The volume need not stay open for the whole wait.
     let volume = node.own("a");
     let blocked = || blocked_by(&volume);
-    // Burned, unpinned, free.
+    // Successive passes block the fork's name, remove its pin and free the data.
     blocked();
     assert!(store.keys().contains(&"nbd/late/root".to_owned()));
     blocked();
@@ -223,7 +223,7 @@ fn what_a_fork_needs_stays_while_its_root_is_lost() {
     overwrite(&node, &volume, 100, 30);
     let root = store.object("nbd/child/root");
     store.remove("nbd/child/root");
-    // Somebody else has the volume now, and learns of the fork from its pin alone.
+    // The new owner knows of the fork only through its pin.
     let volume = node.open("a").expect("opens");
     take(&node, &volume, 2, Some(volume.root().epoch));
     for _ in 0..4 {
@@ -243,7 +243,7 @@ fn a_sweep_goes_on_behind_what_it_lists_at_a_time() {
     let node = Node::new(1, &store, None);
     let volume = node.create("a");
     overwrite(&node, &volume, 20, 0);
-    // Of an epoch that is over; it lies anywhere among them.
+    // An orphan from a past epoch, at an arbitrary position in the listing.
     let left = node.upload(&volume, vec![data(3, &[9_999])]);
     let key = object_key("a", "seg", Epoch(1), Id(left.reference.id));
     let there = Node::new(2, &store, None);
@@ -272,11 +272,11 @@ fn what_is_under_way_is_not_swept_and_what_the_dead_left_is() {
     let is_there = || store.keys().contains(&key);
     sweep(&node, &volume, Scope::All);
     assert!(is_there(), "it may be published yet");
-    // Another node may look; it does not know.
+    // Another node may sweep, but cannot tell that the object is an orphan.
     let there = Node::new(2, &store, Some("x"));
     sweep(&there, &there.open("a").expect("opens"), Scope::All);
     assert!(is_there());
-    // The same owner after a crash, which cannot know before its first publish.
+    // After a crash, the same owner cannot tell either until its first publish.
     let again = node.open("a").expect("opens");
     again.resume(&Node::owner(1), Epoch(1)).expect("ours");
     sweep(&node, &again, Scope::All);
@@ -288,7 +288,7 @@ fn what_is_under_way_is_not_swept_and_what_the_dead_left_is() {
     node.sync(&again, vec![data(4, &[1])]);
     sweep(&node, &again, Scope::Epoch(Epoch(1)));
     assert!(!is_there());
-    // Of an epoch that is over, anybody.
+    // Any node may delete orphans of a past epoch.
     let upload = node.upload(&again, vec![data(3, &[9_999])]);
     let key = object_key("a", "seg", Epoch(1), Id(upload.reference.id));
     let taker = there.open("a").expect("opens");
@@ -389,7 +389,7 @@ fn a_reader_is_held_though_the_owner_publishes_between_its_look_and_its_pin() {
     let node = Node::new(1, &store, Some("x"));
     let volume = node.create("a");
     overwrite(&node, &volume, 30, 0);
-    // Carries what was compacted: the map stays as it is from here on.
+    // Publish the compaction, so that the map stays fixed from here on.
     node.sync(&volume, vec![data(2, &[1002])]);
     let there = Node::new(2, &store, Some("x"));
     let reader = there.open("a").expect("opens");
@@ -440,7 +440,7 @@ fn discard(node: &Node, volume: &Volume<TestWorld>) {
     node.world.run(done).expect("discarded");
 }
 
-/// The root that lands names another map index than the one that the repeated publish had planned.
+/// The root that takes effect references a different map index than the retry planned.
 #[test]
 fn what_a_publish_named_whose_answer_was_lost_is_not_discarded() {
     use StoreErrorKind::{Retry, Unknown};
@@ -558,7 +558,7 @@ fn a_pin_that_cannot_be_read_leaves_no_marker_behind() {
     assert!(!store.keys().iter().any(|key| key.contains('~')));
 }
 
-/// The process before was killed with its publish on the way, which lands amid the sweep of the next.
+/// A killed process's in-flight publish takes effect during its successor's sweep.
 #[test]
 fn a_sweep_spares_what_a_publish_names_that_lands_late() {
     for steps in 0..1000 {

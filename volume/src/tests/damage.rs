@@ -1,11 +1,11 @@
-//! Every byte in the store, changed, cut or swapped: an error that names the object, or the data as
-//! it was, never other data (promise 5).
+//! Modified, truncated or swapped objects must yield either the original data or an error that names the object
+//! (promise 5).
 
 use super::collect::{EVERYTHING, compact_all};
 use super::*;
 use crate::format::name::object_key;
 
-/// A volume with a map, a tail, several segments; and its first pages.
+/// Creates a volume with a map and a tail of several segments. Also returns its first pages.
 fn prepared(password: Option<&str>) -> (TestStore, Node, Vec<u8>) {
     let store = TestStore::default();
     let node = Node::new(1, &store, password);
@@ -22,7 +22,7 @@ fn prepared(password: Option<&str>) -> (TestStore, Node, Vec<u8>) {
     (store, node, expected)
 }
 
-/// What a node without anything in memory reads.
+/// Reads the volume with empty caches.
 fn read_cold(node: &Node) -> Result<Vec<u8>, VolumeError> {
     let mut node = node.clone();
     node.bucket = node.bucket.clone().with_nodes_bytes(1 << 20);
@@ -52,7 +52,7 @@ fn a_changed_byte_anywhere_is_noticed_or_harmless() {
             .filter(|key| key.starts_with("nbd/"))
         {
             let good = store.object(&key);
-            // All bytes of the small ones, some of the large ones.
+            // Corrupt every byte of small objects, and a sample of large ones.
             for at in (0..good.len()).step_by(1 + good.len() / 97) {
                 let mut bad = good.to_vec();
                 bad[at] ^= 0x10;
@@ -60,7 +60,7 @@ fn a_changed_byte_anywhere_is_noticed_or_harmless() {
                 let outcome = read_cold(&node);
                 noticed += usize::from(outcome.is_err());
                 if outcome.is_err() && key.ends_with("/root") && (10..16).contains(&at) {
-                    // The header of a root: said in other words, but said.
+                    // A corrupt root header gives a different error, which still names the object.
                     assert!(outcome.expect_err("bad").to_string().contains(&key));
                     continue;
                 }
@@ -164,7 +164,7 @@ fn nothing_in_an_encrypted_store_shows_the_data() {
     assert!(node.read(&volume, 0, 1) == secret);
 }
 
-/// Merges that fail must not end the sync: without that data goes nowhere any more, and its node is the only one that has it.
+/// Failed merges must not stop syncs, or new data would exist only on this node.
 #[test]
 fn a_part_of_the_map_that_is_lost_keeps_nothing_else_from_being_published() {
     let store = TestStore::default();
@@ -190,7 +190,7 @@ fn a_part_of_the_map_that_is_lost_keeps_nothing_else_from_being_published() {
         assert_eq!(published.state, VolumeState::Open);
         let again = volume.clone();
         let compacted = async move { again.compact_beyond(EVERYTHING).await };
-        // It says what is lost, again and again.
+        // Compaction keeps reporting the missing object.
         drop(node.world.run(compacted));
     }
     let runs = volume.inner.state.borrow().map.runs.len();
@@ -201,7 +201,7 @@ fn a_part_of_the_map_that_is_lost_keeps_nothing_else_from_being_published() {
         .expect_err("what is lost is lost");
 }
 
-/// And the space of all others would not come back, as long as one is lost.
+/// Otherwise one lost segment would prevent reclaiming space from all others.
 #[test]
 fn a_segment_that_is_lost_keeps_no_other_from_being_repacked() {
     let store = TestStore::default();

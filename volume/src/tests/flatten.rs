@@ -1,4 +1,4 @@
-//! Forks that become flat: what is copied, who holds what they named before, and what a chain costs.
+//! Flattening forks: which data is copied, which pins remain, and the cost of a fork chain.
 
 use std::time::Duration;
 
@@ -37,7 +37,7 @@ fn tidy() -> MaintenanceConfig {
     }
 }
 
-/// A publish that brings nothing but finished work.
+/// Publishes finished background work without new data.
 fn carry(node: &Node, volume: &Volume<TestWorld>) {
     let mut change = node.change(volume, Vec::new());
     change.cut = volume.root().cut;
@@ -54,7 +54,7 @@ fn pass(node: &Node, volume: &Volume<TestWorld>, keep: usize) -> Flattened {
     done
 }
 
-/// Passes until nothing goes on; returns how many, and what the last one said.
+/// Runs flatten passes until done. Returns their count and the last result.
 fn flatten(node: &Node, volume: &Volume<TestWorld>) -> (u32, Flattened) {
     for passes in 1..1000 {
         let done = pass(node, volume, 0);
@@ -102,7 +102,7 @@ fn pin_to_read(node: &Node, volume: &Volume<TestWorld>) -> ReadPin<TestWorld> {
 
 const PAGES: u64 = 400;
 
-/// Three generations that each wrote a part of 400 pages, more than a pass moves, in many segments.
+/// A chain of three volumes that each wrote part of 400 pages in many segments: more than one pass can move.
 fn generations(node: &Node) -> (Volume<TestWorld>, Vec<u64>) {
     let mut stamps = vec![0; usize(PAGES)];
     let mut last = None;
@@ -141,7 +141,7 @@ fn a_flat_fork_needs_nothing_of_those_that_it_came_from() {
         assert_eq!(chain_of(&node, "c"), ["c", "b", "a"]);
         let mut moved = 0;
         for step in 0.. {
-            // Clients write meanwhile, also where it was and where it will be.
+            // Clients keep writing, to ranges both already flattened and not yet flattened.
             let at = step * 37 % PAGES;
             stamps[usize(at)] = 9000 + step;
             node.sync(&volume, vec![data(at, &[9000 + step])]);
@@ -162,7 +162,7 @@ fn a_flat_fork_needs_nothing_of_those_that_it_came_from() {
         for name in ["a", "b"] {
             detach(&node, &node.own(name));
         }
-        // Both go as a whole, under a fork that lives.
+        // Both ancestors can be fully purged while the fork exists.
         let gone = purge(&node, "b");
         assert_eq!(gone[0].held_by, None);
         assert_eq!(purge(&node, "a")[0].held_by, None);
@@ -203,7 +203,7 @@ fn snapshots_and_readers_of_before_hold_what_they_name() {
     assert!(by.contains("before"), "{by}");
     assert_eq!(chain_of(&node, "c"), ["c", "b", "a"]);
     assert_eq!((pins(&store, "a"), pins(&store, "b")), (2, 1));
-    // A fork of now needs no pin but its own; one of the snapshot needs all of them.
+    // A fork of the current cut pins only its parent. A fork of the snapshot pins all ancestors.
     fork(&node, "c", None, "now");
     assert_eq!(chain_of(&node, "now"), ["now", "c"]);
     fork(&node, "c", Some("before"), "then");
@@ -221,7 +221,7 @@ fn snapshots_and_readers_of_before_hold_what_they_name() {
     let (_, flat) = flatten(&node, &volume);
     assert_eq!((flat.needs.len(), flat.held_by), (0, None));
     assert_eq!(chain_of(&node, "c"), ["c"]);
-    // Those of `b` itself, and of the fork of the snapshot.
+    // The remaining pins belong to `b` and to the fork of the snapshot.
     assert_eq!((pins(&store, "a"), pins(&store, "b")), (2, 1));
     assert!(reader.read(&reader.open("then").expect("opens"), 0, PAGES) == all(&stamps));
 }
@@ -292,7 +292,7 @@ fn a_long_chain_is_shortened_beside_other_work_and_the_largest_parts_stay() {
     let read = there.open("gb").expect("opens");
     assert!(there.read(&read, 1, 11) == expected);
     assert!(there.read(&read, 299, 1) == page(30));
-    // What was let go of has no pin of it any more.
+    // Ancestors that left the chain are no longer pinned.
     let id = Id(root_of(&node, "gb").volume);
     for name in NAMES {
         let pinned = store.keys().contains(&format!("nbd/{name}/pins/{id}"));
@@ -301,7 +301,7 @@ fn a_long_chain_is_shortened_beside_other_work_and_the_largest_parts_stay() {
     }
 }
 
-/// Whatever fails in between, the data is there, and it comes to an end.
+/// Whichever request fails, the data stays intact and flattening eventually completes.
 #[test]
 fn a_flattening_that_fails_anywhere_goes_on_later() {
     for operation in ["create", "get", "replace", "delete", "list"] {
@@ -341,7 +341,7 @@ fn a_flattening_that_fails_anywhere_goes_on_later() {
     }
 }
 
-/// Else each try would leave half a gigabyte that nothing names.
+/// Otherwise each attempt would leave half a gigabyte of unreferenced objects.
 #[test]
 fn a_pass_that_fails_half_way_keeps_what_it_moved() {
     let store = TestStore::default();
@@ -358,7 +358,7 @@ fn a_pass_that_fails_half_way_keeps_what_it_moved() {
         let own = keys.iter().filter(|it| it.starts_with("nbd/c/seg/"));
         own.count()
     };
-    // The second segment of this pass is not taken.
+    // The store refuses this pass's second segment.
     let before = uploads();
     store.fail_after("create", 1, [Fault::Before(StoreErrorKind::Refused)]);
     let flat = volume.clone();
@@ -388,7 +388,7 @@ fn a_pass_that_fails_half_way_keeps_what_it_moved() {
     }
 }
 
-/// What was moved is named by nobody if the merge behind it fails; the next try moves it anew.
+/// If the following merge fails, the copied data is unreferenced, and the next attempt copies it again.
 #[test]
 fn a_pass_whose_merge_fails_gives_back_what_it_moved() {
     let (mut given_back, mut created) = (0, 0);
@@ -396,7 +396,7 @@ fn a_pass_whose_merge_fails_gives_back_what_it_moved() {
         let store = TestStore::default();
         let node = Node::new(1, &store, None);
         let (volume, stamps) = generations(&node);
-        // What it shares of a tail is folded first.
+        // The first pass folds the inherited tail.
         assert!(pass(&node, &volume, 0).goes_on);
         let own = || {
             let keys = store.keys().into_iter();
@@ -408,7 +408,7 @@ fn a_pass_whose_merge_fails_gives_back_what_it_moved() {
         let flat = volume.clone();
         let done = async move { flat.flatten(0, &tidy()).await };
         if node.world.run(done).is_ok() {
-            // It creates no more than that.
+            // The pass finished before reaching the injected fault.
             created = good;
             break;
         }
@@ -448,7 +448,7 @@ fn a_parent_that_was_purged_goes_with_the_last_fork_that_became_flat() {
     assert!(node.read(&node.open("c").expect("opens"), 0, PAGES) == all(&stamps));
 }
 
-/// A guest that leaves right after its volume became flat: the publish that says so is the detach.
+/// The guest stops right after flattening, so the detach is the publish that records its completion.
 #[test]
 fn a_parent_goes_also_when_its_last_fork_is_given_up_as_it_becomes_flat() {
     let store = TestStore::default();
@@ -458,7 +458,7 @@ fn a_parent_goes_also_when_its_last_fork_is_given_up_as_it_becomes_flat() {
         detach(&node, &node.own(name));
         assert!(purge(&node, name)[0].held_by.is_some());
     }
-    // All but the last publish, which takes them off its root.
+    // Run until a publish removes the ancestors from the root.
     while root_of(&node, "c").volumes.len() > 1 {
         let flat = volume.clone();
         let done = async move { flat.flatten(0, &tidy()).await };

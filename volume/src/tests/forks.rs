@@ -1,4 +1,4 @@
-//! Forks: what they hold, what they cost, what they leave in the parent's folder.
+//! Forks: their contents, their cost, and the objects they leave in the parent's directory.
 
 use std::cell::Cell;
 
@@ -149,7 +149,7 @@ fn a_fork_is_made_once_however_its_answers_are_lost() {
             store.fail(operation, [fault, fault, fault]);
             let made = try_fork(&node, &fork).expect("forked");
             store.heal();
-            // Somebody asks again, and the child is at work already.
+            // The request is repeated after the child is already in use.
             let child = node.own("child");
             node.sync(&child, vec![data(1, &[2])]);
             let again = try_fork(&node, &fork).expect("it is there");
@@ -215,7 +215,7 @@ fn a_pin_that_cannot_be_read_hides_no_other_fork_and_blocks_the_collector() {
     assert_eq!(errors, [false, true, false]);
     let why = listed[1].error.clone().expect("an error");
     assert!(why.contains(&bad), "{why}");
-    // Nobody knows what it holds.
+    // The collector cannot tell which data the pin protects.
     overwrite(&node, &parent, 60, 0);
     let before = store.keys();
     let collector = parent.clone();
@@ -229,7 +229,7 @@ fn a_pin_that_cannot_be_read_hides_no_other_fork_and_blocks_the_collector() {
     assert_eq!(gone.count(), 0);
 }
 
-/// As its parent's owner does for a fork that is open before the store knows it.
+/// Publishes the snapshot that the parent's owner takes for a live fork, which opens before it exists in the store.
 fn carry(node: &Node, parent: &Volume<TestWorld>, number: u8) {
     let id = Id([number; 16]);
     let mut change = node.change(parent, Vec::new());
@@ -278,8 +278,8 @@ fn a_live_fork_ends_where_its_name_is_needed_and_waits_where_its_parent_is_gone_
     assert!(why.contains("no snapshot"), "{why}");
 }
 
-/// Its node died between pin and root, and came back when the name had been used and purged. What it remembers of the
-/// name is in the pin alone.
+/// The fork's node crashed between writing the pin and the root, and the name was used and purged before it returned.
+/// Only the pin records the name's earlier state.
 #[test]
 fn a_live_fork_ends_where_its_name_was_used_while_its_node_was_down() {
     let store = TestStore::default();
@@ -297,8 +297,8 @@ fn a_live_fork_ends_where_its_name_was_used_while_its_node_was_down() {
     assert!(why.contains("reused meanwhile"), "{why}");
 }
 
-/// Found by the simulation (livefork): the store was bad for so long that the owner of the parent, which
-/// was the fork's own node, took whoever was making the fork for dead.
+/// After a long store outage, the parent's owner must not treat a fork that its own node is still creating as
+/// abandoned.
 #[test]
 fn a_live_fork_is_not_given_up_while_its_parent_holds_what_it_needs() {
     let store = TestStore::default();
@@ -307,7 +307,7 @@ fn a_live_fork_is_not_given_up_while_its_parent_holds_what_it_needs() {
     overwrite(&node, &parent, 40, 0);
     carry(&node, &parent, 1);
     overwrite(&node, &parent, 40, 100);
-    // The pin is there, and the root never came.
+    // Simulate a pin whose fork root was never written.
     assert_eq!(bear(&node, "child", 1), Born::Made);
     store.remove("nbd/child/root");
     let collect = || {
@@ -334,8 +334,8 @@ fn a_live_fork_is_not_given_up_while_its_parent_holds_what_it_needs() {
     };
 }
 
-/// The root of `lost` is gone, by accident, and its fork lives on what it has in its folder. A fork of something else
-/// gets the name: it is made by three requests, so nobody looks whether the folder is empty.
+/// The root of `lost` was deleted by accident, but its fork still needs its objects. An unrelated fork then takes the
+/// name: forking makes only three requests and does not check that the directory is empty.
 #[test]
 fn a_fork_under_the_name_of_a_lost_volume_takes_nothing_from_the_forks_of_that() {
     for password in [None, Some("geheim")] {
@@ -386,7 +386,7 @@ fn a_fork_under_the_name_of_a_lost_volume_takes_nothing_from_the_forks_of_that()
     }
 }
 
-/// Given up and deleted for good.
+/// Releases and purges a volume.
 fn purge(node: &Node, volume: &Volume<TestWorld>, name: &'static str) -> Vec<Purged> {
     let mut detach = node.change(volume, Vec::new());
     detach.state = Some(VolumeState::Detached);

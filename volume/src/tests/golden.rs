@@ -1,6 +1,5 @@
-//! Objects byte by byte, as `docs/format/golden` has them. What a version wrote, every later one
-//! reads; and a format changes only together with its number. A file is made by hand from the
-//! message of the failing test, never by the test.
+//! Compares objects byte for byte with `docs/format/golden`. Every release must read what earlier ones wrote, and a
+//! format change needs a new format number. Tests never write golden files: copy the bytes from the failure message.
 
 use super::*;
 use crate::crypto::keyring::{Fresh, FreshSlot, Keyring, KeyringCost};
@@ -19,7 +18,7 @@ use crate::group::{Group, Member, Phase};
 use crate::map::leaf::{Directory, Leaf, LeafBuilder, LeafRow};
 use crate::map::runs::{MapIndex, Part, Run};
 
-/// The bytes of a golden file: hex digits and blanks.
+/// Loads a golden file of hex digits and whitespace.
 macro_rules! golden {
     ($name:literal) => {
         bytes_of_hex(include_str!(concat!(
@@ -186,7 +185,7 @@ fn golden_roots() {
     assert_eq!(Root::decode(&name, &golden, None).expect("reads"), member);
 }
 
-/// What it says alone does not count, so a build that knows no groups must not read it as if it did.
+/// A member's own root is not authoritative, so a build without group support must reject it.
 #[test]
 fn a_member_s_root_has_a_format_of_its_own() {
     let name = VolumeName::parse("vm-alice").expect("a name");
@@ -292,7 +291,7 @@ fn golden_keyrings() {
     let (opened, keys) = (opened.expect("keys"), keys.expect("keys"));
     assert_eq!(opened.root_mac.bytes(), keys.root_mac.bytes());
     golden_rotated_keyring(&fresh);
-    // The tree below the prefix key is a format as well: pinned by one of its leaves.
+    // Key derivation from the prefix key is also part of the format. Check it through one derived key.
     let wrapped = keys.wrap([5; 16], [6; 16], &Secret::new([7; 32]));
     let pinned = golden!("data-key-1");
     assert_golden(
@@ -302,7 +301,7 @@ fn golden_keyrings() {
     );
 }
 
-/// One that took the place of another, with two slots of one line.
+/// Checks a keyring that replaced another and has two slots in one rotation lineage.
 fn golden_rotated_keyring(fresh: &Fresh) {
     let cost = KeyringCost::LEAST;
     let (first, _) = Keyring::new(fresh, Some("correct horse"), cost);
@@ -335,7 +334,7 @@ pub(super) fn object() -> ObjectName {
     }
 }
 
-/// A page that every codec makes small.
+/// A page that every codec can compress.
 fn golden_page() -> Vec<u8> {
     (0..=255).cycle().take(4096).collect()
 }
@@ -351,7 +350,7 @@ fn golden_segment(key: Option<&Secret>, compression: Compression) -> Sealed {
     segment::seal(object(), key, compression, frames, Vec::new())
 }
 
-/// Reads a segment through nothing but its reference.
+/// Reads a segment using only its reference.
 fn read_segment(body: &[u8], reference: &ObjectRef, key: Option<&Secret>) -> Vec<Extent> {
     let part = |target: &Target| {
         let start = usize(u64::from(target.offset));
@@ -385,7 +384,7 @@ fn read_segment(body: &[u8], reference: &ObjectRef, key: Option<&Secret>) -> Vec
 #[test]
 fn golden_segments() {
     let key = Secret::new([13; 32]);
-    // Uncompressed ones are written the same for ever.
+    // The encoding of uncompressed segments must never change.
     for (file, golden, key) in [
         ("segment-1-raw", golden!("segment-1-raw"), None),
         (
@@ -401,8 +400,8 @@ fn golden_segments() {
             sealed.extents
         );
     }
-    // A later compressor may find shorter bytes; these must stay readable. The reference is read
-    // from the trailer, as a repair tool would.
+    // Compressor output may change, so these only need to stay readable. The reference comes from the trailer, as in a
+    // repair tool.
     for golden in [golden!("segment-1-lz4"), golden!("segment-1-zstd")] {
         let reference = from_trailer(&golden);
         read_segment(&golden, &reference, None);
@@ -411,7 +410,7 @@ fn golden_segments() {
     read_segment(&sealed, &from_trailer(&sealed), Some(&key));
 }
 
-/// By `docs/format/segment.md`.
+/// Parses the trailer as specified in `docs/format/segment.md`.
 pub(super) fn from_trailer(body: &[u8]) -> ObjectRef {
     let trailer = &body[body.len() - container::TRAILER_BYTES..];
     assert_eq!(trailer[..8], container::MAGIC);
@@ -591,7 +590,7 @@ fn golden_ledger() {
     assert_eq!(read, Ok(table));
 }
 
-/// Else a publish that adds the last snapshot would stop the server.
+/// Otherwise publishing the last allowed snapshot would stop the server.
 #[test]
 fn the_largest_root_that_may_be_written_fits_its_envelope() {
     let largest = ObjectRef {

@@ -1,4 +1,4 @@
-//! Forks of groups, and of their members: what they hold, and who cleans up after a forker that died.
+//! Forks of groups and their members: contents, and cleanup after a crash during the fork.
 
 use std::time::Duration;
 
@@ -35,7 +35,7 @@ fn pins(store: &TestStore) -> [usize; 2] {
     })
 }
 
-/// Looks at the pins of both as their owner's collector does, so often that all is cleaned up that can be.
+/// Checks both parents' pins as the garbage collector does, often enough to finish all cleanup.
 fn clean_up(node: &Node) {
     for _ in 0..3 {
         for name in PARENTS {
@@ -88,7 +88,7 @@ fn a_fork_of_a_group_is_a_group_of_one_moment() {
         try_publish(&node, &members, &changes).expect("published");
         assert!(seen(&store, password, CHILDREN) == pages([1, 7, 2, 8]));
         assert!(seen(&store, password, PARENTS) == pages([1, 9, 2, 9]));
-        // It was opened since.
+        // Repeat the request after the fork was opened.
         let again = try_fork(&there, &fork_of(&group, None, 1)).expect("it is there");
         assert_eq!(again.id, made.id);
 
@@ -115,7 +115,7 @@ fn a_fork_of_one_member_is_a_volume_like_any_other() {
     assert!(node.read(&alone, 1, 2) == [page(2), page(4)].concat());
 }
 
-/// Each member is a fork of a fork then, and pins what it names of all.
+/// Each member is a fork of a fork, and pins every ancestor that it references.
 #[test]
 fn a_fork_of_a_fork_of_a_group_pins_all_that_its_members_name() {
     let (store, node, group) = grouped(None);
@@ -145,7 +145,7 @@ fn what_cannot_be_forked_as_a_group_is_named() {
     assert!(matches!(error, VolumeError::Invalid(_)), "{error}");
     assert_eq!(pins(&store), [0, 0]);
 
-    // Two snapshots of one name are not one moment.
+    // Snapshots that merely share a name are not from the same point in time.
     let (store, node) = plain(None);
     for (name, number) in PARENTS.into_iter().zip(1..) {
         let volume = node.own(name);
@@ -166,7 +166,7 @@ fn what_cannot_be_forked_as_a_group_is_named() {
 #[test]
 fn a_fork_of_a_group_is_made_once_however_its_answers_are_lost() {
     use StoreErrorKind::{Conflict, Unknown};
-    // Two pins, the group, two roots; and then it is formed.
+    // Five creates (two pins, the group, two roots), then one replace that forms the group.
     let creates = (0..5).map(|at| ("create", at));
     for (operation, at) in creates.chain([("replace", 0)]) {
         for fault in [
@@ -188,8 +188,8 @@ fn a_fork_of_a_group_is_made_once_however_its_answers_are_lost() {
     }
 }
 
-/// A call that is repeated after an outage goes on with what the first one read: else its members would be of two moments
-/// (mistake `forks-apart`).
+/// A retry after an outage must reuse the cuts that the first attempt read, or the members would be from different
+/// points in time (model mistake `forks-apart`).
 #[test]
 fn a_fork_that_is_taken_up_again_is_of_the_moment_at_which_it_was_begun() {
     for at in 3..6 {
@@ -205,7 +205,7 @@ fn a_fork_that_is_taken_up_again_is_of_the_moment_at_which_it_was_begun() {
         let members = own_all(&node, "data");
         let changes = next(&node, &members, [3, 4]);
         try_publish(&node, &members, &changes).expect("published");
-        // Nobody opens a member of it yet.
+        // Members cannot be opened for writing yet.
         if let Ok(pending) = node.open("data-2") {
             assert_eq!(pending.root().state, VolumeState::Pending);
             let (taken, nonce) = (pending.clone(), node.nonce());
@@ -218,8 +218,8 @@ fn a_fork_that_is_taken_up_again_is_of_the_moment_at_which_it_was_begun() {
     }
 }
 
-/// Mistakes `burns-undissolved` and `pins-one`: the forker stops anywhere, what it sent may land late, and the owner of the
-/// group collects meanwhile.
+/// Model mistakes `burns-undissolved` and `pins-one`. The forking process stops at any request, which may take effect
+/// late, while the group's owner collects garbage.
 #[test]
 fn whoever_cleans_up_after_a_forker_leaves_a_whole_fork_or_none() {
     for (operation, steps) in [("create", 5), ("get", 12), ("replace", 1)] {
@@ -242,7 +242,7 @@ fn whoever_cleans_up_after_a_forker_leaves_a_whole_fork_or_none() {
     }
 }
 
-/// Everything is replaced, and what nobody holds is deleted.
+/// Overwrites all data and collects the garbage.
 fn collect_all(node: &Node, members: &Members<TestWorld>) {
     for stamp in 50..60 {
         let nonce = node.nonce();
@@ -267,7 +267,7 @@ fn collect_all(node: &Node, members: &Members<TestWorld>) {
     }
 }
 
-/// Either it can be had, with all that it holds; or its names can.
+/// Checks that either the fork completes with all its data, or its names can be reused.
 fn check_fork(store: &TestStore, node: &Node, fork: &GroupFork, what: &str) {
     if let Ok(made) = try_fork(node, fork) {
         assert_eq!(made.state, GroupState::Formed, "{what}");
@@ -295,8 +295,8 @@ fn check_fork(store: &TestStore, node: &Node, fork: &GroupFork, what: &str) {
     );
 }
 
-/// A call that had looked and not begun is slow, while another one of the same request makes the fork, and that is ended.
-/// Formed again, the group would say of volumes what they were once, and forks would be made of it.
+/// One call stalls after its reads while a duplicate creates the fork, which is then dissolved. Forming the group again
+/// would expose stale member roots to later forks.
 #[test]
 fn a_slow_call_does_not_form_a_fork_again_that_is_over() {
     let (store, node, group) = grouped(None);

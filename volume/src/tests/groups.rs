@@ -1,5 +1,5 @@
-//! Groups: several volumes with one root. What comes into one, is published by it, and leaves it, whatever answers are
-//! lost and whoever stops between two steps.
+//! Groups, in which several volumes share one root: forming, publishing and dissolving them despite lost responses and
+//! crashes between steps.
 
 use futures_util::FutureExt;
 
@@ -21,7 +21,7 @@ pub(super) fn detach(node: &Node, volume: &Volume<TestWorld>) {
     node.try_publish(volume, &change).expect("detached");
 }
 
-/// Two volumes that nobody owns; page 1 of the first is 1, that of the second 2.
+/// Creates two unowned volumes whose page 1 has stamps 1 and 2.
 pub(super) fn plain(password: Option<&str>) -> (TestStore, Node) {
     let store = TestStore::default();
     let node = Node::new(1, &store, password);
@@ -43,7 +43,7 @@ pub(super) fn form(node: &Node, number: u8) -> Result<GroupView, VolumeError> {
     node.world.run(async move { bucket.form(&form).await })
 }
 
-/// The same as one group.
+/// Like `plain`, with both volumes in one group.
 pub(super) fn grouped(password: Option<&str>) -> (TestStore, Node, GroupView) {
     let (store, node) = plain(password);
     let group = form(&node, 7).expect("formed");
@@ -85,7 +85,7 @@ pub(super) fn own_all(node: &Node, name: &'static str) -> Members<TestWorld> {
     members
 }
 
-/// A cut that brings page 2 of each.
+/// Prepares a cut that writes page 2 of each member.
 pub(super) fn next(node: &Node, members: &Members<TestWorld>, stamps: [u64; 2]) -> Vec<Publish> {
     let nonce = node.nonce();
     let both = members.volumes().iter().zip(stamps);
@@ -123,7 +123,7 @@ pub(super) fn detach_all(node: &Node, members: &Members<TestWorld>) -> Vec<RootV
     try_publish(node, members, &changes).expect("detached")
 }
 
-/// Page 1 and 2 of both, as another node finds them.
+/// Reads pages 1 and 2 of both volumes from another node.
 pub(super) fn seen(store: &TestStore, password: Option<&str>, names: [&'static str; 2]) -> Vec<u8> {
     let node = Node::new(99, store, password);
     let read = |name| node.read(&node.open(name).expect("opens"), 1, 2);
@@ -174,7 +174,7 @@ fn members_are_published_by_one_swap_and_read_on_another_node() {
     }
 }
 
-/// Rule 11: what the caches of all nodes hold stays good.
+/// Rule 11: cached data stays valid on all nodes.
 #[test]
 fn forming_and_dissolving_keep_the_nonce_of_the_last_publish_and_raise_the_epoch() {
     let (store, node) = plain(None);
@@ -288,7 +288,7 @@ fn a_group_is_formed_once_however_its_answers_are_lost() {
         Fault::After(Conflict),
         Fault::Before(Conflict),
     ];
-    // Its object is created, two roots name it, and it is formed.
+    // Create the group object, point both roots at it, then mark it formed.
     let steps = [
         ("create", 0),
         ("replace", 0),
@@ -313,8 +313,8 @@ fn a_group_is_formed_once_however_its_answers_are_lost() {
     }
 }
 
-/// How a process ends, as the store sees it: its last request has no effect, or one that comes when somebody else changes
-/// something.
+/// Faults that simulate a crash: the last request either has no effect, or takes effect just before another process's
+/// write.
 pub(super) fn ends() -> [Vec<Fault>; 2] {
     let last = usize(u64::from(ATTEMPTS_MAX)) - 1;
     let mut late = vec![OUTAGE; 100];
@@ -322,15 +322,16 @@ pub(super) fn ends() -> [Vec<Fault>; 2] {
     [vec![OUTAGE; 100], late]
 }
 
-/// The former stops at any request, also one of which the effect comes later; then its members are opened, by others or
-/// by the same.
+/// The process forming the group stops at any request, which may take effect late. The same or another node then opens
+/// the members.
 #[test]
 fn whoever_stops_forming_leaves_volumes_that_open_as_they_were() {
     for (operation, steps) in [("get", 9), ("create", 1), ("replace", 3)] {
         for at in 0..steps {
             for end in ends() {
                 let (store, node) = plain(None);
-                // Before the fault, so that what is late lands under its hands.
+                // Start this node before the fault, so that the delayed request takes effect while it opens the
+                // members.
                 let there = Node::new(2, &store, None);
                 let what = format!("{operation} {at} {:?}", end.get(4));
                 store.fail_after(operation, at, end);
@@ -350,7 +351,7 @@ fn whoever_stops_forming_leaves_volumes_that_open_as_they_were() {
     }
 }
 
-/// As an opener does who loses a race: it looks again.
+/// Opens and writes a volume, retrying after a lost race as a real caller does.
 fn open_and_write(node: &Node, name: &'static str, what: &str) {
     for _ in 0..3 {
         let members = open_all(node, name).expect("opens");
@@ -396,7 +397,8 @@ fn who_opens_a_member_of_a_group_that_is_forming_gives_it_up_for_good() {
     let error = form(&node, 7).expect_err("it is open");
     assert!(matches!(error, VolumeError::Owned { .. }), "{error}");
     assert!(seen(&store, None, NAMES) == pages([1, 3, 2, 0]));
-    // Its other member says itself what it is, and the object stays, for whoever formed it may name it yet.
+    // The other member's own root is authoritative. The group object stays, because its creator may still point a root
+    // at it.
     detach(&there, &volume);
     let over = dissolve(&node, id)
         .expect("nothing to do")
@@ -416,8 +418,8 @@ fn only_group(store: &TestStore) -> Id {
     Id(number.to_be_bytes())
 }
 
-/// Mistakes `swaps-what-was-forming` and `sweeps-what-was-forming`, by one who looked while the group was forming, and is
-/// slow: until that is dissolved, the member's own object stays the same.
+/// Model mistakes `swaps-what-was-forming` and `sweeps-what-was-forming`. A slow caller read a member while the group
+/// was forming. The member's own object does not change until the group is dissolved.
 #[test]
 fn who_looked_while_a_group_was_forming_brings_nothing_back() {
     let (store, node) = plain(None);
@@ -428,7 +430,7 @@ fn who_looked_while_a_group_was_forming_brings_nothing_back() {
     let slow = open_all(&there, "data").expect("opens");
     let group = form(&node, 7).expect("goes on");
     let members = own_all(&node, "data");
-    // So many that they are folded into a map.
+    // Publish enough segments to force a fold.
     for _ in 0..40 {
         let changes = next(&node, &members, [3, 4]);
         try_publish(&node, &members, &changes).expect("published");
@@ -438,7 +440,7 @@ fn who_looked_while_a_group_was_forming_brings_nothing_back() {
     let volume = &members.volumes()[0];
     assert!(volume.stored().root.content.map.is_some());
     detach_all(&node, &members);
-    // What it holds is of an epoch that is over, so a sweep goes by what the root knows.
+    // The objects now belong to a past epoch, so a sweep relies on the root alone.
     detach_all(&node, &own_all(&node, "log"));
     store.fail_after("replace", 1, vec![OUTAGE; 100]);
     dissolve(&node, group.id).expect_err("an outage");
@@ -458,8 +460,8 @@ fn who_looked_while_a_group_was_forming_brings_nothing_back() {
     assert!(seen(&store, None, NAMES) == pages([1, 5, 2, 6]), "deleted");
 }
 
-/// Mistake `tells-what-is-over`. One call of a request is slow while another one forms the group, and that is ended: then the
-/// group's root is gone, and a member that named it could be opened by nobody.
+/// Model mistake `tells-what-is-over`. One call stalls while a duplicate forms the group, which is then dissolved. The
+/// group's root is gone, so a member that referenced it could never be opened.
 #[test]
 fn a_slow_call_makes_no_member_name_a_group_that_is_over() {
     let (store, node) = plain(None);
@@ -474,7 +476,7 @@ fn a_slow_call_makes_no_member_name_a_group_that_is_over() {
     assert_eq!(form(&node, 7).expect("goes on").id, id);
     dissolve(&node, id).expect("dissolved");
     assert!(!store.keys().contains(&group::key(id)));
-    // It may also have been about to create it.
+    // The slow call may also have stalled before creating the group.
     for creates in [false, true] {
         let (bucket, slow) = (node.bucket.clone(), slow.clone());
         let told = async move {
@@ -510,8 +512,8 @@ fn a_member_that_was_not_told_yet_may_change_before_the_call_is_repeated() {
     assert!(seen(&store, None, NAMES) == pages([1, 0, 2, 4]));
 }
 
-/// Mistake `looks-once`. Between the two objects that somebody reads the group ends, and is deleted, and a slow call creates
-/// it again: the member's own object is of before all that.
+/// Model mistake `looks-once`. Between the reads of the member and the group, the group is dissolved, deleted and
+/// recreated by a slow call. The member's root that was read is then stale.
 #[test]
 fn a_group_that_comes_again_while_a_member_is_read_brings_nothing_back() {
     let (store, node) = plain(None);
@@ -551,8 +553,8 @@ fn a_group_that_comes_again_while_a_member_is_read_brings_nothing_back() {
     assert!(seen(&store, None, NAMES) == pages([1, 3, 2, 4]));
 }
 
-/// Mistake `creates-alike`: with the same bytes a store may give both the same ETag, and a commit that lands late would
-/// find the version that it was meant for.
+/// Model mistake `creates-alike`. Identical bytes may get the same ETag, so a delayed commit could match the recreated
+/// group.
 #[test]
 fn no_two_calls_create_a_group_with_the_same_bytes() {
     let (store, node) = plain(None);
@@ -680,7 +682,7 @@ fn a_lost_answer_of_a_group_s_publish_or_take_is_resolved_by_reading_back() {
     }
 }
 
-/// Mistakes `epoch-of-one` and `takes-one`, and a zombie of all.
+/// Model mistakes `epoch-of-one` and `takes-one`, with a fenced owner of all members still running.
 #[test]
 fn force_takes_all_members_and_no_zombie_publishes_or_sweeps_any() {
     let (store, node, _) = grouped(None);
@@ -702,7 +704,7 @@ fn force_takes_all_members_and_no_zombie_publishes_or_sweeps_any() {
     assert_eq!(epochs(&taken), raised);
     assert!(taken.iter().all(|it| it.owner == Some(Node::owner(2))));
 
-    // Under way: uploaded, in no root.
+    // Uploaded but not yet published.
     let under_way = next(&there, &theirs, [5, 6]);
     for volume in zombie.volumes() {
         let sweeper = volume.clone();
@@ -719,7 +721,7 @@ fn force_takes_all_members_and_no_zombie_publishes_or_sweeps_any() {
     assert!(seen(&store, None, NAMES) == pages([1, 5, 2, 6]));
 }
 
-/// Mistake `keeps-older-cut`, of the whole group.
+/// Model mistake `keeps-older-cut`, applied to a whole group.
 #[test]
 fn an_older_intent_with_later_cuts_voids_the_change_of_all_members() {
     let (store, node, _) = grouped(None);
@@ -748,7 +750,7 @@ fn an_older_intent_with_later_cuts_voids_the_change_of_all_members() {
     try_publish(&node, &members, &changes).expect("goes on");
 }
 
-/// A root that was published by a copy of the same log is not ours, in any member.
+/// No member may accept a root published by a copy of the same log as its own.
 #[test]
 fn the_same_epoch_of_a_group_twice_has_one_winner() {
     let (store, node, _) = grouped(None);
@@ -774,7 +776,7 @@ fn tails_of_a_group_have_as_many_segments_together_as_one_volume_s() {
         let each = group::tail_segments_max(members);
         assert!(each >= 4 && each * members <= 64, "{members}");
     }
-    // They come with what they had alone, and shrink at the first publish.
+    // Members join with their standalone tails, which shrink at the first publish.
     let (store, node) = plain(None);
     let volume = node.own("log");
     for stamp in 1..=60 {
@@ -828,7 +830,7 @@ fn snapshots_are_of_all_members_or_of_none_and_all_are_restored() {
         change.snapshots = vec![take(2, "x"), take(3, "y")];
     }
     try_publish(&node, &members, &changes).expect("published");
-    // One of them had an `x` of its own.
+    // One member already had its own snapshot `x`.
     assert_eq!(names_of(&members), [vec!["y"], vec!["x", "y"]]);
     let changes = next(&node, &members, [5, 6]);
     try_publish(&node, &members, &changes).expect("published");
@@ -862,7 +864,7 @@ fn snapshots_are_of_all_members_or_of_none_and_all_are_restored() {
     }
 }
 
-/// Whatever cannot be read any more then: who is told of an error would do it again.
+/// This holds even if later reads fail, because an error would make the caller restore again.
 #[test]
 fn a_restore_of_a_group_that_landed_is_never_an_error() {
     let mut landed = 0;
@@ -894,7 +896,7 @@ fn a_restore_of_a_group_that_landed_is_never_an_error() {
     assert!((1..40).contains(&landed), "{landed} of 40 landed");
 }
 
-/// Who lost a race against one who is done again is not sent to somebody who does not have it.
+/// If the winner of a race has already released the volume, the loser's error must not name it as the owner.
 #[test]
 fn who_was_outrun_is_told_of_an_owner_only_where_there_is_one() {
     let (_store, node) = plain(None);
@@ -968,7 +970,7 @@ fn a_reader_pins_all_members_at_one_moment_and_looks_again() {
     let late = open_all(&there, "log").expect("opens");
     let held = pin(&reader).expect("nothing has changed");
     assert_eq!(pins(), [1, 1]);
-    // Only one of them is written, and it is the other that is asked for.
+    // Write only one member, and open the group through the other.
     let nonce = node.nonce();
     let mut changes = next(&node, &members, [3, 4]);
     changes[1] = Publish {
@@ -980,7 +982,7 @@ fn a_reader_pins_all_members_at_one_moment_and_looks_again() {
     try_publish(&node, &members, &changes).expect("published");
     let behind = pin(&late).expect("all that it read is named, and more");
     there.world.run(behind.release()).expect("released");
-    // Now what it read lies in a map that the root names no more.
+    // Replace the map that the reader loaded.
     compact_all(&node, &members.volumes()[0]);
     let changes = next(&node, &members, [5, 6]);
     try_publish(&node, &members, &changes).expect("published");

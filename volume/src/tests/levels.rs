@@ -1,4 +1,4 @@
-//! The map under many publishes: right, bounded in memory, cheap to open.
+//! The map under many publishes: correctness, memory use and the cost of opening.
 
 use std::collections::BTreeMap;
 
@@ -31,18 +31,18 @@ enum Op {
     Repack,
     Snapshot,
     DropSnapshot,
-    /// Of the oldest snapshot; opens it again.
+    /// Restores the oldest snapshot and reopens the volume.
     Restore,
-    /// Of what there is, or of the oldest snapshot.
+    /// Forks the current cut or the oldest snapshot.
     Fork {
         of_snapshot: bool,
     },
-    /// A new data key, where there is one.
+    /// Rotates the data key, if the volume is encrypted.
     Renew,
 }
 
 fn any_op() -> impl Strategy<Value = Op> {
-    // Two crowded places, one of them across the border of a slot, and everywhere.
+    // Two hot ranges, one across a slot boundary, plus the whole volume.
     let start = prop_oneof![0..200_u64, 16_300..16_500_u64, 0..PAGES - 40];
     let write = (start.clone(), 1..20_u64);
     let zero = (start, prop_oneof![1..40_u64, 1..40_000_u64]);
@@ -63,7 +63,7 @@ fn any_op() -> impl Strategy<Value = Op> {
     ]
 }
 
-/// A volume and what it must hold.
+/// A volume and a model of its expected contents.
 struct Checked {
     node: Node,
     volume: Volume<TestWorld>,
@@ -71,7 +71,7 @@ struct Checked {
     model: BTreeMap<u64, u64>,
     stamp: u64,
     snapshots: Vec<(Id, BTreeMap<u64, u64>)>,
-    /// By the number in their names.
+    /// Indexed by the number in the fork's name.
     forks: Vec<BTreeMap<u64, u64>>,
 }
 
@@ -90,7 +90,7 @@ impl Checked {
         }
     }
 
-    /// A cut holds disjoint extents: what meets an earlier one goes to the next.
+    /// A cut's extents must be disjoint, so an overlapping write starts the next cut.
     fn add(&mut self, pages: PageRange, zero: bool) {
         if self
             .pending
@@ -156,7 +156,7 @@ impl Checked {
                 self.check_ledger();
             }
             Op::Repack => {
-                // Carries what is finished.
+                // Publish finished map edits.
                 self.add(PageRange::new(9, 10), false);
                 self.publish();
                 let volume = self.volume.clone();
@@ -189,7 +189,7 @@ impl Checked {
 
     fn renew(&mut self) {
         let request = Id(self.node.world.random_id());
-        // A plain volume has none, and the list may be full.
+        // An unencrypted volume has no keys, and the key list may be full.
         let Ok(Renewal::New(key)) = self.volume.new_data_key(request) else {
             return;
         };
@@ -269,7 +269,7 @@ impl Checked {
         self.node.world.run(done).expect("audited")
     }
 
-    /// What is needed is there, and counted right.
+    /// Checks that every needed object exists and that the ledger's counts are correct.
     fn check_ledger(&self) -> Audit {
         let audit = self.audit();
         assert_eq!(audit.mistakes, Vec::<String>::new());
@@ -279,7 +279,7 @@ impl Checked {
         audit
     }
 
-    /// After a sweep nothing is there that nobody knows of.
+    /// Checks that a sweep leaves no untracked objects.
     fn check_swept(&self) {
         let volume = self.volume.clone();
         let swept = async move { volume.sweep(Scope::All, Deletes::Really).await };
@@ -298,7 +298,7 @@ impl Checked {
         assert_eq!(unknown.collect::<Vec<_>>(), Vec::<String>::new());
     }
 
-    /// A snapshot holds what the volume held.
+    /// Checks a snapshot against the model saved when it was taken.
     fn check_snapshot(&self, id: Id, model: BTreeMap<u64, u64>) {
         let bucket = self.node.bucket.clone();
         let opened = async move { bucket.open_snapshot("a", &format!("s-{id}")).await };
@@ -370,7 +370,7 @@ proptest! {
         }
         checked.run(Op::Reopen);
         checked.check(PageRange::new(0, PAGES));
-        // A resumed handle may delete once a publish has proved it.
+        // A resumed handle may delete only after a publish confirms its ownership.
         checked.add(PageRange::new(7, 8), false);
         checked.publish();
         checked.run(Op::Collect);
@@ -459,7 +459,7 @@ fn publishes_go_on_while_the_map_is_compacted() {
             checked.add(PageRange::new(start, start + 3), number == 11);
             checked.publish();
         }
-        // Starts, and is left half-way: the next publishes run beside it.
+        // Run compaction concurrently with the next publishes.
         let volume = checked.volume.clone();
         checked.node.world.spawn(async move {
             volume.compact_map().await.expect("compacted");
@@ -479,7 +479,7 @@ fn a_publish_whose_answer_was_lost_beside_finished_work_on_the_map() {
         checked.add(PageRange::new(number, number + 2), false);
         checked.publish();
     }
-    // Sent without the fold, and it lands; the answer and the read-back are lost.
+    // The publish without the fold takes effect, but its response is lost and the read-back fails.
     let segment = checked.node.upload(&checked.volume, vec![data(3, &[77])]);
     checked.model.insert(3, 77);
     let change = checked.node.change(&checked.volume, vec![segment]);
@@ -492,7 +492,7 @@ fn a_publish_whose_answer_was_lost_beside_finished_work_on_the_map() {
         .expect_err("an outage");
     store.heal();
     checked.node.compact(&checked.volume);
-    // Sent again, now with the fold: what is found is the first body.
+    // The retry includes the fold, but finds the first attempt's root.
     checked
         .node
         .try_publish(&checked.volume, &change)
@@ -573,7 +573,7 @@ fn leaves_that_nothing_touched_are_carried_over() {
     checked.check(PageRange::new(0, 161 * 16_384));
 }
 
-/// A merge before a slow store: a request for each leaf cost hundreds of round trips for each GiB.
+/// One request per leaf would cost a merge hundreds of round trips per GiB.
 #[test]
 fn a_merge_reads_neighbouring_leaves_together() {
     const SLOTS: u64 = 60;
@@ -604,7 +604,7 @@ fn a_merge_reads_neighbouring_leaves_together() {
     checked.check(PageRange::new(0, PAGES));
 }
 
-/// Of which the first 40 pages are in a run, and nothing of that in memory.
+/// A volume whose first 40 pages are in a run, with no map nodes in memory.
 fn with_cold_map(nodes_bytes: usize) -> Checked {
     let mut checked = Checked::new(None);
     for number in 0..40_u64 {
@@ -619,7 +619,7 @@ fn with_cold_map(nodes_bytes: usize) -> Checked {
     checked
 }
 
-/// No node stays in memory, so each look-up asks for itself.
+/// No node stays in memory, so each lookup sends its own requests.
 #[test]
 fn a_deep_queue_asks_for_a_bounded_number_of_nodes_at_a_time() {
     use futures_util::FutureExt as _;
@@ -628,7 +628,7 @@ fn a_deep_queue_asks_for_a_bounded_number_of_nodes_at_a_time() {
     let lookup = |_| Box::pin(checked.volume.lookup(PageRange::new(0, 1)));
     let mut lookups: Vec<_> = (0..200).map(lookup).collect();
     let gets = || checked.node.store.counts().gets;
-    // A request is answered at its second poll.
+    // A request completes on its second poll.
     let rounds = (0..500).map(|_| {
         let before = gets();
         lookups.retain_mut(|it| it.now_or_never().is_none());
@@ -663,8 +663,7 @@ fn identical_misses_join() {
     );
 }
 
-/// A 500 GB volume written at random keeps the memory of its map bounded, and wakes without
-/// a GET per segment.
+/// A randomly written 500 GB volume keeps its map's memory bounded, and opens without a GET per segment.
 #[test]
 fn a_large_volume_written_at_random_stays_small_in_memory_and_opens_quickly() {
     const NODES: usize = 2 << 20;

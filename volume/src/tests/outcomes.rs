@@ -37,9 +37,9 @@ fn a_lost_answer_is_resolved_by_reading_back() {
         vec![Fault::Before(Unknown)],
         vec![Fault::Late(Unknown)],
         vec![Fault::Before(Retry), Fault::After(Unknown)],
-        // A client below repeated it and met its own first half.
+        // The store client retried and conflicted with its own first attempt.
         vec![Fault::After(Conflict)],
-        // 409: two requests met; neither may have won.
+        // 409: two requests collided, and possibly neither succeeded.
         vec![Fault::Before(Conflict)],
     ];
     for faults in outcomes {
@@ -49,7 +49,7 @@ fn a_lost_answer_is_resolved_by_reading_back() {
         let root = node.try_publish(&volume, &change);
         assert!(root.is_ok(), "{faults:?}: {root:?}");
         assert_published(&node, &volume, &change);
-        // And it goes on from there.
+        // Later syncs still work.
         node.sync(&volume, vec![data(3, &[3])]);
     }
 }
@@ -99,7 +99,7 @@ fn an_older_intent_that_landed_after_all_is_adopted() {
         );
         node.try_publish(&volume, &older).expect_err("an outage");
         store.heal();
-        // Given up here; the next sync has a later cut and another segment.
+        // Abandon that publish. The next sync has a later cut and another segment.
         let segment = node.upload(&volume, vec![data(3, &[3])]);
         let mut change = node.change(&volume, vec![segment]);
         change.cut = Seq(older.cut.0 + 5);
@@ -115,7 +115,7 @@ fn an_older_intent_that_landed_after_all_is_adopted() {
     }
 }
 
-/// A cut has a bound by extents, so the first one behind a restart may end before one that was sent in front of it.
+/// Cuts have an extent limit, so the first cut after a restart may end earlier than one sent before the restart.
 #[test]
 fn an_older_intent_with_a_later_cut_voids_the_change() {
     let (store, node, volume) = prepared();
@@ -228,7 +228,7 @@ fn a_root_that_vanished_or_went_back_is_said_so() {
     assert!(matches!(error, VolumeError::Vanished { .. }), "{error}");
 }
 
-/// By whoever encrypts all objects anew, or copies a bucket back.
+/// This happens when a bucket is re-encrypted or restored from a copy.
 #[test]
 fn a_root_that_was_put_again_as_it_is_fences_nobody() {
     let (store, node, volume) = prepared();
@@ -267,7 +267,7 @@ fn detach_and_take_without_force() {
     assert_eq!((predecessor.epoch, predecessor.cut_seq), (1, 1));
     assert_eq!(predecessor.nonce, change.nonce.0);
     other.sync(&theirs, vec![data(3, &[3])]);
-    // Of two who saw it detached, the second is told who was first.
+    // The former owner cannot resume after the takeover.
     let late = node.open("a").expect("opens");
     assert!(late.resume(&Node::owner(1), Epoch(2)).is_err());
 }
@@ -300,7 +300,7 @@ fn uploads_survive_lost_answers_under_one_name() {
     assert_eq!(store.keys().len(), before + 1);
     node.try_publish(&volume, &change).expect("published");
     assert_published(&node, &volume, &change);
-    // Reads, too, are repeated.
+    // Reads are retried too.
     store.fail("get", vec![Fault::Before(Retry); 3]);
     assert!(node.read(&volume, 1, 1) == page(1));
 }

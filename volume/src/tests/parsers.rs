@@ -1,5 +1,5 @@
-//! Parsers of bytes from the store that nothing has checked: an error or a sound value, no panic and
-//! no memory beyond the bytes. (In a volume the hash is checked first; these are the second wall.)
+//! Given unverified bytes, parsers must return an error or a valid value, without panicking or allocating beyond the
+//! input size. This is defence in depth: volumes verify the hash first.
 
 use proptest::prelude::*;
 
@@ -18,7 +18,7 @@ const EVERYWHERE: PageRange = PageRange {
     end: blockcache::PageNo(VOLUME_PAGES_MAX),
 };
 
-/// Valid bytes with a few changes, or anything.
+/// Slightly mutated valid bytes, or random bytes.
 fn any_bytes(valid: Vec<u8>) -> impl Strategy<Value = Vec<u8>> {
     let len = valid.len();
     let changes = prop::collection::vec((0..len, any::<u8>()), 0..4);
@@ -35,7 +35,7 @@ fn any_bytes(valid: Vec<u8>) -> impl Strategy<Value = Vec<u8>> {
     prop_oneof![9 => changed, 1 => prop::collection::vec(any::<u8>(), 0..300)]
 }
 
-/// The plain index of a golden object that is stored as it is.
+/// The index of an uncompressed, unencrypted golden object.
 fn index(body: &[u8]) -> Vec<u8> {
     let reference = golden::from_trailer(body);
     let start = usize(u64::from(reference.offset));
@@ -88,7 +88,7 @@ proptest! {
     fn roots_and_keyrings(root in any_bytes(golden!("root-1-plain")),
                           keyring in any_bytes(golden!("keyring-1-rotated"))) {
         let name = VolumeName::parse("vm-alice").expect("a name");
-        // The envelope stops nearly all; what is inside meets the parser below.
+        // The envelope rejects nearly all input, so also reseal the body to reach the inner parser.
         drop(Root::decode(&name, &root, None));
         drop(Keyring::decode(&keyring));
         let body = root.get(32..root.len().saturating_sub(32)).unwrap_or_default();

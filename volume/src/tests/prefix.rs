@@ -1,4 +1,4 @@
-//! The prefix: conditions, keyring, names, creation.
+//! The prefix: store preconditions, the keyring, and listing and creating volumes.
 
 use super::*;
 
@@ -42,7 +42,7 @@ fn a_look_tells_of_a_versioned_bucket() {
     }
 }
 
-/// Of a bucket that others use too, nothing of theirs may go; and nothing of ours is left that is replaced at each publish.
+/// The rules must not affect other users of a shared bucket, and must cover every object that a publish replaces.
 #[test]
 fn the_hint_on_versions_is_a_rule_for_this_prefix_alone() {
     for (place, folders) in [
@@ -65,7 +65,7 @@ fn the_hint_on_versions_is_a_rule_for_this_prefix_alone() {
             assert_eq!(rule["Expiration"]["ExpiredObjectDeleteMarker"], true);
             let days = &rule["AbortIncompleteMultipartUpload"]["DaysAfterInitiation"];
             assert_eq!(*days, 1);
-            // One that expires current versions would delete the volumes.
+            // A rule that expired current versions would delete the volumes.
             assert!(rule["Expiration"].get("Days").is_none());
         }
     }
@@ -81,7 +81,7 @@ fn the_probe_cleans_up_and_survives_lost_answers() {
     assert_eq!(store.keys(), ["keyring"]);
 }
 
-/// As long as it passes: some stores and gateways refuse a condition that holds now and then.
+/// Some stores and gateways occasionally reject a valid precondition.
 #[test]
 fn the_probe_survives_conditions_that_are_refused_for_a_while() {
     use StoreErrorKind::Conflict;
@@ -241,13 +241,13 @@ fn a_volume_is_not_created_over_remains() {
         error.contains("nbd/a/seg/") && error.contains("nbd/a/root"),
         "{error}"
     );
-    // No permission to list is not an empty list.
+    // A denied LIST must not be treated as an empty listing.
     store.fail("list", [Fault::Before(StoreErrorKind::Refused)]);
     let error = create(&node, Id([1; 16])).expect_err("refused");
     assert!(matches!(error, VolumeError::Store(_)), "{error}");
 }
 
-/// Some stores answer 409 for reasons of their own; that is no keyring of somebody else.
+/// A spurious 409 does not mean that another server created the keyring.
 #[test]
 fn a_false_conflict_does_not_keep_a_prefix_from_beginning() {
     use StoreErrorKind::Conflict;

@@ -1,4 +1,4 @@
-//! Volumes that are deleted for good, what outlives them, and who has their names next.
+//! Purging volumes: the data that outlives them, and reuse of their names.
 
 use std::time::Duration;
 
@@ -170,7 +170,7 @@ fn a_fork_takes_the_place_of_one_that_was_purged() {
     }
 }
 
-/// A fork that has pinned, is to replace a tombstone, and dies; or is slow.
+/// A fork writes its pin, then crashes or stalls before replacing a tombstone.
 #[test]
 fn a_fork_over_a_tombstone_is_held_until_it_is_given_up_for_good() {
     let store = TestStore::default();
@@ -210,7 +210,7 @@ fn a_fork_over_a_tombstone_is_held_until_it_is_given_up_for_good() {
         }
         assert_eq!(collect(&node, &parent).blocked_by, None);
     }
-    // The slow one comes at last.
+    // The stalled fork resumes.
     let (root, late) = (tomb.root.clone(), node.bucket.clone());
     let reused = node
         .world
@@ -218,7 +218,7 @@ fn a_fork_over_a_tombstone_is_held_until_it_is_given_up_for_good() {
     assert!(matches!(reused, Err(VolumeError::Exists { .. })));
 }
 
-/// Whoever purged, or collected, an earlier volume of a name, and was paused.
+/// A purge or collection of an earlier volume with the same name resumes after a pause.
 #[test]
 fn who_is_late_does_not_touch_the_next_volume_of_a_name() {
     let store = TestStore::default();
@@ -248,7 +248,7 @@ fn who_is_late_does_not_touch_the_next_volume_of_a_name() {
     change.state = Some(VolumeState::Detached);
     node.try_publish(&old, &change).expect_err("it is over");
     assert!(node.read(&node.open("b").expect("opens"), 1, 1) == page(7));
-    // What an owner of the old one uploads at last, the next one sweeps.
+    // The new volume sweeps late uploads from the old volume's owner.
     let leaving = object_key("a", "seg", old.root().epoch, Id([3; 16]));
     store.set(&leaving, Bytes::from_static(b"late"));
     let sweep = async move { again.sweep(Scope::All, Deletes::Really).await };
@@ -257,7 +257,7 @@ fn who_is_late_does_not_touch_the_next_volume_of_a_name() {
     assert!(!store.keys().contains(&leaving));
 }
 
-/// A tombstone names nothing, and forks need what it named.
+/// A tombstone references no objects, but forks still need the purged volume's data.
 #[test]
 fn nobody_sweeps_what_the_forks_of_a_tombstone_need() {
     let store = TestStore::default();
@@ -268,7 +268,7 @@ fn nobody_sweeps_what_the_forks_of_a_tombstone_need() {
         node.compact(&parent);
     }
     fork(&node, &fork_of("a", "b", 1)).expect("forked");
-    // Three that have it open: who read it, who owned it and was interrupted, and who gives it up.
+    // Three handles are open: a reader, an interrupted former owner, and the owner that releases the volume.
     let reader = node.open("a").expect("opens");
     let stale = node.own("b");
     node.sync(&stale, vec![data(30, &[30])]);
@@ -292,7 +292,7 @@ fn nobody_sweeps_what_the_forks_of_a_tombstone_need() {
     assert!(there.read(&last, 20, 1) == page(20));
 }
 
-/// `b` is a fork of `a`, and both are tombstones: what `b` had is still read by somebody.
+/// `b` is a fork of `a`. Both are tombstones, but a reader still uses `b`'s data.
 #[test]
 fn a_tombstone_that_is_held_holds_what_it_names() {
     let store = TestStore::default();
@@ -316,7 +316,7 @@ fn a_tombstone_that_is_held_holds_what_it_names() {
     assert!(held[0].held_by.is_some(), "{held:?}");
     let pins = keys_of(&store, "a/pins");
     assert_eq!(pins.len(), 1);
-    // The parent's collector, and whoever purges the parent.
+    // Neither collecting nor purging the parent may remove the pinned data.
     node.sync(&parent, vec![data(1, &[7])]);
     assert_eq!(collect(&node, &parent).blocked_by, None);
     assert_eq!(keys_of(&store, "a/pins"), pins);
@@ -364,7 +364,7 @@ fn taken_over(bytes: &[u8]) -> Vec<u8> {
     root.encode(None)
 }
 
-/// The fork's first root landed in the place of a tombstone without an answer, and somebody opened it.
+/// The fork's first root replaced a tombstone, the response was lost, and another node opened the fork.
 #[test]
 fn who_forks_onto_a_name_finds_its_fork_opened() {
     let store = TestStore::default();
@@ -387,7 +387,7 @@ fn who_forks_onto_a_name_finds_its_fork_opened() {
     assert_eq!(other.expect("asked"), None);
 }
 
-/// Its first root landed without an answer, and somebody took it over before it looked.
+/// The first root was written, the response was lost, and another node took over before the read-back.
 #[test]
 fn who_creates_a_volume_that_was_taken_over_does_not_own_it_too() {
     for over_tomb in [false, true] {
@@ -410,7 +410,7 @@ fn who_creates_a_volume_that_was_taken_over_does_not_own_it_too() {
     }
 }
 
-/// The answer of a fork was lost, the fork was deleted meanwhile, and somebody still reads it.
+/// The fork's response was lost, and the fork has since been deleted but still has a reader.
 #[test]
 fn a_fork_that_is_asked_for_again_leaves_the_pin_of_one_that_is_read_still() {
     let store = TestStore::default();
@@ -436,7 +436,7 @@ fn a_fork_that_is_asked_for_again_leaves_the_pin_of_one_that_is_read_still() {
     assert_eq!(keys_of(&store, "a/pins").len(), 0);
 }
 
-/// Told that it was refused, its operator would restore it again, over what its guest has written since.
+/// An error would make the operator restore again, overwriting the guest's newer writes.
 #[test]
 fn a_restore_whose_answer_was_lost_is_done_though_somebody_has_opened_the_volume_since() {
     let store = TestStore::default();

@@ -1,4 +1,4 @@
-//! What was written last, for who wants it first.
+//! Listing recently written frames for prefetching.
 
 use super::*;
 use crate::map::compact::{CompactionThresholds, Hidden};

@@ -1,4 +1,4 @@
-//! A new data key: new objects are sealed under it, old ones stay readable, whatever happens beside it.
+//! Data key rotation: new objects use the new key and old ones stay readable, despite concurrent operations.
 
 use futures_util::future::join;
 
@@ -30,7 +30,7 @@ fn key_for(volume: &Volume<TestWorld>, request: Id) -> NewDataKey {
     }
 }
 
-/// A publish of these segments that brings a new key.
+/// Prepares a publish of these segments that adds a new key.
 fn renewal(node: &Node, volume: &Volume<TestWorld>, segments: Vec<Uploaded>) -> Publish {
     let mut change = node.change(volume, segments);
     change.data_key = Some(new_key(node, volume));
@@ -48,8 +48,7 @@ fn keys_listed(volume: &Volume<TestWorld>) -> usize {
     volume.stored().root.volumes[0].keys.len()
 }
 
-/// By which of the volume's keys, by number, each object is sealed that its root names: those of the tail, then the
-/// index of the map.
+/// The index of the key that encrypts each object in the root: the tail segments, then the map index.
 fn sealed_by(node: &Node, volume: &Volume<TestWorld>) -> Vec<usize> {
     let root = volume.stored().root;
     let prefix = node.bucket.prefix_keys().expect("sealed");
@@ -77,7 +76,7 @@ fn sealed_by(node: &Node, volume: &Volume<TestWorld>) -> Vec<usize> {
     tail.chain(map).map(number).collect()
 }
 
-/// As a node sees it that knows nothing.
+/// Reads from a new node with empty caches.
 fn read_cold(store: &TestStore, name: &'static str, pages: u64) -> Vec<u8> {
     let there = Node::new(77, store, Some("x"));
     let volume = there.open(name).expect("opens");
@@ -132,7 +131,7 @@ fn an_open_volume_seals_under_the_new_key_from_the_publish_on_that_lists_it() {
     let there = Node::new(2, &store, Some("x"));
     let (reader, before) = (there.open("a").expect("opens"), volume.root());
 
-    // Uploaded, and not published, while the key is on its way.
+    // Upload a segment before the new key is published.
     let change = renewal(&node, &volume, Vec::new());
     let early = node.upload(&volume, vec![data(1, &[1])]);
     let change = Publish {
@@ -150,10 +149,10 @@ fn an_open_volume_seals_under_the_new_key_from_the_publish_on_that_lists_it() {
         };
         assert!(read == pages(0..3));
     }
-    // A reader of before sees its cut.
+    // A reader opened earlier still sees its cut.
     assert!(there.read(&reader, 0, 2) == [page(0), vec![0; 4096]].concat());
 
-    // Killed, and started again: the root says it.
+    // After a crash and restart, the key comes from the root.
     let resumed = node.open("a").expect("opens");
     resumed
         .resume(&Node::owner(1), before.epoch)
@@ -164,7 +163,7 @@ fn an_open_volume_seals_under_the_new_key_from_the_publish_on_that_lists_it() {
     node.sync(&resumed, vec![data(4, &[4])]);
     assert_eq!(sealed_by(&node, &resumed), [0, 0, 1, 1, 2]);
 
-    // What goes on in the next epoch begins with the newest.
+    // The next epoch starts with the newest key.
     detach(&node, &resumed);
     let next = node.own("a");
     assert_eq!(next.root().epoch, before.epoch.next());
@@ -189,7 +188,7 @@ fn the_map_has_the_new_key_too_and_work_on_it_goes_on_over_the_change() {
     };
     for round in 0..20 {
         node.sync(&volume, vec![data(round * 2, &[round * 2, round * 2 + 1])]);
-        // Both at once, in small steps.
+        // Interleave the rotation with compaction.
         let change = renewal(&node, &volume, Vec::new());
         let (compacts, publishes) = (volume.clone(), volume.clone());
         let both = async move {
@@ -203,7 +202,7 @@ fn the_map_has_the_new_key_too_and_work_on_it_goes_on_over_the_change() {
         let (compacted, published) = node.world.run(both);
         compacted.expect("compacted");
         published.expect("published");
-        // Carries what was compacted.
+        // Publish the compaction.
         let root = node.sync(&volume, vec![data(1000, &[round])]);
         assert_eq!(root.epoch, Epoch(1));
         let newest = keys_listed(&volume) - 1;
@@ -232,7 +231,7 @@ fn a_fork_has_the_keys_of_all_that_it_shares_and_one_of_its_own() {
     node.sync(&volume, vec![data(1, &[1])]);
     fork(&node, "live", None);
     fork(&node, "of-s", Some("s"));
-    // The parent goes on, under a key that the forks know nothing of.
+    // The parent continues with a key that the forks do not have.
     let change = renewal(&node, &volume, Vec::new());
     node.try_publish(&volume, &change).expect("published");
     node.sync(&volume, vec![data(0, &[100])]);
@@ -308,7 +307,7 @@ fn a_publish_that_is_unclear_for_long_brings_its_key_once_and_nothing_is_sealed_
         let error = node.try_publish(&volume, &change).expect_err("an outage");
         assert!(matches!(error, VolumeError::Store(_)), "{error}");
         store.heal();
-        // Whether it landed is not known.
+        // The outcome of the publish is unknown at this point.
         let between = node.upload(&volume, vec![data(2, &[2])]);
         node.try_publish(&volume, &change).expect("published");
         let change = node.change(&volume, vec![between]);
@@ -320,7 +319,7 @@ fn a_publish_that_is_unclear_for_long_brings_its_key_once_and_nothing_is_sealed_
     }
 }
 
-/// The process died, and its last publish takes effect under its successor.
+/// A crashed process's last publish takes effect while its successor is running.
 #[test]
 fn a_key_that_lands_late_is_found_and_used() {
     for late in [false, true] {
@@ -339,7 +338,7 @@ fn a_key_that_lands_late_is_found_and_used() {
         store.fail("get", vec![Fault::Before(StoreErrorKind::Retry); 5]);
         node.try_publish(&volume, &older).expect_err("an outage");
         store.heal();
-        // Of the time when the root did not list it: its owner asks for it again.
+        // The root did not list the key when it was read, so the owner repeats the request.
         let segment = node.upload(&volume, vec![data(1, &[1])]);
         let mut change = node.change(&volume, vec![segment]);
         change.cut = Seq(older.cut.0 + 5);
@@ -369,7 +368,7 @@ fn the_same_request_is_one_key() {
         panic!("{done:?}");
     };
     assert_eq!((view.keys, view.from_epoch), (2, Epoch(1)));
-    // Found also where nobody has it open, and then it is open again.
+    // A repeated request finds its key whether or not the volume is open.
     assert_eq!(renew_for(&node, "a", first).expect("there"), view);
     detach(&node, &volume);
     let other = renew_for(&node, "a", second).expect("renewed");
@@ -392,7 +391,7 @@ fn at_the_bound_it_is_said_what_to_do_and_publishes_go_on() {
         let change = renewal(&node, &volume, Vec::new());
         node.try_publish(&volume, &change).expect("published");
     }
-    // Two are made while there is room for one.
+    // Create two keys when there is room for only one.
     let made = [
         renewal(&node, &volume, Vec::new()),
         renewal(&node, &volume, Vec::new()),

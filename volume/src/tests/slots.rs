@@ -1,4 +1,4 @@
-//! Passwords come and go: one compare-and-swap of the keyring, and no slot is lost on the way.
+//! Password changes: each is one compare-and-swap of the keyring, and must not lose a key slot.
 
 use super::*;
 use zeroize::Zeroizing;
@@ -73,7 +73,7 @@ fn opens(store: &TestStore, password: &str) -> bool {
     }
 }
 
-/// A prefix with volume `a`, and the node that runs all the time.
+/// Creates a prefix with volume `a`, and a node that stays up throughout the test.
 fn begun() -> (TestStore, Node, Volume<TestWorld>) {
     let store = TestStore::default();
     let node = Node::new(1, &store, Some("old"));
@@ -93,7 +93,7 @@ fn a_password_is_changed_while_nodes_run() {
     assert!(new.added.is_some(), "a person sees when");
     assert!(opens(&store, "old") && opens(&store, "new"), "grace time");
 
-    // Not before this configuration has the new one.
+    // Finishing requires the new password to be configured.
     let early = try_change(3, &store, "old", KeyChange::Finish).expect_err("too early");
     assert!(early.to_string().contains("replaced by slot"), "{early}");
     let done = change(4, &store, "new", KeyChange::Finish);
@@ -130,7 +130,7 @@ fn the_same_again_changes_nothing() {
         let again = change(3, &store, "old", wish);
         assert!(again.added.is_none() && again.now.slots.len() == 2);
     }
-    // It would go with the end of the rotation, so it is not "there already".
+    // Finishing the rotation removes the old password, so adding it must not succeed as a no-op.
     for node in [(4, "new"), (5, "old")] {
         let ends = try_change(node.0, &store, node.1, add("old")).expect_err("it ends");
         assert!(ends.to_string().contains("--finish"), "{ends}");
@@ -223,7 +223,7 @@ fn lost_answers_and_late_writes_are_resolved_by_reading_back() {
     }
 }
 
-/// A store may name a version by its bytes: then a late request could land on bytes that came again.
+/// ETags may be content hashes, so a delayed request could match a keyring whose bytes recurred.
 #[test]
 fn no_keyring_ever_has_the_bytes_of_an_earlier_one() {
     let (store, ..) = begun();
@@ -260,7 +260,7 @@ fn of_operators_at_once_nobody_loses_a_slot() {
         assert!(opens(&store, password), "{password} was lost");
     }
 
-    // Each removes the other's: one is left.
+    // Two callers remove each other's slot. One slot must survive.
     let (store, ..) = begun();
     let old = slots(&store, "old").in_use.expect("one slot");
     let new = change(3, &store, "old", add("new"))
@@ -326,7 +326,7 @@ fn a_change_and_its_password_do_not_show() {
     assert_eq!(shown, "Add");
 }
 
-/// As from a backup, or by a tool that copies versions.
+/// For example, from a backup or by a tool that copies object versions.
 #[test]
 fn a_keyring_that_was_put_back_is_noticed_by_everybody() {
     let (store, ..) = begun();
@@ -349,7 +349,7 @@ fn a_keyring_that_was_put_back_is_noticed_by_everybody() {
     assert!(opens(&store, "new"));
 }
 
-/// What the error that refuses a keyring tells to give to `glidefs key accept-older`.
+/// Extracts the argument for `glidefs key accept-older` from the rollback error.
 fn version_told(store: &TestStore, password: &str) -> String {
     let refused = Node::with(6, store, config(Some(password))).expect_err("put back");
     let text = refused.to_string();
@@ -373,7 +373,7 @@ fn an_older_keyring_goes_on_only_by_its_id_and_the_lost_ones_stay_known() {
     change(3, &store, "new", KeyChange::Finish);
     all.push(store.object("keyring"));
     change(4, &store, "new", rotate("third"));
-    // The newest is lost, and nobody has read it.
+    // Lose the newest keyring before any node has read it.
     let lost = store.object("keyring");
     store.set("keyring", all[1].clone());
     let version = version_told(&store, "new");
@@ -390,12 +390,12 @@ fn an_older_keyring_goes_on_only_by_its_id_and_the_lost_ones_stay_known() {
     assert!(opens(&store, "old") && opens(&store, "new"));
     assert_eq!(slots(&store, "new").in_use, done.now.in_use);
     let accepted = store.object("keyring");
-    // The answer was lost, or somebody asks when all is well.
+    // Accepting again, as after a lost response, changes nothing.
     let again = change(8, &store, "new", accept(&version));
     assert_eq!(again.now.slots, done.now.slots);
     assert_eq!(store.object("keyring"), accepted);
 
-    // Were the lost one found and put back, its passwords would open, and those of since would not.
+    // The lost keyring must be rejected too: restoring it would revive its passwords and drop newer ones.
     all.push(lost);
     change(9, &store, "new", KeyChange::Finish);
     all.push(accepted);
@@ -409,7 +409,7 @@ fn an_older_keyring_goes_on_only_by_its_id_and_the_lost_ones_stay_known() {
     }
 }
 
-/// A second loss: what came behind the keyring that was gone on with is found from any older one.
+/// After a second loss, the successors of the accepted keyring must be discoverable from any older one.
 #[test]
 fn what_was_lost_behind_an_accepted_keyring_is_found_as_well() {
     let (store, ..) = begun();
@@ -434,7 +434,7 @@ fn what_was_lost_behind_an_accepted_keyring_is_found_as_well() {
 fn going_on_with_an_older_keyring_survives_every_fault_on_the_way() {
     use StoreErrorKind::{Refused, Unknown};
     for (operation, good, fault) in [
-        // Behind the probe's.
+        // The counts skip the probe's requests.
         ("create", 2, Fault::Before(Refused)),
         ("create", 2, Fault::After(Unknown)),
         ("replace", 3, Fault::Before(Refused)),
@@ -451,7 +451,7 @@ fn going_on_with_an_older_keyring_survives_every_fault_on_the_way() {
         if let Err(error) = try_change(3, &store, "old", accept(&version)) {
             assert!(matches!(error, VolumeError::Store(_)), "{error}");
             store.heal();
-            // As it was: refused, until it is accepted again.
+            // The keyring is unchanged, and is rejected until the command is repeated.
             assert_eq!(store.object("keyring"), first, "{operation} {fault:?}");
             assert_eq!(version_told(&store, "old"), version);
             change(4, &store, "old", accept(&version));
@@ -474,12 +474,12 @@ fn a_note_that_the_store_does_not_take_is_said_and_the_change_stands() {
     assert!(change(3, &store, "new", add("third")).now.is_guarded);
 }
 
-/// The keyring as it was, and a rotation to `new` that landed and said that it failed: as if the process had died
-/// before the note.
+/// Simulates a crash after a rotation to `new` took effect but before the rollback marker was written. Returns the
+/// store and the previous keyring.
 fn landed_without_note() -> (TestStore, Bytes) {
     let (store, ..) = begun();
     let first = store.object("keyring");
-    // Behind the probe's, and the reads of keyring and note.
+    // Skip the probe's requests and the reads of the keyring and rollback marker.
     store.fail_after("replace", 3, [Fault::After(StoreErrorKind::Unknown)]);
     store.fail_after("get", 3, [Fault::Before(StoreErrorKind::Refused)]);
     let failed = try_change(2, &store, "old", rotate("new"));
@@ -511,7 +511,7 @@ fn a_note_that_is_missing_is_made_up_for_by_whoever_reads_the_keyring_next() {
         },
         |store| assert!(opens(store, "old")),
         |store| assert!(slots(store, "nope").is_guarded),
-        // The next rotation names the second keyring alone.
+        // The next change references only the second keyring.
         |store| assert!(change(3, store, "new", KeyChange::Finish).now.is_guarded),
     ];
     for reader in readers {
@@ -530,7 +530,7 @@ fn no_keyring_is_replaced_while_the_one_before_it_cannot_be_noted() {
     let error = try_change(3, &store, "new", KeyChange::Finish).expect_err("not noted");
     assert!(error.to_string().contains("keyring-replaced/"), "{error}");
     assert_eq!(store.object("keyring"), second);
-    // A look and a start go on, and the look says so.
+    // Listing slots and starting still succeed, and the listing reports the missing rollback protection.
     store.heal();
     store.fail("create", [Fault::Before(StoreErrorKind::Refused)]);
     assert!(!slots(&store, "new").is_guarded);
@@ -552,7 +552,7 @@ fn a_rotation_ends_its_own_slots_and_no_password_that_was_added() {
     let ids = |slots: &[SlotView]| slots.iter().map(|slot| slot.id).collect::<Vec<_>>();
     let old = slots(&store, "old").in_use.expect("one slot");
     let escrow = change(2, &store, "old", add("escrow")).added.expect("one");
-    // Given up halfway; then the one that is rolled out; and an escrow that is younger than it.
+    // Create an abandoned rotation, then the one that is rolled out, then a newer escrow slot.
     let halfway = change(3, &store, "old", rotate("halfway")).added;
     let halfway = halfway.expect("a slot");
     let new = change(4, &store, "old", rotate("new")).added.expect("one");
@@ -579,7 +579,7 @@ fn a_rotation_ends_its_own_slots_and_no_password_that_was_added() {
     let again = change(8, &store, "new", KeyChange::Finish);
     assert!(again.removed.is_empty() && again.now.slots.len() == 3);
 
-    // A site rotates its own, and nobody else's.
+    // Rotating a site's password affects no other slot.
     change(9, &store, "site", rotate("site-2"));
     let done = change(10, &store, "site-2", KeyChange::Finish);
     assert_eq!(ids(&done.removed), [site.id]);

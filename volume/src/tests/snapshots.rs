@@ -10,7 +10,7 @@ pub(super) fn take(number: u8, name: &str) -> SnapshotChange {
     }
 }
 
-/// Publishes a page, and the changes with it.
+/// Publishes one page together with these snapshot changes.
 pub(super) fn publish(
     node: &Node,
     volume: &Volume<TestWorld>,
@@ -84,7 +84,7 @@ fn names_are_given_once_and_the_list_is_bounded() {
     );
 }
 
-/// Ten are left over, or on their way: noted ones are not in the list yet.
+/// Ten fork snapshots are left over or pending. Pending ones are not yet in the root's list.
 #[test]
 fn room_for_the_cuts_of_forks_counts_those_that_are_still_to_come() {
     let store = TestStore::default();

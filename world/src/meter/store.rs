@@ -1,4 +1,4 @@
-//! Requests to the object store: how many of which kind, how they ended, how long they took.
+//! Counts and latencies of object store requests, by kind and outcome.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -9,10 +9,10 @@ use serde::{Deserialize, Serialize};
 
 use super::{Histogram, Latency};
 
-/// Volumes whose requests are counted apart; those of more go into the sum alone.
+/// Maximum volumes with their own counters. Further volumes count only towards the totals.
 const VOLUMES_MAX: usize = 4096;
 
-/// What was asked of the store. Stores bill by these.
+/// The request type, which determines billing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     Get,
@@ -22,12 +22,12 @@ pub enum Kind {
     Delete,
 }
 
-/// How it ended.
+/// The result of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
     Ok,
     Error(StoreErrorKind),
-    /// Nobody waited for the answer any more.
+    /// The caller dropped the request before the response arrived.
     Abandoned,
 }
 
@@ -49,15 +49,15 @@ const OUTCOMES: [(Outcome, &str); 8] = [
     (Outcome::Abandoned, "abandoned"),
 ];
 
-/// What came of a request, as coarse as its latency is told: a storm of 503s, each of them quick, must not look like a
-/// fast store, nor a silence of half a minute like a slow one.
+/// Outcome classes with separate latency histograms, so that quick 503s do not make the store look fast, nor timeouts
+/// make it look slow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Ending {
-    /// The store did what was asked, or said why that cannot be: no such key, a condition that does not hold.
+    /// Success, a missing key or a failed precondition.
     Answered,
-    /// It does not let us, or cannot do such things.
+    /// Access was denied or the operation is unsupported.
     Refused,
-    /// It failed, or nobody knows.
+    /// A transient failure or an unknown outcome.
     Failed,
 }
 
@@ -66,7 +66,7 @@ const ENDINGS: [(Ending, &str); 3] = [
     (Ending::Refused, "refused"),
     (Ending::Failed, "failed"),
 ];
-/// The outcome of a [`StoreLatency`] that tells how fast the store is.
+/// The [`StoreLatency`] outcome that reflects the store's speed.
 pub const ANSWERED: &str = "answered";
 
 type Counts = [[u64; OUTCOMES.len()]; KINDS.len()];
@@ -85,7 +85,7 @@ pub struct StoreMeter {
     hedges_won: Cell<u64>,
 }
 
-/// One request on its way. Counted when it is dropped, so that none escapes.
+/// An in-flight request. It is counted on drop, so cancelled requests are included.
 #[derive(Debug)]
 pub struct Call<'a> {
     meter: &'a StoreMeter,
@@ -104,7 +104,7 @@ pub struct Done {
 }
 
 impl StoreMeter {
-    /// A request begins; of the volume whose object it is about, if it is one's.
+    /// Starts tracking a request. `volume` is the volume that owns the object, if any.
     pub fn call(&self, kind: Kind, volume: Option<&str>) -> Call<'_> {
         self.in_flight.set(self.in_flight.get() + 1);
         Call {
@@ -115,7 +115,6 @@ impl StoreMeter {
         }
     }
 
-    /// All that was counted.
     pub fn snapshot(&self) -> StoreUse {
         StoreUse {
             requests: rows(&self.counts.borrow()),
@@ -128,13 +127,13 @@ impl StoreMeter {
         }
     }
 
-    /// A read that was late was asked for a second time, and whether that was answered first.
+    /// Records a hedged read. `won` means that the second request supplied the response.
     pub fn hedged(&self, won: bool) {
         self.hedges.set(self.hedges.get() + 1);
         self.hedges_won.set(self.hedges_won.get() + u64::from(won));
     }
 
-    /// Those for the objects of one volume.
+    /// Request counts for one volume's objects.
     pub fn of_volume(&self, name: &str) -> Vec<StoreRequests> {
         let volumes = self.by_volume.borrow();
         volumes.get(name).map(rows).unwrap_or_default()
@@ -152,7 +151,7 @@ impl StoreMeter {
 }
 
 impl Call<'_> {
-    /// The answer is here.
+    /// Records the response.
     pub fn ends(mut self, done: Done) {
         self.outcome = done.outcome;
         let (row, _) = place(self.kind, done.outcome);
@@ -183,7 +182,7 @@ fn place(kind: Kind, outcome: Outcome) -> (usize, usize) {
 }
 
 impl Outcome {
-    /// None where nobody knows how long it would have taken.
+    /// `None` for an abandoned request, whose latency is unknown.
     fn ending(self) -> Option<Ending> {
         match self {
             Self::Ok | Self::Error(StoreErrorKind::NotFound | StoreErrorKind::Conflict) => {
@@ -198,7 +197,7 @@ impl Outcome {
     }
 }
 
-/// Those that occurred.
+/// Snapshots the non-empty histograms.
 fn latencies(latencies: &Latencies) -> Vec<StoreLatency> {
     let mut rows = Vec::new();
     for ((_, kind), of_kind) in KINDS.iter().zip(latencies) {
@@ -232,18 +231,18 @@ fn rows(counts: &Counts) -> Vec<StoreRequests> {
     rows
 }
 
-/// All that was asked of the store, at one moment.
+/// A snapshot of the store metrics.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, PartialEq, Eq)]
 pub struct StoreUse {
-    /// Those that occurred.
+    /// Non-zero counts only.
     pub requests: Vec<StoreRequests>,
-    /// The same.
+    /// Non-empty histograms only.
     pub latency: Vec<StoreLatency>,
     pub in_flight: u64,
-    /// Bodies, of requests that succeeded.
+    /// Body bytes of successful requests.
     pub sent_bytes: u64,
     pub received_bytes: u64,
-    /// Reads that were late and asked for a second time, and those of them where the second answer came first.
+    /// Slow reads that were sent twice. `hedges_won` counts those where the second request won.
     #[serde(default)]
     pub hedges: u64,
     #[serde(default)]
@@ -251,7 +250,7 @@ pub struct StoreUse {
 }
 
 impl StoreUse {
-    /// Adds what another shard asked.
+    /// Adds another shard's metrics.
     pub fn add(&mut self, other: Self) {
         for row in other.requests {
             let is_same =
@@ -286,11 +285,12 @@ pub struct StoreRequests {
     pub count: u64,
 }
 
-/// From requests of one kind to what came of them; not of those that were abandoned.
+/// Latency for one request kind and outcome class, excluding abandoned requests.
 #[derive(Clone, Debug, Serialize, Deserialize, PartialEq, Eq)]
 pub struct StoreLatency {
     pub kind: String,
-    /// `answered` (`ok`, `not_found` and `conflict` of the counts), `refused` (and `unsupported`), `failed` (`retry`, `unknown`).
+    /// `answered` (`ok`, `not_found`, `conflict`), `refused` (`refused`, `unsupported`) or `failed` (`retry`,
+    /// `unknown`).
     #[serde(default)]
     pub outcome: String,
     pub latency: Latency,

@@ -1,7 +1,8 @@
-//! Which bytes of a leaf that is not in memory hold the rows of some pages. Pure.
+//! Finds the rows for a page range in a leaf that is not in memory. Pure.
 //!
-//! An interpolation search (Peterson: "Addressing for random-access storage", 1957): rows have one length and are in order, and where there
-//! are many they are spread evenly. So the first guess is right most times, and nothing but its row in the directory need be known of a leaf.
+//! This is an interpolation search (Peterson: "Addressing for random-access storage", 1957). Rows are sorted,
+//! fixed-size and, in large leaves, evenly spread. The first guess is therefore usually right, and the search needs
+//! only the leaf's directory row.
 
 use std::ops::Range;
 
@@ -10,7 +11,7 @@ use blockcache::PageRange;
 use crate::format::row::{self, ROW_BYTES};
 use crate::map::leaf::LeafRow;
 
-/// Rows on each side of a guess: twice the standard deviation in the middle of a full leaf of pages that were drawn at random.
+/// Rows read on each side of a guess: twice the standard deviation at the middle of a full leaf of random pages.
 const MARGIN: usize = 48;
 
 #[derive(Debug)]
@@ -18,13 +19,13 @@ pub(super) struct Search {
     wanted: PageRange,
     head_bytes: usize,
     entries: usize,
-    /// Rows before and behind the first that is wanted, each with the page at which it starts.
+    /// Lower and upper bounds on the first wanted row, as (row number, start page).
     low: (usize, u64),
     high: (usize, u64),
 }
 
 impl Search {
-    /// None if no leaf is as this row says.
+    /// Returns `None` if the directory row claims more entries than fit in the leaf.
     pub(super) fn new(leaf: &LeafRow, wanted: PageRange) -> Option<Self> {
         let entries = leaf.entries as usize;
         Some(Self {
@@ -42,7 +43,7 @@ impl Search {
         self.head_bytes + rows.start * ROW_BYTES..self.head_bytes + rows.end * ROW_BYTES
     }
 
-    /// Of those bytes, some rows among which are all that are wanted. None: the next guess is a better one.
+    /// Returns the rows of `guessed` that cover the wanted pages. On a miss, tightens the bounds and returns `None`.
     pub(super) fn narrow<'a>(&mut self, guessed: &'a [u8]) -> Option<&'a [u8]> {
         let (numbers, rows) = (self.rows(), guessed.as_chunks::<ROW_BYTES>().0);
         let (first, last) = (row::start(rows.first()?), row::start(rows.last()?));
@@ -78,7 +79,7 @@ mod tests {
     use crate::format::extent::{Extent, Spot};
     use crate::map::leaf::{Excerpt, Leaf, LeafBuilder};
 
-    /// Of extents with these gaps before them, and these lengths: how many guesses find some pages, from so many thousandths of it on.
+    /// Counts the guesses needed to find `pages` pages, `place` thousandths into a leaf of (gap, length) extents.
     fn guesses(extents: &[(u64, u64)], (place, pages): (u64, u64)) -> usize {
         let (mut builder, mut end) = (LeafBuilder::default(), 40);
         for (gap, len) in extents {

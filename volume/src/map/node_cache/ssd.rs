@@ -1,7 +1,7 @@
-//! Nodes of maps on the SSD (rule 26): their plain bytes, among the kept frames. Best effort, as those are.
+//! Caches decoded map nodes on the SSD (rule 26). Like the frame cache, this is best effort.
 //!
-//! Without them a read of a kept frame would wait for the store whenever its leaf is not in memory: behind each start and each merge, and
-//! all the time once the maps of a shard outgrow their bound. `docs/internals/cache.md`.
+//! Otherwise, reading a cached frame would wait for the store whenever its leaf is not in memory: after every start and
+//! merge, and constantly once a shard's maps exceed their memory limit. See `docs/internals/cache.md`.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -18,14 +18,15 @@ use crate::Bucket;
 use crate::map::leaf::{Excerpt, Leaf, LeafRow};
 use crate::map::runs::Part;
 
-/// How long a node waits for room.
+/// How long a node write waits for cache space.
 const ROOM_WAIT_MAX: Duration = Duration::from_secs(1);
-/// A run that is written takes one in so many bytes of the cache at most. That of a volume which fits there has less, however it was written.
+/// A new run may fill at most 1/`RUN_SHARE` of the cache. A volume that fits in the cache needs less, whatever its
+/// write pattern.
 const RUN_SHARE: u64 = 32;
-/// Guesses at where the rows of some pages are, before all of the leaf is read.
+/// Search attempts before falling back to reading the whole leaf.
 const GUESSES_MAX: usize = 3;
 
-/// The place of a node, whether it is there or not.
+/// A node's cache entry, which may be absent.
 #[derive(Debug)]
 pub(super) struct OnSsd<W: World> {
     cache: Cache<W>,
@@ -33,7 +34,8 @@ pub(super) struct OnSsd<W: World> {
 }
 
 impl<W: World> OnSsd<W> {
-    /// By all that it was checked against: the cache is shared, and a bad map may name any object.
+    /// The cache key covers every value the node was verified against, because the cache is shared and a corrupt map
+    /// can refer to any object.
     pub(super) fn new(cache: &Cache<W>, key: &Key) -> Self {
         Self {
             cache: cache.clone(),
@@ -45,11 +47,11 @@ impl<W: World> OnSsd<W> {
         self.cache.keeps(self.key)
     }
 
-    /// Some of its plain bytes.
+    /// Reads a byte range of the decoded node.
     pub(super) async fn read(&self, bytes: Range<usize>) -> Option<Bytes> {
         let (first, end) = (bytes.start / PAGE_BYTES, bytes.end.div_ceil(PAGE_BYTES));
         let pages = u32::try_from(first).ok()?..u32::try_from(end).ok()?;
-        // Before memory is taken by what a reference says.
+        // Check before allocating: the length comes from an untrusted reference.
         if pages.is_empty() || !self.cache.keeps_part(self.key, &pages) {
             return None;
         }
@@ -59,7 +61,7 @@ impl<W: World> OnSsd<W> {
         is_read.then(|| Bytes::from(read).slice(skip..skip + bytes.len()))
     }
 
-    /// A leaf that says of these few pages what the whole one does, by two or three of its pages.
+    /// Builds a partial leaf that covers `pages`, reading only two or three pages of the cached leaf.
     pub(super) async fn excerpt(&self, row: &LeafRow, pages: PageRange) -> Option<Leaf> {
         let mut search = Search::new(row, pages)?;
         for _ in 0..GUESSES_MAX {
@@ -80,14 +82,14 @@ impl<W: World> OnSsd<W> {
         let len = plain.len().next_multiple_of(PAGE_BYTES);
         plain.reserve_exact(len - plain.len());
         plain.resize(len, 0);
-        // Who writes needs the room more.
+        // Client writes have priority for cache space.
         let gives_up = || self.cache.has_waiting_writers();
         let (node, mut patience) = ([(self.key, plain.into())], ROOM_WAIT_MAX);
         self.cache.fill_within(&node, &mut patience, gives_up).await;
     }
 }
 
-/// Keeps the nodes of a run while it is written, for those who are about to look pages up in it.
+/// Caches the nodes of a run as it is written, because lookups will soon need them.
 #[derive(Debug)]
 pub(crate) struct RunKeeper<W: World> {
     bucket: Bucket<W>,
@@ -105,7 +107,7 @@ impl<W: World> RunKeeper<W> {
     }
 
     pub(crate) fn leaf(&mut self, row: &LeafRow, plain: Vec<u8>) {
-        // With the header of its batch.
+        // The extra page is the batch header.
         let bytes = plain.len().next_multiple_of(PAGE_BYTES) + PAGE_BYTES;
         if let Some(left) = self.bytes_left.checked_sub(bytes as u64) {
             self.bytes_left = left;
@@ -113,13 +115,13 @@ impl<W: World> RunKeeper<W> {
         }
     }
 
-    /// Each one: it also leads to the leaves that were carried over.
+    /// Directories are exempt from the budget, because they also point to leaves reused from older runs.
     pub(crate) fn directory(&self, part: &Part, plain: Vec<u8>) {
         keep(&self.bucket, Some(&self.cache), &directory_key(part), plain);
     }
 }
 
-/// By a task of its own: neither a read nor a publish is to wait for room in the cache.
+/// Caches a node in a background task, so that reads and publishes never wait for cache space.
 pub(super) fn keep<W: World>(
     bucket: &Bucket<W>,
     cache: Option<&Cache<W>>,
@@ -136,9 +138,9 @@ pub(super) fn keep<W: World>(
     }
 }
 
-/// `docs/format/log.md`.
+/// Derives a node's cache key as specified in `docs/format/log.md`.
 pub(super) fn fill_key((object, number, checked): &Key) -> FillKey {
-    /// No frame of a segment has it, and no part of one.
+    /// A number that no segment frame or partial frame uses.
     const NODE_FRAME: u32 = 1 << 30;
     let (hash, start, end, plain, entries) = checked.unwrap_or_default();
     let mut all = blake3::Hasher::new();
