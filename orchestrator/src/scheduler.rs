@@ -1,14 +1,14 @@
 //! Chooses a node for a VM, and explains why each other node was not chosen. Pure.
 //!
-//! The baseline is the choice that ignores caches: a node with a VM that this one wants to be near, else the node with the
-//! most free memory. A node with cached data beats the baseline if its advantage is positive:
+//! The baseline is the choice that ignores caches: a node with a VM that this one wants to be near, else the node with
+//! the most free memory. A node with cached data beats the baseline if its advantage is positive:
 //!
 //! ```text
 //! advantage = cached bytes relative to the warmest node / (1 + forks of the same image there) - 0.75 * extra load
 //! ```
 //!
-//! The divisor applies only to a fork's first start. Warming one more node with an image benefits all later forks, so they
-//! spread.
+//! The divisor applies only to a fork's first start. Warming one more node with an image benefits all later forks, so
+//! they spread.
 
 #[cfg(test)]
 mod tests;
@@ -28,7 +28,7 @@ const LOAD_WEIGHT: f64 = 0.75;
 /// A cache smaller than this takes one request to rebuild, and counts proportionally less.
 const WARM_BYTES_MIN: u64 = 1 << 20;
 
-/// Processors are shared: a node promises each of its own so often.
+/// vCPUs that a node may reserve per CPU.
 pub const CPU_OVERCOMMIT: u32 = 4;
 
 /// Ranks all nodes without cache reports: the node that last had the disks counts as warm.
@@ -75,8 +75,8 @@ pub fn choose(state: &State, vm: &Vm) -> Option<NodeId> {
     choose_with(state, &Warmth::default(), vm, &BTreeSet::new())
 }
 
-/// The node that [`plan_with`] puts first. The `pending` nodes were just given VMs that the state does not show yet. A cold VM
-/// skips them. A VM that is warm on one of them waits for the next pass, which sees the node's real load.
+/// The node that [`plan_with`] puts first. The `pending` nodes were just given VMs that the state does not show yet. A
+/// cold VM skips them. A VM that is warm on one of them waits for the next pass, which sees the node's real load.
 pub(crate) fn choose_with(
     state: &State,
     warmth: &Warmth,
@@ -192,14 +192,14 @@ fn last_user(state: &State, vm: &Vm) -> Option<NodeId> {
         .or_else(|| state.owner(&image(vm)?.parse().ok()?)?.disks_are_on())
 }
 
-/// Where those are that it wants to be near.
+/// The nodes of the VMs that match this VM's `near` selector.
 fn near(state: &State, vm: &Vm) -> BTreeSet<NodeId> {
     let others = state.labelled(&vm.spec.place.near);
     let others = others.filter(|it| it.spec.name != vm.spec.name);
     others.filter_map(|it| Some(it.placement?.node)).collect()
 }
 
-/// Where one that runs may go: the best node that it is not on.
+/// The best migration target for a running VM.
 pub fn elsewhere(state: &State, vm: &Vm) -> Option<NodeId> {
     choose(state, &leaving(vm))
 }
@@ -213,7 +213,7 @@ pub(crate) fn leaving(vm: &Vm) -> Vm {
     vm
 }
 
-/// Why one that is to leave its node cannot. None: it can.
+/// Why no other node can take the VM, or `None` if one can.
 pub(crate) fn stuck(state: &State, vm: &Vm) -> Option<String> {
     let plan = plan(state, vm);
     let others = plan.nodes.iter().filter(|it| !vm.is_on(it.node));
@@ -226,7 +226,7 @@ pub(crate) fn stuck(state: &State, vm: &Vm) -> Option<String> {
     })
 }
 
-/// What speaks against a node.
+/// Why the node cannot take the VM, or `None` if it can.
 pub(crate) fn why_not(state: &State, vm: &Vm, node: NodeId) -> Option<WhyNot> {
     let is_there = state.nodes.get(&node).filter(|it| !it.is_lost);
     let Some(is_there) = is_there else {
@@ -241,7 +241,7 @@ pub(crate) fn why_not(state: &State, vm: &Vm, node: NodeId) -> Option<WhyNot> {
         return Some(WhyNot::Unfit(why.clone()));
     }
     if vm.wanted != Wanted::Running {
-        // It takes nothing: there is only something to be let go of.
+        // The VM only needs cleanup, which reserves no resources.
         return None;
     }
     if is_there.is_draining {
@@ -263,7 +263,7 @@ pub(crate) fn why_not(state: &State, vm: &Vm, node: NodeId) -> Option<WhyNot> {
     })
 }
 
-/// By what is written of both.
+/// Checks node labels, taints and anti-affinity.
 fn unsuited(state: &State, vm: &Vm, (id, node): (NodeId, &Node)) -> Option<WhyNot> {
     let place = &vm.spec.place;
     let mut wanted = place.on.iter();
@@ -288,7 +288,7 @@ fn unsuited(state: &State, vm: &Vm, (id, node): (NodeId, &Node)) -> Option<WhyNo
     Some(WhyNot::Apart(other.spec.name.clone()))
 }
 
-/// With what it takes there now.
+/// The node's free resources, counting this VM's own reservation as free.
 fn free_for(state: &State, vm: &Vm, node: NodeId) -> Resources {
     let free = free(state, node);
     let own = match vm.is_on(node) {

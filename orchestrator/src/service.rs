@@ -1,4 +1,5 @@
-//! The operations of the API, independent of any transport: validate a request, then propose it to Raft or carry it out.
+//! The operations of the API, independent of any transport: validate a request, then propose it to Raft or carry it
+//! out.
 
 mod access;
 mod activity;

@@ -1,4 +1,4 @@
-//! The disks of machines, where they are opened and let go of.
+//! The storage driver interface: creates, opens and releases VM disks.
 
 mod glidefs;
 mod managed;
@@ -15,13 +15,13 @@ use tokio::io::{AsyncRead, AsyncWrite};
 
 use blixard_api::model::{DiskSpec, Generation, Name};
 
-/// Why a disk is not as it should be.
+/// A failed disk operation.
 #[derive(Debug, thiserror::Error)]
 #[error("disk `{disk}`: {why}")]
 pub struct DiskError {
     pub disk: Name,
     pub why: String,
-    /// It stays so on this node until somebody does something. Else it is worth another try.
+    /// The failure persists on this node until an operator intervenes. Otherwise a retry may succeed.
     pub is_final: bool,
 }
 
@@ -33,44 +33,43 @@ pub struct ExistingDisk {
     pub parent: Option<String>,
 }
 
-/// Who has the disks. Each verb may be repeated.
+/// A storage driver. Every operation is safe to retry.
 pub trait Storage {
-    /// Makes a disk ours to write: whoever opened it with a lower generation loses it. Returns which cut
-    /// it is.
+    /// Takes ownership of a disk, fencing any owner with a lower generation. Returns the disk's current cut.
     async fn open(&self, disk: &Name, generation: Generation) -> Result<Option<u64>, DiskError>;
 
-    /// Which cut one is that is open here: the same number is the same content. None: it holds writes of which no cut is made yet.
+    /// The current cut of an open disk, or `None` if it has unpublished writes. Equal cuts have equal content.
     async fn cut(&self, disk: &Name) -> Result<Option<u64>, DiskError>;
 
-    /// Makes one that is not there yet.
+    /// Creates the disk unless it exists.
     async fn make(&self, disk: &DiskSpec) -> Result<(), DiskError>;
 
-    /// Makes one that is open as large as its spec says, if it is smaller, and holds its clients to what that says, on every node.
+    /// Grows an open disk to the size in its spec and sets the spec's rate limits, which apply on every node.
     async fn fit(&self, disk: &DiskSpec) -> Result<(), DiskError>;
 
-    /// When the cut was made that the store has of one that is open, in ms since 1970. None: that is not known.
+    /// The Unix time in ms of an open disk's published cut, if known.
     async fn published_ms(&self, disk: &Name) -> Result<Option<u64>, DiskError>;
 
-    /// Opens one that another node has, for a machine that comes from there: what it writes waits until [`Storage::open`].
+    /// Opens a disk that another node owns, for an incoming migration. Writes block until [`Storage::open`].
     async fn prepare(&self, disk: &Name) -> Result<(), DiskError>;
 
-    /// Brings what was written into the store, and returns how many bytes have come since.
+    /// Publishes acknowledged writes and returns the number of bytes dirtied since.
     async fn drain(&self, disk: &Name) -> Result<u64, DiskError>;
 
     /// Drains the disk and releases it for other nodes. Its published data stays in the cache.
     async fn release(&self, disk: &Name) -> Result<(), DiskError>;
 
-    /// Deletes it for good, unless a higher generation has it.
+    /// Permanently deletes the disk, unless a higher generation owns it.
     async fn delete(&self, disk: &Name, generation: Generation) -> Result<(), DiskError>;
 
-    /// Fills one that is open, from its beginning, and returns how many bytes came.
+    /// Writes a stream to an open disk from offset 0 and returns the byte count.
     async fn write(
         &self,
         disk: &Name,
         from: impl AsyncRead + Unpin + Send,
     ) -> Result<u64, DiskError>;
 
-    /// Reads so many, unless who listens has heard enough before.
+    /// Copies the first `bytes` of the disk to `into`, stopping early if the receiver closes.
     async fn read(
         &self,
         disk: &Name,
@@ -78,7 +77,7 @@ pub trait Storage {
         into: impl AsyncWrite + Unpin + Send,
     ) -> Result<(), DiskError>;
 
-    /// Where machines connect to their disks, over NBD.
+    /// The NBD socket through which VMs reach their disks.
     fn socket(&self) -> &Path;
 
     /// Returns once the snapshot is in the store.
@@ -110,8 +109,8 @@ pub trait Storage {
         Ok(Some(ExistingDisk::default()))
     }
 
-    /// Moves writes that this node can no longer publish into a file in `directory`, so that the disk can be opened here again.
-    /// Returns the file, or `None` if there are no such writes.
+    /// Moves writes that this node can no longer publish into a file in `directory`, so that the disk can be opened
+    /// here again. Returns the file, or `None` if there are no such writes.
     async fn set_salvage_aside(
         &self,
         _disk: &Name,

@@ -1,4 +1,4 @@
-//! Why a volume cannot be opened, read or published, by what the caller must do.
+//! Errors from opening, reading or publishing a volume, classified by how the caller must react.
 
 use std::time::Duration;
 
@@ -21,16 +21,16 @@ pub enum VolumeError {
         theirs: Epoch,
         owner: String,
     },
-    /// A publish of an earlier process of the same log landed meanwhile, with a later cut than this one. It is installed;
-    /// nothing of this change was published, or will be.
+    /// A delayed publish from an earlier process on the same log completed with a later cut. That root is now
+    /// installed. This change was not published and never will be.
     #[error(
         "volume `{name}` is already at cut {at}: an earlier publish from this node completed late"
     )]
     Overtaken { name: String, at: Seq },
-    /// The root of a known volume is gone, or that of a group, or of the group that a volume is in (rule 13; promise 7).
+    /// The root of a known volume or group is missing (rule 13; promise 7).
     #[error("{}", vanished_text(.name, .key))]
     Vanished { name: String, key: String },
-    /// Somebody else owns it, and it is not ours to take without force (rule 15).
+    /// Another node owns the volume, and taking it requires force (rule 15).
     #[error("volume `{name}` is owned by {owner} (epoch {epoch})")]
     Owned {
         name: String,
@@ -45,19 +45,19 @@ pub enum VolumeError {
         "volume `{name}` was deleted but is still needed by {by}: its name can be reused once those are deleted too"
     )]
     Needed { name: String, by: String },
-    /// What a fork is made of, or its name, was changed by others meanwhile: the next try finds what is there now.
+    /// The fork's source or target name changed concurrently. A retry sees the new state.
     #[error("volume `{name}` was modified during the fork: try again")]
     Changed { name: String },
     /// Bytes in the store are not what was published.
     #[error("object `{key}` is damaged: {what}")]
     Damaged { key: String, what: String },
-    /// Of a root that was current when it was read, an object is gone. The owner has published since and deleted
-    /// it, if the root is another one by now (rule 23); else somebody has deleted it.
+    /// An object referenced by the root is missing. If the root has changed since it was read, the owner garbage
+    /// collected the object (rule 23). Otherwise it was deleted externally.
     #[error(
         "object `{key}` is missing, but `{root}` refers to it: restore it, or, if `{root}` was rolled back, restore the newest version of that root"
     )]
     Missing { key: String, root: String },
-    /// Written by a later version (rule 31). `needs` is what the object itself says.
+    /// Written by a newer release (rule 31). `needs` comes from the object's header.
     #[error(
         "object `{key}` has format {found}, this version reads up to {known}: use glidefs {needs} or later"
     )]
@@ -67,18 +67,18 @@ pub enum VolumeError {
         known: u16,
         needs: String,
     },
-    /// Keys and passwords.
+    /// A problem with keys or password settings.
     #[error("{0}")]
     Key(String),
-    /// The password opens no slot of the keyring, which is sound.
+    /// The keyring is intact, but the password opens no slot.
     #[error("{0}")]
     Password(String),
-    /// The request breaks a rule; the text says which.
+    /// The request is invalid. The message says why.
     #[error("{0}")]
     Invalid(String),
 }
 
-/// A member cannot be deleted without its group, and nobody knows any more what is in that.
+/// Does not suggest deletion for a group: members cannot be deleted without its root, which also listed them.
 fn vanished_text(name: &str, key: &str) -> String {
     match key.starts_with(GROUPS) {
         true => format!(
@@ -92,7 +92,7 @@ fn vanished_text(name: &str, key: &str) -> String {
 }
 
 impl VolumeError {
-    /// For how long the store asked to be left alone, if it did.
+    /// The retry delay that the store requested, if any.
     pub fn retry_after(&self) -> Option<Duration> {
         match self {
             Self::Store(error) => error.retry_after,
@@ -100,12 +100,12 @@ impl VolumeError {
         }
     }
 
-    /// An object that a map names is gone.
+    /// Whether a referenced object is missing.
     pub fn is_missing(&self) -> bool {
         matches!(self, Self::Missing { .. })
     }
 
-    /// No retry helps: the object is gone, or not what it was.
+    /// Whether an object is missing or corrupt, so that retrying cannot help.
     pub fn is_unreadable(&self) -> bool {
         matches!(self, Self::Missing { .. } | Self::Damaged { .. })
     }

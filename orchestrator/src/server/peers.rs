@@ -1,4 +1,4 @@
-//! What nodes ask each other, and what who wants to be one may ask.
+//! HTTP routes for cluster members and for nodes that want to join.
 
 use std::num::NonZeroU16;
 
@@ -18,13 +18,13 @@ use crate::cluster::raft::{Cluster, Place};
 use crate::service::{ApiError, Node};
 use crate::state::{Outcome, Request};
 
-/// All that somebody without a certificate may say.
+/// Body limit for clients without a certificate.
 const STRANGER_BYTES_MAX: usize = 4096;
 
 /// A snapshot of a large cluster is one message.
 const MESSAGE_BYTES_MAX: usize = 1 << 30;
 
-/// What the door answers to whom. Members may ask all that a person may.
+/// The peer listener's routes for each kind of client. Members also get the whole user API.
 pub(crate) fn routes(node: &Node) -> Routes {
     let members = Router::new()
         .route("/cluster/incoming/{name}/{generation}", get(incoming))
@@ -46,7 +46,7 @@ async fn removed() -> ApiError {
     ApiError(StatusCode::FORBIDDEN, text.to_owned())
 }
 
-/// What a node hears as a part of its cluster.
+/// Routes for Raft messages and cluster coordination.
 pub(crate) fn raft_routes(cluster: &Cluster) -> Router {
     let raft = Router::new().route("/raft/{what}", post(raft));
     Router::new()

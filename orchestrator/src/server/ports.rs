@@ -1,10 +1,11 @@
-//! Ports of machines: this node listens at each of them, and leads to where its machine is. Who comes wakes one that rests.
+//! Port forwarding: this node listens on every VM's ports and proxies connections to the VM's node. A connection wakes
+//! a sleeping or suspended VM.
 //!
 //! ```text
 //! client ─► any node ─► (wakes it, waits until it runs) ─► the node that has it ─► QEMU ─► guest
 //! ```
 //!
-//! One that somebody stopped stays stopped: its clients are turned away.
+//! A stopped VM stays stopped, and connections to it are rejected.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -25,30 +26,29 @@ use crate::cluster::tls::set_keepalive;
 use crate::service::Node;
 use crate::state::{Command, Phase, State, Vm, Wanted};
 
-/// For a machine to run, from the moment when somebody comes. It goes on to wake behind that.
+/// How long a connection waits for its VM to run. The VM keeps waking after the timeout.
 const WAKE_WAIT_MAX: Duration = Duration::from_secs(120);
-/// Of one port. Further ones wait in the kernel.
+/// Connections per port. Further ones wait in the listen backlog.
 const CONNECTIONS_MAX: usize = 4096;
-/// A client that answers none of so many questions, so far apart, is gone.
+/// TCP keepalive interval and probe count for clients.
 const CLIENT_ASKED_EVERY: Duration = Duration::from_secs(60);
 const CLIENT_QUESTIONS: u32 = 5;
-/// At least: a port that another program has may be free by then.
+/// Longest interval between attempts to bind a port that another program holds.
 const LOOK_EVERY: Duration = Duration::from_secs(5);
-/// After a failure to accept, as of too many open files, and after the first to listen.
+/// Retry delay after a failed accept (such as `EMFILE`) and after the first failed bind.
 const PAUSE: Duration = Duration::from_millis(200);
 
-/// Where a port leads.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct PortTarget {
     vm: Name,
     to: NonZeroU16,
 }
 
-/// One finds out whether a guest listens, and the others follow at once.
+/// Lets one connection at a time probe whether the guest listens. After a success, all proceed concurrently.
 #[derive(Debug)]
 struct ConnectGate {
     one: Semaphore,
-    /// The generation in which somebody got in; 0: none.
+    /// The generation in which a connection last succeeded, or 0.
     entered: AtomicU64,
 }
 
@@ -60,7 +60,7 @@ impl ConnectGate {
         }
     }
 
-    /// None where it is known: there nobody waits for another one's way through the network.
+    /// Returns no permit once the guest is known to listen, so that connects are not serialized.
     async fn wait(&self, generation: Generation) -> Option<SemaphorePermit<'_>> {
         let is_known = || self.entered.load(Ordering::Relaxed) == generation.0;
         if is_known() {
@@ -71,7 +71,7 @@ impl ConnectGate {
     }
 }
 
-/// For as long as the process runs.
+/// Forwards ports until the process exits.
 pub(crate) async fn serve(node: &Node, on: IpAddr) {
     let listens = |listener, way| tokio::spawn(listen(node.clone(), listener, way));
     let fails = |way: &PortTarget, why: String| {
@@ -85,7 +85,8 @@ pub(crate) async fn serve(node: &Node, on: IpAddr) {
     keep_open(node.cluster.known(), on, fails, listens).await;
 }
 
-/// Listens at a port as soon as this node knows of it: a machine may run some milliseconds later, and who is told so comes at once.
+/// Binds each port as soon as this node learns of it: the VM may be running, and clients connecting, milliseconds
+/// later.
 async fn keep_open(
     known: &Replica,
     on: IpAddr,
@@ -102,7 +103,7 @@ async fn keep_open(
             wanted.get(port) != Some(way) || listens.is_finished()
         });
         for (_, (_, listens)) in ended.collect::<Vec<_>>() {
-            // Connections that are open go on. The port may lead elsewhere now, and is free only once the task is gone.
+            // Open connections continue. The port may have a new target, and can be rebound only after the task exits.
             listens.abort();
             listens.await.ok();
         }
@@ -128,7 +129,7 @@ async fn keep_open(
             true => (LOOK_EVERY, PAUSE),
             false => (retry, LOOK_EVERY.min(2 * retry)),
         };
-        // A cluster at work changes all the time, and its ports seldom.
+        // The cluster state changes far more often than its ports do.
         let others = changes.wait_for(|_| known.look(State::ports_digest) != digest);
         tokio::time::timeout(pause, others).await.ok();
     }
@@ -173,7 +174,7 @@ async fn lead(
     (way, turn): (&PortTarget, &ConnectGate),
     mut client: TcpStream,
 ) -> Result<(), String> {
-    // One that lost its network closes nothing, and would keep the machine awake for ever.
+    // A client that lost its network never closes the connection, and would keep the VM awake forever.
     set_keepalive(&client, CLIENT_ASKED_EVERY, CLIENT_QUESTIONS).ok();
     let began = Instant::now();
     loop {
@@ -184,7 +185,7 @@ async fn lead(
             let _turn = turn.wait(at.1).await;
             tokio::select! {
                 entered = enter(node, way, at) => entered,
-                // A node that is lost answers nobody, and its machine is elsewhere long before that is certain.
+                // A lost node never responds, and its VM fails over long before the request times out.
                 () = leaves(node, &way.vm, at) => Err("the VM left the node".to_owned()),
             }
         };
@@ -192,11 +193,11 @@ async fn lead(
             Ok(mut line) => {
                 turn.entered.store(at.1.0, Ordering::Relaxed);
                 let copied = tokio::io::copy_bidirectional(&mut client, &mut line).await;
-                // Either end may leave as it likes.
+                // Either side may disconnect at any time.
                 drop(copied);
                 return Ok(());
             }
-            // It may have moved meanwhile, or boot still.
+            // The VM may have migrated or may still be booting.
             Err(why) if left.is_zero() => return Err(why),
             Err(_) => tokio::time::sleep(PAUSE).await,
         }
@@ -219,7 +220,7 @@ async fn enter(
     }
 }
 
-/// Where it runs, once it does.
+/// Wakes the VM if needed and returns its placement once it runs.
 async fn wake(node: &Node, name: &Name) -> Result<(NodeId, Generation), String> {
     let mut changes = node.cluster.known().changes();
     loop {
@@ -234,11 +235,11 @@ async fn wake(node: &Node, name: &Name) -> Result<(NodeId, Generation), String> 
             Some((wanted, _)) => wanted,
         };
         if wanted != Wanted::Running {
-            // Refused, if somebody has stopped it meanwhile: the next look tells.
+            // Rejected if the VM was stopped meanwhile, which the next iteration detects.
             let wake = Command::Wake { vm: name.clone() };
             match node.cluster.ask(None, wake).await {
                 Ok(_) | Err(AskError::Refused(_)) => {}
-                // It may look for a leader. Who comes has more patience than one question.
+                // An election may be in progress. The client's timeout is longer than one proposal's.
                 Err(error) => {
                     tracing::debug!(machine = %name, %error, "cannot wake the VM yet");
                     tokio::time::sleep(PAUSE).await;
@@ -250,7 +251,7 @@ async fn wake(node: &Node, name: &Name) -> Result<(NodeId, Generation), String> 
     }
 }
 
-/// Returns once it does not run there any more, as far as this node knows.
+/// Returns once the local replica no longer shows the VM running at this placement.
 async fn leaves(node: &Node, name: &Name, at: (NodeId, Generation)) {
     let mut changes = node.cluster.known().changes();
     let is_there = |state: &State| state.vms.get(name).and_then(runs_at) == Some(at);
@@ -269,7 +270,7 @@ mod tests {
     use super::*;
     use crate::state::Request;
 
-    /// Time stands still here, so a pause behind a look would never end.
+    /// The clock is paused, so any sleep between checks would never end.
     #[tokio::test(start_paused = true)]
     async fn ports_follow_their_machines_without_a_pause() {
         let here = IpAddr::from([127, 0, 2, 1]);

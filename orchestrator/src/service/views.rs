@@ -1,4 +1,4 @@
-//! What the API answers with.
+//! Builds API responses from the cluster state.
 
 use blixard_api::model::NodeId;
 use blixard_api::resources::{NodeDocument, Role, VmDocument};

@@ -7,21 +7,21 @@ use serde::{Deserialize, Serialize};
 
 use super::{Memory, Wanted, downtime_max_ms, first_schema, is_first_schema};
 
-/// A command with what belongs to it.
+/// A command with its request id and timestamp.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Request {
-    /// Asked again with the same one, it is not done again.
+    /// Idempotency key: a request with the same id is applied only once.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub id: Option<String>,
     pub at_ms: u64,
     pub command: Command,
 }
 
-/// All that can change the state.
+/// A change to the cluster state.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Command {
-    /// A node is there, with this.
+    /// Registers a node or updates its registration.
     Join {
         node: NodeId,
         name: Name,
@@ -34,7 +34,7 @@ pub enum Command {
         labels: Labels,
         #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
         taints: BTreeSet<Name>,
-        /// The rules that it knows.
+        /// The newest schema that the node supports.
         #[serde(default = "first_schema", skip_serializing_if = "is_first_schema")]
         schema: u32,
     },
@@ -42,21 +42,21 @@ pub enum Command {
         hash: String,
         until_ms: u64,
     },
-    /// A node has what it takes to come in.
+    /// Admits a node that presented an invitation.
     Admit {
         hash: String,
         node: NodeId,
     },
-    /// A node leaves for good.
+    /// Removes a node permanently.
     Leave {
         node: NodeId,
     },
-    /// A node is to be empty, or is to be used again.
+    /// Starts or stops draining a node.
     Drain {
         node: NodeId,
         is_draining: bool,
     },
-    /// The leader hears a node no more, or again.
+    /// The leader lost or regained contact with a node.
     Hear {
         node: NodeId,
         is_lost: bool,
@@ -64,18 +64,18 @@ pub enum Command {
     Create {
         spec: VmSpec,
     },
-    /// For its next start.
+    /// Replaces a VM's spec for its next start.
     Change {
         spec: VmSpec,
     },
     Want {
         vm: Name,
         wanted: Wanted,
-        /// With its power cut, where it has to stop for that.
+        /// If the VM has to stop, power it off without a guest shutdown.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         at_once: bool,
     },
-    /// Stop it, and start it again, as another one if that is said.
+    /// Stops and starts a VM, with the spec `next` if given.
     Restart {
         vm: Name,
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -83,7 +83,7 @@ pub enum Command {
         #[serde(default, skip_serializing_if = "Option::is_none")]
         next: Option<Box<VmSpec>>,
     },
-    /// Nobody has used it for as long as its spec says.
+    /// The VM reached the idle timeout in its spec.
     Rest {
         vm: Name,
         generation: Generation,
@@ -92,22 +92,22 @@ pub enum Command {
         vm: Name,
         node: NodeId,
     },
-    /// By who comes to it. One that was stopped stays stopped.
+    /// Wakes a VM for an incoming connection. A stopped VM stays stopped.
     Wake {
         vm: Name,
     },
-    /// All that it has in memory is in the store. From here on what is left of it on its node must not go on.
+    /// Records that the VM's memory is saved in the store. The instance on its node must not resume after this.
     Keep {
         vm: Name,
         generation: Generation,
         memory: Memory,
     },
-    /// Its memory is used now, or never: by this node, once.
+    /// Claims the saved memory for this node, so that it is restored at most once.
     Recall {
         vm: Name,
         generation: Generation,
     },
-    /// To another node, while it runs.
+    /// Starts a live migration.
     Migrate {
         vm: Name,
         node: NodeId,
@@ -119,7 +119,7 @@ pub enum Command {
         generation: Generation,
         step: Moving,
     },
-    /// Takes a machine from a node that is lost. Its disks go on from what was published last.
+    /// Removes a VM from a lost node. Its disks continue from their last published cut.
     Evict {
         vm: Name,
         node: NodeId,
@@ -129,7 +129,7 @@ pub enum Command {
         generation: Generation,
         found: Found,
     },
-    /// What people should know of it, by the node that has it.
+    /// Adds an event about a VM from the VM's own node.
     Note {
         vm: Name,
         generation: Generation,
@@ -161,14 +161,14 @@ pub enum Command {
     },
 }
 
-/// How far it is.
+/// Progress of a live migration.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Moving {
     Ready,
-    /// Only the target may run it from here on.
+    /// From now on only the target may run the VM.
     HandOver,
-    /// It goes on there.
+    /// The VM resumed on the target.
     Arrived {
         paused_ms: u64,
     },
@@ -177,7 +177,7 @@ pub enum Moving {
     },
 }
 
-/// What a node found.
+/// The status of a VM as observed by its node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Found {
@@ -186,23 +186,23 @@ pub enum Found {
     Failed {
         why: String,
     },
-    /// This node cannot have its disks, and another one may.
+    /// This node cannot open the VM's disks, but another node might.
     Unfit {
         why: String,
     },
-    /// It ran, and nothing of it is there any more. It is started again.
+    /// The running VM disappeared and will be restarted.
     Died,
-    /// Ended by its own guest.
+    /// The guest powered itself off.
     PoweredOff,
     Stopped,
     Asleep,
     Suspended,
-    /// Its disks are deleted too.
+    /// The VM is deleted and its disks are cleaned up.
     Gone,
 }
 
 impl Command {
-    /// The first rules that have it. A node that does not know them would read something else, or nothing.
+    /// The first schema that supports this command. An older node would misread it or fail to decode it.
     pub(crate) fn schema(&self) -> u32 {
         let are_plain =
             |labels: &Labels| labels.iter().all(|(key, value)| is_plain_label(key, value));
@@ -233,7 +233,7 @@ impl Command {
         }
     }
 
-    /// The machine and the node that it may change, as far as the index knows anything of that.
+    /// The VM and node whose index entries this command may change.
     pub(super) fn about(&self) -> (Option<&Name>, Option<NodeId>) {
         match self {
             Self::Create { spec } | Self::Change { spec } | Self::CreateFork { spec } => {

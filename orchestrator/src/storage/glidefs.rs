@@ -20,10 +20,10 @@ use crate::scheduler::warmth::CachedVolume;
 
 const GIB: f64 = 1_073_741_824.0;
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// To connect, one has to be allowed to write.
+/// Group read and write bits. Connecting to a Unix socket requires write permission.
 const GROUP_MAY: u32 = 0o060;
 
-/// A GlideFS that runs.
+/// A client for a running GlideFS server.
 #[derive(Clone, Debug)]
 pub struct GlideFs {
     pub api: Client,
@@ -48,10 +48,10 @@ impl GlideFs {
         self.api.ask(method, &path, body.as_ref()).await
     }
 
-    /// Lets machines connect again when the server was started again: they are other users than it. For as long as the process runs.
+    /// Keeps the NBD socket accessible to VMs, which run as other users, across GlideFS restarts. Never returns.
     pub(crate) async fn let_machines_in(&self) {
         if !rustix::process::geteuid().is_root() {
-            // They are the same one.
+            // Without root, VMs run as the same user.
             std::future::pending::<()>().await;
         }
         let mut told = None;
@@ -77,7 +77,7 @@ impl GlideFs {
             .map(drop)
     }
 
-    /// Keeps what a disk is now under a name.
+    /// Takes a named snapshot of a disk.
     pub async fn snapshot(&self, disk: &Name, name: &str) -> Result<(), ClientError> {
         let path = format!("{disk}/snapshots");
         let body = json!({"name": name});
@@ -95,7 +95,7 @@ impl GlideFs {
         self.ask(Method::DELETE, &path, None).await.map(drop)
     }
 
-    /// Begins a disk as its spec says. One that begins as another has what that one is now; if its name is taken, that is an error.
+    /// Creates an empty disk or a fork, according to the spec. A fork fails if its name is taken.
     pub async fn begin(&self, disk: &DiskSpec) -> Result<(), ClientError> {
         if disk.from.is_some() {
             return self.fork(disk, "").await;
@@ -105,8 +105,8 @@ impl GlideFs {
         made.await.map(drop)
     }
 
-    /// The same of one that begins as another. Asked again with the same id, it is the one that was made then; without one, a name that is
-    /// taken is an error.
+    /// Creates a disk as a fork of its parent. A retry with the same `id` succeeds. With an empty `id`, a taken name is
+    /// an error.
     pub async fn fork(&self, disk: &DiskSpec, id: &str) -> Result<(), ClientError> {
         let (export, snapshot) = disk.parent().unwrap_or_default();
         let mut fork = json!({"name": disk.name, "snapshot": snapshot});
@@ -119,7 +119,7 @@ impl GlideFs {
 }
 
 impl GlideFs {
-    /// Deletes one that was begun here, and that nobody has.
+    /// Purges an unused disk that this node created.
     pub async fn take_back(&self, disk: &Name) -> Result<(), ClientError> {
         let export = self.ask(Method::GET, disk.as_str(), None).await?;
         let volume = export["volume"].as_str().unwrap_or_default();
@@ -132,7 +132,7 @@ impl Storage for GlideFs {
     async fn open(&self, disk: &Name, generation: Generation) -> Result<Option<u64>, DiskError> {
         let path = format!("{disk}/promote");
         let order = json!({"generation": generation});
-        // Not `done`: a machine must not start without one of its disks.
+        // Not `done`, which ignores a missing disk: a VM must not start without all its disks.
         let opened = self.ask(Method::POST, &path, Some(order)).await;
         cut(disk, opened)
     }
@@ -233,7 +233,8 @@ impl Storage for GlideFs {
     }
 
     async fn drain(&self, disk: &Name) -> Result<u64, DiskError> {
-        // Its guest stands still, or the time is taken for when it will; or the disk is given up next, which lays that out.
+        // Skip the boot object: the guest is paused, or this drain estimates the pause, or a release follows and writes
+        // it.
         let path = format!("{disk}/drain?boot=false");
         done(disk, self.ask(Method::POST, &path, None).await)?;
         match self.ask(Method::GET, disk.as_str(), None).await {
@@ -257,14 +258,14 @@ impl Storage for GlideFs {
     }
 
     async fn delete(&self, disk: &Name, generation: Generation) -> Result<(), DiskError> {
-        // Ours first: so an order that comes late deletes nothing, and one whose owner is lost is deleted all the same.
+        // Promote first, so that a stale request deletes nothing and a disk whose owner is lost can still be deleted.
         let path = format!("{disk}/promote");
         let order = json!({"generation": generation});
         let ours = match self.ask(Method::POST, &path, Some(order)).await {
             Ok(ours) => ours,
             Err(error) => return done(disk, Err(error)),
         };
-        // This volume, and not one that has its name by then. Whatever only this node has of it is not wanted either.
+        // The volume id guards against reuse of the name. Unpublished writes are discarded too.
         let volume = ours["volume"].as_str().unwrap_or_default();
         let path = format!("{disk}?purge=true&accept_loss=true&volume={volume}");
         done(disk, self.ask(Method::DELETE, &path, None).await)
@@ -278,7 +279,7 @@ impl Storage for GlideFs {
         let (mut ours, theirs) = pipe(disk)?;
         let to = self.source(disk);
         let written = tokio::task::spawn_blocking(move || stream::write(&to, theirs));
-        // If this breaks off, the other end says why.
+        // If the copy fails, the writer task reports the cause.
         tokio::io::copy(&mut from, &mut ours).await.ok();
         drop(ours);
         streamed(disk, written.await)
@@ -322,7 +323,7 @@ pub(crate) async fn confirm_owner(
 fn let_in(socket: &Path) -> std::io::Result<()> {
     let now = match std::fs::metadata(socket) {
         Ok(now) => now,
-        // Its server starts.
+        // GlideFS is still starting.
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(()),
         Err(error) => return Err(error),
     };
@@ -342,7 +343,7 @@ fn let_in(socket: &Path) -> std::io::Result<()> {
     Ok(())
 }
 
-/// Between what waits and what blocks.
+/// A socket pair with one async end and one blocking end.
 fn pipe(disk: &Name) -> Result<(tokio::net::UnixStream, UnixStream), DiskError> {
     let made = UnixStream::pair().and_then(|(ours, theirs)| {
         ours.set_nonblocking(true)?;
@@ -373,7 +374,7 @@ fn cut(disk: &Name, said: Result<Value, ClientError>) -> Result<Option<u64>, Dis
     Ok(said["published_seq"].as_u64().filter(|_| is_all))
 }
 
-/// What is not there needs no more.
+/// Treats a missing disk as success.
 fn done(disk: &Name, said: Result<Value, ClientError>) -> Result<(), DiskError> {
     match said {
         Ok(_) => Ok(()),

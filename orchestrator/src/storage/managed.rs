@@ -1,4 +1,5 @@
-//! A GlideFS of our own, where none is named: it keeps everything in the data folder, and outlives us as the machines do.
+//! Runs a GlideFS server when no external one is configured. It keeps its files in the data directory and, like the
+//! VMs, outlives the daemon.
 
 use std::fs::Permissions;
 use std::io::Write as _;
@@ -22,21 +23,21 @@ use super::GlideFs;
 use crate::hypervisor::qemu::GROUP;
 
 const CONFIG: &str = "glidefs.toml";
-/// Where the API is looked for a port.
+/// The range searched for a free API port.
 const PORTS_FROM: u16 = 20_000;
 const PORTS_COUNT: u16 = 12_000;
-/// A start reads the cache's log first.
+/// Startup includes reading the cache's log.
 const START_WAIT_MAX: Duration = Duration::from_secs(300);
 const LOOK_EVERY: Duration = Duration::from_millis(50);
 const WATCH_EVERY: Duration = Duration::from_secs(1);
-/// One that is busy may take its time.
+/// A busy server may respond slowly.
 const ANSWER_WAIT_MAX: Duration = Duration::from_secs(10);
-/// Where machines connect, which are other users: the data folder is its owner's alone.
+/// Holds the NBD socket, because VMs run as other users and cannot enter the data directory.
 const RUN: &str = "/run/blixard";
 /// Holds the NBD socket of an unprivileged node whose data directory is too long for a socket address.
 const TMP: &str = "/tmp";
 
-/// Why there are no disks.
+/// Why the managed GlideFS could not start.
 #[derive(Debug, thiserror::Error)]
 pub enum ManagedError {
     #[error("{file}: {why}")]
@@ -45,7 +46,7 @@ pub enum ManagedError {
         "cannot start `{program}`: {why}; install GlideFS, set `glidefs.program` to its path, or set `glidefs.api` and `glidefs.socket` to use a running server"
     )]
     Program { program: String, why: String },
-    /// It would go on with disks that the other nodes do not have, or lack a password.
+    /// Continuing would use a different store from the other nodes, or the wrong password.
     #[error(
         "`glidefs.{key}` is {named}, but {file}, generated at this node's first start, has {there}; make them match, or use an empty `data_dir` (existing VMs and disks remain in the old store)"
     )]
@@ -61,7 +62,7 @@ pub enum ManagedError {
     Silent { log: String },
 }
 
-/// What we need to know of the configuration that we wrote.
+/// The fields that are read back from the generated configuration.
 #[derive(Deserialize)]
 struct Written {
     servers: Servers,
@@ -91,18 +92,18 @@ struct Api {
     token: String,
 }
 
-/// A GlideFS of this node, which is started again when it ends.
+/// A supervised GlideFS server, restarted whenever it exits.
 #[derive(Debug)]
 pub struct ManagedGlideFs {
     pub glidefs: GlideFs,
     program: String,
     folder: PathBuf,
-    /// If it was started by this process.
+    /// Set if this process started the server.
     child: Option<Child>,
 }
 
 impl ManagedGlideFs {
-    /// Finds the one that runs, or starts it.
+    /// Adopts the running server, or starts one.
     pub async fn start(folder: &Path, named: &GlideFsConfig) -> Result<Self, ManagedError> {
         let config = folder.join(CONFIG);
         let file_error = |why: &dyn std::fmt::Display| ManagedError::File {
@@ -149,10 +150,10 @@ impl ManagedGlideFs {
         }
     }
 
-    /// Until it answers.
+    /// Spawns the server and waits until it is healthy.
     async fn run(&mut self) -> Result<(), ManagedError> {
         if let Some(socket) = self.glidefs.socket.parent() {
-            // It is gone after a restart of the host.
+            // The socket directory does not survive a reboot.
             make_way(socket).map_err(|error| ManagedError::File {
                 file: socket.display().to_string(),
                 why: error.to_string(),
@@ -180,7 +181,7 @@ impl ManagedGlideFs {
         Ok(())
     }
 
-    /// Starts it again whenever it has ended, for as long as this process runs. Machines wait for their disks meanwhile.
+    /// Restarts the server whenever it exits. VM disk I/O blocks meanwhile. Never returns.
     pub async fn keep(mut self) {
         self.supervise().await;
     }
@@ -189,19 +190,19 @@ impl ManagedGlideFs {
         loop {
             tokio::time::sleep(WATCH_EVERY).await;
             if let Some(child) = &mut self.child {
-                // Or what is left of it would stay.
+                // Reap the child if it exited.
                 child.try_wait().ok();
             }
             if is_there(&self.glidefs).await {
                 continue;
             }
-            // It may have been replaced a moment ago.
+            // A replacement server may be starting.
             tokio::time::sleep(WATCH_EVERY).await;
             if is_there(&self.glidefs).await {
                 continue;
             }
             tracing::error!("GlideFS is not responding; restarting it");
-            // If it runs all the same, the new one finds its cache in use, and ends.
+            // If the old server is still running, the new one finds the cache in use and exits.
             if let Err(error) = self.run().await {
                 tracing::error!(%error, "cannot restart GlideFS, so disks are unavailable; check its log");
             }
@@ -210,7 +211,7 @@ impl ManagedGlideFs {
 }
 
 impl Storage {
-    /// Whether it is what this node is told now. What it is not told may be as it is.
+    /// Checks the generated settings against the node's current configuration, ignoring unset keys.
     fn check(&self, told: &GlideFsConfig, file: &Path) -> Result<(), ManagedError> {
         let password = |path: &PathBuf| path.display().to_string();
         let there = self.encryption_password_file.as_ref().map(password);
@@ -242,7 +243,7 @@ async fn answers(glidefs: &GlideFs) -> bool {
     matches!(ask(glidefs).await, Some(Ok(_)))
 }
 
-/// Also if it is not well.
+/// Whether the server responds, even as unhealthy.
 async fn is_there(glidefs: &GlideFs) -> bool {
     matches!(
         ask(glidefs).await,
@@ -255,7 +256,7 @@ async fn ask(glidefs: &GlideFs) -> Option<Result<Value, ClientError>> {
     tokio::time::timeout(ANSWER_WAIT_MAX, health).await.ok()
 }
 
-/// In a session of its own, so that what ends us does not end it.
+/// Spawns the server in its own process group, so that signals to the daemon's group do not reach it.
 #[expect(clippy::disallowed_methods, reason = "the server of our disks")]
 fn spawn(program: &str, config: &Path, log: &Path) -> std::io::Result<Child> {
     let log = std::fs::File::options()
@@ -271,7 +272,7 @@ fn spawn(program: &str, config: &Path, log: &Path) -> std::io::Result<Child> {
     command.process_group(0).spawn()
 }
 
-/// Who knows the way may go it, and see nothing; whatever our own mask says.
+/// Creates the socket directory. Under [`RUN`], other users can traverse but not list it, regardless of the umask.
 fn make_way(folder: &Path) -> std::io::Result<()> {
     if !folder.starts_with(RUN) {
         std::fs::DirBuilder::new()
@@ -294,8 +295,8 @@ fn make_way(folder: &Path) -> std::io::Result<()> {
     Ok(())
 }
 
-/// A free one, that stays free: the kernel gives those from 32768 on to whoever connects anywhere, and one of them may have it at the
-/// next start.
+/// Picks a free port below the ephemeral range (32768 and up), where an outgoing connection could hold it at the next
+/// start.
 fn free_address() -> std::io::Result<SocketAddr> {
     let mut chance = [0; 2];
     rustix::rand::getrandom(&mut chance, rustix::rand::GetRandomFlags::empty())?;

@@ -1,5 +1,5 @@
-//! Saves a fenced disk's unpublished writes to a file, in the format of `glidefs salvage export`: a sparse image, and a JSON
-//! list of the ranges that were written.
+//! Saves a fenced disk's unpublished writes to a file, in the format of `glidefs salvage export`: a sparse image, and a
+//! JSON list of the ranges that were written.
 
 use std::fs::File;
 use std::io::{self, Write as _};

@@ -1,9 +1,9 @@
-//! `{prefix}/keyring`: whether the prefix is encrypted, and the slots that open it.
+//! `{prefix}/keyring`: records whether the prefix is encrypted, and holds its password slots.
 //!
-//! It is written once, at the first start on an empty prefix, also where no password is set: so a
-//! later start cannot mix encrypted and plain volumes, or mistake a lost keyring for a new prefix.
-//! Its slots change one at a time (`slots.rs`): each is the same prefix key under another password,
-//! so nothing else in the store is written again. Deliberately absent: another prefix key.
+//! The first start on an empty prefix creates the keyring even without a password, so a later start cannot mix
+//! encrypted and unencrypted volumes or mistake a lost keyring for a new prefix. Every slot wraps the same prefix key
+//! under a different password, so changing a slot (`slots.rs`) rewrites no other object. Replacing the prefix key is
+//! deliberately unsupported.
 
 use blockcache::Id;
 use serde::{Deserialize, Serialize};
@@ -17,11 +17,11 @@ use crate::format::name::KEYRING;
 
 pub(crate) const FORMAT: u16 = 1;
 pub(crate) const SLOTS_MAX: usize = 32;
-/// Slot ids tell when they were made: 2020 to 2099, in milliseconds. Others are from elsewhere.
+/// Plausible timestamps in slot ids: 2020 to 2099, in Unix ms. Other values are not treated as times.
 const ADDED_MS: std::ops::Range<u64> = 1_577_836_800_000..4_102_444_800_000;
-/// Digits of a slot's id that an error shows: its time, and some of what is random.
+/// Digits of a slot id shown in errors: the timestamp and some random bits.
 const SLOT_ID_SHOWN: usize = 16;
-/// A slot that asks for more is damaged: it would stop the machine, not open the prefix.
+/// A slot with a higher cost counts as damaged, because deriving its key could exhaust the host.
 const COST_MAX: KeyringCost = KeyringCost {
     memory_kib: 1 << 20,
     passes: 64,
@@ -41,7 +41,7 @@ pub(crate) enum Keyring {
     Plain { prefix: [u8; 16] },
     Password {
         prefix: [u8; 16],
-        /// The version that this one was put in the place of (`replaced.rs`); none: the first.
+        /// The version that this keyring replaced (`rollback.rs`). `None` for the first keyring.
         replaces: Option<[u8; 16]>,
         slots: Vec<Slot>,
     },
@@ -51,14 +51,14 @@ pub(crate) enum Keyring {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Slot {
     id: [u8; 16],
-    /// The id of the first slot of those that rotations replaced one by another.
+    /// The id of the first slot in this slot's rotation chain.
     line: [u8; 16],
     cost: KeyringCost,
     salt: [u8; 16],
     wrapped: Wrapped,
 }
 
-/// What Argon2id is given to stretch the password of a new slot. A slot that is there names its own.
+/// Argon2id parameters for a new slot. Existing slots store their own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeyringCost {
     memory_kib: u32,
@@ -67,7 +67,7 @@ pub struct KeyringCost {
 }
 
 impl Default for KeyringCost {
-    /// What is shipped: about 0.1 s, once per process.
+    /// The production cost: about 0.1 s, once per process.
     fn default() -> Self {
         Self {
             memory_kib: 32 << 10,
@@ -78,8 +78,7 @@ impl Default for KeyringCost {
 }
 
 impl KeyringCost {
-    /// The least that Argon2id takes. It protects no password: for simulations, which open thousands
-    /// of prefixes.
+    /// The minimum that Argon2id accepts. Insecure: only for simulations, which open thousands of prefixes.
     pub const LEAST: Self = Self {
         memory_kib: 8,
         passes: 1,
@@ -87,13 +86,13 @@ impl KeyringCost {
     };
 }
 
-/// A slot as people see it. None of it is secret.
+/// The non-secret fields of a slot, for display.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SlotView {
     pub id: Id,
-    /// The same for all slots that rotations replace one by another. Of one line the newest stays.
+    /// Identifies the slot's rotation chain. Finishing a rotation keeps only the chain's newest slot.
     pub line: Id,
-    /// By the clock of the machine that added it; none if the id does not tell.
+    /// Creation time by the creating host's clock, if the id contains one.
     pub added: Option<UnixTime>,
     pub memory_kib: u32,
     pub passes: u32,
@@ -108,17 +107,17 @@ pub(crate) struct Opened {
     key: Secret,
 }
 
-/// The random values of a change of the slots.
+/// The random values and cost for one slot change.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct FreshSlot {
     pub(crate) id: [u8; 16],
     pub(crate) salt: [u8; 16],
-    /// Of the slot that opened.
+    /// The new salt for the slot that unlocked the keyring.
     pub(crate) opener_salt: [u8; 16],
     pub(crate) cost: KeyringCost,
 }
 
-/// A random id that tells when it was made, as in UUID version 7: the format has no other place.
+/// A UUIDv7-style id. It embeds the creation time because the format has no field for it.
 pub(crate) fn slot_id(random: [u8; 16], now: UnixTime) -> [u8; 16] {
     let mut id = random;
     id[..6].copy_from_slice(&now.0.to_be_bytes()[2..]);
@@ -135,7 +134,7 @@ fn added(id: [u8; 16]) -> Option<UnixTime> {
     (is_ours && ADDED_MS.contains(&ms)).then_some(UnixTime(ms))
 }
 
-/// What tells a slot apart.
+/// The identity and salt of a slot.
 #[derive(Clone, Copy, Debug)]
 struct SlotName {
     id: [u8; 16],
@@ -152,7 +151,7 @@ pub(crate) struct Fresh {
     pub(crate) key: Secret,
 }
 
-/// The keys that the prefix key is split into.
+/// The prefix key and the keys derived from it.
 #[derive(Clone, Debug)]
 pub(crate) struct PrefixKeys {
     key: Secret,
@@ -219,14 +218,14 @@ impl Keyring {
         postcard::to_stdvec(self).expect("plain data always encodes")
     }
 
-    /// Names exactly this keyring among all that the prefix ever has.
+    /// A hash that uniquely identifies this version of the keyring.
     pub(crate) fn version(&self) -> Id {
         let hash = blake3::derive_key("glidefs 1 keyring version", &self.body());
         let (id, _) = hash.split_first_chunk().expect("32 bytes");
         Id(*id)
     }
 
-    /// The version that this one was put in the place of.
+    /// The version that this keyring replaced.
     pub(crate) fn replaces(&self) -> Option<Id> {
         match self {
             Self::Plain { .. } => None,
@@ -304,7 +303,7 @@ impl Keyring {
         Ok(None)
     }
 
-    /// All slots, oldest first. Empty: the prefix is plain.
+    /// All slots, oldest first. Empty for an unencrypted prefix.
     pub(crate) fn slots(&self) -> Vec<SlotView> {
         match self {
             Self::Plain { .. } => Vec::new(),
@@ -312,7 +311,7 @@ impl Keyring {
         }
     }
 
-    /// With one more slot, at the end.
+    /// Returns a copy with a new slot appended.
     pub(crate) fn with_slot(
         &self,
         opened: &Opened,
@@ -332,7 +331,7 @@ impl Keyring {
         changed
     }
 
-    /// With these slots only.
+    /// Returns a copy with only the slots that match `keep`.
     pub(crate) fn keeping(&self, keep: impl Fn(&SlotView) -> bool) -> Self {
         let mut changed = self.clone();
         if let Self::Password { slots, .. } = &mut changed {
@@ -341,8 +340,8 @@ impl Keyring {
         changed
     }
 
-    /// Naming the one that it is put in the place of: so whoever reads it can note that that one is old, should who
-    /// replaced it not have come so far.
+    /// Returns a copy that records `old` as its predecessor, so that any reader can write the rollback marker if the
+    /// writer crashes first.
     pub(crate) fn replacing(&self, old: &Self) -> Self {
         let mut changed = self.clone();
         if let Self::Password { replaces, .. } = &mut changed {
@@ -351,9 +350,9 @@ impl Keyring {
         changed
     }
 
-    /// With the opened slot wrapped anew, under another salt: the same id and password. Every change
-    /// of the slots does this, so that no bytes of a keyring ever come again: a store may name a
-    /// version by its bytes, and a request that was thought lost could land on an equal one later.
+    /// Returns a copy with the opened slot rewrapped under a new salt, with the same id and password. Every change does
+    /// this so that keyring bytes never repeat: ETags may be content hashes, and a delayed request could otherwise
+    /// match a later version.
     pub(crate) fn rewrapped(&self, opened: &Opened, fresh: &FreshSlot, password: &str) -> Self {
         let mut changed = self.clone();
         if let Self::Password { prefix, slots, .. } = &mut changed {
@@ -386,7 +385,7 @@ impl SlotView {
     }
 }
 
-/// `2026-08-20` of milliseconds since 1970, by the proleptic Gregorian calendar, UTC.
+/// Formats Unix ms as a UTC date such as `2026-08-20`, in the proleptic Gregorian calendar.
 fn date_text(ms: u64) -> String {
     const DAY_MS: u64 = 86_400_000;
     // Counted from 0000-03-01, so that a leap day is the last of its year.
@@ -459,7 +458,7 @@ impl Slot {
         Ok(Secret::new(*key))
     }
 
-    /// What a wrapped prefix key is bound to.
+    /// The associated data for wrapping the prefix key.
     fn about(&self, prefix: [u8; 16]) -> Vec<u8> {
         let mut about = [&b"glidefs 1 slot"[..], &prefix, &self.id, &self.salt].concat();
         for cost in [self.cost.memory_kib, self.cost.passes, self.cost.lanes] {
@@ -503,7 +502,7 @@ mod tests {
         assert!(error.contains("not encrypted"), "{error}");
     }
 
-    /// The shipped cost is what protects a password that is easy to guess.
+    /// Only the default cost protects a weak password.
     #[test]
     fn a_slot_names_its_cost_and_the_shipped_one_is_that_of_the_docs() {
         for (cost, numbers) in [

@@ -1,8 +1,8 @@
-//! Keys in memory: derived, wrapped, wiped.
+//! Derivation, wrapping and zeroing of in-memory keys.
 //!
-//! The tree: password -> (Argon2id) slot key -> prefix key -> data key of a volume -> key of one
-//! object. Every key that seals is made for one purpose from a random value that never comes again
-//! (the slot's salt, the data key's id, the object's id), so a nonce only has to count within it.
+//! The hierarchy is password -> (Argon2id) slot key -> prefix key -> volume data key -> object key. Each encryption key
+//! is derived for one purpose from a unique random value (slot salt, data key id or object id), so a per-key counter is
+//! a safe nonce.
 
 use std::fmt;
 
@@ -26,7 +26,7 @@ impl Secret {
         &self.0
     }
 
-    /// A key for one purpose and one thing: HKDF-SHA256 with the thing's id as salt.
+    /// Derives a subkey with HKDF-SHA256, using `id` as the salt and `purpose` as the info.
     pub(crate) fn derive(&self, id: &[u8], purpose: &'static [u8]) -> Self {
         struct Length;
         impl KeyType for Length {
@@ -55,7 +55,7 @@ impl Secret {
         Wrapped { key: *key, tag }
     }
 
-    /// None: another key wrapped it, or it is about something else.
+    /// Returns `None` if the wrapping key or the associated data `about` does not match.
     pub(crate) fn unwrap(&self, wrapped: &Wrapped, about: &[u8]) -> Option<Self> {
         let mut bytes = Zeroizing::new([&wrapped.key[..], &wrapped.tag[..]].concat());
         let plain = self.sealing().open(0, about, &mut bytes)?;
@@ -71,7 +71,7 @@ impl fmt::Debug for Secret {
     }
 }
 
-/// A key under another key.
+/// A key encrypted with another key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub(crate) struct Wrapped {
     pub(crate) key: [u8; KEY_BYTES],
@@ -82,8 +82,7 @@ pub(crate) struct Wrapped {
 pub(crate) struct SealingKey(LessSafeKey);
 
 impl SealingKey {
-    /// Seals in place and returns the tag, which belongs behind the bytes. A number is used once per
-    /// key.
+    /// Encrypts in place and returns the tag to append. Each `number` must be used only once per key.
     pub(crate) fn seal(&self, number: u32, about: &[u8], bytes: &mut [u8]) -> [u8; TAG_BYTES] {
         let tag = self
             .0
@@ -93,7 +92,7 @@ impl SealingKey {
         tag.expect("GCM's tag has 16 bytes")
     }
 
-    /// The plain bytes, or none if anything differs from what was sealed.
+    /// Decrypts in place. Returns `None` if authentication fails.
     pub(crate) fn open<'a>(
         &self,
         number: u32,

@@ -1,24 +1,22 @@
-//! Notes of keyrings that were replaced, so that one of them put back is noticed: by a restored
-//! backup, a tool that copies versions, a person in a hurry. Then a removed password would open again,
-//! and a newer one would not.
+//! Detects keyring rollback, for example from a restored backup. A rollback would re-enable removed passwords and
+//! disable newer ones.
 //!
-//! No bytes of a keyring ever come twice (`slots.rs`), so its hash names a version of it. Whoever
-//! replaces one creates an object of that name; whoever reads one looks whether it has such a note.
+//! Keyring bytes never repeat (`slots.rs`), so a hash identifies each version. After replacing a keyring, the writer
+//! creates a marker object (a "note" in the code) named after the old version. Readers check for that marker.
 //!
 //! ```text
-//! N is put in the place of P ---- dies here ----> note of P
-//!   N names P                        \-- a start, or `glidefs key`, reads N ----> note of P
+//! N replaces P ---- writer may crash here ----> marker for P
+//!   N records P          \-- startup or `glidefs key` reads N ----> marker for P
 //! ```
 //!
-//! The note cannot come first: of a P that is still there because the swap failed it would say that
-//! somebody put it back. So N names P, and whoever finds N there knows that P is old. N names P alone:
-//! before N itself is replaced, the note of P must be there (`slots.rs`), and so those of all before
-//! it. What is left: from the swap until somebody reads N, a P that is put back is not noticed.
+//! The marker cannot be written first, because a failed swap would then look like a rollback. Instead N records P, so
+//! any reader of N can mark P. N records only P, so P's marker must exist before N is replaced (`slots.rs`); by
+//! induction all older versions are marked. After a crash, a rollback to P goes undetected until N has been read.
 //!
-//! A note names the keyring that came next. So where the newest is lost and an older one is put back on purpose, the
-//! lost one is found and noted too ([`note_lost`]) before that goes on: else nobody would notice if it came back.
+//! Each marker identifies the next keyring. When an operator restores an older keyring because the newest is lost,
+//! [`note_lost`] first finds and marks the lost version, so that its return is detected too.
 //!
-//! What no note can do: stop somebody who deletes the note as well (docs/guides/encryption.md).
+//! Markers cannot stop an attacker who also deletes them (docs/guides/encryption.md).
 
 use blockcache::Id;
 use bytes::Bytes;
@@ -30,26 +28,26 @@ use crate::VolumeError;
 use crate::format::name::{KEYRING, REPLACED};
 use crate::store::retry;
 
-/// Keyrings that may take each other's place while one is read. Each takes an operator a second or so.
+/// Read attempts while the keyring changes concurrently. Each change takes about a second.
 const LOOKS_MAX: u32 = 16;
-/// Changes of the keys behind an older keyring that is put back. Each is an operator's command.
+/// Longest chain of markers followed from a restored keyring. Each link is one operator command.
 const CHANGES_MAX: u32 = 4096;
-/// For people.
+/// Explains the marker to operators.
 const TEXT: &str = "glidefs key has replaced the keyring of this name. This note must stay: an old keyring that is put back is known by it.\n";
-/// What a note says of the keyring that came next.
+/// Precedes the next keyring's version in a marker.
 const BY: &str = "by ";
 const NAMES_NONE: &str = "it does not identify the next keyring; delete it to continue, but a rollback to that keyring will then go undetected";
 
-/// What there is of a keyring.
+/// The state of the stored keyring.
 #[derive(Debug)]
 pub(crate) enum Found {
     Absent,
     Newest(Keyring, ETag),
-    /// It was replaced, and somebody put it back.
+    /// The keyring was rolled back to a replaced version.
     PutBack(Keyring, ETag),
 }
 
-/// The keyring, unless there is none; an error if it is one that was replaced.
+/// Reads the keyring, if any. Fails if it was rolled back.
 pub(crate) async fn read<W: World>(
     world: &W,
     store: &impl Store,
@@ -61,7 +59,7 @@ pub(crate) async fn read<W: World>(
     }
 }
 
-/// The keyring, whichever it is.
+/// Reads the keyring and reports whether it was rolled back.
 pub(crate) async fn look<W: World>(world: &W, store: &impl Store) -> Result<Found, VolumeError> {
     let mut replaced = None;
     for _ in 0..LOOKS_MAX {
@@ -84,7 +82,7 @@ pub(crate) async fn look<W: World>(world: &W, store: &impl Store) -> Result<Foun
                 return Ok(Found::Newest(keyring, object.etag));
             }
             Err(error) => return Err(error.into()),
-            // It may have been replaced between the two reads: then another one is there now.
+            // The keyring may have been replaced between the two reads, so read it again.
             Ok(_note) => replaced = Some(version),
         }
     }
@@ -102,8 +100,8 @@ fn put_back(version: Id) -> VolumeError {
     ))
 }
 
-/// Sees to it that the keyring which this one was put in the place of is noted. `keyring` was read from the store:
-/// so the other one is old, whatever became of who replaced it. May be repeated.
+/// Ensures that the predecessor of `keyring` has a marker. `keyring` must have been read from the store, which proves
+/// that the swap succeeded. Idempotent.
 pub(crate) async fn catch_up<W: World>(
     world: &W,
     store: &impl Store,
@@ -120,8 +118,7 @@ pub(crate) async fn catch_up<W: World>(
     }
 }
 
-/// Notes that another keyring, `by`, has taken the place of this version. May be repeated. If there is a note that names
-/// another one, that stays.
+/// Marks `old` as replaced by `by`. Idempotent: an existing marker is kept even if its successor differs.
 pub(crate) async fn note<W: World>(
     world: &W,
     store: &impl Store,
@@ -138,8 +135,8 @@ pub(crate) async fn note<W: World>(
     }
 }
 
-/// Notes whatever came behind this version, up to the last one, as replaced by `by`, which is about to take the place of
-/// `old`. Of two at once each notes what the other was about to put there, so none is forgotten.
+/// Follows the markers from `old` and marks the last version as replaced by `by`, which is about to replace `old`.
+/// Concurrent callers mark each other's pending versions, so none is missed.
 pub(crate) async fn note_lost<W: World>(
     world: &W,
     store: &impl Store,
@@ -167,7 +164,7 @@ pub(crate) async fn note_lost<W: World>(
     )))
 }
 
-/// The keyring that came next, as a note says.
+/// Parses the next keyring's version from a marker.
 fn named(note: &[u8]) -> Option<Id> {
     let text = std::str::from_utf8(note).ok()?;
     let hex = text.lines().find_map(|line| line.strip_prefix(BY))?;

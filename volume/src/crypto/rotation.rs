@@ -1,17 +1,16 @@
-//! A new data key for one volume: what is sealed from then on is sealed under it, and what is there stays
-//! readable under the old ones.
+//! Data key rotation for one volume. New objects use the new key, and existing objects stay readable with the old keys.
 //!
 //! ```text
-//! open:      the owner's next publish lists it      -> seals from there on, within the epoch
-//! detached:  whoever is asked swaps the root        -> seals from the next open on
+//! open:      the owner's next publish lists the key  -> used from then on, within the epoch
+//! detached:  any server swaps the root               -> used from the next open
 //! ```
 //!
-//! A key is listed with the epoch in which it began. An object is of one that began in the object's epoch, or of the
-//! one before them: a reader tries them, the newest first, and there is hardly ever more than one (docs/internals/volumes.md).
-//! A key is used only once a root in the store lists it, and roots keep all that they list: so whoever
-//! reads a root that names an object has its key, also a fork, which takes the list over.
+//! Each key records its first epoch. An object uses a key added in the object's epoch, or the last key before those.
+//! Readers try the candidates newest first, and there is rarely more than one (docs/internals/volumes.md). A key is
+//! used only after a stored root lists it, and roots never drop keys, so a root has the key of every object it
+//! references. Forks inherit the list.
 //!
-//! Deliberately absent: sealing old objects again.
+//! Existing objects are deliberately not re-encrypted.
 
 use blockcache::{Epoch, Id};
 use world::World;
@@ -23,8 +22,8 @@ use crate::store::bucket::Bucket;
 use crate::store::root_swap::Swapped;
 use crate::{Volume, VolumeError, VolumeName, VolumeState};
 
-/// Bytes at the beginning of a key's id that follow from the request that it was made for, so that a repeated one finds
-/// it. The others are random: the same request may make two keys, of which one is listed, and no id may wrap both.
+/// Leading bytes of a key id taken from the request id, so that a retry finds the key. The rest are random: one request
+/// may generate two keys, of which only one gets listed, and they must not be wrapped under the same id.
 const REQUEST_BYTES: usize = 8;
 
 /// A data key that no root lists yet.
@@ -38,19 +37,19 @@ pub struct NewDataKey {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DataKeyView {
     pub id: Id,
-    /// The epoch in which it began to seal.
+    /// The epoch in which the key was added.
     pub from_epoch: Epoch,
-    /// All that are listed, and how many more can be.
+    /// The number of listed keys. `left` more can be added.
     pub keys: usize,
     pub left: usize,
 }
 
-/// What there is to do for a new data key.
+/// The result of requesting a new data key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Renewal {
-    /// Nothing: an earlier call of the same request did it.
+    /// An earlier attempt of the same request already added the key.
     Done(DataKeyView),
-    /// To be carried by a publish.
+    /// The key still has to be published.
     New(NewDataKey),
 }
 
@@ -62,8 +61,7 @@ impl NewDataKey {
 }
 
 impl<W: World> Volume<W> {
-    /// Makes a data key, unless the same request has brought one already. It seals nothing before a publish has
-    /// listed it.
+    /// Generates a data key, unless this request already added one. The key is not used until it is published.
     pub fn new_data_key(&self, request: Id) -> Result<Renewal, VolumeError> {
         let state = self.inner.state.borrow();
         self.inner.bucket.new_data_key(&state.stored.root, request)
@@ -71,9 +69,9 @@ impl<W: World> Volume<W> {
 }
 
 impl<W: World> Bucket<W> {
-    /// Gives a detached volume a new data key. Refused while it is open: then its owner alone can.
+    /// Adds a data key to a detached volume. Fails for an open volume, where only the owner may add one.
     ///
-    /// The epoch is raised, as by all else that changes a root which nobody owns: so no log takes it for its own.
+    /// Like every change to an unowned root, this raises the epoch, so that no log mistakes the root for its own.
     pub async fn renew_data_key(
         &self,
         name: &str,
@@ -129,8 +127,8 @@ impl<W: World> Bucket<W> {
     }
 }
 
-/// Lists the key, which seals in this epoch from here on. Without effect where one of the same request is listed, or
-/// the list is full: whoever asked looks for it.
+/// Adds the key to the root, effective in the current epoch. Does nothing if the request already added a key or the
+/// list is full, so the requester must check the result.
 pub(crate) fn add(root: &mut Root, key: &NewDataKey) {
     let is_there = listed(root, &key.id).is_some();
     let from_epoch = root.epoch;

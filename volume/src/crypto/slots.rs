@@ -1,28 +1,25 @@
-//! Changing the password slots of a prefix: one compare-and-swap of the keyring, whatever the number
-//! of volumes. Nothing else in the store is touched, and servers that run hold the prefix key: they
-//! notice nothing.
+//! Changes a prefix's password slots with one compare-and-swap of the keyring. Volumes are untouched, and running
+//! servers are unaffected because they already hold the prefix key.
 //!
 //! ```text
-//! read -> decide (pure) -> replace If-Match -- ok ----------------------------> done
-//!   ^                          unclear, refused for its version: read back
-//!   |                             our very bytes ----------------------------> done
-//!   |                             the version that we read ---> the same bytes again
-//!   \---------------------------- anything else: somebody was faster
+//! read -> decide (pure) -> replace If-Match -- ok ---------> done
+//!   ^                        conflict or unknown outcome: read back
+//!   |                          our bytes ------------------> done
+//!   |                          unchanged version ----------> resend the same bytes
+//!   \------------------------- anything else: a concurrent change won
 //! ```
 //!
-//! Behind the swap a note says that the old one was replaced (`replaced.rs`). Before it the note of the
-//! one before that is made sure of, as the new keyring will name the old one alone.
+//! After the swap, a marker records that the old keyring was replaced (`rollback.rs`). The marker of the old keyring's
+//! predecessor must exist before the swap, because each keyring records only its direct predecessor.
 //!
-//! An older keyring that was put back is not built on, unless a person says so of this very one, because the newest is
-//! lost. Then the same slots take its place as a new version: its own note stays, and the lost one gets one.
+//! A rolled-back keyring cannot be changed unless the operator accepts that exact version because the newest is lost.
+//! Its slots are then rewritten as a new version. Its own marker stays, and the lost version gets one.
 //!
-//! Slots are in lines: `rotate` makes one of the same line as the one that the configuration's password
-//! opens, `add` one that begins a line. So what a rotation ends is its own older slots, and never a
-//! password that was added to stay.
+//! Slots form rotation chains (`line`). `rotate` extends the configured password's chain, and `add` starts a new chain.
+//! Finishing a rotation removes only the older slots of its own chain, never a separately added password.
 //!
-//! Of two operators at once one wins, and the other decides again on what the first has left: no
-//! slot is lost. The last slot is never removed, and the one that the configuration's own password
-//! opens only if that is asked for.
+//! The loser of two concurrent changes retries on the winner's keyring, so no slot is lost. The last slot is never
+//! removed, and the configured password's slot only on explicit request.
 
 use blockcache::Id;
 use bytes::Bytes;
@@ -36,25 +33,23 @@ use crate::VolumeError;
 use crate::format::name::KEYRING;
 use crate::store::{probe, retry};
 
-/// Times that another operator may be faster before this one gives up.
+/// Attempts before giving up because of concurrent changes.
 const ROUNDS_MAX: u32 = 16;
-/// Digits of a slot's id that a person must give at least.
+/// Shortest accepted abbreviation of a slot id.
 const SLOT_DIGITS_MIN: usize = 4;
 
-/// What is asked of the slots.
+/// A requested change to the slots.
 #[derive(Clone)]
 pub enum KeyChange {
-    /// One more password, to stay. If it opens a slot already, nothing is done.
+    /// Adds a permanent password. Does nothing if the password already opens a slot.
     Add { password: Zeroizing<String> },
-    /// One more password, to replace the configuration's.
+    /// Adds a password that will replace the configured one.
     Rotate { password: Zeroizing<String> },
-    /// The slot whose id begins so.
+    /// Removes the slot whose id starts with `slot`.
     Remove { slot: String, in_use: InUse },
-    /// Removes all slots that the one which the configuration's password opens was rotated from. It must be the
-    /// newest of them.
+    /// Removes the older slots in the configured password's rotation chain. That password must be the chain's newest.
     Finish,
-    /// Goes on with this version of the keyring, which was replaced and is put back: the newest is lost. Nothing
-    /// if the newest is there.
+    /// Accepts a rollback to `version` because the newest keyring is lost. Does nothing if there was no rollback.
     AcceptOlder { version: String },
 }
 
@@ -80,26 +75,27 @@ pub enum InUse {
 /// The slots of a prefix.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Keyslots {
-    /// Oldest first. Empty: the prefix is plain.
+    /// Oldest first. Empty for an unencrypted prefix.
     pub slots: Vec<SlotView>,
-    /// The one that the configuration's password opens.
+    /// The slot that the configured password opens.
     pub in_use: Option<Id>,
-    /// Should the keyring that this one replaced be put back, it will be noticed. False: the store failed when this was
-    /// to be noted, which the next start or look makes up for.
+    /// Whether a rollback to the previous keyring would be detected. False if writing the marker failed; the next start
+    /// or read retries it.
     pub is_guarded: bool,
 }
 
-/// What a change did.
+/// The result of a slot change.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Changed {
     pub added: Option<SlotView>,
     pub removed: Vec<SlotView>,
-    /// Afterwards.
+    /// The slots after the change.
     pub now: Keyslots,
 }
 
 impl Keyslots {
-    /// Looks, and makes up for a note that is missing. The password need not fit: what is shown is no secret.
+    /// Reads the slots and writes the rollback marker if it is missing. The result is not secret, so the password need
+    /// not match.
     pub async fn read<W: World>(
         world: &W,
         store: &W::Store,
@@ -127,7 +123,7 @@ impl Keyslots {
         change: KeyChange,
         cost: KeyringCost,
     ) -> Result<Changed, VolumeError> {
-        // A store that ignores conditions would lose a slot of one of two operators.
+        // A store that ignores preconditions could lose a slot under concurrent changes.
         probe::probe(world, store).await?;
         let new_id = slot_id(world.random_id(), world.unix_time());
         if let KeyChange::AcceptOlder { version } = &change
@@ -141,7 +137,7 @@ impl Keyslots {
         let before = read(world, store).await?;
         let (mut keyring, mut etag) = before.clone();
         for _ in 0..ROUNDS_MAX {
-            // What this one replaced is named by it alone: noted now, or never.
+            // Only this keyring records its predecessor, so this is the last chance to write that marker.
             rollback::catch_up(world, store, &keyring).await?;
             let fresh = fresh_slot(world, new_id, cost);
             let decision = {
@@ -162,7 +158,7 @@ impl Keyslots {
                     changed.now.is_guarded = noted.is_ok();
                     return Ok(changed);
                 }
-                // Ours may have landed and been replaced in turn: then by somebody who noted the old one first.
+                // If our write succeeded and was then replaced, the other writer has marked the old version.
                 Swapped::Lost => (keyring, etag) = read(world, store).await?,
             }
         }
@@ -182,7 +178,7 @@ fn fresh_slot<W: World>(world: &W, id: [u8; 16], cost: KeyringCost) -> FreshSlot
     }
 }
 
-/// A loss is accepted of what was seen, and not of what is there by now.
+/// Checks that the stored keyring is still the version that the operator accepted.
 fn is_meant(keyring: &Keyring, version: &str) -> Result<(), VolumeError> {
     let there = keyring.version().to_string();
     if there == version {
@@ -195,8 +191,8 @@ fn is_meant(keyring: &Keyring, version: &str) -> Result<(), VolumeError> {
     )))
 }
 
-/// Puts the same slots in the place of a keyring that was put back, as a new version. First the lost one is noted: once
-/// the new one is there, nobody has a reason to look for it.
+/// Rewrites a rolled-back keyring as a new version with the same slots. Marks the lost version first, because nothing
+/// looks for it after the swap.
 async fn go_on<W: World>(
     world: &W,
     store: &W::Store,
@@ -211,7 +207,7 @@ async fn go_on<W: World>(
             let next = keyring.rewrapped(&opened, &fresh, password.as_str());
             (opened.slot, next.replacing(&keyring))
         });
-        // Only one with slots is ever replaced.
+        // Only an encrypted prefix's keyring is ever replaced.
         next.ok_or_else(gone)
     };
     let (in_use, next) = world.compute(making).await?;
@@ -233,14 +229,13 @@ async fn go_on<W: World>(
     }
 }
 
-/// What to write, if anything, and what is true once it is there.
+/// The keyring to write, if any, and the result to report afterwards.
 struct Decision {
     next: Option<Keyring>,
     outcome: Changed,
 }
 
-/// `first` is the keyring as it was when the change was asked for: what is gone since then, and was
-/// to go, is done.
+/// `first` is the keyring at the start of the request. A targeted slot that has disappeared since counts as removed.
 fn decide(
     keyring: &Keyring,
     first: &Keyring,
@@ -276,7 +271,7 @@ fn decide(
     })
 }
 
-/// The keyring with the change made; none if it is so already.
+/// The changed keyring, or `None` if the change is already in effect.
 fn next(
     keyring: &Keyring,
     first: &Keyring,
@@ -338,12 +333,12 @@ fn next(
             let has_older = slots.iter().any(ends);
             Ok(has_older.then(|| keyring.keeping(|slot| !ends(slot))))
         }
-        // The newest is there.
+        // There is no rollback to accept.
         KeyChange::AcceptOlder { .. } => Ok(None),
     }
 }
 
-/// Whether a slot that is gone went by this change.
+/// Whether this change accounts for the removal of `slot`.
 fn goes(change: &KeyChange, opened: &Opened, slot: &SlotView) -> bool {
     match change {
         KeyChange::Add { .. } | KeyChange::Rotate { .. } | KeyChange::AcceptOlder { .. } => false,
@@ -352,7 +347,7 @@ fn goes(change: &KeyChange, opened: &Opened, slot: &SlotView) -> bool {
     }
 }
 
-/// The newest slot of the line that the configuration's password opens.
+/// The newest slot in the rotation chain of `opened`.
 fn newest(slots: &[SlotView], opened: &Opened) -> Id {
     let newest = slots.iter().rfind(|slot| slot.line == opened.line);
     newest.map_or(opened.slot, |slot| slot.id)
@@ -367,8 +362,8 @@ fn has_room(slots: &[SlotView]) -> Result<(), VolumeError> {
     )))
 }
 
-/// A new password that opens a slot already must be that of this very rotation, asked for again: `finish` would not
-/// end at any other.
+/// Accepts a new password that already opens a slot only as a retry of this rotation. `finish` could not complete the
+/// rotation at any other slot.
 fn is_rotation(
     slots: &[SlotView],
     opened: &Opened,
@@ -382,7 +377,7 @@ fn is_rotation(
             there.slot
         )));
     }
-    // Ours landed, its answer was lost, and somebody was faster with the next.
+    // Our write succeeded, its response was lost, and another change followed.
     let is_ours = there.slot.0 == fresh.id;
     if is_ours || there.slot == newest(slots, opened) {
         return Ok(());
@@ -394,7 +389,7 @@ fn is_rotation(
     )))
 }
 
-/// The one slot that a person means; also one that was there when he asked.
+/// Resolves an abbreviated slot id among the current slots and those at the start of the request.
 fn find(slots: &[SlotView], first: &[SlotView], start: &str) -> Result<Id, VolumeError> {
     let refuse = |why: &str| {
         Err(VolumeError::Invalid(format!(
@@ -439,12 +434,12 @@ fn removable(
 
 enum Swapped {
     Landed,
-    /// Another is there instead.
+    /// The store holds another writer's keyring.
     Lost,
 }
 
-/// Replaces the version `etag`, whatever answers are lost on the way (rule 13). The bytes hold fresh
-/// random salts, so nobody else can have written them.
+/// Replaces version `etag`, reading back if a response is lost (rule 13). The body contains fresh salts, so matching
+/// bytes prove that this write succeeded.
 async fn swap<W: World>(
     world: &W,
     store: &W::Store,

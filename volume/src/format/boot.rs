@@ -1,9 +1,9 @@
-//! A boot object: the pages that a guest read first, one behind the other, so that the node on which it wakes next gets
-//! them by a few requests at once (rule 28). Pure: bytes to [`BootIndex`] and back. `docs/format/boot.md`.
+//! The boot object: the pages that a guest read first, stored contiguously so that the next node can prefetch them in a
+//! few parallel requests (rule 28). Pure: bytes to [`BootIndex`] and back. See `docs/format/boot.md`.
 //!
-//! Each part of it says which pages of which frame it holds. A frame never changes, so the part is right for whoever finds
-//! that frame in a map, whatever was written since, and nobody else asks for it: it cannot be stale. For the same reason
-//! nothing depends on it. It holds no byte that the segments do not hold, so anybody may lose it at any time.
+//! Each part records which pages of which frame it copies. Frames are immutable and a part is used only when the map
+//! references its frame, so parts cannot go stale. The object only duplicates segment data, so losing it is always
+//! safe.
 
 use std::ops::Range;
 
@@ -19,50 +19,50 @@ use crate::crypto::keys::{Secret, TAG_BYTES};
 use crate::gc::ledger::ObjectId;
 use crate::map::leaf::{self, Leaf};
 
-/// Parts of one boot object at most, with stretches of zeros.
+/// Maximum parts per boot object, including zero extents.
 pub(crate) const PARTS_MAX: usize = 4096;
-/// Plain bytes of one at most.
+/// Maximum uncompressed bytes per boot object.
 pub const BOOT_BYTES_MAX: u64 = 32 << 20;
 
 const HEADER_BYTES: usize = 20;
 const PART_BYTES: usize = 32;
-/// In a part's row: the runs of the map said so.
+/// Encodes [`MapLevel::Runs`] in a part's row.
 const OF_RUNS: u8 = 1;
 
-// It is kept where frames are kept, in one piece.
+// The index must fit in one fill cache entry.
 const _: () = assert!(HEADER_BYTES + 8 + PARTS_MAX * (2 * ROW_BYTES + PART_BYTES) <= 1 << 20);
 
-/// Some pages that are to be laid out, as the map has them: of one frame, with their bytes, or zeros.
+/// A map extent to store in a boot object, with its data.
 #[derive(Clone, Debug)]
 pub struct BootExtent {
     pub extent: Extent,
-    /// None exactly for zeros.
+    /// `None` if and only if the extent is zero.
     pub data: Option<Bytes>,
     pub said_by: MapLevel,
 }
 
-/// Which part of the map knew where some pages are.
+/// The level of the map that resolved an extent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MapLevel {
     Tail,
-    /// The tail did not know, so whoever has the same runs, and does not find the pages in his tail, need not ask them.
+    /// The tail had no entry. A reader with the same runs can skip looking in them if its own tail has none either.
     Runs,
 }
 
-/// An extent with its part, which zeros do not have.
+/// An extent and its location in the object (`None` for zeros).
 type Row = (Extent, Option<Placed>, MapLevel);
 
-/// What a boot object holds.
+/// The decoded index of a boot object.
 #[derive(Debug)]
 pub struct BootIndex {
-    /// The map index that names those runs.
+    /// The map index that the [`MapLevel::Runs`] entries came from.
     map: Option<ObjectId>,
     extents: Leaf,
-    /// Of each extent; of zeros it is empty.
+    /// One entry per extent. Zero extents have an empty location.
     parts: Vec<(Placed, MapLevel)>,
 }
 
-/// One part, by the frame that it is of.
+/// A part of a boot object, identified by its source extent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BootPart {
     pub extent: Extent,
@@ -70,7 +70,7 @@ pub struct BootPart {
     pub at: usize,
 }
 
-/// A boot object in the making. It is made some parts at a time, so that its plain bytes are never all in memory beside it.
+/// Builds a boot object incrementally, so that its uncompressed data is never all in memory.
 #[derive(Debug)]
 pub struct BootBuilder {
     sealer: Sealer,
@@ -79,7 +79,8 @@ pub struct BootBuilder {
 }
 
 impl BootBuilder {
-    /// Of `extents`, or some of them. They must be disjoint and within the bounds above.
+    /// Reserves space for `extents`, of which any subset may be pushed. They must be disjoint and within the limits
+    /// above.
     pub(crate) fn new(
         name: ObjectName,
         key: Option<&Secret>,
@@ -93,7 +94,7 @@ impl BootBuilder {
         Self { sealer, map, parts }
     }
 
-    /// Appends parts: those that were read last first. What was read first lies beside the index, for it is wanted first.
+    /// Appends parts, given in reverse read order, so that the data needed first ends up next to the index.
     pub fn push(&mut self, laid: impl IntoIterator<Item = BootExtent>) {
         for BootExtent {
             extent,
@@ -115,7 +116,7 @@ impl BootBuilder {
         );
     }
 
-    /// Without zeros.
+    /// Uncompressed size, excluding zero extents.
     pub fn plain_bytes(&self) -> u64 {
         let data = self.parts.iter().filter(|(it, ..)| it.spot.is_some());
         data.map(|(extent, ..)| extent.pages.bytes()).sum()
@@ -128,7 +129,7 @@ impl BootBuilder {
     }
 }
 
-/// Of the whole object, if nothing compresses.
+/// The object's size if nothing compresses.
 fn bytes_max(extents: impl Iterator<Item = Extent>) -> usize {
     let data = |it: Extent| {
         it.spot
@@ -162,7 +163,7 @@ fn encode(map: Option<ObjectId>, parts: &[Row]) -> Vec<u8> {
     out
 }
 
-/// In place of the part of zeros.
+/// The placeholder location of a zero extent.
 const NOWHERE: Placed = Placed {
     number: 0,
     offset: 0,
@@ -172,7 +173,7 @@ const NOWHERE: Placed = Placed {
 };
 
 impl BootIndex {
-    /// Reads an index (its plain bytes); everything is checked. `object` is what refers to it.
+    /// Parses and fully validates the decompressed index of `object`.
     pub fn parse(object: &ObjectRef, bytes: &[u8]) -> Result<Self, &'static str> {
         const SHORT: &str = "its index has the wrong length";
         let (header, rest) = bytes.split_first_chunk::<HEADER_BYTES>().ok_or(SHORT)?;
@@ -196,7 +197,7 @@ impl BootIndex {
         })
     }
 
-    /// What the runs under a map index say of these pages, as far as it is known, in order of address.
+    /// The recorded extents within `pages` that came from the runs of `map`, in address order.
     pub(crate) fn said_by_runs(&self, map: Option<&ObjectRef>, pages: PageRange) -> Vec<Extent> {
         if !self.is_of(map) {
             return Vec::new();
@@ -206,20 +207,20 @@ impl BootIndex {
         known.map(|(_, extent)| extent).collect()
     }
 
-    /// Whether it names each of these pages, and `holds` for all its extents of them.
+    /// Whether extents that satisfy `holds` cover all of `pages`.
     pub(crate) fn covers(&self, pages: PageRange, holds: impl Fn(&Extent) -> bool) -> bool {
         let extents = self.extents.within(pages).take_while(holds);
         extents.map(|extent| extent.pages.pages()).sum::<u64>() == pages.pages()
     }
 
-    /// How many bytes it has of an extent of a map.
+    /// How many bytes of a map extent the boot object contains.
     pub(crate) fn bytes_of(&self, extent: &Extent) -> u64 {
         let same = |it: &Extent| it.spot.is_some() && it.fill_key() == extent.fill_key();
         let parts = self.extents.within(extent.pages).filter(same);
         parts.map(|it| it.pages.bytes()).sum()
     }
 
-    /// Whether it can answer for the runs under a map index.
+    /// Whether the boot object was built from this map index.
     pub(crate) fn is_of(&self, map: Option<&ObjectRef>) -> bool {
         self.map == map.map(|map| map.id)
     }
@@ -228,7 +229,7 @@ impl BootIndex {
         (0..self.extents.len()).map(|at| self.extents.extent(at))
     }
 
-    /// All that has bytes, in the order in which it was read first.
+    /// All data parts, in the order in which the guest first read them.
     pub fn in_order(&self) -> Vec<BootPart> {
         let all = self.extents().enumerate();
         let data = all.filter(|(_, extent)| extent.spot.is_some());
@@ -250,7 +251,7 @@ impl BootIndex {
         found.next().map(|(at, extent)| BootPart { extent, at })
     }
 
-    /// What is needed to get and to check a part.
+    /// The information needed to fetch and verify a part.
     pub(crate) fn target(&self, object: &ObjectRef, part: &BootPart) -> Target {
         let (placed, _) = &self.parts[part.at];
         Target {

@@ -1,5 +1,4 @@
-//! Compression of one frame. What comes back out is bounded by what was promised, whatever the
-//! bytes say.
+//! Frame compression. Decompressed output never exceeds the expected length, even for corrupt input.
 
 use std::fmt;
 
@@ -18,30 +17,28 @@ pub(crate) const LZ4: u8 = 1;
 pub(crate) const ZSTD: u8 = 2;
 pub(crate) const CODEC_MAX: u8 = ZSTD;
 
-/// Compression must save at least one part in so many, else the frame is stored as it is: a reader
-/// would pay for nothing.
+/// A frame is stored raw unless compression saves more than 1/`GAIN_MIN`. Smaller gains are not worth decompressing.
 const GAIN_MIN: usize = 16;
-/// After so many frames in a row for which it did not pay, only one in [`TRIED_ONE_OF`] is tried, until it pays again: what
-/// guests write of one kind lies together, and what they have compressed or encrypted themselves took a third of a
-/// sync's processor time for nothing.
+/// After this many consecutive incompressible frames, only one in [`TRIED_ONE_OF`] is tried until one compresses.
+/// Similar data tends to be adjacent, and already compressed or encrypted data would waste a third of a sync's CPU
+/// time.
 const FUTILE_MAX: u32 = 4;
 const TRIED_ONE_OF: u32 = 8;
-/// Frames below this have positions of 16 bits.
+/// Smaller frames can use an LZ4 table with 16-bit positions.
 const LZ4_SMALL_BYTES_MAX: usize = 0xffff;
 
-/// Compresses frame after frame. Tables and room stay from one to the next: for small frames, making
-/// them anew costs more than compressing.
+/// Compresses frames, reusing its tables and buffer: for small frames, allocating them costs more than compressing.
 pub(crate) struct Packer {
     how: How,
-    /// What comes out, before it is known whether it pays.
+    /// Scratch buffer for compressed output.
     room: Vec<u8>,
-    /// Frames since it paid last.
+    /// Consecutive frames stored raw.
     futile: u32,
 }
 
 enum How {
     None,
-    /// By the length of the frame: small ones need a table of half the size.
+    /// Small frames use a table of half the size.
     Lz4 {
         small: CompressTable,
         large: CompressTable,
@@ -57,7 +54,7 @@ impl Packer {
                 small: CompressTable::small(),
                 large: CompressTable::large(),
             },
-            // Out of memory in the C library: uncompressed is always right.
+            // If the C library is out of memory, store frames uncompressed.
             Compression::Zstd(level) => {
                 zstd::bulk::Compressor::new(level).map_or(How::None, How::Zstd)
             }
@@ -69,12 +66,12 @@ impl Packer {
         }
     }
 
-    /// What comes next is of another kind than what came before.
+    /// Resets the incompressibility heuristic before a different kind of data.
     pub(crate) fn begin_anew(&mut self) {
         self.futile = 0;
     }
 
-    /// Appends the frame, compressed where that pays, and says which codec reads it.
+    /// Appends the frame, compressed if worthwhile, and returns its codec.
     pub(crate) fn append(&mut self, plain: &[u8], out: &mut Vec<u8>) -> u8 {
         let is_tried = self.futile < FUTILE_MAX || self.futile.is_multiple_of(TRIED_ONE_OF);
         let (codec, packed) = match is_tried {
@@ -95,7 +92,7 @@ impl Packer {
         }
     }
 
-    /// The length in `room`; none if it was not compressed.
+    /// Returns the codec and the output length in `room` (`None` if not compressed).
     fn pack(&mut self, plain: &[u8]) -> (u8, Option<usize>) {
         match &mut self.how {
             How::None => (RAW, None),
@@ -135,7 +132,7 @@ fn make_room(room: &mut Vec<u8>, bytes: usize) {
     }
 }
 
-/// Exactly `plain_len` bytes, or why not. Never allocates more than that.
+/// Decompresses to exactly `plain_len` bytes or fails. Never allocates more than that.
 pub(crate) fn decompress(
     codec: u8,
     stored: &[u8],
@@ -180,7 +177,7 @@ mod tests {
         fn what_goes_in_comes_out(how in any_compression(), seed: Vec<u8>, repeat in 1_usize..200) {
             let plain = seed.repeat(repeat);
             let mut packer = Packer::new(how);
-            // Twice, and between others: nothing of one frame may show in the next.
+            // Reuse the packer to check that no state leaks between frames.
             for plain in [&plain[..], &[7; 5000], &plain[..plain.len() / 2], &plain] {
                 let mut stored = b"before".to_vec();
                 let codec = packer.append(plain, &mut stored);

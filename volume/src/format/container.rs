@@ -1,13 +1,13 @@
-//! The container of every immutable object: frames back to back, an index frame, a trailer.
+//! The container format of all immutable objects: consecutive frames, an index frame and a trailer.
 //!
-//! A frame is compressed where that pays, then sealed if the volume has a key. Who refers to a
-//! frame names its place, lengths, codec and the first half of the BLAKE3 of its stored bytes; who
-//! refers to an index names the whole hash. So all of it is hash-chained from the root, and with a
-//! password a frame opens only as what it was sealed as: kind, volume, epoch, object, number, pages.
+//! A frame is compressed if worthwhile, then encrypted if the volume has a key. A frame reference holds the offset,
+//! lengths, codec and first half of the BLAKE3 hash of the stored bytes. An index reference holds the whole hash. All
+//! data is thus hash-chained from the root. Encryption also binds a frame to its kind, volume, epoch, object, number
+//! and pages.
 //!
-//! An object id is sealed once: [`Sealer::finish`] consumes. Deliberately absent: reading an object
-//! without a reference to it. The trailer is for people and repair tools, and for a sweep that asks whose an object is
-//! to which nothing refers ([`volume_of`]); nothing that is read depends on it.
+//! Each object id is sealed only once: [`Sealer::finish`] consumes the sealer. Reading an object deliberately requires
+//! a reference and never uses the trailer. The trailer serves operators, repair tools and the sweep, which needs the
+//! volume of an unreferenced object ([`volume_of`]).
 
 use blockcache::{Id, PageRange};
 use bytes::Bytes;
@@ -19,18 +19,18 @@ use crate::crypto::keys::{SealingKey, Secret, TAG_BYTES};
 pub(crate) const FORMAT: u16 = 1;
 pub(crate) const MAGIC: [u8; 8] = *b"GLIDEOBJ";
 pub(crate) const TRAILER_BYTES: usize = 128;
-/// Of the hash at its end.
+/// Length of the checksum that ends the trailer.
 const TRAILER_CHECK_BYTES: usize = 24;
-/// The number of the index frame, which is never that of another frame.
+/// The frame number reserved for the index.
 pub(crate) const INDEX_FRAME: u32 = u32::MAX;
-/// A decoded index is never larger; the writers' own limits lie far below.
+/// Maximum size of a decoded index. Writers stay far below it.
 pub(crate) const INDEX_BYTES_MAX: u32 = 32 << 20;
 /// Offsets in an object are 32 bits with room to spare.
 pub(crate) const OBJECT_BYTES_MAX: usize = 1 << 30;
 
 const OBJECT_KEY: &[u8] = b"glidefs 1 object key";
 
-/// What an object is; part of what its frames are bound to.
+/// The type of an object. Part of each frame's associated data.
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize,
 )]
@@ -53,7 +53,7 @@ impl Kind {
         }
     }
 
-    /// The folder of such objects under the volume.
+    /// The directory for this kind of object under the volume's prefix.
     pub(crate) fn folder(self) -> &'static str {
         match self {
             Self::Segment => "seg",
@@ -88,7 +88,7 @@ impl ObjectRef {
         }
     }
 
-    /// What a reference must satisfy before anything is read or allocated by it.
+    /// Validates the reference. Must pass before it is used to read or allocate.
     pub fn check(&self) -> Result<(), &'static str> {
         let end = u64::from(self.offset) + u64::from(self.stored);
         let stored_max = u64::from(self.plain) + TAG_BYTES as u64;
@@ -119,7 +119,7 @@ impl ObjectRef {
     }
 }
 
-/// A frame and all that its bytes are checked by.
+/// The information needed to fetch and verify a frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Target {
     pub(crate) kind: Kind,
@@ -130,7 +130,7 @@ pub(crate) struct Target {
     pub(crate) hash: Hash,
 }
 
-/// BLAKE3 of stored bytes, as far as a reference holds it.
+/// The full or truncated BLAKE3 hash of a frame's stored bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Hash {
     Half([u8; 16]),
@@ -147,7 +147,7 @@ impl Hash {
     }
 }
 
-/// What is known of a frame by whoever refers to it.
+/// The frame metadata that a reference holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Frame {
     pub(crate) number: u32,
@@ -172,20 +172,20 @@ impl Placed {
     }
 }
 
-/// One object in the making.
+/// Builds one object.
 #[derive(Debug)]
 pub(crate) struct Sealer {
     kind: Kind,
     name: ObjectName,
     key: Option<SealingKey>,
-    /// Boxed: writers of the map carry a sealer through all that they await.
+    /// Boxed to keep futures small: map writers hold a sealer across awaits.
     packer: Box<Packer>,
     bytes: Vec<u8>,
     frames: u32,
 }
 
 impl Sealer {
-    /// `key` is the volume's data key of now, if it has one. The id in `name` must be fresh.
+    /// `key` is the volume's current data key, if any. The id in `name` must never have been used.
     pub(crate) fn new(
         kind: Kind,
         name: ObjectName,
@@ -202,8 +202,8 @@ impl Sealer {
         }
     }
 
-    /// To be made in `room`, which is empty, and to have at most so many bytes, where that is known beforehand: an object
-    /// that grows bit by bit is copied as often, and keeps up to twice its memory until it is uploaded.
+    /// Builds the object in the empty buffer `room`, reserving its maximum size `bytes`. A growing buffer would be
+    /// copied repeatedly and hold up to twice the memory until upload.
     pub(crate) fn begin_in(&mut self, room: Vec<u8>, bytes: usize) {
         assert!(self.bytes.is_empty() && room.is_empty(), "an object begins");
         self.bytes = room;
@@ -223,7 +223,7 @@ impl Sealer {
         self.put(number, pages, plain)
     }
 
-    /// Appends index and trailer: the object's bytes, and how to refer to it.
+    /// Appends the index and trailer. Returns the object's bytes and its reference.
     pub(crate) fn finish(mut self, index: &[u8]) -> (Bytes, ObjectRef) {
         let plain = length(index.len());
         assert!(plain <= INDEX_BYTES_MAX, "the writers bound their indexes");
@@ -245,7 +245,7 @@ impl Sealer {
     }
 
     fn put(&mut self, number: u32, pages: PageRange, plain: &[u8]) -> Placed {
-        // Packed, sealed and hashed where it stays.
+        // Encrypt and hash in place in the output buffer.
         let start = self.bytes.len();
         let codec = self.packer.append(plain, &mut self.bytes);
         if let Some(key) = &self.key {
@@ -299,8 +299,7 @@ impl Sealer {
     }
 }
 
-/// Which volume an object says that it is of, by its last bytes. For who decides about an object that nothing refers to;
-/// a reader believes none of it.
+/// The volume id in an object's trailer. Only for classifying unreferenced objects: reads never trust the trailer.
 pub(crate) fn volume_of(end: &[u8]) -> Option<Id> {
     let trailer = end.last_chunk::<TRAILER_BYTES>()?;
     let (said, check) = trailer.split_at(TRAILER_BYTES - TRAILER_CHECK_BYTES);
@@ -309,9 +308,8 @@ pub(crate) fn volume_of(end: &[u8]) -> Option<Id> {
     (is_whole && said.starts_with(&MAGIC)).then_some(Id(volume))
 }
 
-/// Checks, opens and decodes a frame that one of these keys has sealed; where there are none, it is plain. That its
-/// bytes are the right ones is known before any key is tried, so that a second key is met by what the first did not seal,
-/// and not by damage.
+/// Verifies, decrypts and decompresses a frame. Empty `keys` means unencrypted. The hash is checked first, so that
+/// corruption is never mistaken for a wrong key.
 pub(crate) fn open(
     target: &Target,
     keys: &[Secret],
@@ -327,7 +325,7 @@ pub(crate) fn open(
     }
     let about = about(target.kind, target.object, frame);
     for key in keys {
-        // Opened in place, and nobody says what is left there by a key that does not fit.
+        // Copy for each key: a failed in-place decryption leaves the buffer unspecified.
         let mut opened = stored.to_vec();
         let key = object_key(key, target.object.id);
         if let Some(packed) = key.open(frame.number, &about, &mut opened) {

@@ -1,6 +1,5 @@
-//! The envelope of the few objects that change (root, keyring): magic, format, body, 32 bytes of
-//! hash or MAC over all before. The format is read before anything else is believed, so that an
-//! older version can always say which later one is needed (rule 31).
+//! The envelope of mutable objects (root, keyring): magic, format, body, and a 32-byte hash or MAC of all preceding
+//! bytes. The format is checked first, so that an older release can always report which release is needed (rule 31).
 
 use crate::VolumeError;
 use crate::crypto::keys::Secret;
@@ -18,7 +17,7 @@ pub(crate) struct Envelope {
     pub(crate) body_bytes_max: usize,
 }
 
-/// The first version of glidefs that reads a format: written into the object for those that do not.
+/// The first glidefs release that reads `format`. Stored in the object for older releases to report.
 pub(crate) fn first_reader(format: u16) -> &'static str {
     match format {
         1 | 2 => "0.1.0",
@@ -26,16 +25,15 @@ pub(crate) fn first_reader(format: u16) -> &'static str {
     }
 }
 
-/// How the body is held together.
+/// The kind of integrity check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Check {
-    /// BLAKE3: against decay and mistakes.
+    /// BLAKE3: detects accidental corruption.
     Hash = 0,
-    /// BLAKE3 keyed: against anybody without the key.
+    /// Keyed BLAKE3: also detects tampering.
     Mac = 1,
 }
 
-/// What an envelope held.
 #[derive(Debug)]
 pub(crate) struct EnvelopeContent<'a> {
     pub(crate) format: u16,
@@ -69,8 +67,8 @@ impl Envelope {
         out
     }
 
-    /// Checks everything. `key` decides what is accepted: with one, only a MAC; without, only a
-    /// hash. The bytes have no say in it, or whoever can write could take the lock off.
+    /// Validates the envelope. Requires a MAC if `key` is set, and a hash otherwise. If the header chose, anyone with
+    /// write access could strip the authentication.
     pub(crate) fn open<'a>(
         &self,
         object: &str,
@@ -110,7 +108,7 @@ impl Envelope {
         Ok(EnvelopeContent { format, body })
     }
 
-    /// How the object says that it is held together; believed by nobody but a person's error text.
+    /// The integrity check that the header claims. Unverified, so use it only for error messages.
     pub(crate) fn check_of(&self, object: &str, bytes: &[u8]) -> Result<Check, VolumeError> {
         self.format(object, bytes)?;
         match bytes.get(10) {

@@ -1,15 +1,15 @@
-//! One entry of the map: some pages, and where their bytes are.
+//! A map entry: a page range and the location of its data.
 
 use std::ops::Range;
 
 use blockcache::{Epoch, FillKey, Id, PageNo, PageRange};
 
-/// Pages in one frame at most (rule 27).
+/// Maximum pages per frame (rule 27).
 pub const FRAME_PAGES_MAX: u64 = 32;
-/// Pages of a volume at most: 2^60 bytes. Keeps every sum below overflow.
+/// Maximum pages per volume (2^60 bytes), so that sums cannot overflow.
 pub(crate) const VOLUME_PAGES_MAX: u64 = 1 << 48;
 
-/// An object of a volume: what its key is made of, and what its frames are bound to.
+/// An object's identity, used in its store key and in its frames' associated data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ObjectName {
     pub volume: Id,
@@ -17,7 +17,7 @@ pub struct ObjectName {
     pub id: Id,
 }
 
-/// Some pages: zero, or a part of a frame.
+/// A page range that is either zero or stored in one frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Extent {
     pub pages: PageRange,
@@ -25,7 +25,7 @@ pub struct Extent {
     pub spot: Option<Spot>,
 }
 
-/// Where in which frame an extent's first page is.
+/// The frame that holds an extent, and the extent's position in it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Spot {
     pub segment: ObjectName,
@@ -41,7 +41,7 @@ pub struct Spot {
 }
 
 impl Spot {
-    /// Where the page is that comes so many pages later in the same frame.
+    /// Advances by `pages` within the same frame.
     pub(crate) fn skip_pages(self, pages: u64) -> Self {
         let more = u8::try_from(pages).expect("a frame has few pages");
         Self {
@@ -60,7 +60,7 @@ impl Extent {
         self.pages.end.0
     }
 
-    /// Under which its frame is kept in the fill cache. None of zeros.
+    /// The frame's key in the fill cache. `None` for a zero extent.
     pub fn fill_key(&self) -> Option<FillKey> {
         self.spot.map(|spot| FillKey {
             object: spot.segment.id,
@@ -68,7 +68,7 @@ impl Extent {
         })
     }
 
-    /// Its pages, counted from the first of its frame; none of zeros.
+    /// The page range relative to the start of the frame. Empty for a zero extent.
     pub fn in_frame(&self) -> Range<u32> {
         let skip = self.spot.map_or(0, |spot| u32::from(spot.skip));
         let pages = self.spot.map_or(0, |_| self.pages.pages());
@@ -89,7 +89,7 @@ impl Extent {
         }
     }
 
-    /// Both as one, if `next` goes on where this one ends: zeros, or the same frame.
+    /// Merges with an adjacent `next` if both are zero or contiguous in the same frame.
     pub fn join(&self, next: &Self) -> Option<Self> {
         if self.pages.end != next.pages.start {
             return None;
@@ -98,7 +98,7 @@ impl Extent {
         let fits = match (&self.spot, &next.spot) {
             (None, None) => true,
             (Some(a), Some(b)) => {
-                // In all else: of rows that disagree on their frame one would be made that no reader takes.
+                // Compare all other fields: merging rows that disagree about their frame could produce an invalid row.
                 Spot { skip: b.skip, ..*a } == *b
                     && u64::from(a.skip) + self.pages.pages() == u64::from(b.skip)
             }

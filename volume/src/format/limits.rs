@@ -1,22 +1,22 @@
-//! How fast the clients of a volume may be. Pure.
+//! Per-volume I/O rate limits. Pure.
 
 use serde::{Deserialize, Serialize};
 
-/// Longer bursts are no bound.
+/// A longer burst would make the limit meaningless.
 pub const BURST_MS_MAX: u64 = 3_600_000;
-/// Where nobody says: long enough for a guest's queue, too short to be noticed in a second's average.
+/// Long enough to absorb a guest's queue, and too short to show in a one-second average.
 pub const BURST_MS_DEFAULT: u64 = 100;
-/// Fewer bytes a second would hold a single request for longer than clients wait.
+/// A lower rate would delay a single request beyond client timeouts.
 pub const BYTES_PER_S_MIN: u64 = 64 << 10;
 
-/// Bounds of all clients of a volume together. They are in its root, and so go with it to whichever node opens it.
+/// Rate limits shared by all clients of a volume. Stored in the root, so they apply on any node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Limits {
-    /// Requests a second, but for flushes; 0: no bound.
+    /// Requests per second, excluding flushes. 0 means unlimited.
     pub iops_max: u64,
-    /// Bytes read and written a second; 0: no bound.
+    /// Bytes read and written per second. 0 means unlimited.
     pub bytes_per_s_max: u64,
-    /// What an idle volume saves up: so many milliseconds at the full rate may be used at once.
+    /// Burst credit that an idle volume accumulates, in milliseconds at the full rate.
     pub burst_ms: u64,
 }
 
@@ -25,7 +25,7 @@ impl Limits {
         self.iops_max == 0 && self.bytes_per_s_max == 0
     }
 
-    /// Both hold: of each number the lower one.
+    /// Combines two limits, taking the stricter value of each field.
     #[must_use]
     pub fn and(self, other: Self) -> Self {
         let lower = |a: u64, b: u64| match (a, b) {
@@ -43,7 +43,7 @@ impl Limits {
         }
     }
 
-    /// Why they cannot be meant.
+    /// Rejects out-of-range values.
     pub fn check(self) -> Result<(), &'static str> {
         if (1..BYTES_PER_S_MIN).contains(&self.bytes_per_s_max) {
             return Err("`bytes_per_s_max` must be at least 65536");
@@ -71,7 +71,7 @@ mod tests {
         assert_eq!(own.and(node), limits(500, 1 << 20, 50));
         assert_eq!(own.and(none), own);
         assert_eq!(none.and(node), node);
-        // Without a rate its burst says nothing.
+        // A burst without a rate is ignored.
         assert_eq!(limits(0, 0, 5).and(node), node);
     }
 }

@@ -7,10 +7,10 @@ use blockcache::{Epoch, Id};
 use crate::VolumeError;
 
 pub(crate) const NAME_BYTES_MAX: usize = 63;
-/// Everything that belongs to volumes lies under this.
+/// The key prefix of all volumes.
 pub(crate) const VOLUMES: &str = "nbd/";
 pub(crate) const KEYRING: &str = "keyring";
-/// Notes of keyrings that were replaced.
+/// The key prefix of keyring rollback markers.
 pub(crate) const REPLACED: &str = "keyring-replaced/";
 
 /// A name that matches `[a-z0-9]([a-z0-9._-]{0,61}[a-z0-9])?`.
@@ -26,7 +26,7 @@ impl VolumeName {
         if ends && inside && bytes.len() <= NAME_BYTES_MAX {
             return Ok(Self(name.to_owned()));
         }
-        // A name of any length may come from a client: the text repeats only its beginning.
+        // A client can send a name of any length, so truncate it in the error.
         let shown: String = name.chars().take(NAME_BYTES_MAX + 1).collect();
         Err(VolumeError::Invalid(format!(
             "`{}` is not a valid name: use 1 to {NAME_BYTES_MAX} of a-z, 0-9, `.`, `_`, `-`, \
@@ -39,7 +39,7 @@ impl VolumeName {
         &self.0
     }
 
-    /// All objects of the volume lie under this.
+    /// The key prefix of this volume's objects.
     pub fn prefix(&self) -> String {
         format!("{VOLUMES}{}/", self.0)
     }
@@ -55,8 +55,8 @@ impl fmt::Display for VolumeName {
     }
 }
 
-/// The key of an immutable object. Epoch and id are both in it: a collector sees without a GET what
-/// a former owner left behind (rule 21), and no name ever comes again (rule 12).
+/// The key of an immutable object. The epoch lets the collector recognize a former owner's leftovers without a GET
+/// (rule 21), and the id ensures that keys are never reused (rule 12).
 pub(crate) fn object_key(name: &str, folder: &str, epoch: Epoch, id: Id) -> String {
     format!("{VOLUMES}{name}/{folder}/{:016x}-{id}", epoch.0)
 }

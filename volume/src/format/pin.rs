@@ -1,5 +1,5 @@
-//! A pin: an object in a volume's folder that says that a fork needs what the volume holds (rule 20). Pure:
-//! bytes to [`Pin`] and back. `docs/format/pin.md`.
+//! A pin: an object under a volume's prefix that protects data needed by a fork or reader (rule 20). Pure: bytes to
+//! [`Pin`] and back. See `docs/format/pin.md`.
 
 use blockcache::Id;
 use serde::{Deserialize, Serialize};
@@ -17,31 +17,31 @@ pub(crate) const ENVELOPE: Envelope = Envelope {
     body_bytes_max: 1024,
 };
 
-/// What a pin says. The order of the fields is the format.
+/// The body of a pin. Field order is part of the stored format.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Pin {
-    /// The fork, by the id that it will have, and where its root will be.
+    /// The fork's future volume id. `name` locates its root.
     pub(crate) child: [u8; 16],
     pub(crate) name: String,
-    /// The volume's cut that it needs: epoch and seq. None: what the child's root will name as its parent's;
-    /// and until there is one, everything.
+    /// The pinned cut, as epoch and seq. `None` pins the parent cut recorded in the child's root, or everything until
+    /// that root exists.
     pub(crate) cut: Option<(u64, u64)>,
-    /// The nonce of the tombstone that the child's root is to replace. None: it is to be created where none is.
+    /// The nonce of the tombstone that the child's root will replace. `None` if the name has no root.
     pub(crate) over: Option<[u8; 16]>,
-    /// Set: no fork is made, somebody reads the cut. Then `child` is a random id, and `name` the volume's own.
+    /// Set if the pin is for a reader instead of a fork. Then `child` is random and `name` is the pinned volume's.
     pub(crate) reader: Option<Reader>,
 }
 
-/// Who reads.
+/// The holder of a read pin.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Reader {
-    /// For people.
+    /// For display only.
     pub(crate) host: String,
-    /// Unix time, by its clock.
+    /// Unix time by the reader's clock.
     pub(crate) since_ms: u64,
 }
 
-/// Of a reader's host name, what is more is cut off.
+/// Longer host names are truncated.
 const HOST_BYTES_MAX: usize = 255;
 
 impl Reader {
@@ -52,14 +52,14 @@ impl Reader {
     }
 }
 
-/// Where the pin of a child lies.
+/// The object key of `child`'s pin on volume `of`.
 pub(crate) fn key(of: &str, child: Id) -> String {
     format!("{VOLUMES}{of}/pins/{child}")
 }
 
 impl Pin {
-    /// Where it lies. The id is in it and not the name: a name may come again, and the pin of an earlier
-    /// child must not be taken for that of a later one.
+    /// The pin's object key. It uses the child's id because names can be reused, and an earlier child's pin must not be
+    /// mistaken for a later one's.
     pub(crate) fn key(&self, of: &str) -> String {
         key(of, Id(self.child))
     }
@@ -85,7 +85,7 @@ impl Pin {
         if !key.ends_with(&format!("/pins/{}", Id(pin.child))) {
             return Err(damaged("it is the pin of another fork"));
         }
-        // It becomes part of the key of the child's root.
+        // The name becomes part of the key of the child's root.
         VolumeName::parse(&pin.name).map_err(|_bad| damaged("invalid fork name"))?;
         Ok(pin)
     }

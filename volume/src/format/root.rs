@@ -1,9 +1,9 @@
-//! The root: the one object of a volume that changes, and only by compare-and-swap. Pure: bytes to
-//! [`Root`] and back. `docs/format/root.md`.
+//! The root: a volume's only mutable object, changed only by compare-and-swap. Pure: bytes to [`Root`] and back. See
+//! `docs/format/root.md`.
 //!
-//! It has a place for everything that later features need (snapshots, forks, suspend images, boot objects),
-//! because adding one means a new format. Of a member of a group it names that (`group.rs`), and what it says
-//! itself does not count any more: so it has a format of its own, which builds that know no groups refuse.
+//! Adding a field requires a new format, so the root has fields for all of snapshots, forks, suspend images and boot
+//! objects. A group member's root points to the group (`group.rs`), which supersedes it. Such a root has its own format
+//! number, so that builds without group support reject it.
 
 use std::rc::Rc;
 
@@ -20,23 +20,23 @@ use crate::group::{StoredGroup, tail_segments_max};
 use crate::lineage::snapshots::is_of_fork;
 use crate::{Change, GroupName, Limits, Owner, RootView, VolumeError, VolumeState};
 
-/// Of a root that counts.
+/// The format of a standalone volume's root.
 pub(crate) const FORMAT: u16 = 1;
-/// Of one that names a group, which is to be asked instead.
+/// The format of a root that defers to a group.
 pub(crate) const FORMAT_MEMBER: u16 = 2;
-/// References in the tail of a root at most (rule 26).
+/// Maximum segments in a root's tail (rule 26).
 pub(crate) const TAIL_SEGMENTS_MAX: usize = 64;
-/// Snapshots of one volume at most, that people take.
+/// Maximum user snapshots per volume.
 pub const SNAPSHOTS_MAX: usize = 128;
-/// With those that hold a cut for a fork.
+/// Maximum snapshots, including the internal ones that hold cuts for forks.
 pub(crate) const LISTED_MAX: usize = SNAPSHOTS_MAX + blockcache::FORKS_MAX;
-/// Volumes that the map of one volume may name: itself and its parents.
+/// Maximum volumes that one map may reference: its own and its ancestors.
 pub(crate) const VOLUMES_MAX: usize = 256;
 pub(crate) const KEYS_MAX: usize = 64;
 const HOST_BYTES_MAX: usize = 255;
-/// Of other texts.
+/// Length limit for parent and hypervisor names.
 const TEXT_BYTES_MAX: usize = 1024;
-/// Epochs and cuts count up by one, so a number beyond this is no count.
+/// Epochs and cuts increase by one, so a larger value indicates corruption.
 const COUNT_MAX: u64 = 1 << 62;
 
 pub(crate) const ENVELOPE: Envelope = Envelope {
@@ -45,34 +45,33 @@ pub(crate) const ENVELOPE: Envelope = Envelope {
     body_bytes_max: 4 << 20,
 };
 
-/// Everything that a root says. The order of the fields is the format.
+/// The body of a root. Field order is part of the stored format.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Root {
     pub(crate) volume: [u8; 16],
     pub(crate) name: String,
     pub(crate) size_bytes: u64,
     pub(crate) epoch: u64,
-    /// Of the placement that opened it (rule 19); 0 if nobody orchestrates.
+    /// The generation of the placement that opened the volume (rule 19). 0 without an orchestrator.
     pub(crate) generation: u64,
     pub(crate) owner: Option<RootOwner>,
     pub(crate) state: State,
-    /// Of the change that made this version (rule 13).
+    /// Identifies the change that wrote this version (rule 13).
     pub(crate) nonce: [u8; 16],
     /// The root that the last take-over replaced (rule 13).
     pub(crate) predecessor: Option<Predecessor>,
     pub(crate) content: Content,
-    /// The volumes that the map names; the first is this one.
+    /// The volumes that the map references, starting with this one.
     pub(crate) volumes: Vec<NamedVolume>,
     pub(crate) snapshots: Vec<Snapshot>,
     pub(crate) parent: Option<Parent>,
-    /// What the guest read first after the last open (rule 28). Of a fork at first that of its parent.
+    /// The data that the guest read first after the last open (rule 28). A fork starts with its parent's.
     pub(crate) boot: Option<Boot>,
-    /// The volumes that are committed together with this one (rule 30). Set: what else the root says is what it said
-    /// when it began to name the group.
+    /// The group that this volume is published with (rule 30). If set, the other fields are frozen as of joining.
     pub(crate) group: Option<GroupRef>,
     /// The memory image that belongs to exactly this cut (rule 34).
     pub(crate) suspend: Option<Image>,
-    /// How fast its clients may be.
+    /// I/O rate limits.
     pub(crate) limits: Limits,
 }
 
@@ -82,17 +81,17 @@ pub(crate) struct Content {
     pub(crate) cut_epoch: u64,
     pub(crate) cut_seq: u64,
     pub(crate) cut_time_ms: u64,
-    /// The map index; none while all that there is fits the tail.
+    /// The map index. `None` while all segments fit in the tail.
     pub(crate) map: Option<ObjectRef>,
     /// Segments newer than the map, oldest first.
     pub(crate) tail: Vec<TailSegment>,
 }
 
-/// A segment that the map does not name yet.
+/// A segment that has not been folded into the map yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct TailSegment {
     pub(crate) object: ObjectRef,
-    /// The cut that it came with.
+    /// The cut that added the segment.
     pub(crate) birth: u64,
     /// Pages of data that it holds.
     pub(crate) pages: u64,
@@ -121,15 +120,15 @@ pub(crate) struct Predecessor {
     pub(crate) cut_seq: u64,
 }
 
-/// A volume that the map names, and the keys that its objects were sealed with.
+/// A volume that the map references, with its data keys.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct NamedVolume {
     pub(crate) volume: [u8; 16],
     pub(crate) name: String,
-    /// In order of `from_epoch`. An object's key is one that began in the object's epoch, or the last that began before:
-    /// an owner may be given a new one within its epoch. Empty without a password.
+    /// Sorted by `from_epoch`, and empty if unencrypted. Keys can rotate within an epoch, so an object uses any key
+    /// added in its epoch or the last key before those.
     pub(crate) keys: Vec<DataKey>,
-    /// The cut since which the map does not name it any more: only snapshots and readers of earlier ones need it.
+    /// The first cut whose map no longer references this volume. Only snapshots and readers of earlier cuts need it.
     pub(crate) unnamed_from: Option<u64>,
 }
 
@@ -155,7 +154,7 @@ pub(crate) struct Parent {
     pub(crate) snapshot: Option<[u8; 16]>,
     pub(crate) cut_epoch: u64,
     pub(crate) cut_seq: u64,
-    /// By which a repeated request of the same fork finds out that it was made.
+    /// The fork's request id, which lets a retry recognize that the fork exists.
     pub(crate) request: [u8; 16],
 }
 
@@ -169,7 +168,7 @@ pub(crate) struct Boot {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct GroupRef {
     pub(crate) id: [u8; 16],
-    /// For people.
+    /// For display only.
     pub(crate) name: String,
 }
 
@@ -181,29 +180,30 @@ pub(crate) struct Image {
     pub(crate) hypervisor: String,
 }
 
-/// What a volume is, as it was read or written: with the object that says so, and its version.
+/// A root as last read or written, with the location and version of the object that holds it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Stored {
-    /// It names a group exactly if it lies in one.
+    /// `root.group` is set if and only if the root is stored in a group object.
     pub(crate) root: Root,
-    /// Of the object that it lies in.
+    /// The ETag of the containing object.
     pub(crate) etag: ETag,
     pub(crate) home: Home,
 }
 
-/// Where a root lies.
+/// Where a root is stored.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Home {
     /// In the volume's own object.
     Own,
-    /// The same, and that names this group, which is forming: it must be given up before anything is changed.
+    /// In the volume's own object, which points to a group that is still forming. That group must be aborted before any
+    /// change.
     Forming(Id),
-    /// In that of its group.
+    /// In the group's object.
     Group(Rc<StoredGroup>),
 }
 
 impl Stored {
-    /// What the volume's own object says.
+    /// Wraps a root read from the volume's own object.
     pub(crate) fn own(mut root: Root, etag: ETag) -> Self {
         let home = match root.group.take() {
             Some(group) => Home::Forming(Id(group.id)),
@@ -216,7 +216,7 @@ impl Stored {
         self.root.view(&self.etag)
     }
 
-    /// Segments that the volume's tail may have.
+    /// Maximum segments in this volume's tail.
     pub(crate) fn tail_max(&self) -> usize {
         match &self.home {
             Home::Own | Home::Forming(_) => TAIL_SEGMENTS_MAX,
@@ -224,7 +224,7 @@ impl Stored {
         }
     }
 
-    /// Both are the same version of the same object. A store may give two objects the same ETag.
+    /// Whether both come from the same version of the same object. Different objects may have equal ETags.
     pub(crate) fn is_version_of(&self, other: &Self) -> bool {
         let group = |stored: &Self| match &stored.home {
             Home::Own | Home::Forming(_) => None,
@@ -233,8 +233,8 @@ impl Stored {
         self.etag == other.etag && group(self) == group(other)
     }
 
-    /// And it says the same of the same volume. An object that names a group stays as it is while that is formed and
-    /// dissolved: it stands for what it says itself before, and for what the group said last behind that.
+    /// Like `is_version_of`, but also compares volume, epoch and nonce. A member's object is unchanged while its group
+    /// forms and dissolves, yet resolves to its own root before and to the group's last root after.
     pub(crate) fn is_same_as(&self, other: &Self) -> bool {
         let said = |it: &Self| (it.root.volume, it.root.epoch, it.root.nonce);
         self.is_version_of(other) && said(self) == said(other)
@@ -242,7 +242,7 @@ impl Stored {
 }
 
 impl Root {
-    /// Follows from what it says: one that counts stays of the format that older builds read (rule 31).
+    /// A standalone root keeps the format that older builds can read (rule 31).
     fn format(&self) -> u16 {
         match self.group {
             Some(_) => FORMAT_MEMBER,
@@ -299,7 +299,7 @@ impl Root {
         {
             return Err("its owner's host name is too long");
         }
-        // Or the next change of it could be longer than a root may be.
+        // Otherwise the next change could exceed the root's size limit.
         let parent = self.parent.iter().map(|parent| &parent.name);
         let mut texts = parent.chain(self.suspend.iter().map(|image| &image.hypervisor));
         if texts.any(|text| text.len() > TEXT_BYTES_MAX) {
@@ -309,13 +309,13 @@ impl Root {
             if volume.keys.is_empty() == keyed || volume.keys.len() > KEYS_MAX {
                 return Err("its keys do not match the keyring");
             }
-            // They become part of object keys.
+            // Volume names become part of object keys.
             VolumeName::parse(&volume.name).map_err(|_bad| "invalid volume name")?;
             if volume.unnamed_from.is_some_and(|cut| cut > COUNT_MAX) {
                 return Err("it released a volume at an invalid cut");
             }
         }
-        // For people, who may have to type it.
+        // Operators may have to type the group name.
         let named = self.group.as_ref();
         if named.is_some_and(|it| VolumeName::parse(&it.name).is_err()) {
             return Err("invalid group name");
@@ -328,11 +328,11 @@ impl Root {
         self.snapshots.iter().try_for_each(Snapshot::check)
     }
 
-    /// For one more snapshot that somebody asked for.
+    /// Whether another user snapshot fits.
     pub(crate) fn has_room(&self) -> bool {
         let snapshots = self.snapshots.iter();
         let of_people = snapshots.filter(|it| !is_of_fork(&it.name)).count();
-        // Nobody could read a root that lists more.
+        // A root with more snapshots would fail validation.
         of_people < SNAPSHOTS_MAX && self.snapshots.len() < LISTED_MAX
     }
 
@@ -366,7 +366,7 @@ impl Root {
         }
     }
 
-    /// As the first root of a volume that takes the place of a tombstone: epochs of a name never come again.
+    /// Adapts a new volume's first root to replace a tombstone, so that epochs never repeat under one name.
     pub(crate) fn over(mut self, tomb: &Self) -> Self {
         self.epoch = tomb.epoch + 1;
         self.content.cut_epoch = self.epoch;
@@ -374,7 +374,7 @@ impl Root {
         self
     }
 
-    /// What the root that takes its place says of it.
+    /// The summary of this root that its successor stores.
     pub(crate) fn as_predecessor(&self) -> Predecessor {
         Predecessor {
             epoch: self.epoch,
@@ -384,7 +384,7 @@ impl Root {
         }
     }
 
-    /// The owner, for a person.
+    /// Describes the owner for messages.
     pub(crate) fn owner_text(&self) -> String {
         match &self.owner {
             Some(owner) => format!("host `{}` (cache {})", owner.host, Id(owner.cache)),
@@ -399,7 +399,7 @@ impl Snapshot {
         if !whole || self.size_bytes.div_ceil(blockcache::PAGE_BYTES) > VOLUME_PAGES_MAX {
             return Err("the size of a snapshot is invalid");
         }
-        // Clients connect by it.
+        // Clients connect by this name.
         VolumeName::parse(&self.name).map_err(|_bad| "invalid snapshot name")?;
         self.content.check()
     }
@@ -438,7 +438,7 @@ impl TailSegment {
 
 impl RootOwner {
     pub(crate) fn new(owner: &Owner) -> Self {
-        // For people only: cut rather than refused.
+        // The host name is only for display, so truncate it instead of failing.
         let mut host = owner.host.clone();
         host.truncate(host.floor_char_boundary(HOST_BYTES_MAX));
         Self {

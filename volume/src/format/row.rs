@@ -8,7 +8,7 @@ use super::segment::SEGMENT_ENTRIES_MAX;
 use crate::crypto::keys::TAG_BYTES;
 
 pub(crate) const ROW_BYTES: usize = 40;
-/// In place of a segment number: the pages are zero.
+/// The reserved segment number for zero pages.
 pub(crate) const ZERO: u16 = u16::MAX;
 
 /// Appends a row. `segment` is the number of the extent's segment in the table that goes with it.
@@ -87,7 +87,7 @@ pub(crate) fn get(
     if spot.codec > CODEC_MAX || spot.stored == 0 || u64::from(spot.stored) > stored_max {
         return Err("a row's codec or stored length is invalid");
     }
-    // The cache has higher numbers for parts of frames.
+    // The cache reserves higher numbers for partial frames.
     let is_numbered = (spot.number as usize) < SEGMENT_ENTRIES_MAX;
     if !is_numbered || spot.offset.checked_add(spot.stored).is_none() {
         return Err("a row's frame lies outside of any segment");

@@ -11,9 +11,9 @@ use super::row::{self, ROW_BYTES};
 use crate::crypto::keys::{Secret, TAG_BYTES};
 use crate::{FrameContent, PlainFrame};
 
-/// Entries of one segment at most. A writer that has more makes another segment.
+/// Maximum entries per segment. A writer with more starts another segment.
 pub const SEGMENT_ENTRIES_MAX: usize = 1 << 17;
-/// Plain bytes of one segment at most.
+/// Maximum uncompressed bytes per segment.
 pub const SEGMENT_BYTES_MAX: u64 = 256 << 20;
 
 /// A segment ready for the store.
@@ -21,12 +21,12 @@ pub const SEGMENT_BYTES_MAX: u64 = 256 << 20;
 pub struct Sealed {
     pub body: Bytes,
     pub(crate) reference: ObjectRef,
-    /// What it holds, in order of address.
+    /// In address order.
     pub extents: Vec<Extent>,
 }
 
-/// Compresses and seals frames, in `room`, which is empty. They must be disjoint and within the bounds above: who breaks
-/// that is our own code.
+/// Compresses and encrypts frames into the empty buffer `room`. Panics if they overlap or exceed the limits above,
+/// which is a bug in the caller.
 pub(crate) fn seal(
     name: ObjectName,
     key: Option<&Secret>,
@@ -63,7 +63,7 @@ pub(crate) fn seal(
     }
 }
 
-/// Of the whole object, if nothing compresses.
+/// The object's size if nothing compresses.
 fn bytes_max(frames: &[PlainFrame]) -> usize {
     let data = frames.iter().map(|frame| match &frame.content {
         FrameContent::Data(data) => data.len() + TAG_BYTES,
@@ -92,7 +92,7 @@ fn place(sealer: &mut Sealer, name: ObjectName, frame: &PlainFrame) -> Extent {
         sealer.len() as u64 + pages.bytes() <= SEGMENT_BYTES_MAX,
         "too many bytes for one segment"
     );
-    // Zeros that were written cost no more than zeros that were trimmed.
+    // Store written zeros like trimmed pages, without a frame.
     if is_zero(data) {
         return Extent { pages, spot: None };
     }

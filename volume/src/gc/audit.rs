@@ -1,5 +1,5 @@
-//! An audit of a volume in the store: reads the whole map and compares it with the ledger, by which the collector
-//! deletes. For tests, and for whoever does not want to believe.
+//! Audits a stored volume by comparing its whole map with the ledger that drives garbage collection. Used for tests and
+//! independent verification.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,26 +14,25 @@ use crate::map::runs::Map;
 use crate::store::reader::Reader;
 use crate::{Volume, VolumeError};
 
-/// What an audit found.
 #[derive(Clone, Debug, Default)]
 pub struct Audit {
     /// Keys of all objects that the content needs, also those of other volumes.
     pub needed: BTreeSet<String>,
     /// Keys of the volume's own objects that are known to be dead.
     pub dead: BTreeSet<String>,
-    /// What the ledger says wrong.
+    /// Descriptions of errors in the ledger.
     pub mistakes: Vec<String>,
-    /// Bytes of the objects that the map names, what of them it names, and of dead ones. Without the tail.
+    /// Total size of the objects that the map references. This and the live and dead totals exclude the tail.
     pub named_bytes: u64,
     pub live_bytes: u64,
     pub dead_bytes: u64,
 }
 
-/// How often objects are named: pages of segments, bytes of parts.
+/// The referenced amount of each object: pages for segments, bytes for map parts.
 type Counted = BTreeMap<(Kind, ObjectName), u64>;
 
 impl<W: World> Volume<W> {
-    /// Reads the map to its last leaf.
+    /// Reads the entire map and checks the ledger against it.
     pub async fn audit(&self) -> Result<Audit, VolumeError> {
         let (reader, map, root) = {
             let state = self.inner.state.borrow();
@@ -53,7 +52,7 @@ impl<W: World> Volume<W> {
         let whole = tail.chain(index).chain(chunks);
         let whole = whole.map(|(kind, object)| (kind, object.name()));
         let boot = root.boot.as_ref().map(|boot| boot.object);
-        // A fork can do without that of its parent, which may be gone.
+        // A fork does not need its parent's boot object, which may have been deleted.
         let boot = boot.filter(|boot| boot.volume == root.volume);
         let whole = whole.chain(boot.map(|boot| (Kind::Boot, boot.name())));
         for (kind, object) in whole.chain(counted.keys().copied()) {

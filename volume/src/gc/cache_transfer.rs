@@ -1,7 +1,7 @@
-//! What the fill cache had of a segment that is repacked, it has of the new one.
+//! Keeps cached data warm when its segment is repacked.
 //!
-//! Frames are kept by (object, frame), so a repack would make cold whatever it moves: a guest that woke here and overwrites
-//! its disk at random would fetch all that it reads again and again. The bytes are at hand while they are moved.
+//! The fill cache is keyed by (object, frame), so repacked data would otherwise go cold, and a guest doing random
+//! overwrites would refetch its working set repeatedly. The repack already has the data in memory.
 
 use std::time::Duration;
 
@@ -13,17 +13,17 @@ use crate::{FrameContent, PlainFrame, Uploaded, Volume};
 
 /// How long the frames of one segment wait for room in the fill cache.
 const ROOM_WAIT_MAX: Duration = Duration::from_millis(200);
-/// One in so many reads of frames counts as a read of their nodes on the SSD.
+/// One in this many frame reads also marks its map nodes on the SSD as recently used.
 const RENEW_ONE_IN: u64 = 61;
 
 impl<W: World> Volume<W> {
-    /// Where its frames are kept. The first call counts.
+    /// Sets the cache for this volume's frames. Later calls have no effect.
     pub fn keep_frames_in(&self, cache: &Cache<W>) {
         self.inner.cache.get_or_init(|| cache.clone());
     }
 
-    /// A client reads these pages of a frame. From here on what is written of the map is kept on the SSD too: of a volume that is only
-    /// written, or all in the log, that would be for nobody.
+    /// Records a client read from a frame. After the first, newly written map nodes are also cached on the SSD. A
+    /// volume that is write-only or entirely in the log would never use them.
     pub fn note_read(&self, pages: PageRange) {
         self.inner.frame_reads.update(|count| count + 1);
         if self.inner.frame_reads.get() % RENEW_ONE_IN == 1
@@ -34,9 +34,9 @@ impl<W: World> Volume<W> {
         }
     }
 
-    /// Those of the new frames that have pages which are kept as `old` names them. Both are in order of address.
+    /// The new frames that overlap a cached extent in `old`. Both inputs are in address order.
     ///
-    /// Not pages of other volumes: what the forks of an image share would be kept once more for each that is flattened.
+    /// Ignores other volumes' extents, or each flattened fork would cache its own copy of the shared image.
     pub(crate) fn warm_among(&self, frames: &[PlainFrame], old: &[Extent]) -> Vec<PlainFrame> {
         let Some(cache) = self.inner.cache.get() else {
             return Vec::new();
@@ -72,7 +72,7 @@ impl<W: World> Volume<W> {
             Some((extents[found.ok()?].fill_key()?, bytes))
         });
         let (frames, mut patience) = (frames.collect::<Vec<_>>(), ROOM_WAIT_MAX);
-        // Who writes needs the room more.
+        // Client writes have priority for cache space.
         let gives_up = || cache.has_waiting_writers();
         cache.fill_within(&frames, &mut patience, gives_up).await;
     }

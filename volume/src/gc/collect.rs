@@ -1,13 +1,13 @@
-//! The collector: deletes what the map named once and nobody needs any more (rule 20). Only the owner does, and only
-//! once a publish or an open has proved that it is.
+//! The collector: deletes objects that are no longer referenced or needed (rule 20). Only the owner collects, and only
+//! after a publish or open has proved its ownership.
 //!
 //! ```text
 //! a root with dead objects is published -> list the pins -> delete what no snapshot of that root and no pin holds
 //! ```
 //!
-//! In this order: a fork whose pin is not in the list has not read a root that names what is deleted. Everything is
-//! decided by the root of before the list, also which snapshots hold: one that is dropped meanwhile may have been
-//! forked behind the list (`docs/internals/model.md`, mistakes `list-before-publish`, `snapshots-too-late`).
+//! This order ensures that a fork whose pin is not listed has not read a root that references a deleted object. All
+//! decisions use the root from before the listing, including its snapshots: a snapshot deleted since may have been
+//! forked after the listing (`docs/internals/model.md`, mistakes `list-before-publish`, `snapshots-too-late`).
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -26,10 +26,11 @@ use crate::{Hold, Now, Volume, VolumeError, is_of_fork};
 
 /// Deletes in flight.
 const DELETES_MAX: usize = 8;
-/// What was held is looked at again behind a publish so much later: nobody tells the owner that a fork or a reader is gone.
+/// Retained objects are rechecked on a publish after this interval, because the owner is not notified when a fork or
+/// reader goes away.
 const HELD_AGAIN: Duration = Duration::from_secs(6 * 3600);
 
-/// What a round of the collector found and did.
+/// The result of one collection round.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Collected {
     pub deleted_objects: u64,
@@ -37,30 +38,30 @@ pub struct Collected {
     /// Dead, and needed by a snapshot or a fork.
     pub held_objects: u64,
     pub held_bytes: u64,
-    /// Why nothing was deleted: a pin, by its key. The next round may know more.
+    /// The key of an unresolved pin that prevented all deletion. A later round may resolve it.
     pub blocked_by: Option<String>,
 }
 
-/// What is known of earlier rounds.
+/// State carried over from earlier rounds.
 #[derive(Debug, Default)]
 pub(crate) struct Round {
-    /// None: there was none that came to its end.
+    /// `None` until a round completes.
     left: Option<Left>,
-    /// When a pin held one up, if it was the last.
+    /// When the last round was blocked by a pin, if it was.
     pub(crate) blocked_at: Option<Instant>,
 }
 
-/// What a round has looked at, and not deleted: held, most likely.
+/// Dead objects that a round examined and kept, most likely for a snapshot or pin.
 #[derive(Debug)]
 struct Left {
     totals: Totals,
     at: Instant,
-    /// Those that people had made by then.
+    /// The user snapshots at that time.
     snapshots: Vec<[u8; 16]>,
 }
 
 impl Round {
-    /// What is dead and no reason for another round: as long as it is likely to be held still.
+    /// Totals of dead objects that are probably still retained, and so do not justify another round.
     pub(crate) fn left(&self, root: &Root, now: Instant) -> Totals {
         let is_listed = |id: &[u8; 16]| root.snapshots.iter().any(|it| it.id == *id);
         let left = self
@@ -75,12 +76,12 @@ impl Round {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Deletes {
     Really,
-    /// Only what it would be is told.
+    /// Dry run: only report what would be deleted.
     Not,
 }
 
 impl<W: World> Volume<W> {
-    /// One round. May be called at any time; may stop anywhere.
+    /// Runs one collection round. Safe to call or cancel at any time.
     pub async fn collect(
         &self,
         tidy: &MaintenanceConfig,
@@ -91,14 +92,15 @@ impl<W: World> Volume<W> {
         let Some((root, ledger)) = self.proved() else {
             return Ok(Collected::default());
         };
-        // As of that ledger: a publish during the round forgets them, and each would be deleted and counted once more.
+        // Capture the deleted ids together with the ledger. A concurrent publish clears them, and they would be deleted
+        // and counted twice.
         let gone: BTreeSet<ObjectId> = self.inner.state.borrow().gone.keys().copied().collect();
         let left = |dead: &[Dead]| -> Vec<Dead> {
             let left = dead.iter().filter(|dead| !gone.contains(&dead.id));
             left.copied().collect()
         };
-        // Of a fork all the same: where somebody died who made a fork of it, only this look gives up what that has pinned in the
-        // volumes above.
+        // A fork checks its pins even without dead objects. If a process died while forking it, only this check
+        // releases that process's pins on the ancestors.
         let is_fork = root.volumes.len() > 1;
         let dead = self.inner.state.borrow().dead();
         if !is_fork && dead.dead_objects == 0 {
@@ -135,7 +137,7 @@ impl<W: World> Volume<W> {
         };
         for (at, chunk) in ledger.chunks.iter().enumerate() {
             if chunk.totals.dead_objects > 0 {
-                // What a lost one lists stays for good.
+                // Objects listed in a lost chunk are never collected.
                 let table = known(load(&reader, chunk, ledger.next(at)).await)?;
                 let table = table.unwrap_or_default();
                 self.collect_from(left(&table.dead), &cuts, deletes, &mut collected)
@@ -148,7 +150,7 @@ impl<W: World> Volume<W> {
         Ok(collected)
     }
 
-    /// By the root and the totals of when it began: what has died since, it has not looked at.
+    /// Uses the root and totals from the start of the round, which did not examine objects that died later.
     fn end_round(&self, root: &Root, dead: Totals, collected: &Collected) {
         let of_people = root.snapshots.iter().filter(|it| !is_of_fork(&it.name));
         let totals = Totals {
@@ -163,7 +165,7 @@ impl<W: World> Volume<W> {
         });
     }
 
-    /// The root and the ledger by which this handle may delete.
+    /// The current root and ledger, if this handle has proved ownership and may delete.
     fn proved(&self) -> Option<(Root, std::rc::Rc<Ledger>)> {
         let state = self.inner.state.borrow();
         let Now {

@@ -1,17 +1,15 @@
-//! The ledger of a volume: which of its own objects the map names, how much of each, and which were named
-//! before and are not known to be gone. Pure. `docs/format/ledger.md`.
+//! A volume's ledger: how much of each of its own objects the map references, and which unreferenced objects await
+//! deletion. Pure. See `docs/format/ledger.md`.
 //!
-//! It is part of the map, so it is as old as the map, whatever dies. Nobody has to read a map to know what is
-//! garbage: folding and merging count what they name and what they leave out ([`Tally`]), and the publish that
-//! carries their work carries the sum.
+//! The ledger is part of the map, so the two stay consistent across crashes. Finding garbage needs no map scan: folds
+//! and merges count the references they add and drop ([`Tally`]), and the counts are published with their edits.
 //!
 //! ```text
-//! born ------> live: named by the map ------> dead: named by an earlier one ------> forgotten
-//!      publish        nothing is left of it          it was deleted in the store
+//! born --publish--> live --last reference dropped--> dead --deleted from the store--> forgotten
 //! ```
 //!
-//! An object has a **span**: the first and the last cut at which the volume's content named it. No snapshot and no
-//! fork outside of the span can need it (`docs/internals/model.md`).
+//! An object's **span** runs from the first to the last cut that referenced it. No snapshot or fork outside the span
+//! can need the object (`docs/internals/model.md`).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,44 +20,44 @@ use crate::format::container::{Kind, ObjectRef};
 use crate::format::extent::{Extent, ObjectName};
 use crate::format::root::TailSegment;
 
-/// Entries that lie in the map index itself, but for replaced chunks. More go to a chunk. Few in unit tests, which
-/// are to meet chunks.
+/// Maximum entries stored inline in the map index, excluding replaced chunks. More spill into chunks. Small in unit
+/// tests, to exercise chunks.
 pub(crate) const RECENT_MAX: usize = if cfg!(test) { 8 } else { 1024 };
-/// Entries of a chunk, from which it is split.
+/// A chunk with more entries is split.
 pub(crate) const CHUNK_ENTRIES_MAX: usize = if cfg!(test) { 16 } else { 64 << 10 };
-/// Chunks of one ledger: more objects than the largest volume has.
+/// Maximum chunks per ledger, more than the largest volume needs.
 pub(crate) const CHUNKS_MAX: usize = 4096;
-/// Pages, and cuts, count up by one; so a number beyond this is none.
+/// Page and cut counters increase by one, so a larger value indicates corruption.
 const COUNT_MAX: u64 = 1 << 62;
-/// No object has so many bytes or pages, and no chunk so many bytes or objects: within these no sum or share overflows.
+/// Upper bounds on per-object and per-chunk counts, so that sums and ratios cannot overflow.
 const OF_OBJECT_MAX: u64 = 1 << 32;
 const OF_CHUNK_MAX: u64 = 1 << 50;
 
 pub(crate) type ObjectId = [u8; 16];
 
-/// One of the volume's own objects that its map names.
+/// One of the volume's own objects that its map references.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Entry {
     pub(crate) id: ObjectId,
     pub(crate) kind: Kind,
     pub(crate) epoch: u64,
-    /// Of the whole object.
+    /// Size of the whole object.
     pub(crate) bytes: u64,
-    /// The first cut whose content named it.
+    /// The first cut that referenced the object.
     pub(crate) birth: u64,
-    /// What it holds, and how much of it the map names: pages of a segment, bytes of a part.
+    /// Total content, of which `live` is referenced. In pages for a segment, in bytes for a map part.
     pub(crate) whole: u64,
     pub(crate) live: u64,
 }
 
-/// One of the volume's own objects that an earlier map named.
+/// One of the volume's own objects that only earlier maps reference.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Dead {
     pub(crate) id: ObjectId,
     pub(crate) kind: Kind,
     pub(crate) epoch: u64,
     pub(crate) bytes: u64,
-    /// Its span: the first and the last cut whose content named it. Never too short.
+    /// The span `birth..=last` includes every cut that referenced the object, and may be wider.
     pub(crate) birth: u64,
     pub(crate) last: u64,
 }
@@ -69,7 +67,7 @@ pub(crate) struct Dead {
 pub(crate) struct Chunk {
     pub(crate) first: ObjectId,
     pub(crate) object: ObjectRef,
-    /// The cut whose content named it first.
+    /// The first cut that referenced the chunk.
     pub(crate) birth: u64,
     pub(crate) totals: Totals,
 }
@@ -77,16 +75,16 @@ pub(crate) struct Chunk {
 /// The part of the ledger in the map index.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Ledger {
-    /// By `first`, the lowest of which is zero.
+    /// Sorted by `first`, starting at zero.
     pub(crate) chunks: Vec<Chunk>,
     /// Not in a chunk yet.
     pub(crate) recent: Table,
-    /// Something that an earlier map named is in none of the lists: that map could not be read when the volume was
-    /// restored over it. Then what is unnamed here may be named there, and nobody may sweep.
+    /// The ledger omits objects of an earlier map, for example one that was unreadable during a restore. That map may
+    /// reference unlisted objects, so sweeping is forbidden.
     pub(crate) has_gaps: bool,
 }
 
-/// Entries by id, each id in one of the lists, once.
+/// Entries sorted by id. Each id appears once, in one of the lists.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Table {
     pub(crate) live: Vec<Entry>,
@@ -96,25 +94,25 @@ pub(crate) struct Table {
 /// Bytes in the store.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Totals {
-    /// Of objects that the map names.
+    /// Total size of the objects that the map references.
     pub named_bytes: u64,
-    /// The part of them that it names.
+    /// The referenced portion of `named_bytes`.
     pub live_bytes: u64,
-    /// Of objects that an earlier map named.
+    /// Total size of the objects that only earlier maps reference.
     pub dead_bytes: u64,
     pub dead_objects: u64,
 }
 
-/// What one change of the map does.
+/// The effect of one map edit on the ledger.
 #[derive(Clone, Debug)]
 pub(crate) struct Tally {
-    /// Objects that are new in the map. Their `birth` is 0 if it is the publish that carries the change.
+    /// Objects new to the map. A `birth` of 0 stands for the cut that publishes the edit.
     pub(crate) born: Vec<Entry>,
-    /// Of all others: how much more of them is named.
+    /// Reference count changes for all other objects.
     pub(crate) counts: Counts,
 }
 
-/// Differences, by object. Objects of other volumes are not counted: they are not ours to delete.
+/// Reference count deltas by object. Ignores other volumes' objects, which this volume must not delete.
 #[derive(Clone, Debug)]
 pub(crate) struct Counts {
     volume: Id,
@@ -122,7 +120,6 @@ pub(crate) struct Counts {
 }
 
 impl Tally {
-    /// Of a volume's map that nothing has happened to yet.
     pub(crate) fn new(volume: Id) -> Self {
         Self {
             born: Vec::new(),
@@ -130,7 +127,7 @@ impl Tally {
         }
     }
 
-    /// Segments of the tail that the map takes in, counted by what it names of them.
+    /// Records tail segments that are folded into the map, with their referenced page counts.
     pub(crate) fn takes_in(&mut self, segments: &[TailSegment]) {
         for segment in segments {
             let object = &segment.object;
@@ -144,7 +141,7 @@ impl Tally {
                 epoch: object.epoch,
                 bytes: object.bytes,
                 birth: segment.birth,
-                // A root may say more, and no reader would take the ledger with that.
+                // A root allows larger counts than ledger validation does.
                 whole: segment.pages.min(OF_OBJECT_MAX),
                 live: u64::try_from(live).unwrap_or(0),
             });
@@ -166,7 +163,7 @@ impl Counts {
         }
     }
 
-    /// One more mention of these pages, or (`sign` -1) one less.
+    /// Adds (`sign` 1) or removes (`sign` -1) a reference to the extent's pages.
     pub(crate) fn extent(&mut self, extent: &Extent, sign: i64) {
         if let Some(spot) = &extent.spot {
             let pages = i64::try_from(extent.pages.pages()).unwrap_or(i64::MAX);
@@ -178,7 +175,7 @@ impl Counts {
         for (id, more) in &other.by_id {
             *self.by_id.entry(*id).or_default() += more;
         }
-        // A merge of a large map has read all of it, and changed what it names of few objects.
+        // Merging a large map visits every object but changes few counts.
         self.by_id.retain(|_, more| *more != 0);
     }
 
@@ -197,7 +194,7 @@ impl Entry {
         share(self.bytes, self.live, self.whole)
     }
 
-    /// The map that comes after `last` does not name it.
+    /// `last` is the last cut that references the object.
     pub(crate) fn into_dead(self, last: u64) -> Dead {
         Dead {
             id: self.id,
@@ -211,7 +208,7 @@ impl Entry {
 }
 
 impl Dead {
-    /// An object that only the index or the root named, and that they do not name any more.
+    /// An entry for an object that was referenced only by the map index or the root.
     pub(crate) fn of(kind: Kind, object: &ObjectRef, birth: u64, last: u64) -> Self {
         Self {
             id: object.id,
@@ -223,14 +220,14 @@ impl Dead {
         }
     }
 
-    /// Whether one of the cuts (in order) lies in the span, so that what holds it may need the object.
+    /// Whether any of `cuts` is in the span, so that a snapshot or pin may need the object.
     pub(crate) fn is_held(&self, cuts: &BTreeSet<u64>) -> bool {
         self.birth <= self.last && cuts.range(self.birth..=self.last).next().is_some()
     }
 }
 
 impl Totals {
-    /// Bytes of objects that the map names, and of which it names not all.
+    /// Unreferenced bytes in partly live objects.
     pub(crate) fn waste_bytes(&self) -> u64 {
         self.named_bytes.saturating_sub(self.live_bytes)
     }
@@ -304,8 +301,8 @@ impl Table {
         Ok(())
     }
 
-    /// Takes in what is new, and counts. What nothing is left of is dead, named last at `last`. Returns how many
-    /// counts made no sense: those objects stay as they are, and are never collected.
+    /// Adds new entries and applies count deltas. Entries that reach zero become dead, with spans ending at `last`.
+    /// Returns the number of inconsistent deltas, whose objects stay unchanged and are never collected.
     pub(crate) fn apply(
         &mut self,
         news: Self,
@@ -336,7 +333,7 @@ impl Table {
         wrong
     }
 
-    /// In two, by id, if there are too many for one chunk.
+    /// Halves the table by id until no part exceeds `entries_max`.
     pub(crate) fn split(self, entries_max: usize) -> Vec<(ObjectId, Self)> {
         let mut whole = vec![([0; 16], self)];
         while let Some(at) = whole.iter().position(|(_, it)| it.len() > entries_max) {
@@ -357,7 +354,7 @@ impl Table {
         whole
     }
 
-    /// What of it has ids from `first` on, up to `next`; the rest stays.
+    /// Removes and returns the entries with ids in `first..next`.
     pub(crate) fn take_range(&mut self, first: &ObjectId, next: Option<&ObjectId>) -> Self {
         let inside = |id: &ObjectId| id >= first && next.is_none_or(|next| id < next);
         Self {
@@ -394,7 +391,7 @@ impl Ledger {
         self.recent.check()
     }
 
-    /// Of all that the ledger has. Segments of the tail are not in it.
+    /// Totals for the whole ledger, which excludes tail segments.
     pub(crate) fn totals(&self) -> Totals {
         let mut totals = self.recent.totals();
         for chunk in &self.chunks {
@@ -409,7 +406,7 @@ impl Ledger {
     }
 }
 
-/// What the publish that carries some edits has to write down.
+/// The ledger updates to publish with a set of map edits.
 #[derive(Clone, Debug)]
 pub(crate) struct News {
     pub(crate) table: Table,
@@ -417,7 +414,7 @@ pub(crate) struct News {
 }
 
 impl News {
-    /// Of all tallies in order, in the publish of `cut`.
+    /// Combines the tallies, in order, for the publish of `cut`.
     pub(crate) fn new(volume: Id, tallies: &[Tally], cut: u64) -> Self {
         let mut table = Table::default();
         let mut counts = Counts::new(volume);

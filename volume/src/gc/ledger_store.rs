@@ -1,5 +1,5 @@
-//! Keeping the ledger (`ledger.rs`) in the store: what is new lies in the map index, and goes to chunks where it
-//! is much, or where it counts what a chunk has. Chunks are objects like all others: written anew, never changed.
+//! Stores the ledger (`ledger.rs`). New entries live in the map index until there are enough to spill into chunks.
+//! Chunks are immutable objects, so changing a count in one writes a replacement.
 
 use std::collections::BTreeSet;
 
@@ -11,26 +11,26 @@ use crate::format::container::Kind;
 use crate::map::writer::Maker;
 use crate::store::reader::Reader;
 
-/// A ledger as the next root will name it.
+/// The updated ledger for the next root.
 #[derive(Debug)]
 pub(crate) struct Kept {
     pub(crate) ledger: Ledger,
-    /// Which of those that are known to be gone it does not list any more.
+    /// Deleted objects that this update dropped from the ledger.
     pub(crate) forgotten: Vec<ObjectId>,
 }
 
-/// What the next version of a ledger is made of.
+/// The inputs of a ledger update.
 #[derive(Debug)]
 pub(crate) struct Change<'a> {
     pub(crate) news: News,
-    /// The cut of the root that the change is made on, and of the one that it makes.
+    /// The cut of the base root. `cut` is that of the new root.
     pub(crate) last: u64,
     pub(crate) cut: u64,
     /// Objects that were deleted in the store.
     pub(crate) gone: &'a BTreeSet<ObjectId>,
 }
 
-/// Writes what is new; uploads chunks where that is needed.
+/// Applies a change to the ledger, uploading chunks as needed.
 pub(crate) async fn keep<W: World>(
     reader: &Reader<W>,
     maker: &Maker<W>,
@@ -72,7 +72,7 @@ pub(crate) async fn keep<W: World>(
             books.chunks.push(*chunk);
             continue;
         }
-        // A chunk that is lost must not keep the volume from being published. What it listed stays for good.
+        // A lost chunk must not block publishing. Its objects are never collected.
         let mut table = known(load(reader, chunk, next).await)?.unwrap_or_else(|lost| {
             has_gaps = true;
             tracing::error!(export = maker.name, error = %lost, "part of the ledger is lost: volume data is intact, but the objects it listed will never be garbage collected; to reclaim the space, copy the volume into a new one (docs/runbooks/bill-too-high.md)");
@@ -90,12 +90,12 @@ pub(crate) async fn keep<W: World>(
     Ok(books.kept(has_gaps))
 }
 
-/// The next version in the making.
+/// Builds the next version of the ledger.
 #[derive(Debug)]
 struct Books<'a> {
     recent: Table,
     chunks: Vec<Chunk>,
-    /// Chunks that are not part of it any more.
+    /// Chunks that this update supersedes.
     replaced: Vec<Dead>,
     forgotten: Vec<ObjectId>,
     last: u64,
@@ -104,7 +104,7 @@ struct Books<'a> {
 }
 
 impl Books<'_> {
-    /// Returns the counts of what lies in chunks.
+    /// Applies the updates to the inline table and returns the deltas that belong to chunks.
     fn take_in<W: World>(
         &mut self,
         maker: &Maker<W>,
@@ -166,7 +166,7 @@ impl Books<'_> {
     }
 }
 
-/// All that a ledger lists. Tens of bytes for each object of the volume.
+/// Loads the whole ledger, which takes tens of bytes per object.
 pub(crate) async fn load_all<W: World>(
     reader: &Reader<W>,
     ledger: &Ledger,
@@ -180,7 +180,7 @@ pub(crate) async fn load_all<W: World>(
     Ok(all)
 }
 
-/// A ledger that begins with all this.
+/// Creates a ledger from `table`.
 pub(crate) async fn begin<W: World>(
     reader: &Reader<W>,
     maker: &Maker<W>,
@@ -202,7 +202,7 @@ pub(crate) async fn begin<W: World>(
     Ok(keep(reader, maker, &empty, change).await?.ledger)
 }
 
-/// Tells a chunk that is lost from one that cannot be read right now.
+/// Separates a permanently lost chunk (inner error) from other read failures (outer error).
 pub(crate) fn known(
     loaded: Result<Table, VolumeError>,
 ) -> Result<Result<Table, VolumeError>, VolumeError> {
@@ -213,7 +213,7 @@ pub(crate) fn known(
     }
 }
 
-/// One chunk.
+/// Loads one chunk.
 pub(crate) async fn load<W: World>(
     reader: &Reader<W>,
     chunk: &Chunk,
@@ -241,7 +241,7 @@ fn dead_ids(table: &Table, gone: &BTreeSet<ObjectId>) -> Vec<ObjectId> {
     dead.filter(|id| gone.contains(id)).collect()
 }
 
-/// A count that makes no sense is a mistake of ours: what it is about stays for good, and nothing is lost.
+/// Reports inconsistent counts, which indicate a bug. The affected objects leak, but no data is lost.
 fn report<W: World>(maker: &Maker<W>, wrong: usize) {
     debug_assert_eq!(
         wrong, 0,

@@ -1,7 +1,6 @@
-//! Keeping a volume in the store in order, beside whatever else it does: the map short, and space given back.
+//! Background maintenance of a stored volume: compacts the map and reclaims space.
 //!
-//! Each pass is worth its requests: nothing is listed or moved for less than what is set here, and an idle volume
-//! asks for nothing.
+//! Work starts only above thresholds that justify its store requests. An idle volume sends none.
 
 use std::time::Duration;
 
@@ -15,34 +14,35 @@ use crate::map::compact::{CompactionThresholds, Hidden};
 use crate::map::runs::LEVEL_RUNS_MAX;
 use crate::{Volume, VolumeError};
 
-/// From when on it is worth doing something. Shares are of the bytes that are live: a share of 8 is an eighth.
+/// Maintenance thresholds. A share is a divisor of the live bytes: 8 means one eighth.
 ///
-/// What is stored over what is live is at most 1 + 1/`waste_share` + 1/`hidden_share` + 1/`dead_share`, and the
-/// tail, between passes that keep up. Less waste costs more moves (docs/reference/performance.md).
+/// While maintenance keeps up, space amplification is at most 1 + 1/`waste_share` + 1/`hidden_share` + 1/`dead_share`,
+/// plus the tail. Less waste costs more copying (docs/reference/performance.md).
 #[derive(Clone, Copy, Debug)]
 pub struct MaintenanceConfig {
-    /// Segments that are partly dead are repacked from this waste on, and from this many bytes.
+    /// Partly dead segments are repacked when waste exceeds both this share and `waste_bytes`.
     pub waste_share: u64,
     pub waste_bytes: u64,
-    /// Segments that the root names one by one, from which they are folded into a run of the map.
+    /// The tail length at which its segments are folded into a run of the map.
     pub tail_segments: usize,
-    /// The map is brought into one run if what lies above the oldest may hide this share of what is live, and so many bytes:
-    /// what is hidden is not counted before. Or so many for each entry of the oldest run, as most of them are written again.
+    /// The map is merged into one run when newer runs may shadow this share and `hidden_bytes`; shadowed data counts as
+    /// live until then. Shadowing `hidden_bytes_per_entry` per entry of the oldest run also suffices, as the merge
+    /// rewrites most entries.
     pub hidden_share: u64,
     pub hidden_bytes: u64,
     pub hidden_bytes_per_entry: u64,
-    /// Dead objects are deleted from this share on that is new since the last round, and from so many bytes; or from
-    /// so many objects.
+    /// Collection runs when the garbage since the last round exceeds both this share and `dead_bytes`, or exceeds
+    /// `dead_objects`.
     pub dead_share: u64,
     pub dead_bytes: u64,
     pub dead_objects: u64,
-    /// After a round that a pin held up.
+    /// Delay after a round that was blocked by a pin.
     pub blocked_wait: Duration,
-    /// A pin whose child does not come is taken for that of a process that died. Nothing depends on it but that
-    /// process, whose fork then fails.
+    /// A pin whose fork has not appeared after this long counts as abandoned. If its process is only slow, the sole
+    /// effect is that the fork fails.
     pub childless_wait: Duration,
-    /// A volume that is made of parts of more other volumes than this copies the smallest parts, until it is half as
-    /// many: each of them is kept from being deleted, and costs a fork a request.
+    /// A volume that references more volumes than this copies the data of the smallest contributors until half as many
+    /// remain. Each referenced volume cannot be deleted and adds a request to every fork.
     pub chain_max: usize,
 }
 
@@ -66,7 +66,7 @@ impl Default for MaintenanceConfig {
 }
 
 impl MaintenanceConfig {
-    /// Whatever can be gained, for an operator who asks for it.
+    /// Thresholds that reclaim as much as possible, for an operator-requested run.
     pub fn thorough(self) -> Self {
         Self {
             waste_share: self.waste_share.max(20),
@@ -100,12 +100,12 @@ impl MaintenanceConfig {
         self.is_waste(totals.waste_bytes(), totals)
     }
 
-    /// So many bytes of waste are worth a pass.
+    /// Whether `waste_bytes` justifies a repack.
     pub(crate) fn is_waste(&self, waste_bytes: u64, totals: &Totals) -> bool {
         waste_bytes > self.waste_bytes.max(totals.live_bytes / self.waste_share)
     }
 
-    /// `before`: what was dead after the last round, and stayed.
+    /// `before` is the garbage that the last round had to keep.
     pub(crate) fn is_worth_a_round(&self, totals: &Totals, before: &Totals) -> bool {
         let bytes = totals.dead_bytes.saturating_sub(before.dead_bytes);
         let objects = totals.dead_objects.saturating_sub(before.dead_objects);
@@ -114,19 +114,19 @@ impl MaintenanceConfig {
     }
 }
 
-/// What one pass did.
+/// The result of one maintenance pass.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MaintenanceReport {
     pub repacked: Repacked,
     pub flattened: Flattened,
     pub collected: Collected,
-    /// The next publish uncovers space that was hidden, and may be worth another pass.
+    /// The next publish exposes shadowed data as garbage, which may justify another pass.
     pub uncovers: bool,
 }
 
 impl<W: World> Volume<W> {
-    /// One pass over everything that is worth it. To be called after each publish, in a task of its own; a later
-    /// publish carries what it did to the map. Does nothing while another call does.
+    /// Runs one maintenance pass, unless one is already running. Call it in its own task after each publish. A later
+    /// publish commits its map edits.
     pub async fn tidy(&self, tidy: &MaintenanceConfig) -> Result<MaintenanceReport, VolumeError> {
         match self.inner.tidying.try_acquire() {
             Ok(_turn) => Box::pin(self.pass(tidy)).await,
@@ -134,7 +134,7 @@ impl<W: World> Volume<W> {
         }
     }
 
-    /// The same, once no other call is under way.
+    /// Like [`Self::tidy`], but waits for a running pass to finish first.
     pub async fn tidy_in_turn(
         &self,
         tidy: &MaintenanceConfig,
@@ -144,7 +144,7 @@ impl<W: World> Volume<W> {
         Box::pin(self.pass(tidy)).await
     }
 
-    /// What cannot be repacked, for an object is damaged, does not keep the rest from being collected.
+    /// Collection still runs if repacking fails, for example on a damaged object.
     async fn pass(&self, tidy: &MaintenanceConfig) -> Result<MaintenanceReport, VolumeError> {
         let (repacked, uncovers) = match self.compact_beyond(tidy.patience()).await {
             Ok(uncovers) => (Box::pin(self.repack(tidy)).await, uncovers),
@@ -165,7 +165,7 @@ impl<W: World> Volume<W> {
         })
     }
 
-    /// Reads all pins anew in the next round: forks may have been deleted, or flattened.
+    /// Makes the next round reread all pins, because forks may have been deleted or flattened.
     pub fn forget_pins(&self) {
         self.inner.pins.forget();
     }

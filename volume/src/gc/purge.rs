@@ -1,16 +1,16 @@
-//! Purging: a volume's objects go, its root stays as a tombstone (rule 20).
+//! Purging deletes a volume's objects and leaves its root as a tombstone (rule 20).
 //!
 //! ```text
-//! root becomes `Deleted` by compare-and-swap -> no pins? -> its objects go -> its own pins in other folders go
+//! swap the root to `Deleted` -> no pins? -> delete its objects -> delete its pins on other volumes
 //! ```
 //!
-//! From the swap on nobody makes a fork of it, for whoever does reads the root behind the pin. So the pins that are
-//! listed afterwards are all that there will ever be: each is of a fork that lives, of one that will not come (its
-//! child is burned at once), or of a reader. While there is one, everything stays.
+//! No fork can start after the swap, because forking reads the root after writing the pin. A later listing therefore
+//! has all relevant pins. Each belongs to a live fork, an unfinished fork (which is tombstoned at once) or a reader.
+//! Nothing is deleted while a pin remains.
 //!
-//! A name comes again by a compare-and-swap of its tombstone, once that holds nothing: the root is never absent
-//! again, so a create that was on its way for longer finds no room. The epoch goes on, and only objects of epochs up
-//! to the tombstone's are deleted: whoever purges late does not touch what the name's next volume has.
+//! A name is reused by a compare-and-swap of its emptied tombstone. The root is never absent again, so a delayed create
+//! fails. Epochs keep increasing and a purge deletes only objects up to the tombstone's epoch, so a delayed purge
+//! cannot harm the next volume of that name.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -31,25 +31,25 @@ use crate::store::root_swap::Swapped;
 
 const PAGE: usize = 1000;
 const DELETES_MAX: usize = 8;
-/// Looks at the pins: a child that does not come is burned by the first, its pin goes by the next.
+/// Maximum scans of the pins. One scan tombstones an unfinished fork, and the next deletes its pin.
 const LOOKS_MAX: usize = 4;
-/// Volumes that one purge looks at, up the tree of forks.
+/// Maximum volumes that one purge visits while walking up the fork tree.
 const VOLUMES_MAX: usize = 1000;
 
-/// What a purge found and did, of one volume.
+/// The result of purging one volume.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Purged {
     pub name: String,
     pub deleted_objects: u64,
     pub deleted_bytes: u64,
-    /// Who needs what it holds, for people: then nothing was deleted.
+    /// Describes the forks or readers that still need the data. If set, nothing was deleted.
     pub held_by: Option<String>,
 }
 
 impl<W: World> Bucket<W> {
-    /// Makes a tombstone of a detached volume: nobody opens or forks it from now on. Refused while it is open
-    /// anywhere, of a member of a group, and if another volume has the name: whoever was slow does not delete what came
-    /// next. May be repeated. A fork of a group that was never formed is given up by this.
+    /// Tombstones a detached volume, so that it can no longer be opened or forked. Fails if the volume is open or in a
+    /// group, or if the name now belongs to another volume, which guards against delayed requests. Idempotent. Also
+    /// aborts a group fork that never finished forming.
     pub async fn entomb(&self, name: &str, volume: Id) -> Result<(), VolumeError> {
         let name = VolumeName::parse(name)?;
         let base = self.read_root(&name).await?;
@@ -78,7 +78,7 @@ impl<W: World> Bucket<W> {
         }
     }
 
-    /// What takes the place of a root for good.
+    /// The tombstone that replaces `root`.
     fn tombstone(&self, root: &Root) -> Root {
         let mut tomb = Root {
             owner: None,
@@ -87,22 +87,22 @@ impl<W: World> Bucket<W> {
             boot: None,
             ..self.after(root)
         };
-        // Whoever reads the root does not look for what will be gone.
+        // Keep readers of the root from following references to deleted objects.
         (tomb.content.map, tomb.content.tail) = (None, Vec::new());
         tomb
     }
 
-    /// Burns a member of a fork of a group, which nobody has opened: its group is given up first, or it could be formed
-    /// still, and its members need what is not held any more (`docs/internals/model.md`, mistake `burns-undissolved`). Nothing is
-    /// done if it was formed meanwhile.
+    /// Tombstones a pending member of a group fork. The group is aborted first, or it could still form with members
+    /// whose data is no longer pinned (`docs/internals/model.md`, mistake `burns-undissolved`). Does nothing if the
+    /// group has formed meanwhile.
     pub(crate) async fn abandon(
         &self,
         name: &VolumeName,
         pending: &Stored,
     ) -> Result<(), VolumeError> {
         let mut root = self.tombstone(&pending.root);
-        // No fork of it was made, and nobody reads it: so it needs nothing of others, and whoever finds a pin that is left, should
-        // this process end here, may delete it.
+        // The member has no forks or readers, so it needs no ancestors. If this process dies here, any other may delete
+        // the leftover pins.
         root.volumes.truncate(1);
         match Box::pin(self.swap(name, pending, root)).await? {
             Swapped::Landed(_) => self.unpin(&pending.root).await,
@@ -110,8 +110,8 @@ impl<W: World> Bucket<W> {
         }
     }
 
-    /// Deletes what a tombstone holds, and then what those hold that were kept for it alone. `tell` hears of each
-    /// object. May be repeated, and may stop anywhere.
+    /// Deletes a tombstoned volume's objects, then those of deleted ancestors that only it needed. Reports progress to
+    /// `tell` for each object. Safe to retry or cancel.
     pub async fn bury(
         &self,
         name: &str,
@@ -137,14 +137,14 @@ impl<W: World> Bucket<W> {
                     next.push_back(VolumeName::parse(&named.name)?);
                 }
             }
-            // One that was held may not be any more.
+            // A volume that was pinned on an earlier visit may be free now.
             all.retain(|before: &Purged| before.name != purged.name);
             all.push(purged);
         }
         Ok(all)
     }
 
-    /// The tombstone under a name that is wanted for another volume. An error if anybody needs what it holds.
+    /// Empties and returns the tombstone of a name that is to be reused. Fails if its data is still needed.
     pub(crate) async fn vacant(&self, name: &VolumeName) -> Result<Stored, VolumeError> {
         let stored = self.read_root(name).await?;
         let tomb = stored.filter(|stored| stored.root.state == State::Deleted);
@@ -159,8 +159,8 @@ impl<W: World> Bucket<W> {
         }
     }
 
-    /// Puts another volume's first root in the place of a tombstone. Whoever makes a fork finds it made also if it
-    /// was opened since its own answer was lost; who creates a volume to own it must not take that for its own.
+    /// Replaces a tombstone with a new volume's first root. If the response was lost and the volume has been opened
+    /// since, a fork still succeeds, but a create fails because the caller is not the owner.
     pub(crate) async fn reuse(
         &self,
         name: &VolumeName,
@@ -222,14 +222,14 @@ impl<W: World> Bucket<W> {
         Ok(purged)
     }
 
-    /// Who needs what the tombstone holds, as a text. Forks that do not come are given up at once.
+    /// Describes the forks or readers that need the tombstoned volume's data. Aborts unfinished forks immediately.
     async fn holders(&self, name: &VolumeName, root: &Root) -> Result<Option<String>, VolumeError> {
         let (book, volume) = (PinCache::default(), Id(root.volume));
         let mut held = Held::default();
         for _ in 0..LOOKS_MAX {
             let looked = self.held(name, volume, &book, Some(Cleans::Purged));
             let looked = Box::pin(looked).await?;
-            // What a look before this one read is in the book, and has no name there.
+            // Keep the fork names from earlier scans, because the pin cache does not store them.
             let mut forks = std::mem::take(&mut held.forks);
             held = looked;
             held.forks.append(&mut forks);
@@ -248,7 +248,7 @@ impl<W: World> Bucket<W> {
         }))
     }
 
-    /// Nothing of the volume is left that could name anything.
+    /// Deletes the volume's pins on its ancestors. None of its objects may remain to reference them.
     async fn unpin(&self, root: &Root) -> Result<(), VolumeError> {
         let pin = Pin {
             child: root.volume,
@@ -263,7 +263,7 @@ impl<W: World> Bucket<W> {
         Ok(())
     }
 
-    /// The same volume, one change later.
+    /// The successor of `root`, with the next epoch and a new nonce.
     pub(crate) fn after(&self, root: &Root) -> Root {
         Root {
             predecessor: Some(root.as_predecessor()),

@@ -1,15 +1,14 @@
-//! Repacking: what is left of segments that are mostly dead moves into new ones, so that their space comes back.
+//! Repacking reclaims space by copying the live data of mostly dead segments into new segments.
 //!
 //! ```text
-//! ledger -> victims: the emptiest segments        bounded by the pages that are left of them
-//!        -> scan: what the runs still name of them, in order of address
-//!        -> a few victims at a time: one GET each, their pages into new segments, in order of address
-//!        -> one merge of all runs, with the moved extents on top
+//! ledger -> choose victims: the emptiest segments, up to a limit on live pages
+//!        -> scan the runs for the victims' live extents, in address order
+//!        -> per batch of victims: one GET each, then write new segments in address order
+//!        -> merge all runs, with the moved extents on top
 //! ```
 //!
-//! The merge is an edit of the map like any other: the next publish carries it, and the victims are dead from that
-//! root on. Nothing here changes what a page holds, so it does not matter what is written meanwhile: that lies in the
-//! tail, or in a run that is folded on top.
+//! The merge is an ordinary map edit: the next publish commits it, and the victims are dead from that root on. Page
+//! contents never change, and concurrent writes take precedence because they are in the tail or a newer run.
 //!
 //! Choosing the emptiest first is greedy cleaning (Rosenblum, Ousterhout: "The design and implementation of a
 //! log-structured file system", 1992).
@@ -37,61 +36,62 @@ use crate::map::writer::Zeros;
 use crate::store::reader::{FramePart, Reader};
 use crate::{FrameContent, Hold, PlainFrame, Volume, VolumeError};
 
-/// A segment of which more than this is live, in percent, is never a victim.
+/// Segments with a higher live percentage are never repacked.
 const LIVE_PERCENT_MAX: u64 = 90;
-/// A part of the map of which less than this is live, in percent, is written anew.
+/// Map parts with at most this live percentage are rewritten.
 const PART_PERCENT_MAX: u64 = 50;
-/// Pages that one pass moves at most: 512 MiB. Bounds its memory (about 100 bytes for each extent), and how long folds wait. Few in
-/// unit tests, which are to need several.
+/// Page limit per pass (512 MiB). Bounds memory (about 100 bytes per extent) and how long folds wait. Small in unit
+/// tests, to force several passes.
 pub(crate) const PAGES_MAX: u64 = if cfg!(test) { 64 } else { 128 << 10 };
-/// And this share of what is live: until the victims are deleted, it is in the store twice.
+/// Also limits a pass to 1/`MOVED_SHARE` of the live bytes, because moved data is stored twice until the victims are
+/// deleted.
 const MOVED_SHARE: u64 = 12;
-/// Stored bytes of what is moved in memory at a time.
+/// Maximum stored bytes fetched into memory per batch.
 const GROUP_BYTES_MAX: u64 = 16 << 20;
 /// Segments that are read at a time.
 const READS_MAX: usize = 4;
 /// Pages of one new segment.
 const SEGMENT_PAGES: u64 = if cfg!(test) { 16 } else { 25 * FRAME_PAGES_MAX };
 
-/// What a pass did.
+/// The result of one repack pass.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Repacked {
     pub victims: u64,
     pub victim_bytes: u64,
     pub moved_bytes: u64,
-    /// There was too much for one pass: what is left is worth another as soon as this one is published.
+    /// Enough waste remains for another pass once this one is published.
     pub goes_on: bool,
 }
 
-/// What lies elsewhere now.
+/// Data that was copied into new segments.
 #[derive(Debug, Default)]
 pub(crate) struct Moved {
     /// In order of address.
     pub(crate) extents: Vec<Extent>,
-    /// Which hold them.
+    /// The new segments.
     pub(crate) uploads: Vec<TailSegment>,
-    /// Why it is not all.
+    /// The error that left some data uncopied, if any.
     pub(crate) failure: Option<VolumeError>,
 }
 
-/// What is to be written anew.
+/// The segments and map parts to rewrite.
 #[derive(Debug, Default)]
 struct Victims {
     segments: Vec<Entry>,
     parts: BTreeSet<ObjectId>,
-    /// Waste that is worth a pass is left beside them.
+    /// Enough waste remains for another pass.
     goes_on: bool,
 }
 
 impl<W: World> Volume<W> {
-    /// One pass, if there is enough to gain. The next publish carries it.
+    /// Runs one repack pass if there is enough waste. The next publish commits it.
     pub(crate) async fn repack(&self, tidy: &MaintenanceConfig) -> Result<Repacked, VolumeError> {
         let Ok(_turn) = self.inner.compacting.try_acquire() else {
             return Ok(Repacked::default());
         };
         let (reader, ledger, runs) = {
             let state = self.inner.state.borrow();
-            // The ledger must have counted everything that the runs are made of.
+            // The ledger must reflect all edits to the runs.
             let ready = state.hold == Hold::Held && state.is_proved && state.edits.is_empty();
             if !ready || !tidy.is_wasteful(&state.map.ledger.totals()) {
                 return Ok(Repacked::default());
@@ -100,7 +100,7 @@ impl<W: World> Volume<W> {
             let (ledger, runs) = (Rc::clone(&map.ledger), map.runs.clone());
             (self.reader(&state), ledger, runs)
         };
-        // A publish may be merging some of them.
+        // A publish may be merging some of the runs.
         let Some(_taken) = self.inner.aside.take(&runs) else {
             return Ok(Repacked::default());
         };
@@ -134,8 +134,8 @@ impl<W: World> Volume<W> {
         })
     }
 
-    /// Writes what these extents hold into new segments. What was written before something failed counts, or each try
-    /// would leave as much in the store as it could move, for nothing.
+    /// Copies the extents' data into new segments. Returns partial progress on failure, or every attempt would leak its
+    /// uploads.
     pub(crate) async fn moved(&self, reader: &Reader<W>, left: Vec<Extent>) -> Moved {
         let mut moved = Moved::default();
         let done = Box::pin(self.move_all(reader, left, &mut moved)).await;
@@ -151,7 +151,7 @@ impl<W: World> Volume<W> {
         moved: &mut Moved,
     ) -> Result<(), VolumeError> {
         let sources = sources(&left);
-        // What cannot be read stays where it is, and must not keep all that comes after it there too.
+        // Skip unreadable data, so that it does not block the rest.
         let mut unreadable = None;
         let mut rest = &sources[..];
         while !rest.is_empty() {
@@ -160,7 +160,7 @@ impl<W: World> Volume<W> {
             let names: BTreeSet<ObjectName> = group.iter().map(|(name, _)| *name).collect();
             let in_group = |extent: &mut Extent| matches!(&extent.spot, Some(it) if names.contains(&it.segment));
             let extents: Vec<Extent> = left.extract_if(.., in_group).collect();
-            // What has moved takes its place.
+            // Free memory for the moved extents.
             left.shrink_to_fit();
             let bodies = Box::pin(bodies(reader, group, &mut unreadable)).await?;
             for chunk in segments(&extents) {
@@ -179,7 +179,7 @@ impl<W: World> Volume<W> {
     }
 }
 
-/// The emptiest segments, and parts of the map of which little is left.
+/// Chooses the emptiest segments and the mostly dead map parts.
 async fn choose<W: World>(
     reader: &Reader<W>,
     ledger: &Ledger,
@@ -208,7 +208,7 @@ async fn choose<W: World>(
     victims
         .segments
         .sort_unstable_by_key(|it| (share(it), it.id));
-    // To half of the waste that is worth a pass, so that passes are not many.
+    // Aim for half the waste threshold, to keep passes infrequent.
     let totals = ledger.totals();
     let left = tidy.waste_bytes.max(totals.live_bytes / tidy.waste_share) / 2;
     let goal = totals.waste_bytes().saturating_sub(left);
@@ -220,7 +220,7 @@ async fn choose<W: World>(
         freed += it.bytes.saturating_sub(it.live_bytes());
         pages > PAGES_MAX || moved > moved_max || freed > goal
     });
-    // The one with which it is enough is taken too: a segment is far smaller than a pass.
+    // Include the segment that crosses the limit: a segment is far smaller than a pass.
     let len = enough.map_or(victims.segments.len(), |last| last + 1);
     victims.segments.truncate(len);
     let left = totals.waste_bytes().saturating_sub(freed);
@@ -228,7 +228,7 @@ async fn choose<W: World>(
     Ok(victims)
 }
 
-/// What the runs name of the victims, in order of address.
+/// The victims' live extents, in address order.
 async fn scan<W: World>(
     reader: &Reader<W>,
     runs: &[Rc<Run>],
@@ -248,7 +248,7 @@ async fn scan<W: World>(
     Ok(left)
 }
 
-/// Shows everything that the runs say from a page on, in order of address, until it is enough.
+/// Visits the merged extents of `runs` in address order, from page `from` until `visit` breaks.
 pub(crate) async fn walk<W: World>(
     reader: &Reader<W>,
     runs: &[Rc<Run>],
@@ -280,7 +280,7 @@ pub(crate) async fn walk<W: World>(
     }
 }
 
-/// A segment, and the stretch of it that holds what is moved.
+/// A segment and the byte range that covers the data to move.
 type Source = (ObjectName, Range<u32>);
 
 fn sources(left: &[Extent]) -> Vec<Source> {
@@ -293,7 +293,7 @@ fn sources(left: &[Extent]) -> Vec<Source> {
     spans.into_iter().collect()
 }
 
-/// How many of them are taken together: one at least.
+/// The number of sources in the next batch, at least one.
 fn group_len(sources: &[Source]) -> usize {
     let mut bytes = 0;
     let end = sources.iter().position(|(_, span)| {
@@ -303,10 +303,10 @@ fn group_len(sources: &[Source]) -> usize {
     end.unwrap_or(sources.len()).max(1)
 }
 
-/// Where the stretch begins, and its bytes.
+/// The start offset and bytes of the range fetched from each segment.
 type BufferPool = BTreeMap<ObjectName, (u32, Bytes)>;
 
-/// Those that can be read, and why one cannot.
+/// Fetches a batch of sources. Skips unreadable ones and records the first such error.
 async fn bodies<W: World>(
     reader: &Reader<W>,
     group: &[Source],
@@ -326,7 +326,7 @@ async fn bodies<W: World>(
     Ok(bodies)
 }
 
-/// None, and the first such error noted, where no retry would help.
+/// Turns a permanent read error into `None`, keeping the first in `unreadable`.
 fn or_noted<T>(
     read: Result<T, VolumeError>,
     unreadable: &mut Option<VolumeError>,
@@ -340,7 +340,7 @@ fn or_noted<T>(
     }
 }
 
-/// Extents as they go into one segment each.
+/// Splits the extents into one slice per new segment.
 fn segments(extents: &[Extent]) -> Vec<&[Extent]> {
     let (mut segments, mut from, mut pages) = (Vec::new(), 0, 0);
     for (at, extent) in extents.iter().enumerate() {
@@ -357,7 +357,7 @@ fn segments(extents: &[Extent]) -> Vec<&[Extent]> {
     segments
 }
 
-/// The pages of the extents that can be read, as frames: neighbours together, as long as a frame may be.
+/// Decodes the readable extents and coalesces adjacent ones into frames, up to the maximum frame size.
 async fn read<W: World>(
     reader: &Reader<W>,
     bodies: &BufferPool,
@@ -367,7 +367,7 @@ async fn read<W: World>(
     let mut frames: Vec<(PageRange, Vec<u8>)> = Vec::new();
     let is_there = |it: &&Extent| it.spot.is_some_and(|it| bodies.contains_key(&it.segment));
     let mut extents: Vec<&Extent> = extents.iter().filter(is_there).collect();
-    // By frame, so that each is opened once; then by address again.
+    // Sort by frame so that each is decoded once, then restore address order.
     extents.sort_by_key(|extent| extent.spot.map(|spot| (spot.segment, spot.number)));
     let parts = extents.iter().map(|extent| part_of(reader, bodies, extent));
     let opened = reader.open_parts(parts.collect()).await;
