@@ -25,9 +25,9 @@ pub struct MaintenanceConfig {
     pub waste_bytes: u64,
     /// The tail length at which its segments are folded into a run of the map.
     pub tail_segments: usize,
-    /// The map is merged into one run when newer runs may shadow this share and `hidden_bytes`; shadowed data counts as
-    /// live until then. Shadowing `hidden_bytes_per_entry` per entry of the oldest run also suffices, as the merge
-    /// rewrites most entries.
+    /// The map is merged into one run when newer runs may shadow more than the largest of this share, `hidden_bytes`,
+    /// and `hidden_bytes_per_entry` per entry of the oldest run (a merge rewrites most entries). Shadowed data counts
+    /// as live until then.
     pub hidden_share: u64,
     pub hidden_bytes: u64,
     pub hidden_bytes_per_entry: u64,
