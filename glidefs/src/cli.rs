@@ -36,7 +36,7 @@ use clap_complete::Shell;
 
 use crate::config::{Environment, FILE_NAME};
 pub use crate::program::process::Hangups;
-use crate::program::{Failure, output};
+use crate::program::{Failure, config_file, output, process, secret};
 use subcommands::{
     ExportCommand, GcCommand, GroupCommand, KeyCommand, SalvageCommand, SnapshotCommand,
 };
@@ -341,8 +341,8 @@ pub fn run(
         Ok(parsed) => parsed,
         Err(error) => return output::usage(&error),
     };
-    crate::program::process::protect();
-    let environment = environment.clone().with_files(crate::program::secret::read);
+    process::protect();
+    let environment = environment.clone().with_files(secret::read);
     match dispatch(parsed.command, &environment, hangups) {
         Ok(code) => code,
         Err(failure) => {
@@ -359,13 +359,12 @@ fn dispatch(
 ) -> Result<ExitCode, Failure> {
     match command {
         Command::Run(argument) => {
-            let config =
-                crate::program::config_file::load(argument.config.as_deref(), environment)?;
+            let config = config_file::load(argument.config.as_deref(), environment)?;
             crate::daemon::run(config, argument.config, environment, hangups)
         }
-        Command::Init { path } => crate::program::config_file::init(&path),
+        Command::Init { path } => config_file::init(&path),
         Command::Check { config, json } => {
-            let config = crate::program::config_file::load(config.config.as_deref(), environment);
+            let config = config_file::load(config.config.as_deref(), environment);
             let config = config.inspect_err(|why| {
                 if json {
                     check::refuse(why);

@@ -180,22 +180,8 @@ impl<W: World> Export<W> {
         );
         let own = parts.volume.as_ref().map(|volume| volume.root().limits);
         let rate_limiter = RateLimiter::new(parts.limits.and(own.unwrap_or_default()));
-        let (world, cache) = (parts.world.clone(), parts.cache.clone());
-        let turns = Rc::clone(&parts.turns);
-        let frames = Frames::new(
-            (world, cache),
-            parts.volume,
-            parts.base,
-            turns,
-            (parts.flights, parts.lineage),
-        );
-        let ahead = ReadAhead::new(
-            (parts.world.clone(), parts.cache.clone()),
-            parts.local.clone(),
-            Rc::clone(&frames),
-            parts.turns,
-            Rc::clone(&parts.meter),
-        );
+        let frames = Frames::new(&parts);
+        let ahead = ReadAhead::new(&parts, Rc::clone(&frames));
         Rc::new(Self {
             clients: Clients::none_at(parts.world.now()),
             world: parts.world,

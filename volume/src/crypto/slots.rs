@@ -131,7 +131,13 @@ impl Keyslots {
         {
             is_meant(&keyring, version)?;
             let fresh = fresh_slot(world, new_id, cost);
-            let going_on = go_on(world, store, (keyring, etag), password, fresh);
+            let going_on = go_on(
+                world,
+                store,
+                StoredKeyring { keyring, etag },
+                password,
+                fresh,
+            );
             return Box::pin(going_on).await;
         }
         let before = read(world, store).await?;
@@ -196,7 +202,7 @@ fn is_meant(keyring: &Keyring, version: &str) -> Result<(), VolumeError> {
 async fn go_on<W: World>(
     world: &W,
     store: &W::Store,
-    (keyring, etag): (Keyring, ETag),
+    StoredKeyring { keyring, etag }: StoredKeyring,
     password: Zeroizing<String>,
     fresh: FreshSlot,
 ) -> Result<Changed, VolumeError> {
@@ -483,4 +489,10 @@ fn gone() -> VolumeError {
          `storage.url`), or its keyring was lost; restore it from a copy or an older version \
          (docs/runbooks/keyring-lost.md)"
     ))
+}
+
+/// A keyring, and the ETag needed to replace it.
+struct StoredKeyring {
+    keyring: Keyring,
+    etag: ETag,
 }

@@ -304,20 +304,20 @@ fn group_len(sources: &[Source]) -> usize {
 }
 
 /// The start offset and bytes of the range fetched from each segment.
-type BufferPool = BTreeMap<ObjectName, (u32, Bytes)>;
+type FetchedRanges = BTreeMap<ObjectName, (u32, Bytes)>;
 
 /// Fetches a batch of sources. Skips unreadable ones and records the first such error.
 async fn bodies<W: World>(
     reader: &Reader<W>,
     group: &[Source],
     unreadable: &mut Option<VolumeError>,
-) -> Result<BufferPool, VolumeError> {
+) -> Result<FetchedRanges, VolumeError> {
     let got = group.iter().map(|(name, span)| async move {
         let body = reader.stored(Kind::Segment, *name, span.clone()).await;
         (*name, span.start, body)
     });
     let mut got = futures_util::stream::iter(got).buffered(READS_MAX);
-    let mut bodies = BufferPool::new();
+    let mut bodies = FetchedRanges::new();
     while let Some((name, start, body)) = got.next().await {
         if let Some(body) = or_noted(body, unreadable)? {
             bodies.insert(name, (start, body));
@@ -360,7 +360,7 @@ fn segments(extents: &[Extent]) -> Vec<&[Extent]> {
 /// Decodes the readable extents and coalesces adjacent ones into frames, up to the maximum frame size.
 async fn read<W: World>(
     reader: &Reader<W>,
-    bodies: &BufferPool,
+    bodies: &FetchedRanges,
     extents: &[Extent],
     unreadable: &mut Option<VolumeError>,
 ) -> Result<Vec<PlainFrame>, VolumeError> {
@@ -399,7 +399,7 @@ async fn read<W: World>(
 /// Where the bytes of an extent are in the frame that holds them.
 fn part_of<W: World>(
     reader: &Reader<W>,
-    bodies: &BufferPool,
+    bodies: &FetchedRanges,
     extent: &Extent,
 ) -> Result<FramePart, VolumeError> {
     let spot = extent.spot.expect("only data is left of a segment");

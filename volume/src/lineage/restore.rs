@@ -46,7 +46,7 @@ impl<W: World> Bucket<W> {
                 group.group.name
             )));
         }
-        let moment = (Id(self.world().random_id()), self.world().unix_time().0);
+        let moment = RestoreStamp::new(self.world());
         let root = Box::pin(self.restored(&name, &base, wanted, moment)).await?;
         match self.swap(&name, &base, root).await? {
             Swapped::Landed(now) => Ok(now.view()),
@@ -94,14 +94,14 @@ impl<W: World> Bucket<W> {
             return Ok(base.view());
         }
         check_is_of_group(&base, &wanted.snapshot)?;
-        let moment = (Id(self.world().random_id()), self.world().unix_time().0);
+        let moment = RestoreStamp::new(self.world());
         let mut roots = Vec::with_capacity(base.group.members.len());
         for member in base.of_all() {
             let name = VolumeName::parse(&member.root.name)?;
             let root = self.restored(&name, &member, wanted, moment);
             roots.push(Box::pin(root).await?);
         }
-        let next = base.group.with(&roots, moment.0.0);
+        let next = base.group.with(&roots, moment.nonce.0);
         if !next.has_room() {
             return Err(VolumeError::Invalid(format!(
                 "the root of group `{}` has no room for the pre-restore snapshot: delete one of its snapshots first",
@@ -132,7 +132,7 @@ impl<W: World> Bucket<W> {
         name: &VolumeName,
         base: &Stored,
         wanted: &Restore,
-        (nonce, now_ms): (Id, u64),
+        RestoreStamp { nonce, now_ms }: RestoreStamp,
     ) -> Result<Root, VolumeError> {
         let mut root = restored(&base.root, wanted, nonce, now_ms)?;
         // Opening the snapshot also checks that it is readable.
@@ -303,5 +303,21 @@ pub(crate) fn in_use(root: &Root) -> VolumeError {
         name: root.name.clone(),
         owner: root.owner_text(),
         epoch: Epoch(root.epoch),
+    }
+}
+
+/// Identifies one restore. All members of a group get the same stamp.
+#[derive(Clone, Copy)]
+struct RestoreStamp {
+    nonce: Id,
+    now_ms: u64,
+}
+
+impl RestoreStamp {
+    fn new(world: &impl World) -> Self {
+        Self {
+            nonce: Id(world.random_id()),
+            now_ms: world.unix_time().0,
+        }
     }
 }

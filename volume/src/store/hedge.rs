@@ -34,6 +34,12 @@ pub(crate) struct Hedge {
     pace: RefCell<Pace>,
 }
 
+/// A part of an object, and its expected length.
+pub(crate) struct SizedPart {
+    pub(crate) part: Part,
+    pub(crate) bytes: u64,
+}
+
 impl Hedge {
     /// Reads `part`, which is `bytes` long, from an immutable object.
     pub(crate) async fn get<W: World>(
@@ -41,7 +47,7 @@ impl Hedge {
         world: &W,
         store: &Metered<W>,
         key: &str,
-        (part, bytes): (Part, u64),
+        SizedPart { part, bytes }: SizedPart,
     ) -> Result<Object, StoreError> {
         let began = world.now();
         let patience = self.pace.borrow_mut().begin(bytes, began);

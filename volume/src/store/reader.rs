@@ -212,7 +212,10 @@ impl<W: World> Reader<W> {
         let (world, store) = (self.bucket.world(), self.bucket.store());
         let bytes = u64::from(range.end - range.start);
         let get = || {
-            let wanted = (part.clone(), bytes);
+            let wanted = super::hedge::SizedPart {
+                part: part.clone(),
+                bytes,
+            };
             self.bucket.hedge().get(world, store, &key, wanted)
         };
         let got = match retry::read(world, get).await {

@@ -156,26 +156,20 @@ pub(crate) fn is_temporary(error: &VolumeError) -> bool {
 }
 
 impl<W: World> Frames<W> {
-    pub(crate) fn new(
-        (world, cache): (W, Cache<W>),
-        volume: Option<Volume<W>>,
-        base: Option<Rc<Base<W>>>,
-        turns: Rc<FetchScheduler>,
-        (flights, lineage): (Rc<InFlightFetches>, Rc<Lineage<W>>),
-    ) -> Rc<Self> {
-        if let Some(volume) = &volume {
-            volume.keep_frames_in(&cache);
+    pub(crate) fn new(parts: &crate::export::Parts<W>) -> Rc<Self> {
+        if let Some(volume) = &parts.volume {
+            volume.keep_frames_in(&parts.cache);
         }
         Rc::new(Self {
-            world,
-            cache,
-            volume: RefCell::new(volume),
-            base: RefCell::new(base),
+            world: parts.world.clone(),
+            cache: parts.cache.clone(),
+            volume: RefCell::new(parts.volume.clone()),
+            base: RefCell::new(parts.base.clone()),
             joined: RefCell::default(),
-            flights,
-            lineage,
-            place: turns.newcomer(),
-            turns,
+            flights: Rc::clone(&parts.flights),
+            lineage: Rc::clone(&parts.lineage),
+            place: parts.turns.newcomer(),
+            turns: Rc::clone(&parts.turns),
             fills: Semaphore::new(FILL_PAGES_MAX as usize),
             is_looking: Cell::new(false),
             failure: RefCell::default(),

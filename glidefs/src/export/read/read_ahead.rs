@@ -44,20 +44,14 @@ pub(crate) struct ReadAhead<W: World> {
 }
 
 impl<W: World> ReadAhead<W> {
-    pub(crate) fn new(
-        (world, cache): (W, Cache<W>),
-        local: Option<CacheVolume<W>>,
-        frames: Rc<Frames<W>>,
-        turns: Rc<FetchScheduler>,
-        meter: Rc<Meter>,
-    ) -> Rc<Self> {
+    pub(crate) fn new(parts: &crate::export::Parts<W>, frames: Rc<Frames<W>>) -> Rc<Self> {
         Rc::new(Self {
-            world,
-            cache,
-            local,
+            world: parts.world.clone(),
+            cache: parts.cache.clone(),
+            local: parts.local.clone(),
             frames,
-            turns,
-            meter,
+            turns: Rc::clone(&parts.turns),
+            meter: Rc::clone(&parts.meter),
             streams: RefCell::default(),
             is_running: Cell::new(false),
             rests_until: Cell::default(),
