@@ -39,6 +39,7 @@ fn a_deleted_cache_fails_the_health_check_and_is_drained() -> Result<()> {
         health.status == 503 && health.body.contains("deleted"),
         "{health:?}"
     );
+    assert_eq!(site.server.ask("POST", "/api/upgrade", None)?.status, 409);
     site.server.kill()?;
     site.move_on()?;
     assert_eq!(site.server.connect("vm")?.read(0, 4096)?, [7; 4096]);

@@ -181,6 +181,8 @@ impl Node {
     }
 }
 
+/// Create requests that the store probe sends.
+const PROBE_CREATES: usize = 5;
 const PAGE: u64 = blockcache::PAGE_BYTES;
 
 fn usize(number: u64) -> usize {

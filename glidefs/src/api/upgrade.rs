@@ -21,6 +21,13 @@ pub struct UpgradeDocument {
 }
 
 pub(super) async fn upgrade(State(api): State<Api>) -> Answer<UpgradeDocument> {
+    // An upgrade does not drain, and the new process could not open a deleted cache.
+    if let Some(fault) = api.fault.borrow().as_ref() {
+        let text = format!(
+            "cannot upgrade in place: {fault}; stop the server with SIGTERM so that it drains, then start the new version"
+        );
+        return Err(ControlError::new(ControlErrorKind::Conflict, text).into());
+    }
     let (reply, answer) = oneshot::channel();
     if let Some(upgrades) = &api.upgrades {
         // A server that is ending drops it, which is an answer too.

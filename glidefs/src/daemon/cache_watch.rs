@@ -43,7 +43,7 @@ impl CacheWatch {
             };
             let status = format!("the cache file {} was deleted or replaced", log.display());
             if fault.send_replace(Some(status)).is_none() {
-                tracing::error!(file = %log.display(), "the cache file was deleted or replaced, so a crash would lose unpublished writes; draining continuously. Stop the server with SIGTERM, let the drain finish, then restart it");
+                tracing::error!(file = %log.display(), "the cache file was deleted or replaced, so a crash would lose unpublished writes; draining continuously. Stop the server with SIGTERM, let the drain finish, then restart it (docs/runbooks/cache-deleted.md)");
             }
             // The sync tasks log their own failures.
             drop(control.ask(Request::DrainAll).await);

@@ -242,7 +242,10 @@ impl<W: World> Registry<W> {
         if let Some(export) = self.get(name) {
             let is_open = match export.role() {
                 Role::ReadWrite => true,
-                Role::Prepared if options.purpose == Purpose::Serve => true,
+                // An export that an earlier connect prepared may be stale by now, or free to take.
+                Role::Prepared if options.purpose == Purpose::Serve => {
+                    !options.prepared || export.is_used() || export.warm.document().is_some()
+                }
                 // A read-only connection sees the cut that is current when it connects. But all members of a group are
                 // shown at one moment for as long as somebody sees one of them: else two would see it torn.
                 Role::ReadOnly => {

@@ -299,8 +299,8 @@ fn a_server_that_restarts_before_the_promotion_forgets_the_preparation_and_nothi
         assert_eq!(refused.kind, ControlErrorKind::Conflict, "{refused}");
         let promoted = b.promote_drained(&drained).await.expect("promoted");
         assert_eq!(promoted.role, "read-write");
-        let stray = early.write(0, pages(0, 1, 9), Fua::No).await;
-        assert_eq!(stray, Err(IoError::ReadOnly));
+        // The promote carries the open connection along (rule 23).
+        write(&early, 0, 9).await;
         drop(early);
         let guest = b.connect().await;
         assert_eq!(guest.access(), Access::ReadWrite);

@@ -275,7 +275,7 @@ fn what_may_not_become_a_group_is_named() {
     let bucket = node.bucket.clone();
     let error = node.world.run(async move { bucket.form(&other).await });
     let error = error.expect_err("a member of another one").to_string();
-    assert!(error.contains("`db` already"), "{error}");
+    assert!(error.contains("already a member of group `db`"), "{error}");
 }
 
 #[test]

@@ -251,18 +251,17 @@ fn a_volume_is_not_created_over_remains() {
 #[test]
 fn a_false_conflict_does_not_keep_a_prefix_from_beginning() {
     use StoreErrorKind::Conflict;
-    // Two creates of the probe come first.
     let store = TestStore::default();
     store.fail_after(
         "create",
-        2,
+        PROBE_CREATES,
         [Fault::Before(Conflict), Fault::Before(Conflict)],
     );
     Node::new(1, &store, Some("x")).create("a");
     Node::new(2, &store, Some("x")).open("a").expect("opens");
 
     let store = TestStore::default();
-    store.fail_after("create", 2, vec![Fault::Before(Conflict); 20]);
+    store.fail_after("create", PROBE_CREATES, vec![Fault::Before(Conflict); 20]);
     let error = refused(&store, Some("x"));
     assert!(
         error.contains("temporary") && error.contains("keyring"),

@@ -299,8 +299,8 @@ fn a_change_costs_the_same_for_any_number_of_volumes() {
     assert_eq!(costs[0], costs[1]);
     assert_eq!(
         costs[0],
-        (3, 7, 1),
-        "a get, five of the puts and the list are the probe's; the others: keyring and note"
+        (3, 10, 2),
+        "a get, eight of the puts and the lists are the probe's; the others: keyring and note"
     );
 }
 
@@ -435,8 +435,8 @@ fn going_on_with_an_older_keyring_survives_every_fault_on_the_way() {
     use StoreErrorKind::{Refused, Unknown};
     for (operation, good, fault) in [
         // The counts skip the probe's requests.
-        ("create", 2, Fault::Before(Refused)),
-        ("create", 2, Fault::After(Unknown)),
+        ("create", PROBE_CREATES, Fault::Before(Refused)),
+        ("create", PROBE_CREATES, Fault::After(Unknown)),
         ("replace", 3, Fault::Before(Refused)),
         ("replace", 3, Fault::After(Unknown)),
         ("replace", 3, Fault::Late(Unknown)),
@@ -467,7 +467,11 @@ fn going_on_with_an_older_keyring_survives_every_fault_on_the_way() {
 fn a_note_that_the_store_does_not_take_is_said_and_the_change_stands() {
     let (store, ..) = begun();
     // The creations of the probe come first.
-    store.fail_after("create", 2, vec![Fault::Before(StoreErrorKind::Retry); 5]);
+    store.fail_after(
+        "create",
+        PROBE_CREATES,
+        vec![Fault::Before(StoreErrorKind::Retry); 5],
+    );
     let added = change(2, &store, "old", add("new"));
     assert!(added.added.is_some() && !added.now.is_guarded);
     assert!(opens(&store, "old") && opens(&store, "new"));
@@ -525,7 +529,13 @@ fn a_note_that_is_missing_is_made_up_for_by_whoever_reads_the_keyring_next() {
 fn no_keyring_is_replaced_while_the_one_before_it_cannot_be_noted() {
     let (store, first) = landed_without_note();
     let second = store.object("keyring");
-    let fail = || store.fail_after("create", 2, [Fault::Before(StoreErrorKind::Refused)]);
+    let fail = || {
+        store.fail_after(
+            "create",
+            PROBE_CREATES,
+            [Fault::Before(StoreErrorKind::Refused)],
+        );
+    };
     fail();
     let error = try_change(3, &store, "new", KeyChange::Finish).expect_err("not noted");
     assert!(error.to_string().contains("keyring-replaced/"), "{error}");

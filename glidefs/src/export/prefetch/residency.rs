@@ -6,11 +6,11 @@
 
 use std::cell::{Cell, RefCell};
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
-use blockcache::{Cache, Epoch, Id, Known, LocalVolume, PageRange, Seq};
+use blockcache::{Epoch, Id, Known, LocalVolume, PageRange, Seq};
 use glidefs_nbd::device::ConnectError;
 use glidefs_volume::{Point, Sample, Volume};
 use world::race::race;
@@ -39,6 +39,8 @@ const BOOT_WEIGHT: u64 = 4;
 pub(crate) struct Residency {
     entries: RefCell<BTreeMap<String, Entry>>,
     is_sampling: Cell<bool>,
+    /// Volumes whose pages are being copied from the log into the fill cache.
+    pub(super) pending_copies: RefCell<BTreeSet<Id>>,
 }
 
 #[derive(Debug, Default)]
@@ -47,8 +49,10 @@ struct Entry {
     boot: Sample,
     /// The volume's state in the log when the sample was drawn.
     position: Option<Position>,
-    /// The volume whose pages in the log were current then.
+    /// The volume's ID in the log.
     logged: Option<Id>,
+    /// Another node has opened the volume since this log last published it.
+    is_superseded: bool,
     has_failed: bool,
     sampled_at: Instant,
     counted_at: Instant,
@@ -94,7 +98,7 @@ pub(crate) async fn report<W: World>(registry: &Rc<Registry<W>>) -> Vec<CachedDo
     let mut stalest: Vec<&mut Entry> = entries.values_mut().collect();
     stalest.sort_by_key(|it| it.counted_at);
     for entry in stalest.into_iter().take(RECOUNTS_MAX) {
-        entry.count(&context.cache, context.world.now());
+        entry.count(registry);
     }
     let reports = entries
         .values()
@@ -156,8 +160,9 @@ pub(crate) async fn measure<W: World>(
     let outcome = async {
         let volume = Box::pin(open(registry, name)).await?;
         let root = volume.root();
-        let is_current = |it: &LocalVolume| it.id == root.volume && is_ours(&root, it);
-        entry.logged = local.filter(is_current).map(|it| it.id);
+        let local = local.filter(|it| it.id == root.volume);
+        entry.logged = local.as_ref().map(|it| it.id);
+        entry.is_superseded = local.is_some_and(|it| !is_ours(&root, &it));
         entry.data = Box::pin(volume.sample_data())
             .await
             .map_err(|error| unavailable(name, &error))?;
@@ -166,7 +171,7 @@ pub(crate) async fn measure<W: World>(
     }
     .await;
     entry.has_failed = matches!(outcome, Err(ConnectError::Unavailable(_)));
-    entry.count(&context.cache, context.world.now());
+    entry.count(registry);
     let report = entry.report.clone();
     if outcome.is_ok() || entry.position.is_some() {
         context.residency.insert(entry);
@@ -215,8 +220,17 @@ impl Residency {
 }
 
 impl Entry {
-    fn count<W: World>(&mut self, cache: &Cache<W>, now: Instant) {
-        let log = self.logged.and_then(|id| cache.volume(id));
+    fn count<W: World>(&mut self, registry: &Registry<W>) {
+        let context = registry.context();
+        let (cache, now) = (&context.cache, context.world.now());
+        // A superseded log counts until its copy is done. Otherwise the node would look cold right after a migration.
+        let is_open = registry
+            .get(&self.report.name)
+            .is_some_and(|it| matches!(it.role(), Role::ReadWrite | Role::Leaving | Role::Fenced));
+        let counts = |id: &Id| {
+            !self.is_superseded || is_open || context.residency.pending_copies.borrow().contains(id)
+        };
+        let log = self.logged.filter(counts).and_then(|id| cache.volume(id));
         let is_logged = |point: &Point| {
             let page = PageRange::new(point.page.0, point.page.0 + 1);
             log.iter()

@@ -45,11 +45,18 @@ pub(crate) fn start<W: World>(context: &Rc<ShardContext<W>>, export: &Export<W>)
         state,
         volume: volume.frozen(),
     };
+    context
+        .residency
+        .pending_copies
+        .borrow_mut()
+        .insert(retention.state.id);
     context.world.spawn(async move {
         retention.context.world.sleep(START_DELAY).await;
         let _permit = retention.context.retaining.acquire().await;
         let is_complete = Box::pin(retention.run()).await.is_some();
-        tracing::debug!(export = %retention.state.name, is_complete, "copied published data into the fill cache");
+        let pending = &retention.context.residency.pending_copies;
+pending.borrow_mut().remove(&retention.state.id);
+tracing::debug!(export = %retention.state.name, is_complete, "copied published data into the fill cache");
     });
 }
 

@@ -86,3 +86,18 @@ fn two_nodes_that_create_one_volume_both_connect() {
         });
     }
 }
+
+#[test]
+fn an_export_prepared_by_a_past_connection_is_opened_again() {
+    simulate(3, |sim| async move {
+        let (a, b) = (start(&sim, "a").await, start(&sim, "b").await);
+        b.shard.exports().prepare_on_connect();
+        let source = a.connect().await;
+        drop(b.connect().await);
+        write(&source, 0, 1).await;
+        drop(source);
+        a.delete(false).await.expect("released");
+        assert!(holds(&b.connect().await, 0, 1).await);
+        assert_eq!(b.get().await.role, "read-write");
+    });
+}

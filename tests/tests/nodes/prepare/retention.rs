@@ -7,6 +7,13 @@ use super::*;
 const RUNS: u64 = 64;
 const DATA_BYTES: u64 = RUNS * RUN * PAGE;
 
+/// Connects as a new process. The server refuses a process that may remember older content.
+async fn boot(node: &Node, name: &str) -> Device {
+    let pid = 100 + u32::try_from(node.sim.steps()).expect("a short run");
+    let peer = world::Peer::Process { pid, uid: 0 };
+    node.connect_as(name, &peer).await.expect("connects")
+}
+
 async fn detach(node: &Node, device: Device) {
     drop(device);
     let request = |name, reply| Request::Placement(PlacementRequest::Detach(name, reply));
@@ -31,7 +38,7 @@ async fn former_owner(sim: &Sim) -> Node {
 /// Checks every page, and returns the percentage of the data that came from the store.
 async fn percent_fetched(node: &Node, name: &str, version: impl Fn(u64) -> u64) -> u64 {
     let before = node.sim.store_stats().bytes_out;
-    let device = node.connect_as(name, &VM).await.expect("connects");
+    let device = boot(node, name).await;
     for page in 0..RUNS * RUN {
         assert!(holds(&device, page, version(page)).await, "page {page}");
     }
@@ -111,7 +118,7 @@ fn cached_data_is_never_stale() {
             let below = |limit| sim.chance(|it| it.below(limit));
             for version in 1..20 {
                 let index = usize::from(below(2) == 0);
-                let device = nodes[index].connect().await;
+                let device = boot(&nodes[index], NAME).await;
                 let (first, count) = (below(256), 1 + below(80));
                 device
                     .write(first * PAGE, pages(first, count, version), Fua::No)
@@ -133,4 +140,20 @@ fn cached_data_is_never_stale() {
             }
         });
     }
+}
+
+#[test]
+fn the_source_of_a_migration_never_looks_cold() {
+    simulate(5, |sim| async move {
+        let (a, b) = (start(&sim, "a").await, start(&sim, "b").await);
+        let device = a.connect().await;
+        write_runs(&device, 0, RUNS, 1).await;
+        b.promote_drained(&a.drain().await).await.expect("promoted");
+        drop(device);
+        // Past the grace period, at whose end the source notices the fence.
+        for _ in 0..800 {
+            assert_eq!(cached(&a, NAME).await.cached_bytes, DATA_BYTES);
+            sim.sleep(Duration::from_millis(50)).await;
+        }
+    });
 }
