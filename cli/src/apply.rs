@@ -180,6 +180,9 @@ async fn make(context: &Context, spec: &VmSpec, way: Way, wait: Wait) -> Ended {
             "the VM runs with a different spec; see `blixard events --of {name}`"
         )));
     }
+    if !wait.no_wait && goal == Goal::State(Wanted::Running) {
+        vm::warn_of_reused_disks(context, name).await;
+    }
     Ok(())
 }
 

@@ -289,7 +289,37 @@ async fn create(context: &Context, create: &Create) -> Ended {
         Goal::State(Wanted::Running),
         create.wait,
     )
-    .await
+    .await?;
+    if !create.wait.no_wait {
+        warn_of_reused_disks(context, &create.name).await;
+    }
+    Ok(())
+}
+
+/// Tells the user which disks of a new VM existed already.
+pub(crate) async fn warn_of_reused_disks(context: &Context, name: &Name) {
+    let raw = context
+        .ask::<Value>(Method::GET, &format!("/v1/vms/{name}"), None)
+        .await;
+    // Version 0.1.0 of the daemon does not track this.
+    let raw = raw.ok().filter(|it| it.get("created_disks").is_some());
+    let Some(Ok(vm)) = raw.map(serde_json::from_value::<VmDocument>) else {
+        return;
+    };
+    for disk in vm
+        .spec
+        .disks
+        .iter()
+        .filter(|it| !vm.created_disks.contains(&it.name))
+    {
+        let origin = disk.from.as_ref().map_or_else(String::new, |from| {
+            format!(" instead of a new copy of `{from}`")
+        });
+        output::notice(&format!(
+            "Disk `{}` already existed. VM `{}` uses its current content{origin}.",
+            disk.name, vm.name
+        ));
+    }
 }
 
 pub(crate) async fn delete(context: &Context, arguments: &Delete) -> Ended {

@@ -179,6 +179,10 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         cut_off_for: Duration,
     ) -> Option<Step> {
         let step = next((vm, self.cluster.me), actual, (memory, cut_off_for));
+        // A halted guest cannot react to its power button.
+        if step == Some(Step::PressAgain) && self.hypervisor.guest_failure(actual?).is_some() {
+            return Some(Step::End);
+        }
         let is_steady = matches!(step, None | Some(Step::Tell(Found::Running)))
             && vm.wanted == Wanted::Running
             && vm.moving.is_none();

@@ -159,6 +159,10 @@ async fn maintenance_window(config: &Config, node: &Node) -> Option<lease::Grant
     if window_s == 0 || !is_member || cluster.is_alone() || cluster.ended().is_some() {
         return None;
     }
+    if host_is_shutting_down() {
+        tracing::info!("the host is shutting down, so other nodes will take over its VMs");
+        return None;
+    }
     let granted = lease::begin_maintenance(cluster, window_s).await;
     match &granted {
         Ok(_) => tracing::info!(
@@ -446,6 +450,17 @@ fn listen(socket: &Path) -> std::io::Result<UnixListener> {
     let listener = UnixListener::bind(&SocketPath::new(socket)?)?;
     std::fs::set_permissions(socket, std::fs::Permissions::from_mode(0o600))?;
     Ok(listener)
+}
+
+#[expect(clippy::disallowed_methods, reason = "only systemd knows")]
+fn host_is_shutting_down() -> bool {
+    let query = || {
+        std::process::Command::new("systemctl")
+            .arg("is-system-running")
+            .output()
+    };
+    Path::new("/run/systemd/system").exists()
+        && query().is_ok_and(|it| it.stdout.trim_ascii() == b"stopping")
 }
 
 async fn told_to_stop() {

@@ -16,6 +16,7 @@ mod linear;
 mod net;
 mod outages;
 mod stage;
+mod verbs;
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -356,7 +357,12 @@ impl Play {
                 Box::pin(self.kill(id)).await;
                 // Mostly it is started again before anybody misses it.
                 let ms_max = self.chance.one_of(&[1500, 1500, 15_000]);
-                sleep(Duration::from_millis(self.chance.below(ms_max))).await;
+                let downtime = Duration::from_millis(self.chance.below(ms_max));
+                // Its guests write until a failover fences them, which loses the writes since the last publish (rule 33).
+                if downtime > crate::agent::plan::LEASE {
+                    self.stage.excuse(id);
+                }
+                sleep(downtime).await;
                 Box::pin(self.start(id)).await;
             }
             11 => self.stage.meddle(&vm),

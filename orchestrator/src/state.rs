@@ -338,7 +338,8 @@ impl State {
                 vm,
                 generation,
                 disk,
-            } => self.claim_disk(vm, *generation, disk),
+                is_claimed,
+            } => self.claim_disk(vm, *generation, disk, *is_claimed),
             Command::CreateFork { spec } => self.create_fork(spec, request.at_ms),
             Command::DeleteKeepingDisks { vm } => self.delete_keeping_disks(vm, request.at_ms),
             Command::Warn { vm, what } => {

@@ -36,8 +36,24 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         generation: Generation,
     ) -> Result<(), StepError> {
         let name = &disk.name;
+        let claim = async |is_claimed| {
+            let command = Command::ClaimDisk {
+                vm: vm.spec.name.clone(),
+                generation,
+                disk: name.clone(),
+                is_claimed,
+            };
+            match self.cluster.ask(None, command).await {
+                // During an upgrade the disk stays unclaimed, so it outlives the VM.
+                Ok(_) | Err(AskError::TooNew) => Ok(()),
+                Err(error) => Err(error),
+            }
+        };
         match (self.disks.find(name).await?, disk.parent()) {
             (Some(existing), Some((parent, _))) if existing.parent.as_deref() != Some(parent) => {
+                if vm.created.contains(name) {
+                    claim(false).await?;
+                }
                 let why = format!(
                     "an export of this name already exists and is not a fork of `{parent}`; choose another disk name, or remove `from` to use that export"
                 );
@@ -58,20 +74,14 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
                     self.warn(vm, what).await;
                 }
             }
-            (None, _) => {
-                let claim = Command::ClaimDisk {
-                    vm: vm.spec.name.clone(),
-                    generation,
-                    disk: name.clone(),
-                };
-                match self.cluster.ask(None, claim).await {
-                    // During an upgrade the disk stays unclaimed, so it outlives the VM.
-                    Ok(_) | Err(AskError::TooNew) => {}
-                    Err(error) => return Err(error.into()),
-                }
-            }
+            (None, _) => claim(true).await?,
         }
-        Ok(self.disks.make(disk).await?)
+        let made = self.disks.make(disk).await;
+        // A claim that stayed would cover an export that the user creates under this name later.
+        if made.is_err() && matches!(self.disks.find(name).await, Ok(None)) {
+            claim(false).await?;
+        }
+        Ok(made?)
     }
 
     async fn open_disk(
@@ -92,9 +102,15 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         attempt: impl AsyncFn() -> Result<T, DiskError>,
     ) -> Result<T, StepError> {
         match Box::pin(attempt()).await {
-            Err(error) if error.is_final && self.set_salvage_aside(vm, disk).await? => {
-                Ok(Box::pin(attempt()).await?)
-            }
+            Err(mut error) if error.is_final => match self.set_salvage_aside(vm, disk).await {
+                Ok(true) => Ok(Box::pin(attempt()).await?),
+                Ok(false) => Err(error.into()),
+                // The error stays final, so the VM tries another node.
+                Err(cause) => {
+                    error.why += &format!("; {cause}");
+                    Err(error.into())
+                }
+            },
             outcome => Ok(outcome?),
         }
     }
@@ -127,10 +143,18 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         if !vm.must_fence {
             return Ok(());
         }
+        // The old instance needs all of its disks confirmed, so taking one is enough.
+        let (mut is_fenced, mut failure) = (false, None);
         for disk in vm.spec.disks.iter().map(|it| &it.name) {
-            if vm.made.contains(disk) && self.disks.find(disk).await?.is_some() {
-                self.open_disk(vm, disk, generation).await?;
+            if vm.made.contains(disk) && !matches!(self.disks.find(disk).await, Ok(None)) {
+                match self.open_disk(vm, disk, generation).await {
+                    Ok(_) => is_fenced = true,
+                    Err(error) => failure = Some(error),
+                }
             }
+        }
+        if let Some(error) = failure.filter(|_| !is_fenced) {
+            return Err(error);
         }
         tokio::time::sleep(FENCE_WAIT).await;
         Ok(())

@@ -90,7 +90,7 @@ impl<H, S: Storage> Node<H, S> {
             match &mut common {
                 None => common = Some(listed),
                 Some(common) => {
-                    common.retain(|it| listed.iter().any(|other| other.name == it.name))
+                    common.retain(|it| listed.iter().any(|other| other.name == it.name));
                 }
             }
         }

@@ -14,7 +14,11 @@ pub(crate) fn vm(state: &State, vm: &Vm) -> VmDocument {
         phase: vm.phase,
         wanted: vm.wanted,
         why: vm.why.clone().or_else(|| obstacle(state, vm)),
-        created_disks: vm.created.clone(),
+        created_disks: match state.schema {
+            6.. => vm.created.clone(),
+            // A node that is not upgraded yet deletes every disk.
+            _ => vm.spec.disks.iter().map(|it| it.name.clone()).collect(),
+        },
         node: vm.placement.and_then(|it| name(it.node)),
         moving_to: vm.moving.and_then(|it| name(it.to.node)),
         warm_on: vm.last_node.and_then(name),

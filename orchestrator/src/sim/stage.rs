@@ -536,6 +536,11 @@ impl Hypervisor for Here {
 
     async fn start(&self, spec: &VmSpec, generation: Generation) -> Result<(), HypervisorError> {
         self.stage.take_time().await;
+        match spec.command_line.as_str() {
+            "fail" => return Err(HypervisorError("it cannot boot".to_owned())),
+            "slow" => tokio::time::sleep(Duration::from_secs(2)).await,
+            _ => {}
+        }
         self.begin(spec, generation, Status::Runs)
     }
 

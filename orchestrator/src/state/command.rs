@@ -145,6 +145,8 @@ pub enum Command {
         vm: Name,
         generation: Generation,
         disk: Name,
+        /// False withdraws the claim, after the disk could not be created.
+        is_claimed: bool,
     },
     /// Creates a VM whose disks were just forked for it.
     CreateFork {

@@ -11,13 +11,17 @@ impl State {
         name: &Name,
         generation: Generation,
         disk: &Name,
+        is_claimed: bool,
     ) -> Result<(), Refused> {
         let vm = self.vm(name)?;
         let is_current = vm.placement.is_some_and(|it| it.generation == generation);
-        if !is_current || vm.wanted == Wanted::Deleted {
+        if !is_current || is_claimed && vm.wanted == Wanted::Deleted {
             return Err(Refused::Stale(name.clone()));
         }
-        vm.created.insert(disk.clone());
+        match is_claimed {
+            true => vm.created.insert(disk.clone()),
+            false => vm.created.remove(disk),
+        };
         Ok(())
     }
 

@@ -261,6 +261,10 @@ fn an_old_log_makes_the_state_that_it_made() {
             include_str!("golden-5.jsonl"),
             include_str!("golden-5.json"),
         ),
+        (
+            include_str!("golden-6.jsonl"),
+            include_str!("golden-6.json"),
+        ),
     ];
     for (log, known) in logs {
         let mut state = State::default();
@@ -964,4 +968,19 @@ fn a_machine_that_rests_boots_if_its_disks_change_places() {
     web.disks.reverse();
     ask(&mut state, Command::Change { spec: web }).expect("changed");
     assert!(!remembers(&state));
+}
+
+#[test]
+fn a_wake_keeps_the_instance_that_a_returning_node_reclaimed() {
+    let mut state = running(&[(A, "a", 1024)]);
+    state.schema = SCHEMA;
+    let before = state.vms[&name("web")].placement;
+    want(&mut state, "web", Wanted::Asleep).expect("accepted");
+    for is_lost in [true, false] {
+        ask(&mut state, Command::Hear { node: A, is_lost }).expect("accepted");
+        settle(&mut state);
+        assert_eq!(state.vms[&name("web")].placement.is_none(), is_lost);
+    }
+    want(&mut state, "web", Wanted::Running).expect("accepted");
+    assert_eq!(state.vms[&name("web")].placement, before);
 }

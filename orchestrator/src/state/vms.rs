@@ -318,7 +318,7 @@ impl State {
         vm.placement = Some(Placement {
             node,
             generation,
-            to_let_go: vm.wanted != Wanted::Running,
+            to_let_go: reclaimed.is_none() && vm.wanted != Wanted::Running,
         });
         vm.phase = match vm.wanted {
             Wanted::Running => Phase::Starting,

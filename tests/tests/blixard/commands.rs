@@ -21,7 +21,7 @@ fn delete_purges_only_the_disks_that_the_vm_created() -> Result<()> {
         &cluster,
         "blixard vm create a --memory 64M --disk golden:1 --disk own:1",
         0,
-        "running",
+        "`golden` already existed",
     );
     expect(&cluster, "blixard vm delete a", 0, "deleted");
     expect(
@@ -38,7 +38,19 @@ fn delete_purges_only_the_disks_that_the_vm_created() -> Result<()> {
         "not a fork of `golden`",
     );
     expect(&cluster, "blixard vm delete c", 0, "deleted");
-    assert_eq!(["golden", "kept", "own"].map(exists), [true, true, false]);
+    expect(
+        &cluster,
+        "blixard vm create d --memory 64M --disk later=typo",
+        1,
+        "typo",
+    );
+    cluster.ask(0, &["vm", "stop", "d"])?;
+    cluster.glidefs(0, &["export", "create", "later", "1"])?;
+    expect(&cluster, "blixard vm delete d", 0, "deleted");
+    assert_eq!(
+        ["golden", "kept", "later", "own"].map(exists),
+        [true, true, true, false]
+    );
     Ok(())
 }
 
@@ -52,7 +64,7 @@ fn invalid_requests_name_their_cause() -> Result<()> {
     for (arguments, cause) in [
         ("", "kernel"),
         ("--disk a --memory-mb 2", "memory"),
-        ("--disk a --cpus 0", "CPU"),
+        ("--disk a --cpus 0", "cpus"),
         ("--disk a --idle-after 3", "idle"),
         ("--disk a=./debian.qcow2", "debian.qcow2"),
         (&format!("--disk a --port {port}:80"), &port),

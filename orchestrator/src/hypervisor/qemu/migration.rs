@@ -150,8 +150,8 @@ mod tests {
     use tokio::io::AsyncReadExt as _;
 
     use super::*;
+    use crate::hypervisor::Status;
     use crate::hypervisor::qemu::{Accelerator, process, version};
-    use crate::hypervisor::{Hypervisor as _, Status};
     use blixard_api::model::Generation;
 
     const PROGRAM: &str = "qemu-system-x86_64";
