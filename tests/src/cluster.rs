@@ -40,6 +40,23 @@ impl Cluster {
         Ok(cluster)
     }
 
+    /// One node whose data directory is `node-0` in a tar archive.
+    pub fn restored(archive: &str) -> Result<Self> {
+        let mut cluster = Self::empty()?;
+        tool::run(
+            "tar",
+            &[
+                "--no-same-owner",
+                "-xf",
+                archive,
+                "-C",
+                text(cluster.folder.path()),
+            ],
+        )?;
+        cluster.add("")?;
+        Ok(cluster)
+    }
+
     /// Several, each invited by the one before.
     pub fn of(count: usize) -> Result<Self> {
         let mut cluster = Self::empty()?;

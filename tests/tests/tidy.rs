@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 /// Words of code that a part of the house must not contain, and why.
-const FORBIDDEN: [Rule; 10] = [
+const FORBIDDEN: [Rule; 14] = [
     Rule {
         within: "world/src/",
         words: &["blockcache", "glidefs"],
@@ -49,6 +49,7 @@ const FORBIDDEN: [Rule; 10] = [
             "glidefs/src/daemon",
             "glidefs/src/api",
             "glidefs/src/cli",
+            "glidefs/src/program",
             "glidefs/src/metrics",
         ],
         why: "tokio is the edge: never in the data path",
@@ -71,7 +72,6 @@ const FORBIDDEN: [Rule; 10] = [
             "glidefs/src/export",
             "glidefs/src/shard",
             "glidefs/src/sync",
-            "glidefs/src/volume",
         ],
         why: "front doors and the edge meet the cache through what is between",
     },
@@ -90,75 +90,116 @@ const FORBIDDEN: [Rule; 10] = [
     Rule {
         within: "orchestrator/src/",
         words: &["redb", "openraft"],
-        except: &["orchestrator/src/raft"],
+        except: &["orchestrator/src/cluster/raft"],
         why: "raft.rs is the only door to consensus",
+    },
+    Rule {
+        within: "volume/src/",
+        words: &["tokio", "io_uring", "object_store"],
+        except: &[],
+        why: "the simulation runs this crate, so all I/O goes through world",
+    },
+    Rule {
+        within: "nbd/src/",
+        words: &["tokio", "io_uring"],
+        except: &[],
+        why: "the simulation runs this crate, so all I/O goes through world",
+    },
+    Rule {
+        within: "orchestrator/src/service",
+        words: &["axum"],
+        except: &[],
+        why: "the service is independent of its transports",
+    },
+    Rule {
+        within: "orchestrator/src/",
+        words: &["Qemu", "QemuFencing"],
+        except: &[
+            "orchestrator/src/hypervisor",
+            "orchestrator/src/daemon.rs",
+            "orchestrator/src/service.rs",
+            "orchestrator/src/agent/guard/process.rs",
+        ],
+        why: "other modules use the hypervisor traits",
     },
 ];
 
-/// Modules of glidefs, and those beside it that each may name. Tests of a module too.
-const MODULES: [(&str, &[&str]); 18] = [
+/// The top-level modules of a crate, each with the modules that it and its tests may import.
+type Layers = [(&'static str, &'static [&'static str])];
+
+/// Lowest layer first. `compat` only re-exports, and is exempt.
+const GLIDEFS: &Layers = &[
+    ("backoff", &[]),
+    ("config", &[]),
+    ("control", &[]),
+    ("metrics", &["control"]),
+    ("operations", &["control"]),
+    ("program", &["config"]),
+    ("export", &["backoff", "control", "operations"]),
+    ("sync", &["backoff", "export"]),
+    (
+        "shard",
+        &["backoff", "control", "export", "operations", "sync"],
+    ),
+    ("switchboard", &["control", "export"]),
     ("api", &["config", "control", "metrics"]),
-    ("cli", &["api", "config", "control", "daemon", "meter"]),
-    ("config", &["volume"]),
-    ("control", &["meter"]),
     (
         "daemon",
         &[
             "api",
-            "cli",
             "config",
             "control",
             "export",
-            "nbd",
+            "program",
             "shard",
             "switchboard",
-            "sync",
-            "volume",
         ],
     ),
-    ("device", &[]),
-    (
-        "export",
-        &[
-            "control",
-            "device",
-            "memory",
-            "meter",
-            "operations",
-            "race",
-            "repeats",
-            "sync",
-            "volume",
-        ],
-    ),
-    ("memory", &[]),
-    ("meter", &[]),
-    ("metrics", &["control", "meter"]),
-    ("nbd", &["device", "memory", "race", "repeats"]),
-    ("race", &[]),
-    ("operations", &["control"]),
-    ("repeats", &[]),
-    (
-        "shard",
-        &[
-            "control",
-            "device",
-            "export",
-            "memory",
-            "operations",
-            "race",
-            "repeats",
-            "sync",
-            "volume",
-        ],
-    ),
-    ("switchboard", &["control", "export", "meter"]),
-    ("sync", &["export", "race", "volume"]),
-    ("volume", &["meter", "race"]),
+    ("cli", &["api", "config", "control", "daemon", "program"]),
 ];
-const MODULES_IN: &str = "glidefs/src/";
+
+/// `state` checks each placement with the scheduler's filters, and the tests of both run the controllers.
+const ORCHESTRATOR: &Layers = &[
+    ("clock", &[]),
+    ("hypervisor", &[]),
+    ("state", &["controllers", "scheduler"]),
+    ("scheduler", &["controllers", "state"]),
+    ("storage", &["clock", "hypervisor", "scheduler"]),
+    ("cluster", &["clock", "scheduler", "state"]),
+    (
+        "agent",
+        &["cluster", "hypervisor", "scheduler", "state", "storage"],
+    ),
+    ("controllers", &["agent", "cluster", "scheduler", "state"]),
+    (
+        "service",
+        &[
+            "agent",
+            "clock",
+            "cluster",
+            "hypervisor",
+            "scheduler",
+            "state",
+            "storage",
+        ],
+    ),
+    ("server", &["cluster", "service", "state"]),
+    (
+        "daemon",
+        &[
+            "agent",
+            "cluster",
+            "controllers",
+            "hypervisor",
+            "server",
+            "service",
+            "state",
+            "storage",
+        ],
+    ),
+];
 /// Files that stand above the modules.
-const ROOTS: [&str; 2] = ["lib.rs", "main.rs"];
+const ROOTS: [&str; 5] = ["lib.rs", "main.rs", "compat.rs", "sim.rs", "sim/"];
 
 /// What a file that calls itself pure must not contain besides its tests: nothing waits, and nobody
 /// else is asked.
@@ -191,18 +232,47 @@ const PURE: [&str; 10] = [
 ];
 
 /// Crates that a crate may depend on, of ours.
-const OURS: [(&str, &[&str]); 8] = [
+const OURS: [(&str, &[&str]); 11] = [
     ("world", &[]),
     ("blockcache", &["world"]),
-    ("doors", &[]),
-    ("glidefs", &["world", "blockcache", "glidefs-doors"]),
-    ("tests", &["world", "blockcache", "glidefs"]),
-    ("orchestrator", &["glidefs-doors"]),
-    ("cli", &["orchestrator"]),
+    ("volume", &["world", "blockcache"]),
+    ("nbd", &["world"]),
+    ("doors", &["glidefs-nbd"]),
+    (
+        "glidefs",
+        &[
+            "world",
+            "blockcache",
+            "glidefs-volume",
+            "glidefs-nbd",
+            "glidefs-doors",
+        ],
+    ),
+    ("api", &[]),
+    ("orchestrator", &["blixard-api", "glidefs-doors"]),
+    ("cli", &["blixard-api"]),
+    (
+        "tests",
+        &[
+            "world",
+            "blockcache",
+            "glidefs-volume",
+            "glidefs-nbd",
+            "glidefs",
+            "orchestrator",
+        ],
+    ),
     // Above all: it measures the product from outside, and parts of it.
     (
         "benches",
-        &["world", "glidefs", "glidefs-tests", "orchestrator"],
+        &[
+            "world",
+            "glidefs",
+            "glidefs-nbd",
+            "glidefs-tests",
+            "blixard-api",
+            "orchestrator",
+        ],
     ),
 ];
 
@@ -256,8 +326,10 @@ fn manifests_point_downwards() {
             .lines()
             .filter_map(|line| line.split_once(".workspace"));
         for (dependency, _) in dependencies {
-            let is_tests = dependency == "glidefs-tests";
-            let is_ours = is_tests || OURS.iter().any(|(ours, _)| *ours == dependency);
+            let directory = dependency
+                .trim_start_matches("glidefs-")
+                .trim_start_matches("blixard-");
+            let is_ours = OURS.iter().any(|(ours, _)| *ours == directory);
             assert!(
                 !is_ours || allowed.contains(&dependency),
                 "{name} must not depend on {dependency}"
@@ -268,28 +340,44 @@ fn manifests_point_downwards() {
 
 #[test]
 fn modules_of_glidefs_name_only_what_they_may() {
+    check_imports("glidefs/src/", GLIDEFS);
+    for (layer, (module, imports)) in GLIDEFS.iter().enumerate() {
+        let is_below = |import: &&str| GLIDEFS[..layer].iter().any(|(it, _)| it == import);
+        assert!(
+            imports.iter().all(is_below),
+            "{module} imports a higher layer"
+        );
+    }
+}
+
+#[test]
+fn modules_of_the_orchestrator_import_only_what_they_may() {
+    check_imports("orchestrator/src/", ORCHESTRATOR);
+}
+
+fn check_imports(directory: &str, layers: &Layers) {
     let mut broken = Vec::new();
     let mut met: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
     for (path, text) in sources() {
-        let Some(inside) = path.strip_prefix(MODULES_IN) else {
+        let Some(inside) = path.strip_prefix(directory) else {
             continue;
         };
-        if ROOTS.contains(&inside) {
+        if ROOTS.iter().any(|root| inside.starts_with(root)) {
             continue;
         }
         let own = inside.split(['/', '.']).next().unwrap_or_default();
-        let row = MODULES.iter().find(|(module, _)| *module == own);
+        let row = layers.iter().find(|(module, _)| *module == own);
         let (module, allowed) =
             row.unwrap_or_else(|| panic!("{path}: `{own}` is not in the table"));
         let used = met.entry(module).or_default();
-        for named in modules_named(inside, &code_of(&text)) {
+        for named in modules_named(layers, inside, &code_of(&text)) {
             used.insert(named);
             if named != own && !allowed.contains(&named) {
                 broken.push(format!("{path}: {own} must not name {named}"));
             }
         }
     }
-    for (module, allowed) in MODULES {
+    for &(module, allowed) in layers {
         let used = met.get(module);
         for allowed in allowed {
             if used.is_none_or(|used| !used.contains(allowed)) {
@@ -301,8 +389,8 @@ fn modules_of_glidefs_name_only_what_they_may() {
     assert!(broken.is_empty(), "{}", broken.join("\n"));
 }
 
-/// Modules at the top of glidefs that a file names, by `crate::` or by going up.
-fn modules_named(inside: &str, code: &str) -> BTreeSet<&'static str> {
+/// Top-level modules that a file names, by `crate::` or by going up.
+fn modules_named(layers: &Layers, inside: &str, code: &str) -> BTreeSet<&'static str> {
     // The file of a module at the top is one below the root.
     let depth = inside.split('/').count();
     let code: String = code.split_whitespace().collect::<Vec<_>>().join(" ");
@@ -325,7 +413,7 @@ fn modules_named(inside: &str, code: &str) -> BTreeSet<&'static str> {
                 .split(',')
                 .map(|item| item.split("::").next().unwrap_or_default().trim());
             let known = first.filter_map(|first| {
-                MODULES
+                layers
                     .iter()
                     .map(|(module, _)| *module)
                     .find(|module| *module == first)
@@ -369,6 +457,9 @@ fn pure_files_wait_for_nothing_and_ask_nobody() {
         "world/src/",
         "blockcache/src/",
         "glidefs/src/",
+        "volume/src/",
+        "nbd/src/",
+        "api/src/",
         "orchestrator/src/",
     ];
     let pure = sources.iter().filter(|(path, text)| {
@@ -514,14 +605,15 @@ fn planted_violations_are_found() {
     let cache_rule = &FORBIDDEN[1];
     assert!(cache_rule.applies_to("blockcache/src/log.rs"));
     assert_eq!(cache_rule.broken_by("use tokio::time;"), Some("tokio"));
-    let named = |inside, code| modules_named(inside, code).into_iter().collect::<Vec<_>>();
+    let named = |inside, code| {
+        modules_named(GLIDEFS, inside, code)
+            .into_iter()
+            .collect::<Vec<_>>()
+    };
+    assert_eq!(named("nbd/conn.rs", "use crate::shard::Shard;"), ["shard"]);
     assert_eq!(
-        named("nbd/conn.rs", "use crate::volume::Volume;"),
-        ["volume"]
-    );
-    assert_eq!(
-        named("nbd/conn.rs", "use crate::{device::{sync}, race};"),
-        ["device", "race"]
+        named("nbd/conn.rs", "use crate::{api::{sync}, cli};"),
+        ["api", "cli"]
     );
     assert_eq!(named("nbd/conn.rs", "super::super::sync::plan()"), ["sync"]);
     assert_eq!(named("nbd/conn.rs", "super::sync::plan()"), [""; 0]);
@@ -548,6 +640,9 @@ fn sources() -> BTreeMap<String, String> {
         "world",
         "blockcache",
         "doors",
+        "volume",
+        "nbd",
+        "api",
         "glidefs",
         "orchestrator",
         "cli",

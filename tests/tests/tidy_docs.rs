@@ -359,7 +359,13 @@ fn unwrapped(text: &str) -> String {
 /// Rust files of what ships.
 fn products() -> BTreeMap<String, String> {
     let mut sources = BTreeMap::new();
-    for part in ["world/src", "blockcache/src", "glidefs/src"] {
+    for part in [
+        "world/src",
+        "blockcache/src",
+        "volume/src",
+        "nbd/src",
+        "glidefs/src",
+    ] {
         collect(&root().join(part), "rs", &mut sources);
     }
     sources.retain(|path, _| !path.ends_with("/tests.rs") && !path.contains("/tests/"));
