@@ -259,7 +259,6 @@ const OURS: [(&str, &[&str]); 11] = [
             "glidefs-volume",
             "glidefs-nbd",
             "glidefs",
-            "orchestrator",
         ],
     ),
     // Above all: it measures the product from outside, and parts of it.
