@@ -16,7 +16,7 @@
 //! Promises: a second signal loses nothing that was answered, because an answered write is in the
 //! kernel's hands (promise 2) and the next start goes on from the log. While the store is down the
 //! drain keeps trying and says so. SIGHUP changes nothing and says what a restart would (`reload.rs`); it
-//! ends no server, not even one that has only just begun (`cli/process.rs`).
+//! ends no server, not even one that has only just begun (`program/process.rs`).
 //! Deliberately absent: becoming a background process (systemd does that).
 
 mod banner;

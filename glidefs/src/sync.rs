@@ -29,6 +29,7 @@ use world::{Instant, World};
 
 use crate::backoff::Backoff;
 use crate::export::context::ShardContext;
+#[doc(hidden)]
 pub use crate::export::context::SyncConfig;
 use crate::export::prefetch::retain;
 use crate::export::read::frames::{ReadError, is_temporary};

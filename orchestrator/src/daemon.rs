@@ -10,6 +10,7 @@ use std::sync::Arc;
 use blixard_api::client::{Address, Client, Dial};
 use blixard_api::config::Config;
 use blixard_api::model::{Name, Resources, is_plain_label};
+#[doc(hidden)]
 pub use blixard_api::paths::SOCKET;
 use blixard_api::paths::SocketPath;
 use blixard_api::resources::Invitation;

@@ -251,7 +251,7 @@ pub enum Refused {
     #[error("`{0}` was changed concurrently; try again")]
     Stale(Name),
     #[error(
-        "VM `{0}` is suspended, and its memory may hold unsaved data. Run `blixard vm start {0}` first, or discard the memory with `blixard vm stop {0} --now`"
+        "VM `{0}` is suspended, and its memory may hold unsaved data. Run `blixard vm start {0}` and wait until it is running, or discard the memory with `blixard vm stop {0} --now`"
     )]
     Suspended(Name),
 }

@@ -8,7 +8,7 @@
 //! Promises: whoever opens one opens all, or none; all are given up together, which none is while somebody is connected
 //! to one of them; where another node owns them, all show one moment for as long as somebody reads one of them.
 //!
-//! Absent: what a group is in the store (`volume/group.rs`), and how it is published (`sync.rs`).
+//! Absent: what a group is in the store (`volume/src/group.rs`), and how it is published (`sync.rs`).
 
 use std::cell::OnceCell;
 use std::rc::{Rc, Weak};

@@ -1,5 +1,5 @@
 //! Giving space back when somebody asks for it, and showing how much that would be. What is worth it happens by
-//! itself after each sync (`volume/tidy.rs`).
+//! itself after each sync (`volume/src/gc/maintenance.rs`).
 
 use std::rc::Rc;
 

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use blixard_api::client::{Address, Client, ClientError};
 use blixard_api::model::NodeId;
+#[doc(hidden)]
 pub use blixard_api::resources::Invitation;
 use hyper::Method;
 use serde_json::json;

@@ -30,7 +30,7 @@ pub(crate) struct RateLimiter {
     requests_paid: Cell<Instant>,
     bytes_paid: Cell<Instant>,
     /// A single permit, held by the head of the queue.
-    line: Semaphore,
+    queue: Semaphore,
     /// Wakes the head of the queue when the limits change or the export stops.
     changed: Notify,
 }
@@ -41,7 +41,7 @@ impl RateLimiter {
             limits: Cell::new(limits),
             requests_paid: Cell::default(),
             bytes_paid: Cell::default(),
-            line: Semaphore::new(1),
+            queue: Semaphore::new(1),
             changed: Notify::new(),
         }
     }
@@ -70,14 +70,14 @@ impl RateLimiter {
         bytes: u64,
         is_over: impl Fn() -> bool,
     ) -> Duration {
-        if self.limits.get().is_none() && self.line.available_permits() > 0 {
+        if self.limits.get().is_none() && self.queue.available_permits() > 0 {
             return Duration::ZERO;
         }
         let came = world.now();
-        let (_first, mut now) = match self.line.try_acquire() {
+        let (_first, mut now) = match self.queue.try_acquire() {
             Ok(first) => (first, came),
             Err(_) => {
-                let first = self.line.acquire().await.expect("never closed");
+                let first = self.queue.acquire().await.expect("never closed");
                 (first, world.now())
             }
         };

@@ -55,8 +55,8 @@ pub(crate) fn start<W: World>(context: &Rc<ShardContext<W>>, export: &Export<W>)
         let _permit = retention.context.retaining.acquire().await;
         let is_complete = Box::pin(retention.run()).await.is_some();
         let pending = &retention.context.residency.pending_copies;
-pending.borrow_mut().remove(&retention.state.id);
-tracing::debug!(export = %retention.state.name, is_complete, "copied published data into the fill cache");
+        pending.borrow_mut().remove(&retention.state.id);
+        tracing::debug!(export = %retention.state.name, is_complete, "copied published data into the fill cache");
     });
 }
 

@@ -30,7 +30,7 @@ const AHEAD_HELD_BYTES_MAX: usize = 16 << 20;
 /// A shard's fetch queue and read-ahead limits.
 #[derive(Debug)]
 pub(crate) struct FetchScheduler {
-    line: RefCell<Line<oneshot::Sender<FetchPermit>>>,
+    queue: RefCell<Queue<oneshot::Sender<FetchPermit>>>,
     ahead: Arc<Semaphore>,
     ahead_bytes: Semaphore,
     ahead_asked: Semaphore,
@@ -47,7 +47,7 @@ pub(crate) struct FetchPermit {
 impl FetchScheduler {
     pub(crate) fn new() -> Rc<Self> {
         Rc::new(Self {
-            line: RefCell::new(Line::default()),
+            queue: RefCell::new(Queue::default()),
             ahead: Arc::new(Semaphore::new(AHEAD_MAX)),
             ahead_bytes: Semaphore::new(AHEAD_BYTES_MAX as usize),
             ahead_asked: Semaphore::new(AHEAD_ASKED_BYTES_MAX as usize),
@@ -57,17 +57,17 @@ impl FetchScheduler {
 
     /// Allocates an export's scheduling ID.
     pub(crate) fn newcomer(&self) -> u64 {
-        let mut line = self.line.borrow_mut();
-        line.newcomers += 1;
-        line.newcomers
+        let mut queue = self.queue.borrow_mut();
+        queue.newcomers += 1;
+        queue.newcomers
     }
 
     /// Acquires a permit for a demand fetch by export `of`.
     pub(crate) async fn turn(self: &Rc<Self>, of: u64) -> FetchPermit {
         let (sender, receiver) = oneshot::channel();
-        self.line.borrow_mut().join(of, sender);
+        self.queue.borrow_mut().join(of, sender);
         self.serve();
-        receiver.await.expect("who is in line is served")
+        receiver.await.expect("who is in queue is served")
     }
 
     /// Acquires a permit for one read-ahead piece.
@@ -96,14 +96,14 @@ impl FetchScheduler {
 
     fn serve(self: &Rc<Self>) {
         loop {
-            let next = self.line.borrow_mut().next();
+            let next = self.queue.borrow_mut().next();
             let Some((of, waiting)) = next else {
                 return;
             };
             // Create no permit for a cancelled waiter. Dropping it calls `serve` recursively, and many cancellations
             // would overflow the stack.
             if waiting.is_closed() {
-                self.line.borrow_mut().leave(of);
+                self.queue.borrow_mut().leave(of);
                 continue;
             }
             let turns = Rc::clone(self);
@@ -114,14 +114,14 @@ impl FetchScheduler {
 
 impl Drop for FetchPermit {
     fn drop(&mut self) {
-        self.turns.line.borrow_mut().leave(self.of);
+        self.turns.queue.borrow_mut().leave(self.of);
         self.turns.serve();
     }
 }
 
 /// The fair queue of waiting fetches.
 #[derive(Debug)]
-struct Line<T> {
+struct Queue<T> {
     /// Exports with fetches queued or in flight.
     exports: BTreeMap<u64, Asking<T>>,
     in_flight: usize,
@@ -137,7 +137,7 @@ struct Asking<T> {
     served: u64,
 }
 
-impl<T> Default for Line<T> {
+impl<T> Default for Queue<T> {
     fn default() -> Self {
         Self {
             exports: BTreeMap::new(),
@@ -148,7 +148,7 @@ impl<T> Default for Line<T> {
     }
 }
 
-impl<T> Line<T> {
+impl<T> Queue<T> {
     fn join(&mut self, of: u64, waiting: T) {
         let asking = self.exports.entry(of).or_insert_with(|| Asking {
             in_flight: 0,
@@ -176,7 +176,7 @@ impl<T> Line<T> {
 
     fn leave(&mut self, of: u64) {
         let asking = self.exports.get_mut(&of);
-        let asking = asking.expect("an export with a turn is in line");
+        let asking = asking.expect("an export with a turn is in queue");
         asking.in_flight -= 1;
         self.in_flight -= 1;
         if asking.in_flight == 0 && asking.waiting.is_empty() {
@@ -189,39 +189,39 @@ impl<T> Line<T> {
 mod tests {
     use super::*;
 
-    fn served(line: &mut Line<u32>) -> Vec<(u64, u32)> {
-        std::iter::from_fn(|| line.next()).collect()
+    fn served(queue: &mut Queue<u32>) -> Vec<(u64, u32)> {
+        std::iter::from_fn(|| queue.next()).collect()
     }
 
     #[test]
     fn one_export_takes_its_share_and_in_order() {
-        let mut line = Line::default();
-        (0..100).for_each(|n| line.join(1, n));
+        let mut queue = Queue::default();
+        (0..100).for_each(|n| queue.join(1, n));
         let first: Vec<(u64, u32)> = (0..).take(OF_EXPORT_MAX).map(|n| (1, n)).collect();
-        assert_eq!(served(&mut line), first);
-        line.leave(1);
-        assert_eq!(served(&mut line), [(1, 32)]);
+        assert_eq!(served(&mut queue), first);
+        queue.leave(1);
+        assert_eq!(served(&mut queue), [(1, 32)]);
     }
 
     #[test]
     fn who_reads_a_page_does_not_stand_behind_those_who_read_gigabytes() {
-        let mut line = Line::default();
+        let mut queue = Queue::default();
         for greedy in 1..=20 {
-            (0..1000).for_each(|n| line.join(greedy, n));
+            (0..1000).for_each(|n| queue.join(greedy, n));
         }
-        assert_eq!(served(&mut line).len(), FETCHES_MAX);
-        line.join(21, 7);
-        assert_eq!(served(&mut line), [], "all turns are taken");
-        line.leave(3);
-        assert_eq!(served(&mut line), [(21, 7)]);
+        assert_eq!(served(&mut queue).len(), FETCHES_MAX);
+        queue.join(21, 7);
+        assert_eq!(served(&mut queue), [], "all turns are taken");
+        queue.leave(3);
+        assert_eq!(served(&mut queue), [(21, 7)]);
         // Equally busy exports get equal shares.
-        let in_flight = |line: &Line<u32>, of| line.exports[&of].in_flight;
+        let in_flight = |queue: &Queue<u32>, of| queue.exports[&of].in_flight;
         for _ in 0..1000 {
-            let most = (1..=20).max_by_key(|of| in_flight(&line, *of));
-            line.leave(most.expect("some"));
-            assert_eq!(served(&mut line).len(), 1);
+            let most = (1..=20).max_by_key(|of| in_flight(&queue, *of));
+            queue.leave(most.expect("some"));
+            assert_eq!(served(&mut queue).len(), 1);
         }
-        let counts: Vec<usize> = (1..=20).map(|of| in_flight(&line, of)).collect();
+        let counts: Vec<usize> = (1..=20).map(|of| in_flight(&queue, of)).collect();
         assert!(counts.iter().all(|it| (6..=7).contains(it)), "{counts:?}");
     }
 
@@ -234,7 +234,7 @@ mod tests {
             let mut waiting = Vec::new();
             for _ in 0..OF_EXPORT_MAX {
                 let (sender, receiver) = oneshot::channel();
-                turns.line.borrow_mut().join(of, sender);
+                turns.queue.borrow_mut().join(of, sender);
                 waiting.push(receiver);
             }
             turns.serve();
@@ -243,21 +243,21 @@ mod tests {
         };
         for _ in 0..200_000 {
             let (sender, _gone) = oneshot::channel();
-            turns.line.borrow_mut().join(of, sender);
+            turns.queue.borrow_mut().join(of, sender);
         }
         drop(held);
-        assert!(turns.line.borrow().exports.is_empty());
+        assert!(turns.queue.borrow().exports.is_empty());
     }
 
     #[test]
     fn who_is_served_leaves_nothing_behind() {
-        let mut line = Line::default();
+        let mut queue = Queue::default();
         for of in 0..10 {
-            line.join(of, 0);
+            queue.join(of, 0);
         }
-        for (of, _) in served(&mut line) {
-            line.leave(of);
+        for (of, _) in served(&mut queue) {
+            queue.leave(of);
         }
-        assert!(line.exports.is_empty() && line.in_flight == 0);
+        assert!(queue.exports.is_empty() && queue.in_flight == 0);
     }
 }
