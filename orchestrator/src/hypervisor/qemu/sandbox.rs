@@ -105,6 +105,8 @@ pub(super) fn hold(
     folder: &Path,
     (spec, accelerator): (&VmSpec, Accelerator),
 ) -> io::Result<()> {
+    // Guests must not inherit the daemon's protection from the OOM killer. This fails only if there is none to remove.
+    std::fs::write(format!("/proc/{}/oom_score_adj", pid.as_raw_nonzero()), "0").ok();
     let root = Path::new(CGROUPS);
     let kinds = std::fs::read_to_string(root.join("cgroup.controllers"));
     let is_one_tree = kinds.is_ok_and(|kinds| {
