@@ -2,6 +2,7 @@
 
 pub mod client;
 pub mod config;
+pub mod image;
 pub mod model;
 pub mod paths;
 pub mod requests;

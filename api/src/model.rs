@@ -10,13 +10,15 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
+use crate::image::{FROM_PREFIX, ImageRef};
+
 const NAME_CHARS_MAX: usize = 63;
 const CPUS_MAX: u32 = 1024;
 const MEMORY_MB_MIN: u64 = 16;
 const MEMORY_MB_MAX: u64 = 64 << 20;
 const DISKS_MAX: usize = 16;
 const DISK_GB_MAX: f64 = 1_048_576.0;
-const COMMAND_LINE_CHARS_MAX: usize = 2000;
+pub const COMMAND_LINE_CHARS_MAX: usize = 2000;
 const PORTS_MAX: usize = 64;
 const IDLE_SECONDS_MIN: u32 = 5;
 /// Default grace period for a guest shutdown.
@@ -32,7 +34,7 @@ pub struct Invalid {
 }
 
 impl Invalid {
-    fn new(what: impl fmt::Display, must: &'static str) -> Self {
+    pub(crate) fn new(what: impl fmt::Display, must: &'static str) -> Self {
         let what = what.to_string();
         Self { what, must }
     }
@@ -41,7 +43,7 @@ impl Invalid {
 /// The name of a VM, disk or node.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
-pub struct Name(String);
+pub struct Name(pub(crate) String);
 
 impl Name {
     pub fn as_str(&self) -> &str {
@@ -136,7 +138,7 @@ pub struct DiskSpec {
     pub name: Name,
     /// Size in GiB, used if the disk does not exist yet.
     pub size_gb: f64,
-    /// The source to fork: `EXPORT` or `EXPORT@SNAPSHOT`. By default the disk starts empty.
+    /// The source to fork: `EXPORT`, `EXPORT@SNAPSHOT` or `image:NAME[:VERSION]`. By default the disk starts empty.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub from: Option<String>,
     /// `None` keeps the volume's existing limits.
@@ -186,12 +188,17 @@ impl TryFrom<WrittenDisk> for DiskSpec {
             ));
         }
         let is_plain = |it: char| it.is_ascii_alphanumeric() || "._-@".contains(it);
-        if from
+        if let Some(image) = from.as_ref().and_then(|it| it.strip_prefix(FROM_PREFIX)) {
+            image.parse::<ImageRef>()?;
+        } else if from
             .as_ref()
             .is_some_and(|it| it.is_empty() || !it.chars().all(is_plain))
         {
             let what = format_args!("disk `{name}`: from = {from:?}");
-            return Err(Invalid::new(what, "must be EXPORT or EXPORT@SNAPSHOT"));
+            return Err(Invalid::new(
+                what,
+                "must be EXPORT, EXPORT@SNAPSHOT or image:NAME; import a file with `blixard image import`",
+            ));
         }
         Ok(Self {
             name,
@@ -203,6 +210,11 @@ impl TryFrom<WrittenDisk> for DiskSpec {
 }
 
 impl DiskSpec {
+    /// The image that `from` names, if any.
+    pub fn image(&self) -> Option<ImageRef> {
+        self.from.as_ref()?.strip_prefix(FROM_PREFIX)?.parse().ok()
+    }
+
     /// Splits `from` into the source export and its optional snapshot.
     pub fn parent(&self) -> Option<(&str, Option<&str>)> {
         let from = self.from.as_deref()?;
@@ -349,6 +361,7 @@ pub struct VmSpec {
 #[serde(deny_unknown_fields)]
 struct WrittenVm {
     name: Name,
+    image: Option<ImageRef>,
     #[serde(default = "one_cpu")]
     cpus: u32,
     #[serde(default = "some_memory")]
@@ -369,6 +382,32 @@ struct WrittenVm {
     stop_wait_s: Option<u32>,
     #[serde(default)]
     disks: Vec<DiskSpec>,
+}
+
+impl WrittenVm {
+    /// `image` is short for a first disk that has the VM's name and forks the image.
+    fn expand_image(&mut self) -> Result<(), Invalid> {
+        let Some(image) = self.image.take() else {
+            return Ok(());
+        };
+        let mut root = match self.disks.iter().position(|it| it.name == self.name) {
+            Some(index) => self.disks.remove(index),
+            None => DiskSpec {
+                name: self.name.clone(),
+                size_gb: one(),
+                from: None,
+                limits: None,
+            },
+        };
+        if root.from.replace(format!("{FROM_PREFIX}{image}")).is_some() {
+            return Err(Invalid::new(
+                format_args!("disk `{}`", root.name),
+                "it forks the VM's image, so remove its `from`",
+            ));
+        }
+        self.disks.insert(0, root);
+        Ok(())
+    }
 }
 
 fn one_cpu() -> u32 {
@@ -428,6 +467,7 @@ impl VmSpec {
         // Validate again: forking `web` as `b` would map both `web-log` and `log` to `b-log`.
         Self::try_from(WrittenVm {
             name: name.clone(),
+            image: None,
             cpus: from.cpus,
             memory_mb: from.memory_mb,
             kernel: from.kernel,
@@ -448,7 +488,8 @@ impl VmSpec {
 impl TryFrom<WrittenVm> for VmSpec {
     type Error = Invalid;
 
-    fn try_from(written: WrittenVm) -> Result<Self, Invalid> {
+    fn try_from(mut written: WrittenVm) -> Result<Self, Invalid> {
+        written.expand_image()?;
         let name = &written.name;
         let wrong = |what: fmt::Arguments<'_>, must| {
             Err(Invalid::new(format_args!("VM `{name}`: {what}"), must))
@@ -464,7 +505,10 @@ impl TryFrom<WrittenVm> for VmSpec {
             return wrong(format_args!("initrd"), "requires a kernel");
         }
         if written.kernel.is_none() && written.disks.is_empty() {
-            return wrong(format_args!("nothing to boot"), "add a kernel or a disk");
+            return wrong(
+                format_args!("nothing to boot"),
+                "add an image, a kernel or a disk",
+            );
         }
         if written.command_line.len() > COMMAND_LINE_CHARS_MAX {
             return wrong(format_args!("command_line"), "use at most 2000 characters");
@@ -486,9 +530,7 @@ impl TryFrom<WrittenVm> for VmSpec {
                 );
             }
         }
-        if let Some(idle) = written.idle
-            && idle.after_s < IDLE_SECONDS_MIN
-        {
+        if let Some(idle) = written.idle.filter(|it| it.after_s < IDLE_SECONDS_MIN) {
             let what = format_args!("idle.after_s = {}", idle.after_s);
             return wrong(what, "must be 5 or more");
         }

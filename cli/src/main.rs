@@ -5,6 +5,7 @@ mod cluster;
 mod console;
 mod events;
 mod host;
+mod image;
 mod input;
 mod output;
 mod read;
@@ -69,9 +70,16 @@ enum Command {
     #[command(
         subcommand,
         alias = "vms",
-        after_help = "Example:\n  blixard vm create web --memory 1G --disk web=debian@v1"
+        after_help = "Example:\n  blixard vm create web --memory 1G --image debian"
     )]
     Vm(vm::Command),
+    /// Import, list, export and delete images
+    #[command(
+        subcommand,
+        alias = "images",
+        after_help = "Example:\n  blixard image import debian ./debian.qcow2"
+    )]
+    Image(image::Command),
     /// Create or change VMs to match a TOML file
     #[command(after_help = "Example:\n  blixard apply -f vms.toml --dry-run")]
     Apply(apply::Arguments),
@@ -285,6 +293,7 @@ fn found_socket() -> PathBuf {
 async fn answer(context: &Context, command: Command) -> Ended {
     match command {
         Command::Vm(command) => Box::pin(vm::run(context, command)).await,
+        Command::Image(command) => Box::pin(image::run(context, command)).await,
         Command::Apply(arguments) => Box::pin(apply::run(context, &arguments)).await,
         Command::Get { what, name, watch } => get(context, (what, name.as_ref()), watch).await,
         Command::Describe { name } => vm::describe(context, &vm_name(&name)?).await,

@@ -36,7 +36,7 @@ pub(crate) enum Command {
     /// Create a VM and start it
     #[command(
         visible_alias = "launch",
-        after_help = "Example:\n  blixard vm create web --memory 1G --disk web:10G=debian@v1 --port 8080:80"
+        after_help = "Example:\n  blixard vm create web --memory 1G --image debian --disk web:10G --port 8080:80"
     )]
     Create(Box<Create>),
     /// Start a stopped, sleeping or suspended VM on the node with the warmest cache
@@ -132,6 +132,9 @@ pub(crate) struct Delete {
 #[derive(Debug, Args)]
 pub(crate) struct Create {
     name: Name,
+    /// Boot a fork of this image. The disk gets the VM's name; enlarge it with `--disk NAME:SIZE`
+    #[arg(long, value_name = "IMAGE[:VERSION]")]
+    image: Option<blixard_api::image::ImageRef>,
     /// Number of vCPUs
     #[arg(long, alias = "cpu", value_name = "COUNT", default_value_t = 1)]
     cpus: u32,
@@ -147,7 +150,7 @@ pub(crate) struct Create {
     /// Kernel command line
     #[arg(long, value_name = "TEXT", default_value = "console=ttyS0")]
     command_line: String,
-    /// Add a disk. A bare SIZE is GiB. FROM is an export or EXPORT@SNAPSHOT to fork. Repeatable
+    /// Add a disk. A bare SIZE is GiB. FROM is an export, EXPORT@SNAPSHOT or image:IMAGE to fork. Repeatable
     #[arg(long = "disk", value_name = "NAME[:SIZE][=FROM]", value_parser = input::disk)]
     disks: Vec<Value>,
     /// Forward a TCP port of every node to the guest. Repeatable
@@ -269,12 +272,15 @@ pub(crate) async fn restart(
 
 async fn create(context: &Context, create: &Create) -> Ended {
     let labels: BTreeMap<String, String> = create.labels.iter().cloned().collect();
-    let spec = json!({
+    let mut spec = json!({
         "name": create.name, "cpus": create.cpus, "memory_mb": create.memory,
         "kernel": create.kernel, "initrd": create.initrd, "disks": create.disks,
         "ports": create.ports, "idle": create.idle_after.map(|it| json!({"after_s": it})),
         "command_line": create.command_line, "labels": labels,
     });
+    if let Some(image) = &create.image {
+        spec["image"] = json!(image.to_string());
+    }
     if create.dry_run {
         let plan = context.node.ask(Method::POST, "/v1/plan", Some(&spec));
         print_plan(context, &plan.await?);

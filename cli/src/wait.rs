@@ -161,13 +161,14 @@ async fn poll(
 }
 
 /// A spinner on a terminal, and otherwise one line for each change.
-struct Progress {
+pub(crate) struct Progress {
     spinner: Option<ProgressBar>,
     status: String,
+    printed_at: tokio::time::Instant,
 }
 
 impl Progress {
-    fn new() -> Self {
+    pub(crate) fn new() -> Self {
         let spinner = std::io::stderr()
             .is_terminal()
             .then(ProgressBar::new_spinner);
@@ -177,6 +178,15 @@ impl Progress {
         Self {
             spinner,
             status: "no status yet".to_owned(),
+            printed_at: tokio::time::Instant::now(),
+        }
+    }
+
+    /// For a status that changes all the time. Without a terminal, it prints one line every two seconds.
+    pub(crate) fn update(&mut self, name: &Name, status: String) {
+        if self.spinner.is_some() || self.printed_at.elapsed() >= Duration::from_secs(2) {
+            self.printed_at = tokio::time::Instant::now();
+            self.show(name, status);
         }
     }
 

@@ -7,6 +7,7 @@ pub(crate) mod cache_report;
 mod disks;
 pub mod guard;
 pub mod idle;
+mod images;
 pub(crate) mod migration;
 pub mod plan;
 mod suspend;
@@ -40,6 +41,10 @@ pub struct Agent<H, D> {
     pub disks: D,
     /// Receives unpublished writes that a failover left on this node.
     pub(crate) salvage_dir: std::path::PathBuf,
+    /// Holds this node's copies of the images' kernels and initrds.
+    pub(crate) images_dir: std::path::PathBuf,
+    /// One download into `images_dir` at a time.
+    pub(crate) fetching: tokio::sync::Semaphore,
 }
 
 /// What is remembered of a machine between two steps. Lost with the process, it costs some time.
@@ -304,7 +309,10 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         }
         let told = async |found| self.report(&vm.spec.name, generation, found).await;
         match step {
-            Step::Start => self.start(vm, generation).await,
+            Step::Start => {
+                self.start(&*Box::pin(self.with_images(vm)).await?, generation)
+                    .await
+            }
             Step::Suspend => match actual {
                 Some(machine) => self.suspend(vm, machine, generation).await,
                 None => Ok(()),
@@ -322,7 +330,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
                 Some(machine) => Ok(self.hypervisor.resume(machine).await?),
                 None => Ok(()),
             },
-            Step::Receive => self.receive(vm).await,
+            Step::Receive => self.receive(&*Box::pin(self.with_images(vm)).await?).await,
             Step::TellReady => self.tell_ready(vm).await,
             Step::Send => match actual {
                 Some(machine) => self.send(vm, machine).await,

@@ -206,6 +206,8 @@ async fn settle_in(
         hypervisor: node.hypervisor.clone(),
         disks: node.disks.clone(),
         salvage_dir: data.join("salvage"),
+        images_dir: node.images_dir.clone(),
+        fetching: tokio::sync::Semaphore::new(1),
     };
     let work = async {
         join(config, node, has_lease).await?;
@@ -336,6 +338,7 @@ async fn come_in(
         is_ready: watch::Sender::new(false),
         identity,
         address: None,
+        images_dir: data.join("images"),
     };
     if let Some(shown) = shown {
         open_the_door(config, data, (&mut node, shown)).await?;
@@ -407,7 +410,7 @@ impl Folders {
         let made = maker.create(data).and_then(|()| data.canonicalize());
         let data = made.map_err(|error| folder_error(data, &error))?;
         let (machines, logs) = (data.join("vms"), data.join("logs"));
-        for folder in [&machines, &logs] {
+        for folder in [&machines, &logs, &data.join("images")] {
             let made = maker.create(folder);
             made.map_err(|error| folder_error(folder, &error))?;
         }

@@ -3,6 +3,7 @@
 //! They decode a request, call [`crate::service`] and encode the result.
 
 mod http;
+mod images;
 pub(crate) mod peers;
 pub(crate) mod ports;
 

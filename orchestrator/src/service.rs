@@ -6,6 +6,7 @@ mod activity;
 mod admission;
 mod console_lock;
 mod error;
+mod images;
 mod nodes;
 mod placement;
 mod snapshots;
@@ -46,6 +47,8 @@ pub struct Node<H = Qemu, S = GlideFs> {
     /// The address on which the node listens for the VMs' ports.
     pub(crate) ports_on: IpAddr,
     pub(crate) consoles: Consoles,
+    /// Uploads are spooled on this directory's filesystem.
+    pub(crate) images_dir: std::path::PathBuf,
     /// False until the node has joined its cluster after a start.
     pub(crate) is_ready: watch::Sender<bool>,
 }

@@ -546,6 +546,8 @@ async fn work(cluster: &Cluster, here: Here) {
         hypervisor: here.clone(),
         disks: here,
         salvage_dir: "unused".into(),
+        images_dir: "unused".into(),
+        fetching: tokio::sync::Semaphore::new(1),
     };
     tokio::join!(
         Box::pin(agent.run()),

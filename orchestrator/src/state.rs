@@ -15,6 +15,7 @@
 mod command;
 mod disks;
 mod events;
+mod images;
 mod index;
 mod moves;
 mod nodes;
@@ -30,6 +31,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use blixard_api::model::{Generation, Labels, Name, NodeId, Resources, VmSpec};
 pub use command::{Command, Found, Moving, Request};
+pub use images::ImageChange;
 use index::Index;
 
 /// Of the rules below. A log is applied by those that it was written under, and new ones count once all nodes know them.
@@ -65,6 +67,9 @@ pub struct State {
     /// Machines that were deleted, and their last placements: a node that was away may have one of them still.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     deleted: BTreeMap<Name, Generation>,
+    /// By image ID.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    images: BTreeMap<Name, images::Entry>,
     #[serde(skip)]
     index: Index,
 }
@@ -152,6 +157,9 @@ pub struct Vm {
     /// The disks that this VM created. Only these are deleted with it.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub created: BTreeSet<Name>,
+    /// For each disk that came from an image, the ID of that image version.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub images: BTreeMap<Name, Name>,
     /// An instance may still run on a lost node. The next node must take the disks and wait out its lease (rule 33).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub must_fence: bool,
@@ -254,6 +262,14 @@ pub enum Refused {
         "VM `{0}` is suspended, and its memory may hold unsaved data. Run `blixard vm start {0}` and wait until it is running, or discard the memory with `blixard vm stop {0} --now`"
     )]
     Suspended(Name),
+    #[error(
+        "image `{0}` not found; see `blixard image list`, or add it with `blixard image import`"
+    )]
+    NoImage(String),
+    #[error("VM `{vm}` uses image `{image}`; delete the VM first")]
+    ImageInUse { image: String, vm: Name },
+    #[error("the cluster already has {0} image versions; remove some with `blixard image delete`")]
+    TooManyImages(usize),
 }
 
 impl Default for State {
@@ -269,6 +285,7 @@ impl Default for State {
             invitations: BTreeMap::new(),
             gone: BTreeMap::new(),
             deleted: BTreeMap::new(),
+            images: BTreeMap::new(),
             index: Index::default(),
         }
     }
@@ -340,6 +357,7 @@ impl State {
                 disk,
                 is_claimed,
             } => self.claim_disk(vm, *generation, disk, *is_claimed),
+            Command::Image(change) => self.change_image(change, request.at_ms),
             Command::CreateFork { spec } => self.create_fork(spec, request.at_ms),
             Command::DeleteKeepingDisks { vm } => self.delete_keeping_disks(vm, request.at_ms),
             Command::Warn { vm, what } => {

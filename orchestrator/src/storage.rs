@@ -1,6 +1,7 @@
 //! The storage driver interface: creates, opens and releases VM disks.
 
 mod glidefs;
+pub(crate) mod images;
 mod managed;
 mod salvage;
 

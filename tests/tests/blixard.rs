@@ -7,6 +7,7 @@
 )]
 
 mod commands;
+mod images;
 mod outages;
 mod placement;
 

@@ -80,9 +80,11 @@ fn versions(state: &State, me: NodeId, volumes: &[CachedVolume]) -> BTreeMap<Str
     let disks = cached
         .clone()
         .filter_map(owner)
-        .flat_map(|vm| &vm.spec.disks);
-    let names = cached.chain(disks.filter_map(|it| it.from.as_deref()));
+        .flat_map(Vm::resolved_disks);
+    let names = cached
+        .map(str::to_owned)
+        .chain(disks.filter_map(|it| it.from));
     names
-        .filter_map(|name| Some((name.to_owned(), version(name)?)))
+        .filter_map(|name| version(&name).map(|it| (name, it)))
         .collect()
 }

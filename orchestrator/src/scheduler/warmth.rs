@@ -76,10 +76,8 @@ impl Warmth {
         let mut totals = BTreeMap::<NodeId, Cached>::new();
         let mut data_bytes = 0_u64;
         for reports in vm
-            .spec
-            .disks
-            .iter()
-            .map(|it| self.of_disk(it))
+            .resolved_disks()
+            .map(|it| self.of_disk(&it))
             .chain(memory)
         {
             let size = reports.values().map(|it| it.data_bytes).max();

@@ -48,6 +48,7 @@ pub(super) fn routes(node: &Node) -> Router {
         .route("/v1/events", get(events))
         .route("/v1/activity", get(activity))
         .route("/v1/validate", post(validate))
+        .merge(super::images::routes())
         .layer(middleware::from_fn_with_state(node.clone(), once_ready))
         .route("/v1/last-known", get(last_known))
         .layer(middleware::map_response(as_json_error))

@@ -49,7 +49,7 @@ impl From<ClientError> for ApiError {
 impl From<AskError> for ApiError {
     fn from(error: AskError) -> Self {
         match error {
-            AskError::Refused(Refused::NoVm(_)) => Self::not_found(error),
+            AskError::Refused(Refused::NoVm(_) | Refused::NoImage(_)) => Self::not_found(error),
             AskError::Refused(_) | AskError::TooNew => Self::conflict(error),
             AskError::Unavailable(_) => Self(StatusCode::SERVICE_UNAVAILABLE, error.to_string()),
             AskError::Senseless(_) => Self::invalid(error),

@@ -23,7 +23,12 @@ impl<H: Hypervisor, S: Storage> Node<H, S> {
     pub(crate) async fn plan_new(&self, spec: VmSpec) -> Result<Plan> {
         self.read(|state| state.may_create(&spec)).await??;
         self.check_spec(&spec).await?;
-        Ok(self.cluster.plan(&Vm::new(spec, 0)).await?)
+        let mut vm = Vm::new(spec, 0);
+        vm.images = self
+            .cluster
+            .known()
+            .look(|state| state.resolve_images(&vm.spec));
+        Ok(self.cluster.plan(&vm).await?)
     }
 
     pub(crate) async fn migrate(

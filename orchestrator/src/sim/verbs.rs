@@ -144,6 +144,7 @@ fn every_verb_takes_effect_or_is_refused_with_a_next_step() {
                 disks: here,
                 identity: None,
                 address: None,
+                images_dir: "unused".into(),
                 ports_on: std::net::Ipv4Addr::LOCALHOST.into(),
                 consoles: service::Consoles::default(),
                 is_ready: tokio::sync::watch::Sender::new(true),

@@ -161,6 +161,7 @@ pub enum Command {
         vm: Name,
         what: String,
     },
+    Image(super::ImageChange),
 }
 
 /// Progress of a live migration.
@@ -216,6 +217,7 @@ impl Command {
                 &spec.place.apart,
             ];
             match (labels.into_iter().all(are_plain), spec.stop_wait_s) {
+                _ if spec.disks.iter().any(|it| it.image().is_some()) => 6,
                 (false, _) => 6,
                 (true, Some(_)) => 2,
                 (true, None) => 1,
@@ -230,6 +232,7 @@ impl Command {
             | Self::ClaimDisk { .. }
             | Self::CreateFork { .. }
             | Self::DeleteKeepingDisks { .. }
+            | Self::Image(_)
             | Self::Warn { .. } => 6,
             _ => 1,
         }
@@ -260,7 +263,9 @@ impl Command {
             | Self::Drain { node, .. }
             | Self::Maintain { node, .. }
             | Self::Hear { node, .. } => (None, Some(*node)),
-            Self::Invite { .. } | Self::Admit { .. } | Self::Warn { .. } => (None, None),
+            Self::Invite { .. } | Self::Admit { .. } | Self::Image(_) | Self::Warn { .. } => {
+                (None, None)
+            }
         }
     }
 }

@@ -984,3 +984,24 @@ fn a_wake_keeps_the_instance_that_a_returning_node_reclaimed() {
     want(&mut state, "web", Wanted::Running).expect("accepted");
     assert_eq!(state.vms[&name("web")].placement, before);
 }
+
+#[test]
+fn an_image_is_usable_only_between_its_import_and_its_delete() {
+    let mut state = cluster(&[(A, "a", 1024)]);
+    let image = serde_json::json!({"id": "x", "name": "base", "version": 0, "is_ready": true, "created_ms": 0, "command_line": "", "parts": {}});
+    let spec: VmSpec =
+        serde_json::from_value(serde_json::json!({"name": "web", "image": "base"})).expect("valid");
+    for (change, is_accepted, is_usable) in [
+        (
+            ImageChange::Add(serde_json::from_value(image).expect("valid")),
+            true,
+            false,
+        ),
+        (ImageChange::Ready { id: name("x") }, true, true),
+        (ImageChange::Retire { id: name("x") }, true, false),
+        (ImageChange::Ready { id: name("x") }, false, false),
+    ] {
+        assert_eq!(ask(&mut state, Command::Image(change)).is_ok(), is_accepted);
+        assert_eq!(state.may_create(&spec).is_ok(), is_usable);
+    }
+}

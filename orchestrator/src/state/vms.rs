@@ -12,7 +12,8 @@ use crate::scheduler;
 impl State {
     pub(super) fn create(&mut self, spec: &VmSpec, at_ms: u64) -> Result<(), Refused> {
         self.may_create(spec)?;
-        let vm = Vm::new(spec.clone(), self.revision);
+        let mut vm = Vm::new(spec.clone(), self.revision);
+        vm.images = self.resolve_images(spec);
         self.vms.insert(spec.name.clone(), vm);
         self.event(&spec.name, at_ms, "created".to_owned());
         Ok(())
@@ -53,7 +54,9 @@ impl State {
     /// another, and destroy both.
     fn become_spec(&mut self, name: &Name, spec: VmSpec) -> Result<&'static str, Refused> {
         let (looks, starts_afresh) = (self.schema >= 3, self.schema >= 6);
+        let images = self.resolve_images(&spec);
         let vm = self.vm(name)?;
+        vm.images = images;
         if starts_afresh {
             // The change may fix whatever kept the VM from starting.
             vm.unfit.clear();
@@ -78,6 +81,9 @@ impl State {
     fn check_shared(&self, spec: &VmSpec) -> Result<(), Refused> {
         // Its own are not in the index while it changes.
         for disk in &spec.disks {
+            if let Some(image) = disk.image() {
+                self.find_image(&image)?;
+            }
             if let Some(vm) = self.index.disks.get(&disk.name) {
                 return Err(Refused::DiskTaken {
                     disk: disk.name.clone(),
@@ -466,6 +472,7 @@ impl Vm {
             last_node: None,
             made: std::collections::BTreeSet::new(),
             created: std::collections::BTreeSet::new(),
+            images: std::collections::BTreeMap::new(),
             must_fence: false,
             evicted: None,
             memory: None,

@@ -26,7 +26,7 @@ pub(super) fn find(directory: &Path, console_log: &Path) -> Option<String> {
 fn cause(console: &str) -> Option<String> {
     let line = console.trim_end().lines().next_back()?;
     if line.contains("No bootable device") {
-        return Some("the firmware found no bootable disk; create the disk from an image (`--disk NAME=IMAGE`) or pass `--kernel`".to_owned());
+        return Some("the firmware found no bootable disk; create the VM with a bootable `--image` or with `--kernel`".to_owned());
     }
     let (_, panic) = line.split_once("---[ end Kernel panic - not syncing: ")?;
     // The guest controls this text, and it ends up on operators' terminals.

@@ -1,0 +1,144 @@
+//! Images: versioned disk snapshots, each with an optional kernel and initrd.
+
+use std::fmt;
+use std::str::FromStr;
+
+use serde::{Deserialize, Serialize};
+
+use crate::model::{Invalid, Name};
+
+/// Marks a disk's `from` as an image instead of an export.
+pub const FROM_PREFIX: &str = "image:";
+/// The one snapshot of each of an image's volumes.
+pub const SNAPSHOT: &str = "image";
+/// The largest chunk of an upload.
+pub const CHUNK_BYTES_MAX: usize = 1 << 20;
+
+/// `NAME` or `NAME:latest` for the newest version, or `NAME:VERSION`.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+#[serde(try_from = "String")]
+pub struct ImageRef {
+    pub name: Name,
+    pub version: Option<u32>,
+}
+
+impl FromStr for ImageRef {
+    type Err = Invalid;
+
+    fn from_str(text: &str) -> Result<Self, Invalid> {
+        let (name, version) = text.split_once(':').unwrap_or((text, "latest"));
+        let version = match version.parse() {
+            Ok(number) => Some(number),
+            Err(_) if version == "latest" => None,
+            Err(_) => {
+                return Err(Invalid::new(
+                    format_args!("invalid image `{text}`"),
+                    "write NAME, or NAME:VERSION with a number from `blixard image list`",
+                ));
+            }
+        };
+        Ok(Self {
+            name: name.parse()?,
+            version,
+        })
+    }
+}
+
+impl TryFrom<String> for ImageRef {
+    type Error = Invalid;
+
+    fn try_from(text: String) -> Result<Self, Invalid> {
+        text.parse()
+    }
+}
+
+impl fmt::Display for ImageRef {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.version {
+            Some(version) => write!(f, "{}:{version}", self.name),
+            None => write!(f, "{}", self.name),
+        }
+    }
+}
+
+/// Each part of an image is a volume of its own.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Part {
+    Disk,
+    Kernel,
+    Initrd,
+}
+
+impl fmt::Display for Part {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Disk => "disk",
+            Self::Kernel => "kernel",
+            Self::Initrd => "initrd",
+        })
+    }
+}
+
+impl Part {
+    /// The export of this part of the image `id`. It cannot collide with a valid disk name.
+    pub fn volume(self, id: &Name) -> Name {
+        Name(format!("image.{id}.{self}"))
+    }
+
+    /// The same export at its snapshot, which any node can read.
+    pub fn snapshot(self, id: &Name) -> Name {
+        Name(format!("{}@{SNAPSHOT}", self.volume(id)))
+    }
+}
+
+/// One version of an image. The replicated state stores it in this form.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Image {
+    /// Random, and never reused.
+    pub id: Name,
+    pub name: Name,
+    pub version: u32,
+    /// False while it is being imported or deleted, and after either was interrupted.
+    pub is_ready: bool,
+    pub created_ms: u64,
+    /// Goes before the VM's own kernel command line.
+    pub command_line: String,
+    pub parts: std::collections::BTreeMap<Part, Content>,
+}
+
+impl fmt::Display for Image {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}:{}", self.name, self.version)
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Content {
+    /// For a disk, the size that the guest sees.
+    pub size_bytes: u64,
+    /// Of the imported file, before any conversion.
+    pub sha256: String,
+}
+
+/// The first line of an import. The parts follow in this order. Each is a series of chunks with a big-endian `u32` length
+/// in front, and ends with an empty chunk.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ImportRequest {
+    pub name: Name,
+    pub parts: Vec<Part>,
+    /// The expected checksum of the disk file.
+    pub sha256: Option<String>,
+    #[serde(default)]
+    pub command_line: String,
+}
+
+/// A line of the response to an import.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ImportStatus {
+    Progress(String),
+    Done(Image),
+    Failed(String),
+}

@@ -1,0 +1,158 @@
+//! Streams files or downloads to the node, which checks and converts them.
+
+use std::cell::RefCell;
+use std::error::Error;
+use std::fs::File;
+use std::io::Read as _;
+use std::time::Duration;
+
+use blixard_api::image::{CHUNK_BYTES_MAX, Image, ImportRequest, ImportStatus, Part};
+use blixard_api::model::Name;
+use clap::Args;
+use indicatif::HumanBytes;
+use tokio::io::{AsyncBufReadExt as _, AsyncRead, AsyncWrite, AsyncWriteExt as _, BufReader};
+
+use crate::wait::Progress;
+use crate::{Context, Failure, input};
+
+const DOWNLOAD_STALL_MAX: Duration = Duration::from_secs(60);
+
+#[derive(Debug, Args)]
+pub(crate) struct Arguments {
+    name: Name,
+    /// The disk: a file, an http(s) URL, or `-` for standard input [default: an empty disk]
+    #[arg(required_unless_present = "kernel")]
+    disk: Option<String>,
+    /// Refuse the disk unless it has this checksum
+    #[arg(long, value_name = "HEX", requires = "disk", value_parser = sha256)]
+    sha256: Option<String>,
+    /// Kernel to boot directly: a file or URL [default: boot the disk through the BIOS]
+    #[arg(long)]
+    kernel: Option<String>,
+    /// Initial RAM disk for the kernel: a file or URL
+    #[arg(long, requires = "kernel")]
+    initrd: Option<String>,
+    /// Kernel arguments for every VM of this image, such as root=/dev/vda
+    #[arg(long, value_name = "TEXT", requires = "kernel")]
+    command_line: Option<String>,
+}
+
+fn sha256(text: &str) -> Result<String, &'static str> {
+    let hex = text.trim().trim_start_matches("sha256:");
+    let is_valid = hex.len() == 64 && hex.chars().all(|it| it.is_ascii_hexdigit());
+    is_valid
+        .then(|| hex.to_owned())
+        .ok_or("write the 64 hexadecimal digits that sha256sum prints")
+}
+
+pub(super) async fn run(context: &Context, arguments: Arguments) -> Result<Image, Failure> {
+    let given = [
+        (Part::Disk, arguments.disk),
+        (Part::Kernel, arguments.kernel),
+        (Part::Initrd, arguments.initrd),
+    ];
+    let (parts, sources): (Vec<Part>, Vec<String>) = given
+        .into_iter()
+        .filter_map(|(part, it)| Some((part, it?)))
+        .unzip();
+    // Before the upload, so that a mistyped kernel path does not cost a whole disk transfer.
+    let files = sources
+        .iter()
+        .map(|it| open(it).map_err(|error| Failure::unusable(format!("{it}: {error}"))));
+    let files: Vec<Option<File>> = files.collect::<Result<_, _>>()?;
+    let request = ImportRequest {
+        name: arguments.name,
+        parts,
+        sha256: arguments.sha256,
+        command_line: arguments.command_line.unwrap_or_default(),
+    };
+    let (responses, mut node) = tokio::io::split(context.node.open("/v1/image-import").await?);
+    let progress = RefCell::new(Progress::new());
+    let show = |status| progress.borrow_mut().update(&request.name, status);
+    let upload = async {
+        let header = format!("{}\n", serde_json::json!(request));
+        node.write_all(header.as_bytes())
+            .await
+            .map_err(|error| error.to_string())?;
+        for ((part, source), file) in request.parts.iter().zip(&sources).zip(files) {
+            let report = |bytes| show(format!("sending the {part}: {}", HumanBytes(bytes)));
+            send(&mut node, source, file, report)
+                .await
+                .map_err(|error| {
+                    let causes = std::iter::successors(Some(&*error), |&it| it.source());
+                    causes.fold(format!("cannot transfer the {part}"), |text, it| {
+                        format!("{text}: {it}")
+                    })
+                })?;
+        }
+        Ok::<(), String>(())
+    };
+    tokio::select! {
+        biased;
+        outcome = outcome(responses, show) => outcome.map_err(Failure::refused),
+        Err(why) = upload => Err(Failure::refused(why)),
+    }
+}
+
+/// Returns `None` for a URL.
+fn open(source: &str) -> Result<Option<File>, Box<dyn Error>> {
+    let path = match source.split_once("://") {
+        Some(("http" | "https", _)) => return Ok(None),
+        Some(("file", path)) => path,
+        Some(_) => return Err("unsupported source; give a file or an http(s) URL".into()),
+        None if source == "-" => "/dev/stdin",
+        None => source,
+    };
+    Ok(Some(File::open(input::file(path)?)?))
+}
+
+/// A failed source never sends the closing empty chunk, so the node discards the upload.
+async fn send(
+    node: &mut (impl AsyncWrite + Unpin),
+    url: &str,
+    file: Option<File>,
+    report: impl Fn(u64),
+) -> Result<(), Box<dyn Error>> {
+    let mut sent = 0;
+    let mut write = async |data: &[u8]| {
+        for chunk in data.chunks(CHUNK_BYTES_MAX) {
+            node.write_u32(u32::try_from(chunk.len()).expect("at most 1 MiB"))
+                .await?;
+            node.write_all(chunk).await?;
+        }
+        sent += data.len() as u64;
+        report(sent);
+        std::io::Result::Ok(())
+    };
+    if let Some(mut file) = file {
+        let mut buffer = vec![0; CHUNK_BYTES_MAX];
+        while let len @ 1.. = file.read(&mut buffer)? {
+            write(&buffer[..len]).await?;
+        }
+    } else {
+        let client = reqwest::Client::builder()
+            .connect_timeout(DOWNLOAD_STALL_MAX)
+            .read_timeout(DOWNLOAD_STALL_MAX)
+            .build()?;
+        let mut response = client.get(url).send().await?.error_for_status()?;
+        while let Some(data) = response.chunk().await? {
+            write(&data).await?;
+        }
+    }
+    Ok(node.write_u32(0).await?)
+}
+
+async fn outcome(
+    responses: impl AsyncRead + Unpin,
+    show: impl Fn(String),
+) -> Result<Image, String> {
+    let mut lines = BufReader::new(responses).lines();
+    while let Ok(Some(line)) = lines.next_line().await {
+        match serde_json::from_str(&line).map_err(|error| error.to_string())? {
+            ImportStatus::Progress(status) => show(status),
+            ImportStatus::Done(image) => return Ok(image),
+            ImportStatus::Failed(why) => return Err(why),
+        }
+    }
+    Err("the node closed the connection; see `blixard image list` and the node's log".to_owned())
+}

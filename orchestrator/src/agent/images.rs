@@ -1,0 +1,92 @@
+//! Prepares a VM that was created from an image: resolves its disk sources, and fetches the image's kernel and initrd.
+
+use std::io::{self, Write as _};
+use std::path::{Path, PathBuf};
+
+use blixard_api::image::{Image, Part};
+
+use super::{Agent, StepError};
+use crate::hypervisor::Hypervisor;
+use crate::state::Vm;
+use crate::storage::{DiskError, Storage, images};
+
+impl<H: Hypervisor, D: Storage> Agent<H, D> {
+    /// A copy of the VM whose spec names only exports and local files.
+    pub(super) async fn with_images(&self, vm: &Vm) -> Result<Box<Vm>, StepError> {
+        let mut resolved = Box::new(vm.clone());
+        resolved.spec.disks = vm.resolved_disks().collect();
+        let image = self.cluster.known().look(|state| {
+            state
+                .image(vm.images.get(&vm.spec.disks.first()?.name)?)
+                .cloned()
+        });
+        if let Some(image) = image.filter(|_| vm.spec.kernel.is_none()) {
+            resolved.spec.kernel = self.fetch(&image, Part::Kernel).await?;
+            resolved.spec.initrd = self.fetch(&image, Part::Initrd).await?;
+            resolved.spec.command_line = format!("{} {}", image.command_line, vm.spec.command_line);
+        }
+        Ok(resolved)
+    }
+
+    async fn fetch(&self, image: &Image, part: Part) -> Result<Option<PathBuf>, DiskError> {
+        let Some(content) = image.parts.get(&part) else {
+            return Ok(None);
+        };
+        let path = self.images_dir.join(format!("{}.{part}", image.id));
+        if path.exists() {
+            return Ok(Some(path));
+        }
+        // VMs that start together wait for one download.
+        let _permit = self.fetching.acquire().await;
+        if !path.exists() {
+            self.remove_files_of_deleted_images();
+            let mut data = Vec::new();
+            images::read(&self.disks, &image.id, part, content, &mut data).await?;
+            data.truncate(usize::try_from(content.size_bytes).unwrap_or(usize::MAX));
+            let (target, sha256) = (path.clone(), content.sha256.clone());
+            let saved = tokio::task::spawn_blocking(move || save(&target, &data, &sha256)).await;
+            saved
+                .unwrap_or_else(|error| Err(error.into()))
+                .map_err(|error| DiskError {
+                    disk: part.volume(&image.id),
+                    why: format!(
+                        "cannot save the {part} of image `{image}` as {}: {error}",
+                        path.display()
+                    ),
+                    is_final: false,
+                })?;
+        }
+        Ok(Some(path))
+    }
+
+    fn remove_files_of_deleted_images(&self) {
+        for path in std::fs::read_dir(&self.images_dir)
+            .into_iter()
+            .flatten()
+            .flatten()
+            .map(|it| it.path())
+        {
+            let id = path.file_stem().and_then(|it| it.to_str()?.parse().ok());
+            if id.is_some_and(|id| {
+                self.cluster
+                    .known()
+                    .look(|state| state.image(&id).is_none())
+            }) {
+                std::fs::remove_file(path).ok();
+            }
+        }
+    }
+}
+
+fn save(path: &Path, data: &[u8], sha256: &str) -> io::Result<()> {
+    if images::hex(aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, data)) != sha256 {
+        return Err(io::Error::other(
+            "its checksum is wrong; import the image again",
+        ));
+    }
+    let partial = path.with_extension("partial");
+    let mut file = std::fs::File::create(&partial)?;
+    file.write_all(data)?;
+    file.sync_all()?;
+    std::fs::rename(partial, path)
+}

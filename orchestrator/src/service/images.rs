@@ -1,0 +1,229 @@
+//! Imports, lists, exports and deletes images.
+
+use std::collections::BTreeMap;
+
+use blixard_api::image::{Content, Image, ImageRef, ImportRequest, Part, SNAPSHOT};
+use blixard_api::model::{COMMAND_LINE_CHARS_MAX, DiskSpec, Generation, Name};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::sync::watch;
+use tokio::task::spawn_blocking;
+
+use super::{ApiError, Node, Result, random_token};
+use crate::clock::now_ms;
+use crate::state::{Command, ImageChange, Refused};
+use crate::storage::Storage;
+use crate::storage::images::{self, Upload, qemu_img};
+
+const MIB: u64 = 1 << 20;
+
+impl<H, S: Storage> Node<H, S> {
+    pub(crate) async fn list_images(&self) -> Result<Vec<Image>> {
+        let mut images: Vec<Image> = self.read(|state| state.images().cloned().collect()).await?;
+        images.sort_by(|a, b| (&a.name, a.version).cmp(&(&b.name, b.version)));
+        Ok(images)
+    }
+
+    pub(crate) async fn get_image(&self, wanted: &ImageRef) -> Result<Image> {
+        Ok(self
+            .read(|state| state.find_image(wanted).cloned())
+            .await??)
+    }
+
+    /// Returns the image's ID and the part's size, for [`Self::export_image`].
+    pub(crate) async fn find_image_part(
+        &self,
+        wanted: &ImageRef,
+        part: Part,
+    ) -> Result<(Name, Content)> {
+        let mut image = self.get_image(wanted).await?;
+        let content = image
+            .parts
+            .remove(&part)
+            .ok_or_else(|| ApiError::not_found(format!("image `{image}` has no {part}")))?;
+        Ok((image.id, content))
+    }
+
+    pub(crate) async fn export_image(
+        &self,
+        id: &Name,
+        part: Part,
+        content: &Content,
+        into: impl AsyncWrite + Unpin + Send,
+    ) {
+        if let Err(error) = images::read(&self.disks, id, part, content, into).await {
+            tracing::warn!(%error, "cannot export the image");
+        }
+    }
+
+    /// Stores the next version of an image. Dropping the receiver of `progress` cancels the conversion.
+    pub(crate) async fn import_image(
+        &self,
+        request: ImportRequest,
+        body: &mut (impl AsyncRead + Unpin),
+        progress: watch::Sender<String>,
+    ) -> Result<Image> {
+        check_request(&request).map_err(ApiError::invalid)?;
+        let mut uploads = BTreeMap::new();
+        for part in &request.parts {
+            let upload = self.receive(&request, *part, body).await;
+            uploads.insert(
+                *part,
+                upload
+                    .map_err(|why| ApiError::invalid(format!("cannot import the {part}: {why}")))?,
+            );
+        }
+        let id: Name = random_token()?[..16].parse().map_err(ApiError::internal)?;
+        let parts = uploads
+            .iter()
+            .map(|(part, it)| (*part, it.content.clone()))
+            .collect();
+        let image = Image {
+            id: id.clone(),
+            name: request.name,
+            version: 0,
+            is_ready: false,
+            created_ms: 0,
+            command_line: request.command_line,
+            parts,
+        };
+        self.change_image(ImageChange::Add(image)).await?;
+        if let Err(mut error) = Box::pin(self.store(&id, uploads, progress)).await {
+            if Box::pin(self.purge_image(&id)).await.is_err() {
+                error.1 += "; `blixard image list` shows what is left of the import";
+            }
+            return Err(error);
+        }
+        let image = self.read(|state| state.image(&id).cloned()).await?;
+        Ok(image.ok_or_else(|| Refused::NoImage(id.to_string()))?)
+    }
+
+    async fn receive(
+        &self,
+        request: &ImportRequest,
+        part: Part,
+        body: &mut (impl AsyncRead + Unpin),
+    ) -> std::io::Result<Upload> {
+        let upload = Upload::receive(body, part, &self.images_dir).await?;
+        if part != Part::Disk {
+            return Ok(upload);
+        }
+        let found = &upload.content.sha256;
+        if let Some(expected) = request
+            .sha256
+            .as_ref()
+            .filter(|it| !it.eq_ignore_ascii_case(found))
+        {
+            return Err(std::io::Error::other(format!(
+                "its SHA-256 is {found}, not {expected}; download it again"
+            )));
+        }
+        spawn_blocking(move || upload.inspect_disk()).await?
+    }
+
+    async fn store(
+        &self,
+        id: &Name,
+        uploads: BTreeMap<Part, Upload>,
+        progress: watch::Sender<String>,
+    ) -> Result<()> {
+        if !uploads.contains_key(&Part::Disk) {
+            // VMs then fork an empty disk.
+            self.seal_volume(&self.create_volume(id, Part::Disk, MIB).await?)
+                .await?;
+        }
+        for (part, upload) in uploads {
+            let volume = self
+                .create_volume(id, part, upload.content.size_bytes)
+                .await?;
+            let (socket, export, sender) = (
+                self.disks.socket().to_owned(),
+                volume.clone(),
+                progress.clone(),
+            );
+            let report = move |percent| {
+                sender
+                    .send(format!("writing the {part}: {percent}%"))
+                    .is_ok()
+            };
+            let converted =
+                spawn_blocking(move || qemu_img::convert(&upload, &socket, &export, report)).await;
+            converted
+                .map_err(ApiError::internal)?
+                .map_err(ApiError::invalid)?;
+            progress.send_replace(format!("publishing the {part} to the store"));
+            self.seal_volume(&volume).await?;
+        }
+        self.change_image(ImageChange::Ready { id: id.clone() })
+            .await
+    }
+
+    async fn create_volume(&self, id: &Name, part: Part, bytes: u64) -> Result<Name> {
+        let spec = DiskSpec {
+            name: part.volume(id),
+            size_gb: bytes.div_ceil(MIB) as f64 / 1024.0,
+            from: None,
+            limits: None,
+        };
+        self.disks.make(&spec).await.map_err(ApiError::internal)?;
+        Ok(spec.name)
+    }
+
+    async fn seal_volume(&self, volume: &Name) -> Result<()> {
+        self.disks.take_snapshot(volume, SNAPSHOT).await?;
+        self.disks.release(volume).await.map_err(ApiError::internal)
+    }
+
+    /// Deletes one version, ready or not. The version may be left out only if there is no other.
+    pub(crate) async fn delete_image(&self, wanted: &ImageRef) -> Result<Image> {
+        let mut matching = self.list_images().await?;
+        matching.retain(|it| {
+            it.name == wanted.name && wanted.version.is_none_or(|version| version == it.version)
+        });
+        let image = matching
+            .pop()
+            .ok_or_else(|| Refused::NoImage(wanted.to_string()))?;
+        if !matching.is_empty() {
+            return Err(ApiError::conflict(format!(
+                "image `{wanted}` has several versions; name one, such as `{image}`"
+            )));
+        }
+        self.purge_image(&image.id).await?;
+        Ok(image)
+    }
+
+    async fn purge_image(&self, id: &Name) -> Result<()> {
+        self.change_image(ImageChange::Retire { id: id.clone() })
+            .await?;
+        for part in [Part::Disk, Part::Kernel, Part::Initrd] {
+            // A later attempt has a higher generation, so it can take over from a node that failed.
+            let deleted = self
+                .disks
+                .delete(&part.volume(id), Generation(now_ms()))
+                .await;
+            deleted
+                .map_err(|error| ApiError::internal(format!("{error}; run the delete again")))?;
+        }
+        self.change_image(ImageChange::Remove { id: id.clone() })
+            .await
+    }
+
+    async fn change_image(&self, change: ImageChange) -> Result<()> {
+        self.cluster.ask(None, Command::Image(change)).await?;
+        Ok(())
+    }
+}
+
+fn check_request(request: &ImportRequest) -> Result<(), &'static str> {
+    let has = |part| request.parts.contains(&part);
+    if request.parts.is_empty() || !request.parts.is_sorted_by(|a, b| a < b) {
+        Err("send a disk, a kernel or both, each once, in the order disk, kernel, initrd")
+    } else if !has(Part::Kernel) && (has(Part::Initrd) || !request.command_line.is_empty()) {
+        Err("an initrd or a command line requires a kernel")
+    } else if !has(Part::Disk) && request.sha256.is_some() {
+        Err("a checksum requires a disk")
+    } else if request.command_line.len() > COMMAND_LINE_CHARS_MAX {
+        Err("the command line must have at most 2000 characters")
+    } else {
+        Ok(())
+    }
+}

@@ -1,0 +1,144 @@
+//! Moves image files into volumes and back.
+//!
+//! An upload is spooled to an unnamed file, inspected, and then converted into a volume by `qemu-img`.
+
+mod inspect;
+pub(crate) mod qemu_img;
+
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::FileExt as _;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use aws_lc_rs::digest::{Context, Digest, SHA256};
+use blixard_api::image::{CHUNK_BYTES_MAX, Content, Part};
+use blixard_api::model::Name;
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite};
+
+use super::{DiskError, Storage};
+use inspect::Format;
+
+const DISK_BYTES_MAX: u64 = 2 << 40;
+/// A node holds a kernel or initrd in memory while it fetches it.
+const BOOT_FILE_BYTES_MAX: u64 = 1 << 30;
+/// The Raft log shares the filesystem, so an upload must not fill it.
+const FREE_BYTES_MIN: u64 = 512 << 20;
+const CHUNK_WAIT_MAX: Duration = Duration::from_secs(120);
+const SECTOR_BYTES: u64 = 512;
+
+/// A received and checked file. It disappears with the last clone.
+#[derive(Clone, Debug)]
+pub(crate) struct Upload {
+    file: Arc<File>,
+    format: Format,
+    pub(crate) content: Content,
+}
+
+impl Upload {
+    pub(crate) async fn receive(
+        from: &mut (impl AsyncRead + Unpin),
+        part: Part,
+        directory: &Path,
+    ) -> io::Result<Self> {
+        let bytes_max = if part == Part::Disk {
+            DISK_BYTES_MAX
+        } else {
+            BOOT_FILE_BYTES_MAX
+        };
+        let file = Arc::new(tempfile::tempfile_in(directory)?);
+        let (mut hash, mut size_bytes) = (Context::new(&SHA256), 0);
+        loop {
+            let chunk = tokio::time::timeout(CHUNK_WAIT_MAX, read_chunk(from)).await??;
+            if chunk.is_empty() {
+                break;
+            }
+            let (file, offset) = (Arc::clone(&file), size_bytes);
+            size_bytes += chunk.len() as u64;
+            if size_bytes > bytes_max {
+                return Err(io::Error::other(format!(
+                    "the file exceeds the limit of {} GiB",
+                    bytes_max >> 30
+                )));
+            }
+            hash.update(&chunk);
+            tokio::task::spawn_blocking(move || write_sparse(&file, &chunk, offset)).await??;
+        }
+        if size_bytes == 0 {
+            return Err(io::Error::other("the file is empty"));
+        }
+        file.set_len(size_bytes)?;
+        let content = Content {
+            size_bytes,
+            sha256: hex(hash.finish()),
+        };
+        Ok(Self {
+            file,
+            format: Format::Raw,
+            content,
+        })
+    }
+
+    /// Determines a disk file's format and virtual size, and refuses one that is unsafe or incomplete. Blocks.
+    pub(crate) fn inspect_disk(mut self) -> io::Result<Self> {
+        let mut header = [0; inspect::HEADER_BYTES];
+        let file_bytes = self.content.size_bytes;
+        let len = usize::try_from(file_bytes).map_or(header.len(), |it| it.min(header.len()));
+        self.file.read_exact_at(&mut header[..len], 0)?;
+        (self.format, self.content.size_bytes) =
+            inspect::disk(&header, file_bytes).map_err(io::Error::other)?;
+        if self.format == Format::Qcow2 {
+            qemu_img::check_qcow2(&self.file)?;
+        }
+        Ok(self)
+    }
+}
+
+async fn read_chunk(from: &mut (impl AsyncRead + Unpin)) -> io::Result<Vec<u8>> {
+    let len = from.read_u32().await? as usize;
+    if len > CHUNK_BYTES_MAX {
+        return Err(io::Error::other("a chunk exceeds the limit of 1 MiB"));
+    }
+    let mut chunk = vec![0; len];
+    from.read_exact(&mut chunk).await?;
+    Ok(chunk)
+}
+
+fn write_sparse(file: &File, chunk: &[u8], offset: u64) -> io::Result<()> {
+    if *chunk == *vec![0; chunk.len()] {
+        return Ok(());
+    }
+    let space = rustix::fs::fstatvfs(file)?;
+    if space.f_bavail.saturating_mul(space.f_frsize) < FREE_BYTES_MIN {
+        return Err(io::Error::other(
+            "the node's data directory is almost full; free some space or import on another node",
+        ));
+    }
+    file.write_all_at(chunk, offset)
+}
+
+/// Streams one part of an image, padded with zeros to a whole sector.
+pub(crate) async fn read(
+    storage: &impl Storage,
+    id: &Name,
+    part: Part,
+    content: &Content,
+    into: impl AsyncWrite + Unpin + Send,
+) -> Result<(), DiskError> {
+    storage
+        .read(
+            &part.snapshot(id),
+            content.size_bytes.next_multiple_of(SECTOR_BYTES),
+            into,
+        )
+        .await
+}
+
+pub(crate) fn hex(digest: Digest) -> String {
+    digest
+        .as_ref()
+        .iter()
+        .map(|byte| format!("{byte:02x}"))
+        .collect()
+}

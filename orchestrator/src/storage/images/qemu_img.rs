@@ -1,0 +1,118 @@
+//! Runs `qemu-img` on an upload. The format is always explicit, so it never probes the content. All functions block.
+
+use std::fs::File;
+use std::io::{self, BufRead as _, BufReader};
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
+
+use blixard_api::model::Name;
+use serde::Deserialize;
+
+use super::{Format, Upload};
+
+/// The upload has no name, so `qemu-img` gets it as its standard input.
+const INPUT: &str = "/proc/self/fd/0";
+/// `qemu-img check` found only leaked clusters, which are harmless.
+const EXIT_LEAKS: i32 = 3;
+
+#[derive(Deserialize)]
+struct Extent {
+    length: u64,
+    data: bool,
+    offset: Option<u64>,
+}
+
+#[expect(clippy::disallowed_methods, reason = "qemu-img itself")]
+fn spawn(arguments: &[&str], input: &File, errors: Stdio) -> io::Result<Child> {
+    let mut command = Command::new("qemu-img");
+    command
+        .args(arguments)
+        .stdin(input.try_clone()?)
+        .stdout(Stdio::piped())
+        .stderr(errors);
+    command.spawn().map_err(|error| {
+        io::Error::other(format!(
+            "cannot run qemu-img: {error}; install it on this node (Debian: qemu-utils)"
+        ))
+    })
+}
+
+/// A conversion would silently read the missing end of a truncated file as zeros.
+pub(super) fn check_qcow2(file: &File) -> io::Result<()> {
+    let damaged = || {
+        io::Error::other(
+            "the qcow2 file is truncated or corrupt; download or copy it again, or inspect it with `qemu-img check`",
+        )
+    };
+    let run = |command| {
+        spawn(
+            &[command, "--output=json", "-f", "qcow2", INPUT],
+            file,
+            Stdio::null(),
+        )?
+        .wait_with_output()
+    };
+    if !matches!(run("check")?.status.code(), Some(0 | EXIT_LEAKS)) {
+        return Err(damaged());
+    }
+    // The check tolerates a file that ends within its last cluster.
+    let extents: Vec<Extent> =
+        serde_json::from_slice(&run("map")?.stdout).map_err(|_failed| damaged())?;
+    let ends = extents
+        .iter()
+        .filter(|it| it.data)
+        .filter_map(|it| it.offset?.checked_add(it.length));
+    match ends.max() > Some(file.metadata()?.len()) {
+        true => Err(damaged()),
+        false => Ok(()),
+    }
+}
+
+/// Writes the upload's non-zero data to an empty export. Stops once `report`, which gets the percentage, returns false.
+pub(crate) fn convert(
+    upload: &Upload,
+    socket: &Path,
+    export: &Name,
+    report: impl Fn(u8) -> bool,
+) -> io::Result<()> {
+    let format = match upload.format {
+        Format::Raw => "raw",
+        Format::Qcow2 => "qcow2",
+    };
+    let socket = socket.display().to_string().replace(',', ",,");
+    let target = format!("driver=nbd,server.type=unix,server.path={socket},export={export}");
+    let arguments = [
+        "convert",
+        "-p",
+        "-n",
+        "--target-is-zero",
+        "-f",
+        format,
+        "--target-image-opts",
+        INPUT,
+        &target,
+    ];
+    let mut child = spawn(&arguments, &upload.file, Stdio::piped())?;
+    // Each update looks like `    (12.34/100%)`.
+    for update in BufReader::new(child.stdout.take().expect("piped"))
+        .split(b'\r')
+        .map_while(Result::ok)
+    {
+        let percent = String::from_utf8_lossy(&update)
+            .split(['(', '.'])
+            .nth(1)
+            .and_then(|it| it.parse().ok());
+        if percent.is_some_and(|it| !report(it)) {
+            child.kill()?;
+        }
+    }
+    let output = child.wait_with_output()?;
+    if output.status.success() {
+        return Ok(());
+    }
+    let cause = String::from_utf8_lossy(&output.stderr);
+    Err(io::Error::other(format!(
+        "the conversion failed ({}); check that the file is complete and that GlideFS is healthy",
+        cause.trim()
+    )))
+}
