@@ -663,13 +663,6 @@ fn machines_that_run_on_where_nobody_hears_them_are_found() {
 }
 
 #[test]
-fn volumes_that_are_given_to_anybody_are_found() {
-    find(Planted::NoFence, |it| {
-        it.contains("remembers") || it.contains("loses")
-    });
-}
-
-#[test]
 fn answers_that_are_out_of_date_are_found() {
     find(Planted::OldAnswers, |it| {
         it.contains("was there before and behind")

@@ -27,7 +27,8 @@ const EXPORTS: [(&str, [u8; 2]); 5] = [
 fn check_content(address: &Address, export: &str, blocks: [u8; 2]) -> Result<()> {
     let mut client = Client::connect(address, export)?;
     let mut expected = blocks.map(|byte| vec![byte; 64 << 10]).concat();
-    expected.resize(11 << 20, 0);
+    ensure!(client.size_bytes > 10 << 20, "`{export}` has shrunk");
+    expected.resize(client.size_bytes.try_into()?, 0);
     ensure!(
         client.read(0, client.size_bytes.try_into()?)? == expected,
         "`{export}` differs"

@@ -196,3 +196,28 @@ fn a_restarted_leader_reads_the_writes_that_it_acknowledged() {
         }
     });
 }
+
+/// A node's request to open a disk is delayed until the VM has failed over and runs elsewhere.
+async fn open_a_disk_after_the_failover(play: &mut Play) {
+    let (vm, node, _) = instances(play).remove(0);
+    let others = instances(play).into_iter().skip(1);
+    for (other, ..) in others {
+        assert!(play.ask(want(other, Wanted::Stopped)).await);
+    }
+    play.wait(60, &[]).await;
+    play.stage
+        .set_latency(Some(30_000 + play.chance.below(500)));
+    play.stage.crash(&vm);
+    play.wait(8, &[]).await;
+    play.stage.set_latency(Some(20));
+    play.net.cut(&[node]);
+    play.wait(40, &[node]).await;
+    play.net.cut(&[]);
+}
+
+#[test]
+fn volumes_that_are_given_to_anybody_are_found() {
+    check(open_a_disk_after_the_failover);
+    let wrong = violations(Planted::NoFence, open_a_disk_after_the_failover);
+    assert!(wrong.iter().any(|it| it.contains("loses")), "{wrong:?}");
+}

@@ -24,9 +24,9 @@ const TROUBLE: Duration = Duration::from_secs(40);
 /// One that others hear again is not lost any more behind that.
 const SILENCE: Duration = Duration::from_secs(15);
 const SHUTDOWN_MS_MAX: u64 = 3000;
-/// Now and then a store or a disk takes longer than a lease: what was decided before that comes late.
+/// Now and then a store or a disk takes longer than a whole failover, so an old decision takes effect late.
 const SLOW_ONE_IN: u64 = 12;
-const SLOW_MS_MAX: u64 = 12_000;
+const SLOW_MS_MAX: u64 = 18_000;
 /// Whoever drains tries again.
 const DRAIN_FAILS_ONE_IN: u64 = 8;
 
@@ -62,6 +62,8 @@ struct Things {
     silent: BTreeMap<NodeId, Instant>,
     /// Nodes whose guards cannot reach the store.
     without_store: Vec<NodeId>,
+    /// The duration of each operation, if a script has fixed it.
+    latency_ms: Option<u64>,
     chance: Chance,
     /// Whose guests have powered them off, and whom nobody has asked for since.
     off: BTreeMap<Name, NodeId>,
@@ -200,6 +202,7 @@ impl Stage {
             trouble: BTreeMap::new(),
             silent: BTreeMap::new(),
             without_store: Vec::new(),
+            latency_ms: None,
             chance,
             off: BTreeMap::new(),
             clients: History::default(),
@@ -366,6 +369,10 @@ impl Stage {
         Ok(())
     }
 
+    pub(super) fn set_latency(&self, ms: Option<u64>) {
+        self.lock().latency_ms = ms;
+    }
+
     async fn take_time(&self) {
         let ms = {
             let chance = &mut self.lock().chance;
@@ -374,6 +381,7 @@ impl Stage {
                 _ => chance.below(30),
             }
         };
+        let ms = self.lock().latency_ms.unwrap_or(ms);
         tokio::time::sleep(Duration::from_millis(ms)).await;
     }
 

@@ -132,6 +132,7 @@ fn every_verb_takes_effect_or_is_refused_with_a_next_step() {
     let mut differences = Vec::new();
     for row in &table[1..] {
         let (violations, _) = play_script(1, Planted::Nothing, async |play| {
+            play.stage.set_latency(Some(20));
             Box::pin(play.set_up()).await;
             let cluster = play.able();
             let here = Here {

@@ -29,11 +29,19 @@ fn a_vm_wakes_where_its_data_is_cached() -> Result<()> {
     );
 
     // The first node stays warm although the VM ran, and wrote, on another node since.
+    let copies = || guest.cluster.log(warm).matches("is_complete=true").count();
+    let copies_before = copies();
     let other = node_of(&guest.cluster.ask(0, &["vm", "migrate", "web"])?["node"])?;
     guest
         .cluster
         .say(0, "web", "echo changed >/data/note; sync")?;
     guest.sleep()?;
+    // A wake cancels the background copy into the fill cache.
+    ensure!(
+        wait_until(PATIENCE, || copies() > copies_before),
+        "{}",
+        guest.cluster.log(warm)
+    );
     let wake = guest.wake(&[other])?;
     ensure!(
         guest.node == warm && wake.fetched_bytes < FETCHED_BYTES_MAX,

@@ -56,7 +56,7 @@ pub(crate) fn start<W: World>(context: &Rc<ShardContext<W>>, export: &Export<W>)
         let is_complete = Box::pin(retention.run()).await.is_some();
         let pending = &retention.context.residency.pending_copies;
         pending.borrow_mut().remove(&retention.state.id);
-        tracing::debug!(export = %retention.state.name, is_complete, "copied published data into the fill cache");
+        tracing::info!(export = %retention.state.name, is_complete, "copied published data into the fill cache");
     });
 }
 
