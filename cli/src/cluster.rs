@@ -123,8 +123,10 @@ async fn stop(context: &Context, force: bool) -> Ended {
     }
     let socket = host::stop(&context.node).await?;
     let more = match is_alone {
-        true => "VMs and disks keep running; run `blixard cluster init` to manage them again",
-        false => "run `blixard cluster init` to rejoin the cluster",
+        true => {
+            "VMs and disks keep running; run `blixard cluster init` with this node's -c or --data to manage them again"
+        }
+        false => "run `blixard cluster init` with this node's -c or --data to rejoin the cluster",
     };
     match context.json {
         true => output::json(&serde_json::json!({"stopped": socket})),

@@ -238,7 +238,7 @@ impl From<ClientError> for Failure {
         match error {
             ClientError::Refused { message, .. } => Self::refused(message),
             ClientError::Unreachable { .. } => Self::unusable(format!(
-                "cannot reach a node at {error}; start one with `blixard cluster init`, or pass --socket"
+                "cannot reach a node at {error}; start it with `blixard cluster init` (add its -c or --data if it has one), or pass --socket"
             )),
         }
     }

@@ -155,7 +155,11 @@ async fn poll(
             .moving_to
             .map_or_else(String::new, |to| format!(", migrating to {to}"));
         let why = vm.why.map_or_else(String::new, |why| format!(": {why}"));
-        progress.show(name, format!("{}{target}{why}", phase(vm.phase)));
+        let phase = match (goal, vm.phase) {
+            (Goal::Migrated(_), Phase::Starting) => "switching nodes",
+            (_, other) => phase(other),
+        };
+        progress.show(name, format!("{phase}{target}{why}"));
         after = Some(vm.changed);
     }
 }

@@ -18,7 +18,8 @@ use crate::program::text::{bytes_text, table};
 use crate::program::{Failure, output};
 
 /// Protocol rule 9: no memory tail exists in this version.
-const ANSWER_MODE: &str = "writes are acknowledged once in the kernel page cache; this version has no in-process write buffer";
+const ANSWER_MODE: &str =
+    "writes are acknowledged once in the kernel page cache, and flushes once on the SSD";
 /// Less free space than this is no cache.
 const FREE_BYTES_MIN: u64 = 256 << 20;
 /// For a server that may be there to say so.

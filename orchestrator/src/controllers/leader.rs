@@ -46,9 +46,10 @@ async fn decide(cluster: &Cluster) {
                 {
                     continue;
                 }
-                match cluster.decide(command).await {
+                match cluster.decide(command.clone()).await {
+                    Ok(_) => log_failover(&command),
                     // A stale decision is recomputed in the next iteration.
-                    Ok(_) | Err(AskError::Refused(Refused::Stale(_))) => {}
+                    Err(AskError::Refused(Refused::Stale(_))) => {}
                     Err(error) => {
                         tracing::warn!(%error, "cannot commit a leader decision; retrying");
                     }
@@ -123,4 +124,16 @@ fn is_silent(cluster: &Cluster, state: &State, node: NodeId, leads_since: Instan
     let window_s = state.nodes.get(&node).and_then(|it| it.maintenance_s);
     let window = with_drift(Duration::from_secs(window_s.unwrap_or(0).into()));
     silent_for.map_or(leads_for, |it| it.min(leads_for)) > LOST_AFTER + window
+}
+
+fn log_failover(command: &Command) {
+    match command {
+        Command::Hear {
+            node,
+            is_lost: true,
+        } => tracing::warn!(%node, "node lost: no heartbeat"),
+        Command::Hear { node, .. } => tracing::info!(%node, "node is reachable again"),
+        Command::Evict { vm, node } => tracing::warn!(%vm, %node, "failing over from a lost node"),
+        _ => {}
+    }
 }

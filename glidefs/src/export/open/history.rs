@@ -84,7 +84,12 @@ impl<W: World> ShardContext<W> {
         {
             let noted = local.detached().await;
             noted.map_err(|error| self.cache_failed(&root.name, &error))?;
-            tracing::error!(export = %root.name, dirty_bytes = local.state().map_or(0, |s| s.dirty_bytes), "another node took over the volume; this node's unpublished writes are kept in its log (docs/runbooks/export-fenced.md)");
+            let dirty_bytes = local.state().map_or(0, |it| it.dirty_bytes);
+            if dirty_bytes == 0 {
+                tracing::info!(export = %root.name, "another node took over the volume; all of this node's writes were published");
+                return Ok(());
+            }
+            tracing::error!(export = %root.name, dirty_bytes, "another node took over the volume; this node's unpublished writes are kept in its log (docs/runbooks/export-fenced.md)");
         }
         Ok(())
     }

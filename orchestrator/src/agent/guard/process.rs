@@ -154,6 +154,7 @@ fn spawn(directory: &Path) -> io::Result<Child> {
         .append(true)
         .open(directory.join(LOG))?;
     let mut command = std::process::Command::new("/proc/self/exe");
+    command.arg0("blixardd");
     command.arg("--guard").arg(directory).stdin(Stdio::null());
     command.stdout(log.try_clone()?).stderr(log);
     command.process_group(0).spawn()
