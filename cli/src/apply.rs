@@ -53,6 +53,9 @@ enum Way {
 pub(crate) async fn run(context: &Context, arguments: &Arguments) -> Ended {
     let specs = load(&arguments.file)
         .map_err(|why| Failure::unusable(format!("{}: {why}", arguments.file.display())))?;
+    if specs.is_empty() {
+        output::notice("The file has no [[vm]] table, so there is nothing to apply.");
+    }
     let refusals: Vec<Option<String>> = match arguments.dry_run {
         true => {
             context

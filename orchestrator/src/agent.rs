@@ -330,7 +330,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
                 Some(machine) => Ok(self.hypervisor.resume(machine).await?),
                 None => Ok(()),
             },
-            Step::Receive => self.receive(&*Box::pin(self.with_images(vm)).await?).await,
+            Step::Receive => self.receive(vm).await,
             Step::TellReady => self.tell_ready(vm).await,
             Step::Send => match actual {
                 Some(machine) => self.send(vm, machine).await,

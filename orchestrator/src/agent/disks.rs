@@ -54,9 +54,14 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
                 if vm.created.contains(name) {
                     claim(false).await?;
                 }
-                let why = format!(
-                    "an export of this name already exists and is not a fork of `{parent}`; choose another disk name, or remove `from` to use that export"
-                );
+                let why = match self.image_of(existing.parent.as_deref()) {
+                    Some(image) => format!(
+                        "it already exists and comes from image `{image}`; name that version to keep using it, or choose another name"
+                    ),
+                    None => format!(
+                        "an export of this name already exists and is not a fork of `{parent}`; choose another disk name, or remove `from` to use that export"
+                    ),
+                };
                 return Err(DiskError {
                     disk: name.clone(),
                     why,

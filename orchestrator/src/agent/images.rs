@@ -28,6 +28,14 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         Ok(resolved)
     }
 
+    /// The image whose disk is this export.
+    pub(super) fn image_of(&self, export: Option<&str>) -> Option<Image> {
+        let has_disk = |it: &&Image| Some(Part::Disk.volume(&it.id).as_str()) == export;
+        self.cluster
+            .known()
+            .look(|state| state.images().find(has_disk).cloned())
+    }
+
     async fn fetch(&self, image: &Image, part: Part) -> Result<Option<PathBuf>, DiskError> {
         let Some(content) = image.parts.get(&part) else {
             return Ok(None);
@@ -53,7 +61,8 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
                         "cannot save the {part} of image `{image}` as {}: {error}",
                         path.display()
                     ),
-                    is_final: false,
+                    // Another node may have room for the file.
+                    is_final: true,
                 })?;
         }
         Ok(Some(path))

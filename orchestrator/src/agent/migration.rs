@@ -46,6 +46,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
             return Ok(());
         };
         let prepared = async {
+            let vm = &*Box::pin(self.with_images(vm)).await?;
             self.able(vm).await?;
             for disk in &vm.spec.disks {
                 self.prepare_disk(vm, &disk.name).await?;

@@ -15,7 +15,8 @@ pub(crate) fn check_change(state: &State, spec: &VmSpec) -> Result<(), String> {
     if vm.wanted == Wanted::Deleted {
         return Err(Refused::Deleted(spec.name.clone()).to_string());
     }
-    for new in spec.disks.iter().filter(|it| vm.made.contains(&it.name)) {
+    let exists = |disk: &Name| vm.made.contains(disk) || vm.created.contains(disk);
+    for new in spec.disks.iter().filter(|it| exists(&it.name)) {
         let Some(old) = vm.spec.disks.iter().find(|it| it.name == new.name) else {
             continue;
         };

@@ -108,6 +108,7 @@ impl State {
         let resolve = |disk: &DiskSpec| {
             let is_kept = |vm: &&Vm| {
                 vm.made.contains(&disk.name)
+                    || vm.created.contains(&disk.name)
                     || vm
                         .spec
                         .disks

@@ -56,7 +56,9 @@ impl State {
         let (looks, starts_afresh) = (self.schema >= 3, self.schema >= 6);
         let images = self.resolve_images(&spec);
         let vm = self.vm(name)?;
-        vm.images = images;
+        // A disk that is removed and added again before the next start keeps its version.
+        vm.images.retain(|disk, _| vm.made.contains(disk));
+        vm.images.extend(images);
         if starts_afresh {
             // The change may fix whatever kept the VM from starting.
             vm.unfit.clear();
@@ -425,6 +427,7 @@ impl State {
             vm.lost_ms = None;
             vm.must_fence = false;
             vm.made = vm.spec.disks.iter().map(|it| it.name.clone()).collect();
+            vm.images.retain(|disk, _| vm.made.contains(disk));
         }
         vm.phase = phase;
         vm.why.clone_from(&why);

@@ -161,3 +161,51 @@ fn a_bad_image_is_refused_and_leaves_nothing_behind() -> Result<()> {
     );
     Ok(())
 }
+
+#[test]
+fn an_existing_disk_never_changes_its_image_version() -> Result<()> {
+    let Some(cluster) = with_disk(1)? else {
+        return Ok(());
+    };
+    let apply = |source| {
+        format!("printf '[[vm]]\\nname=\"a\"\\nmemory_mb=64\\n{source}' | blixard apply -f -")
+    };
+    let (import, latest) = (
+        "blixard image import base disk.raw",
+        apply("image=\"base\""),
+    );
+    expect(
+        &cluster,
+        &format!("{import}; {latest}; blixard vm stop a --now; {import}"),
+        0,
+        "base:2",
+    );
+    expect(&cluster, &apply("image=\"base:2\""), 1, "cannot change");
+    expect(
+        &cluster,
+        &format!("{}; {latest}", apply("disks=[{name=\"other\"}]")),
+        0,
+        "disks",
+    );
+    expect(&cluster, "blixard image delete base:1", 1, "VM `a` uses");
+    expect(
+        &cluster,
+        &format!("blixard vm delete a --keep-disks; {latest}"),
+        1,
+        "comes from image `base:1`",
+    );
+
+    expect(
+        &cluster,
+        "blixard vm delete a; blixard image delete base:1",
+        0,
+        "base:1: deleted",
+    );
+    let mut kept = Client::connect(&Address::Unix(cluster.disks(0)?), "a")?;
+    let original = std::fs::read(cluster.data(0).with_file_name("disk.raw"))?;
+    ensure!(
+        original.starts_with(&kept.read(0, 32 << 20)?),
+        "the kept disk lost its image's data"
+    );
+    Ok(())
+}

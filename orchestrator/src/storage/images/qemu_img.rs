@@ -49,20 +49,28 @@ pub(super) fn check_qcow2(file: &File) -> io::Result<()> {
             &[command, "--output=json", "-f", "qcow2", INPUT],
             file,
             Stdio::null(),
-        )?
-        .wait_with_output()
+        )
     };
-    if !matches!(run("check")?.status.code(), Some(0 | EXIT_LEAKS)) {
+    if !matches!(
+        run("check")?.wait_with_output()?.status.code(),
+        Some(0 | EXIT_LEAKS)
+    ) {
         return Err(damaged());
     }
     // The check tolerates a file that ends within its last cluster.
-    let extents: Vec<Extent> =
-        serde_json::from_slice(&run("map")?.stdout).map_err(|_failed| damaged())?;
-    let ends = extents
-        .iter()
-        .filter(|it| it.data)
-        .filter_map(|it| it.offset?.checked_add(it.length));
-    match ends.max() > Some(file.metadata()?.len()) {
+    let (file_bytes, mut map) = (file.metadata()?.len(), run("map")?);
+    let is_in_file = |it: Extent| {
+        !it.data
+            || it
+                .offset
+                .is_none_or(|offset| offset.saturating_add(it.length) <= file_bytes)
+    };
+    // One extent per line. The whole list can be far larger than the file, so it is not collected.
+    let is_complete = BufReader::new(map.stdout.take().expect("piped"))
+        .lines()
+        .map_while(Result::ok)
+        .all(|line| serde_json::from_str(line.trim_matches(['[', ']', ','])).is_ok_and(is_in_file));
+    match !map.wait()?.success() || !is_complete {
         true => Err(damaged()),
         false => Ok(()),
     }
