@@ -1,0 +1,106 @@
+#!/usr/bin/env bash
+# Builds the `base` image from the host's busybox and e2fsprogs: OUT_DIR/{kernel,initrd,disk}. Does not need root.
+# The kernel and initrd also boot the root filesystems of OCI images.
+set -euo pipefail
+umask 022
+PATH="$PATH:/usr/sbin:/sbin"
+
+# In load order. ext4 needs crc32c and vfat needs the nls modules, but modules.dep does not say so.
+REQUIRED_MODULES=(virtio_pci virtio_blk virtio_console virtio_net ext4 vfat)
+OPTIONAL_MODULES=(virtio_mmio virtio_rng crc32c_generic nls_cp437 nls_ascii nls_iso8859_1 nls_utf8 af_packet button evdev)
+
+fail() {
+    echo "$1" >&2
+    exit 1
+}
+
+# PROGRAM PACKAGE
+require() {
+    command -v "$1" >/dev/null || fail "$1 was not found: install the Debian package $2"
+}
+
+# Copies a program and its shared libraries: PROGRAM ROOT
+add_program() {
+    local program library
+    program="$(command -v "$1")"
+    install -D "$program" "$2/sbin/$1"
+    for library in $(ldd "$program" 2>/dev/null | grep -o '/[^ :]*'); do
+        install -D "$library" "$2$library"
+    done
+}
+
+# Adds a module, uncompressed, after its dependencies. Returns 1 if the kernel has no such module.
+add_module() {
+    local pattern="(^|/)${1//_/[-_]}\.ko" line path name
+    grep -qsE "$pattern" "$MODULES/modules.builtin" && return
+    line="$(grep -s -m1 -E "${pattern}[.a-z]*:" "$MODULES/modules.dep")" || return 1
+    for path in $(tr ': ' '\n' <<<"$line" | tac); do
+        name="${path##*/}"
+        name="${name%.ko*}.ko"
+        [[ -e $INITRD/modules/$name ]] && continue
+        case "$path" in
+        *.xz) require xz xz-utils && xz -dc ;;
+        *.zst) require zstd zstd && zstd -dc ;;
+        *.gz) busybox gzip -dc ;;
+        *) cat ;;
+        esac <"$MODULES/$path" >"$INITRD/modules/$name" || fail "cannot read the kernel module $MODULES/$path"
+        echo "$name" >>"$INITRD/modules/order"
+    done
+}
+
+make_initrd() {
+    local module
+    mkdir -p "$INITRD"/{bin,blixard/bin,blixard/acpi/PWRF,dev,etc,modules,proc,root,seed,sys}
+    install "$SCRIPTS/initrd-init.sh" "$INITRD/init"
+    install "$SCRIPTS/init.sh" "$INITRD/blixard/init.sh"
+    install "$BUSYBOX" "$INITRD/blixard/busybox"
+    install "$AGENT" "$INITRD/blixard/blixard-guest"
+    # acpid runs this file when the power button is pressed.
+    printf '#!/run/blixard/busybox sh\nkill -USR2 1\n' | install /dev/stdin "$INITRD/blixard/acpi/PWRF/00000080"
+    add_program resize2fs "$INITRD"
+    ln -s /proc/mounts "$INITRD/etc/mtab"
+    touch "$INITRD/modules/order"
+    for module in "${REQUIRED_MODULES[@]}"; do
+        add_module "$module" || fail "the kernel module $module is in neither modules.dep nor modules.builtin of $MODULES"
+    done
+    for module in "${OPTIONAL_MODULES[@]}"; do add_module "$module" || true; done
+    # Not compressed, because decompression is slow under emulation.
+    (cd "$INITRD" && find . | busybox cpio -o -H newc -R 0:0) >"$WORK/initrd"
+}
+
+make_disk() {
+    local applet
+    mkdir -p "$ROOT"/{bin,dev,etc,home,mnt,proc,root,run,sys,tmp,usr/bin,usr/local/bin,var/log,var/tmp}
+    chmod 1777 "$ROOT"/{tmp,var/tmp}
+    chmod 700 "$ROOT/root"
+    install "$BUSYBOX" "$ROOT/bin/busybox"
+    for applet in $(busybox --list | grep -vx busybox); do ln -s busybox "$ROOT/bin/$applet"; done
+    ln -s /bin/env "$ROOT/usr/bin/env"
+    ln -s /run "$ROOT/var/run"
+    ln -s /proc/mounts "$ROOT/etc/mtab"
+    printf 'root:x:0:0:root:/root:/bin/sh\nnobody:x:65534:65534:nobody:/:/bin/false\n' >"$ROOT/etc/passwd"
+    printf 'root:x:0:\ntty:x:5:\nnogroup:x:65534:\n' >"$ROOT/etc/group"
+    add_program mkfs.ext4 "$ROOT"
+    # Growing keeps the journal size and the inodes per block group, so both are chosen for a larger disk.
+    truncate -s 64M "$WORK/disk"
+    mkfs.ext4 -q -F -b 4096 -I 256 -N 8192 -J size=16 -m 0 -E root_owner=0:0,no_copy_xattrs -d "$ROOT" "$WORK/disk"
+    find "$ROOT" -printf 'set_inode_field "/%P" uid 0\nset_inode_field "/%P" gid 0\n' |
+        debugfs -w -f - "$WORK/disk" &>/dev/null || fail "debugfs could not make root the owner of the image's files"
+}
+
+[[ $# -eq 4 ]] || fail "usage: build.sh KERNEL_FILE MODULES_DIR AGENT_BINARY OUT_DIR"
+KERNEL="$1" MODULES="$2" AGENT="$3" OUT="$4" SCRIPTS="$(dirname "$0")"
+for file in "$KERNEL" "$AGENT"; do [[ -f $file && -r $file ]] || fail "cannot read the file $file"; done
+for tool in mkfs.ext4 resize2fs debugfs; do require "$tool" e2fsprogs; done
+require busybox busybox-static
+BUSYBOX="$(command -v busybox)"
+[[ "$(ldd "$BUSYBOX" 2>&1)" != *'=>'* ]] || fail "$BUSYBOX is dynamically linked: install the Debian package busybox-static"
+[[ "$(ldd "$AGENT" 2>&1)" != *'=>'* ]] || fail "$AGENT is dynamically linked: the guest agent must be a static binary"
+
+WORK="$(mktemp -d)"
+trap 'rm -rf "$WORK"' EXIT
+INITRD="$WORK/initrd-root" ROOT="$WORK/disk-root"
+make_initrd
+make_disk
+install -D -m 644 "$KERNEL" "$OUT/kernel"
+cp --sparse=always "$WORK"/{initrd,disk} "$OUT"

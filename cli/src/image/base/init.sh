@@ -1,0 +1,138 @@
+#!/run/blixard/busybox sh
+# shellcheck shell=dash
+# PID 1 of the `base` image and of OCI images. It uses only the programs in /run/blixard, because the root may have none.
+# With an argument, this script is one of the services that PID 1 starts, or the hook that udhcpc calls.
+RUN=/run/blixard
+USER_PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin:$RUN/bin
+export PATH=$RUN/bin HOME=/root
+
+boot() {
+    # busybox's halt, poweroff and reboot send these signals.
+    trap 'shut_down poweroff' USR1 USR2
+    trap 'shut_down reboot' TERM
+    $RUN/busybox --install -s $RUN/bin
+    acpid -f -c $RUN/acpi -l /dev/null -p $RUN/acpid.pid -a $RUN/none -M $RUN/none &
+    [ -d /etc ] || mkdir /etc
+    [ -d /tmp ] || mkdir -m 1777 /tmp
+    start_network
+    spawn "$0" agent </dev/null
+    [ -s $RUN/user-data ] && spawn "$0" user-data </dev/null
+    if [ -e /.blixard/config.json ] || grep -qs '"command"' $RUN/process.json; then
+        spawn "$0" workload </dev/null
+    else
+        spawn cttyhack "$0" console
+    fi
+    # `wait` reaps orphans and lets traps run.
+    while :; do
+        sleep 2147483647 &
+        wait $!
+    done
+}
+
+# Starts a command in the background: the second setsid forks. With `&`, the command and its children would ignore SIGINT.
+spawn() {
+    setsid setsid "$@"
+}
+
+start_network() {
+    local file name=
+    for file in /etc/hostname /etc/hosts /etc/resolv.conf; do [ -L $file ] && rm $file; done
+    [ -f $RUN/hostname ] && read -r name <$RUN/hostname
+    for file in /proc/sys/kernel/hostname /etc/hostname; do echo "${name:-blixard}" >$file; done
+    write_hosts 127.0.1.1
+    ip link set lo up
+    [ -e /sys/class/net/eth0 ] || return
+    ip link set eth0 up
+    udhcpc -i eth0 -s "$0" -O mtu -b -t 3 -T 1 -A 3
+}
+
+# Maps the hostname to an address, and keeps the lines that the image or the user added.
+write_hosts() {
+    local name line kept=
+    read -r name </proc/sys/kernel/hostname
+    [ -f /etc/hosts ] && while read -r line || [ "$line" ]; do
+        case $line in *'# blixard') ;; *) kept="$kept$line\n" ;; esac
+    done </etc/hosts
+    printf '%b127.0.0.1 localhost # blixard\n::1 localhost # blixard\n%s # blixard\n' "$kept" "$1 $name" >/etc/hosts
+}
+
+# shellcheck disable=SC2154 # udhcpc passes the lease in the environment.
+apply_lease() {
+    local server
+    # ifconfig replaces an old address, and leaves an unchanged one and its routes alone.
+    ifconfig eth0 "$ip" ${subnet:+netmask "$subnet"} ${mtu:+mtu "$mtu"}
+    [ "$router" ] && ip route replace default via "${router%% *}" dev eth0
+    {
+        [ "$domain" ] && echo "search $domain"
+        for server in $dns; do echo "nameserver $server"; done
+    } >/etc/resolv.conf
+    write_hosts "$ip"
+}
+
+run_user_data() {
+    local line shell=
+    read -r line <$RUN/user-data
+    case $line in
+    '#!/bin/sh') [ -x /bin/sh ] || shell=$RUN/bin/sh ;;
+    '#!'*) ;;
+    *) return ;;
+    esac
+    PATH=$USER_PATH $shell $RUN/user-data || echo "blixard: user-data exited with status $?"
+}
+
+run_workload() {
+    # As in Docker, any user may open /dev/stdout, bind any port, ping and open many files.
+    chmod 666 /dev/console
+    echo 0 >/proc/sys/net/ipv4/ip_unprivileged_port_start
+    echo 0 2147483647 >/proc/sys/net/ipv4/ping_group_range
+    # shellcheck disable=SC3045 # busybox supports -n.
+    ulimit -n 65536
+    # setsid keeps a workload's `kill 0` away from this loop.
+    until PATH=$USER_PATH $RUN/bin/setsid $RUN/blixard-guest entrypoint; do
+        echo "blixard: the workload exited with status $?; restarting it in 2 s"
+        sleep 2
+    done
+    echo "blixard: the workload exited with status 0; powering off"
+    kill -USR2 1
+}
+
+# An interactive shell ignores SIGTERM. It exits at shutdown because the end of this session leader hangs up the terminal.
+run_console() {
+    trap : INT QUIT
+    while :; do
+        PATH=$USER_PATH $RUN/bin/sh
+        sleep 1
+    done
+}
+
+# poweroff|reboot
+shut_down() {
+    trap '' USR1 USR2 TERM
+    kill -TERM -1
+    kill -CONT -1
+    wait_for_processes 20
+    kill -KILL -1
+    wait_for_processes 2
+    umount -a -r -t noproc,sysfs,devtmpfs,devpts,tmpfs
+    "$1" -f
+}
+
+# Waits until only PID 1 is left, for at most this many seconds. Kernel threads and zombies have no `exe`.
+wait_for_processes() {
+    local now deadline exe busy
+    while IFS=. read -r now _ </proc/uptime && [ "$now" -lt "${deadline:=$((now + $1))}" ]; do
+        busy=
+        for exe in /proc/[0-9]*/exe; do [ "$exe" != /proc/1/exe ] && [ -e "$exe" ] && busy=yes; done
+        [ "$busy" ] || return
+        sleep 0.1
+    done
+}
+
+case $1 in
+'') [ $$ -eq 1 ] && boot ;;
+agent) while :; do PATH=$USER_PATH $RUN/blixard-guest; sleep 1; done ;;
+user-data) run_user_data ;;
+workload) run_workload ;;
+console) run_console ;;
+bound | renew) apply_lease ;;
+esac
