@@ -36,6 +36,31 @@ pub struct Config {
     /// After a clean stop of `blixardd`, the node keeps its VMs for this many seconds. 0 turns the window off.
     pub maintenance_window_s: u32,
     pub raft: RaftConfig,
+    pub network: NetworkConfig,
+    /// Find the other nodes on a tailnet, and reach them through it.
+    pub tailscale: Option<crate::tailscale::TailscaleConfig>,
+    /// The OVMF file for UEFI guests. Defaults to that of the distribution's package.
+    pub uefi_firmware: Option<PathBuf>,
+}
+
+/// Settings for named networks.
+#[derive(Clone, Debug, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+#[non_exhaustive]
+pub struct NetworkConfig {
+    /// The UDP port of the overlay, the same on all nodes.
+    pub vxlan_port: std::num::NonZeroU16,
+    /// Resolvers for names outside the cluster. Defaults to those in `/etc/resolv.conf`.
+    pub dns_servers: Option<Vec<IpAddr>>,
+}
+
+impl Default for NetworkConfig {
+    fn default() -> Self {
+        Self {
+            vxlan_port: 4789.try_into().expect("not zero"),
+            dns_servers: None,
+        }
+    }
 }
 
 /// Raft timeouts. All nodes should use the same values.
@@ -130,6 +155,9 @@ impl Default for Config {
             qemu: QemuConfig::default(),
             maintenance_window_s: 300,
             raft: RaftConfig::default(),
+            network: NetworkConfig::default(),
+            tailscale: None,
+            uefi_firmware: None,
         }
     }
 }
@@ -186,6 +214,11 @@ impl Config {
             return Err(wrong(why.to_owned()));
         }
         let is_shared = glidefs.store.is_some() || glidefs.api.is_some();
+        if config.tailscale.is_some() && !is_shared {
+            return Err(wrong(
+                "[tailscale] requires a store that all nodes share; set `glidefs.store`".to_owned(),
+            ));
+        }
         if config.listen.is_some() && !is_shared {
             let why = "`listen` requires a store that all nodes share; set `glidefs.store`, for example \"s3://bucket/prefix\"";
             return Err(wrong(why.to_owned()));
@@ -196,9 +229,13 @@ impl Config {
     fn expand_paths(&mut self) -> Result<(), String> {
         self.data_dir = paths::data_dir(&self.data_dir)?;
         let glidefs = &mut self.glidefs;
-        for path in [&mut glidefs.encryption_password_file, &mut glidefs.socket]
-            .into_iter()
-            .flatten()
+        for path in [
+            &mut glidefs.encryption_password_file,
+            &mut glidefs.socket,
+            &mut self.uefi_firmware,
+        ]
+        .into_iter()
+        .flatten()
         {
             *path = paths::expand_home(path)?;
         }

@@ -5,6 +5,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
+use crate::definition::Firmware;
 use crate::model::{Invalid, Name};
 
 /// Marks a disk's `from` as an image instead of an export.
@@ -105,6 +106,11 @@ pub struct Image {
     /// Goes before the VM's own kernel command line.
     pub command_line: String,
     pub parts: std::collections::BTreeMap<Part, Content>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub firmware: Option<Firmware>,
+    /// A digest of the declaration that `blixard apply` imported it from.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub origin: Option<Name>,
 }
 
 impl fmt::Display for Image {
@@ -132,6 +138,10 @@ pub struct ImportRequest {
     pub sha256: Option<String>,
     #[serde(default)]
     pub command_line: String,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub firmware: Option<Firmware>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub origin: Option<Name>,
 }
 
 /// A line of the response to an import.

@@ -2,8 +2,13 @@
 
 pub mod client;
 pub mod config;
+pub mod definition;
+pub mod guest;
 pub mod image;
 pub mod model;
+pub mod network;
 pub mod paths;
 pub mod requests;
 pub mod resources;
+pub mod tailscale;
+pub mod volume;

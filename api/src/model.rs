@@ -4,12 +4,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::num::{NonZeroU16, NonZeroU64};
+use std::num::{NonZeroU16, NonZeroU32, NonZeroU64};
 use std::path::PathBuf;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
+use crate::definition::{Firmware, HealthCheck, VmDefinition, VmSettings};
 use crate::image::{FROM_PREFIX, ImageRef};
 
 const NAME_CHARS_MAX: usize = 63;
@@ -359,7 +360,7 @@ pub struct VmSpec {
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct WrittenVm {
+pub(crate) struct WrittenVm {
     name: Name,
     image: Option<ImageRef>,
     #[serde(default = "one_cpu")]
@@ -382,6 +383,20 @@ struct WrittenVm {
     stop_wait_s: Option<u32>,
     #[serde(default)]
     disks: Vec<DiskSpec>,
+    network: Option<Name>,
+    bandwidth_mbit: Option<NonZeroU32>,
+    hostname: Option<Name>,
+    #[serde(default)]
+    ssh_keys: Vec<String>,
+    user_data: Option<String>,
+    #[serde(default)]
+    command: Vec<String>,
+    #[serde(default)]
+    env: BTreeMap<String, String>,
+    health: Option<HealthCheck>,
+    firmware: Option<Firmware>,
+    machine_type: Option<String>,
+    cpu_model: Option<String>,
 }
 
 impl WrittenVm {
@@ -463,88 +478,24 @@ impl VmSpec {
             };
             DiskSpec::try_from(written)
         };
-        let from = self.clone();
-        // Validate again: forking `web` as `b` would map both `web-log` and `log` to `b-log`.
-        Self::try_from(WrittenVm {
+        let fork = Self {
             name: name.clone(),
-            image: None,
-            cpus: from.cpus,
-            memory_mb: from.memory_mb,
-            kernel: from.kernel,
-            initrd: from.initrd,
-            command_line: from.command_line,
             // The source VM keeps its ports.
             ports: Vec::new(),
-            idle: from.idle,
-            labels: from.labels,
-            place: from.place,
-            on_partition: from.on_partition,
-            stop_wait_s: from.stop_wait_s,
-            disks: from.disks.iter().map(disk).collect::<Result<_, _>>()?,
-        })
+            disks: self.disks.iter().map(disk).collect::<Result<_, _>>()?,
+            ..self.clone()
+        };
+        // Forking `web` as `b` would map both `web-log` and `log` to `b-log`.
+        fork.check().map(|()| fork)
     }
 }
 
-impl TryFrom<WrittenVm> for VmSpec {
+impl TryFrom<WrittenVm> for VmDefinition {
     type Error = Invalid;
 
     fn try_from(mut written: WrittenVm) -> Result<Self, Invalid> {
         written.expand_image()?;
-        let name = &written.name;
-        let wrong = |what: fmt::Arguments<'_>, must| {
-            Err(Invalid::new(format_args!("VM `{name}`: {what}"), must))
-        };
-        if !(1..=CPUS_MAX).contains(&written.cpus) {
-            return wrong(format_args!("cpus = {}", written.cpus), "must be 1 to 1024");
-        }
-        if !(MEMORY_MB_MIN..=MEMORY_MB_MAX).contains(&written.memory_mb) {
-            let what = format_args!("memory_mb = {}", written.memory_mb);
-            return wrong(what, "must be 16 to 67108864 (64 TiB)");
-        }
-        if written.initrd.is_some() && written.kernel.is_none() {
-            return wrong(format_args!("initrd"), "requires a kernel");
-        }
-        if written.kernel.is_none() && written.disks.is_empty() {
-            return wrong(
-                format_args!("nothing to boot"),
-                "add an image, a kernel or a disk",
-            );
-        }
-        if written.command_line.len() > COMMAND_LINE_CHARS_MAX {
-            return wrong(format_args!("command_line"), "use at most 2000 characters");
-        }
-        if written.disks.len() > DISKS_MAX {
-            let what = format_args!("{} disks", written.disks.len());
-            return wrong(what, "use at most 16");
-        }
-        if written.ports.len() > PORTS_MAX {
-            let what = format_args!("{} ports", written.ports.len());
-            return wrong(what, "use at most 64");
-        }
-        for (at, port) in written.ports.iter().enumerate() {
-            let same = |it: &Port| it.listen == port.listen;
-            if written.ports[..at].iter().any(same) {
-                return wrong(
-                    format_args!("duplicate listen = {}", port.listen),
-                    "must be unique",
-                );
-            }
-        }
-        if let Some(idle) = written.idle.filter(|it| it.after_s < IDLE_SECONDS_MIN) {
-            let what = format_args!("idle.after_s = {}", idle.after_s);
-            return wrong(what, "must be 5 or more");
-        }
-        if let Some(wait) = written.stop_wait_s
-            && !(1..=STOP_WAIT_S_MAX).contains(&wait)
-        {
-            return wrong(format_args!("stop_wait_s = {wait}"), "must be 1 to 86400");
-        }
-        for (at, disk) in written.disks.iter().enumerate() {
-            if written.disks[..at].iter().any(|it| it.name == disk.name) {
-                return wrong(format_args!("duplicate disk `{}`", disk.name), "rename it");
-            }
-        }
-        Ok(Self {
+        let spec = VmSpec {
             name: written.name,
             cpus: written.cpus,
             memory_mb: written.memory_mb,
@@ -558,7 +509,101 @@ impl TryFrom<WrittenVm> for VmSpec {
             on_partition: written.on_partition,
             stop_wait_s: written.stop_wait_s,
             disks: written.disks,
-        })
+        };
+        let settings = Box::new(VmSettings {
+            network: written.network,
+            bandwidth_mbit: written.bandwidth_mbit,
+            hostname: written.hostname,
+            ssh_keys: written.ssh_keys,
+            user_data: written.user_data,
+            command: written.command,
+            env: written.env,
+            health: written.health,
+            firmware: written.firmware,
+            machine_type: written.machine_type,
+            cpu_model: written.cpu_model,
+        });
+        spec.check()?;
+        settings.check().map_err(|(field, must)| {
+            Invalid::new(format_args!("VM `{}`: {field}", spec.name), must)
+        })?;
+        Ok(Self { spec, settings })
+    }
+}
+
+impl TryFrom<WrittenVm> for VmSpec {
+    type Error = Invalid;
+
+    fn try_from(written: WrittenVm) -> Result<Self, Invalid> {
+        let VmDefinition { spec, settings } = written.try_into()?;
+        match settings.is_default() {
+            true => Ok(spec),
+            false => Err(Invalid::new(
+                format_args!("VM `{}`", spec.name),
+                "network and guest settings need a `VmDefinition`",
+            )),
+        }
+    }
+}
+
+impl VmSpec {
+    /// Checks the limits that parsing enforces. Call it after changing a field.
+    pub fn check(&self) -> Result<(), Invalid> {
+        let name = &self.name;
+        let wrong = |what: fmt::Arguments<'_>, must| {
+            Err(Invalid::new(format_args!("VM `{name}`: {what}"), must))
+        };
+        if !(1..=CPUS_MAX).contains(&self.cpus) {
+            return wrong(format_args!("cpus = {}", self.cpus), "must be 1 to 1024");
+        }
+        if !(MEMORY_MB_MIN..=MEMORY_MB_MAX).contains(&self.memory_mb) {
+            let what = format_args!("memory_mb = {}", self.memory_mb);
+            return wrong(what, "must be 16 to 67108864 (64 TiB)");
+        }
+        if self.initrd.is_some() && self.kernel.is_none() {
+            return wrong(format_args!("initrd"), "requires a kernel");
+        }
+        if self.kernel.is_none() && self.disks.is_empty() {
+            return wrong(
+                format_args!("nothing to boot"),
+                "add an image, a kernel or a disk",
+            );
+        }
+        if self.command_line.len() > COMMAND_LINE_CHARS_MAX {
+            return wrong(format_args!("command_line"), "use at most 2000 characters");
+        }
+        if self.disks.len() > DISKS_MAX {
+            let what = format_args!("{} disks", self.disks.len());
+            return wrong(what, "use at most 16");
+        }
+        if self.ports.len() > PORTS_MAX {
+            let what = format_args!("{} ports", self.ports.len());
+            return wrong(what, "use at most 64");
+        }
+        for (at, port) in self.ports.iter().enumerate() {
+            let same = |it: &Port| it.listen == port.listen;
+            if self.ports[..at].iter().any(same) {
+                return wrong(
+                    format_args!("duplicate listen = {}", port.listen),
+                    "must be unique",
+                );
+            }
+        }
+        if let Some(idle) = self.idle.filter(|it| it.after_s < IDLE_SECONDS_MIN) {
+            let what = format_args!("idle.after_s = {}", idle.after_s);
+            return wrong(what, "must be 5 or more");
+        }
+        if let Some(wait) = self.stop_wait_s
+            && !(1..=STOP_WAIT_S_MAX).contains(&wait)
+        {
+            return wrong(format_args!("stop_wait_s = {wait}"), "must be 1 to 86400");
+        }
+        for (at, disk) in self.disks.iter().enumerate() {
+            if self.disks[..at].iter().any(|it| it.name == disk.name) {
+                return wrong(format_args!("duplicate disk `{}`", disk.name), "rename it");
+            }
+        }
+        Ok(())
     }
 }
 

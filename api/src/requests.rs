@@ -2,7 +2,9 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::model::{Name, VmSpec};
+use crate::definition::VmDefinition;
+use crate::model::{DiskSpec, Name};
+use crate::network::{IngressSpec, NetworkSpec, ServiceSpec};
 use crate::resources::Wanted;
 
 /// The query parameters. Each route ignores those that do not apply to it.
@@ -33,7 +35,7 @@ pub struct SetState {
 pub struct Restart {
     pub at_once: bool,
     /// The spec to boot with. By default it stays the same.
-    pub next: Option<Box<VmSpec>>,
+    pub next: Option<Box<VmDefinition>>,
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -66,4 +68,40 @@ pub struct Invite {
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Drain {
     pub is_draining: bool,
+}
+
+/// A resource of any kind, for `POST /v1/dry-run`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum Resource {
+    /// An image that the client would import.
+    Image(Name),
+    Network(NetworkSpec),
+    Volume(DiskSpec),
+    Service(ServiceSpec),
+    Ingress(IngressSpec),
+    Vm(Box<VmDefinition>),
+}
+
+/// A position in a VM's console log.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct LogCursor {
+    pub generation: u64,
+    /// `None` starts with the last 1 MiB.
+    pub offset: Option<u64>,
+}
+
+impl LogCursor {
+    /// The request for the output after this position.
+    pub fn path(self, vm: &Name) -> String {
+        let offset = self
+            .offset
+            .map_or_else(String::new, |it| format!("&offset={it}"));
+        format!(
+            "/v1/vms/{vm}/log-tail?generation={}{offset}",
+            self.generation
+        )
+    }
 }

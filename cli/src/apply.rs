@@ -1,24 +1,30 @@
-//! `blixard apply`: makes VMs match a TOML file.
+//! `blixard apply`: makes the cluster's resources match a TOML file.
+
+mod file;
 
 use std::collections::BTreeSet;
-use std::io::Read;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
-use blixard_api::model::VmSpec;
+use blixard_api::definition::VmDefinition;
+use blixard_api::image::Image;
+use blixard_api::model::Name;
 use blixard_api::resources::{Done, Wanted};
 use clap::Args;
 use hyper::Method;
-use serde::Deserialize;
 use serde_json::{Value, json};
 
+use crate::image::{base, import};
+use crate::resource::{INGRESS, Kind, NETWORK, SERVICE, VOLUME};
 use crate::wait::{self, Goal, Wait};
-use crate::{Context, Ended, Failure, input, output, vm};
+use crate::{Context, Ended, Failure, output, vm};
+use file::Item;
 
-const FILE_BYTES_MAX: u64 = 16 << 20;
+/// These fields are long or may hold secrets, so a change does not show their values.
+const HIDDEN: [&str; 4] = ["env", "ssh_keys", "tls", "user_data"];
 
 #[derive(Debug, Args)]
 pub(crate) struct Arguments {
-    /// TOML file with one `[[vm]]` table per VM, or `-` for standard input
+    /// TOML file with a table such as `[[vm]]` or `[[network]]` for each resource, or `-` for standard input
     #[arg(short, long, alias = "filename", value_name = "FILE")]
     file: PathBuf,
     /// Check the file and show what would change, without changing anything
@@ -29,13 +35,6 @@ pub(crate) struct Arguments {
     restart: bool,
     #[command(flatten)]
     wait: Wait,
-}
-
-#[derive(Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Written {
-    #[serde(default)]
-    vm: Vec<VmSpec>,
 }
 
 /// What is to be done for one machine.
@@ -49,26 +48,31 @@ enum Way {
     Restart,
 }
 
-/// VMs that the file does not name are left alone. A failure of one VM does not stop the others.
+/// Resources that the file does not name are left alone. After a failure, only the VMs that need that resource are
+/// skipped.
 pub(crate) async fn run(context: &Context, arguments: &Arguments) -> Ended {
-    let specs = load(&arguments.file)
-        .map_err(|why| Failure::unusable(format!("{}: {why}", arguments.file.display())))?;
-    if specs.is_empty() {
-        output::notice("The file has no [[vm]] table, so there is nothing to apply.");
-    }
+    let items = load(context, arguments).await?;
     let refusals: Vec<Option<String>> = match arguments.dry_run {
         true => {
             context
-                .ask(Method::POST, "/v1/validate", Some(&json!(specs)))
+                .ask(
+                    Method::POST,
+                    "/v1/dry-run",
+                    Some(&json!(items.iter().map(Item::resource).collect::<Vec<_>>())),
+                )
                 .await?
         }
-        false => vec![None; specs.len()],
+        false => vec![None; items.len()],
     };
-    let mut results = Vec::new();
-    let mut failed = 0;
-    for (spec, refusal) in specs.iter().zip(refusals) {
-        let name = &spec.name;
-        let (way, changes) = look(context, spec).await?;
+    let (mut results, mut failed) = (Vec::new(), BTreeSet::new());
+    for (item, refusal) in items.iter().zip(refusals) {
+        let (kind, name) = item.kind_and_name();
+        let label = if kind == "VM" {
+            name.to_string()
+        } else {
+            format!("{kind} {name}")
+        };
+        let (way, changes) = Box::pin(compare(context, item, &items)).await?;
         let is_left = way == Way::Restart && !arguments.restart;
         if !context.json {
             let what = match (changes.is_empty(), is_left) {
@@ -76,20 +80,23 @@ pub(crate) async fn run(context: &Context, arguments: &Arguments) -> Ended {
                 (false, true) => format!("{} (needs a reboot: add --restart)", changes.join(", ")),
                 (false, false) => changes.join(", "),
             };
-            output::line(&format!("{name}: {what}"));
+            output::line(&format!("{label}: {what}"));
         }
-        let error = match arguments.dry_run || is_left {
-            true => refusal,
-            false => make(context, spec, way, arguments.wait)
+        let error = match failed.iter().find(|it| needs(item, it)) {
+            _ if arguments.dry_run || is_left || way == Way::Nothing => refusal,
+            Some((kind, name)) => Some(format!("skipped, because {kind} `{name}` failed")),
+            None => Box::pin(write(context, item, way, arguments.wait))
                 .await
                 .err()
                 .map(|it| it.message),
         };
-        failed += usize::from(error.is_some() || is_left && !arguments.dry_run);
-        if let Some(error) = &error {
-            output::notice(&format!("{name}: {error}"));
+        if error.is_some() || is_left && !arguments.dry_run {
+            failed.insert((kind, name));
         }
-        results.push(json!({"name": name, "changes": changes, "is_left": is_left, "error": error}));
+        if let Some(error) = &error {
+            output::notice(&format!("{label}: {error}"));
+        }
+        results.push(json!({"kind": kind.to_lowercase(), "name": name, "changes": changes, "is_left": is_left, "error": error}));
     }
     if context.json {
         output::json(&results);
@@ -99,55 +106,144 @@ pub(crate) async fn run(context: &Context, arguments: &Arguments) -> Ended {
     } else {
         "do not match the file"
     };
-    match failed {
+    match failed.len() {
         0 => Ok(()),
-        _ => Err(Failure::refused(format!(
-            "{failed} of {} VMs {outcome}",
-            specs.len()
+        count => Err(Failure::refused(format!(
+            "{count} of {} resources {outcome}",
+            items.len()
         ))),
     }
 }
 
-/// Reads the file. Kernel and initrd paths are relative to its directory.
-fn load(file: &Path) -> Result<Vec<VmSpec>, String> {
-    let source: Box<dyn Read> = match file == Path::new("-") {
-        true => Box::new(std::io::stdin()),
-        false => Box::new(std::fs::File::open(file).map_err(|error| error.to_string())?),
+/// The file's resources, and the `base` image if a VM needs it.
+async fn load(context: &Context, arguments: &Arguments) -> Result<Vec<Item>, Failure> {
+    let mut items = file::load(&arguments.file)
+        .map_err(|why| Failure::unusable(format!("{}: {why}", arguments.file.display())))?;
+    if items.is_empty() {
+        output::notice(
+            "The file has no [[vm]] table or other resource, so there is nothing to apply.",
+        );
+    }
+    let image: blixard_api::image::ImageRef = "base".parse().expect("a valid name");
+    let key = ("image", &image.name);
+    if items.iter().any(|it| needs(it, &key))
+        && items.iter().all(|it| it.kind_and_name() != key)
+        && base::is_needed(context, &image).await?
+    {
+        items.insert(
+            0,
+            Item::Image(
+                Box::new(import::Arguments::new(image.name, base::SOURCE.to_owned())),
+                None,
+            ),
+        );
+    }
+    Ok(items)
+}
+
+/// Whether the item is a VM with that volume or image. Without it, the VM would get an empty disk or an older version.
+fn needs(item: &Item, (kind, name): &(&str, &Name)) -> bool {
+    matches!(item, Item::Vm(vm) if vm.spec.disks.iter().any(|disk| match *kind {
+        "volume" => disk.name == **name,
+        "image" => disk.image().is_some_and(|it| it.name == **name),
+        _ => false,
+    }))
+}
+
+/// Decides what to do for one resource, and lists the changes.
+async fn compare(
+    context: &Context,
+    item: &Item,
+    all: &[Item],
+) -> Result<(Way, Vec<String>), Failure> {
+    let name = item.kind_and_name().1;
+    let (current, mut wanted) = match item {
+        Item::Vm(vm) => return look(context, vm).await,
+        Item::Image(_, origin) => {
+            return match context
+                .ask::<Image>(Method::GET, &format!("/v1/images/{name}"), None)
+                .await
+            {
+                Ok(image) if image.origin == *origin => Ok((Way::Nothing, Vec::new())),
+                Err(error) if !error.is_absent() => Err(error.into()),
+                _ => Ok((Way::Create, vec!["new version".to_owned()])),
+            };
+        }
+        Item::Network(it) => (
+            NETWORK.find(context, name).await?,
+            json!({"subnet": it.subnet.map(|it| it.trunc()), "mtu": it.mtu, "internal": it.internal}),
+        ),
+        Item::Volume(it) => (
+            VOLUME.find(context, name).await?,
+            json!({"size_gb": it.size_gb}),
+        ),
+        Item::Service(it) => (SERVICE.find(context, name).await?, json!(it)),
+        Item::Ingress(it) => (INGRESS.find(context, name).await?, json!(it)),
     };
-    let text = std::io::read_to_string(source.take(FILE_BYTES_MAX + 1))
-        .map_err(|error| format!("{error}; the file must be UTF-8 text"))?;
-    if text.len() as u64 > FILE_BYTES_MAX {
-        return Err("the file is larger than 16 MiB; split it".to_owned());
+    let Some(current) = current else {
+        return Ok((Way::Create, vec!["new".to_owned()]));
+    };
+    if let Some(key) = wanted.pointer_mut("/tls/key") {
+        *key = json!("");
     }
-    let Written { vm: mut specs } = toml::from_str(&text).map_err(|error| error.to_string())?;
-    let mut names = BTreeSet::new();
-    for spec in &mut specs {
-        if !names.insert(spec.name.clone()) {
-            return Err(format!(
-                "VM `{}` is defined twice; remove or rename one definition",
-                spec.name
-            ));
-        }
-        for path in [&mut spec.kernel, &mut spec.initrd].into_iter().flatten() {
-            *path = input::resolve(file.parent().unwrap_or(file), path)?;
+    let mut next = current.clone();
+    for (field, value) in wanted.as_object().into_iter().flatten() {
+        let keeps_current = match item {
+            Item::Network(_) => value.is_null(),
+            // A fork is at least as large as its source.
+            Item::Volume(it) => it.from.is_some() && value.as_f64() < current[field].as_f64(),
+            _ => false,
+        };
+        if !keeps_current {
+            next[field] = value.clone();
         }
     }
-    Ok(specs)
+    let grows_with_vm = |other: &Item| {
+        needs(other, &item.kind_and_name()) && current["vm"] == other.kind_and_name().1.as_str()
+    };
+    let way = if next == current || all.iter().any(grows_with_vm) {
+        Way::Nothing
+    } else {
+        Way::Change
+    };
+    Ok((way, differences(&current, &next)))
+}
+
+async fn write(context: &Context, item: &Item, way: Way, wait: Wait) -> Ended {
+    let (kind, spec): (&Kind, Value) = match item {
+        Item::Vm(vm) => return Box::pin(make(context, vm, way, wait)).await,
+        Item::Image(image, origin) => {
+            return import::run(context, (**image).clone(), origin.clone())
+                .await
+                .map(drop);
+        }
+        Item::Network(it) => (&NETWORK, json!(it)),
+        Item::Volume(it) => (&VOLUME, json!(it)),
+        Item::Service(it) => (&SERVICE, json!(it)),
+        Item::Ingress(it) => (&INGRESS, json!(it)),
+    };
+    Ok(context
+        .change::<Done>(Method::PUT, kind.path, spec)
+        .await
+        .map(drop)?)
 }
 
 /// Decides what to do for one VM, and lists the changes.
-async fn look(context: &Context, spec: &VmSpec) -> Result<(Way, Vec<String>), Failure> {
+async fn look(context: &Context, wanted: &VmDefinition) -> Result<(Way, Vec<String>), Failure> {
+    let spec = &wanted.spec;
     let vm = match vm::look(context, &spec.name, None).await {
         Ok(vm) => vm,
         Err(error) if error.is_absent() => return Ok((Way::Create, vec!["new".to_owned()])),
         Err(error) => return Err(error.into()),
     };
-    let document = |spec: &VmSpec| serde_json::to_value(spec).expect("a document");
-    let changes = differences(&document(&vm.spec), &document(spec));
+    let changes = differences(&json!(vm.definition()), &json!(wanted));
     let way = match (changes.is_empty(), vm.node) {
         (true, _) => Way::Nothing,
         (false, Some(_)) => Way::Restart,
-        (false, None) if vm.wanted == Wanted::Suspended && !vm.spec.boots_like(spec) => {
+        (false, None)
+            if vm.wanted == Wanted::Suspended
+                && (!vm.spec.boots_like(spec) || vm.settings != wanted.settings) =>
+        {
             Way::Restart
         }
         (false, None) => Way::Change,
@@ -155,8 +251,8 @@ async fn look(context: &Context, spec: &VmSpec) -> Result<(Way, Vec<String>), Fa
     Ok((way, changes))
 }
 
-async fn make(context: &Context, spec: &VmSpec, way: Way, wait: Wait) -> Ended {
-    let name = &spec.name;
+async fn make(context: &Context, spec: &VmDefinition, way: Way, wait: Wait) -> Ended {
+    let name = &spec.spec.name;
     let goal = match way {
         Way::Nothing => return Ok(()),
         Way::Change => {
@@ -177,7 +273,7 @@ async fn make(context: &Context, spec: &VmSpec, way: Way, wait: Wait) -> Ended {
     if !wait.no_wait
         && wait::until(context, name, goal, wait)
             .await?
-            .is_none_or(|vm| vm.spec != *spec)
+            .is_none_or(|vm| vm.definition() != *spec)
     {
         return Err(Failure::refused(format!(
             "the VM runs with a different spec; see `blixard events --of {name}`"
@@ -201,7 +297,10 @@ fn differences(old: &Value, new: &Value) -> Vec<String> {
     let changed = names
         .iter()
         .filter(|name| old[name.as_str()] != new[name.as_str()]);
-    let text = changed.map(|name| format!("{name}: {} -> {}", old[name], new[name]));
+    let text = changed.map(|name| match HIDDEN.contains(&name.as_str()) {
+        true => format!("{name}: changed"),
+        false => format!("{name}: {} -> {}", old[name], new[name]),
+    });
     text.collect()
 }
 

@@ -22,9 +22,9 @@ pub(crate) enum Command {
     /// Start `blixardd` in the background and join an existing cluster
     #[command(after_help = "Example:\n  blixard cluster join invitation.json -c blixard.toml")]
     Join {
-        /// File with the output of `blixard cluster invite`
+        /// File with the output of `blixard cluster invite` [default: find the cluster through Tailscale]
         #[arg(value_name = "INVITATION")]
-        invitation: PathBuf,
+        invitation: Option<PathBuf>,
         #[command(flatten)]
         beginning: Beginning,
     },
@@ -72,7 +72,14 @@ pub(crate) async fn run(context: &Context, command: Command) -> Ended {
             invitation,
             beginning,
         } => {
-            let ready = beginning.start(Some(&invitation)).await?;
+            let ready = match invitation {
+                Some(invitation) => beginning.start(Some(&invitation)).await?,
+                None => {
+                    beginning
+                        .start(Some(beginning.find_invitation().await?.path()))
+                        .await?
+                }
+            };
             ready.say(context);
         }
         Command::Leave => leave(context).await?,

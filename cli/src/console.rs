@@ -1,6 +1,6 @@
 //! A machine's serial line in this terminal.
 
-use std::io::{IsTerminal as _, Read as _};
+use std::io::{IsTerminal as _, Read};
 
 use blixard_api::model::Name;
 use hyper::upgrade::Upgraded;
@@ -13,7 +13,7 @@ use crate::{Ended, Failure, output};
 
 /// Ctrl-], as telnet has it.
 const LEAVE: u8 = 0x1d;
-const BYTES: usize = 4096;
+const BYTES: usize = blixard_guest::protocol::DATA_BYTES_MAX;
 /// Pieces that were typed and not sent yet.
 const PIECES_MAX: usize = 16;
 
@@ -26,7 +26,7 @@ pub(crate) async fn talk(line: TokioIo<Upgraded>, name: &Name) -> Ended {
         output::notice(&format!("Connected to {name}. Ctrl-] detaches.\r"));
     }
     let (mut from, mut to) = tokio::io::split(line);
-    let mut typed = typing();
+    let mut typed = chunks(stdin);
     let send = async {
         while let Some(piece) = typed.recv().await {
             let end = piece.iter().position(|it| raw.is_some() && *it == LEAVE);
@@ -52,12 +52,12 @@ pub(crate) async fn talk(line: TokioIo<Upgraded>, name: &Name) -> Ended {
     Ok(())
 }
 
-/// By a thread of its own, which ends with the process: nothing else can wait for a terminal.
-fn typing() -> mpsc::Receiver<Vec<u8>> {
+/// Reads on a thread that ends with the process, because a read from a terminal cannot be cancelled.
+pub(crate) fn chunks(mut source: impl Read + Send + 'static) -> mpsc::Receiver<Vec<u8>> {
     let (sender, typed) = mpsc::channel(PIECES_MAX);
     let read = move || {
         let mut bytes = [0; BYTES];
-        while let Ok(count @ 1..) = std::io::stdin().read(&mut bytes) {
+        while let Ok(count @ 1..) = source.read(&mut bytes) {
             if sender.blocking_send(bytes[..count].to_vec()).is_err() {
                 return;
             }
@@ -71,12 +71,12 @@ fn typing() -> mpsc::Receiver<Vec<u8>> {
 }
 
 /// Every key goes to the machine, until it is dropped.
-struct Raw {
+pub(crate) struct Raw {
     before: Termios,
 }
 
 impl Raw {
-    fn set() -> rustix::io::Result<Self> {
+    pub(crate) fn set() -> rustix::io::Result<Self> {
         let before = tcgetattr(std::io::stdin())?;
         let mut raw = before.clone();
         raw.make_raw();

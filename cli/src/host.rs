@@ -71,6 +71,24 @@ impl Ready {
 }
 
 impl Beginning {
+    /// Gets an invitation from a node on the tailnet.
+    pub(crate) async fn find_invitation(&self) -> Result<tempfile::NamedTempFile, Failure> {
+        let config = self
+            .config
+            .as_deref()
+            .map(Config::read)
+            .transpose()
+            .map_err(|error| Failure::unusable(error.to_string()))?;
+        let tailscale = config.and_then(|it| it.tailscale).ok_or_else(|| Failure::unusable("give a file from `blixard cluster invite`, or a configuration with a [tailscale] table"))?;
+        let invitation = tailscale
+            .find_invitation()
+            .await
+            .map_err(Failure::refused)?;
+        let saved = tempfile::NamedTempFile::new()
+            .and_then(|file| Ok(serde_json::to_writer(&file, &invitation).map(|()| file)?));
+        saved.map_err(|error| Failure::unusable(format!("cannot save the invitation: {error}")))
+    }
+
     /// Starts it, and waits until it answers.
     pub(crate) async fn start(&self, invitation: Option<&Path>) -> Result<Ready, Failure> {
         let config = match &self.config {

@@ -1,6 +1,8 @@
 //! `blixard image`: import, list, export and delete images.
 
-mod import;
+pub(crate) mod base;
+pub(crate) mod import;
+mod oci;
 
 use std::io;
 use std::os::unix::fs::FileExt as _;
@@ -18,7 +20,7 @@ use crate::{Context, Ended, Failure, input};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Import a raw or qcow2 disk, a kernel, or both, as the next version of an image
+    /// Import a raw or qcow2 disk, an OCI image or a kernel as the next version of an image
     #[command(after_help = "Example:\n  blixard image import debian ./debian.qcow2")]
     Import(import::Arguments),
     /// List all image versions
@@ -45,7 +47,10 @@ pub(crate) enum Command {
 pub(crate) async fn run(context: &Context, command: Command) -> Ended {
     let (image, outcome) = match command {
         Command::List => return list(context).await,
-        Command::Import(arguments) => (import::run(context, arguments).await?, "imported"),
+        Command::Import(arguments) => (
+            Box::pin(import::run(context, arguments, None)).await?,
+            "imported",
+        ),
         Command::Export { image, file, part } => {
             let image: Image = context
                 .ask(Method::GET, &format!("/v1/images/{image}"), None)
@@ -74,7 +79,7 @@ pub(crate) async fn run(context: &Context, command: Command) -> Ended {
     Ok(())
 }
 
-async fn list(context: &Context) -> Ended {
+pub(crate) async fn list(context: &Context) -> Ended {
     let images: Vec<Image> = context.ask(Method::GET, "/v1/images", None).await?;
     if context.json {
         output::json(&images);
@@ -93,6 +98,8 @@ async fn list(context: &Context) -> Ended {
             .map_or("-".to_owned(), |it| HumanBytes(it.size_bytes).to_string());
         let boot = if image.parts.contains_key(&Part::Kernel) {
             "kernel"
+        } else if image.firmware == Some(blixard_api::definition::Firmware::Uefi) {
+            "UEFI"
         } else {
             "BIOS"
         };

@@ -7,6 +7,7 @@ use blixard_api::model::Name;
 use serde_json::{Value, json};
 
 const MIB_PER_GIB: f64 = 1024.0;
+const TEXT_FILE_BYTES_MAX: u64 = 64 << 10;
 
 /// A size in MiB. `1G`, `1GB`, `1Gi` and `1GiB` all mean 1024. A bare number is a multiple of `default_unit_mib`.
 fn size_mib(text: &str, default_unit_mib: f64) -> Result<f64, String> {
@@ -56,7 +57,7 @@ pub(crate) fn disk(text: &str) -> Result<Value, String> {
         .map_or((text, None), |(disk, from)| (disk, Some(from)));
     let (name, size) = disk.split_once(':').unwrap_or((disk, "1"));
     let name = name.parse::<Name>().map_err(|error| error.to_string())?;
-    Ok(json!({"name": name, "size_gb": size_mib(size, MIB_PER_GIB)? / MIB_PER_GIB, "from": from}))
+    Ok(json!({"name": name, "size_gb": size_gb(size)?, "from": from}))
 }
 
 /// `LISTEN:TO`, or one number for both.
@@ -73,7 +74,7 @@ pub(crate) fn port(text: &str) -> Result<Value, String> {
 
 /// `KEY=VALUE`
 pub(crate) fn label(text: &str) -> Result<(String, String), String> {
-    let (key, value) = text.split_once('=').ok_or("write a label as KEY=VALUE")?;
+    let (key, value) = text.split_once('=').ok_or("write it as KEY=VALUE")?;
     Ok((key.to_owned(), value.to_owned()))
 }
 
@@ -95,6 +96,81 @@ pub(crate) fn resolve(base: &Path, path: &Path) -> Result<PathBuf, String> {
             "{} is not valid UTF-8; move the file",
             absolute.display()
         )),
+    }
+}
+
+pub(crate) fn size_gb(text: &str) -> Result<f64, String> {
+    Ok(size_mib(text, MIB_PER_GIB)? / MIB_PER_GIB)
+}
+
+/// `100`, `100M`, `100Mbit` or `2Gbit`, in Mbit/s.
+pub(crate) fn bandwidth_mbit(text: &str) -> Result<std::num::NonZeroU32, &'static str> {
+    let text = text.to_ascii_lowercase();
+    let text = text
+        .trim_end_matches("/s")
+        .trim_end_matches("bit")
+        .trim_end_matches("bps");
+    let mbit = text.strip_suffix('g').map_or_else(
+        || text.trim_end_matches('m').to_owned(),
+        |it| format!("{it}000"),
+    );
+    mbit.parse()
+        .map_err(|_invalid| "write a whole number of Mbit/s, such as 100, 100Mbit or 2Gbit")
+}
+
+/// `PORT` for a TCP check, or `PORT/PATH` for an HTTP check.
+pub(crate) fn health_check(text: &str) -> Result<Value, &'static str> {
+    let (port, path) = text
+        .find('/')
+        .map_or((text, None), |at| (&text[..at], Some(&text[at..])));
+    let port: NonZeroU16 = port
+        .trim_start_matches(':')
+        .parse()
+        .map_err(|_invalid| "write it as 5432 or 80/healthz")?;
+    Ok(json!({"port": port, "path": path}))
+}
+
+pub(crate) fn firmware(text: &str) -> Result<blixard_api::definition::Firmware, &'static str> {
+    serde_json::from_value(text.to_lowercase().into()).map_err(|_unknown| "write bios or uefi")
+}
+
+pub(crate) fn text_file(path: &str) -> Result<String, String> {
+    read_text(&file(path)?)
+}
+
+/// Reads a small text file, without its byte order mark.
+pub(crate) fn read_text(path: &Path) -> Result<String, String> {
+    let read = std::fs::File::open(path)
+        .and_then(|it| std::io::read_to_string(std::io::Read::take(it, TEXT_FILE_BYTES_MAX + 1)));
+    match read.map_err(|error| format!("{}: {error}", path.display()))? {
+        text if text.len() as u64 > TEXT_FILE_BYTES_MAX => {
+            Err(format!("{} exceeds the limit of 64 KiB", path.display()))
+        }
+        text => Ok(text.trim_start_matches('\u{feff}').to_owned()),
+    }
+}
+
+/// A public key, or the keys in the file of that name.
+pub(crate) fn ssh_keys(base: &Path, text: &str) -> Result<Vec<String>, String> {
+    let is_key = blixard_api::definition::is_public_key;
+    let content = match text.lines().any(is_key) || text.contains("PRIVATE KEY") {
+        true => text.to_owned(),
+        false => read_text(&resolve(base, Path::new(text))?)?,
+    };
+    let keys: Vec<String> = content
+        .lines()
+        .map(str::trim)
+        .filter(|it| !it.is_empty() && !it.starts_with('#'))
+        .map(str::to_owned)
+        .collect();
+    match keys.is_empty() || !keys.iter().all(|it| is_key(it)) {
+        true if content.contains("PRIVATE KEY") => {
+            Err("that is a private SSH key; give its .pub file".to_owned())
+        }
+        true => Err(format!(
+            "{text} is not an OpenSSH public key; give a file such as ~/.ssh/id_ed25519.pub"
+        )),
+        false => Ok(keys),
     }
 }
 

@@ -4,14 +4,18 @@ mod apply;
 mod cluster;
 mod console;
 mod events;
+mod guest;
 mod host;
 mod image;
 mod input;
+mod network;
 mod output;
 mod read;
+mod resource;
 mod snapshot;
 mod top;
 mod vm;
+mod volume;
 mod wait;
 
 use std::path::PathBuf;
@@ -80,10 +84,36 @@ enum Command {
         after_help = "Example:\n  blixard image import debian ./debian.qcow2"
     )]
     Image(image::Command),
-    /// Create or change VMs to match a TOML file
+    /// Create, attach, grow, snapshot and restore volumes
+    #[command(
+        subcommand,
+        alias = "volumes",
+        after_help = "Example:\n  blixard volume create data --size 20G"
+    )]
+    Volume(volume::Command),
+    /// Create, list and delete networks on which VMs reach each other
+    #[command(
+        subcommand,
+        alias = "networks",
+        after_help = "Example:\n  blixard network create app"
+    )]
+    Network(network::NetworkCommand),
+    /// Create, list and delete services, which balance over VMs with a label
+    #[command(subcommand, aliases = ["services", "svc"], after_help = "Example:\n  blixard service create web --selector app=web --port 80")]
+    Service(network::ServiceCommand),
+    /// Create, list and delete HTTP routes to services
+    #[command(
+        subcommand,
+        alias = "ingresses",
+        after_help = "Example:\n  blixard ingress create site --host example.com --service web"
+    )]
+    Ingress(network::IngressCommand),
+    /// Same as `blixard vm exec`
+    Exec(guest::Exec),
+    /// Create or change resources to match a TOML file
     #[command(after_help = "Example:\n  blixard apply -f vms.toml --dry-run")]
     Apply(apply::Arguments),
-    /// List VMs, nodes or events
+    /// List resources of one kind
     #[command(visible_aliases = ["list", "ls"], after_help = "Example:\n  blixard get vms -o json")]
     Get {
         #[arg(default_value = "vms")]
@@ -106,7 +136,7 @@ enum Command {
     Delete(Deletable),
     /// Print a VM's console output
     #[command(after_help = "Example:\n  blixard logs web")]
-    Logs { name: Name },
+    Logs(vm::Log),
     /// Show where a VM would start, how much of it each node has cached, and why nodes are ruled out
     #[command(after_help = "Example:\n  blixard plan web")]
     Plan { name: Name },
@@ -157,6 +187,14 @@ enum Deletable {
     /// Same as `blixard vm delete`
     #[command(alias = "vms")]
     Vm(vm::Delete),
+    /// Same as `blixard network delete`
+    Network { name: Name },
+    /// Same as `blixard service delete`
+    Service { name: Name },
+    /// Same as `blixard ingress delete`
+    Ingress { name: Name },
+    /// Same as `blixard volume delete`
+    Volume(volume::Delete),
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
@@ -167,6 +205,16 @@ enum Kind {
     Nodes,
     #[value(alias = "event", alias = "ev")]
     Events,
+    #[value(alias = "image")]
+    Images,
+    #[value(alias = "volume")]
+    Volumes,
+    #[value(alias = "network")]
+    Networks,
+    #[value(alias = "service", alias = "svc")]
+    Services,
+    #[value(alias = "ingress", alias = "ing")]
+    Ingresses,
 }
 
 /// Who is asked, and how it is said.
@@ -227,6 +275,18 @@ impl Failure {
         Self { code: 1, message }
     }
 
+    /// Exits silently with the code of a command in a guest.
+    fn unless_zero(code: u8) -> Ended {
+        if code == 0 {
+            Ok(())
+        } else {
+            Err(Self {
+                code,
+                message: String::new(),
+            })
+        }
+    }
+
     fn unusable(message: impl Into<String>) -> Self {
         let message = message.into();
         Self { code: 2, message }
@@ -251,7 +311,9 @@ fn main() -> ExitCode {
     match run(arguments) {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
-            output::notice(&format!("blixard: {}", failure.message));
+            if !failure.message.is_empty() {
+                output::notice(&format!("blixard: {}", failure.message));
+            }
             ExitCode::from(failure.code)
         }
     }
@@ -298,7 +360,22 @@ async fn answer(context: &Context, command: Command) -> Ended {
         Command::Get { what, name, watch } => get(context, (what, name.as_ref()), watch).await,
         Command::Describe { name } => vm::describe(context, &vm_name(&name)?).await,
         Command::Delete(Deletable::Vm(arguments)) => vm::delete(context, &arguments).await,
-        Command::Logs { name } => vm::log(context, &name).await,
+        Command::Delete(Deletable::Network { name }) => {
+            resource::NETWORK.delete(context, &name).await
+        }
+        Command::Delete(Deletable::Service { name }) => {
+            resource::SERVICE.delete(context, &name).await
+        }
+        Command::Delete(Deletable::Ingress { name }) => {
+            resource::INGRESS.delete(context, &name).await
+        }
+        Command::Delete(Deletable::Volume(arguments)) => arguments.run(context).await,
+        Command::Volume(command) => Box::pin(command.run(context)).await,
+        Command::Network(command) => command.run(context).await,
+        Command::Service(command) => command.run(context).await,
+        Command::Ingress(command) => command.run(context).await,
+        Command::Exec(arguments) => Box::pin(arguments.run(context)).await,
+        Command::Logs(arguments) => vm::log(context, &arguments).await,
         Command::Plan { name } => vm::plan(context, &name).await,
         Command::Nodes { watch } => cluster::nodes(context, watch).await,
         Command::Cluster(command) => Box::pin(cluster::run(context, command)).await,
@@ -320,6 +397,14 @@ async fn get(context: &Context, (what, name): (Kind, Option<&Name>), watch: bool
         )),
         (Kind::Events, name) if watch => events::follow(context, name).await,
         (Kind::Events, name) => events::list(context, name).await,
+        _ if watch || name.is_some() => Err(Failure::unusable(
+            "this kind supports neither a name nor --watch; omit them to list all",
+        )),
+        (Kind::Images, _) => image::list(context).await,
+        (Kind::Volumes, _) => resource::VOLUME.list(context).await,
+        (Kind::Networks, _) => resource::NETWORK.list(context).await,
+        (Kind::Services, _) => resource::SERVICE.list(context).await,
+        (Kind::Ingresses, _) => resource::INGRESS.list(context).await,
     }
 }
 

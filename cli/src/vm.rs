@@ -1,11 +1,13 @@
 //! `blixard vm`: create, control and inspect VMs.
 
-use std::collections::BTreeMap;
+mod create;
+
 use std::io::IsTerminal as _;
-use std::path::PathBuf;
 
 use blixard_api::client::ClientError;
+use blixard_api::definition::Health;
 use blixard_api::model::Name;
+use blixard_api::requests::LogCursor;
 use blixard_api::resources::Plan;
 use blixard_api::resources::VmDocument;
 use blixard_api::resources::{Done, Phase, Wanted};
@@ -17,7 +19,8 @@ use serde_json::{Value, json};
 use crate::output::{self, Table};
 use crate::read::{self, Reading};
 use crate::wait::{self, Goal, Wait};
-use crate::{Context, Ended, Failure, console, events, input, snapshot};
+use crate::{Context, Ended, Failure, LOOK_EVERY, console, events, guest, snapshot};
+use create::Create;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -98,7 +101,27 @@ pub(crate) enum Command {
     /// Print a VM's console output
     #[command(after_help = "Example:\n  blixard vm log web")]
     #[command(visible_alias = "logs")]
-    Log { name: Name },
+    Log(Log),
+    /// Run a command in a VM through its guest agent
+    #[command(visible_alias = "shell")]
+    Exec(guest::Exec),
+    /// Copy a file or directory to or from a VM through its guest agent
+    #[command(after_help = "Example:\n  blixard vm cp ./site web:/srv")]
+    Cp(guest::Copy),
+    /// Log in to a VM with OpenSSH; it needs no published port
+    #[command(after_help = "Example:\n  blixard vm ssh debian@db -- uptime")]
+    Ssh(guest::Ssh),
+    /// Connect standard input and output to a TCP port of a VM
+    #[command(after_help = "Example:\n  blixard vm connect db 22")]
+    Connect(guest::Connect),
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Log {
+    name: Name,
+    /// Keep printing new output, also after a reboot or migration
+    #[arg(short, long)]
+    follow: bool,
 }
 
 #[derive(Debug, Args)]
@@ -129,58 +152,22 @@ pub(crate) struct Delete {
     yes: bool,
 }
 
-#[derive(Debug, Args)]
-pub(crate) struct Create {
-    name: Name,
-    /// Boot a fork of this image. The disk gets the VM's name; enlarge it with `--disk NAME:SIZE`
-    #[arg(long, value_name = "IMAGE[:VERSION]")]
-    image: Option<blixard_api::image::ImageRef>,
-    /// Number of vCPUs
-    #[arg(long, alias = "cpu", value_name = "COUNT", default_value_t = 1)]
-    cpus: u32,
-    /// Memory, such as 512M or 2G; a bare number is MiB
-    #[arg(long, visible_alias = "memory-mb", value_name = "SIZE", default_value_t = 512, value_parser = input::memory_mb)]
-    memory: u64,
-    /// Kernel to boot, at the same path on every node [default: boot the first disk]
-    #[arg(long, value_name = "FILE", value_parser = input::file)]
-    kernel: Option<PathBuf>,
-    /// Initial RAM disk for the kernel
-    #[arg(long, value_name = "FILE", requires = "kernel", value_parser = input::file)]
-    initrd: Option<PathBuf>,
-    /// Kernel command line
-    #[arg(long, value_name = "TEXT", default_value = "console=ttyS0")]
-    command_line: String,
-    /// Add a disk. A bare SIZE is GiB. FROM is an export, EXPORT@SNAPSHOT or image:IMAGE to fork. Repeatable
-    #[arg(long = "disk", value_name = "NAME[:SIZE][=FROM]", value_parser = input::disk)]
-    disks: Vec<Value>,
-    /// Forward a TCP port of every node to the guest. Repeatable
-    #[arg(short, long = "port", value_name = "LISTEN:TO", value_parser = input::port)]
-    ports: Vec<Value>,
-    /// Add a label. Repeatable
-    #[arg(short, long = "label", value_name = "KEY=VALUE", value_parser = input::label)]
-    labels: Vec<(String, String)>,
-    /// Suspend the VM after this long without connections, CPU load or writes
-    #[arg(long, value_name = "DURATION", value_parser = input::seconds)]
-    idle_after: Option<u64>,
-    /// Check the VM and show where it would run, without creating it
-    #[arg(long)]
-    dry_run: bool,
-    #[command(flatten)]
-    wait: Wait,
-}
-
 pub(crate) async fn run(context: &Context, command: Command) -> Ended {
     let (named, goal) = match command {
         Command::List { watch } => return list(context, None, watch).await,
         Command::Show { name } => return describe(context, &name).await,
-        Command::Create(arguments) => return create(context, &arguments).await,
+        Command::Create(arguments) => return Box::pin(arguments.run(context)).await,
         Command::Snapshot(command) => return snapshot::run(context, command).await,
         Command::Delete(arguments) => return delete(context, &arguments).await,
         Command::Console { name } => {
             let path = format!("/v1/vms/{name}/console");
             return Box::pin(console::talk(context.node.open(&path).await?, &name)).await;
         }
-        Command::Log { name } => return log(context, &name).await,
+        Command::Log(arguments) => return log(context, &arguments).await,
+        Command::Exec(arguments) => return Box::pin(arguments.run(context)).await,
+        Command::Cp(arguments) => return Box::pin(arguments.run(context)).await,
+        Command::Ssh(arguments) => return arguments.run(context),
+        Command::Connect(arguments) => return arguments.run(context).await,
         Command::Start(named) => want(context, named, Wanted::Running).await?,
         Command::Sleep(named) => want(context, named, Wanted::Asleep).await?,
         Command::Suspend(named) => want(context, named, Wanted::Suspended).await?,
@@ -259,47 +246,29 @@ pub(crate) async fn restart(
     request: Value,
     wait: Wait,
 ) -> Result<Goal, Failure> {
-    let mut before = look(context, name, None).await?;
-    if before.wanted == Wanted::Suspended && request["at_once"] != true {
-        post(context, name, "want", json!({"wanted": Wanted::Running})).await?;
-        before = wait::until(context, name, Goal::State(Wanted::Running), wait)
-            .await?
-            .unwrap_or(before);
-    }
+    let before = match request["at_once"] == true {
+        true => look(context, name, None).await?.generation,
+        false => {
+            Box::pin(resume_for_reboot(context, name, wait))
+                .await?
+                .generation
+        }
+    };
     post(context, name, "restart", request).await?;
-    Ok(Goal::Restarted(before.generation))
+    Ok(Goal::Restarted(before))
 }
 
-async fn create(context: &Context, create: &Create) -> Ended {
-    let labels: BTreeMap<String, String> = create.labels.iter().cloned().collect();
-    let mut spec = json!({
-        "name": create.name, "cpus": create.cpus, "memory_mb": create.memory,
-        "kernel": create.kernel, "initrd": create.initrd, "disks": create.disks,
-        "ports": create.ports, "idle": create.idle_after.map(|it| json!({"after_s": it})),
-        "command_line": create.command_line, "labels": labels,
-    });
-    if let Some(image) = &create.image {
-        spec["image"] = json!(image.to_string());
+/// Returns the VM, after resuming it if it was suspended.
+pub(crate) async fn resume_for_reboot(
+    context: &Context,
+    name: &Name,
+    wait: Wait,
+) -> Result<VmDocument, Failure> {
+    if look(context, name, None).await?.wanted == Wanted::Suspended {
+        post(context, name, "want", json!({"wanted": Wanted::Running})).await?;
+        wait::until(context, name, Goal::State(Wanted::Running), wait).await?;
     }
-    if create.dry_run {
-        let plan = context.node.ask(Method::POST, "/v1/plan", Some(&spec));
-        print_plan(context, &plan.await?);
-        return Ok(());
-    }
-    context
-        .change::<Done>(Method::POST, "/v1/vms", spec)
-        .await?;
-    wait::report(
-        context,
-        &create.name,
-        Goal::State(Wanted::Running),
-        create.wait,
-    )
-    .await?;
-    if !create.wait.no_wait {
-        warn_of_reused_disks(context, &create.name).await;
-    }
-    Ok(())
+    Ok(look(context, name, None).await?)
 }
 
 /// Tells the user which disks of a new VM existed already.
@@ -367,7 +336,7 @@ pub(crate) async fn delete(context: &Context, arguments: &Delete) -> Ended {
     .await?;
     if !kept.is_empty() {
         output::notice(&format!(
-            "Not deleting these disks: {}. To remove one, run `glidefs export delete DISK --purge`.",
+            "Not deleting these disks: {}. To remove one, run `blixard volume delete DISK`.",
             joined(kept)
         ));
     }
@@ -382,8 +351,25 @@ fn joined<'a>(names: impl IntoIterator<Item = &'a Name>) -> String {
         .join(",")
 }
 
-pub(crate) async fn log(context: &Context, name: &Name) -> Ended {
-    output::bytes(&context.node.bytes(&format!("/v1/vms/{name}/log")).await?);
+pub(crate) async fn log(context: &Context, Log { name, follow }: &Log) -> Ended {
+    if !follow {
+        output::bytes(&context.node.bytes(&format!("/v1/vms/{name}/log")).await?);
+    }
+    let mut cursor = LogCursor::default();
+    while *follow && output::has_reader() {
+        match context.node.bytes(&cursor.path(name)).await {
+            Ok(response) => {
+                let mut parts = response.splitn(2, |it| *it == b'\n');
+                cursor = serde_json::from_slice(parts.next().unwrap_or_default())
+                    .map_err(|error| Failure::refused(error.to_string()))?;
+                output::bytes(parts.next().unwrap_or_default());
+            }
+            // The VM's node may be restarting or failing over.
+            Err(error) if error.is_unclear() => {}
+            Err(error) => return Err(error.into()),
+        }
+        tokio::time::sleep(LOOK_EVERY).await;
+    }
     Ok(())
 }
 
@@ -460,6 +446,7 @@ fn print(context: &Context, vms: &Reading<Vec<VmDocument>>) {
         "CPUS",
         "MEMORY MB",
         "DISKS",
+        "ADDRESS",
         "REASON",
     ]);
     for vm in &vms.value {
@@ -470,7 +457,14 @@ fn print(context: &Context, vms: &Reading<Vec<VmDocument>>) {
             vm.spec.cpus.to_string(),
             vm.spec.memory_mb.to_string(),
             joined(vm.spec.disks.iter().map(|it| &it.name)),
-            vm.why.clone().unwrap_or_default(),
+            vm.address.map_or("-".to_owned(), |it| it.to_string()),
+            match (&vm.why, vm.health) {
+                (Some(why), _) => why,
+                (None, Some(Health::Starting)) => "its health check has not passed yet",
+                (None, Some(Health::Unhealthy)) => "its health check fails",
+                (None, _) => "",
+            }
+            .to_owned(),
         ]);
     }
     table.print();

@@ -3,6 +3,7 @@
 use std::io::IsTerminal as _;
 use std::time::Duration;
 
+use blixard_api::definition::Health;
 use blixard_api::model::Name;
 use blixard_api::resources::VmDocument;
 use blixard_api::resources::{Phase, Wanted};
@@ -51,6 +52,11 @@ impl Goal {
                 .unwrap_or_else(|| format!("it is {}", phase(vm.phase)))
         };
         match (self, vm.phase) {
+            (Self::State(Wanted::Running) | Self::Restarted(_), Phase::Running)
+                if vm.health == Some(Health::Starting) =>
+            {
+                Ok(false)
+            }
             (Self::State(Wanted::Running), Phase::Running)
             | (Self::State(Wanted::Stopped), Phase::Stopped | Phase::Asleep)
             | (Self::State(Wanted::Asleep), Phase::Asleep)
@@ -157,6 +163,9 @@ async fn poll(
         let why = vm.why.map_or_else(String::new, |why| format!(": {why}"));
         let phase = match (goal, vm.phase) {
             (Goal::Migrated(_), Phase::Starting) => "switching nodes",
+            (_, Phase::Running) if vm.health == Some(Health::Starting) => {
+                "waiting for its health check to pass"
+            }
             (_, other) => phase(other),
         };
         progress.show(name, format!("{phase}{target}{why}"));
@@ -194,7 +203,7 @@ impl Progress {
         }
     }
 
-    fn show(&mut self, name: &Name, status: String) {
+    pub(crate) fn show(&mut self, name: &Name, status: String) {
         match &self.spinner {
             _ if status == self.status => {}
             Some(spinner) => spinner.set_message(format!("{name}: {status}")),

@@ -4,6 +4,7 @@
 //! process may end at any of them; what it knew then is found again by looking. Steps of different machines go on side by side.
 
 pub(crate) mod cache_report;
+mod devices;
 mod disks;
 pub mod guard;
 pub mod idle;
@@ -45,6 +46,8 @@ pub struct Agent<H, D> {
     pub(crate) images_dir: std::path::PathBuf,
     /// One download into `images_dir` at a time.
     pub(crate) fetching: tokio::sync::Semaphore,
+    pub(crate) overlay: crate::network::Overlay,
+    pub(crate) uefi_firmware: Option<std::path::PathBuf>,
 }
 
 /// What is remembered of a machine between two steps. Lost with the process, it costs some time.
@@ -375,6 +378,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
             now.is_some_and(|now| {
                 (now.wanted, now.placement, now.moving) == (vm.wanted, vm.placement, vm.moving)
                     && (&now.memory, &now.created) == (&vm.memory, &vm.created)
+                    && now.guest.hardware == vm.guest.hardware
             })
         }))
     }
@@ -388,6 +392,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
     async fn start(&self, vm: &Vm, generation: Generation) -> Result<(), StepError> {
         // Before its disks are taken from where they are.
         self.able(vm).await?;
+        self.devices(vm, generation, None).await?;
         self.fence(vm, generation).await?;
         let opened = self.open_disks(vm, generation).await?;
         let goes_on = match &vm.memory {
@@ -398,8 +403,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
             self.tell_loss(vm, generation, lost_ms).await;
         }
         if !goes_on {
-            self.still_ours()?;
-            self.hypervisor.start(&vm.spec, generation).await?;
+            Box::pin(self.boot(vm, generation)).await?;
         }
         let name = &vm.spec.name;
         self.report(name, generation, Found::Running).await?;

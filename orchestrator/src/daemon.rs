@@ -68,7 +68,7 @@ pub enum NodeError {
 
 /// Runs until a signal. `ready` is called with the path of its socket. An invitation lets a new node into the cluster that made it.
 pub async fn run(
-    config: Config,
+    mut config: Config,
     invitation: Option<Invitation>,
     ready: impl FnOnce(&Path),
 ) -> Result<(), NodeError> {
@@ -82,6 +82,7 @@ pub async fn run(
     let is_walled = Qemu::wall_off().await;
     let mut own = None;
     let opened = async {
+        listen_on_tailnet(&mut config).await?;
         let glidefs;
         (glidefs, own) = disks(&config, &folders).await?;
         Box::pin(come_in(&config, &folders, stored, invitation, glidefs)).await
@@ -112,6 +113,21 @@ pub async fn run(
         Some(why) => Err(NodeError::Cluster(OpenError::Raft(why))),
         None => Ok(()),
     }
+}
+
+/// Moves cluster and overlay traffic to the tailnet. `listen` then supplies only the port.
+async fn listen_on_tailnet(config: &mut Config) -> Result<(), NodeError> {
+    if let Some(tailscale) = &config.tailscale {
+        let listen = config
+            .listen
+            .unwrap_or((Ipv4Addr::UNSPECIFIED, 7443).into());
+        let tailnet = tailscale
+            .tailnet()
+            .await
+            .map_err(|why| NodeError::Port { listen, why })?;
+        config.listen = Some((tailnet.own, listen.port()).into());
+    }
+    Ok(())
 }
 
 /// After a failed start, stops the processes that this daemon started, unless VMs need them.
@@ -208,6 +224,8 @@ async fn settle_in(
         salvage_dir: data.join("salvage"),
         images_dir: node.images_dir.clone(),
         fetching: tokio::sync::Semaphore::new(1),
+        overlay: node.overlay.clone(),
+        uefi_firmware: config.uefi_firmware.clone(),
     };
     let work = async {
         join(config, node, has_lease).await?;
@@ -215,7 +233,10 @@ async fn settle_in(
         ready(&socket);
         tokio::select! {
             () = ports::serve(node, node.ports_on) => {}
-            () = idle::watch(cluster, &node.hypervisor) => {}
+            () = idle::watch_except(cluster, &node.hypervisor, || node.guests.in_use()) => {}
+            () = node.overlay.run(cluster, &config.network) => {}
+            () = node.guests.run(cluster, &node.hypervisor, &node.overlay) => {}
+            () = server::tailscale::serve(node, config.tailscale.as_ref()) => {}
             () = cache_report::run(cluster, &node.disks) => {}
             () = lease::end_late_maintenance(cluster) => {}
             () = agent.run() => {}
@@ -297,24 +318,7 @@ async fn come_in(
     disks: GlideFs,
 ) -> Result<Node, NodeError> {
     let data = &folders.data;
-    let known = Identity::read(data)?;
-    if let Some(invitation) = &invitation {
-        // Two clusters before one store would take each other's disks.
-        let is_of_it = known.as_ref().map(|it| it.cluster == invitation.cluster);
-        if !is_of_it.unwrap_or_else(|| !stored.has_led()) {
-            return Err(NodeError::ElsewhereAlready(data.to_owned()));
-        }
-    }
-    let identity = match (known, config.listen, &invitation) {
-        // It may have been away for long.
-        (Some(identity), ..) => Some(identity.renewed(stored.node(), data)?),
-        (None, None, Some(_)) => return Err(NodeError::Unreachable),
-        (None, Some(_), Some(invitation)) => {
-            Some(crate::cluster::invitation::accept(invitation, stored.node()).await?)
-        }
-        (None, Some(_), None) => Some(Identity::found(stored.node())?),
-        (None, None, None) => None,
-    };
+    let identity = identity(config, data, &stored, invitation.as_ref()).await?;
     let shown = identity.as_ref().map(Identity::show).transpose()?;
     let tls = shown.as_ref().map(|it| Tls(it.client.subscribe()));
     let dialer = tls.map(|tls| Arc::new(tls) as Arc<dyn Dial>);
@@ -335,6 +339,8 @@ async fn come_in(
             .or(config.listen.map(|it| it.ip()))
             .unwrap_or(Ipv4Addr::LOCALHOST.into()),
         consoles: crate::service::Consoles::default(),
+        overlay: crate::network::Overlay::default(),
+        guests: crate::guest::Guests::default(),
         is_ready: watch::Sender::new(false),
         identity,
         address: None,
@@ -365,6 +371,33 @@ async fn come_in(
         identity.write(data)?;
     }
     Ok(node)
+}
+
+/// The certificate that this node has, gets with its invitation, or creates for a new cluster.
+async fn identity(
+    config: &Config,
+    data: &Path,
+    stored: &Stored,
+    invitation: Option<&Invitation>,
+) -> Result<Option<Identity>, NodeError> {
+    let known = Identity::read(data)?;
+    if let Some(invitation) = invitation {
+        // Two clusters before one store would take each other's disks.
+        let is_of_it = known.as_ref().map(|it| it.cluster == invitation.cluster);
+        if !is_of_it.unwrap_or_else(|| !stored.has_led()) {
+            return Err(NodeError::ElsewhereAlready(data.to_owned()));
+        }
+    }
+    Ok(match (known, config.listen, invitation) {
+        // It may have been away for long.
+        (Some(identity), ..) => Some(identity.renewed(stored.node(), data)?),
+        (None, None, Some(_)) => return Err(NodeError::Unreachable),
+        (None, Some(_), Some(invitation)) => {
+            Some(crate::cluster::invitation::accept(invitation, stored.node()).await?)
+        }
+        (None, Some(_), None) => Some(Identity::found(stored.node())?),
+        (None, None, None) => None,
+    })
 }
 
 /// Before anything else: the others lead this node only if they reach it.

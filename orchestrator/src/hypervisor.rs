@@ -7,6 +7,7 @@ use std::num::NonZeroU16;
 use std::time::Duration;
 
 use blixard_api::client::Stream;
+use blixard_api::definition::{Firmware, Hardware};
 use blixard_api::model::{Generation, Name, VmSpec};
 use tokio::io::{AsyncRead, AsyncWrite};
 
@@ -63,6 +64,27 @@ impl Capabilities {
             )
         })
     }
+}
+
+/// The devices of a VM beyond those in its spec. The default is what version 0.1.0 gave every VM.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct Devices {
+    /// If set, the VM also has a port for the guest agent.
+    pub hardware: Option<Hardware>,
+    /// `None` means user-mode networking.
+    pub interface: Option<Interface>,
+    /// The content of the cloud-init drive.
+    pub cloud_init: Option<Vec<u8>>,
+    pub uefi_firmware: Option<std::path::PathBuf>,
+}
+
+/// A network card on an existing tap device.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Interface {
+    pub tap: String,
+    pub mac: String,
+    pub mtu: u16,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -123,6 +145,55 @@ pub trait Hypervisor {
     async fn activity(&self, machine: &VmInstance) -> Result<Activity, HypervisorError>;
 
     async fn resume(&self, machine: &VmInstance) -> Result<(), HypervisorError>;
+
+    /// The hardware of a VM that boots on this node and asks for nothing else.
+    fn default_hardware(&self) -> Hardware {
+        Hardware {
+            machine_type: String::new(),
+            cpu_model: String::new(),
+            firmware: Firmware::Bios,
+            has_cloud_init_drive: false,
+        }
+    }
+
+    /// Like [`Hypervisor::start`], with further devices.
+    async fn start_with(
+        &self,
+        spec: &VmSpec,
+        generation: Generation,
+        _devices: &Devices,
+    ) -> Result<(), HypervisorError> {
+        self.start(spec, generation).await
+    }
+
+    /// Like [`Hypervisor::receive`], with further devices.
+    async fn receive_with(
+        &self,
+        spec: &VmSpec,
+        generation: Generation,
+        _devices: &Devices,
+    ) -> Result<(), HypervisorError> {
+        self.receive(spec, generation).await
+    }
+
+    /// Connects to the guest agent's port, whether or not the guest has an agent.
+    fn connect_agent(
+        &self,
+        _name: &Name,
+        _generation: Generation,
+    ) -> impl Future<Output = io::Result<Stream>> + Send {
+        async { Err(io::ErrorKind::Unsupported.into()) }
+    }
+
+    /// Console output from `offset` on, or else from the start of this instance. Also returns the next offset.
+    async fn console_log_from(
+        &self,
+        _name: &Name,
+        _generation: Generation,
+        _offset: Option<u64>,
+    ) -> io::Result<(Vec<u8>, u64)> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
 
     /// Connects to the serial console.
     async fn connect_console(&self, _name: &Name, _generation: Generation) -> io::Result<Stream> {

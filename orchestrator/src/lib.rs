@@ -24,7 +24,9 @@ pub mod cluster;
 mod compat;
 pub mod controllers;
 pub mod daemon;
+mod guest;
 pub mod hypervisor;
+mod network;
 pub mod scheduler;
 pub mod server;
 pub mod service;
@@ -32,6 +34,7 @@ pub mod service;
 mod sim;
 pub mod state;
 pub mod storage;
+mod tasks;
 
 #[doc(hidden)]
 pub use compat::*;

@@ -237,6 +237,17 @@ pub(crate) fn why_not(state: &State, vm: &Vm, node: NodeId) -> Option<WhyNot> {
             "the node is in a maintenance window".to_owned(),
         ));
     }
+    if let Some(disk) = vm
+        .spec
+        .disks
+        .iter()
+        .find(|it| state.volume_locks.contains_key(&it.name))
+    {
+        return Some(WhyNot::Unfit(format!(
+            "an operation on volume `{}` is in progress",
+            disk.name
+        )));
+    }
     if let Some(why) = vm.unfit.get(&node) {
         return Some(WhyNot::Unfit(why.clone()));
     }

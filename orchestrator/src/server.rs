@@ -4,8 +4,11 @@
 
 mod http;
 mod images;
+mod ingress;
 pub(crate) mod peers;
 pub(crate) mod ports;
+mod resources;
+pub(crate) mod tailscale;
 
 use axum::Json;
 use axum::extract::Request;

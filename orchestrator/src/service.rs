@@ -4,14 +4,20 @@
 mod access;
 mod activity;
 mod admission;
+mod balancer;
 mod console_lock;
+mod dry_run;
 mod error;
+mod guests;
 mod images;
+mod networks;
 mod nodes;
 mod placement;
+mod routes;
 mod snapshots;
 mod views;
 mod vms;
+mod volumes;
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -25,14 +31,32 @@ use tokio::sync::watch;
 use crate::cluster::identity::Identity;
 use crate::cluster::raft::Cluster;
 use crate::hypervisor::qemu::Qemu;
-use crate::state::{Command, Done, Refused, State, Vm};
+use crate::state::{Command, Done, Kind, Refused, ResourceError, State, Vm};
 use crate::storage::GlideFs;
+pub(crate) use balancer::{Balancer, Endpoint};
 pub(crate) use console_lock::Consoles;
 pub(crate) use error::ApiError;
+pub(crate) use routes::certified_key;
 
 const READY_WAIT_MAX: Duration = Duration::from_secs(3);
 
 type Result<T, E = ApiError> = std::result::Result<T, E>;
+
+/// What a request to store a resource does if the name is taken.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum IfExists {
+    Refuse,
+    Update,
+}
+
+impl IfExists {
+    fn check(self, exists: bool, kind: Kind, name: &Name) -> Result<(), String> {
+        match exists && self == Self::Refuse {
+            true => Err(ResourceError::Exists(kind, name.clone()).to_string()),
+            false => Ok(()),
+        }
+    }
+}
 
 /// The service of one node, over a hypervisor driver `H` and a storage driver `S`.
 #[derive(Clone, Debug)]
@@ -47,6 +71,8 @@ pub struct Node<H = Qemu, S = GlideFs> {
     /// The address on which the node listens for the VMs' ports.
     pub(crate) ports_on: IpAddr,
     pub(crate) consoles: Consoles,
+    pub(crate) overlay: crate::network::Overlay,
+    pub(crate) guests: crate::guest::Guests,
     /// Uploads are spooled on this directory's filesystem.
     pub(crate) images_dir: std::path::PathBuf,
     /// False until the node has joined its cluster after a start.

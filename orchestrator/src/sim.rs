@@ -548,6 +548,8 @@ async fn work(cluster: &Cluster, here: Here) {
         salvage_dir: "unused".into(),
         images_dir: "unused".into(),
         fetching: tokio::sync::Semaphore::new(1),
+        overlay: crate::network::Overlay::default(),
+        uefi_firmware: None,
     };
     tokio::join!(
         Box::pin(agent.run()),

@@ -15,11 +15,16 @@
 mod command;
 mod disks;
 mod events;
+mod guests;
 mod images;
 mod index;
 mod moves;
+mod networks;
 mod nodes;
+mod refusal;
+mod services;
 mod vms;
+mod volumes;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -30,12 +35,20 @@ pub use blixard_api::resources::{Done, Event, Phase, Wanted};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use blixard_api::model::{Generation, Labels, Name, NodeId, Resources, VmSpec};
+use blixard_api::network::{IngressSpec, ServiceSpec};
+pub use command::Define;
 pub use command::{Command, Found, Moving, Request};
+pub use guests::{Guest, GuestReport};
 pub use images::ImageChange;
 use index::Index;
+pub use networks::{Network, NetworkChange};
+pub use refusal::{Kind, ResourceError};
+pub(crate) use services::Endpoints;
+pub use services::RouteChange;
+pub use volumes::{Access, VolumeChange, VolumeOutcome};
 
 /// Of the rules below. A log is applied by those that it was written under, and new ones count once all nodes know them.
-pub const SCHEMA: u32 = 6;
+pub const SCHEMA: u32 = 7;
 /// So many answers are known by the ids of their requests, the newest.
 const ANSWERS_MAX: usize = 1024;
 /// What happened, for people; the oldest go first.
@@ -70,6 +83,17 @@ pub struct State {
     /// By image ID.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     images: BTreeMap<Name, images::Entry>,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) networks: BTreeMap<Name, Network>,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) services: BTreeMap<Name, ServiceSpec>,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) ingresses: BTreeMap<Name, IngressSpec>,
+    /// The size in GiB of each volume that exists independently of a VM.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) volumes: BTreeMap<Name, f64>,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) volume_locks: BTreeMap<Name, volumes::Lock>,
     #[serde(skip)]
     index: Index,
 }
@@ -184,6 +208,8 @@ pub struct Vm {
     /// Nodes that cannot run it, and why. Forgotten when somebody asks for something again.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub unfit: BTreeMap<NodeId, String>,
+    #[serde(default, skip_serializing_if = "Guest::is_default")]
+    pub guest: Box<Guest>,
     /// The revision of its last change.
     pub changed: u64,
 }
@@ -270,6 +296,8 @@ pub enum Refused {
     ImageInUse { image: String, vm: Name },
     #[error("the cluster already has {0} image versions; remove some with `blixard image delete`")]
     TooManyImages(usize),
+    #[error(transparent)]
+    Resource(#[from] ResourceError),
 }
 
 impl Default for State {
@@ -286,6 +314,11 @@ impl Default for State {
             gone: BTreeMap::new(),
             deleted: BTreeMap::new(),
             images: BTreeMap::new(),
+            networks: BTreeMap::new(),
+            services: BTreeMap::new(),
+            ingresses: BTreeMap::new(),
+            volumes: BTreeMap::new(),
+            volume_locks: BTreeMap::new(),
             index: Index::default(),
         }
     }
@@ -358,7 +391,23 @@ impl State {
                 is_claimed,
             } => self.claim_disk(vm, *generation, disk, *is_claimed),
             Command::Image(change) => self.change_image(change, request.at_ms),
-            Command::CreateFork { spec } => self.create_fork(spec, request.at_ms),
+            Command::Network(change) => Ok(self.change_network(change)?),
+            Command::Route(change) => self.change_route(change),
+            Command::Volume(change) => self.change_volume(change, request.at_ms),
+            Command::Guest {
+                vm,
+                generation,
+                report,
+            } => self.report_guest(vm, *generation, report, request.at_ms),
+            Command::Define { vm, how } => match how {
+                Define::Create => self.create(vm, request.at_ms),
+                Define::Fork => self.create_fork(vm, request.at_ms),
+                Define::Change => self.change_spec(vm, request.at_ms),
+                Define::Restart { at_once } => {
+                    self.restart(&vm.spec.name, (*at_once, Some(vm)), request.at_ms)
+                }
+            },
+            Command::CreateFork { spec } => self.create_fork(&spec.clone().into(), request.at_ms),
             Command::DeleteKeepingDisks { vm } => self.delete_keeping_disks(vm, request.at_ms),
             Command::Warn { vm, what } => {
                 self.event_verbatim(
@@ -373,15 +422,16 @@ impl State {
             Command::Leave { node } => self.leave(*node, request.at_ms),
             Command::Drain { node, is_draining } => self.drain(*node, *is_draining, request.at_ms),
             Command::Hear { node, is_lost } => self.hear(*node, *is_lost, request.at_ms),
-            Command::Create { spec } => self.create(spec, request.at_ms),
-            Command::Change { spec } => self.change_spec(spec, request.at_ms),
+            Command::Create { spec } => self.create(&spec.clone().into(), request.at_ms),
+            Command::Change { spec } => self.change_spec(&spec.clone().into(), request.at_ms),
             Command::Want {
                 vm,
                 wanted,
                 at_once,
             } => self.want(vm, (*wanted, *at_once), request.at_ms),
             Command::Restart { vm, at_once, next } => {
-                self.restart(vm, (*at_once, next.as_deref()), request.at_ms)
+                let next = next.as_deref().cloned().map(Into::into);
+                self.restart(vm, (*at_once, next.as_ref()), request.at_ms)
             }
             Command::Rest { vm, generation } => self.rest(vm, *generation, request.at_ms),
             Command::Wake { vm } => self.wake(vm, request.at_ms),
@@ -492,13 +542,9 @@ impl State {
         self.index.ports_digest
     }
 
-    /// The VM that has this port.
-    pub(crate) fn port_owner(&self, port: NonZeroU16) -> Option<&Name> {
-        self.index.ports.get(&port)
-    }
-
     /// Only for a private copy of the state.
     pub(crate) fn remove_for_dry_run(&mut self, name: &Name) {
+        self.release_address(name);
         if let Some(vm) = self.vms.remove(name) {
             self.index.leave(&self.nodes, &vm);
         }
@@ -531,5 +577,7 @@ pub(crate) fn includes(labels: &Labels, wanted: &Labels) -> bool {
     wanted.all(|(key, value)| labels.get(key) == Some(value))
 }
 
+#[cfg(test)]
+mod resource_tests;
 #[cfg(test)]
 mod tests;

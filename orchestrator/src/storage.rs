@@ -32,6 +32,7 @@ pub struct DiskError {
 pub struct ExistingDisk {
     /// The export that it was forked from.
     pub parent: Option<String>,
+    pub size_gb: f64,
 }
 
 /// A storage driver. Every operation is safe to retry.
@@ -92,6 +93,11 @@ pub trait Storage {
     }
 
     async fn remove_snapshot(&self, _disk: &Name, _name: &str) -> Result<(), ClientError> {
+        Err(unsupported())
+    }
+
+    /// Rolls an open disk without clients back to a snapshot. Its current content is kept as another snapshot.
+    async fn restore_snapshot(&self, _disk: &Name, _name: &str) -> Result<(), ClientError> {
         Err(unsupported())
     }
 

@@ -61,6 +61,7 @@ const FORBIDDEN: [Rule; 14] = [
             "world/src/linux/ring.rs",
             "world/src/linux/heap.rs",
             "doors/src/ublk/driver.rs",
+            "guest/src/kernel.rs",
         ],
         why: "unsafe lives where the kernel reads our memory, and beside the heap",
     },
@@ -161,14 +162,35 @@ const GLIDEFS: &Layers = &[
 /// `state` checks each placement with the scheduler's filters, and the tests of both run the controllers.
 const ORCHESTRATOR: &Layers = &[
     ("clock", &[]),
+    ("tasks", &[]),
     ("hypervisor", &[]),
     ("state", &["controllers", "scheduler"]),
     ("scheduler", &["controllers", "state"]),
     ("storage", &["clock", "hypervisor", "scheduler"]),
     ("cluster", &["clock", "scheduler", "state"]),
+    ("network", &["cluster", "hypervisor", "state", "tasks"]),
+    (
+        "guest",
+        &[
+            "clock",
+            "cluster",
+            "hypervisor",
+            "network",
+            "state",
+            "tasks",
+        ],
+    ),
     (
         "agent",
-        &["cluster", "hypervisor", "scheduler", "state", "storage"],
+        &[
+            "cluster",
+            "guest",
+            "hypervisor",
+            "network",
+            "scheduler",
+            "state",
+            "storage",
+        ],
     ),
     ("controllers", &["agent", "cluster", "scheduler", "state"]),
     (
@@ -177,20 +199,24 @@ const ORCHESTRATOR: &Layers = &[
             "agent",
             "clock",
             "cluster",
+            "guest",
             "hypervisor",
+            "network",
             "scheduler",
             "state",
             "storage",
         ],
     ),
-    ("server", &["cluster", "service", "state"]),
+    ("server", &["cluster", "service", "state", "tasks"]),
     (
         "daemon",
         &[
             "agent",
             "cluster",
             "controllers",
+            "guest",
             "hypervisor",
+            "network",
             "server",
             "service",
             "state",
@@ -232,7 +258,7 @@ const PURE: [&str; 10] = [
 ];
 
 /// Crates that a crate may depend on, of ours.
-const OURS: [(&str, &[&str]); 11] = [
+const OURS: [(&str, &[&str]); 12] = [
     ("world", &[]),
     ("blockcache", &["world"]),
     ("volume", &["world", "blockcache"]),
@@ -248,9 +274,13 @@ const OURS: [(&str, &[&str]); 11] = [
             "glidefs-doors",
         ],
     ),
-    ("api", &[]),
-    ("orchestrator", &["blixard-api", "glidefs-doors"]),
-    ("cli", &["blixard-api"]),
+    ("guest", &[]),
+    ("api", &["blixard-guest"]),
+    (
+        "orchestrator",
+        &["blixard-api", "blixard-guest", "glidefs-doors"],
+    ),
+    ("cli", &["blixard-api", "blixard-guest"]),
     (
         "tests",
         &[

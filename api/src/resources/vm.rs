@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
+use crate::definition::{Hardware, Health, VmDefinition, VmSettings};
 use crate::model::{Name, VmSpec};
 
 /// A VM's spec and status.
@@ -26,7 +27,23 @@ pub struct VmDocument {
     /// The disks that the VM created. Deleting the VM deletes these and keeps the others.
     #[serde(default)]
     pub created_disks: BTreeSet<Name>,
+    /// The VM's address on its named network.
+    pub address: Option<std::net::Ipv4Addr>,
+    /// Set while a VM with a health check is on a node.
+    pub health: Option<Health>,
     pub spec: VmSpec,
+    #[serde(default, skip_serializing_if = "VmSettings::is_default")]
+    pub settings: Box<VmSettings>,
+    pub hardware: Option<Box<Hardware>>,
+}
+
+impl VmDocument {
+    pub fn definition(&self) -> VmDefinition {
+        VmDefinition {
+            spec: self.spec.clone(),
+            settings: self.settings.clone(),
+        }
+    }
 }
 
 /// A VM's desired state.

@@ -6,25 +6,31 @@ use std::fs::File;
 use std::io::Read as _;
 use std::time::Duration;
 
+use blixard_api::definition::Firmware;
 use blixard_api::image::{CHUNK_BYTES_MAX, Image, ImportRequest, ImportStatus, Part};
 use blixard_api::model::Name;
 use clap::Args;
 use indicatif::HumanBytes;
+use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncBufReadExt as _, AsyncRead, AsyncWrite, AsyncWriteExt as _, BufReader};
 
+use super::{base, oci};
 use crate::wait::Progress;
 use crate::{Context, Failure, input};
 
 const DOWNLOAD_STALL_MAX: Duration = Duration::from_secs(60);
 
-#[derive(Debug, Args)]
+// Also the `[[image]]` table of `blixard apply`.
+#[derive(Clone, Debug, Args, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub(crate) struct Arguments {
-    name: Name,
-    /// The disk: a file, an http(s) URL, or `-` for standard input [default: an empty disk]
+    pub(crate) name: Name,
+    /// A file, an http(s) URL, `-` for standard input, oci://REGISTRY/REPO:TAG, oci-archive:FILE, docker-archive:FILE or
+    /// builtin:base [default: an empty disk]
     #[arg(required_unless_present = "kernel")]
-    disk: Option<String>,
+    source: Option<String>,
     /// Refuse the disk unless it has this checksum
-    #[arg(long, value_name = "HEX", requires = "disk", value_parser = sha256)]
+    #[arg(long, value_name = "HEX", requires = "source", value_parser = sha256)]
     sha256: Option<String>,
     /// Kernel to boot directly: a file or URL [default: boot the disk through the BIOS]
     #[arg(long)]
@@ -35,6 +41,78 @@ pub(crate) struct Arguments {
     /// Kernel arguments for every VM of this image, such as root=/dev/vda
     #[arg(long, value_name = "TEXT", requires = "kernel")]
     command_line: Option<String>,
+    /// The firmware that boots the disk: bios or uefi [default: bios]
+    #[arg(long, conflicts_with = "kernel", value_parser = input::firmware)]
+    firmware: Option<Firmware>,
+    /// Allow a registry without valid TLS, which is the default only on loopback
+    #[arg(long)]
+    #[serde(default)]
+    insecure: bool,
+}
+
+impl Arguments {
+    pub(crate) fn new(name: Name, source: String) -> Self {
+        Self {
+            name,
+            source: Some(source),
+            sha256: None,
+            kernel: None,
+            initrd: None,
+            command_line: None,
+            firmware: None,
+            insecure: false,
+        }
+    }
+
+    /// Makes file names relative to `directory`.
+    pub(crate) fn resolve(&mut self, directory: &std::path::Path) -> Result<(), String> {
+        for text in [&mut self.source, &mut self.kernel, &mut self.initrd]
+            .into_iter()
+            .flatten()
+        {
+            if !text.contains("://") && text != base::SOURCE {
+                let prefix = oci::ARCHIVES
+                    .into_iter()
+                    .find(|it| text.starts_with(it))
+                    .unwrap_or_default();
+                *text = format!(
+                    "{prefix}{}",
+                    input::resolve(directory, text[prefix.len()..].as_ref())?.display()
+                );
+            }
+        }
+        Ok(())
+    }
+
+    /// Turns a built-in or OCI source into files, which last as long as the returned directory.
+    fn build(&mut self) -> Result<Option<tempfile::TempDir>, Box<dyn Error>> {
+        let Some(source) = self
+            .source
+            .clone()
+            .filter(|it| it == base::SOURCE || oci::is_source(it))
+        else {
+            return Ok(None);
+        };
+        if self.sha256.is_some() {
+            return Err(
+                "a checksum applies only to a disk file; pin an OCI image as REPO@sha256:DIGEST"
+                    .into(),
+            );
+        }
+        let (directory, mut progress) = (base::work_directory()?, Progress::new());
+        let mut show = |status: &str| progress.show(&self.name, status.to_owned());
+        show("building the kernel and initrd");
+        base::build(directory.path())?;
+        if source != base::SOURCE {
+            oci::build(&source, self.insecure, directory.path(), show)?;
+        }
+        let file = |name| directory.path().join(name).display().to_string();
+        self.source = Some(file("disk"));
+        self.kernel.get_or_insert(file("kernel"));
+        self.initrd.get_or_insert(file("initrd"));
+        self.command_line.get_or_insert("quiet".to_owned());
+        Ok(Some(directory))
+    }
 }
 
 fn sha256(text: &str) -> Result<String, &'static str> {
@@ -45,9 +123,28 @@ fn sha256(text: &str) -> Result<String, &'static str> {
         .ok_or("write the 64 hexadecimal digits that sha256sum prints")
 }
 
-pub(super) async fn run(context: &Context, arguments: Arguments) -> Result<Image, Failure> {
+pub(crate) async fn run(
+    context: &Context,
+    mut arguments: Arguments,
+    origin: Option<Name>,
+) -> Result<Image, Failure> {
+    // Fails before a long build if no node is running.
+    context
+        .ask::<Vec<Image>>(hyper::Method::GET, "/v1/images", None)
+        .await?;
+    let _files = arguments.build().map_err(|error| {
+        Failure::refused(format!("cannot build image `{}`: {error}", arguments.name))
+    })?;
+    Box::pin(upload(context, arguments, origin)).await
+}
+
+async fn upload(
+    context: &Context,
+    arguments: Arguments,
+    origin: Option<Name>,
+) -> Result<Image, Failure> {
     let given = [
-        (Part::Disk, arguments.disk),
+        (Part::Disk, arguments.source),
         (Part::Kernel, arguments.kernel),
         (Part::Initrd, arguments.initrd),
     ];
@@ -64,6 +161,8 @@ pub(super) async fn run(context: &Context, arguments: Arguments) -> Result<Image
         name: arguments.name,
         parts,
         sha256: arguments.sha256,
+        firmware: arguments.firmware,
+        origin,
         command_line: arguments.command_line.unwrap_or_default(),
     };
     let (responses, mut node) = tokio::io::split(context.node.open("/v1/image-import").await?);
@@ -99,7 +198,11 @@ fn open(source: &str) -> Result<Option<File>, Box<dyn Error>> {
     let path = match source.split_once("://") {
         Some(("http" | "https", _)) => return Ok(None),
         Some(("file", path)) => path,
-        Some(_) => return Err("unsupported source; give a file or an http(s) URL".into()),
+        Some(_) => {
+            return Err(
+                "unsupported source; give a file, an http(s) URL or oci://REGISTRY/REPO:TAG".into(),
+            );
+        }
         None if source == "-" => "/dev/stdin",
         None => source,
     };

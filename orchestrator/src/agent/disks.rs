@@ -18,7 +18,13 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
     ) -> Result<Cuts, StepError> {
         let mut opened = Cuts::new();
         for disk in &vm.spec.disks {
-            if !vm.made.contains(&disk.name) {
+            // A volume of the catalog exists already. If it is lost, an empty disk must not replace it.
+            let is_volume = disk.from.is_none()
+                && self
+                    .cluster
+                    .known()
+                    .look(|state| state.volumes.contains_key(&disk.name));
+            if !vm.made.contains(&disk.name) && !is_volume {
                 self.provision(vm, disk, generation).await?;
             }
             let cut = self.open_disk(vm, &disk.name, generation).await?;

@@ -1,7 +1,7 @@
 //! Lets machines rest that nobody uses (protocol rule 37): no connection by their ports, and neither processor nor disks at work, for as
 //! long as their spec says. A guest stays awake while somebody in it has `/dev/virtio-ports/blixard.awake` open.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use blixard_api::model::{Generation, Name};
@@ -57,6 +57,15 @@ impl Watch {
 
 /// For as long as the process runs.
 pub async fn watch(cluster: &Cluster, hypervisor: &impl Hypervisor) {
+    watch_except(cluster, hypervisor, BTreeSet::new).await;
+}
+
+/// `in_use` returns the VMs that are busy in ways that neither the hypervisor nor the network sees.
+pub(crate) async fn watch_except(
+    cluster: &Cluster,
+    hypervisor: &impl Hypervisor,
+    in_use: impl Fn() -> BTreeSet<Name>,
+) {
     let mut watched: BTreeMap<Name, Watch> = BTreeMap::new();
     loop {
         let candidates = cluster.known().look(|state| {
@@ -64,7 +73,10 @@ pub async fn watch(cluster: &Cluster, hypervisor: &impl Hypervisor) {
             let all = all.filter_map(|vm| candidate(cluster, vm));
             all.collect::<Vec<_>>()
         });
-        watched.retain(|name, _| candidates.iter().any(|(it, _)| it.name == *name));
+        let active = &crate::network::active_vms(cluster).await | &in_use();
+        watched.retain(|name, _| {
+            !active.contains(name) && candidates.iter().any(|(it, _)| it.name == *name)
+        });
         for (machine, after) in candidates {
             // One that cannot say what it does is not idle.
             let Ok(seen) = hypervisor.activity(&machine).await else {

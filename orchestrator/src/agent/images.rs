@@ -21,6 +21,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
                 .cloned()
         });
         if let Some(image) = image.filter(|_| vm.spec.kernel.is_none()) {
+            resolved.guest.settings.firmware = vm.guest.settings.firmware.or(image.firmware);
             resolved.spec.kernel = self.fetch(&image, Part::Kernel).await?;
             resolved.spec.initrd = self.fetch(&image, Part::Initrd).await?;
             resolved.spec.command_line = format!("{} {}", image.command_line, vm.spec.command_line);

@@ -51,9 +51,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
             for disk in &vm.spec.disks {
                 self.prepare_disk(vm, &disk.name).await?;
             }
-            let generation = moves.to.generation;
-            self.hypervisor.receive(&vm.spec, generation).await?;
-            Ok::<_, StepError>(())
+            Box::pin(self.start_incoming(vm, moves.to.generation)).await
         };
         if let Err(error) = prepared.await {
             let why = error.to_string();

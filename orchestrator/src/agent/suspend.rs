@@ -246,8 +246,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
     async fn load(&self, vm: &Vm, machine: &VmInstance, memory: &Memory) -> Result<(), StepError> {
         let name = vm.spec.name.of_memory();
         self.disks.open(&name, machine.generation).await?;
-        let started = self.hypervisor.receive(&vm.spec, machine.generation);
-        started.await?;
+        self.start_incoming(vm, machine.generation).await?;
         let (theirs, ours) = tokio::io::duplex(PIPE_BYTES);
         let read = self.disks.read(&name, memory.bytes, theirs);
         let (read, runs) = join(read, self.hypervisor.recall(machine, ours)).await;

@@ -247,7 +247,7 @@ pub(crate) fn stranger(cluster: &str) -> Made<Arc<ClientConfig>> {
 }
 
 /// Selected explicitly: rustls has no default if another crate in the build enables a second provider.
-fn provider() -> Arc<CryptoProvider> {
+pub(crate) fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::aws_lc_rs::default_provider())
 }
 

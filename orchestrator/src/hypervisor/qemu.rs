@@ -26,10 +26,11 @@ use serde_json::json;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
 
-use super::{Activity, Capabilities, Hypervisor, HypervisorError, Status, VmInstance};
+use super::{Activity, Capabilities, Devices, Hypervisor, HypervisorError, Status, VmInstance};
 pub use blixard_api::config::Accelerator;
+use blixard_api::definition::Hardware;
 use command_line::{Machine, StartMode};
-pub(crate) use sandbox::GROUP;
+pub(crate) use sandbox::{GROUP, USERS};
 
 /// How long QEMU may take to quit before it is killed.
 const END_WAIT_MAX: Duration = Duration::from_secs(10);
@@ -42,6 +43,9 @@ const WALL_LOOK_EVERY: Duration = Duration::from_secs(5);
 const WALL_RETRY: Duration = Duration::from_secs(60);
 /// Marker file for a VM that keeps running when its node is partitioned.
 const RUNS_ON: &str = "runs-on";
+/// Holds the length of the console log at the start of the instance.
+const LOG_START: &str = "log-start";
+const LOG_CHUNK_BYTES_MAX: u64 = 1 << 20;
 
 /// Runs the VMs of one node.
 #[derive(Clone, Debug)]
@@ -135,6 +139,7 @@ impl Qemu {
         &self,
         spec: &VmSpec,
         (generation, beginning): (Generation, StartMode),
+        devices: &Devices,
     ) -> Result<(), HypervisorError> {
         let folder = self.folder(&spec.name, generation);
         let leftovers = self.folders().map_err(failed(&self.machines))?;
@@ -152,8 +157,15 @@ impl Qemu {
         if spec.on_partition == OnPartition::Run {
             std::fs::write(folder.join(RUNS_ON), "").map_err(failed(&folder))?;
         }
+        let log_start = std::fs::metadata(self.log(&spec.name)).map_or(0, |it| it.len());
+        std::fs::write(folder.join(LOG_START), log_start.to_string()).map_err(failed(&folder))?;
+        if let Some(drive) = &devices.cloud_init {
+            std::fs::write(folder.join(command_line::CLOUD_INIT), drive)
+                .map_err(failed(&folder))?;
+        }
         self.launch(Machine {
             spec,
+            devices,
             beginning,
             accelerator: self.accelerator,
             user: sandbox::user(generation),
@@ -237,11 +249,63 @@ impl Hypervisor for Qemu {
     }
 
     async fn start(&self, spec: &VmSpec, generation: Generation) -> Result<(), HypervisorError> {
-        self.begin(spec, (generation, StartMode::Boot)).await
+        self.start_with(spec, generation, &Devices::default()).await
     }
 
     async fn receive(&self, spec: &VmSpec, generation: Generation) -> Result<(), HypervisorError> {
-        self.begin(spec, (generation, StartMode::Incoming)).await
+        self.receive_with(spec, generation, &Devices::default())
+            .await
+    }
+
+    fn default_hardware(&self) -> Hardware {
+        command_line::default_hardware(self.version, self.accelerator)
+    }
+
+    async fn start_with(
+        &self,
+        spec: &VmSpec,
+        generation: Generation,
+        devices: &Devices,
+    ) -> Result<(), HypervisorError> {
+        self.begin(spec, (generation, StartMode::Boot), devices)
+            .await
+    }
+
+    async fn receive_with(
+        &self,
+        spec: &VmSpec,
+        generation: Generation,
+        devices: &Devices,
+    ) -> Result<(), HypervisorError> {
+        self.begin(spec, (generation, StartMode::Incoming), devices)
+            .await
+    }
+
+    async fn connect_agent(&self, name: &Name, generation: Generation) -> std::io::Result<Stream> {
+        Ok(Box::new(
+            socket::connect(&self.folder(name, generation), "agent").await?,
+        ))
+    }
+
+    async fn console_log_from(
+        &self,
+        name: &Name,
+        generation: Generation,
+        offset: Option<u64>,
+    ) -> std::io::Result<(Vec<u8>, u64)> {
+        let (log, start) = (
+            self.log(name),
+            self.folder(name, generation).join(LOG_START),
+        );
+        tokio::task::spawn_blocking(move || {
+            let offset = offset.or_else(|| std::fs::read_to_string(start).ok()?.parse().ok());
+            log::since(
+                &log,
+                offset.ok_or(std::io::ErrorKind::NotFound)?,
+                LOG_CHUNK_BYTES_MAX,
+            )
+        })
+        .await?
     }
 
     async fn send<L>(
@@ -380,7 +444,11 @@ impl Hypervisor for Qemu {
         qmp::tell(&folder, "migrate_cancel", json!({})).await?;
         // A guest can enter ACPI S3 even though it is disabled. The command fails harmlessly if the guest is awake.
         qmp::tell(&folder, "system_wakeup", json!({})).await.ok();
-        qmp::tell(&folder, "cont", json!({})).await.map(drop)
+        qmp::tell(&folder, "cont", json!({})).await?;
+        // Bridges learn the guest's location from this. It may have been suspended on another node.
+        let schedule = json!({"initial": 50, "max": 550, "rounds": 5, "step": 100});
+        qmp::tell(&folder, "announce-self", schedule).await.ok();
+        Ok(())
     }
 }
 

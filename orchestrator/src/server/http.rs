@@ -6,9 +6,10 @@ use axum::middleware::{self, Next};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::{delete, get, post};
 use axum::{Json, Router};
-use blixard_api::model::{Name, VmSpec};
+use blixard_api::definition::VmDefinition;
+use blixard_api::model::Name;
 use blixard_api::requests::{
-    Drain, Fork, Invite, Migrate, Options, Restart, SetState, TakeSnapshot,
+    Drain, Fork, Invite, LogCursor, Migrate, Options, Resource, Restart, SetState, TakeSnapshot,
 };
 use blixard_api::resources::{
     Done, Event, Invitation, LastKnown, NodeDocument, Plan, Snapshot, VmActivity, VmDocument,
@@ -38,6 +39,9 @@ pub(super) fn routes(node: &Node) -> Router {
         .route("/v1/vms/{name}/plan", get(plan))
         .route("/v1/vms/{name}/log", get(console_log))
         .route("/v1/vms/{name}/console", get(console))
+        .route("/v1/vms/{name}/log-tail", get(follow_log))
+        .route("/v1/vms/{name}/agent", get(agent))
+        .route("/v1/vms/{name}/ports/{port}", get(port))
         .route("/v1/plan", post(plan_new))
         .route("/v1/nodes", get(list_nodes))
         .route("/v1/nodes/{name}", delete(remove_node))
@@ -48,7 +52,9 @@ pub(super) fn routes(node: &Node) -> Router {
         .route("/v1/events", get(events))
         .route("/v1/activity", get(activity))
         .route("/v1/validate", post(validate))
+        .route("/v1/dry-run", post(dry_run))
         .merge(super::images::routes())
+        .merge(super::resources::routes())
         .layer(middleware::from_fn_with_state(node.clone(), once_ready))
         .route("/v1/last-known", get(last_known))
         .layer(middleware::map_response(as_json_error))
@@ -86,7 +92,11 @@ async fn get_vm(node: State<Node>, name: Path<Name>, options: Query<Options>) ->
     node.get_vm(&name, options.after).await.map(Json)
 }
 
-async fn create_vm(node: State<Node>, options: Query<Options>, spec: Json<VmSpec>) -> Reply<Done> {
+async fn create_vm(
+    node: State<Node>,
+    options: Query<Options>,
+    spec: Json<VmDefinition>,
+) -> Reply<Done> {
     node.create_vm(spec.0, &options).await.map(Json)
 }
 
@@ -94,7 +104,7 @@ async fn update_vm(
     node: State<Node>,
     name: Path<Name>,
     options: Query<Options>,
-    spec: Json<VmSpec>,
+    spec: Json<VmDefinition>,
 ) -> Reply<Done> {
     node.update_vm(&name, spec.0, &options).await.map(Json)
 }
@@ -166,12 +176,55 @@ async fn plan(node: State<Node>, name: Path<Name>) -> Reply<Plan> {
     node.plan(&name).await.map(Json)
 }
 
-async fn plan_new(node: State<Node>, spec: Json<VmSpec>) -> Reply<Plan> {
+async fn plan_new(node: State<Node>, spec: Json<VmDefinition>) -> Reply<Plan> {
     node.plan_new(spec.0).await.map(Json)
 }
 
-async fn validate(node: State<Node>, specs: Json<Vec<VmSpec>>) -> Reply<Vec<Option<String>>> {
-    node.validate(&specs).await.map(Json)
+async fn validate(node: State<Node>, specs: Json<Vec<VmDefinition>>) -> Reply<Vec<Option<String>>> {
+    dry_run(
+        node,
+        Json(
+            specs
+                .0
+                .into_iter()
+                .map(|it| Resource::Vm(Box::new(it)))
+                .collect(),
+        ),
+    )
+    .await
+}
+
+async fn dry_run(node: State<Node>, resources: Json<Vec<Resource>>) -> Reply<Vec<Option<String>>> {
+    node.dry_run(resources.0).await.map(Json)
+}
+
+async fn follow_log(
+    node: State<Node>,
+    name: Path<Name>,
+    cursor: Query<LogCursor>,
+    options: Query<Options>,
+) -> Result<Vec<u8>, ApiError> {
+    node.follow_log(&name, cursor.0, &options).await
+}
+
+async fn agent(
+    node: State<Node>,
+    name: Path<Name>,
+    options: Query<Options>,
+    mut request: Request,
+) -> Result<Response, ApiError> {
+    Ok(upgrade(
+        &mut request,
+        node.open_agent(&name, &options).await?,
+    ))
+}
+
+async fn port(
+    node: State<Node>,
+    Path((name, port)): Path<(Name, std::num::NonZeroU16)>,
+    mut request: Request,
+) -> Result<Response, ApiError> {
+    Ok(upgrade(&mut request, node.open_port(&name, port).await?))
 }
 
 async fn console_log(

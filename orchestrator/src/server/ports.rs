@@ -1,4 +1,4 @@
-//! Port forwarding: this node listens on every VM's ports and proxies connections to the VM's node. A connection wakes
+//! This node listens on the ports of all VMs, services and ingresses, and proxies their connections. A connection wakes
 //! a sleeping or suspended VM.
 //!
 //! ```text
@@ -14,17 +14,17 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use blixard_api::client::Stream;
-use blixard_api::model::{Generation, Name, NodeId};
+use blixard_api::model::{Generation, Name};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
+use super::ingress::Ingress;
 use crate::cluster::raft::{AskError, Replica};
 use crate::cluster::tls::set_keepalive;
-use crate::service::Node;
-use crate::state::{Command, Phase, State, Vm, Wanted};
+use crate::service::{Balancer, Endpoint, Node};
+use crate::state::{Command, State, Wanted};
 
 /// How long a connection waits for its VM to run. The VM keeps waking after the timeout.
 const WAKE_WAIT_MAX: Duration = Duration::from_secs(120);
@@ -39,9 +39,17 @@ const LOOK_EVERY: Duration = Duration::from_secs(5);
 const PAUSE: Duration = Duration::from_millis(200);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct PortTarget {
-    vm: Name,
-    to: NonZeroU16,
+enum PortTarget {
+    Vm(Name, NonZeroU16),
+    Service(Name),
+    Ingress { port: NonZeroU16, has_tls: bool },
+}
+
+/// The state that the connections of one port share.
+enum Handler {
+    Vm(Name, NonZeroU16, ConnectGate),
+    Service(Balancer),
+    Ingress(Arc<Ingress>),
 }
 
 /// Lets one connection at a time probe whether the guest listens. After a success, all proceed concurrently.
@@ -75,9 +83,13 @@ impl ConnectGate {
 pub(crate) async fn serve(node: &Node, on: IpAddr) {
     let listens = |listener, way| tokio::spawn(listen(node.clone(), listener, way));
     let fails = |way: &PortTarget, why: String| {
-        let (cluster, vm) = (node.cluster.clone(), way.vm.clone());
+        let cluster = node.cluster.clone();
+        let vm = match way {
+            PortTarget::Vm(name, _) | PortTarget::Service(name) => name.clone(),
+            PortTarget::Ingress { .. } => "ingress".parse().expect("a valid name"),
+        };
         let what = format!(
-            "{} {why}; clients cannot reach the VM through this node until the port is free",
+            "{} {why}; clients cannot use that port of this node until it is free",
             cluster.node_name()
         );
         tokio::spawn(async move { cluster.warn(&vm, what).await });
@@ -98,7 +110,7 @@ async fn keep_open(
     let mut changes = known.changes();
     let mut retry = PAUSE;
     loop {
-        let (wanted, digest) = known.look(|state| (ways(state), state.ports_digest()));
+        let (wanted, digest) = known.look(|state| (ways(state), fingerprint(state)));
         let ended = open.extract_if(.., |port, (way, listens)| {
             wanted.get(port) != Some(way) || listens.is_finished()
         });
@@ -130,109 +142,152 @@ async fn keep_open(
             false => (retry, LOOK_EVERY.min(2 * retry)),
         };
         // The cluster state changes far more often than its ports do.
-        let others = changes.wait_for(|_| known.look(State::ports_digest) != digest);
+        let others = changes.wait_for(|_| known.look(fingerprint) != digest);
         tokio::time::timeout(pause, others).await.ok();
     }
 }
 
 fn ways(state: &State) -> BTreeMap<NonZeroU16, PortTarget> {
     let ports = state.vms.values().flat_map(|vm| {
-        let way = |to| PortTarget {
-            vm: vm.spec.name.clone(),
-            to,
-        };
-        vm.spec.ports.iter().map(move |it| (it.listen, way(it.to)))
+        vm.spec
+            .ports
+            .iter()
+            .map(|it| (it.listen, PortTarget::Vm(vm.spec.name.clone(), it.to)))
     });
-    ports.collect()
+    ports.chain(shared_ports(state)).collect()
 }
 
-async fn listen(node: Node, listener: TcpListener, way: PortTarget) {
+fn shared_ports(state: &State) -> BTreeMap<NonZeroU16, PortTarget> {
+    let services = state
+        .services
+        .values()
+        .filter_map(|it| Some((it.listen?, PortTarget::Service(it.name.clone()))));
+    let ingresses = state.ingresses.values().map(|it| {
+        (
+            it.port(),
+            PortTarget::Ingress {
+                port: it.port(),
+                has_tls: it.tls.is_some(),
+            },
+        )
+    });
+    services.chain(ingresses).collect()
+}
+
+/// Changes with any port, and needs no scan of the VMs.
+fn fingerprint(state: &State) -> (u64, BTreeMap<NonZeroU16, PortTarget>) {
+    (state.ports_digest(), shared_ports(state))
+}
+
+async fn listen(node: Node, listener: TcpListener, target: PortTarget) {
+    // Tokio's default backlog is too short for a burst of clients.
+    rustix::net::listen(&listener, 4096).ok();
     let room = Arc::new(Semaphore::new(CONNECTIONS_MAX));
-    let turn = Arc::new(ConnectGate::new());
+    let handler = match target.clone() {
+        PortTarget::Vm(name, port) => Handler::Vm(name, port, ConnectGate::new()),
+        PortTarget::Service(name) => Handler::Service(Balancer::new(name)),
+        PortTarget::Ingress { port, has_tls } => {
+            Handler::Ingress(Ingress::new(node.clone(), port, has_tls))
+        }
+    };
+    let shared = Arc::new((node, handler, target));
     loop {
         let place = Arc::clone(&room).acquire_owned().await;
         let (client, from) = match listener.accept().await {
             Ok(accepted) => accepted,
             Err(error) => {
-                tracing::warn!(machine = %way.vm, %error, "cannot accept a connection on a forwarded port");
+                tracing::warn!(to = ?shared.2, %error, "cannot accept a connection on a forwarded port");
                 tokio::time::sleep(PAUSE).await;
                 continue;
             }
         };
-        let (node, way, turn) = (node.clone(), way.clone(), Arc::clone(&turn));
+        let shared = Arc::clone(&shared);
         tokio::spawn(async move {
-            if let Err(why) = Box::pin(lead(&node, (&way, &turn), client)).await {
-                tracing::info!(machine = %way.vm, port = %way.to, %from, why, "connection rejected");
+            let (node, handler, to) = &*shared;
+            if let Err(why) = Box::pin(forward(node, handler, client, from.ip())).await {
+                tracing::info!(?to, %from, why, "connection rejected");
             }
             drop(place);
         });
     }
 }
 
-async fn lead(
+async fn forward(
     node: &Node,
-    (way, turn): (&PortTarget, &ConnectGate),
+    handler: &Handler,
     mut client: TcpStream,
+    from: IpAddr,
 ) -> Result<(), String> {
     // A client that lost its network never closes the connection, and would keep the VM awake forever.
     set_keepalive(&client, CLIENT_ASKED_EVERY, CLIENT_QUESTIONS).ok();
+    let mut guest = match handler {
+        Handler::Vm(name, port, gate) => connect(node, name, *port, gate).await?,
+        Handler::Service(balancer) => balancer
+            .connect(&node.cluster, |it| async move {
+                node.connect_endpoint(&it).await
+            })
+            .await
+            .map_err(|error| error.1)?,
+        Handler::Ingress(ingress) => {
+            Box::pin(ingress.serve(client, from)).await;
+            return Ok(());
+        }
+    };
+    // Either side may disconnect at any time.
+    tokio::io::copy_bidirectional(&mut client, &mut guest)
+        .await
+        .ok();
+    Ok(())
+}
+
+async fn connect(
+    node: &Node,
+    name: &Name,
+    port: NonZeroU16,
+    gate: &ConnectGate,
+) -> Result<blixard_api::client::Stream, String> {
     let began = Instant::now();
     loop {
         let left = WAKE_WAIT_MAX.saturating_sub(began.elapsed());
-        let woken = tokio::time::timeout(left, wake(node, &way.vm)).await;
-        let at = woken.map_err(|_late| "the VM is not running yet".to_owned())??;
-        let entered = async {
-            let _turn = turn.wait(at.1).await;
-            tokio::select! {
-                entered = enter(node, way, at) => entered,
-                // A lost node never responds, and its VM fails over long before the request times out.
-                () = leaves(node, &way.vm, at) => Err("the VM left the node".to_owned()),
+        let woken = tokio::time::timeout(left, wake(node, name, port)).await;
+        let endpoint = woken.map_err(|_late| "the VM is not running yet".to_owned())??;
+        let permit = gate.wait(endpoint.at.1).await;
+        let connected = node.connect_endpoint(&endpoint).await;
+        drop(permit);
+        match connected {
+            Ok(stream) => {
+                gate.entered.store(endpoint.at.1.0, Ordering::Relaxed);
+                return Ok(stream);
             }
-        };
-        match Box::pin(entered).await {
-            Ok(mut line) => {
-                turn.entered.store(at.1.0, Ordering::Relaxed);
-                let copied = tokio::io::copy_bidirectional(&mut client, &mut line).await;
-                // Either side may disconnect at any time.
-                drop(copied);
-                return Ok(());
-            }
-            // The VM may have migrated or may still be booting.
             Err(why) if left.is_zero() => return Err(why),
+            // The VM may have migrated or may still be booting.
             Err(_) => tokio::time::sleep(PAUSE).await,
         }
     }
 }
 
-async fn enter(
-    node: &Node,
-    way: &PortTarget,
-    (on, generation): (NodeId, Generation),
-) -> Result<Stream, String> {
-    if on == node.cluster.me {
-        return node.connect_port(&way.vm, generation, way.to).await;
-    }
-    let there = node.cluster.client(on).map_err(|error| error.to_string())?;
-    let path = format!("/cluster/ports/{}/{generation}/{}", way.vm, way.to);
-    match there.open(&path).await {
-        Ok(line) => Ok(Box::new(line)),
-        Err(error) => Err(error.to_string()),
-    }
-}
-
-/// Wakes the VM if needed and returns its placement once it runs.
-async fn wake(node: &Node, name: &Name) -> Result<(NodeId, Generation), String> {
+/// Wakes the VM if needed, and returns once it runs.
+async fn wake(node: &Node, name: &Name, port: NonZeroU16) -> Result<Endpoint, String> {
     let mut changes = node.cluster.known().changes();
     loop {
         let found = node.cluster.known().look(|state| {
-            let vm = state.vms.get(name)?;
-            Some((vm.wanted, runs_at(vm)))
+            state
+                .vms
+                .get(name)
+                .map(|vm| (vm.wanted, vm.runs_at(), vm.guest.address))
         });
         let wanted = match found {
-            None | Some((Wanted::Deleted, _)) => return Err("VM not found".to_owned()),
-            Some((Wanted::Stopped, _)) => return Err("the VM was stopped".to_owned()),
-            Some((Wanted::Running, Some(at))) => return Ok(at),
-            Some((wanted, _)) => wanted,
+            None | Some((Wanted::Deleted, ..)) => return Err("VM not found".to_owned()),
+            Some((Wanted::Stopped, ..)) => return Err("the VM was stopped".to_owned()),
+            Some((Wanted::Running, Some(at), address)) => {
+                return Ok(Endpoint {
+                    vm: name.clone(),
+                    port,
+                    at,
+                    address,
+                });
+            }
+            Some((wanted, ..)) => wanted,
         };
         if wanted != Wanted::Running {
             // Rejected if the VM was stopped meanwhile, which the next iteration detects.
@@ -249,18 +304,6 @@ async fn wake(node: &Node, name: &Name) -> Result<(NodeId, Generation), String> 
         }
         changes.changed().await.map_err(|error| error.to_string())?;
     }
-}
-
-/// Returns once the local replica no longer shows the VM running at this placement.
-async fn leaves(node: &Node, name: &Name, at: (NodeId, Generation)) {
-    let mut changes = node.cluster.known().changes();
-    let is_there = |state: &State| state.vms.get(name).and_then(runs_at) == Some(at);
-    while node.cluster.known().look(is_there) && changes.changed().await.is_ok() {}
-}
-
-fn runs_at(vm: &Vm) -> Option<(NodeId, Generation)> {
-    let placement = vm.placement.filter(|_| vm.phase == Phase::Running)?;
-    Some((placement.node, placement.generation))
 }
 
 #[cfg(test)]
@@ -284,7 +327,10 @@ mod tests {
             |_, _| {},
             |listener, way| {
                 let port = listener.local_addr().expect("bound").port();
-                opened.try_send((port, way.to.get())).expect("room");
+                let PortTarget::Vm(_, to) = way else {
+                    panic!("{way:?}")
+                };
+                opened.try_send((port, to.get())).expect("room");
                 tokio::spawn(async move {
                     let _open = listener;
                     std::future::pending::<()>().await;

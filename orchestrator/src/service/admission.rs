@@ -1,11 +1,10 @@
 //! Checks a request against the cluster's state before it is proposed. Pure.
 
-use std::collections::BTreeSet;
-
 use blixard_api::model::{Name, VmSpec};
 use blixard_api::requests::SetState;
 
 use crate::state::{Command, Phase, Refused, Request, State, Wanted};
+use blixard_api::definition::VmDefinition;
 
 /// Refuses a change of an existing VM that would be accepted and then have no effect.
 pub(crate) fn check_change(state: &State, spec: &VmSpec) -> Result<(), String> {
@@ -37,8 +36,13 @@ pub(crate) fn check_change(state: &State, spec: &VmSpec) -> Result<(), String> {
 }
 
 /// Refuses a change that would discard the memory of a suspended VM.
-pub(super) fn check_fits_memory(state: &State, spec: &VmSpec) -> Result<(), String> {
-    if state.outgrows_memory(spec) {
+pub(super) fn check_fits_memory(state: &State, definition: &VmDefinition) -> Result<(), String> {
+    let VmDefinition { spec, settings } = definition;
+    let changes_settings = state
+        .vms
+        .get(&spec.name)
+        .is_some_and(|it| it.memory.is_some() && it.guest.settings != **settings);
+    if changes_settings || state.outgrows_memory(spec) {
         return Err(format!(
             "VM `{}` is suspended, and this change needs a reboot; use `blixard apply --restart`",
             spec.name
@@ -67,26 +71,17 @@ pub(super) fn check_state(state: &State, name: &Name, request: &SetState) -> Res
     }
 }
 
-/// For each spec, the reason why applying the specs in this order would be refused.
-pub(crate) fn dry_run(mut state: State, specs: &[VmSpec]) -> Vec<Option<String>> {
-    let mut names = BTreeSet::new();
-    let mut check = |spec: &VmSpec| {
-        if !names.insert(spec.name.clone()) {
-            return Err(format!("VM `{}` is defined twice", spec.name));
-        }
-        check_change(&state, spec)?;
-        // A changed VM ends up as if it had been created with the new spec.
-        state.remove_for_dry_run(&spec.name);
-        let command = Command::Create { spec: spec.clone() };
-        if command.schema() > state.schema {
-            return Err(crate::cluster::raft::AskError::TooNew.to_string());
-        }
-        let outcome = state.apply(&Request {
+/// Applies a command to a private copy of the state.
+pub(super) fn simulate(state: &mut State, command: Command) -> Result<(), String> {
+    if command.schema() > state.schema {
+        return Err(crate::cluster::raft::AskError::TooNew.to_string());
+    }
+    state
+        .apply(&Request {
             id: None,
             at_ms: 0,
             command,
-        });
-        outcome.map_err(|error| error.to_string())
-    };
-    specs.iter().map(|spec| check(spec).err()).collect()
+        })
+        .map(drop)
+        .map_err(|error| error.to_string())
 }

@@ -7,7 +7,8 @@ use hyper::StatusCode;
 
 use crate::agent::StepError;
 use crate::cluster::raft::AskError;
-use crate::state::Refused;
+use crate::state::{Refused, ResourceError};
+use crate::storage::DiskError;
 
 /// A class and a message. The class is an HTTP status, so errors from GlideFS and other nodes pass through unchanged.
 #[derive(Debug)]
@@ -24,6 +25,10 @@ impl ApiError {
 
     pub(crate) fn conflict(why: impl Display) -> Self {
         Self(StatusCode::CONFLICT, why.to_string())
+    }
+
+    pub(crate) fn unavailable(why: impl Display) -> Self {
+        Self(StatusCode::SERVICE_UNAVAILABLE, why.to_string())
     }
 
     pub(crate) fn internal(why: impl Display) -> Self {
@@ -49,7 +54,11 @@ impl From<ClientError> for ApiError {
 impl From<AskError> for ApiError {
     fn from(error: AskError) -> Self {
         match error {
-            AskError::Refused(Refused::NoVm(_) | Refused::NoImage(_)) => Self::not_found(error),
+            AskError::Refused(
+                Refused::NoVm(_)
+                | Refused::NoImage(_)
+                | Refused::Resource(ResourceError::NotFound(..)),
+            ) => Self::not_found(error),
             AskError::Refused(_) | AskError::TooNew => Self::conflict(error),
             AskError::Unavailable(_) => Self(StatusCode::SERVICE_UNAVAILABLE, error.to_string()),
             AskError::Senseless(_) => Self::invalid(error),
@@ -68,6 +77,21 @@ impl From<StepError> for ApiError {
         match error {
             StepError::Cluster(error) => error.into(),
             error => Self::internal(error),
+        }
+    }
+}
+
+impl From<ResourceError> for ApiError {
+    fn from(error: ResourceError) -> Self {
+        Refused::from(error).into()
+    }
+}
+
+impl From<DiskError> for ApiError {
+    fn from(error: DiskError) -> Self {
+        match error.is_final {
+            true => Self::conflict(error),
+            false => Self::internal(error),
         }
     }
 }

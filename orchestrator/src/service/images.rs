@@ -84,6 +84,8 @@ impl<H, S: Storage> Node<H, S> {
             is_ready: false,
             created_ms: 0,
             command_line: request.command_line,
+            firmware: request.firmware,
+            origin: request.origin,
             parts,
         };
         self.change_image(ImageChange::Add(image)).await?;

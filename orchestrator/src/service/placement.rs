@@ -1,7 +1,8 @@
 //! Placement plans and live migration.
 
 use blixard_api::client::Stream;
-use blixard_api::model::{Generation, Name, VmSpec};
+use blixard_api::definition::VmDefinition;
+use blixard_api::model::{Generation, Name};
 use blixard_api::requests::{Migrate, Options};
 
 use super::{ApiError, Node, Result};
@@ -20,10 +21,10 @@ impl<H: Hypervisor, S: Storage> Node<H, S> {
     }
 
     /// Ranks the nodes for a VM that does not exist yet.
-    pub(crate) async fn plan_new(&self, spec: VmSpec) -> Result<Plan> {
-        self.read(|state| state.may_create(&spec)).await??;
-        self.check_spec(&spec).await?;
-        let mut vm = Vm::new(spec, 0);
+    pub(crate) async fn plan_new(&self, definition: VmDefinition) -> Result<Plan> {
+        self.read(|state| state.may_create(&definition)).await??;
+        self.check_spec(&definition).await?;
+        let mut vm = Vm::new(definition.spec, 0);
         vm.images = self
             .cluster
             .known()

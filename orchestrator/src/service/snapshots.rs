@@ -3,14 +3,15 @@
 //! Disks are handled one at a time. A VM with several disks must therefore be stopped, or they would be inconsistent.
 
 use blixard_api::client::{Client, ClientError};
-use blixard_api::model::{Name, VmSpec};
+use blixard_api::definition::VmDefinition;
+use blixard_api::model::Name;
 use blixard_api::requests::{Fork, Options, TakeSnapshot};
 use blixard_api::resources::Snapshot;
 use hyper::Method;
 use serde_json::json;
 
 use super::{ApiError, Node, Result, random_token};
-use crate::state::{Command, Done, Phase, Refused, Vm, Wanted};
+use crate::state::{Command, Define, Done, Phase, Refused, Vm, Wanted};
 use crate::storage::Storage;
 
 impl<H, S: Storage> Node<H, S> {
@@ -48,6 +49,7 @@ impl<H, S: Storage> Node<H, S> {
                 )));
             }
         }
+        let frozen = Box::pin(self.freeze(&vm)).await;
         let mut taken = Vec::new();
         let outcome = async {
             for disk in &vm.spec.disks {
@@ -63,6 +65,7 @@ impl<H, S: Storage> Node<H, S> {
             Ok(())
         }
         .await;
+        self.thaw(&vm, frozen).await;
         if outcome.is_err() {
             for disk in taken {
                 if let Err(error) = self.disks.remove_snapshot(disk, snapshot).await {
@@ -150,20 +153,33 @@ impl<H, S: Storage> Node<H, S> {
             .spec
             .fork(&request.name, request.snapshot.as_deref())
             .map_err(ApiError::invalid)?;
-        self.read(|state| state.may_create(&spec)).await??;
-        Box::pin(self.create_fork(spec, request.request_id.map_or_else(random_token, Ok)?)).await
+        let mut fork = VmDefinition {
+            spec,
+            ..vm.definition()
+        };
+        fork.settings.hostname = None;
+        self.read(|state| state.may_create(&fork)).await??;
+        let frozen = match request.snapshot {
+            None => Box::pin(self.freeze(&vm)).await,
+            Some(_) => None,
+        };
+        let forked =
+            Box::pin(self.create_fork(fork, request.request_id.map_or_else(random_token, Ok)?))
+                .await;
+        self.thaw(&vm, frozen).await;
+        forked
     }
 
-    async fn create_fork(&self, spec: VmSpec, request_id: String) -> Result<Done> {
+    async fn create_fork(&self, fork: VmDefinition, request_id: String) -> Result<Done> {
         let mut forked = Vec::new();
         let outcome: Result<Done> = async {
-            for disk in &spec.disks {
+            for disk in &fork.spec.disks {
                 self.disks.fork_disk(disk, &request_id).await?;
                 forked.push(disk.name.clone());
             }
             let command = match self.cluster.known().look(|state| state.schema) {
-                6.. => Command::CreateFork { spec },
-                _ => Command::Create { spec },
+                6.. => Command::define(fork, Define::Fork),
+                _ => Command::define(fork, Define::Create),
             };
             Ok(self.cluster.ask(Some(request_id), command).await?)
         }

@@ -25,6 +25,11 @@ pub(crate) fn vm(state: &State, vm: &Vm) -> VmDocument {
         generation: vm.placement.map(|it| it.generation.0),
         changed: vm.changed,
         spec: vm.spec.clone(),
+        settings: Box::new(vm.guest.settings.clone()),
+        address: vm.guest.address,
+        hardware: vm.guest.hardware.clone().map(Box::new),
+        health: (vm.placement.is_some() && vm.guest.settings.health.is_some())
+            .then_some(vm.guest.health),
     }
 }
 

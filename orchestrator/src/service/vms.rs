@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use blixard_api::model::{Name, VmSpec};
+use blixard_api::definition::{VmDefinition, is_public_key};
+use blixard_api::model::Name;
 use blixard_api::requests::{Options, Restart, SetState};
 use blixard_api::resources::VmDocument;
 use tokio::net::TcpListener;
@@ -10,7 +11,7 @@ use tokio::time::Instant;
 
 use super::{ApiError, Node, Result, admission, views};
 use crate::hypervisor::Hypervisor;
-use crate::state::{Command, Done, Refused, Wanted};
+use crate::state::{Command, Define, Done, Refused, Wanted};
 
 /// A long poll returns the unchanged VM after this time.
 const CHANGE_WAIT_MAX: Duration = Duration::from_secs(20);
@@ -40,21 +41,23 @@ impl<H: Hypervisor, S> Node<H, S> {
         }
     }
 
-    pub(crate) async fn create_vm(&self, spec: VmSpec, options: &Options) -> Result<Done> {
-        self.check_spec(&spec).await?;
-        self.propose(Command::Create { spec }, options).await
+    pub(crate) async fn create_vm(&self, vm: VmDefinition, options: &Options) -> Result<Done> {
+        self.check_spec(&vm).await?;
+        self.propose(Command::define(vm, Define::Create), options)
+            .await
     }
 
     pub(crate) async fn update_vm(
         &self,
         name: &Name,
-        spec: VmSpec,
+        vm: VmDefinition,
         options: &Options,
     ) -> Result<Done> {
-        self.check_update(name, &spec, options).await?;
-        self.admit(options, |state| admission::check_fits_memory(state, &spec))
+        self.check_update(name, &vm, options).await?;
+        self.admit(options, |state| admission::check_fits_memory(state, &vm))
             .await?;
-        self.propose(Command::Change { spec }, options).await
+        self.propose(Command::define(vm, Define::Change), options)
+            .await
     }
 
     pub(crate) async fn set_state(
@@ -88,38 +91,43 @@ impl<H: Hypervisor, S> Node<H, S> {
         options: &Options,
     ) -> Result<Done> {
         let Restart { at_once, next } = request;
-        if let Some(next) = &next {
-            self.check_update(&vm, next, options).await?;
-        }
-        self.propose(Command::Restart { vm, at_once, next }, options)
-            .await
-    }
-
-    /// For each spec, why it would be refused. Changes nothing.
-    pub(crate) async fn validate(&self, specs: &[VmSpec]) -> Result<Vec<Option<String>>> {
-        let mut refusals = admission::dry_run(self.read(Clone::clone).await?, specs);
-        for (spec, refusal) in specs.iter().zip(&mut refusals) {
-            if refusal.is_none() {
-                *refusal = self.check_spec(spec).await.err().map(|it| it.1);
+        let command = match next {
+            Some(next) => {
+                self.check_update(&vm, &next, options).await?;
+                Command::define(*next, Define::Restart { at_once })
             }
-        }
-        Ok(refusals)
+            None => Command::Restart {
+                vm,
+                at_once,
+                next: None,
+            },
+        };
+        self.propose(command, options).await
     }
 
-    async fn check_update(&self, name: &Name, spec: &VmSpec, options: &Options) -> Result<()> {
+    async fn check_update(&self, name: &Name, vm: &VmDefinition, options: &Options) -> Result<()> {
+        let spec = &vm.spec;
         if spec.name != *name {
             return Err(ApiError::invalid(format!(
                 "the VM is named `{name}` in the path but `{}` in the body",
                 spec.name
             )));
         }
-        self.check_spec(spec).await?;
+        self.check_spec(vm).await?;
         self.admit(options, |state| admission::check_change(state, spec))
             .await
     }
 
     /// Refuses a spec that could not work, whatever the cluster's state.
-    pub(super) async fn check_spec(&self, spec: &VmSpec) -> Result<()> {
+    pub(super) async fn check_spec(
+        &self,
+        VmDefinition { spec, settings }: &VmDefinition,
+    ) -> Result<()> {
+        if !settings.ssh_keys.iter().all(|it| is_public_key(it)) {
+            return Err(ApiError::invalid(
+                "each of `ssh_keys` must be one OpenSSH public key, such as the line in id_ed25519.pub",
+            ));
+        }
         if let Some(why) = self.hypervisor.capabilities().refuse(spec) {
             return Err(ApiError::invalid(why));
         }
@@ -134,26 +142,33 @@ impl<H: Hypervisor, S> Node<H, S> {
                 path.display()
             )));
         }
-        self.check_ports_free(spec).await
+        self.check_ports_free(
+            spec.ports.iter().map(|it| it.listen).collect(),
+            &format!("VM `{}`", spec.name),
+        )
+        .await
     }
 
-    /// Fails if another program on this node holds a port that the VM would get.
-    async fn check_ports_free(&self, spec: &VmSpec) -> Result<()> {
-        let (address, name) = (self.ports_on, &spec.name);
+    /// Fails if another program on this node holds one of the ports.
+    pub(super) async fn check_ports_free(
+        &self,
+        ports: Vec<std::num::NonZeroU16>,
+        user: &str,
+    ) -> Result<()> {
+        let address = self.ports_on;
         let deadline = Instant::now() + PORT_RELEASE_WAIT_MAX;
-        for port in &spec.ports {
-            let port = port.listen;
+        for port in ports {
             while self
                 .cluster
                 .known()
-                .look(|state| state.port_owner(port).is_none())
+                .look(|state| state.check_port(port, |_, _| false).is_ok())
             {
                 let Err(error) = TcpListener::bind((address, port.get())).await else {
                     break;
                 };
                 if Instant::now() >= deadline {
                     return Err(ApiError::conflict(format!(
-                        "cannot listen on {address}:{port} for VM `{name}`: {error}; free the port or choose another"
+                        "cannot listen on {address}:{port} for {user}: {error}; free the port or choose another"
                     )));
                 }
                 tokio::time::sleep(PORT_RETRY_INTERVAL).await;

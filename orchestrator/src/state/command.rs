@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use blixard_api::definition::VmDefinition;
 use blixard_api::model::{Generation, Labels, Name, NodeId, Resources, VmSpec, is_plain_label};
 use serde::{Deserialize, Serialize};
 
@@ -162,6 +163,28 @@ pub enum Command {
         what: String,
     },
     Image(super::ImageChange),
+    /// Creates or changes a VM that has network or guest settings.
+    Define {
+        vm: Box<VmDefinition>,
+        how: Define,
+    },
+    Guest {
+        vm: Name,
+        generation: Generation,
+        report: super::GuestReport,
+    },
+    Network(super::NetworkChange),
+    Route(super::RouteChange),
+    Volume(super::VolumeChange),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Define {
+    Create,
+    Fork,
+    Change,
+    Restart { at_once: bool },
 }
 
 /// Progress of a live migration.
@@ -205,6 +228,27 @@ pub enum Found {
 }
 
 impl Command {
+    /// Uses a command that older nodes know, if the VM has no settings.
+    pub(crate) fn define(vm: VmDefinition, how: Define) -> Self {
+        if !vm.settings.is_default() {
+            return Self::Define {
+                vm: Box::new(vm),
+                how,
+            };
+        }
+        let spec = vm.spec;
+        match how {
+            Define::Create => Self::Create { spec },
+            Define::Fork => Self::CreateFork { spec },
+            Define::Change => Self::Change { spec },
+            Define::Restart { at_once } => Self::Restart {
+                vm: spec.name.clone(),
+                at_once,
+                next: Some(Box::new(spec)),
+            },
+        }
+    }
+
     /// The first schema that supports this command. An older node would misread it or fail to decode it.
     pub(crate) fn schema(&self) -> u32 {
         let are_plain =
@@ -227,6 +271,16 @@ impl Command {
             Self::Create { spec } | Self::Change { spec } => of_spec(spec),
             Self::Restart { next, .. } => next.as_deref().map_or(1, of_spec).max(2),
             Self::Want { at_once: true, .. } | Self::Note { .. } => 2,
+            Self::Define { .. }
+            | Self::Guest { .. }
+            | Self::Network(_)
+            | Self::Route(_)
+            | Self::Volume(_) => 7,
+            Self::Image(super::ImageChange::Add(image))
+                if image.firmware.is_some() || image.origin.is_some() =>
+            {
+                7
+            }
             Self::Join { labels, .. } if !are_plain(labels) => 6,
             Self::Maintain { .. }
             | Self::ClaimDisk { .. }
@@ -244,7 +298,9 @@ impl Command {
             Self::Create { spec } | Self::Change { spec } | Self::CreateFork { spec } => {
                 (Some(&spec.name), None)
             }
+            Self::Define { vm, .. } => (Some(&vm.spec.name), None),
             Self::Want { vm, .. }
+            | Self::Guest { vm, .. }
             | Self::Rest { vm, .. }
             | Self::Place { vm, .. }
             | Self::Wake { vm }
@@ -263,9 +319,13 @@ impl Command {
             | Self::Drain { node, .. }
             | Self::Maintain { node, .. }
             | Self::Hear { node, .. } => (None, Some(*node)),
-            Self::Invite { .. } | Self::Admit { .. } | Self::Image(_) | Self::Warn { .. } => {
-                (None, None)
-            }
+            Self::Invite { .. }
+            | Self::Admit { .. }
+            | Self::Network(_)
+            | Self::Route(_)
+            | Self::Volume(_)
+            | Self::Image(_)
+            | Self::Warn { .. } => (None, None),
         }
     }
 }

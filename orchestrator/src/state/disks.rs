@@ -1,6 +1,7 @@
 //! Tracks which disks a VM created, so that deleting the VM never deletes an export that it only used.
 
-use blixard_api::model::{Generation, Name, VmSpec};
+use blixard_api::definition::VmDefinition;
+use blixard_api::model::{Generation, Name};
 
 use super::{Refused, State, Vm, Wanted};
 
@@ -25,8 +26,13 @@ impl State {
         Ok(())
     }
 
-    pub(super) fn create_fork(&mut self, spec: &VmSpec, at_ms: u64) -> Result<(), Refused> {
-        self.create(spec, at_ms)?;
+    pub(super) fn create_fork(
+        &mut self,
+        definition: &VmDefinition,
+        at_ms: u64,
+    ) -> Result<(), Refused> {
+        self.create(definition, at_ms)?;
+        let spec = &definition.spec;
         self.vm(&spec.name)?.created = spec.disks.iter().map(|it| it.name.clone()).collect();
         Ok(())
     }

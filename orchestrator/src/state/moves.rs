@@ -77,6 +77,7 @@ impl State {
             Moving::HandOver => {
                 vm.last_node = vm.placement.map(|it| it.node);
                 vm.placement = Some(moves.to);
+                vm.guest.record_migration(vm.last_node);
                 vm.phase = Phase::Starting;
                 "handed over to the target node".to_owned()
             }

@@ -12,6 +12,8 @@ impl State {
         // A restart does not end a drain.
         node.is_draining = self.nodes.get(&id).is_some_and(|it| it.is_draining);
         self.nodes.insert(id, node);
+        self.assign_node_addresses();
+        self.unlock_volumes_of(id);
         let known_to_all = self.nodes.values().map(|it| it.schema).min();
         self.schema = self.schema.max(known_to_all.unwrap_or_default());
     }
@@ -73,6 +75,8 @@ impl State {
             return Err(Refused::HasMachines(name));
         }
         self.nodes.remove(&node);
+        self.assign_node_addresses();
+        self.unlock_volumes_of(node);
         if self.gone.len() == GONE_MAX {
             let oldest = self.gone.iter().min_by_key(|(_, left_ms)| **left_ms);
             let oldest = oldest.map(|(node, _)| *node);
@@ -118,6 +122,9 @@ impl State {
         }
         known.is_lost = is_lost;
         let name = known.name.clone();
+        if is_lost {
+            self.unlock_volumes_of(node);
+        }
         let what = match is_lost {
             true => "node lost: no heartbeat",
             false => "node is reachable again",

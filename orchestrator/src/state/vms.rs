@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use blixard_api::definition::{Health, VmDefinition};
 use blixard_api::model::{Generation, Name, NodeId, Rest, STOP_WAIT_S, VmSpec};
 
 use super::{
@@ -10,33 +11,44 @@ use super::{
 use crate::scheduler;
 
 impl State {
-    pub(super) fn create(&mut self, spec: &VmSpec, at_ms: u64) -> Result<(), Refused> {
-        self.may_create(spec)?;
+    pub(super) fn create(&mut self, definition: &VmDefinition, at_ms: u64) -> Result<(), Refused> {
+        self.may_create(definition)?;
+        let spec = &definition.spec;
         let mut vm = Vm::new(spec.clone(), self.revision);
         vm.images = self.resolve_images(spec);
         self.vms.insert(spec.name.clone(), vm);
+        self.configure_guest(&spec.name, &definition.settings);
         self.event(&spec.name, at_ms, "created".to_owned());
         Ok(())
     }
 
     /// Whether its name and those of its disks are free.
-    pub(crate) fn may_create(&self, spec: &VmSpec) -> Result<(), Refused> {
+    pub(crate) fn may_create(&self, definition: &VmDefinition) -> Result<(), Refused> {
+        let spec = &definition.spec;
         if self.vms.contains_key(&spec.name) {
             return Err(Refused::Exists(spec.name.clone()));
         }
-        self.check_shared(spec)
+        self.check_shared(definition)
     }
 
-    pub(super) fn change_spec(&mut self, spec: &VmSpec, at_ms: u64) -> Result<(), Refused> {
-        self.check_shared(spec)?;
+    pub(super) fn change_spec(
+        &mut self,
+        definition: &VmDefinition,
+        at_ms: u64,
+    ) -> Result<(), Refused> {
+        let VmDefinition { spec, settings } = definition;
+        self.check_shared(definition)?;
         let vm = self.vm(&spec.name)?;
-        if vm.spec == *spec {
+        if vm.spec == *spec && vm.guest.settings == **settings {
             return Ok(());
         }
         if vm.placement.is_some() || vm.must_fence {
             return Err(Refused::Runs(spec.name.clone()));
         }
-        let what = self.become_spec(&spec.name, spec.clone())?;
+        if vm.memory.is_some() && vm.guest.settings != **settings {
+            return Err(Refused::Suspended(spec.name.clone()));
+        }
+        let what = self.become_spec(&spec.name, definition.clone())?;
         self.event(&spec.name, at_ms, what.to_owned());
         Ok(())
     }
@@ -52,7 +64,16 @@ impl State {
 
     /// Says what came of it. A guest finds its disks by their places: with others there, what it has in its memory of one would go to
     /// another, and destroy both.
-    fn become_spec(&mut self, name: &Name, spec: VmSpec) -> Result<&'static str, Refused> {
+    fn become_spec(
+        &mut self,
+        name: &Name,
+        definition: VmDefinition,
+    ) -> Result<&'static str, Refused> {
+        let VmDefinition { spec, settings } = definition;
+        self.configure_guest(name, &settings);
+        self.keep_as_volumes(name, |_, disk| {
+            !spec.disks.iter().any(|it| it.name == *disk)
+        });
         let (looks, starts_afresh) = (self.schema >= 3, self.schema >= 6);
         let images = self.resolve_images(&spec);
         let vm = self.vm(name)?;
@@ -80,7 +101,9 @@ impl State {
     }
 
     /// A disk has one writer, so it has one machine; and so has a port.
-    fn check_shared(&self, spec: &VmSpec) -> Result<(), Refused> {
+    fn check_shared(&self, definition: &VmDefinition) -> Result<(), Refused> {
+        let spec = &definition.spec;
+        self.check_network(definition)?;
         // Its own are not in the index while it changes.
         for disk in &spec.disks {
             if let Some(image) = disk.image() {
@@ -94,12 +117,7 @@ impl State {
             }
         }
         for port in &spec.ports {
-            if let Some(vm) = self.index.ports.get(&port.listen) {
-                return Err(Refused::PortTaken {
-                    port: port.listen,
-                    vm: vm.clone(),
-                });
-            }
+            self.check_port(port.listen, |_, _| false)?;
         }
         Ok(())
     }
@@ -119,6 +137,7 @@ impl State {
         // Also of one that stops already.
         vm.restarts = false;
         vm.next = None;
+        vm.guest.next_settings = None;
         vm.at_once = at_once;
         if forgets_at_once {
             // Whoever asks again may have cured what was wrong there.
@@ -168,7 +187,7 @@ impl State {
     pub(super) fn restart(
         &mut self,
         name: &Name,
-        (at_once, next): (bool, Option<&VmSpec>),
+        (at_once, next): (bool, Option<&VmDefinition>),
         at_ms: u64,
     ) -> Result<(), Refused> {
         if let Some(next) = next {
@@ -189,7 +208,10 @@ impl State {
         self.want(name, (wanted, at_once && is_there), at_ms)?;
         let vm = self.vm(name)?;
         vm.restarts = is_there;
-        vm.next = next.cloned().map(Box::new);
+        vm.next = next.map(|it| Box::new(it.spec.clone()));
+        vm.guest.next_settings = next
+            .map(|it| it.settings.clone())
+            .filter(|it| !it.is_default());
         if !is_there {
             self.become_next(name, at_ms)?;
         }
@@ -215,9 +237,18 @@ impl State {
         let Some(next) = self.vm(name)?.next.take() else {
             return Ok(());
         };
+        let next = VmDefinition {
+            spec: *next,
+            settings: self
+                .vm(name)?
+                .guest
+                .next_settings
+                .take()
+                .unwrap_or_default(),
+        };
         // Somebody may have taken a port or a disk meanwhile.
         let what = match self.check_shared(&next) {
-            Ok(()) => self.become_spec(name, *next)?.to_owned(),
+            Ok(()) => self.become_spec(name, next)?.to_owned(),
             Err(why) => format!("change rejected: {why}"),
         };
         self.event(name, at_ms, what);
@@ -323,6 +354,8 @@ impl State {
         let vm = self.vm(name)?;
         vm.evicted = None;
         vm.lost_ms.take_if(|_| reclaimed.is_some());
+        vm.guest.health = Health::Starting;
+        vm.guest.earlier_nodes.clear();
         vm.placement = Some(Placement {
             node,
             generation,
@@ -363,6 +396,8 @@ impl State {
 
     /// Removes a VM, and leaves a tombstone for nodes that still hold its files.
     fn remove_vm(&mut self, name: &Name) {
+        self.release_address(name);
+        self.keep_as_volumes(name, |vm, disk| !vm.created.contains(disk));
         self.vms.remove(name);
         if self.schema >= 5 {
             // At least the generation of every node that runs it or expects it.
@@ -396,14 +431,17 @@ impl State {
                 vm.unfit.insert(placement.node, why.clone());
                 (Phase::Waiting, Some(why.clone()))
             }
-            Found::Died => (Phase::Starting, None),
+            Found::Died => {
+                vm.guest.health = Health::Starting;
+                (Phase::Starting, None)
+            }
             Found::Failed { why } => (Phase::Failed, Some(why.clone())),
             Found::PoweredOff | Found::Stopped => (Phase::Stopped, None),
             Found::Asleep => (Phase::Asleep, None),
             Found::Suspended => (Phase::Suspended, None),
             Found::Gone => {
                 self.remove_vm(name);
-                self.event(name, at_ms, "deleted".to_owned());
+                self.event(name, at_ms, found.event().to_owned());
                 return Ok(());
             }
         };
@@ -435,18 +473,7 @@ impl State {
             // Somebody changed his mind meanwhile.
             vm.phase = Phase::Waiting;
         }
-        let what = match found {
-            Found::Running => "running",
-            Found::Stopping => "shutting down",
-            Found::Unfit { .. } => "cannot run on this node",
-            Found::Died => "died",
-            Found::Failed { .. } => "failed",
-            Found::PoweredOff => "powered off by its guest",
-            Found::Stopped => "stopped",
-            Found::Asleep => "asleep: its disks are in the store",
-            Found::Suspended => "suspended: its memory and disks are in the store",
-            Found::Gone => unreachable!("returned above"),
-        };
+        let what = found.event();
         let why = why.map_or_else(String::new, |why| format!(": {why}"));
         self.event(name, at_ms, format!("{what}{why}"));
         self.run_again(name, at_ms)
@@ -459,6 +486,23 @@ impl State {
         let vm = vm.ok_or_else(|| Refused::NoVm(name.clone()))?;
         vm.changed = revision;
         Ok(vm)
+    }
+}
+
+impl Found {
+    fn event(&self) -> &'static str {
+        match self {
+            Self::Running => "running",
+            Self::Stopping => "shutting down",
+            Self::Unfit { .. } => "cannot run on this node",
+            Self::Died => "died",
+            Self::Failed { .. } => "failed",
+            Self::PoweredOff => "powered off by its guest",
+            Self::Stopped => "stopped",
+            Self::Asleep => "asleep: its disks are in the store",
+            Self::Suspended => "suspended: its memory and disks are in the store",
+            Self::Gone => "deleted",
+        }
     }
 }
 
@@ -484,6 +528,7 @@ impl Vm {
             at_once: false,
             lost_ms: None,
             unfit: std::collections::BTreeMap::new(),
+            guest: Box::default(),
             changed: revision,
         }
     }

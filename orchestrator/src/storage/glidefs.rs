@@ -162,6 +162,16 @@ impl Storage for GlideFs {
         self.delete_snapshot(disk, name).await
     }
 
+    async fn restore_snapshot(&self, disk: &Name, name: &str) -> Result<(), ClientError> {
+        self.ask(
+            Method::POST,
+            &format!("{disk}/restore"),
+            Some(json!({"snapshot": name})),
+        )
+        .await
+        .map(drop)
+    }
+
     async fn fork_disk(&self, disk: &DiskSpec, request_id: &str) -> Result<(), ClientError> {
         self.fork(disk, request_id).await
     }
@@ -179,6 +189,7 @@ impl Storage for GlideFs {
             }
             Ok(export) => Ok(Some(ExistingDisk {
                 parent: export["parent"].as_str().map(str::to_owned),
+                size_gb: export["size_bytes"].as_f64().unwrap_or_default() / GIB,
             })),
             Err(error) if error.is_absent() => Ok(None),
             Err(error) => Err(failed(disk, &error)),

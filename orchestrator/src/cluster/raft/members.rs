@@ -291,4 +291,13 @@ impl Cluster {
         let known = known.ok_or_else(|| AskError::Unavailable(format!("node {node} has left")))?;
         self.at(node, &known.addr)
     }
+
+    /// The `HOST:PORT` of each member. It is empty for a single node that does not listen.
+    pub(crate) fn addresses(&self) -> BTreeMap<NodeId, String> {
+        self.members(|it| {
+            it.nodes()
+                .map(|(id, node)| (*id, node.addr.clone()))
+                .collect()
+        })
+    }
 }

@@ -7,6 +7,11 @@ use blixard_api::model::{Name, VmSpec};
 use serde_json::json;
 
 use super::{process, sandbox};
+use crate::hypervisor::{Devices, Interface};
+use blixard_api::definition::{Firmware, Hardware};
+
+/// The file of the cloud-init drive in a VM's directory, and the drive's serial number.
+pub(super) const CLOUD_INIT: &str = "cidata";
 
 /// How long disk requests wait for the NBD server to return.
 const RECONNECT_SECONDS: u32 = 3600;
@@ -51,6 +56,7 @@ pub(super) enum StartMode {
 
 pub(super) struct Machine<'a> {
     pub(super) spec: &'a VmSpec,
+    pub(super) devices: &'a Devices,
     pub(super) beginning: StartMode,
     pub(super) accelerator: Accelerator,
     /// The UID that QEMU switches to before the guest starts. `None` keeps the daemon's user.
@@ -79,10 +85,14 @@ impl Machine<'_> {
                 false => add("-runas", format!("{user}:{group}")),
             }
         }
-        let (accelerator, cpu) = accel_and_cpu(self.accelerator);
-        add("-machine", machine(self.version).to_owned());
-        add("-accel", accelerator.to_owned());
-        add("-cpu", cpu.to_owned());
+        let hardware = self.devices.hardware.clone();
+        let hardware = hardware.unwrap_or_else(|| default_hardware(self.version, self.accelerator));
+        add("-machine", hardware.machine_type);
+        add("-accel", accel_and_cpu(self.accelerator).0.to_owned());
+        add("-cpu", hardware.cpu_model);
+        if let Some(firmware) = &self.devices.uefi_firmware {
+            add("-bios", firmware.display().to_string());
+        }
         add("-smp", spec.cpus.to_string());
         // QEMU 7.2 with TCG loses some guest writes during migration if the memory size is a multiple of 256 KiB.
         let odd = match self.accelerator {
@@ -116,11 +126,25 @@ impl Machine<'_> {
             format!("socket,id=console,path=console,server=on,wait=off,logfile={log},logappend=on"),
         );
         add("-serial", "chardev:console".to_owned());
+        self.add_devices(add);
+        arguments
+    }
+
+    /// The order determines the PCI addresses, which must stay the same for a running or suspended guest.
+    fn add_devices(&self, mut add: impl FnMut(&str, String)) {
+        let spec = self.spec;
         add("-device", "virtio-rng-pci".to_owned());
-        add("-netdev", self.network());
+        let (backend, options) = match &self.devices.interface {
+            Some(Interface { tap, mac, mtu }) => (
+                format!("tap,id=network,ifname={tap},script=no,downscript=no"),
+                format!(",mac={mac},host_mtu={mtu}"),
+            ),
+            None => (self.network(), String::new()),
+        };
+        add("-netdev", backend);
         add(
             "-device",
-            "virtio-net-pci,netdev=network,romfile=".to_owned(),
+            format!("virtio-net-pci,netdev=network,romfile={options}"),
         );
         for (number, disk) in spec.disks.iter().enumerate() {
             add("-blockdev", self.blockdev(number, &disk.name));
@@ -139,7 +163,29 @@ impl Machine<'_> {
         for device in ["virtio-serial-pci", &awake] {
             add("-device", device.to_owned());
         }
-        arguments
+        if self.devices.hardware.is_some() {
+            add(
+                "-chardev",
+                "socket,id=agent,path=agent,server=on,wait=off".to_owned(),
+            );
+            add(
+                "-device",
+                format!(
+                    "virtserialport,chardev=agent,name={}",
+                    blixard_guest::protocol::PORT
+                ),
+            );
+        }
+        if self.devices.cloud_init.is_some() {
+            add(
+                "-blockdev",
+                format!("driver=file,node-name=seed,filename={CLOUD_INIT},read-only=on"),
+            );
+            add(
+                "-device",
+                format!("virtio-blk-pci,drive=seed,serial={CLOUD_INIT}"),
+            );
+        }
     }
 
     fn network(&self) -> String {
@@ -164,6 +210,15 @@ impl Machine<'_> {
     }
 }
 
+pub(super) fn default_hardware(version: (u32, u32), accelerator: Accelerator) -> Hardware {
+    Hardware {
+        machine_type: machine(version),
+        cpu_model: accel_and_cpu(accelerator).1.to_owned(),
+        firmware: Firmware::Bios,
+        has_cloud_init_drive: false,
+    }
+}
+
 /// `QEMU emulator version 7.2.22 (Debian …)`
 pub(super) fn version(said: &str) -> Option<(u32, u32)> {
     let (_, version) = said.split_once("version ")?;
@@ -177,10 +232,11 @@ fn escaped(path: &Path) -> String {
 }
 
 /// Pins the machine type: `q35` changes with each QEMU version and then cannot load memory from older versions.
-fn machine(version: (u32, u32)) -> &'static str {
-    match version >= MACHINE_FROM {
-        true => "pc-q35-7.2",
-        false => "q35",
+fn machine(version: (u32, u32)) -> String {
+    match version.min(MACHINE_FROM) {
+        // The version is unknown.
+        (0, _) => "q35".to_owned(),
+        (major, minor) => format!("pc-q35-{major}.{minor}"),
     }
 }
 
@@ -213,6 +269,7 @@ mod tests {
         .expect("a machine");
         let machine = Machine {
             spec: &spec,
+            devices: &Devices::default(),
             beginning: StartMode::Boot,
             accelerator: Accelerator::Kvm,
             user: Some(7),

@@ -54,6 +54,16 @@ fn tail(path: &Path, bytes_max: u64) -> io::Result<Vec<u8>> {
     Ok(tail)
 }
 
+/// At most the last `bytes_max` bytes after `offset`, and the next offset. Starts over after a rotation.
+pub(super) fn since(log: &Path, offset: u64, bytes_max: u64) -> io::Result<(Vec<u8>, u64)> {
+    let (mut file, mut output) = (File::open(log)?, Vec::new());
+    let len = file.metadata()?.len();
+    let start = if offset > len { 0 } else { offset }.max(len.saturating_sub(bytes_max));
+    file.seek(SeekFrom::Start(start))?;
+    let read = file.take(bytes_max).read_to_end(&mut output)?;
+    Ok((output, start + read as u64))
+}
+
 #[cfg(test)]
 mod tests {
     use std::io::Write as _;

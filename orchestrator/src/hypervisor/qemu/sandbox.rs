@@ -13,7 +13,7 @@ use super::Accelerator;
 /// Start of an unassigned ID range, above systemd's ranges. This first ID is the group of all VMs, which may connect to
 /// the disk socket.
 pub(crate) const GROUP: u32 = 0x7000_0000;
-pub(super) const USERS: u32 = 0x0fff_0000;
+pub(crate) const USERS: u32 = 0x0fff_0000;
 
 const CGROUPS: &str = "/sys/fs/cgroup";
 const OURS: &str = "blixard";

@@ -1,0 +1,231 @@
+//! A VM's complete definition: its [`VmSpec`], plus its network and guest settings. Pure.
+//!
+//! Users write both in one table. Responses keep them apart, because released clients reject unknown fields in a spec.
+
+use std::collections::BTreeMap;
+use std::num::{NonZeroU16, NonZeroU32};
+
+use serde::{Deserialize, Serialize};
+
+use crate::model::{Name, VmSpec, WrittenVm};
+
+/// The settings are replicated to every node and kept in memory.
+const SETTINGS_BYTES_MAX: usize = 64 << 10;
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(try_from = "WrittenVm")]
+pub struct VmDefinition {
+    #[serde(flatten)]
+    pub spec: VmSpec,
+    #[serde(flatten)]
+    pub settings: Box<VmSettings>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct VmSettings {
+    /// By default the VM gets user-mode networking.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub network: Option<Name>,
+    /// The limit in each direction, in Mbit/s.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub bandwidth_mbit: Option<NonZeroU32>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub hostname: Option<Name>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub ssh_keys: Vec<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub user_data: Option<String>,
+    /// Replaces the entrypoint of an OCI image, or gives the `base` image one.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub command: Vec<String>,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub env: BTreeMap<String, String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub health: Option<HealthCheck>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub firmware: Option<Firmware>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub machine_type: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cpu_model: Option<String>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Firmware {
+    #[default]
+    Bios,
+    Uefi,
+}
+
+/// Connects to `port`, requests `path` on it, or runs `command`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+#[non_exhaustive]
+pub struct HealthCheck {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub port: Option<NonZeroU16>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub path: Option<String>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub command: Vec<String>,
+    pub interval_s: u32,
+    pub timeout_s: u32,
+    /// Consecutive failures after which a ready VM is unhealthy.
+    pub failures: u32,
+    /// Reboot the VM when it becomes unhealthy.
+    pub restart: bool,
+}
+
+impl Default for HealthCheck {
+    fn default() -> Self {
+        Self {
+            port: None,
+            path: None,
+            command: Vec::new(),
+            interval_s: 5,
+            timeout_s: 5,
+            failures: 3,
+            restart: false,
+        }
+    }
+}
+
+/// The result of a VM's health check.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Health {
+    /// The check has not passed since the VM started.
+    #[default]
+    Starting,
+    Ready,
+    Unhealthy,
+}
+
+/// The virtual hardware that a VM booted with. A migration or resume recreates exactly this.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Hardware {
+    pub machine_type: String,
+    pub cpu_model: String,
+    pub firmware: Firmware,
+    pub has_cloud_init_drive: bool,
+}
+
+impl From<VmSpec> for VmDefinition {
+    fn from(spec: VmSpec) -> Self {
+        Self {
+            spec,
+            settings: Box::default(),
+        }
+    }
+}
+
+impl VmSettings {
+    pub fn is_default(&self) -> bool {
+        *self == Self::default()
+    }
+
+    /// Whether a setting reaches the guest on the cloud-init drive.
+    pub fn configures_guest(&self) -> bool {
+        self.hostname.is_some()
+            || self.user_data.is_some()
+            || !(self.ssh_keys.is_empty() && self.command.is_empty() && self.env.is_empty())
+    }
+
+    pub(crate) fn check(&self) -> Result<(), Violation> {
+        require(
+            serde_json::to_vec(self).is_ok_and(|it| it.len() <= SETTINGS_BYTES_MAX),
+            "user_data, ssh_keys and env",
+            "must total at most 64 KiB",
+        )?;
+        require(
+            self.network.is_some() || self.bandwidth_mbit.is_none(),
+            "bandwidth_mbit",
+            "requires a network",
+        )?;
+
+        require(
+            self.env
+                .keys()
+                .all(|it| !it.is_empty() && !it.contains(['=', '\0'])),
+            "env",
+            "a name must not be empty or contain `=`",
+        )?;
+        require(
+            self.command
+                .iter()
+                .chain(self.env.values())
+                .all(|it| !it.contains('\0')),
+            "command and env",
+            "must not contain a NUL character",
+        )?;
+        let is_word = |text: &str| {
+            (1..64).contains(&text.len())
+                && text
+                    .chars()
+                    .all(|it| it.is_ascii_alphanumeric() || "._-".contains(it))
+        };
+        require(
+            self.machine_type
+                .as_deref()
+                .is_none_or(|it| is_word(it) && it.starts_with("pc-q35-")),
+            "machine_type",
+            "must be a versioned q35 type, such as pc-q35-7.2",
+        )?;
+        require(
+            self.cpu_model
+                .as_deref()
+                .is_none_or(|it| is_word(it) && it != "help"),
+            "cpu_model",
+            "must be a name from `qemu-system-x86_64 -cpu help`",
+        )?;
+        self.health.as_ref().map_or(Ok(()), HealthCheck::check)
+    }
+}
+
+impl HealthCheck {
+    fn check(&self) -> Result<(), Violation> {
+        require(
+            self.port.is_some() == self.command.is_empty(),
+            "health",
+            "set either `port` or `command`",
+        )?;
+        require(
+            self.path
+                .as_deref()
+                .is_none_or(|it| self.port.is_some() && crate::network::is_url_path(it)),
+            "health.path",
+            "needs a `port`, and must be a URL path such as /healthz",
+        )?;
+        require(
+            [self.interval_s, self.timeout_s, self.failures]
+                .iter()
+                .all(|it| (1..=3600).contains(it)),
+            "health",
+            "`interval_s`, `timeout_s` and `failures` must be 1 to 3600",
+        )
+    }
+}
+
+/// A field, and the requirement that it violates.
+pub(crate) type Violation = (&'static str, &'static str);
+
+pub(crate) fn require(
+    holds: bool,
+    field: &'static str,
+    must: &'static str,
+) -> Result<(), Violation> {
+    holds.then_some(()).ok_or((field, must))
+}
+
+/// Whether the text is one line of an `authorized_keys` file.
+pub fn is_public_key(text: &str) -> bool {
+    // Every key starts with the 32-bit length of its type name, which is `AAAA` in Base64.
+    !text.trim().contains(['\n', '\r'])
+        && text
+            .split_whitespace()
+            .skip(1)
+            .any(|it| it.starts_with("AAAA"))
+}

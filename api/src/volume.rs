@@ -1,0 +1,52 @@
+//! Volumes: disks that exist independently of any VM. A volume is created from a [`crate::model::DiskSpec`].
+
+use serde::{Deserialize, Serialize};
+
+use crate::model::Name;
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct VolumeStatus {
+    pub name: Name,
+    pub size_gb: f64,
+    /// The VM that it is attached to.
+    pub vm: Option<Name>,
+    /// That VM created it, and deleting the VM deletes it.
+    pub is_deleted_with_vm: bool,
+}
+
+/// Attaches, detaches or grows a volume. A guest sees the change at its next boot.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct VolumeUpdate {
+    pub attach_to: Option<Name>,
+    pub detach: bool,
+    pub size_gb: Option<f64>,
+    /// Reboot the VM if it is running.
+    pub restart: bool,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum SnapshotAction {
+    List,
+    Create(String),
+    Delete(String),
+    /// The volume's VM must be stopped or asleep.
+    Restore(String),
+}
+
+impl SnapshotAction {
+    pub fn check(&self) -> Result<(), &'static str> {
+        match self {
+            Self::Create(name) | Self::Delete(name) | Self::Restore(name)
+                if name.is_empty()
+                    || !name
+                        .chars()
+                        .all(|it| it.is_ascii_alphanumeric() || "._-".contains(it)) =>
+            {
+                Err("a snapshot name may contain only letters, digits, `.`, `_` and `-`")
+            }
+            _ => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,157 @@
+//! Reads the file of `blixard apply`. Paths in it are relative to its directory.
+
+use std::collections::BTreeSet;
+use std::io::Read;
+use std::path::Path;
+
+use blixard_api::definition::VmDefinition;
+use blixard_api::model::{DiskSpec, Name};
+use blixard_api::network::{IngressSpec, NetworkSpec, ServiceSpec};
+use blixard_api::requests::Resource;
+use serde::Deserialize;
+
+use crate::image::import;
+use crate::input;
+
+const FILE_BYTES_MAX: u64 = 16 << 20;
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+struct Tables {
+    image: Vec<import::Arguments>,
+    network: Vec<NetworkSpec>,
+    volume: Vec<DiskSpec>,
+    service: Vec<ServiceSpec>,
+    ingress: Vec<IngressSpec>,
+    vm: Vec<VmDefinition>,
+}
+
+#[derive(Debug)]
+pub(super) enum Item {
+    /// With a digest of its table, so that it is imported again only when the table changes.
+    Image(Box<import::Arguments>, Option<Name>),
+    Network(NetworkSpec),
+    Volume(DiskSpec),
+    Service(ServiceSpec),
+    Ingress(IngressSpec),
+    Vm(Box<VmDefinition>),
+}
+
+impl Item {
+    pub(super) fn kind_and_name(&self) -> (&'static str, &Name) {
+        match self {
+            Self::Image(it, _) => ("image", &it.name),
+            Self::Network(it) => ("network", &it.name),
+            Self::Volume(it) => ("volume", &it.name),
+            Self::Service(it) => ("service", &it.name),
+            Self::Ingress(it) => ("ingress", &it.name),
+            Self::Vm(it) => ("VM", &it.spec.name),
+        }
+    }
+
+    pub(super) fn resource(&self) -> Resource {
+        match self {
+            Self::Image(it, _) => Resource::Image(it.name.clone()),
+            Self::Network(it) => Resource::Network(it.clone()),
+            Self::Volume(it) => Resource::Volume(it.clone()),
+            Self::Service(it) => Resource::Service(it.clone()),
+            Self::Ingress(it) => Resource::Ingress(it.clone()),
+            Self::Vm(it) => Resource::Vm(it.clone()),
+        }
+    }
+}
+
+/// Returns the resources in an order in which each follows those that it needs.
+pub(super) fn load(file: &Path) -> Result<Vec<Item>, String> {
+    let tables: Tables = toml::from_str(&read(file)?).map_err(|error| error.to_string())?;
+    let (directory, mut items) = (file.parent().unwrap_or(file), Vec::new());
+    for mut image in tables.image {
+        let origin = blake3::hash(
+            toml::to_string(&image)
+                .map_err(|error| error.to_string())?
+                .as_bytes(),
+        )
+        .to_hex()[..32]
+            .parse()
+            .ok();
+        image.resolve(directory)?;
+        items.push(Item::Image(Box::new(image), origin));
+    }
+    items.extend(tables.network.into_iter().map(Item::Network));
+    items.extend(tables.volume.iter().cloned().map(Item::Volume));
+    items.extend(tables.service.into_iter().map(Item::Service));
+    for mut ingress in tables.ingress {
+        for pem in ingress
+            .tls
+            .iter_mut()
+            .flat_map(|it| [&mut it.certificate, &mut it.key])
+        {
+            inline(directory, pem)?;
+        }
+        ingress.normalize();
+        items.push(Item::Ingress(ingress));
+    }
+    for mut vm in tables.vm {
+        complete(&mut vm, directory, &tables.volume)?;
+        items.push(Item::Vm(Box::new(vm)));
+    }
+    let mut seen = BTreeSet::new();
+    match items
+        .iter()
+        .map(Item::kind_and_name)
+        .find(|it| !seen.insert(*it))
+    {
+        Some((kind, name)) => Err(format!(
+            "{kind} `{name}` is defined twice; remove or rename one definition"
+        )),
+        None => Ok(items),
+    }
+}
+
+fn read(file: &Path) -> Result<String, String> {
+    let source: Box<dyn Read> = match file == Path::new("-") {
+        true => Box::new(std::io::stdin()),
+        false => Box::new(std::fs::File::open(file).map_err(|error| error.to_string())?),
+    };
+    let text = std::io::read_to_string(source.take(FILE_BYTES_MAX + 1))
+        .map_err(|error| format!("{error}; the file must be UTF-8 text"))?;
+    match text.len() as u64 > FILE_BYTES_MAX {
+        true => Err("the file is larger than 16 MiB; split it".to_owned()),
+        false => Ok(text),
+    }
+}
+
+/// Reads the files that a VM names, and gives each declared volume its declared size.
+fn complete(vm: &mut VmDefinition, directory: &Path, volumes: &[DiskSpec]) -> Result<(), String> {
+    for path in [&mut vm.spec.kernel, &mut vm.spec.initrd]
+        .into_iter()
+        .flatten()
+    {
+        *path = input::resolve(directory, path)?;
+    }
+    for disk in &mut vm.spec.disks {
+        disk.size_gb = volumes
+            .iter()
+            .find(|it| it.name == disk.name)
+            .map_or(disk.size_gb, |it| it.size_gb);
+    }
+    let keys: Result<Vec<_>, _> = vm
+        .settings
+        .ssh_keys
+        .iter()
+        .map(|it| input::ssh_keys(directory, it))
+        .collect();
+    vm.settings.ssh_keys = keys?.concat();
+    vm.settings
+        .user_data
+        .iter_mut()
+        .try_for_each(|it| inline(directory, it))
+}
+
+/// Replaces a file name by the file's content. Text with several lines is already content.
+fn inline(directory: &Path, text: &mut String) -> Result<(), String> {
+    if !text.is_empty() && !text.contains('\n') && !text.starts_with(['#', '-']) {
+        *text = input::read_text(&input::resolve(directory, text.as_ref())?)?;
+    }
+    Ok(())
+}

@@ -1,0 +1,205 @@
+//! `blixard vm exec`, and the connection to a guest that it shares with `cp` and `ssh`.
+
+mod copy;
+mod ssh;
+
+use std::io::{self, IsTerminal as _, Read, Write};
+use std::time::Duration;
+
+use blixard_api::client::{ClientError, Stream};
+use blixard_api::guest;
+use blixard_api::model::Name;
+use blixard_guest::protocol::{Message, Process, Request, TerminalSize};
+use clap::Args;
+use hyper::StatusCode;
+use tokio::io::{AsyncWrite, BufReader};
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::time::Instant;
+
+use crate::console::{self, Raw};
+use crate::wait::Progress;
+use crate::{Context, Ended, Failure, LOOK_EVERY, input, output};
+pub(crate) use copy::Copy;
+pub(crate) use ssh::{Connect, Ssh};
+
+/// For each of stdout and stderr.
+const JSON_OUTPUT_BYTES_MAX: usize = 64 << 20;
+/// The exit code of a process that SIGPIPE has ended.
+const EXIT_BROKEN_PIPE: u8 = 141;
+
+#[derive(Clone, Copy, Debug, Args)]
+struct BootWait {
+    /// How long to wait for the VM to wake or boot
+    #[arg(long, value_name = "DURATION", default_value_t = 120, value_parser = input::seconds)]
+    timeout: u64,
+}
+
+#[derive(Debug, Args)]
+#[command(
+    after_help = "The exit code is that of the command.\n\nExample:\n  blixard vm exec web -- ping -c1 db"
+)]
+pub(crate) struct Exec {
+    name: Name,
+    /// The command and its arguments
+    #[arg(trailing_var_arg = true, default_value = "sh")]
+    command: Vec<String>,
+    /// Allocate a terminal [default: if standard input and output are terminals]
+    #[arg(short, long)]
+    tty: bool,
+    /// Do not allocate a terminal
+    #[arg(short = 'T', long, conflicts_with = "tty")]
+    no_tty: bool,
+    /// Do not read standard input
+    #[arg(short, long)]
+    no_stdin: bool,
+    /// Read standard input, which is the default
+    #[arg(short = 'i', long, alias = "interactive", overrides_with = "no_stdin")]
+    stdin: bool,
+    /// Set an environment variable. Repeatable
+    #[arg(short, long, value_name = "KEY=VALUE", value_parser = input::label)]
+    env: Vec<(String, String)>,
+    /// A name, UID or UID:GID [default: the user of the OCI image, or root]
+    #[arg(short, long)]
+    user: Option<String>,
+    /// The working directory
+    #[arg(short, long, alias = "cwd", value_name = "DIR")]
+    workdir: Option<String>,
+    #[command(flatten)]
+    wait: BootWait,
+}
+
+impl Exec {
+    pub(crate) async fn run(self, context: &Context) -> Ended {
+        let stream = self.wait.open(context, &self.name, "agent").await?;
+        let is_typed = io::stdin().is_terminal() && !self.no_stdin && !context.json;
+        let terminal = (self.tty || is_typed && io::stdout().is_terminal() && !self.no_tty)
+            .then(terminal_size);
+        let term = std::env::var_os("TERM")
+            .and_then(|it| it.into_string().ok())
+            .filter(|_| terminal.is_some());
+        let env = term
+            .map(|it| ("TERM".to_owned(), it))
+            .into_iter()
+            .chain(self.env)
+            .collect();
+        let request = Request::Exec {
+            process: Process {
+                command: self.command,
+                env,
+                directory: self.workdir,
+                user: self.user,
+            },
+            terminal,
+        };
+        let stdin = io::stdin().take(if self.no_stdin { 0 } else { u64::MAX });
+        let _raw = (is_typed && terminal.is_some()).then(Raw::set);
+        let code = match context.json {
+            true => capture(stream, request, stdin).await,
+            false => session(stream, request, stdin, io::stdout(), io::stderr()).await,
+        };
+        match code {
+            Ok(code) => Failure::unless_zero(code),
+            Err(_) if !output::has_reader() => Failure::unless_zero(EXIT_BROKEN_PIPE),
+            Err(error) => Err(Failure::refused(format!("VM `{}`: {error}", self.name))),
+        }
+    }
+}
+
+impl BootWait {
+    /// Retries while the node reports that the guest is not up yet.
+    async fn open(self, context: &Context, name: &Name, route: &str) -> Result<Stream, Failure> {
+        let (started, mut progress) = (Instant::now(), None);
+        loop {
+            match context.node.open(&format!("/v1/vms/{name}/{route}")).await {
+                Err(ClientError::Refused {
+                    status: StatusCode::TOO_EARLY,
+                    message,
+                }) => {
+                    if started.elapsed() >= Duration::from_secs(self.timeout) {
+                        return Err(Failure::refused(format!(
+                            "timed out after {} s waiting for VM `{name}`: {message}. See `blixard vm logs {name}`, or use `blixard vm console {name}`",
+                            self.timeout
+                        )));
+                    }
+                    progress
+                        .get_or_insert_with(Progress::new)
+                        .update(name, format!("waiting: {message}"));
+                    tokio::time::sleep(LOOK_EVERY).await;
+                }
+                opened => return Ok(Box::new(opened?)),
+            }
+        }
+    }
+}
+
+async fn capture(
+    stream: Stream,
+    request: Request,
+    stdin: impl Read + Send + 'static,
+) -> io::Result<u8> {
+    let [mut stdout, mut stderr] =
+        [(); 2].map(|()| io::Cursor::new(vec![0; JSON_OUTPUT_BYTES_MAX].into_boxed_slice()));
+    let code = session(stream, request, stdin, &mut stdout, &mut stderr)
+        .await
+        .map_err(|error| match error.kind() {
+            io::ErrorKind::WriteZero => io::Error::other("the output exceeds 64 MiB; omit --json"),
+            _ => error,
+        })?;
+    let [stdout, stderr] = [&stdout, &stderr]
+        .map(|it| String::from_utf8_lossy(&it.get_ref()[..it.position().try_into().unwrap_or(0)]));
+    output::json(&serde_json::json!({"exit_code": code, "stdout": stdout, "stderr": stderr}));
+    Ok(code)
+}
+
+/// Runs one request of the agent, and returns its exit code.
+async fn session(
+    stream: Stream,
+    request: Request,
+    input: impl Read + Send + 'static,
+    mut stdout: impl Write,
+    mut stderr: impl Write,
+) -> io::Result<u8> {
+    let (reader, mut writer) = tokio::io::split(stream);
+    guest::write(&mut writer, Message::Open(request)).await?;
+    let receive = async {
+        let mut reader = BufReader::new(reader);
+        while let Ok(frame) = guest::read(&mut reader).await {
+            match frame.message {
+                Message::Data(data) => stdout.write_all(&data).and(stdout.flush())?,
+                Message::Stderr(data) => stderr.write_all(&data)?,
+                Message::Exit(code) => return Ok(code),
+                Message::Failed(why) => return Err(io::Error::other(why)),
+                _ => {}
+            }
+        }
+        Err(io::Error::other("lost the connection to its node"))
+    };
+    tokio::select! {
+        biased;
+        code = receive => code,
+        Err(error) = send_input(input, writer) => Err(error),
+    }
+}
+
+async fn send_input(
+    input: impl Read + Send + 'static,
+    mut writer: impl AsyncWrite + Unpin,
+) -> io::Result<()> {
+    let (mut chunks, mut resizes) = (console::chunks(input), signal(SignalKind::window_change())?);
+    loop {
+        let message = tokio::select! {
+            chunk = chunks.recv() => chunk.map(Message::Data),
+            _ = resizes.recv() => Some(Message::Resize(terminal_size())),
+        };
+        match message {
+            Some(message) => guest::write(&mut writer, message).await?,
+            None => return guest::write(&mut writer, Message::Eof).await,
+        }
+    }
+}
+
+fn terminal_size() -> TerminalSize {
+    let (rows, columns) =
+        rustix::termios::tcgetwinsize(io::stdout()).map_or((24, 80), |it| (it.ws_row, it.ws_col));
+    TerminalSize { rows, columns }
+}

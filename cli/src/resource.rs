@@ -1,0 +1,153 @@
+//! The create, list and delete commands that networks, services, ingresses and volumes share.
+
+use blixard_api::model::Name;
+use blixard_api::resources::Done;
+use hyper::Method;
+use serde_json::{Value, json};
+
+use crate::output::{self, Table};
+use crate::{Context, Ended, Failure};
+
+#[derive(Debug)]
+pub(crate) struct Kind {
+    pub(crate) name: &'static str,
+    pub(crate) path: &'static str,
+    /// Each column's heading, JSON field and format.
+    columns: &'static [(&'static str, &'static str, Format)],
+}
+
+type Format = fn(&Value) -> String;
+
+pub(crate) static NETWORK: Kind = Kind {
+    name: "network",
+    path: "/v1/networks",
+    columns: &[
+        ("NETWORK", "name", text),
+        ("SUBNET", "subnet", text),
+        ("MTU", "mtu", text),
+        ("INTERNAL", "internal", flag),
+        ("VMS", "vms", count),
+    ],
+};
+pub(crate) static SERVICE: Kind = Kind {
+    name: "service",
+    path: "/v1/services",
+    columns: &[
+        ("SERVICE", "name", text),
+        ("SELECTOR", "selector", text),
+        ("PORT", "port", text),
+        ("LISTEN", "listen", text),
+        ("VMS", "vms", count),
+        ("READY", "ready", count),
+    ],
+};
+pub(crate) static INGRESS: Kind = Kind {
+    name: "ingress",
+    path: "/v1/ingresses",
+    columns: &[
+        ("INGRESS", "name", text),
+        ("LISTEN", "listen", text),
+        ("TLS", "tls", flag),
+        ("HOST", "host", text),
+        ("PATH", "path", text),
+        ("SERVICE", "service", text),
+    ],
+};
+pub(crate) static VOLUME: Kind = Kind {
+    name: "volume",
+    path: "/v1/volumes",
+    columns: &[
+        ("VOLUME", "name", text),
+        ("SIZE", "size_gb", size),
+        ("VM", "vm", text),
+        ("DELETED WITH VM", "is_deleted_with_vm", flag),
+    ],
+};
+
+impl Kind {
+    pub(crate) async fn create(&self, context: &Context, name: &Name, spec: Value) -> Ended {
+        context
+            .change::<Done>(Method::POST, self.path, spec)
+            .await?;
+        self.report(context, name, "created").await
+    }
+
+    pub(crate) async fn delete(&self, context: &Context, name: &Name) -> Ended {
+        context
+            .change::<Done>(Method::DELETE, &format!("{}/{name}", self.path), json!({}))
+            .await?;
+        self.report(context, name, "deleted").await
+    }
+
+    pub(crate) async fn find(
+        &self,
+        context: &Context,
+        name: &Name,
+    ) -> Result<Option<Value>, Failure> {
+        let all: Vec<Value> = context.ask(Method::GET, self.path, None).await?;
+        Ok(all.into_iter().find(|it| it["name"] == name.as_str()))
+    }
+
+    pub(crate) async fn report(&self, context: &Context, name: &Name, outcome: &str) -> Ended {
+        match context.json {
+            true => output::json(&self.find(context, name).await?),
+            false => output::line(&format!("{} {name}: {outcome}", self.name)),
+        }
+        Ok(())
+    }
+
+    pub(crate) async fn list(&self, context: &Context) -> Ended {
+        let all: Vec<Value> = context.ask(Method::GET, self.path, None).await?;
+        let mut table = Table::new(&self.columns.iter().map(|it| it.0).collect::<Vec<_>>());
+        for item in &all {
+            table.row(
+                self.columns
+                    .iter()
+                    .map(|(_, field, format)| format(&item[field])),
+            );
+        }
+        match context.json {
+            true => output::json(&all),
+            false => table.print(),
+        }
+        Ok(())
+    }
+}
+
+fn text(value: &Value) -> String {
+    match value {
+        Value::Null => "-".to_owned(),
+        Value::String(text) => text.clone(),
+        Value::Object(pairs) => pairs
+            .iter()
+            .map(|(key, value)| format!("{key}={}", text(value)))
+            .collect::<Vec<_>>()
+            .join(","),
+        other => other.to_string(),
+    }
+}
+
+fn flag(value: &Value) -> String {
+    if matches!(value, Value::Null | Value::Bool(false)) {
+        "no"
+    } else {
+        "yes"
+    }
+    .to_owned()
+}
+
+fn count(value: &Value) -> String {
+    value
+        .as_array()
+        .map(Vec::len)
+        .or(value.as_object().map(|it| it.len()))
+        .unwrap_or(0)
+        .to_string()
+}
+
+fn size(gib: &Value) -> String {
+    match gib.as_f64().unwrap_or_default() {
+        gib @ ..1.0 => format!("{:.0} MiB", gib * 1024.0),
+        gib => format!("{gib:.1} GiB"),
+    }
+}

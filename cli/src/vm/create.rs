@@ -1,0 +1,157 @@
+//! `blixard vm create`.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use blixard_api::definition::VmDefinition;
+use blixard_api::model::Name;
+use blixard_api::resources::{Done, Wanted};
+use clap::Args;
+use hyper::Method;
+use serde_json::{Value, json};
+
+use super::{print_plan, warn_of_reused_disks};
+use crate::image::base;
+use crate::wait::{self, Goal, Wait};
+use crate::{Context, Ended, Failure, input};
+
+#[derive(Debug, Args)]
+pub(crate) struct Create {
+    name: Name,
+    /// Boot a fork of this image; `base` is built in. The disk gets the VM's name; enlarge it with `--disk NAME:SIZE`
+    #[arg(long, value_name = "IMAGE[:VERSION]")]
+    image: Option<blixard_api::image::ImageRef>,
+    /// Number of vCPUs
+    #[arg(long, alias = "cpu", value_name = "COUNT", default_value_t = 1)]
+    cpus: u32,
+    /// Memory, such as 512M or 2G; a bare number is MiB
+    #[arg(long, visible_alias = "memory-mb", value_name = "SIZE", default_value_t = 512, value_parser = input::memory_mb)]
+    memory: u64,
+    /// Kernel to boot, at the same path on every node [default: boot the first disk]
+    #[arg(long, value_name = "FILE", value_parser = input::file)]
+    kernel: Option<PathBuf>,
+    /// Initial RAM disk for the kernel
+    #[arg(long, value_name = "FILE", requires = "kernel", value_parser = input::file)]
+    initrd: Option<PathBuf>,
+    /// Kernel command line
+    #[arg(long, value_name = "TEXT", default_value = "console=ttyS0")]
+    command_line: String,
+    /// Add a disk. A bare SIZE is GiB. FROM is an export, EXPORT@SNAPSHOT or image:IMAGE to fork. Repeatable
+    #[arg(long = "disk", value_name = "NAME[:SIZE][=FROM]", value_parser = input::disk)]
+    disks: Vec<Value>,
+    /// Forward a TCP port of every node to the guest. Repeatable
+    #[arg(short, long = "port", value_name = "LISTEN:TO", value_parser = input::port)]
+    ports: Vec<Value>,
+    /// Add a label. Repeatable
+    #[arg(short, long = "label", value_name = "KEY=VALUE", value_parser = input::label)]
+    labels: Vec<(String, String)>,
+    /// Suspend the VM after this long without connections, CPU load or writes
+    #[arg(long, value_name = "DURATION", value_parser = input::seconds)]
+    idle_after: Option<u64>,
+    /// Join a named network [default: user-mode networking]
+    #[arg(long)]
+    network: Option<Name>,
+    /// Limit the traffic on that network in each direction, such as 100Mbit
+    #[arg(long, value_name = "RATE", requires = "network", value_parser = input::bandwidth_mbit)]
+    bandwidth: Option<std::num::NonZeroU32>,
+    /// Authorize a public key through cloud-init. Repeatable
+    #[arg(long = "ssh-key", value_name = "FILE")]
+    ssh_keys: Vec<String>,
+    /// User data for cloud-init, or a script for the `base` image
+    #[arg(long, value_name = "FILE", value_parser = input::text_file)]
+    user_data: Option<String>,
+    /// The guest's host name [default: the VM's name]
+    #[arg(long)]
+    hostname: Option<Name>,
+    /// Set an environment variable of the entrypoint. Repeatable
+    #[arg(short, long, value_name = "KEY=VALUE", value_parser = input::label)]
+    env: Vec<(String, String)>,
+    /// Check the VM's health with a TCP connection or an HTTP request
+    #[arg(long, value_name = "PORT[/PATH]", value_parser = input::health_check)]
+    health: Option<Value>,
+    /// Check the VM's health with a shell command in the guest
+    #[arg(long, value_name = "COMMAND", conflicts_with = "health")]
+    health_cmd: Option<String>,
+    /// bios or uefi [default: that of the image]
+    #[arg(long, value_parser = input::firmware)]
+    firmware: Option<blixard_api::definition::Firmware>,
+    /// A QEMU CPU model that all nodes support [default: the host's CPU]
+    #[arg(long, value_name = "MODEL")]
+    cpu_model: Option<String>,
+    /// Replace the entrypoint of an OCI image, or give the `base` image one
+    #[arg(last = true)]
+    command: Vec<String>,
+    /// Check the VM and show where it would run, without creating it
+    #[arg(long)]
+    dry_run: bool,
+    #[command(flatten)]
+    wait: Wait,
+}
+
+impl Create {
+    pub(super) async fn run(&self, context: &Context) -> Ended {
+        let mut vm = Box::new(self.definition()?);
+        for disk in &mut vm.spec.disks {
+            match disk.image() {
+                Some(image) if !self.dry_run => base::import_if_needed(context, &image).await?,
+                // No node has it cached, so an empty disk gets the same plan.
+                Some(image) if base::is_needed(context, &image).await? => disk.from = None,
+                _ => {}
+            }
+        }
+        if self.dry_run {
+            print_plan(
+                context,
+                &context
+                    .node
+                    .ask(Method::POST, "/v1/plan", Some(&json!(vm)))
+                    .await?,
+            );
+            return Ok(());
+        }
+        context
+            .change::<Done>(Method::POST, "/v1/vms", json!(vm))
+            .await?;
+        wait::report(context, &self.name, Goal::State(Wanted::Running), self.wait).await?;
+        if !self.wait.no_wait {
+            warn_of_reused_disks(context, &self.name).await;
+        }
+        Ok(())
+    }
+
+    fn definition(&self) -> Result<VmDefinition, Failure> {
+        let keys: Result<Vec<_>, _> = self
+            .ssh_keys
+            .iter()
+            .map(|it| input::ssh_keys(Path::new("."), it))
+            .collect();
+        let health_command = self
+            .health_cmd
+            .as_ref()
+            .map(|it| json!({"command": ["sh", "-c", it]}));
+        let table = json!({
+            "name": self.name,
+            "image": self.image.as_ref().map(ToString::to_string),
+            "cpus": self.cpus,
+            "memory_mb": self.memory,
+            "kernel": self.kernel,
+            "initrd": self.initrd,
+            "command_line": self.command_line,
+            "disks": self.disks,
+            "ports": self.ports,
+            "idle": self.idle_after.map(|it| json!({"after_s": it})),
+            "labels": BTreeMap::from_iter(self.labels.clone()),
+            "network": self.network,
+            "bandwidth_mbit": self.bandwidth,
+            "ssh_keys": keys.map_err(Failure::unusable)?.concat(),
+            "user_data": self.user_data,
+            "hostname": self.hostname,
+            "env": BTreeMap::from_iter(self.env.clone()),
+            "health": self.health.clone().or(health_command),
+            "firmware": self.firmware,
+            "cpu_model": self.cpu_model,
+            "command": self.command,
+        });
+        serde_json::from_value(table).map_err(|error| Failure::refused(error.to_string()))
+    }
+}

@@ -1,0 +1,250 @@
+//! `blixard volume`: disks that exist independently of a VM.
+
+use std::io::IsTerminal as _;
+
+use blixard_api::model::Name;
+use blixard_api::resources::{Done, Snapshot};
+use blixard_api::volume::{SnapshotAction, VolumeUpdate};
+use clap::{Args, Subcommand};
+use hyper::Method;
+use serde_json::json;
+
+use crate::output::{self, Table};
+use crate::resource::VOLUME;
+use crate::wait::{self, Goal, Wait};
+use crate::{Context, Ended, Failure, input, vm};
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Command {
+    /// Create an empty volume or a copy-on-write fork
+    #[command(after_help = "Example:\n  blixard volume create data --size 20G")]
+    Create {
+        name: Name,
+        /// Size, such as 500M or 20G; a bare number is GiB
+        #[arg(long, default_value = "1G", value_parser = input::size_gb)]
+        size: f64,
+        /// Fork VOLUME, VOLUME@SNAPSHOT or image:IMAGE
+        #[arg(long, value_name = "SOURCE")]
+        from: Option<String>,
+    },
+    /// List volumes, including the disks of VMs
+    #[command(visible_alias = "ls", after_help = "Example:\n  blixard volume list")]
+    List,
+    /// Add a volume to a VM as its last disk
+    #[command(after_help = "Example:\n  blixard volume attach data db --restart")]
+    Attach {
+        #[command(flatten)]
+        change: Change,
+        vm: Name,
+    },
+    /// Remove a volume from its VM, keeping its data
+    #[command(after_help = "Example:\n  blixard volume detach data")]
+    Detach(Change),
+    /// Enlarge a volume
+    #[command(
+        visible_alias = "resize",
+        after_help = "Example:\n  blixard volume grow data 50G --restart"
+    )]
+    Grow {
+        #[command(flatten)]
+        change: Change,
+        #[arg(value_parser = input::size_gb)]
+        size: f64,
+    },
+    /// Create, list and delete a volume's snapshots
+    #[command(
+        subcommand,
+        after_help = "Example:\n  blixard volume snapshot create data v1"
+    )]
+    Snapshot(SnapshotCommand),
+    /// Roll a volume back while its VM is stopped; its current content becomes another snapshot
+    #[command(after_help = "Example:\n  blixard volume restore data v1")]
+    Restore { name: Name, snapshot: String },
+    /// Permanently delete a detached volume and its snapshots
+    #[command(
+        visible_alias = "rm",
+        after_help = "Example:\n  blixard volume delete data"
+    )]
+    Delete(Delete),
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum SnapshotCommand {
+    /// Snapshot a volume; its VM can keep running
+    #[command(after_help = "Example:\n  blixard volume snapshot create data v1")]
+    Create { name: Name, snapshot: String },
+    /// List a volume's snapshots, oldest first
+    #[command(
+        visible_alias = "ls",
+        after_help = "Example:\n  blixard volume snapshot list data"
+    )]
+    List { name: Name },
+    /// Delete a snapshot
+    #[command(
+        visible_alias = "rm",
+        after_help = "Example:\n  blixard volume snapshot delete data v1"
+    )]
+    Delete { name: Name, snapshot: String },
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Change {
+    name: Name,
+    /// Reboot the VM if it is running or suspended
+    #[arg(long)]
+    restart: bool,
+    #[command(flatten)]
+    wait: Wait,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Delete {
+    name: Name,
+    /// Do not ask for confirmation on a terminal
+    #[arg(short, long)]
+    yes: bool,
+}
+
+impl Command {
+    pub(crate) async fn run(self, context: &Context) -> Ended {
+        let none = VolumeUpdate::default();
+        let (change, request, outcome) = match self {
+            Self::Create { name, size, from } => {
+                return VOLUME
+                    .create(
+                        context,
+                        &name,
+                        json!({"name": name, "size_gb": size, "from": from}),
+                    )
+                    .await;
+            }
+            Self::List => return VOLUME.list(context).await,
+            Self::Delete(arguments) => return arguments.run(context).await,
+            Self::Restore { name, snapshot } => {
+                return snapshots(context, &name, SnapshotAction::Restore(snapshot)).await;
+            }
+            Self::Snapshot(SnapshotCommand::Create { name, snapshot }) => {
+                return snapshots(context, &name, SnapshotAction::Create(snapshot)).await;
+            }
+            Self::Snapshot(SnapshotCommand::Delete { name, snapshot }) => {
+                return snapshots(context, &name, SnapshotAction::Delete(snapshot)).await;
+            }
+            Self::Snapshot(SnapshotCommand::List { name }) => {
+                return snapshots(context, &name, SnapshotAction::List).await;
+            }
+            Self::Attach { change, vm } => (
+                change,
+                VolumeUpdate {
+                    attach_to: Some(vm),
+                    ..none
+                },
+                "attached",
+            ),
+            Self::Detach(change) => (
+                change,
+                VolumeUpdate {
+                    detach: true,
+                    ..none
+                },
+                "detached",
+            ),
+            Self::Grow { change, size } => (
+                change,
+                VolumeUpdate {
+                    size_gb: Some(size),
+                    ..none
+                },
+                "resized",
+            ),
+        };
+        update(
+            context,
+            &change.name,
+            VolumeUpdate {
+                restart: change.restart,
+                ..request
+            },
+            change.wait,
+        )
+        .await?;
+        VOLUME.report(context, &change.name, outcome).await
+    }
+}
+
+impl Delete {
+    pub(crate) async fn run(self, context: &Context) -> Ended {
+        let asks = !self.yes && std::io::stdin().is_terminal() && std::io::stderr().is_terminal();
+        if asks
+            && !output::confirm(&format!(
+                "Permanently delete volume `{}` and its snapshots?",
+                self.name
+            ))
+        {
+            return Err(Failure::refused("cancelled; nothing was deleted"));
+        }
+        VOLUME.delete(context, &self.name).await
+    }
+}
+
+/// Also waits for the reboot that the update may cause.
+async fn update(context: &Context, name: &Name, request: VolumeUpdate, wait: Wait) -> Ended {
+    let attached_to = VOLUME
+        .find(context, name)
+        .await?
+        .and_then(|it| it["vm"].as_str()?.parse().ok());
+    let before = match request
+        .attach_to
+        .clone()
+        .or(attached_to)
+        .filter(|_| request.restart)
+    {
+        Some(vm) => Some(Box::new(vm::resume_for_reboot(context, &vm, wait).await?)),
+        None => None,
+    };
+    context
+        .change::<Done>(
+            Method::PATCH,
+            &format!("{}/{name}", VOLUME.path),
+            json!(request),
+        )
+        .await?;
+    if let Some(before) = before.filter(|it| it.node.is_some() && !wait.no_wait) {
+        let now = vm::look(context, &before.name, None).await?;
+        if (now.wanted, now.generation) != (before.wanted, before.generation) {
+            wait::until(
+                context,
+                &before.name,
+                Goal::Restarted(before.generation),
+                wait,
+            )
+            .await?;
+        }
+    }
+    Ok(())
+}
+
+async fn snapshots(context: &Context, name: &Name, action: SnapshotAction) -> Ended {
+    let all: Vec<Snapshot> = context
+        .node
+        .ask(
+            Method::POST,
+            &format!("{}/{name}/snapshots", VOLUME.path),
+            Some(&json!(action)),
+        )
+        .await?;
+    match action {
+        _ if context.json => output::json(&all),
+        SnapshotAction::Create(snapshot) => output::line(&format!("{name}@{snapshot}: created")),
+        SnapshotAction::Delete(snapshot) => output::line(&format!("{name}@{snapshot}: deleted")),
+        SnapshotAction::Restore(snapshot) => output::line(&format!(
+            "{name}@{snapshot}: restored; `blixard volume snapshot list {name}` shows the snapshot of the previous content"
+        )),
+        SnapshotAction::List => {
+            let mut table = Table::new(&["SNAPSHOT", "TAKEN AT"]);
+            all.into_iter()
+                .for_each(|it| table.row([it.name, it.taken_at]));
+            table.print();
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,136 @@
+//! Runs a command for the host, on pipes or on a pseudo-terminal.
+
+use std::fs::File;
+use std::io::{self, Read as _, Write as _};
+use std::os::fd::OwnedFd;
+use std::os::unix::process::ExitStatusExt as _;
+use std::process::{Child, Command, ExitStatus};
+use std::thread;
+
+use blixard_guest::protocol::{DATA_BYTES_MAX, Message, Process, TerminalSize};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::process::{Pid, Signal, kill_process_group};
+use rustix::pty::{OpenptFlags, ioctl_tiocgptpeer, openpt, unlockpt};
+
+use crate::session::{Input, Output, Session};
+use crate::{kernel, process};
+
+const EXIT_CHECK_INTERVAL: Timespec = Timespec {
+    tv_sec: 0,
+    tv_nsec: 200_000_000,
+};
+/// Reads after the command has exited. They empty its pipes, which a background process may keep filling.
+const FINAL_READS_MAX: usize = 64;
+const CTRL_D: u8 = 4;
+
+/// Kills the command's process group if the host disconnects first.
+pub(crate) fn run(
+    process: Process,
+    terminal: Option<TerminalSize>,
+    mut input: Input,
+    session: &Session,
+) -> io::Result<u8> {
+    let mut command = process::command(process)?;
+    let (mut stdin, outputs) = match terminal {
+        Some(size) => attach_terminal(&mut command, size, session)?,
+        None => attach_pipes(&mut command, session)?,
+    };
+    kernel::start_in_new_session(&mut command);
+    session.send(Message::Opened)?;
+    let mut child = match command.spawn() {
+        Ok(child) => child,
+        Err(error) => {
+            writeln!(
+                session.writer(Message::Stderr),
+                "{}: {error}",
+                command.get_program().display()
+            )?;
+            // The exit codes of a shell.
+            return Ok(if error.kind() == io::ErrorKind::NotFound {
+                127
+            } else {
+                126
+            });
+        }
+    };
+    // Closes this process's copies of the child's descriptors.
+    drop(command);
+    let pid = Pid::from_child(&child);
+    session.on_close(move || kill_process_group(pid, Signal::KILL).unwrap_or_default());
+    thread::Builder::new().spawn(move || {
+        io::copy(&mut input, &mut stdin)?;
+        stdin.write_all(terminal.map(|_| CTRL_D).as_slice())
+    })?;
+    let relayed = relay(outputs, &mut child);
+    let status = child.wait()?;
+    session.on_close(|| ());
+    relayed.map(|()| exit_code(status))
+}
+
+fn attach_terminal(
+    command: &mut Command,
+    size: TerminalSize,
+    session: &Session,
+) -> io::Result<(File, Vec<(File, Output)>)> {
+    let flags = OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC;
+    let ours = File::from(openpt(flags)?);
+    unlockpt(&ours)?;
+    kernel::resize(&ours, size)?;
+    let theirs = ioctl_tiocgptpeer(&ours, flags)?;
+    command
+        .stdin(theirs.try_clone()?)
+        .stdout(theirs.try_clone()?)
+        .stderr(theirs);
+    session.set_terminal(ours.try_clone()?);
+    Ok((
+        ours.try_clone()?,
+        vec![(ours, session.writer(Message::Data))],
+    ))
+}
+
+fn attach_pipes(
+    command: &mut Command,
+    session: &Session,
+) -> io::Result<(File, Vec<(File, Output)>)> {
+    let (stdin, stdout, stderr) = (io::pipe()?, io::pipe()?, io::pipe()?);
+    command.stdin(stdin.0).stdout(stdout.1).stderr(stderr.1);
+    let output = |pipe, kind| (OwnedFd::from(pipe).into(), session.writer(kind));
+    Ok((
+        OwnedFd::from(stdin.1).into(),
+        vec![
+            output(stdout.0, Message::Data),
+            output(stderr.0, Message::Stderr),
+        ],
+    ))
+}
+
+/// Copies output until the command has exited, even if a background process keeps the pipes open.
+fn relay(mut outputs: Vec<(File, Output)>, child: &mut Child) -> io::Result<()> {
+    let (mut buffer, mut final_reads) = (vec![0; DATA_BYTES_MAX], 0);
+    while !outputs.is_empty() && final_reads < FINAL_READS_MAX {
+        final_reads += usize::from(child.try_wait()?.is_some());
+        let mut polled: Vec<PollFd<'_>> = outputs
+            .iter()
+            .map(|it| PollFd::new(&it.0, PollFlags::IN))
+            .collect();
+        if rustix::io::retry_on_intr(|| poll(&mut polled, Some(&EXIT_CHECK_INTERVAL)))? == 0
+            && final_reads > 0
+        {
+            break;
+        }
+        let ready: Vec<bool> = polled.iter().map(|it| !it.revents().is_empty()).collect();
+        for index in (0..ready.len()).rev().filter(|it| ready[*it]) {
+            // A terminal reports its end as an error.
+            match outputs[index].0.read(&mut buffer).unwrap_or(0) {
+                0 => drop(outputs.remove(index)),
+                len => outputs[index].1.write_all(&buffer[..len])?,
+            }
+        }
+    }
+    Ok(())
+}
+
+fn exit_code(status: ExitStatus) -> u8 {
+    let code = status.code().or(status.signal().map(|signal| 128 + signal));
+    code.and_then(|it| u8::try_from(it).ok()).unwrap_or(u8::MAX)
+}

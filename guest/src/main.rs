@@ -1,0 +1,101 @@
+//! `blixard-guest`: runs inside a VM and serves the host's requests on a virtio-serial port.
+
+#![expect(clippy::print_stderr, reason = "the console is the agent's log")]
+
+mod exec;
+mod freeze;
+mod kernel;
+mod process;
+mod session;
+
+use std::fs::{self, File};
+use std::io::{self, BufWriter};
+use std::net::{Ipv4Addr, Shutdown, TcpStream};
+use std::path::Path;
+use std::process::ExitCode;
+use std::thread;
+use std::time::Duration;
+
+use blixard_guest::archive;
+use blixard_guest::protocol::{DATA_BYTES_MAX, Message, PORT, Request};
+use session::{Input, Session};
+
+/// The port appears a moment after its driver loads.
+const OPEN_ATTEMPTS_MAX: u32 = 600;
+const OPEN_INTERVAL: Duration = Duration::from_millis(50);
+
+fn main() -> ExitCode {
+    let outcome = match std::env::args_os().nth(1) {
+        None => open_port().and_then(|port| session::serve(port, handle)),
+        Some(command) if command == "entrypoint" => process::run_entrypoint(),
+        Some(_) => {
+            eprintln!("Usage: blixard-guest [entrypoint]\nRun it as root inside a Blixard VM.");
+            return ExitCode::from(2);
+        }
+    };
+    if let Err(error) = outcome {
+        eprintln!("blixard-guest: {error}");
+    }
+    ExitCode::FAILURE
+}
+
+/// Looks in sysfs, because a small guest has no udev to create `/dev/virtio-ports`.
+fn open_port() -> io::Result<File> {
+    for _ in 0..OPEN_ATTEMPTS_MAX {
+        for port in fs::read_dir("/sys/class/virtio-ports")
+            .into_iter()
+            .flatten()
+            .flatten()
+        {
+            if fs::read_to_string(port.path().join("name")).is_ok_and(|it| it.trim() == PORT) {
+                return File::options()
+                    .read(true)
+                    .write(true)
+                    .open(Path::new("/dev").join(port.file_name()));
+            }
+        }
+        thread::sleep(OPEN_INTERVAL);
+    }
+    Err(io::Error::other(format!(
+        "the port {PORT} does not exist; load the virtio_console module"
+    )))
+}
+
+fn handle(request: Request, input: Input, session: &Session) -> io::Result<u8> {
+    match request {
+        Request::Exec { process, terminal } => return exec::run(process, terminal, input, session),
+        Request::Upload { path, name } => {
+            session.send(Message::Opened)?;
+            archive::unpack(input, Path::new(&path), &name).map_err(about(&path))?;
+        }
+        Request::Download { path } => {
+            session.send(Message::Opened)?;
+            let output = BufWriter::with_capacity(DATA_BYTES_MAX, session.writer(Message::Data));
+            archive::pack(Path::new(&path), output).map_err(about(&path))?;
+        }
+        Request::Connect { port } => connect(port, input, session)?,
+        Request::Freeze => freeze::run(&input, session)?,
+    }
+    Ok(0)
+}
+
+fn connect(port: u16, mut input: Input, session: &Session) -> io::Result<()> {
+    let stream = TcpStream::connect((Ipv4Addr::LOCALHOST, port))?;
+    stream.set_nodelay(true)?;
+    let (mut writer, closer) = (stream.try_clone()?, stream.try_clone()?);
+    session.on_close(move || drop(closer.shutdown(Shutdown::Both)));
+    session.send(Message::Opened)?;
+    let sending = thread::Builder::new().spawn(move || {
+        io::copy(&mut input, &mut writer)?;
+        writer.shutdown(Shutdown::Write)
+    })?;
+    io::copy(&mut &stream, &mut session.writer(Message::Data))?;
+    session.send(Message::Eof)?;
+    sending.join().ok();
+    Ok(())
+}
+
+/// Adds the subject to an error.
+fn about(subject: &str) -> impl Fn(io::Error) -> io::Error {
+    move |error| io::Error::new(error.kind(), format!("{subject}: {error}"))
+}

@@ -1,0 +1,239 @@
+//! Multiplexes sessions over the serial port. Each session has a thread, and a slow one delays no other.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::fs::File;
+use std::io::{self, BufRead as _, BufReader, Read, Write};
+use std::sync::mpsc::{self, Receiver, RecvTimeoutError, SyncSender};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::thread;
+use std::time::Duration;
+
+use blixard_guest::protocol::{
+    DATA_BYTES_MAX, FRAME_BYTES_MAX, Frame, Message, Request, SESSIONS_MAX, WINDOW,
+};
+
+use crate::kernel;
+
+/// Serves one request and returns its exit code.
+type Handler = fn(Request, Input, &Session) -> io::Result<u8>;
+
+#[derive(Clone)]
+pub(crate) struct Session {
+    id: u64,
+    port: Arc<Mutex<File>>,
+    shared: Arc<(Mutex<State>, Condvar)>,
+}
+
+#[derive(Default)]
+struct State {
+    unacknowledged: usize,
+    is_closed: bool,
+    input: Option<SyncSender<Vec<u8>>>,
+    terminal: Option<File>,
+    on_close: Option<Box<dyn FnOnce() + Send>>,
+}
+
+/// Returns only if the port fails.
+pub(crate) fn serve(port: File, handler: Handler) -> io::Result<()> {
+    let mut reader = BufReader::with_capacity(DATA_BYTES_MAX, port.try_clone()?);
+    let port = Arc::new(Mutex::new(port));
+    let new = |id| Session {
+        id,
+        port: Arc::clone(&port),
+        shared: Arc::default(),
+    };
+    let mut sessions: BTreeMap<u64, Session> = BTreeMap::new();
+    new(0).send(Message::Started)?;
+    loop {
+        let mut bytes = Vec::new();
+        if (&mut reader)
+            .take(FRAME_BYTES_MAX)
+            .read_until(0, &mut bytes)?
+            == 0
+        {
+            sessions.values().for_each(Session::close);
+            // Without a host, reads return at once but writes wait.
+            lock(&port).write_all(&[0])?;
+        }
+        let Some(Frame {
+            session: id,
+            message,
+        }) = Frame::decode(&mut bytes)
+        else {
+            continue;
+        };
+        match message {
+            Message::Hello => {
+                sessions.values().for_each(Session::close);
+                new(id).send(Message::Hello)?;
+            }
+            Message::Refresh { unix_ms, entropy } => {
+                if let Err(error) = kernel::set_clock(unix_ms).and(kernel::reseed(entropy)) {
+                    eprintln!("blixard-guest: cannot reset the clock and entropy: {error}");
+                }
+            }
+            Message::Open(request) => {
+                sessions.retain(|_, it| !it.state().is_closed);
+                let started = match sessions.len() < SESSIONS_MAX {
+                    true => new(id).start(request, handler),
+                    false => Err(io::Error::other("too many open sessions")),
+                };
+                match started {
+                    Ok(session) => drop(sessions.insert(id, session)),
+                    Err(error) => new(id).send(Message::Failed(error.to_string()))?,
+                }
+            }
+            message => {
+                if let Some(session) = sessions.get(&id) {
+                    session.receive(message);
+                }
+            }
+        }
+    }
+}
+
+impl Session {
+    fn start(self, request: Request, handler: Handler) -> io::Result<Self> {
+        let (sender, chunks) = mpsc::sync_channel(WINDOW);
+        self.state().input = Some(sender);
+        let input = Input {
+            session: self.clone(),
+            chunks,
+            buffered: VecDeque::new(),
+        };
+        let session = self.clone();
+        thread::Builder::new().spawn(move || {
+            let outcome = handler(request, input, &session);
+            session.close();
+            session.send(
+                outcome.map_or_else(|error| Message::Failed(error.to_string()), Message::Exit),
+            )
+        })?;
+        Ok(self)
+    }
+
+    fn receive(&self, message: Message) {
+        if message == Message::Close {
+            return self.close();
+        }
+        let mut state = self.state();
+        match message {
+            // The window guarantees room, so this fails only if the handler has stopped reading.
+            Message::Data(data) => drop(state.input.as_ref().map(|it| it.try_send(data))),
+            Message::Eof => state.input = None,
+            Message::Ack => {
+                state.unacknowledged = state.unacknowledged.saturating_sub(1);
+                self.shared.1.notify_all();
+            }
+            Message::Resize(size) => {
+                drop(state.terminal.as_ref().map(|it| kernel::resize(it, size)));
+            }
+            _ => {}
+        }
+    }
+
+    pub(crate) fn send(&self, message: Message) -> io::Result<()> {
+        lock(&self.port).write_all(
+            &Frame {
+                session: self.id,
+                message,
+            }
+            .encode(),
+        )
+    }
+
+    /// A writer that sends its bytes as `Message::Data` or `Message::Stderr`.
+    pub(crate) fn writer(&self, kind: fn(Vec<u8>) -> Message) -> Output {
+        Output {
+            session: self.clone(),
+            kind,
+        }
+    }
+
+    pub(crate) fn set_terminal(&self, terminal: File) {
+        self.state().terminal = Some(terminal);
+    }
+
+    /// Replaces the action that interrupts the handler when the session ends.
+    pub(crate) fn on_close(&self, action: impl FnOnce() + Send + 'static) {
+        let mut state = self.state();
+        match state.is_closed {
+            true => action(),
+            false => state.on_close = Some(Box::new(action)),
+        }
+    }
+
+    fn close(&self) {
+        let mut state = self.state();
+        // Before the input ends, so that a process does not take half of its input for all of it.
+        if let Some(action) = state.on_close.take() {
+            action();
+        }
+        *state = State {
+            is_closed: true,
+            ..State::default()
+        };
+        self.shared.1.notify_all();
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        lock(&self.shared.0)
+    }
+}
+
+pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// The data that the host sends in a session.
+pub(crate) struct Input {
+    session: Session,
+    chunks: Receiver<Vec<u8>>,
+    buffered: VecDeque<u8>,
+}
+
+impl Input {
+    pub(crate) fn ends_within(&self, timeout: Duration) -> bool {
+        self.chunks.recv_timeout(timeout) == Err(RecvTimeoutError::Disconnected)
+    }
+}
+
+impl Read for Input {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        while self.buffered.is_empty()
+            && let Ok(chunk) = self.chunks.recv()
+        {
+            self.session.send(Message::Ack)?;
+            self.buffered = chunk.into();
+        }
+        self.buffered.read(buffer)
+    }
+}
+
+pub(crate) struct Output {
+    session: Session,
+    kind: fn(Vec<u8>) -> Message,
+}
+
+impl Write for Output {
+    fn write(&mut self, data: &[u8]) -> io::Result<usize> {
+        let waited = self
+            .session
+            .shared
+            .1
+            .wait_while(self.session.state(), |it| it.unacknowledged >= WINDOW);
+        let mut state = waited.unwrap_or_else(PoisonError::into_inner);
+        if state.is_closed {
+            return Err(io::ErrorKind::BrokenPipe.into());
+        }
+        state.unacknowledged += 1;
+        drop(state);
+        let len = data.len().min(DATA_BYTES_MAX);
+        self.session.send((self.kind)(data[..len].to_vec()))?;
+        Ok(len)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}

@@ -1,0 +1,119 @@
+//! Chooses a VM's virtual hardware at boot, and prepares its network card, cloud-init drive and firmware.
+
+use std::path::PathBuf;
+
+use blixard_api::definition::{Firmware, Hardware};
+use blixard_api::model::Generation;
+
+use super::{Agent, StepError};
+use crate::cluster::raft::AskError;
+use crate::guest::cloud_init;
+use crate::hypervisor::{Devices, Hypervisor, HypervisorError};
+use crate::state::{Command, GuestReport, Vm};
+use crate::storage::Storage;
+
+/// Where Debian, Arch and Fedora install OVMF.
+const UEFI_FIRMWARE: [&str; 3] = [
+    "/usr/share/ovmf/OVMF.fd",
+    "/usr/share/edk2/x64/OVMF.4m.fd",
+    "/usr/share/edk2/ovmf/OVMF_CODE.fd",
+];
+
+impl<H: Hypervisor, D: Storage> Agent<H, D> {
+    /// Records the hardware before the guest runs, so that any node can recreate it for a migration or resume.
+    pub(super) async fn boot(&self, vm: &Vm, generation: Generation) -> Result<(), StepError> {
+        let (settings, default) = (&vm.guest.settings, self.hypervisor.default_hardware());
+        let hardware = Hardware {
+            machine_type: settings
+                .machine_type
+                .clone()
+                .unwrap_or(default.machine_type),
+            cpu_model: settings.cpu_model.clone().unwrap_or(default.cpu_model),
+            firmware: settings.firmware.unwrap_or_default(),
+            has_cloud_init_drive: settings.configures_guest()
+                || vm
+                    .spec
+                    .disks
+                    .first()
+                    .is_some_and(|it| vm.images.contains_key(&it.name)),
+        };
+        let command = Command::Guest {
+            vm: vm.spec.name.clone(),
+            generation,
+            report: GuestReport::Booting(hardware.clone()),
+        };
+        let mut hardware = Some(hardware);
+        if hardware != vm.guest.hardware {
+            match self.cluster.ask(None, command).await {
+                // During an upgrade, the VM must be able to migrate to an older node.
+                Err(AskError::TooNew) => hardware = None,
+                recorded => drop(recorded?),
+            }
+        }
+        let devices = self.devices(vm, generation, hardware).await?;
+        self.still_ours()?;
+        Ok(self
+            .hypervisor
+            .start_with(&vm.spec, generation, &devices)
+            .await?)
+    }
+
+    /// Starts an instance that waits for the VM's memory.
+    pub(super) async fn start_incoming(
+        &self,
+        vm: &Vm,
+        generation: Generation,
+    ) -> Result<(), StepError> {
+        let devices = self
+            .devices(vm, generation, vm.guest.hardware.clone())
+            .await?;
+        Ok(self
+            .hypervisor
+            .receive_with(&vm.spec, generation, &devices)
+            .await?)
+    }
+
+    /// Without `hardware`, this only checks that the node has the VM's network and firmware.
+    pub(super) async fn devices(
+        &self,
+        vm: &Vm,
+        generation: Generation,
+        hardware: Option<Hardware>,
+    ) -> Result<Devices, StepError> {
+        let mut devices = Devices::default();
+        if let Some(network) = &vm.guest.settings.network {
+            let interface = self.overlay.interface(generation).await;
+            devices.interface = Some(
+                interface.map_err(|why| StepError::Lacks(format!("network `{network}`: {why}")))?,
+            );
+        }
+        if hardware
+            .as_ref()
+            .map(|it| it.firmware)
+            .or(vm.guest.settings.firmware)
+            == Some(Firmware::Uefi)
+        {
+            let candidates = self
+                .uefi_firmware
+                .clone()
+                .map_or_else(|| UEFI_FIRMWARE.map(PathBuf::from).to_vec(), |it| vec![it]);
+            let found = candidates.iter().find_map(|it| it.canonicalize().ok());
+            devices.uefi_firmware = Some(found.ok_or_else(|| {
+                StepError::Lacks(
+                    "the UEFI firmware; install OVMF (Debian: ovmf), or set `uefi_firmware`"
+                        .to_owned(),
+                )
+            })?);
+        }
+        if hardware.as_ref().is_some_and(|it| it.has_cloud_init_drive) {
+            let drive = cloud_init::drive(&vm.spec.name, &vm.guest.settings);
+            devices.cloud_init = Some(drive.map_err(|error| {
+                HypervisorError(format!("cannot build the cloud-init drive: {error}"))
+            })?);
+        }
+        Ok(Devices {
+            hardware,
+            ..devices
+        })
+    }
+}

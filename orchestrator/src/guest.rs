@@ -1,0 +1,105 @@
+//! The host's side of the guest agent. A guest is untrusted, so every queue and text from it is bounded.
+
+pub(crate) mod cloud_init;
+mod health;
+mod link;
+mod session;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use blixard_api::model::{Generation, Name};
+use tokio::sync::watch;
+
+use crate::cluster::raft::Cluster;
+use crate::hypervisor::Hypervisor;
+use crate::network::Overlay;
+use crate::state::Phase;
+use crate::tasks::{self, Task};
+pub(crate) use link::Link;
+pub(crate) use session::Session;
+
+const RECONNECT_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The links to the agents of this node's VMs. All clones share them.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Guests(watch::Sender<BTreeMap<(Name, Generation), Link>>);
+
+impl Guests {
+    /// Connects to each local VM's agent and runs its health check. Never returns.
+    pub(crate) async fn run(
+        &self,
+        cluster: &Cluster,
+        hypervisor: &(impl Hypervisor + Clone + Send + Sync + 'static),
+        overlay: &Overlay,
+    ) {
+        let (mut changes, mut tasks) = (cluster.known().changes(), BTreeMap::new());
+        loop {
+            let wanted: BTreeSet<(Name, Generation)> = cluster.known().look(|state| {
+                let started = state
+                    .on(cluster.me)
+                    .filter(|it| it.phase != Phase::Starting && it.guest.hardware.is_some());
+                started
+                    .filter_map(|vm| {
+                        Some((
+                            vm.spec.name.clone(),
+                            vm.placement.filter(|it| it.node == cluster.me)?.generation,
+                        ))
+                    })
+                    .collect()
+            });
+            self.0
+                .send_modify(|links| links.retain(|key, _| wanted.contains(key)));
+            let start = |key: &(Name, Generation)| {
+                let (link, hypervisor, (name, generation)) =
+                    (Link::default(), hypervisor.clone(), key.clone());
+                self.0
+                    .send_modify(|links| drop(links.insert(key.clone(), link.clone())));
+                let probe = health::Probe {
+                    cluster: cluster.clone(),
+                    overlay: overlay.clone(),
+                    link: link.clone(),
+                    name: name.clone(),
+                    generation,
+                };
+                Task::spawn(async move {
+                    let _probe = Task::spawn(probe.run());
+                    loop {
+                        if let Ok(stream) = hypervisor.connect_agent(&name, generation).await {
+                            link.serve(stream).await;
+                        }
+                        tokio::time::sleep(RECONNECT_INTERVAL).await;
+                    }
+                })
+            };
+            tasks::reconcile(&mut tasks, wanted, start).await;
+            changes.changed().await.ok();
+        }
+    }
+
+    /// Waits until the VM's agent responds. Returns `None` after `wait_max`.
+    pub(crate) async fn link(
+        &self,
+        name: &Name,
+        generation: Generation,
+        wait_max: Duration,
+    ) -> Option<Link> {
+        let (mut links, key) = (self.0.subscribe(), (name.clone(), generation));
+        let connected = async {
+            let link = links.wait_for(|it| it.contains_key(&key)).await.ok()?[&key].clone();
+            link.connected().await;
+            Some(link)
+        };
+        tokio::time::timeout(wait_max, connected).await.ok()?
+    }
+
+    /// The VMs that have a user's session open.
+    pub(crate) fn in_use(&self) -> BTreeSet<Name> {
+        self.0
+            .borrow()
+            .iter()
+            .filter(|(_, link)| link.is_in_use())
+            .map(|((name, _), _)| name.clone())
+            .collect()
+    }
+}

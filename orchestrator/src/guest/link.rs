@@ -1,0 +1,260 @@
+//! One connection to a guest agent: the handshake, and the routing of frames to sessions.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use blixard_api::client::Stream;
+use blixard_api::guest;
+use blixard_guest::protocol::{DATA_BYTES_MAX, Frame, Message, Request, SESSIONS_MAX, WINDOW};
+use tokio::io::{AsyncRead, AsyncWriteExt as _, BufReader};
+use tokio::sync::{Semaphore, mpsc, watch};
+use tokio::time::timeout;
+
+use super::session::{Receiver, Sender, Session};
+use crate::clock::now_ms;
+
+/// A guest drops the greeting if it arrives while the agent opens its port.
+const GREETING_INTERVAL: Duration = Duration::from_secs(10);
+/// A freeze has to flush the guest's dirty pages first.
+const OPEN_WAIT_MAX: Duration = Duration::from_secs(60);
+/// The window, plus the messages that open and end a session. A guest that exceeds it loses the session.
+const INBOX_MESSAGES_MAX: usize = WINDOW + 4;
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Link(watch::Sender<Routes>);
+
+#[derive(Debug, Default)]
+struct Routes {
+    /// Set while the agent is connected.
+    outbox: Option<mpsc::Sender<Frame>>,
+    sessions: BTreeMap<u64, Route>,
+}
+
+#[derive(Debug)]
+struct Route {
+    inbox: mpsc::Sender<Message>,
+    window: Arc<Semaphore>,
+    keeps_awake: bool,
+}
+
+impl Drop for Route {
+    fn drop(&mut self) {
+        self.window.close();
+    }
+}
+
+/// Ends all sessions when the connection ends or its task is cancelled.
+struct Disconnect<'a>(&'a Link);
+
+impl Drop for Disconnect<'_> {
+    fn drop(&mut self) {
+        self.0.0.send_replace(Routes::default());
+    }
+}
+
+impl Link {
+    /// Returns when the stream closes.
+    pub(crate) async fn serve(&self, stream: Stream) {
+        let ((reader, mut writer), (outbox, mut frames)) =
+            (tokio::io::split(stream), mpsc::channel::<Frame>(WINDOW));
+        let write = async {
+            while let Some(frame) = frames.recv().await
+                && writer.write_all(&frame.encode()).await.is_ok()
+            {}
+        };
+        let mut reader = BufReader::with_capacity(DATA_BYTES_MAX, reader);
+        let read = async { while self.converse(&mut reader, &outbox).await.is_some() {} };
+        tokio::select! { () = write => {} () = read => {} }
+    }
+
+    /// Greets the agent and routes its frames. Returns `Some` if the agent has to be greeted again.
+    async fn converse(
+        &self,
+        reader: &mut BufReader<impl AsyncRead + Unpin>,
+        outbox: &mpsc::Sender<Frame>,
+    ) -> Option<()> {
+        let hello = Frame {
+            session: u64::from_le_bytes(random()),
+            message: Message::Hello,
+        };
+        outbox.send(hello.clone()).await.ok()?;
+        loop {
+            match timeout(GREETING_INTERVAL, guest::read(reader)).await {
+                Ok(Ok(frame)) if frame == hello => break,
+                Ok(Ok(Frame {
+                    message: Message::Started,
+                    ..
+                }))
+                | Err(_) => return Some(()),
+                Ok(frame) => drop(frame.ok()?),
+            }
+        }
+        // Only now, or the time could be stale when the guest reads it. The agent applies it before any session.
+        outbox
+            .send(Frame {
+                session: 0,
+                message: Message::Refresh {
+                    unix_ms: now_ms(),
+                    entropy: random(),
+                },
+            })
+            .await
+            .ok()?;
+        let _disconnect = Disconnect(self);
+        self.0.send_modify(|it| it.outbox = Some(outbox.clone()));
+        loop {
+            match guest::read(reader).await.ok()? {
+                Frame {
+                    message: Message::Started,
+                    ..
+                } => return Some(()),
+                frame => self.route(frame),
+            }
+        }
+    }
+
+    fn route(&self, Frame { session, message }: Frame) {
+        let is_delivered =
+            self.0
+                .borrow()
+                .sessions
+                .get(&session)
+                .is_none_or(|route| match message {
+                    Message::Ack => {
+                        route
+                            .window
+                            .add_permits(usize::from(route.window.available_permits() < WINDOW));
+                        true
+                    }
+                    message => route.inbox.try_send(message).is_ok(),
+                });
+        if !is_delivered {
+            self.0.send_modify(|it| drop(it.sessions.remove(&session)));
+        }
+    }
+
+    pub(crate) async fn connected(&self) {
+        self.0
+            .subscribe()
+            .wait_for(|it| it.outbox.is_some())
+            .await
+            .ok();
+    }
+
+    pub(super) fn is_in_use(&self) -> bool {
+        self.0
+            .borrow()
+            .sessions
+            .values()
+            .any(|it| it.keeps_awake && !it.inbox.is_closed())
+    }
+
+    /// Opens a session, which keeps the VM awake.
+    pub(crate) async fn open(&self, request: Request) -> io::Result<Session> {
+        self.start(request, true).await
+    }
+
+    /// Opens a session that does not count as activity.
+    pub(super) async fn open_probe(&self, request: Request) -> io::Result<Session> {
+        self.start(request, false).await
+    }
+
+    async fn start(&self, request: Request, keeps_awake: bool) -> io::Result<Session> {
+        let (id, window) = (
+            u64::from_le_bytes(random()),
+            Arc::new(Semaphore::new(WINDOW)),
+        );
+        let (inbox, messages) = mpsc::channel(INBOX_MESSAGES_MAX);
+        let mut outbox = Err("the guest agent is not running");
+        self.0.send_modify(|routes| {
+            routes.sessions.retain(|_, it| !it.inbox.is_closed());
+            if routes.sessions.len() >= SESSIONS_MAX {
+                outbox = Err("the guest agent has 256 open sessions; close one first");
+            } else if let Some(open) = &routes.outbox {
+                outbox = Ok(open.clone());
+                routes.sessions.insert(
+                    id,
+                    Route {
+                        inbox,
+                        window: Arc::clone(&window),
+                        keeps_awake,
+                    },
+                );
+            }
+        });
+        let sender = Sender {
+            id,
+            outbox: outbox.map_err(io::Error::other)?,
+            window,
+        };
+        let mut session = Session {
+            receiver: Receiver {
+                sender: sender.clone(),
+                messages,
+            },
+            sender,
+        };
+        let opening = async {
+            session.sender.send(Message::Open(request)).await?;
+            session.receiver.next().await
+        };
+        match timeout(OPEN_WAIT_MAX, opening).await {
+            Ok(Ok(Message::Opened)) => Ok(session),
+            Ok(Err(error)) => Err(error),
+            _ => Err(io::Error::other(
+                "the guest agent does not respond; see `blixard vm logs`",
+            )),
+        }
+    }
+}
+
+fn random<const N: usize>() -> [u8; N] {
+    let mut bytes = [0; N];
+    aws_lc_rs::rand::fill(&mut bytes).expect("the system has a random number generator");
+    bytes
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_guest_that_floods_loses_its_session_and_cannot_send_escape_codes() {
+        let ((ours, theirs), link) = (tokio::io::duplex(1 << 20), Link::default());
+        let agent = async {
+            let mut theirs = BufReader::new(theirs);
+            theirs.write_all(&vec![0xff; 600 << 10]).await.unwrap();
+            while let Ok(Frame { session, message }) = guest::read(&mut theirs).await {
+                let replies = match message {
+                    Message::Hello => vec![Message::Hello],
+                    Message::Open(Request::Freeze) => vec![Message::Failed("\x1b[2J".repeat(1000))],
+                    Message::Open(_) => {
+                        [vec![Message::Opened], vec![Message::Data(vec![1]); 1000]].concat()
+                    }
+                    _ => vec![],
+                };
+                for message in replies {
+                    theirs
+                        .write_all(&Frame { session, message }.encode())
+                        .await
+                        .unwrap();
+                }
+            }
+        };
+        let host = async {
+            link.connected().await;
+            let mut flooded = link.open(Request::Connect { port: 1 }).await.unwrap();
+            let error = link.open(Request::Freeze).await.unwrap_err().to_string();
+            assert!(error.len() == 200 && !error.contains('\x1b'), "{error:?}");
+            assert!(flooded.receiver.messages.len() <= INBOX_MESSAGES_MAX);
+            assert!(flooded.exit_code().await.is_err());
+        };
+        tokio::select! {
+            () = host => {}
+            () = agent => panic!("the host disconnected"),
+            () = link.serve(Box::new(ours)) => panic!("the link ended"),
+        }
+    }
+}

@@ -1,0 +1,186 @@
+//! Named networks: one bridge per network on every node, joined by VXLAN, with a tap device per VM.
+//!
+//! ```text
+//! guest ── tap ──┬── bridge ── VXLAN ── other nodes
+//! monitor port ──┘     └── this node: gateway, NAT, DHCP, DNS, proxies
+//! ```
+//!
+//! The kernel forwards all traffic and learns where each VM is, so traffic continues while the daemon is down. This
+//! module only makes the kernel's configuration follow the cluster state.
+
+mod dhcp;
+mod dns;
+mod firewall;
+pub(crate) mod host;
+mod links;
+mod plan;
+mod wake;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::net::{Ipv4Addr, SocketAddrV4};
+use std::time::Duration;
+
+use blixard_api::config::NetworkConfig;
+use blixard_api::model::{Generation, Name};
+use tokio::net::{TcpSocket, TcpStream};
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+
+use crate::cluster::raft::Cluster;
+use crate::cluster::tls::set_keepalive;
+use crate::hypervisor::Interface;
+use crate::tasks::{self, Task};
+use links::{Links, Status};
+use plan::{Bridge, Plan};
+
+/// How soon deleted links and flushed firewall rules are restored.
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+const TAP_WAIT_MAX: Duration = Duration::from_secs(30);
+/// Allows one retransmitted SYN. The caller then tries another VM, or this one again.
+const CONNECT_WAIT_MAX: Duration = Duration::from_millis(1500);
+/// Below the shortest idle timeout, so that an open connection keeps its VM awake.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(3);
+const KEEPALIVE_PROBES: u32 = 20;
+
+/// A handle to this node's side of all networks.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Overlay(watch::Sender<Status>);
+
+/// The source address of a connection to a guest.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Source {
+    /// This node's own address. The connection survives a migration of the VM.
+    Node,
+    /// Reaches only local VMs, and does not count as activity.
+    Gateway,
+}
+
+impl Overlay {
+    /// Never returns. Start it only once the replica is current, or it would disconnect VMs that it does not know yet.
+    pub(crate) async fn run(&self, cluster: &Cluster, config: &NetworkConfig) {
+        let (mut links, mut servers) = (
+            Links::new(cluster.me, config.vxlan_port.get()),
+            BTreeMap::new(),
+        );
+        let plan = || cluster.known().look(|state| Plan::new(state, cluster.me));
+        let mut changes = cluster.known().changes();
+        loop {
+            let wanted = plan();
+            let status = Box::pin(links.apply(&wanted, cluster.addresses())).await;
+            for (name, outcome) in &status.bridges {
+                if let Err(why) = outcome
+                    && self.0.borrow().bridges.get(name) != Some(outcome)
+                {
+                    tracing::warn!(network = %name, "cannot set up the network: {why}");
+                }
+            }
+            let bridges = status.bridges.values().flatten().cloned().collect();
+            tasks::reconcile(&mut servers, bridges, |it| {
+                Task::spawn(serve(cluster.clone(), it.clone(), config.clone()))
+            })
+            .await;
+            self.0.send_replace(status);
+            timeout(CHECK_INTERVAL, changes.wait_for(|_| plan() != wanted))
+                .await
+                .ok();
+        }
+    }
+
+    /// Waits until the tap device of a VM on this node is connected and filtered.
+    pub(crate) async fn interface(&self, generation: Generation) -> Result<Interface, String> {
+        let mut status = self.0.subscribe();
+        match timeout(
+            TAP_WAIT_MAX,
+            status.wait_for(|it| it.taps.contains_key(&generation)),
+        )
+        .await
+        {
+            Ok(Ok(status)) => status.taps[&generation].clone(),
+            _ => Err("its tap device was not created in time".to_owned()),
+        }
+    }
+
+    /// Returns `None` if this node is not connected to the address's network.
+    pub(crate) async fn connect(
+        &self,
+        target: SocketAddrV4,
+        source: Source,
+    ) -> Option<io::Result<TcpStream>> {
+        let bridge = self
+            .0
+            .borrow()
+            .bridges
+            .values()
+            .flatten()
+            .find(|it| it.subnet.contains(target.ip()))?
+            .clone();
+        let source = match source {
+            Source::Node => bridge.address,
+            Source::Gateway => bridge.gateway,
+        };
+        let connect = async {
+            let socket = TcpSocket::new_v4()?;
+            socket.bind_device(Some(bridge.name().as_bytes()))?;
+            // Otherwise each connection would reserve its source port for all targets.
+            nix::sys::socket::setsockopt(
+                &socket,
+                nix::sys::socket::sockopt::IpBindAddressNoPort,
+                &true,
+            )?;
+            socket.bind((source, 0).into())?;
+            let stream = timeout(CONNECT_WAIT_MAX, socket.connect(target.into())).await??;
+            set_keepalive(&stream, KEEPALIVE_INTERVAL, KEEPALIVE_PROBES)?;
+            Ok(stream)
+        };
+        Some(connect.await)
+    }
+}
+
+/// The local VMs with an idle timeout that have just received traffic from their network.
+pub(crate) async fn active_vms(cluster: &Cluster) -> BTreeSet<Name> {
+    let mut vms: BTreeMap<Ipv4Addr, Name> = cluster.known().look(|state| {
+        let watched = state.on(cluster.me).filter(|it| it.spec.idle.is_some());
+        watched
+            .filter_map(|it| Some((it.guest.address?, it.spec.name.clone())))
+            .collect()
+    });
+    // After an error, all of them count as active.
+    if !vms.is_empty()
+        && let Ok(active) = host::active_addresses(&firewall::table(cluster.me)).await
+    {
+        vms.retain(|address, _| active.contains(address));
+    }
+    vms.into_values().collect()
+}
+
+async fn serve(cluster: Cluster, bridge: Bridge, config: NetworkConfig) {
+    tokio::join!(
+        keep_serving(&cluster, &bridge, "DHCP", || dhcp::serve(&cluster, &bridge)),
+        keep_serving(&cluster, &bridge, "DNS", || dns::serve(
+            &cluster, &bridge, &config
+        )),
+        keep_serving(&cluster, &bridge, "wake requests", || wake::serve(
+            &cluster, &bridge
+        )),
+    );
+}
+
+async fn keep_serving<F: Future<Output = io::Result<()>>>(
+    cluster: &Cluster,
+    bridge: &Bridge,
+    what: &str,
+    server: impl Fn() -> F,
+) {
+    let mut reported = None;
+    while let Err(error) = Box::pin(server()).await {
+        if reported.replace(error.kind()) != Some(error.kind()) {
+            let text = format!(
+                "{} cannot serve {what} on this network, and keeps trying: {error}",
+                cluster.node_name()
+            );
+            Box::pin(cluster.warn(&bridge.network, text)).await;
+        }
+        sleep(CHECK_INTERVAL).await;
+    }
+}

@@ -1,0 +1,164 @@
+//! Reads and changes the host's network configuration through iproute2 and nftables.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::{self, Seek as _, Write as _};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
+use std::time::Duration;
+
+use ipnet::Ipv4Net;
+use rustix::fs::{MemfdFlags, memfd_create};
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+use socket2::{Domain, Socket, Type};
+
+const COMMAND_WAIT_MAX: Duration = Duration::from_secs(20);
+const LOOKUP_WAIT_MAX: Duration = Duration::from_secs(2);
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Link {
+    pub(super) ifname: String,
+    pub(super) ifindex: u32,
+    pub(super) group: String,
+    pub(super) address: String,
+    pub(super) master: String,
+    pub(super) ifalias: String,
+    pub(super) flags: BTreeSet<String>,
+    mtu: u32,
+}
+
+pub(crate) fn check_privileges() -> Result<(), &'static str> {
+    match rustix::process::geteuid().is_root() {
+        true => Ok(()),
+        false => Err(
+            "named networks need blixardd to run as root; without one, VMs use user-mode networking",
+        ),
+    }
+}
+
+/// Runs a command, whose words are separated by single spaces, and returns its output.
+pub(super) async fn run(command: &str, input: &str) -> io::Result<Vec<u8>> {
+    // Not a pipe: if the daemon dies, the command must not see a part of its input.
+    let mut file = std::fs::File::from(memfd_create("input", MemfdFlags::CLOEXEC)?);
+    file.write_all(input.as_bytes())?;
+    file.rewind()?;
+    let (program, arguments) = command.split_once(' ').unwrap_or_default();
+    let running = tokio::process::Command::new(program)
+        .args(arguments.split(' '))
+        .stdin(file)
+        .kill_on_drop(true)
+        .output();
+    let output = tokio::time::timeout(COMMAND_WAIT_MAX, Box::pin(running)).await?;
+    let output = output.map_err(|error| {
+        io::Error::other(format!(
+            "cannot run `{program}`: {error}; install iproute2 and nftables"
+        ))
+    })?;
+    match output.status.success() {
+        true => Ok(output.stdout),
+        false => Err(io::Error::other(format!(
+            "`{command}` failed: {}",
+            String::from_utf8_lossy(&output.stderr)
+                .lines()
+                .take(2)
+                .collect::<Vec<_>>()
+                .join(" ")
+        ))),
+    }
+}
+
+async fn query<T: DeserializeOwned>(command: &str) -> io::Result<T> {
+    Ok(serde_json::from_slice(&run(command, "").await?)?)
+}
+
+pub(super) async fn links() -> io::Result<BTreeMap<String, Link>> {
+    let links: Vec<Link> = query("ip -json link show").await?;
+    Ok(links
+        .into_iter()
+        .map(|it| (it.ifname.clone(), it))
+        .collect())
+}
+
+/// The destinations of the host's routes, with their devices. Leaves out default routes, which VPNs split in halves.
+pub(crate) async fn routes() -> io::Result<Vec<(Ipv4Net, String)>> {
+    let routes: Vec<Value> = query("ip -json -4 route show table all").await?;
+    let parse = |route: &Value| {
+        let text = route["dst"].as_str()?;
+        let subnet: Ipv4Net = text
+            .parse()
+            .or_else(|_| text.parse::<Ipv4Addr>().map(Into::into))
+            .ok()?;
+        (subnet.prefix_len() > 1)
+            .then(|| (subnet, route["dev"].as_str().unwrap_or_default().to_owned()))
+    };
+    Ok(routes.iter().filter_map(parse).collect())
+}
+
+/// The largest guest MTU that fits into VXLAN on the interface with this address. Jumbo frames are opt-in.
+pub(crate) async fn overlay_mtu(address: Option<IpAddr>) -> io::Result<u16> {
+    let links: Vec<Link> = match address {
+        Some(address) => query(&format!("ip -json address show to {address}")).await?,
+        None => Vec::new(),
+    };
+    let underlay = links
+        .iter()
+        .filter_map(|it| u16::try_from(it.mtu).ok())
+        .filter(|it| *it > 0)
+        .fold(1500, u16::min);
+    Ok(
+        underlay.saturating_sub(if address.is_some_and(|it| it.is_ipv6()) {
+            70
+        } else {
+            50
+        }),
+    )
+}
+
+/// The peers to which a VXLAN device floods.
+pub(super) async fn flood_list(device: &str) -> io::Result<BTreeSet<IpAddr>> {
+    let entries: Vec<Value> = query(&format!("bridge -json fdb show dev {device}")).await?;
+    Ok(entries
+        .iter()
+        .filter(|it| it["mac"] == "00:00:00:00:00:00")
+        .filter_map(|it| it["dst"].as_str()?.parse().ok())
+        .collect())
+}
+
+pub(super) async fn active_addresses(table: &str) -> io::Result<BTreeSet<Ipv4Addr>> {
+    let listed = run(&format!("nft list set bridge {table} active"), "").await?;
+    Ok(String::from_utf8_lossy(&listed)
+        .split_whitespace()
+        .filter_map(|it| it.trim_end_matches(',').parse().ok())
+        .collect())
+}
+
+/// Resolves a node's `HOST:PORT`, preferring IPv4.
+pub(crate) async fn resolve(address: &str) -> Option<IpAddr> {
+    let found = tokio::time::timeout(LOOKUP_WAIT_MAX, tokio::net::lookup_host(address)).await;
+    found.ok()?.ok()?.map(|it| it.ip()).min()
+}
+
+/// Whether the kernel would send to this address from this address. No packet is sent.
+pub(super) fn is_local(address: IpAddr) -> bool {
+    let source = UdpSocket::bind(unspecified(address))
+        .and_then(|it| it.connect((address, 9)).and(it.local_addr()));
+    address.is_loopback() || source.is_ok_and(|it| it.ip() == address)
+}
+
+pub(super) fn unspecified(family: IpAddr) -> SocketAddr {
+    match family {
+        IpAddr::V4(_) => ([0_u8; 4], 0).into(),
+        IpAddr::V6(_) => ([0_u8; 16], 0).into(),
+    }
+}
+
+/// A server socket that only one device reaches. Nodes on the same host share its port.
+pub(super) fn bind(device: &str, kind: Type, address: SocketAddr) -> io::Result<Socket> {
+    let socket = Socket::new(Domain::IPV4, kind.nonblocking(), None)?;
+    socket.bind_device(Some(device.as_bytes()))?;
+    socket.set_reuse_address(true)?;
+    socket.set_reuse_port(true)?;
+    socket.bind(&address.into())?;
+    Ok(socket)
+}

@@ -1,0 +1,166 @@
+//! The HTTP reverse proxy on one port. It reads its routes from the local replica, so it works without a quorum.
+//!
+//! Clients may speak HTTP/1.1, or HTTP/2 over TLS. Guests get HTTP/1.1. Bodies stream in both directions.
+
+mod headers;
+mod tls;
+mod upstream;
+
+use std::convert::Infallible;
+use std::net::IpAddr;
+use std::num::NonZeroU16;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::body::Body;
+use axum::response::{IntoResponse as _, Response};
+use blixard_api::client::Stream;
+use hyper::body::Incoming;
+use hyper::header::{HeaderValue, RETRY_AFTER};
+use hyper::server::conn::{http1, http2};
+use hyper::upgrade::OnUpgrade;
+use hyper::{Request, StatusCode, Version};
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use tokio::net::TcpStream;
+use tokio::sync::mpsc;
+use tokio::time::timeout;
+use tokio_rustls::TlsAcceptor;
+
+use crate::service::{ApiError, Node};
+use upstream::Upstreams;
+
+/// For the TLS handshake, and for each request's headers. This also closes idle connections.
+const CLIENT_WAIT_MAX: Duration = Duration::from_secs(60);
+const HEADER_BYTES_MAX: u16 = u16::MAX;
+
+pub(super) struct Ingress {
+    node: Node,
+    port: NonZeroU16,
+    tls: Option<TlsAcceptor>,
+    upstreams: Upstreams,
+}
+
+/// One client's connection.
+struct Connection {
+    ingress: Arc<Ingress>,
+    address: HeaderValue,
+    /// Both ends of a protocol switch, such as to WebSocket.
+    upgrades: mpsc::Sender<(OnUpgrade, OnUpgrade)>,
+}
+
+impl Ingress {
+    pub(super) fn new(node: Node, port: NonZeroU16, has_tls: bool) -> Arc<Self> {
+        let tls = has_tls.then(|| tls::acceptor(node.cluster.clone(), port));
+        Arc::new(Self {
+            node,
+            port,
+            tls,
+            upstreams: Upstreams::new(),
+        })
+    }
+
+    /// Returns when the connection has ended. Errors only concern that client.
+    pub(super) async fn serve(self: &Arc<Self>, client: TcpStream, from: IpAddr) -> Option<()> {
+        let (is_http2, stream): (bool, Stream) = match &self.tls {
+            Some(tls) => {
+                let stream = timeout(CLIENT_WAIT_MAX, tls.accept(client))
+                    .await
+                    .ok()?
+                    .ok()?;
+                (
+                    stream.get_ref().1.alpn_protocol() == Some(b"h2"),
+                    Box::new(stream),
+                )
+            }
+            None => (false, Box::new(client)),
+        };
+        let (upgrades, mut upgrade) = mpsc::channel(1);
+        let connection = Arc::new(Connection {
+            ingress: Arc::clone(self),
+            address: from.to_canonical().to_string().parse().ok()?,
+            upgrades,
+        });
+        let service =
+            hyper::service::service_fn(|request| Arc::clone(&connection).respond(request));
+        if is_http2 {
+            let mut server = http2::Builder::new(TokioExecutor::new());
+            server
+                .timer(TokioTimer::new())
+                .keep_alive_interval(CLIENT_WAIT_MAX)
+                .max_header_list_size(HEADER_BYTES_MAX.into());
+            let mut serving =
+                std::pin::pin!(server.serve_connection(TokioIo::new(stream), service));
+            // hyper has no idle timeout for HTTP/2. Requests in progress finish, and the client reconnects.
+            timeout(5 * CLIENT_WAIT_MAX, &mut serving).await.err()?;
+            serving.as_mut().graceful_shutdown();
+            return serving.await.ok();
+        }
+        let mut server = http1::Builder::new();
+        server
+            .timer(TokioTimer::new())
+            .header_read_timeout(CLIENT_WAIT_MAX)
+            .max_buf_size(HEADER_BYTES_MAX.into());
+        server
+            .serve_connection(TokioIo::new(stream), service)
+            .with_upgrades()
+            .await
+            .ok()?;
+        // Here, so that an upgraded connection still counts against the port's limit.
+        let (client, guest) = upgrade.try_recv().ok()?;
+        tokio::io::copy_bidirectional(
+            &mut TokioIo::new(client.await.ok()?),
+            &mut TokioIo::new(guest.await.ok()?),
+        )
+        .await
+        .ok()
+        .map(drop)
+    }
+}
+
+impl Connection {
+    async fn respond(self: Arc<Self>, request: Request<Incoming>) -> Result<Response, Infallible> {
+        Ok(self
+            .proxy(request)
+            .await
+            .unwrap_or_else(|ApiError(status, why)| {
+                let retry =
+                    (status == StatusCode::SERVICE_UNAVAILABLE).then_some([(RETRY_AFTER, "1")]);
+                (status, retry, format!("{why}\n")).into_response()
+            }))
+    }
+
+    async fn proxy(&self, mut request: Request<Incoming>) -> Result<Response, ApiError> {
+        let Ingress {
+            node,
+            port,
+            tls,
+            upstreams,
+        } = &*self.ingress;
+        let authority = headers::for_guest(
+            &mut request,
+            &self.address,
+            if tls.is_some() { "https" } else { "http" },
+        )?;
+        let service = node.cluster.known().look(|state| {
+            Some(
+                state
+                    .route(*port, authority.host(), request.uri().path())?
+                    .service
+                    .clone(),
+            )
+        });
+        let service =
+            service.ok_or_else(|| ApiError::not_found("no ingress matches this host and path"))?;
+        let client = request.extensions_mut().remove::<OnUpgrade>();
+        let mut response = upstreams.send(node, &service, request).await?;
+        *response.version_mut() = Version::HTTP_11;
+        if response.status() != StatusCode::SWITCHING_PROTOCOLS {
+            headers::remove_hop_by_hop(response.headers_mut());
+        } else if let Some(client) = client {
+            self.upgrades
+                .try_send((client, hyper::upgrade::on(&mut response)))
+                .ok();
+        }
+        Ok(response.map(Body::new))
+    }
+}

@@ -1,0 +1,145 @@
+//! Rewrites the headers of proxied messages. Pure.
+
+use hyper::header::{
+    CONNECTION, CONTENT_LENGTH, COOKIE, FORWARDED, HOST, HeaderName, HeaderValue,
+    PROXY_AUTHORIZATION, TE, TRANSFER_ENCODING, UPGRADE,
+};
+use hyper::http::uri::Authority;
+use hyper::{HeaderMap, Method, Request, Version};
+
+use crate::service::ApiError;
+
+/// Turns a client's request into an HTTP/1.1 request to a guest, and returns the host that it names.
+pub(super) fn for_guest<B>(
+    request: &mut Request<B>,
+    client: &HeaderValue,
+    scheme: &'static str,
+) -> Result<Authority, ApiError> {
+    let authority = match (request.uri().authority(), request.headers().get(HOST)) {
+        (Some(authority), _) => Some(authority.clone()),
+        (None, Some(host)) => host.as_bytes().try_into().ok(),
+        (None, None) => Some(Authority::from_static("localhost")),
+    };
+    let authority = authority
+        .filter(|it| !it.as_str().contains('@'))
+        .ok_or_else(|| ApiError::invalid("invalid Host header"))?;
+    let host = HeaderValue::from_str(authority.as_str()).map_err(ApiError::invalid)?;
+    let path = request
+        .uri()
+        .path_and_query()
+        .filter(|_| request.method() != Method::CONNECT);
+    *request.uri_mut() = path
+        .ok_or_else(|| ApiError::invalid("the request needs a path"))?
+        .clone()
+        .into();
+    *request.version_mut() = Version::HTTP_11;
+
+    let headers = request.headers_mut();
+    // After a switch to HTTP/2, the client's requests would bypass the routes.
+    let upgrade = headers
+        .get(UPGRADE)
+        .filter(|it| {
+            it.to_str()
+                .is_ok_and(|it| !it.to_ascii_lowercase().contains("h2c"))
+        })
+        .cloned();
+    remove_hop_by_hop(headers);
+    if let Some(protocol) = upgrade {
+        headers.insert(CONNECTION, HeaderValue::from_static("upgrade"));
+        headers.insert(UPGRADE, protocol);
+    }
+    // HTTP/2 splits the cookies, and HTTP/1.1 allows one header.
+    if headers.get_all(COOKIE).iter().nth(1).is_some() {
+        let cookies: Vec<&[u8]> = headers
+            .get_all(COOKIE)
+            .iter()
+            .map(HeaderValue::as_bytes)
+            .collect();
+        headers.insert(
+            COOKIE,
+            HeaderValue::from_bytes(&cookies.join(&b"; "[..])).map_err(ApiError::invalid)?,
+        );
+    }
+    // These replace whatever the client claims.
+    headers.remove(FORWARDED);
+    headers.remove("x-real-ip");
+    headers.insert(
+        const { HeaderName::from_static("x-forwarded-for") },
+        client.clone(),
+    );
+    headers.insert(
+        const { HeaderName::from_static("x-forwarded-proto") },
+        HeaderValue::from_static(scheme),
+    );
+    headers.insert(
+        const { HeaderName::from_static("x-forwarded-host") },
+        host.clone(),
+    );
+    headers.insert(HOST, host);
+    Ok(authority)
+}
+
+/// Removes the headers that apply to one connection (RFC 9110, section 7.6.1).
+pub(super) fn remove_hop_by_hop(headers: &mut HeaderMap) {
+    if headers.remove(TRANSFER_ENCODING).is_some() {
+        headers.remove(CONTENT_LENGTH);
+    }
+    let listed: Vec<HeaderValue> = headers.get_all(CONNECTION).iter().cloned().collect();
+    for name in listed
+        .iter()
+        .filter_map(|it| it.to_str().ok())
+        .flat_map(|it| it.split(','))
+    {
+        headers.remove(name.trim());
+    }
+    for name in [CONNECTION, PROXY_AUTHORIZATION, TE, UPGRADE] {
+        headers.remove(name);
+    }
+    headers.remove("keep-alive");
+    headers.remove("proxy-connection");
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_client_cannot_forge_or_remove_the_forwarding_headers() {
+        let mut request = Request::get("https://a.example:8443/x?y")
+            .header("host", "b.example")
+            .header("connection", "x-forwarded-for, private, upgrade")
+            .header("upgrade", "h2c")
+            .header("private", "1")
+            .header("x-forwarded-for", "192.0.2.9")
+            .header("cookie", "a=1")
+            .header("cookie", "b=2")
+            .body(())
+            .unwrap();
+        let authority = for_guest(
+            &mut request,
+            &HeaderValue::from_static("192.0.2.1"),
+            "https",
+        )
+        .unwrap();
+        assert_eq!(
+            (authority.host(), request.uri().to_string().as_str()),
+            ("a.example", "/x?y")
+        );
+        let mut headers: Vec<_> = request
+            .headers()
+            .iter()
+            .map(|(name, value)| format!("{name}: {}", value.to_str().unwrap()))
+            .collect();
+        headers.sort();
+        assert_eq!(
+            headers,
+            [
+                "cookie: a=1; b=2",
+                "host: a.example:8443",
+                "x-forwarded-for: 192.0.2.1",
+                "x-forwarded-host: a.example:8443",
+                "x-forwarded-proto: https"
+            ]
+        );
+    }
+}

@@ -1,0 +1,150 @@
+//! Sends requests to the VMs of a service over pooled connections.
+
+#![expect(
+    clippy::disallowed_types,
+    reason = "all connections of a port share the pool, and never wait while they hold it"
+)]
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use blixard_api::model::Name;
+use bytes::Bytes;
+use http_body_util::{Either, Empty};
+use hyper::body::{Body as _, Incoming};
+use hyper::client::conn::http1::{SendRequest, handshake};
+use hyper::{Request, Response, StatusCode};
+use hyper_util::rt::TokioIo;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::service::{ApiError, Balancer, Endpoint, Node};
+use crate::tasks::Task;
+
+/// Below the keep-alive timeout of common servers, so that they do not close a connection while a request is on its way.
+const IDLE_MAX: Duration = Duration::from_secs(1);
+/// Until the response's headers. Its body may take any time.
+const RESPONSE_WAIT_MAX: Duration = Duration::from_secs(600);
+const ATTEMPTS_MAX: usize = 3;
+
+type Sender = SendRequest<Either<Incoming, Empty<Bytes>>>;
+
+pub(super) struct Upstreams {
+    pool: Arc<Mutex<Pool>>,
+    _expiry: Task,
+}
+
+#[derive(Default)]
+struct Pool {
+    balancers: BTreeMap<Name, Arc<Balancer>>,
+    /// Oldest first. A connection is here from its response's headers on, and is ready once the body has ended.
+    connections: BTreeMap<Endpoint, VecDeque<(Sender, Instant)>>,
+}
+
+impl Upstreams {
+    pub(super) fn new() -> Self {
+        let pool = Arc::<Mutex<Pool>>::default();
+        let shared = Arc::clone(&pool);
+        let expire = async move {
+            loop {
+                sleep(IDLE_MAX / 2).await;
+                lock(&shared).connections.retain(|_, open| {
+                    open.retain(|(_, since)| since.elapsed() < IDLE_MAX);
+                    !open.is_empty()
+                });
+            }
+        };
+        Self {
+            pool,
+            _expiry: Task::spawn(expire),
+        }
+    }
+
+    /// Repeats a request only if it was never sent, or if it is a read without a body.
+    pub(super) async fn send(
+        &self,
+        node: &Node,
+        service: &Name,
+        request: Request<Incoming>,
+    ) -> Result<Response<Incoming>, ApiError> {
+        let balancer = self.balancer(node, service);
+        let (parts, body) = request.into_parts();
+        let copy = (parts.method.is_safe() && body.is_end_stream()).then(|| parts.clone());
+        let mut next = Some(Request::from_parts(parts, Either::Left(body)));
+        for _ in 0..ATTEMPTS_MAX {
+            let Some(request) = next.take().or_else(|| {
+                Some(Request::from_parts(
+                    copy.clone()?,
+                    Either::Right(Empty::new()),
+                ))
+            }) else {
+                break;
+            };
+            let (endpoint, mut sender) = balancer
+                .connect(&node.cluster, |it| self.connection(node, it))
+                .await?;
+            match timeout(RESPONSE_WAIT_MAX, sender.try_send_request(request)).await {
+                Ok(Ok(response)) => {
+                    lock(&self.pool)
+                        .connections
+                        .entry(endpoint)
+                        .or_default()
+                        .push_back((sender, Instant::now()));
+                    return Ok(response);
+                }
+                Ok(Err(mut failure)) => {
+                    next = failure.take_message();
+                    tracing::debug!(vm = %endpoint.vm, error = ?failure.into_error(), "a proxied request failed");
+                }
+                Err(_) => {
+                    return Err(ApiError(
+                        StatusCode::GATEWAY_TIMEOUT,
+                        format!("service `{service}` did not respond in time"),
+                    ));
+                }
+            }
+        }
+        Err(ApiError(
+            StatusCode::BAD_GATEWAY,
+            format!("service `{service}` closed the connection or sent an invalid response"),
+        ))
+    }
+
+    fn balancer(&self, node: &Node, service: &Name) -> Arc<Balancer> {
+        let balancers = &mut lock(&self.pool).balancers;
+        if !balancers.contains_key(service) {
+            node.cluster
+                .known()
+                .look(|state| balancers.retain(|name, _| state.services.contains_key(name)));
+            balancers.insert(service.clone(), Arc::new(Balancer::new(service.clone())));
+        }
+        Arc::clone(&balancers[service])
+    }
+
+    async fn connection(
+        &self,
+        node: &Node,
+        endpoint: Endpoint,
+    ) -> Result<(Endpoint, Sender), String> {
+        let pooled = lock(&self.pool)
+            .connections
+            .get_mut(&endpoint)
+            .and_then(|open| {
+                while open.pop_front_if(|(it, _)| it.is_closed()).is_some() {}
+                open.remove(open.iter().position(|(it, _)| it.is_ready())?)
+            });
+        if let Some((sender, _)) = pooled {
+            return Ok((endpoint, sender));
+        }
+        let stream = Box::pin(node.connect_endpoint(&endpoint)).await?;
+        let (sender, connection) = handshake(TokioIo::new(stream))
+            .await
+            .map_err(|error| error.to_string())?;
+        tokio::spawn(connection.with_upgrades());
+        Ok((endpoint, sender))
+    }
+}
+
+fn lock(pool: &Mutex<Pool>) -> MutexGuard<'_, Pool> {
+    pool.lock().unwrap_or_else(PoisonError::into_inner)
+}

@@ -1,0 +1,171 @@
+//! Picks a VM of a service for each connection or request, and wakes one if none is running.
+
+use std::net::{Ipv4Addr, SocketAddrV4};
+use std::num::NonZeroU16;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use blixard_api::client::Stream;
+use blixard_api::model::{Generation, Name, NodeId};
+use hyper::StatusCode;
+use tokio::sync::Semaphore;
+use tokio::time::{Instant, timeout};
+
+use super::{ApiError, Node, Result};
+use crate::cluster::raft::Cluster;
+use crate::hypervisor::Hypervisor;
+use crate::network::Source;
+use crate::state::{Command, Endpoints, State};
+
+/// Clients that wait for one service on one port of a node. Further ones are refused.
+const QUEUE_MAX: usize = 256;
+const WAIT_MAX: Duration = Duration::from_secs(120);
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+
+/// A TCP port of a running VM.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Endpoint {
+    pub(crate) at: (NodeId, Generation),
+    pub(crate) port: NonZeroU16,
+    pub(crate) vm: Name,
+    pub(crate) address: Option<Ipv4Addr>,
+}
+
+/// Round-robin over the ready VMs of one service.
+#[derive(Debug)]
+pub(crate) struct Balancer {
+    service: Name,
+    next: AtomicUsize,
+    queue: Semaphore,
+    /// One client proposes the wake for all that wait.
+    waking: Semaphore,
+}
+
+enum Choice {
+    /// With the number of ready VMs.
+    Connect(Endpoint, usize),
+    Wake(Name),
+    Wait,
+}
+
+impl Balancer {
+    pub(crate) fn new(service: Name) -> Self {
+        Self {
+            service,
+            next: AtomicUsize::new(0),
+            queue: Semaphore::new(QUEUE_MAX),
+            waking: Semaphore::new(1),
+        }
+    }
+
+    /// Calls `connect` with one VM after another until it succeeds.
+    pub(crate) async fn connect<T, F: Future<Output = Result<T, String>>>(
+        &self,
+        cluster: &Cluster,
+        connect: impl Fn(Endpoint) -> F,
+    ) -> Result<T> {
+        let (service, started, first) = (
+            &self.service,
+            Instant::now(),
+            self.next.fetch_add(1, Ordering::Relaxed),
+        );
+        let (mut attempts, mut place, mut cause) = (0, None, None);
+        while started.elapsed() < WAIT_MAX {
+            let choice = cluster
+                .known()
+                .look(|state| self.choose(state, first.wrapping_add(attempts)));
+            attempts += 1;
+            match choice.ok_or_else(|| {
+                ApiError::unavailable(format!("service `{service}` has no healthy VM"))
+            })? {
+                Choice::Connect(endpoint, count) => match connect(endpoint).await {
+                    Ok(connected) => return Ok(connected),
+                    Err(_) if attempts < count => continue,
+                    Err(why) => cause = Some(why),
+                },
+                Choice::Wake(vm) => {
+                    if let Ok(_waking) = self.waking.try_acquire() {
+                        cause = Box::pin(cluster.ask(None, Command::Wake { vm }))
+                            .await
+                            .err()
+                            .map(|it| it.to_string());
+                    }
+                }
+                Choice::Wait => {}
+            }
+            if place.is_none() {
+                place = Some(self.queue.try_acquire().map_err(|_full| {
+                    ApiError::unavailable(format!(
+                        "{QUEUE_MAX} requests are already waiting for service `{service}`"
+                    ))
+                })?);
+            }
+            timeout(RETRY_INTERVAL, cluster.known().changes().changed())
+                .await
+                .ok();
+        }
+        Err(ApiError(
+            StatusCode::GATEWAY_TIMEOUT,
+            format!(
+                "timed out waiting for service `{service}`: {}",
+                cause.as_deref().unwrap_or("no VM became ready")
+            ),
+        ))
+    }
+
+    fn choose(&self, state: &State, index: usize) -> Option<Choice> {
+        let service = state.services.get(&self.service)?;
+        Some(match Endpoints::of(state.labelled(&service.selector)) {
+            Endpoints::Ready(vms) => {
+                let vm = vms[index % vms.len()];
+                Choice::Connect(
+                    Endpoint {
+                        vm: vm.spec.name.clone(),
+                        port: service.port,
+                        at: vm.runs_at()?,
+                        address: vm.guest.address,
+                    },
+                    vms.len(),
+                )
+            }
+            Endpoints::Starting(_) => Choice::Wait,
+            Endpoints::Asleep(vm) => Choice::Wake(vm.spec.name.clone()),
+            Endpoints::None => return None,
+        })
+    }
+}
+
+impl<H: Hypervisor, S> Node<H, S> {
+    /// Connects over the VM's named network if this node is on it, and otherwise through the VM's node.
+    pub(crate) async fn connect_endpoint(&self, endpoint: &Endpoint) -> Result<Stream, String> {
+        let Endpoint {
+            vm,
+            port,
+            at: (node, generation),
+            address,
+        } = endpoint;
+        if let Some(address) = address
+            && let Some(connected) = self
+                .overlay
+                .connect(SocketAddrV4::new(*address, port.get()), Source::Node)
+                .await
+        {
+            return Ok(Box::new(connected.map_err(|error| error.to_string())?));
+        }
+        if *node == self.cluster.me {
+            return self.connect_port(vm, *generation, *port).await;
+        }
+        let (other, path) = (
+            self.cluster
+                .client(*node)
+                .map_err(|error| error.to_string())?,
+            format!("/cluster/ports/{vm}/{generation}/{port}"),
+        );
+        let (known, mut changes) = (self.cluster.known(), self.cluster.known().changes());
+        tokio::select! {
+            opened = Box::pin(other.open(&path)) => Ok(Box::new(opened.map_err(|error| error.to_string())?)),
+            // A lost node never responds, and its VM fails over long before the request times out.
+            _ = changes.wait_for(|_| known.look(|state| state.vms.get(vm)?.runs_at()) != Some(endpoint.at)) => Err("the VM left the node".to_owned()),
+        }
+    }
+}

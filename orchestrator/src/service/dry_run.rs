@@ -1,0 +1,75 @@
+//! Tries a list of resources on a copy of the state, for `blixard apply --dry-run`.
+
+use std::collections::BTreeSet;
+
+use blixard_api::image::Image;
+use blixard_api::requests::Resource;
+
+use super::{ApiError, Node, Result, admission, random_token, volumes};
+use crate::hypervisor::Hypervisor;
+use crate::state::{Command, Define, ImageChange, State};
+
+impl<H: Hypervisor, S> Node<H, S> {
+    /// For each resource, why applying them in this order would refuse it.
+    pub(crate) async fn dry_run(&self, resources: Vec<Resource>) -> Result<Vec<Option<String>>> {
+        let (mut state, mut vms, mut refusals) = (
+            Box::new(self.read(State::clone).await?),
+            BTreeSet::new(),
+            Vec::new(),
+        );
+        for resource in resources {
+            refusals.push(match &resource {
+                Resource::Vm(vm) if !vms.insert(vm.spec.name.clone()) => {
+                    Some(format!("VM `{}` is defined twice", vm.spec.name))
+                }
+                _ => Box::pin(self.simulate(&mut state, resource))
+                    .await
+                    .err()
+                    .map(|it| it.1),
+            });
+        }
+        Ok(refusals)
+    }
+
+    async fn simulate(&self, state: &mut State, resource: Resource) -> Result<()> {
+        let command = match resource {
+            Resource::Image(name) => {
+                let id: blixard_api::model::Name =
+                    random_token()?[..16].parse().map_err(ApiError::internal)?;
+                let image = Image {
+                    id: id.clone(),
+                    name,
+                    version: 0,
+                    is_ready: false,
+                    created_ms: 0,
+                    command_line: String::new(),
+                    parts: [].into(),
+                    firmware: None,
+                    origin: None,
+                };
+                admission::simulate(state, Command::Image(ImageChange::Add(image)))
+                    .map_err(ApiError::conflict)?;
+                Command::Image(ImageChange::Ready { id })
+            }
+            Resource::Volume(spec) => {
+                return match state.volume(&spec.name) {
+                    Ok(_) if spec.from.is_some() => Ok(()),
+                    Ok(volume) => volumes::check_growth(&volume, spec.size_gb),
+                    Err(_) => volumes::resolve_source(state, spec).map(drop),
+                };
+            }
+            Resource::Network(spec) => self.survey_host().await?.network_command(state, spec)?,
+            Resource::Service(spec) => self.service_command(spec).await?,
+            Resource::Ingress(spec) => self.ingress_command(spec).await?,
+            Resource::Vm(vm) => {
+                admission::check_change(state, &vm.spec).map_err(ApiError::conflict)?;
+                self.check_spec(&vm).await?;
+                // A changed VM ends up as if it had been created with the new definition.
+                state.remove_for_dry_run(&vm.spec.name);
+                Command::define(*vm, Define::Create)
+            }
+            _ => return Err(ApiError::invalid("this kind of resource has no dry run")),
+        };
+        admission::simulate(state, command).map_err(ApiError::conflict)
+    }
+}

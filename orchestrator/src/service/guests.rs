@@ -1,0 +1,154 @@
+//! Requests to a VM's guest agent: sessions for clients, and filesystem freezes for snapshots.
+
+use std::num::NonZeroU16;
+use std::time::Duration;
+
+use blixard_api::client::Stream;
+use blixard_api::guest;
+use blixard_api::model::{Generation, Name, NodeId};
+use blixard_api::requests::Options;
+use blixard_guest::protocol::{DATA_BYTES_MAX, Message, Request};
+use hyper::StatusCode;
+use tokio::io::{BufReader, DuplexStream};
+use tokio::time::timeout;
+
+use super::{ApiError, Endpoint, Node, Result};
+use crate::guest::{Link, Session};
+use crate::hypervisor::Hypervisor;
+use crate::state::{Command, Phase, Vm, Wanted};
+use crate::storage::Storage;
+
+/// After this, the client gets 425 Too Early and may try again.
+const AGENT_WAIT_MAX: Duration = Duration::from_secs(2);
+/// For an agent that is reconnecting, just after a resume or migration.
+const RECONNECT_WAIT_MAX: Duration = Duration::from_millis(200);
+const RESPONSE_WAIT_MAX: Duration = Duration::from_secs(10);
+
+impl<H: Hypervisor, S> Node<H, S> {
+    /// Returns a stream that carries the frames of one session. The client sends `Message::Open` first.
+    pub(crate) async fn open_agent(&self, name: &Name, options: &Options) -> Result<Stream> {
+        let (vm, (node, generation)) = self.wake_for_client(name).await?;
+        if let Some(other) = self.forward_to(Some(node), options)? {
+            return Ok(Box::new(
+                other
+                    .open(&format!("/v1/vms/{name}/agent?passed_on=true"))
+                    .await?,
+            ));
+        }
+        if vm.guest.hardware.is_none() {
+            return Err(ApiError::conflict(format!(
+                "VM `{name}` booted under an older version and has no agent port; upgrade all nodes, then run `blixard vm restart {name}`"
+            )));
+        }
+        let link = self
+            .guests
+            .link(name, generation, AGENT_WAIT_MAX)
+            .await
+            .ok_or_else(|| too_early("the guest agent is not running"))?;
+        let (ours, theirs) = tokio::io::duplex(DATA_BYTES_MAX);
+        tokio::spawn(serve_client(link, ours));
+        Ok(Box::new(theirs))
+    }
+
+    /// Connects to any TCP port of a guest.
+    pub(crate) async fn open_port(&self, name: &Name, port: NonZeroU16) -> Result<Stream> {
+        let (vm, at) = self.wake_for_client(name).await?;
+        let endpoint = Endpoint {
+            vm: name.clone(),
+            port,
+            at,
+            address: vm.guest.address,
+        };
+        self.connect_endpoint(&endpoint)
+            .await
+            .map_err(|why| too_early(&format!("cannot connect to port {port}: {why}")))
+    }
+
+    async fn wake_for_client(&self, name: &Name) -> Result<(Box<Vm>, (NodeId, Generation))> {
+        let vm = Box::new(self.last_known_vm(name).await?);
+        if let Some(at) = vm.runs_at() {
+            return Ok((vm, at));
+        }
+        if vm.wakes_on_traffic() {
+            self.cluster
+                .ask(None, Command::Wake { vm: name.clone() })
+                .await?;
+        } else if vm.phase == Phase::Failed {
+            return Err(ApiError::conflict(format!(
+                "VM `{name}` has failed; see `blixard describe {name}`"
+            )));
+        } else if vm.wanted != Wanted::Running && !vm.restarts {
+            return Err(ApiError::conflict(format!(
+                "VM `{name}` is not running; run `blixard vm start {name}` first"
+            )));
+        }
+        Err(too_early("the VM is starting"))
+    }
+}
+
+impl<H, S: Storage> Node<H, S> {
+    /// Freezes the filesystems of a local VM that has an agent. Without a freeze, a snapshot is crash-consistent.
+    pub(super) async fn freeze(&self, vm: &Vm) -> Option<Session> {
+        let link = self
+            .guests
+            .link(&vm.spec.name, vm.runs_at()?.1, RECONNECT_WAIT_MAX)
+            .await?;
+        // This shortens the freeze. The snapshot reports any error.
+        for disk in &vm.spec.disks {
+            self.disks.drain(&disk.name).await.ok();
+        }
+        match link.open(Request::Freeze).await {
+            Ok(session) => Some(session),
+            Err(error) => {
+                self.warn_unfrozen(vm, error).await;
+                None
+            }
+        }
+    }
+
+    pub(super) async fn thaw(&self, vm: &Vm, frozen: Option<Session>) {
+        if let Some(mut session) = frozen
+            && let Ok(Err(error)) = timeout(RESPONSE_WAIT_MAX, session.exit_code()).await
+        {
+            self.warn_unfrozen(vm, error).await;
+        }
+    }
+
+    async fn warn_unfrozen(&self, vm: &Vm, error: std::io::Error) {
+        Box::pin(self.cluster.warn(
+            &vm.spec.name,
+            format!("a snapshot or fork may be only crash-consistent: {error}"),
+        ))
+        .await;
+    }
+}
+
+async fn serve_client(link: Link, client: DuplexStream) -> std::io::Result<u64> {
+    let (input, mut output) = tokio::io::split(client);
+    let mut input = BufReader::new(input);
+    let relay = async {
+        match timeout(RESPONSE_WAIT_MAX, guest::read(&mut input))
+            .await??
+            .message
+        {
+            Message::Open(request) => {
+                link.open(request)
+                    .await?
+                    .relay(&mut input, &mut output)
+                    .await
+            }
+            _ => Err(std::io::Error::other(
+                "the first message must open a session",
+            )),
+        }
+    };
+    if let Err(error) = relay.await {
+        guest::write(&mut output, Message::Failed(error.to_string())).await?;
+    }
+    // Closing now could discard output that a client which is still sending has not read.
+    tokio::io::copy(&mut input, &mut tokio::io::sink()).await
+}
+
+fn too_early(why: &str) -> ApiError {
+    ApiError(StatusCode::TOO_EARLY, why.to_owned())
+}

@@ -1,0 +1,332 @@
+//! Creates, attaches, grows, snapshots, restores and deletes volumes.
+//!
+//! Most operations hold a lock in the cluster state, so the caller must not cancel them.
+
+use std::time::Duration;
+
+use blixard_api::client::Client;
+use blixard_api::image::Part;
+use blixard_api::model::{DiskSpec, Generation, Name};
+use blixard_api::requests::{Options, Restart};
+use blixard_api::resources::Snapshot;
+use blixard_api::volume::{SnapshotAction, VolumeStatus, VolumeUpdate};
+use serde_json::json;
+
+use super::{ApiError, IfExists, Node, Result, random_token};
+use crate::cluster::raft::AskError;
+use crate::hypervisor::Hypervisor;
+use crate::state::{
+    Access, Command, Done, Kind, Refused, ResourceError, State, Vm, VolumeChange, VolumeOutcome,
+};
+use crate::storage::Storage;
+
+const UNLOCK_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+impl<H: Hypervisor, S: Storage> Node<H, S> {
+    pub(crate) async fn list_volumes(&self) -> Result<Vec<VolumeStatus>> {
+        self.read(State::all_volumes).await
+    }
+
+    /// Adopts an export of this name, which may be left from an interrupted attempt.
+    pub(crate) async fn put_volume(
+        &self,
+        spec: DiskSpec,
+        if_exists: IfExists,
+        options: &Options,
+    ) -> Result<Done> {
+        if let Some(done) = self.earlier_result(options.request_id.as_deref()).await? {
+            return Ok(done);
+        }
+        if self.read(|state| state.volume(&spec.name)).await?.is_ok() {
+            if_exists
+                .check(true, Kind::Volume, &spec.name)
+                .map_err(ApiError::conflict)?;
+            return Box::pin(self.update_volume(
+                &spec.name,
+                VolumeUpdate {
+                    size_gb: Some(spec.size_gb),
+                    ..VolumeUpdate::default()
+                },
+                options,
+            ))
+            .await;
+        }
+        let spec = &self
+            .cluster
+            .known()
+            .look(|state| resolve_source(state, spec))?;
+        let create = |generation| async move {
+            match (self.disks.find(&spec.name).await?, spec.parent()) {
+                (Some(found), Some((parent, _))) if found.parent.as_deref() != Some(parent) => {
+                    Err(ApiError::conflict(format!(
+                        "an export `{}` already exists and has another source; choose another name",
+                        spec.name
+                    )))
+                }
+                (Some(found), _) => Ok(VolumeOutcome::Exists {
+                    size_gb: found.size_gb.max(spec.size_gb),
+                }),
+                (None, _) => {
+                    self.disks.make(spec).await?;
+                    self.resize(spec, generation).await
+                }
+            }
+        };
+        self.locked(&spec.name, Access::Detached, options, create)
+            .await
+    }
+
+    pub(crate) async fn update_volume(
+        &self,
+        name: &Name,
+        update: VolumeUpdate,
+        options: &Options,
+    ) -> Result<Done> {
+        if let Some(done) = self.earlier_result(options.request_id.as_deref()).await? {
+            return Ok(done);
+        }
+        let volume = self.read(|state| state.volume(name)).await??;
+        let disk: DiskSpec = serde_json::from_value(
+            json!({"name": name, "size_gb": update.size_gb.unwrap_or(volume.size_gb)}),
+        )
+        .map_err(ApiError::invalid)?;
+        check_growth(&volume, disk.size_gb)?;
+        let vm = match (volume.vm, update.attach_to) {
+            (Some(vm), Some(other)) if vm != other => {
+                return Err(Refused::DiskTaken {
+                    disk: name.clone(),
+                    vm,
+                }
+                .into());
+            }
+            (Some(vm), _) | (None, Some(vm)) => Box::new(self.find_vm(&vm).await?),
+            (None, None) if update.detach => {
+                return Err(ApiError::conflict(format!(
+                    "volume `{name}` is not attached"
+                )));
+            }
+            (None, None) => {
+                return self
+                    .locked(name, Access::Detached, options, |generation| {
+                        self.resize(&disk, generation)
+                    })
+                    .await;
+            }
+        };
+        let mut next = Box::new(vm.definition());
+        match next.spec.disks.iter().position(|it| it.name == *name) {
+            Some(0) if update.detach && next.spec.kernel.is_none() => {
+                return Err(ApiError::conflict(format!(
+                    "VM `{0}` boots from volume `{name}`; to keep only the volume, run `blixard vm delete {0} --keep-disks`",
+                    vm.spec.name
+                )));
+            }
+            Some(index) if update.detach => drop(next.spec.disks.remove(index)),
+            Some(index) => next.spec.disks[index].size_gb = disk.size_gb,
+            None => next.spec.disks.push(disk),
+        }
+        next.spec.check().map_err(ApiError::invalid)?;
+        match (
+            vm.spec != next.spec && (vm.placement.is_some() || vm.memory.is_some()),
+            update.restart,
+        ) {
+            (true, _) if vm.restarts => Err(Refused::Stale(vm.spec.name).into()),
+            (true, true) => {
+                Box::pin(self.restart(
+                    vm.spec.name,
+                    Restart {
+                        at_once: false,
+                        next: Some(next),
+                    },
+                    options,
+                ))
+                .await
+            }
+            (true, false) => Err(ApiError::conflict(format!(
+                "VM `{}` has to reboot for this change; stop it first, or add --restart",
+                vm.spec.name
+            ))),
+            (false, _) => Box::pin(self.update_vm(&vm.spec.name, *next, options)).await,
+        }
+    }
+
+    async fn resize(&self, spec: &DiskSpec, generation: Generation) -> Result<VolumeOutcome> {
+        self.disks.open(&spec.name, generation).await?;
+        self.disks.fit(spec).await?;
+        // A fork is at least as large as its parent. Less than a MiB more is only rounding.
+        let larger = self
+            .disks
+            .find(&spec.name)
+            .await?
+            .map(|it| it.size_gb)
+            .filter(|it| (it - spec.size_gb) * 1024.0 >= 1.0);
+        self.disks.release(&spec.name).await?;
+        Ok(VolumeOutcome::Exists {
+            size_gb: larger.unwrap_or(spec.size_gb),
+        })
+    }
+
+    pub(crate) async fn delete_volume(&self, name: Name, options: &Options) -> Result<Done> {
+        if let Some(done) = self.earlier_result(options.request_id.as_deref()).await? {
+            return Ok(done);
+        }
+        let name = &self.read(|state| state.volume(&name)).await??.name;
+        let delete = |generation| async move {
+            Ok(self
+                .disks
+                .delete(name, generation)
+                .await
+                .map(|()| VolumeOutcome::Deleted)?)
+        };
+        self.locked(name, Access::Detached, options, delete).await
+    }
+
+    /// Returns the volume's snapshots after the action.
+    pub(crate) async fn volume_snapshots(
+        &self,
+        name: &Name,
+        action: &SnapshotAction,
+        options: &Options,
+    ) -> Result<Vec<Snapshot>> {
+        action.check().map_err(ApiError::invalid)?;
+        let (vm, other) = self.locate_volume(name, options).await?;
+        if let Some(other) = other {
+            return Ok(other
+                .ask(
+                    hyper::Method::POST,
+                    &format!("/v1/volumes/{name}/snapshots?passed_on=true"),
+                    Some(&json!(action)),
+                )
+                .await?);
+        }
+        let act = || async move {
+            match action {
+                SnapshotAction::List => Ok(()),
+                SnapshotAction::Create(snapshot) => self.disks.take_snapshot(name, snapshot).await,
+                SnapshotAction::Delete(snapshot) => {
+                    self.disks.remove_snapshot(name, snapshot).await
+                }
+                SnapshotAction::Restore(snapshot) => {
+                    self.disks.restore_snapshot(name, snapshot).await
+                }
+            }
+        };
+        match (
+            action,
+            vm.filter(|it| it.placement.is_some() || it.memory.is_some()),
+        ) {
+            (SnapshotAction::List, _) | (SnapshotAction::Delete(_), Some(_)) => act().await?,
+            (SnapshotAction::Create(_), Some(vm)) => {
+                let frozen = Box::pin(self.freeze(&vm)).await;
+                let taken = act().await;
+                self.thaw(&vm, frozen).await;
+                taken?;
+            }
+            _ => {
+                let offline = |generation| async move {
+                    self.disks.open(name, generation).await?;
+                    let outcome = act().await;
+                    self.disks.release(name).await?;
+                    Ok(outcome.map(|()| VolumeOutcome::Unchanged)?)
+                };
+                self.locked(name, Access::Offline, &Options::default(), offline)
+                    .await?;
+            }
+        }
+        Ok(self.disks.list_snapshots(name).await?)
+    }
+
+    /// The volume's VM, and a client for the node that has that VM's disks unless it is this node.
+    async fn locate_volume(
+        &self,
+        name: &Name,
+        options: &Options,
+    ) -> Result<(Option<Box<Vm>>, Option<Client>)> {
+        self.read(|state| {
+            state.volume(name)?;
+            let vm = state.owner(name);
+            let node = vm
+                .and_then(Vm::disks_are_on)
+                .filter(|id| state.nodes.get(id).is_some_and(|it| !it.is_lost));
+            Ok((vm.cloned().map(Box::new), self.forward_to(node, options)?))
+        })
+        .await?
+    }
+
+    async fn locked<F: Future<Output = Result<VolumeOutcome>>>(
+        &self,
+        name: &Name,
+        access: Access,
+        options: &Options,
+        work: impl FnOnce(Generation) -> F,
+    ) -> Result<Done> {
+        let token = random_token()?;
+        let outcome = Box::pin(async {
+            let lock = VolumeChange::Lock {
+                name: name.clone(),
+                node: self.cluster.me,
+                token: token.clone(),
+                access,
+            };
+            self.cluster
+                .ask(Some(token.clone()), Command::Volume(lock))
+                .await?;
+            let held = self
+                .read(|state| {
+                    Some(
+                        state
+                            .volume_locks
+                            .get(name)
+                            .filter(|it| it.token == token)?
+                            .generation,
+                    )
+                })
+                .await?;
+            work(held.ok_or_else(|| ResourceError::Locked(name.clone()))?).await
+        })
+        .await;
+        let id = options
+            .request_id
+            .clone()
+            .filter(|_| outcome.is_ok())
+            .unwrap_or_else(|| format!("{token}-unlock"));
+        let unlock = VolumeChange::Unlock {
+            name: name.clone(),
+            token,
+            outcome: *outcome.as_ref().unwrap_or(&VolumeOutcome::Unchanged),
+        };
+        // Until there is a quorum again. A lock that stayed would keep the volume's VM from starting.
+        loop {
+            match self
+                .cluster
+                .ask(Some(id.clone()), Command::Volume(unlock.clone()))
+                .await
+            {
+                Err(AskError::Unavailable(_)) => tokio::time::sleep(UNLOCK_RETRY_INTERVAL).await,
+                unlocked => return outcome.and(unlocked.map_err(Into::into)),
+            }
+        }
+    }
+}
+
+pub(super) fn check_growth(volume: &VolumeStatus, size_gb: f64) -> Result<()> {
+    match size_gb < volume.size_gb {
+        true => Err(ApiError::conflict(format!(
+            "volume `{}` has {} GiB and cannot shrink; keep that size or raise it",
+            volume.name, volume.size_gb
+        ))),
+        false => Ok(()),
+    }
+}
+
+/// Replaces an `image:` source by the snapshot that it stands for.
+pub(super) fn resolve_source(state: &State, mut spec: DiskSpec) -> Result<DiskSpec> {
+    if let Some(image) = spec.image() {
+        spec.from = Some(
+            Part::Disk
+                .snapshot(&state.find_image(&image)?.id)
+                .to_string(),
+        );
+    }
+    Ok(spec)
+}

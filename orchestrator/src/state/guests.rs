@@ -1,0 +1,132 @@
+//! A VM's network and guest settings, and what its node reports about the guest. Pure.
+
+use std::net::Ipv4Addr;
+
+use blixard_api::definition::{Hardware, Health, VmDefinition, VmSettings};
+use blixard_api::model::{Generation, Name, NodeId};
+use serde::{Deserialize, Serialize};
+
+use super::{Phase, Refused, State, Vm, Wanted};
+
+/// An outbound connection breaks once the VM has left this many further nodes.
+const EARLIER_NODES_MAX: usize = 4;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Guest {
+    pub(crate) settings: VmSettings,
+    /// The settings that go with [`Vm::next`].
+    pub(super) next_settings: Option<Box<VmSettings>>,
+    pub(crate) address: Option<Ipv4Addr>,
+    /// `None` for a VM that booted before schema 7, and therefore has no agent port.
+    pub(crate) hardware: Option<Hardware>,
+    pub(crate) health: Health,
+    /// The nodes that the VM has migrated from, newest first. They keep translating its older outbound connections.
+    pub(crate) earlier_nodes: Vec<NodeId>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum GuestReport {
+    /// The VM is about to boot with this hardware.
+    Booting(Hardware),
+    Ready,
+    Unhealthy {
+        why: String,
+    },
+}
+
+impl Guest {
+    pub(super) fn is_default(&self) -> bool {
+        *self == Self::default()
+    }
+
+    pub(super) fn record_migration(&mut self, source: Option<NodeId>) {
+        if let Some(source) = source.filter(|_| self.address.is_some()) {
+            self.earlier_nodes.retain(|it| *it != source);
+            self.earlier_nodes.insert(0, source);
+            self.earlier_nodes.truncate(EARLIER_NODES_MAX);
+        }
+    }
+}
+
+impl Vm {
+    pub(crate) fn definition(&self) -> VmDefinition {
+        VmDefinition {
+            spec: self.spec.clone(),
+            settings: Box::new(self.guest.settings.clone()),
+        }
+    }
+
+    /// The VM's node and generation, while it runs.
+    pub(crate) fn runs_at(&self) -> Option<(NodeId, Generation)> {
+        let placement = self.placement.filter(|_| self.phase == Phase::Running)?;
+        Some((placement.node, placement.generation))
+    }
+
+    /// Whether the VM runs and passes its health check, if it has one.
+    pub(crate) fn is_ready(&self) -> bool {
+        self.runs_at().is_some()
+            && (self.guest.settings.health.is_none() || self.guest.health == Health::Ready)
+    }
+
+    pub(crate) fn wakes_on_traffic(&self) -> bool {
+        matches!(self.wanted, Wanted::Asleep | Wanted::Suspended)
+    }
+}
+
+impl State {
+    /// The VM keeps its address unless it changes networks.
+    pub(super) fn configure_guest(&mut self, name: &Name, settings: &VmSettings) {
+        if self
+            .vms
+            .get(name)
+            .is_some_and(|it| it.guest.settings.network != settings.network)
+        {
+            self.release_address(name);
+        }
+        if let Some(vm) = self.vms.get_mut(name) {
+            let network = settings
+                .network
+                .as_ref()
+                .and_then(|it| self.networks.get_mut(it));
+            vm.guest.address = vm.guest.address.or_else(|| network?.allocate(name));
+            vm.guest.settings = settings.clone();
+        }
+    }
+
+    pub(super) fn report_guest(
+        &mut self,
+        name: &Name,
+        generation: Generation,
+        report: &GuestReport,
+        at_ms: u64,
+    ) -> Result<(), Refused> {
+        let vm = self.vm(name)?;
+        if vm.placement.is_none_or(|it| it.generation != generation) {
+            return Err(Refused::Stale(name.clone()));
+        }
+        match report {
+            GuestReport::Booting(hardware) => vm.guest.hardware = Some(hardware.clone()),
+            _ if vm.phase != Phase::Running => return Err(Refused::Stale(name.clone())),
+            GuestReport::Ready => {
+                vm.guest.health = Health::Ready;
+                self.event(name, at_ms, "health check passed".to_owned());
+            }
+            GuestReport::Unhealthy { why } => {
+                vm.guest.health = Health::Unhealthy;
+                let restarts = vm
+                    .guest
+                    .settings
+                    .health
+                    .as_ref()
+                    .is_some_and(|it| it.restart);
+                self.event(name, at_ms, format!("health check failed: {why}"));
+                if restarts {
+                    self.restart(name, (false, None), at_ms)?;
+                }
+            }
+        }
+        Ok(())
+    }
+}

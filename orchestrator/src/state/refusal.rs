@@ -1,0 +1,58 @@
+//! Why a change to a resource other than a VM is refused. Pure.
+
+use std::fmt;
+use std::num::NonZeroU16;
+
+use blixard_api::model::Name;
+use serde::{Deserialize, Serialize};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum Kind {
+    Network,
+    Service,
+    Ingress,
+    Volume,
+    Vm,
+}
+
+impl fmt::Display for Kind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Network => "network",
+            Self::Service => "service",
+            Self::Ingress => "ingress",
+            Self::Volume => "volume",
+            Self::Vm => "VM",
+        })
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum ResourceError {
+    #[error("{0} `{1}` not found; see `blixard {0} list`")]
+    NotFound(Kind, Name),
+    #[error("{0} `{1}` already exists; delete it first, or change it with `blixard apply`")]
+    Exists(Kind, Name),
+    #[error("{0} `{1}` is used by {2} `{3}`; change or delete that first")]
+    InUse(Kind, Name, Kind, Name),
+    #[error("the cluster has reached its limit of {1} for the kind `{0}`; delete one first")]
+    TooMany(Kind, usize),
+    #[error("port {0} belongs to {1} `{2}`; choose another")]
+    PortTaken(NonZeroU16, Kind, Name),
+    #[error("ingress `{0}` already has this port, host and path")]
+    RouteTaken(Name),
+    #[error("the subnet overlaps that of network `{0}`; choose another")]
+    Overlaps(Name),
+    #[error("the subnet and MTU of network `{0}` cannot change; create another network")]
+    Immutable(Name),
+    #[error(
+        "network `{0}` has no free address; delete a VM, or use a network with a larger subnet"
+    )]
+    NoAddress(Name),
+    #[error("another operation on volume `{0}` is in progress; try again when it has finished")]
+    Locked(Name),
+}

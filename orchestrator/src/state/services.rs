@@ -1,0 +1,159 @@
+//! Services, ingress routes, and the node ports that they share with VMs. Pure.
+
+use std::num::NonZeroU16;
+
+use blixard_api::definition::Health;
+use blixard_api::model::Name;
+use blixard_api::network::{IngressSpec, ServiceSpec};
+use serde::{Deserialize, Serialize};
+
+use super::{Kind, Phase, Refused, ResourceError, State, Vm, Wanted};
+
+/// For services, and separately for ingress routes.
+const ROUTES_MAX: usize = 1000;
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum RouteChange {
+    PutService(ServiceSpec),
+    DeleteService(Name),
+    PutIngress(IngressSpec),
+    DeleteIngress(Name),
+}
+
+/// Where a service's traffic goes, in order of preference.
+#[derive(Debug)]
+pub(crate) enum Endpoints<'a> {
+    /// Never empty.
+    Ready(Vec<&'a Vm>),
+    Starting(&'a Vm),
+    Asleep(&'a Vm),
+    None,
+}
+
+impl<'a> Endpoints<'a> {
+    pub(crate) fn of(members: impl Iterator<Item = &'a Vm>) -> Self {
+        let (ready, others): (Vec<&Vm>, Vec<&Vm>) = members.partition(|it| it.is_ready());
+        let is_starting = |vm: &Vm| {
+            vm.restarts
+                || vm.wanted == Wanted::Running
+                    && vm.phase != Phase::Failed
+                    && (vm.guest.health != Health::Unhealthy || vm.placement.is_none())
+        };
+        if !ready.is_empty() {
+            Self::Ready(ready)
+        } else if let Some(vm) = others.iter().find(|it| is_starting(it)) {
+            Self::Starting(vm)
+        } else {
+            others
+                .into_iter()
+                .find(|it| it.wakes_on_traffic())
+                .map_or(Self::None, Self::Asleep)
+        }
+    }
+}
+
+impl State {
+    pub(super) fn change_route(&mut self, change: &RouteChange) -> Result<(), Refused> {
+        let missing = |kind, name: &Name| ResourceError::NotFound(kind, name.clone());
+        match change {
+            RouteChange::PutService(service) => {
+                if let Some(port) = service.listen {
+                    self.check_port(port, |kind, name| {
+                        kind == Kind::Service && *name == service.name
+                    })?;
+                }
+                if self.services.len() >= ROUTES_MAX && !self.services.contains_key(&service.name) {
+                    return Err(ResourceError::TooMany(Kind::Service, ROUTES_MAX).into());
+                }
+                self.services.insert(service.name.clone(), service.clone());
+            }
+            RouteChange::DeleteService(name) => {
+                if let Some(ingress) = self.ingresses.values().find(|it| it.service == *name) {
+                    return Err(ResourceError::InUse(
+                        Kind::Service,
+                        name.clone(),
+                        Kind::Ingress,
+                        ingress.name.clone(),
+                    )
+                    .into());
+                }
+                self.services
+                    .remove(name)
+                    .ok_or_else(|| missing(Kind::Service, name))?;
+            }
+            RouteChange::PutIngress(ingress) => {
+                self.services
+                    .get(&ingress.service)
+                    .ok_or_else(|| missing(Kind::Service, &ingress.service))?;
+                self.check_ingress(ingress)?;
+                self.ingresses.insert(ingress.name.clone(), ingress.clone());
+            }
+            RouteChange::DeleteIngress(name) => {
+                self.ingresses
+                    .remove(name)
+                    .ok_or_else(|| missing(Kind::Ingress, name))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Routes can share a port if all or none of them use TLS.
+    fn check_ingress(&self, new: &IngressSpec) -> Result<(), Refused> {
+        self.check_port(new.port(), |kind, name| {
+            kind == Kind::Ingress
+                && (*name == new.name || self.ingresses[name].tls.is_some() == new.tls.is_some())
+        })?;
+        let mut others = self.ingresses.values().filter(|it| it.name != new.name);
+        if others.clone().count() >= ROUTES_MAX {
+            return Err(ResourceError::TooMany(Kind::Ingress, ROUTES_MAX).into());
+        }
+        match others
+            .find(|it| (it.port(), &it.host, it.prefix()) == (new.port(), &new.host, new.prefix()))
+        {
+            Some(other) => Err(ResourceError::RouteTaken(other.name.clone()).into()),
+            None => Ok(()),
+        }
+    }
+
+    /// Fails if the port belongs to a VM, or to a service or ingress that `may_share` does not accept.
+    pub(crate) fn check_port(
+        &self,
+        port: NonZeroU16,
+        may_share: impl Fn(Kind, &Name) -> bool,
+    ) -> Result<(), Refused> {
+        if let Some(vm) = self.index.ports.get(&port) {
+            return Err(Refused::PortTaken {
+                port,
+                vm: vm.clone(),
+            });
+        }
+        let services = self
+            .services
+            .values()
+            .filter(|it| it.listen == Some(port))
+            .map(|it| (Kind::Service, &it.name));
+        let ingresses = self
+            .ingresses
+            .values()
+            .filter(|it| it.port() == port)
+            .map(|it| (Kind::Ingress, &it.name));
+        match services
+            .chain(ingresses)
+            .find(|(kind, name)| !may_share(*kind, name))
+        {
+            Some((kind, name)) => Err(ResourceError::PortTaken(port, kind, name.clone()).into()),
+            None => Ok(()),
+        }
+    }
+
+    /// The closest route for a request.
+    pub(crate) fn route(&self, port: NonZeroU16, host: &str, path: &str) -> Option<&IngressSpec> {
+        let ranked = self
+            .ingresses
+            .values()
+            .filter(|it| it.port() == port)
+            .filter_map(|it| Some((it.rank(host, path)?, it)));
+        Some(ranked.max_by_key(|(rank, _)| *rank)?.1)
+    }
+}

@@ -1,0 +1,170 @@
+//! The volume catalog, and the locks under which a node works on a volume that no VM has open. Pure.
+//!
+//! A VM is not placed while one of its disks is locked. A lock ends when its node restarts or is lost. Each lock has a
+//! generation, so the next owner of the volume fences an operation that is still in progress.
+
+use blixard_api::model::{Generation, Name, NodeId};
+use blixard_api::volume::VolumeStatus;
+use serde::{Deserialize, Serialize};
+
+use super::{Kind, Refused, ResourceError, State, Vm};
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum VolumeChange {
+    /// `token` identifies the operation, which may have to unlock without knowing whether it got the lock.
+    Lock {
+        name: Name,
+        node: NodeId,
+        token: String,
+        access: Access,
+    },
+    Unlock {
+        name: Name,
+        token: String,
+        outcome: VolumeOutcome,
+    },
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Access {
+    /// No VM may have the volume attached.
+    Detached,
+    /// Its VM, if any, must be shut down.
+    Offline,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum VolumeOutcome {
+    Unchanged,
+    Exists { size_gb: f64 },
+    Deleted,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Lock {
+    node: NodeId,
+    pub(crate) token: String,
+    pub(crate) generation: Generation,
+}
+
+impl State {
+    /// A volume of the catalog, or a disk of a VM.
+    pub(crate) fn volume(&self, name: &Name) -> Result<VolumeStatus, ResourceError> {
+        let vm = self.owner(name);
+        let attached = vm.and_then(|vm| vm.spec.disks.iter().find(|it| it.name == *name));
+        let sizes = attached
+            .map(|it| it.size_gb)
+            .into_iter()
+            .chain(self.volumes.get(name).copied());
+        Ok(VolumeStatus {
+            name: name.clone(),
+            size_gb: sizes
+                .reduce(f64::max)
+                .ok_or_else(|| ResourceError::NotFound(Kind::Volume, name.clone()))?,
+            vm: vm.map(|it| it.spec.name.clone()),
+            is_deleted_with_vm: vm.is_some_and(|it| it.created.contains(name)),
+        })
+    }
+
+    pub(crate) fn all_volumes(&self) -> Vec<VolumeStatus> {
+        let names: std::collections::BTreeSet<&Name> =
+            self.volumes.keys().chain(self.index.disks.keys()).collect();
+        names
+            .into_iter()
+            .filter_map(|it| self.volume(it).ok())
+            .collect()
+    }
+
+    pub(super) fn change_volume(
+        &mut self,
+        change: &VolumeChange,
+        at_ms: u64,
+    ) -> Result<(), Refused> {
+        match change.clone() {
+            VolumeChange::Lock {
+                name,
+                node,
+                token,
+                access,
+            } => {
+                self.may_lock(&name, access)?;
+                self.nodes
+                    .get(&node)
+                    .filter(|it| !it.is_lost)
+                    .ok_or(Refused::NoNode(node))?;
+                let generation = self.next_generation(at_ms);
+                self.volume_locks.insert(
+                    name,
+                    Lock {
+                        node,
+                        token,
+                        generation,
+                    },
+                );
+            }
+            VolumeChange::Unlock {
+                name,
+                token,
+                outcome,
+            } => {
+                if self
+                    .volume_locks
+                    .get(&name)
+                    .is_none_or(|it| it.token != token)
+                {
+                    return Err(Refused::Stale(name));
+                }
+                self.volume_locks.remove(&name);
+                match outcome {
+                    VolumeOutcome::Unchanged => None,
+                    VolumeOutcome::Exists { size_gb } => self.volumes.insert(name, size_gb),
+                    VolumeOutcome::Deleted => self.volumes.remove(&name),
+                };
+            }
+        }
+        Ok(())
+    }
+
+    fn may_lock(&self, name: &Name, access: Access) -> Result<(), Refused> {
+        match self.owner(name) {
+            _ if self.volume_locks.contains_key(name) => {
+                Err(ResourceError::Locked(name.clone()).into())
+            }
+            Some(vm) if access == Access::Detached => Err(ResourceError::InUse(
+                Kind::Volume,
+                name.clone(),
+                Kind::Vm,
+                vm.spec.name.clone(),
+            )
+            .into()),
+            Some(vm) if vm.placement.is_some() || vm.must_fence || vm.reclaimable().is_some() => {
+                Err(Refused::Runs(vm.spec.name.clone()))
+            }
+            Some(vm) if vm.memory.is_some() => Err(Refused::Suspended(vm.spec.name.clone())),
+            _ => Ok(()),
+        }
+    }
+
+    pub(super) fn unlock_volumes_of(&mut self, node: NodeId) {
+        self.volume_locks.retain(|_, it| it.node != node);
+    }
+
+    /// Adds the disks that a VM leaves behind to the catalog.
+    pub(super) fn keep_as_volumes(&mut self, name: &Name, is_left: impl Fn(&Vm, &Name) -> bool) {
+        let Some(vm) = self.vms.get(name).filter(|_| self.schema >= 7) else {
+            return;
+        };
+        let existing = vm
+            .spec
+            .disks
+            .iter()
+            .filter(|it| vm.made.contains(&it.name) || vm.created.contains(&it.name));
+        for disk in existing.filter(|it| is_left(vm, &it.name)) {
+            let size_gb = self.volumes.entry(disk.name.clone()).or_default();
+            *size_gb = size_gb.max(disk.size_gb);
+        }
+    }
+}

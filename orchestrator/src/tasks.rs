@@ -1,0 +1,42 @@
+//! Runs one task per key, for controllers that follow the cluster state.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use tokio::task::JoinHandle;
+
+/// A task that is cancelled when this handle is dropped.
+#[derive(Debug)]
+pub(crate) struct Task(JoinHandle<()>);
+
+impl Task {
+    pub(crate) fn spawn(work: impl Future<Output = ()> + Send + 'static) -> Self {
+        Self(tokio::spawn(work))
+    }
+}
+
+impl Drop for Task {
+    fn drop(&mut self) {
+        self.0.abort();
+    }
+}
+
+/// Cancels the tasks that are no longer wanted, and starts the missing ones. A finished task starts again.
+pub(crate) async fn reconcile<K: Ord>(
+    tasks: &mut BTreeMap<K, Task>,
+    wanted: BTreeSet<K>,
+    start: impl Fn(&K) -> Task,
+) {
+    let ended: Vec<_> = tasks
+        .extract_if(.., |key, task| {
+            !wanted.contains(key) || task.0.is_finished()
+        })
+        .collect();
+    for (_, mut task) in ended {
+        task.0.abort();
+        // Its successor may need its socket.
+        (&mut task.0).await.ok();
+    }
+    for key in wanted {
+        tasks.entry(key).or_insert_with_key(&start);
+    }
+}

@@ -1,0 +1,114 @@
+# shellcheck shell=bash
+# A test cluster for the scenarios in this directory. Source it first: the scenario then restarts in new network, mount
+# and PID namespaces, so it cannot reach the host's network, and none of its processes or links outlive it.
+#
+# Run a scenario as root: BIN=target/debug bash tests/scenarios/NAME.sh
+# Node N has its own network namespace and the address 192.0.2.N. The scenario itself is at 192.0.2.254.
+set -Eeuo pipefail
+if [[ -z ${WORK:-} || $$ -ne 1 ]]; then
+    WORK="$(mktemp -d)"
+    # The tests kill only the process that they started.
+    WORK="$WORK" exec unshare --net --mount --pid --fork --kill-child --mount-proc bash "$0" "$@"
+fi
+BIN="$(realpath "${BIN:?set BIN to the directory with the programs}")"
+SCENARIOS="$(realpath "$(dirname "${BASH_SOURCE[0]}")")"
+export SCENARIOS PATH="$BIN:$PATH:/usr/sbin:/sbin" BLIXARD_SOCKET="$WORK/n1/blixard.sock" AWS_EC2_METADATA_DISABLED=true
+unset http_proxy https_proxy all_proxy HTTP_PROXY HTTPS_PROXY ALL_PROXY
+cd "$WORK"
+exec </dev/null
+
+finish() {
+    local status=$? pid
+    trap - ERR
+    set +e
+    ((status == 0)) || tail -n 15 n*/blixardd.log n*/logs/*.log >&2
+    # This PID namespace holds only the scenario's own processes.
+    for pid in /proc/[0-9]*; do [[ $pid == /proc/1 ]] || kill -KILL "${pid#/proc/}"; done 2>/dev/null
+    wait 2>/dev/null
+    rm -rf "$WORK"
+    exit "$status"
+}
+trap finish EXIT
+trap 'echo "FAILED at ${BASH_SOURCE[0]##*/}:$LINENO: $BASH_COMMAND" >&2' ERR
+
+mount -t tmpfs tmpfs /run
+ip link set lo up
+ip link add lan type bridge
+ip address add 192.0.2.254/24 dev lan
+ip link set lan up
+
+step() { printf '== %s (%d s)\n' "$*" "$SECONDS" >&2; }
+
+fail() {
+    echo "FAILED at line ${BASH_LINENO[-2]}: $*" >&2
+    exit 1
+}
+
+# on N COMMAND...: runs a command on node N.
+on() { BLIXARD_SOCKET="$WORK/n$1/blixard.sock" ip netns exec "n$1" "${@:2}"; }
+
+# add_host N: creates the namespace and configuration of node N.
+add_host() {
+    ip netns add "n$1"
+    ip link add "port$1" master lan up type veth peer name eth0 netns "n$1"
+    printf 'link set lo up\nlink set eth0 up\naddress add 192.0.2.%s/24 dev eth0\n' "$1" | ip -n "n$1" -batch -
+    cat >"n$1.toml" <<END
+name = "n$1"
+data_dir = "$WORK/n$1"
+listen = "192.0.2.$1:7443"
+labels = { id = "n$1" }
+glidefs.store = "file://$WORK/store"
+qemu.accelerator = "tcg"
+network.dns_servers = ["192.0.2.254"]
+${NODE_CONFIG:-}
+END
+}
+
+# start_node N: starts the first node, or starts any node again.
+start_node() { on "$1" blixard cluster init -c "n$1.toml" >/dev/null; }
+
+start_cluster() {
+    local node
+    add_host 1
+    start_node 1
+    for ((node = 2; node <= $1; node++)); do
+        add_host "$node"
+        blixard cluster invite >invitation
+        on "$node" blixard cluster join invitation -c "n$node.toml" >/dev/null
+    done
+}
+
+# kill_node N: kills every process of node N, like a power cut.
+kill_node() { ip netns pids "n$1" | xargs kill -KILL || true; }
+
+# kill_daemon N: kills only the blixardd of node N.
+kill_daemon() { kill -KILL "$(pgrep -f "blixardd --data $WORK/n$1 ")"; }
+
+# field VM NAME: prints a field of a VM's status.
+field() { blixard --json vm show "$1" | jq -r ".$2"; }
+
+# guest VM SCRIPT: runs a shell script in a VM.
+guest() { blixard vm exec "$1" -- sh -ec "$2"; }
+
+# prints TEXT COMMAND...: the command must succeed and print exactly this.
+prints() {
+    local output
+    output="$("${@:2}")" || fail "${*:2} failed: $output"
+    [[ $output == "$1" ]] || fail "${*:2} printed '$output' instead of '$1'"
+}
+
+# refuses TEXT COMMAND...: the command must fail, with this text in its output.
+refuses() {
+    local output
+    if output="$(trap - ERR && "${@:2}" 2>&1)"; then fail "${*:2} succeeded: $output"; fi
+    [[ $output == *"$1"* ]] || fail "${*:2} printed '$output', which lacks '$1'"
+}
+
+# eventually COMMAND...: retries for $PATIENCE seconds.
+eventually() {
+    local deadline=$((SECONDS + ${PATIENCE:-90}))
+    until ("$@") >eventually.log 2>&1; do
+        ((SECONDS < deadline)) || fail "timed out: $*: $(cat eventually.log)"
+        sleep 0.3
+    done
+}
