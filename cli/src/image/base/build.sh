@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Builds the `base` image from the host's busybox and e2fsprogs: OUT_DIR/{kernel,initrd,disk}. Does not need root.
-# The kernel and initrd also boot the root filesystems of OCI images.
+# The kernel and initrd also boot the root filesystems of OCI images. Flavors other than `base` add a function runtime to the disk.
 set -euo pipefail
 umask 022
 PATH="$PATH:/usr/sbin:/sbin"
@@ -21,11 +21,17 @@ require() {
 
 # Copies a program and its shared libraries: PROGRAM ROOT
 add_program() {
-    local program library
+    local program
     program="$(command -v "$1")"
     install -D "$program" "$2/sbin/$1"
-    for library in $(ldd "$program" 2>/dev/null | grep -o '/[^ :]*'); do
-        install -D "$library" "$2$library"
+    add_libraries "$2" "$program"
+}
+
+# Copies the shared libraries that the files need: ROOT FILE...
+add_libraries() {
+    local library
+    for library in $(ldd "${@:2}" 2>/dev/null | grep -F '(0x' | grep -o '/[^ :]*' | sort -u); do
+        [[ -e $1$library ]] || install -D "$library" "$1$library"
     done
 }
 
@@ -69,7 +75,7 @@ make_initrd() {
 }
 
 make_disk() {
-    local applet
+    local applet size_mib=64 inodes=8192
     mkdir -p "$ROOT"/{bin,dev,etc,home,mnt,proc,root,run,sys,tmp,usr/bin,usr/local/bin,var/log,var/tmp}
     chmod 1777 "$ROOT"/{tmp,var/tmp}
     chmod 700 "$ROOT/root"
@@ -81,15 +87,24 @@ make_disk() {
     printf 'root:x:0:0:root:/root:/bin/sh\nnobody:x:65534:65534:nobody:/:/bin/false\n' >"$ROOT/etc/passwd"
     printf 'root:x:0:\ntty:x:5:\nnogroup:x:65534:\n' >"$ROOT/etc/group"
     add_program mkfs.ext4 "$ROOT"
+    if [[ $FLAVOR != base ]]; then
+        # shellcheck source=/dev/null # runtime.sh is checked separately.
+        source "$SCRIPTS/runtime.sh"
+        add_runtime "$FLAVOR"
+        # Counts 4 KiB blocks, because du reports less on a filesystem that compresses.
+        size_mib=$((size_mib + $(find "$ROOT" -printf '%s\n' | busybox awk '{ n += int($1 / 4096) + 1 } END { print int(n / 256) }')))
+        inodes=$((size_mib * 128 + $(find "$ROOT" | wc -l)))
+    fi
     # Growing keeps the journal size and the inodes per block group, so both are chosen for a larger disk.
-    truncate -s 64M "$WORK/disk"
-    mkfs.ext4 -q -F -b 4096 -I 256 -N 8192 -J size=16 -m 0 -E root_owner=0:0,no_copy_xattrs -d "$ROOT" "$WORK/disk"
+    truncate -s "${size_mib}M" "$WORK/disk"
+    mkfs.ext4 -q -F -b 4096 -I 256 -N "$inodes" -J size=16 -m 0 -E root_owner=0:0,no_copy_xattrs -d "$ROOT" "$WORK/disk"
     find "$ROOT" -printf 'set_inode_field "/%P" uid 0\nset_inode_field "/%P" gid 0\n' |
         debugfs -w -f - "$WORK/disk" &>/dev/null || fail "debugfs could not make root the owner of the image's files"
 }
 
-[[ $# -eq 4 ]] || fail "usage: build.sh KERNEL_FILE MODULES_DIR AGENT_BINARY OUT_DIR"
-KERNEL="$1" MODULES="$2" AGENT="$3" OUT="$4" SCRIPTS="$(dirname "$0")"
+[[ $# -eq 4 || $# -eq 5 ]] || fail "usage: build.sh KERNEL_FILE MODULES_DIR AGENT_BINARY OUT_DIR [FLAVOR]"
+KERNEL="$1" MODULES="$2" AGENT="$3" OUT="$4" FLAVOR="${5:-base}" SCRIPTS="$(dirname "$0")"
+[[ $FLAVOR =~ ^(base|provided|python|nix)$ ]] || fail "unknown flavor $FLAVOR: use base, provided, python or nix"
 for file in "$KERNEL" "$AGENT"; do [[ -f $file && -r $file ]] || fail "cannot read the file $file"; done
 for tool in mkfs.ext4 resize2fs debugfs; do require "$tool" e2fsprogs; done
 require busybox busybox-static

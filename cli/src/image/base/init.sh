@@ -11,22 +11,35 @@ boot() {
     trap 'shut_down poweroff' USR1 USR2
     trap 'shut_down reboot' TERM
     $RUN/busybox --install -s $RUN/bin
-    acpid -f -c $RUN/acpi -l /dev/null -p $RUN/acpid.pid -a $RUN/none -M $RUN/none &
+    if ! is_function; then
+        acpid -f -c $RUN/acpi -l /dev/null -p $RUN/acpid.pid -a $RUN/none -M $RUN/none &
+    fi
     [ -d /etc ] || mkdir /etc
     [ -d /tmp ] || mkdir -m 1777 /tmp
     start_network
     spawn "$0" agent </dev/null
+    is_function || start_user_services
+    # `wait` reaps orphans and lets traps run.
+    while :; do
+        sleep 2147483647 &
+        wait $!
+    done
+}
+
+# A function instance runs only the network and the agent, which starts the function's runtime.
+is_function() {
+    local arguments
+    read -r arguments </proc/cmdline
+    case " $arguments " in *' blixard_function=1 '*) ;; *) return 1 ;; esac
+}
+
+start_user_services() {
     [ -s $RUN/user-data ] && spawn "$0" user-data </dev/null
     if [ -e /.blixard/config.json ] || grep -qs '"command"' $RUN/process.json; then
         spawn "$0" workload </dev/null
     else
         spawn cttyhack "$0" console
     fi
-    # `wait` reaps orphans and lets traps run.
-    while :; do
-        sleep 2147483647 &
-        wait $!
-    done
 }
 
 # Starts a command in the background: the second setsid forks. With `&`, the command and its children would ignore SIGINT.
