@@ -253,6 +253,19 @@ impl Connection {
         Ok(Self { sender })
     }
 
+    /// Whether the connection is open and has finished its last response.
+    pub fn is_ready(&self) -> bool {
+        self.sender.is_ready()
+    }
+
+    /// Sends any request, and returns the response whatever its status.
+    pub async fn send(&mut self, request: Request<Bytes>) -> io::Result<Response<Incoming>> {
+        self.sender
+            .send_request(request.map(Full::new))
+            .await
+            .map_err(io::Error::other)
+    }
+
     /// Sends a POST request and returns the response body.
     pub async fn post(&mut self, path: &str, body: Bytes) -> io::Result<Bytes> {
         let request = Request::builder().method(Method::POST).uri(path);

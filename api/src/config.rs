@@ -37,10 +37,43 @@ pub struct Config {
     pub maintenance_window_s: u32,
     pub raft: RaftConfig,
     pub network: NetworkConfig,
+    pub functions: FunctionsConfig,
+    /// The node also stops its GlideFS when it exits. `blixard fn invoke --local` starts such a node.
+    #[serde(skip)]
+    pub is_temporary: bool,
     /// Find the other nodes on a tailnet, and reach them through it.
     pub tailscale: Option<crate::tailscale::TailscaleConfig>,
     /// The OVMF file for UEFI guests. Defaults to that of the distribution's package.
     pub uefi_firmware: Option<PathBuf>,
+}
+
+/// Settings for functions.
+#[derive(Clone, Debug, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+#[non_exhaustive]
+pub struct FunctionsConfig {
+    /// Serves the Invoke call of the AWS Lambda API here, over plain HTTP.
+    pub lambda_listen: Option<SocketAddr>,
+    /// The access key ID that its clients must send. Required unless the address is on loopback.
+    pub lambda_access_key: Option<crate::function::SecretValue>,
+    /// `nats://[USER:PASSWORD@]HOST:PORT`, for JetStream triggers and asynchronous invocations.
+    pub nats_url: Option<crate::function::SecretValue>,
+    /// Disk space for this node's copies of snapshots. The least recently started are deleted first.
+    pub cache_mb: u64,
+    /// Countable devices that instances can reserve, such as `{ gpu = 2 }`.
+    pub devices: std::collections::BTreeMap<Name, u32>,
+}
+
+impl Default for FunctionsConfig {
+    fn default() -> Self {
+        Self {
+            lambda_listen: None,
+            lambda_access_key: None,
+            nats_url: None,
+            cache_mb: 10_240,
+            devices: [].into(),
+        }
+    }
 }
 
 /// Settings for named networks.
@@ -52,6 +85,8 @@ pub struct NetworkConfig {
     pub vxlan_port: std::num::NonZeroU16,
     /// Resolvers for names outside the cluster. Defaults to those in `/etc/resolv.conf`.
     pub dns_servers: Option<Vec<IpAddr>>,
+    /// Further ranges that guests must not reach, such as the nodes' other addresses.
+    pub deny: Vec<ipnet::Ipv4Net>,
 }
 
 impl Default for NetworkConfig {
@@ -59,6 +94,7 @@ impl Default for NetworkConfig {
         Self {
             vxlan_port: 4789.try_into().expect("not zero"),
             dns_servers: None,
+            deny: Vec::new(),
         }
     }
 }
@@ -156,7 +192,9 @@ impl Default for Config {
             maintenance_window_s: 300,
             raft: RaftConfig::default(),
             network: NetworkConfig::default(),
+            functions: FunctionsConfig::default(),
             tailscale: None,
+            is_temporary: false,
             uefi_firmware: None,
         }
     }
@@ -205,6 +243,20 @@ impl Config {
         if config.maintenance_window_s > 86_400 {
             return Err(wrong(
                 "`maintenance_window_s` must be at most 86400 (one day)".to_owned(),
+            ));
+        }
+        let functions = &config.functions;
+        if functions
+            .lambda_listen
+            .is_some_and(|it| !it.ip().is_loopback())
+            && functions
+                .lambda_access_key
+                .as_ref()
+                .is_none_or(|it| it.0.is_empty())
+        {
+            return Err(wrong(
+                "`functions.lambda_listen` is not on loopback; set `functions.lambda_access_key`"
+                    .to_owned(),
             ));
         }
         config.expand_paths().map_err(wrong)?;

@@ -23,7 +23,7 @@ pub fn executable() -> Option<PathBuf> {
 
 /// Reads the next valid frame. A cancelled call may lose a frame.
 pub async fn read(from: &mut (impl AsyncBufRead + Unpin)) -> io::Result<Frame> {
-    let mut bytes = Vec::new();
+    let (mut bytes, mut invalid) = (Vec::new(), 0_u64);
     while (&mut *from)
         .take(FRAME_BYTES_MAX)
         .read_until(0, &mut bytes)
@@ -34,7 +34,11 @@ pub async fn read(from: &mut (impl AsyncBufRead + Unpin)) -> io::Result<Frame> {
             return Ok(frame);
         }
         bytes.clear();
-        tokio::task::consume_budget().await;
+        invalid += 1;
+        // A guest that sends garbage must not keep the reader busy.
+        if invalid % 16 == 0 {
+            tokio::time::sleep(std::time::Duration::from_millis(1)).await;
+        }
     }
     Err(io::ErrorKind::UnexpectedEof.into())
 }

@@ -147,8 +147,8 @@ pub struct ImportRequest {
 /// A line of the response to an import.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum ImportStatus {
+pub enum ImportStatus<T = Image> {
     Progress(String),
-    Done(Image),
+    Done(T),
     Failed(String),
 }

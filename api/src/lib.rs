@@ -3,6 +3,7 @@
 pub mod client;
 pub mod config;
 pub mod definition;
+pub mod function;
 pub mod guest;
 pub mod image;
 pub mod model;

@@ -56,7 +56,7 @@ pub struct ServiceStatus {
     pub ready: Vec<Name>,
 }
 
-/// Routes HTTP requests that arrive at any node to a service.
+/// Routes HTTP requests that arrive at any node to a service or function.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
@@ -66,7 +66,9 @@ pub struct IngressSpec {
     pub host: Option<String>,
     /// A prefix of whole path segments. By default, any path.
     pub path: Option<String>,
-    pub service: Name,
+    /// Exactly one of `service` and `function` is set.
+    pub service: Option<Name>,
+    pub function: Option<crate::function::FunctionRef>,
     /// By default 80, or 443 with TLS.
     pub listen: Option<NonZeroU16>,
     pub tls: Option<Tls>,
@@ -148,6 +150,9 @@ impl IngressSpec {
     }
 
     pub fn check(&self) -> Result<(), &'static str> {
+        if self.service.is_some() == self.function.is_some() {
+            return Err("set either `service` or `function`");
+        }
         let is_host = |host: &str| {
             host.len() <= 253
                 && host

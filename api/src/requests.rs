@@ -17,6 +17,9 @@ pub struct Options {
     /// Another node forwarded the request, so it must not be forwarded again.
     #[serde(default)]
     pub passed_on: bool,
+    /// An update without network and guest settings removes them. By default it keeps them, as older clients expect.
+    #[serde(default)]
+    pub replace_settings: bool,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -51,6 +54,9 @@ pub struct Fork {
     pub name: Name,
     /// By default the fork starts from the current content.
     pub snapshot: Option<String>,
+    /// The fork resumes from the memory of its source, which must be suspended.
+    #[serde(default)]
+    pub with_memory: bool,
     /// Carries the client's request ID when a node forwards the request.
     pub request_id: Option<String>,
 }
@@ -81,6 +87,7 @@ pub enum Resource {
     Volume(DiskSpec),
     Service(ServiceSpec),
     Ingress(IngressSpec),
+    Function(Box<crate::function::FunctionSpec>),
     Vm(Box<VmDefinition>),
 }
 

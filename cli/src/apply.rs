@@ -14,7 +14,7 @@ use hyper::Method;
 use serde_json::{Value, json};
 
 use crate::image::{base, import};
-use crate::resource::{INGRESS, Kind, NETWORK, SERVICE, VOLUME};
+use crate::resource::{FUNCTION, INGRESS, Kind, NETWORK, SERVICE, VOLUME};
 use crate::wait::{self, Goal, Wait};
 use crate::{Context, Ended, Failure, output, vm};
 use file::Item;
@@ -130,13 +130,7 @@ async fn load(context: &Context, arguments: &Arguments) -> Result<Vec<Item>, Fai
         && items.iter().all(|it| it.kind_and_name() != key)
         && base::is_needed(context, &image).await?
     {
-        items.insert(
-            0,
-            Item::Image(
-                Box::new(import::Arguments::new(image.name, base::SOURCE.to_owned())),
-                None,
-            ),
-        );
+        items.insert(0, Item::Image(Box::new(base::arguments(&image)), None));
     }
     Ok(items)
 }
@@ -159,6 +153,7 @@ async fn compare(
     let name = item.kind_and_name().1;
     let (current, mut wanted) = match item {
         Item::Vm(vm) => return look(context, vm).await,
+        Item::Function(package) => return compare_function(context, package).await,
         Item::Image(_, origin) => {
             return match context
                 .ask::<Image>(Method::GET, &format!("/v1/images/{name}"), None)
@@ -175,7 +170,7 @@ async fn compare(
         ),
         Item::Volume(it) => (
             VOLUME.find(context, name).await?,
-            json!({"size_gb": it.size_gb}),
+            json!({"size_gb": it.size_gb, "is_deleted_with_vm": false}),
         ),
         Item::Service(it) => (SERVICE.find(context, name).await?, json!(it)),
         Item::Ingress(it) => (INGRESS.find(context, name).await?, json!(it)),
@@ -199,7 +194,9 @@ async fn compare(
         }
     }
     let grows_with_vm = |other: &Item| {
-        needs(other, &item.kind_and_name()) && current["vm"] == other.kind_and_name().1.as_str()
+        needs(other, &item.kind_and_name())
+            && current["vm"] == other.kind_and_name().1.as_str()
+            && current["is_deleted_with_vm"] == false
     };
     let way = if next == current || all.iter().any(grows_with_vm) {
         Way::Nothing
@@ -207,6 +204,43 @@ async fn compare(
         Way::Change
     };
     Ok((way, differences(&current, &next)))
+}
+
+/// A function gets a new version unless its live one has the same digest.
+async fn compare_function(
+    context: &Context,
+    package: &crate::function::deploy::Package,
+) -> Result<(Way, Vec<String>), Failure> {
+    let current = match crate::function::get(context, &package.spec.name).await {
+        Err(error) if error.is_absent() => return Ok((Way::Create, vec!["new".to_owned()])),
+        found => found?,
+    };
+    let mut live = current
+        .aliases
+        .iter()
+        .filter(|it| it.0.as_str() == blixard_api::function::LIVE)
+        .flat_map(|it| it.1.keys());
+    let is_deployed = live.all(|number| {
+        current
+            .versions
+            .iter()
+            .any(|it| it.number == *number && it.digest == package.digest)
+    });
+    Ok(
+        match differences(&json!(current.spec), &json!(package.spec)) {
+            changes
+                if !is_deployed
+                    || current.spec.version_settings() != package.spec.version_settings() =>
+            {
+                (
+                    Way::Create,
+                    [vec!["new version".to_owned()], changes].concat(),
+                )
+            }
+            changes if changes.is_empty() => (Way::Nothing, changes),
+            changes => (Way::Change, changes),
+        },
+    )
 }
 
 async fn write(context: &Context, item: &Item, way: Way, wait: Wait) -> Ended {
@@ -217,6 +251,8 @@ async fn write(context: &Context, item: &Item, way: Way, wait: Wait) -> Ended {
                 .await
                 .map(drop);
         }
+        Item::Function(it) if way == Way::Create => return it.deploy(context, 100).await.map(drop),
+        Item::Function(it) => (&FUNCTION, json!(it.spec)),
         Item::Network(it) => (&NETWORK, json!(it)),
         Item::Volume(it) => (&VOLUME, json!(it)),
         Item::Service(it) => (&SERVICE, json!(it)),
@@ -315,14 +351,5 @@ mod tests {
         let expected = ["cpus: 1 -> 2", "kernel: \"/k\" -> null"];
         assert_eq!(differences(&old, &new), expected);
         assert!(differences(&old, &old).is_empty());
-    }
-
-    #[test]
-    fn a_file_has_a_table_for_each_machine() {
-        let text =
-            "[[vm]]\nname = \"a\"\nkernel = \"/k\"\n[[vm]]\nname = \"b\"\ndisks = [{name = \"b\"}]";
-        let written: Written = toml::from_str(text).expect("two machines");
-        assert_eq!(written.vm.len(), 2);
-        assert!(toml::from_str::<Written>("[[mv]]\nname = \"a\"").is_err());
     }
 }

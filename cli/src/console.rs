@@ -28,7 +28,7 @@ pub(crate) async fn talk(line: TokioIo<Upgraded>, name: &Name) -> Ended {
     let (mut from, mut to) = tokio::io::split(line);
     let mut typed = chunks(stdin);
     let send = async {
-        while let Some(piece) = typed.recv().await {
+        while let Some(Ok(piece)) = typed.recv().await {
             let end = piece.iter().position(|it| raw.is_some() && *it == LEAVE);
             let sent = &piece[..end.unwrap_or(piece.len())];
             if to.write_all(sent).await.is_err() || end.is_some() {
@@ -53,12 +53,19 @@ pub(crate) async fn talk(line: TokioIo<Upgraded>, name: &Name) -> Ended {
 }
 
 /// Reads on a thread that ends with the process, because a read from a terminal cannot be cancelled.
-pub(crate) fn chunks(mut source: impl Read + Send + 'static) -> mpsc::Receiver<Vec<u8>> {
+pub(crate) fn chunks(
+    mut source: impl Read + Send + 'static,
+) -> mpsc::Receiver<std::io::Result<Vec<u8>>> {
     let (sender, typed) = mpsc::channel(PIECES_MAX);
     let read = move || {
         let mut bytes = [0; BYTES];
-        while let Ok(count @ 1..) = source.read(&mut bytes) {
-            if sender.blocking_send(bytes[..count].to_vec()).is_err() {
+        while let read @ (Ok(1..) | Err(_)) = source.read(&mut bytes) {
+            let has_failed = read.is_err();
+            if sender
+                .blocking_send(read.map(|count| bytes[..count].to_vec()))
+                .is_err()
+                || has_failed
+            {
                 return;
             }
         }

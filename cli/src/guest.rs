@@ -188,7 +188,7 @@ async fn send_input(
     let (mut chunks, mut resizes) = (console::chunks(input), signal(SignalKind::window_change())?);
     loop {
         let message = tokio::select! {
-            chunk = chunks.recv() => chunk.map(Message::Data),
+            chunk = chunks.recv() => chunk.transpose()?.map(Message::Data),
             _ = resizes.recv() => Some(Message::Resize(terminal_size())),
         };
         match message {

@@ -215,3 +215,50 @@ pub(crate) async fn stop(node: &Client) -> Result<PathBuf, Failure> {
     }
     Ok(socket.clone())
 }
+
+/// A single node in a temporary directory. Dropping it stops the node and deletes the directory.
+#[derive(Debug)]
+pub(crate) struct TemporaryNode {
+    daemon: Child,
+    directory: tempfile::TempDir,
+}
+
+impl TemporaryNode {
+    pub(crate) async fn start() -> std::io::Result<Self> {
+        let directory = crate::image::base::work_directory()?;
+        let log = directory.path().join("blixardd.log");
+        let daemon = Command::new(program())
+            .args(["--temporary", "--data"])
+            .arg(directory.path())
+            .process_group(0)
+            .stdin(Stdio::null())
+            .stdout(Stdio::null())
+            .stderr(File::create(&log)?)
+            .spawn()?;
+        let (mut node, started) = (Self { daemon, directory }, Instant::now());
+        while node.client().bytes("/v1/nodes").await.is_err() {
+            if node.daemon.try_wait()?.is_some() || started.elapsed() > START_WAIT_MAX {
+                return Err(std::io::Error::other(end_of(&log)?));
+            }
+            tokio::time::sleep(LOOK_EVERY).await;
+        }
+        Ok(node)
+    }
+
+    pub(crate) fn client(&self) -> Client {
+        Client {
+            address: Address::Unix(self.directory.path().join(SOCKET)),
+            token: None,
+        }
+    }
+}
+
+impl Drop for TemporaryNode {
+    fn drop(&mut self) {
+        if matches!(self.daemon.try_wait(), Ok(None))
+            && kill_process(Pid::from_child(&self.daemon), Signal::TERM).is_ok()
+        {
+            self.daemon.wait().ok();
+        }
+    }
+}

@@ -2,7 +2,7 @@
 
 pub(crate) mod base;
 pub(crate) mod import;
-mod oci;
+pub(crate) mod oci;
 
 use std::io;
 use std::os::unix::fs::FileExt as _;

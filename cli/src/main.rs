@@ -4,6 +4,7 @@ mod apply;
 mod cluster;
 mod console;
 mod events;
+mod function;
 mod guest;
 mod host;
 mod image;
@@ -12,6 +13,7 @@ mod network;
 mod output;
 mod read;
 mod resource;
+mod secret;
 mod snapshot;
 mod top;
 mod vm;
@@ -108,6 +110,16 @@ enum Command {
         after_help = "Example:\n  blixard ingress create site --host example.com --service web"
     )]
     Ingress(network::IngressCommand),
+    /// Deploy, invoke and scale functions
+    #[command(subcommand, aliases = ["function", "functions"], after_help = "Example:\n  blixard fn deploy hello serverless-function.nix")]
+    Fn(function::Command),
+    /// Store secrets for functions
+    #[command(
+        subcommand,
+        alias = "secrets",
+        after_help = "Example:\n  blixard secret set token < token.txt"
+    )]
+    Secret(secret::Command),
     /// Same as `blixard vm exec`
     Exec(guest::Exec),
     /// Create or change resources to match a TOML file
@@ -205,6 +217,8 @@ enum Kind {
     Nodes,
     #[value(alias = "event", alias = "ev")]
     Events,
+    #[value(alias = "function", alias = "fn")]
+    Functions,
     #[value(alias = "image")]
     Images,
     #[value(alias = "volume")]
@@ -232,7 +246,7 @@ impl Context {
         path: &str,
         body: Value,
     ) -> Result<T, ClientError> {
-        let path = format!("{path}?request_id={}", chance());
+        let path = format!("{path}?request_id={}&replace_settings=true", chance());
         self.ask(method, &path, Some(&body)).await
     }
 
@@ -371,6 +385,8 @@ async fn answer(context: &Context, command: Command) -> Ended {
         }
         Command::Delete(Deletable::Volume(arguments)) => arguments.run(context).await,
         Command::Volume(command) => Box::pin(command.run(context)).await,
+        Command::Fn(command) => Box::pin(command.run(context)).await,
+        Command::Secret(command) => command.run(context).await,
         Command::Network(command) => command.run(context).await,
         Command::Service(command) => command.run(context).await,
         Command::Ingress(command) => command.run(context).await,
@@ -400,6 +416,7 @@ async fn get(context: &Context, (what, name): (Kind, Option<&Name>), watch: bool
         _ if watch || name.is_some() => Err(Failure::unusable(
             "this kind supports neither a name nor --watch; omit them to list all",
         )),
+        (Kind::Functions, _) => function::list(context).await,
         (Kind::Images, _) => image::list(context).await,
         (Kind::Volumes, _) => resource::VOLUME.list(context).await,
         (Kind::Networks, _) => resource::NETWORK.list(context).await,

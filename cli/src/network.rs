@@ -40,7 +40,7 @@ pub(crate) enum NetworkCommand {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ServiceCommand {
-    /// Create a service
+    /// Create a service; in its VMs' network, NAME resolves to one ready VM and all.NAME to all of them
     #[command(after_help = "Example:\n  blixard service create web --selector app=web --port 80")]
     Create {
         name: Name,
@@ -74,8 +74,11 @@ pub(crate) enum IngressCommand {
     Create {
         name: Name,
         /// The service that gets the requests
-        #[arg(long)]
-        service: Name,
+        #[arg(long, required_unless_present = "function")]
+        service: Option<Name>,
+        /// The function that gets them instead
+        #[arg(long, conflicts_with = "service", value_name = "NAME[:ALIAS]")]
+        function: Option<blixard_api::function::FunctionRef>,
         /// A host name, or *.DOMAIN [default: any]
         #[arg(long)]
         host: Option<String>,
@@ -152,6 +155,7 @@ impl IngressCommand {
             Self::Create {
                 name,
                 service,
+                function,
                 host,
                 path,
                 listen,
@@ -161,7 +165,7 @@ impl IngressCommand {
                 let tls = tls_cert
                     .zip(tls_key)
                     .map(|(certificate, key)| Tls { certificate, key });
-                let spec = json!({"name": name, "service": service, "host": host, "path": path, "listen": listen, "tls": tls});
+                let spec = json!({"name": name, "service": service, "function": function, "host": host, "path": path, "listen": listen, "tls": tls});
                 INGRESS.create(context, &name, spec).await
             }
             Self::List => INGRESS.list(context).await,

@@ -51,6 +51,7 @@ pub(crate) static INGRESS: Kind = Kind {
         ("HOST", "host", text),
         ("PATH", "path", text),
         ("SERVICE", "service", text),
+        ("FUNCTION", "function", text),
     ],
 };
 pub(crate) static VOLUME: Kind = Kind {
@@ -62,6 +63,18 @@ pub(crate) static VOLUME: Kind = Kind {
         ("VM", "vm", text),
         ("DELETED WITH VM", "is_deleted_with_vm", flag),
     ],
+};
+
+pub(crate) static SECRET: Kind = Kind {
+    name: "secret",
+    path: "/v1/secrets",
+    columns: &[("SECRET", "name", text)],
+};
+/// `blixard fn list` prints its own table.
+pub(crate) static FUNCTION: Kind = Kind {
+    name: "function",
+    path: "/v1/functions",
+    columns: &[],
 };
 
 impl Kind {

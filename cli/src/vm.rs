@@ -74,15 +74,7 @@ pub(crate) enum Command {
     },
     /// Create a VM from copy-on-write forks of another VM's disks
     #[command(visible_aliases = ["copy", "clone"], after_help = "Example:\n  blixard vm fork web web-2 --snapshot v1")]
-    Fork {
-        name: Name,
-        new: Name,
-        /// Fork this snapshot instead of the current disks
-        #[arg(long, value_name = "SNAPSHOT")]
-        snapshot: Option<String>,
-        #[command(flatten)]
-        wait: Wait,
-    },
+    Fork(Fork),
     /// Create, list and delete VM snapshots
     #[command(
         subcommand,
@@ -114,6 +106,20 @@ pub(crate) enum Command {
     /// Connect standard input and output to a TCP port of a VM
     #[command(after_help = "Example:\n  blixard vm connect db 22")]
     Connect(guest::Connect),
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Fork {
+    name: Name,
+    new: Name,
+    /// Fork this snapshot instead of the current disks
+    #[arg(long, value_name = "SNAPSHOT")]
+    snapshot: Option<String>,
+    /// Also fork the memory, so that the new VM continues instead of booting; a running VM is suspended meanwhile
+    #[arg(long, conflicts_with = "snapshot")]
+    with_memory: bool,
+    #[command(flatten)]
+    wait: Wait,
 }
 
 #[derive(Debug, Args)]
@@ -200,23 +206,46 @@ pub(crate) async fn run(context: &Context, command: Command) -> Ended {
             .await?;
             (named, Goal::Migrated(before.generation))
         }
-        Command::Fork {
-            name,
-            new,
-            snapshot,
-            wait,
-        } => {
-            post(
-                context,
-                &name,
-                "fork",
-                json!({"name": new, "snapshot": snapshot}),
-            )
-            .await?;
-            (Named { name: new, wait }, Goal::State(Wanted::Running))
-        }
+        Command::Fork(arguments) => (
+            Box::pin(fork(context, arguments)).await?,
+            Goal::State(Wanted::Running),
+        ),
     };
     wait::report(context, &named.name, goal, named.wait).await
+}
+
+async fn fork(
+    context: &Context,
+    Fork {
+        name,
+        new,
+        snapshot,
+        with_memory,
+        wait,
+    }: Fork,
+) -> Result<Named, Failure> {
+    let suspends = with_memory && look(context, &name, None).await?.wanted != Wanted::Suspended;
+    if suspends {
+        post(context, &name, "want", json!({"wanted": Wanted::Suspended})).await?;
+    }
+    let forked = async {
+        if with_memory {
+            wait::until(context, &name, Goal::State(Wanted::Suspended), wait).await?;
+        }
+        post(
+            context,
+            &name,
+            "fork",
+            json!({"name": new, "snapshot": snapshot, "with_memory": with_memory}),
+        )
+        .await?;
+        Ok(Named { name: new, wait })
+    }
+    .await;
+    if suspends {
+        post(context, &name, "want", json!({"wanted": Wanted::Running})).await?;
+    }
+    forked
 }
 
 async fn post(

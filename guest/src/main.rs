@@ -4,6 +4,7 @@
 
 mod exec;
 mod freeze;
+mod function;
 mod kernel;
 mod process;
 mod session;
@@ -74,6 +75,8 @@ fn handle(request: Request, input: Input, session: &Session) -> io::Result<u8> {
             archive::pack(Path::new(&path), output).map_err(about(&path))?;
         }
         Request::Connect { port } => connect(port, input, session)?,
+        Request::StartFunction { process, is_nix } => function::start(process, is_nix, session)?,
+        Request::Invoke(invocation) => function::invoke(&invocation, input, session)?,
         Request::Freeze => freeze::run(&input, session)?,
     }
     Ok(0)

@@ -48,6 +48,8 @@ pub enum Message {
     Failed(String),
     /// The host abandons the session.
     Close,
+    /// Precedes the data of a function's response.
+    Response(Outcome),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -70,6 +72,37 @@ pub enum Request {
     },
     /// Freezes the guest's filesystems until the session ends.
     Freeze,
+    /// Starts a function's runtime, and ends once that waits for its first event. A failure is a `Response`.
+    StartFunction {
+        process: Process,
+        is_nix: bool,
+    },
+    /// The session's input is the event. `Opened` means that the handler may have seen it.
+    Invoke(Invocation),
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Invocation {
+    pub id: String,
+    pub arn: String,
+    pub deadline_ms: u64,
+    /// The name of this clone.
+    pub hostname: String,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Outcome {
+    Success,
+    Stream {
+        content_type: String,
+    },
+    /// The handler failed. The data is a Lambda error object.
+    Error,
+    /// The runtime's process has ended. This may interrupt a stream.
+    Exited {
+        status: String,
+    },
+    OutOfMemory,
 }
 
 /// A process to start. An OCI image supplies the values that are left out.

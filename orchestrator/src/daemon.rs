@@ -2,6 +2,8 @@
 //!
 //! Machines and disks outlive it: a daemon that is killed, stopped or replaced costs nobody anything but answers.
 
+pub(crate) mod functions;
+
 use std::net::{Ipv4Addr, SocketAddr};
 use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
@@ -100,10 +102,16 @@ pub async fn run(
         () = Box::pin(supervise(own.as_mut(), &node.disks, is_walled)) => Ok(()),
     };
     let window = maintenance_window(&config, &node).await;
+    node.functions.runner.shut_down().await;
+    own.iter_mut()
+        .filter(|_| config.is_temporary)
+        .for_each(ManagedGlideFs::discard);
     drop(stop_renewing);
     match (renewing.await, window) {
         (Ok(mut guard), Some(grant)) => drop(guard.grant(grant, &node.disks.api)),
-        (Ok(mut guard), None) if ran.is_err() => clean_up(&folders, &mut guard, own.as_mut()),
+        (Ok(mut guard), None) if ran.is_err() || config.is_temporary => {
+            clean_up(&folders, &mut guard, own.as_mut());
+        }
         _ => {}
     }
     ran?;
@@ -130,7 +138,7 @@ async fn listen_on_tailnet(config: &mut Config) -> Result<(), NodeError> {
     Ok(())
 }
 
-/// After a failed start, stops the processes that this daemon started, unless VMs need them.
+/// After a failed start or for a temporary node, stops the processes that this daemon started, unless VMs need them.
 fn clean_up(folders: &Folders, guard: &mut Guard, own: Option<&mut ManagedGlideFs>) {
     let fencing = QemuFencing {
         vms: folders.machines.clone(),
@@ -229,6 +237,7 @@ async fn settle_in(
     };
     let work = async {
         join(config, node, has_lease).await?;
+        let functions = functions::start(&config.functions, data, node).await?;
         node.is_ready.send_replace(true);
         ready(&socket);
         tokio::select! {
@@ -239,6 +248,7 @@ async fn settle_in(
             () = server::tailscale::serve(node, config.tailscale.as_ref()) => {}
             () = cache_report::run(cluster, &node.disks) => {}
             () = lease::end_late_maintenance(cluster) => {}
+            () = functions => {}
             () = agent.run() => {}
             () = lead(cluster) => {}
         }
@@ -323,16 +333,19 @@ async fn come_in(
     let tls = shown.as_ref().map(|it| Tls(it.client.subscribe()));
     let dialer = tls.map(|tls| Arc::new(tls) as Arc<dyn Dial>);
     let cluster = Cluster::open(stored, Peers::new(dialer), config.raft).await?;
+    let hypervisor = Qemu {
+        program: config.qemu.program.clone(),
+        version: qemu::version(&config.qemu.program),
+        accelerator: config.qemu.accelerator.unwrap_or_else(accelerator),
+        machines: folders.machines.clone(),
+        logs: folders.logs.clone(),
+        disks: disks.socket().to_owned(),
+    };
     let mut node = Node {
         cluster: cluster.clone(),
-        hypervisor: Qemu {
-            program: config.qemu.program.clone(),
-            version: qemu::version(&config.qemu.program),
-            accelerator: config.qemu.accelerator.unwrap_or_else(accelerator),
-            machines: folders.machines.clone(),
-            logs: folders.logs.clone(),
-            disks: disks.socket().to_owned(),
-        },
+        functions: functions::assemble(&config.functions, data, &cluster, &hypervisor, &disks)
+            .await?,
+        hypervisor,
         disks,
         ports_on: config
             .ports_on

@@ -2,6 +2,7 @@
 
 pub(crate) mod cloud_init;
 mod health;
+mod identity;
 mod link;
 mod session;
 
@@ -16,7 +17,7 @@ use crate::hypervisor::Hypervisor;
 use crate::network::Overlay;
 use crate::state::Phase;
 use crate::tasks::{self, Task};
-pub(crate) use link::Link;
+pub(crate) use link::{Link, random};
 pub(crate) use session::Session;
 
 const RECONNECT_INTERVAL: Duration = Duration::from_millis(500);
@@ -63,7 +64,11 @@ impl Guests {
                     generation,
                 };
                 Task::spawn(async move {
-                    let _probe = Task::spawn(probe.run());
+                    let _probe = Task::spawn(async {
+                        identity::set(&probe.cluster, &probe.link, &probe.name, probe.generation)
+                            .await;
+                        probe.run().await;
+                    });
                     loop {
                         if let Ok(stream) = hypervisor.connect_agent(&name, generation).await {
                             link.serve(stream).await;

@@ -24,6 +24,7 @@ pub mod cluster;
 mod compat;
 pub mod controllers;
 pub mod daemon;
+mod functions;
 mod guest;
 pub mod hypervisor;
 mod network;

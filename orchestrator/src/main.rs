@@ -35,11 +35,14 @@ struct Arguments {
     /// Run the guard process, which pauses the VMs in DIR while the node is partitioned; started by `blixardd`
     #[arg(long, value_name = "DIR", hide = true)]
     guard: Option<PathBuf>,
+    /// Stop, together with GlideFS, when the parent process exits
+    #[arg(long, hide = true)]
+    temporary: bool,
     /// Log filter, such as `debug` or `orchestrator=debug`
     #[arg(
         long,
         env = "BLIXARD_LOG",
-        default_value = "info,openraft=error,openraft::replication=off"
+        default_value = "info,openraft=error,openraft::replication=off,openraft::core::raft_core=off"
     )]
     log: String,
 }
@@ -82,6 +85,10 @@ fn run(arguments: Arguments) -> anyhow::Result<()> {
     };
     if let Some(data) = arguments.data {
         config.data_dir = blixard_api::paths::data_dir(&data).map_err(anyhow::Error::msg)?;
+    }
+    if arguments.temporary {
+        config.is_temporary = true;
+        rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::TERM))?;
     }
     let invitation = match &arguments.join {
         Some(path) => {

@@ -32,6 +32,7 @@ use crate::cluster::tls::set_keepalive;
 use crate::hypervisor::Interface;
 use crate::tasks::{self, Task};
 use links::{Links, Status};
+pub(crate) use plan::mac_text;
 use plan::{Bridge, Plan};
 
 /// How soon deleted links and flushed firewall rules are restored.
@@ -59,10 +60,7 @@ pub(crate) enum Source {
 impl Overlay {
     /// Never returns. Start it only once the replica is current, or it would disconnect VMs that it does not know yet.
     pub(crate) async fn run(&self, cluster: &Cluster, config: &NetworkConfig) {
-        let (mut links, mut servers) = (
-            Links::new(cluster.me, config.vxlan_port.get()),
-            BTreeMap::new(),
-        );
+        let (mut links, mut servers) = (Links::new(cluster.me, config.clone()), BTreeMap::new());
         let plan = || cluster.known().look(|state| Plan::new(state, cluster.me));
         let mut changes = cluster.known().changes();
         loop {

@@ -318,6 +318,8 @@ fn free(state: &State, node: NodeId) -> Resources {
     let cpus = has.cpus.saturating_mul(CPU_OVERCOMMIT);
     Resources {
         cpus: cpus.saturating_sub(taken.cpus),
-        memory_mb: has.memory_mb.saturating_sub(taken.memory_mb),
+        memory_mb: has
+            .memory_mb
+            .saturating_sub(taken.memory_mb + state.function_memory_mb(node)),
     }
 }

@@ -2,13 +2,16 @@
 //!
 //! They decode a request, call [`crate::service`] and encode the result.
 
+mod functions;
 mod http;
 mod images;
 mod ingress;
+pub(crate) mod lambda;
 pub(crate) mod peers;
 pub(crate) mod ports;
 mod resources;
 pub(crate) mod tailscale;
+mod upload;
 
 use axum::Json;
 use axum::extract::Request;

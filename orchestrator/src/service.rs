@@ -8,6 +8,7 @@ mod balancer;
 mod console_lock;
 mod dry_run;
 mod error;
+mod functions;
 mod guests;
 mod images;
 mod networks;
@@ -36,6 +37,7 @@ use crate::storage::GlideFs;
 pub(crate) use balancer::{Balancer, Endpoint};
 pub(crate) use console_lock::Consoles;
 pub(crate) use error::ApiError;
+pub(crate) use functions::FunctionService;
 pub(crate) use routes::certified_key;
 
 const READY_WAIT_MAX: Duration = Duration::from_secs(3);
@@ -71,6 +73,7 @@ pub struct Node<H = Qemu, S = GlideFs> {
     /// The address on which the node listens for the VMs' ports.
     pub(crate) ports_on: IpAddr,
     pub(crate) consoles: Consoles,
+    pub(crate) functions: FunctionService,
     pub(crate) overlay: crate::network::Overlay,
     pub(crate) guests: crate::guest::Guests,
     /// Uploads are spooled on this directory's filesystem.
@@ -99,6 +102,18 @@ impl<H, S> Node<H, S> {
             .cluster
             .ask(options.request_id.clone(), command)
             .await?)
+    }
+
+    /// Releases a lock in the cluster state. It retries until there is a quorum, because no other node would release it.
+    async fn propose_release(&self, id: String, command: Command) -> Result<Done> {
+        loop {
+            match self.cluster.ask(Some(id.clone()), command.clone()).await {
+                Err(crate::cluster::raft::AskError::Unavailable(_)) => {
+                    tokio::time::sleep(READY_WAIT_MAX).await;
+                }
+                outcome => return Ok(outcome?),
+            }
+        }
     }
 
     /// Runs an admission check. A repeated request skips it, because its first attempt may have changed the state.

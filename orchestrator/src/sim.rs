@@ -9,6 +9,7 @@
     reason = "it is in nobody's hands, and all in its own"
 )]
 
+mod functions;
 mod host;
 #[path = "../../tests/src/linear.rs"]
 #[expect(unreachable_pub, reason = "tests of real processes have it too")]

@@ -15,6 +15,8 @@
 mod command;
 mod disks;
 mod events;
+mod functions;
+mod grants;
 mod guests;
 mod images;
 mod index;
@@ -38,6 +40,9 @@ use blixard_api::model::{Generation, Labels, Name, NodeId, Resources, VmSpec};
 use blixard_api::network::{IngressSpec, ServiceSpec};
 pub use command::Define;
 pub use command::{Command, Found, Moving, Request};
+pub use functions::FunctionChange;
+pub(crate) use functions::{Function, Tick};
+pub use grants::{FunctionHost, GrantChange};
 pub use guests::{Guest, GuestReport};
 pub use images::ImageChange;
 use index::Index;
@@ -94,6 +99,8 @@ pub struct State {
     pub(crate) volumes: BTreeMap<Name, f64>,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) volume_locks: BTreeMap<Name, volumes::Lock>,
+    #[serde(default, skip_serializing_if = "functions::Catalog::is_empty")]
+    pub(crate) functions: functions::Catalog,
     #[serde(skip)]
     index: Index,
 }
@@ -319,6 +326,7 @@ impl Default for State {
             ingresses: BTreeMap::new(),
             volumes: BTreeMap::new(),
             volume_locks: BTreeMap::new(),
+            functions: functions::Catalog::default(),
             index: Index::default(),
         }
     }
@@ -392,6 +400,14 @@ impl State {
             } => self.claim_disk(vm, *generation, disk, *is_claimed),
             Command::Image(change) => self.change_image(change, request.at_ms),
             Command::Network(change) => Ok(self.change_network(change)?),
+            Command::Function(change) => self.change_function(change, request.at_ms),
+            Command::Grant(change) => self.change_grant(change),
+            Command::ForkMemory {
+                vm,
+                source,
+                changed,
+                memory,
+            } => self.fork_memory(vm, (source, *changed), memory, request.at_ms),
             Command::Route(change) => self.change_route(change),
             Command::Volume(change) => self.change_volume(change, request.at_ms),
             Command::Guest {

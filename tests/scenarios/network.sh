@@ -59,6 +59,18 @@ step 'traffic from a VM wakes a suspended one'
 blixard vm suspend db
 prints woken guest web 'echo woken | nc db 7'
 
+step 'a fork with memory continues under its own name and address'
+boot=$(guest db 'cat /proc/sys/kernel/random/boot_id')
+blixard vm fork db copy --with-memory
+prints "$boot copy" guest copy 'echo $(cat /proc/sys/kernel/random/boot_id) $(hostname)'
+prints forked guest web 'echo forked | nc copy 7'
+blixard vm delete copy
+prints "$boot" guest db 'cat /proc/sys/kernel/random/boot_id'
+
+step 'a client that does not know the settings keeps them'
+field db spec | curl -sf --unix-socket "$BLIXARD_SOCKET" -X PUT --json @- localhost/v1/vms/db >/dev/null
+prints "$db" field db address
+
 step 'traffic continues without blixardd'
 [[ $(field db node) != "$(field web node)" ]] || blixard vm migrate db
 guest web "nc -ll -p 8 -e nc $db 7 >/dev/null 2>&1 &"

@@ -10,6 +10,7 @@ mod commands;
 mod images;
 mod outages;
 mod placement;
+mod scenarios;
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;

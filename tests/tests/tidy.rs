@@ -117,7 +117,7 @@ const FORBIDDEN: [Rule; 14] = [
         words: &["Qemu", "QemuFencing"],
         except: &[
             "orchestrator/src/hypervisor",
-            "orchestrator/src/daemon.rs",
+            "orchestrator/src/daemon",
             "orchestrator/src/service.rs",
             "orchestrator/src/agent/guard/process.rs",
         ],
@@ -192,6 +192,18 @@ const ORCHESTRATOR: &Layers = &[
             "storage",
         ],
     ),
+    (
+        "functions",
+        &[
+            "clock",
+            "cluster",
+            "guest",
+            "hypervisor",
+            "state",
+            "storage",
+            "tasks",
+        ],
+    ),
     ("controllers", &["agent", "cluster", "scheduler", "state"]),
     (
         "service",
@@ -199,6 +211,7 @@ const ORCHESTRATOR: &Layers = &[
             "agent",
             "clock",
             "cluster",
+            "functions",
             "guest",
             "hypervisor",
             "network",
@@ -207,13 +220,18 @@ const ORCHESTRATOR: &Layers = &[
             "storage",
         ],
     ),
-    ("server", &["cluster", "service", "state", "tasks"]),
+    (
+        "server",
+        &["cluster", "functions", "service", "state", "tasks"],
+    ),
     (
         "daemon",
         &[
             "agent",
+            "clock",
             "cluster",
             "controllers",
+            "functions",
             "guest",
             "hypervisor",
             "network",

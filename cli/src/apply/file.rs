@@ -5,11 +5,13 @@ use std::io::Read;
 use std::path::Path;
 
 use blixard_api::definition::VmDefinition;
+use blixard_api::function::FunctionSpec;
 use blixard_api::model::{DiskSpec, Name};
 use blixard_api::network::{IngressSpec, NetworkSpec, ServiceSpec};
 use blixard_api::requests::Resource;
 use serde::Deserialize;
 
+use crate::function::deploy::Package;
 use crate::image::import;
 use crate::input;
 
@@ -22,6 +24,7 @@ struct Tables {
     network: Vec<NetworkSpec>,
     volume: Vec<DiskSpec>,
     service: Vec<ServiceSpec>,
+    function: Vec<FunctionSpec>,
     ingress: Vec<IngressSpec>,
     vm: Vec<VmDefinition>,
 }
@@ -33,6 +36,7 @@ pub(super) enum Item {
     Network(NetworkSpec),
     Volume(DiskSpec),
     Service(ServiceSpec),
+    Function(Package),
     Ingress(IngressSpec),
     Vm(Box<VmDefinition>),
 }
@@ -45,6 +49,7 @@ impl Item {
             Self::Volume(it) => ("volume", &it.name),
             Self::Service(it) => ("service", &it.name),
             Self::Ingress(it) => ("ingress", &it.name),
+            Self::Function(it) => ("function", &it.spec.name),
             Self::Vm(it) => ("VM", &it.spec.name),
         }
     }
@@ -56,6 +61,7 @@ impl Item {
             Self::Volume(it) => Resource::Volume(it.clone()),
             Self::Service(it) => Resource::Service(it.clone()),
             Self::Ingress(it) => Resource::Ingress(it.clone()),
+            Self::Function(it) => Resource::Function(it.spec.clone()),
             Self::Vm(it) => Resource::Vm(it.clone()),
         }
     }
@@ -80,6 +86,13 @@ pub(super) fn load(file: &Path) -> Result<Vec<Item>, String> {
     items.extend(tables.network.into_iter().map(Item::Network));
     items.extend(tables.volume.iter().cloned().map(Item::Volume));
     items.extend(tables.service.into_iter().map(Item::Service));
+    for spec in tables.function {
+        items.push(Item::Function(Package::new(
+            Box::new(spec),
+            &FunctionSpec::default(),
+            directory,
+        )?));
+    }
     for mut ingress in tables.ingress {
         for pem in ingress
             .tls
@@ -154,4 +167,17 @@ fn inline(directory: &Path, text: &mut String) -> Result<(), String> {
         *text = input::read_text(&input::resolve(directory, text.as_ref())?)?;
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_file_has_a_table_for_each_machine() {
+        let text =
+            "[[vm]]\nname = \"a\"\nkernel = \"/k\"\n[[vm]]\nname = \"b\"\ndisks = [{name = \"b\"}]";
+        assert_eq!(toml::from_str::<Tables>(text).unwrap().vm.len(), 2);
+        assert!(toml::from_str::<Tables>("[[mv]]\nname = \"a\"").is_err());
+    }
 }

@@ -76,7 +76,7 @@ impl Connect {
         tokio::spawn(async move {
             let mut chunks = console::chunks(std::io::stdin());
             while let Some(chunk) = chunks.recv().await {
-                writer.write_all(&chunk).await?;
+                writer.write_all(&chunk?).await?;
             }
             writer.shutdown().await
         });

@@ -12,20 +12,24 @@ use hyper::Method;
 use super::import;
 use crate::{Context, Ended, Failure};
 
-pub(crate) const SOURCE: &str = "builtin:base";
-const SCRIPTS: [(&str, &str); 3] = [
+pub(crate) const PREFIX: &str = "builtin:";
+/// The images that are built on first use.
+const BUILT_IN: [&str; 4] = ["base", "runtime-nix", "runtime-python", "runtime-provided"];
+const SCRIPTS: [(&str, &str); 5] = [
+    ("runtime.sh", include_str!("base/runtime.sh")),
+    ("bootstrap.py", include_str!("base/bootstrap.py")),
     ("build.sh", include_str!("base/build.sh")),
     ("init.sh", include_str!("base/init.sh")),
     ("initrd-init.sh", include_str!("base/initrd-init.sh")),
 ];
 
-/// Whether `image` is `base`, and the cluster does not have it yet.
+/// Whether `image` is built in, and the cluster does not have it yet.
 pub(crate) async fn is_needed(context: &Context, image: &ImageRef) -> Result<bool, Failure> {
-    if image.to_string() != "base" {
+    if !BUILT_IN.contains(&&*image.to_string()) {
         return Ok(false);
     }
     match context
-        .ask::<Image>(Method::GET, "/v1/images/base", None)
+        .ask::<Image>(Method::GET, &format!("/v1/images/{image}"), None)
         .await
     {
         Err(error) if error.is_absent() => Ok(true),
@@ -35,14 +39,19 @@ pub(crate) async fn is_needed(context: &Context, image: &ImageRef) -> Result<boo
 
 pub(crate) async fn import_if_needed(context: &Context, image: &ImageRef) -> Ended {
     if is_needed(context, image).await? {
-        Box::pin(import::run(
-            context,
-            import::Arguments::new(image.name.clone(), SOURCE.to_owned()),
-            None,
-        ))
-        .await?;
+        Box::pin(import::run(context, arguments(image), None)).await?;
     }
     Ok(())
+}
+
+pub(crate) fn arguments(image: &ImageRef) -> import::Arguments {
+    import::Arguments::new(
+        image.name.clone(),
+        format!(
+            "{PREFIX}{}",
+            image.name.as_str().trim_start_matches("runtime-")
+        ),
+    )
 }
 
 /// Private, because an unpacked image has setuid files. Not in /tmp by default, which is often in memory.
@@ -55,7 +64,7 @@ pub(crate) fn work_directory() -> io::Result<tempfile::TempDir> {
 }
 
 /// Writes `kernel`, `initrd` and `disk` into the directory.
-pub(crate) fn build(directory: &Path) -> io::Result<()> {
+pub(crate) fn build(directory: &Path, flavor: &str) -> io::Result<()> {
     let agent = blixard_api::guest::executable().ok_or_else(|| {
         io::Error::other("`blixard-guest` is missing; install it beside `blixard`")
     })?;
@@ -63,13 +72,15 @@ pub(crate) fn build(directory: &Path) -> io::Result<()> {
     for (name, text) in SCRIPTS {
         std::fs::write(directory.join(name), text)?;
     }
-    run(Command::new("bash").args([
-        &directory.join("build.sh"),
-        &kernel,
-        &modules,
-        &agent,
-        directory,
-    ]))
+    run(Command::new("bash")
+        .args([
+            &directory.join("build.sh"),
+            &kernel,
+            &modules,
+            &agent,
+            directory,
+        ])
+        .arg(flavor))
 }
 
 /// Prefers a kernel that was provided for guests to the host's own.

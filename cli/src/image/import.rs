@@ -26,7 +26,7 @@ const DOWNLOAD_STALL_MAX: Duration = Duration::from_secs(60);
 pub(crate) struct Arguments {
     pub(crate) name: Name,
     /// A file, an http(s) URL, `-` for standard input, oci://REGISTRY/REPO:TAG, oci-archive:FILE, docker-archive:FILE or
-    /// builtin:base [default: an empty disk]
+    /// builtin:base|nix|python|provided [default: an empty disk]
     #[arg(required_unless_present = "kernel")]
     source: Option<String>,
     /// Refuse the disk unless it has this checksum
@@ -70,7 +70,7 @@ impl Arguments {
             .into_iter()
             .flatten()
         {
-            if !text.contains("://") && text != base::SOURCE {
+            if !text.contains("://") && !text.starts_with(base::PREFIX) {
                 let prefix = oci::ARCHIVES
                     .into_iter()
                     .find(|it| text.starts_with(it))
@@ -89,7 +89,7 @@ impl Arguments {
         let Some(source) = self
             .source
             .clone()
-            .filter(|it| it == base::SOURCE || oci::is_source(it))
+            .filter(|it| it.starts_with(base::PREFIX) || oci::is_source(it))
         else {
             return Ok(None);
         };
@@ -101,9 +101,12 @@ impl Arguments {
         }
         let (directory, mut progress) = (base::work_directory()?, Progress::new());
         let mut show = |status: &str| progress.show(&self.name, status.to_owned());
-        show("building the kernel and initrd");
-        base::build(directory.path())?;
-        if source != base::SOURCE {
+        show("building the image");
+        base::build(
+            directory.path(),
+            source.strip_prefix(base::PREFIX).unwrap_or("base"),
+        )?;
+        if oci::is_source(&source) {
             oci::build(&source, self.insecure, directory.path(), show)?;
         }
         let file = |name| directory.path().join(name).display().to_string();
@@ -210,7 +213,7 @@ fn open(source: &str) -> Result<Option<File>, Box<dyn Error>> {
 }
 
 /// A failed source never sends the closing empty chunk, so the node discards the upload.
-async fn send(
+pub(crate) async fn send(
     node: &mut (impl AsyncWrite + Unpin),
     url: &str,
     file: Option<File>,
@@ -245,10 +248,10 @@ async fn send(
     Ok(node.write_u32(0).await?)
 }
 
-async fn outcome(
+pub(crate) async fn outcome<T: serde::de::DeserializeOwned>(
     responses: impl AsyncRead + Unpin,
     show: impl Fn(String),
-) -> Result<Image, String> {
+) -> Result<T, String> {
     let mut lines = BufReader::new(responses).lines();
     while let Ok(Some(line)) = lines.next_line().await {
         match serde_json::from_str(&line).map_err(|error| error.to_string())? {
@@ -257,5 +260,5 @@ async fn outcome(
             ImportStatus::Failed(why) => return Err(why),
         }
     }
-    Err("the node closed the connection; see `blixard image list` and the node's log".to_owned())
+    Err("the node closed the connection; see its log".to_owned())
 }

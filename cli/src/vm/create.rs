@@ -48,6 +48,9 @@ pub(crate) struct Create {
     /// Suspend the VM after this long without connections, CPU load or writes
     #[arg(long, value_name = "DURATION", value_parser = input::seconds)]
     idle_after: Option<u64>,
+    /// Never share a node with another VM that has this label. Repeatable
+    #[arg(long, value_name = "KEY=VALUE", value_parser = input::label)]
+    apart: Vec<(String, String)>,
     /// Join a named network [default: user-mode networking]
     #[arg(long)]
     network: Option<Name>,
@@ -141,6 +144,7 @@ impl Create {
             "ports": self.ports,
             "idle": self.idle_after.map(|it| json!({"after_s": it})),
             "labels": BTreeMap::from_iter(self.labels.clone()),
+            "place": {"apart": BTreeMap::from_iter(self.apart.clone())},
             "network": self.network,
             "bandwidth_mbit": self.bandwidth,
             "ssh_keys": keys.map_err(Failure::unusable)?.concat(),

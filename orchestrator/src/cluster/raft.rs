@@ -209,7 +209,7 @@ impl Cluster {
         };
         // An entry that cannot be deserialized would stop every node that has it, again at every restart.
         let written = serde_json::to_vec(&request).expect("a document");
-        serde_json::from_slice::<Request>(&written)
+        serde_json::from_slice::<Batch>(&written)
             .map_err(|error| AskError::Senseless(error.to_string()))?;
         // Boxed to keep the callers' futures small.
         Ok(Box::pin(self.propose(request)).await??)

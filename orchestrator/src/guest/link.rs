@@ -17,6 +17,8 @@ use crate::clock::now_ms;
 
 /// A guest drops the greeting if it arrives while the agent opens its port.
 const GREETING_INTERVAL: Duration = Duration::from_secs(10);
+/// Limits the CPU time that a guest can take with frames that belong to no session.
+const STRAY_FRAME_PAUSE: Duration = Duration::from_millis(1);
 /// A freeze has to flush the guest's dirty pages first.
 const OPEN_WAIT_MAX: Duration = Duration::from_secs(60);
 /// The window, plus the messages that open and end a session. A guest that exceeds it loses the session.
@@ -92,16 +94,7 @@ impl Link {
             }
         }
         // Only now, or the time could be stale when the guest reads it. The agent applies it before any session.
-        outbox
-            .send(Frame {
-                session: 0,
-                message: Message::Refresh {
-                    unix_ms: now_ms(),
-                    entropy: random(),
-                },
-            })
-            .await
-            .ok()?;
+        outbox.send(refresh()).await.ok()?;
         let _disconnect = Disconnect(self);
         self.0.send_modify(|it| it.outbox = Some(outbox.clone()));
         loop {
@@ -110,7 +103,8 @@ impl Link {
                     message: Message::Started,
                     ..
                 } => return Some(()),
-                frame => self.route(frame),
+                frame if self.0.borrow().sessions.contains_key(&frame.session) => self.route(frame),
+                _ => tokio::time::sleep(STRAY_FRAME_PAUSE).await,
             }
         }
     }
@@ -132,6 +126,13 @@ impl Link {
                 });
         if !is_delivered {
             self.0.send_modify(|it| drop(it.sessions.remove(&session)));
+        }
+    }
+
+    /// Resets the guest's clock and entropy again, after a pause.
+    pub(crate) fn refresh(&self) {
+        if let Some(outbox) = &self.0.borrow().outbox {
+            outbox.try_send(refresh()).ok();
         }
     }
 
@@ -161,7 +162,14 @@ impl Link {
         self.start(request, false).await
     }
 
-    async fn start(&self, request: Request, keeps_awake: bool) -> io::Result<Session> {
+    /// Opens a session without waiting for `Opened`, which saves a round trip.
+    pub(crate) async fn open_unconfirmed(&self, request: Request) -> io::Result<Session> {
+        let session = self.register(true)?;
+        session.sender.send(Message::Open(request)).await?;
+        Ok(session)
+    }
+
+    fn register(&self, keeps_awake: bool) -> io::Result<Session> {
         let (id, window) = (
             u64::from_le_bytes(random()),
             Arc::new(Semaphore::new(WINDOW)),
@@ -189,13 +197,17 @@ impl Link {
             outbox: outbox.map_err(io::Error::other)?,
             window,
         };
-        let mut session = Session {
+        Ok(Session {
             receiver: Receiver {
                 sender: sender.clone(),
                 messages,
             },
             sender,
-        };
+        })
+    }
+
+    async fn start(&self, request: Request, keeps_awake: bool) -> io::Result<Session> {
+        let mut session = self.register(keeps_awake)?;
         let opening = async {
             session.sender.send(Message::Open(request)).await?;
             session.receiver.next().await
@@ -210,10 +222,20 @@ impl Link {
     }
 }
 
-fn random<const N: usize>() -> [u8; N] {
+pub(crate) fn random<const N: usize>() -> [u8; N] {
     let mut bytes = [0; N];
     aws_lc_rs::rand::fill(&mut bytes).expect("the system has a random number generator");
     bytes
+}
+
+fn refresh() -> Frame {
+    Frame {
+        session: 0,
+        message: Message::Refresh {
+            unix_ms: now_ms(),
+            entropy: random(),
+        },
+    }
 }
 
 #[cfg(test)]

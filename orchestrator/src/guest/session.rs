@@ -36,6 +36,15 @@ pub(crate) struct Receiver {
 }
 
 impl Sender {
+    /// Sends the whole input of a session.
+    pub(crate) async fn send_all(&self, mut input: impl io::Read) -> io::Result<()> {
+        let mut buffer = vec![0; DATA_BYTES_MAX];
+        while let len @ 1.. = input.read(&mut buffer)? {
+            self.send(Message::Data(buffer[..len].to_vec())).await?;
+        }
+        self.send(Message::Eof).await
+    }
+
     pub(crate) async fn send(&self, message: Message) -> io::Result<()> {
         if matches!(message, Message::Data(_)) {
             self.window

@@ -4,6 +4,7 @@
 //! restarted blixardd finds all VMs by listing these directories. Console output also goes to a persistent log.
 
 mod boot_failure;
+pub(crate) mod clones;
 mod command_line;
 pub(crate) mod fencing;
 mod files;
@@ -177,7 +178,7 @@ impl Qemu {
         .await?;
         let held = process::of(&folder).and_then(|pid| {
             pid.map_or(Ok(()), |pid| {
-                sandbox::hold(pid, &folder, (spec, self.accelerator))
+                sandbox::hold(pid, &folder, (spec.resources(), self.accelerator))
             })
         });
         if let Err(error) = held {

@@ -26,7 +26,7 @@ use crate::state::{Endpoints, State};
 
 const PORT: u16 = 53;
 const TTL_S: u32 = 1;
-/// Forwarded queries and TCP connections per network. Further ones are dropped, and the guest retries.
+/// Forwarded queries, and separately TCP connections per network. Further ones are dropped, and the guest retries.
 const PENDING_MAX: usize = 256;
 const UPSTREAM_WAIT_MAX: Duration = Duration::from_secs(2);
 const CONNECTION_AGE_MAX: Duration = Duration::from_secs(15);
@@ -90,12 +90,13 @@ impl Server {
     async fn tcp(self: &Arc<Self>, address: Ipv4Addr) -> io::Result<()> {
         let socket = host::bind(&self.bridge.name(), Type::STREAM, (address, PORT).into())?;
         socket.listen(128)?;
+        let connections = Arc::new(Semaphore::new(PENDING_MAX));
         let listener = TcpListener::from_std(socket.into())?;
         loop {
             let (mut stream, _) = listener.accept().await?;
             let (server, permit) = (
                 Arc::clone(self),
-                Arc::clone(&self.pending).try_acquire_owned(),
+                Arc::clone(&connections).try_acquire_owned(),
             );
             tokio::spawn(timeout(CONNECTION_AGE_MAX, async move {
                 while permit.is_ok()

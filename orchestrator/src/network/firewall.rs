@@ -12,6 +12,17 @@ use crate::hypervisor::qemu::{GROUP, USERS};
 /// Cloud metadata services: Alibaba's, Azure's platform address, and the link-local range that the others use.
 const METADATA: &str = "100.100.100.200, 168.63.129.16, 169.254.0.0/16";
 
+/// Keeps the host from routing between its other interfaces. The bridges of Docker and libvirt keep working.
+const NO_TRANSIT: &str = "chain transit {
+    type filter hook forward priority filter
+    meta iifkind \"bridge\" accept
+    ct state established,related accept
+    ct status dnat accept
+    drop
+}";
+/// Outbound connections per VM, so that one guest cannot fill the node's connection tracking table.
+const CONNECTIONS_MAX: u32 = 16_384;
+
 pub(super) struct Ruleset<'a> {
     pub(super) me: NodeId,
     pub(super) plan: &'a Plan,
@@ -19,6 +30,8 @@ pub(super) struct Ruleset<'a> {
     pub(super) bridge_macs: Vec<String>,
     pub(super) nodes: BTreeSet<IpAddr>,
     pub(super) vxlan_port: u16,
+    pub(super) deny: &'a [ipnet::Ipv4Net],
+    pub(super) owns_forwarding: bool,
 }
 
 pub(super) fn table(node: NodeId) -> String {
@@ -32,6 +45,9 @@ impl Ruleset<'_> {
         let mut text = format!(
             "add table inet {table}\ndelete table inet {table}\nadd table ip {table}\ndelete table ip {table}\nadd table bridge {table}\ndelete table bridge {table}\n"
         );
+        if self.owns_forwarding {
+            text += &format!("table ip {table} {{\n{NO_TRANSIT}\n}}\n");
+        }
         if !self.plan.bridges.is_empty() {
             text += &format!(
                 "table bridge {table} {{\n{}\n}}\ntable inet {table} {{\n{}\n}}\n",
@@ -156,8 +172,10 @@ impl Ruleset<'_> {
             .map(|(vm, node)| format!("ip saddr {vm} dup to {node}\n"))
             .collect();
         format!(
-            "chain outbound {{
+            "set connections {{ type ipv4_addr; flags dynamic; size 65536; }}
+            chain outbound {{
                 ct status snat accept
+                ct state new add @connections {{ ip saddr ct count over {CONNECTIONS_MAX} }} drop
                 meta l4proto != tcp ct state new accept
                 tcp flags & (syn | ack) == syn ct state new accept
                 {migrated}
@@ -176,6 +194,11 @@ impl Ruleset<'_> {
 
     fn network(&self, bridge: &Bridge) -> String {
         let (name, subnet, port) = (bridge.name(), bridge.subnet, self.vxlan_port);
+        let denied: String = self
+            .deny
+            .iter()
+            .map(|it| format!("ip daddr {} goto deny\n", it.trunc()))
+            .collect();
         let internal = if bridge.internal { "goto deny" } else { "" };
 
         format!(
@@ -189,6 +212,7 @@ impl Ruleset<'_> {
             chain forward-{name} {{
                 oifname \"{name}\" accept
                 {internal}
+                {denied}
                 oifname \"bxn*\" goto deny
                 oifname \"tailscale*\" goto deny
                 ip daddr {{ {METADATA} }} goto deny

@@ -11,6 +11,8 @@ use super::host::{self, Link, run};
 use super::plan::{Bridge, Plan, Tap, group, mac_text};
 use crate::hypervisor::Interface;
 
+const FORWARDING: &str = "/proc/sys/net/ipv4/ip_forward";
+
 /// The outcome for each planned bridge and tap device.
 #[derive(Debug, Default)]
 pub(super) struct Status {
@@ -21,7 +23,7 @@ pub(super) struct Status {
 #[derive(Debug, Default)]
 pub(super) struct Links {
     me: NodeId,
-    vxlan_port: u16,
+    config: blixard_api::config::NetworkConfig,
     /// A node keeps its last known address while its name does not resolve.
     nodes: BTreeMap<NodeId, IpAddr>,
     existing: BTreeMap<String, Link>,
@@ -33,10 +35,10 @@ pub(super) struct Links {
 }
 
 impl Links {
-    pub(super) fn new(me: NodeId, vxlan_port: u16) -> Self {
+    pub(super) fn new(me: NodeId, config: blixard_api::config::NetworkConfig) -> Self {
         Self {
             me,
-            vxlan_port,
+            config,
             ..Self::default()
         }
     }
@@ -103,18 +105,45 @@ impl Links {
             plan,
             bridge_macs: plan.bridges.iter().map(mac).collect(),
             nodes: self.nodes.values().copied().collect(),
-            vxlan_port: self.vxlan_port,
+            vxlan_port: self.config.vxlan_port.get(),
+            deny: &self.config.deny,
+            owns_forwarding: self.owns_forwarding(plan)?,
         }
         .render();
-        let probe = format!(
-            "list chain inet {0} input; list chain bridge {0} forward\n",
-            firewall::table(self.me)
-        );
-        if rules != self.rules || run("nft -f -", &probe).await.is_err() {
+        if rules != self.rules || !self.has_rules().await {
             run("nft -f -", &rules).await?;
             self.rules = rules;
         }
+        if plan.bridges.iter().any(|it| !it.internal) && std::fs::read(FORWARDING)? != b"1\n" {
+            std::fs::write(FORWARDING, "1")?;
+        }
         Ok(())
+    }
+
+    async fn has_rules(&self) -> bool {
+        for family in ["bridge", "inet", "ip"] {
+            let listed = run(
+                &format!(
+                    "nft list chain {family} {} forward",
+                    firewall::table(self.me)
+                ),
+                "",
+            )
+            .await;
+            if !String::from_utf8_lossy(&listed.unwrap_or_default()).contains("iifname") {
+                return false;
+            }
+        }
+        true
+    }
+
+    /// Whether IP forwarding is on only because of Blixard. Like the setting, the marker lasts until a reboot.
+    fn owns_forwarding(&self, plan: &Plan) -> io::Result<bool> {
+        let marker = format!("/run/{}.forwarding", firewall::table(self.me));
+        if plan.bridges.iter().any(|it| !it.internal) && std::fs::read(FORWARDING)? != b"1\n" {
+            std::fs::write(&marker, "")?;
+        }
+        std::fs::exists(marker)
     }
 
     /// Keeps a tap device that a hypervisor has open: its VM may get its placement back. The firewall isolates it.
@@ -203,10 +232,7 @@ impl Links {
             link set {name} mtu {mtu} up\n"
         );
         run("ip -batch -", &commands).await?;
-        let forwarding = "/proc/sys/net/ipv4/ip_forward";
-        if !bridge.internal && std::fs::read(forwarding)? != b"1\n" {
-            std::fs::write(forwarding, "1")?;
-        }
+
         Ok(())
     }
 
@@ -224,7 +250,7 @@ impl Links {
             .map_or_else(String::new, |it| format!(" local {it}"));
         let options = format!(
             "type vxlan id {} dstport {}{local}",
-            bridge.vni, self.vxlan_port
+            bridge.vni, self.config.vxlan_port
         );
         if self
             .existing

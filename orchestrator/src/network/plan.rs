@@ -130,7 +130,7 @@ pub(super) fn mac(address: Ipv4Addr) -> [u8; 6] {
     [0x02, 0xb1, a, b, c, d]
 }
 
-pub(super) fn mac_text(address: Ipv4Addr) -> String {
+pub(crate) fn mac_text(address: Ipv4Addr) -> String {
     mac(address).map(|it| format!("{it:02x}")).join(":")
 }
 

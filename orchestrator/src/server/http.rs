@@ -55,6 +55,8 @@ pub(super) fn routes(node: &Node) -> Router {
         .route("/v1/dry-run", post(dry_run))
         .merge(super::images::routes())
         .merge(super::resources::routes())
+        .merge(super::functions::routes())
+        .merge(super::lambda::routes())
         .layer(middleware::from_fn_with_state(node.clone(), once_ready))
         .route("/v1/last-known", get(last_known))
         .layer(middleware::map_response(as_json_error))

@@ -123,8 +123,7 @@ impl Connection {
             .proxy(request)
             .await
             .unwrap_or_else(|ApiError(status, why)| {
-                let retry =
-                    (status == StatusCode::SERVICE_UNAVAILABLE).then_some([(RETRY_AFTER, "1")]);
+                let retry = matches!(status.as_u16(), 429 | 503).then_some([(RETRY_AFTER, "1")]);
                 (status, retry, format!("{why}\n")).into_response()
             }))
     }
@@ -141,16 +140,25 @@ impl Connection {
             &self.address,
             if tls.is_some() { "https" } else { "http" },
         )?;
-        let service = node.cluster.known().look(|state| {
-            Some(
-                state
-                    .route(*port, authority.host(), request.uri().path())?
-                    .service
-                    .clone(),
-            )
+        let route = node.cluster.known().look(|state| {
+            state
+                .route(*port, authority.host(), request.uri().path())
+                .map(|it| (it.service.clone(), it.function.clone()))
         });
-        let service =
-            service.ok_or_else(|| ApiError::not_found("no ingress matches this host and path"))?;
+        let service = match route {
+            Some((Some(service), _)) => service,
+            Some((_, Some(function))) => {
+                let mut response = Box::pin(super::lambda::invoke_for_ingress(
+                    node,
+                    function,
+                    request.map(Body::new),
+                ))
+                .await?;
+                headers::remove_hop_by_hop(response.headers_mut());
+                return Ok(response);
+            }
+            _ => return Err(ApiError::not_found("no ingress matches this host and path")),
+        };
         let client = request.extensions_mut().remove::<OnUpgrade>();
         let mut response = upstreams.send(node, &service, request).await?;
         *response.version_mut() = Version::HTTP_11;

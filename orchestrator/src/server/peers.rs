@@ -29,13 +29,19 @@ pub(crate) fn routes(node: &Node) -> Routes {
     let members = Router::new()
         .route("/cluster/incoming/{name}/{generation}", get(incoming))
         .route("/cluster/ports/{name}/{generation}/{port}", get(enter))
-        .route("/cluster/take/{name}/{generation}", post(take));
+        .route("/cluster/take/{name}/{generation}", post(take))
+        .route(
+            "/cluster/function-usage",
+            post(async |node: State<Node>| Json(node.functions.runner.usage())),
+        );
     let strangers = Router::new()
         .route("/join", post(join))
         .layer(DefaultBodyLimit::max(STRANGER_BYTES_MAX));
     let members = members.with_state(node.clone()).merge(super::routes(node));
     Routes {
-        members: members.merge(raft_routes(&node.cluster)),
+        members: members
+            .merge(raft_routes(&node.cluster))
+            .merge(crate::functions::remote::routes(&node.functions.runner)),
         strangers: strangers.with_state(node.clone()),
         gone: Router::new().fallback(removed),
     }

@@ -27,7 +27,7 @@ pub(crate) async fn serve(node: &Node, config: Option<&TailscaleConfig>) {
         tracing::warn!("new nodes cannot find this one through Tailscale: {why}");
         sleep(RETRY_INTERVAL).await;
     }
-    std::future::pending().await;
+    std::future::pending::<()>().await;
 }
 
 async fn listen(node: &Node, config: &TailscaleConfig) -> Result<(), String> {

@@ -2,7 +2,7 @@
 
 use std::net::{Ipv4Addr, SocketAddrV4};
 use std::num::NonZeroU16;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use blixard_api::client::Stream;
@@ -20,6 +20,8 @@ use crate::state::{Command, Endpoints, State};
 /// Clients that wait for one service on one port of a node. Further ones are refused.
 const QUEUE_MAX: usize = 256;
 const WAIT_MAX: Duration = Duration::from_secs(120);
+/// For a VM that is not booting, and refuses connections.
+const REFUSED_WAIT_MAX: Duration = Duration::from_secs(5);
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 /// A TCP port of a running VM.
@@ -36,6 +38,8 @@ pub(crate) struct Endpoint {
 pub(crate) struct Balancer {
     service: Name,
     next: AtomicUsize,
+    /// The newest generation that has accepted a connection. Only a later one may still be booting.
+    accepted: AtomicU64,
     queue: Semaphore,
     /// One client proposes the wake for all that wait.
     waking: Semaphore,
@@ -53,6 +57,7 @@ impl Balancer {
         Self {
             service,
             next: AtomicUsize::new(0),
+            accepted: AtomicU64::new(0),
             queue: Semaphore::new(QUEUE_MAX),
             waking: Semaphore::new(1),
         }
@@ -78,11 +83,25 @@ impl Balancer {
             match choice.ok_or_else(|| {
                 ApiError::unavailable(format!("service `{service}` has no healthy VM"))
             })? {
-                Choice::Connect(endpoint, count) => match connect(endpoint).await {
-                    Ok(connected) => return Ok(connected),
-                    Err(_) if attempts < count => continue,
-                    Err(why) => cause = Some(why),
-                },
+                Choice::Connect(endpoint, count) => {
+                    match (endpoint.at.1.0, connect(endpoint).await) {
+                        (generation, Ok(connected)) => {
+                            self.accepted.fetch_max(generation, Ordering::Relaxed);
+                            return Ok(connected);
+                        }
+                        _ if attempts < count => continue,
+                        (generation, Err(why))
+                            if generation <= self.accepted.load(Ordering::Relaxed)
+                                && started.elapsed() > REFUSED_WAIT_MAX =>
+                        {
+                            return Err(ApiError(
+                                StatusCode::BAD_GATEWAY,
+                                format!("cannot connect to service `{service}`: {why}"),
+                            ));
+                        }
+                        (_, Err(why)) => cause = Some(why),
+                    }
+                }
                 Choice::Wake(vm) => {
                     if let Ok(_waking) = self.waking.try_acquire() {
                         cause = Box::pin(cluster.ask(None, Command::Wake { vm }))

@@ -61,6 +61,7 @@ impl<H: Hypervisor, S> Node<H, S> {
             Resource::Network(spec) => self.survey_host().await?.network_command(state, spec)?,
             Resource::Service(spec) => self.service_command(spec).await?,
             Resource::Ingress(spec) => self.ingress_command(spec).await?,
+            Resource::Function(spec) => return self.simulate_deploy(state, spec).await,
             Resource::Vm(vm) => {
                 admission::check_change(state, &vm.spec).map_err(ApiError::conflict)?;
                 self.check_spec(&vm).await?;

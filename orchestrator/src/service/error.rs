@@ -7,6 +7,7 @@ use hyper::StatusCode;
 
 use crate::agent::StepError;
 use crate::cluster::raft::AskError;
+use crate::functions::InvokeError;
 use crate::state::{Refused, ResourceError};
 use crate::storage::DiskError;
 
@@ -93,5 +94,20 @@ impl From<DiskError> for ApiError {
             true => Self::conflict(error),
             false => Self::internal(error),
         }
+    }
+}
+
+impl From<InvokeError> for ApiError {
+    fn from(error: InvokeError) -> Self {
+        let status = match error {
+            InvokeError::NotFound(_) => StatusCode::NOT_FOUND,
+            InvokeError::NotJson(_) => StatusCode::BAD_REQUEST,
+            InvokeError::TooLarge => StatusCode::PAYLOAD_TOO_LARGE,
+            InvokeError::Throttled(_) => StatusCode::TOO_MANY_REQUESTS,
+            InvokeError::NotStarted(_) | InvokeError::Unavailable(_) => {
+                StatusCode::SERVICE_UNAVAILABLE
+            }
+        };
+        Self(status, error.to_string())
     }
 }

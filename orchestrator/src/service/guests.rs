@@ -66,7 +66,10 @@ impl<H: Hypervisor, S> Node<H, S> {
 
     async fn wake_for_client(&self, name: &Name) -> Result<(Box<Vm>, (NodeId, Generation))> {
         let vm = Box::new(self.last_known_vm(name).await?);
-        if let Some(at) = vm.runs_at() {
+        if let Some(at) = vm
+            .runs_at()
+            .filter(|_| !vm.guest.needs_identity || vm.guest.hardware.is_none())
+        {
             return Ok((vm, at));
         }
         if vm.wakes_on_traffic() {

@@ -4,14 +4,14 @@
 
 use blixard_api::client::{Client, ClientError};
 use blixard_api::definition::VmDefinition;
-use blixard_api::model::Name;
+use blixard_api::model::{DiskSpec, Name};
 use blixard_api::requests::{Fork, Options, TakeSnapshot};
 use blixard_api::resources::Snapshot;
 use hyper::Method;
 use serde_json::json;
 
 use super::{ApiError, Node, Result, random_token};
-use crate::state::{Command, Define, Done, Phase, Refused, Vm, Wanted};
+use crate::state::{Command, Define, Done, Memory, Phase, Refused, Vm, Wanted};
 use crate::storage::Storage;
 
 impl<H, S: Storage> Node<H, S> {
@@ -139,7 +139,7 @@ impl<H, S: Storage> Node<H, S> {
         }
         let (vm, other) = self.locate_disks(name, options).await?;
         let disks = vm.spec.disks.len();
-        if disks > 1 && request.snapshot.is_none() {
+        if disks > 1 && request.snapshot.is_none() && !request.with_memory {
             return Err(ApiError::conflict(format!(
                 "VM `{name}` has {disks} disks, which cannot be forked atomically; fork a snapshot instead (see `blixard vm snapshot --help`)"
             )));
@@ -159,26 +159,76 @@ impl<H, S: Storage> Node<H, S> {
         };
         fork.settings.hostname = None;
         self.read(|state| state.may_create(&fork)).await??;
+        let request_id = request.request_id.map_or_else(random_token, Ok)?;
+        if request.with_memory {
+            let is_suspended = vm.phase == Phase::Suspended && request.snapshot.is_none();
+            return match is_suspended {
+                true => Box::pin(self.create_fork(fork, Some(&vm), request_id)).await,
+                false => Err(ApiError::conflict(format!(
+                    "VM `{name}` is not suspended, perhaps because traffic woke it; try again"
+                ))),
+            };
+        }
         let frozen = match request.snapshot {
             None => Box::pin(self.freeze(&vm)).await,
             Some(_) => None,
         };
-        let forked =
-            Box::pin(self.create_fork(fork, request.request_id.map_or_else(random_token, Ok)?))
-                .await;
+        let forked = Box::pin(self.create_fork(fork, None, request_id)).await;
         self.thaw(&vm, frozen).await;
         forked
     }
 
-    async fn create_fork(&self, fork: VmDefinition, request_id: String) -> Result<Done> {
+    /// The source's saved memory, with the cuts of the fork's disks.
+    async fn fork_memory(&self, fork: &VmDefinition, source: &Vm) -> Result<Memory> {
+        let stale = || {
+            ApiError::conflict(format!(
+                "the disks of VM `{}` changed while it was suspended; start it first",
+                source.spec.name
+            ))
+        };
+        let saved = source.memory.as_ref().ok_or_else(stale)?;
+        let mut memory = Memory {
+            bytes: saved.bytes,
+            cuts: [].into(),
+        };
+        for (theirs, ours) in source.spec.disks.iter().zip(&fork.spec.disks) {
+            if self.disks.cut(&theirs.name).await?.as_ref() != saved.cuts.get(&theirs.name) {
+                return Err(stale());
+            }
+            memory.cuts.insert(
+                ours.name.clone(),
+                self.disks.cut(&ours.name).await?.ok_or_else(stale)?,
+            );
+        }
+        Ok(memory)
+    }
+
+    async fn create_fork(
+        &self,
+        fork: VmDefinition,
+        memory_of: Option<&Vm>,
+        request_id: String,
+    ) -> Result<Done> {
         let mut forked = Vec::new();
         let outcome: Result<Done> = async {
-            for disk in &fork.spec.disks {
+            let memory = memory_of.map(|it| DiskSpec {
+                name: fork.spec.name.of_memory(),
+                size_gb: 0.0,
+                from: Some(it.spec.name.of_memory().to_string()),
+                limits: None,
+            });
+            for disk in fork.spec.disks.iter().chain(&memory) {
                 self.disks.fork_disk(disk, &request_id).await?;
                 forked.push(disk.name.clone());
             }
-            let command = match self.cluster.known().look(|state| state.schema) {
-                6.. => Command::define(fork, Define::Fork),
+            let command = match (self.cluster.known().look(|state| state.schema), memory_of) {
+                (_, Some(source)) => Command::ForkMemory {
+                    memory: self.fork_memory(&fork, source).await?,
+                    vm: Box::new(fork),
+                    source: source.spec.name.clone(),
+                    changed: source.changed,
+                },
+                (6.., None) => Command::define(fork, Define::Fork),
                 _ => Command::define(fork, Define::Create),
             };
             Ok(self.cluster.ask(Some(request_id), command).await?)

@@ -50,10 +50,10 @@ impl<H: Hypervisor, S> Node<H, S> {
     pub(crate) async fn update_vm(
         &self,
         name: &Name,
-        vm: VmDefinition,
+        mut vm: VmDefinition,
         options: &Options,
     ) -> Result<Done> {
-        self.check_update(name, &vm, options).await?;
+        self.check_update(name, &mut vm, options).await?;
         self.admit(options, |state| admission::check_fits_memory(state, &vm))
             .await?;
         self.propose(Command::define(vm, Define::Change), options)
@@ -92,8 +92,8 @@ impl<H: Hypervisor, S> Node<H, S> {
     ) -> Result<Done> {
         let Restart { at_once, next } = request;
         let command = match next {
-            Some(next) => {
-                self.check_update(&vm, &next, options).await?;
+            Some(mut next) => {
+                self.check_update(&vm, &mut next, options).await?;
                 Command::define(*next, Define::Restart { at_once })
             }
             None => Command::Restart {
@@ -105,7 +105,18 @@ impl<H: Hypervisor, S> Node<H, S> {
         self.propose(command, options).await
     }
 
-    async fn check_update(&self, name: &Name, vm: &VmDefinition, options: &Options) -> Result<()> {
+    async fn check_update(
+        &self,
+        name: &Name,
+        vm: &mut VmDefinition,
+        options: &Options,
+    ) -> Result<()> {
+        if vm.settings.is_default() && !options.replace_settings {
+            vm.settings = self
+                .read(|state| Some(state.vms.get(name)?.definition().settings))
+                .await?
+                .unwrap_or_default();
+        }
         let spec = &vm.spec;
         if spec.name != *name {
             return Err(ApiError::invalid(format!(

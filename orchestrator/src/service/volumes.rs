@@ -2,25 +2,21 @@
 //!
 //! Most operations hold a lock in the cluster state, so the caller must not cancel them.
 
-use std::time::Duration;
-
 use blixard_api::client::Client;
 use blixard_api::image::Part;
 use blixard_api::model::{DiskSpec, Generation, Name};
 use blixard_api::requests::{Options, Restart};
 use blixard_api::resources::Snapshot;
 use blixard_api::volume::{SnapshotAction, VolumeStatus, VolumeUpdate};
+use futures_util::future::OptionFuture;
 use serde_json::json;
 
 use super::{ApiError, IfExists, Node, Result, random_token};
-use crate::cluster::raft::AskError;
 use crate::hypervisor::Hypervisor;
 use crate::state::{
     Access, Command, Done, Kind, Refused, ResourceError, State, Vm, VolumeChange, VolumeOutcome,
 };
 use crate::storage::Storage;
-
-const UNLOCK_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 impl<H: Hypervisor, S: Storage> Node<H, S> {
     pub(crate) async fn list_volumes(&self) -> Result<Vec<VolumeStatus>> {
@@ -37,10 +33,24 @@ impl<H: Hypervisor, S: Storage> Node<H, S> {
         if let Some(done) = self.earlier_result(options.request_id.as_deref()).await? {
             return Ok(done);
         }
-        if self.read(|state| state.volume(&spec.name)).await?.is_ok() {
+        if let Ok(volume) = self.read(|state| state.volume(&spec.name)).await? {
             if_exists
                 .check(true, Kind::Volume, &spec.name)
                 .map_err(ApiError::conflict)?;
+            if volume.is_deleted_with_vm {
+                let kept = self
+                    .cluster
+                    .ask(
+                        None,
+                        Command::Volume(VolumeChange::Keep {
+                            name: spec.name.clone(),
+                        }),
+                    )
+                    .await?;
+                if volume.size_gb >= spec.size_gb {
+                    return Ok(kept);
+                }
+            }
             return Box::pin(self.update_volume(
                 &spec.name,
                 VolumeUpdate {
@@ -50,6 +60,29 @@ impl<H: Hypervisor, S: Storage> Node<H, S> {
                 options,
             ))
             .await;
+        }
+        Box::pin(self.create_new_volume(spec, options)).await
+    }
+
+    /// A fork of a volume that is in use runs on that volume's node, which alone has its latest writes.
+    async fn create_new_volume(&self, spec: DiskSpec, options: &Options) -> Result<Done> {
+        let parent = spec
+            .from
+            .as_ref()
+            .and_then(|it| it.parse().ok())
+            .filter(|it| self.cluster.known().look(|state| state.owner(it).is_some()));
+        let (source, other) = match parent {
+            Some(parent) => self.locate_volume(&parent, options).await?,
+            None => (None, None),
+        };
+        if let Some(other) = other {
+            return Ok(other
+                .ask(
+                    hyper::Method::PUT,
+                    "/v1/volumes?passed_on=true",
+                    Some(&json!(spec)),
+                )
+                .await?);
         }
         let spec = &self
             .cluster
@@ -67,7 +100,11 @@ impl<H: Hypervisor, S: Storage> Node<H, S> {
                     size_gb: found.size_gb.max(spec.size_gb),
                 }),
                 (None, _) => {
+                    let frozen = OptionFuture::from(source.as_ref().map(|vm| self.freeze(vm)))
+                        .await
+                        .flatten();
                     self.disks.make(spec).await?;
+                    OptionFuture::from(source.as_ref().map(|vm| self.thaw(vm, frozen))).await;
                     self.resize(spec, generation).await
                 }
             }
@@ -93,11 +130,7 @@ impl<H: Hypervisor, S: Storage> Node<H, S> {
         check_growth(&volume, disk.size_gb)?;
         let vm = match (volume.vm, update.attach_to) {
             (Some(vm), Some(other)) if vm != other => {
-                return Err(Refused::DiskTaken {
-                    disk: name.clone(),
-                    vm,
-                }
-                .into());
+                return Err(ResourceError::Attached(name.clone(), vm).into());
             }
             (Some(vm), _) | (None, Some(vm)) => Box::new(self.find_vm(&vm).await?),
             (None, None) if update.detach => {
@@ -295,17 +328,7 @@ impl<H: Hypervisor, S: Storage> Node<H, S> {
             token,
             outcome: *outcome.as_ref().unwrap_or(&VolumeOutcome::Unchanged),
         };
-        // Until there is a quorum again. A lock that stayed would keep the volume's VM from starting.
-        loop {
-            match self
-                .cluster
-                .ask(Some(id.clone()), Command::Volume(unlock.clone()))
-                .await
-            {
-                Err(AskError::Unavailable(_)) => tokio::time::sleep(UNLOCK_RETRY_INTERVAL).await,
-                unlocked => return outcome.and(unlocked.map_err(Into::into)),
-            }
-        }
+        outcome.and(self.propose_release(id, Command::Volume(unlock)).await)
     }
 }
 

@@ -44,7 +44,10 @@ async fn request(node: &Service, spec: &VmSpec, verb: &str) -> Result<(), ApiErr
         _ => {
             let mut resized = spec.clone();
             resized.memory_mb = 400;
-            return node.update_vm(&name, resized, options).await.map(drop);
+            return node
+                .update_vm(&name, resized.into(), options)
+                .await
+                .map(drop);
         }
     };
     let state = SetState {
@@ -63,7 +66,7 @@ async fn prepare(node: &Service, mut spec: VmSpec, phase: &str) -> VmSpec {
         "failed" => spec.command_line = "fail".to_owned(),
         _ => {}
     }
-    node.create_vm(spec.clone(), &Options::default())
+    node.create_vm(spec.clone().into(), &Options::default())
         .await
         .expect("created");
     sleep(Duration::from_secs(if phase == "starting" {
@@ -122,6 +125,23 @@ async fn outcome(node: &Service, spec: &VmSpec, phase: &str, verb: &str) -> Stri
     name_of(vm.phase) + if is_new { "*" } else { "" }
 }
 
+async fn service(cluster: Cluster, here: Here, directory: &std::path::Path) -> Service {
+    Service {
+        functions: crate::daemon::functions::unused(directory, &cluster).await,
+        cluster,
+        hypervisor: here.clone(),
+        disks: here,
+        identity: None,
+        address: None,
+        images_dir: "unused".into(),
+        ports_on: std::net::Ipv4Addr::LOCALHOST.into(),
+        consoles: service::Consoles::default(),
+        overlay: Default::default(),
+        guests: Default::default(),
+        is_ready: tokio::sync::watch::Sender::new(true),
+    }
+}
+
 #[test]
 fn every_verb_takes_effect_or_is_refused_with_a_next_step() {
     let table: Vec<Vec<&str>> = TABLE
@@ -139,17 +159,8 @@ fn every_verb_takes_effect_or_is_refused_with_a_next_step() {
                 stage: play.stage.clone(),
                 node: cluster.me,
             };
-            let node = Service {
-                cluster,
-                hypervisor: here.clone(),
-                disks: here,
-                identity: None,
-                address: None,
-                images_dir: "unused".into(),
-                ports_on: std::net::Ipv4Addr::LOCALHOST.into(),
-                consoles: service::Consoles::default(),
-                is_ready: tokio::sync::watch::Sender::new(true),
-            };
+            let directory = tempfile::tempdir().unwrap();
+            let node = Box::pin(service(cluster, here, directory.path())).await;
             for (number, (verb, expected)) in (100..).zip(table[0].iter().zip(row)).skip(1) {
                 let spec = Box::pin(prepare(&node, machine(number), row[0])).await;
                 let found = Box::pin(outcome(&node, &spec, row[0], verb)).await;

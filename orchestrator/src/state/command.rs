@@ -176,6 +176,15 @@ pub enum Command {
     Network(super::NetworkChange),
     Route(super::RouteChange),
     Volume(super::VolumeChange),
+    Function(super::FunctionChange),
+    Grant(super::GrantChange),
+    /// Creates a VM whose disks and memory were just forked from a suspended VM at the revision `changed`.
+    ForkMemory {
+        vm: Box<VmDefinition>,
+        source: Name,
+        changed: u64,
+        memory: Memory,
+    },
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -272,9 +281,12 @@ impl Command {
             Self::Restart { next, .. } => next.as_deref().map_or(1, of_spec).max(2),
             Self::Want { at_once: true, .. } | Self::Note { .. } => 2,
             Self::Define { .. }
+            | Self::ForkMemory { .. }
             | Self::Guest { .. }
             | Self::Network(_)
             | Self::Route(_)
+            | Self::Function(_)
+            | Self::Grant(_)
             | Self::Volume(_) => 7,
             Self::Image(super::ImageChange::Add(image))
                 if image.firmware.is_some() || image.origin.is_some() =>
@@ -298,7 +310,7 @@ impl Command {
             Self::Create { spec } | Self::Change { spec } | Self::CreateFork { spec } => {
                 (Some(&spec.name), None)
             }
-            Self::Define { vm, .. } => (Some(&vm.spec.name), None),
+            Self::Define { vm, .. } | Self::ForkMemory { vm, .. } => (Some(&vm.spec.name), None),
             Self::Want { vm, .. }
             | Self::Guest { vm, .. }
             | Self::Rest { vm, .. }
@@ -323,6 +335,8 @@ impl Command {
             | Self::Admit { .. }
             | Self::Network(_)
             | Self::Route(_)
+            | Self::Function(_)
+            | Self::Grant(_)
             | Self::Volume(_)
             | Self::Image(_)
             | Self::Warn { .. } => (None, None),

@@ -37,6 +37,27 @@ impl State {
         Ok(())
     }
 
+    /// The memory fits the disks only if the source stayed suspended while they were forked.
+    pub(super) fn fork_memory(
+        &mut self,
+        fork: &VmDefinition,
+        (source, changed): (&Name, u64),
+        memory: &super::Memory,
+        at_ms: u64,
+    ) -> Result<(), Refused> {
+        let unchanged = self.vms.get(source).filter(|it| it.changed == changed);
+        let hardware = unchanged
+            .ok_or_else(|| Refused::Stale(source.clone()))?
+            .guest
+            .hardware
+            .clone();
+        self.create_fork(fork, at_ms)?;
+        let vm = self.vm(&fork.spec.name)?;
+        vm.memory = Some(memory.clone());
+        (vm.guest.hardware, vm.guest.needs_identity) = (hardware, true);
+        Ok(())
+    }
+
     pub(super) fn delete_keeping_disks(&mut self, name: &Name, at_ms: u64) -> Result<(), Refused> {
         let vm = self.vm(name)?;
         // Its node may be deleting the disks already.

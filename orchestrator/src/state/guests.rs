@@ -21,6 +21,8 @@ pub struct Guest {
     /// `None` for a VM that booted before schema 7, and therefore has no agent port.
     pub(crate) hardware: Option<Hardware>,
     pub(crate) health: Health,
+    /// The guest has the memory of another VM, and still uses its host name and addresses.
+    pub(crate) needs_identity: bool,
     /// The nodes that the VM has migrated from, newest first. They keep translating its older outbound connections.
     pub(crate) earlier_nodes: Vec<NodeId>,
 }
@@ -30,6 +32,7 @@ pub struct Guest {
 pub enum GuestReport {
     /// The VM is about to boot with this hardware.
     Booting(Hardware),
+    IdentitySet,
     Ready,
     Unhealthy {
         why: String,
@@ -108,6 +111,7 @@ impl State {
         }
         match report {
             GuestReport::Booting(hardware) => vm.guest.hardware = Some(hardware.clone()),
+            GuestReport::IdentitySet => vm.guest.needs_identity = false,
             _ if vm.phase != Phase::Running => return Err(Refused::Stale(name.clone())),
             GuestReport::Ready => {
                 vm.guest.health = Health::Ready;

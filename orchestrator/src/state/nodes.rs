@@ -14,6 +14,7 @@ impl State {
         self.nodes.insert(id, node);
         self.assign_node_addresses();
         self.unlock_volumes_of(id);
+        self.end_function_work(id);
         let known_to_all = self.nodes.values().map(|it| it.schema).min();
         self.schema = self.schema.max(known_to_all.unwrap_or_default());
     }
@@ -32,6 +33,7 @@ impl State {
         }
         known.maintenance_s = window_s;
         if let Some(seconds) = window_s {
+            self.end_function_work(node);
             let what = format!(
                 "blixardd stopped; the node keeps its VMs for a maintenance window of {seconds} s"
             );
@@ -77,6 +79,7 @@ impl State {
         self.nodes.remove(&node);
         self.assign_node_addresses();
         self.unlock_volumes_of(node);
+        self.end_function_work(node);
         if self.gone.len() == GONE_MAX {
             let oldest = self.gone.iter().min_by_key(|(_, left_ms)| **left_ms);
             let oldest = oldest.map(|(node, _)| *node);
@@ -124,6 +127,7 @@ impl State {
         let name = known.name.clone();
         if is_lost {
             self.unlock_volumes_of(node);
+            self.end_function_work(node);
         }
         let what = match is_lost {
             true => "node lost: no heartbeat",

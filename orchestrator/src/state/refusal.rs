@@ -15,6 +15,8 @@ pub enum Kind {
     Ingress,
     Volume,
     Vm,
+    Function,
+    Secret,
 }
 
 impl fmt::Display for Kind {
@@ -25,6 +27,8 @@ impl fmt::Display for Kind {
             Self::Ingress => "ingress",
             Self::Volume => "volume",
             Self::Vm => "VM",
+            Self::Function => "function",
+            Self::Secret => "secret",
         })
     }
 }
@@ -55,4 +59,14 @@ pub enum ResourceError {
     NoAddress(Name),
     #[error("another operation on volume `{0}` is in progress; try again when it has finished")]
     Locked(Name),
+    #[error("volume `{0}` is used by VM `{1}`; run `blixard volume detach {0}` first")]
+    Attached(Name, Name),
+    #[error("function `{0}` has no version or alias `{1}`; see `blixard fn show {0}`")]
+    NoVersion(Name, String),
+    #[error("function `{0}` has no earlier version to roll back to")]
+    NoEarlierVersion(Name),
+    #[error("function `{0}` has reached its limit of 16 aliases; delete one first")]
+    TooManyAliases(Name),
+    #[error("another deploy of function `{0}` is in progress; try again when it has finished")]
+    Deploying(Name),
 }

@@ -69,7 +69,11 @@ impl State {
                 self.services.insert(service.name.clone(), service.clone());
             }
             RouteChange::DeleteService(name) => {
-                if let Some(ingress) = self.ingresses.values().find(|it| it.service == *name) {
+                if let Some(ingress) = self
+                    .ingresses
+                    .values()
+                    .find(|it| it.service.as_ref() == Some(name))
+                {
                     return Err(ResourceError::InUse(
                         Kind::Service,
                         name.clone(),
@@ -83,9 +87,15 @@ impl State {
                     .ok_or_else(|| missing(Kind::Service, name))?;
             }
             RouteChange::PutIngress(ingress) => {
-                self.services
-                    .get(&ingress.service)
-                    .ok_or_else(|| missing(Kind::Service, &ingress.service))?;
+                if let Some(service) = &ingress.service {
+                    self.services
+                        .get(service)
+                        .ok_or_else(|| missing(Kind::Service, service))?;
+                }
+                if let Some(target) = &ingress.function {
+                    self.function(&target.name)?
+                        .resolve(target.qualifier.as_ref(), 0)?;
+                }
                 self.check_ingress(ingress)?;
                 self.ingresses.insert(ingress.name.clone(), ingress.clone());
             }
@@ -99,7 +109,7 @@ impl State {
     }
 
     /// Routes can share a port if all or none of them use TLS.
-    fn check_ingress(&self, new: &IngressSpec) -> Result<(), Refused> {
+    pub(super) fn check_ingress(&self, new: &IngressSpec) -> Result<(), Refused> {
         self.check_port(new.port(), |kind, name| {
             kind == Kind::Ingress
                 && (*name == new.name || self.ingresses[name].tls.is_some() == new.tls.is_some())

@@ -265,6 +265,10 @@ fn an_old_log_makes_the_state_that_it_made() {
             include_str!("golden-6.jsonl"),
             include_str!("golden-6.json"),
         ),
+        (
+            include_str!("golden-7.jsonl"),
+            include_str!("golden-7.json"),
+        ),
     ];
     for (log, known) in logs {
         let mut state = State::default();
@@ -1002,6 +1006,6 @@ fn an_image_is_usable_only_between_its_import_and_its_delete() {
         (ImageChange::Ready { id: name("x") }, false, false),
     ] {
         assert_eq!(ask(&mut state, Command::Image(change)).is_ok(), is_accepted);
-        assert_eq!(state.may_create(&spec).is_ok(), is_usable);
+        assert_eq!(state.may_create(&VmSpec::into(spec)).is_ok(), is_usable);
     }
 }

@@ -24,6 +24,8 @@ pub enum VolumeChange {
         token: String,
         outcome: VolumeOutcome,
     },
+    /// Makes a disk that a VM created outlive that VM.
+    Keep { name: Name },
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -84,6 +86,16 @@ impl State {
         at_ms: u64,
     ) -> Result<(), Refused> {
         match change.clone() {
+            VolumeChange::Keep { name } => {
+                if let Some(vm) = self.volume(&name)?.vm {
+                    // Its node may be deleting the disk already.
+                    if self.vm(&vm)?.wanted == super::Wanted::Deleted {
+                        return Err(Refused::Deleted(vm));
+                    }
+                    self.keep_as_volumes(&vm, |_, disk| *disk == name);
+                    self.vm(&vm)?.created.remove(&name);
+                }
+            }
             VolumeChange::Lock {
                 name,
                 node,
@@ -121,7 +133,13 @@ impl State {
                 match outcome {
                     VolumeOutcome::Unchanged => None,
                     VolumeOutcome::Exists { size_gb } => self.volumes.insert(name, size_gb),
-                    VolumeOutcome::Deleted => self.volumes.remove(&name),
+                    VolumeOutcome::Deleted => {
+                        // A VM that gets a disk of this name again must create it.
+                        for vm in self.vms.values_mut() {
+                            vm.made.remove(&name);
+                        }
+                        self.volumes.remove(&name)
+                    }
                 };
             }
         }
@@ -133,13 +151,9 @@ impl State {
             _ if self.volume_locks.contains_key(name) => {
                 Err(ResourceError::Locked(name.clone()).into())
             }
-            Some(vm) if access == Access::Detached => Err(ResourceError::InUse(
-                Kind::Volume,
-                name.clone(),
-                Kind::Vm,
-                vm.spec.name.clone(),
-            )
-            .into()),
+            Some(vm) if access == Access::Detached => {
+                Err(ResourceError::Attached(name.clone(), vm.spec.name.clone()).into())
+            }
             Some(vm) if vm.placement.is_some() || vm.must_fence || vm.reclaimable().is_some() => {
                 Err(Refused::Runs(vm.spec.name.clone()))
             }

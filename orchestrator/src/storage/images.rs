@@ -31,7 +31,7 @@ const SECTOR_BYTES: u64 = 512;
 /// A received and checked file. It disappears with the last clone.
 #[derive(Clone, Debug)]
 pub(crate) struct Upload {
-    file: Arc<File>,
+    pub(crate) file: Arc<File>,
     format: Format,
     pub(crate) content: Content,
 }

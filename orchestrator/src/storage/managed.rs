@@ -150,6 +150,16 @@ impl ManagedGlideFs {
         }
     }
 
+    /// Kills the server of a temporary node, whose data is about to be deleted, and removes its socket directory.
+    pub(crate) fn discard(&mut self) {
+        if let Some(mut child) = self.child.take()
+            && child.kill().and_then(|()| child.wait()).is_ok()
+        {
+            std::fs::remove_file(&self.glidefs.socket).ok();
+            self.glidefs.socket.parent().map(std::fs::remove_dir);
+        }
+    }
+
     /// Spawns the server and waits until it is healthy.
     async fn run(&mut self) -> Result<(), ManagedError> {
         if let Some(socket) = self.glidefs.socket.parent() {

@@ -26,8 +26,7 @@ impl Checker {
             false => Box::new(layer),
         };
         // Some tools omit the padding after a layer's last file. umoci detects real truncation.
-        for entry in tar::Archive::new(layer.chain(io::repeat(0).take(1024))).entries()? {
-            let entry = entry?;
+        blixard_guest::archive::for_each_entry(layer.chain(io::repeat(0).take(1024)), |entry| {
             let path = self.inside(&entry.path()?)?;
             self.exits.remove(&path);
             match entry.link_name()? {
@@ -46,8 +45,8 @@ impl Checker {
                     "the image exceeds the limit of 256 GiB or 5 million files",
                 ));
             }
-        }
-        Ok(())
+            Ok(())
+        })
     }
 
     /// Normalizes a path relative to the root.

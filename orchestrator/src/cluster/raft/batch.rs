@@ -25,21 +25,17 @@ const WRITE_WAIT_MAX: Duration = Duration::from_secs(20);
 
 /// The commands of one entry. Older logs have a single command per entry.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-#[serde(from = "Written")]
+#[serde(try_from = "serde_json::Value")]
 pub(crate) struct Batch(pub(super) Vec<Request>);
 
-#[derive(Deserialize)]
-#[serde(untagged)]
-enum Written {
-    Many(Vec<Request>),
-    One(Box<Request>),
-}
+/// Not an untagged enum, which cannot read maps with numbers as keys.
+impl TryFrom<serde_json::Value> for Batch {
+    type Error = serde_json::Error;
 
-impl From<Written> for Batch {
-    fn from(written: Written) -> Self {
-        match written {
-            Written::Many(requests) => Self(requests),
-            Written::One(request) => Self(vec![*request]),
+    fn try_from(written: serde_json::Value) -> Result<Self, Self::Error> {
+        match written.is_array() {
+            true => serde_json::from_value(written).map(Self),
+            false => serde_json::from_value(written).map(|request| Self(vec![request])),
         }
     }
 }
@@ -97,6 +93,16 @@ async fn write(raft: Raft<Types>, mut waiting: mpsc::Receiver<(Request, Answer)>
                 }
             }
         });
+    }
+}
+
+#[cfg(test)]
+#[test]
+fn the_commands_of_schema_7_can_be_read_back_from_an_entry() {
+    for line in include_str!("../../state/golden-7.jsonl").lines() {
+        let requests: Vec<Request> = vec![serde_json::from_str(line).unwrap()];
+        let entry = serde_json::to_string(&Batch(requests.clone())).unwrap();
+        assert_eq!(serde_json::from_str::<Batch>(&entry).unwrap().0, requests);
     }
 }
 

@@ -79,11 +79,8 @@ impl Machine<'_> {
         let sandbox = "on,obsolete=deny,resourcecontrol=deny";
         add("-sandbox", sandbox.to_owned());
         if let Some(user) = self.user {
-            let group = sandbox::GROUP;
-            match self.version >= RUN_WITH {
-                true => add("-run-with", format!("user={user}:{group}")),
-                false => add("-runas", format!("{user}:{group}")),
-            }
+            let (option, value) = run_as(self.version, user);
+            add(option, value);
         }
         let hardware = self.devices.hardware.clone();
         let hardware = hardware.unwrap_or_else(|| default_hardware(self.version, self.accelerator));
@@ -210,6 +207,13 @@ impl Machine<'_> {
     }
 }
 
+pub(super) fn run_as(version: (u32, u32), user: u32) -> (&'static str, String) {
+    match version >= RUN_WITH {
+        true => ("-run-with", format!("user={user}:{}", sandbox::GROUP)),
+        false => ("-runas", format!("{user}:{}", sandbox::GROUP)),
+    }
+}
+
 pub(super) fn default_hardware(version: (u32, u32), accelerator: Accelerator) -> Hardware {
     Hardware {
         machine_type: machine(version),
@@ -227,12 +231,12 @@ pub(super) fn version(said: &str) -> Option<(u32, u32)> {
 }
 
 /// QEMU's options end at a comma, unless it is doubled.
-fn escaped(path: &Path) -> String {
+pub(super) fn escaped(path: &Path) -> String {
     path.display().to_string().replace(',', ",,")
 }
 
 /// Pins the machine type: `q35` changes with each QEMU version and then cannot load memory from older versions.
-fn machine(version: (u32, u32)) -> String {
+pub(super) fn machine(version: (u32, u32)) -> String {
     match version.min(MACHINE_FROM) {
         // The version is unknown.
         (0, _) => "q35".to_owned(),

@@ -24,8 +24,8 @@ fn rules() -> String {
                 meta skuid > {last} accept
                 meta l4proto {{ tcp, udp }} th dport 53 accept
                 tcp flags & (syn | ack) != syn accept
-                ip daddr {{ 100.100.100.200, 127.0.0.0/8, 169.254.0.0/16 }} meta l4proto tcp reject with tcp reset
-                ip daddr {{ 100.100.100.200, 127.0.0.0/8, 169.254.0.0/16 }} reject
+                ip daddr {{ 100.100.100.200, 127.0.0.0/8, 168.63.129.16, 169.254.0.0/16 }} meta l4proto tcp reject with tcp reset
+                ip daddr {{ 100.100.100.200, 127.0.0.0/8, 168.63.129.16, 169.254.0.0/16 }} reject
                 ip6 daddr {{ ::1, fe80::/10, fd00:ec2::254 }} reject
             }}
         }}"
@@ -77,7 +77,8 @@ mod tests {
         let listed = Command::new("nft").arg("list table inet blixard").output();
         let listed = String::from_utf8(listed.expect("nft").stdout).expect("text");
         assert!(
-            listed.contains("{ 100.100.100.200, 127.0.0.0/8, 169.254.0.0/16 } reject"),
+            listed
+                .contains("{ 100.100.100.200, 127.0.0.0/8, 168.63.129.16, 169.254.0.0/16 } reject"),
             "{listed}"
         );
         let service = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("a port");

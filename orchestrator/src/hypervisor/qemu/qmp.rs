@@ -50,10 +50,7 @@ async fn exchange(
         hear(&mut lines).await?;
         say(&mut lines, "qmp_capabilities", json!({})).await?;
         if let Some((name, socket)) = given {
-            let document = json!({"execute": "getfd", "arguments": {"fdname": name}});
-            let text = format!("{document}\n");
-            socket::give(lines.get_ref(), text.as_bytes(), socket).await?;
-            answer(&mut lines).await?;
+            give(&mut lines, name, socket).await?;
         }
         say(&mut lines, command, arguments).await
     };
@@ -63,7 +60,17 @@ async fn exchange(
     said.map_err(|error| HypervisorError(format!("{command}: {error}")))
 }
 
-async fn say(
+pub(super) async fn give(
+    lines: &mut BufReader<UnixStream>,
+    name: &str,
+    file: BorrowedFd<'_>,
+) -> io::Result<Value> {
+    let command = json!({"execute": "getfd", "arguments": {"fdname": name}});
+    socket::give(lines.get_ref(), format!("{command}\n").as_bytes(), file).await?;
+    answer(lines).await
+}
+
+pub(super) async fn say(
     lines: &mut BufReader<UnixStream>,
     command: &str,
     arguments: Value,

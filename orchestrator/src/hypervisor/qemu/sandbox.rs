@@ -5,7 +5,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use blixard_api::model::{Generation, VmSpec};
+use blixard_api::model::{Generation, Resources};
 use rustix::process::Pid;
 
 use super::Accelerator;
@@ -58,7 +58,7 @@ struct Limit {
     old: (&'static str, String),
 }
 
-fn limits(spec: &VmSpec, accelerator: Accelerator) -> [Limit; 4] {
+fn limits(spec: Resources, accelerator: Accelerator) -> [Limit; 4] {
     let limit = |kind, file, value, old| Limit {
         kind,
         file,
@@ -103,7 +103,7 @@ fn limits(spec: &VmSpec, accelerator: Accelerator) -> [Limit; 4] {
 pub(super) fn hold(
     pid: Pid,
     folder: &Path,
-    (spec, accelerator): (&VmSpec, Accelerator),
+    (spec, accelerator): (Resources, Accelerator),
 ) -> io::Result<()> {
     // Guests must not inherit the daemon's protection from the OOM killer. This fails only if there is none to remove.
     std::fs::write(format!("/proc/{}/oom_score_adj", pid.as_raw_nonzero()), "0").ok();
@@ -184,7 +184,7 @@ mod tests {
     fn a_machine_has_what_it_was_promised_and_a_little_more() {
         let spec = serde_json::json!({"name": "web", "cpus": 2, "memory_mb": 800, "kernel": "/k"});
         let spec = serde_json::from_value(spec).expect("a machine");
-        let [cpu, weight, memory, _] = limits(&spec, Accelerator::Kvm);
+        let [cpu, weight, memory, _] = limits(spec, Accelerator::Kvm);
         assert_eq!(cpu.value, "250000 100000");
         assert_eq!(
             (weight.value.as_str(), weight.old.1.as_str()),

@@ -10,7 +10,7 @@ use hyper::{HeaderMap, Method, Request, Version};
 use crate::service::ApiError;
 
 /// Turns a client's request into an HTTP/1.1 request to a guest, and returns the host that it names.
-pub(super) fn for_guest<B>(
+pub(super) fn for_guest<B: hyper::body::Body>(
     request: &mut Request<B>,
     client: &HeaderValue,
     scheme: &'static str,
@@ -34,6 +34,13 @@ pub(super) fn for_guest<B>(
         .into();
     *request.version_mut() = Version::HTTP_11;
 
+    if has_dot_segment(request.uri().path()) {
+        return Err(ApiError::invalid(
+            "the path must not contain a `.` or `..` segment",
+        ));
+    }
+    let is_chunked =
+        !request.body().is_end_stream() && request.body().size_hint().exact().is_none();
     let headers = request.headers_mut();
     // After a switch to HTTP/2, the client's requests would bypass the routes.
     let upgrade = headers
@@ -44,6 +51,9 @@ pub(super) fn for_guest<B>(
         })
         .cloned();
     remove_hop_by_hop(headers);
+    if is_chunked {
+        headers.insert(TRANSFER_ENCODING, HeaderValue::from_static("chunked"));
+    }
     if let Some(protocol) = upgrade {
         headers.insert(CONNECTION, HeaderValue::from_static("upgrade"));
         headers.insert(UPGRADE, protocol);
@@ -79,6 +89,20 @@ pub(super) fn for_guest<B>(
     Ok(authority)
 }
 
+/// A guest that resolves such a segment would serve a path that no route allows.
+fn has_dot_segment(path: &str) -> bool {
+    let decoded = || {
+        path.to_ascii_lowercase()
+            .replace("%2e", ".")
+            .replace("%2f", "/")
+            .replace("%5c", "/")
+    };
+    path.contains(['.', '%'])
+        && decoded()
+            .split(['/', '\\', ';'])
+            .any(|it| matches!(it, "." | ".."))
+}
+
 /// Removes the headers that apply to one connection (RFC 9110, section 7.6.1).
 pub(super) fn remove_hop_by_hop(headers: &mut HeaderMap) {
     if headers.remove(TRANSFER_ENCODING).is_some() {
@@ -104,6 +128,20 @@ mod tests {
     use super::*;
 
     #[test]
+    fn dot_segments_are_found_in_any_encoding() {
+        assert!(
+            ["/a/../b", "/a/%2E%2e%2Fb", "/a/..;/b", "/."]
+                .into_iter()
+                .all(has_dot_segment)
+        );
+        assert!(
+            !["/.well-known/a..b", "/a%20b"]
+                .into_iter()
+                .any(has_dot_segment)
+        );
+    }
+
+    #[test]
     fn a_client_cannot_forge_or_remove_the_forwarding_headers() {
         let mut request = Request::get("https://a.example:8443/x?y")
             .header("host", "b.example")
@@ -113,7 +151,7 @@ mod tests {
             .header("x-forwarded-for", "192.0.2.9")
             .header("cookie", "a=1")
             .header("cookie", "b=2")
-            .body(())
+            .body(String::new())
             .unwrap();
         let authority = for_guest(
             &mut request,

@@ -1,4 +1,4 @@
-//! Runs `qemu-img` on an upload. The format is always explicit, so it never probes the content. All functions block.
+//! Runs `qemu-img`. The format is always explicit, so it never probes the content. The functions for uploads block.
 
 use std::fs::File;
 use std::io::{self, BufRead as _, BufReader};
@@ -30,11 +30,7 @@ fn spawn(arguments: &[&str], input: &File, errors: Stdio) -> io::Result<Child> {
         .stdin(input.try_clone()?)
         .stdout(Stdio::piped())
         .stderr(errors);
-    command.spawn().map_err(|error| {
-        io::Error::other(format!(
-            "cannot run qemu-img: {error}; install it on this node (Debian: qemu-utils)"
-        ))
-    })
+    command.spawn().map_err(not_installed)
 }
 
 /// A conversion would silently read the missing end of a truncated file as zeros.
@@ -87,8 +83,7 @@ pub(crate) fn convert(
         Format::Raw => "raw",
         Format::Qcow2 => "qcow2",
     };
-    let socket = socket.display().to_string().replace(',', ",,");
-    let target = format!("driver=nbd,server.type=unix,server.path={socket},export={export}");
+    let target = Location::Export(socket, export.as_str()).options();
     let arguments = [
         "convert",
         "-p",
@@ -123,4 +118,61 @@ pub(crate) fn convert(
         "the conversion failed ({}); check that the file is complete and that GlideFS is healthy",
         cause.trim()
     )))
+}
+
+/// Copies raw data between a file and an export, skipping zeros. `target` must be new, and is flushed.
+pub(crate) async fn copy(source: Location<'_>, target: Location<'_>) -> io::Result<()> {
+    let mut command = tokio::process::Command::new("qemu-img");
+    command.args([
+        "convert",
+        "-t",
+        "writeback",
+        "--image-opts",
+        &source.options(),
+    ]);
+    match target {
+        Location::File(path) => command.args(["-O", "raw"]).arg(path),
+        Location::Export(..) => command.args([
+            "-n",
+            "--target-is-zero",
+            "--target-image-opts",
+            &target.options(),
+        ]),
+    };
+    let output = command
+        .kill_on_drop(true)
+        .output()
+        .await
+        .map_err(not_installed)?;
+    output
+        .status
+        .success()
+        .then_some(())
+        .ok_or_else(|| io::Error::other(String::from_utf8_lossy(&output.stderr).trim()))
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Location<'a> {
+    File(&'a Path),
+    /// The NBD socket, and the export's name.
+    Export(&'a Path, &'a str),
+}
+
+impl Location<'_> {
+    fn options(self) -> String {
+        let escaped = |path: &Path| path.display().to_string().replace(',', ",,");
+        match self {
+            Self::File(path) => format!("driver=file,filename={}", escaped(path)),
+            Self::Export(socket, export) => format!(
+                "driver=nbd,server.type=unix,server.path={},export={export}",
+                escaped(socket)
+            ),
+        }
+    }
+}
+
+fn not_installed(error: io::Error) -> io::Error {
+    io::Error::other(format!(
+        "cannot run qemu-img: {error}; install it on this node (Debian: qemu-utils)"
+    ))
 }

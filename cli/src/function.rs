@@ -1,0 +1,271 @@
+//! `blixard fn`: deploy, invoke, inspect and delete functions.
+
+mod code;
+pub(crate) mod deploy;
+mod invoke;
+mod options;
+
+use std::collections::BTreeMap;
+
+use blixard_api::function::{FunctionStatus, LogRecord, Weights};
+use blixard_api::model::Name;
+use blixard_api::resources::Done;
+use clap::Subcommand;
+use hyper::Method;
+use serde_json::json;
+
+use crate::output::{self, Table};
+use crate::resource::FUNCTION;
+use crate::{Context, Ended, Failure, LOOK_EVERY, events};
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Command {
+    /// Build a new version and send traffic to it; options that are left out keep their values
+    #[command(
+        after_help = "Example:\n  blixard fn deploy resize ./src --runtime python --handler app.handler --http resize.example.com"
+    )]
+    Deploy(Box<deploy::Deploy>),
+    /// Invoke a function and print its response; exits with 1 if the function fails
+    #[command(after_help = "Example:\n  blixard fn invoke hello --data '{\"type\":\"test\"}'")]
+    Invoke(Box<invoke::Invoke>),
+    /// Change a function's scaling, placement or triggers, without a new version
+    #[command(
+        visible_alias = "scale",
+        after_help = "Example:\n  blixard fn update hello --min-instances 1"
+    )]
+    Update {
+        name: Name,
+        #[command(flatten)]
+        options: Box<options::Policy>,
+    },
+    /// List functions with their instances, starts, errors and latency
+    #[command(visible_alias = "ls", after_help = "Example:\n  blixard fn list")]
+    List,
+    /// Show a function's settings, versions, aliases and events
+    #[command(
+        visible_alias = "describe",
+        after_help = "Example:\n  blixard fn show hello"
+    )]
+    Show { name: Name },
+    /// Print recent invocations with their output
+    #[command(alias = "log", after_help = "Example:\n  blixard fn logs hello -f")]
+    Logs {
+        name: Name,
+        /// Keep printing new invocations
+        #[arg(short, long)]
+        follow: bool,
+    },
+    /// Point an alias at versions; triggers use the alias `live`
+    #[command(after_help = "Example:\n  blixard fn alias hello live 3=90 4=10")]
+    Alias {
+        name: Name,
+        alias: Name,
+        #[arg(value_name = "VERSION[=PERCENT]", required_unless_present = "delete", value_delimiter = ',', value_parser = weight)]
+        weights: Vec<(u32, u32)>,
+        /// Delete the alias
+        #[arg(long, conflicts_with = "weights")]
+        delete: bool,
+    },
+    /// Send all traffic back to the previous version
+    #[command(after_help = "Example:\n  blixard fn rollback hello")]
+    Rollback { name: Name },
+    /// Delete a function with its versions and ingress routes
+    #[command(
+        visible_alias = "rm",
+        after_help = "Example:\n  blixard fn delete hello"
+    )]
+    Delete { name: Name },
+}
+
+impl Command {
+    pub(crate) async fn run(self, context: &Context) -> Ended {
+        let (method, path, body, name) = match self {
+            Self::Deploy(arguments) => return Box::pin(arguments.run(context)).await,
+            Self::Invoke(arguments) => return Box::pin(arguments.run(context)).await,
+            Self::List => return list(context).await,
+            Self::Show { name } => return show(context, &name).await,
+            Self::Logs { name, follow } => return logs(context, &name, follow).await,
+            Self::Delete { name } => return FUNCTION.delete(context, &name).await,
+            Self::Update { name, options } => {
+                let mut spec = get(context, &name).await?.spec;
+                options.apply(&mut spec)?;
+                (Method::PUT, String::new(), json!(spec), name)
+            }
+            Self::Alias {
+                name,
+                alias,
+                weights,
+                ..
+            } => (
+                Method::PUT,
+                format!("/{name}/aliases/{alias}"),
+                json!(Weights::from_iter(weights)),
+                name,
+            ),
+            Self::Rollback { name } => (Method::POST, format!("/{name}/rollback"), json!({}), name),
+        };
+        context
+            .change::<Done>(method, &format!("{}{path}", FUNCTION.path), body)
+            .await?;
+        report(context, &name, "updated").await
+    }
+}
+
+pub(crate) async fn get(
+    context: &Context,
+    name: &Name,
+) -> Result<FunctionStatus, blixard_api::client::ClientError> {
+    context
+        .ask(Method::GET, &format!("{}/{name}", FUNCTION.path), None)
+        .await
+}
+
+async fn report(context: &Context, name: &Name, outcome: &str) -> Ended {
+    match get(context, name).await? {
+        function if context.json => output::json(&function),
+        function => output::line(&format!("{name}: {outcome} ({})", aliases(&function))),
+    }
+    Ok(())
+}
+
+pub(crate) async fn list(context: &Context) -> Ended {
+    let all: Vec<FunctionStatus> = context.ask(Method::GET, FUNCTION.path, None).await?;
+    let mut table = Table::new(&[
+        "FUNCTION",
+        "VERSIONS",
+        "RUNNING",
+        "PAUSED",
+        "COLD",
+        "RESUMED",
+        "WARM",
+        "ERRORS",
+        "THROTTLED",
+        "P50 MS",
+        "P99 MS",
+    ]);
+    for function in &all {
+        let it = &function.usage;
+        let counts = [
+            it.running,
+            it.paused,
+            it.cold,
+            it.resumed,
+            it.warm,
+            it.errors,
+            it.throttled,
+        ]
+        .map(|it| it.to_string());
+        let latencies =
+            [it.p50_ms, it.p99_ms].map(|it| it.map_or("-".to_owned(), |ms| format!("{ms:.1}")));
+        table.row(
+            [function.name.to_string(), aliases(function)]
+                .into_iter()
+                .chain(counts)
+                .chain(latencies),
+        );
+    }
+    match context.json {
+        true => output::json(&all),
+        false => table.print(),
+    }
+    Ok(())
+}
+
+async fn show(context: &Context, name: &Name) -> Ended {
+    let function = get(context, name).await?;
+    if context.json {
+        output::json(&function);
+        return Ok(());
+    }
+    output::line(
+        &toml::to_string_pretty(&function.spec)
+            .map_err(|error| Failure::refused(format!("{error}; use --json")))?,
+    );
+    let mut table = Table::new(&["VERSION", "CREATED", "MEMORY MB", "PLATFORM"]);
+    for it in &function.versions {
+        table.row([
+            it.number.to_string(),
+            output::time(it.created_ms),
+            it.memory_mb.to_string(),
+            it.platform.clone(),
+        ]);
+    }
+    table.print();
+    output::line(&format!("\nAliases: {}\n", aliases(&function)));
+    events::list(context, Some(name)).await
+}
+
+/// With `--json`, prints one record per line.
+async fn logs(context: &Context, name: &Name, follow: bool) -> Ended {
+    let mut cursors = BTreeMap::<String, u64>::new();
+    loop {
+        for it in context
+            .ask::<Vec<LogRecord>>(
+                Method::POST,
+                &format!("{}/{name}/logs", FUNCTION.path),
+                Some(&json!(cursors)),
+            )
+            .await?
+        {
+            let LogRecord {
+                id,
+                node,
+                version,
+                duration_ms,
+                ..
+            } = &it;
+            let (time, start, result) = (
+                output::time(it.at_ms),
+                it.start.as_str(),
+                it.error.as_deref().unwrap_or("ok"),
+            );
+            let lines: String = it
+                .output
+                .lines()
+                .map(|line| format!("\n  {line}"))
+                .collect();
+            match context.json {
+                true => output::line(&json!(it).to_string()),
+                false => output::line(&format!(
+                    "{time} {id} version {version} on {node}, {start}, {duration_ms:.1} ms: {result}{lines}"
+                )),
+            }
+            cursors.insert(it.node, it.sequence);
+        }
+        if !follow || !output::has_reader() {
+            return Ok(());
+        }
+        tokio::time::sleep(LOOK_EVERY).await;
+    }
+}
+
+/// Such as `live: 3=90% 4=10%, beta: 4`.
+fn aliases(function: &FunctionStatus) -> String {
+    let share = |(version, percent): (&u32, &u32)| {
+        if *percent == 100 {
+            format!(" {version}")
+        } else {
+            format!(" {version}={percent}%")
+        }
+    };
+    function
+        .aliases
+        .iter()
+        .map(|(alias, weights)| {
+            format!("{alias}:{}", weights.iter().map(share).collect::<String>())
+        })
+        .collect::<Vec<_>>()
+        .join(", ")
+}
+
+fn weight(text: &str) -> Result<(u32, u32), &'static str> {
+    let (version, percent) = text
+        .trim_end_matches('%')
+        .split_once('=')
+        .unwrap_or((text, "100"));
+    version
+        .parse()
+        .ok()
+        .zip(percent.parse().ok())
+        .ok_or("write it as 3 or 3=90")
+}

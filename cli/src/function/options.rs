@@ -1,0 +1,150 @@
+//! The command-line options that change a function's spec.
+
+use std::collections::BTreeMap;
+
+use blixard_api::function::{CronTrigger, FunctionSpec, Runtime, StreamTrigger};
+use clap::Args;
+use serde_json::json;
+
+use crate::{Ended, Failure, input};
+
+// The settings that belong to a version.
+#[derive(Debug, Default, PartialEq, Args)]
+pub(crate) struct Build {
+    /// nix, python, provided (an executable named `bootstrap`) or image [default: detected from the source]
+    #[arg(long, value_parser = runtime)]
+    runtime: Option<Runtime>,
+    /// MODULE.FUNCTION for Python, or the file for Nix
+    #[arg(long)]
+    handler: Option<String>,
+    /// Memory of each instance [default: 256M]
+    #[arg(long, value_name = "SIZE", value_parser = input::memory_mb)]
+    memory: Option<u64>,
+    /// vCPUs of each instance [default: 1]
+    #[arg(long, value_name = "COUNT")]
+    cpus: Option<u32>,
+    /// Time limit of each invocation [default: 30s]
+    #[arg(long, value_name = "DURATION", value_parser = seconds)]
+    timeout: Option<u32>,
+    /// Set an environment variable. Repeatable
+    #[arg(short, long, value_name = "KEY=VALUE", value_parser = input::label)]
+    env: Vec<(String, String)>,
+    /// Set an environment variable from `blixard secret`. Repeatable
+    #[arg(long = "secret", value_name = "KEY=SECRET", value_parser = input::label)]
+    secrets: Vec<(String, String)>,
+}
+
+// The settings that apply to all versions.
+#[derive(Debug, Args)]
+pub(crate) struct Policy {
+    /// Instances to keep while the function is idle [default: 0]
+    #[arg(long, alias = "min", value_name = "COUNT")]
+    min_instances: Option<u32>,
+    /// Concurrent invocations in the whole cluster [default: 10]
+    #[arg(long, alias = "max", value_name = "COUNT")]
+    max_instances: Option<u32>,
+    /// Pause an instance after this idle time [default: 5s]
+    #[arg(long, value_name = "DURATION", value_parser = seconds)]
+    pause_after: Option<u32>,
+    /// Stop an instance after this idle time [default: 5m]
+    #[arg(long, value_name = "DURATION", value_parser = seconds)]
+    stop_after: Option<u32>,
+    /// Invocations that may wait on each node; further ones get HTTP 429 [default: 100]
+    #[arg(long, value_name = "COUNT")]
+    queue_max: Option<u32>,
+    /// Retries after the handler fails on an asynchronous event [default: 2]
+    #[arg(long, value_name = "COUNT")]
+    retries: Option<u32>,
+    /// Run only on nodes with this label. Repeatable
+    #[arg(long, value_name = "KEY=VALUE", value_parser = input::label)]
+    on: Vec<(String, String)>,
+    /// Route these HTTP requests to the function
+    #[arg(long, value_name = "[HOST][:PORT][/PATH]")]
+    http: Option<String>,
+    /// Invoke on this schedule, such as '*/5 * * * *'. Repeatable
+    #[arg(long, value_name = "SCHEDULE")]
+    cron: Vec<String>,
+    /// The time zone of the schedules [default: UTC]
+    #[arg(long, alias = "timezone", value_name = "ZONE", requires = "cron")]
+    time_zone: Option<String>,
+    /// Invoke for each message in a NATS JetStream stream. Repeatable
+    #[arg(long, value_name = "STREAM[:SUBJECT]")]
+    jetstream: Vec<String>,
+    /// The subject for messages that keep failing [default: blixard.dead.NAME]
+    #[arg(long, value_name = "SUBJECT", requires = "jetstream")]
+    dead_letter: Option<String>,
+    /// Remove the existing HTTP, cron and JetStream triggers
+    #[arg(long)]
+    clear_triggers: bool,
+}
+
+impl Build {
+    pub(super) fn apply(self, spec: &mut FunctionSpec) -> Ended {
+        spec.runtime = self.runtime;
+        spec.handler = self.handler;
+        spec.memory_mb = self.memory.unwrap_or(spec.memory_mb);
+        spec.cpus = self.cpus.unwrap_or(spec.cpus);
+        spec.timeout_s = self.timeout.unwrap_or(spec.timeout_s);
+        spec.env.extend(self.env);
+        spec.secrets.append(
+            &mut serde_json::from_value(json!(BTreeMap::from_iter(self.secrets)))
+                .map_err(invalid)?,
+        );
+        Ok(())
+    }
+}
+
+impl Policy {
+    pub(super) fn apply(self, spec: &mut FunctionSpec) -> Ended {
+        spec.min_instances = self.min_instances.unwrap_or(spec.min_instances);
+        spec.max_instances = self.max_instances.unwrap_or(spec.max_instances);
+        spec.pause_after_s = self.pause_after.unwrap_or(spec.pause_after_s);
+        spec.stop_after_s = self.stop_after.unwrap_or(spec.stop_after_s);
+        spec.queue_max = self.queue_max.unwrap_or(spec.queue_max);
+        spec.retries = self.retries.unwrap_or(spec.retries);
+        if !self.on.is_empty() {
+            spec.on =
+                blixard_api::model::labels(json!(BTreeMap::from_iter(self.on))).map_err(invalid)?;
+        }
+        if self.clear_triggers || self.http.is_some() {
+            spec.http = self.http;
+        }
+        if self.clear_triggers || !self.cron.is_empty() {
+            spec.cron = self
+                .cron
+                .into_iter()
+                .map(|schedule| CronTrigger {
+                    schedule,
+                    time_zone: self.time_zone.clone(),
+                })
+                .collect();
+        }
+        if self.clear_triggers || !self.jetstream.is_empty() {
+            let trigger = |text: &String| {
+                let mut parts = text.splitn(2, ':').map(str::to_owned);
+                StreamTrigger {
+                    stream: parts.next().unwrap_or_default(),
+                    subject: parts.next(),
+                    dead_letter: self.dead_letter.clone(),
+                }
+            };
+            spec.jetstream = self.jetstream.iter().map(trigger).collect();
+        }
+        Ok(())
+    }
+}
+
+/// Also accepts AWS's names, such as `python3.12` and `provided.al2023`.
+fn runtime(text: &str) -> Result<Runtime, &'static str> {
+    serde_json::from_value(text.split(['.', '3']).next().into()).map_err(
+        |_unknown| "write nix, python, provided or image; other languages run from an OCI image",
+    )
+}
+
+fn seconds(text: &str) -> Result<u32, String> {
+    Ok(input::seconds(text)?.try_into().unwrap_or(u32::MAX))
+}
+
+fn invalid(error: serde_json::Error) -> Failure {
+    Failure::unusable(error.to_string())
+}

@@ -1,0 +1,129 @@
+//! Assembles and runs the parts of a node that serve functions.
+
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+
+use blixard_api::config::FunctionsConfig;
+use futures_util::future::OptionFuture;
+use tokio::net::TcpListener;
+
+use super::{NodeError, folder_error};
+use crate::cluster::raft::Cluster;
+use crate::functions::Functions;
+use crate::functions::microvm::MicroVms;
+use crate::functions::triggers::cron;
+use crate::functions::triggers::jetstream::JetStream;
+use crate::functions::triggers::spool::Spool;
+use crate::hypervisor::qemu::Qemu;
+use crate::hypervisor::qemu::clones::Cloner;
+use crate::service::{FunctionService, Node};
+use crate::state::FunctionHost;
+use crate::storage::GlideFs;
+
+pub(super) async fn assemble(
+    config: &FunctionsConfig,
+    data: &Path,
+    cluster: &Cluster,
+    qemu: &Qemu,
+    disks: &GlideFs,
+) -> Result<FunctionService, NodeError> {
+    let directory = data.join("functions");
+    let assembled = async {
+        let cloner = Cloner::new(qemu, directory.join("instances"))?;
+        let host = FunctionHost {
+            platform: cloner.platform.clone(),
+            devices: config.devices.clone(),
+        };
+        let microvms = Arc::new(MicroVms::new(
+            cloner,
+            disks.clone(),
+            &directory.join("snapshots"),
+            config.cache_mb,
+        )?);
+        let runner = Functions::new(cluster.clone(), microvms.clone(), host);
+        let jetstream = OptionFuture::from(
+            config
+                .nats_url
+                .as_ref()
+                .map(|it| JetStream::new(Arc::clone(&runner), &it.0)),
+        )
+        .await;
+        let jetstream = jetstream.transpose().map_err(|error| {
+            io::Error::other(format!("cannot use `functions.nats_url`: {error}"))
+        })?;
+        Ok(FunctionService {
+            spool: Spool::new(Arc::clone(&runner), directory.join("queue"))?,
+            runner,
+            microvms,
+            jetstream,
+        })
+    };
+    assembled
+        .await
+        .map_err(|error| folder_error(&directory, &error))
+}
+
+/// Does what can fail, and returns the loops, which never end. Call it after the node has joined.
+pub(super) async fn start(
+    config: &FunctionsConfig,
+    data: &Path,
+    node: &Node,
+) -> Result<impl Future<Output = ()>, NodeError> {
+    let FunctionService {
+        runner,
+        microvms,
+        spool,
+        jetstream,
+    } = &node.functions;
+    let mut lambda = None;
+    if let Some(listen) = config.lambda_listen {
+        let listener = TcpListener::bind(listen)
+            .await
+            .map_err(|error| NodeError::Port {
+                listen,
+                why: error.to_string(),
+            })?;
+        lambda = Some(crate::server::lambda::serve(
+            listener,
+            node.clone(),
+            config.lambda_access_key.clone(),
+        ));
+    }
+    spool
+        .recover()
+        .map_err(|error| folder_error(&data.join("functions/queue"), &error))?;
+    Ok(Box::pin(async move {
+        tokio::join!(
+            runner.autoscale(),
+            cron::run(runner, crate::clock::now_ms),
+            microvms.clean_up(&node.cluster),
+            OptionFuture::from(jetstream.as_ref().map(JetStream::run)),
+            OptionFuture::from(lambda),
+        );
+    }))
+}
+
+/// For tests of the rest of the service.
+#[cfg(test)]
+pub(crate) async fn unused(data: &Path, cluster: &Cluster) -> FunctionService {
+    use blixard_api::client::{Address, Client};
+    let qemu = Qemu {
+        program: String::new(),
+        version: (7, 2),
+        accelerator: blixard_api::config::Accelerator::Tcg,
+        machines: data.into(),
+        logs: data.into(),
+        disks: data.into(),
+    };
+    let disks = GlideFs {
+        api: Client {
+            address: Address::Unix(data.into()),
+            token: None,
+        },
+        socket: data.into(),
+    };
+    assemble(&FunctionsConfig::default(), data, cluster, &qemu, &disks)
+        .await
+        .unwrap()
+}

@@ -1,0 +1,164 @@
+//! Runs functions: every instance is a copy-on-write clone of a microVM that was initialized once, at deploy time.
+//!
+//! ```text
+//! trigger ─► dispatch (queue, grants) ─┬─► pool ─► execute ─► instance ─► guest agent ─► handler
+//!                                      └─► remote ─► dispatch on another node
+//! ```
+//!
+//! Only definitions, grants and cron ticks go through Raft. Instances end with their daemon.
+
+#![expect(
+    clippy::disallowed_types,
+    reason = "concurrent invocations share the pools, and never wait while they hold a lock"
+)]
+
+mod autoscaler;
+mod dispatch;
+mod execute;
+mod history;
+pub(crate) mod microvm;
+mod placement;
+mod pool;
+pub(crate) mod remote;
+pub(crate) mod triggers;
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use blixard_api::function::{FunctionRef, PAYLOAD_BYTES_MAX, Start, Version};
+use blixard_api::model::Name;
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use serde::{Deserialize, Serialize};
+
+use crate::cluster::raft::Cluster;
+use crate::state::{FunctionHost, ResourceError};
+pub(crate) use execute::{Fault, Output};
+pub(crate) use history::NodeUsage;
+
+/// This node's part in running all functions.
+#[derive(Debug)]
+pub(crate) struct Functions {
+    cluster: Cluster,
+    driver: Arc<dyn Driver>,
+    host: FunctionHost,
+    /// Only functions with instances or invocations have an entry.
+    pools: Mutex<BTreeMap<Name, Arc<pool::Pool>>>,
+    history: Mutex<history::History>,
+    peers: remote::Peers,
+}
+
+/// Starts instances.
+pub(crate) trait Driver: std::fmt::Debug + Send + Sync {
+    fn start<'a>(&'a self, version: &'a Version) -> BoxFuture<'a, io::Result<Box<dyn Instance>>>;
+}
+
+/// Serves one invocation at a time. Dropping it stops it.
+pub(crate) trait Instance: std::fmt::Debug + Send {
+    /// Resumes the instance if it is paused. After a fault, the instance is dropped.
+    fn invoke<'a>(
+        &'a mut self,
+        event: &'a Event,
+        output: &'a mut Output,
+    ) -> BoxFuture<'a, Result<(), Fault>>;
+
+    fn pause(&mut self);
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Event {
+    /// The same for every attempt to deliver the event.
+    pub(crate) id: String,
+    pub(crate) function: FunctionRef,
+    /// One JSON value.
+    #[serde(skip)]
+    pub(crate) payload: Bytes,
+}
+
+#[derive(Debug)]
+pub(crate) struct Reply {
+    pub(crate) head: Head,
+    pub(crate) body: axum::body::Body,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Head {
+    pub(crate) version: u32,
+    pub(crate) start: Start,
+    /// The type of the function's error. The body is then a Lambda error object.
+    pub(crate) error: Option<String>,
+    /// The content type, if the body is still being produced.
+    pub(crate) stream: Option<String>,
+    /// The last 4 KiB of the function's output, in Base64.
+    pub(crate) log_tail: String,
+}
+
+/// Why an invocation has no reply from its function.
+#[derive(Debug, Serialize, Deserialize, thiserror::Error)]
+pub(crate) enum InvokeError {
+    #[error(transparent)]
+    NotFound(#[from] ResourceError),
+    #[error("the event is not valid JSON: {0}")]
+    NotJson(String),
+    #[error("the event exceeds the limit of 6 MiB; store the data elsewhere and pass a reference")]
+    TooLarge,
+    #[error(
+        "the queue of function `{0}` is full; retry later, or raise its `max_instances` or `queue_max`"
+    )]
+    Throttled(Name),
+    /// The handler has not seen the event, so another instance or node may take it.
+    #[error("{0}")]
+    NotStarted(String),
+    /// The handler may have run.
+    #[error("{0}")]
+    Unavailable(String),
+}
+
+impl Event {
+    /// An empty payload stands for `{}`, as in AWS Lambda.
+    pub(crate) fn new(function: FunctionRef, payload: Bytes) -> Result<Self, InvokeError> {
+        if payload.len() > PAYLOAD_BYTES_MAX {
+            return Err(InvokeError::TooLarge);
+        }
+        let payload = if payload.is_empty() {
+            "{}".into()
+        } else {
+            payload
+        };
+        let text = std::str::from_utf8(&payload)
+            .map_err(|error| InvokeError::NotJson(error.to_string()))?;
+        serde_json::from_str::<serde::de::IgnoredAny>(text)
+            .map_err(|error| InvokeError::NotJson(error.to_string()))?;
+        Ok(Self {
+            id: format!("{:032x}", u128::from_le_bytes(crate::guest::random())),
+            function,
+            payload,
+        })
+    }
+}
+
+impl Functions {
+    pub(crate) fn new(cluster: Cluster, driver: Arc<dyn Driver>, host: FunctionHost) -> Arc<Self> {
+        Arc::new(Self {
+            cluster,
+            driver,
+            host,
+            pools: Mutex::default(),
+            history: Mutex::default(),
+            peers: remote::Peers::default(),
+        })
+    }
+
+    fn pool(&self, name: &Name) -> Arc<pool::Pool> {
+        Arc::clone(
+            lock(&self.pools)
+                .entry(name.clone())
+                .or_insert_with(pool::Pool::new),
+        )
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

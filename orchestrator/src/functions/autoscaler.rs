@@ -1,0 +1,172 @@
+//! Scales idle functions down, and keeps their minimum. Invocations scale them up.
+//!
+//! ```text
+//! running ── pause_after_s ──► paused ── stop_after_s ──► stopped, and the grant is returned
+//! ```
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use blixard_api::function::Version;
+use blixard_api::model::Name;
+use tokio::time::{Instant, sleep};
+
+use super::pool::{Lease, Place, Pool, Slots};
+use super::{Functions, lock, placement};
+use crate::cluster::raft::AskError;
+use crate::state::{Command, Function, GrantChange, State};
+
+const INTERVAL: Duration = Duration::from_millis(250);
+/// A new grant is unused until the invocation that asked for it arrives.
+const UNUSED_GRANT_AGE_MAX: Duration = Duration::from_secs(2);
+const START_RETRY_INTERVAL: Duration = Duration::from_secs(10);
+const SHUTDOWN_WAIT_MAX: Duration = Duration::from_secs(10);
+
+impl Functions {
+    /// Never returns.
+    pub(crate) async fn autoscale(self: &Arc<Self>) {
+        loop {
+            let commands = self.cluster.known().look(|state| self.scale_all(state));
+            futures_util::future::join_all(commands.into_iter().map(|it| self.propose(it))).await;
+            sleep(INTERVAL).await;
+        }
+    }
+
+    /// Lets the invocations in progress finish, and stops all instances.
+    pub(crate) async fn shut_down(&self) {
+        let (started, pools) = (Instant::now(), lock(&self.pools).clone());
+        pools.values().for_each(|it| lock(&it.slots).ceiling = 0);
+        for pool in pools.values() {
+            while lock(&pool.slots).count(Place::Local) > 0 && started.elapsed() < SHUTDOWN_WAIT_MAX
+            {
+                sleep(INTERVAL).await;
+            }
+            lock(&pool.slots).idle.clear();
+        }
+    }
+
+    async fn propose(&self, command: Command) {
+        match Box::pin(self.cluster.ask(None, command)).await {
+            Ok(done) => self.catch_up(done.revision).await,
+            Err(AskError::Refused(_)) => {}
+            Err(error) => tracing::debug!(%error, "cannot change a function's grant"),
+        }
+    }
+
+    fn scale_all(self: &Arc<Self>, state: &State) -> Vec<Command> {
+        let (me, catalog) = (self.cluster.me, &state.functions);
+        lock(&self.history).forget_deleted(state);
+        let is_granted = |name: &Name| catalog.all.get(name).is_some_and(|it| it.grant(me) > 0);
+        lock(&self.pools).retain(|name, pool| Arc::strong_count(pool) > 1 || is_granted(name));
+        let names: BTreeSet<Name> = lock(&self.pools)
+            .keys()
+            .chain(catalog.all.keys().filter(|it| is_granted(it)))
+            .cloned()
+            .collect();
+        let mut commands: Vec<Command> = names
+            .iter()
+            .filter_map(|name| self.scale(state, catalog.all.get(name)?, &self.pool(name)))
+            .collect();
+
+        let has_functions = !catalog.all.is_empty() || !catalog.builds.is_empty();
+        if has_functions
+            && catalog
+                .hosts
+                .get(&me)
+                .is_none_or(|it| it.offer != self.host)
+        {
+            commands.push(Command::Grant(GrantChange::Advertise {
+                node: me,
+                host: self.host.clone(),
+            }));
+        }
+        if self.cluster.is_leader() {
+            let short = catalog
+                .all
+                .values()
+                .filter(|it| it.granted() < it.spec.min_instances);
+            commands.extend(
+                short.filter_map(|it| placement::grow(state, it, it.main_version()?, me, |_| true)),
+            );
+        }
+        commands
+    }
+
+    /// Returns the command that gives back the unused part of this node's grant.
+    fn scale(
+        self: &Arc<Self>,
+        state: &State,
+        function: &Function,
+        pool: &Arc<Pool>,
+    ) -> Option<Command> {
+        let (me, main, now) = (self.cluster.me, function.main_version()?, Instant::now());
+        let may_host = |version: &Version| {
+            function.versions.contains(version) && state.may_host(function, version, me).is_ok()
+        };
+        let (grant, floor) = (
+            function.grant(me),
+            if may_host(main) {
+                placement::floor(function, me)
+            } else {
+                0
+            },
+        );
+        let mut slots = lock(&pool.slots);
+        slots.ceiling = u32::MAX;
+        slots.idle.retain(|it| may_host(&it.version));
+        expire(&mut slots, function, floor, grant);
+        let needed = slots.instances().max(floor);
+        if slots.instances() < floor && slots.retry_at <= now {
+            let lease = pool.lease(&mut slots, Place::Local, None);
+            drop(slots);
+            tokio::spawn(Arc::clone(self).prestart(lease, main.clone()));
+            return None;
+        }
+        if needed >= grant || slots.grant_used.0 != grant {
+            slots.grant_used = (grant, now);
+        }
+        (slots.grant_used.1 + UNUSED_GRANT_AGE_MAX <= now
+            && self.cluster.cut_off_for() < UNUSED_GRANT_AGE_MAX)
+            .then(|| {
+                slots.ceiling = needed;
+                Command::Grant(GrantChange::Set {
+                    name: function.spec.name.clone(),
+                    node: me,
+                    version: main.number,
+                    from: grant,
+                    to: needed,
+                })
+            })
+    }
+
+    async fn prestart(self: Arc<Self>, lease: Lease, version: Version) {
+        match self.driver.start(&version).await {
+            Ok(instance) => lease.finish(instance, version),
+            Err(error) => {
+                tracing::warn!(%error, version = %version.id, "cannot start an instance for `min_instances`");
+                lock(&lease.pool.slots).retry_at = Instant::now() + START_RETRY_INTERVAL;
+            }
+        }
+    }
+}
+
+/// Pauses and stops idle instances, the least recently used first.
+fn expire(slots: &mut Slots, function: &Function, floor: u32, grant: u32) {
+    let (spec, mut count) = (&function.spec, slots.instances());
+    slots.idle.retain_mut(|it| {
+        let is_older = |seconds: u32| it.since.elapsed().as_secs() >= u64::from(seconds);
+        // An instance of a replaced version must not count towards the minimum.
+        let is_replaced = floor > 0
+            && !function.is_live(it.version.number)
+            && is_older(spec.pause_after_s.min(spec.stop_after_s));
+        if count > grant || is_replaced || count > floor && is_older(spec.stop_after_s) {
+            count -= 1;
+            return false;
+        }
+        if is_older(spec.pause_after_s) && !std::mem::replace(&mut it.is_paused, true) {
+            it.instance.pause();
+        }
+        true
+    });
+}

@@ -1,0 +1,261 @@
+//! Runs one invocation on an instance of this node, and enforces its limits.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::body::Body;
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
+use blixard_api::function::{LogRecord, PAYLOAD_BYTES_MAX, Start, Version};
+use blixard_api::guest::printable;
+use blixard_guest::protocol::Outcome;
+use serde_json::json;
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::{Instant, timeout};
+
+use super::pool::Lease;
+use super::{Event, Functions, Head, InvokeError, Reply, lock};
+use crate::clock::now_ms;
+
+/// Only the end of an invocation's output is kept.
+const LOG_BYTES_MAX: usize = 64 << 10;
+const LOG_TAIL_BYTES: usize = 4096;
+
+/// Why an instance cannot finish an invocation.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum Fault {
+    /// The handler has not seen the event.
+    #[error("cannot start an instance: {0}")]
+    NotStarted(String),
+    #[error("the runtime ended without a complete response ({0})")]
+    Exited(String),
+    #[error("the function ran out of memory; deploy it with more --memory")]
+    OutOfMemory,
+    #[error("the function timed out after {0} s; deploy it with a longer --timeout")]
+    TimedOut(u32),
+    #[error("the response exceeds the limit of 6 MiB; stream it, or return a reference")]
+    TooLarge,
+}
+
+/// Collects what a function produces. A streamed response goes to the caller at once.
+#[derive(Debug)]
+pub(crate) struct Output {
+    head: Head,
+    outcome: Option<Outcome>,
+    body: Vec<u8>,
+    log: Vec<u8>,
+    caller: Option<oneshot::Sender<Result<Reply, InvokeError>>>,
+    stream: Option<mpsc::Sender<io::Result<Vec<u8>>>>,
+}
+
+#[derive(Default, serde::Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct ErrorObject {
+    error_type: Option<String>,
+    error_message: Option<String>,
+}
+
+impl Functions {
+    /// The invocation finishes even if the caller goes away, so that the instance stays usable.
+    pub(super) async fn execute(
+        self: &Arc<Self>,
+        lease: Lease,
+        version: &Version,
+        event: &Event,
+    ) -> Result<Reply, InvokeError> {
+        let start = lease.instance.as_ref().map_or(Start::Cold, |it| {
+            if it.is_paused {
+                Start::Resumed
+            } else {
+                Start::Warm
+            }
+        });
+        let (caller, reply) = oneshot::channel();
+        let output = Output {
+            caller: Some(caller),
+            ..Output::new(version.number, start)
+        };
+        tokio::spawn(Arc::clone(self).complete(lease, version.clone(), event.clone(), output));
+        reply
+            .await
+            .map_err(|_cancelled| InvokeError::Unavailable("the node is stopping".to_owned()))?
+    }
+
+    /// Frees the instance before it replies, so that the caller's next invocation finds it.
+    async fn complete(
+        self: Arc<Self>,
+        lease: Lease,
+        version: Version,
+        event: Event,
+        mut output: Output,
+    ) {
+        let (started, at_ms) = (Instant::now(), now_ms());
+        let outcome = self.run_instance(lease, version, &event, &mut output).await;
+        if let Err(fault @ Fault::NotStarted(_)) = outcome {
+            tracing::warn!(function = %event.function, "{fault}");
+            return output.reply(Err(InvokeError::NotStarted(format!(
+                "{}: {fault}",
+                self.cluster.node_name()
+            ))));
+        }
+        let error = output
+            .conclude(outcome)
+            .map(|it| printable(&it.replace('\n', " ")));
+        let duration_ms = started.elapsed().as_secs_f64() * 1000.0;
+        let record = LogRecord {
+            id: event.id,
+            node: self.cluster.node_name(),
+            sequence: 0,
+            at_ms,
+            version: output.head.version,
+            start: output.head.start,
+            duration_ms,
+            error: error.clone(),
+            output: output.log_text(),
+        };
+        lock(&self.history).record(&event.function.name, record);
+        if let Some((stream, error)) = output.stream.take().zip(error) {
+            stream.send(Err(io::Error::other(error))).await.ok();
+        }
+        output.head.log_tail =
+            BASE64_STANDARD.encode(&output.log[output.log.len().saturating_sub(LOG_TAIL_BYTES)..]);
+        let reply = Reply {
+            head: output.head.clone(),
+            body: std::mem::take(&mut output.body).into(),
+        };
+        output.reply(Ok(reply));
+    }
+
+    async fn run_instance(
+        &self,
+        mut lease: Lease,
+        version: Version,
+        event: &Event,
+        output: &mut Output,
+    ) -> Result<(), Fault> {
+        let mut instance = match lease.instance.take() {
+            Some(idle) => idle.instance,
+            None => self
+                .driver
+                .start(&version)
+                .await
+                .map_err(|error| Fault::NotStarted(error.to_string()))?,
+        };
+        let invoked = timeout(
+            Duration::from_secs(version.timeout_s.into()),
+            instance.invoke(event, output),
+        )
+        .await;
+        invoked.unwrap_or(Err(Fault::TimedOut(version.timeout_s)))?;
+        lease.finish(instance, version);
+        Ok(())
+    }
+}
+
+impl Output {
+    pub(super) fn new(version: u32, start: Start) -> Self {
+        Self {
+            head: Head {
+                version,
+                start,
+                error: None,
+                stream: None,
+                log_tail: String::new(),
+            },
+            outcome: None,
+            body: Vec::new(),
+            log: Vec::new(),
+            caller: None,
+            stream: None,
+        }
+    }
+
+    pub(crate) fn begin(&mut self, outcome: Outcome) -> Result<(), Fault> {
+        match &outcome {
+            Outcome::Exited { status } => return Err(Fault::Exited(printable(status))),
+            Outcome::OutOfMemory => return Err(Fault::OutOfMemory),
+            Outcome::Stream { content_type } if self.caller.is_some() => {
+                let (stream, mut chunks) = mpsc::channel(4);
+                let head = Head {
+                    stream: Some(printable(content_type)),
+                    ..self.head.clone()
+                };
+                self.stream = Some(stream);
+                self.reply(Ok(Reply {
+                    head,
+                    body: Body::from_stream(futures_util::stream::poll_fn(move |it| {
+                        chunks.poll_recv(it)
+                    })),
+                }));
+            }
+            _ => {}
+        }
+        self.outcome = Some(outcome);
+        Ok(())
+    }
+
+    pub(crate) async fn write(&mut self, data: Vec<u8>) -> Result<(), Fault> {
+        match &self.stream {
+            Some(stream) => drop(stream.send(Ok(data)).await),
+            None if self.body.len() + data.len() > PAYLOAD_BYTES_MAX => {
+                return Err(Fault::TooLarge);
+            }
+            None => self.body.extend(data),
+        }
+        Ok(())
+    }
+
+    pub(super) fn log(&mut self, data: &[u8]) {
+        self.log.extend(data);
+        self.log
+            .drain(..self.log.len().saturating_sub(LOG_BYTES_MAX));
+    }
+
+    /// The output without escape codes. Lambda runtimes separate the lines of one message by carriage returns.
+    pub(super) fn log_text(&self) -> String {
+        plain(
+            &String::from_utf8_lossy(&self.log)
+                .replace("\r\n", "\n")
+                .replace('\r', "\n"),
+        )
+    }
+
+    /// Turns a fault into an error response, with the error types of AWS Lambda. Returns the error, if there is one.
+    pub(super) fn conclude(&mut self, outcome: Result<(), Fault>) -> Option<String> {
+        if let Err(fault) = outcome {
+            let kind = match fault {
+                Fault::NotStarted(_) | Fault::Exited(_) => "Runtime.ExitError",
+                Fault::OutOfMemory => "Runtime.OutOfMemory",
+                Fault::TimedOut(_) => "Sandbox.Timedout",
+                Fault::TooLarge => "Function.ResponseSizeTooLarge",
+            };
+            self.body = json!({"errorType": kind, "errorMessage": fault.to_string()})
+                .to_string()
+                .into();
+        } else if self.outcome != Some(Outcome::Error) {
+            return None;
+        }
+        let error: ErrorObject = serde_json::from_slice(&self.body).unwrap_or_default();
+        let kind = self.head.error.insert(printable(
+            error.error_type.as_deref().unwrap_or("Unhandled"),
+        ));
+        Some(format!(
+            "{kind}: {}",
+            plain(&error.error_message.unwrap_or_default())
+        ))
+    }
+
+    fn reply(&mut self, reply: Result<Reply, InvokeError>) {
+        if let Some(caller) = self.caller.take() {
+            caller.send(reply).ok();
+        }
+    }
+}
+
+fn plain(text: &str) -> String {
+    text.chars()
+        .filter(|it| !it.is_control() || "\n\t".contains(*it))
+        .take(LOG_BYTES_MAX)
+        .collect()
+}

@@ -1,0 +1,167 @@
+//! The driver that runs instances as microVMs, from snapshots in GlideFS.
+
+mod build;
+mod cache;
+
+use std::io;
+use std::path::Path;
+use std::time::Duration;
+
+use blixard_api::function::Version;
+use blixard_api::model::Resources;
+use blixard_guest::protocol::{Invocation, Message, Request};
+use futures_util::future::BoxFuture;
+use tokio::net::UnixStream;
+use tokio::sync::Semaphore;
+use tokio::time::timeout;
+
+use super::{Driver, Event, Fault, Instance, Output};
+use crate::clock::now_ms;
+use crate::guest::{Link, Session, random};
+use crate::hypervisor::qemu::clones::{Cloner, MicroVm};
+use crate::storage::GlideFs;
+use crate::tasks::Task;
+pub(crate) use build::Recipe;
+
+/// The files of a snapshot. Each has a volume.
+const PARTS: [&str; 3] = ["disk", "memory", "state"];
+const START_WAIT_MAX: Duration = Duration::from_secs(30);
+/// Concurrent deploys per node. Further ones wait.
+const BUILDS_MAX: usize = 4;
+
+#[derive(Debug)]
+pub(crate) struct MicroVms {
+    pub(crate) cloner: Cloner,
+    disks: GlideFs,
+    cache: cache::Cache,
+    builds: Semaphore,
+}
+
+#[derive(Debug)]
+struct Clone {
+    vm: MicroVm,
+    link: Link,
+    _connection: Task,
+    hostname: String,
+    timeout_s: u32,
+    is_paused: bool,
+}
+
+impl MicroVms {
+    pub(crate) fn new(
+        cloner: Cloner,
+        disks: GlideFs,
+        directory: &Path,
+        cache_mb: u64,
+    ) -> io::Result<Self> {
+        Ok(Self {
+            cloner,
+            cache: cache::Cache::open(directory, cache_mb)?,
+            disks,
+            builds: Semaphore::new(BUILDS_MAX),
+        })
+    }
+}
+
+impl Driver for MicroVms {
+    fn start<'a>(&'a self, version: &'a Version) -> BoxFuture<'a, io::Result<Box<dyn Instance>>> {
+        Box::pin(async move {
+            let snapshot = self.cache.fetch(&self.disks.socket, &version.id).await?;
+            let (vm, port) = timeout(
+                START_WAIT_MAX,
+                self.cloner.restore(&snapshot, size(version)),
+            )
+            .await??;
+            let (link, connection) = connect(port, START_WAIT_MAX).await?;
+            let hostname = format!("instance-{:016x}", u64::from_le_bytes(random()));
+            Ok(Box::new(Clone {
+                vm,
+                link,
+                _connection: connection,
+                hostname,
+                timeout_s: version.timeout_s,
+                is_paused: false,
+            }) as Box<dyn Instance>)
+        })
+    }
+}
+
+impl Instance for Clone {
+    fn invoke<'a>(
+        &'a mut self,
+        event: &'a Event,
+        output: &'a mut Output,
+    ) -> BoxFuture<'a, Result<(), Fault>> {
+        Box::pin(async move {
+            if std::mem::take(&mut self.is_paused) {
+                self.vm.set_running(true);
+                self.link.refresh();
+            }
+            let invocation = Invocation {
+                id: event.id.clone(),
+                arn: format!(
+                    "arn:aws:lambda:us-east-1:000000000000:function:{}",
+                    event.function
+                ),
+                deadline_ms: now_ms() + u64::from(self.timeout_s) * 1000,
+                hostname: self.hostname.clone(),
+            };
+            let not_started = |error: io::Error| Fault::NotStarted(error.to_string());
+            let session = self
+                .link
+                .open_unconfirmed(Request::Invoke(invocation))
+                .await
+                .map_err(not_started)?;
+            session
+                .sender
+                .send_all(&event.payload[..])
+                .await
+                .map_err(not_started)?;
+            collect(session, output).await
+        })
+    }
+
+    fn pause(&mut self) {
+        self.is_paused = true;
+        self.vm.set_running(false);
+    }
+}
+
+/// Returns once the agent has responded. It gets fresh entropy and the time before any request.
+async fn connect(port: UnixStream, wait_max: Duration) -> io::Result<(Link, Task)> {
+    let link = Link::default();
+    let served = link.clone();
+    let mut serving = Box::pin(async move { served.serve(Box::new(port)).await });
+    tokio::select! {
+        connected = timeout(wait_max, link.connected()) => connected?,
+        () = &mut serving => return Err(io::Error::other("the microVM stopped")),
+    }
+    Ok((link, Task::spawn(serving)))
+}
+
+/// Reads a session to its end.
+async fn collect(mut session: Session, output: &mut Output) -> Result<(), Fault> {
+    let mut fault: fn(String) -> Fault = Fault::NotStarted;
+    loop {
+        match session
+            .receiver
+            .next()
+            .await
+            .map_err(|error| fault(error.to_string()))?
+        {
+            Message::Opened => fault = Fault::Exited,
+            Message::Response(outcome) => output.begin(outcome)?,
+            Message::Data(data) => output.write(data).await?,
+            Message::Stderr(data) => output.log(&data),
+            Message::Exit(0) => return Ok(()),
+            _ => return Err(fault("a command in the guest failed".to_owned())),
+        }
+    }
+}
+
+fn size(version: &Version) -> Resources {
+    Resources {
+        cpus: version.cpus,
+        memory_mb: version.memory_mb,
+    }
+}

@@ -1,0 +1,294 @@
+//! Short-lived microVMs that start from a memory snapshot.
+//!
+//! A template keeps its RAM in the file `memory`, and saves only its devices to `state`. A clone maps that file
+//! privately, so it shares every page that it does not write. The devices below are part of the snapshot format: a change
+//! needs a new [`FORMAT`].
+
+use std::fs::{self, File};
+use std::io;
+use std::os::fd::{AsFd as _, OwnedFd};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use blixard_api::model::{Generation, Name, Resources};
+use serde_json::{Value, json};
+use tokio::io::BufReader;
+use tokio::net::UnixStream;
+
+use super::command_line::{escaped, machine, run_as};
+use super::{Accelerator, Qemu, log, process, qmp, sandbox};
+
+const FORMAT: u32 = 1;
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
+/// The x86-64-v2 level, which current distributions need. Further features only slow emulation down.
+const EMULATED_CPU: &str = "qemu64,+ssse3,+sse4.1,+sse4.2,+popcnt";
+
+#[derive(Clone, Debug)]
+pub(crate) struct Cloner {
+    /// Its `machines` directory is apart from that of the VMs.
+    qemu: Qemu,
+    /// Snapshots can be restored where this is the same.
+    pub(crate) platform: String,
+}
+
+/// A template or a clone. Dropping it kills it.
+#[derive(Debug)]
+pub(crate) struct MicroVm {
+    _child: tokio::process::Child,
+    monitor: BufReader<UnixStream>,
+    directory: tempfile::TempDir,
+}
+
+impl Cloner {
+    /// Kills the microVMs that an earlier daemon left in the directory.
+    pub(crate) fn new(qemu: &Qemu, directory: PathBuf) -> io::Result<Self> {
+        fs::create_dir_all(&directory)?;
+        for entry in fs::read_dir(&directory)? {
+            let path = entry?.path();
+            process::of(&path)?.into_iter().for_each(process::kill);
+            fs::remove_dir_all(path)?;
+        }
+        let cpu = match qemu.accelerator {
+            Accelerator::Tcg => "tcg".to_owned(),
+            Accelerator::Kvm => {
+                let info = fs::read_to_string("/proc/cpuinfo")?;
+                let fields = info
+                    .lines()
+                    .filter_map(|it| it.split_once(':'))
+                    .filter(|it| ["vendor_id", "cpu family", "model"].contains(&it.0.trim()));
+                fields.take(3).fold("kvm".to_owned(), |text, it| {
+                    format!("{text}-{}", it.1.trim())
+                })
+            }
+        };
+        Ok(Self {
+            platform: format!("qemu-{FORMAT}/{}/{cpu}", machine(qemu.version)),
+            qemu: Qemu {
+                machines: directory,
+                ..qemu.clone()
+            },
+        })
+    }
+
+    /// Boots `kernel` and `initrd` in the directory, on a GlideFS export. Also returns the agent's port.
+    pub(crate) async fn boot(
+        &self,
+        snapshot: &Path,
+        size: Resources,
+        disk: &Name,
+        command_line: &str,
+    ) -> io::Result<(MicroVm, UnixStream)> {
+        let disk = json!({"driver": "nbd", "node-name": "disk", "export": disk, "server": {"type": "unix", "path": self.qemu.disks}});
+        let file = |name| snapshot.join(name).display().to_string();
+        let arguments = [
+            "-blockdev",
+            &disk.to_string(),
+            "-kernel",
+            &file("kernel"),
+            "-initrd",
+            &file("initrd"),
+            "-append",
+            command_line,
+            "-chardev",
+            "ringbuf,id=console,size=1024",
+        ];
+        self.launch(snapshot, size, "on", &arguments).await
+    }
+
+    /// Starts a clone from `memory`, `state` and `disk` in the directory. Its disk is read-only.
+    pub(crate) async fn restore(
+        &self,
+        snapshot: &Path,
+        size: Resources,
+    ) -> io::Result<(MicroVm, UnixStream)> {
+        let disk = format!(
+            "driver=file,node-name=disk,read-only=on,locking=off,filename={}",
+            escaped(&snapshot.join("disk"))
+        );
+        let (mut clone, agent) = self
+            .launch(
+                snapshot,
+                size,
+                "off",
+                &[
+                    "-blockdev",
+                    &disk,
+                    "-chardev",
+                    "null,id=console",
+                    "-S",
+                    "-incoming",
+                    "defer",
+                ],
+            )
+            .await?;
+        clone
+            .transfer("migrate-incoming", File::open(snapshot.join("state"))?)
+            .await?;
+        clone.command("cont", json!({})).await?;
+        Ok((clone, agent))
+    }
+
+    /// Removes the cgroups of microVMs that have ended.
+    pub(crate) fn sweep(&self) {
+        sandbox::sweep(&self.qemu.machines);
+    }
+
+    /// The monitor is QEMU's standard input and the agent's port its standard output, so nothing waits for a listener.
+    async fn launch(
+        &self,
+        snapshot: &Path,
+        size: Resources,
+        share: &str,
+        arguments: &[&str],
+    ) -> io::Result<(MicroVm, UnixStream)> {
+        let Qemu {
+            program,
+            version,
+            accelerator,
+            machines,
+            ..
+        } = self.qemu.clone();
+        let (directory, monitor, agent) = (
+            tempfile::Builder::new()
+                .prefix("function-")
+                .tempdir_in(machines)?,
+            UnixStream::pair()?,
+            UnixStream::pair()?,
+        );
+
+        let mut random = [0; 8];
+        aws_lc_rs::rand::fill(&mut random).map_err(io::Error::other)?;
+        let user =
+            sandbox::user(Generation(u64::from_le_bytes(random))).map(|it| run_as(version, it));
+        let child = tokio::process::Command::new(&program)
+            .args(hardware(&self.qemu, size).split_whitespace())
+            .args(arguments)
+            .args(user.iter().flat_map(|(option, value)| [*option, value]))
+            .args([
+                "-object",
+                &format!(
+                    "memory-backend-file,id=ram,size={}M,share={share},mem-path={}",
+                    size.memory_mb,
+                    escaped(&snapshot.join("memory"))
+                ),
+            ])
+            .arg("-pidfile")
+            .arg(directory.path().join(process::FILE))
+            .stdin(OwnedFd::from(monitor.1.into_std()?))
+            .stdout(OwnedFd::from(agent.1.into_std()?))
+            .stderr(File::create(directory.path().join("errors"))?)
+            .kill_on_drop(true)
+            .spawn()
+            .map_err(|error| {
+                io::Error::other(format!(
+                    "cannot run `{program}`: {error}; install QEMU on this node"
+                ))
+            })?;
+        let (pid, path) = (
+            child
+                .id()
+                .and_then(|it| rustix::process::Pid::from_raw(it.cast_signed())),
+            directory.path().to_owned(),
+        );
+        // Joining a cgroup takes milliseconds, so it overlaps QEMU's start.
+        let confining = tokio::task::spawn_blocking(move || {
+            sandbox::hold(pid?, &path, (size, accelerator)).err()
+        });
+        let mut vm = MicroVm {
+            _child: child,
+            monitor: BufReader::new(monitor.0),
+            directory,
+        };
+        vm.command("qmp_capabilities", json!({})).await?;
+        if let Some(error) = confining.await? {
+            tracing::debug!(%error, "cgroups are unavailable, so only its vCPUs and RAM limit the instance");
+        }
+        Ok((vm, agent.0))
+    }
+}
+
+impl MicroVm {
+    /// Writes the template's device state. It must never run again, because that would change `memory`.
+    pub(crate) async fn save(mut self, snapshot: &Path) -> io::Result<()> {
+        self.command("stop", json!({})).await?;
+        self.transfer("migrate", File::create(snapshot.join("state"))?)
+            .await
+    }
+
+    /// The end of a template's console output.
+    pub(crate) async fn console(&mut self) -> io::Result<String> {
+        Ok(self
+            .command("ringbuf-read", json!({"device": "console", "size": 1024}))
+            .await?
+            .as_str()
+            .unwrap_or_default()
+            .to_owned())
+    }
+
+    /// Does not wait for the response. If QEMU has ended, so has the agent's port.
+    pub(crate) fn set_running(&mut self, runs: bool) {
+        let monitor = self.monitor.get_ref();
+        monitor.try_read(&mut [0; 4096]).ok();
+        monitor
+            .try_write(
+                json!({"execute": if runs { "cont" } else { "stop" }})
+                    .to_string()
+                    .as_bytes(),
+            )
+            .ok();
+    }
+
+    async fn transfer(&mut self, command: &str, state: File) -> io::Result<()> {
+        self.command(
+            "migrate-set-capabilities",
+            json!({"capabilities": [{"capability": "x-ignore-shared", "state": true}]}),
+        )
+        .await?;
+        qmp::give(&mut self.monitor, "state", state.as_fd()).await?;
+        self.command(command, json!({"uri": "fd:state"})).await?;
+        loop {
+            let progress = self.command("query-migrate", json!({})).await?;
+            match progress["status"].as_str() {
+                Some("completed") => return Ok(()),
+                Some("failed" | "cancelled") => {
+                    return Err(io::Error::other(format!(
+                        "cannot transfer the snapshot: {}",
+                        progress["error-desc"]
+                    )));
+                }
+                _ => tokio::time::sleep(POLL_INTERVAL).await,
+            }
+        }
+    }
+
+    async fn command(&mut self, command: &str, arguments: Value) -> io::Result<Value> {
+        qmp::say(&mut self.monitor, command, arguments)
+            .await
+            .map_err(|error| {
+                let errors =
+                    log::end(&self.directory.path().join("errors"), 500).unwrap_or_default();
+                io::Error::other(format!(
+                    "QEMU failed ({error}) {}",
+                    String::from_utf8_lossy(&errors).trim()
+                ))
+            })
+    }
+}
+
+/// The arguments that a template and its clones share.
+fn hardware(qemu: &Qemu, Resources { cpus, memory_mb }: Resources) -> String {
+    let (accel, cpu) = if qemu.accelerator == Accelerator::Kvm {
+        ("kvm", "host")
+    } else {
+        ("tcg,tb-size=64", EMULATED_CPU)
+    };
+    let (machine, port) = (machine(qemu.version), blixard_guest::protocol::PORT);
+    format!(
+        "-nodefaults -no-user-config -display none -no-reboot -sandbox on,obsolete=deny,spawn=deny,resourcecontrol=deny
+        -machine {machine},memory-backend=ram,sata=off,smbus=off,smm=off,vmport=off
+        -accel {accel} -cpu {cpu} -smp {cpus} -m {memory_mb}
+        -chardev socket,id=monitor,fd=0 -mon monitor,mode=control -serial chardev:console
+        -chardev socket,id=agent,fd=1 -device virtio-serial-pci,max_ports=2 -device virtserialport,chardev=agent,name={port}
+        -netdev user,id=network,ipv6=off -device virtio-net-pci,netdev=network,romfile= -device virtio-blk-pci,drive=disk"
+    )
+}
