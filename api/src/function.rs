@@ -285,6 +285,11 @@ impl FunctionSpec {
             "handler",
             "name one, such as app.handler or default.nix",
         )?;
+        require(
+            self.handler.is_none() || self.runtime != Some(Runtime::Image),
+            "handler",
+            "an OCI image names its handler in its CMD, so omit this",
+        )?;
         require((1..=16).contains(&self.cpus), "cpus", "must be 1 to 16")?;
         require(
             (128..=10_240).contains(&self.memory_mb),

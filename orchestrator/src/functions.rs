@@ -47,6 +47,7 @@ pub(crate) struct Functions {
     pools: Mutex<BTreeMap<Name, Arc<pool::Pool>>>,
     history: Mutex<history::History>,
     peers: remote::Peers,
+    is_stopping: std::sync::atomic::AtomicBool,
 }
 
 /// Starts instances.
@@ -147,6 +148,7 @@ impl Functions {
             pools: Mutex::default(),
             history: Mutex::default(),
             peers: remote::Peers::default(),
+            is_stopping: false.into(),
         })
     }
 

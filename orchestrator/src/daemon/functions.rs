@@ -78,6 +78,9 @@ pub(super) async fn start(
     } = &node.functions;
     let mut lambda = None;
     if let Some(listen) = config.lambda_listen {
+        if config.lambda_access_key.is_none() && !Qemu::wall_off().await {
+            return Err(NodeError::Port { listen, why: "without root and nftables, guests could reach it; set `functions.lambda_access_key`".to_owned() });
+        }
         let listener = TcpListener::bind(listen)
             .await
             .map_err(|error| NodeError::Port {

@@ -36,10 +36,10 @@ impl Functions {
     /// Lets the invocations in progress finish, and stops all instances.
     pub(crate) async fn shut_down(&self) {
         let (started, pools) = (Instant::now(), lock(&self.pools).clone());
-        pools.values().for_each(|it| lock(&it.slots).ceiling = 0);
+        self.is_stopping
+            .store(true, std::sync::atomic::Ordering::Relaxed);
         for pool in pools.values() {
-            while lock(&pool.slots).count(Place::Local) > 0 && started.elapsed() < SHUTDOWN_WAIT_MAX
-            {
+            while lock(&pool.slots).invocations() > 0 && started.elapsed() < SHUTDOWN_WAIT_MAX {
                 sleep(INTERVAL).await;
             }
             lock(&pool.slots).idle.clear();
@@ -114,7 +114,10 @@ impl Functions {
         );
         let mut slots = lock(&pool.slots);
         slots.ceiling = u32::MAX;
-        slots.idle.retain(|it| may_host(&it.version));
+        // A node that cannot run the live version must not hold grants for replaced ones.
+        slots.idle.retain(|it| {
+            may_host(&it.version) && (may_host(main) || function.is_live(it.version.number))
+        });
         expire(&mut slots, function, floor, grant);
         let needed = slots.instances().max(floor);
         if slots.instances() < floor && slots.retry_at <= now {

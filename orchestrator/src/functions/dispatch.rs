@@ -80,10 +80,14 @@ impl Functions {
         revision: u64,
     ) -> Result<Reply, InvokeError> {
         self.catch_up(revision).await;
-        let lease = self
+        match self
             .acquire(&event.function.name, version, &Scope::ThisNode)
-            .await?;
-        self.execute(lease, version, event).await
+            .await
+        {
+            // This node may still be behind. The sender decides whether the function exists.
+            Err(InvokeError::NotFound(error)) => Err(InvokeError::NotStarted(error.to_string())),
+            lease => self.execute(lease?, version, event).await,
+        }
     }
 
     /// Asks the cluster only about a function or version that this node does not know, which may be new.
@@ -112,6 +116,14 @@ impl Functions {
         version: &Version,
         scope: &Scope,
     ) -> Result<Lease, InvokeError> {
+        if self.is_stopping.load(std::sync::atomic::Ordering::Relaxed) {
+            let error = if matches!(scope, Scope::ThisNode) {
+                InvokeError::NotStarted
+            } else {
+                InvokeError::Unavailable
+            };
+            return Err(error("the node is stopping".to_owned()));
+        }
         let limit = self.cluster.known().look(|state| {
             state
                 .function(name)
@@ -169,6 +181,12 @@ impl Functions {
         scope: &Scope,
     ) -> Result<Step, InvokeError> {
         let (function, me) = (state.function(name)?, self.cluster.me);
+        if !function.versions.contains(version) {
+            return Err(InvokeError::NotStarted(format!(
+                "version {} was deleted",
+                version.number
+            )));
+        }
         let is_allowed = |node| match scope {
             Scope::ThisNode => node == me,
             Scope::AllExcept(failed) => !failed.contains(&node),
@@ -211,6 +229,12 @@ impl Functions {
         match grow(&is_allowed) {
             Some(command) => Ok(Step::Grow(command)),
             None if function.grants.keys().any(|it| usable(*it) > 0) => Ok(Step::Wait),
+            // Nodes that cannot run this version hold all grants, and will return them.
+            None if function.granted() >= function.spec.max_instances
+                && matches!(scope, Scope::AllExcept(failed) if failed.is_empty()) =>
+            {
+                Ok(Step::Wait)
+            }
             None => Err(InvokeError::NotStarted(
                 placement::obstacles(state, function, version).unwrap_or_else(|| {
                     format!(

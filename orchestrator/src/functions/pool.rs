@@ -57,6 +57,10 @@ pub(super) struct Lease {
 }
 
 impl Slots {
+    pub(super) fn invocations(&self) -> u32 {
+        self.counts.values().sum()
+    }
+
     pub(super) fn count(&self, place: Place) -> u32 {
         self.counts.get(&place).copied().unwrap_or(0)
     }
@@ -87,8 +91,7 @@ impl Pool {
     /// Returns `None` if `limit` invocations are already waiting or running.
     pub(super) fn enqueue(self: &Arc<Self>, limit: u32) -> Option<Lease> {
         let mut slots = lock(&self.slots);
-        (slots.counts.values().sum::<u32>() < limit)
-            .then(|| self.lease(&mut slots, Place::Queue, None))
+        (slots.invocations() < limit).then(|| self.lease(&mut slots, Place::Queue, None))
     }
 
     /// An idle instance of the version, or else room to start one, if need be in place of another version's.

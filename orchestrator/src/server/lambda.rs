@@ -134,7 +134,7 @@ async fn try_invoke(
         .into_response())
 }
 
-/// The client may be anyone, so it learns only the type of an error. The rest is in the function's logs.
+/// The client may be anyone, so it learns only the type of an error. The rest is in the logs.
 pub(super) async fn invoke_for_ingress(
     node: &Node,
     function: FunctionRef,
@@ -142,7 +142,19 @@ pub(super) async fn invoke_for_ingress(
 ) -> Result<Response, ApiError> {
     let (parts, body) = request.into_parts();
     let event = http::event(function, &parts, &read_body(body).await?)?;
-    let reply = node.functions.runner.invoke(&event).await?;
+    let hide = |cause: &dyn std::fmt::Display, text: &str| {
+        tracing::info!(function = %event.function, id = event.id, "{text}: {}", blixard_api::guest::printable(&cause.to_string()));
+        format!("{text} (request {})", event.id)
+    };
+    let reply = match node.functions.runner.invoke(&event).await {
+        Err(InvokeError::Unavailable(why)) => {
+            return Err(ApiError::unavailable(hide(
+                &why,
+                "the function is unavailable",
+            )));
+        }
+        reply => reply?,
+    };
     let details = details(&event, &reply.head);
     let (status, why) = match reply.head.error.clone() {
         Some(kind) if kind == "Sandbox.Timedout" => (StatusCode::GATEWAY_TIMEOUT, kind),
@@ -151,10 +163,7 @@ pub(super) async fn invoke_for_ingress(
             Ok(response) => return Ok((details, response).into_response()),
             Err(error) => (
                 StatusCode::BAD_GATEWAY,
-                format!(
-                    "invalid HTTP response: {}",
-                    blixard_api::guest::printable(&error.to_string())
-                ),
+                hide(&error, "invalid HTTP response"),
             ),
         },
     };

@@ -1006,6 +1006,6 @@ fn an_image_is_usable_only_between_its_import_and_its_delete() {
         (ImageChange::Ready { id: name("x") }, false, false),
     ] {
         assert_eq!(ask(&mut state, Command::Image(change)).is_ok(), is_accepted);
-        assert_eq!(state.may_create(&VmSpec::into(spec)).is_ok(), is_usable);
+        assert_eq!(state.may_create(&spec.clone().into()).is_ok(), is_usable);
     }
 }

@@ -223,6 +223,12 @@ fn process(
         ("AWS_LAMBDA_LOG_STREAM_NAME", version.id.as_str()),
         ("AWS_EC2_METADATA_DISABLED", "true"),
         ("AWS_REGION", "us-east-1"),
+        (
+            "AWS_DEFAULT_REGION",
+            spec.env
+                .get("AWS_REGION")
+                .map_or("us-east-1", String::as_str),
+        ),
         ("LAMBDA_RUNTIME_DIR", "/var/runtime"),
         ("LAMBDA_TASK_ROOT", "/var/task"),
         ("LANG", "C.UTF-8"),

@@ -180,7 +180,7 @@ impl JetStream {
     async fn consumer(&self, source: &Source) -> Result<PullConsumer> {
         let mut config = pull::Config {
             ack_wait: ACK_WAIT,
-            max_ack_pending: 100_000,
+            max_ack_pending: -1,
             ..pull::Config::default()
         };
         let (stream, durable) = match source {
@@ -246,8 +246,11 @@ impl JetStream {
         // One function's backlog must not take all of the room. Its excess goes back to the server.
         let (name, limit) = (
             target.name.clone(),
-            4 * self.functions.concurrency(&target.name),
+            (4 * self.functions.concurrency(&target.name)).min(QUEUE_CONCURRENCY / 4),
         );
+        // Random, and up to 2 s longer with each return, so that a long backlog does not circle quickly.
+        let returns = u32::try_from(message.info()?.delivered.clamp(1, 60))?;
+        let delay = RETRY_INTERVAL * returns * u32::from(crate::guest::random::<1>()[0]) / 256;
         let held = *lock(&self.held)
             .entry(name.clone())
             .and_modify(|it| *it += 1)
@@ -260,13 +263,7 @@ impl JetStream {
             .collect();
         let outcome = match held <= limit {
             true => self.settle(message, target, id, None).await,
-            false => {
-                message
-                    .ack_with(AckKind::Nak(Some(
-                        RETRY_INTERVAL * u32::from(crate::guest::random::<1>()[0]) / 64,
-                    )))
-                    .await
-            }
+            false => message.ack_with(AckKind::Nak(Some(delay))).await,
         };
         let mut held = lock(&self.held);
         held.entry(name).and_modify(|it| *it -= 1);
@@ -304,14 +301,33 @@ impl JetStream {
             headers.insert("Blixard-Function", target.name.as_str());
             headers.insert("Blixard-Subject", message.subject.as_str());
             headers.insert("Blixard-Error", blixard_api::guest::printable(&why));
-            self.publish(
-                dead_letter.unwrap_or_else(|| format!("{}{}", DEAD.1, target.name)),
-                headers,
-                message.payload.clone(),
-            )
-            .await?;
+            self.store_dead_letter(message, &target.name, dead_letter, headers)
+                .await?;
         }
         message.ack().await
+    }
+
+    /// Falls back to the default subject, without headers, which may have made the message too large.
+    async fn store_dead_letter(
+        &self,
+        message: &Message,
+        name: &Name,
+        subject: Option<String>,
+        headers: HeaderMap,
+    ) -> Result<()> {
+        let default = format!("{}{name}", DEAD.1);
+        let subject = subject.unwrap_or_else(|| default.clone());
+        if let Err(error) = self
+            .publish(subject.clone(), headers, message.payload.clone())
+            .await
+        {
+            tracing::warn!(%error, "cannot store a dead letter in {subject}; using {default}");
+            self.context
+                .publish(default, message.payload.clone())
+                .await?
+                .await?;
+        }
+        Ok(())
     }
 
     /// Returns once a stream has stored the message.
