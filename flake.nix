@@ -1,0 +1,51 @@
+{
+  description = "GlideFS and Blixard: block devices in S3, and a cluster that runs VMs on them";
+
+  inputs.nixpkgs.url = "github:NixOS/nixpkgs/nixos-unstable";
+
+  outputs = { self, nixpkgs }:
+    let
+      # Blixard runs only x86-64 guests.
+      system = "x86_64-linux";
+      pkgs = nixpkgs.legacyPackages.${system};
+      packages = import ./nix/packages pkgs;
+      app = package: name: { type = "app"; program = "${package}/bin/${name}"; };
+      # Defaults to this flake's packages, because the host's nixpkgs may have too old a Rust compiler.
+      module = name: file: { lib, ... }: {
+        key = "blixard#${name}";
+        imports = [ file ];
+        config.services.${name}.package = lib.mkDefault packages.${name};
+      };
+    in
+    {
+      packages.${system} = packages // { default = packages.blixard; };
+      overlays.default = final: prev: import ./nix/packages final;
+
+      apps.${system} = rec {
+        default = blixard;
+        blixard = app packages.blixard "blixard";
+        blixardd = app packages.blixard "blixardd";
+        glidefs = app packages.glidefs "glidefs";
+      };
+
+      devShells.${system}.default = pkgs.mkShell {
+        packages = packages.blixard.tools ++ (with pkgs; [ cargo clippy cmake fio jq libnbd rustc rustfmt shellcheck ]);
+        BLIXARD_GUEST_KERNEL = packages.blixard.guestKernel;
+      };
+
+      nixosModules = {
+        default = { ... }: { imports = with self.nixosModules; [ glidefs blixard ]; };
+        glidefs = module "glidefs" ./nix/modules/glidefs.nix;
+        blixard = module "blixard" ./nix/modules/blixard.nix;
+        guest = module "blixard-guest" ./nix/modules/guest.nix;
+      };
+
+      templates = {
+        vm = { path = ./nix/templates/vm; description = "A NixOS disk image, and a VM that boots it"; };
+        function = { path = ./nix/templates/function; description = "A function written in Nix"; };
+        cluster = { path = ./nix/templates/cluster; description = "Three NixOS nodes that share an S3 bucket"; };
+      };
+
+      checks.${system}.nixos = pkgs.testers.runNixOSTest (import ./nix/tests/nixos.nix self);
+    };
+}

@@ -1,0 +1,195 @@
+# A Blixard node. The unit follows packaging/blixardd.service.
+{ config, lib, pkgs, ... }:
+let
+  inherit (lib) types;
+  inherit (import ./settings.nix lib)
+    firewallInterface loadCredentials nullable onInterface portsOf required runtimePath socketAddress toTOML withDefault;
+  cfg = config.services.blixard;
+  inherit (cfg) settings;
+  usesTailscale = settings.tailscale.tag != null;
+  usesNftables = config.networking.nftables.enable;
+
+  # blixardd has no `_file` keys for these secrets, so they go into a private copy of the configuration in /run.
+  appendSecret = name: key: lib.optionalString (cfg.credentials.${name} != null) ''
+    ${pkgs.jq}/bin/jq -Rsr '"${key} = " + (rtrimstr("\n") | tojson)' "$CREDENTIALS_DIRECTORY/${name}" >>"$config"
+  '';
+  start = pkgs.writeShellScript "blixardd-start" ''
+    set -eu
+    config="$RUNTIME_DIRECTORY/blixard.toml"
+    install -m 600 ${pkgs.writeText "blixard.toml" (toTOML settings)} "$config"
+    ${appendSecret "glidefsToken" "glidefs.token"}
+    ${appendSecret "lambdaAccessKey" "functions.lambda_access_key"}
+    ${appendSecret "natsUrl" "functions.nats_url"}
+    exec ${cfg.package}/bin/blixardd -c "$config" ${
+      lib.optionalString (cfg.credentials.invitation != null) ''--join "$CREDENTIALS_DIRECTORY/invitation"''
+    }
+  '';
+
+  upgradeGlidefs = pkgs.writeShellScript "blixard-glidefs-upgrade" ''
+    set -eu
+    config=${lib.escapeShellArg "${settings.data_dir}/glidefs.toml"}
+    # A node that is waiting for its invitation has no server yet.
+    [ -e "$config" ] || exit 0
+    api_setting() { sed -n "/^\[servers.api]/,/^\[/s/^$1 = \"\(.*\)\"/\1/p" "$config"; }
+    GLIDEFS_API_TOKEN="$(api_setting token)" exec ${cfg.package}/bin/glidefs upgrade --api "http://$(api_setting address)"
+  '';
+
+  clusterPorts = portsOf settings.listen
+    ++ lib.optionals usesTailscale ([ 743 ] ++ lib.optional (settings.listen == null) 7443);
+  # Blixard's own nftables rules still isolate the guests.
+  bridgeRules =
+    if usesNftables then {
+      extraInputRules = ''
+        iifname "bxn*" udp dport { 53, 67 } accept
+        iifname "bxn*" tcp dport 53 accept
+      '';
+      extraForwardRules = ''iifname "bxn*" accept'';
+    } else onInterface "bxn+" { allowedTCPPorts = [ 53 ]; allowedUDPPorts = [ 53 67 ]; };
+in
+{
+  options.services.blixard = {
+    enable = lib.mkEnableOption "the Blixard node daemon";
+    package = required types.package "The Blixard package, which includes `glidefs`.";
+    environmentFile = nullable runtimePath "File with the `AWS_*` variables for the managed GlideFS server.";
+    credentials = {
+      invitation = nullable runtimePath "File from `blixard cluster invite`. If null, a new node creates its own cluster.";
+      glidefsToken = nullable runtimePath "File with the API token of an external GlideFS server.";
+      lambdaAccessKey = nullable runtimePath "File with the access key ID of the Lambda endpoint.";
+      natsUrl = nullable runtimePath "File with the NATS URL, which may contain a password.";
+    };
+    firewall = {
+      interface = firewallInterface;
+      openCluster = withDefault types.bool false "Open the cluster's TCP ports.";
+      openOverlay = withDefault types.bool false "Open the VXLAN port, which has no authentication or encryption.";
+      openLambda = withDefault types.bool false "Open the port of the Lambda endpoint.";
+      allowGuests = withDefault types.bool true "Allow DHCP, DNS and forwarding on the bridges of named networks.";
+    };
+    settings = {
+      data_dir = withDefault runtimePath "/var/lib/blixard" "State directory.";
+      name = nullable (types.strMatching "[a-z0-9-]{1,63}") "Node name. Defaults to the hostname.";
+      listen = nullable socketAddress "IP and port for cluster traffic.";
+      address = nullable types.str "Address advertised to other nodes.";
+      ports_on = nullable types.str "Bind address for forwarded ports, services and the ingress.";
+      labels = nullable (types.attrsOf types.str) "Labels by which VMs select this node.";
+      taints = nullable (types.listOf types.str) "Taints that a VM must tolerate to run here.";
+      reserve_mb = nullable types.ints.unsigned "Memory reserved for the host.";
+      maintenance_window_s = nullable (types.ints.between 0 86400) "How long the node keeps its VMs after a clean stop.";
+      uefi_firmware = nullable types.str "OVMF file. UEFI guests need it: use `FV/OVMF.fd` in `pkgs.OVMF.fd`.";
+      raft = {
+        heartbeat_ms = nullable (types.ints.between 10 500) "Heartbeat interval.";
+        election_min_ms = nullable (types.ints.between 20 4999) "Shortest election timeout.";
+        election_max_ms = nullable (types.ints.between 21 5000) "Longest election timeout.";
+      };
+      glidefs = {
+        program = withDefault types.str "/etc/blixard/glidefs" "The managed server. Upgrades need a path that never changes.";
+        store = nullable types.str "Store URL, identical on all nodes.";
+        # Not a systemd credential: those disappear when blixardd stops, and the managed server keeps running.
+        encryption_password_file = nullable runtimePath "Password file. Set it before the first start.";
+        api = nullable types.str "API URL of an external server.";
+        socket = nullable runtimePath "NBD socket of an external server.";
+      };
+      qemu = {
+        program = nullable types.str "QEMU binary.";
+        accelerator = nullable (types.enum [ "kvm" "tcg" ]) "Defaults to KVM if it is available.";
+      };
+      network = {
+        vxlan_port = withDefault (types.ints.between 1 65535) 4789 "UDP port of the overlay, identical on all nodes.";
+        dns_servers = nullable (types.listOf types.str) "Resolvers for names outside the cluster.";
+        deny = nullable (types.listOf types.str) "Further IPv4 ranges that guests must not reach.";
+      };
+      tailscale = {
+        tag = nullable types.str "ACL tag of the nodes.";
+        socket = nullable runtimePath "LocalAPI socket.";
+      };
+      functions = {
+        lambda_listen = nullable socketAddress "IP and port of the Lambda endpoint.";
+        cache_mb = nullable types.ints.unsigned "Disk space for function snapshots.";
+        devices = nullable (types.attrsOf types.ints.unsigned) "Countable devices that instances can reserve.";
+      };
+    };
+  };
+
+  config = lib.mkIf cfg.enable {
+    assertions = [
+      {
+        assertion = clusterPorts != [ ] -> settings.glidefs.store != null || settings.glidefs.api != null;
+        message = "services.blixard: a cluster needs a shared store; set `settings.glidefs.store`";
+      }
+      {
+        assertion = (settings.glidefs.api == null) == (settings.glidefs.socket == null);
+        message = "services.blixard: set both `settings.glidefs.api` and `settings.glidefs.socket`, or neither";
+      }
+      {
+        assertion = cfg.firewall.openLambda -> cfg.credentials.lambdaAccessKey != null;
+        message = "services.blixard: `firewall.openLambda` requires `credentials.lambdaAccessKey`";
+      }
+      {
+        assertion = usesNftables -> !config.networking.nftables.flushRuleset;
+        message = "services.blixard: turn off `networking.nftables.flushRuleset`, which deletes the rules that isolate guests";
+      }
+    ];
+
+    environment.systemPackages = [ cfg.package ];
+    environment.variables.BLIXARD_SOCKET = "${settings.data_dir}/blixard.sock";
+    environment.etc."blixard/glidefs".source = "${cfg.package}/bin/glidefs";
+
+    boot.kernelModules = [ "bridge" "tun" "vxlan" ];
+    networking.dhcpcd.denyInterfaces = [ "bx*" ];
+    networking.networkmanager.unmanaged = [ "interface-name:bx*" ];
+    networking.firewall = lib.mkMerge [
+      (lib.mkIf cfg.firewall.allowGuests bridgeRules)
+      (onInterface cfg.firewall.interface {
+        allowedTCPPorts = lib.optionals cfg.firewall.openCluster clusterPorts
+          ++ lib.optionals cfg.firewall.openLambda (portsOf settings.functions.lambda_listen);
+        allowedUDPPorts = lib.optional cfg.firewall.openOverlay settings.network.vxlan_port;
+      })
+    ];
+
+    systemd.services.blixardd = {
+      description = "Blixard node daemon";
+      wantedBy = [ "multi-user.target" ];
+      wants = [ "network-online.target" ];
+      after = [ "network-online.target" "glidefs.service" "tailscaled.service" ];
+      # Restarts after activation instead of stopping before it, which keeps the maintenance window short.
+      stopIfChanged = false;
+      startLimitIntervalSec = 0;
+      unitConfig.RequiresMountsFor = [ (builtins.toJSON settings.data_dir) ];
+      serviceConfig = {
+        ExecStart = start;
+        LoadCredential = loadCredentials cfg.credentials;
+        EnvironmentFile = lib.optional (cfg.environmentFile != null) cfg.environmentFile;
+        # VMs, the guard and the managed GlideFS server outlive the daemon.
+        KillMode = "process";
+        Restart = "always";
+        RestartSec = "1s";
+        # Not /run/blixard, which has the NBD socket and must survive a stop.
+        RuntimeDirectory = "blixardd";
+        RuntimeDirectoryMode = "0700";
+        LimitNOFILE = 65536;
+        OOMScoreAdjust = -900;
+        # VMs inherit these restrictions. PrivateTmp is absent because a stop deletes its directories. The daemon also needs
+        # devices, cgroups and sysctls, and QEMU's emulator needs writable executable memory.
+        NoNewPrivileges = true;
+        ProtectSystem = "full";
+        ProtectHome = "read-only";
+        ProtectKernelLogs = true;
+        LockPersonality = true;
+        RestrictRealtime = true;
+        SystemCallArchitectures = "native";
+      };
+    };
+
+    # A restarted blixardd adopts the old server. A new package changes this unit, and the reload upgrades that server.
+    systemd.services.blixard-glidefs-upgrade = lib.mkIf (settings.glidefs.api == null) {
+      description = "In-place upgrades of Blixard's GlideFS server";
+      wantedBy = [ "multi-user.target" ];
+      reloadIfChanged = true;
+      serviceConfig = {
+        Type = "oneshot";
+        RemainAfterExit = true;
+        ExecStart = "${pkgs.coreutils}/bin/true";
+        ExecReload = upgradeGlidefs;
+      };
+    };
+  };
+}

@@ -1,0 +1,156 @@
+# A standalone GlideFS server. The unit follows packaging/glidefs.service, which explains its limits and timeouts.
+{ config, lib, pkgs, ... }:
+let
+  inherit (lib) types;
+  inherit (import ./settings.nix lib)
+    firewallInterface loadCredentials nullable onInterface portsOf required runtimePath socketAddress toTOML withDefault;
+  cfg = config.services.glidefs;
+  inherit (cfg.settings.servers) api nbd;
+
+  credential = name: if cfg.credentials.${name} == null then null else "\${CREDENTIALS_DIRECTORY}/${name}";
+  configFile = pkgs.writeText "glidefs.toml" (toTOML cfg.settings + toTOML {
+    storage.encryption_password_file = credential "encryptionPassword";
+    servers.api.token_file = credential "apiToken";
+  });
+
+  directories = [ cfg.settings.cache.dir ]
+    ++ lib.optional (lib.hasPrefix "file://" cfg.settings.storage.url) (lib.removePrefix "file://" cfg.settings.storage.url);
+  socketDirectories = lib.optional (nbd.unix_socket != null) (dirOf nbd.unix_socket);
+
+  upgrade = pkgs.writeShellScript "glidefs-upgrade" ''
+    set -eu
+    ${lib.optionalString (cfg.credentials.apiToken != null) ''
+      GLIDEFS_API_TOKEN="$(<"$CREDENTIALS_DIRECTORY/apiToken")"
+      export GLIDEFS_API_TOKEN
+    ''}
+    exec ${cfg.package}/bin/glidefs upgrade --api ${lib.escapeShellArg "http://${api.address}"}
+  '';
+in
+{
+  options.services.glidefs = {
+    enable = lib.mkEnableOption "the GlideFS block storage server";
+    package = required types.package "The GlideFS package.";
+    environmentFile = nullable runtimePath "File with environment variables, such as `AWS_SECRET_ACCESS_KEY`.";
+    credentials = {
+      encryptionPassword = nullable runtimePath "File with the encryption password. Set it before the first start.";
+      apiToken = nullable runtimePath "File with the bearer token of the HTTP API.";
+    };
+    firewall = {
+      interface = firewallInterface;
+      openNbd = withDefault types.bool false "Open the NBD port, which has no authentication or encryption.";
+      openApi = withDefault types.bool false "Open the port of the HTTP API. Requires `credentials.apiToken`.";
+    };
+    settings = {
+      cache = {
+        dir = withDefault runtimePath "/var/lib/glidefs/cache" "Directory with the only copy of unpublished writes.";
+        disk_size_gb = nullable types.numbers.positive "Cache size in GiB.";
+        dirty_max_gb = nullable types.numbers.positive "GiB of unpublished data at which writes are throttled.";
+        memory_size_gb = nullable types.numbers.positive "Approximate page cache limit in GiB.";
+        shards = nullable (types.ints.between 1 64) "Serving threads.";
+      };
+      storage = {
+        url = required types.str "The object store, such as `s3://bucket/prefix`.";
+        compression = nullable (types.enum [ "lz4" "zstd" "none" ]) "Compression of new data.";
+      };
+      servers.api.address = withDefault socketAddress "127.0.0.1:8080" "IP and port of the HTTP API.";
+      servers.nbd = {
+        unix_socket = withDefault (types.nullOr runtimePath) "/run/glidefs/nbd.sock" "Socket path.";
+        address = nullable socketAddress "IP and port for NBD over TCP.";
+        auto_create_size_gb = nullable types.numbers.positive "Size of the export that connecting to a new name creates.";
+        blocks_per_batch = nullable (types.ints.between 1 1000) "Segment size in 128 KiB blocks.";
+        sync_delay_ms = nullable (types.ints.between 1 3600000) "Delay before uploading.";
+        shared = nullable types.bool "Allow several writing clients.";
+        prepare_on_connect = nullable types.bool "Prepare a volume that another node owns when a client connects.";
+        grace_s = nullable (types.ints.between 0 86400) "Delay between the last disconnect and releasing the export.";
+        read_wait_s = nullable (types.ints.between 1 86400) "How long a read waits for an unavailable store.";
+        spin_us = nullable (types.ints.between 0 1000) "Busy-poll time between requests.";
+        guest_users_from = nullable types.ints.positive "First UID of Blixard's VMs: 1879048193.";
+        iops_max = nullable types.ints.positive "Request limit of each export.";
+        bytes_per_s_max = nullable types.ints.positive "Bandwidth limit of each export.";
+        burst_ms = nullable types.ints.unsigned "Burst allowance, as time at the full rate.";
+      };
+      aws = {
+        endpoint = nullable types.str "S3 endpoint URL.";
+        default_region = nullable types.str "S3 region.";
+        allow_http = nullable types.bool "Allow an endpoint without TLS.";
+        # Not systemd credentials: those are copied once, and the server rereads these files when keys rotate.
+        access_key_id_file = nullable runtimePath "File with the access key ID.";
+        secret_access_key_file = nullable runtimePath "File with the secret access key.";
+        session_token_file = nullable runtimePath "File with the session token.";
+      };
+      log = {
+        format = nullable (types.enum [ "text" "json" ]) "Log format.";
+        level = nullable types.str "Log level or filter.";
+      };
+    };
+  };
+
+  config = lib.mkIf cfg.enable {
+    assertions = [
+      {
+        assertion = cfg.firewall.openApi -> cfg.credentials.apiToken != null;
+        message = "services.glidefs: `firewall.openApi` requires `credentials.apiToken`";
+      }
+      {
+        assertion = cfg.firewall.openNbd -> nbd.address != null;
+        message = "services.glidefs: `firewall.openNbd` requires `settings.servers.nbd.address`";
+      }
+    ];
+
+    environment.systemPackages = [ cfg.package ];
+    # An upgrade executes the same command line again, so both paths must lead to the current generation.
+    environment.etc."glidefs/glidefs".source = "${cfg.package}/bin/glidefs";
+    environment.etc."glidefs/glidefs.toml".source = configFile;
+
+    networking.firewall = onInterface cfg.firewall.interface {
+      allowedTCPPorts = lib.optionals cfg.firewall.openNbd (portsOf nbd.address)
+        ++ lib.optionals cfg.firewall.openApi (portsOf api.address);
+    };
+
+    systemd.services.glidefs = {
+      description = "GlideFS block storage server";
+      wantedBy = [ "multi-user.target" ];
+      wants = [ "network-online.target" ];
+      after = [ "network-online.target" ];
+      # A restart would disconnect the clients, so every change causes a reload.
+      reloadIfChanged = true;
+      restartTriggers = [ configFile ];
+      startLimitIntervalSec = 60;
+      startLimitBurst = 30;
+      unitConfig.RequiresMountsFor = map builtins.toJSON directories;
+      serviceConfig = {
+        Type = "notify";
+        # No StateDirectory: `systemctl clean` would delete unpublished writes.
+        ExecStartPre = map (path: "+${pkgs.coreutils}/bin/mkdir -p -m 0700 ${builtins.toJSON path}") directories
+          ++ map (path: "+${pkgs.coreutils}/bin/mkdir -p -m 0711 ${builtins.toJSON path}") socketDirectories;
+        ExecStart = "/etc/glidefs/glidefs run -c /etc/glidefs/glidefs.toml";
+        ExecReload = upgrade;
+        LoadCredential = loadCredentials cfg.credentials;
+        EnvironmentFile = lib.optional (cfg.environmentFile != null) cfg.environmentFile;
+        TimeoutStartSec = "5min";
+        TimeoutStopSec = "15min";
+        WatchdogSec = 60;
+        WatchdogSignal = "SIGKILL";
+        Restart = "on-failure";
+        RestartSec = "100ms";
+        RestartPreventExitStatus = 2;
+        UMask = "0077";
+        ReadWritePaths = map (path: builtins.toJSON "-${path}") (directories ++ socketDirectories);
+        RuntimeDirectory = "glidefs";
+        RuntimeDirectoryPreserve = true;
+        RuntimeDirectoryMode = "0711";
+        LimitNOFILE = 65536;
+        OOMScoreAdjust = -900;
+        NoNewPrivileges = true;
+        ProtectSystem = "strict";
+        ProtectHome = true;
+        PrivateTmp = true;
+        ProtectKernelTunables = true;
+        ProtectKernelModules = true;
+        ProtectControlGroups = true;
+        RestrictSUIDSGID = true;
+        LockPersonality = true;
+      };
+    };
+  };
+}

@@ -1,0 +1,1 @@
+{ event, context }: { statusCode = 200; body = "Hello, ${event.name or "world"}"; }

@@ -1,0 +1,69 @@
+# The host configurations that scripts/check-nix evaluates. `work` has bin/, the secrets and the daemons' data.
+{ work, nixpkgs ? let self = (import ./nixpkgs-stub/flake.nix).outputs { inherit self; }; in self }:
+let
+  callFlake = file: inputs: let self = (import file).outputs (inputs // { inherit self nixpkgs; }); in self;
+  blixard = callFlake ../../flake.nix { };
+  template = name: (callFlake (blixard.templates.${name}.path + "/flake.nix") {
+    blixard.nixosModules = {
+      blixard = withBinaries "blixard" blixard.nixosModules.blixard;
+      guest = withBinaries "blixard-guest" blixard.nixosModules.guest;
+    };
+  }).nixosConfigurations;
+
+  withBinaries = name: module: {
+    imports = [ module ];
+    services.${name}.package = { type = "derivation"; outPath = work; };
+  };
+  host = name: service: nixpkgs.lib.nixosSystem {
+    system = "x86_64-linux";
+    modules = [ (withBinaries name blixard.nixosModules.${name}) { services.${name} = service // { enable = true; }; } ];
+  };
+  summary = _: { config, ... }: {
+    inherit (config.networking) firewall;
+    environment = config.environment or { };
+    units = config.systemd.services;
+    errors = map (it: it.message) (builtins.filter (it: !it.assertion) (config.assertions or [ ]));
+  };
+  secret = "${work}/secret";
+in
+builtins.mapAttrs summary (template "vm" // template "cluster" // {
+  storage = host "glidefs" {
+    credentials = { apiToken = secret; encryptionPassword = secret; };
+    firewall = { openApi = true; openNbd = true; };
+    settings = {
+      cache = { dir = "${work}/cache"; disk_size_gb = 1; dirty_max_gb = 0.5; memory_size_gb = 1; shards = 1; };
+      storage = { url = "file://${work}/store"; compression = "zstd"; };
+      servers.nbd = {
+        address = "127.0.0.1:10809"; auto_create_size_gb = 1; blocks_per_batch = 10; sync_delay_ms = 100; shared = false;
+        prepare_on_connect = false; grace_s = 1; read_wait_s = 1; spin_us = 0; guest_users_from = 1879048193;
+        iops_max = 1000; bytes_per_s_max = 1000000; burst_ms = 100;
+      };
+      aws = {
+        endpoint = "http://127.0.0.1:9000"; default_region = "test"; allow_http = true;
+        access_key_id_file = secret; secret_access_key_file = secret; session_token_file = secret;
+      };
+      log = { format = "json"; level = "warn"; };
+    };
+  };
+
+  managed = host "blixard" {
+    settings = { name = "managed"; data_dir = "${work}/managed"; glidefs.program = "${work}/etc/blixard/glidefs"; };
+  };
+
+  external = host "blixard" {
+    credentials = { glidefsToken = secret; lambdaAccessKey = secret; natsUrl = "${work}/nats-url"; };
+    firewall = { openCluster = true; openLambda = true; };
+    settings = {
+      name = "external"; data_dir = "${work}/external"; listen = "127.0.0.1:7443"; address = "127.0.0.1:7443";
+      ports_on = "127.0.0.1"; labels.zone = "a"; taints = [ "gpu" ]; reserve_mb = 512;
+      maintenance_window_s = 0; uefi_firmware = "${work}/\"quoted\".fd";
+      raft = { heartbeat_ms = 50; election_min_ms = 200; election_max_ms = 400; };
+      glidefs = { api = "http://127.0.0.1:8080"; socket = "/run/glidefs/nbd.sock"; };
+      qemu = { program = "qemu-system-x86_64"; accelerator = "tcg"; };
+      network = { dns_servers = [ "127.0.0.1" ]; deny = [ "192.0.2.0/24" ]; };
+      functions = { lambda_listen = "127.0.0.1:9001"; cache_mb = 100; devices.gpu = 2; };
+    };
+  };
+
+  invalid = host "blixard" { settings.listen = "[::1]:7443"; firewall.openLambda = true; };
+})

@@ -1,0 +1,53 @@
+# The part of nixpkgs.lib that this flake uses. Its module system applies defaults and rejects unknown options, but it
+# checks no types, and the last definition of a value wins.
+pkgs:
+with builtins;
+let
+  merge = old: new:
+    if isAttrs old && isAttrs new && !(new ? outPath) then old // mapAttrs (key: merge (old.${key} or null)) new
+    else if isList old && isList new then old ++ new
+    else new;
+
+  applyOptions = options: values:
+    let unknown = attrNames (removeAttrs values (attrNames options));
+    in if unknown != [ ] then throw "unknown options: ${toString unknown}" else
+    mapAttrs
+      (key: option: if option ? _type then values.${key} or option.default else applyOptions option (values.${key} or { }))
+      options;
+
+  lib = rec {
+    nixosSystem = { modules, system }:
+      let
+        load = module:
+          if isPath module then load (import module)
+          else if isFunction module then load (module { inherit config lib pkgs; })
+          else concatMap load (module.imports or [ ]) ++ [ module ];
+        # Modules that declare options may read `config`, but they see only the definitions of the other modules.
+        parts = partition (module: module ? options) (concatMap load modules);
+        values = mkMerge ([{ networking.nftables = { enable = false; flushRuleset = false; }; }]
+          ++ map (module: module.config or module) parts.wrong);
+        options = mkMerge (catAttrs "options" parts.right);
+        config = values // { services = mapAttrs (name: set: applyOptions set values.services.${name}) options.services; };
+      in
+      { config = mkMerge ([ config ] ++ catAttrs "config" parts.right); };
+
+    mkOption = option: option // { _type = "option"; };
+    mkEnableOption = _: mkOption { default = false; };
+    mkDefault = value: value;
+    mkIf = condition: value: if condition then value else { };
+    mkMerge = foldl' merge { };
+
+    escapeShellArg = text: "'${replaceStrings [ "'" ] [ "'\\''" ] text}'";
+    fileset = { toSource = set: set.fileset; unions = map baseNameOf; };
+    filterAttrs = keep: set: removeAttrs set (filter (key: !keep key set.${key}) (attrNames set));
+    hasPrefix = prefix: text: substring 0 (stringLength prefix) text == prefix;
+    licenses.agpl3Only = "AGPL-3.0-only";
+    makeBinPath = packages: concatStringsSep ":" (map (package: "${package}/bin") packages);
+    mapAttrsToList = function: set: attrValues (mapAttrs function set);
+    optional = condition: value: optionals condition [ value ];
+    optionals = condition: list: if condition then list else [ ];
+    optionalString = condition: text: if condition then text else "";
+    removePrefix = prefix: text: substring (stringLength prefix) (stringLength text) text;
+  };
+in
+lib
