@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::fs::File;
 use std::io::{self, BufRead as _, BufReader, Read, Write};
-use std::sync::mpsc::{self, Receiver, RecvTimeoutError, SyncSender};
+use std::sync::mpsc::{self, Receiver, RecvTimeoutError, SyncSender, TrySendError};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::Duration;
@@ -16,6 +16,8 @@ use crate::kernel;
 
 /// Serves one request and returns its exit code.
 type Handler = fn(Request, Input, &Session) -> io::Result<u8>;
+
+type Job = Box<dyn FnOnce() + Send>;
 
 #[derive(Clone)]
 pub(crate) struct Session {
@@ -43,6 +45,9 @@ pub(crate) fn serve(port: File, handler: Handler) -> io::Result<()> {
         shared: Arc::default(),
     };
     let mut sessions: BTreeMap<u64, Session> = BTreeMap::new();
+    // Takes a session whenever it is free. Starting a thread is a large part of a function's latency.
+    let (worker, jobs) = mpsc::sync_channel::<Job>(0);
+    thread::Builder::new().spawn(move || jobs.into_iter().for_each(|job| job()))?;
     new(0).send(Message::Started)?;
     loop {
         let mut bytes = Vec::new();
@@ -75,7 +80,7 @@ pub(crate) fn serve(port: File, handler: Handler) -> io::Result<()> {
             Message::Open(request) => {
                 sessions.retain(|_, it| !it.state().is_closed);
                 let started = match sessions.len() < SESSIONS_MAX {
-                    true => new(id).start(request, handler),
+                    true => new(id).start(request, handler, &worker),
                     false => Err(io::Error::other("too many open sessions")),
                 };
                 match started {
@@ -93,7 +98,12 @@ pub(crate) fn serve(port: File, handler: Handler) -> io::Result<()> {
 }
 
 impl Session {
-    fn start(self, request: Request, handler: Handler) -> io::Result<Self> {
+    fn start(
+        self,
+        request: Request,
+        handler: Handler,
+        worker: &SyncSender<Job>,
+    ) -> io::Result<Self> {
         let (sender, chunks) = mpsc::sync_channel(WINDOW);
         self.state().input = Some(sender);
         let input = Input {
@@ -102,13 +112,19 @@ impl Session {
             buffered: VecDeque::new(),
         };
         let session = self.clone();
-        thread::Builder::new().spawn(move || {
+        let job = Box::new(move || {
             let outcome = handler(request, input, &session);
             session.close();
-            session.send(
-                outcome.map_or_else(|error| Message::Failed(error.to_string()), Message::Exit),
-            )
-        })?;
+            session
+                .send(
+                    outcome.map_or_else(|error| Message::Failed(error.to_string()), Message::Exit),
+                )
+                .ok();
+        });
+        if let Err(TrySendError::Full(job) | TrySendError::Disconnected(job)) = worker.try_send(job)
+        {
+            thread::Builder::new().spawn(job)?;
+        }
         Ok(self)
     }
 

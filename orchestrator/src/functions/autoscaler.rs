@@ -29,6 +29,10 @@ impl Functions {
         loop {
             let commands = self.cluster.known().look(|state| self.scale_all(state));
             futures_util::future::join_all(commands.into_iter().map(|it| self.propose(it))).await;
+            for pool in lock(&self.pools).values() {
+                lock(&pool.slots).ceiling = u32::MAX;
+                pool.freed.notify_one();
+            }
             sleep(INTERVAL).await;
         }
     }
@@ -113,7 +117,7 @@ impl Functions {
             },
         );
         let mut slots = lock(&pool.slots);
-        slots.ceiling = u32::MAX;
+
         // A node that cannot run the live version must not hold grants for replaced ones.
         slots.idle.retain(|it| {
             may_host(&it.version) && (may_host(main) || function.is_live(it.version.number))
@@ -133,6 +137,8 @@ impl Functions {
             && self.cluster.cut_off_for() < UNUSED_GRANT_AGE_MAX)
             .then(|| {
                 slots.ceiling = needed;
+                // An invocation may restore the grant before the next pass, which must then see it as new.
+                slots.grant_used.1 = now;
                 Command::Grant(GrantChange::Set {
                     name: function.spec.name.clone(),
                     node: me,

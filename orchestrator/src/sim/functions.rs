@@ -164,6 +164,21 @@ fn a_function_scales_out_to_its_maximum_and_back_to_zero_without_dropping_a_requ
             sleep(Duration::from_secs(idle_s)).await;
             assert_eq!(fleet.invoke(ALL[1]).await.unwrap(), (1, start));
         }
+        // At the very moment when the last grant is returned.
+        let known = play.nodes[&ALL[1]].cluster.as_ref().unwrap().known();
+        drop(
+            known
+                .changes()
+                .wait_for(|_| {
+                    known.look(|state| state.functions.all.values().all(|it| it.granted() == 0))
+                })
+                .await,
+        );
+        timeout(Duration::from_millis(600), fleet.invoke(ALL[1]))
+            .await
+            .unwrap()
+            .unwrap();
+
         let burst = join_all((0..40).map(|_| fleet.invoke(ALL[0]))).await;
         assert_eq!(
             burst.iter().filter(|it| it.is_ok()).count(),
