@@ -56,7 +56,7 @@ add_host() {
 name = "n$1"
 data_dir = "$WORK/n$1"
 listen = "192.0.2.$1:7443"
-labels = { id = "n$1" }
+labels = { id = "n$1", "example.com/zone" = "A" }
 glidefs.store = "file://$WORK/store"
 qemu.accelerator = "tcg"
 network.dns_servers = ["192.0.2.254"]

@@ -20,6 +20,7 @@ pub struct NodeDocument {
     /// Allocatable vCPUs per CPU.
     pub cpu_overcommit: u32,
     pub vms: usize,
+    #[serde(deserialize_with = "crate::model::labels")]
     pub labels: Labels,
     pub taints: BTreeSet<Name>,
     /// The cluster cannot reach the node.
