@@ -66,7 +66,7 @@ bench_zero() {
     processes=$(node_processes)
     for ((index = 1; index <= FUNCTIONS; index++)); do deploy "idle-$index" bootstrap; done
     eventually is_at_zero
-    eventually prints "$processes" node_processes
+    eventually prints '' processes_except "$processes"
     echo "zero    $FUNCTIONS more functions deployed on n1; no QEMU and no new process"
     for node in 1 2 3; do
         growth=$(($(daemon_kib "$node") - before[node]))
@@ -102,6 +102,7 @@ all_functions() { blixard --json fn list | jq -e "all($1)"; }
 is_at_zero() { all_functions '.grants == {}' && ! pgrep -r R,S,D qemu-system; }
 anonymous_kib() { awk '/^Anonymous/ { print $2 }' "/proc/$1/smaps_rollup"; }
 daemon_kib() { anonymous_kib "$(pgrep -f "blixardd --data $WORK/n$1 ")"; }
+processes_except() { comm -23 <(node_processes | sort) <(sort <<<"$1"); }
 node_processes() { printf 'n%s\n' 1 2 3 | xargs -n1 ip netns pids; }
 
 reset_to_zero() {

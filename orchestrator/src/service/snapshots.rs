@@ -138,6 +138,10 @@ impl<H, S: Storage> Node<H, S> {
             return Ok(done);
         }
         let (vm, other) = self.locate_disks(name, options).await?;
+        // An older node would ignore the field and fork only the disks.
+        if request.with_memory && self.cluster.known().look(|state| state.schema < 7) {
+            return Err(crate::cluster::raft::AskError::TooNew.into());
+        }
         let disks = vm.spec.disks.len();
         if disks > 1 && request.snapshot.is_none() && !request.with_memory {
             return Err(ApiError::conflict(format!(
