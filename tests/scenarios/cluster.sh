@@ -79,7 +79,12 @@ start_cluster() {
 }
 
 # kill_node N: kills every process of node N, like a power cut.
-kill_node() { ip netns pids "n$1" | xargs kill -KILL || true; }
+# It needs the shell's own `kill`, because the build directory has a test program of that name.
+kill_node() {
+    local pids
+    mapfile -t pids < <(ip netns pids "n$1")
+    kill -KILL "${pids[@]}"
+}
 
 # kill_daemon N: kills only the blixardd of node N.
 kill_daemon() { kill -KILL "$(pgrep -f "blixardd --data $WORK/n$1 ")"; }
