@@ -1,6 +1,6 @@
 #!/bin/sh
-# A cloud-init boothook that starts the guest agent from the NoCloud drive. cloud-init may run it several times per boot.
-# Nothing is written to the guest's disk, so every boot runs the agent that the node supplies.
+# A cloud-init boothook that mounts shares and starts the guest agent from the NoCloud drive. It may run several times per boot.
+# Only mount points are written to the guest's disk, so every boot runs the agent that the node supplies.
 set -eu
 PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin
 AGENT=/run/blixard/blixard-guest
@@ -11,7 +11,20 @@ device="$(findfs LABEL=CIDATA 2>/dev/null)" || exit 0
 seed="$(mktemp -d /run/blixard-seed.XXXXXX)"
 trap 'umount "$seed"; rmdir "$seed"' EXIT
 mount -t vfat -o ro "$device" "$seed"
+
+# Each line is `TAG ro|rw TARGET`. The agent starts even after a failure, so that the user can install the virtiofs module.
+if [ -f "$seed/shares" ]; then
+    while IFS= read -r line || [ "$line" ]; do
+        tag=${line%% *} mode=${line#* } target=${line#* * }
+        grep -q "^$tag [^ ]* virtiofs " /proc/mounts && continue
+        mkdir -p "$target" && mount -t virtiofs -o "${mode%% *}" "$tag" "$target" && continue
+        echo "blixard: cannot mount the share at $target; the guest kernel needs virtiofs" | tee /dev/console >&2 || true
+    done <"$seed/shares"
+fi
+
 [ -f "$seed/blixard-guest" ] || exit 0
+# The agent listens on vsock and on the virtio port, and needs only one of them.
+modprobe -q vmw_vsock_virtio_transport || true
 
 # A separate tmpfs, because /run is often small and mounted noexec.
 mkdir -p /run/blixard

@@ -9,13 +9,16 @@ export PATH=$RUN/bin HOME=/root
 boot() {
     # busybox's halt, poweroff and reboot send these signals.
     trap 'shut_down poweroff' USR1 USR2
-    trap 'shut_down reboot' TERM
+    trap 'shut_down reboot' TERM INT
+    # Ctrl-Alt-Del sends SIGINT instead of resetting the VM. Firecracker has no power button.
+    echo 0 >/proc/sys/kernel/ctrl-alt-del
     $RUN/busybox --install -s $RUN/bin
     if ! is_function; then
         acpid -f -c $RUN/acpi -l /dev/null -p $RUN/acpid.pid -a $RUN/none -M $RUN/none &
     fi
     [ -d /etc ] || mkdir /etc
     [ -d /tmp ] || mkdir -m 1777 /tmp
+    [ -f $RUN/shares ] && mount_shares
     start_network
     spawn "$0" agent </dev/null
     is_function || start_user_services
@@ -31,6 +34,17 @@ is_function() {
     local arguments
     read -r arguments </proc/cmdline
     case " $arguments " in *' blixard_function=1 '*) ;; *) return 1 ;; esac
+}
+
+# Each line is `TAG ro|rw TARGET`. Without its share, a workload would write to the root disk, so a failure is fatal.
+mount_shares() {
+    local line tag mode target
+    while IFS= read -r line || [ "$line" ]; do
+        tag=${line%% *} mode=${line#* } target=${line#* * }
+        mkdir -p "$target" && mount -t virtiofs -o "${mode%% *}" "$tag" "$target" && continue
+        echo "blixard: cannot mount the share at $target; powering off"
+        shut_down poweroff
+    done <$RUN/shares
 }
 
 start_user_services() {
@@ -120,7 +134,7 @@ run_console() {
 
 # poweroff|reboot
 shut_down() {
-    trap '' USR1 USR2 TERM
+    trap '' USR1 USR2 TERM INT
     kill -TERM -1
     kill -CONT -1
     wait_for_processes 20

@@ -8,6 +8,19 @@ fail() {
     poweroff -f
 }
 
+# Sets $disk to the CIDATA disk. Some hypervisors give it no serial, but it is always the last disk.
+find_seed() {
+    local path serial
+    for path in /sys/block/vd? /sys/block/vd??; do
+        [ -e "$path" ] || continue
+        disk=/dev/${path##*/} serial=
+        read -r serial 2>/dev/null <"$path/serial"
+        [ "$serial" = cidata ] && return
+    done
+    # In a FAT boot sector, the filesystem type follows the label.
+    head -c 90 "$disk" | grep -q 'CIDATA *FAT'
+}
+
 /blixard/busybox --install -s /bin
 mount -t devtmpfs devtmpfs /dev
 mount -t proc proc /proc
@@ -30,16 +43,13 @@ done
 mount -t tmpfs -o mode=755 blixard run/blixard || fail "cannot mount /run/blixard"
 cp -a /blixard/. run/blixard || fail "not enough memory for the guest agent"
 
-for disk in /sys/block/vd*; do
-    serial=
-    read -r serial <"$disk/serial"
-    [ "$serial" = cidata ] || continue
-    mount -t vfat -o ro,umask=077 "/dev/${disk##*/}" /seed || fail "cannot mount the CIDATA disk"
+if find_seed; then
+    mount -t vfat -o ro,umask=077 "$disk" /seed || fail "cannot mount the CIDATA disk"
     set --
-    for file in /seed/hostname /seed/user-data /seed/process.json; do [ -f $file ] && set -- "$@" $file; done
+    for file in /seed/hostname /seed/user-data /seed/process.json /seed/shares; do [ -f $file ] && set -- "$@" $file; done
     [ $# -eq 0 ] || cp "$@" run/blixard
     umount /seed
-done
+fi
 
 mkdir /dev/pts /dev/shm /dev/virtio-ports
 mount -t devpts -o gid=5,mode=620,ptmxmode=666 devpts /dev/pts
