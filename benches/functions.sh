@@ -3,20 +3,22 @@
 #
 # Run as root, after `scripts/test wheels`: BIN=target/release bash benches/functions.sh [PART...]
 #   cold, paused, warm   latency by the state of the instance; `cold` starts at zero, so it includes a grant through Raft
+#   spare                like `cold`, but with the default of one spare QEMU process per node, which only `cold` turns off
 #   memory               private memory of an instance after 50 requests
 #   cache                the first start on each of the other nodes; the store is a local directory
-#   zero                 blixardd's memory growth for FUNCTIONS more functions at zero; not run by default
+#   zero                 blixardd's memory growth for FUNCTIONS copies of a function at zero; not run by default
 # STARTS is the number of cold and of paused samples, and REQUESTS that of warm ones. Below 100 samples, p99 is the maximum.
 # RUNTIMES selects among native, python and nix. CONTROL is a shell command to run at the end, in a temporary directory.
 # shellcheck source=tests/scenarios/cluster.sh
 . "$(dirname "$0")/../tests/scenarios/cluster.sh"
 shopt -s inherit_errexit
 export LC_ALL=C PIP_NO_INDEX=1 PIP_FIND_LINKS="$BIN/../wheels"
-STARTS=${STARTS:-10} REQUESTS=${REQUESTS:-200} FUNCTIONS=${FUNCTIONS:-10}
+STARTS=${STARTS:-10} REQUESTS=${REQUESTS:-200} FUNCTIONS=${FUNCTIONS:-1000}
 read -ra runtimes <<<"${RUNTIMES:-native python nix}"
 declare -A SOURCES=([native]=bootstrap [python]=app.py [nix]=handler.nix)
 
 bench_cold() { measure_starts cold is_at_zero; }
+bench_spare() { measure_starts cold is_at_zero; }
 
 bench_paused() {
     update_all --pause-after 1 --stop-after 1h
@@ -29,7 +31,10 @@ measure_starts() {
     local round
     for ((round = 0; round < STARTS; round++)); do
         eventually "${@:2}"
-        for runtime in "${runtimes[@]}"; do request "$runtime" 1 1; done
+        for runtime in "${runtimes[@]}"; do
+            [[ $part != spare ]] || wait_for_spares
+            request "$runtime" 1 1
+        done
     done >samples
     report "$1"
 }
@@ -45,7 +50,7 @@ bench_memory() {
     update_all --stop-after 1h
     for runtime in "${runtimes[@]}"; do
         request "$runtime" 1 50 >/dev/null
-        printf '%-7s %-7s %d MiB private\n' memory "$runtime" $(($(anonymous_kib "$(pgrep -n qemu-system)") / 1024))
+        printf '%-7s %-7s %d MiB private\n' memory "$runtime" $(($(anonymous_kib "$(instances | tail -n1)") / 1024))
     done
 }
 
@@ -61,17 +66,50 @@ bench_cache() {
 
 # The first deploy is in the baseline, because it makes one-time allocations.
 bench_zero() {
-    local index node before=() growth processes
+    local node before=() growth processes
     for node in 1 2 3; do before[node]=$(daemon_kib "$node"); done
     processes=$(node_processes)
-    for ((index = 1; index <= FUNCTIONS; index++)); do deploy "idle-$index" bootstrap; done
+    register_copies "${runtimes[0]}"
+    blixard --json fn list | prints $((FUNCTIONS + ${#runtimes[@]})) jq length
     eventually is_at_zero
     eventually prints '' processes_except "$processes"
-    echo "zero    $FUNCTIONS more functions deployed on n1; no QEMU and no new process"
+    echo "zero    $FUNCTIONS copies of one deployed version, registered through Raft without a build; no instance and no new process"
     for node in 1 2 3; do
         growth=$(($(daemon_kib "$node") - before[node]))
         echo "zero    n$node: blixardd grew by $growth KiB from ${before[node]} KiB, $((growth / FUNCTIONS)) KiB per function"
     done
+}
+
+# register_copies FUNCTION: proposes the commands of a deploy to n1, with n1's certificate. All copies share one snapshot.
+register_copies() {
+    blixard --json fn show "$1" >function.json
+    blixard --json nodes >nodes.json
+    jq -r '.certificate, .key' n1/identity.json >node.pem
+    jq -r .cluster n1/identity.json >ca.pem
+    python3 - "$FUNCTIONS" <<'END'
+import http.client, json, ssl, sys, time
+function = json.load(open("function.json"))
+version = function["versions"][0]
+node = next(it["id"] for it in json.load(open("nodes.json")) if it["name"] == "n1")
+tls = ssl.create_default_context(cafile="ca.pem")
+tls.check_hostname = False  # The certificate has the node's ID, not its address.
+tls.load_cert_chain("node.pem")
+peer = http.client.HTTPSConnection("192.0.2.1", 7443, context=tls, timeout=60)
+
+def propose(**change):
+    body = json.dumps({"at_ms": int(time.time() * 1000), "command": {"function": change}})
+    peer.request("POST", "/cluster/propose", body, {"Content-Type": "application/json"})
+    response = peer.getresponse()
+    outcome = response.read().decode()
+    if response.status != 200 or "Err" in json.loads(outcome):
+        sys.exit(f"{body} failed: {outcome}")
+
+for index in range(int(sys.argv[1])):
+    name = f"idle-{index}"
+    spec = json.loads(json.dumps(function["spec"]).replace(function["name"] + ".test", name + ".test"))
+    propose(begin={"name": name, "id": version["id"], "node": node})
+    propose(publish={"spec": spec | {"name": name}, "version": version, "percent": 100})
+END
 }
 
 # request FUNCTION NODE COUNT: prints the function, the start and the seconds of each request.
@@ -99,7 +137,10 @@ report() {
 deploy() { blixard fn deploy "$1" "$2" --http "$1.test" --max-instances 1 >deploy.log 2>&1 || fail "$(<deploy.log)"; }
 update_all() { for runtime in "${runtimes[@]}"; do blixard fn update "$runtime" "$@" >/dev/null; done; }
 all_functions() { blixard --json fn list | jq -e "all($1)"; }
-is_at_zero() { all_functions '.grants == {}' && ! pgrep -r R,S,D qemu-system; }
+is_at_zero() { all_functions '.grants == {}' && prints '' instances; }
+# An instance maps its snapshot's memory file, and a spare process does not.
+instances() { { grep -lsE '/memory( \(deleted\))?$' /proc/[0-9]*/maps || true; } | cut -d/ -f3 | sort -n; }
+spare_count() { echo $(($(pgrep -c -r R,S,D qemu-system || true) - $(instances | wc -l))); }
 anonymous_kib() { awk '/^Anonymous/ { print $2 }' "/proc/$1/smaps_rollup"; }
 daemon_kib() { anonymous_kib "$(pgrep -f "blixardd --data $WORK/n$1 ")"; }
 processes_except() { comm -23 <(node_processes | sort) <(sort <<<"$1"); }
@@ -108,7 +149,28 @@ node_processes() { printf 'n%s\n' 1 2 3 | xargs -n1 ip netns pids; }
 reset_to_zero() {
     update_all --on id=n1 --pause-after 1h --stop-after 1
     eventually is_at_zero
+    wait_for_spares
 }
+
+# The sleep lets a new process finish starting.
+wait_for_spares() {
+    eventually prints $((3 * spares)) spare_count
+    sleep 0.5
+}
+
+# set_spares COUNT: restarts the daemons if the setting changes.
+set_spares() {
+    local node
+    ((spares != $1)) || return 0
+    spares=$1
+    for node in 1 2 3; do
+        sed -i "s/^\(functions.spare_processes =\).*/\1 $spares/" "n$node.toml"
+        kill_daemon "$node"
+        eventually start_node "$node"
+    done
+}
+
+spares_for() { if [[ $1 == cold ]]; then echo 0; else echo 1; fi; }
 
 write_handlers() {
     echo 'def handler(event, context): return {"statusCode": 200, "body": "Hello " + event["type"]}' >app.py
@@ -149,13 +211,14 @@ int main(void) {
 END
 }
 
-(($#)) || set -- cold paused warm memory cache
+(($#)) || set -- cold spare paused warm memory cache
 for part; do
-    declare -F "bench_$part" >/dev/null || fail "unknown part '$part'; choose cold, paused, warm, memory, cache or zero"
+    declare -F "bench_$part" >/dev/null || fail "unknown part '$part'; choose cold, spare, paused, warm, memory, cache or zero"
 done
 [[ $* != zero ]] || runtimes=(native)
 write_handlers
-start_cluster 3
+spares=$(spares_for "$1")
+NODE_CONFIG="functions.spare_processes = $spares" start_cluster 3
 for runtime in "${runtimes[@]}"; do
     step "deploying $runtime"
     deploy "$runtime" "${SOURCES[$runtime]:?choose native, python or nix}"
@@ -163,6 +226,7 @@ done
 sync -f .
 for part; do
     step "$part"
+    set_spares "$(spares_for "$part")"
     reset_to_zero
     "bench_$part"
 done

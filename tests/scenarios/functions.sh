@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Functions: a local run, Nix and Python handlers, each kind of failure, scaling, versions, cron and the built-in queue.
+# Functions: a local run, Nix and Python handlers, each kind of failure, scaling, placement, versions, cron and the built-in queue.
 # shellcheck disable=SC2016 # Nix expands these.
 # shellcheck source=tests/scenarios/cluster.sh
 . "$(dirname "$0")/cluster.sh"
@@ -23,6 +23,23 @@ reply() { blixard --json fn invoke "$1" --data '{"type":"x"}' | jq -r ".$2"; }
 status() { blixard --json fn show "$1" | jq -c "$2"; }
 logged() { blixard fn logs "$1" | grep "$2"; }
 http() { curl -s -m 60 -w ' %{http_code}' -H 'Host: py.example.com' "$@" http://192.0.2.2:8080/; }
+# An instance maps its snapshot's memory file, and a spare process does not.
+instances() { grep -lsE '/memory( \(deleted\))?$' /proc/[0-9]*/maps || true; }
+qemu_count() { pgrep -c -r R,S,D qemu || true; }
+placement() { evaluate 1 >/dev/null && status py '.grants | keys'; }
+
+store_requests() {
+    local node address token
+    for node in 1 2 3; do
+        read -r address token < <(jq -r '"\(.address) \(.token)"' "n$node/guard.json")
+        on "$node" curl -fsS -H "Authorization: Bearer $token" "http://$address/metrics" | grep '^glidefs_store_requests_total' | sort || return
+    done
+}
+
+store_is_idle() {
+    local before
+    before="$(store_requests)" && sleep 5 && prints "$before" store_requests
+}
 
 step 'a local run needs no cluster and leaves nothing behind'
 prints test greet test hello.nix --local
@@ -30,7 +47,10 @@ prints '' ls tmp
 eventually refuses '' pgrep -r R,S,D 'qemu|glidefs|blixardd'
 
 step 'a Nix handler gets its event as data'
-start_cluster 3
+start_cluster 2
+NODE_CONFIG='functions.devices = { gpu = 1 }' add_host 3
+blixard cluster invite >invitation
+on 3 blixard cluster join invitation -c n3.toml >/dev/null
 blixard fn deploy hello hello.nix --pause-after 1h --stop-after 1h
 prints cold reply hello start
 prints warm reply hello start
@@ -42,9 +62,13 @@ step 'running, paused, zero'
 blixard fn update hello --pause-after 1
 eventually prints 1 status hello .usage.paused
 prints resumed reply hello start
+[[ -n $(instances) ]]
 blixard fn update hello --stop-after 1
 eventually prints '{}' status hello .grants
-refuses '' pgrep -r R,S,D qemu
+prints '' instances
+# Each node keeps one spare process.
+eventually prints 3 qemu_count
+PATIENCE=30 eventually store_is_idle
 
 step 'a broken version gets no traffic, and a deploy drops no request'
 echo '{ event, context }: {' >broken.nix
@@ -104,6 +128,26 @@ head -c 7M /dev/zero | http --data-binary @- | grep ' 413$'
 wait $!
 prints unaffected greet unaffected
 
+step 'devices and a nearby VM draw an instance away from the node that received the event'
+cat py.toml - >placed.toml <<<'devices = { gpu = 1 }'
+blixard apply -f placed.toml
+eventually prints '["n3"]' placement
+# Removing `devices` clears the grants. Both n1 and n3 have the snapshot now.
+cat py.toml - >placed.toml <<'END'
+near = { role = "data" }
+
+[[vm]]
+name = "data"
+image = "base"
+memory_mb = 128
+labels = { role = "data" }
+place.on = { id = "n3" }
+END
+blixard apply -f placed.toml
+prints '{}' status py .grants
+prints '["n3"]' placement
+blixard vm stop data --now
+
 step 'a queued event survives its daemon, and cron fires'
 blixard fn update py --on id=nowhere
 blixard fn invoke py --async --data '{"note":"queued"}'
@@ -114,6 +158,7 @@ blixard fn update py --on id=n3 --cron '*/2 * * * * *' --time-zone Asia/Tokyo
 eventually logged py 'got None queued'
 eventually logged py 'got cron'
 
-step 'deleting leaves no snapshot'
+step 'deleting leaves no snapshot and no spare process'
 for name in hello py; do blixard fn delete "$name"; done
 eventually prints '' find n?/functions/snapshots -type f
+eventually prints 0 qemu_count
