@@ -5,16 +5,17 @@
 
   outputs = { self, nixpkgs }:
     let
-      # Blixard runs only x86-64 guests.
+      # Only the guest module also supports aarch64-linux.
       system = "x86_64-linux";
       pkgs = nixpkgs.legacyPackages.${system};
       packages = import ./nix/packages pkgs;
       app = package: name: { type = "app"; program = "${package}/bin/${name}"; };
       # Defaults to this flake's packages, because the host's nixpkgs may have too old a Rust compiler.
-      module = name: file: { lib, ... }: {
+      module = name: file: { lib, pkgs, ... }: {
         key = "blixard#${name}";
         imports = [ file ];
-        config.services.${name}.package = lib.mkDefault packages.${name};
+        config.services.${name}.package =
+          lib.mkDefault (import ./nix/packages nixpkgs.legacyPackages.${pkgs.stdenv.hostPlatform.system}).${name};
       };
     in
     {
@@ -41,7 +42,7 @@
       };
 
       templates = {
-        vm = { path = ./nix/templates/vm; description = "A NixOS disk image, and a VM that boots it"; };
+        vm = { path = ./nix/templates/vm; description = "A NixOS VM built with microvm.nix"; };
         function = { path = ./nix/templates/function; description = "A function written in Nix"; };
         cluster = { path = ./nix/templates/cluster; description = "Three NixOS nodes that share an S3 bucket"; };
       };

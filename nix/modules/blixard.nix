@@ -50,6 +50,7 @@ in
   options.services.blixard = {
     enable = lib.mkEnableOption "the Blixard node daemon";
     package = required types.package "The Blixard package, which includes `glidefs`.";
+    hypervisors = withDefault (types.listOf types.package) [ ] "Hypervisors to offer besides QEMU, such as `pkgs.firecracker`.";
     environmentFile = nullable runtimePath "File with the `AWS_*` variables for the managed GlideFS server.";
     credentials = {
       invitation = nullable runtimePath "File from `blixard cluster invite`. If null, a new node creates its own cluster.";
@@ -101,7 +102,10 @@ in
         tag = nullable types.str "ACL tag of the nodes.";
         socket = nullable runtimePath "LocalAPI socket.";
       };
+      nix.cache = nullable types.str "URL of the binary cache that carries microvm.nix runners between nodes.";
       functions = {
+        hypervisor = nullable (types.enum [ "qemu" "firecracker" ]) "Defaults to Firecracker if it and KVM are available.";
+        spare_processes = nullable types.ints.unsigned "Hypervisor processes started ahead of demand. Defaults to 1.";
         lambda_listen = nullable socketAddress "IP and port of the Lambda endpoint.";
         cache_mb = nullable types.ints.unsigned "Disk space for function snapshots.";
         devices = nullable (types.attrsOf types.ints.unsigned) "Countable devices that instances can reserve.";
@@ -133,7 +137,7 @@ in
     environment.variables.BLIXARD_SOCKET = "${settings.data_dir}/blixard.sock";
     environment.etc."blixard/glidefs".source = "${cfg.package}/bin/glidefs";
 
-    boot.kernelModules = [ "bridge" "tun" "vxlan" ];
+    boot.kernelModules = [ "bridge" "fuse" "loop" "tun" "vxlan" ];
     networking.dhcpcd.denyInterfaces = [ "bx*" ];
     networking.networkmanager.unmanaged = [ "interface-name:bx*" ];
     networking.firewall = lib.mkMerge [
@@ -150,6 +154,8 @@ in
       wantedBy = [ "multi-user.target" ];
       wants = [ "network-online.target" ];
       after = [ "network-online.target" "glidefs.service" "tailscaled.service" ];
+      # Nix, modprobe and systemd-run must match the host. The package provides the other tools.
+      path = cfg.hypervisors ++ lib.optional config.nix.enable config.nix.package ++ [ pkgs.kmod config.systemd.package ];
       # Restarts after activation instead of stopping before it, which keeps the maintenance window short.
       stopIfChanged = false;
       startLimitIntervalSec = 0;
@@ -167,12 +173,11 @@ in
         RuntimeDirectoryMode = "0700";
         LimitNOFILE = 65536;
         OOMScoreAdjust = -900;
-        # VMs inherit these restrictions. PrivateTmp is absent because a stop deletes its directories. The daemon also needs
-        # devices, cgroups and sysctls, and QEMU's emulator needs writable executable memory.
+        # VMs inherit these restrictions. The daemon needs namespaces, device nodes, kernel modules, cgroups and sysctls,
+        # and QEMU's emulator needs writable executable memory. ProtectSystem, ProtectHome and similar options would give
+        # each start a new mount namespace, which hides the FUSE mounts of running VMs, and would make shares read-only.
         NoNewPrivileges = true;
-        ProtectSystem = "full";
-        ProtectHome = "read-only";
-        ProtectKernelLogs = true;
+        CapabilityBoundingSet = "~CAP_SYSLOG CAP_SYS_BOOT CAP_SYS_TIME CAP_WAKE_ALARM";
         LockPersonality = true;
         RestrictRealtime = true;
         SystemCallArchitectures = "native";

@@ -1,5 +1,5 @@
 # A NixOS guest of Blixard: virtio drivers, the serial console and the agent.
-{ config, lib, ... }:
+{ config, lib, pkgs, ... }:
 let
   inherit (import ./settings.nix lib) required;
   cfg = config.services.blixard-guest;
@@ -12,8 +12,11 @@ in
 
   config = lib.mkIf cfg.enable {
     boot.initrd.availableKernelModules = [ "virtio_pci" "virtio_blk" "virtio_net" ];
-    boot.kernelModules = [ "virtio_console" "virtio_rng" ];
-    boot.kernelParams = [ "console=ttyS0" ];
+    # The agent uses a virtio port or vsock, depending on the hypervisor, so its unit depends on neither device.
+    boot.kernelModules = [ "virtio_console" "virtio_rng" "vmw_vsock_virtio_transport" ];
+    # A microvm.nix runner selects the console itself.
+    boot.kernelParams = lib.optional (!(config ? microvm.hypervisor))
+      (if pkgs.stdenv.hostPlatform.system == "aarch64-linux" then "console=ttyAMA0" else "console=ttyS0");
 
     systemd.services.blixard-guest = {
       description = "Blixard guest agent";

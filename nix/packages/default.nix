@@ -19,7 +19,11 @@ let
     dontUseCmakeConfigure = true;
     # The tests need io_uring, root and network namespaces: see scripts/test.
     doCheck = false;
-    meta = { license = lib.licenses.agpl3Only; mainProgram = attributes.pname; platforms = [ "x86_64-linux" ]; };
+    meta = {
+      license = lib.licenses.agpl3Only;
+      mainProgram = attributes.pname;
+      platforms = [ "x86_64-linux" ] ++ lib.optional (attributes.pname == "blixard-guest") "aarch64-linux";
+    };
   } // attributes);
 
   inherit (pkgs.linuxPackages) kernel;
@@ -32,7 +36,7 @@ let
   busybox = pkgs.linkFarm "busybox-static" { "bin/busybox" = "${pkgs.pkgsStatic.busybox}/bin/busybox"; };
   imageTools = [ busybox ] ++ (with pkgs; [ bash coreutils e2fsprogs findutils glibc.bin gnugrep gnused gnutar xz zstd ]);
   clientTools = imageTools ++ (with pkgs; [ openssh skopeo umoci util-linux ]);
-  daemonTools = with pkgs; [ iproute2 nftables qemu_kvm ];
+  daemonTools = with pkgs; [ iproute2 nftables qemu_kvm slirp4netns util-linux virtiofsd ];
 in
 rec {
   # Not wrapped: `glidefs upgrade` executes argv[0] again.

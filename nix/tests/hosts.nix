@@ -1,9 +1,15 @@
 # The host configurations that scripts/check-nix evaluates. `work` has bin/, the secrets and the daemons' data.
 { work, nixpkgs ? let self = (import ./nixpkgs-stub/flake.nix).outputs { inherit self; }; in self }:
 let
-  callFlake = file: inputs: let self = (import file).outputs (inputs // { inherit self nixpkgs; }); in self;
+  callFlake = file: inputs:
+    let
+      inherit (import file) outputs;
+      self = outputs (builtins.intersectAttrs (builtins.functionArgs outputs) (inputs // { inherit self nixpkgs; }));
+    in
+    self;
   blixard = callFlake ../../flake.nix { };
   template = name: (callFlake (blixard.templates.${name}.path + "/flake.nix") {
+    microvm = (import ./microvm-stub/flake.nix).outputs { };
     blixard.nixosModules = {
       blixard = withBinaries "blixard" blixard.nixosModules.blixard;
       guest = withBinaries "blixard-guest" blixard.nixosModules.guest;
@@ -61,7 +67,8 @@ builtins.mapAttrs summary (template "vm" // template "cluster" // {
       glidefs = { api = "http://127.0.0.1:8080"; socket = "/run/glidefs/nbd.sock"; };
       qemu = { program = "qemu-system-x86_64"; accelerator = "tcg"; };
       network = { dns_servers = [ "127.0.0.1" ]; deny = [ "192.0.2.0/24" ]; };
-      functions = { lambda_listen = "127.0.0.1:9001"; cache_mb = 100; devices.gpu = 2; };
+      functions = { lambda_listen = "127.0.0.1:9001"; cache_mb = 100; devices.gpu = 2; hypervisor = "qemu"; spare_processes = 0; };
+      nix.cache = "file://${work}/nix-cache";
     };
   };
 

@@ -1,4 +1,4 @@
-# Stands in for nixpkgs in scripts/check-nix. Text files are real; the other derivations cannot be built.
+# Stands in for nixpkgs in the tests. Text files are real; the other derivations cannot be built.
 {
   outputs = { self }:
     let
@@ -12,11 +12,12 @@
       tools = builtins.listToAttrs (map (name: { inherit name; value = "/usr"; }) [
         "bash" "cargo" "clippy" "cmake" "coreutils" "e2fsprogs" "findutils" "fio" "gnugrep" "gnused" "gnutar" "iproute2"
         "jq" "libnbd" "makeWrapper" "nftables" "openssh" "qemu_kvm" "rustc" "rustfmt" "shellcheck" "skopeo" "umoci"
-        "util-linux" "xz" "zstd" "busybox"
+        "util-linux" "xz" "zstd" "busybox" "diffutils" "kmod" "slirp4netns" "virtiofsd"
       ]);
       pkgs = tools // {
         inherit (self) lib;
         pkgsStatic = pkgs;
+        stdenv.hostPlatform.system = "x86_64-linux";
         glibc.bin = "/usr";
         linuxPackages.kernel = fake "linux" { } // { modDirVersion = "0"; };
         aggregateModules = fake "modules";

@@ -1,12 +1,21 @@
 # The part of nixpkgs.lib that this flake uses. Its module system applies defaults and rejects unknown options, but it
-# checks no types, and the last definition of a value wins.
+# checks no types, and the last definition of a value wins, whatever its priority.
 pkgs:
 with builtins;
 let
   merge = old: new:
-    if isAttrs old && isAttrs new && !(new ? outPath) then old // mapAttrs (key: merge (old.${key} or null)) new
+    if isAttrs old && isAttrs new && !(new ? outPath || new ? _override) then old // mapAttrs (key: merge (old.${key} or null)) new
     else if isList old && isList new then old ++ new
     else new;
+
+  unwrapOverrides = value:
+    value._override or (if isAttrs value && !(value ? outPath) then mapAttrs (_: unwrapOverrides) value else value);
+
+  nixosDefaults = {
+    networking.nftables = { enable = false; flushRuleset = false; };
+    nix = { enable = true; package = "/usr"; };
+    systemd.package = "/usr";
+  };
 
   applyOptions = options: values:
     let unknown = attrNames (removeAttrs values (attrNames options));
@@ -24,23 +33,31 @@ let
           else concatMap load (module.imports or [ ]) ++ [ module ];
         # Modules that declare options may read `config`, but they see only the definitions of the other modules.
         parts = partition (module: module ? options) (concatMap load modules);
-        values = mkMerge ([{ networking.nftables = { enable = false; flushRuleset = false; }; }]
-          ++ map (module: module.config or module) parts.wrong);
+        values = unwrapOverrides (mkMerge ([ nixosDefaults ] ++ map (module: module.config or module) parts.wrong));
         options = mkMerge (catAttrs "options" parts.right);
         config = values // { services = mapAttrs (name: set: applyOptions set values.services.${name}) options.services; };
       in
-      { config = mkMerge ([ config ] ++ catAttrs "config" parts.right); };
+      {
+        inherit pkgs;
+        config = unwrapOverrides (mkMerge ([ config ] ++ catAttrs "config" parts.right));
+        extendModules = extra: nixosSystem { inherit system; modules = modules ++ extra.modules; };
+      };
 
     mkOption = option: option // { _type = "option"; };
     mkEnableOption = _: mkOption { default = false; };
     mkDefault = value: value;
+    mkOverride = _: value: { _override = value; };
+    mkForce = mkOverride 50;
     mkIf = condition: value: if condition then value else { };
     mkMerge = foldl' merge { };
 
+    concatMapStrings = function: list: concatStringsSep "" (map function list);
     escapeShellArg = text: "'${replaceStrings [ "'" ] [ "'\\''" ] text}'";
+    escapeShellArgs = list: toString (map escapeShellArg list);
     fileset = { toSource = set: set.fileset; unions = map baseNameOf; };
     filterAttrs = keep: set: removeAttrs set (filter (key: !keep key set.${key}) (attrNames set));
     hasPrefix = prefix: text: substring 0 (stringLength prefix) text == prefix;
+    imap0 = function: list: genList (index: function index (elemAt list index)) (length list);
     licenses.agpl3Only = "AGPL-3.0-only";
     makeBinPath = packages: concatStringsSep ":" (map (package: "${package}/bin") packages);
     mapAttrsToList = function: set: attrValues (mapAttrs function set);

@@ -1,0 +1,111 @@
+#!/usr/bin/env bash
+# VMs from microvm.nix flakes, on two nodes with separate Nix stores. Nix is real; nixpkgs and microvm.nix are stubs.
+# shellcheck disable=SC2016 # The tests need literal dollar signs.
+# shellcheck source=tests/scenarios/cluster.sh
+. "$(dirname "$0")/cluster.sh"
+SOURCE="$(realpath "$SCENARIOS/../..")"
+export HOME="$WORK" XDG_CACHE_HOME=/nix/cache NIX_CONF_DIR="$WORK" NIX_USER_CONF_FILES='' NIX_REMOTE=local
+echo '{"version": 2, "flakes": []}' >registry.json
+cat >nix.conf <<END
+experimental-features = nix-command flakes
+flake-registry = $WORK/registry.json
+build-users-group =
+substituters =
+sandbox = false
+fsync-metadata = false
+gc-reserved-space = 0
+END
+
+# The host's /nix is only a mount point. Removing it afterwards would unmount the stores of a concurrent run.
+mkdir -p /nix nix1 nix2
+mount --bind nix1 /nix
+# Replaces the function of cluster.sh. `ip netns exec` gives each command its own mount namespace.
+on() {
+    BLIXARD_SOCKET="$WORK/n$1/blixard.sock" ip netns exec "n$1" sh -c 'mount --bind "$0" /nix && exec "$@"' "$WORK/nix$1" "${@:2}"
+}
+
+# The initrd of the base image boots any ext4 filesystem, even an empty one, and starts DHCP and the agent.
+strip -o agent "$BIN/blixard-guest"
+bash "$SOURCE/cli/src/image/base/build.sh" "$BIN"/../guest-kernel/{vmlinuz,modules} agent flake
+rm flake/disk
+cp "$SOURCE/nix/templates/vm/blixard.toml" flake
+cat >flake/flake.nix <<END
+{
+  inputs.nixpkgs.url = "path:$SOURCE/nix/tests/nixpkgs-stub";
+  inputs.microvm.url = "path:$SOURCE/nix/tests/microvm-stub";
+  outputs = { self, nixpkgs, microvm }:
+    let
+      vm = options: nixpkgs.lib.nixosSystem {
+        system = "x86_64-linux";
+        modules = [ microvm.nixosModules.microvm { microvm = web // options; } ];
+      };
+      web = {
+        vcpu = 2;
+        mem = 192;
+        kernel = ./kernel;
+        initrdPath = ./initrd;
+        kernelParams = [ "quiet" ];
+        volumes = [{ image = "data.img"; size = 64; mountPoint = "/"; label = "data"; }];
+        interfaces = [{ type = "tap"; id = "web"; mac = "02:00:00:00:00:01"; }];
+      };
+    in {
+      nixosConfigurations.web = vm { };
+      nixosConfigurations.router = vm { interfaces = web.interfaces ++ web.interfaces; };
+      nixosConfigurations.shared = vm { shares = [{ source = "$WORK/flake"; mountPoint = "/mnt"; tag = "host"; }]; };
+    };
+}
+END
+in_flake() { env -C flake "$@"; }
+
+step 'a VM from a flake'
+start_cluster 2
+in_flake blixard apply --dry-run -f blixard.toml
+blixard cluster drain n2
+in_flake blixard vm create web --flake .#web
+blixard cluster drain n2 --undo
+prints n1 field web node
+prints 2 field web spec.cpus
+prints 192 field web spec.memory_mb
+prints web-data field web 'spec.disks[0].name'
+prints default field web settings.network
+runner=$(field web settings.runner)
+test -x "$runner/bin/microvm-run"
+guest web "ip address show eth0 | grep -F 'inet $(field web address)/'"
+guest web 'echo kept >/file; sync'
+uid=$(ps -o uid= -p "$(pgrep -n qemu-system)")
+((uid != 0)) || fail 'the hypervisor runs as root'
+
+step 'waking on a node that lacks the runner'
+on 2 test ! -e "$runner"
+hash=${runner#/nix/store/}
+test -s "store/nix-cache/${hash%%-*}.narinfo"
+blixard vm sleep web
+blixard cluster drain n1
+blixard vm start web
+prints n2 field web node
+prints kept guest web 'cat /file'
+# Nix also keeps the paths that running processes use, so surviving a collection does not prove that there is a root.
+on 2 nix-store --query --roots "$runner" | grep -v -e '^/proc/' -e '^{'
+on 2 nix-store --gc
+on 2 test -x "$runner/bin/microvm-run"
+
+step 'refused flakes'
+refuses 'at most one network interface' in_flake blixard vm create router --flake .#router
+refuses '--allow-host-paths' in_flake blixard vm create shared --flake .#shared
+in_flake blixard vm create shared --flake .#shared --allow-host-paths --dry-run
+refuses 'install Nix' in_flake PATH="$BIN" blixard vm create other --flake .#web
+
+step 'export-flake keeps text as text'
+text=$'${throw "evaluated"} \'\' \\n %h $HOME $(false) `false` "@VM@" é\r\n\tend\\'
+blixard vm create plain --kernel "$WORK/flake/kernel" --memory 128 --no-wait --env "TEXT=$text" -- printenv TEXT
+blixard vm export-flake plain >exported.nix
+nix eval --raw -f "$SOURCE/nix/tests/exported.nix" --apply 'load: (load ./exported.nix).plain.config.systemd.services.workload.script' >workload
+prints "$text" bash workload
+
+step 'resources in a Nix file'
+echo '{ network = map (name: { inherit name; }) [ "a" ]; }' >cluster.nix
+blixard apply -f cluster.nix
+blixard network list | grep -w '^a'
+printf '{\n  network = missing;\n}\n' >broken.nix
+refuses 'broken.nix:2' blixard apply -f broken.nix
+refuses 'install Nix' env PATH="$BIN" blixard apply -f cluster.nix
