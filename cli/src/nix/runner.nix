@@ -175,10 +175,10 @@ let
         argument=firecracker-merged.json
       fi
     '';
-    # alioth spells `readonly` in lower case, and virtiofsd needs shared guest memory.
+    # alioth spells `readonly` in lower case, and only its io_uring backend syncs on a flush. virtiofsd needs shared memory.
     alioth = rewriteArguments "alioth" ''
       case $previous in
-        --blk) argument=''${argument/,readOnly=/,readonly=} ;;
+        --blk) argument=''${argument/,readOnly=/,readonly=},api=io_uring ;;
         ${lib.optionalString (declared.shares != [ ]) "--memory) [[ $argument == *shared=* ]] || argument+=,shared=true ;;"}
       esac
     '';
