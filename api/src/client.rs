@@ -242,7 +242,7 @@ pub struct Connection {
 }
 
 impl Connection {
-    async fn over<S>(stream: S) -> io::Result<Self>
+    pub async fn over<S>(stream: S) -> io::Result<Self>
     where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {

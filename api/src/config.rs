@@ -45,6 +45,15 @@ pub struct Config {
     pub tailscale: Option<crate::tailscale::TailscaleConfig>,
     /// The OVMF file for UEFI guests. Defaults to that of the distribution's package.
     pub uefi_firmware: Option<PathBuf>,
+    pub nix: NixConfig,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+#[non_exhaustive]
+pub struct NixConfig {
+    /// The binary cache that carries runners between nodes. By default, `nix-cache` in the GlideFS store.
+    pub cache: Option<String>,
 }
 
 /// Settings for functions.
@@ -60,6 +69,10 @@ pub struct FunctionsConfig {
     pub nats_url: Option<crate::function::SecretValue>,
     /// Disk space for this node's copies of snapshots. The least recently started are deleted first.
     pub cache_mb: u64,
+    /// `qemu` or `firecracker`. By default Firecracker, where the node can run it.
+    pub hypervisor: Option<crate::platform::Vmm>,
+    /// Idle QEMU processes that wait for a cold start of any function.
+    pub spare_processes: u8,
     /// Countable devices that instances can reserve, such as `{ gpu = 2 }`.
     pub devices: std::collections::BTreeMap<Name, u32>,
 }
@@ -71,6 +84,8 @@ impl Default for FunctionsConfig {
             lambda_access_key: None,
             nats_url: None,
             cache_mb: 10_240,
+            hypervisor: None,
+            spare_processes: 1,
             devices: [].into(),
         }
     }
@@ -196,6 +211,7 @@ impl Default for Config {
             tailscale: None,
             is_temporary: false,
             uefi_firmware: None,
+            nix: NixConfig::default(),
         }
     }
 }

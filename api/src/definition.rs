@@ -50,6 +50,36 @@ pub struct VmSettings {
     pub machine_type: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cpu_model: Option<String>,
+    /// QEMU by default.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub hypervisor: Option<crate::platform::Vmm>,
+    /// Restricts the VM to `x86_64` or `aarch64` nodes.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub architecture: Option<String>,
+    /// The Nix store path of a microvm.nix runner. The spec's `kernel` is then its `bin/microvm-run`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub runner: Option<String>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub shares: Vec<Share>,
+}
+
+/// A directory that the guest mounts over virtiofs.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Share {
+    /// An absolute path on the node.
+    pub source: String,
+    /// The mount point in the guest.
+    pub target: String,
+    #[serde(default)]
+    pub read_only: bool,
+}
+
+impl Share {
+    fn is_valid(&self) -> bool {
+        let is_path = |it: &str| it.starts_with('/') && !it.contains(char::is_control);
+        is_path(&self.target) && self.target != "/" && is_path(&self.source)
+    }
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -131,6 +161,7 @@ impl VmSettings {
     pub fn configures_guest(&self) -> bool {
         self.hostname.is_some()
             || self.user_data.is_some()
+            || !self.shares.is_empty()
             || !(self.ssh_keys.is_empty() && self.command.is_empty() && self.env.is_empty())
     }
 
@@ -182,6 +213,63 @@ impl VmSettings {
             "must be a name from `qemu-system-x86_64 -cpu help`",
         )?;
         self.health.as_ref().map_or(Ok(()), HealthCheck::check)
+    }
+
+    pub(crate) fn check_hypervisor(&self, spec: &VmSpec) -> Result<(), Violation> {
+        require(
+            self.shares.len() <= 8 && self.shares.iter().all(Share::is_valid),
+            "shares",
+            "use at most 8, each with an absolute `source` and `target`",
+        )?;
+        require(
+            self.shares.is_empty() || self.vmm().has_virtiofs(),
+            "shares",
+            "firecracker and kvmtool have no virtiofs; choose another hypervisor",
+        )?;
+        require(
+            self.runner
+                .as_deref()
+                .is_none_or(crate::platform::is_store_path),
+            "runner",
+            "must be a Nix store path",
+        )?;
+        require(
+            self.architecture
+                .as_deref()
+                .is_none_or(|it| ["x86_64", "aarch64"].contains(&it)),
+            "architecture",
+            "must be x86_64 or aarch64",
+        )?;
+        require(
+            self.suspend_obstacle().is_none()
+                || spec
+                    .idle
+                    .is_none_or(|it| it.then == crate::model::Rest::Sleep),
+            "idle",
+            "this VM cannot suspend; set `then = \"sleep\"`",
+        )?;
+        if !self.uses_runner_driver() {
+            return Ok(());
+        }
+        require(
+            spec.cpus <= self.vmm().cpus_max(),
+            "cpus",
+            "firecracker allows at most 32, and the other hypervisors 254",
+        )?;
+        require(
+            self.firmware.is_none() && self.machine_type.is_none() && self.cpu_model.is_none(),
+            "firmware, machine_type and cpu_model",
+            "apply only to QEMU without a flake",
+        )?;
+        let ignored = Self {
+            shares: Vec::new(),
+            ..self.clone()
+        };
+        require(
+            self.runner.is_none() || !ignored.configures_guest(),
+            "hostname, ssh_keys, user_data, command and env",
+            "set these in the flake's NixOS configuration",
+        )
     }
 }
 

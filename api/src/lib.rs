@@ -9,6 +9,7 @@ pub mod image;
 pub mod model;
 pub mod network;
 pub mod paths;
+pub mod platform;
 pub mod requests;
 pub mod resources;
 pub mod tailscale;

@@ -397,6 +397,11 @@ pub(crate) struct WrittenVm {
     firmware: Option<Firmware>,
     machine_type: Option<String>,
     cpu_model: Option<String>,
+    hypervisor: Option<crate::platform::Vmm>,
+    architecture: Option<String>,
+    runner: Option<String>,
+    #[serde(default)]
+    shares: Vec<crate::definition::Share>,
 }
 
 impl WrittenVm {
@@ -499,7 +504,11 @@ impl TryFrom<WrittenVm> for VmDefinition {
             name: written.name,
             cpus: written.cpus,
             memory_mb: written.memory_mb,
-            kernel: written.kernel,
+            kernel: written
+                .runner
+                .as_ref()
+                .map(|it| format!("{it}/bin/microvm-run").into())
+                .or(written.kernel),
             initrd: written.initrd,
             command_line: written.command_line,
             ports: written.ports,
@@ -522,11 +531,18 @@ impl TryFrom<WrittenVm> for VmDefinition {
             firmware: written.firmware,
             machine_type: written.machine_type,
             cpu_model: written.cpu_model,
+            hypervisor: written.hypervisor,
+            architecture: written.architecture,
+            runner: written.runner,
+            shares: written.shares,
         });
         spec.check()?;
-        settings.check().map_err(|(field, must)| {
-            Invalid::new(format_args!("VM `{}`: {field}", spec.name), must)
-        })?;
+        settings
+            .check()
+            .and(settings.check_hypervisor(&spec))
+            .map_err(|(field, must)| {
+                Invalid::new(format_args!("VM `{}`: {field}", spec.name), must)
+            })?;
         Ok(Self { spec, settings })
     }
 }

@@ -80,3 +80,12 @@ impl AsRef<Path> for SocketPath {
 pub async fn connect(path: &Path) -> io::Result<tokio::net::UnixStream> {
     tokio::net::UnixStream::connect(&SocketPath::new(path)?).await
 }
+
+/// Finds an executable the way a shell does.
+pub fn find_program(name: &str) -> Option<PathBuf> {
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    std::env::split_paths(&path)
+        .map(|it| it.join(name))
+        .find(|it| it.is_file())
+        .and_then(|it| std::path::absolute(it).ok())
+}

@@ -132,6 +132,26 @@ async fn load(context: &Context, arguments: &Arguments) -> Result<Vec<Item>, Fai
     {
         items.insert(0, Item::Image(Box::new(base::arguments(&image)), None));
     }
+    let mut lacks_network = false;
+    for item in &items {
+        lacks_network |= match item {
+            Item::Vm(vm) => crate::nix::lacks_default_network(context, vm).await?,
+            _ => false,
+        };
+    }
+    if lacks_network
+        && !items.iter().any(
+            |it| matches!(it, Item::Network(it) if it.name.as_str() == crate::nix::DEFAULT_NETWORK),
+        )
+    {
+        items.insert(
+            0,
+            Item::Network(
+                serde_json::from_value(json!({"name": crate::nix::DEFAULT_NETWORK}))
+                    .expect("a valid network"),
+            ),
+        );
+    }
     Ok(items)
 }
 
@@ -289,6 +309,7 @@ async fn look(context: &Context, wanted: &VmDefinition) -> Result<(Way, Vec<Stri
 
 async fn make(context: &Context, spec: &VmDefinition, way: Way, wait: Wait) -> Ended {
     let name = &spec.spec.name;
+    crate::nix::publish(context, spec).await?;
     let goal = match way {
         Way::Nothing => return Ok(()),
         Way::Change => {

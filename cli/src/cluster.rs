@@ -219,7 +219,16 @@ fn print(context: &Context, nodes: &Reading<Vec<NodeDocument>>) {
     if context.json {
         return nodes.print_json();
     }
-    let mut table = Table::new(&["NODE", "STATE", "ROLE", "VMS", "CPUS", "MEMORY MB", "ID"]);
+    let mut table = Table::new(&[
+        "NODE",
+        "STATE",
+        "ROLE",
+        "VMS",
+        "CPUS",
+        "MEMORY MB",
+        "ID",
+        "HYPERVISORS",
+    ]);
     for node in &nodes.value {
         let cpus = node.resources.cpus * node.cpu_overcommit;
         table.row([
@@ -241,6 +250,13 @@ fn print(context: &Context, nodes: &Reading<Vec<NodeDocument>>) {
             format!("{} of {cpus}", node.taken.cpus),
             format!("{} of {}", node.taken.memory_mb, node.resources.memory_mb),
             node.id.to_string(),
+            Vec::from_iter(
+                node.platform
+                    .iter()
+                    .flat_map(|it| &it.hypervisors)
+                    .map(|it| it.name()),
+            )
+            .join(","),
         ]);
     }
     table.print();

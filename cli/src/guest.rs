@@ -69,6 +69,22 @@ pub(crate) struct Exec {
 }
 
 impl Exec {
+    pub(crate) fn in_directory(name: Name, command: Vec<String>, directory: &str) -> Self {
+        Self {
+            name,
+            command,
+            tty: false,
+            no_tty: false,
+            no_stdin: false,
+            stdin: true,
+            env: Vec::new(),
+            user: None,
+            workdir: Some(directory.to_owned()),
+            wait: BootWait { timeout: 300 },
+        }
+    }
+
+    /// Runs the command, and fails with its exit code.
     pub(crate) async fn run(self, context: &Context) -> Ended {
         let stream = self.wait.open(context, &self.name, "agent").await?;
         let is_typed = io::stdin().is_terminal() && !self.no_stdin && !context.json;

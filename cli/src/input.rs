@@ -174,6 +174,27 @@ pub(crate) fn ssh_keys(base: &Path, text: &str) -> Result<Vec<String>, String> {
     }
 }
 
+/// `SOURCE:TARGET[:ro]`, as in Docker.
+pub(crate) fn share(text: &str) -> Result<blixard_api::definition::Share, String> {
+    let (paths, read_only) = text
+        .strip_suffix(":ro")
+        .map_or((text.strip_suffix(":rw").unwrap_or(text), false), |it| {
+            (it, true)
+        });
+    let (source, target) = paths
+        .rsplit_once(':')
+        .ok_or("write it as ./src:/mnt/src, or as /srv/data:/mnt/data:ro")?;
+    Ok(blixard_api::definition::Share {
+        source: share_source(Path::new("."), source)?,
+        target: target.to_owned(),
+        read_only,
+    })
+}
+
+pub(crate) fn share_source(base: &Path, source: &str) -> Result<String, String> {
+    Ok(resolve(base, source.as_ref())?.display().to_string())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

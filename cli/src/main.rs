@@ -3,6 +3,7 @@
 mod apply;
 mod cluster;
 mod console;
+mod dev;
 mod events;
 mod function;
 mod guest;
@@ -10,6 +11,7 @@ mod host;
 mod image;
 mod input;
 mod network;
+mod nix;
 mod output;
 mod read;
 mod resource;
@@ -122,6 +124,9 @@ enum Command {
     Secret(secret::Command),
     /// Same as `blixard vm exec`
     Exec(guest::Exec),
+    /// Open a shell in a throwaway VM that shares the current directory; needs no cluster
+    #[command(after_help = "Example:\n  blixard dev -- ls /workspace")]
+    Dev(dev::Arguments),
     /// Create or change resources to match a TOML file
     #[command(after_help = "Example:\n  blixard apply -f vms.toml --dry-run")]
     Apply(apply::Arguments),
@@ -391,6 +396,7 @@ async fn answer(context: &Context, command: Command) -> Ended {
         Command::Service(command) => command.run(context).await,
         Command::Ingress(command) => command.run(context).await,
         Command::Exec(arguments) => Box::pin(arguments.run(context)).await,
+        Command::Dev(arguments) => Box::pin(arguments.run(context)).await,
         Command::Logs(arguments) => vm::log(context, &arguments).await,
         Command::Plan { name } => vm::plan(context, &name).await,
         Command::Nodes { watch } => cluster::nodes(context, watch).await,

@@ -87,6 +87,9 @@ pub(crate) enum Command {
         after_help = "Example:\n  blixard vm delete web --keep-disks"
     )]
     Delete(Delete),
+    /// Print a microvm.nix flake with a VM's hardware and settings
+    #[command(after_help = "Example:\n  blixard vm export-flake web > flake.nix")]
+    ExportFlake { name: Name },
     /// Attach to a VM's serial console; Ctrl-] detaches
     #[command(after_help = "Example:\n  blixard vm console web")]
     Console { name: Name },
@@ -161,6 +164,7 @@ pub(crate) struct Delete {
 pub(crate) async fn run(context: &Context, command: Command) -> Ended {
     let (named, goal) = match command {
         Command::List { watch } => return list(context, None, watch).await,
+        Command::ExportFlake { name } => return crate::nix::export::run(context, &name).await,
         Command::Show { name } => return describe(context, &name).await,
         Command::Create(arguments) => return Box::pin(arguments.run(context)).await,
         Command::Snapshot(command) => return snapshot::run(context, command).await,

@@ -226,3 +226,13 @@ fn receive(kernel: &OwnedFd) -> io::Result<Vec<u8>> {
     buffer.truncate(whole);
     Ok(buffer)
 }
+
+/// Whether this process can configure NBD devices. Older kernels allow that only in the initial network namespace.
+pub fn is_available() -> bool {
+    Kernel::connect().is_ok()
+}
+
+/// Disconnects `/dev/nbdINDEX`.
+pub fn disconnect(index: u32) -> io::Result<()> {
+    Kernel::connect()?.disconnect(index)
+}

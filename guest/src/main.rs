@@ -8,6 +8,7 @@ mod function;
 mod kernel;
 mod process;
 mod session;
+mod vsock;
 
 use std::fs::{self, File};
 use std::io::{self, BufWriter};
@@ -27,6 +28,7 @@ const OPEN_INTERVAL: Duration = Duration::from_millis(50);
 
 fn main() -> ExitCode {
     let outcome = match std::env::args_os().nth(1) {
+        None if vsock::has_device() => vsock::serve(),
         None => open_port().and_then(|port| session::serve(port, handle)),
         Some(command) if command == "entrypoint" => process::run_entrypoint(),
         Some(_) => {

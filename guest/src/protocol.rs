@@ -140,6 +140,9 @@ impl Frame {
     }
 }
 
+/// The agent's vsock port, for hypervisors without virtio-serial.
+pub const VSOCK_PORT: u32 = 744;
+
 #[cfg(test)]
 mod tests {
     use super::*;

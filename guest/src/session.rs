@@ -51,11 +51,10 @@ pub(crate) fn serve(port: File, handler: Handler) -> io::Result<()> {
     new(0).send(Message::Started)?;
     loop {
         let mut bytes = Vec::new();
-        if (&mut reader)
+        let read = (&mut reader)
             .take(FRAME_BYTES_MAX)
-            .read_until(0, &mut bytes)?
-            == 0
-        {
+            .read_until(0, &mut bytes);
+        if read.inspect_err(|_| sessions.values().for_each(Session::close))? == 0 {
             sessions.values().for_each(Session::close);
             // Without a host, reads return at once but writes wait.
             lock(&port).write_all(&[0])?;

@@ -48,6 +48,7 @@ pub struct Agent<H, D> {
     pub(crate) fetching: tokio::sync::Semaphore,
     pub(crate) overlay: crate::network::Overlay,
     pub(crate) uefi_firmware: Option<std::path::PathBuf>,
+    pub(crate) nix: crate::storage::nix::NixCache,
 }
 
 /// What is remembered of a machine between two steps. Lost with the process, it costs some time.
@@ -385,6 +386,16 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
 
     /// Another node may have what this one has not.
     async fn able(&self, vm: &Vm) -> Result<(), StepError> {
+        if let Some(runner) = &vm.guest.settings.runner {
+            let keys = self.cluster.known().look(|state| state.nix_keys.clone());
+            Box::pin(self.nix.fetch(runner, &keys))
+                .await
+                .map_err(|error| {
+                    HypervisorError(format!(
+                        "cannot fetch the runner from the binary cache: {error}"
+                    ))
+                })?;
+        }
         let lacks = self.hypervisor.lacks(&vm.spec).await?;
         lacks.map_or(Ok(()), |what| Err(StepError::Lacks(what)))
     }

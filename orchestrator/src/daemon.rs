@@ -29,9 +29,9 @@ use crate::cluster::peer_listener;
 use crate::cluster::raft::{AskError, Cluster, OpenError, Peers, Place, Stored};
 use crate::cluster::tls::Tls;
 use crate::controllers::leader::lead;
-use crate::hypervisor::Fencing as _;
-use crate::hypervisor::qemu::fencing::QemuFencing;
+use crate::hypervisor::drivers::{self, Drivers, NodeFencing};
 use crate::hypervisor::qemu::{self, Accelerator, Qemu};
+use crate::hypervisor::{Fencing as _, Hypervisor as _};
 use crate::server;
 use crate::server::ports;
 use crate::service::Node;
@@ -103,6 +103,11 @@ pub async fn run(
     };
     let window = maintenance_window(&config, &node).await;
     node.functions.runner.shut_down().await;
+    if config.is_temporary {
+        for vm in node.hypervisor.list().await.unwrap_or_default() {
+            node.hypervisor.end(&vm).await.ok();
+        }
+    }
     own.iter_mut()
         .filter(|_| config.is_temporary)
         .for_each(ManagedGlideFs::discard);
@@ -140,9 +145,7 @@ async fn listen_on_tailnet(config: &mut Config) -> Result<(), NodeError> {
 
 /// After a failed start or for a temporary node, stops the processes that this daemon started, unless VMs need them.
 fn clean_up(folders: &Folders, guard: &mut Guard, own: Option<&mut ManagedGlideFs>) {
-    let fencing = QemuFencing {
-        vms: folders.machines.clone(),
-    };
+    let fencing = NodeFencing::new(&folders.data);
     if fencing.instances().is_empty() {
         guard.stop_if_ours();
         own.into_iter().for_each(ManagedGlideFs::stop_if_ours);
@@ -203,14 +206,14 @@ async fn maintenance_window(config: &Config, node: &Node) -> Option<lease::Grant
 
 /// Holds the machines of a data folder while nobody hears its node (`agent/guard.rs`).
 pub async fn guard(data: &Path) -> Result<(), NodeError> {
-    let guarded = guard::process::run(
-        data,
-        QemuFencing {
-            vms: data.join("vms"),
-        },
-    )
-    .await;
+    let guarded = guard::process::run(data, NodeFencing::new(data)).await;
     guarded.map_err(|error| folder_error(data, &error))
+}
+
+/// Runs the supervisor process of one VM.
+#[doc(hidden)]
+pub async fn supervise_vm(pid_file: &Path) -> std::io::Result<()> {
+    crate::hypervisor::runner::supervisor::run(pid_file).await
 }
 
 /// Waits for the cluster, and does this node's part in it until a signal.
@@ -234,10 +237,12 @@ async fn settle_in(
         fetching: tokio::sync::Semaphore::new(1),
         overlay: node.overlay.clone(),
         uefi_firmware: config.uefi_firmware.clone(),
+        nix: node.nix.clone(),
     };
     let work = async {
         join(config, node, has_lease).await?;
         let functions = functions::start(&config.functions, data, node).await?;
+        node.advertise().await;
         node.is_ready.send_replace(true);
         ready(&socket);
         tokio::select! {
@@ -249,6 +254,7 @@ async fn settle_in(
             () = cache_report::run(cluster, &node.disks) => {}
             () = lease::end_late_maintenance(cluster) => {}
             () = functions => {}
+            () = node.keep_advertising() => {}
             () = agent.run() => {}
             () = lead(cluster) => {}
         }
@@ -341,10 +347,18 @@ async fn come_in(
         logs: folders.logs.clone(),
         disks: disks.socket().to_owned(),
     };
+    let hypervisor = Drivers::new(hypervisor).map_err(|error| folder_error(data, &error))?;
     let mut node = Node {
+        nix: crate::storage::nix::NixCache::new(config, data),
         cluster: cluster.clone(),
-        functions: functions::assemble(&config.functions, data, &cluster, &hypervisor, &disks)
-            .await?,
+        functions: functions::assemble(
+            &config.functions,
+            data,
+            &cluster,
+            (&hypervisor, &hypervisor.platform),
+            &disks,
+        )
+        .await?,
         hypervisor,
         disks,
         ports_on: config
@@ -530,16 +544,7 @@ async fn told_to_stop() {
 
 /// KVM, if the processor has what it takes and we may use it. That there is a `/dev/kvm` says neither.
 fn accelerator() -> Accelerator {
-    let opened = std::fs::File::options()
-        .read(true)
-        .write(true)
-        .open("/dev/kvm");
-    let processor = std::fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
-    let is_able = cfg!(target_arch = "aarch64")
-        || processor
-            .split_whitespace()
-            .any(|it| it == "vmx" || it == "svm");
-    match opened.is_ok() && is_able {
+    match drivers::has_kvm() {
         true => Accelerator::Kvm,
         false => {
             tracing::warn!(

@@ -1,6 +1,15 @@
 //! The interface to hypervisor drivers.
 
+mod boot_failure;
+pub(crate) mod drivers;
+mod log;
+mod process;
 pub mod qemu;
+mod qmp;
+pub(crate) mod runner;
+pub(crate) mod sandbox;
+pub(crate) mod shares;
+mod socket;
 
 use std::io;
 use std::num::NonZeroU16;
@@ -77,6 +86,10 @@ pub struct Devices {
     /// The content of the cloud-init drive.
     pub cloud_init: Option<Vec<u8>>,
     pub uefi_firmware: Option<std::path::PathBuf>,
+    pub(crate) vmm: blixard_api::platform::Vmm,
+    /// The store path of a microvm.nix runner.
+    pub(crate) runner: Option<String>,
+    pub(crate) shares: Vec<shares::Share>,
 }
 
 /// A network card on an existing tap device.
@@ -90,6 +103,12 @@ pub struct Interface {
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub struct HypervisorError(pub String);
+
+impl From<io::Error> for HypervisorError {
+    fn from(error: io::Error) -> Self {
+        Self(error.to_string())
+    }
+}
 
 /// Starts and stops VMs. They outlive this process and are rediscovered after a restart. Every operation may be
 /// retried.

@@ -28,6 +28,7 @@ mod functions;
 mod guest;
 pub mod hypervisor;
 mod network;
+mod program;
 pub mod scheduler;
 pub mod server;
 pub mod service;

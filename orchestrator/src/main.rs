@@ -35,6 +35,9 @@ struct Arguments {
     /// Run the guard process, which pauses the VMs in DIR while the node is partitioned; started by `blixardd`
     #[arg(long, value_name = "DIR", hide = true)]
     guard: Option<PathBuf>,
+    /// Supervise the VM that has this PID file
+    #[arg(long, value_name = "FILE", hide = true)]
+    supervise: Option<PathBuf>,
     /// Stop, together with GlideFS, when the parent process exits
     #[arg(long, hide = true)]
     temporary: bool,
@@ -77,6 +80,14 @@ fn run(arguments: Arguments) -> anyhow::Result<()> {
         let mut runtime = tokio::runtime::Builder::new_current_thread();
         let runtime = runtime.enable_all().build()?;
         return Ok(runtime.block_on(daemon::guard(folder))?);
+    }
+    if let Some(pid_file) = &arguments.supervise {
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()?;
+        let outcome = runtime.block_on(daemon::supervise_vm(pid_file));
+        runtime.shutdown_background();
+        return Ok(outcome?);
     }
     raise_files_max();
     let mut config = match &arguments.config {

@@ -215,6 +215,9 @@ pub(crate) fn leaving(vm: &Vm) -> Vm {
 
 /// Why no other node can take the VM, or `None` if one can.
 pub(crate) fn stuck(state: &State, vm: &Vm) -> Option<String> {
+    if let Some(why) = vm.guest.settings.migration_obstacle() {
+        return Some(why);
+    }
     let plan = plan(state, vm);
     let others = plan.nodes.iter().filter(|it| !vm.is_on(it.node));
     let reasons: Option<Vec<String>> = others
@@ -276,6 +279,9 @@ pub(crate) fn why_not(state: &State, vm: &Vm, node: NodeId) -> Option<WhyNot> {
 
 /// Checks node labels, taints and anti-affinity.
 fn unsuited(state: &State, vm: &Vm, (id, node): (NodeId, &Node)) -> Option<WhyNot> {
+    if let Some(why) = platform_obstacle(state, &vm.guest.settings, id) {
+        return Some(WhyNot::Unfit(why));
+    }
     let place = &vm.spec.place;
     let mut wanted = place.on.iter();
     if let Some((key, value)) = wanted.find(|(key, value)| node.labels.get(key) != Some(value)) {
@@ -321,5 +327,19 @@ fn free(state: &State, node: NodeId) -> Resources {
         memory_mb: has
             .memory_mb
             .saturating_sub(taken.memory_mb + state.function_memory_mb(node)),
+    }
+}
+
+/// A node that has not advertised its platform runs only plain QEMU VMs.
+pub(crate) fn platform_obstacle(
+    state: &State,
+    settings: &blixard_api::definition::VmSettings,
+    node: NodeId,
+) -> Option<String> {
+    match state.platforms.get(&node) {
+        Some(platform) => platform.obstacle(settings),
+        None => blixard_api::platform::Platform::default()
+            .obstacle(settings)
+            .map(|_| "it has not reported its hypervisors; upgrade all nodes".to_owned()),
     }
 }

@@ -14,6 +14,7 @@ mod images;
 mod networks;
 mod nodes;
 mod placement;
+mod platform;
 mod routes;
 mod snapshots;
 mod views;
@@ -31,7 +32,7 @@ use tokio::sync::watch;
 
 use crate::cluster::identity::Identity;
 use crate::cluster::raft::Cluster;
-use crate::hypervisor::qemu::Qemu;
+use crate::hypervisor::drivers::Drivers;
 use crate::state::{Command, Done, Kind, Refused, ResourceError, State, Vm};
 use crate::storage::GlideFs;
 pub(crate) use balancer::{Balancer, Endpoint};
@@ -62,7 +63,7 @@ impl IfExists {
 
 /// The service of one node, over a hypervisor driver `H` and a storage driver `S`.
 #[derive(Clone, Debug)]
-pub struct Node<H = Qemu, S = GlideFs> {
+pub struct Node<H = Drivers, S = GlideFs> {
     pub cluster: Cluster,
     pub hypervisor: H,
     pub disks: S,
@@ -73,6 +74,7 @@ pub struct Node<H = Qemu, S = GlideFs> {
     /// The address on which the node listens for the VMs' ports.
     pub(crate) ports_on: IpAddr,
     pub(crate) consoles: Consoles,
+    pub(crate) nix: crate::storage::nix::NixCache,
     pub(crate) functions: FunctionService,
     pub(crate) overlay: crate::network::Overlay,
     pub(crate) guests: crate::guest::Guests,

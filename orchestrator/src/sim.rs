@@ -551,6 +551,7 @@ async fn work(cluster: &Cluster, here: Here) {
         fetching: tokio::sync::Semaphore::new(1),
         overlay: crate::network::Overlay::default(),
         uefi_firmware: None,
+        nix: crate::storage::nix::NixCache::default(),
     };
     tokio::join!(
         Box::pin(agent.run()),

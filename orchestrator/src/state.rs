@@ -53,7 +53,7 @@ pub use services::RouteChange;
 pub use volumes::{Access, VolumeChange, VolumeOutcome};
 
 /// Of the rules below. A log is applied by those that it was written under, and new ones count once all nodes know them.
-pub const SCHEMA: u32 = 7;
+pub const SCHEMA: u32 = 8;
 /// So many answers are known by the ids of their requests, the newest.
 const ANSWERS_MAX: usize = 1024;
 /// What happened, for people; the oldest go first.
@@ -101,6 +101,11 @@ pub struct State {
     pub(crate) volume_locks: BTreeMap<Name, volumes::Lock>,
     #[serde(default, skip_serializing_if = "functions::Catalog::is_empty")]
     pub(crate) functions: functions::Catalog,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) platforms: BTreeMap<NodeId, blixard_api::platform::Platform>,
+    /// The public keys that have signed paths in the Nix binary cache.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub(crate) nix_keys: BTreeSet<String>,
     #[serde(skip)]
     index: Index,
 }
@@ -327,6 +332,8 @@ impl Default for State {
             volumes: BTreeMap::new(),
             volume_locks: BTreeMap::new(),
             functions: functions::Catalog::default(),
+            platforms: BTreeMap::new(),
+            nix_keys: BTreeSet::new(),
             index: Index::default(),
         }
     }
@@ -401,6 +408,15 @@ impl State {
             Command::Image(change) => self.change_image(change, request.at_ms),
             Command::Network(change) => Ok(self.change_network(change)?),
             Command::Function(change) => self.change_function(change, request.at_ms),
+            Command::Advertise { node, platform } => {
+                self.nodes.get(node).ok_or(Refused::NoNode(*node))?;
+                self.platforms.insert(*node, platform.clone());
+                Ok(())
+            }
+            Command::TrustNixKey(key) => {
+                self.nix_keys.insert(key.clone());
+                Ok(())
+            }
             Command::Grant(change) => self.change_grant(change),
             Command::ForkMemory {
                 vm,

@@ -3,6 +3,7 @@
 mod glidefs;
 pub(crate) mod images;
 mod managed;
+pub(crate) mod nix;
 mod salvage;
 
 use std::path::{Path, PathBuf};

@@ -163,10 +163,11 @@ const GLIDEFS: &Layers = &[
 const ORCHESTRATOR: &Layers = &[
     ("clock", &[]),
     ("tasks", &[]),
-    ("hypervisor", &[]),
+    ("program", &[]),
+    ("hypervisor", &["program", "tasks"]),
     ("state", &["controllers", "scheduler"]),
     ("scheduler", &["controllers", "state"]),
-    ("storage", &["clock", "hypervisor", "scheduler"]),
+    ("storage", &["clock", "hypervisor", "program", "scheduler"]),
     ("cluster", &["clock", "scheduler", "state"]),
     ("network", &["cluster", "hypervisor", "state", "tasks"]),
     (

@@ -30,6 +30,8 @@ pub struct NodeDocument {
     /// Its daemon stopped cleanly, and it keeps its VMs until the maintenance window ends.
     #[serde(default)]
     pub is_in_maintenance: bool,
+    /// Absent until every node runs a version that reports it.
+    pub platform: Option<crate::platform::Platform>,
 }
 
 /// A node's Raft role: leader, voter or learner.

@@ -69,7 +69,7 @@ impl Item {
 
 /// Returns the resources in an order in which each follows those that it needs.
 pub(super) fn load(file: &Path) -> Result<Vec<Item>, String> {
-    let tables: Tables = toml::from_str(&read(file)?).map_err(|error| error.to_string())?;
+    let tables = parse(file)?;
     let (directory, mut items) = (file.parent().unwrap_or(file), Vec::new());
     for mut image in tables.image {
         let origin = blake3::hash(
@@ -148,6 +148,9 @@ fn complete(vm: &mut VmDefinition, directory: &Path, volumes: &[DiskSpec]) -> Re
             .find(|it| it.name == disk.name)
             .map_or(disk.size_gb, |it| it.size_gb);
     }
+    for share in &mut vm.settings.shares {
+        share.source = input::share_source(directory, &share.source)?;
+    }
     let keys: Result<Vec<_>, _> = vm
         .settings
         .ssh_keys
@@ -167,6 +170,35 @@ fn inline(directory: &Path, text: &mut String) -> Result<(), String> {
         *text = input::read_text(&input::resolve(directory, text.as_ref())?)?;
     }
     Ok(())
+}
+
+fn parse(file: &Path) -> Result<Tables, String> {
+    let mut tables: serde_json::Value = if file.extension().is_some_and(|it| it == "nix") {
+        serde_json::from_str(&crate::nix::evaluate_file(file)?)
+            .map_err(|error| error.to_string())?
+    } else {
+        let text = read(file)?;
+        let tables: serde_json::Value = toml::from_str(&text).map_err(|error| error.to_string())?;
+        // Errors have line numbers only if the text is parsed directly.
+        if tables["vm"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .all(|it| it.get("flake").is_none())
+        {
+            return toml::from_str(&text).map_err(|error| error.to_string());
+        }
+        tables
+    };
+    for vm in tables
+        .get_mut("vm")
+        .and_then(|it| it.as_array_mut())
+        .into_iter()
+        .flatten()
+    {
+        crate::nix::expand_flake(vm, file.parent().unwrap_or(file))?;
+    }
+    serde_json::from_value(tables).map_err(|error| error.to_string())
 }
 
 #[cfg(test)]

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use super::{print_plan, warn_of_reused_disks};
 use crate::image::base;
 use crate::wait::{self, Goal, Wait};
-use crate::{Context, Ended, Failure, input};
+use crate::{Context, Ended, Failure, input, nix};
 
 #[derive(Debug, Args)]
 pub(crate) struct Create {
@@ -81,6 +81,18 @@ pub(crate) struct Create {
     /// A QEMU CPU model that all nodes support [default: the host's CPU]
     #[arg(long, value_name = "MODEL")]
     cpu_model: Option<String>,
+    /// qemu, firecracker, cloud-hypervisor, crosvm, kvmtool, stratovirt or alioth [default: qemu, or the flake's]
+    #[arg(long)]
+    hypervisor: Option<blixard_api::platform::Vmm>,
+    /// Build and run a microvm.nix configuration, such as .#web
+    #[arg(long, conflicts_with_all = ["image", "kernel", "cpus", "memory", "disks", "shares", "command_line"])]
+    flake: Option<String>,
+    /// Let the flake share directories of the node other than /nix/store
+    #[arg(long, requires = "flake")]
+    allow_host_paths: bool,
+    /// Mount a directory of the node over virtiofs
+    #[arg(long = "share", value_name = "SOURCE:TARGET[:ro]", value_parser = input::share)]
+    shares: Vec<blixard_api::definition::Share>,
     /// Replace the entrypoint of an OCI image, or give the `base` image one
     #[arg(last = true)]
     command: Vec<String>,
@@ -102,6 +114,19 @@ impl Create {
                 _ => {}
             }
         }
+        match nix::lacks_default_network(context, &vm).await? {
+            true if self.dry_run => vm.settings.network = None,
+            true => drop(
+                context
+                    .change::<Done>(
+                        Method::PUT,
+                        "/v1/networks",
+                        json!({"name": nix::DEFAULT_NETWORK}),
+                    )
+                    .await?,
+            ),
+            false => {}
+        }
         if self.dry_run {
             print_plan(
                 context,
@@ -112,6 +137,7 @@ impl Create {
             );
             return Ok(());
         }
+        nix::publish(context, &vm).await?;
         context
             .change::<Done>(Method::POST, "/v1/vms", json!(vm))
             .await?;
@@ -132,7 +158,11 @@ impl Create {
             .health_cmd
             .as_ref()
             .map(|it| json!({"command": ["sh", "-c", it]}));
-        let table = json!({
+        let mut table = json!({
+            "hypervisor": self.hypervisor,
+            "flake": self.flake,
+            "allow_host_paths": self.allow_host_paths,
+            "shares": self.shares,
             "name": self.name,
             "image": self.image.as_ref().map(ToString::to_string),
             "cpus": self.cpus,
@@ -156,6 +186,14 @@ impl Create {
             "cpu_model": self.cpu_model,
             "command": self.command,
         });
+        if let Some(table) = table.as_object_mut().filter(|_| self.flake.is_some()) {
+            table.retain(|key, _| !nix::DECLARED_KEYS.contains(&key.as_str()));
+        }
+        nix::expand_flake(&mut table, Path::new(".")).map_err(Failure::unusable)?;
+        let settings = serde_json::from_value::<blixard_api::definition::VmSettings>(table.clone());
+        if self.idle_after.is_some() && settings.is_ok_and(|it| it.suspend_obstacle().is_some()) {
+            table["idle"]["then"] = "sleep".into();
+        }
         serde_json::from_value(table).map_err(|error| Failure::refused(error.to_string()))
     }
 }

@@ -80,7 +80,24 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         generation: Generation,
         hardware: Option<Hardware>,
     ) -> Result<Devices, StepError> {
-        let mut devices = Devices::default();
+        let mut devices = Devices {
+            vmm: vm.guest.settings.vmm(),
+            runner: vm.guest.settings.runner.clone(),
+            ..Devices::default()
+        };
+        for share in &vm.guest.settings.shares {
+            let path = PathBuf::from(&share.source);
+            if !tokio::task::spawn_blocking(move || path.is_dir())
+                .await
+                .unwrap_or(false)
+            {
+                return Err(StepError::Lacks(format!(
+                    "the shared directory {}",
+                    share.source
+                )));
+            }
+            devices.shares.push(share.clone());
+        }
         if let Some(network) = &vm.guest.settings.network {
             let interface = self.overlay.interface(generation).await;
             devices.interface = Some(

@@ -99,7 +99,9 @@ fn leaving(state: &State, warmth: &Warmth, node: NodeId) -> Vec<Command> {
     let moving = there().filter(|vm| vm.moving.is_some()).count();
     let ready = there().filter(|vm| {
         let runs = vm.phase == Phase::Running && vm.wanted == Wanted::Running;
-        runs && vm.moving.is_none() && vm.why.is_none()
+        runs && vm.moving.is_none()
+            && vm.why.is_none()
+            && vm.guest.settings.migration_obstacle().is_none()
     });
     let moves = ready.filter_map(|vm| {
         let node =

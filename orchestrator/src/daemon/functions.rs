@@ -11,28 +11,30 @@ use tokio::net::TcpListener;
 use super::{NodeError, folder_error};
 use crate::cluster::raft::Cluster;
 use crate::functions::Functions;
+use crate::functions::microvm::Cloner;
 use crate::functions::microvm::MicroVms;
 use crate::functions::triggers::cron;
 use crate::functions::triggers::jetstream::JetStream;
 use crate::functions::triggers::spool::Spool;
 use crate::hypervisor::qemu::Qemu;
-use crate::hypervisor::qemu::clones::Cloner;
 use crate::service::{FunctionService, Node};
 use crate::state::FunctionHost;
 use crate::storage::GlideFs;
+use blixard_api::platform::Platform;
 
 pub(super) async fn assemble(
     config: &FunctionsConfig,
     data: &Path,
     cluster: &Cluster,
-    qemu: &Qemu,
+    (qemu, platform): (&Qemu, &Platform),
     disks: &GlideFs,
 ) -> Result<FunctionService, NodeError> {
     let directory = data.join("functions");
     let assembled = async {
-        let cloner = Cloner::new(qemu, directory.join("instances"))?;
+        let cloner = Cloner::new(config, qemu, platform, directory.join("instances")).await?;
         let host = FunctionHost {
             platform: cloner.platform.clone(),
+            other_platform: cloner.other_platform(),
             devices: config.devices.clone(),
         };
         let microvms = Arc::new(MicroVms::new(
@@ -99,6 +101,7 @@ pub(super) async fn start(
     Ok(Box::pin(async move {
         tokio::join!(
             runner.autoscale(),
+            microvms.cloner.keep_spares(&node.cluster),
             cron::run(runner, crate::clock::now_ms),
             microvms.clean_up(&node.cluster),
             OptionFuture::from(jetstream.as_ref().map(JetStream::run)),
@@ -126,7 +129,13 @@ pub(crate) async fn unused(data: &Path, cluster: &Cluster) -> FunctionService {
         },
         socket: data.into(),
     };
-    assemble(&FunctionsConfig::default(), data, cluster, &qemu, &disks)
-        .await
-        .unwrap()
+    assemble(
+        &FunctionsConfig::default(),
+        data,
+        cluster,
+        (&qemu, &Platform::default()),
+        &disks,
+    )
+    .await
+    .unwrap()
 }

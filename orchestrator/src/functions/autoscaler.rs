@@ -74,16 +74,13 @@ impl Functions {
             .collect();
 
         let has_functions = !catalog.all.is_empty() || !catalog.builds.is_empty();
-        if has_functions
-            && catalog
-                .hosts
-                .get(&me)
-                .is_none_or(|it| it.offer != self.host)
-        {
-            commands.push(Command::Grant(GrantChange::Advertise {
-                node: me,
-                host: self.host.clone(),
-            }));
+        let mut host = self.host.clone();
+        // Older nodes know only one platform, and the existing versions need the second.
+        if let Some(platform) = host.other_platform.take_if(|_| state.schema < 8) {
+            host.platform = platform;
+        }
+        if has_functions && catalog.hosts.get(&me).is_none_or(|it| it.offer != host) {
+            commands.push(Command::Grant(GrantChange::Advertise { node: me, host }));
         }
         if self.cluster.is_leader() {
             let short = catalog

@@ -1,5 +1,6 @@
 //! The driver that runs instances as microVMs, from snapshots in GlideFS.
 
+mod backend;
 mod build;
 mod cache;
 
@@ -18,9 +19,10 @@ use tokio::time::timeout;
 use super::{Driver, Event, Fault, Instance, Output};
 use crate::clock::now_ms;
 use crate::guest::{Link, Session, random};
-use crate::hypervisor::qemu::clones::{Cloner, MicroVm};
 use crate::storage::GlideFs;
 use crate::tasks::Task;
+pub(crate) use backend::Cloner;
+use backend::MicroVm;
 pub(crate) use build::Recipe;
 
 /// The files of a snapshot. Each has a volume.
@@ -69,7 +71,8 @@ impl Driver for MicroVms {
             let snapshot = self.cache.fetch(&self.disks.socket, &version.id).await?;
             let (vm, port) = timeout(
                 START_WAIT_MAX,
-                self.cloner.restore(&snapshot, size(version)),
+                self.cloner
+                    .restore(&version.platform, &snapshot, size(version)),
             )
             .await??;
             let (link, connection) = connect(port, START_WAIT_MAX).await?;

@@ -39,7 +39,7 @@ pub(crate) fn drive(name: &Name, settings: &VmSettings) -> io::Result<Vec<u8>> {
     Ok(image)
 }
 
-fn files(name: &Name, settings: &VmSettings) -> [(&'static str, String); 5] {
+fn files(name: &Name, settings: &VmSettings) -> [(&'static str, String); 6] {
     let hostname = settings.hostname.as_ref().unwrap_or(name);
     // Editors on Windows add both, and either hides the `#cloud-config` or `#!` line.
     let user_data = settings
@@ -56,6 +56,14 @@ fn files(name: &Name, settings: &VmSettings) -> [(&'static str, String); 5] {
         {"type": "text/cloud-config", "content": "disable_root: false\n"},
         {"type": "text/cloud-boothook", "content": include_str!("install-agent.sh")},
     ]);
+    let shares = settings.shares.iter().enumerate().map(|(index, it)| {
+        format!(
+            "{} {} {}\n",
+            crate::hypervisor::shares::tag(index),
+            if it.read_only { "ro" } else { "rw" },
+            it.target
+        )
+    });
     let mut process = json!({"env": settings.env});
     if !settings.command.is_empty() {
         process["command"] = json!(settings.command);
@@ -69,5 +77,6 @@ fn files(name: &Name, settings: &VmSettings) -> [(&'static str, String); 5] {
         ),
         ("hostname", format!("{hostname}\n")),
         ("process.json", format!("{process}\n")),
+        ("shares", shares.collect()),
     ]
 }

@@ -3,19 +3,13 @@
 //! Each VM is a separate daemon with a directory, named by VM and generation, for its `qmp` and `console` sockets. A
 //! restarted blixardd finds all VMs by listing these directories. Console output also goes to a persistent log.
 
-mod boot_failure;
 pub(crate) mod clones;
 mod command_line;
 pub(crate) mod fencing;
 mod files;
 mod firewall;
-mod log;
 mod migration;
 mod ports;
-mod process;
-mod qmp;
-mod sandbox;
-mod socket;
 
 use std::num::NonZeroU16;
 use std::path::{Path, PathBuf};
@@ -27,9 +21,13 @@ use serde_json::json;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
 
-use super::{Activity, Capabilities, Devices, Hypervisor, HypervisorError, Status, VmInstance};
+use super::{
+    Activity, Capabilities, Devices, Hypervisor, HypervisorError, Status, VmInstance, boot_failure,
+    log, process, qmp, sandbox, shares, socket,
+};
 pub use blixard_api::config::Accelerator;
 use blixard_api::definition::Hardware;
+pub(super) use command_line::{CLOUD_INIT, nbd_blockdev};
 use command_line::{Machine, StartMode};
 pub(crate) use sandbox::{GROUP, USERS};
 
@@ -43,9 +41,9 @@ const LOOK_WAIT_MAX: Duration = Duration::from_secs(2);
 const WALL_LOOK_EVERY: Duration = Duration::from_secs(5);
 const WALL_RETRY: Duration = Duration::from_secs(60);
 /// Marker file for a VM that keeps running when its node is partitioned.
-const RUNS_ON: &str = "runs-on";
+pub(super) const RUNS_ON: &str = "runs-on";
 /// Holds the length of the console log at the start of the instance.
-const LOG_START: &str = "log-start";
+pub(super) const LOG_START: &str = "log-start";
 const LOG_CHUNK_BYTES_MAX: u64 = 1 << 20;
 
 /// Runs the VMs of one node.
@@ -111,12 +109,12 @@ impl Qemu {
         ports::enter(&self.folder(name, generation), port).await
     }
 
-    fn log(&self, name: &Name) -> PathBuf {
+    pub(super) fn log(&self, name: &Name) -> PathBuf {
         self.logs.join(format!("{name}.log"))
     }
 
     /// Rotates the log on a blocking thread: a slow disk must not delay pausing VMs during a partition.
-    async fn cut_log(&self, name: &Name) {
+    pub(super) async fn cut_log(&self, name: &Name) {
         let log = self.log(name);
         let cut = tokio::task::spawn_blocking(move || log::cut(&log)).await;
         if let Err(error) = cut.unwrap_or_else(|ended| Err(std::io::Error::other(ended))) {
@@ -124,7 +122,7 @@ impl Qemu {
         }
     }
 
-    fn folder(&self, name: &Name, generation: Generation) -> PathBuf {
+    pub(super) fn folder(&self, name: &Name, generation: Generation) -> PathBuf {
         self.machines.join(format!("{name}.{generation}"))
     }
 
@@ -136,12 +134,13 @@ impl Qemu {
         folders(&self.machines)
     }
 
-    async fn begin(
+    /// Creates the directory of a new instance, and removes those of earlier ones.
+    pub(super) fn prepare(
         &self,
         spec: &VmSpec,
-        (generation, beginning): (Generation, StartMode),
+        generation: Generation,
         devices: &Devices,
-    ) -> Result<(), HypervisorError> {
+    ) -> Result<PathBuf, HypervisorError> {
         let folder = self.folder(&spec.name, generation);
         let leftovers = self.folders().map_err(failed(&self.machines))?;
         for (_, _, path) in leftovers.iter().filter(|(name, ..)| *name == spec.name) {
@@ -161,9 +160,19 @@ impl Qemu {
         let log_start = std::fs::metadata(self.log(&spec.name)).map_or(0, |it| it.len());
         std::fs::write(folder.join(LOG_START), log_start.to_string()).map_err(failed(&folder))?;
         if let Some(drive) = &devices.cloud_init {
-            std::fs::write(folder.join(command_line::CLOUD_INIT), drive)
-                .map_err(failed(&folder))?;
+            std::fs::write(folder.join(CLOUD_INIT), drive).map_err(failed(&folder))?;
         }
+        Ok(folder)
+    }
+
+    async fn begin(
+        &self,
+        spec: &VmSpec,
+        (generation, beginning): (Generation, StartMode),
+        devices: &Devices,
+    ) -> Result<(), HypervisorError> {
+        let folder = self.prepare(spec, generation, devices)?;
+        let servers = Box::pin(shares::serve(&devices.shares, &folder)).await?;
         self.launch(Machine {
             spec,
             devices,
@@ -176,6 +185,7 @@ impl Qemu {
             disks: &self.disks,
         })
         .await?;
+        servers.keep_running();
         let held = process::of(&folder).and_then(|pid| {
             pid.map_or(Ok(()), |pid| {
                 sandbox::hold(pid, &folder, (spec.resources(), self.accelerator))
@@ -480,7 +490,7 @@ async fn is_kept_awake(folder: &Path) -> Result<bool, HypervisorError> {
     Ok(port.is_some_and(|it| it["frontend-open"] == true))
 }
 
-fn folders(machines: &Path) -> std::io::Result<Vec<(Name, Generation, PathBuf)>> {
+pub(super) fn folders(machines: &Path) -> std::io::Result<Vec<(Name, Generation, PathBuf)>> {
     let mut found = Vec::new();
     for entry in std::fs::read_dir(machines)? {
         let path = entry?.path();

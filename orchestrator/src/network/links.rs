@@ -297,7 +297,9 @@ impl Links {
             run(
                 "ip -batch -",
                 &format!(
-                    "tuntap add {name} mode tap\nlink set {name} group {}\n",
+                    "tuntap add {name} mode tap user {}\nlink set {name} group {}\n",
+                    // Any user could attach to a tap device without an owner.
+                    crate::hypervisor::sandbox::user(tap.generation).unwrap_or(0),
                     group(self.me)
                 ),
             )

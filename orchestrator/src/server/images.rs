@@ -15,6 +15,7 @@ pub(super) fn routes() -> Router<Node> {
         .route("/v1/images/{image}", get(show).delete(delete))
         .route("/v1/images/{image}/{part}", get(export))
         .route("/v1/image-import", get(import))
+        .route("/v1/nix-closures", axum::routing::post(publish_closure))
 }
 
 async fn list(node: State<Node>) -> Reply<Vec<Image>> {
@@ -44,4 +45,8 @@ async fn import(node: State<Node>, request: Request) -> Response {
     super::upload::start(node.0, request, |node, header, input, progress| {
         Box::pin(node.import_image(header, input, progress))
     })
+}
+
+async fn publish_closure(node: State<Node>, path: Json<String>) -> Reply<crate::state::Done> {
+    node.publish_closure(&path).await.map(Json)
 }

@@ -135,7 +135,8 @@ impl<H: Hypervisor, S> Node<H, S> {
             state.vms.get(name).map(|vm| {
                 (
                     vm.guest.address,
-                    vm.spec.ports.iter().any(|it| it.to == port),
+                    vm.spec.ports.iter().any(|it| it.to == port)
+                        && !vm.guest.settings.uses_runner_driver(),
                 )
             })
         });

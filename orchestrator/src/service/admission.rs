@@ -58,6 +58,14 @@ pub(super) fn check_state(state: &State, name: &Name, request: &SetState) -> Res
     };
     let is_suspended =
         vm.memory.is_some() && matches!(vm.wanted, Wanted::Suspended | Wanted::Running);
+    if let Some(why) = vm
+        .guest
+        .settings
+        .suspend_obstacle()
+        .filter(|_| request.wanted == Wanted::Suspended)
+    {
+        return Err(format!("`{name}`: {why}"));
+    }
     match request.wanted {
         // The state machine refuses this too, but only after it has cancelled a pending restart.
         Wanted::Suspended if vm.phase != Phase::Running && vm.wanted != Wanted::Suspended => {
@@ -84,4 +92,40 @@ pub(super) fn simulate(state: &mut State, command: Command) -> Result<(), String
         })
         .map(drop)
         .map_err(|error| error.to_string())
+}
+
+/// Refuses a VM that no node could run, however empty the cluster were.
+pub(super) fn check_platform(
+    state: &State,
+    spec: &VmSpec,
+    settings: &blixard_api::definition::VmSettings,
+) -> Result<(), String> {
+    let image = spec.disks.first().and_then(|it| it.image());
+    let may_have_kernel = image.is_some_and(|it| {
+        state
+            .find_image(&it)
+            .ok()
+            .is_none_or(|it| it.parts.contains_key(&blixard_api::image::Part::Kernel))
+    });
+    if settings.uses_runner_driver() && spec.kernel.is_none() && !may_have_kernel {
+        return Err(format!(
+            "{} boots only a kernel; use an image that has one, or --kernel",
+            settings.vmm()
+        ));
+    }
+    let reasons = state.nodes.iter().map(|(id, node)| {
+        Some(format!(
+            "{}: {}",
+            node.name,
+            crate::scheduler::platform_obstacle(state, settings, *id)?
+        ))
+    });
+    match reasons.collect::<Option<Vec<_>>>() {
+        Some(reasons) if !reasons.is_empty() => Err(format!(
+            "no node can run VM `{}` ({})",
+            spec.name,
+            reasons.join(". ")
+        )),
+        _ => Ok(()),
+    }
 }

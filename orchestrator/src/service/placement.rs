@@ -25,6 +25,7 @@ impl<H: Hypervisor, S: Storage> Node<H, S> {
         self.read(|state| state.may_create(&definition)).await??;
         self.check_spec(&definition).await?;
         let mut vm = Vm::new(definition.spec, 0);
+        vm.guest.settings = *definition.settings;
         vm.images = self
             .cluster
             .known()
@@ -44,6 +45,9 @@ impl<H: Hypervisor, S: Storage> Node<H, S> {
         let vm = self.find_vm(&name).await?;
         if vm.phase != Phase::Running || vm.moving.is_some() {
             return Err(Refused::NotRunning(name).into());
+        }
+        if let Some(why) = vm.guest.settings.migration_obstacle() {
+            return Err(ApiError::conflict(format!("`{name}`: {why}")));
         }
         let mut targets = self.cluster.plan(&scheduler::leaving(&vm)).await?.nodes;
         targets

@@ -70,6 +70,7 @@ pub(crate) fn nodes(state: &State, me: NodeId, role: impl Fn(NodeId) -> Role) ->
         taints: node.taints.clone(),
         is_lost: node.is_lost,
         is_draining: node.is_draining,
+        platform: state.platforms.get(id).cloned(),
         is_in_maintenance: node.maintenance_s.is_some() && !node.is_lost,
     };
     nodes.map(document).collect()

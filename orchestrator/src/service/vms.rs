@@ -139,6 +139,10 @@ impl<H: Hypervisor, S> Node<H, S> {
                 "each of `ssh_keys` must be one OpenSSH public key, such as the line in id_ed25519.pub",
             ));
         }
+        self.cluster
+            .known()
+            .look(|state| admission::check_platform(state, spec, settings))
+            .map_err(ApiError::conflict)?;
         if let Some(why) = self.hypervisor.capabilities().refuse(spec) {
             return Err(ApiError::invalid(why));
         }

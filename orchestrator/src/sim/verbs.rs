@@ -134,6 +134,7 @@ async fn service(cluster: Cluster, here: Here, directory: &std::path::Path) -> S
         identity: None,
         address: None,
         images_dir: "unused".into(),
+        nix: crate::storage::nix::NixCache::default(),
         ports_on: std::net::Ipv4Addr::LOCALHOST.into(),
         consoles: service::Consoles::default(),
         overlay: Default::default(),

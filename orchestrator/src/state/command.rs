@@ -178,6 +178,11 @@ pub enum Command {
     Volume(super::VolumeChange),
     Function(super::FunctionChange),
     Grant(super::GrantChange),
+    Advertise {
+        node: NodeId,
+        platform: blixard_api::platform::Platform,
+    },
+    TrustNixKey(String),
     /// Creates a VM whose disks and memory were just forked from a suspended VM at the revision `changed`.
     ForkMemory {
         vm: Box<VmDefinition>,
@@ -280,6 +285,17 @@ impl Command {
             Self::Create { spec } | Self::Change { spec } => of_spec(spec),
             Self::Restart { next, .. } => next.as_deref().map_or(1, of_spec).max(2),
             Self::Want { at_once: true, .. } | Self::Note { .. } => 2,
+            Self::Define { vm, .. } | Self::ForkMemory { vm, .. }
+                if needs_schema_8(&vm.settings) =>
+            {
+                8
+            }
+            Self::Grant(super::GrantChange::Advertise { host, .. })
+                if host.other_platform.is_some() =>
+            {
+                8
+            }
+            Self::Advertise { .. } | Self::TrustNixKey(_) => 8,
             Self::Define { .. }
             | Self::ForkMemory { .. }
             | Self::Guest { .. }
@@ -333,6 +349,8 @@ impl Command {
             | Self::Hear { node, .. } => (None, Some(*node)),
             Self::Invite { .. }
             | Self::Admit { .. }
+            | Self::Advertise { .. }
+            | Self::TrustNixKey(_)
             | Self::Network(_)
             | Self::Route(_)
             | Self::Function(_)
@@ -342,4 +360,11 @@ impl Command {
             | Self::Warn { .. } => (None, None),
         }
     }
+}
+
+fn needs_schema_8(settings: &blixard_api::definition::VmSettings) -> bool {
+    settings.hypervisor.is_some()
+        || settings.architecture.is_some()
+        || settings.runner.is_some()
+        || !settings.shares.is_empty()
 }

@@ -34,6 +34,9 @@ pub enum GrantChange {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FunctionHost {
     pub(crate) platform: String,
+    /// A second platform, which the node runs but does not deploy to.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) other_platform: Option<String>,
     pub(crate) devices: BTreeMap<Name, u32>,
 }
 
@@ -86,7 +89,9 @@ impl State {
         let host = self.functions.hosts.get(&id).ok_or("it is starting")?;
         if node.is_draining {
             Err("it is draining")
-        } else if host.offer.platform != version.platform {
+        } else if host.offer.platform != version.platform
+            && host.offer.other_platform.as_ref() != Some(&version.platform)
+        {
             Err("its CPU or hypervisor differs from that of the node that deployed the version")
         } else if !includes(&node.labels, &function.spec.on) {
             Err("it lacks a label in `on`")

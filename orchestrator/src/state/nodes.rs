@@ -77,6 +77,7 @@ impl State {
             return Err(Refused::HasMachines(name));
         }
         self.nodes.remove(&node);
+        self.platforms.remove(&node);
         self.assign_node_addresses();
         self.unlock_volumes_of(node);
         self.end_function_work(node);

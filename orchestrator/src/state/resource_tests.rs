@@ -156,3 +156,26 @@ fn the_golden_log_of_schema_7_is_accepted_and_survives_a_snapshot() {
         );
     }
 }
+
+#[test]
+fn a_vm_of_schema_8_goes_only_to_a_node_with_its_platform() {
+    let mut state = State::default();
+    for line in include_str!("golden-8.jsonl").lines() {
+        state
+            .apply(&serde_json::from_str(line).unwrap())
+            .expect(line);
+    }
+    assert_eq!(
+        serde_json::from_slice::<State>(&serde_json::to_vec(&state).unwrap()).unwrap(),
+        state
+    );
+    assert_eq!(
+        Command::define(vm(&state, "web").definition(), Define::Create).schema(),
+        8
+    );
+    assert_eq!(
+        json!(missing(&state)),
+        json!([{"place": {"vm": "web", "node": 2}}])
+    );
+    apply(&mut state, json!({"place": {"vm": "web", "node": 1}})).unwrap_err();
+}

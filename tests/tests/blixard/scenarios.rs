@@ -3,6 +3,10 @@
 use super::*;
 
 fn run(name: &str, tools: &[&str]) -> Result<()> {
+    run_with(&[], name, &[], tools)
+}
+
+fn run_with(wrapper: &[&str], name: &str, arguments: &[&str], tools: &[&str]) -> Result<()> {
     if guest_image()?.is_none() || !tool::are_here(&[&["jq", "socat", "curl"], tools].concat()) {
         return Ok(());
     }
@@ -17,7 +21,13 @@ fn run(name: &str, tools: &[&str]) -> Result<()> {
     let script = format!("{}/scenarios/{name}.sh", env!("CARGO_MANIFEST_DIR"));
     tool::run(
         "env",
-        &[&programs, "setpriv", "--pdeathsig", "KILL", "bash", &script],
+        &[
+            &[&programs, "setpriv", "--pdeathsig", "KILL"],
+            wrapper,
+            &["bash", &script],
+            arguments,
+        ]
+        .concat(),
     )
     .map(drop)
 }
@@ -60,4 +70,32 @@ fn long_no_event_is_lost_in_a_node_failure_and_a_deploy() -> Result<()> {
 #[test]
 fn long_lambda_handlers_and_clients_work_unchanged() -> Result<()> {
     run("lambda", &["aws", "umoci", "skopeo"])
+}
+
+#[test]
+fn the_hypervisors_of_this_host_pass_the_conformance_suite() -> Result<()> {
+    run("hypervisors", &[])
+}
+
+#[test]
+fn a_runner_built_by_nix_wakes_on_another_node() -> Result<()> {
+    run("nix", &["nix", "slirp4netns"])
+}
+
+#[test]
+fn guests_mount_shared_directories() -> Result<()> {
+    run("shares", &[])
+}
+
+#[test]
+fn long_alioth_passes_the_conformance_suite_under_nested_kvm() -> Result<()> {
+    run_with(
+        &[concat!(
+            env!("CARGO_MANIFEST_DIR"),
+            "/../scripts/nested-kvm"
+        )],
+        "hypervisors",
+        &["alioth"],
+        &["alioth"],
+    )
 }

@@ -27,7 +27,7 @@ const LOCK: &str = "guard.lock";
 const LOG: &str = "guard.log";
 const ORDERS: &str = "guard.json";
 /// The content of the lock file. The daemon replaces a guard of another version.
-const VERSION: &str = "2";
+const VERSION: &str = "3";
 const MESSAGE_BYTES_MAX: usize = 64;
 const FOREVER: &str = "for ever";
 const MAINTENANCE: &str = "maintenance ";

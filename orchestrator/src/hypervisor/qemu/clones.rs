@@ -19,6 +19,9 @@ use super::command_line::{escaped, machine, run_as};
 use super::{Accelerator, Qemu, log, process, qmp, sandbox};
 
 const FORMAT: u32 = 1;
+/// The first QEMU that can add a disk before it has built the machine.
+const SPARES_FROM: (u32, u32) = (7, 1);
+const CLONE: [&str; 5] = ["-chardev", "null,id=console", "-S", "-incoming", "defer"];
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// The x86-64-v2 level, which current distributions need. Further features only slow emulation down.
 const EMULATED_CPU: &str = "qemu64,+ssse3,+sse4.1,+sse4.2,+popcnt";
@@ -26,7 +29,9 @@ const EMULATED_CPU: &str = "qemu64,+ssse3,+sse4.1,+sse4.2,+popcnt";
 #[derive(Clone, Debug)]
 pub(crate) struct Cloner {
     /// Its `machines` directory is apart from that of the VMs.
-    qemu: Qemu,
+    pub(crate) qemu: Qemu,
+    /// Processes that wait to be told their snapshot.
+    spares: tokio::sync::watch::Sender<Vec<(Resources, MicroVm, UnixStream)>>,
     /// Snapshots can be restored where this is the same.
     pub(crate) platform: String,
 }
@@ -43,6 +48,11 @@ impl Cloner {
     /// Kills the microVMs that an earlier daemon left in the directory.
     pub(crate) fn new(qemu: &Qemu, directory: PathBuf) -> io::Result<Self> {
         fs::create_dir_all(&directory)?;
+        // Snapshot files rely on this, because spares need them to be accessible to every user.
+        fs::set_permissions(
+            directory.parent().unwrap_or(&directory),
+            std::os::unix::fs::PermissionsExt::from_mode(0o700),
+        )?;
         for entry in fs::read_dir(&directory)? {
             let path = entry?.path();
             process::of(&path)?.into_iter().for_each(process::kill);
@@ -50,18 +60,10 @@ impl Cloner {
         }
         let cpu = match qemu.accelerator {
             Accelerator::Tcg => "tcg".to_owned(),
-            Accelerator::Kvm => {
-                let info = fs::read_to_string("/proc/cpuinfo")?;
-                let fields = info
-                    .lines()
-                    .filter_map(|it| it.split_once(':'))
-                    .filter(|it| ["vendor_id", "cpu family", "model"].contains(&it.0.trim()));
-                fields.take(3).fold("kvm".to_owned(), |text, it| {
-                    format!("{text}-{}", it.1.trim())
-                })
-            }
+            Accelerator::Kvm => host_cpu()?,
         };
         Ok(Self {
+            spares: tokio::sync::watch::Sender::default(),
             platform: format!("qemu-{FORMAT}/{}/{cpu}", machine(qemu.version)),
             qemu: Qemu {
                 machines: directory,
@@ -92,7 +94,7 @@ impl Cloner {
             "-chardev",
             "ringbuf,id=console,size=1024",
         ];
-        self.launch(snapshot, size, "on", &arguments).await
+        self.launch(Some((snapshot, "on")), size, &arguments).await
     }
 
     /// Starts a clone from `memory`, `state` and `disk` in the directory. Its disk is read-only.
@@ -105,27 +107,54 @@ impl Cloner {
             "driver=file,node-name=disk,read-only=on,locking=off,filename={}",
             escaped(&snapshot.join("disk"))
         );
-        let (mut clone, agent) = self
-            .launch(
-                snapshot,
-                size,
-                "off",
-                &[
-                    "-blockdev",
-                    &disk,
-                    "-chardev",
-                    "null,id=console",
-                    "-S",
-                    "-incoming",
-                    "defer",
-                ],
-            )
-            .await?;
+        let (mut clone, agent) = match self.use_spare(snapshot, size).await {
+            Some(spare) => spare,
+            None => {
+                self.launch(
+                    Some((snapshot, "off")),
+                    size,
+                    &[&["-blockdev", &disk], &CLONE[..]].concat(),
+                )
+                .await?
+            }
+        };
         clone
             .transfer("migrate-incoming", File::open(snapshot.join("state"))?)
             .await?;
         clone.command("cont", json!({})).await?;
         Ok((clone, agent))
+    }
+
+    async fn use_spare(&self, snapshot: &Path, size: Resources) -> Option<(MicroVm, UnixStream)> {
+        let mut spare = None;
+        self.spares
+            .send_modify(|all| spare = all.pop_if(|it| it.0 == size));
+        let (_, mut vm, agent) = spare?;
+        vm.configure(snapshot, size)
+            .await
+            .inspect_err(
+                |error| tracing::warn!(%error, "cannot use a spare QEMU process; starting another"),
+            )
+            .ok()?;
+        Some((vm, agent))
+    }
+
+    /// Keeps `count` spares of this size, and no others.
+    pub(crate) async fn refill_spares(
+        &self,
+        size: Option<Resources>,
+        count: usize,
+    ) -> io::Result<()> {
+        self.spares
+            .send_modify(|all| all.retain(|it| Some(it.0) == size));
+        let missing = count.saturating_sub(self.spares.borrow().len());
+        for size in std::iter::repeat_n(size.filter(|_| self.qemu.version >= SPARES_FROM), missing)
+            .flatten()
+        {
+            let (vm, agent) = self.launch(None, size, &CLONE).await?;
+            self.spares.send_modify(|all| all.push((size, vm, agent)));
+        }
+        Ok(())
     }
 
     /// Removes the cgroups of microVMs that have ended.
@@ -136,9 +165,8 @@ impl Cloner {
     /// The monitor is QEMU's standard input and the agent's port its standard output, so nothing waits for a listener.
     async fn launch(
         &self,
-        snapshot: &Path,
+        memory: Option<(&Path, &str)>,
         size: Resources,
-        share: &str,
         arguments: &[&str],
     ) -> io::Result<(MicroVm, UnixStream)> {
         let Qemu {
@@ -160,18 +188,21 @@ impl Cloner {
         aws_lc_rs::rand::fill(&mut random).map_err(io::Error::other)?;
         let user =
             sandbox::user(Generation(u64::from_le_bytes(random))).map(|it| run_as(version, it));
+        let memory = memory.map(|(snapshot, share)| {
+            format!(
+                "memory-backend-file,id=ram,size={}M,share={share},mem-path={}",
+                size.memory_mb,
+                escaped(&snapshot.join("memory"))
+            )
+        });
         let child = tokio::process::Command::new(&program)
+            .current_dir(&directory)
             .args(hardware(&self.qemu, size).split_whitespace())
             .args(arguments)
             .args(user.iter().flat_map(|(option, value)| [*option, value]))
-            .args([
-                "-object",
-                &format!(
-                    "memory-backend-file,id=ram,size={}M,share={share},mem-path={}",
-                    size.memory_mb,
-                    escaped(&snapshot.join("memory"))
-                ),
-            ])
+            .args(memory.as_deref().map_or(vec!["-preconfig"], |it| {
+                vec!["-machine", "memory-backend=ram", "-object", it]
+            }))
             .arg("-pidfile")
             .arg(directory.path().join(process::FILE))
             .stdin(OwnedFd::from(monitor.1.into_std()?))
@@ -208,6 +239,26 @@ impl Cloner {
 }
 
 impl MicroVm {
+    /// Gives a spare its memory and disk. It has dropped its privileges, so it can reach them only through its working directory.
+    async fn configure(&mut self, snapshot: &Path, size: Resources) -> io::Result<()> {
+        use std::os::unix::fs::PermissionsExt as _;
+        let directory = self.directory.path();
+        fs::set_permissions(directory, fs::Permissions::from_mode(0o711))?;
+        // QEMU opens even a privately mapped file for writing.
+        for (name, mode) in [("memory", 0o666), ("disk", 0o644)] {
+            fs::hard_link(snapshot.join(name), directory.join(name))?;
+            fs::set_permissions(directory.join(name), fs::Permissions::from_mode(mode))?;
+        }
+        self.command("object-add", json!({"qom-type": "memory-backend-file", "id": "ram", "size": size.memory_mb << 20, "mem-path": "memory", "share": false})).await?;
+        self.command(
+            "qom-set",
+            json!({"path": "/machine", "property": "memory-backend", "value": "/objects/ram"}),
+        )
+        .await?;
+        self.command("blockdev-add", json!({"driver": "file", "node-name": "disk", "read-only": true, "locking": "off", "filename": "disk"})).await?;
+        self.command("x-exit-preconfig", json!({})).await.map(drop)
+    }
+
     /// Writes the template's device state. It must never run again, because that would change `memory`.
     pub(crate) async fn save(mut self, snapshot: &Path) -> io::Result<()> {
         self.command("stop", json!({})).await?;
@@ -285,10 +336,22 @@ fn hardware(qemu: &Qemu, Resources { cpus, memory_mb }: Resources) -> String {
     let (machine, port) = (machine(qemu.version), blixard_guest::protocol::PORT);
     format!(
         "-nodefaults -no-user-config -display none -no-reboot -sandbox on,obsolete=deny,spawn=deny,resourcecontrol=deny
-        -machine {machine},memory-backend=ram,sata=off,smbus=off,smm=off,vmport=off
+        -machine {machine},sata=off,smbus=off,smm=off,vmport=off
         -accel {accel} -cpu {cpu} -smp {cpus} -m {memory_mb}
         -chardev socket,id=monitor,fd=0 -mon monitor,mode=control -serial chardev:console
         -chardev socket,id=agent,fd=1 -device virtio-serial-pci,max_ports=2 -device virtserialport,chardev=agent,name={port}
         -netdev user,id=network,ipv6=off -device virtio-net-pci,netdev=network,romfile= -device virtio-blk-pci,drive=disk"
     )
+}
+
+/// Names the CPU model that KVM passes through to guests.
+pub(crate) fn host_cpu() -> io::Result<String> {
+    let info = fs::read_to_string("/proc/cpuinfo")?;
+    let fields = info
+        .lines()
+        .filter_map(|it| it.split_once(':'))
+        .filter(|it| ["vendor_id", "cpu family", "model"].contains(&it.0.trim()));
+    Ok(fields.take(3).fold("kvm".to_owned(), |text, it| {
+        format!("{text}-{}", it.1.trim())
+    }))
 }

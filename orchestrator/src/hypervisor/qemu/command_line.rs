@@ -11,7 +11,7 @@ use crate::hypervisor::{Devices, Interface};
 use blixard_api::definition::{Firmware, Hardware};
 
 /// The file of the cloud-init drive in a VM's directory, and the drive's serial number.
-pub(super) const CLOUD_INIT: &str = "cidata";
+pub(crate) const CLOUD_INIT: &str = "cidata";
 
 /// How long disk requests wait for the NBD server to return.
 const RECONNECT_SECONDS: u32 = 3600;
@@ -93,8 +93,8 @@ impl Machine<'_> {
         add("-smp", spec.cpus.to_string());
         // QEMU 7.2 with TCG loses some guest writes during migration if the memory size is a multiple of 256 KiB.
         let odd = match self.accelerator {
-            Accelerator::Kvm => 0,
-            Accelerator::Tcg => 8,
+            Accelerator::Tcg if self.devices.shares.is_empty() => 8,
+            _ => 0,
         };
         add("-m", format!("{}K", spec.memory_mb * 1024 + odd));
         if self.beginning == StartMode::Incoming {
@@ -123,8 +123,29 @@ impl Machine<'_> {
             format!("socket,id=console,path=console,server=on,wait=off,logfile={log},logappend=on"),
         );
         add("-serial", "chardev:console".to_owned());
-        self.add_devices(add);
+        self.add_devices(&mut add);
+        self.add_shares(add);
         arguments
+    }
+
+    fn add_shares(&self, mut add: impl FnMut(&str, String)) {
+        if !self.devices.shares.is_empty() {
+            add(
+                "-object",
+                format!(
+                    "memory-backend-memfd,id=ram,size={}M,share=on",
+                    self.spec.memory_mb
+                ),
+            );
+            add("-machine", "memory-backend=ram".to_owned());
+        }
+        for tag in (0..self.devices.shares.len()).map(super::shares::tag) {
+            add("-chardev", format!("socket,id={tag},path={tag}.sock"));
+            add(
+                "-device",
+                format!("vhost-user-fs-pci,chardev={tag},tag={tag}"),
+            );
+        }
     }
 
     /// The order determines the PCI addresses, which must stay the same for a running or suspended guest.
@@ -194,17 +215,21 @@ impl Machine<'_> {
 
     /// Passes the guest's flushes and discards through to the export.
     fn blockdev(&self, number: usize, export: &Name) -> String {
-        let document = json!({
-            "driver": "nbd",
-            "node-name": format!("disk{number}"),
-            "export": export,
-            "server": {"type": "unix", "path": self.disks},
-            "reconnect-delay": RECONNECT_SECONDS,
-            "cache": {"direct": true, "no-flush": false},
-            "discard": "unmap",
-        });
+        let mut document = nbd_blockdev(self.disks, export.as_str());
+        document["node-name"] = format!("disk{number}").into();
         document.to_string()
     }
+}
+
+pub(crate) fn nbd_blockdev(socket: &Path, export: &str) -> serde_json::Value {
+    json!({
+        "driver": "nbd",
+        "export": export,
+        "server": {"type": "unix", "path": socket},
+        "reconnect-delay": RECONNECT_SECONDS,
+        "cache": {"direct": true, "no-flush": false},
+        "discard": "unmap",
+    })
 }
 
 pub(super) fn run_as(version: (u32, u32), user: u32) -> (&'static str, String) {

@@ -7,7 +7,7 @@ use crate::hypervisor::HypervisorError;
 use crate::hypervisor::{Fencing, Instance};
 
 /// This file in a VM's directory says that the guard paused a running guest, and may resume it.
-const PAUSED_BY_GUARD: &str = "paused-by-guard";
+pub(crate) const PAUSED_BY_GUARD: &str = "paused-by-guard";
 
 pub(crate) struct QemuFencing {
     /// The directory that holds one subdirectory per instance.
@@ -66,10 +66,10 @@ impl Fencing for QemuFencing {
 }
 
 /// From now on the daemon decides when the guest continues.
-pub(super) fn take_over(directory: &Path) {
+pub(crate) fn take_over(directory: &Path) {
     drop(std::fs::remove_file(directory.join(PAUSED_BY_GUARD)));
 }
 
-fn directory(vms: &Path, instance: &Instance) -> PathBuf {
+pub(crate) fn directory(vms: &Path, instance: &Instance) -> PathBuf {
     vms.join(format!("{}.{}", instance.name, instance.generation))
 }

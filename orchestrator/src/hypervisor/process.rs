@@ -54,3 +54,34 @@ pub(super) fn kill(pid: Pid) {
     // The process may have exited already.
     kill_process(pid, Signal::KILL).ok();
 }
+
+/// The live processes of a VM's own user. A runner can leave its process group, but it cannot change its user.
+pub(super) fn of_user(user: u32) -> io::Result<Vec<Pid>> {
+    use std::os::unix::fs::MetadataExt as _;
+    assert!(
+        user > super::sandbox::GROUP,
+        "{user} is not the user of a VM"
+    );
+    let owned = std::fs::read_dir("/proc")?
+        .flatten()
+        .filter(|it| it.metadata().is_ok_and(|it| it.uid() == user));
+    Ok(owned
+        .filter_map(|it| Pid::from_raw(it.file_name().to_str()?.parse().ok()?))
+        .filter(|it| !has_exited(*it))
+        .collect())
+}
+
+/// The main thread becomes a zombie while the others may still hold the process's files.
+fn has_exited(pid: Pid) -> bool {
+    std::fs::read_to_string(format!("/proc/{}/status", pid.as_raw_nonzero()))
+        .is_ok_and(|it| it.contains("\nState:\tZ") && it.contains("\nThreads:\t1\n"))
+}
+
+/// Returns whether the user had any process.
+pub(super) fn signal_user(user: u32, signal: Signal) -> io::Result<bool> {
+    Ok(of_user(user)?
+        .into_iter()
+        .filter(|it| kill_process(*it, signal).is_ok())
+        .count()
+        > 0)
+}

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use blixard_api::model::{Generation, Resources};
 use rustix::process::Pid;
 
-use super::Accelerator;
+use blixard_api::config::Accelerator;
 
 /// Start of an unassigned ID range, above systemd's ranges. This first ID is the group of all VMs, which may connect to
 /// the disk socket.
@@ -25,7 +25,7 @@ const TRANSLATED_MB: u64 = 1024;
 const THREADS: u32 = 128;
 
 /// The VM's UID, unique on this node. `None` if this process cannot switch to it.
-pub(super) fn user(generation: Generation) -> Option<u32> {
+pub(crate) fn user(generation: Generation) -> Option<u32> {
     let number = u32::try_from(generation.0 % u64::from(USERS)).ok()?;
     let is_root = rustix::process::geteuid().is_root();
     // In a container, the user namespace may not map this range.
@@ -174,6 +174,17 @@ fn name(folder: &Path) -> String {
 fn node(machines: &Path) -> String {
     let hash = blake3::hash(machines.as_os_str().as_encoded_bytes()).to_hex();
     format!(".{}", &hash[..8])
+}
+
+/// The limits of [`hold`] as arguments of `systemd-run`.
+pub(super) fn scope_properties(size: Resources, accelerator: Accelerator) -> [String; 4] {
+    let [_, weight, memory, tasks] = limits(size, accelerator).map(|it| it.value);
+    [
+        format!("-pCPUQuota={}%", size.cpus * 100 + 50),
+        format!("-pCPUWeight={weight}"),
+        format!("-pMemoryMax={memory}"),
+        format!("-pTasksMax={tasks}"),
+    ]
 }
 
 #[cfg(test)]

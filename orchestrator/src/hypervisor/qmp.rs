@@ -14,6 +14,7 @@ use crate::hypervisor::HypervisorError;
 
 /// QEMU answers at once, unless it hangs.
 const ANSWER_WAIT_MAX: Duration = Duration::from_secs(10);
+const LINE_BYTES_MAX: u64 = 16 << 20;
 
 /// Sends one command over a new connection.
 pub(super) async fn tell(
@@ -36,6 +37,13 @@ pub(super) async fn tell_with(
     (command, arguments): (&str, Value),
 ) -> Result<Value, HypervisorError> {
     exchange(folder, "qmp", (given, command, arguments)).await
+}
+
+/// Sends one command over a connection that has not been used yet.
+pub(super) async fn send(stream: UnixStream, command: &str) -> io::Result<Value> {
+    let mut lines = BufReader::new(stream);
+    say(&mut lines, "qmp_capabilities", json!({})).await?;
+    say(&mut lines, command, json!({})).await
 }
 
 type Given<'a> = Option<(&'a str, BorrowedFd<'a>)>;
@@ -95,7 +103,11 @@ async fn answer(lines: &mut BufReader<UnixStream>) -> io::Result<Value> {
 
 async fn hear(lines: &mut BufReader<UnixStream>) -> io::Result<Value> {
     let mut line = String::new();
-    if lines.read_line(&mut line).await? == 0 {
+    if tokio::io::AsyncReadExt::take(lines, LINE_BYTES_MAX)
+        .read_line(&mut line)
+        .await?
+        == 0
+    {
         return Err(io::ErrorKind::UnexpectedEof.into());
     }
     Ok(serde_json::from_str(&line)?)

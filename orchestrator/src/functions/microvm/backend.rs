@@ -1,0 +1,160 @@
+//! Runs function instances on QEMU or on Firecracker.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use blixard_api::config::FunctionsConfig;
+use blixard_api::model::{Name, Resources};
+use blixard_api::platform::{Feature, Platform, Vmm};
+use tokio::net::UnixStream;
+
+use crate::hypervisor::qemu::{Qemu, clones as qemu};
+use crate::hypervisor::runner::clones as firecracker;
+
+#[derive(Debug)]
+pub(crate) struct Cloner {
+    qemu: qemu::Cloner,
+    vmm: Vmm,
+    spares: usize,
+    /// Snapshots can be restored where this is the same.
+    pub(crate) platform: String,
+}
+
+#[derive(Debug)]
+pub(super) enum MicroVm {
+    Qemu(Box<qemu::MicroVm>),
+    Firecracker(firecracker::MicroVm),
+}
+
+impl Cloner {
+    pub(crate) async fn new(
+        config: &FunctionsConfig,
+        node: &Qemu,
+        host: &Platform,
+        directory: PathBuf,
+    ) -> io::Result<Self> {
+        firecracker::kill_leftovers(&directory).await?;
+        let qemu = qemu::Cloner::new(node, directory)?;
+        let has_firecracker = host.hypervisors.contains(&Vmm::Firecracker)
+            && host.features.contains(&Feature::UserNetwork);
+        let (vmm, platform) = match config.hypervisor {
+            None | Some(Vmm::Firecracker) if has_firecracker => (
+                Vmm::Firecracker,
+                format!(
+                    "{}/{}",
+                    firecracker::snapshot_format().await?,
+                    qemu::host_cpu()?
+                ),
+            ),
+            None | Some(Vmm::Qemu) => (Vmm::Qemu, qemu.platform.clone()),
+            Some(_) => {
+                return Err(io::Error::other(
+                    "`functions.hypervisor` must be qemu, or firecracker on a node with root, KVM, firecracker and slirp4netns",
+                ));
+            }
+        };
+        Ok(Self {
+            qemu,
+            vmm,
+            spares: config.spare_processes.into(),
+            platform,
+        })
+    }
+
+    /// Versions that were deployed on QEMU keep running there after Firecracker is installed.
+    pub(crate) fn other_platform(&self) -> Option<String> {
+        (self.vmm != Vmm::Qemu).then(|| self.qemu.platform.clone())
+    }
+
+    pub(super) async fn boot(
+        &self,
+        snapshot: &Path,
+        size: Resources,
+        disk: &Name,
+        arguments: &str,
+    ) -> io::Result<(MicroVm, UnixStream)> {
+        match self.vmm {
+            Vmm::Qemu => self
+                .qemu
+                .boot(snapshot, size, disk, arguments)
+                .await
+                .map(|(vm, port)| (MicroVm::Qemu(Box::new(vm)), port)),
+            _ => firecracker::MicroVm::boot(&self.qemu.qemu, snapshot, size, disk, arguments)
+                .await
+                .map(|(vm, port)| (MicroVm::Firecracker(vm), port)),
+        }
+    }
+
+    pub(super) async fn restore(
+        &self,
+        platform: &str,
+        snapshot: &Path,
+        size: Resources,
+    ) -> io::Result<(MicroVm, UnixStream)> {
+        match platform == self.qemu.platform {
+            true => Box::pin(self.qemu.restore(snapshot, size))
+                .await
+                .map(|(vm, port)| (MicroVm::Qemu(Box::new(vm)), port)),
+            false => Box::pin(firecracker::MicroVm::restore(
+                &self.qemu.qemu,
+                snapshot,
+                size,
+            ))
+            .await
+            .map(|(vm, port)| (MicroVm::Firecracker(vm), port)),
+        }
+    }
+
+    pub(super) fn sweep(&self) {
+        self.qemu.sweep();
+    }
+
+    /// Keeps spare QEMU processes of the size that most functions have. Never returns.
+    pub(crate) async fn keep_spares(&self, cluster: &crate::cluster::raft::Cluster) {
+        loop {
+            tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+            let mut counts = std::collections::BTreeMap::<_, usize>::new();
+            cluster.known().look(|state| {
+                for version in state
+                    .functions
+                    .all
+                    .values()
+                    .filter_map(|it| it.versions.last())
+                    .filter(|it| it.platform == self.qemu.platform)
+                {
+                    *counts.entry((version.cpus, version.memory_mb)).or_default() += 1;
+                }
+            });
+            let size = counts
+                .into_iter()
+                .max_by_key(|it| it.1)
+                .map(|((cpus, memory_mb), _)| Resources { cpus, memory_mb });
+            if let Err(error) = Box::pin(self.qemu.refill_spares(size, self.spares)).await {
+                tracing::debug!(%error, "cannot start a spare QEMU process");
+            }
+        }
+    }
+}
+
+impl MicroVm {
+    pub(super) async fn save(self, snapshot: &Path) -> io::Result<()> {
+        match self {
+            Self::Qemu(vm) => vm.save(snapshot).await,
+            Self::Firecracker(vm) => vm.save(snapshot).await,
+        }
+    }
+
+    pub(super) async fn console(&mut self) -> io::Result<String> {
+        match self {
+            Self::Qemu(vm) => vm.console().await,
+            Self::Firecracker(vm) => Ok(vm.console()),
+        }
+    }
+
+    pub(super) fn set_running(&mut self, runs: bool) {
+        match self {
+            Self::Qemu(vm) => vm.set_running(runs),
+            Self::Firecracker(vm) => vm.set_running(runs),
+        }
+    }
+}

@@ -1,0 +1,94 @@
+//! Serves directories to a guest with one `virtiofsd` each. It exits when the hypervisor disconnects.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::time::Duration;
+
+pub(super) use blixard_api::definition::Share;
+use blixard_api::paths::find_program;
+use rustix::process::{Pid, Signal, kill_process_group};
+use tokio::process::{Child, Command};
+use tokio::time::{Instant, sleep};
+
+const START_WAIT_MAX: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Dropping this kills the servers, which would otherwise wait forever for a hypervisor that failed to start.
+#[derive(Debug)]
+pub(super) struct Servers(Vec<Child>);
+
+pub(super) fn virtiofsd() -> Option<PathBuf> {
+    [
+        "virtiofsd",
+        "/usr/libexec/virtiofsd",
+        "/usr/lib/virtiofsd",
+        "/usr/lib/qemu/virtiofsd",
+    ]
+    .into_iter()
+    .find_map(find_program)
+}
+
+/// The virtiofs tag of a share. Its socket is `TAG.sock`.
+pub(crate) fn tag(index: usize) -> String {
+    format!("share{index}")
+}
+
+/// Returns when all sockets exist in `directory`.
+pub(super) async fn serve(shares: &[Share], directory: &Path) -> io::Result<Servers> {
+    let (mut servers, deadline) = (Servers(Vec::new()), Instant::now() + START_WAIT_MAX);
+    for (index, share) in shares.iter().enumerate() {
+        let program = virtiofsd()
+            .ok_or_else(|| io::Error::other(blixard_api::platform::Feature::Virtiofs.advice()))?;
+        let path = directory.join(tag(index));
+        let log = path.with_extension("log");
+        std::fs::create_dir(&path)?;
+
+        servers.0.push(
+            Command::new("unshare")
+                .args((!rustix::process::geteuid().is_root()).then_some("--map-root-user"))
+                .args(["--mount", "sh", "-c", include_str!("share.sh"), "sh"])
+                .arg(program)
+                .args([
+                    tag(index).as_str(),
+                    if share.read_only { "ro" } else { "rw" },
+                ])
+                .arg(&share.source)
+                .current_dir(directory)
+                .stdin(Stdio::null())
+                .stdout(Stdio::null())
+                .stderr(std::fs::File::create(&log)?)
+                .process_group(0)
+                .spawn()?,
+        );
+        while !path.with_extension("sock").exists() {
+            if servers.0[index].try_wait()?.is_some() || Instant::now() > deadline {
+                return Err(io::Error::other(format!(
+                    "cannot serve share {}: {}",
+                    index + 1,
+                    crate::program::last_lines(&std::fs::read(&log)?)
+                )));
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+    Ok(servers)
+}
+
+impl Servers {
+    pub(super) fn keep_running(mut self) {
+        self.0.clear();
+    }
+}
+
+impl Drop for Servers {
+    fn drop(&mut self) {
+        for pid in self
+            .0
+            .iter()
+            .filter_map(|it| Pid::from_raw(it.id()?.cast_signed()))
+        {
+            kill_process_group(pid, Signal::KILL).ok();
+        }
+    }
+}
