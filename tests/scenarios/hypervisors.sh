@@ -2,11 +2,11 @@
 # The conformance suite for hypervisor drivers: hypervisors.sh [HYPERVISOR...] [functions]
 #
 # The default is every hypervisor that the node advertises. Each boots twice. `functions` runs a function on Firecracker.
-# STEPS selects among the checks in ALL_STEPS. Without KVM, run hypervisors other than QEMU through scripts/nested-kvm.
+# STEPS selects among the checks in ALL_STEPS. Without KVM, run hypervisors other than QEMU through nested.sh.
 # shellcheck disable=SC2016 # The guests expand these variables.
 # shellcheck source=tests/scenarios/cluster.sh
 . "$(dirname "$0")/cluster.sh"
-ALL_STEPS='boot console network adoption fencing suspend flush migration stop unavailable'
+ALL_STEPS='boot console network adoption suspend flush fencing migration stop unavailable'
 STEPS=${STEPS:-$ALL_STEPS} PATIENCE=${PATIENCE:-300}
 NODE_CONFIG="raft = { heartbeat_ms = 500, election_min_ms = 3000, election_max_ms = 5000 }
 ${NODE_CONFIG:-}"
@@ -43,6 +43,16 @@ check_hypervisor() {
     is_selected stop || vm stop --now
 }
 
+# Joins late, because an idle node slows a nested run down. Fencing needs it too: the lease of a lone node never expires.
+add_second_node() {
+    ((nodes == 1)) || return 0
+    nodes=2
+    add_host 2
+    blixard cluster invite >invitation
+    on 2 blixard cluster join invitation -c n2.toml >/dev/null
+    blixard cluster drain n2
+}
+
 check_console() {
     eventually logged '# '
     blixard vm console "$hypervisor" <<<'echo sum=$((40 + 2))' >console.out &
@@ -62,6 +72,7 @@ check_adoption() {
 # The guest sends ticks from a program in tmpfs, so that a stalled disk does not look like a pause.
 check_fencing() {
     local daemon glidefs
+    add_second_node
     daemon=$(pgrep -of "blixardd --data $WORK/n1 ") glidefs=$(pgrep -of "$WORK/n1/glidefs.toml")
     : >ticks
     socat -u TCP-LISTEN:7000,bind=192.0.2.254,reuseaddr OPEN:ticks,append &
@@ -124,6 +135,7 @@ flush_count() {
 }
 
 check_migration() {
+    add_second_node
     blixard cluster drain n2 --undo
     if [[ $hypervisor =~ qemu|cloud-hypervisor ]]; then
         vm migrate --to n2
@@ -195,10 +207,15 @@ END
 }
 
 for name in $STEPS; do [[ " $ALL_STEPS " == *" $name "* ]] || fail "unknown step '$name'; choose among: $ALL_STEPS"; done
-# The lease of a lone node never expires, so fencing needs a second node too.
 nodes=1
-if [[ $* != functions ]] && { is_selected fencing || is_selected migration; }; then nodes=2; fi
-start_cluster "$nodes"
+start_cluster 1
+if [[ -n ${BASE_IMAGE:-} ]]; then
+    step 'importing the image'
+    image=base
+    [[ $* != functions ]] || image=runtime-provided
+    blixard image import "$image" "$BASE_IMAGE/disk.qcow2" --kernel "$BASE_IMAGE/kernel" --initrd "$BASE_IMAGE/initrd" \
+        --command-line 'quiet mitigations=off cryptomgr.notests norandmaps init_on_alloc=0'
+fi
 printf 'HTTP/1.0 200 OK\r\nContent-Length: 5\r\n\r\nhello' >response
 socat TCP-LISTEN:8000,bind=192.0.2.254,fork,reuseaddr SYSTEM:'cat response; cat >/dev/null' &
 blixard network create app --subnet 10.20.0.0/24

@@ -3,10 +3,10 @@
 use super::*;
 
 fn run(name: &str, tools: &[&str]) -> Result<()> {
-    run_with(&[], name, &[], tools)
+    run_with(name, &[], tools)
 }
 
-fn run_with(wrapper: &[&str], name: &str, arguments: &[&str], tools: &[&str]) -> Result<()> {
+fn run_with(name: &str, arguments: &[&str], tools: &[&str]) -> Result<()> {
     if guest_image()?.is_none() || !tool::are_here(&[&["jq", "socat", "curl"], tools].concat()) {
         return Ok(());
     }
@@ -22,9 +22,7 @@ fn run_with(wrapper: &[&str], name: &str, arguments: &[&str], tools: &[&str]) ->
     tool::run(
         "env",
         &[
-            &[&programs, "setpriv", "--pdeathsig", "KILL"],
-            wrapper,
-            &["bash", &script],
+            &[&programs, "setpriv", "--pdeathsig", "KILL", "bash", &script],
             arguments,
         ]
         .concat(),
@@ -89,13 +87,5 @@ fn guests_mount_shared_directories() -> Result<()> {
 
 #[test]
 fn long_alioth_passes_the_conformance_suite_under_nested_kvm() -> Result<()> {
-    run_with(
-        &[concat!(
-            env!("CARGO_MANIFEST_DIR"),
-            "/../scripts/nested-kvm"
-        )],
-        "hypervisors",
-        &["alioth"],
-        &["alioth"],
-    )
+    run_with("nested", &["alioth"], &["alioth"])
 }
