@@ -1,6 +1,7 @@
 //! The interface to hypervisor drivers.
 
 mod boot_failure;
+pub(crate) mod clones;
 pub(crate) mod drivers;
 mod log;
 mod process;

@@ -138,7 +138,8 @@ check_migration() {
     add_second_node
     blixard cluster drain n2 --undo
     if [[ $hypervisor =~ qemu|cloud-hypervisor ]]; then
-        vm migrate --to n2
+        # Cloud Hypervisor does not throttle its guest, and a nested node copies memory slowly.
+        vm migrate --to n2 --downtime-max 60000
         prints n2 field "$hypervisor" node
         run 'echo migrated | dd of=/note conv=fsync status=none'
         if is_selected network; then eventually check_network; fi

@@ -11,11 +11,11 @@ use tokio::net::TcpListener;
 use super::{NodeError, folder_error};
 use crate::cluster::raft::Cluster;
 use crate::functions::Functions;
-use crate::functions::microvm::Cloner;
 use crate::functions::microvm::MicroVms;
 use crate::functions::triggers::cron;
 use crate::functions::triggers::jetstream::JetStream;
 use crate::functions::triggers::spool::Spool;
+use crate::hypervisor::clones::Cloner;
 use crate::hypervisor::qemu::Qemu;
 use crate::service::{FunctionService, Node};
 use crate::state::FunctionHost;
@@ -101,7 +101,7 @@ pub(super) async fn start(
     Ok(Box::pin(async move {
         tokio::join!(
             runner.autoscale(),
-            microvms.cloner.keep_spares(&node.cluster),
+            microvms.keep_spares(&node.cluster),
             cron::run(runner, crate::clock::now_ms),
             microvms.clean_up(&node.cluster),
             OptionFuture::from(jetstream.as_ref().map(JetStream::run)),

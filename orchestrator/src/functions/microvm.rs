@@ -1,6 +1,5 @@
 //! The driver that runs instances as microVMs, from snapshots in GlideFS.
 
-mod backend;
 mod build;
 mod cache;
 
@@ -21,8 +20,8 @@ use crate::clock::now_ms;
 use crate::guest::{Link, Session, random};
 use crate::storage::GlideFs;
 use crate::tasks::Task;
-pub(crate) use backend::Cloner;
-use backend::MicroVm;
+
+use crate::hypervisor::clones::{Cloner, MicroVm};
 pub(crate) use build::Recipe;
 
 /// The files of a snapshot. Each has a volume.
@@ -30,6 +29,7 @@ const PARTS: [&str; 3] = ["disk", "memory", "state"];
 const START_WAIT_MAX: Duration = Duration::from_secs(30);
 /// Concurrent deploys per node. Further ones wait.
 const BUILDS_MAX: usize = 4;
+const SPARE_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
 pub(crate) struct MicroVms {
@@ -62,6 +62,22 @@ impl MicroVms {
             disks,
             builds: Semaphore::new(BUILDS_MAX),
         })
+    }
+
+    /// Never returns.
+    pub(crate) async fn keep_spares(&self, cluster: &crate::cluster::raft::Cluster) {
+        loop {
+            tokio::time::sleep(SPARE_INTERVAL).await;
+            let newest: Vec<Version> = cluster.known().look(|state| {
+                state
+                    .functions
+                    .all
+                    .values()
+                    .filter_map(|it| it.versions.last().cloned())
+                    .collect()
+            });
+            self.cloner.refill_spares(&newest).await;
+        }
     }
 }
 

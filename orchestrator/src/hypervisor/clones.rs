@@ -21,7 +21,7 @@ pub(crate) struct Cloner {
 }
 
 #[derive(Debug)]
-pub(super) enum MicroVm {
+pub(crate) enum MicroVm {
     Qemu(Box<qemu::MicroVm>),
     Firecracker(firecracker::MicroVm),
 }
@@ -66,7 +66,7 @@ impl Cloner {
         (self.vmm != Vmm::Qemu).then(|| self.qemu.platform.clone())
     }
 
-    pub(super) async fn boot(
+    pub(crate) async fn boot(
         &self,
         snapshot: &Path,
         size: Resources,
@@ -85,7 +85,7 @@ impl Cloner {
         }
     }
 
-    pub(super) async fn restore(
+    pub(crate) async fn restore(
         &self,
         platform: &str,
         snapshot: &Path,
@@ -105,53 +105,45 @@ impl Cloner {
         }
     }
 
-    pub(super) fn sweep(&self) {
+    pub(crate) fn sweep(&self) {
         self.qemu.sweep();
     }
 
-    /// Keeps spare QEMU processes of the size that most functions have. Never returns.
-    pub(crate) async fn keep_spares(&self, cluster: &crate::cluster::raft::Cluster) {
-        loop {
-            tokio::time::sleep(std::time::Duration::from_secs(1)).await;
-            let mut counts = std::collections::BTreeMap::<_, usize>::new();
-            cluster.known().look(|state| {
-                for version in state
-                    .functions
-                    .all
-                    .values()
-                    .filter_map(|it| it.versions.last())
-                    .filter(|it| it.platform == self.qemu.platform)
-                {
-                    *counts.entry((version.cpus, version.memory_mb)).or_default() += 1;
-                }
-            });
-            let size = counts
-                .into_iter()
-                .max_by_key(|it| it.1)
-                .map(|((cpus, memory_mb), _)| Resources { cpus, memory_mb });
-            if let Err(error) = Box::pin(self.qemu.refill_spares(size, self.spares)).await {
-                tracing::debug!(%error, "cannot start a spare QEMU process");
-            }
+    /// Keeps spare QEMU processes of the size that most functions have.
+    pub(crate) async fn refill_spares(&self, versions: &[blixard_api::function::Version]) {
+        let mut counts = std::collections::BTreeMap::<_, usize>::new();
+        for version in versions
+            .iter()
+            .filter(|it| it.platform == self.qemu.platform)
+        {
+            *counts.entry((version.cpus, version.memory_mb)).or_default() += 1;
+        }
+        let size = counts
+            .into_iter()
+            .max_by_key(|it| it.1)
+            .map(|((cpus, memory_mb), _)| Resources { cpus, memory_mb });
+        if let Err(error) = Box::pin(self.qemu.refill_spares(size, self.spares)).await {
+            tracing::debug!(%error, "cannot start a spare QEMU process");
         }
     }
 }
 
 impl MicroVm {
-    pub(super) async fn save(self, snapshot: &Path) -> io::Result<()> {
+    pub(crate) async fn save(self, snapshot: &Path) -> io::Result<()> {
         match self {
             Self::Qemu(vm) => vm.save(snapshot).await,
             Self::Firecracker(vm) => vm.save(snapshot).await,
         }
     }
 
-    pub(super) async fn console(&mut self) -> io::Result<String> {
+    pub(crate) async fn console(&mut self) -> io::Result<String> {
         match self {
             Self::Qemu(vm) => vm.console().await,
             Self::Firecracker(vm) => Ok(vm.console()),
         }
     }
 
-    pub(super) fn set_running(&mut self, runs: bool) {
+    pub(crate) fn set_running(&mut self, runs: bool) {
         match self {
             Self::Qemu(vm) => vm.set_running(runs),
             Self::Firecracker(vm) => vm.set_running(runs),
