@@ -50,7 +50,7 @@ add_second_node() {
     add_host 2
     blixard cluster invite >invitation
     on 2 blixard cluster join invitation -c n2.toml >/dev/null
-    blixard cluster drain n2
+    eventually blixard cluster drain n2
 }
 
 check_console() {

@@ -48,8 +48,10 @@ fn without_a_quorum_vms_run_and_reads_are_marked_stale() -> Result<()> {
     expect(&cluster, "blixard vm list", 1, "node-2");
     expect(&cluster, "blixard vm show web --json", 1, "\"stale\": true");
     assert_eq!(cluster.status(on, "web")?, "running");
-    cluster.run(1)?;
-    cluster.run(2)?;
+    // The first node to return restores the quorum, and the leader may then fail the other one's VMs over at once.
+    for node in if on == 2 { [2, 1] } else { [1, 2] } {
+        cluster.run(node)?;
+    }
     assert_no_reboot_and_no_lost_write(&cluster)
 }
 
