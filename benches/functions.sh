@@ -13,7 +13,7 @@
 . "$(dirname "$0")/../tests/scenarios/cluster.sh"
 shopt -s inherit_errexit
 export LC_ALL=C PIP_NO_INDEX=1 PIP_FIND_LINKS="$BIN/../wheels"
-STARTS=${STARTS:-10} REQUESTS=${REQUESTS:-200} FUNCTIONS=${FUNCTIONS:-1000}
+STARTS=${STARTS:-10} REQUESTS=${REQUESTS:-200} FUNCTIONS=${FUNCTIONS:-999}
 read -ra runtimes <<<"${RUNTIMES:-native python nix}"
 declare -A SOURCES=([native]=bootstrap [python]=app.py [nix]=handler.nix)
 
