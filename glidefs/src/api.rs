@@ -136,6 +136,11 @@ impl Api {
             .route("/api/exports/{name}/confirm", post(placement::confirm))
             .route("/api/exports/{name}/cache", get(placement::cached))
             .route("/api/cache", get(placement::list_cached))
+            .route("/api/journals", get(placement::list_journals))
+            .route(
+                "/api/exports/{name}/durability",
+                get(placement::durability).put(placement::set_durability),
+            )
             .route(
                 "/api/exports/{name}/snapshots",
                 get(list_snapshots)
@@ -518,7 +523,11 @@ async fn meters(State(api): State<Api>) -> Answer<MetersDocument> {
 
 async fn all_metrics(State(api): State<Api>) -> Result<Response, ApiError> {
     let meters = api.control.ask(Request::Meters).await?;
-    let text = metrics::render(meters, metrics::Process::now());
+    let journals = placement::list_journals(State(api))
+        .await
+        .map(|it| it.0)
+        .unwrap_or_default();
+    let text = metrics::render_with_journals(meters, metrics::Process::now(), journals);
     Ok(([(header::CONTENT_TYPE, METRICS_CONTENT_TYPE)], text).into_response())
 }
 

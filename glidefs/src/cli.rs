@@ -13,6 +13,7 @@ mod cached;
 mod check;
 mod client;
 mod doors;
+mod durability;
 mod export;
 mod fork;
 mod gc;

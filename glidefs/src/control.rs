@@ -2,6 +2,7 @@
 //!
 //! The API runs on the edge thread, exports live on the shard; nothing but these values crosses.
 
+mod durability;
 mod placement;
 mod sender;
 #[cfg(test)]
@@ -13,6 +14,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use world::sync::oneshot;
 
+pub use durability::{DurabilityDocument, DurabilityMode, SetDurabilityDocument};
 pub use placement::{CachedDocument, ConfirmDocument, PlacementRequest};
 pub use sender::{CONTROL_QUEUE_MAX, Control};
 use world::meter::Latency;

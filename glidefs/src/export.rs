@@ -27,12 +27,14 @@ pub mod connection;
 pub mod context;
 pub mod document;
 pub(crate) mod group;
+pub mod journal;
 pub(crate) mod meter;
 pub(crate) mod open;
 pub(crate) mod prefetch;
 pub(crate) mod read;
 pub mod registry;
 pub(crate) mod sync_requests;
+mod write;
 
 use std::cell::{Cell, OnceCell};
 use std::pin::pin;
@@ -46,7 +48,7 @@ use blockcache::{
 use bytes::Bytes;
 use futures_util::StreamExt;
 use glidefs_nbd::buffers::Payload;
-use glidefs_nbd::device::{Fua, IoError, PREFETCH_HELD_BYTES};
+use glidefs_nbd::device::{IoError, PREFETCH_HELD_BYTES};
 use glidefs_volume::{Limits, RootView, SHORT_LOOKUP_PAGES_MAX, Volume};
 use world::World;
 use world::race::{First, race};
@@ -126,6 +128,8 @@ pub struct Export<W: World> {
     pub(crate) fellows: Fellows<W>,
     pub(crate) orders: SyncRequests,
     pub(crate) causes: Causes,
+    /// The journal and this export's member number in it. Unset while the durability has always been local.
+    pub(crate) journal: OnceCell<(Rc<journal::Journal<W>>, u8)>,
     /// Of one that is prepared.
     pub(crate) warm: Warm,
     working_set: WorkingSet,
@@ -200,6 +204,7 @@ impl<W: World> Export<W> {
             fellows: Fellows::default(),
             orders: SyncRequests::default(),
             causes: Causes::default(),
+            journal: OnceCell::new(),
             warm: Warm::default(),
             working_set: WorkingSet::default(),
             is_to_be_tidied: Cell::new(false),
@@ -487,57 +492,6 @@ impl<W: World> Export<W> {
         Ok(out.share().slice(skip..skip + index(len)))
     }
 
-    pub(crate) async fn write(&self, at: u64, data: Bytes, fua: Fua) -> Result<(), IoError> {
-        let len = u64::try_from(data.len()).expect("usize fits u64");
-        self.check_range(at, len);
-        let local = self.may_write()?;
-        if len == 0 {
-            return Ok(());
-        }
-        let written = local.write(at, data).await;
-        written.map_err(|error| self.cache_failed(&error))?;
-        self.seal(fua).await?;
-        self.count(|io| {
-            io.writes += 1;
-            io.written_bytes += len;
-        });
-        Ok(())
-    }
-
-    pub(crate) async fn zero(&self, at: u64, len: u64, fua: Fua) -> Result<(), IoError> {
-        self.check_range(at, len);
-        let local = self.may_write()?;
-        if len == 0 {
-            return Ok(());
-        }
-        let zeroed = local.zero(at, len).await;
-        zeroed.map_err(|error| self.cache_failed(&error))?;
-        self.seal(fua).await?;
-        self.count(|io| io.zeroes += 1);
-        Ok(())
-    }
-
-    pub(crate) async fn flush(&self) -> Result<(), IoError> {
-        match self.role.get() {
-            Role::ReadWrite => {
-                let flushed = self.may_write()?.flush().await;
-                flushed.map_err(|error| self.cache_failed(&error))?;
-            }
-            // Nothing was written through it.
-            Role::ReadOnly | Role::Prepared => {}
-            // Rule 15: a client that flushes behind a finished hand-over must not be failed, and
-            // one whose writes were lost with the epoch must not be reassured.
-            Role::Damaged | Role::Leaving | Role::Fenced | Role::Vanished | Role::Closed => {
-                if !self.ended_clean.get() {
-                    self.count(|io| io.errors += 1);
-                    return Err(self.ended());
-                }
-            }
-        }
-        self.count(|io| io.flushes += 1);
-        Ok(())
-    }
-
     pub(crate) async fn prefetch(&self, at: u64, len: u64) -> Result<(), IoError> {
         self.check_range(at, len);
         self.may_read()?;
@@ -690,16 +644,6 @@ impl<W: World> Export<W> {
             tracing::error!(export = %self.name, %error, "cannot read stored data; clients get input/output errors for these pages; restore the object named in the error (docs/runbooks/volume-vanished.md)");
         }
         IoError::Io
-    }
-
-    /// The end of every change: durable if asked, and still ours to answer.
-    async fn seal(&self, fua: Fua) -> Result<(), IoError> {
-        if fua == Fua::Yes {
-            let flushed = self.may_write()?.flush().await;
-            flushed.map_err(|error| self.cache_failed(&error))?;
-        }
-        // Fenced while the write was on its way: its record is salvage, so it never happened.
-        self.may_write().map(|_local| ())
     }
 
     fn may_read(&self) -> Result<(), IoError> {

@@ -6,6 +6,7 @@
 //! others by what the code knows; what never occurred has no row.
 
 mod families;
+mod journals;
 mod process;
 #[cfg(test)]
 mod tests;
@@ -29,8 +30,17 @@ const NS_PER_SECOND: f64 = 1e9;
 
 /// The text of one scrape.
 pub fn render(meters: MetersDocument, process: Process) -> String {
+    render_with_journals(meters, process, Vec::new())
+}
+
+pub(crate) fn render_with_journals(
+    meters: MetersDocument,
+    process: Process,
+    journals: Vec<crate::control::DurabilityDocument>,
+) -> String {
     let mut registry = Registry::default();
     registry.register_collector(Box::new(Scrape { meters, process }));
+    registry.register_collector(Box::new(journals::Journals(journals)));
     let mut text = String::new();
     text::encode(&mut text, &registry).expect("writing to a string cannot fail");
     text

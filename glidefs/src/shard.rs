@@ -8,6 +8,7 @@
 mod answer;
 mod background;
 mod delete;
+mod durability;
 mod forgotten;
 mod forks;
 mod gc;
@@ -48,6 +49,7 @@ use crate::export::context::shard_map::ShardMap;
 use crate::export::context::upload_limiter::UploadLimiter;
 use crate::export::context::{ExportConfig, ShardContext};
 use crate::export::document::of_export;
+use crate::export::journal::JournalConfig;
 use crate::export::meter::Meters;
 use crate::export::open::decide::is_passed_on;
 use crate::export::open::options::OpenOptions;
@@ -149,6 +151,16 @@ pub struct Shard<W: World> {
 impl<W: World> Shard<W> {
     /// Opens the cache, reaches for the store, and brings back every volume that the log holds.
     pub async fn open(world: W, store: W::Store, config: ShardConfig) -> Result<Self, ShardError> {
+        Self::open_with_journal(world, store, config, JournalConfig::default()).await
+    }
+
+    /// Like [`Self::open`], for a node that can serve volumes with `ceph` durability.
+    pub async fn open_with_journal(
+        world: W,
+        store: W::Store,
+        config: ShardConfig,
+        journal: JournalConfig,
+    ) -> Result<Self, ShardError> {
         let cache = Box::pin(Cache::open(world.clone(), config.cache)).await?;
         let lazy_bucket = LazyBucket::new(world.clone(), store, config.bucket);
         config.siblings.introduce(cache.id());
@@ -189,6 +201,8 @@ impl<W: World> Shard<W> {
             flights: Rc::default(),
             warming: Semaphore::new(WARM_READS_MAX),
             retaining: Semaphore::new(1),
+            replaying: Semaphore::new(crate::export::journal::REPLAYS_MAX),
+            journal,
             residency: Residency::default(),
             closing: Cell::new(false),
             clients_come_until: world.now() + config.clients_come_for,

@@ -106,6 +106,11 @@ impl Switchboard {
             Request::Placement(PlacementRequest::ListCached(reply)) => {
                 send(reply, self.cached().await);
             }
+            Request::Placement(PlacementRequest::ListJournals(reply)) => {
+                let shards =
+                    self.all(|reply| Request::Placement(PlacementRequest::ListJournals(reply)));
+                send(reply, shards.await.map(|it| it.concat()));
+            }
             request => {
                 let home = name_of(&request).map_or(0, |name| self.siblings.home(name));
                 self.shards[home].pass(request).await;

@@ -31,6 +31,7 @@ use crate::backoff::Backoff;
 use crate::export::context::ShardContext;
 #[doc(hidden)]
 pub use crate::export::context::SyncConfig;
+use crate::export::journal::Journal;
 use crate::export::prefetch::retain;
 use crate::export::read::frames::{ReadError, is_temporary};
 use crate::export::{Export, Role};
@@ -141,6 +142,7 @@ pub(crate) fn start<W: World>(context: &Rc<ShardContext<W>>, exports: &[Rc<Expor
             local: local.clone(),
         });
     }
+    Journal::start_if_needed(context, exports);
     let syncer = Syncer {
         context: Rc::clone(context),
         members,
@@ -182,6 +184,10 @@ impl<W: World> Syncer<W> {
 
     fn export(&self) -> &Rc<Export<W>> {
         &self.lead().export
+    }
+
+    fn journal(&self) -> Option<&Journal<W>> {
+        self.export().journal.get().map(|(journal, _)| &**journal)
     }
 
     fn locals(&self) -> Vec<CacheVolume<W>> {
@@ -300,6 +306,11 @@ impl<W: World> Syncer<W> {
                         member.export.meter().sync.record(took);
                     }
                     self.recovered();
+                    if let Some(journal) = self.journal()
+                        && self.export().role() == Role::Leaving
+                    {
+                        journal.wait_closed(&self.context.world).await;
+                    }
                     return self.after_publish();
                 }
                 Err(SyncError::Overtaken) => {

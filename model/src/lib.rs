@@ -9,6 +9,7 @@
 pub mod check;
 pub mod groups;
 pub mod joins;
+pub mod journal;
 pub mod owners;
 mod segments;
 pub mod space;

@@ -2,7 +2,7 @@
 
 use clap::ValueEnum;
 use glidefs_model::check::{Bounds, Scene, explore};
-use glidefs_model::{groups, joins, owners, space};
+use glidefs_model::{groups, joins, journal, owners, space};
 
 const BOUNDS: Bounds = Bounds {
     threads: 2,
@@ -71,4 +71,10 @@ fn every_mistake_about_groups_is_found() {
 #[test]
 fn every_mistake_about_joins_is_found() {
     finds_every_mistake::<joins::Scene>();
+}
+
+#[test]
+fn a_journaled_flush_survives_and_every_mistake_is_found() {
+    holds::<journal::Scene>();
+    finds_every_mistake::<journal::Scene>();
 }

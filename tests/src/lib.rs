@@ -13,6 +13,7 @@
 pub mod attached;
 pub mod blocking_client;
 pub mod bucket;
+pub mod ceph;
 pub mod cluster;
 pub mod commits;
 pub mod corrupt;

@@ -8,6 +8,7 @@ mod crash_points;
 mod faults;
 mod groups;
 mod guests;
+mod journal;
 mod kills;
 mod manual;
 mod memory;

@@ -60,6 +60,7 @@ const FORBIDDEN: [Rule; 14] = [
         except: &[
             "world/src/linux/ring.rs",
             "world/src/linux/heap.rs",
+            "world/src/linux/store/rados/binding.rs",
             "doors/src/ublk/driver.rs",
             "guest/src/kernel.rs",
         ],
@@ -168,8 +169,12 @@ const ORCHESTRATOR: &Layers = &[
     ("state", &["controllers", "scheduler"]),
     ("scheduler", &["controllers", "state"]),
     ("storage", &["clock", "hypervisor", "program", "scheduler"]),
-    ("cluster", &["clock", "scheduler", "state"]),
-    ("network", &["cluster", "hypervisor", "state", "tasks"]),
+    ("cluster", &["clock", "program", "scheduler", "state"]),
+    ("ceph", &["clock", "cluster", "program", "state", "storage"]),
+    (
+        "network",
+        &["cluster", "hypervisor", "program", "state", "tasks"],
+    ),
     (
         "guest",
         &[
@@ -210,6 +215,7 @@ const ORCHESTRATOR: &Layers = &[
         "service",
         &[
             "agent",
+            "ceph",
             "clock",
             "cluster",
             "functions",
@@ -229,6 +235,7 @@ const ORCHESTRATOR: &Layers = &[
         "daemon",
         &[
             "agent",
+            "ceph",
             "clock",
             "cluster",
             "controllers",

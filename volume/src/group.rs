@@ -28,6 +28,8 @@ use crate::format::name::VolumeName;
 use crate::format::root::{GroupRef, Home, Root, Snapshot, State, Stored, TAIL_SEGMENTS_MAX};
 
 pub(crate) const FORMAT: u16 = 1;
+/// The format of a group in which a member has a durability setting. Each root's setting follows the body.
+const FORMAT_DURABILITY: u16 = 3;
 /// Key prefix of all group objects.
 pub(crate) const GROUPS: &str = "groups/";
 pub const GROUP_MEMBERS_MIN: usize = 2;
@@ -38,7 +40,7 @@ pub(crate) const GROWTH_BYTES_MAX: usize = 2 << 20;
 
 pub(crate) const ENVELOPE: Envelope = Envelope {
     magic: *b"GLIDGRUP",
-    known: FORMAT,
+    known: FORMAT_DURABILITY,
     body_bytes_max: 4 << 20,
 };
 
@@ -132,11 +134,26 @@ impl Group {
                 ENVELOPE.body_bytes_max
             )));
         }
-        Ok(ENVELOPE.seal(FORMAT, &body, mac_key))
+        Ok(ENVELOPE.seal(self.format(), &body, mac_key))
+    }
+
+    fn format(&self) -> u16 {
+        match self.roots().any(|root| root.durability.is_some()) {
+            true => FORMAT_DURABILITY,
+            false => FORMAT,
+        }
     }
 
     fn body(&self) -> Vec<u8> {
-        postcard::to_stdvec(self).expect("plain data always encodes")
+        let mut body = postcard::to_stdvec(self).expect("plain data always encodes");
+        if self.format() == FORMAT_DURABILITY {
+            for root in self.roots() {
+                body.extend(
+                    postcard::to_stdvec(&root.durability).expect("plain data always encodes"),
+                );
+            }
+        }
+        body
     }
 
     /// Whether the body is within [`GROWTH_BYTES_MAX`].
@@ -167,8 +184,17 @@ impl Group {
         let key = key(id);
         let letter = ENVELOPE.open(&key, bytes, mac_key)?;
         let damaged = |what: &str| VolumeError::damaged(&key, what);
-        let (group, rest) = postcard::take_from_bytes::<Self>(letter.body)
-            .map_err(|_bad| damaged("its body does not decode"))?;
+        let undecodable = |_| damaged("its body does not decode");
+        let (mut group, mut rest) =
+            postcard::take_from_bytes::<Self>(letter.body).map_err(undecodable)?;
+        if letter.format == FORMAT_DURABILITY {
+            for root in group.members.iter_mut().filter_map(|it| it.root.as_mut()) {
+                (root.durability, rest) = postcard::take_from_bytes(rest).map_err(undecodable)?;
+            }
+        }
+        if group.format() != letter.format {
+            return Err(damaged("its format does not match its contents"));
+        }
         if !rest.is_empty() {
             return Err(damaged("its body has trailing bytes"));
         }

@@ -24,6 +24,7 @@ mod error;
 mod format;
 mod gc;
 mod group;
+pub mod journal;
 mod lineage;
 mod map;
 mod prefetch;
@@ -219,6 +220,8 @@ struct Inner<W: World> {
     cache: OnceCell<Cache<W>>,
     /// Number of client reads that resolved to a frame through this handle.
     frame_reads: Cell<u64>,
+    /// If set, replaces the root's durability at each publish.
+    staged_durability: Cell<Option<Option<journal::Durability>>>,
 }
 
 /// Newly allocated object names.
@@ -401,6 +404,7 @@ impl<W: World> Volume<W> {
             spoiled_boot: Cell::new(None),
             cache: OnceCell::new(),
             frame_reads: Cell::new(0),
+            staged_durability: Cell::new(None),
         };
         Self {
             inner: Rc::new(inner),

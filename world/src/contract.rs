@@ -6,10 +6,12 @@
 
 mod basics;
 mod disk;
+mod journal;
 mod net;
 mod store;
 
 pub use basics::{chance, clock, tasks};
 pub use disk::disk;
+pub use journal::journal;
 pub use net::net;
 pub use store::{Losers, store};

@@ -11,6 +11,7 @@ pub mod buf;
 pub mod contract;
 pub mod disk;
 pub mod exec;
+pub mod journal;
 pub mod linux;
 pub mod log_throttle;
 pub mod meter;

@@ -39,7 +39,9 @@ pub(crate) use heap::contiguous;
 pub use heap::{return_free_pages, return_large_buffers};
 pub use net::{Door, LinuxListener, LinuxStream, LooseStream};
 pub use shard::run;
-pub use store::{LinuxStore, ReadKeys, StoreConfig, StoreConfigError, StoreKeys};
+pub use store::{
+    LinuxStore, RadosConfig, RadosJournal, ReadKeys, StoreConfig, StoreConfigError, StoreKeys,
+};
 
 use crate::sync::Semaphore;
 use crate::{Address, DiskError, Instant, OpenMode, UnixTime, World, exec};

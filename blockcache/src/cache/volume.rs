@@ -33,6 +33,16 @@ impl<W: World> CacheVolume<W> {
     /// Appends a write and returns its seq once it, and all before it, outlive the process.
     /// Waits while the dirty bound is reached (rule 10); never fails because the store is slow.
     pub async fn write(&self, at: u64, data: Bytes) -> Result<Seq, CacheError> {
+        self.write_observed(at, data, |_, _| ()).await
+    }
+
+    /// Like [`Self::write`]. `observe` runs at the moment of the append, so observers see writes in log order.
+    pub async fn write_observed(
+        &self,
+        at: u64,
+        data: Bytes,
+        observe: impl FnOnce(Seq, &[u8]),
+    ) -> Result<Seq, CacheError> {
         let len = data.len() as u64;
         assert!(at.is_multiple_of(SECTOR_BYTES) && len.is_multiple_of(SECTOR_BYTES) && len > 0);
         assert!(
@@ -47,12 +57,23 @@ impl<W: World> CacheVolume<W> {
             let now = log.moment(self.shared().world.now());
             log.append_write(self.id, at, &data, now)
         };
+        observe(appended.seq, &data);
         drop((turn, data));
         self.commit(appended).await
     }
 
     /// Appends "these bytes are zero": O(1) in the length. For TRIM and WRITE_ZEROES.
     pub async fn zero(&self, at: u64, len: u64) -> Result<Seq, CacheError> {
+        self.zero_observed(at, len, |_| ()).await
+    }
+
+    /// Like [`Self::zero`], with an observer as in [`Self::write_observed`].
+    pub async fn zero_observed(
+        &self,
+        at: u64,
+        len: u64,
+        observe: impl FnOnce(Seq),
+    ) -> Result<Seq, CacheError> {
         assert!(at.is_multiple_of(SECTOR_BYTES) && len.is_multiple_of(SECTOR_BYTES) && len > 0);
         let turn = self.admit(3).await?;
         let appended = {
@@ -79,6 +100,7 @@ impl<W: World> CacheVolume<W> {
                 appended.expect("the range is not empty")
             }
         };
+        observe(appended.seq);
         drop(turn);
         self.commit(appended).await
     }

@@ -5,7 +5,8 @@ use axum::extract::{Path, State};
 
 use super::{Answer, Api, Body, Name, parse};
 use crate::control::{
-    CachedDocument, ConfirmDocument, ExportDocument, PlacementRequest, Reply, Request,
+    CachedDocument, ConfirmDocument, DurabilityDocument, ExportDocument, PlacementRequest, Reply,
+    Request, SetDurabilityDocument,
 };
 
 pub(super) async fn list_cached(State(api): State<Api>) -> Answer<Vec<CachedDocument>> {
@@ -30,6 +31,31 @@ pub(super) async fn confirm(
     let Path(name) = name?;
     let claim = parse(&body?, "{\"generation\": 7}")?;
     send(&api, |reply| PlacementRequest::Confirm(name, claim, reply)).await
+}
+
+pub(super) async fn durability(State(api): State<Api>, name: Name) -> Answer<DurabilityDocument> {
+    let Path(name) = name?;
+    send(&api, |reply| {
+        PlacementRequest::Durability(name, None, reply)
+    })
+    .await
+}
+
+pub(super) async fn set_durability(
+    State(api): State<Api>,
+    name: Name,
+    body: Body,
+) -> Answer<DurabilityDocument> {
+    let Path(name) = name?;
+    let wanted: SetDurabilityDocument = parse(&body?, "{\"durability\": \"ceph\"}")?;
+    send(&api, |reply| {
+        PlacementRequest::Durability(name, Some(wanted.durability), reply)
+    })
+    .await
+}
+
+pub(super) async fn list_journals(State(api): State<Api>) -> Answer<Vec<DurabilityDocument>> {
+    send(&api, PlacementRequest::ListJournals).await
 }
 
 async fn send<T>(api: &Api, request: impl FnOnce(Reply<T>) -> PlacementRequest) -> Answer<T> {

@@ -51,7 +51,7 @@ struct Report {
     checks: Vec<Row>,
 }
 
-pub(super) fn run(config: &Config, as_json: bool) -> ExitCode {
+pub(super) fn run(config: &crate::config::FullConfig, as_json: bool) -> ExitCode {
     let mut checks = vec![row("configuration", Verdict::Ok, config.origin.clone())];
     for warning in config.warnings() {
         checks.push(row("configuration", Verdict::Warning, warning));

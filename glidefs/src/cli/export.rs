@@ -22,6 +22,7 @@ pub(super) fn run(command: ExportCommand) -> Result<ExitCode, Failure> {
     match command {
         ExportCommand::List { remote, all, json } => print_list(&listed(&remote, all)?, json),
         ExportCommand::Get(named) => get(&named)?,
+        ExportCommand::Durability { named, mode } => super::durability::run(&named, mode)?,
         ExportCommand::Detach(named) => change(&named, Method::POST, "/detach", String::new())?,
         ExportCommand::Cached { remote, name, json } => {
             super::cached::run(&remote, name.as_deref(), json)?;

@@ -26,6 +26,14 @@ pub(super) enum ExportCommand {
     /// Drain an export and release it for other nodes, keeping its data in the cache
     #[command(after_help = "Example:\n  glidefs export detach vm-alice")]
     Detach(Named),
+    /// Show or set what a flush of an export guarantees
+    #[command(after_help = "Example:\n  glidefs export durability vm-alice ceph")]
+    Durability {
+        #[command(flatten)]
+        named: Named,
+        /// The new durability, which applies to the export's whole group
+        mode: Option<crate::control::DurabilityMode>,
+    },
     /// Show how much of each volume is in this node's cache
     #[command(after_help = "Example:\n  glidefs export cached vm-alice")]
     Cached {

@@ -11,6 +11,7 @@ pub struct StoreUrl {
     bucket: String,
     /// Inside the bucket, without slashes around it; for `file` the folder.
     path: String,
+    is_rados: bool,
 }
 
 /// Which kind of store.
@@ -33,14 +34,14 @@ impl StoreUrl {
             return Err("is not a URL".into());
         };
         let kind = match scheme {
-            "s3" => StoreKind::S3,
+            "s3" | "rados" => StoreKind::S3,
             "file" => StoreKind::File,
             "memory" => StoreKind::Memory,
             "gs" => StoreKind::Gcs,
             "az" => StoreKind::Azure,
             _ => {
                 return Err(
-                    "has an unsupported scheme (supported: s3, file, memory, gs, az)".into(),
+                    "has an unsupported scheme (supported: s3, file, memory, gs, az, rados)".into(),
                 );
             }
         };
@@ -53,9 +54,13 @@ impl StoreUrl {
             StoreKind::Memory => Ok(Self {
                 kind,
                 bucket: String::new(),
+                is_rados: false,
                 path: rest.trim_matches('/').to_owned(),
             }),
-            StoreKind::S3 | StoreKind::Gcs | StoreKind::Azure => Self::parse_bucket(kind, rest),
+            StoreKind::S3 | StoreKind::Gcs | StoreKind::Azure => Ok(Self {
+                is_rados: scheme == "rados",
+                ..Self::parse_bucket(kind, rest)?
+            }),
         }
     }
 
@@ -64,12 +69,18 @@ impl StoreUrl {
         Self {
             kind: StoreKind::File,
             bucket: String::new(),
+            is_rados: false,
             path: folder.display().to_string(),
         }
     }
 
     pub fn kind(&self) -> StoreKind {
         self.kind
+    }
+
+    /// Whether the bucket is a Ceph pool. Its [`Self::kind`] is `S3`, because callers match that enum exhaustively.
+    pub fn is_rados(&self) -> bool {
+        self.is_rados
     }
 
     /// Bucket or container; empty for `file` and `memory`.
@@ -121,6 +132,7 @@ impl StoreUrl {
         Ok(Self {
             kind,
             bucket: bucket.to_owned(),
+            is_rados: false,
             path: path.to_owned(),
         })
     }
@@ -140,7 +152,12 @@ impl StoreKind {
 
 impl fmt::Display for StoreUrl {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}://{}", self.kind.scheme(), self.bucket)?;
+        let scheme = if self.is_rados {
+            "rados"
+        } else {
+            self.kind.scheme()
+        };
+        write!(f, "{scheme}://{}", self.bucket)?;
         match (self.bucket.is_empty(), self.path.is_empty()) {
             (true, _) => write!(f, "{}", self.path),
             (false, true) => Ok(()),

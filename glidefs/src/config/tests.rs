@@ -550,7 +550,7 @@ fn the_defaults_that_the_template_shows_are_the_defaults() {
         .lines()
         .map(|line| match line.strip_prefix("# ") {
             Some(rest) if is_setting(rest) && !rest.contains(['$', ':']) => rest,
-            Some(rest) if rest.starts_with("address = ") => rest,
+            Some(rest) if rest.starts_with("address = ") || rest == "[ceph]" => rest,
             _ => line,
         })
         .map(|line| format!("{line}\n"))

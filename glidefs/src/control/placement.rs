@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{ExportDocument, Reply};
+use super::{DurabilityDocument, DurabilityMode, ExportDocument, Reply};
 
 #[derive(Debug)]
 #[non_exhaustive]
@@ -15,16 +15,21 @@ pub enum PlacementRequest {
     Detach(String, Reply<ExportDocument>),
     /// Check in the store that this node still owns a volume.
     Confirm(String, ConfirmDocument, Reply<ConfirmDocument>),
+    /// Reads an export's durability, after changing it if a mode is given.
+    Durability(String, Option<DurabilityMode>, Reply<DurabilityDocument>),
+    /// Lists the open exports that have `ceph` durability.
+    ListJournals(Reply<Vec<DurabilityDocument>>),
 }
 
 impl PlacementRequest {
     /// The export whose shard handles the request. `None`: all shards do.
     pub(crate) fn export(&self) -> Option<&str> {
         match self {
-            Self::ListCached(_) => None,
-            Self::Cached(name, _) | Self::Detach(name, _) | Self::Confirm(name, ..) => {
-                name.split('@').next()
-            }
+            Self::ListCached(_) | Self::ListJournals(_) => None,
+            Self::Cached(name, _)
+            | Self::Detach(name, _)
+            | Self::Confirm(name, ..)
+            | Self::Durability(name, ..) => name.split('@').next(),
         }
     }
 }

@@ -10,13 +10,14 @@ use std::path::Path;
 use blockcache::{Cache, CacheError, Looked};
 use glidefs_volume::{Bucket, Prefix, VolumeError, versions_hint};
 use tokio::runtime::Handle;
-use world::linux::{LinuxStore, LinuxWorld, StoreConfig};
+use world::journal::{Change, JournalStore};
+use world::linux::{LinuxStore, LinuxWorld, RadosJournal, StoreConfig};
 use world::{Address, World};
 
 use super::shard_thread::{door_text, linux, ring_text};
 use super::{EDGE_END_WAIT_MAX, edge, settings};
 use crate::api;
-use crate::config::Config;
+use crate::config::FullConfig;
 
 /// One thing that was looked at: what it is, or why a start would fail on it.
 #[derive(Debug)]
@@ -61,7 +62,7 @@ struct Plan {
 }
 
 /// Looks at everything that a start needs, each by itself: one that fails does not hide the others.
-pub(crate) fn probe(config: &Config) -> Vec<Finding> {
+pub(crate) fn probe(config: &FullConfig) -> Vec<Finding> {
     let runtime = match edge() {
         Ok(runtime) => runtime,
         Err(failure) => return vec![finding("threads", Err(Wrong::new(&failure, Why::Other)))],
@@ -83,6 +84,14 @@ pub(crate) fn probe(config: &Config) -> Vec<Finding> {
             Err(Wrong::new(&ring_text(&error), Why::Other)),
         )],
     };
+    if let Some((pool, _)) = settings::journal(config, runtime.handle()) {
+        findings.push(finding(
+            "ceph journal",
+            runtime
+                .block_on(journal(&pool))
+                .map_err(|error| Wrong::new(&error.message, Why::Other)),
+        ));
+    }
     let bound = runtime.block_on(api::bind(config.api.address));
     let api = bound.map_err(|error| match &error {
         api::BindError::InUse { .. } => Wrong::new(&error, Why::InUse),
@@ -149,6 +158,24 @@ async fn store(world: &LinuxWorld, plan: Plan) -> Result<String, Wrong> {
     Ok(format!(
         "{url}: reachable, conditional writes, lists and ranges work, {protection}{versions}"
     ))
+}
+
+async fn journal(pool: &RadosJournal) -> Result<String, world::StoreError> {
+    let (object, writer) = (format!("probe.{}", std::process::id()), [0; 16]);
+    pool.claim(&object, 0, writer).await?;
+    // Erasure-coded pools reject an unaligned write.
+    let written = pool
+        .change(
+            &object,
+            writer,
+            Change::Write {
+                offset: 1,
+                bytes: "probe".into(),
+            },
+        )
+        .await;
+    written.and(pool.change(&object, writer, Change::Remove).await)?;
+    Ok(format!("pool {} is writable", pool.identity().await?))
 }
 
 fn cache_text(looked: Looked) -> String {

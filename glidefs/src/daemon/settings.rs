@@ -7,9 +7,10 @@ use std::time::Duration;
 use blockcache::{CACHE_BYTES_MAX, CacheConfig};
 use glidefs_volume::BucketConfig;
 use world::Address;
-use world::linux::{ReadKeys, StoreConfig, StoreKeys};
+use world::linux::{RadosJournal, ReadKeys, StoreConfig, StoreKeys};
 
-use crate::config::{Config, SHARD_CACHE_BYTES_MAX, Secret, StoreAccess, StoreKind};
+use crate::config::{Config, FullConfig, SHARD_CACHE_BYTES_MAX, Secret, StoreAccess, StoreKind};
+use crate::control::DurabilityMode;
 use crate::export::clients::Sharing;
 use crate::export::context::ExportConfig;
 use crate::export::context::SyncConfig;
@@ -53,6 +54,21 @@ pub(super) fn store(config: &Config) -> StoreConfig {
         store.allow_http = access.allow_http;
     }
     store
+}
+
+/// The journal pool, if there is one, and the default durability.
+pub(super) fn journal(
+    config: &FullConfig,
+    edge: &tokio::runtime::Handle,
+) -> Option<(RadosJournal, DurabilityMode)> {
+    let default = match config.journals_by_default {
+        true => DurabilityMode::Ceph,
+        false => DurabilityMode::Local,
+    };
+    Some((
+        RadosJournal::new(config.journal.clone()?, edge.clone()),
+        default,
+    ))
 }
 
 fn revealed(secret: Option<&Secret>) -> Option<String> {

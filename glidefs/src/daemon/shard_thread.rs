@@ -19,15 +19,18 @@ use blockcache::CacheError;
 use futures_util::future::{Either, select};
 use glidefs_nbd::Visitor;
 use tokio::runtime::Handle;
-use world::linux::{Door, LinuxConfig, LinuxListener, LinuxStore, LinuxWorld, StoreConfig};
+use world::linux::{
+    Door, LinuxConfig, LinuxListener, LinuxStore, LinuxWorld, RadosJournal, StoreConfig,
+};
 use world::sync::{Receiver, Sender, channel, oneshot, watch};
 use world::{Address, Listener, World};
 
 use super::handover::Baton;
 use super::settings;
 use crate::config::FullConfig;
-use crate::control::{Control, ExportDocument, Request};
+use crate::control::{Control, DurabilityMode, ExportDocument, Request};
 use crate::export::context::shard_map::ShardMap;
+use crate::export::journal::JournalConfig;
 use crate::export::registry::Registry;
 use crate::program::Failure;
 use crate::shard::{Drain, Shard, ShardConfig, ShardError};
@@ -100,6 +103,7 @@ struct Plan {
     store: StoreConfig,
     shard: ShardConfig,
     prepare_on_connect: bool,
+    journal: Option<(RadosJournal, DurabilityMode)>,
     requests: Receiver<Request>,
     orders: Orders,
     ready: Option<oneshot::Sender<Vec<Address>>>,
@@ -152,6 +156,7 @@ impl ShardThreads {
         };
         let mut departed = std::mem::take(&mut orders.baton.departed);
         let mut running = Vec::new();
+        let journal = settings::journal(config, edge);
         for (own, requests) in controls.into_iter().enumerate() {
             let mut shard = settings::shard(config, &folders[own], count);
             shard.siblings = siblings[own].clone();
@@ -165,6 +170,7 @@ impl ShardThreads {
                 },
                 store: settings::store(config),
                 prepare_on_connect: config.prepare_on_connect,
+                journal: journal.clone(),
                 shard,
                 requests,
                 orders: Orders {
@@ -337,7 +343,7 @@ async fn serve(world: LinuxWorld, plan: Plan) -> Result<Left, Failure> {
     // Before the log is read, which takes seconds after a crash: clients that come meanwhile wait, and are not refused.
     let Baton { doors, clients, .. } = plan.orders.baton;
     let early = listen_early(&world, &plan.doors, doors).await;
-    let shard = open_shard(&world, &plan.store, plan.edge, plan.shard).await?;
+    let shard = open_shard(&world, &plan.store, plan.edge, plan.shard, plan.journal).await?;
     if plan.prepare_on_connect {
         shard.exports().prepare_on_connect();
     }
@@ -411,10 +417,22 @@ async fn open_shard(
     store: &StoreConfig,
     edge: Handle,
     config: ShardConfig,
+    pool: Option<(RadosJournal, DurabilityMode)>,
 ) -> Result<Rc<Shard<LinuxWorld>>, Failure> {
     let store = LinuxStore::open(store, edge)
         .map_err(|error| Failure::refused(format!("`storage.url`: {error}")))?;
-    let shard = Box::pin(Shard::open(world.clone(), store, config)).await;
+    let mut journal = JournalConfig::default();
+    if let Some((pool, default)) = pool {
+        journal.store = Some(Rc::new(pool));
+        journal.default = default;
+    }
+    let shard = Box::pin(Shard::open_with_journal(
+        world.clone(),
+        store,
+        config,
+        journal,
+    ))
+    .await;
     shard
         .map(Rc::new)
         .map_err(|error| Failure::refused(start_text(&error)))

@@ -31,7 +31,7 @@ const ANSWER_WAIT_MAX: Duration = Duration::from_secs(60);
 const ANSWER_GRACE: Duration = Duration::from_millis(50);
 /// Settings with which the next process finds the same cache, the same store, and its doors free. What is wrong with any other shows
 /// when it is too late.
-const MAY_CHANGE: [&str; 2] = ["servers.nbd.", "log."];
+const MAY_CHANGE: [&str; 3] = ["servers.nbd.", "log.", "ceph"];
 const MAY_NOT: [&str; 2] = ["servers.nbd.address", "servers.nbd.unix_socket"];
 
 /// What `glidefs check --json` says, as far as it matters here.

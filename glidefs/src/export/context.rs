@@ -60,6 +60,9 @@ pub struct ShardContext<W: World> {
     pub(crate) warming: Semaphore,
     /// One closed volume at a time is copied into the fill cache.
     pub(crate) retaining: Semaphore,
+    pub(crate) journal: super::journal::JournalConfig,
+    /// Limits concurrent journal replays.
+    pub(crate) replaying: Semaphore,
     pub(crate) residency: super::prefetch::residency::Residency,
     /// The server is shutting down: no export opens, and only the shutdown sequence detaches exports.
     pub(crate) closing: Cell<bool>,

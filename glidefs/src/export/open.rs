@@ -31,7 +31,7 @@ use super::prefetch::boot;
 use super::read::fork_base::Base;
 use super::read::read_only::{self, Reading};
 use super::registry::check_name;
-use super::{Export, Parts, Role};
+use super::{Export, Parts, Role, journal};
 use decide::{Joint, Ours, Plan, Records, Refusal, Seen, decide, join};
 use options::{OpenOptions, Purpose};
 use refusals::{check_named, refused, unavailable, unfit_text};
@@ -361,7 +361,7 @@ impl<W: World> ShardContext<W> {
     }
 
     /// Whether the log has writes of one of them that its root has not.
-    fn is_ahead(&self, members: &Members<W>) -> bool {
+    pub(super) fn is_ahead(&self, members: &Members<W>) -> bool {
         let mut roots = members.volumes().iter().map(Volume::root);
         roots.any(|root| self.local_of(&root).is_some_and(|it| it.last > root.cut))
     }
@@ -455,8 +455,9 @@ impl<W: World> ShardContext<W> {
         records: &[Records],
         options: OpenOptions,
     ) -> Result<Attempted<W>, ConnectError> {
+        Box::pin(journal::check_access(self, members)).await?;
         // One for all: by that the log knows who belongs together.
-        let nonce = Id(self.world.random_id());
+        let nonce = journal::nonce(&self.world, self.journal.mode_of(members.volumes()));
         for (volume, records) in members.volumes().iter().zip(records) {
             self.intend_take(&volume.root(), *records, nonce).await?;
         }
@@ -466,7 +467,10 @@ impl<W: World> ShardContext<W> {
         let taken = members.take(&self.owner, nonce, force, options.generation);
         let taken = Box::pin(taken).await;
         let roots = match taken {
-            Ok(roots) => roots,
+            Ok(_) => {
+                Box::pin(journal::recover(self, members)).await?;
+                members.volumes().iter().map(Volume::root).collect()
+            }
             Err(
                 VolumeError::Fenced { .. }
                 | VolumeError::Owned { .. }
@@ -496,7 +500,7 @@ impl<W: World> ShardContext<W> {
 
     /// What is stale goes, and the new epoch is intended: of a member of a group also where the log knew nothing of it, so
     /// that a start in an outage that finds another one alone knows that it is not (`shard/forks.rs`).
-    async fn intend_take(
+    pub(super) async fn intend_take(
         &self,
         before: &RootView,
         records: Records,

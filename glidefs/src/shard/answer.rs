@@ -66,7 +66,12 @@ impl<W: World> Answers<W> {
     pub(super) fn answer(&self, request: Request) {
         // A VM is paused if its lease renewal queues behind drains.
         let is_quick = waits_for_nothing(&request)
-            || matches!(request, Request::Placement(PlacementRequest::Confirm(..)));
+            || matches!(
+                request,
+                Request::Placement(
+                    PlacementRequest::Confirm(..) | PlacementRequest::ListJournals(_)
+                )
+            );
         if self.asked.get() >= ASKED_MAX && !is_quick {
             return;
         }

@@ -32,6 +32,13 @@ pub(super) async fn perform<W: World>(registry: &Rc<Registry<W>>, request: Place
             reply,
             residency::measure(registry, &name).await.map_err(refusal),
         ),
+        PlacementRequest::Durability(name, None, reply) => {
+            send(reply, super::durability::get(registry, &name).await);
+        }
+        PlacementRequest::Durability(name, Some(mode), reply) => {
+            send(reply, super::durability::set(registry, &name, mode).await);
+        }
+        PlacementRequest::ListJournals(reply) => send(reply, Ok(super::durability::list(registry))),
         PlacementRequest::Detach(name, reply) => send(reply, detach(registry, &name).await),
         PlacementRequest::Confirm(name, claim, reply) => {
             send(reply, confirm(registry, &name, claim).await);

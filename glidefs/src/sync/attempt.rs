@@ -19,6 +19,7 @@ use super::member::Member;
 use super::plan::{SegmentLimits, SegmentPlan, plan, within};
 use super::{SyncError, Syncer};
 use crate::export::Role;
+use crate::export::journal::{self, Journal};
 use crate::export::prefetch::boot;
 
 /// Segments of all exports that are read and sealed at a time.
@@ -155,7 +156,10 @@ impl Segment {
 impl<W: World> Syncer<W> {
     /// Takes the cut. None if there is nothing to change. What is `kept` is not uploaded again.
     pub(super) async fn begin(&self, kept: &Kept) -> Result<Option<Attempt<W>>, SyncError> {
-        let nonce = Id(self.context.world.random_id());
+        let nonce = journal::nonce(
+            &self.context.world,
+            self.journal().map(Journal::mode).unwrap_or_default(),
+        );
         let leaving = self.export().role() == Role::Leaving;
         if leaving {
             self.reach().await?;
@@ -166,10 +170,11 @@ impl<W: World> Syncer<W> {
             || sizes.iter().any(Option::is_some)
             || self.members.iter().any(Member::is_asked_to_publish);
         // A detach goes with the last cut. Only what a vanished client had under way can be left for it.
-        let extents_max = match leaving {
-            true => usize::MAX,
-            false => self.context.config.sync.cut_extents_max,
-        };
+        let extents_max =
+            match leaving || self.journal().is_some_and(Journal::has_inherited_session) {
+                true => usize::MAX,
+                false => self.context.config.sync.cut_extents_max,
+            };
         let Some(cuts) = self.cut(nonce, extents_max, is_asked).await? else {
             return Ok(None);
         };
@@ -339,6 +344,14 @@ impl<W: World> Syncer<W> {
             member.export.orders.growing(part.size_bytes.unwrap_or(0));
         }
         self.unsent.set(None);
+        if let Some(journal) = self.journal() {
+            let cuts = self
+                .members
+                .iter()
+                .zip(&attempt.parts)
+                .map(|(member, part)| (member.local.id(), part.seq));
+            journal.before_publish(&cuts.collect::<Vec<_>>());
+        }
         let published = Box::pin(together.publish(&self.changes(attempt))).await;
         self.take_turn();
         if let Err(VolumeError::Overtaken { .. }) = published {

@@ -21,6 +21,7 @@ pub(crate) struct Envelope {
 pub(crate) fn first_reader(format: u16) -> &'static str {
     match format {
         1 | 2 => "0.1.0",
+        3 => "0.2.0",
         _ => env!("CARGO_PKG_VERSION"),
     }
 }

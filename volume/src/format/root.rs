@@ -17,6 +17,7 @@ use super::extent::VOLUME_PAGES_MAX;
 use super::name::VolumeName;
 use crate::crypto::keys::{Secret, Wrapped};
 use crate::group::{StoredGroup, tail_segments_max};
+use crate::journal::Durability;
 use crate::lineage::snapshots::is_of_fork;
 use crate::{Change, GroupName, Limits, Owner, RootView, VolumeError, VolumeState};
 
@@ -24,6 +25,8 @@ use crate::{Change, GroupName, Limits, Owner, RootView, VolumeError, VolumeState
 pub(crate) const FORMAT: u16 = 1;
 /// The format of a root that defers to a group.
 pub(crate) const FORMAT_MEMBER: u16 = 2;
+/// The format of a root with a durability setting. Builds that would ignore the journal reject it.
+pub(crate) const FORMAT_DURABILITY: u16 = 3;
 /// Maximum segments in a root's tail (rule 26).
 pub(crate) const TAIL_SEGMENTS_MAX: usize = 64;
 /// Maximum user snapshots per volume.
@@ -41,7 +44,7 @@ const COUNT_MAX: u64 = 1 << 62;
 
 pub(crate) const ENVELOPE: Envelope = Envelope {
     magic: *b"GLIDROOT",
-    known: FORMAT_MEMBER,
+    known: FORMAT_DURABILITY,
     body_bytes_max: 4 << 20,
 };
 
@@ -73,6 +76,9 @@ pub(crate) struct Root {
     pub(crate) suspend: Option<Image>,
     /// I/O rate limits.
     pub(crate) limits: Limits,
+    /// Stored after the body, and only if set (rule 32).
+    #[serde(skip)]
+    pub(crate) durability: Option<Durability>,
 }
 
 /// The state of a volume's bytes at one cut.
@@ -245,13 +251,18 @@ impl Root {
     /// A standalone root keeps the format that older builds can read (rule 31).
     fn format(&self) -> u16 {
         match self.group {
+            _ if self.durability.is_some() => FORMAT_DURABILITY,
             Some(_) => FORMAT_MEMBER,
             None => FORMAT,
         }
     }
 
     pub(crate) fn encode(&self, mac_key: Option<&Secret>) -> Vec<u8> {
-        let body = postcard::to_stdvec(self).expect("plain data always encodes");
+        let body = match self.durability {
+            Some(durability) => postcard::to_stdvec(&(self, durability)),
+            None => postcard::to_stdvec(self),
+        };
+        let body = body.expect("plain data always encodes");
         ENVELOPE.seal(self.format(), &body, mac_key)
     }
 
@@ -264,8 +275,13 @@ impl Root {
         let key = name.root_key();
         let letter = ENVELOPE.open(&key, bytes, mac_key)?;
         let damaged = |what: &str| VolumeError::damaged(&key, what);
-        let (root, rest) = postcard::take_from_bytes::<Self>(letter.body)
-            .map_err(|_bad| damaged("its body does not decode"))?;
+        let undecodable = |_| damaged("its body does not decode");
+        let (mut root, mut rest) =
+            postcard::take_from_bytes::<Self>(letter.body).map_err(undecodable)?;
+        if letter.format == FORMAT_DURABILITY {
+            let (durability, after) = postcard::take_from_bytes(rest).map_err(undecodable)?;
+            (root.durability, rest) = (Some(durability), after);
+        }
         if !rest.is_empty() {
             return Err(damaged("its body has trailing bytes"));
         }
@@ -326,6 +342,11 @@ impl Root {
             boot.object.check()?;
         }
         self.snapshots.iter().try_for_each(Snapshot::check)
+    }
+
+    /// Declares that no journal entry may be replayed over this root.
+    pub(crate) fn end_journal_session(&mut self) {
+        self.durability = self.durability.map(Durability::without_session);
     }
 
     /// Whether another user snapshot fits.

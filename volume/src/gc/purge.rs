@@ -84,6 +84,7 @@ impl<W: World> Bucket<W> {
             owner: None,
             state: State::Deleted,
             snapshots: Vec::new(),
+            durability: None,
             boot: None,
             ..self.after(root)
         };

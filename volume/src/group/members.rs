@@ -97,6 +97,8 @@ impl<W: World> Bucket<W> {
             let boot = stored.root.boot.as_ref().map(|boot| &boot.object);
             let is_wanted = boot.is_some_and(|boot| beside.wants_boot(boot));
             let taker = match &stored.home {
+                // The caller must first check that it can reach the journal.
+                Home::Own if stored.root.durability.is_some() => None,
                 Home::Own => beside.taker(&stored.view()),
                 // Group members must be taken together, in one swap.
                 Home::Group(_) | Home::Forming(_) => None,

@@ -275,6 +275,7 @@ fn restored(base: &Root, wanted: &Restore, nonce: Id, now_ms: u64) -> Result<Roo
     root.epoch += 1;
     root.nonce = nonce.0;
     root.content = found.content.clone();
+    root.end_journal_session();
     // The snapshot may reference ancestors that the current map does not.
     for named in &mut root.volumes {
         named.unnamed_from = None;

@@ -514,6 +514,7 @@ impl<W: World> Bucket<W> {
             group: None,
             suspend: None,
             limits: Limits::default(),
+            durability: None,
         }
     }
 

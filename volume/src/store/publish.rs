@@ -239,6 +239,14 @@ impl<W: World> Volume<W> {
         now_ms: u64,
     ) -> Result<Plan, VolumeError> {
         let mut root = changed(&base.root, change, now_ms)?;
+        root.durability = self
+            .inner
+            .staged_durability
+            .get()
+            .unwrap_or(root.durability);
+        if root.state == State::Detached {
+            root.end_journal_session();
+        }
         let new: Vec<&Uploaded> = new_segments(&base.root, change).collect();
         if self.must_fold(base, &new) {
             Box::pin(self.make_room()).await?;

@@ -141,6 +141,7 @@ fn full_root(keys: Vec<DataKey>) -> Root {
             cut_seq: 900,
         }),
         group: None,
+        durability: None,
         suspend: Some(Image {
             id: [10; 16],
             bytes: 1 << 30,

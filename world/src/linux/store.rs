@@ -16,6 +16,7 @@ mod downloads;
 mod failure;
 mod files;
 mod keys;
+mod rados;
 mod retry_after;
 mod transport;
 mod validate;
@@ -38,6 +39,8 @@ use cloud::Cloud;
 use failure::Failure;
 use files::Files;
 pub use keys::{ReadKeys, StoreKeys};
+use rados::objects::Rados;
+pub use rados::{RadosConfig, RadosJournal};
 
 /// Requests in flight through one [`LinuxStore`] and its clones; more wait their turn.
 const REQUESTS_MAX: usize = 256;
@@ -49,10 +52,12 @@ pub struct StoreConfig {
     /// relative path; no percent-encoding), `memory://`.
     pub url: String,
     /// Where an S3-compatible store listens, if it is not Amazon's.
+    /// For `rados://`, the path of `ceph.conf`.
     pub endpoint: Option<String>,
     pub region: Option<String>,
     /// For Azure the account. None: what the environment of the process says, by the cloud's own
     /// rules.
+    /// For `rados://`, the cephx user.
     pub access_key_id: Option<String>,
     pub secret_access_key: Option<String>,
     pub session_token: Option<String>,
@@ -136,6 +141,7 @@ pub struct LinuxStore {
 enum Backend {
     Cloud(Arc<Cloud>),
     Files(Arc<Files>),
+    Rados(Rados),
 }
 
 impl LinuxStore {
@@ -147,6 +153,8 @@ impl LinuxStore {
             let files = Files::open(&path);
             let files = files.map_err(|source| StoreConfigError::Folder { path, source })?;
             Backend::Files(Arc::new(files))
+        } else if let Some(location) = config.url.strip_prefix("rados://") {
+            Backend::Rados(Rados::new(location, config, edge.clone()))
         } else {
             Backend::Cloud(Arc::new(Cloud::open(config)?))
         };
@@ -173,7 +181,7 @@ impl LinuxStore {
                 let files = Arc::clone(files);
                 self.edge.spawn_blocking(move || work(&files))
             }
-            (Request::Files(_), Backend::Cloud(_)) => {
+            (Request::Files(_), Backend::Cloud(_) | Backend::Rados(_)) => {
                 unreachable!("a request is made for the backend of its store")
             }
         };
@@ -232,6 +240,7 @@ impl Store for LinuxStore {
                 Request::Cloud(Box::pin(async move { cloud.get(&name, part).await }))
             }
             Backend::Files(_) => Request::Files(Box::new(move |files| files.get(&name, &part))),
+            Backend::Rados(rados) => rados.request(move |it| it.get(&name, &part)),
         };
         self.request("get", key, request).await
     }
@@ -244,6 +253,7 @@ impl Store for LinuxStore {
                 Request::Cloud(Box::pin(async move { cloud.create(&name, body).await }))
             }
             Backend::Files(_) => Request::Files(Box::new(move |files| files.create(&name, &body))),
+            Backend::Rados(rados) => rados.request(move |it| it.create(&name, &body)),
         };
         self.request("create", key, request).await
     }
@@ -259,6 +269,7 @@ impl Store for LinuxStore {
             Backend::Files(_) => {
                 Request::Files(Box::new(move |files| files.replace(&name, &seen, &body)))
             }
+            Backend::Rados(rados) => rados.request(move |it| it.replace(&name, &seen, &body)),
         };
         self.request("replace", key, request).await
     }
@@ -279,6 +290,7 @@ impl Store for LinuxStore {
             Backend::Files(_) => {
                 Request::Files(Box::new(move |files| files.list(&under, &after, count_max)))
             }
+            Backend::Rados(rados) => rados.request(move |it| it.list(&under, &after, count_max)),
         };
         self.request("list", prefix, request).await
     }
@@ -291,6 +303,7 @@ impl Store for LinuxStore {
                 Request::Cloud(Box::pin(async move { cloud.delete(&name).await }))
             }
             Backend::Files(_) => Request::Files(Box::new(move |files| files.delete(&name))),
+            Backend::Rados(rados) => rados.request(move |it| it.delete(&name)),
         };
         self.request("delete", key, request).await
     }
@@ -298,7 +311,7 @@ impl Store for LinuxStore {
     fn keeps_versions(&self) -> bool {
         match &self.backend {
             Backend::Cloud(cloud) => cloud.keeps_versions(),
-            Backend::Files(_) => false,
+            Backend::Files(_) | Backend::Rados(_) => false,
         }
     }
 }

@@ -1,0 +1,137 @@
+//! Recovers the previous owner's flushed writes: fence, read, publish. This runs after the root is taken and before the log
+//! attaches the volume, so after a crash at any point the next open repeats it.
+
+use futures_util::future::try_join_all;
+use glidefs_nbd::device::ConnectError;
+use glidefs_volume::journal::{Durability, Entry, Session, replay};
+use glidefs_volume::{Members, Volume};
+use world::World;
+
+use super::{nonce, object_names, pool_id, store};
+use crate::control::DurabilityMode;
+use crate::export::context::ShardContext;
+use crate::export::open::decide::Records;
+
+pub(super) fn session<W: World>(volumes: &[Volume<W>]) -> Option<Session> {
+    volumes
+        .iter()
+        .find_map(|volume| volume.durability()?.session())
+}
+
+/// Refuses a volume whose journal this node cannot use, before its owner is fenced for nothing.
+pub(in crate::export) async fn check_access<W: World>(
+    context: &ShardContext<W>,
+    members: &Members<W>,
+) -> Result<(), ConnectError> {
+    if context.journal.mode_of(members.volumes()) == DurabilityMode::Local {
+        return Ok(());
+    }
+    let name = members.asked().root().name;
+    store(context).map_err(|why| {
+        ConnectError::Refused(format!("`{name}` has `ceph` durability, but {why}"))
+    })?;
+    let Some(session) = session(members.volumes()).filter(|_| !context.is_ahead(members)) else {
+        return Ok(());
+    };
+    if pool_id(context)
+        .await
+        .map_err(|why| unavailable(members, why))?
+        != session.pool
+    {
+        return Err(ConnectError::Refused(format!(
+            "the journal of `{name}` is in another Ceph cluster or pool; use the previous owner's [ceph] settings (docs/runbooks/ceph.md)"
+        )));
+    }
+    Ok(())
+}
+
+/// Publishes what the journal has beyond the cut. The caller has taken the volumes.
+pub(in crate::export) async fn recover<W: World>(
+    context: &ShardContext<W>,
+    members: &Members<W>,
+) -> Result<(), ConnectError> {
+    // A log with valid unpublished records belongs to the last writer, and has everything that it flushed.
+    let Some(session) = session(members.volumes()).filter(|_| !context.is_ahead(members)) else {
+        return Ok(());
+    };
+    let _permit = context.replaying.acquire().await;
+    let mut sorted = members.volumes().to_vec();
+    sorted.sort_by_key(|volume| volume.root().volume);
+    let mut entries = fence_and_read(context, &sorted[0], session)
+        .await
+        .map_err(|why| unavailable(members, why))?;
+    let roots: Vec<_> = sorted.iter().map(Volume::root).collect();
+    entries.retain(|entry| {
+        roots
+            .get(usize::from(entry.member))
+            .is_some_and(|root| entry.seq > root.cut)
+    });
+    if entries.is_empty() {
+        return Ok(());
+    }
+    let (writes, nonce) = (entries.len(), nonce(&context.world, DurabilityMode::Ceph));
+    let mut changes = Vec::new();
+    for volume in members.volumes() {
+        let root = volume.root();
+        let own = entries
+            .extract_if(.., |entry| {
+                roots[usize::from(entry.member)].volume == root.volume
+            })
+            .collect();
+        changes.push(
+            Box::pin(replay(volume, own, nonce))
+                .await
+                .map_err(|error| unavailable(members, error))?,
+        );
+        volume.stage_durability(Some(Durability::Ceph(None)));
+        // The replay makes any cached pages stale.
+        context.intend_take(&root, Records::Drop, nonce).await?;
+    }
+    context
+        .world
+        .sleep(context.config.sync.publish_interval_min)
+        .await;
+    members.install(
+        Box::pin(members.publish(&changes))
+            .await
+            .map_err(|error| unavailable(members, error))?,
+    );
+    tracing::info!(
+        export = members.asked().root().name,
+        writes,
+        "replayed the Ceph journal"
+    );
+    Ok(())
+}
+
+async fn fence_and_read<W: World>(
+    context: &ShardContext<W>,
+    lead: &Volume<W>,
+    session: Session,
+) -> Result<Vec<Entry>, String> {
+    let (store, root, writer) = (store(context)?, lead.root(), context.world.random_id());
+    let names = object_names(root.volume);
+    let fenced = names.iter();
+    #[cfg(feature = "planted")]
+    let fenced = fenced.filter(|_| !context.journal.skips_fence);
+    try_join_all(fenced.map(|name| store.claim(name, root.epoch.0, writer)))
+        .await
+        .map_err(|error| error.to_string())?;
+    let (codec, mut entries) = (lead.journal_codec(session), Vec::new());
+    for name in &names {
+        let object = store.read(name).await.map_err(|error| error.to_string())?;
+        entries.extend(
+            codec
+                .decode(&object)
+                .map_err(|what| format!("object `{name}` is damaged: {what}"))?,
+        );
+    }
+    Ok(entries)
+}
+
+fn unavailable<W: World>(members: &Members<W>, why: impl std::fmt::Display) -> ConnectError {
+    let name = members.asked().root().name;
+    ConnectError::Unavailable(format!(
+        "`{name}` cannot be opened until its Ceph journal is replayed: {why} (docs/runbooks/ceph.md)"
+    ))
+}

@@ -1,0 +1,77 @@
+//! Reads and changes the durability of an export.
+
+use world::World;
+
+use super::answer::{
+    Answer, check_seen, conflict, no_export, open, refusal, unavailable, wait_for,
+};
+use crate::control::{DurabilityDocument, DurabilityMode};
+use crate::export::journal::{self, Journal};
+use crate::export::open::options::OpenOptions;
+use crate::export::registry::{Registry, check_name};
+use crate::export::{Export, Role};
+
+pub(super) fn list<W: World>(registry: &Registry<W>) -> Vec<DurabilityDocument> {
+    let exports = registry.exports();
+    let documents = exports
+        .iter()
+        .filter(|it| it.role() == Role::ReadWrite)
+        .map(|it| document(it));
+    documents
+        .filter(|it| it.durability == DurabilityMode::Ceph)
+        .collect()
+}
+
+pub(super) async fn get<W: World>(
+    registry: &Registry<W>,
+    name: &str,
+) -> Answer<DurabilityDocument> {
+    check_name(name).map_err(refusal)?;
+    if let Some(export) = registry.get(name).filter(|it| it.role() == Role::ReadWrite) {
+        return Ok(document(&export));
+    }
+    let found = registry.context().lazy_bucket.ask(name).await;
+    check_seen(&found.seen)?;
+    let volume = found.volume.ok_or_else(|| no_export(name))?;
+    let durability = registry.context().journal.mode_of(&[volume]);
+    Ok(DurabilityDocument {
+        name: name.to_owned(),
+        durability,
+        ..DurabilityDocument::default()
+    })
+}
+
+/// Applies to the export's whole group, and returns once the root records it.
+pub(super) async fn set<W: World>(
+    registry: &Registry<W>,
+    name: &str,
+    mode: DurabilityMode,
+) -> Answer<DurabilityDocument> {
+    let (_lock, export) = open(registry, name, OpenOptions::default()).await?;
+    if export.role() != Role::ReadWrite {
+        return Err(conflict(
+            &export,
+            "is not writable on this node; promote it here first",
+        ));
+    }
+    if mode == DurabilityMode::Ceph {
+        journal::pool_id(registry.context())
+            .await
+            .map_err(|why| conflict(&export, &format!("cannot use `ceph` durability: {why}")))?;
+    }
+    let failures = export.orders.failures();
+    let journal = Journal::start(registry.context(), &export.together());
+    journal.set_mode(mode);
+    wait_for(&export, failures, || journal.is_recorded(mode))
+        .await
+        .map_err(unavailable)?;
+    Ok(document(&export))
+}
+
+fn document<W: World>(export: &Export<W>) -> DurabilityDocument {
+    let state = export.journal.get().map(|(journal, _)| journal.document());
+    DurabilityDocument {
+        name: export.name().to_owned(),
+        ..state.unwrap_or_default()
+    }
+}
