@@ -115,6 +115,28 @@ impl Client {
         serde_json::from_slice(&bytes).map_err(|error| self.unreachable(&error))
     }
 
+    /// Like [`Self::ask`], without a time limit for the response.
+    pub async fn ask_patiently<T: DeserializeOwned>(
+        &self,
+        method: Method,
+        path: &str,
+        body: Option<&Value>,
+    ) -> Result<T, ClientError> {
+        let response = self
+            .send(self.request(method, path, body)?)
+            .await
+            .map_err(|error| self.unreachable(&error))?;
+        if !response.status().is_success() {
+            return Err(self.refused(response).await);
+        }
+        let body = response
+            .into_body()
+            .collect()
+            .await
+            .map_err(|error| self.unreachable(&error))?;
+        serde_json::from_slice(&body.to_bytes()).map_err(|error| self.unreachable(&error))
+    }
+
     /// Sends a GET request and returns the raw body.
     pub async fn bytes(&self, path: &str) -> Result<Bytes, ClientError> {
         self.exchange(Method::GET, path, None).await

@@ -61,6 +61,12 @@ pub struct VmSettings {
     pub runner: Option<String>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub shares: Vec<Share>,
+    /// The class of the VM's disks, except for volumes that have their own: `glidefs` or `replicated`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub storage_class: Option<crate::storage::Class>,
+    /// Environment variables whose values are these secrets.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub secrets: BTreeMap<String, Name>,
 }
 
 /// A directory that the guest mounts over virtiofs.
@@ -76,9 +82,18 @@ pub struct Share {
 }
 
 impl Share {
+    /// The `cephfs` volume, unless the source is a host directory.
+    pub fn volume(&self) -> Option<Name> {
+        self.source
+            .strip_prefix(crate::storage::SHARE_PREFIX)?
+            .parse()
+            .ok()
+    }
     fn is_valid(&self) -> bool {
         let is_path = |it: &str| it.starts_with('/') && !it.contains(char::is_control);
-        is_path(&self.target) && self.target != "/" && is_path(&self.source)
+        is_path(&self.target)
+            && self.target != "/"
+            && (is_path(&self.source) || self.volume().is_some())
     }
 }
 
@@ -162,6 +177,7 @@ impl VmSettings {
         self.hostname.is_some()
             || self.user_data.is_some()
             || !self.shares.is_empty()
+            || !self.secrets.is_empty()
             || !(self.ssh_keys.is_empty() && self.command.is_empty() && self.env.is_empty())
     }
 
@@ -178,8 +194,14 @@ impl VmSettings {
         )?;
 
         require(
+            self.storage_class.is_none_or(|it| it.is_glidefs()),
+            "storage_class",
+            "must be glidefs or replicated; for rbd, attach a volume or use `blixard volume move`",
+        )?;
+        require(
             self.env
                 .keys()
+                .chain(self.secrets.keys())
                 .all(|it| !it.is_empty() && !it.contains(['=', '\0'])),
             "env",
             "a name must not be empty or contain `=`",
@@ -219,7 +241,7 @@ impl VmSettings {
         require(
             self.shares.len() <= 8 && self.shares.iter().all(Share::is_valid),
             "shares",
-            "use at most 8, each with an absolute `source` and `target`",
+            "use at most 8, each with an absolute `target`, and an absolute path or volume:NAME as its `source`",
         )?;
         require(
             self.shares.is_empty() || self.vmm().has_virtiofs(),

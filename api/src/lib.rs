@@ -12,5 +12,6 @@ pub mod paths;
 pub mod platform;
 pub mod requests;
 pub mod resources;
+pub mod storage;
 pub mod tailscale;
 pub mod volume;

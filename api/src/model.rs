@@ -402,6 +402,9 @@ pub(crate) struct WrittenVm {
     runner: Option<String>,
     #[serde(default)]
     shares: Vec<crate::definition::Share>,
+    storage_class: Option<crate::storage::Class>,
+    #[serde(default)]
+    secrets: BTreeMap<String, Name>,
 }
 
 impl WrittenVm {
@@ -535,6 +538,8 @@ impl TryFrom<WrittenVm> for VmDefinition {
             architecture: written.architecture,
             runner: written.runner,
             shares: written.shares,
+            storage_class: written.storage_class,
+            secrets: written.secrets,
         });
         spec.check()?;
         settings

@@ -3,9 +3,10 @@
 use serde::{Deserialize, Serialize};
 
 use crate::definition::VmDefinition;
-use crate::model::{DiskSpec, Name};
+use crate::model::Name;
 use crate::network::{IngressSpec, NetworkSpec, ServiceSpec};
 use crate::resources::Wanted;
+use crate::storage::{BucketSpec, VolumeSpec};
 
 /// The query parameters. Each route ignores those that do not apply to it.
 #[derive(Debug, Default, Deserialize)]
@@ -84,7 +85,8 @@ pub enum Resource {
     /// An image that the client would import.
     Image(Name),
     Network(NetworkSpec),
-    Volume(DiskSpec),
+    Volume(VolumeSpec),
+    Bucket(BucketSpec),
     Service(ServiceSpec),
     Ingress(IngressSpec),
     Function(Box<crate::function::FunctionSpec>),

@@ -12,6 +12,9 @@ pub struct VolumeStatus {
     pub vm: Option<Name>,
     /// That VM created it, and deleting the VM deletes it.
     pub is_deleted_with_vm: bool,
+    #[serde(default)]
+    pub class: crate::storage::Class,
+    pub pool: Option<Name>,
 }
 
 /// Attaches, detaches or grows a volume. A guest sees the change at its next boot.

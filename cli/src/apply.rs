@@ -14,7 +14,7 @@ use hyper::Method;
 use serde_json::{Value, json};
 
 use crate::image::{base, import};
-use crate::resource::{FUNCTION, INGRESS, Kind, NETWORK, SERVICE, VOLUME};
+use crate::resource::{BUCKET, FUNCTION, INGRESS, Kind, NETWORK, SERVICE, VOLUME};
 use crate::wait::{self, Goal, Wait};
 use crate::{Context, Ended, Failure, output, vm};
 use file::Item;
@@ -190,8 +190,9 @@ async fn compare(
         ),
         Item::Volume(it) => (
             VOLUME.find(context, name).await?,
-            json!({"size_gb": it.size_gb, "is_deleted_with_vm": false}),
+            json!({"size_gb": it.disk.size_gb, "class": it.class, "pool": it.pool, "is_deleted_with_vm": false}),
         ),
+        Item::Bucket(it) => (BUCKET.find(context, name).await?, json!(it)),
         Item::Service(it) => (SERVICE.find(context, name).await?, json!(it)),
         Item::Ingress(it) => (INGRESS.find(context, name).await?, json!(it)),
     };
@@ -206,7 +207,10 @@ async fn compare(
         let keeps_current = match item {
             Item::Network(_) => value.is_null(),
             // A fork is at least as large as its source.
-            Item::Volume(it) => it.from.is_some() && value.as_f64() < current[field].as_f64(),
+            Item::Volume(it) => {
+                value.is_null()
+                    || it.disk.from.is_some() && value.as_f64() < current[field].as_f64()
+            }
             _ => false,
         };
         if !keeps_current {
@@ -217,6 +221,7 @@ async fn compare(
         needs(other, &item.kind_and_name())
             && current["vm"] == other.kind_and_name().1.as_str()
             && current["is_deleted_with_vm"] == false
+            && ["class", "pool"].iter().all(|it| current[it] == next[it])
     };
     let way = if next == current || all.iter().any(grows_with_vm) {
         Way::Nothing
@@ -275,6 +280,7 @@ async fn write(context: &Context, item: &Item, way: Way, wait: Wait) -> Ended {
         Item::Function(it) => (&FUNCTION, json!(it.spec)),
         Item::Network(it) => (&NETWORK, json!(it)),
         Item::Volume(it) => (&VOLUME, json!(it)),
+        Item::Bucket(it) => (&BUCKET, json!(it)),
         Item::Service(it) => (&SERVICE, json!(it)),
         Item::Ingress(it) => (&INGRESS, json!(it)),
     };

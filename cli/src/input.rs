@@ -37,7 +37,7 @@ pub(crate) fn memory_mb(text: &str) -> Result<u64, String> {
 
 /// `90`, `90s`, `10m` or `2h`.
 pub(crate) fn seconds(text: &str) -> Result<u64, String> {
-    let units = [("h", 3600), ("m", 60), ("s", 1), ("", 1)];
+    let units = [("d", 86_400), ("h", 3600), ("m", 60), ("s", 1), ("", 1)];
     let parse = |(suffix, unit)| {
         text.strip_suffix(suffix)?
             .parse::<u64>()
@@ -192,6 +192,9 @@ pub(crate) fn share(text: &str) -> Result<blixard_api::definition::Share, String
 }
 
 pub(crate) fn share_source(base: &Path, source: &str) -> Result<String, String> {
+    if source.starts_with(blixard_api::storage::SHARE_PREFIX) {
+        return Ok(source.to_owned());
+    }
     Ok(resolve(base, source.as_ref())?.display().to_string())
 }
 

@@ -17,6 +17,7 @@ mod read;
 mod resource;
 mod secret;
 mod snapshot;
+mod storage;
 mod top;
 mod vm;
 mod volume;
@@ -95,6 +96,16 @@ enum Command {
         after_help = "Example:\n  blixard volume create data --size 20G"
     )]
     Volume(volume::Command),
+    /// Connect Ceph, manage its pools and show its health
+    #[command(subcommand, after_help = "Example:\n  blixard storage status")]
+    Storage(storage::Command),
+    /// Manage S3 buckets for applications, on Ceph
+    #[command(
+        subcommand,
+        alias = "buckets",
+        after_help = "Example:\n  blixard bucket create uploads"
+    )]
+    Bucket(storage::BucketCommand),
     /// Create, list and delete networks on which VMs reach each other
     #[command(
         subcommand,
@@ -244,6 +255,14 @@ struct Context {
 }
 
 impl Context {
+    /// Prints a command's result as JSON or as text.
+    fn print(&self, value: &impl serde::Serialize, text: &str) -> Ended {
+        match self.json {
+            true => output::json(value),
+            false => output::line(text),
+        }
+        Ok(())
+    }
     /// Asks for a change, and again where the cluster does not answer: it knows the request by its id, and makes the change once.
     async fn change<T: DeserializeOwned>(
         &self,
@@ -390,6 +409,8 @@ async fn answer(context: &Context, command: Command) -> Ended {
         }
         Command::Delete(Deletable::Volume(arguments)) => arguments.run(context).await,
         Command::Volume(command) => Box::pin(command.run(context)).await,
+        Command::Storage(command) => Box::pin(command.run(context)).await,
+        Command::Bucket(command) => Box::pin(command.run(context)).await,
         Command::Fn(command) => Box::pin(command.run(context)).await,
         Command::Secret(command) => command.run(context).await,
         Command::Network(command) => command.run(context).await,

@@ -62,6 +62,29 @@ pub(crate) static VOLUME: Kind = Kind {
         ("SIZE", "size_gb", size),
         ("VM", "vm", text),
         ("DELETED WITH VM", "is_deleted_with_vm", flag),
+        ("CLASS", "class", text),
+        ("POOL", "pool", text),
+    ],
+};
+pub(crate) static POOL: Kind = Kind {
+    name: "pool",
+    path: "/v1/pools",
+    columns: &[
+        ("POOL", "name", text),
+        ("REPLICAS", "replicas", text),
+        ("ERASURE", "erasure", text),
+        ("DEVICES", "device_class", text),
+        ("FAILURE DOMAIN", "failure_domain", text),
+    ],
+};
+pub(crate) static BUCKET: Kind = Kind {
+    name: "bucket",
+    path: "/v1/buckets",
+    columns: &[
+        ("BUCKET", "name", text),
+        ("VERSIONING", "versioning", flag),
+        ("EXPIRE DAYS", "expire_days", text),
+        ("EXPIRE VERSIONS DAYS", "expire_versions_days", text),
     ],
 };
 

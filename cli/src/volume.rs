@@ -4,6 +4,7 @@ use std::io::IsTerminal as _;
 
 use blixard_api::model::Name;
 use blixard_api::resources::{Done, Snapshot};
+use blixard_api::storage::Class;
 use blixard_api::volume::{SnapshotAction, VolumeUpdate};
 use clap::{Args, Subcommand};
 use hyper::Method;
@@ -26,7 +27,28 @@ pub(crate) enum Command {
         /// Fork VOLUME, VOLUME@SNAPSHOT or image:IMAGE
         #[arg(long, value_name = "SOURCE")]
         from: Option<String>,
+        /// glidefs, replicated, rbd or cephfs [default: the source's, or glidefs]
+        #[arg(long)]
+        class: Option<Class>,
+        /// The Ceph pool of an rbd volume
+        #[arg(long)]
+        pool: Option<Name>,
     },
+    /// Move a volume to another storage class or pool, while its VM is stopped
+    #[command(after_help = "Example:\n  blixard volume move data --class replicated")]
+    Move {
+        /// Volume name
+        name: Name,
+        /// glidefs, replicated or rbd
+        #[arg(long, required_unless_present = "pool")]
+        class: Option<Class>,
+        /// The Ceph pool, for the class rbd
+        #[arg(long)]
+        pool: Option<Name>,
+    },
+    /// Mirror an rbd volume to another Ceph cluster
+    #[command(after_help = "Example:\n  blixard volume mirror enable data")]
+    Mirror(crate::storage::mirror::Arguments),
     /// List volumes, including the disks of VMs
     #[command(visible_alias = "ls", after_help = "Example:\n  blixard volume list")]
     List,
@@ -109,15 +131,22 @@ impl Command {
     pub(crate) async fn run(self, context: &Context) -> Ended {
         let none = VolumeUpdate::default();
         let (change, request, outcome) = match self {
-            Self::Create { name, size, from } => {
-                return VOLUME
-                    .create(
-                        context,
-                        &name,
-                        json!({"name": name, "size_gb": size, "from": from}),
-                    )
-                    .await;
+            Self::Create {
+                name,
+                size,
+                from,
+                class,
+                pool,
+            } => {
+                let spec = json!({"name": name, "size_gb": size, "from": from, "class": class, "pool": pool});
+                return wait::with_progress(
+                    "creating the volume",
+                    VOLUME.create(context, &name, spec),
+                )
+                .await;
             }
+            Self::Move { name, class, pool } => return move_to(context, &name, class, pool).await,
+            Self::Mirror(arguments) => return arguments.run(context).await,
             Self::List => return VOLUME.list(context).await,
             Self::Delete(arguments) => return arguments.run(context).await,
             Self::Restore { name, snapshot } => {
@@ -247,4 +276,22 @@ async fn snapshots(context: &Context, name: &Name, action: SnapshotAction) -> En
         }
     }
     Ok(())
+}
+
+async fn move_to(
+    context: &Context,
+    name: &Name,
+    class: Option<Class>,
+    pool: Option<Name>,
+) -> Ended {
+    let (path, target) = (
+        format!("{}/{name}/move", VOLUME.path),
+        json!({"class": class.unwrap_or(Class::Rbd), "pool": pool}),
+    );
+    wait::with_progress(
+        "copying the volume",
+        context.change::<Done>(Method::POST, &path, target),
+    )
+    .await?;
+    VOLUME.report(context, name, "moved").await
 }

@@ -218,3 +218,19 @@ impl Drop for Progress {
         self.spinner.iter().for_each(ProgressBar::finish_and_clear);
     }
 }
+
+/// Shows the elapsed time while a long request runs.
+pub(crate) fn with_progress<T>(
+    what: &str,
+    work: impl Future<Output = T>,
+) -> impl Future<Output = T> {
+    let (mut work, started) = (Box::pin(work), tokio::time::Instant::now());
+    async move {
+        loop {
+            match tokio::time::timeout(Duration::from_secs(5), &mut work).await {
+                Ok(outcome) => return outcome,
+                Err(_) => output::notice(&format!("{what} ({} s)", started.elapsed().as_secs())),
+            }
+        }
+    }
+}

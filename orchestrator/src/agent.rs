@@ -11,6 +11,7 @@ pub mod idle;
 mod images;
 pub(crate) mod migration;
 pub mod plan;
+mod rbd_fencing;
 mod suspend;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -366,6 +367,11 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
             Step::Delete => {
                 self.delete(vm, generation).await?;
                 told(Found::Gone).await
+            }
+            // The start may have been interrupted before it recorded them.
+            Step::Tell(Found::Running) => {
+                Box::pin(self.record_clients(vm, generation)).await?;
+                told(Found::Running).await
             }
             Step::Tell(found) => told(found.clone()).await,
         }

@@ -2,6 +2,8 @@
 
 pub mod identity;
 pub mod invitation;
+pub(crate) mod keyring;
+pub(crate) mod keys;
 pub(crate) mod peer_listener;
 pub mod raft;
 pub(crate) mod tls;

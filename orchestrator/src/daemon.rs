@@ -25,6 +25,8 @@ use crate::agent::guard::{self, lease};
 use crate::agent::{Agent, cache_report, idle};
 use crate::cluster::identity::{Identity, IdentityError, TlsConfigs};
 use crate::cluster::invitation::JoinError;
+use crate::cluster::keyring::NodeKey;
+use crate::cluster::keys::KeyAgent;
 use crate::cluster::peer_listener;
 use crate::cluster::raft::{AskError, Cluster, OpenError, Peers, Place, Stored};
 use crate::cluster::tls::Tls;
@@ -360,7 +362,11 @@ async fn come_in(
         )
         .await?,
         hypervisor,
-        disks,
+        disks: crate::ceph::Volumes::new(disks, cluster.clone(), data),
+        config: Arc::new(Config {
+            data_dir: data.clone(),
+            ..config.clone()
+        }),
         ports_on: config
             .ports_on
             .or(config.listen.map(|it| it.ip()))
@@ -373,9 +379,26 @@ async fn come_in(
         address: None,
         images_dir: data.join("images"),
     };
-    if let Some(shown) = shown {
-        open_the_door(config, data, (&mut node, shown)).await?;
+    if let Some(shown) = &shown {
+        open_the_door(config, &mut node, shown).await?;
     }
+    Box::pin(become_member(&node, invitation)).await?;
+    let node_key = NodeKey::load_or_create(data).map_err(|error| folder_error(data, &error))?;
+    tokio::spawn(
+        KeyAgent {
+            cluster,
+            node_key,
+            data: data.clone(),
+            tls: node.identity.clone().zip(shown),
+        }
+        .run(),
+    );
+    Ok(node)
+}
+
+/// Joins the invitation's cluster or founds one, unless this node is already a member.
+async fn become_member(node: &Node, invitation: Option<Invitation>) -> Result<(), NodeError> {
+    let (cluster, data) = (&node.cluster, &node.config.data_dir);
     let place = node.address.clone().map(|address| Place {
         node: cluster.me,
         address,
@@ -397,7 +420,7 @@ async fn come_in(
     if let Some(identity) = &node.identity {
         identity.write(data)?;
     }
-    Ok(node)
+    Ok(())
 }
 
 /// The certificate that this node has, gets with its invitation, or creates for a new cluster.
@@ -410,7 +433,7 @@ async fn identity(
     let known = Identity::read(data)?;
     if let Some(invitation) = invitation {
         // Two clusters before one store would take each other's disks.
-        let is_of_it = known.as_ref().map(|it| it.cluster == invitation.cluster);
+        let is_of_it = known.as_ref().map(|it| it.belongs_to(&invitation.cluster));
         if !is_of_it.unwrap_or_else(|| !stored.has_led()) {
             return Err(NodeError::ElsewhereAlready(data.to_owned()));
         }
@@ -430,8 +453,8 @@ async fn identity(
 /// Before anything else: the others lead this node only if they reach it.
 async fn open_the_door(
     config: &Config,
-    data: &Path,
-    (node, shown): (&mut Node, TlsConfigs),
+    node: &mut Node,
+    shown: &TlsConfigs,
 ) -> Result<(), NodeError> {
     if let Some(listen) = config.listen {
         let port_error = |error: std::io::Error| NodeError::Port {
@@ -449,10 +472,7 @@ async fn open_the_door(
             behind,
         ));
     }
-    if let Some(identity) = node.identity.clone() {
-        let me = (node.cluster.me, data.to_owned());
-        tokio::spawn(identity.keep_fresh(me, shown));
-    }
+
     Ok(())
 }
 

@@ -91,6 +91,8 @@ pub struct Devices {
     /// The store path of a microvm.nix runner.
     pub(crate) runner: Option<String>,
     pub(crate) shares: Vec<shares::Share>,
+    /// QEMU's options for each disk that GlideFS does not serve.
+    pub(crate) blockdevs: std::collections::BTreeMap<Name, serde_json::Value>,
 }
 
 /// A network card on an existing tap device.

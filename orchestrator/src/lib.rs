@@ -19,6 +19,7 @@
 //! partitioned node pauses its VMs, which then fail over to other nodes.
 
 pub mod agent;
+pub mod ceph;
 mod clock;
 pub mod cluster;
 mod compat;

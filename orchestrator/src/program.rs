@@ -39,10 +39,32 @@ pub(crate) async fn run(
     if output.status.success() {
         return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
     }
-    Err(io::Error::other(format!(
-        "`{name}` failed: {}",
-        last_lines(&output.stderr)
-    )))
+    Err(io::Error::other(Exit {
+        code: output.status.code(),
+        message: format!("`{name}` failed: {}", last_lines(&output.stderr)),
+    }))
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("{message}")]
+struct Exit {
+    code: Option<i32>,
+    message: String,
+}
+
+/// Turns a failure of [`run`] with one of these exit codes into `None`.
+pub(crate) fn tolerate<T>(codes: &[i32], outcome: io::Result<T>) -> io::Result<Option<T>> {
+    match outcome {
+        Err(error)
+            if error
+                .get_ref()
+                .and_then(|it| it.downcast_ref::<Exit>()?.code)
+                .is_some_and(|it| codes.contains(&it)) =>
+        {
+            Ok(None)
+        }
+        outcome => outcome.map(Some),
+    }
 }
 
 /// The end of a program's output, as one line without control characters.

@@ -2,6 +2,7 @@
 //!
 //! They decode a request, call [`crate::service`] and encode the result.
 
+mod ceph;
 mod functions;
 mod http;
 mod images;

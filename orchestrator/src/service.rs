@@ -5,6 +5,7 @@ mod access;
 mod activity;
 mod admission;
 mod balancer;
+mod ceph;
 mod console_lock;
 mod dry_run;
 mod error;
@@ -30,11 +31,11 @@ use blixard_api::requests::Options;
 use hyper::StatusCode;
 use tokio::sync::watch;
 
+use crate::ceph::Volumes;
 use crate::cluster::identity::Identity;
 use crate::cluster::raft::Cluster;
 use crate::hypervisor::drivers::Drivers;
 use crate::state::{Command, Done, Kind, Refused, ResourceError, State, Vm};
-use crate::storage::GlideFs;
 pub(crate) use balancer::{Balancer, Endpoint};
 pub(crate) use console_lock::Consoles;
 pub(crate) use error::ApiError;
@@ -63,7 +64,7 @@ impl IfExists {
 
 /// The service of one node, over a hypervisor driver `H` and a storage driver `S`.
 #[derive(Clone, Debug)]
-pub struct Node<H = Drivers, S = GlideFs> {
+pub struct Node<H = Drivers, S = Volumes> {
     pub cluster: Cluster,
     pub hypervisor: H,
     pub disks: S,
@@ -74,6 +75,8 @@ pub struct Node<H = Drivers, S = GlideFs> {
     /// The address on which the node listens for the VMs' ports.
     pub(crate) ports_on: IpAddr,
     pub(crate) consoles: Consoles,
+    /// The configuration, with an absolute `data_dir`.
+    pub(crate) config: std::sync::Arc<blixard_api::config::Config>,
     pub(crate) nix: crate::storage::nix::NixCache,
     pub(crate) functions: FunctionService,
     pub(crate) overlay: crate::network::Overlay,

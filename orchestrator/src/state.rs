@@ -12,6 +12,7 @@
 //! A command that is repeated with its id has the answer that it had (protocol rule 38). Time is in the request: the same log makes
 //! the same state for ever.
 
+mod ceph;
 mod command;
 mod disks;
 mod events;
@@ -20,6 +21,7 @@ mod grants;
 mod guests;
 mod images;
 mod index;
+mod keys;
 mod moves;
 mod networks;
 mod nodes;
@@ -38,6 +40,8 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use blixard_api::model::{Generation, Labels, Name, NodeId, Resources, VmSpec};
 use blixard_api::network::{IngressSpec, ServiceSpec};
+pub(crate) use ceph::Assignment;
+pub use ceph::{CephAccess, CephChange};
 pub use command::Define;
 pub use command::{Command, Found, Moving, Request};
 pub use functions::FunctionChange;
@@ -46,6 +50,7 @@ pub use grants::{FunctionHost, GrantChange};
 pub use guests::{Guest, GuestReport};
 pub use images::ImageChange;
 use index::Index;
+pub use keys::{KeyChange, RotationPhase};
 pub use networks::{Network, NetworkChange};
 pub use refusal::{Kind, ResourceError};
 pub(crate) use services::Endpoints;
@@ -53,7 +58,7 @@ pub use services::RouteChange;
 pub use volumes::{Access, VolumeChange, VolumeOutcome};
 
 /// Of the rules below. A log is applied by those that it was written under, and new ones count once all nodes know them.
-pub const SCHEMA: u32 = 8;
+pub const SCHEMA: u32 = 9;
 /// So many answers are known by the ids of their requests, the newest.
 const ANSWERS_MAX: usize = 1024;
 /// What happened, for people; the oldest go first.
@@ -106,8 +111,16 @@ pub struct State {
     /// The public keys that have signed paths in the Nix binary cache.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(crate) nix_keys: BTreeSet<String>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) ceph: Box<ceph::Catalog>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) keys: Box<keys::Keys>,
     #[serde(skip)]
     index: Index,
+}
+
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
 }
 
 impl Serialize for State {
@@ -334,6 +347,8 @@ impl Default for State {
             functions: functions::Catalog::default(),
             platforms: BTreeMap::new(),
             nix_keys: BTreeSet::new(),
+            ceph: Box::default(),
+            keys: Box::default(),
             index: Index::default(),
         }
     }
@@ -417,6 +432,8 @@ impl State {
                 self.nix_keys.insert(key.clone());
                 Ok(())
             }
+            Command::Ceph(change) => self.change_ceph(change),
+            Command::Keys(change) => Ok(self.change_keys(change)?),
             Command::Grant(change) => self.change_grant(change),
             Command::ForkMemory {
                 vm,

@@ -6,6 +6,7 @@ mod managed;
 pub(crate) mod nix;
 mod salvage;
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use blixard_api::client::ClientError;
@@ -82,6 +83,26 @@ pub trait Storage {
 
     /// The NBD socket through which VMs reach their disks.
     fn socket(&self) -> &Path;
+
+    /// QEMU's block device options, if the disk is not served on [`Self::socket`].
+    async fn blockdev(&self, _disk: &Name) -> Result<Option<serde_json::Value>, DiskError> {
+        Ok(None)
+    }
+
+    /// The Ceph configuration that mounts a shared volume.
+    async fn share_conf(&self, _volume: &Name) -> Result<Option<PathBuf>, DiskError> {
+        Ok(None)
+    }
+
+    /// The clients of a disk that [`Self::open`] does not fence.
+    async fn clients(&self, _disk: &Name) -> Result<BTreeSet<String>, DiskError> {
+        Ok(BTreeSet::new())
+    }
+
+    /// Rejects all further writes of these clients.
+    async fn evict(&self, _disk: &Name, _clients: &BTreeSet<String>) -> Result<(), DiskError> {
+        Ok(())
+    }
 
     /// Returns once the snapshot is in the store.
     async fn take_snapshot(&self, _disk: &Name, _name: &str) -> Result<(), ClientError> {

@@ -6,9 +6,10 @@ use std::path::Path;
 
 use blixard_api::definition::VmDefinition;
 use blixard_api::function::FunctionSpec;
-use blixard_api::model::{DiskSpec, Name};
+use blixard_api::model::Name;
 use blixard_api::network::{IngressSpec, NetworkSpec, ServiceSpec};
 use blixard_api::requests::Resource;
+use blixard_api::storage::{BucketSpec, VolumeSpec};
 use serde::Deserialize;
 
 use crate::function::deploy::Package;
@@ -22,7 +23,8 @@ const FILE_BYTES_MAX: u64 = 16 << 20;
 struct Tables {
     image: Vec<import::Arguments>,
     network: Vec<NetworkSpec>,
-    volume: Vec<DiskSpec>,
+    volume: Vec<VolumeSpec>,
+    bucket: Vec<BucketSpec>,
     service: Vec<ServiceSpec>,
     function: Vec<FunctionSpec>,
     ingress: Vec<IngressSpec>,
@@ -34,7 +36,8 @@ pub(super) enum Item {
     /// With a digest of its table, so that it is imported again only when the table changes.
     Image(Box<import::Arguments>, Option<Name>),
     Network(NetworkSpec),
-    Volume(DiskSpec),
+    Volume(VolumeSpec),
+    Bucket(BucketSpec),
     Service(ServiceSpec),
     Function(Package),
     Ingress(IngressSpec),
@@ -46,7 +49,8 @@ impl Item {
         match self {
             Self::Image(it, _) => ("image", &it.name),
             Self::Network(it) => ("network", &it.name),
-            Self::Volume(it) => ("volume", &it.name),
+            Self::Volume(it) => ("volume", &it.disk.name),
+            Self::Bucket(it) => ("bucket", &it.name),
             Self::Service(it) => ("service", &it.name),
             Self::Ingress(it) => ("ingress", &it.name),
             Self::Function(it) => ("function", &it.spec.name),
@@ -59,6 +63,7 @@ impl Item {
             Self::Image(it, _) => Resource::Image(it.name.clone()),
             Self::Network(it) => Resource::Network(it.clone()),
             Self::Volume(it) => Resource::Volume(it.clone()),
+            Self::Bucket(it) => Resource::Bucket(it.clone()),
             Self::Service(it) => Resource::Service(it.clone()),
             Self::Ingress(it) => Resource::Ingress(it.clone()),
             Self::Function(it) => Resource::Function(it.spec.clone()),
@@ -85,6 +90,7 @@ pub(super) fn load(file: &Path) -> Result<Vec<Item>, String> {
     }
     items.extend(tables.network.into_iter().map(Item::Network));
     items.extend(tables.volume.iter().cloned().map(Item::Volume));
+    items.extend(tables.bucket.into_iter().map(Item::Bucket));
     items.extend(tables.service.into_iter().map(Item::Service));
     for spec in tables.function {
         items.push(Item::Function(Package::new(
@@ -135,7 +141,7 @@ fn read(file: &Path) -> Result<String, String> {
 }
 
 /// Reads the files that a VM names, and gives each declared volume its declared size.
-fn complete(vm: &mut VmDefinition, directory: &Path, volumes: &[DiskSpec]) -> Result<(), String> {
+fn complete(vm: &mut VmDefinition, directory: &Path, volumes: &[VolumeSpec]) -> Result<(), String> {
     for path in [&mut vm.spec.kernel, &mut vm.spec.initrd]
         .into_iter()
         .flatten()
@@ -145,6 +151,7 @@ fn complete(vm: &mut VmDefinition, directory: &Path, volumes: &[DiskSpec]) -> Re
     for disk in &mut vm.spec.disks {
         disk.size_gb = volumes
             .iter()
+            .map(|it| &it.disk)
             .find(|it| it.name == disk.name)
             .map_or(disk.size_gb, |it| it.size_gb);
     }

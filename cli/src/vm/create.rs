@@ -69,6 +69,12 @@ pub(crate) struct Create {
     /// Set an environment variable of the entrypoint. Repeatable
     #[arg(short, long, value_name = "KEY=VALUE", value_parser = input::label)]
     env: Vec<(String, String)>,
+    /// Set an environment variable to the value of a secret
+    #[arg(long = "secret", value_name = "KEY=SECRET", value_parser = input::label)]
+    secrets: Vec<(String, String)>,
+    /// `replicated` makes flushed writes survive the loss of the node, and needs Ceph [default: glidefs]
+    #[arg(long, value_name = "CLASS")]
+    storage_class: Option<blixard_api::storage::Class>,
     /// Check the VM's health with a TCP connection or an HTTP request
     #[arg(long, value_name = "PORT[/PATH]", value_parser = input::health_check)]
     health: Option<Value>,
@@ -180,6 +186,8 @@ impl Create {
             "ssh_keys": keys.map_err(Failure::unusable)?.concat(),
             "user_data": self.user_data,
             "hostname": self.hostname,
+            "secrets": BTreeMap::from_iter(self.secrets.clone()),
+            "storage_class": self.storage_class,
             "env": BTreeMap::from_iter(self.env.clone()),
             "health": self.health.clone().or(health_command),
             "firmware": self.firmware,

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use blixard_api::definition::{Firmware, Hardware};
+use blixard_api::definition::{Firmware, Hardware, VmSettings};
 use blixard_api::model::Generation;
 
 use super::{Agent, StepError};
@@ -50,12 +50,13 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
                 recorded => drop(recorded?),
             }
         }
-        let devices = self.devices(vm, generation, hardware).await?;
+        let mut devices = self.devices(vm, generation, hardware).await?;
+        Box::pin(self.add_ceph_volumes(vm, &mut devices)).await?;
         self.still_ours()?;
-        Ok(self
-            .hypervisor
+        self.hypervisor
             .start_with(&vm.spec, generation, &devices)
-            .await?)
+            .await?;
+        Box::pin(self.record_clients(vm, generation)).await
     }
 
     /// Starts an instance that waits for the VM's memory.
@@ -64,13 +65,56 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         vm: &Vm,
         generation: Generation,
     ) -> Result<(), StepError> {
-        let devices = self
+        let mut devices = self
             .devices(vm, generation, vm.guest.hardware.clone())
             .await?;
-        Ok(self
-            .hypervisor
+        Box::pin(self.add_ceph_volumes(vm, &mut devices)).await?;
+        self.hypervisor
             .receive_with(&vm.spec, generation, &devices)
-            .await?)
+            .await?;
+        Box::pin(self.record_clients(vm, generation)).await
+    }
+
+    async fn add_ceph_volumes(&self, vm: &Vm, devices: &mut Devices) -> Result<(), StepError> {
+        for disk in &vm.spec.disks {
+            devices.blockdevs.extend(
+                self.disks
+                    .blockdev(&disk.name)
+                    .await?
+                    .map(|it| (disk.name.clone(), it)),
+            );
+        }
+        for share in &mut devices.shares {
+            let Some(volume) = share.volume() else {
+                continue;
+            };
+            let conf = self.disks.share_conf(&volume).await?;
+            share.source = conf
+                .ok_or_else(|| StepError::Lacks(format!("the cephfs volume `{volume}`")))?
+                .display()
+                .to_string();
+        }
+        // Ceph may have taken long enough for this node to lose the VM and regain its lease.
+        if !devices.blockdevs.is_empty() {
+            self.check_still_placed(vm).await?;
+        }
+        Ok(())
+    }
+
+    /// The VM's settings, with its secrets as environment variables.
+    async fn guest_settings(&self, vm: &Vm) -> Result<Box<VmSettings>, StepError> {
+        let mut settings = Box::new(vm.guest.settings.clone());
+        for (variable, name) in &vm.guest.settings.secrets {
+            let sealed = self
+                .cluster
+                .known()
+                .look(|state| state.functions.secrets.get(name).cloned());
+            let sealed = sealed.ok_or_else(|| StepError::Lacks(format!("the secret `{name}`")))?;
+            settings
+                .env
+                .insert(variable.clone(), self.cluster.unseal(&sealed.0).await?);
+        }
+        Ok(settings)
     }
 
     /// Without `hardware`, this only checks that the node has the VM's network and firmware.
@@ -87,9 +131,10 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         };
         for share in &vm.guest.settings.shares {
             let path = PathBuf::from(&share.source);
-            if !tokio::task::spawn_blocking(move || path.is_dir())
-                .await
-                .unwrap_or(false)
+            if share.volume().is_none()
+                && !tokio::task::spawn_blocking(move || path.is_dir())
+                    .await
+                    .unwrap_or(false)
             {
                 return Err(StepError::Lacks(format!(
                     "the shared directory {}",
@@ -123,7 +168,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
             })?);
         }
         if hardware.as_ref().is_some_and(|it| it.has_cloud_init_drive) {
-            let drive = cloud_init::drive(&vm.spec.name, &vm.guest.settings);
+            let drive = cloud_init::drive(&vm.spec.name, &*self.guest_settings(vm).await?);
             devices.cloud_init = Some(drive.map_err(|error| {
                 HypervisorError(format!("cannot build the cloud-init drive: {error}"))
             })?);

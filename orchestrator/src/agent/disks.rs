@@ -151,13 +151,21 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
 
     /// Takes the disks from an instance that may still run on a lost node, then waits until its lease has expired (rule 33).
     pub(super) async fn fence(&self, vm: &Vm, generation: Generation) -> Result<(), StepError> {
+        Box::pin(self.evict_clients(vm)).await?;
         if !vm.must_fence {
             return Ok(());
         }
         // The old instance needs all of its disks confirmed, so taking one is enough.
         let (mut is_fenced, mut failure) = (false, None);
         for disk in vm.spec.disks.iter().map(|it| &it.name) {
-            if vm.made.contains(disk) && !matches!(self.disks.find(disk).await, Ok(None)) {
+            let has_epoch = self
+                .cluster
+                .known()
+                .look(|state| state.backing(disk).class.is_glidefs());
+            if has_epoch
+                && vm.made.contains(disk)
+                && !matches!(self.disks.find(disk).await, Ok(None))
+            {
                 match self.open_disk(vm, disk, generation).await {
                     Ok(_) => is_fenced = true,
                     Err(error) => failure = Some(error),

@@ -5,7 +5,7 @@
 
 use std::io::Write as _;
 use std::os::unix::fs::OpenOptionsExt as _;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -21,6 +21,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use crate::clock::now_ms;
+use crate::state::RotationPhase;
 
 const FILE: &str = "identity.json";
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
@@ -29,7 +30,6 @@ const VALID_MS: u64 = 90 * DAY_MS;
 const FRESH_MS: u64 = 30 * DAY_MS;
 /// Tolerated clock skew between nodes.
 const SKEW_MS: u64 = DAY_MS;
-const LOOK_EVERY: Duration = Duration::from_secs(60 * 60);
 
 /// The certificates and keys of a node and of the cluster CA, in PEM.
 #[derive(Clone, Serialize, Deserialize)]
@@ -40,6 +40,32 @@ pub struct Identity {
     key: String,
     #[serde(default)]
     issued_ms: u64,
+    /// The last rotation step applied. Replaying the Raft log must not undo it.
+    #[serde(default)]
+    rotation: (u64, RotationPhase),
+    /// Earlier CA certificates. They only identify the cluster of an old invitation.
+    #[serde(default)]
+    revoked: String,
+}
+
+/// A certificate authority, in PEM.
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) struct Authority {
+    certificate: String,
+    key: String,
+}
+
+impl Authority {
+    pub(super) fn generate() -> Made<Self> {
+        let key = KeyPair::generate().map_err(IdentityError::new)?;
+        Ok(Self {
+            certificate: of_the_cluster()
+                .self_signed(&key)
+                .map_err(IdentityError::new)?
+                .pem(),
+            key: key.serialize_pem(),
+        })
+    }
 }
 
 /// TLS configurations with the node's current certificate.
@@ -88,11 +114,12 @@ fn of_the_cluster() -> CertificateParams {
 impl Identity {
     /// Creates a cluster CA and the first node's identity.
     pub fn found(node: NodeId) -> Made<Self> {
-        let key = KeyPair::generate().map_err(IdentityError::new)?;
-        let cluster = of_the_cluster().self_signed(&key);
+        let authority = Authority::generate()?;
         let founder = Self {
-            cluster: cluster.map_err(IdentityError::new)?.pem(),
-            cluster_key: key.serialize_pem(),
+            cluster: authority.certificate,
+            cluster_key: authority.key,
+            rotation: Default::default(),
+            revoked: String::new(),
             certificate: String::new(),
             key: String::new(),
             issued_ms: 0,
@@ -114,6 +141,8 @@ impl Identity {
         Ok(Self {
             cluster: self.cluster.clone(),
             cluster_key: self.cluster_key.clone(),
+            rotation: self.rotation,
+            revoked: self.revoked.clone(),
             certificate: certificate.map_err(IdentityError::new)?.pem(),
             key: key.serialize_pem(),
             issued_ms,
@@ -144,26 +173,44 @@ impl Identity {
         })
     }
 
-    /// Periodically renews the certificate and updates the TLS configurations. Never returns.
-    pub(crate) async fn keep_fresh(mut self, (node, folder): (NodeId, PathBuf), shown: TlsConfigs) {
-        loop {
-            tokio::time::sleep(LOOK_EVERY).await;
-            if !self.is_old() {
-                continue;
-            }
-            let renewed = self.clone().renewed(node, &folder);
-            let configs = renewed.and_then(|it| Ok((it.server()?, it.client()?, it)));
-            match configs {
-                Ok((server, client, renewed)) => {
-                    shown.server.send_replace(server);
-                    shown.client.send_replace(client);
-                    self = renewed;
-                }
-                Err(error) => {
-                    tracing::error!(%error, "cannot renew this node's certificate; other nodes will reject this node when it expires");
-                }
-            }
+    pub(super) fn install(&self, configs: &TlsConfigs) -> Made<()> {
+        configs.server.send_replace(self.server()?);
+        configs.client.send_replace(self.client()?);
+        Ok(())
+    }
+
+    /// The identity that must replace this one because of a rotation step or its age, if any.
+    pub(super) fn successor(
+        &self,
+        node: NodeId,
+        authority: Option<&Authority>,
+        (number, phase): (u64, RotationPhase),
+    ) -> Made<Option<Self>> {
+        let rotation = (number, phase.min(RotationPhase::Revoke));
+        let Some(authority) = authority.filter(|_| rotation > self.rotation) else {
+            return self.is_old().then(|| self.issue(node)).transpose();
+        };
+        let mut next = Self {
+            rotation,
+            ..self.clone()
+        };
+        if !next.cluster.contains(&authority.certificate) {
+            next.cluster += &authority.certificate;
         }
+        if phase >= RotationPhase::Reissue {
+            next.cluster_key.clone_from(&authority.key);
+        }
+        if phase >= RotationPhase::Revoke {
+            next.revoked += &std::mem::replace(&mut next.cluster, authority.certificate.clone());
+        }
+        next.issue(node).map(Some)
+    }
+
+    /// Whether these CA certificates are, or were, this cluster's.
+    pub(crate) fn belongs_to(&self, cluster: &str) -> bool {
+        self.cluster.contains(cluster)
+            || self.revoked.contains(cluster)
+            || cluster.contains(&self.cluster)
     }
 
     /// Reads the identity saved in a directory, if any.
@@ -253,9 +300,11 @@ pub(crate) fn provider() -> Arc<CryptoProvider> {
 
 fn roots(cluster: &str) -> Made<RootCertStore> {
     let mut roots = RootCertStore::empty();
-    let certificate = CertificateDer::from_pem_slice(cluster.as_bytes());
-    let certificate = certificate.map_err(IdentityError::new)?;
-    roots.add(certificate).map_err(IdentityError::new)?;
+    for certificate in CertificateDer::pem_slice_iter(cluster.as_bytes()) {
+        roots
+            .add(certificate.map_err(IdentityError::new)?)
+            .map_err(IdentityError::new)?;
+    }
     Ok(roots)
 }
 

@@ -93,9 +93,9 @@ struct PeerListener {
 }
 
 impl PeerListener {
-    async fn meet(self, stream: TcpStream, gives_way: oneshot::Receiver<()>) {
+    async fn meet(mut self, stream: TcpStream, gives_way: oneshot::Receiver<()>) {
         set_up(&stream).ok();
-        let acceptor = TlsAcceptor::from(Arc::clone(&self.tls.borrow()));
+        let acceptor = TlsAcceptor::from(Arc::clone(&self.tls.borrow_and_update()));
         let shaken = tokio::time::timeout(STRANGER_TIME, acceptor.accept(stream));
         let shaken = tokio::select! {
             shaken = shaken => shaken,
@@ -113,10 +113,14 @@ impl PeerListener {
         if is_member {
             let _permit = acquire(&self.members).await;
             let service = TowerToHyperService::new(self.routes.members);
-            builder
-                .serve_connection_with_upgrades(stream, service)
-                .await
-                .ok();
+            let mut serving =
+                std::pin::pin!(builder.serve_connection_with_upgrades(stream, service));
+            tokio::select! {
+                _ = &mut serving => return,
+                // The peer must authenticate again, because its CA may have been revoked.
+                Ok(()) = self.tls.changed() => serving.as_mut().graceful_shutdown(),
+            }
+            serving.await.ok();
         } else {
             // Bound the wait, because each waiter holds a connection.
             let permit = tokio::time::timeout(STRANGER_TIME, acquire(&self.strangers)).await;

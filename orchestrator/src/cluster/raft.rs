@@ -69,6 +69,8 @@ pub struct Cluster {
     led: QuorumContact,
     log: Log,
     cache_reports: CacheReports,
+    /// Empty until this node has received it.
+    pub(crate) keyring: tokio::sync::watch::Sender<super::keyring::Keyring>,
     /// This process has committed an entry as leader.
     has_committed: Arc<AtomicBool>,
     pub me: NodeId,
@@ -180,6 +182,7 @@ impl Cluster {
             led,
             log,
             cache_reports: CacheReports::default(),
+            keyring: tokio::sync::watch::Sender::default(),
             has_committed: Arc::default(),
             me,
         })

@@ -29,6 +29,10 @@ async fn decide(cluster: &Cluster) {
     let mut leads_since = None;
     let mut last = None;
     while cluster.ended().is_none() {
+        // Like a new leader, one that regains its quorum gives the other nodes a full lease to report.
+        if cluster.cut_off_for() > LEASE {
+            leads_since = None;
+        }
         if cluster.is_leader() {
             let since = *leads_since.get_or_insert_with(Instant::now);
             let look = |state: &State| {

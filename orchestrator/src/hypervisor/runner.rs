@@ -113,7 +113,10 @@ impl Runner {
         launch.disks = spec
             .disks
             .iter()
-            .map(|it| disks::Disk::Export(it.name.to_string()))
+            .map(|it| match devices.blockdevs.get(&it.name) {
+                Some(options) => disks::Disk::Blockdev(options.clone()),
+                None => disks::Disk::Export(it.name.to_string()),
+            })
             .collect();
         command_line::fill(&mut launch, spec, devices, start)?;
         Supervised::spawn(directory, launch, start).await?;

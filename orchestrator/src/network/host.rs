@@ -1,12 +1,11 @@
 //! Reads and changes the host's network configuration through iproute2 and nftables.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::{self, Seek as _, Write as _};
+use std::io::{self};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
 use ipnet::Ipv4Net;
-use rustix::fs::{MemfdFlags, memfd_create};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -39,33 +38,15 @@ pub(crate) fn check_privileges() -> Result<(), &'static str> {
 
 /// Runs a command, whose words are separated by single spaces, and returns its output.
 pub(super) async fn run(command: &str, input: &str) -> io::Result<Vec<u8>> {
-    // Not a pipe: if the daemon dies, the command must not see a part of its input.
-    let mut file = std::fs::File::from(memfd_create("input", MemfdFlags::CLOEXEC)?);
-    file.write_all(input.as_bytes())?;
-    file.rewind()?;
     let (program, arguments) = command.split_once(' ').unwrap_or_default();
-    let running = tokio::process::Command::new(program)
-        .args(arguments.split(' '))
-        .stdin(file)
-        .kill_on_drop(true)
-        .output();
-    let output = tokio::time::timeout(COMMAND_WAIT_MAX, Box::pin(running)).await?;
-    let output = output.map_err(|error| {
-        io::Error::other(format!(
-            "cannot run `{program}`: {error}; install iproute2 and nftables"
-        ))
-    })?;
-    match output.status.success() {
-        true => Ok(output.stdout),
-        false => Err(io::Error::other(format!(
-            "`{command}` failed: {}",
-            String::from_utf8_lossy(&output.stderr)
-                .lines()
-                .take(2)
-                .collect::<Vec<_>>()
-                .join(" ")
-        ))),
-    }
+    let mut command = tokio::process::Command::new(program);
+    Ok(Box::pin(crate::program::run(
+        command.args(arguments.split(' ')),
+        input,
+        COMMAND_WAIT_MAX,
+    ))
+    .await?
+    .into_bytes())
 }
 
 async fn query<T: DeserializeOwned>(command: &str) -> io::Result<T> {

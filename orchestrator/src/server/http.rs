@@ -53,6 +53,11 @@ pub(super) fn routes(node: &Node) -> Router {
         .route("/v1/activity", get(activity))
         .route("/v1/validate", post(validate))
         .route("/v1/dry-run", post(dry_run))
+        .route(
+            "/v1/rotate-ca",
+            post(async |node: State<Node>| node.rotate_keys().await.map(Json)),
+        )
+        .merge(super::ceph::routes())
         .merge(super::images::routes())
         .merge(super::resources::routes())
         .merge(super::functions::routes())

@@ -4,7 +4,7 @@ use axum::extract::{Path, Query, State};
 use axum::http::Method;
 use axum::routing::{delete, get};
 use axum::{Json, Router};
-use blixard_api::model::{DiskSpec, Name};
+use blixard_api::model::Name;
 use blixard_api::network::{IngressSpec, NetworkSpec, NetworkStatus, ServiceSpec, ServiceStatus};
 use blixard_api::requests::Options;
 use blixard_api::resources::{Done, Snapshot};
@@ -44,7 +44,7 @@ pub(super) fn routes() -> Router<Node> {
         )
 }
 
-fn if_exists(method: &Method) -> IfExists {
+pub(super) fn if_exists(method: &Method) -> IfExists {
     if method == Method::PUT {
         IfExists::Update
     } else {
@@ -53,7 +53,7 @@ fn if_exists(method: &Method) -> IfExists {
 }
 
 /// Finishes the work even if the client disconnects.
-async fn to_completion<T: Send + 'static>(
+pub(super) async fn to_completion<T: Send + 'static>(
     work: impl Future<Output = Result<T, ApiError>> + Send + 'static,
 ) -> Reply<T> {
     tokio::spawn(work)
@@ -139,7 +139,7 @@ async fn put_volume(
     node: State<Node>,
     method: Method,
     options: Query<Options>,
-    spec: Json<DiskSpec>,
+    spec: Json<blixard_api::storage::VolumeSpec>,
 ) -> Reply<Done> {
     to_completion(
         async move { Box::pin(node.put_volume(spec.0, if_exists(&method), &options)).await },

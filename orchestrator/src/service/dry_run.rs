@@ -2,12 +2,14 @@
 
 use std::collections::BTreeSet;
 
+use blixard_api::function::SecretValue;
 use blixard_api::image::Image;
 use blixard_api::requests::Resource;
+use blixard_api::storage::VolumeSpec;
 
 use super::{ApiError, Node, Result, admission, random_token, volumes};
 use crate::hypervisor::Hypervisor;
-use crate::state::{Command, Define, ImageChange, State};
+use crate::state::{Assignment, CephChange, Command, Define, ImageChange, State};
 
 impl<H: Hypervisor, S> Node<H, S> {
     /// For each resource, why applying them in this order would refuse it.
@@ -51,12 +53,13 @@ impl<H: Hypervisor, S> Node<H, S> {
                     .map_err(ApiError::conflict)?;
                 Command::Image(ImageChange::Ready { id })
             }
-            Resource::Volume(spec) => {
-                return match state.volume(&spec.name) {
-                    Ok(_) if spec.from.is_some() => Ok(()),
-                    Ok(volume) => volumes::check_growth(&volume, spec.size_gb),
-                    Err(_) => volumes::resolve_source(state, spec).map(drop),
-                };
+            Resource::Volume(spec) => return simulate_volume(state, spec),
+            Resource::Bucket(spec) => {
+                super::ceph::check_bucket(state, &spec)?;
+                Command::Ceph(CephChange::PutBucket {
+                    spec,
+                    secrets: std::array::from_fn(|_| SecretValue(String::new())),
+                })
             }
             Resource::Network(spec) => self.survey_host().await?.network_command(state, spec)?,
             Resource::Service(spec) => self.service_command(spec).await?,
@@ -72,5 +75,22 @@ impl<H: Hypervisor, S> Node<H, S> {
             _ => return Err(ApiError::invalid("this kind of resource has no dry run")),
         };
         admission::simulate(state, command).map_err(ApiError::conflict)
+    }
+}
+
+fn simulate_volume(state: &mut State, spec: VolumeSpec) -> Result<()> {
+    if let Some(backing) = super::ceph::choose_backing(state, &spec)? {
+        state.ceph.volumes.insert(
+            spec.disk.name.clone(),
+            Assignment {
+                backing,
+                ..Assignment::default()
+            },
+        );
+    }
+    match state.volume(&spec.disk.name) {
+        Ok(_) if spec.disk.from.is_some() => Ok(()),
+        Ok(volume) => volumes::check_growth(&volume, spec.disk.size_gb),
+        Err(_) => volumes::resolve_source(state, spec.disk).map(drop),
     }
 }

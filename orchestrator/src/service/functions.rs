@@ -104,11 +104,23 @@ impl<H: Hypervisor, S> Node<H, S> {
         digest: Name,
     ) -> Result<Recipe> {
         state.check_function(&spec)?;
-        let secrets: BTreeMap<String, String> = spec
-            .secrets
-            .iter()
-            .map(|(variable, name)| (variable.clone(), state.functions.secrets[name].0.clone()))
-            .collect();
+        let open = |(variable, name): (&String, &Name)| {
+            let value = self
+                .cluster
+                .keyring
+                .borrow()
+                .open(&state.functions.secrets[name].0);
+            Ok((
+                variable.clone(),
+                value.ok_or_else(|| {
+                    ApiError::conflict(format!(
+                        "this node cannot decrypt secret `{name}`; see `blixard doctor`"
+                    ))
+                })?,
+            ))
+        };
+        let secrets: BTreeMap<String, String> =
+            spec.secrets.iter().map(open).collect::<Result<_>>()?;
         if secrets.values().map(String::len).sum::<usize>() > SECRET_BYTES_MAX {
             return Err(ApiError::invalid(
                 "the secrets of one function must total at most 64 KiB",
@@ -247,7 +259,7 @@ impl<H: Hypervisor, S> Node<H, S> {
     pub(crate) async fn set_secret(
         &self,
         name: Name,
-        value: Option<SecretValue>,
+        mut value: Option<SecretValue>,
         options: &Options,
     ) -> Result<Done> {
         if value
@@ -257,6 +269,9 @@ impl<H: Hypervisor, S> Node<H, S> {
             return Err(ApiError::invalid(
                 "a secret must be text of at most 64 KiB; encode binary data as Base64",
             ));
+        }
+        if let Some(value) = &mut value {
+            value.0 = self.cluster.seal(&value.0).await?;
         }
         self.change_function(FunctionChange::Secret { name, value }, options)
             .await

@@ -11,6 +11,8 @@ use crate::cluster::invitation;
 use crate::scheduler;
 use crate::state::{Command, Done, Event, Phase, Refused};
 
+const ROTATION_WAIT_MAX: std::time::Duration = std::time::Duration::from_secs(15);
+
 impl<H, S> Node<H, S> {
     pub(crate) async fn list_nodes(&self) -> Result<Vec<NodeDocument>> {
         let replica = self.cluster.current().await?;
@@ -69,7 +71,8 @@ impl<H, S> Node<H, S> {
     }
 
     pub(crate) async fn invite(&self, minutes: u64) -> Result<Invitation> {
-        let (Some(identity), Some(address)) = (&self.identity, &self.address) else {
+        self.wait_for_rotation().await;
+        let (Some(identity), Some(address)) = (self.current_identity()?, &self.address) else {
             return Err(ApiError::conflict(
                 "other nodes cannot reach this node; set `listen` in its configuration, for example \"192.0.2.1:7443\", and restart it",
             ));
@@ -98,9 +101,43 @@ impl<H, S> Node<H, S> {
         self.cluster
             .ask(None, Command::Admit { hash, node })
             .await?;
-        let issuer = self.identity.as_ref();
+        let issuer = self.current_identity()?;
         let issuer = issuer.ok_or_else(|| ApiError::internal("this node has no identity"))?;
         issuer.issue(node).map_err(ApiError::internal)
+    }
+
+    /// `self.identity` is the one from startup, which a rotation replaces.
+    fn current_identity(&self) -> Result<Option<Identity>> {
+        Identity::read(&self.config.data_dir).map_err(ApiError::internal)
+    }
+
+    /// Replaces the CA and the key that seals new secrets.
+    pub(crate) async fn rotate_keys(&self) -> Result<Done> {
+        let done = self
+            .cluster
+            .ask(
+                None,
+                Command::Keys(crate::state::KeyChange::RequestRotation),
+            )
+            .await?;
+        self.wait_for_rotation().await;
+        self.read(pending_rotation)
+            .await?
+            .map_or(Ok(done), |why| Err(ApiError::conflict(why)))
+    }
+
+    async fn wait_for_rotation(&self) {
+        let Ok(replica) = Box::pin(self.cluster.current()).await else {
+            return;
+        };
+        tokio::time::timeout(
+            ROTATION_WAIT_MAX,
+            replica
+                .changes()
+                .wait_for(|_| !replica.look(|state| state.keys.is_rotating())),
+        )
+        .await
+        .ok();
     }
 
     pub(crate) async fn remove_node(&self, name: &Name) -> Result<()> {
@@ -168,4 +205,19 @@ impl<H, S> Node<H, S> {
             ))),
         }
     }
+}
+
+/// Why the old CA is still accepted, if it is.
+pub(super) fn pending_rotation(state: &crate::state::State) -> Option<String> {
+    let waiting = state
+        .nodes
+        .iter()
+        .filter(|(id, _)| !state.keys.acknowledged.contains(id))
+        .map(|(_, it)| it.name.as_str());
+    state.keys.is_rotating().then(|| {
+        format!(
+            "the CA rotation is waiting for {}; it continues when they are running or removed",
+            Vec::from_iter(waiting).join(", ")
+        )
+    })
 }

@@ -111,6 +111,9 @@ impl<H: Hypervisor, S> Node<H, S> {
             .map_err(ApiError::invalid)?;
         self.check_ports_free(vec![spec.port()], &format!("ingress `{}`", spec.name))
             .await?;
+        if let Some(tls) = &mut spec.tls {
+            tls.key = self.cluster.seal(&tls.key).await?;
+        }
         Ok(Command::Route(RouteChange::PutIngress(spec)))
     }
 

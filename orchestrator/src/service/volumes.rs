@@ -7,18 +7,18 @@ use blixard_api::image::Part;
 use blixard_api::model::{DiskSpec, Generation, Name};
 use blixard_api::requests::{Options, Restart};
 use blixard_api::resources::Snapshot;
+use blixard_api::storage::{Backing, VolumeSpec};
 use blixard_api::volume::{SnapshotAction, VolumeStatus, VolumeUpdate};
 use futures_util::future::OptionFuture;
 use serde_json::json;
 
 use super::{ApiError, IfExists, Node, Result, random_token};
-use crate::hypervisor::Hypervisor;
 use crate::state::{
     Access, Command, Done, Kind, Refused, ResourceError, State, Vm, VolumeChange, VolumeOutcome,
 };
 use crate::storage::Storage;
 
-impl<H: Hypervisor, S: Storage> Node<H, S> {
+impl Node {
     pub(crate) async fn list_volumes(&self) -> Result<Vec<VolumeStatus>> {
         self.read(State::all_volumes).await
     }
@@ -26,13 +26,18 @@ impl<H: Hypervisor, S: Storage> Node<H, S> {
     /// Adopts an export of this name, which may be left from an interrupted attempt.
     pub(crate) async fn put_volume(
         &self,
-        spec: DiskSpec,
+        request: VolumeSpec,
         if_exists: IfExists,
         options: &Options,
     ) -> Result<Done> {
         if let Some(done) = self.earlier_result(options.request_id.as_deref()).await? {
             return Ok(done);
         }
+        let (spec, backing) = (
+            &request.disk,
+            self.read(|state| super::ceph::choose_backing(state, &request))
+                .await??,
+        );
         if let Ok(volume) = self.read(|state| state.volume(&spec.name)).await? {
             if_exists
                 .check(true, Kind::Volume, &spec.name)
@@ -61,11 +66,17 @@ impl<H: Hypervisor, S: Storage> Node<H, S> {
             ))
             .await;
         }
-        Box::pin(self.create_new_volume(spec, options)).await
+        Box::pin(self.create_new_volume(request, backing, options)).await
     }
 
     /// A fork of a volume that is in use runs on that volume's node, which alone has its latest writes.
-    async fn create_new_volume(&self, spec: DiskSpec, options: &Options) -> Result<Done> {
+    async fn create_new_volume(
+        &self,
+        request: VolumeSpec,
+        backing: Option<Backing>,
+        options: &Options,
+    ) -> Result<Done> {
+        let spec = request.disk.clone();
         let parent = spec
             .from
             .as_ref()
@@ -77,10 +88,10 @@ impl<H: Hypervisor, S: Storage> Node<H, S> {
         };
         if let Some(other) = other {
             return Ok(other
-                .ask(
+                .ask_patiently(
                     hyper::Method::PUT,
                     "/v1/volumes?passed_on=true",
-                    Some(&json!(spec)),
+                    Some(&json!(request)),
                 )
                 .await?);
         }
@@ -89,6 +100,9 @@ impl<H: Hypervisor, S: Storage> Node<H, S> {
             .known()
             .look(|state| resolve_source(state, spec))?;
         let create = |generation| async move {
+            if let Some(backing) = &backing {
+                self.assign(&spec.name, generation, backing, None).await?;
+            }
             match (self.disks.find(&spec.name).await?, spec.parent()) {
                 (Some(found), Some((parent, _))) if found.parent.as_deref() != Some(parent) => {
                     Err(ApiError::conflict(format!(
@@ -183,7 +197,11 @@ impl<H: Hypervisor, S: Storage> Node<H, S> {
         }
     }
 
-    async fn resize(&self, spec: &DiskSpec, generation: Generation) -> Result<VolumeOutcome> {
+    pub(super) async fn resize(
+        &self,
+        spec: &DiskSpec,
+        generation: Generation,
+    ) -> Result<VolumeOutcome> {
         self.disks.open(&spec.name, generation).await?;
         self.disks.fit(spec).await?;
         // A fork is at least as large as its parent. Less than a MiB more is only rounding.
@@ -205,6 +223,9 @@ impl<H: Hypervisor, S: Storage> Node<H, S> {
         }
         let name = &self.read(|state| state.volume(&name)).await??.name;
         let delete = |generation| async move {
+            if let Some(vm) = self.read(|state| state.mounted_by(name).cloned()).await? {
+                return Err(ResourceError::InUse(Kind::Volume, name.clone(), Kind::Vm, vm).into());
+            }
             Ok(self
                 .disks
                 .delete(name, generation)
@@ -225,7 +246,7 @@ impl<H: Hypervisor, S: Storage> Node<H, S> {
         let (vm, other) = self.locate_volume(name, options).await?;
         if let Some(other) = other {
             return Ok(other
-                .ask(
+                .ask_patiently(
                     hyper::Method::POST,
                     &format!("/v1/volumes/{name}/snapshots?passed_on=true"),
                     Some(&json!(action)),
@@ -270,7 +291,7 @@ impl<H: Hypervisor, S: Storage> Node<H, S> {
     }
 
     /// The volume's VM, and a client for the node that has that VM's disks unless it is this node.
-    async fn locate_volume(
+    pub(super) async fn locate_volume(
         &self,
         name: &Name,
         options: &Options,
@@ -286,7 +307,7 @@ impl<H: Hypervisor, S: Storage> Node<H, S> {
         .await?
     }
 
-    async fn locked<F: Future<Output = Result<VolumeOutcome>>>(
+    pub(super) async fn locked<F: Future<Output = Result<VolumeOutcome>>>(
         &self,
         name: &Name,
         access: Access,

@@ -178,6 +178,8 @@ pub enum Command {
     Volume(super::VolumeChange),
     Function(super::FunctionChange),
     Grant(super::GrantChange),
+    Ceph(super::CephChange),
+    Keys(super::KeyChange),
     Advertise {
         node: NodeId,
         platform: blixard_api::platform::Platform,
@@ -285,6 +287,12 @@ impl Command {
             Self::Create { spec } | Self::Change { spec } => of_spec(spec),
             Self::Restart { next, .. } => next.as_deref().map_or(1, of_spec).max(2),
             Self::Want { at_once: true, .. } | Self::Note { .. } => 2,
+            Self::Ceph(_) | Self::Keys(_) => 9,
+            Self::Define { vm, .. } | Self::ForkMemory { vm, .. }
+                if needs_schema_9(&vm.settings) =>
+            {
+                9
+            }
             Self::Define { vm, .. } | Self::ForkMemory { vm, .. }
                 if needs_schema_8(&vm.settings) =>
             {
@@ -349,6 +357,8 @@ impl Command {
             | Self::Hear { node, .. } => (None, Some(*node)),
             Self::Invite { .. }
             | Self::Admit { .. }
+            | Self::Ceph(_)
+            | Self::Keys(_)
             | Self::Advertise { .. }
             | Self::TrustNixKey(_)
             | Self::Network(_)
@@ -367,4 +377,10 @@ fn needs_schema_8(settings: &blixard_api::definition::VmSettings) -> bool {
         || settings.architecture.is_some()
         || settings.runner.is_some()
         || !settings.shares.is_empty()
+}
+
+fn needs_schema_9(settings: &blixard_api::definition::VmSettings) -> bool {
+    settings.storage_class.is_some()
+        || !settings.secrets.is_empty()
+        || settings.shares.iter().any(|it| it.volume().is_some())
 }

@@ -12,7 +12,7 @@ use super::grants::Host;
 use super::{Kind, Refused, ResourceError, State};
 
 const FUNCTIONS_MAX: usize = 10_000;
-const SECRETS_MAX: usize = 1000;
+pub(super) const SECRETS_MAX: usize = 1000;
 const ALIASES_MAX: usize = 16;
 /// Older versions are deleted, unless an alias or ingress names them.
 const VERSIONS_KEPT: usize = 10;
@@ -434,30 +434,21 @@ impl State {
         name: Name,
         value: Option<SecretValue>,
     ) -> Result<(), ResourceError> {
-        let Catalog { all, secrets, .. } = &mut self.functions;
-        match (
-            value,
-            all.values()
-                .find(|it| it.spec.secrets.values().any(|it| *it == name)),
-        ) {
-            (Some(_), _) if secrets.len() >= SECRETS_MAX && !secrets.contains_key(&name) => {
-                Err(ResourceError::TooMany(Kind::Secret, SECRETS_MAX))
-            }
-            (Some(value), _) => {
-                secrets.insert(name, value);
-                Ok(())
-            }
-            (None, Some(user)) => Err(ResourceError::InUse(
-                Kind::Secret,
-                name,
-                Kind::Function,
-                user.spec.name.clone(),
-            )),
-            (None, None) => secrets
+        let Some(value) = value else {
+            self.check_secret_unused(&name)?;
+            return self
+                .functions
+                .secrets
                 .remove(&name)
                 .map(drop)
-                .ok_or(ResourceError::NotFound(Kind::Secret, name)),
+                .ok_or(ResourceError::NotFound(Kind::Secret, name));
+        };
+        let secrets = &mut self.functions.secrets;
+        if secrets.len() >= SECRETS_MAX && !secrets.contains_key(&name) {
+            return Err(ResourceError::TooMany(Kind::Secret, SECRETS_MAX));
         }
+        secrets.insert(name, value);
+        Ok(())
     }
 }
 

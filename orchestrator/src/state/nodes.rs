@@ -78,6 +78,7 @@ impl State {
         }
         self.nodes.remove(&node);
         self.platforms.remove(&node);
+        self.revoke_keys(node);
         self.assign_node_addresses();
         self.unlock_volumes_of(node);
         self.end_function_work(node);

@@ -17,6 +17,7 @@ pub enum Kind {
     Vm,
     Function,
     Secret,
+    Bucket,
 }
 
 impl fmt::Display for Kind {
@@ -29,6 +30,7 @@ impl fmt::Display for Kind {
             Self::Vm => "VM",
             Self::Function => "function",
             Self::Secret => "secret",
+            Self::Bucket => "bucket",
         })
     }
 }
@@ -69,4 +71,16 @@ pub enum ResourceError {
     TooManyAliases(Name),
     #[error("another deploy of function `{0}` is in progress; try again when it has finished")]
     Deploying(Name),
+    #[error("the cluster changed concurrently; try again")]
+    Outdated,
+    #[error("no Ceph cluster is connected; run `blixard storage connect`")]
+    NoCeph,
+    #[error(
+        "volume `{0}` has the class cephfs and is not a disk; mount it with --share volume:{0}:/PATH"
+    )]
+    NotADisk(Name),
+    #[error(
+        "there is no cephfs volume `{0}`; create it with `blixard volume create {0} --class cephfs`"
+    )]
+    NotAShare(Name),
 }

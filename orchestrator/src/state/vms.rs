@@ -104,6 +104,7 @@ impl State {
     fn check_shared(&self, definition: &VmDefinition) -> Result<(), Refused> {
         let spec = &definition.spec;
         self.check_network(definition)?;
+        self.check_storage(definition)?;
         // Its own are not in the index while it changes.
         for disk in &spec.disks {
             if let Some(image) = disk.image() {
@@ -389,7 +390,19 @@ impl State {
             Wanted::Stopped if !vm.must_fence => Phase::Stopped,
             _ => Phase::Waiting,
         };
-        let what = "evicted from its lost node: its disks continue from their last publish";
+        let mut classes = self.vms[name].spec.disks.iter().map(|it| {
+            self.ceph
+                .volumes
+                .get(&it.name)
+                .map(|it| it.backing.class)
+                .or(self.vms[name].guest.settings.storage_class)
+        });
+        let what = match classes
+            .any(|it| it.unwrap_or_default() != blixard_api::storage::Class::Glidefs)
+        {
+            true => "evicted from its lost node",
+            false => "evicted from its lost node: its disks continue from their last publish",
+        };
         self.event(name, at_ms, what.to_owned());
         self.run_again(name, at_ms)
     }
@@ -399,6 +412,7 @@ impl State {
         self.release_address(name);
         self.keep_as_volumes(name, |vm, disk| !vm.created.contains(disk));
         self.vms.remove(name);
+        self.forget_deleted_classes();
         if self.schema >= 5 {
             // At least the generation of every node that runs it or expects it.
             self.deleted.insert(name.clone(), self.generation);

@@ -61,7 +61,10 @@ impl State {
             .map(|it| it.size_gb)
             .into_iter()
             .chain(self.volumes.get(name).copied());
+        let backing = self.backing(name);
         Ok(VolumeStatus {
+            class: backing.class,
+            pool: backing.pool,
             name: name.clone(),
             size_gb: sizes
                 .reduce(f64::max)
@@ -141,6 +144,7 @@ impl State {
                         self.volumes.remove(&name)
                     }
                 };
+                self.forget_deleted_classes();
             }
         }
         Ok(())
@@ -164,6 +168,7 @@ impl State {
 
     pub(super) fn unlock_volumes_of(&mut self, node: NodeId) {
         self.volume_locks.retain(|_, it| it.node != node);
+        self.forget_deleted_classes();
     }
 
     /// Adds the disks that a VM leaves behind to the catalog.

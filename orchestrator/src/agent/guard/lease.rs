@@ -74,7 +74,9 @@ impl Roster {
                 let disks = vm.spec.disks.iter().map(|it| it.name.clone());
                 roster.disks.insert(
                     placement.generation,
-                    disks.filter(|it| vm.made.contains(it)).collect(),
+                    disks
+                        .filter(|it| vm.made.contains(it) && state.backing(it).class.is_glidefs())
+                        .collect(),
                 );
                 if vm.is_on(me) && !is_lost {
                     roster.placed.insert(placement.generation);

@@ -215,7 +215,8 @@ impl Machine<'_> {
 
     /// Passes the guest's flushes and discards through to the export.
     fn blockdev(&self, number: usize, export: &Name) -> String {
-        let mut document = nbd_blockdev(self.disks, export.as_str());
+        let other = self.devices.blockdevs.get(export).cloned();
+        let mut document = other.unwrap_or_else(|| nbd_blockdev(self.disks, export.as_str()));
         document["node-name"] = format!("disk{number}").into();
         document.to_string()
     }

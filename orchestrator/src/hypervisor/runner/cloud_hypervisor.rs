@@ -9,7 +9,7 @@ use std::{fs, io};
 use blixard_api::client::{ReadWrite, Stream};
 use blixard_api::paths::SocketPath;
 use serde_json::{Value, json};
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, BufReader};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::time::{sleep, timeout};
 
@@ -243,9 +243,7 @@ impl Message {
                 .skip(1)
                 .step_by(2)
                 .map(|it| u64::from_le_bytes(*it));
-            let mut memory =
-                BufReader::with_capacity(1 << 20, from.take(lengths.fold(0, u64::saturating_add)));
-            tokio::io::copy_buf(&mut memory, to).await?;
+            copy_memory(from, to, lengths.fold(0, u64::saturating_add)).await?;
         }
         let response = timeout(STEP_WAIT_MAX, Self::read(to)).await??;
         (response.code[0] == OK).then_some(response).ok_or_else(|| {
@@ -253,5 +251,46 @@ impl Message {
                 "the target's Cloud Hypervisor refused the migration; see that node's log",
             )
         })
+    }
+}
+
+/// Fails if the target stops reading, as it does once the guard of its node has paused it.
+async fn copy_memory(
+    from: &mut impl ReadWrite,
+    to: &mut impl ReadWrite,
+    len: u64,
+) -> io::Result<()> {
+    let (mut memory, mut buffer) = (from.take(len), vec![0; 1 << 20]);
+    while memory.limit() > 0 {
+        let count = memory.read(&mut buffer).await?;
+        if count == 0 {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        let write = async {
+            to.write_all(&buffer[..count]).await?;
+            to.flush().await
+        };
+        timeout(STEP_WAIT_MAX, write).await.map_err(|_late| {
+            io::Error::new(
+                io::ErrorKind::TimedOut,
+                "the target stopped receiving memory; see that node's guard.log",
+            )
+        })??;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_stalled_target_fails_the_migration() {
+        let (mut source, mut from) = tokio::io::duplex(16);
+        let (mut to, _target) = tokio::io::duplex(8);
+        source.write_all(&[0; 16]).await.unwrap();
+        copy_memory(&mut from, &mut to, 8).await.unwrap();
+        let error = copy_memory(&mut from, &mut to, 8).await.unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::TimedOut);
     }
 }

@@ -172,12 +172,12 @@ fn machine(launch: &Launch) -> (String, &'static str, &'static str) {
 fn storage(launch: &Launch, disks: &[(String, bool)]) -> String {
     let disks = disks.iter().map(|(path, read_only)| match launch.vmm {
         // Without `image_type`, a guest could write a qcow2 header that names a host file.
-// Without `direct`, the host's dirty pages would add to a migration's downtime.
+        // Without `direct`, the host's dirty pages would add to a migration's downtime.
         Vmm::CloudHypervisor => format!("path={path},readonly={read_only},image_type=raw,direct={}", !read_only),
         Vmm::Crosvm => format!("--block {path},ro={read_only}"),
         Vmm::Kvmtool => format!("-d {path}{}", if *read_only { ",ro" } else { "" }),
         // alioth's default backend drops the guest's flushes.
-Vmm::Alioth => format!("--blk file,path={path},readonly={read_only},api=io_uring"),
+        Vmm::Alioth => format!("--blk file,path={path},readonly={read_only},api=io_uring"),
         _ => format!("-drive id={path},file={path},format=raw,readonly={read_only},direct=false,aio=off -device virtio-blk-device,drive={path},id=blk-{path}"),
     });
     let shares = (0..launch.shares.len()).map(shares::tag).map(|tag| match launch.vmm {

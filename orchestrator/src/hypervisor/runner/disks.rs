@@ -26,6 +26,8 @@ const DEVICE_NUMBERS: std::ops::Range<u32> = 64..8192;
 #[serde(rename_all = "snake_case")]
 pub(super) enum Disk {
     Export(String),
+    /// QEMU's options for a block device.
+    Blockdev(Value),
 
     /// A file that the hypervisor may open for writing, but cannot change.
     Immutable(PathBuf),
@@ -53,6 +55,7 @@ pub(super) async fn attach(disk: &Disk, name: &str, launch: &Launch) -> io::Resu
             attach_fuse(nbd_blockdev(&launch.nbd_socket, export), name, launch).await?
         }
 
+        Disk::Blockdev(options) => attach_fuse(options.clone(), name, launch).await?,
         Disk::Immutable(file) => {
             let device = program::run(
                 Command::new("losetup")

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use blixard_api::platform::Vmm;
 use rustix::fs::{FileType, Mode};
-use rustix::process::Signal;
+use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, waitid};
 use rustix::pty::{self, OpenptFlags};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::UnixListener;
@@ -110,11 +110,14 @@ async fn supervise(vm: &Supervised, disks: &mut Vec<Attached>) -> io::Result<boo
             sleep(Duration::from_secs(1)).await;
         }
     };
+    let continued = wait_until_continued(child.id());
     let status = tokio::select! {
         status = child.wait() => status?,
         Err(error) = &mut console => return Err(error),
         Err(error) = serve_requests(vm, requests, disks) => return Err(error),
         () = orphaned, if launch.is_transient => return Ok(false),
+        // alioth's device threads exit on the EINTR that follows SIGSTOP, so a fenced VM must restart.
+        () = continued, if launch.vmm == Vmm::Alioth => return Ok(false),
     };
     // The last output may still be in the terminal.
     timeout(10 * POLL_INTERVAL, console).await.ok();
@@ -125,6 +128,15 @@ async fn supervise(vm: &Supervised, disks: &mut Vec<Attached>) -> io::Result<boo
             || String::from_utf8_lossy(&vm.console_tail())
                 .lines()
                 .any(is_power_off)))
+}
+
+/// Returns once the child process has been stopped and then continued. Does not reap it.
+async fn wait_until_continued(child: Option<u32>) {
+    let pid = child.and_then(|it| Pid::from_raw(it.cast_signed()));
+    let options = WaitIdOptions::CONTINUED | WaitIdOptions::NOHANG;
+    while !pid.is_some_and(|it| matches!(waitid(WaitId::Pid(it), options), Ok(Some(_)))) {
+        sleep(Duration::from_secs(1)).await;
+    }
 }
 
 async fn prepare_files(vm: &Supervised) -> io::Result<()> {
@@ -285,5 +297,29 @@ async fn serve_requests(
             )
             .await
             .ok();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn only_a_stopped_child_counts_as_continued() {
+        let child = Command::new("sleep")
+            .arg("60")
+            .kill_on_drop(true)
+            .spawn()
+            .unwrap();
+        let pid = Pid::from_raw(child.id().unwrap().cast_signed()).unwrap();
+        let send = |signal| rustix::process::kill_process(pid, signal).unwrap();
+        let continued = || timeout(POLL_INTERVAL, wait_until_continued(child.id()));
+        send(Signal::CONT);
+        continued().await.unwrap_err();
+        send(Signal::STOP);
+        waitid(WaitId::Pid(pid), WaitIdOptions::STOPPED).unwrap();
+        continued().await.unwrap_err();
+        send(Signal::CONT);
+        continued().await.unwrap();
     }
 }

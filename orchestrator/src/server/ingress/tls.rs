@@ -54,7 +54,11 @@ impl ResolvesServerCert for Certificates {
             {
                 return Some(Arc::clone(key));
             }
-            let key = Arc::new(certified_key(tls).ok()?);
+            let plain = Tls {
+                key: self.cluster.keyring.borrow().open(&tls.key)?,
+                ..tls.clone()
+            };
+            let key = Arc::new(certified_key(&plain).ok()?);
             self.parsed.send_modify(|parsed| {
                 parsed.retain(|name, _| state.ingresses.contains_key(name));
                 parsed.insert(route.name.clone(), (tls.clone(), Arc::clone(&key)));

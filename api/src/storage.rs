@@ -1,0 +1,215 @@
+//! Ceph: the connection, pools, storage classes, buckets and mirroring.
+
+use std::fmt;
+use std::num::NonZeroU16;
+use std::str::FromStr;
+
+use serde::{Deserialize, Serialize};
+
+use crate::function::SecretValue;
+use crate::model::{DiskSpec, Name};
+
+/// A share with this prefix in its `source` mounts a `cephfs` volume.
+pub const SHARE_PREFIX: &str = "volume:";
+
+/// Where a volume's data lives.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Class {
+    /// The object store, with a cache on the node.
+    #[default]
+    Glidefs,
+    /// Like `Glidefs`, with flushes journaled in Ceph.
+    Replicated,
+    Rbd,
+    /// A shared directory instead of a disk.
+    Cephfs,
+}
+
+impl Class {
+    pub fn is_glidefs(self) -> bool {
+        matches!(self, Self::Glidefs | Self::Replicated)
+    }
+}
+
+impl fmt::Display for Class {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.serialize(f)
+    }
+}
+
+impl FromStr for Class {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        serde_json::from_value(text.to_lowercase().into())
+            .map_err(|_unknown| "use glidefs, replicated, rbd or cephfs")
+    }
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Backing {
+    pub class: Class,
+    /// Only for `rbd`.
+    pub pool: Option<Name>,
+}
+
+/// A volume to create.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(try_from = "serde_json::Map<String, serde_json::Value>")]
+pub struct VolumeSpec {
+    #[serde(flatten)]
+    pub disk: DiskSpec,
+    /// The default is the class of the source, or `glidefs`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub class: Option<Class>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub pool: Option<Name>,
+}
+
+/// A flattened `DiskSpec` would accept misspelled keys.
+impl TryFrom<serde_json::Map<String, serde_json::Value>> for VolumeSpec {
+    type Error = serde_json::Error;
+
+    fn try_from(
+        mut fields: serde_json::Map<String, serde_json::Value>,
+    ) -> Result<Self, Self::Error> {
+        Ok(Self {
+            class: serde_json::from_value(fields.remove("class").unwrap_or_default())?,
+            pool: serde_json::from_value(fields.remove("pool").unwrap_or_default())?,
+            disk: serde_json::from_value(fields.into())?,
+        })
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct CephConnection {
+    /// The value of `mon_host` in `ceph.conf`.
+    pub monitors: String,
+    /// A cephx user that may create pools and keys, without `client.`.
+    pub user: String,
+    pub key: SecretValue,
+    /// The URL of radosgw, for buckets.
+    pub s3_endpoint: Option<String>,
+}
+
+impl CephConnection {
+    /// These values are written into a configuration file.
+    pub fn check(&self) -> Result<(), &'static str> {
+        let is = |text: &str, extra: &str| {
+            (1..2000).contains(&text.len())
+                && !text.starts_with('-')
+                && text
+                    .chars()
+                    .all(|it| it.is_ascii_alphanumeric() || extra.contains(it))
+        };
+        if !is(&self.monitors, "[]:/.,-_ ") {
+            Err("`monitors` must be the value of `mon_host`, such as 192.0.2.1,192.0.2.2")
+        } else if !is(&self.user, "._-") || !is(&self.key.0, "+/=") {
+            Err("`user` and `key` must be a cephx user and its Base64 key")
+        } else if self.s3_endpoint.as_ref().is_some_and(|it| {
+            !is(it, "[]:/.-") || !it.starts_with("http://") && !it.starts_with("https://")
+        }) {
+            Err("`s3_endpoint` must be an HTTP or HTTPS URL")
+        } else {
+            Ok(())
+        }
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct PoolSpec {
+    pub name: Name,
+    /// Copies of each object. In an erasure-coded pool this applies to the metadata. The default is Ceph's.
+    pub replicas: Option<u8>,
+    pub erasure: Option<Erasure>,
+    /// Such as `ssd` or `hdd`.
+    pub device_class: Option<Name>,
+    /// Such as `osd`, `host` or `rack`.
+    pub failure_domain: Option<Name>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Erasure {
+    pub data_chunks: u8,
+    pub coding_chunks: u8,
+}
+
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct StorageStatus {
+    /// `HEALTH_OK`, `HEALTH_WARN` or `HEALTH_ERR`.
+    pub health: String,
+    pub problems: Vec<String>,
+    pub osds: u64,
+    pub osds_up: u64,
+    pub total_bytes: u64,
+    pub used_bytes: u64,
+    pub degraded_objects: u64,
+    /// Objects that rebalancing still has to move.
+    pub misplaced_objects: u64,
+    pub recovering_bytes_per_s: u64,
+    pub pools: Vec<PoolUsage>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PoolUsage {
+    pub name: String,
+    pub stored_bytes: u64,
+    pub available_bytes: u64,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct BucketSpec {
+    pub name: Name,
+    #[serde(default)]
+    pub versioning: bool,
+    /// Delete objects at this age.
+    pub expire_days: Option<NonZeroU16>,
+    /// Delete old versions this long after they were replaced.
+    pub expire_versions_days: Option<NonZeroU16>,
+}
+
+impl BucketSpec {
+    /// The secrets with the bucket's access key ID, secret access key and endpoint. `None` if the name has a bad length.
+    pub fn secrets(&self) -> Option<[Name; 3]> {
+        (3..=52).contains(&self.name.0.len()).then(|| {
+            ["access-key", "secret-key", "endpoint"].map(|it| Name(format!("{}-{it}", self.name)))
+        })
+    }
+}
+
+/// Pairs a pool with the pool of the same name in another Ceph cluster.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Peering {
+    /// The name of this site.
+    pub site: Name,
+    /// The other site's token. Without it, the response is this site's token.
+    pub token: Option<SecretValue>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum MirrorAction {
+    Status,
+    Enable { interval_minutes: u16 },
+    Disable,
+    Promote { force: bool, interval_minutes: u16 },
+    Demote,
+    Resync,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MirrorStatus {
+    pub is_enabled: bool,
+    pub is_primary: bool,
+    /// As rbd-mirror reports it for the secondary copy, such as `up+replaying`.
+    pub state: Option<String>,
+    /// Age of the newest snapshot that the secondary has.
+    pub lag_s: Option<u64>,
+}

@@ -1,0 +1,422 @@
+//! Connects Ceph, and manages its pools, buckets, mirrors and the storage class of volumes.
+
+use blixard_api::function::SecretValue;
+use blixard_api::model::{DiskSpec, Generation, Name};
+use blixard_api::requests::Options;
+use blixard_api::storage::{
+    Backing, BucketSpec, CephConnection, Class, MirrorAction, MirrorStatus, Peering, PoolSpec,
+    StorageStatus, VolumeSpec,
+};
+
+use super::{ApiError, IfExists, Node, Result};
+use crate::ceph::{Ceph, DEFAULT_POOL, Image, JOURNAL_POOL};
+use crate::state::{
+    Access, CephAccess, CephChange, Command, Done, Kind, ResourceError, State, VolumeOutcome,
+};
+use crate::storage::Storage as _;
+
+impl Node {
+    /// Also creates the journal pool and the default RBD pool. Connecting again updates the monitors and the key.
+    pub(crate) async fn connect_ceph(&self, mut connection: CephConnection) -> Result<Done> {
+        connection.check().map_err(ApiError::invalid)?;
+        let ceph =
+            Ceph::new(connection.clone(), &self.config.data_dir).map_err(ApiError::internal)?;
+        let fsid = ceph.fsid().await.map_err(|error| {
+            ApiError::conflict(format!(
+                "cannot connect to Ceph: {error}; check the monitors and the key"
+            ))
+        })?;
+        let known = self.read(|state| state.ceph.clone()).await?;
+        let is_same = known.access.as_ref().is_some_and(|it| it.fsid == fsid);
+        let has_data = !known.buckets.is_empty()
+            || known
+                .volumes
+                .values()
+                .any(|it| !it.backing.class.is_glidefs());
+        if !is_same && has_data {
+            return Err(ApiError::conflict(
+                "volumes or buckets are in a different Ceph cluster; connect that one, or delete them first",
+            ));
+        }
+        for name in [JOURNAL_POOL, DEFAULT_POOL]
+            .into_iter()
+            .filter(|_| !is_same)
+        {
+            let pool = PoolSpec {
+                name: name.parse().map_err(ApiError::internal)?,
+                replicas: None,
+                erasure: None,
+                device_class: None,
+                failure_domain: None,
+            };
+            ceph.put_pool(&pool).await.map_err(ApiError::conflict)?;
+            self.change_ceph(CephChange::PutPool(pool)).await?;
+        }
+        let journal_key = SecretValue(
+            self.cluster
+                .seal(&ceph.journal_key().await.map_err(ApiError::conflict)?)
+                .await?,
+        );
+        connection.key.0 = self.cluster.seal(&connection.key.0).await?;
+        connection.s3_endpoint = connection
+            .s3_endpoint
+            .or_else(|| known.access.filter(|_| is_same)?.connection.s3_endpoint);
+        self.change_ceph(CephChange::Connect(Box::new(CephAccess {
+            fsid,
+            connection,
+            journal_key,
+        })))
+        .await
+    }
+
+    pub(crate) async fn storage_status(&self) -> Result<StorageStatus> {
+        self.ceph()
+            .await?
+            .status()
+            .await
+            .map_err(ApiError::conflict)
+    }
+
+    pub(crate) async fn list_pools(&self) -> Result<Vec<PoolSpec>> {
+        self.read(|state| state.ceph.pools.values().cloned().collect())
+            .await
+    }
+
+    pub(crate) async fn put_pool(&self, mut spec: PoolSpec) -> Result<Done> {
+        if spec.replicas.is_some_and(|it| !(2..=10).contains(&it))
+            || spec
+                .erasure
+                .is_some_and(|it| it.data_chunks < 2 || it.coding_chunks == 0)
+        {
+            return Err(ApiError::invalid(
+                "use 2 to 10 replicas, or erasure coding of at least 2+1",
+            ));
+        }
+        if let Some(old) = self
+            .read(|state| state.ceph.pools.get(&spec.name).cloned())
+            .await?
+        {
+            if spec.erasure.or(old.erasure) != old.erasure {
+                return Err(ApiError::conflict(format!(
+                    "the erasure coding of pool `{}` cannot change; create another pool",
+                    spec.name
+                )));
+            }
+            spec = PoolSpec {
+                replicas: spec.replicas.or(old.replicas),
+                device_class: spec.device_class.or(old.device_class),
+                failure_domain: spec.failure_domain.or(old.failure_domain),
+                ..old
+            };
+        }
+        self.ceph()
+            .await?
+            .put_pool(&spec)
+            .await
+            .map_err(ApiError::conflict)?;
+        self.change_ceph(CephChange::PutPool(spec)).await
+    }
+
+    pub(crate) async fn peer_pool(&self, pool: Name, peering: &Peering) -> Result<String> {
+        self.read(|state| {
+            check_backing(
+                state,
+                Backing {
+                    class: Class::Rbd,
+                    pool: Some(pool.clone()),
+                },
+            )
+        })
+        .await??;
+        self.ceph()
+            .await?
+            .peer(&pool, peering)
+            .await
+            .map_err(ApiError::conflict)
+    }
+
+    pub(crate) async fn list_buckets(&self) -> Result<Vec<BucketSpec>> {
+        self.read(|state| state.ceph.buckets.values().cloned().collect())
+            .await
+    }
+
+    pub(crate) async fn put_bucket(
+        &self,
+        spec: BucketSpec,
+        if_exists: IfExists,
+        options: &Options,
+    ) -> Result<Done> {
+        self.admit(options, |state| {
+            if_exists.check(
+                state.ceph.buckets.contains_key(&spec.name),
+                Kind::Bucket,
+                &spec.name,
+            )
+        })
+        .await?;
+        self.read(|state| check_bucket(state, &spec)).await??;
+        let mut secrets = self
+            .ceph()
+            .await?
+            .put_bucket(&spec)
+            .await
+            .map_err(ApiError::conflict)?
+            .map(SecretValue);
+        for secret in &mut secrets {
+            secret.0 = self.cluster.seal(&secret.0).await?;
+        }
+        self.propose(
+            Command::Ceph(CephChange::PutBucket { spec, secrets }),
+            options,
+        )
+        .await
+    }
+
+    pub(crate) async fn delete_bucket(&self, name: Name, options: &Options) -> Result<Done> {
+        if let Some(done) = self.earlier_result(options.request_id.as_deref()).await? {
+            return Ok(done);
+        }
+        self.read(|state| state.check_bucket_unused(&name))
+            .await??;
+        self.ceph()
+            .await?
+            .delete_bucket(&name)
+            .await
+            .map_err(ApiError::conflict)?;
+        self.propose(Command::Ceph(CephChange::DeleteBucket(name)), options)
+            .await
+    }
+
+    pub(crate) async fn mirror_volume(
+        &self,
+        name: &Name,
+        action: MirrorAction,
+    ) -> Result<MirrorStatus> {
+        let pool = self.read(|state| state.volume(name)).await??.pool;
+        let pool = pool.ok_or_else(|| {
+            ApiError::conflict(format!(
+                "only rbd volumes can be mirrored; run `blixard volume move {name} --class rbd`"
+            ))
+        })?;
+        let (ceph, image) = (
+            self.ceph().await?,
+            Image {
+                pool,
+                name: name.clone(),
+            },
+        );
+        let change = Box::pin(async {
+            ceph.mirror(&image, action)
+                .await
+                .map(|()| VolumeOutcome::Unchanged)
+                .map_err(ApiError::conflict)
+        });
+        match action {
+            MirrorAction::Demote | MirrorAction::Resync => self
+                .locked(name, Access::Offline, &Options::default(), |_| change)
+                .await
+                .map(drop)?,
+            _ => change.await.map(drop)?,
+        }
+        ceph.mirror_status(&image).await.map_err(ApiError::conflict)
+    }
+
+    pub(crate) async fn move_volume(
+        &self,
+        name: &Name,
+        target: Backing,
+        options: &Options,
+    ) -> Result<Done> {
+        if let Some(done) = self.earlier_result(options.request_id.as_deref()).await? {
+            return Ok(done);
+        }
+        let target = self.read(|state| check_backing(state, target)).await??;
+        // The last node may still have unpublished writes.
+        if let (_, Some(other)) = self.locate_volume(name, options).await? {
+            let path = format!("/v1/volumes/{name}/move?passed_on=true");
+            return Ok(other
+                .ask_patiently(hyper::Method::POST, &path, Some(&serde_json::json!(target)))
+                .await?);
+        }
+        self.locked(name, Access::Offline, options, |generation| {
+            self.move_locked(name, target, generation)
+        })
+        .await
+    }
+
+    /// The state always names one complete copy. The other is a leftover until it is complete or deleted.
+    async fn move_locked(
+        &self,
+        name: &Name,
+        target: Backing,
+        generation: Generation,
+    ) -> Result<VolumeOutcome> {
+        let (source, leftover) = self
+            .read(|state| {
+                (
+                    state.backing(name),
+                    state
+                        .ceph
+                        .volumes
+                        .get(name)
+                        .and_then(|it| it.leftover.clone()),
+                )
+            })
+            .await?;
+        if let Some(leftover) = leftover {
+            self.disks.delete_in(name, &leftover, generation).await?;
+        }
+        let size_gb = self
+            .disks
+            .find(name)
+            .await?
+            .ok_or_else(|| {
+                ApiError::conflict(format!(
+                    "volume `{name}` has no data yet; start its VM once"
+                ))
+            })?
+            .size_gb;
+        if source != target && !(source.class.is_glidefs() && target.class.is_glidefs()) {
+            Box::pin(self.check_move(name, &source, &target)).await?;
+            self.assign(name, generation, &source, Some(&target))
+                .await?;
+            Box::pin(self.disks.copy_to(name, &target, generation)).await?;
+            self.assign(name, generation, &target, Some(&source))
+                .await?;
+            self.disks.delete_in(name, &source, generation).await?;
+        }
+        self.assign(name, generation, &target, None).await?;
+        self.resize(
+            &DiskSpec {
+                name: name.clone(),
+                size_gb,
+                from: None,
+                limits: None,
+            },
+            generation,
+        )
+        .await
+        .map(|_| VolumeOutcome::Unchanged)
+    }
+
+    async fn check_move(&self, name: &Name, source: &Backing, target: &Backing) -> Result<()> {
+        let why = if [source.class, target.class].contains(&Class::Cephfs) {
+            "a cephfs volume is a directory and not a disk; copy the files in a VM"
+        } else if self.disks.find_in(name, target).await?.is_some() {
+            "the target already has an image or export of that name; remove it first"
+        } else if source.class != target.class && !self.disks.list_snapshots(name).await?.is_empty()
+        {
+            "its snapshots cannot move to that class; delete them first"
+        } else if source.class == Class::Rbd
+            && Box::pin(self.mirror_volume(name, MirrorAction::Status))
+                .await?
+                .is_enabled
+        {
+            "it is mirrored; disable that first"
+        } else {
+            return Ok(());
+        };
+        Err(ApiError::conflict(format!(
+            "cannot move volume `{name}`: {why}"
+        )))
+    }
+
+    pub(super) async fn assign(
+        &self,
+        name: &Name,
+        generation: Generation,
+        backing: &Backing,
+        leftover: Option<&Backing>,
+    ) -> Result<Done> {
+        self.change_ceph(CephChange::Assign {
+            name: name.clone(),
+            generation,
+            backing: backing.clone(),
+            leftover: leftover.cloned(),
+        })
+        .await
+    }
+
+    /// Returns once this node's replica has the change, because the storage driver reads it there.
+    async fn change_ceph(&self, change: CephChange) -> Result<Done> {
+        let done = Box::pin(self.cluster.ask(None, Command::Ceph(change))).await?;
+        self.read(|_| done).await
+    }
+
+    async fn ceph(&self) -> Result<Box<Ceph>> {
+        self.read(|_| ()).await?;
+        self.disks.ceph().await.map_err(ApiError::conflict)
+    }
+}
+
+pub(super) fn check_bucket(state: &State, spec: &BucketSpec) -> Result<()> {
+    spec.secrets()
+        .ok_or_else(|| ApiError::invalid("a bucket name must have 3 to 52 characters"))?;
+    Ok(state.check_bucket(spec)?)
+}
+
+/// The backing to record for a volume, if it differs from the default.
+pub(super) fn choose_backing(state: &State, spec: &VolumeSpec) -> Result<Option<Backing>> {
+    let (name, parent) = (&spec.disk.name, spec.disk.parent());
+    if let Ok(volume) = state.volume(name) {
+        return match spec.class.is_none_or(|it| it == volume.class)
+            && (spec.pool.is_none() || spec.pool == volume.pool)
+        {
+            true => Ok(None),
+            false => Err(ApiError::conflict(format!(
+                "volume `{name}` has another class or pool; change that with `blixard volume move`"
+            ))),
+        };
+    }
+    let source = parent
+        .and_then(|it| it.0.parse().ok())
+        .map(|it| state.backing(&it))
+        .unwrap_or_default();
+    let class = spec
+        .class
+        .or(spec.pool.as_ref().map(|_| Class::Rbd))
+        .unwrap_or(source.class);
+    let why = match (parent, source.class, class) {
+        (Some(_), Class::Cephfs, _) | (Some(_), _, Class::Cephfs) => {
+            "cephfs volumes cannot be cloned; copy the files in a VM"
+        }
+        (Some(_), Class::Rbd, Class::Glidefs | Class::Replicated) => {
+            "a clone of an rbd volume has the class rbd; move it afterwards"
+        }
+        (Some((_, None)), Class::Glidefs | Class::Replicated, Class::Rbd)
+            if spec.disk.image().is_none() =>
+        {
+            "a copy to rbd needs an image or VOLUME@SNAPSHOT as its source"
+        }
+        _ if spec.disk.limits.is_some() && !class.is_glidefs() => {
+            "only glidefs and replicated volumes have `limits`"
+        }
+        _ => {
+            return Ok(Some(check_backing(
+                state,
+                Backing {
+                    class,
+                    pool: spec.pool.clone().or(source.pool),
+                },
+            )?)
+            .filter(|it| *it != Backing::default()));
+        }
+    };
+    Err(ApiError::invalid(why))
+}
+
+/// Also fills in the default pool.
+fn check_backing(state: &State, Backing { class, pool }: Backing) -> Result<Backing> {
+    if class != Class::Glidefs && state.ceph.access.is_none() {
+        return Err(ResourceError::NoCeph.into());
+    }
+    match pool.or_else(|| DEFAULT_POOL.parse().ok().filter(|_| class == Class::Rbd)) {
+        Some(_) if class != Class::Rbd => Err(ApiError::invalid("only rbd volumes have a pool")),
+        Some(pool) if pool.as_str() == JOURNAL_POOL || !state.ceph.pools.contains_key(&pool) => {
+            Err(ApiError::not_found(format!(
+                "there is no RBD pool `{pool}`; see `blixard storage pool list`"
+            )))
+        }
+        pool => Ok(Backing { class, pool }),
+    }
+}
