@@ -51,6 +51,11 @@ in
     enable = lib.mkEnableOption "the Blixard node daemon";
     package = required types.package "The Blixard package, which includes `glidefs`.";
     hypervisors = withDefault (types.listOf types.package) [ ] "Hypervisors to offer besides QEMU, such as `pkgs.firecracker`.";
+    ceph = {
+      enable = lib.mkEnableOption "the programs and libraries for Ceph storage";
+      package = withDefault types.package pkgs.ceph "Provides librados, ceph, rbd, rados, ceph-fuse and radosgw-admin.";
+      qemu = withDefault types.package (pkgs.qemu_kvm.override { cephSupport = true; }) "QEMU with the rbd driver.";
+    };
     environmentFile = nullable runtimePath "File with the `AWS_*` variables for the managed GlideFS server.";
     credentials = {
       invitation = nullable runtimePath "File from `blixard cluster invite`. If null, a new node creates its own cluster.";
@@ -135,7 +140,8 @@ in
 
     environment.systemPackages = [ cfg.package ];
     environment.variables.BLIXARD_SOCKET = "${settings.data_dir}/blixard.sock";
-    environment.etc."blixard/glidefs".source = "${cfg.package}/bin/glidefs";
+    environment.etc = { "blixard/glidefs".source = "${cfg.package}/bin/glidefs"; }
+      // lib.optionalAttrs cfg.ceph.enable { "blixard/lib".source = "${lib.getLib cfg.ceph.package}/lib"; };
 
     boot.kernelModules = [ "bridge" "fuse" "loop" "tun" "vxlan" ];
     networking.dhcpcd.denyInterfaces = [ "bx*" ];
@@ -155,7 +161,10 @@ in
       wants = [ "network-online.target" ];
       after = [ "network-online.target" "glidefs.service" "tailscaled.service" ];
       # Nix, modprobe and systemd-run must match the host. The package provides the other tools.
-      path = cfg.hypervisors ++ lib.optional config.nix.enable config.nix.package ++ [ pkgs.kmod config.systemd.package ];
+      path = cfg.hypervisors ++ lib.optional config.nix.enable config.nix.package ++ [ pkgs.kmod config.systemd.package ]
+        ++ lib.optionals cfg.ceph.enable [ cfg.ceph.package cfg.ceph.qemu pkgs.curl ];
+      # For librados. Set even without Ceph, because the managed server keeps its environment across upgrades.
+      environment.LD_LIBRARY_PATH = "/etc/blixard/lib";
       # Restarts after activation instead of stopping before it, which keeps the maintenance window short.
       stopIfChanged = false;
       startLimitIntervalSec = 0;

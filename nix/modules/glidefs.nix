@@ -6,6 +6,7 @@ let
     firewallInterface loadCredentials nullable onInterface portsOf required runtimePath socketAddress toTOML withDefault;
   cfg = config.services.glidefs;
   inherit (cfg.settings.servers) api nbd;
+  usesCeph = cfg.settings.ceph.pool != null || lib.hasPrefix "rados://" cfg.settings.storage.url;
 
   credential = name: if cfg.credentials.${name} == null then null else "\${CREDENTIALS_DIRECTORY}/${name}";
   configFile = pkgs.writeText "glidefs.toml" (toTOML cfg.settings + toTOML {
@@ -30,6 +31,7 @@ in
   options.services.glidefs = {
     enable = lib.mkEnableOption "the GlideFS block storage server";
     package = required types.package "The GlideFS package.";
+    ceph.package = withDefault types.package pkgs.ceph "Provides librados, if the settings use Ceph.";
     environmentFile = nullable runtimePath "File with environment variables, such as `AWS_SECRET_ACCESS_KEY`.";
     credentials = {
       encryptionPassword = nullable runtimePath "File with the encryption password. Set it before the first start.";
@@ -59,6 +61,7 @@ in
         auto_create_size_gb = nullable types.numbers.positive "Size of the export that connecting to a new name creates.";
         blocks_per_batch = nullable (types.ints.between 1 1000) "Segment size in 128 KiB blocks.";
         sync_delay_ms = nullable (types.ints.between 1 3600000) "Delay before uploading.";
+        durability = nullable (types.enum [ "local" "ceph" ]) "With `ceph`, flushed writes survive the loss of the node.";
         shared = nullable types.bool "Allow several writing clients.";
         prepare_on_connect = nullable types.bool "Prepare a volume that another node owns when a client connects.";
         grace_s = nullable (types.ints.between 0 86400) "Delay between the last disconnect and releasing the export.";
@@ -78,6 +81,11 @@ in
         secret_access_key_file = nullable runtimePath "File with the secret access key.";
         session_token_file = nullable runtimePath "File with the session token.";
       };
+      ceph = {
+        conf = nullable runtimePath "File that names the monitors and the keyring. Defaults to /etc/ceph/ceph.conf.";
+        user = nullable types.str "The cephx user. Defaults to admin.";
+        pool = nullable types.str "Replicated pool for journals.";
+      };
       log = {
         format = nullable (types.enum [ "text" "json" ]) "Log format.";
         level = nullable types.str "Log level or filter.";
@@ -87,6 +95,10 @@ in
 
   config = lib.mkIf cfg.enable {
     assertions = [
+      {
+        assertion = nbd.durability == "ceph" -> cfg.settings.ceph.pool != null;
+        message = "services.glidefs: `ceph` durability requires `settings.ceph.pool`";
+      }
       {
         assertion = cfg.firewall.openApi -> cfg.credentials.apiToken != null;
         message = "services.glidefs: `firewall.openApi` requires `credentials.apiToken`";
@@ -98,9 +110,11 @@ in
     ];
 
     environment.systemPackages = [ cfg.package ];
-    # An upgrade executes the same command line again, so both paths must lead to the current generation.
-    environment.etc."glidefs/glidefs".source = "${cfg.package}/bin/glidefs";
-    environment.etc."glidefs/glidefs.toml".source = configFile;
+    # An upgrade executes the same command line again, so these paths must lead to the current generation.
+    environment.etc = {
+      "glidefs/glidefs".source = "${cfg.package}/bin/glidefs";
+      "glidefs/glidefs.toml".source = configFile;
+    } // lib.optionalAttrs usesCeph { "glidefs/lib".source = "${lib.getLib cfg.ceph.package}/lib"; };
 
     networking.firewall = onInterface cfg.firewall.interface {
       allowedTCPPorts = lib.optionals cfg.firewall.openNbd (portsOf nbd.address)
@@ -115,6 +129,8 @@ in
       # A restart would disconnect the clients, so every change causes a reload.
       reloadIfChanged = true;
       restartTriggers = [ configFile ];
+      # For librados. Set even without Ceph, because a reload cannot change the environment.
+      environment.LD_LIBRARY_PATH = "/etc/glidefs/lib";
       startLimitIntervalSec = 60;
       startLimitBurst = 30;
       unitConfig.RequiresMountsFor = map builtins.toJSON directories;
@@ -141,6 +157,7 @@ in
         RuntimeDirectoryMode = "0711";
         LimitNOFILE = 65536;
         OOMScoreAdjust = -900;
+        # librados needs the network and read access to its configuration and keyring.
         NoNewPrivileges = true;
         ProtectSystem = "strict";
         ProtectHome = true;

@@ -72,5 +72,15 @@ builtins.mapAttrs summary (template "vm" // template "cluster" // {
     };
   };
 
+  # Evaluated, but not started.
+  ceph-node = host "blixard" { ceph.enable = true; };
+  ceph-storage = host "glidefs" {
+    settings = {
+      storage.url = "rados://glidefs/volumes";
+      servers.nbd.durability = "ceph";
+      ceph = { conf = "${work}/ceph.conf"; user = "glidefs"; pool = "glidefs-log"; };
+    };
+  };
+
   invalid = host "blixard" { settings.listen = "[::1]:7443"; firewall.openLambda = true; };
 })

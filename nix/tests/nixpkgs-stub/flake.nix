@@ -11,14 +11,15 @@
       };
       tools = builtins.listToAttrs (map (name: { inherit name; value = "/usr"; }) [
         "bash" "cargo" "clippy" "cmake" "coreutils" "e2fsprogs" "findutils" "fio" "gnugrep" "gnused" "gnutar" "iproute2"
-        "jq" "libnbd" "makeWrapper" "nftables" "openssh" "qemu_kvm" "rustc" "rustfmt" "shellcheck" "skopeo" "umoci"
-        "util-linux" "xz" "zstd" "busybox" "diffutils" "kmod" "slirp4netns" "virtiofsd"
+        "jq" "libnbd" "makeWrapper" "nftables" "openssh" "rustc" "rustfmt" "shellcheck" "skopeo" "umoci"
+        "util-linux" "xz" "zstd" "busybox" "diffutils" "kmod" "slirp4netns" "virtiofsd" "ceph" "curl" "lz4"
       ]);
       pkgs = tools // {
         inherit (self) lib;
         pkgsStatic = pkgs;
         stdenv.hostPlatform.system = "x86_64-linux";
         glibc.bin = "/usr";
+        qemu_kvm = { outPath = "/usr"; override = fake "qemu"; };
         linuxPackages.kernel = fake "linux" { } // { modDirVersion = "0"; };
         aggregateModules = fake "modules";
         linkFarm = fake;

@@ -56,12 +56,14 @@ let
     escapeShellArgs = list: toString (map escapeShellArg list);
     fileset = { toSource = set: set.fileset; unions = map baseNameOf; };
     filterAttrs = keep: set: removeAttrs set (filter (key: !keep key set.${key}) (attrNames set));
+    getLib = package: package.lib or package;
     hasPrefix = prefix: text: substring 0 (stringLength prefix) text == prefix;
     imap0 = function: list: genList (index: function index (elemAt list index)) (length list);
     licenses.agpl3Only = "AGPL-3.0-only";
     makeBinPath = packages: concatStringsSep ":" (map (package: "${package}/bin") packages);
     mapAttrsToList = function: set: attrValues (mapAttrs function set);
     optional = condition: value: optionals condition [ value ];
+    optionalAttrs = mkIf;
     optionals = condition: list: if condition then list else [ ];
     optionalString = condition: text: if condition then text else "";
     removePrefix = prefix: text: substring (stringLength prefix) (stringLength text) text;
