@@ -117,6 +117,14 @@ groups:
           summary: "Writes on {{ $labels.instance }} are blocked waiting for cache space."
           runbook: docs/runbooks/store-unavailable.md
 
+      - alert: GlidefsJournalDown
+        expr: glidefs_export_journal_up == 0
+        for: 5m
+        labels: { severity: ticket }
+        annotations:
+          summary: "Export {{ $labels.export }} on {{ $labels.instance }} cannot use its Ceph journal. Flushes wait for the object store."
+          runbook: docs/runbooks/ceph.md
+
       - alert: GlidefsCacheDiskFull
         expr: glidefs_cache_disk_full == 1
         for: 1m
