@@ -87,10 +87,12 @@ check_fencing() {
     sleep 8
     if ticks_within 4; then fail "the guest runs without a lease"; fi
     kill -CONT "$glidefs"
-    eventually ticks_within 1
+    # alioth's devices do not survive a pause, so its VM restarts.
+    [[ $hypervisor == alioth ]] || eventually ticks_within 1
     kill -CONT "$daemon"
     kill $!
-    expect_same_boot
+    if [[ $hypervisor == alioth ]]; then eventually save boot_id read_boot_id; else expect_same_boot; fi
+    run 'echo unfenced | dd of=/note conv=fsync status=none'
 }
 
 # ticks_within SECONDS

@@ -5,6 +5,8 @@ repository="$(dirname "$0")/../.." kernel="${BIN:?set BIN to the directory with 
 BASE_IMAGE="$(mktemp -d)"
 export BASE_IMAGE
 trap 'rm -rf "$BASE_IMAGE"' EXIT
+# In real time, a migration saturates the emulated CPU for longer than a lease lasts.
+export NESTED_SLOWDOWN=${NESTED_SLOWDOWN:-3}
 flavor=base
 [[ $* != functions ]] || flavor=provided
 bash "$repository/cli/src/image/base/build.sh" "$kernel/vmlinuz" "$kernel/modules" "$BIN/blixard-guest" "$BASE_IMAGE" "$flavor"
