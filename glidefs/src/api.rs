@@ -10,6 +10,7 @@ mod answered;
 mod error;
 mod groups;
 mod guard;
+mod openapi;
 mod placement;
 mod server;
 #[cfg(test)]
@@ -26,6 +27,7 @@ use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
+use utoipa::ToSchema;
 use world::sync::watch;
 
 pub use error::{ApiError, ErrorBody, ErrorDocument};
@@ -65,7 +67,7 @@ pub struct Api {
 }
 
 /// The answer of `/healthz`.
-#[derive(Clone, Debug, Serialize, Deserialize, PartialEq)]
+#[derive(Clone, Debug, Serialize, Deserialize, PartialEq, ToSchema)]
 pub struct HealthDocument {
     /// `ok`, or why not.
     pub status: String,
@@ -76,7 +78,7 @@ pub struct HealthDocument {
 }
 
 /// The answer of `/api/exports/{name}/metrics`.
-#[derive(Clone, Debug, Serialize, Deserialize, PartialEq)]
+#[derive(Clone, Debug, Serialize, Deserialize, PartialEq, ToSchema)]
 pub struct MetricsDocument {
     pub name: String,
     pub clients: u32,
@@ -180,6 +182,7 @@ impl Api {
         // Outside the guards: a busy or locked server is still alive.
         Router::new()
             .route("/healthz", get(health))
+            .route("/openapi.json", get(async || Json(openapi::document())))
             .merge(guarded)
             .fallback(error::no_such_route)
             .method_not_allowed_fallback(error::no_such_method)
@@ -205,7 +208,7 @@ type Body = Result<Bytes, BytesRejection>;
 type Names = Result<Path<(String, String)>, PathRejection>;
 
 /// What may stand behind the `?` of a list.
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct ListQuery {
     /// Also what is only in the store, a page at a time.
@@ -291,7 +294,7 @@ async fn accept_loss(State(api): State<Api>, name: Name, body: Body) -> Answer<E
 }
 
 /// What may stand behind the `?` of a change that takes as long as a drain does.
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct WaitQuery {
     /// False: the answer is an operation.
@@ -301,7 +304,7 @@ struct WaitQuery {
 type Wait = Result<Query<WaitQuery>, QueryRejection>;
 
 /// The same of a drain.
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct DrainQuery {
     wait: Option<bool>,
@@ -412,7 +415,7 @@ async fn renew_data(State(api): State<Api>, name: Name, body: Body) -> Answer<Da
 }
 
 /// What may stand behind the `?` of a list of forks.
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct ForksQuery {
     /// The page of the ids behind this one.
@@ -464,7 +467,7 @@ async fn list_salvage(State(api): State<Api>) -> Answer<Vec<SalvageDocument>> {
 }
 
 /// What may stand behind the `?` of a list of salvaged ranges.
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct RangesQuery {
     #[serde(default)]
@@ -482,7 +485,7 @@ async fn salvage_ranges(
 }
 
 /// Which salvaged bytes are asked for.
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct DataQuery {
     at: u64,

@@ -221,6 +221,17 @@ enum Command {
         #[command(subcommand)]
         command: KeyCommand,
     },
+    /// Copy all published volumes and snapshots to a second store, incrementally
+    #[command(after_help = "Example:\n  glidefs backup -c glidefs.toml s3://second-bucket/vms")]
+    Backup {
+        #[command(flatten)]
+        config: ConfigArgument,
+        /// A store URL that the same credentials can write, or another configuration file
+        target: String,
+        /// Print JSON
+        #[arg(long)]
+        json: bool,
+    },
     /// Print a shell completion script
     #[command(after_help = "Example:
   glidefs completions bash")]
@@ -398,6 +409,11 @@ fn dispatch(
         Command::Group { command } => group::run(command),
         Command::Salvage { command } => salvage::run(command),
         Command::Gc { command } => gc::run(command),
+        Command::Backup {
+            config,
+            target,
+            json,
+        } => back_up(&config, &target, json, environment),
         Command::Key { command } => key::run(command, environment),
         Command::Completions { shell } => {
             let mut script = Vec::new();
@@ -406,6 +422,24 @@ fn dispatch(
             Ok(ExitCode::SUCCESS)
         }
     }
+}
+
+fn back_up(
+    config: &ConfigArgument,
+    target: &str,
+    json: bool,
+    environment: &Environment,
+) -> Result<ExitCode, Failure> {
+    let source = config_file::load(config.config.as_deref(), environment)?;
+    let mut copy = source.clone();
+    match target.contains("://") {
+        true => {
+            copy.base.storage.url = crate::config::StoreUrl::parse(target)
+                .map_err(|why| Failure::unusable(format!("the target {why}")))?;
+        }
+        false => copy = config_file::load(Some(target.as_ref()), environment)?,
+    }
+    crate::daemon::back_up(&source, &copy, json)
 }
 
 #[cfg(test)]

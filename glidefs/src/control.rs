@@ -12,6 +12,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
 use world::sync::oneshot;
 
 pub use durability::{DurabilityDocument, DurabilityMode, SetDurabilityDocument};
@@ -123,7 +124,7 @@ pub type Reply<T> = oneshot::Sender<Result<T, ControlError>>;
 const STOPPING: &str = "the server is shutting down";
 
 /// One export, for people and programs. Sizes in bytes; times in RFC 3339.
-#[derive(Clone, Debug, Serialize, Deserialize, PartialEq)]
+#[derive(Clone, Debug, Serialize, Deserialize, PartialEq, ToSchema)]
 pub struct ExportDocument {
     pub name: String,
     /// The volume's id, by which it is told from an earlier or a later one of the name; empty where it is not known.
@@ -179,7 +180,7 @@ pub struct ExportDocument {
 }
 
 /// A group as its members name it.
-#[derive(Clone, Debug, Serialize, Deserialize, PartialEq, Eq)]
+#[derive(Clone, Debug, Serialize, Deserialize, PartialEq, Eq, ToSchema)]
 pub struct GroupNameDocument {
     pub id: String,
     pub name: String,
@@ -187,7 +188,7 @@ pub struct GroupNameDocument {
 
 /// How far an export's way into the cache is. Bytes are those that the cache spends on it: with
 /// each frame comes a page that says what it is.
-#[derive(Clone, Debug, Serialize, Deserialize, PartialEq, Eq)]
+#[derive(Clone, Debug, Serialize, Deserialize, PartialEq, Eq, ToSchema)]
 pub struct WarmDocument {
     pub state: WarmState,
     /// What was asked for, or what the cache has room for.
@@ -198,7 +199,7 @@ pub struct WarmDocument {
     pub note: Option<String>,
 }
 
-#[derive(Clone, Copy, Debug, Serialize, Deserialize, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Serialize, Deserialize, PartialEq, Eq, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum WarmState {
     Running,
@@ -213,7 +214,7 @@ fn is_published() -> bool {
 }
 
 /// How fast the clients of an export may be, together.
-#[derive(Clone, Copy, Debug, Serialize, Deserialize, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Serialize, Deserialize, PartialEq, Eq, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct LimitsDocument {
     /// Requests a second, but for flushes. None: no bound.
@@ -228,7 +229,7 @@ pub struct LimitsDocument {
 }
 
 /// Unpublished writes that should be in the cache and are not.
-#[derive(Clone, Debug, Serialize, Deserialize, PartialEq, Eq)]
+#[derive(Clone, Debug, Serialize, Deserialize, PartialEq, Eq, ToSchema)]
 pub struct DamageDocument {
     pub what: String,
     /// The last write of the unbroken run that is left.
@@ -236,7 +237,7 @@ pub struct DamageDocument {
 }
 
 /// Counts since the server started.
-#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize, PartialEq, Eq, ToSchema)]
 pub struct IoDocument {
     pub reads: u64,
     pub read_bytes: u64,
@@ -301,7 +302,7 @@ pub struct MetersDocument {
 }
 
 /// What the cache did since the server started.
-#[derive(Clone, Debug, Default, Serialize, Deserialize, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, PartialEq, Eq, ToSchema)]
 pub struct CacheDocument {
     /// Chunks of the log that were evicted.
     pub evicted_chunks: u64,
@@ -357,7 +358,7 @@ pub struct LatenciesDocument {
     pub sync: Latency,
 }
 
-#[derive(Clone, Debug, Serialize, Deserialize, PartialEq)]
+#[derive(Clone, Debug, Serialize, Deserialize, PartialEq, ToSchema)]
 pub struct ServerDocument {
     pub version: String,
     pub cache_id: String,
@@ -374,7 +375,7 @@ pub struct ServerDocument {
 }
 
 /// What is not named stays as it is.
-#[derive(Clone, Debug, Default, Serialize, Deserialize, PartialEq)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, PartialEq, ToSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct PutDocument {
     /// GiB (2^30 bytes), may have a fraction. With it the export is created where there is none.
@@ -383,7 +384,7 @@ pub struct PutDocument {
     pub limits: Option<LimitsDocument>,
 }
 
-#[derive(Clone, Copy, Debug, Serialize, Deserialize, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Serialize, Deserialize, PartialEq, Eq, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct AcceptLossDocument {
     /// As the export's `damage` tells: writes after it are lost.
@@ -391,7 +392,7 @@ pub struct AcceptLossDocument {
 }
 
 /// What may stand behind the `?` of a DELETE.
-#[derive(Clone, Debug, Default, Serialize, Deserialize, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, PartialEq, Eq, ToSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct DeleteQuery {
     /// Unpublished writes that can never be published may be dropped.
@@ -407,14 +408,14 @@ pub struct DeleteQuery {
     pub volume: Option<String>,
 }
 
-#[derive(Clone, Debug, Default, Serialize, Deserialize, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, PartialEq, Eq, ToSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct PrepareDocument {
     /// Bring at most so many bytes into the cache, what was written last first; 0: none. Without it: 256 MiB.
     pub warm_bytes: Option<u64>,
 }
 
-#[derive(Clone, Debug, Default, Serialize, Deserialize, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, PartialEq, Eq, ToSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct WarmUpDocument {
     /// Only what lies from this offset on, up to `to`. Without either, what was written last comes first.
@@ -424,7 +425,7 @@ pub struct WarmUpDocument {
     pub bytes: Option<u64>,
 }
 
-#[derive(Clone, Debug, Default, Serialize, Deserialize, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, PartialEq, Eq, ToSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct PromoteDocument {
     pub force: bool,
@@ -438,7 +439,7 @@ pub struct PromoteDocument {
 }
 
 /// A snapshot of a volume.
-#[derive(Clone, Debug, Serialize, Deserialize, PartialEq, Eq)]
+#[derive(Clone, Debug, Serialize, Deserialize, PartialEq, Eq, ToSchema)]
 pub struct SnapshotDocument {
     pub export: String,
     pub name: String,
@@ -450,7 +451,7 @@ pub struct SnapshotDocument {
     pub taken_at: String,
 }
 
-#[derive(Clone, Debug, Default, Serialize, Deserialize, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, PartialEq, Eq, ToSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct TakeSnapshotDocument {
     /// Without it: the date.
@@ -459,7 +460,7 @@ pub struct TakeSnapshotDocument {
     pub request_id: Option<String>,
 }
 
-#[derive(Clone, Debug, Default, Serialize, Deserialize, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, PartialEq, Eq, ToSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct RenewDataDocument {
     /// Asked again with the same one, the answer is the same data key and not a second one.
@@ -469,7 +470,7 @@ pub struct RenewDataDocument {
 }
 
 /// The data key under which a volume is sealed from now on.
-#[derive(Clone, Debug, Serialize, Deserialize, PartialEq, Eq)]
+#[derive(Clone, Debug, Serialize, Deserialize, PartialEq, Eq, ToSchema)]
 pub struct DataKeyDocument {
     /// Of the export.
     pub name: String,
@@ -482,7 +483,7 @@ pub struct DataKeyDocument {
 }
 
 /// What may stand behind the `?` when several snapshots are deleted: at least one of the two.
-#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize, PartialEq, Eq, ToSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct PruneQuery {
     /// Also those that somebody gave a name to. Without it only those that are called by their date.
@@ -493,7 +494,7 @@ pub struct PruneQuery {
     pub older_than_s: Option<u64>,
 }
 
-#[derive(Clone, Debug, Default, Serialize, Deserialize, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, PartialEq, Eq, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct RestoreDocument {
     pub snapshot: String,
@@ -506,7 +507,7 @@ pub struct RestoreDocument {
 }
 
 /// Answered writes in this node's log that were never published, of a volume that is not its own any more.
-#[derive(Clone, Debug, Serialize, Deserialize, PartialEq, Eq)]
+#[derive(Clone, Debug, Serialize, Deserialize, PartialEq, Eq, ToSchema)]
 pub struct SalvageDocument {
     /// Of the volume.
     pub id: String,
@@ -522,7 +523,7 @@ pub struct SalvageDocument {
 }
 
 /// Where the salvaged bytes belong, in order.
-#[derive(Clone, Debug, Serialize, Deserialize, PartialEq, Eq)]
+#[derive(Clone, Debug, Serialize, Deserialize, PartialEq, Eq, ToSchema)]
 pub struct SalvageRanges {
     pub salvage: SalvageDocument,
     pub ranges: Vec<SalvageRange>,
@@ -530,14 +531,14 @@ pub struct SalvageRanges {
     pub next: Option<u64>,
 }
 
-#[derive(Clone, Copy, Debug, Serialize, Deserialize, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Serialize, Deserialize, PartialEq, Eq, ToSchema)]
 pub struct SalvageRange {
     pub at: u64,
     pub len: u64,
     pub kind: SalvageKind,
 }
 
-#[derive(Clone, Copy, Debug, Serialize, Deserialize, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Serialize, Deserialize, PartialEq, Eq, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum SalvageKind {
     Data,
@@ -546,7 +547,7 @@ pub enum SalvageKind {
 }
 
 /// What is to be given back.
-#[derive(Clone, Debug, Default, Serialize, Deserialize, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, PartialEq, Eq, ToSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct GcDocument {
     /// Without it: all that are open here for writing.
@@ -560,7 +561,7 @@ pub struct GcDocument {
 }
 
 /// Something that takes longer than an answer should.
-#[derive(Clone, Debug, Serialize, Deserialize, PartialEq, Eq)]
+#[derive(Clone, Debug, Serialize, Deserialize, PartialEq, Eq, ToSchema)]
 pub struct OperationDocument {
     pub id: String,
     pub kind: String,
@@ -579,7 +580,7 @@ pub struct OperationDocument {
     pub exports: Vec<CollectedDocument>,
 }
 
-#[derive(Clone, Copy, Debug, Serialize, Deserialize, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Serialize, Deserialize, PartialEq, Eq, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum OperationState {
     Running,
@@ -588,7 +589,7 @@ pub enum OperationState {
 }
 
 /// What was given back of one export, or would be.
-#[derive(Clone, Debug, Default, Serialize, Deserialize, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, PartialEq, Eq, ToSchema)]
 pub struct CollectedDocument {
     pub export: String,
     /// Written anew, because most of what lay beside it was dead.
@@ -611,7 +612,7 @@ pub struct CollectedDocument {
 }
 
 /// A fork that was made.
-#[derive(Clone, Debug, Serialize, Deserialize, PartialEq, Eq)]
+#[derive(Clone, Debug, Serialize, Deserialize, PartialEq, Eq, ToSchema)]
 pub struct ForkDocument {
     pub name: String,
     pub parent: String,
@@ -624,7 +625,7 @@ pub struct ForkDocument {
 }
 
 /// A fork as the volume knows it that it was made of.
-#[derive(Clone, Debug, Serialize, Deserialize, PartialEq, Eq)]
+#[derive(Clone, Debug, Serialize, Deserialize, PartialEq, Eq, ToSchema)]
 pub struct ForkedDocument {
     pub name: String,
     pub id: String,
@@ -635,7 +636,7 @@ pub struct ForkedDocument {
     pub error: Option<String>,
 }
 
-#[derive(Clone, Debug, Default, Serialize, Deserialize, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, PartialEq, Eq, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct MakeForkDocument {
     /// Of the fork.
@@ -651,7 +652,7 @@ pub struct MakeForkDocument {
 }
 
 /// For what the answer waits.
-#[derive(Clone, Copy, Debug, Serialize, Deserialize, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Serialize, Deserialize, PartialEq, Eq, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum ForkWait {
     /// The fork is in the store. The same without a word.
@@ -662,7 +663,7 @@ pub enum ForkWait {
 }
 
 /// Exports that are cut, published, taken and given up together, so that the order of writes between them is kept.
-#[derive(Clone, Debug, Serialize, Deserialize, PartialEq)]
+#[derive(Clone, Debug, Serialize, Deserialize, PartialEq, ToSchema)]
 pub struct GroupDocument {
     pub id: String,
     pub name: String,
@@ -672,7 +673,7 @@ pub struct GroupDocument {
     pub members: Vec<ExportDocument>,
 }
 
-#[derive(Clone, Debug, Default, Serialize, Deserialize, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, PartialEq, Eq, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct FormGroupDocument {
     pub name: String,
@@ -684,14 +685,14 @@ pub struct FormGroupDocument {
 }
 
 /// What may stand behind the `?` of a DELETE of a group.
-#[derive(Clone, Debug, Default, Serialize, Deserialize, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, PartialEq, Eq, ToSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct EndGroupQuery {
     /// Repeated, it is the same operation, as long as this server runs.
     pub request_id: Option<String>,
 }
 
-#[derive(Clone, Debug, Default, Serialize, Deserialize, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, PartialEq, Eq, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ForkGroupDocument {
     /// Of the new group.
@@ -707,7 +708,7 @@ pub struct ForkGroupDocument {
 }
 
 /// A snapshot of all members, of one moment.
-#[derive(Clone, Debug, Serialize, Deserialize, PartialEq, Eq)]
+#[derive(Clone, Debug, Serialize, Deserialize, PartialEq, Eq, ToSchema)]
 pub struct GroupSnapshotDocument {
     /// The group's name.
     pub group: String,
@@ -719,7 +720,7 @@ pub struct GroupSnapshotDocument {
 }
 
 /// A refusal or a failure, with the HTTP status that fits it.
-#[derive(Clone, Debug, Serialize, Deserialize, PartialEq, thiserror::Error)]
+#[derive(Clone, Debug, Serialize, Deserialize, PartialEq, thiserror::Error, ToSchema)]
 #[error("{message}")]
 pub struct ControlError {
     pub kind: ControlErrorKind,
@@ -732,7 +733,7 @@ pub struct ControlError {
     pub members: Vec<ExportDocument>,
 }
 
-#[derive(Clone, Copy, Debug, Serialize, Deserialize, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Serialize, Deserialize, PartialEq, Eq, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum ControlErrorKind {
     /// 404

@@ -19,6 +19,7 @@
 //! ends no server, not even one that has only just begun (`program/process.rs`).
 //! Deliberately absent: becoming a background process (systemd does that).
 
+mod backup;
 mod banner;
 mod cache_watch;
 mod drain;
@@ -46,6 +47,7 @@ use crate::config::{Config, Environment, FullConfig, LogFormat, LogSettings};
 use crate::control::Control;
 use crate::program::process::Hangups;
 use crate::program::{Failure, output};
+pub(crate) use backup::back_up;
 use handover::Baton;
 pub(crate) use keys::{KeyChanged, KeyWish, Renewed, SlotView, keys, renew_data_key};
 use notify::Supervisor;

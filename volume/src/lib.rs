@@ -102,6 +102,7 @@ pub use lineage::snapshots::{fork_snapshot, is_of_fork};
 pub use map::lookup::SHORT_LOOKUP_PAGES_MAX;
 pub use prefetch::boot::{BootReader, Layout, Worth};
 pub use prefetch::recent::{in_place, openings, span_bytes, together};
+pub use store::backup::BackupReport;
 pub use store::bucket::{Bucket, BucketConfig, FoundName, Looked, Prefix, versions_hint};
 pub use store::metered::Metered;
 pub use store::publish::Published;

@@ -1,5 +1,6 @@
 //! Requests to the object store: reads, retries, and the compare-and-swap of roots.
 
+pub(crate) mod backup;
 pub(crate) mod bucket;
 pub(crate) mod buffer_pool;
 pub(crate) mod hedge;

@@ -6,6 +6,7 @@ use super::testing::{Counts, Fault, Flaw, TestStore, TestWorld};
 use super::*;
 use world::StoreErrorKind;
 
+mod backup;
 mod boot;
 mod collect;
 mod damage;

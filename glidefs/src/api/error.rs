@@ -5,6 +5,7 @@ use axum::extract::rejection::{BytesRejection, PathRejection, QueryRejection};
 use axum::http::{Method, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
 
 use crate::control::{ControlError, ControlErrorKind, ExportDocument};
 
@@ -16,12 +17,12 @@ pub struct ApiError {
 }
 
 /// The outer object.
-#[derive(Clone, Debug, Serialize, Deserialize, PartialEq)]
+#[derive(Clone, Debug, Serialize, Deserialize, PartialEq, ToSchema)]
 pub struct ErrorDocument {
     pub error: ErrorBody,
 }
 
-#[derive(Clone, Debug, Serialize, Deserialize, PartialEq)]
+#[derive(Clone, Debug, Serialize, Deserialize, PartialEq, ToSchema)]
 pub struct ErrorBody {
     /// For programs: `not_found`, `invalid`, `conflict`, `unavailable`, `failed`, or of the API
     /// itself `unauthorized`, `forbidden`, `method_not_allowed`, `too_large`, `busy`.

@@ -4,6 +4,7 @@ use axum::Json;
 use axum::extract::rejection::QueryRejection;
 use axum::extract::{Path, Query, State};
 use serde::Deserialize;
+use utoipa::ToSchema;
 
 use super::{Answer, Api, Body, Name, parse, parse_or_default};
 use crate::control::{
@@ -11,7 +12,7 @@ use crate::control::{
 };
 
 /// What may stand behind the `?` of a list of groups.
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct ListQuery {
     /// The page of the ids behind this one.

@@ -3,6 +3,7 @@
 use axum::Json;
 use axum::extract::State;
 use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
 use world::sync::{Sender, oneshot};
 
 use super::{Answer, Api};
@@ -12,7 +13,7 @@ use crate::control::{ControlError, ControlErrorKind, Reply};
 pub type Upgrades = Sender<Reply<UpgradeDocument>>;
 
 /// The answer of `POST /api/upgrade`.
-#[derive(Clone, Debug, Serialize, Deserialize, PartialEq, Eq)]
+#[derive(Clone, Debug, Serialize, Deserialize, PartialEq, Eq, ToSchema)]
 pub struct UpgradeDocument {
     /// Of the program that goes on.
     pub version: String,

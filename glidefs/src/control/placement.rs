@@ -1,6 +1,7 @@
 //! Requests and responses that an orchestrator uses to place VMs.
 
 use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
 
 use super::{DurabilityDocument, DurabilityMode, ExportDocument, Reply};
 
@@ -35,7 +36,7 @@ impl PlacementRequest {
 }
 
 /// How much of a volume this node can read without the store. All figures are estimates from a sample.
-#[derive(Clone, Debug, Default, Serialize, Deserialize, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, PartialEq, Eq, ToSchema)]
 #[non_exhaustive]
 pub struct CachedDocument {
     pub name: String,
@@ -50,7 +51,7 @@ pub struct CachedDocument {
 }
 
 /// The placement generation at which the caller believes that this node owns a volume.
-#[derive(Clone, Copy, Debug, Serialize, Deserialize, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Serialize, Deserialize, PartialEq, Eq, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ConfirmDocument {
     pub generation: u64,

@@ -1,0 +1,65 @@
+//! `glidefs backup`, which works on the stores and needs no server.
+
+use std::cell::Cell;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use glidefs_volume::{BackupReport, Bucket, Keyslots, Metered};
+use world::World;
+use world::linux::{LinuxStore, LinuxWorld};
+
+use super::shard_thread::{linux, ring_text};
+use super::{EDGE_END_WAIT_MAX, edge, settings};
+use crate::config::Config;
+use crate::program::text::bytes_text;
+use crate::program::{Failure, output};
+
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
+
+pub(crate) fn back_up(source: &Config, target: &Config, json: bool) -> Result<ExitCode, Failure> {
+    let runtime = edge()?;
+    let open = |config| {
+        LinuxStore::open(&settings::store(config), runtime.handle().clone())
+            .map_err(|error| Failure::unusable(error.to_string()))
+    };
+    let (bucket, source, target) = (settings::bucket(source), open(source)?, open(target)?);
+    let copy = |world: LinuxWorld| {
+        Box::pin(async move {
+            // Opening an empty prefix would initialize it.
+            Keyslots::read(&world, &source, None).await?;
+            let bucket = Box::pin(Bucket::open(
+                world.clone(),
+                Metered::new(world.clone(), source),
+                bucket,
+            ))
+            .await?;
+            let shown = Cell::new(world.now());
+            let progress = |report: &BackupReport| {
+                if world.now() - shown.get() >= PROGRESS_INTERVAL {
+                    shown.set(world.now());
+                    output::notice(format!("{} copied", bytes_text(report.copied_bytes)));
+                }
+            };
+            Box::pin(bucket.back_up(&target, &progress)).await
+        })
+    };
+    let outcome = world::linux::run(linux(runtime.handle().clone()), copy);
+    runtime.shutdown_timeout(EDGE_END_WAIT_MAX);
+    let report = outcome
+        .map_err(|error| Failure::refused(ring_text(&error)))?
+        .map_err(|error| Failure::refused(error.to_string()))?;
+    match json {
+        true => output::json(&report),
+        false => output::line(format!(
+            "{} volumes backed up: {} objects copied ({}), {} deleted",
+            report.volumes,
+            report.copied_objects,
+            bytes_text(report.copied_bytes),
+            report.deleted_objects
+        )),
+    }
+    for (name, why) in &report.failed {
+        output::notice(format!("`{name}` was not backed up: {why}"));
+    }
+    Ok(ExitCode::from(u8::from(!report.failed.is_empty())))
+}

@@ -1,0 +1,345 @@
+//! Copies a prefix to a second store, incrementally and while its volumes are in use. Objects stay encrypted, and forks keep
+//! sharing them.
+//!
+//! A root is written only after everything that it references. Nothing that a current root references is ever deleted, so
+//! the copy is complete if the source's root was the same before and after its objects were copied. A fork's references
+//! to its ancestors only shrink, so one earlier pass over all objects covers those.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use blockcache::Id;
+use bytes::Bytes;
+use futures_util::{StreamExt, stream};
+use serde::Serialize;
+use world::store::Part;
+use world::{Listed, Object, Store, StoreErrorKind, World};
+
+use super::retry;
+use crate::format::name::{KEYRING, VOLUMES, VolumeName};
+use crate::format::root::{Home, Root, State};
+use crate::group::{self, GROUPS, Group};
+use crate::{Bucket, VolumeError};
+
+/// Identifies a prefix as a backup.
+const MARKER: &str = "backup";
+/// Starts the nonce of each copied root. Any other nonce means that a server has used the backup.
+const NONCE_MARK: &[u8] = b"backup";
+const LIST_PAGE: usize = 1000;
+const COPIES_MAX: usize = 8;
+/// A volume that is published during this many attempts in a row keeps its previous copy.
+const ATTEMPTS_MAX: u32 = 20;
+
+#[derive(Debug, Clone, Default, Serialize)]
+pub struct BackupReport {
+    pub volumes: u64,
+    pub copied_objects: u64,
+    pub copied_bytes: u64,
+    pub deleted_objects: u64,
+    /// Volumes that keep their previous copy, with the cause.
+    pub failed: BTreeMap<String, String>,
+}
+
+struct Backup<'a, W: World, T> {
+    source: &'a Bucket<W>,
+    target: &'a T,
+    /// The target's objects, and whether this run saw them in the source.
+    present: BTreeMap<String, bool>,
+    /// The target's keyring and roots.
+    mutable: BTreeMap<String, Object>,
+    report: BackupReport,
+    progress: &'a dyn Fn(&BackupReport),
+}
+
+impl<W: World> Bucket<W> {
+    /// Each volume or group is copied as of one publish, with its snapshots. A purge reaches the copy, but a volume that has
+    /// vanished from the source stays there.
+    pub async fn back_up(
+        &self,
+        target: &impl Store,
+        progress: &dyn Fn(&BackupReport),
+    ) -> Result<BackupReport, VolumeError> {
+        let mut backup = Backup {
+            source: self,
+            target,
+            present: BTreeMap::new(),
+            mutable: BTreeMap::new(),
+            report: BackupReport::default(),
+            progress,
+        };
+        Box::pin(backup.inspect_target()).await?;
+        backup
+            .put(
+                KEYRING,
+                retry::get(self.world(), self.store(), KEYRING, Part::All)
+                    .await?
+                    .bytes,
+            )
+            .await?;
+        let mut volumes = BTreeMap::new();
+        for name in list(self.world(), self.store(), VOLUMES)
+            .await?
+            .iter()
+            .filter_map(|it| root_name(&it.key))
+        {
+            match Box::pin(self.read_root(&name)).await {
+                Ok(stored) => volumes.extend(
+                    stored
+                        .filter(|it| it.root.state != State::Pending)
+                        .map(|it| (name, it.root.volume)),
+                ),
+                Err(error) => drop(
+                    backup
+                        .report
+                        .failed
+                        .insert(name.to_string(), error.to_string()),
+                ),
+            }
+        }
+        Box::pin(backup.copy_objects(VOLUMES)).await?;
+        for (name, id) in &volumes {
+            if let Err(error) = Box::pin(backup.copy_volume(name, *id)).await {
+                backup
+                    .report
+                    .failed
+                    .insert(name.to_string(), error.to_string());
+            }
+        }
+        // A previous copy that was kept may still need any of the old objects.
+        if backup.report.failed.is_empty() {
+            backup
+                .delete_obsolete(volumes.keys().map(VolumeName::as_str).collect())
+                .await?;
+        }
+        Ok(backup.report)
+    }
+}
+
+impl<W: World, T: Store> Backup<'_, W, T> {
+    async fn inspect_target(&mut self) -> Result<(), VolumeError> {
+        let (world, mac) = (self.source.world(), self.source.root_mac());
+        let refuse = |why: String| {
+            VolumeError::Invalid(format!(
+                "cannot back up to this store: {why}; choose an empty prefix"
+            ))
+        };
+        let keys: Vec<String> = list(world, self.target, "")
+            .await?
+            .into_iter()
+            .map(|it| it.key)
+            .collect();
+        match keys.first() {
+            None => {
+                retry::create(
+                    world,
+                    self.target,
+                    MARKER,
+                    "This prefix is a GlideFS backup.\n".into(),
+                )
+                .await?;
+            }
+            Some(key) if !keys.iter().any(|it| it == MARKER) => {
+                return Err(refuse(format!("it has other data, such as `{key}`")));
+            }
+            Some(_) => {}
+        }
+        for key in keys {
+            let (name, group) = (
+                root_name(&key),
+                key.strip_prefix(GROUPS)
+                    .and_then(|it| u128::from_str_radix(it, 16).ok()),
+            );
+            if name.is_none() && group.is_none() && key != KEYRING {
+                self.present.insert(key, false);
+                continue;
+            }
+            let object = retry::get(world, self.target, &key, Part::All).await?;
+            let nonce = match (name, group) {
+                (Some(name), _) => Root::decode(&name, &object.bytes, mac).map(|it| it.nonce),
+                (_, Some(id)) => {
+                    Group::decode(Id(id.to_be_bytes()), &object.bytes, mac).map(|it| it.nonce)
+                }
+                _ => Ok(marked([0; 16])),
+            };
+            if !nonce
+                .map_err(|error| refuse(error.to_string()))?
+                .starts_with(NONCE_MARK)
+            {
+                return Err(refuse(format!(
+                    "a server has changed `{key}` since the last backup"
+                )));
+            }
+            self.mutable.insert(key, object);
+        }
+        Ok(())
+    }
+
+    async fn copy_volume(&mut self, name: &VolumeName, id: [u8; 16]) -> Result<(), VolumeError> {
+        let source = self.source;
+        let read = async || {
+            let stored = Box::pin(source.read_root(name))
+                .await?
+                .filter(|it| it.root.volume == id)
+                .map(Box::new);
+            stored.ok_or_else(|| {
+                VolumeError::Invalid("it was replaced during the backup; run it again".to_owned())
+            })
+        };
+        for _ in 0..ATTEMPTS_MAX {
+            let stored = read().await?;
+            let roots: Vec<Root> = match &stored.home {
+                Home::Group(it) => it.group.roots().map(released).collect(),
+                Home::Own | Home::Forming(_) => vec![released(&stored.root)],
+            };
+            for root in &roots {
+                Box::pin(self.copy_objects(&format!("{VOLUMES}{}/", root.name))).await?;
+            }
+            if !read().await?.is_same_as(&stored) {
+                continue;
+            }
+            if let Home::Group(it) = &stored.home {
+                let bytes = it
+                    .group
+                    .with(&roots, marked(it.group.nonce))
+                    .encode(source.root_mac())?;
+                self.put(&group::key(Id(it.group.id)), bytes.into()).await?;
+            }
+            self.report.volumes += u64::from(stored.root.state != State::Deleted);
+            return self
+                .put(
+                    &name.root_key(),
+                    released(&stored.root).encode(source.root_mac()).into(),
+                )
+                .await;
+        }
+        Err(VolumeError::Invalid(
+            "it changes faster than it can be copied; run the backup at a quieter time".to_owned(),
+        ))
+    }
+
+    async fn copy_objects(&mut self, prefix: &str) -> Result<(), VolumeError> {
+        let (world, source, target) = (self.source.world(), self.source.store(), self.target);
+        let mut missing = list(world, source, prefix).await?;
+        missing.retain(|it| {
+            root_name(&it.key).is_none()
+                && self
+                    .present
+                    .get_mut(&it.key)
+                    .map(|seen| *seen = true)
+                    .is_none()
+        });
+        let copy = async |it: Listed| match retry::get(
+            world,
+            source,
+            &it.key,
+            if it.size == 0 {
+                Part::All
+            } else {
+                Part::Suffix(it.size)
+            },
+        )
+        .await
+        {
+            Err(error) if error.kind == StoreErrorKind::NotFound => Ok(None),
+            object => retry::create(world, target, &it.key, object?.bytes)
+                .await
+                .map(|()| Some(it)),
+        };
+        let mut copies = stream::iter(missing)
+            .map(|it| Box::pin(copy(it)))
+            .buffer_unordered(COPIES_MAX);
+        while let Some(copied) = copies.next().await {
+            let Some(Listed { key, size }) = copied? else {
+                continue;
+            };
+            self.present.insert(key, true);
+            self.report.copied_objects += 1;
+            self.report.copied_bytes += size;
+            (self.progress)(&self.report);
+        }
+        Ok(())
+    }
+
+    /// Fails if a server or another backup has written the object since [`Self::inspect_target`].
+    async fn put(&mut self, key: &str, bytes: Bytes) -> Result<(), VolumeError> {
+        let etag = match self.mutable.get(key) {
+            Some(old) if old.bytes == bytes => return Ok(()),
+            Some(old) => self.target.replace(key, &old.etag, bytes.clone()).await?,
+            None => self.target.create(key, bytes.clone()).await?,
+        };
+        self.mutable.insert(
+            key.to_owned(),
+            Object {
+                size: bytes.len() as u64,
+                bytes,
+                etag,
+            },
+        );
+        Ok(())
+    }
+
+    async fn delete_obsolete(&mut self, copied: BTreeSet<&str>) -> Result<(), VolumeError> {
+        // A source that has lost whole volumes is damaged, and may have lost objects too.
+        if self
+            .mutable
+            .keys()
+            .filter_map(|it| root_name(it))
+            .any(|it| !copied.contains(it.as_str()))
+        {
+            return Ok(());
+        }
+        for (key, _) in self
+            .present
+            .iter()
+            .filter(|(key, seen)| !**seen && key.starts_with(VOLUMES))
+        {
+            retry::delete(self.source.world(), self.target, key).await?;
+            self.report.deleted_objects += 1;
+        }
+        Ok(())
+    }
+}
+
+/// The root as any node may open it, without the source's journal.
+fn released(root: &Root) -> Root {
+    let mut root = Root {
+        owner: None,
+        nonce: marked(root.nonce),
+        ..root.clone()
+    };
+    if root.state == State::Open {
+        root.state = State::Detached;
+    }
+    root.end_journal_session();
+    root
+}
+
+fn marked(mut nonce: [u8; 16]) -> [u8; 16] {
+    nonce[..NONCE_MARK.len()].copy_from_slice(NONCE_MARK);
+    nonce
+}
+
+fn root_name(key: &str) -> Option<VolumeName> {
+    VolumeName::parse(key.strip_prefix(VOLUMES)?.strip_suffix("/root")?).ok()
+}
+
+async fn list(
+    world: &impl World,
+    store: &impl Store,
+    prefix: &str,
+) -> Result<Vec<Listed>, VolumeError> {
+    let mut all: Vec<Listed> = Vec::new();
+    loop {
+        let page = retry::list(
+            world,
+            store,
+            prefix,
+            all.last().map(|it| it.key.as_str()),
+            LIST_PAGE,
+        )
+        .await?;
+        if page.is_empty() {
+            return Ok(all);
+        }
+        all.extend(page);
+    }
+}

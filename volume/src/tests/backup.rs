@@ -1,0 +1,45 @@
+//! Copies to a second store.
+
+use super::snapshots::publish;
+use super::*;
+
+fn back_up(node: &Node, target: &TestStore) -> Result<crate::BackupReport, VolumeError> {
+    let (bucket, target) = (node.bucket.clone(), target.clone());
+    node.world
+        .run(async move { Box::pin(bucket.back_up(&target, &|_| ())).await })
+}
+
+#[test]
+fn a_backup_is_incremental_and_never_overwrites_a_store_in_use() {
+    let (source, target) = (TestStore::default(), TestStore::default());
+    let node = Node::new(1, &source, Some("secret"));
+    let volume = node.create("a");
+    for stamp in 1..=3 {
+        publish(&node, &volume, stamp, &[]);
+        assert_eq!(back_up(&node, &target).unwrap().copied_objects, 1);
+    }
+    assert!(
+        back_up(&node, &source)
+            .unwrap_err()
+            .to_string()
+            .contains("other data")
+    );
+    source
+        .keys()
+        .iter()
+        .filter(|it| it.starts_with("nbd/"))
+        .for_each(|it| source.remove(it));
+    assert_eq!(back_up(&node, &target).unwrap().deleted_objects, 0);
+
+    let restored = Node::new(2, &target, Some("secret"));
+    let copy = restored.open("a").unwrap();
+    assert_eq!(copy.root().owner, None);
+    assert!(restored.read(&copy, 0, 1) == page(3));
+    restored.create("b");
+    assert!(
+        back_up(&node, &target)
+            .unwrap_err()
+            .to_string()
+            .contains("a server has changed")
+    );
+}
