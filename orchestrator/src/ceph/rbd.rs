@@ -170,7 +170,8 @@ impl Ceph {
                 ["info", "directory", "trash", "mirroring"]
                     .map(|it| format!("allow rx pool={pool} object_prefix rbd_{it}")),
             );
-            grants.extend(["header", "object_map"].map(|it| {
+            // The client that holds the lock also creates the scheduled mirror snapshots.
+            grants.extend(["header", "object_map", "mirror_snapshot"].map(|it| {
                 format!(
                     "allow {access} pool={pool} object_prefix rbd_{it}.{}",
                     text(&info["id"])
