@@ -1,0 +1,148 @@
+// The client of the HTTP API. The types list only the fields that the dashboard reads; /openapi.json has the rest.
+
+/**
+ * @typedef {{name: string, role: string, namespace: ?string}} Caller
+ * @typedef {{cpus: number, memory_mb: number}} Resources
+ * @typedef {Record<string, string>} Labels
+ * @typedef {{name: string, role: "leads" | "votes" | "listens", resources: Resources, taken: Resources,
+ *   cpu_overcommit: number, vms: number, labels: Labels, is_lost: boolean, is_draining: boolean,
+ *   is_in_maintenance: boolean}} ClusterNode
+ * @typedef {Resources & {labels?: Labels, disks: {name: string, size_gb: number}[]}} VmSpec
+ * @typedef {{name: string, namespace?: string, phase: string, wanted: string, why: ?string, node: ?string,
+ *   moving_to: ?string, migrated_bytes?: number, address: ?string, health: ?string, spec: VmSpec}} Vm
+ * @typedef {{name: string, generation: number, busy_ms: number, written_bytes: number}} Activity
+ * @typedef {{name: string, node: ?string, cached_percent: Record<string, number>}} Warmth
+ * @typedef {{wanted: number, free: number}} Shortage
+ * @typedef {"lost" | "drains" | {unfit?: string, label?: string, taint?: string, apart?: string, cpus?: Shortage,
+ *   memory?: Shortage}} Obstacle
+ * @typedef {{name: string, why_not: ?Obstacle, is_warm: boolean, is_near: boolean, cached_bytes: number,
+ *   cached_percent: number, free: Resources}} Verdict
+ * @typedef {{running: number, paused: number, cold: number, resumed: number, warm: number, errors: number,
+ *   throttled: number, p50_ms: ?number, p99_ms: ?number}} Usage
+ * @typedef {{name: string, namespace?: string, spec: Resources & {runtime: ?string, max_instances: number},
+ *   aliases: Record<string, Record<string, number>>, usage: Usage}} FunctionStatus
+ * @typedef {{node: string, sequence: number, at_ms: number, version: number, start: string, duration_ms: number,
+ *   error: ?string, output: string}} LogRecord
+ * @typedef {{name: string, namespace?: string, size_gb: number, vm: ?string, class: string, pool: ?string}} Volume
+ * @typedef {{name: string, namespace?: string, rollout: string, why: ?string, revision: number, replicas: number,
+ *   ready: number, updated: number}} Deployment
+ * @typedef {{at_ms: number, about: string, what: string}} ClusterEvent
+ * @typedef {{node: string, check: string, result: string, advice: ?string}} Diagnosis
+ * @typedef {Record<string, string | number | null | undefined>} Query
+ * @typedef {{limit: number, cursor?: string, search?: string}} PageQuery
+ */
+
+/**
+ * @template T
+ * @typedef {{items: T[], next: ?string}} Page
+ */
+
+const TOKEN_KEY = "blixard-token";
+const READ_TIMEOUT_MS = 20_000;
+
+/** The token lasts as long as the tab. `onEnd` gets the reason for a sign-out. */
+export const session = {
+  token: () => sessionStorage.getItem(TOKEN_KEY),
+  /** @param {string} token */
+  start: (token) => sessionStorage.setItem(TOKEN_KEY, token),
+  end(reason = "") {
+    sessionStorage.removeItem(TOKEN_KEY);
+    session.onEnd(reason);
+  },
+  /** @type {(reason: string) => void} */
+  onEnd() {},
+};
+
+/**
+ * Throws the server's message unless the request succeeds. A rejected token ends the session.
+ * @param {string} method
+ * @param {string} path
+ * @param {{query?: Query, body?: string}} options
+ */
+export async function request(method, path, { query = {}, body } = {}) {
+  const url = new URL(path, location.origin);
+  for (const [key, value] of Object.entries(query)) {
+    if (value || value === 0) url.searchParams.set(key, String(value));
+  }
+  const token = session.token();
+  const response = await fetch(url, {
+    method,
+    body,
+    headers: { authorization: `Bearer ${token}`, "content-type": "application/json" },
+    cache: "no-store",
+    signal: method === "GET" ? AbortSignal.timeout(READ_TIMEOUT_MS) : null,
+  }).catch((cause) => {
+    throw new Error("Cannot reach the server", { cause });
+  });
+  if (response.ok) return response;
+
+  // Invocations report errors in the format of AWS Lambda.
+  const failure = await response.json().catch(() => ({}));
+  const message = failure.error?.message ?? failure.message ?? `HTTP ${response.status}`;
+  if (response.status === 401 && token === session.token()) session.end(message);
+  throw new Error(message);
+}
+
+/**
+ * @template T
+ * @param {string} path
+ * @param {Query} [query]
+ * @returns {Promise<T>}
+ */
+export async function get(path, query) {
+  return (await request("GET", path, { query })).json();
+}
+
+/**
+ * @template T
+ * @param {string} path
+ * @param {unknown} body
+ * @returns {Promise<T>}
+ */
+export async function post(path, body) {
+  return (await request("POST", path, { body: JSON.stringify(body) })).json();
+}
+
+/**
+ * @template T
+ * @param {string} path
+ * @param {PageQuery} query
+ * @returns {Promise<Page<T>>}
+ */
+export async function getPage(path, query) {
+  const response = await request("GET", path, { query });
+  return { items: await response.json(), next: response.headers.get("blixard-next-cursor") };
+}
+
+/**
+ * Newest first. The server keeps at most 1000 events, and lists the oldest first.
+ * @param {string} [search]
+ */
+export async function getEvents(search) {
+  /** @type {ClusterEvent[]} */
+  const events = await get("/v1/events", { search });
+  return events.reverse();
+}
+
+/**
+ * Returns a function that reads the console output since its previous call.
+ * @param {string} vm
+ */
+export function consoleReader(vm) {
+  const decoder = new TextDecoder();
+  /** @type {Query} */
+  let cursor = {};
+  return async () => {
+    const response = await request("GET", `/v1/vms/${vm}/log-tail`, { query: cursor });
+    const bytes = new Uint8Array(await response.arrayBuffer());
+    // The first line is the next cursor. The output may end inside a character.
+    const newline = bytes.indexOf(0x0a);
+    cursor = JSON.parse(new TextDecoder().decode(bytes.subarray(0, newline)));
+    return decoder.decode(bytes.subarray(newline + 1), { stream: true });
+  };
+}
+
+/** @param {Usage} usage */
+export function invocations(usage) {
+  return usage.cold + usage.resumed + usage.warm;
+}

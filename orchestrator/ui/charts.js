@@ -1,0 +1,127 @@
+// Rate charts, usage bars and the cache heat map. The API has only counters, so the browser keeps the history.
+
+/** @import {Activity, FunctionStatus, Warmth} from "./api.js" */
+/** @import {Columns} from "./dom.js" */
+import { get, invocations } from "./api.js";
+import { box, bytes, card, el, link, live, note, number, table } from "./dom.js";
+
+const WINDOW_MS = 300_000;
+const WIDTH = 300;
+const HEIGHT = 60;
+
+/** Plots the total increase per second of a set of counters. */
+class RateChart {
+  /** @type {{at: number, rate: number}[]} */
+  #points = [];
+  /** @type {{at: number, counters: Map<string, number>} | undefined} */
+  #previous;
+
+  /**
+   * @param {string} title
+   * @param {(rate: number) => string} format
+   */
+  constructor(title, format) {
+    this.title = title;
+    this.format = format;
+  }
+
+  /**
+   * Adds a sample and draws the chart. A counter that is new or was reset contributes nothing to this sample.
+   * @param {[key: string, value: number][]} counters
+   */
+  update(counters) {
+    const at = performance.now();
+    if (this.#previous) {
+      const before = this.#previous.counters;
+      const increase = sum(counters.map(([key, value]) => Math.max(0, value - (before.get(key) ?? value))));
+      this.#points.push({ at, rate: (1000 * increase) / (at - this.#previous.at) });
+    }
+    this.#previous = { at, counters: new Map(counters) };
+    this.#points = this.#points.filter((point) => at - point.at <= WINDOW_MS);
+    return this.#draw(at);
+  }
+
+  /** @param {number} now */
+  #draw(now) {
+    const latest = this.#points.at(-1);
+    const spanMs = now - (this.#points[0]?.at ?? now);
+    const peak = Math.max(0, ...this.#points.map((point) => point.rate));
+    const plot = svg("svg", { viewBox: `0 0 ${WIDTH} ${HEIGHT}`, preserveAspectRatio: "none", "aria-hidden": "true" });
+    if (spanMs > 0) {
+      const line = this.#points
+        .map(({ at, rate }) => `${WIDTH * (1 - (now - at) / spanMs)},${HEIGHT * (1 - rate / (peak || 1))}`)
+        .join(" ");
+      plot.append(svg("polygon", { points: `0,${HEIGHT} ${line} ${WIDTH},${HEIGHT}` }));
+      plot.append(svg("polyline", { points: line }));
+    }
+    const caption = `Peak of ${this.format(peak)} in the last ${Math.round(spanMs / 1000)} s`;
+    const value = box("figure", latest ? this.format(latest.rate) : "–");
+    return card(this.title, value, plot, note(spanMs > 0 ? caption : "Collecting samples…"));
+  }
+}
+
+/**
+ * @param {AbortSignal} signal
+ * @param {string} [name] One VM instead of all.
+ */
+export function activityCharts(signal, name) {
+  const cpu = new RateChart("VM CPU", (busyMs) => `${(busyMs / 1000).toFixed(2)} cores`);
+  const writes = new RateChart("Disk writes", (rate) => `${bytes(rate)}/s`);
+  return live(signal, async () => {
+    /** @type {Activity[]} */
+    const found = await get("/v1/activity", { search: name });
+    const vms = found.filter((vm) => !name || vm.name === name);
+    return box(
+      "columns",
+      cpu.update(vms.map((vm) => [`${vm.name}/${vm.generation}`, vm.busy_ms])),
+      writes.update(vms.map((vm) => [`${vm.name}/${vm.generation}`, vm.written_bytes])),
+    );
+  });
+}
+
+/**
+ * @param {AbortSignal} signal
+ * @param {string} [name] One function instead of all.
+ */
+export function invocationChart(signal, name) {
+  const chart = new RateChart("Invocations", (rate) => `${number(rate)}/s`);
+  return live(signal, async () => {
+    /** @type {FunctionStatus[]} */
+    const functions = name ? [await get(`/v1/functions/${name}`)] : await get("/v1/functions");
+    return chart.update(functions.map((it) => [it.name, invocations(it.usage)]));
+  });
+}
+
+/** @type {(used: number, total: number, format: (amount: number) => string) => HTMLElement} */
+export function usageBar(used, total, format) {
+  const bar = el("progress", { max: total || 1, value: used, ariaHidden: "true" });
+  return box("usage", bar, `${format(used)} of ${format(total)}`);
+}
+
+/** @param {Warmth[]} vms */
+export function heatMap(vms) {
+  const nodes = new Set(vms.flatMap((vm) => Object.keys(vm.cached_percent)));
+  /** @type {Columns<Warmth>} */
+  const columns = { VM: (vm) => link("vms", vm.name) };
+  for (const node of nodes) {
+    columns[node] = (vm) => {
+      const percent = vm.cached_percent[node] ?? 0;
+      const marker = vm.node === node && el("span", { role: "img", ariaLabel: "placed here" }, "● ");
+      return box(`heat heat-${Math.ceil(percent / 25)}`, marker, `${percent}%`);
+    };
+  }
+  const legend = vms.length > 0 && note("Share of each VM's data in each node's cache. ● marks the VM's node.");
+  return box("heat-map", table(columns, vms), legend);
+}
+
+/** @param {number[]} values */
+export function sum(values) {
+  return values.reduce((total, value) => total + value, 0);
+}
+
+/** @type {(tag: string, attributes: Record<string, string>) => SVGElement} */
+function svg(tag, attributes) {
+  const element = document.createElementNS("http://www.w3.org/2000/svg", tag);
+  for (const [name, value] of Object.entries(attributes)) element.setAttribute(name, value);
+  return element;
+}

@@ -1,0 +1,281 @@
+// The pages of one VM and one function. Controls in an `operator` box are hidden from viewers.
+
+/** @import {FunctionStatus, LogRecord, Obstacle, Verdict, Vm} from "./api.js" */
+/** @import {Columns} from "./dom.js" */
+import { consoleReader, get, getEvents, invocations, post, request } from "./api.js";
+import { activityCharts, invocationChart } from "./charts.js";
+import {
+  box,
+  button,
+  bytes,
+  card,
+  el,
+  errorText,
+  facts,
+  form,
+  labels,
+  live,
+  mebibytes,
+  milliseconds,
+  note,
+  number,
+  patch,
+  poll,
+  table,
+  time,
+} from "./dom.js";
+import { EVENT_COLUMNS, vmState } from "./lists.js";
+
+const EVENT_ROWS = 8;
+const CONSOLE_POLL_MS = 500;
+const LOG_CHARS_MAX = 200_000;
+// biome-ignore lint/suspicious/noControlCharactersInRegex: it matches terminal escape sequences and control characters.
+const TERMINAL_CODES = /\x1b\[[0-?]*[ -/]*[@-~]|\x1b\][^\x07\x1b\n]*|\x1b[ -/]*[0-~]|[\x00-\x08\x0b-\x1f\x7f]/g;
+
+/** @type {Columns<Verdict>} */
+const VERDICT_COLUMNS = {
+  Node: (node) => el("strong", {}, node.name),
+  Cached: (node) => `${bytes(node.cached_bytes)} (${node.cached_percent}%)`,
+  "Free memory": (node) => mebibytes(node.free.memory_mb),
+  Assessment: (node) => (node.why_not ? box("bad", obstacle(node.why_not)) : merits(node)),
+};
+
+/** @type {(signal: AbortSignal, name: string) => HTMLElement} */
+export function vmPage(signal, name) {
+  const actions = vmActions(name);
+  const status = live(signal, async () => {
+    /** @type {Vm} */
+    const vm = await get(`/v1/vms/${name}`);
+    actions.setState(vm);
+    return vmFacts(vm);
+  });
+  const placement = live(signal, async () => {
+    /** @type {{nodes: Verdict[]}} */
+    const { nodes } = await get(`/v1/vms/${name}/plan`);
+    actions.setTargets(nodes);
+    return table(VERDICT_COLUMNS, nodes);
+  });
+  const history = live(signal, async () => {
+    const events = (await getEvents(name)).filter((event) => event.about === name);
+    return table({ Time: EVENT_COLUMNS.Time, Event: EVENT_COLUMNS.Event }, events.slice(0, EVENT_ROWS));
+  });
+  const ranking = note(
+    "The scheduler's current ranking, best first. It weighs cached data against load. Without cached data, it prefers affinity, then free memory.",
+  );
+  return box(
+    "stack",
+    card("Status", status, actions.element),
+    activityCharts(signal, name),
+    box("columns", card("Placement", placement, ranking), card("Events", history)),
+    vmConsole(signal, name),
+  );
+}
+
+/** @param {Vm} vm */
+function vmFacts(vm) {
+  return facts({
+    State: vmState(vm),
+    Node: vm.node,
+    Migration: vm.moving_to && `to ${vm.moving_to}, ${bytes(vm.migrated_bytes ?? 0)} sent`,
+    Address: vm.address,
+    vCPUs: vm.spec.cpus,
+    Memory: mebibytes(vm.spec.memory_mb),
+    Disks: vm.spec.disks.map((disk) => `${disk.name} (${mebibytes(disk.size_gb * 1024)})`).join(", ") || null,
+    Labels: labels(vm.spec.labels),
+  });
+}
+
+/** @param {string} name */
+function vmActions(name) {
+  const path = `/v1/vms/${name}`;
+  const outcome = el("p", { role: "status" });
+  /** @type {(label: string, send: () => Promise<unknown>) => HTMLButtonElement} */
+  const action = (label, send) =>
+    button(label, () =>
+      report(
+        outcome,
+        send().then(() => `${label} requested.`),
+      ),
+    );
+  const states = Object.entries({ Start: "running", Suspend: "suspended", Sleep: "asleep", Stop: "stopped" }).map(
+    ([label, wanted]) => ({ wanted, control: action(label, () => post(`${path}/want`, { wanted })) }),
+  );
+  const target = el("select", { ariaLabel: "Migration target" });
+  const migrate = action("Migrate", () => post(`${path}/migrate`, { to: target.value || null }));
+  const cancel = action("Cancel migration", () => request("DELETE", `${path}/migrate`));
+  const toolbar = box("toolbar", ...states.map((state) => state.control), target, migrate, cancel);
+  toolbar.hidden = true;
+  return {
+    element: box("operator", toolbar, outcome),
+    /** @param {Vm} vm */
+    setState(vm) {
+      toolbar.hidden = false;
+      for (const { wanted, control } of states) control.disabled = vm.wanted === wanted;
+      migrate.disabled = vm.phase !== "running" || vm.moving_to !== null;
+      cancel.hidden = vm.moving_to === null;
+    },
+    /** @param {Verdict[]} nodes */
+    setTargets(nodes) {
+      const chosen = target.value;
+      const names = nodes.map((node) => node.name).sort();
+      patch(target, new Option("Best other node", ""), ...names.map((node) => new Option(node)));
+      if (target.value !== chosen) target.value = chosen;
+    },
+  };
+}
+
+/** @param {Verdict} node */
+function merits(node) {
+  return `${node.is_warm ? "Warm" : "Cold"} cache${node.is_near ? ", matches the affinity" : ""}`;
+}
+
+/** @param {Obstacle} why */
+function obstacle(why) {
+  if (why === "lost") return "Unreachable";
+  if (why === "drains") return "Draining";
+  if (why.label) return `Lacks the label ${why.label}`;
+  if (why.taint) return `Has the taint ${why.taint}`;
+  if (why.apart) return `Anti-affinity with ${why.apart}`;
+  if (why.cpus) return `${why.cpus.wanted} vCPUs needed, ${why.cpus.free} free`;
+  if (why.memory) return `${mebibytes(why.memory.wanted)} needed, ${mebibytes(why.memory.free)} free`;
+  return why.unfit ?? JSON.stringify(why);
+}
+
+/** @type {(signal: AbortSignal, name: string) => HTMLElement} */
+function vmConsole(signal, name) {
+  const input = el("input", {
+    ariaLabel: "Console input",
+    placeholder: "Type a command",
+    autocomplete: "off",
+    autocapitalize: "off",
+    spellcheck: false,
+  });
+  const outcome = el("p", { role: "status" });
+  // Concurrent requests could reach the guest out of order.
+  let queue = Promise.resolve();
+  /** @param {string} text */
+  function send(text) {
+    const sent = queue.then(() => post(`/v1/vms/${name}/console`, text)).then(() => "");
+    queue = report(outcome, sent);
+  }
+  function sendLine() {
+    send(`${input.value}\n`);
+    input.value = "";
+  }
+  const interrupt = button("Ctrl-C", () => send("\x03"));
+  const controls = form(sendLine, box("toolbar", input, el("button", {}, "Send"), interrupt));
+  return card("Console", logView(signal, consoleReader(name), CONSOLE_POLL_MS), box("operator", controls, outcome));
+}
+
+/** @type {(signal: AbortSignal, name: string) => HTMLElement} */
+export function functionPage(signal, name) {
+  const status = live(signal, async () => functionFacts(await get(`/v1/functions/${name}`)));
+  return box(
+    "stack",
+    box("columns two-to-one", card("Status", status), invocationChart(signal, name)),
+    box("operator", invokeForm(name)),
+    card("Logs", logView(signal, functionLogReader(name))),
+  );
+}
+
+/** @param {FunctionStatus} status */
+function functionFacts({ spec, usage, aliases }) {
+  const versions = Object.keys(aliases.live ?? {});
+  return facts({
+    Runtime: spec.runtime,
+    "Live version": versions.join(", "),
+    Memory: mebibytes(spec.memory_mb),
+    Instances: `${usage.running} running, ${usage.paused} paused`,
+    Invocations: number(invocations(usage)),
+    "Cold starts": number(usage.cold),
+    Errors: number(usage.errors),
+    Throttled: number(usage.throttled),
+    p50: milliseconds(usage.p50_ms),
+    p99: milliseconds(usage.p99_ms),
+  });
+}
+
+/** @param {string} name */
+function invokeForm(name) {
+  const event = el("textarea", { value: "{}", rows: 3, spellcheck: false });
+  const outcome = el("p", { role: "status" });
+  const result = el("pre", { tabIndex: 0 });
+  const submit = el("button", { className: "primary" }, "Invoke");
+  async function invoke() {
+    result.replaceChildren();
+    // This only checks the syntax. Encoding the value again would round large integers.
+    JSON.parse(event.value);
+    const response = await request("POST", `/2015-03-31/functions/${name}/invocations`, { body: event.value });
+    const { headers } = response;
+    result.textContent = await response.text();
+    if (headers.has("x-amz-function-error")) throw new Error("The handler failed.");
+    return `Version ${headers.get("x-amz-executed-version")} responded after a ${headers.get("x-blixard-start")} start.`;
+  }
+  async function invokeOnce() {
+    if (submit.ariaDisabled) return;
+    // `disabled` would drop the keyboard focus.
+    submit.ariaDisabled = "true";
+    await report(outcome, invoke());
+    submit.ariaDisabled = null;
+  }
+  return card("Invoke", form(invokeOnce, el("label", {}, "Event (JSON)", event), submit), outcome, result);
+}
+
+/** @param {string} name */
+function functionLogReader(name) {
+  /** @type {Map<string, number>} */
+  const cursors = new Map();
+  return async () => {
+    /** @type {LogRecord[]} */
+    const records = await post(`/v1/functions/${name}/logs`, Object.fromEntries(cursors));
+    for (const { node, sequence } of records) cursors.set(node, Math.max(sequence, cursors.get(node) ?? 0));
+    return records.map(formatRecord).join("");
+  };
+}
+
+/** @param {LogRecord} record */
+function formatRecord({ at_ms, node, version, start, duration_ms, output, error }) {
+  const heading = `${time(at_ms)}  ${node}  version ${version}  ${start}  ${milliseconds(duration_ms)}`;
+  return `${[heading, output.trimEnd(), error].filter(Boolean).join("\n")}\n`;
+}
+
+/**
+ * Shows the end of a log, and follows it unless the user has scrolled up.
+ * @param {AbortSignal} signal
+ * @param {() => Promise<string>} read Returns the new output.
+ * @param {number} [intervalMs]
+ */
+function logView(signal, read, intervalMs) {
+  const text = new Text();
+  const screen = el("pre", { className: "log", role: "log", ariaLabel: "Output", tabIndex: 0 }, text);
+  // The raw output is kept, because a read can end inside an escape sequence.
+  let raw = "";
+  async function update() {
+    const output = await read();
+    if (!output) return;
+    const isAtEnd = screen.scrollHeight - screen.scrollTop - screen.clientHeight < 2;
+    raw = (raw + output).slice(-LOG_CHARS_MAX);
+    const plain = raw.replace(TERMINAL_CODES, "");
+    // Appending keeps the user's selection.
+    if (plain.startsWith(text.data)) text.appendData(plain.slice(text.length));
+    else text.data = plain;
+    if (isAtEnd) screen.scrollTop = screen.scrollHeight;
+  }
+  return el("div", {}, poll(signal, update, intervalMs), screen);
+}
+
+/**
+ * Shows the progress of an action, and then its message or error.
+ * @param {HTMLElement} outcome
+ * @param {Promise<string>} action
+ */
+async function report(outcome, action) {
+  outcome.className = "muted";
+  outcome.textContent = "Waiting for the response…";
+  try {
+    outcome.textContent = await action;
+  } catch (error) {
+    outcome.className = "error";
+    outcome.textContent = errorText(error);
+  }
+}
