@@ -1,0 +1,331 @@
+"""Drives the dashboard in Chromium. dashboard.sh passes the URL of `blixard dashboard`."""
+
+import json
+import os
+import re
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+from playwright.sync_api import Locator, Page, Route, expect, sync_playwright
+
+PROXY_URL = sys.argv[1]
+PROXY_ORIGIN, PROXY_TOKEN = PROXY_URL.split("/ui/#token=")
+NODE_ORIGIN = "https://192.0.2.2:8443"
+MARKUP = "<img src=x onerror=alert(1)>"
+TIMEOUT_MS = 90_000
+
+
+def main() -> None:
+    expect.set_options(timeout=TIMEOUT_MS)
+    with sync_playwright() as playwright:
+        browser = playwright.chromium.launch(executable_path=shutil.which("chromium"))
+        page = browser.new_page(
+            viewport={"width": 1280, "height": 880}, ignore_https_errors=True
+        )
+        page.set_default_timeout(TIMEOUT_MS)
+        problems = watch_for_problems(page)
+        if "UI" in os.environ:
+            page.route("**/ui/*", serve_from_directory)
+        for check in (
+            token_in_url,
+            console,
+            lifecycle,
+            invoke,
+            overview,
+            themes,
+            lists,
+            markup_in_fields,
+            outage,
+            paging,
+            viewer,
+            namespace,
+        ):
+            print(f"== {check.__name__}", flush=True)
+            try:
+                check(page)
+            except Exception:
+                print(problems, page.inner_text("body"), file=sys.stderr)
+                raise
+            screenshot(page, check.__name__)
+            assert not problems, problems
+            expect(page.locator("img")).to_have_count(0)
+
+
+def token_in_url(page: Page) -> None:
+    page.goto(PROXY_URL)
+    expect(card(page, "Total VMs")).to_contain_text("2")
+    assert "token" not in page.url
+    page.reload()
+    expect(card(page, "Sleeping")).to_contain_text("1")
+
+
+def console(page: Page) -> None:
+    visit(page, "VMs", "web")
+    log, field = page.get_by_role("log"), page.get_by_label("Console input")
+    field.fill(
+        rf"printf '\033[31m%s\033[0m \303\251 %s\n' $((6*7)) '{MARKUP}'; sleep 999"
+    )
+    field.press("Enter")
+    expect(log).to_contain_text(f"42 é {MARKUP}")
+    click(page, "Ctrl-C")
+    expect(log).to_contain_text("^C")
+    field.fill("echo again-$((1+1))")
+    field.press("Enter")
+    expect(log).to_contain_text("again-2")
+    assert log.inner_text().count("42 é") == 1
+
+
+def lifecycle(page: Page) -> None:
+    status, events = card(page, "Status"), card(page, "Events")
+    click(page, "Sleep")
+    expect(status).to_contain_text("asleep")
+    expect(page.get_by_role("button", name="Migrate")).to_be_disabled()
+    click(page, "Start")
+    expect(status).to_contain_text("running")
+    blixard("vm", "exec", "web", "--", "true")
+
+    source = node_of("web")
+    target, drained = sorted({"n1", "n2", "n3"} - {source})
+    call(page, "POST", f"/v1/nodes/{drained}/drain", {"is_draining": True})
+    expect(card(page, "Placement")).to_contain_text("Draining")
+    page.get_by_label("Migration target").select_option(drained)
+    click(page, "Migrate")
+    expect(status).to_contain_text("the node is draining")
+    call(page, "POST", f"/v1/nodes/{drained}/drain", {"is_draining": False})
+    page.get_by_label("Migration target").select_option(target)
+    click(page, "Migrate")
+    expect(events).to_contain_text("migrated with a downtime")
+    assert node_of("web") == target
+
+
+def invoke(page: Page) -> None:
+    visit(page, "Functions", "hello")
+    for event, outcome in (
+        ("{", "at position 1"),
+        ("{}", "The handler failed"),
+        (json.dumps({"name": MARKUP}), f"Hello, {MARKUP}"),
+    ):
+        page.get_by_label("Event (JSON)").fill(event)
+        click(page, "Invoke")
+        expect(card(page, "Invoke")).to_contain_text(outcome)
+    expect(page.get_by_role("log")).to_contain_text(MARKUP)
+
+
+def overview(page: Page) -> None:
+    visit(page, "Overview")
+    expect(card(page, "Nodes").get_by_text("ready")).to_have_count(3)
+    expect(card(page, "Cache warmth")).to_contain_text(re.compile(r"● [1-9]\d*%"))
+    expect(card(page, "Disk writes")).to_contain_text("Peak")
+    for step in range(24 if "SCREENSHOTS" in os.environ else 2):
+        blixard(
+            "vm",
+            "exec",
+            "web",
+            "--",
+            "dd",
+            "if=/dev/urandom",
+            "of=/data",
+            "bs=256k",
+            f"count={1 + step % 8}",
+            "conv=fsync",
+        )
+        blixard("fn", "invoke", "hello", "--data", '{"name": "chart"}')
+        page.wait_for_timeout(500)
+    for title in ("VM CPU", "Disk writes", "Invocations"):
+        expect(card(page, title)).to_contain_text(re.compile(r"Peak of [0.]*[1-9]"))
+
+
+def themes(page: Page) -> None:
+    body = page.locator("body")
+    light = body.evaluate("body => getComputedStyle(body).backgroundColor")
+    page.emulate_media(color_scheme="dark")
+    expect(body).not_to_have_css("background-color", light)
+    screenshot(page, "dark")
+    page.set_viewport_size({"width": 390, "height": 800})
+    assert page.evaluate("document.documentElement.scrollWidth <= innerWidth")
+    screenshot(page, "narrow")
+    page.set_viewport_size({"width": 1280, "height": 880})
+    click(page, "Theme")
+    page.reload()
+    expect(body).to_have_css("background-color", light)
+
+
+def lists(page: Page) -> None:
+    template = {"image": "base", "health": {"port": 80}}
+    call(
+        page,
+        "PUT",
+        "/v1/deployments",
+        {"name": "shop", "replicas": 0, "template": template},
+    )
+    for section, text in {
+        "Nodes": "id=n3",
+        "Deployments": "shop",
+        "Functions": "hello",
+        "Volumes": "glidefs",
+        "Cache warmth": "%",
+        "Events": "placed on",
+        "Health": "quorum",
+        "VMs": "app=web",
+    }.items():
+        visit(page, section)
+        expect(page.get_by_role("table")).to_contain_text(text)
+        expect(page.get_by_role("table")).not_to_contain_text(
+            re.compile("undefined|NaN")
+        )
+        screenshot(page, section)
+
+    # The keyboard reaches the first row, and a refresh keeps the focus there.
+    page.keyboard.press("Tab")
+    page.keyboard.press("Tab")
+    blixard("vm", "sleep", "web")
+    expect(page.get_by_text("asleep")).to_have_count(2)
+    page.keyboard.press("Enter")
+    expect(page).to_have_title("db · Blixard")
+
+    page.goto(f"{PROXY_ORIGIN}/ui/#/vms/../nodes")
+    expect(page).to_have_title("Page not found · Blixard")
+    page.goto(f"{PROXY_ORIGIN}/ui/#/vms/absent")
+    expect(card(page, "Status").get_by_role("alert")).to_contain_text("absent")
+
+
+def markup_in_fields(page: Page) -> None:
+    """The server rejects such names and labels, so they are added to its response."""
+
+    def add_markup(route: Route) -> None:
+        vm = route.fetch().json()[0] | {"name": MARKUP, "why": MARKUP}
+        vm["spec"]["labels"] = {MARKUP: MARKUP}
+        route.fulfill(json=[vm])
+
+    page.route(re.compile(r"/v1/vms\?"), add_markup, times=1)
+    visit(page, "VMs")
+    expect(page.get_by_text(MARKUP)).to_have_count(3)
+
+
+def outage(page: Page) -> None:
+    alert = page.get_by_role("main").get_by_role("alert")
+    page.context.set_offline(True)
+    expect(alert).to_contain_text("Cannot reach the server")
+    expect(page.get_by_role("table")).to_be_visible()
+    page.context.set_offline(False)
+    expect(alert).to_be_hidden()
+
+
+def paging(page: Page) -> None:
+    # No node has this label, so these VMs never boot.
+    spec = {"image": "base", "place": {"on": {"id": "none"}}}
+    for number in range(55):
+        call(page, "POST", "/v1/vms", {"name": f"worker-{number:02}", **spec})
+    rows = page.locator("tbody tr")
+    for section in ("Volumes", "Cache warmth", "VMs"):
+        visit(page, section)
+        for control, count in (("Next", 7), ("Previous", 50), ("Next", 7)):
+            click(page, control)
+            expect(rows).to_have_count(count)
+        expect(page.get_by_role("button", name="Next")).to_be_disabled()
+        page.get_by_label("Search by name").fill("worker-1")
+        expect(rows).to_have_count(10)
+    visit(page, "worker-10")
+    expect(card(page, "Placement").get_by_text("Lacks the label")).to_have_count(3)
+
+
+def viewer(page: Page) -> None:
+    page.goto(NODE_ORIGIN)
+    sign_in(page, "wrong")
+    expect(page.get_by_role("alert")).to_contain_text("token")
+    sign_in(page, blixard("token", "create", "support", "--role", "viewer"))
+    expect(page.get_by_role("banner")).to_contain_text("viewer")
+    for path in (("VMs", "web"), ("Functions", "hello")):
+        visit(page, *path)
+        expect(card(page, "Status")).to_contain_text("Memory")
+        expect(page.get_by_role("log")).not_to_be_empty()
+        expect(page.get_by_role("main").get_by_role("button")).to_have_count(0)
+    blixard("token", "revoke", "support")
+    expect(page.get_by_label("API token")).to_be_focused()
+
+
+def namespace(page: Page) -> None:
+    blixard("namespace", "create", "team")
+    sign_in(
+        page,
+        blixard("token", "create", "ci", "--role", "operator", "--namespace", "team"),
+    )
+    expect(page.get_by_role("banner")).to_contain_text("operator in team")
+    expect(page.get_by_role("link", name="Health")).to_be_hidden()
+    visit(page, "Overview")
+    expect(card(page, "Total VMs").locator(".figure")).to_have_text("0")
+    expect(page.get_by_text("Loading")).to_have_count(0)
+    assert "worker" not in page.inner_text("main")
+    click(page, "Sign out")
+    assert page.evaluate("sessionStorage.length") == 0
+
+
+def watch_for_problems(page: Page) -> list[object]:
+    """Collects exceptions, policy violations and requests to other origins."""
+    problems: list[object] = []
+
+    def on_console(message) -> None:
+        if message.type == "error" and "Failed to load resource" not in message.text:
+            problems.append(message.text)
+
+    def on_request(request) -> None:
+        if not request.url.startswith((PROXY_ORIGIN, NODE_ORIGIN)):
+            problems.append(request.url)
+
+    page.on("pageerror", lambda error: problems.append(error))
+    page.on("console", on_console)
+    page.on("request", on_request)
+    return problems
+
+
+def serve_from_directory(route: Route) -> None:
+    name = route.request.url.split("/ui/")[1] or "index.html"
+    headers = route.fetch().headers
+    del headers["content-length"]
+    route.fulfill(headers=headers, body=Path(os.environ["UI"], name).read_bytes())
+
+
+def screenshot(page: Page, name: str) -> None:
+    if directory := os.environ.get("SCREENSHOTS"):
+        page.screenshot(path=Path(directory, f"{name}.png"), full_page=True)
+
+
+def card(page: Page, title: str) -> Locator:
+    return page.get_by_role("region", name=title, exact=True)
+
+
+def click(page: Page, button: str) -> None:
+    page.get_by_role("button", name=button, exact=True).click()
+
+
+def visit(page: Page, *links: str) -> None:
+    for name in links:
+        page.get_by_role("link", name=name, exact=True).click()
+        expect(page).to_have_title(f"{name} · Blixard")
+
+
+def sign_in(page: Page, token: str) -> None:
+    page.get_by_label("API token").fill(token)
+    page.keyboard.press("Enter")
+
+
+def call(page: Page, method: str, path: str, body: dict[str, object]) -> None:
+    headers = {"authorization": f"Bearer {PROXY_TOKEN}"}
+    response = page.request.fetch(
+        PROXY_ORIGIN + path, method=method, headers=headers, data=body
+    )
+    assert response.ok, response.text()
+
+
+def node_of(vm: str) -> str:
+    return json.loads(blixard("--json", "vm", "show", vm))["node"]
+
+
+def blixard(*arguments: str) -> str:
+    return subprocess.check_output(["blixard", *arguments], text=True).strip()
+
+
+if __name__ == "__main__":
+    main()
