@@ -67,6 +67,7 @@ in
       interface = firewallInterface;
       openCluster = withDefault types.bool false "Open the cluster's TCP ports.";
       openOverlay = withDefault types.bool false "Open the VXLAN port, which has no authentication or encryption.";
+      openApi = withDefault types.bool false "Open the port of `settings.api.listen`.";
       openLambda = withDefault types.bool false "Open the port of the Lambda endpoint.";
       allowGuests = withDefault types.bool true "Allow DHCP, DNS and forwarding on the bridges of named networks.";
     };
@@ -81,6 +82,11 @@ in
       reserve_mb = nullable types.ints.unsigned "Memory reserved for the host.";
       maintenance_window_s = nullable (types.ints.between 0 86400) "How long the node keeps its VMs after a clean stop.";
       uefi_firmware = nullable types.str "OVMF file. UEFI guests need it: use `FV/OVMF.fd` in `pkgs.OVMF.fd`.";
+      api = {
+        listen = nullable socketAddress "IP and port for HTTP, gRPC and the dashboard over TLS.";
+        certificate_file = nullable types.str "PEM certificate chain, read at startup. Defaults to a self-signed certificate.";
+        key_file = nullable runtimePath "PEM private key of that certificate.";
+      };
       raft = {
         heartbeat_ms = nullable (types.ints.between 10 500) "Heartbeat interval.";
         election_min_ms = nullable (types.ints.between 20 4999) "Shortest election timeout.";
@@ -129,6 +135,10 @@ in
         message = "services.blixard: set both `settings.glidefs.api` and `settings.glidefs.socket`, or neither";
       }
       {
+        assertion = (settings.api.certificate_file == null) == (settings.api.key_file == null);
+        message = "services.blixard: set both `settings.api.certificate_file` and `settings.api.key_file`, or neither";
+      }
+      {
         assertion = cfg.firewall.openLambda -> cfg.credentials.lambdaAccessKey != null;
         message = "services.blixard: `firewall.openLambda` requires `credentials.lambdaAccessKey`";
       }
@@ -150,6 +160,7 @@ in
       (lib.mkIf cfg.firewall.allowGuests bridgeRules)
       (onInterface cfg.firewall.interface {
         allowedTCPPorts = lib.optionals cfg.firewall.openCluster clusterPorts
+          ++ lib.optionals cfg.firewall.openApi (portsOf settings.api.listen)
           ++ lib.optionals cfg.firewall.openLambda (portsOf settings.functions.lambda_listen);
         allowedUDPPorts = lib.optional cfg.firewall.openOverlay settings.network.vxlan_port;
       })

@@ -36,7 +36,7 @@ let
   busybox = pkgs.linkFarm "busybox-static" { "bin/busybox" = "${pkgs.pkgsStatic.busybox}/bin/busybox"; };
   imageTools = [ busybox ] ++ (with pkgs; [ bash coreutils e2fsprogs findutils glibc.bin gnugrep gnused gnutar xz zstd ]);
   clientTools = imageTools ++ (with pkgs; [ openssh skopeo umoci util-linux ]);
-  daemonTools = with pkgs; [ iproute2 lz4 nftables qemu_kvm slirp4netns util-linux virtiofsd xz zstd ];
+  daemonTools = with pkgs; [ gitMinimal iproute2 lz4 nftables openssh qemu_kvm slirp4netns util-linux virtiofsd xz zstd ];
 in
 rec {
   # Not wrapped: `glidefs upgrade` executes argv[0] again.

@@ -63,6 +63,7 @@ builtins.mapAttrs summary (template "vm" // template "cluster" // {
       name = "external"; data_dir = "${work}/external"; listen = "127.0.0.1:7443"; address = "127.0.0.1:7443";
       ports_on = "127.0.0.1"; labels.zone = "a"; taints = [ "gpu" ]; reserve_mb = 512;
       maintenance_window_s = 0; uefi_firmware = "${work}/\"quoted\".fd";
+      api.listen = "127.0.0.1:8443";
       raft = { heartbeat_ms = 50; election_min_ms = 200; election_max_ms = 400; };
       glidefs = { api = "http://127.0.0.1:8080"; socket = "/run/glidefs/nbd.sock"; };
       qemu = { program = "qemu-system-x86_64"; accelerator = "tcg"; };
@@ -73,6 +74,10 @@ builtins.mapAttrs summary (template "vm" // template "cluster" // {
   };
 
   # Evaluated, but not started.
+  remote = host "blixard" {
+    firewall.openApi = true;
+    settings.api = { listen = "[::]:8443"; certificate_file = "${work}/api.crt"; key_file = secret; };
+  };
   ceph-node = host "blixard" { ceph.enable = true; };
   ceph-storage = host "glidefs" {
     settings = {
