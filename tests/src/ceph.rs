@@ -45,6 +45,10 @@ impl SimCeph {
         })
     }
 
+    pub fn lose_object(&self) {
+        self.objects.borrow_mut().pop_first();
+    }
+
     /// The size of each object.
     pub fn sizes(&self) -> Vec<usize> {
         self.objects

@@ -402,3 +402,26 @@ fn the_journal_is_trimmed_after_a_publish_and_deleted_at_a_detach() {
         assert!(ceph.sizes().is_empty());
     });
 }
+
+#[test]
+fn a_lost_journal_object_is_not_replayed_as_empty() {
+    simulate(1, async |sim, ceph| {
+        let owner = Node::start(&sim, "a", &using(&ceph)).await;
+        let data = owner.connect("data").await;
+        owner.set(DurabilityMode::Ceph).await;
+        sim.sleep(MINUTE).await;
+        assert!(commits(&sim, &data, 1).await);
+        sim.crash(owner.host, Crash::Power);
+        ceph.lose_object();
+        let next = Node::start(&sim, "b", &using(&ceph)).await;
+        for generation in 1..=2 {
+            assert!(
+                next.take_over(generation)
+                    .await
+                    .unwrap_err()
+                    .message
+                    .contains("journal.")
+            );
+        }
+    });
+}

@@ -5,7 +5,11 @@ use crate::control::testing;
 
 fn text() -> String {
     let meters = testing::meters(1000, vec![testing::export("vm-a")]);
-    render(meters, Process::default())
+    let journal = crate::control::DurabilityDocument {
+        name: "vm-a".to_owned(),
+        ..Default::default()
+    };
+    render_with_journals(meters, Process::default(), vec![journal])
 }
 
 #[test]

@@ -27,7 +27,7 @@ pub(in crate::export) async fn check_access<W: World>(
         return Ok(());
     }
     let name = members.asked().root().name;
-    store(context).map_err(|why| {
+    let journal = store(context).map_err(|why| {
         ConnectError::Refused(format!("`{name}` has `ceph` durability, but {why}"))
     })?;
     let Some(session) = session(members.volumes()).filter(|_| !context.is_ahead(members)) else {
@@ -41,6 +41,15 @@ pub(in crate::export) async fn check_access<W: World>(
         return Err(ConnectError::Refused(format!(
             "the journal of `{name}` is in another Ceph cluster or pool; use the previous owner's [ceph] settings (docs/runbooks/ceph.md)"
         )));
+    }
+    // A session has all of its objects. The takeover's claim would create a lost one, which would replay as empty.
+    let _permit = context.replaying.acquire().await;
+    let lead = members.volumes().iter().map(|it| it.root().volume).min();
+    for object in lead.into_iter().flat_map(object_names) {
+        journal
+            .read(&object)
+            .await
+            .map_err(|why| unavailable(members, why))?;
     }
     Ok(())
 }
