@@ -26,6 +26,8 @@ use crate::model::NodeId;
 const NODE_WAIT_MAX: Duration = Duration::from_secs(30);
 /// The `Upgrade` protocol name for a raw bidirectional byte stream.
 pub const BYTES: &str = "blixard-bytes";
+/// In [`Address::Node`], marks the public API of whichever node the dialer reaches. Its requests have no time limit.
+pub const ANY_NODE: NodeId = NodeId(0);
 
 /// Where an API listens.
 #[derive(Clone, Debug)]
@@ -58,7 +60,12 @@ impl std::fmt::Display for Address {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::Unix(path) => write!(f, "{}", path.display()),
-            Self::Tcp(address) => f.write_str(address),
+            Self::Tcp(address)
+            | Self::Node {
+                address,
+                node: ANY_NODE,
+                ..
+            } => f.write_str(address),
             Self::Node { address, node, .. } => write!(f, "node {node} at {address}"),
         }
     }
@@ -182,12 +189,14 @@ impl Client {
         work: impl Future<Output = io::Result<T>>,
     ) -> Result<T, ClientError> {
         let done = match &self.address {
-            Address::Node { .. } => match tokio::time::timeout(NODE_WAIT_MAX, work).await {
-                Ok(done) => done,
-                Err(late) => Err(io::Error::other(late)),
-            },
+            Address::Node { node, .. } if *node != ANY_NODE => {
+                match tokio::time::timeout(NODE_WAIT_MAX, work).await {
+                    Ok(done) => done,
+                    Err(late) => Err(io::Error::other(late)),
+                }
+            }
             // Requests to the local GlideFS, such as a drain, may take a long time.
-            Address::Unix(_) | Address::Tcp(_) => work.await,
+            _ => work.await,
         };
         done.map_err(|error| self.unreachable(&error))
     }
@@ -245,6 +254,7 @@ impl Client {
         let said: Value = serde_json::from_slice(&body).unwrap_or_default();
         let message = said["error"]["message"]
             .as_str()
+            .or(said["message"].as_str())
             .map_or_else(|| format!("{}: {status}", self.address), str::to_owned);
         ClientError::Refused { status, message }
     }

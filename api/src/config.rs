@@ -46,6 +46,18 @@ pub struct Config {
     /// The OVMF file for UEFI guests. Defaults to that of the distribution's package.
     pub uefi_firmware: Option<PathBuf>,
     pub nix: NixConfig,
+    pub api: ApiConfig,
+}
+
+/// The HTTP API, gRPC and the dashboard over TLS.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+#[non_exhaustive]
+pub struct ApiConfig {
+    pub listen: Option<SocketAddr>,
+    /// PEM. Without a certificate and key, the node creates the self-signed `api.crt` in its data directory.
+    pub certificate_file: Option<PathBuf>,
+    pub key_file: Option<PathBuf>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
@@ -212,6 +224,7 @@ impl Default for Config {
             is_temporary: false,
             uefi_firmware: None,
             nix: NixConfig::default(),
+            api: ApiConfig::default(),
         }
     }
 }
@@ -261,6 +274,11 @@ impl Config {
                 "`maintenance_window_s` must be at most 86400 (one day)".to_owned(),
             ));
         }
+        if config.api.certificate_file.is_some() != config.api.key_file.is_some() {
+            return Err(wrong(
+                "[api] needs both `certificate_file` and `key_file`, or neither".to_owned(),
+            ));
+        }
         let functions = &config.functions;
         if functions
             .lambda_listen
@@ -301,6 +319,8 @@ impl Config {
             &mut glidefs.encryption_password_file,
             &mut glidefs.socket,
             &mut self.uefi_firmware,
+            &mut self.api.certificate_file,
+            &mut self.api.key_file,
         ]
         .into_iter()
         .flatten()

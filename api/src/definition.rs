@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::num::{NonZeroU16, NonZeroU32};
 
 use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
 
 use crate::model::{Name, VmSpec, WrittenVm};
 
@@ -21,7 +22,7 @@ pub struct VmDefinition {
     pub settings: Box<VmSettings>,
 }
 
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(default)]
 #[non_exhaustive]
 pub struct VmSettings {
@@ -30,6 +31,7 @@ pub struct VmSettings {
     pub network: Option<Name>,
     /// The limit in each direction, in Mbit/s.
     #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<u32>)]
     pub bandwidth_mbit: Option<NonZeroU32>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub hostname: Option<Name>,
@@ -70,7 +72,7 @@ pub struct VmSettings {
 }
 
 /// A directory that the guest mounts over virtiofs.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Share {
     /// An absolute path on the node.
@@ -97,7 +99,7 @@ impl Share {
     }
 }
 
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Firmware {
     #[default]
@@ -106,11 +108,12 @@ pub enum Firmware {
 }
 
 /// Connects to `port`, requests `path` on it, or runs `command`.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(default, deny_unknown_fields)]
 #[non_exhaustive]
 pub struct HealthCheck {
     #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<u16>)]
     pub port: Option<NonZeroU16>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub path: Option<String>,
@@ -139,7 +142,7 @@ impl Default for HealthCheck {
 }
 
 /// The result of a VM's health check.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Health {
     /// The check has not passed since the VM started.
@@ -150,7 +153,7 @@ pub enum Health {
 }
 
 /// The virtual hardware that a VM booted with. A migration or resume recreates exactly this.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Hardware {
     pub machine_type: String,
     pub cpu_model: String,
@@ -338,4 +341,16 @@ pub fn is_public_key(text: &str) -> bool {
             .split_whitespace()
             .skip(1)
             .any(|it| it.starts_with("AAAA"))
+}
+
+impl utoipa::PartialSchema for VmDefinition {
+    fn schema() -> utoipa::openapi::RefOr<utoipa::openapi::Schema> {
+        WrittenVm::schema()
+    }
+}
+
+impl ToSchema for VmDefinition {
+    fn schemas(all: &mut Vec<(String, utoipa::openapi::RefOr<utoipa::openapi::Schema>)>) {
+        WrittenVm::schemas(all);
+    }
 }

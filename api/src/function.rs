@@ -5,6 +5,7 @@ use std::fmt;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
 
 use crate::definition::{Violation, require};
 use crate::image::ImageRef;
@@ -16,7 +17,7 @@ pub const PAYLOAD_BYTES_MAX: usize = 6 << 20;
 /// The alias that triggers and unqualified invocations use.
 pub const LIVE: &str = "live";
 
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(default, deny_unknown_fields)]
 #[non_exhaustive]
 pub struct FunctionSpec {
@@ -46,9 +47,11 @@ pub struct FunctionSpec {
     pub retries: u32,
     /// Labels that a node must have.
     #[serde(deserialize_with = "crate::model::labels")]
+    #[schema(value_type = std::collections::BTreeMap<String, String>)]
     pub on: Labels,
     /// Prefer the nodes that have the disks of the VMs with these labels.
     #[serde(deserialize_with = "crate::model::labels")]
+    #[schema(value_type = std::collections::BTreeMap<String, String>)]
     pub near: Labels,
     /// Each instance reserves these of its node's devices.
     pub devices: BTreeMap<Name, u32>,
@@ -58,7 +61,7 @@ pub struct FunctionSpec {
     pub jetstream: Vec<StreamTrigger>,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Runtime {
     Nix,
@@ -69,7 +72,7 @@ pub enum Runtime {
     Image,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct CronTrigger {
     /// Five fields, or six with seconds first.
@@ -78,7 +81,7 @@ pub struct CronTrigger {
     pub time_zone: Option<String>,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct StreamTrigger {
     pub stream: String,
@@ -89,7 +92,7 @@ pub struct StreamTrigger {
 }
 
 /// An initialized snapshot. It never changes.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Version {
     /// Random, and never reused.
     pub id: Name,
@@ -107,11 +110,12 @@ pub struct Version {
 /// The percentage of traffic for each version number.
 pub type Weights = BTreeMap<u32, u32>;
 
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct FunctionStatus {
     pub name: Name,
     pub spec: Box<FunctionSpec>,
     pub versions: Vec<Version>,
+    #[schema(value_type = BTreeMap<Name, BTreeMap<String, u32>>)]
     pub aliases: BTreeMap<Name, Weights>,
     /// The instances that each node may run.
     pub grants: BTreeMap<Name, u32>,
@@ -119,7 +123,7 @@ pub struct FunctionStatus {
 }
 
 /// The counts start when a node's daemon starts.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct Usage {
     pub running: u64,
     pub paused: u64,
@@ -134,7 +138,7 @@ pub struct Usage {
 }
 
 /// The state in which an invocation found its instance.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Start {
     Cold,
@@ -143,7 +147,7 @@ pub enum Start {
 }
 
 /// One finished invocation.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct LogRecord {
     pub id: String,
     pub node: String,
@@ -158,7 +162,7 @@ pub struct LogRecord {
 }
 
 /// The first line of a deploy. Unless the runtime is `image`, an archive of the code follows in the chunks of an import.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct DeployRequest {
     pub spec: Box<FunctionSpec>,
@@ -176,7 +180,7 @@ pub struct FunctionRef {
 }
 
 /// The value of a secret. Debug output leaves it out.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct SecretValue(pub String);
 
 impl fmt::Debug for SecretValue {

@@ -4,6 +4,7 @@ use std::fmt;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
 
 use crate::definition::Firmware;
 use crate::model::{Invalid, Name};
@@ -12,6 +13,8 @@ use crate::model::{Invalid, Name};
 pub const FROM_PREFIX: &str = "image:";
 /// The one snapshot of each of an image's volumes.
 pub const SNAPSHOT: &str = "image";
+/// The images that the CLI builds on demand.
+pub const BUILT_IN: [&str; 4] = ["base", "runtime-nix", "runtime-python", "runtime-provided"];
 /// The largest chunk of an upload.
 pub const CHUNK_BYTES_MAX: usize = 1 << 20;
 
@@ -63,7 +66,7 @@ impl fmt::Display for ImageRef {
 }
 
 /// Each part of an image is a volume of its own.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Part {
     Disk,
@@ -94,7 +97,7 @@ impl Part {
 }
 
 /// One version of an image. The replicated state stores it in this form.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Image {
     /// Random, and never reused.
     pub id: Name,
@@ -119,7 +122,7 @@ impl fmt::Display for Image {
     }
 }
 
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Content {
     /// For a disk, the size that the guest sees.
     pub size_bytes: u64,
@@ -129,7 +132,7 @@ pub struct Content {
 
 /// The first line of an import. The parts follow in this order. Each is a series of chunks with a big-endian `u32` length
 /// in front, and ends with an empty chunk.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ImportRequest {
     pub name: Name,

@@ -1,13 +1,16 @@
 //! Blixard's resource types, node configuration and HTTP client, shared by the CLI and the daemon.
 
+pub mod access;
 pub mod client;
 pub mod config;
 pub mod definition;
+pub mod deployment;
 pub mod function;
 pub mod guest;
 pub mod image;
 pub mod model;
 pub mod network;
+pub mod operations;
 pub mod paths;
 pub mod platform;
 pub mod requests;

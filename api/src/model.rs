@@ -9,6 +9,7 @@ use std::path::PathBuf;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
 
 use crate::definition::{Firmware, HealthCheck, VmDefinition, VmSettings};
 use crate::image::{FROM_PREFIX, ImageRef};
@@ -42,7 +43,7 @@ impl Invalid {
 }
 
 /// The name of a VM, disk or node.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
 #[serde(try_from = "String", into = "String")]
 pub struct Name(pub(crate) String);
 
@@ -105,7 +106,18 @@ impl fmt::Display for Name {
 /// A permanent node ID, generated randomly with the Raft log. A node that loses its log therefore becomes a new node
 /// (protocol rule 39).
 #[derive(
-    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+    Clone,
+    Copy,
+    Debug,
+    Default,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Hash,
+    Serialize,
+    Deserialize,
+    ToSchema,
 )]
 pub struct NodeId(pub u64);
 
@@ -116,7 +128,9 @@ impl fmt::Display for NodeId {
 }
 
 /// Increases with every VM placement in the cluster. A request or state with a lower generation is stale.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema,
+)]
 pub struct Generation(pub u64);
 
 impl fmt::Display for Generation {
@@ -126,14 +140,14 @@ impl fmt::Display for Generation {
 }
 
 /// A VM's resource request or a node's capacity.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Resources {
     pub cpus: u32,
     pub memory_mb: u64,
 }
 
 /// A VM disk, backed by a GlideFS export.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(try_from = "WrittenDisk")]
 pub struct DiskSpec {
     pub name: Name,
@@ -148,12 +162,14 @@ pub struct DiskSpec {
 }
 
 /// A disk's I/O rate limits. `None` means unlimited.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct Limits {
     #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<u64>)]
     pub iops_max: Option<NonZeroU64>,
     #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<u64>)]
     pub bytes_per_s_max: Option<NonZeroU64>,
 }
 
@@ -258,20 +274,23 @@ pub fn is_plain_label(key: &Name, value: &Name) -> bool {
 }
 
 /// A VM's placement constraints.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct Place {
     /// Node selector: the node must have all of these labels.
     #[serde(deserialize_with = "labels", skip_serializing_if = "Labels::is_empty")]
+    #[schema(value_type = std::collections::BTreeMap<String, String>)]
     pub on: Labels,
     /// Node taints that the VM tolerates.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub tolerates: BTreeSet<Name>,
     /// Preferred affinity: favors nodes with a VM that has all of these labels.
     #[serde(deserialize_with = "labels", skip_serializing_if = "Labels::is_empty")]
+    #[schema(value_type = std::collections::BTreeMap<String, String>)]
     pub near: Labels,
     /// Required anti-affinity: excludes nodes with another VM that has all of these labels.
     #[serde(deserialize_with = "labels", skip_serializing_if = "Labels::is_empty")]
+    #[schema(value_type = std::collections::BTreeMap<String, String>)]
     pub apart: Labels,
 }
 
@@ -282,17 +301,19 @@ impl Place {
 }
 
 /// A port forwarded to a VM. An incoming connection wakes a sleeping VM.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Port {
     /// The port opened on every node.
+    #[schema(value_type = u16)]
     pub listen: NonZeroU16,
     /// The guest port.
+    #[schema(value_type = u16)]
     pub to: NonZeroU16,
 }
 
 /// The policy for an idle VM.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Idle {
     pub after_s: u32,
@@ -301,7 +322,7 @@ pub struct Idle {
 }
 
 /// The action to take on an idle VM.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Rest {
     /// Save the VM's memory.
@@ -312,7 +333,7 @@ pub enum Rest {
 }
 
 /// What a partitioned node does with a VM. The cluster restarts the VM elsewhere in either case.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum OnPartition {
     /// Pause the VM before failover, so that only one instance runs at a time.
@@ -329,7 +350,7 @@ impl OnPartition {
 }
 
 /// A VM's desired configuration.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(try_from = "WrittenVm")]
 pub struct VmSpec {
     pub name: Name,
@@ -337,8 +358,10 @@ pub struct VmSpec {
     pub memory_mb: u64,
     /// A path on the VM's node. If unset, the VM boots from its first disk.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>)]
     pub kernel: Option<PathBuf>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>)]
     pub initrd: Option<PathBuf>,
     pub command_line: String,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -347,6 +370,7 @@ pub struct VmSpec {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub idle: Option<Idle>,
     #[serde(default, skip_serializing_if = "Labels::is_empty")]
+    #[schema(value_type = std::collections::BTreeMap<String, String>)]
     pub labels: Labels,
     #[serde(default, skip_serializing_if = "Place::is_anywhere")]
     pub place: Place,
@@ -358,16 +382,19 @@ pub struct VmSpec {
     pub disks: Vec<DiskSpec>,
 }
 
-#[derive(Deserialize)]
+#[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct WrittenVm {
     name: Name,
+    #[schema(value_type = Option<String>)]
     image: Option<ImageRef>,
     #[serde(default = "one_cpu")]
     cpus: u32,
     #[serde(default = "some_memory")]
     memory_mb: u64,
+    #[schema(value_type = Option<String>)]
     kernel: Option<PathBuf>,
+    #[schema(value_type = Option<String>)]
     initrd: Option<PathBuf>,
     #[serde(default = "serial_console")]
     command_line: String,
@@ -375,6 +402,7 @@ pub(crate) struct WrittenVm {
     ports: Vec<Port>,
     idle: Option<Idle>,
     #[serde(default, deserialize_with = "labels")]
+    #[schema(value_type = std::collections::BTreeMap<String, String>)]
     labels: Labels,
     #[serde(default)]
     place: Place,
@@ -384,6 +412,7 @@ pub(crate) struct WrittenVm {
     #[serde(default)]
     disks: Vec<DiskSpec>,
     network: Option<Name>,
+    #[schema(value_type = Option<u32>)]
     bandwidth_mbit: Option<NonZeroU32>,
     hostname: Option<Name>,
     #[serde(default)]

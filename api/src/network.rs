@@ -6,15 +6,17 @@ use std::num::NonZeroU16;
 
 use ipnet::Ipv4Net;
 use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
 
 use crate::model::{Labels, Name};
 
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
 pub struct NetworkSpec {
     pub name: Name,
     /// By default, a free /20 in 10.208.0.0/12.
+    #[schema(value_type = Option<String>)]
     pub subnet: Option<Ipv4Net>,
     /// By default, the MTU between the nodes minus the VXLAN header.
     pub mtu: Option<u16>,
@@ -23,31 +25,37 @@ pub struct NetworkSpec {
     pub internal: bool,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct NetworkStatus {
     pub name: Name,
+    #[schema(value_type = String)]
     pub subnet: Ipv4Net,
+    #[schema(value_type = String)]
     pub gateway: Ipv4Addr,
     pub mtu: u16,
     pub internal: bool,
+    #[schema(value_type = BTreeMap<Name, String>)]
     pub vms: BTreeMap<Name, Ipv4Addr>,
 }
 
 /// Balances connections over the healthy VMs that have all of the selector's labels.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
 pub struct ServiceSpec {
     pub name: Name,
     #[serde(deserialize_with = "crate::model::labels")]
+    #[schema(value_type = std::collections::BTreeMap<String, String>)]
     pub selector: Labels,
     /// The TCP port in the guests.
+    #[schema(value_type = u16)]
     pub port: NonZeroU16,
     /// A port of every node that forwards to the service.
+    #[schema(value_type = Option<u16>)]
     pub listen: Option<NonZeroU16>,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
 pub struct ServiceStatus {
     #[serde(flatten)]
     pub spec: ServiceSpec,
@@ -57,7 +65,7 @@ pub struct ServiceStatus {
 }
 
 /// Routes HTTP requests that arrive at any node to a service or function.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
 pub struct IngressSpec {
@@ -68,14 +76,16 @@ pub struct IngressSpec {
     pub path: Option<String>,
     /// Exactly one of `service` and `function` is set.
     pub service: Option<Name>,
+    #[schema(value_type = Option<String>)]
     pub function: Option<crate::function::FunctionRef>,
     /// By default 80, or 443 with TLS.
+    #[schema(value_type = Option<u16>)]
     pub listen: Option<NonZeroU16>,
     pub tls: Option<Tls>,
 }
 
 /// A certificate chain and its private key, in PEM. Responses leave the key empty.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Tls {
     pub certificate: String,

@@ -1,6 +1,7 @@
 //! Query parameters and request bodies of the HTTP API.
 
 use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
 
 use crate::definition::VmDefinition;
 use crate::model::Name;
@@ -9,7 +10,7 @@ use crate::resources::Wanted;
 use crate::storage::{BucketSpec, VolumeSpec};
 
 /// The query parameters. Each route ignores those that do not apply to it.
-#[derive(Debug, Default, Deserialize)]
+#[derive(Debug, Default, Deserialize, ToSchema)]
 pub struct Options {
     /// A change that is repeated with the same ID takes effect once.
     pub request_id: Option<String>,
@@ -23,7 +24,7 @@ pub struct Options {
     pub replace_settings: bool,
 }
 
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
 pub struct SetState {
     pub wanted: Wanted,
     /// Power the VM off instead of shutting its guest down.
@@ -34,7 +35,7 @@ pub struct SetState {
     pub keep_disks: bool,
 }
 
-#[derive(Debug, Default, Serialize, Deserialize)]
+#[derive(Debug, Default, Serialize, Deserialize, ToSchema)]
 #[serde(default)]
 pub struct Restart {
     pub at_once: bool,
@@ -42,7 +43,7 @@ pub struct Restart {
     pub next: Option<Box<VmDefinition>>,
 }
 
-#[derive(Debug, Default, Serialize, Deserialize)]
+#[derive(Debug, Default, Serialize, Deserialize, ToSchema)]
 pub struct Migrate {
     /// By default the scheduler chooses.
     pub to: Option<Name>,
@@ -50,7 +51,7 @@ pub struct Migrate {
     pub downtime_max_ms: Option<u32>,
 }
 
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
 pub struct Fork {
     pub name: Name,
     /// By default the fork starts from the current content.
@@ -62,23 +63,23 @@ pub struct Fork {
     pub request_id: Option<String>,
 }
 
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
 pub struct TakeSnapshot {
     pub name: String,
 }
 
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
 pub struct Invite {
     pub minutes: u64,
 }
 
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
 pub struct Drain {
     pub is_draining: bool,
 }
 
 /// A resource of any kind, for `POST /v1/dry-run`.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum Resource {
@@ -91,10 +92,11 @@ pub enum Resource {
     Ingress(IngressSpec),
     Function(Box<crate::function::FunctionSpec>),
     Vm(Box<VmDefinition>),
+    Deployment(crate::deployment::DeploymentSpec),
 }
 
 /// A position in a VM's console log.
-#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize, ToSchema)]
 #[serde(default)]
 pub struct LogCursor {
     pub generation: u64,

@@ -5,6 +5,7 @@ use std::num::NonZeroU16;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
 
 use crate::function::SecretValue;
 use crate::model::{DiskSpec, Name};
@@ -13,7 +14,7 @@ use crate::model::{DiskSpec, Name};
 pub const SHARE_PREFIX: &str = "volume:";
 
 /// Where a volume's data lives.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Class {
     /// The object store, with a cache on the node.
@@ -47,7 +48,7 @@ impl FromStr for Class {
     }
 }
 
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Backing {
     pub class: Class,
@@ -56,7 +57,7 @@ pub struct Backing {
 }
 
 /// A volume to create.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(try_from = "serde_json::Map<String, serde_json::Value>")]
 pub struct VolumeSpec {
     #[serde(flatten)]
@@ -83,7 +84,7 @@ impl TryFrom<serde_json::Map<String, serde_json::Value>> for VolumeSpec {
     }
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct CephConnection {
     /// The value of `mon_host` in `ceph.conf`.
@@ -119,7 +120,7 @@ impl CephConnection {
     }
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct PoolSpec {
     pub name: Name,
@@ -132,14 +133,14 @@ pub struct PoolSpec {
     pub failure_domain: Option<Name>,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Erasure {
     pub data_chunks: u8,
     pub coding_chunks: u8,
 }
 
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct StorageStatus {
     /// `HEALTH_OK`, `HEALTH_WARN` or `HEALTH_ERR`.
     pub health: String,
@@ -155,22 +156,24 @@ pub struct StorageStatus {
     pub pools: Vec<PoolUsage>,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct PoolUsage {
     pub name: String,
     pub stored_bytes: u64,
     pub available_bytes: u64,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct BucketSpec {
     pub name: Name,
     #[serde(default)]
     pub versioning: bool,
     /// Delete objects at this age.
+    #[schema(value_type = Option<u16>)]
     pub expire_days: Option<NonZeroU16>,
     /// Delete old versions this long after they were replaced.
+    #[schema(value_type = Option<u16>)]
     pub expire_versions_days: Option<NonZeroU16>,
 }
 
@@ -184,7 +187,7 @@ impl BucketSpec {
 }
 
 /// Pairs a pool with the pool of the same name in another Ceph cluster.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Peering {
     /// The name of this site.
@@ -193,7 +196,7 @@ pub struct Peering {
     pub token: Option<SecretValue>,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum MirrorAction {
     Status,
@@ -204,7 +207,7 @@ pub enum MirrorAction {
     Resync,
 }
 
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct MirrorStatus {
     pub is_enabled: bool,
     pub is_primary: bool,

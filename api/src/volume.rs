@@ -1,10 +1,11 @@
 //! Volumes: disks that exist independently of any VM. A volume is created from a [`crate::model::DiskSpec`].
 
 use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
 
 use crate::model::Name;
 
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct VolumeStatus {
     pub name: Name,
     pub size_gb: f64,
@@ -18,7 +19,7 @@ pub struct VolumeStatus {
 }
 
 /// Attaches, detaches or grows a volume. A guest sees the change at its next boot.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct VolumeUpdate {
     pub attach_to: Option<Name>,
@@ -28,7 +29,7 @@ pub struct VolumeUpdate {
     pub restart: bool,
 }
 
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum SnapshotAction {
     List,

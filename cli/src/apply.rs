@@ -13,6 +13,7 @@ use clap::Args;
 use hyper::Method;
 use serde_json::{Value, json};
 
+use crate::deployment::{self, DEPLOYMENT};
 use crate::image::{base, import};
 use crate::resource::{BUCKET, FUNCTION, INGRESS, Kind, NETWORK, SERVICE, VOLUME};
 use crate::wait::{self, Goal, Wait};
@@ -24,7 +25,7 @@ const HIDDEN: [&str; 4] = ["env", "ssh_keys", "tls", "user_data"];
 
 #[derive(Debug, Args)]
 pub(crate) struct Arguments {
-    /// TOML file with a table such as `[[vm]]` or `[[network]]` for each resource, or `-` for standard input
+    /// TOML or Nix file with a table such as `[[vm]]` for each resource, a directory of such files, or `-` for standard input
     #[arg(short, long, alias = "filename", value_name = "FILE")]
     file: PathBuf,
     /// Check the file and show what would change, without changing anything
@@ -48,9 +49,26 @@ enum Way {
     Restart,
 }
 
-/// Resources that the file does not name are left alone. After a failure, only the VMs that need that resource are
-/// skipped.
 pub(crate) async fn run(context: &Context, arguments: &Arguments) -> Ended {
+    reconcile(context, arguments).await.map(drop)
+}
+
+pub(crate) async fn diff(context: &Context, file: PathBuf) -> Ended {
+    let arguments = Arguments {
+        file,
+        dry_run: true,
+        restart: false,
+        wait: Wait {
+            no_wait: true,
+            timeout: 0,
+        },
+    };
+    Failure::unless_zero(reconcile(context, &arguments).await?.into())
+}
+
+/// Returns whether anything differed. Resources that the file does not name are left alone. After a failure, only the VMs
+/// that need that resource are skipped.
+async fn reconcile(context: &Context, arguments: &Arguments) -> Result<bool, Failure> {
     let items = load(context, arguments).await?;
     let refusals: Vec<Option<String>> = match arguments.dry_run {
         true => {
@@ -107,7 +125,7 @@ pub(crate) async fn run(context: &Context, arguments: &Arguments) -> Ended {
         "do not match the file"
     };
     match failed.len() {
-        0 => Ok(()),
+        0 => Ok(results.iter().any(|it| it["changes"] != json!([]))),
         count => Err(Failure::refused(format!(
             "{count} of {} resources {outcome}",
             items.len()
@@ -133,11 +151,8 @@ async fn load(context: &Context, arguments: &Arguments) -> Result<Vec<Item>, Fai
         items.insert(0, Item::Image(Box::new(base::arguments(&image)), None));
     }
     let mut lacks_network = false;
-    for item in &items {
-        lacks_network |= match item {
-            Item::Vm(vm) => crate::nix::lacks_default_network(context, vm).await?,
-            _ => false,
-        };
+    for vm in items.iter().filter_map(Item::vm) {
+        lacks_network |= crate::nix::lacks_default_network(context, vm).await?;
     }
     if lacks_network
         && !items.iter().any(
@@ -157,11 +172,13 @@ async fn load(context: &Context, arguments: &Arguments) -> Result<Vec<Item>, Fai
 
 /// Whether the item is a VM with that volume or image. Without it, the VM would get an empty disk or an older version.
 fn needs(item: &Item, (kind, name): &(&str, &Name)) -> bool {
-    matches!(item, Item::Vm(vm) if vm.spec.disks.iter().any(|disk| match *kind {
-        "volume" => disk.name == **name,
-        "image" => disk.image().is_some_and(|it| it.name == **name),
-        _ => false,
-    }))
+    item.vm().is_some_and(|vm| {
+        vm.spec.disks.iter().any(|disk| match *kind {
+            "volume" => disk.name == **name,
+            "image" => disk.image().is_some_and(|it| it.name == **name),
+            _ => false,
+        })
+    })
 }
 
 /// Decides what to do for one resource, and lists the changes.
@@ -173,6 +190,7 @@ async fn compare(
     let name = item.kind_and_name().1;
     let (current, mut wanted) = match item {
         Item::Vm(vm) => return look(context, vm).await,
+        Item::Deployment(spec) => return compare_deployment(context, spec).await,
         Item::Function(package) => return compare_function(context, package).await,
         Item::Image(_, origin) => {
             return match context
@@ -231,6 +249,30 @@ async fn compare(
     Ok((way, differences(&current, &next)))
 }
 
+async fn compare_deployment(
+    context: &Context,
+    spec: &blixard_api::deployment::DeploymentSpec,
+) -> Result<(Way, Vec<String>), Failure> {
+    let Some(mut current) = DEPLOYMENT.find(context, &spec.name).await? else {
+        return Ok((Way::Create, vec!["new".to_owned()]));
+    };
+    let mut wanted = json!(spec);
+    let mut changes = differences(
+        &current["spec"]["template"].take(),
+        &wanted["template"].take(),
+    );
+    changes.extend(differences(&current["spec"], &wanted));
+    changes.extend((current["has_newer_image"] == true).then(|| "newer image".to_owned()));
+    Ok((
+        if changes.is_empty() {
+            Way::Nothing
+        } else {
+            Way::Change
+        },
+        changes,
+    ))
+}
+
 /// A function gets a new version unless its live one has the same digest.
 async fn compare_function(
     context: &Context,
@@ -277,6 +319,19 @@ async fn write(context: &Context, item: &Item, way: Way, wait: Wait) -> Ended {
                 .map(drop);
         }
         Item::Function(it) if way == Way::Create => return it.deploy(context, 100).await.map(drop),
+        Item::Deployment(it) => {
+            crate::nix::publish(context, &it.template).await?;
+            DEPLOYMENT.put(context, json!(it)).await?;
+            // The timeout starts after the time that the rollout itself may take.
+            let timeout_s = wait
+                .timeout
+                .saturating_add(u64::from(it.replicas) * u64::from(it.timeout_s + it.drain_s));
+            return if wait.no_wait {
+                Ok(())
+            } else {
+                deployment::verdict(&deployment::settled(context, &it.name, timeout_s).await?)
+            };
+        }
         Item::Function(it) => (&FUNCTION, json!(it.spec)),
         Item::Network(it) => (&NETWORK, json!(it)),
         Item::Volume(it) => (&VOLUME, json!(it)),
@@ -284,10 +339,7 @@ async fn write(context: &Context, item: &Item, way: Way, wait: Wait) -> Ended {
         Item::Service(it) => (&SERVICE, json!(it)),
         Item::Ingress(it) => (&INGRESS, json!(it)),
     };
-    Ok(context
-        .change::<Done>(Method::PUT, kind.path, spec)
-        .await
-        .map(drop)?)
+    kind.put(context, spec).await
 }
 
 /// Decides what to do for one VM, and lists the changes.

@@ -1,5 +1,7 @@
 //! Nodes that begin, come and go.
 
+mod upgrade;
+
 use std::path::PathBuf;
 
 use blixard_api::model::Name;
@@ -54,6 +56,19 @@ pub(crate) enum Command {
         #[arg(long)]
         undo: bool,
     },
+    /// Drain, upgrade and return one node after another
+    #[command(after_help = "Example:\n  blixard cluster upgrade --exec ./upgrade-node.sh")]
+    Upgrade(upgrade::Upgrade),
+    /// Load a lost cluster's state from the store into this new, empty cluster, and fence the old one
+    #[command(after_help = "Example:\n  blixard cluster restore")]
+    Restore {
+        /// Which cluster to restore, if the store has the state of several
+        #[arg(long, value_name = "ID")]
+        cluster: Option<Name>,
+    },
+    /// Replace the CA that nodes use to authenticate each other
+    #[command(after_help = "Example:\n  blixard cluster rotate-ca")]
+    RotateCa,
     /// Remove a node that has no VMs from the cluster
     #[command(after_help = "Example:\n  blixard cluster remove node-2")]
     Remove {
@@ -81,6 +96,19 @@ pub(crate) async fn run(context: &Context, command: Command) -> Ended {
                 }
             };
             ready.say(context);
+        }
+        Command::Upgrade(arguments) => arguments.run(context).await?,
+        Command::Restore { cluster } => crate::backup::restore(context, cluster).await?,
+        Command::RotateCa => {
+            let done: Done = context
+                .change(Method::POST, "/v1/rotate-ca", serde_json::json!({}))
+                .await?;
+            context.print(&done, "The rotation has started, and ends when every node has the new CA. `blixard doctor` shows its state.")?;
+        }
+        Command::Leave | Command::Stop { .. } if context.node.context.is_some() => {
+            return Err(Failure::unusable(
+                "run this on the node's host, with --context local",
+            ));
         }
         Command::Leave => leave(context).await?,
         Command::Stop { force } => stop(context, force).await?,
@@ -128,7 +156,7 @@ async fn stop(context: &Context, force: bool) -> Ended {
             "{name} has {vms} VMs. They keep running during the maintenance window, and then reboot on other nodes. Migrate them with `blixard cluster drain {id}`, or add --force for a short stop"
         )));
     }
-    let socket = host::stop(&context.node).await?;
+    let socket = host::stop(&context.node.client).await?;
     let more = match is_alone {
         true => {
             "VMs and disks keep running; run `blixard cluster init` with this node's -c or --data to manage them again"
@@ -146,7 +174,7 @@ async fn stop(context: &Context, force: bool) -> Ended {
 async fn drain(context: &Context, node: &str, is_draining: bool) -> Result<Done, Failure> {
     let path = format!("/v1/nodes/{node}/drain");
     let body = serde_json::json!({"is_draining": is_draining});
-    let asked = context.node.ask(Method::POST, &path, Some(&body));
+    let asked = context.ask(Method::POST, &path, Some(&body));
     let done: Done = asked.await?;
     if is_draining {
         empty(context, node).await?;
@@ -172,7 +200,7 @@ async fn leave(context: &Context) -> Ended {
     }
     let left = context.node.ask::<()>(Method::POST, "/v1/leave", None);
     left.await?;
-    host::stop(&context.node).await?;
+    host::stop(&context.node.client).await?;
     match context.json {
         true => output::json(&serde_json::json!({"left": true})),
         false => output::line(
@@ -187,7 +215,7 @@ async fn empty(context: &Context, node: &str) -> Ended {
     let path = format!("/v1/nodes/{node}/vms");
     let mut told = usize::MAX;
     loop {
-        let there: Vec<VmDocument> = context.node.ask(Method::GET, &path, None).await?;
+        let there: Vec<VmDocument> = context.ask(Method::GET, &path, None).await?;
         if there.len() != told {
             told = there.len();
             output::notice(&format!("{node}: {told} VMs remaining"));

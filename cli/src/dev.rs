@@ -39,7 +39,7 @@ impl Arguments {
         let work = async {
             let node = TemporaryNode::start().await.map_err(failed)?;
             Box::pin(self.run_on(&Context {
-                node: node.client(),
+                node: node.client().into(),
                 json: context.json,
             }))
             .await

@@ -58,7 +58,7 @@ impl Ready {
             output::json(&serde_json::json!({"socket": socket, "log": log}));
             return;
         }
-        let is_found = crate::found_socket() == *socket;
+        let is_found = context.node.context.is_none() && crate::login::default_socket() == *socket;
         let more = match is_found {
             true => String::new(),
             false => format!(" --socket {}", socket.display()),

@@ -1,15 +1,24 @@
 //! `blixard`: parses arguments, calls a node's API, and prints text or JSON. All decisions are the cluster's.
 
+mod access;
 mod apply;
+mod backup;
 mod cluster;
+mod connection;
 mod console;
+mod context;
+mod dashboard;
+mod deployment;
 mod dev;
+mod doctor;
 mod events;
 mod function;
+mod gitops;
 mod guest;
 mod host;
 mod image;
 mod input;
+mod login;
 mod network;
 mod nix;
 mod output;
@@ -27,22 +36,14 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use blixard_api::client::{Address, Client, ClientError};
+use blixard_api::client::{Address, ClientError};
 use blixard_api::model::Name;
 use clap::{CommandFactory as _, Parser, Subcommand, ValueEnum};
 use clap_complete::Shell;
-use hyper::Method;
-
-use serde::de::DeserializeOwned;
-use serde_json::Value;
-use tokio::time::Instant;
-
-/// Where a node listens, if nothing is said: beside us, or as a service.
-const SOCKETS: [&str; 2] = ["blixard-data/blixard.sock", "/var/lib/blixard/blixard.sock"];
+use context::Context;
 /// Between two looks at something that changes by itself.
 const LOOK_EVERY: Duration = Duration::from_millis(300);
-/// For a cluster that elects, or has lost a node.
-const ANSWER_WAIT_MAX: Duration = Duration::from_secs(20);
+
 const EXIT_CODES: &str = "\
 Exit codes:
   0  success
@@ -56,6 +57,12 @@ struct Arguments {
     /// The node's socket [default: ./blixard-data/blixard.sock, then /var/lib/blixard/blixard.sock]
     #[arg(long, value_name = "SOCKET", env = "BLIXARD_SOCKET", global = true)]
     socket: Option<PathBuf>,
+    /// The cluster to use, from `blixard login` [default: `$BLIXARD_CONTEXT`, then the current context]
+    #[arg(long, value_name = "NAME", global = true)]
+    context: Option<Name>,
+    /// Work only in this namespace [default: see all, and create in `default`]
+    #[arg(long, value_name = "NAME", env = "BLIXARD_NAMESPACE", global = true)]
+    namespace: Option<Name>,
     /// Print JSON
     #[arg(long, global = true)]
     json: bool,
@@ -126,7 +133,7 @@ enum Command {
     /// Deploy, invoke and scale functions
     #[command(subcommand, aliases = ["function", "functions"], after_help = "Example:\n  blixard fn deploy hello serverless-function.nix")]
     Fn(function::Command),
-    /// Store secrets for functions
+    /// Store secrets for VMs, functions and GitOps
     #[command(
         subcommand,
         alias = "secrets",
@@ -141,6 +148,64 @@ enum Command {
     /// Create or change resources to match a TOML file
     #[command(after_help = "Example:\n  blixard apply -f vms.toml --dry-run")]
     Apply(apply::Arguments),
+    /// Show what `blixard apply` would change; exits with 1 if there is a difference
+    #[command(after_help = "Example:\n  blixard diff -f vms.toml")]
+    Diff {
+        /// A file or directory, as for `blixard apply`
+        #[arg(short, long, alias = "filename", value_name = "FILE")]
+        file: PathBuf,
+    },
+    /// Watch, scale, restart and roll back replicated VMs
+    #[command(subcommand, aliases = ["deployments", "deploy"], after_help = "Example:\n  blixard deployment status web")]
+    Deployment(deployment::Command),
+    /// Keep resources in sync with a git branch
+    #[command(subcommand, after_help = "Example:\n  blixard gitops list")]
+    Gitops(gitops::Command),
+    /// Schedule snapshots, and copies to a second store
+    #[command(
+        subcommand,
+        alias = "backups",
+        after_help = "Example:\n  blixard backup create nightly"
+    )]
+    Backup(backup::Command),
+    /// Connect to a remote cluster; reads the token from standard input
+    #[command(
+        after_help = "Example:\n  blixard login https://node-1:7443 --ca api.crt < token.txt"
+    )]
+    Login(login::Login),
+    /// List, choose and forget remote clusters
+    #[command(
+        subcommand,
+        alias = "contexts",
+        after_help = "Example:\n  blixard context list"
+    )]
+    Context(login::ContextCommand),
+    /// Create, list and revoke API tokens
+    #[command(
+        subcommand,
+        alias = "tokens",
+        after_help = "Example:\n  blixard token create ci --role operator"
+    )]
+    Token(access::TokenCommand),
+    /// Manage namespaces and their quotas
+    #[command(subcommand, aliases = ["namespaces", "ns"], after_help = "Example:\n  blixard namespace create shop --vms 20")]
+    Namespace(access::NamespaceCommand),
+    /// Show who changed what, newest first
+    #[command(after_help = "Example:\n  blixard audit --user ci")]
+    Audit {
+        /// Show only the requests of this token; `local` is the nodes' sockets
+        #[arg(long, value_name = "NAME")]
+        user: Option<Name>,
+        /// Most records to show
+        #[arg(long, value_name = "COUNT", default_value_t = 100)]
+        limit: usize,
+    },
+    /// Check the cluster and its nodes, and say how to fix what they lack
+    #[command(after_help = "Example:\n  blixard doctor")]
+    Doctor,
+    /// Open the web dashboard
+    #[command(after_help = "Example:\n  blixard dashboard --no-open")]
+    Dashboard(dashboard::Arguments),
     /// List resources of one kind
     #[command(visible_aliases = ["list", "ls"], after_help = "Example:\n  blixard get vms -o json")]
     Get {
@@ -215,6 +280,8 @@ enum Deletable {
     /// Same as `blixard vm delete`
     #[command(alias = "vms")]
     Vm(vm::Delete),
+    /// Same as `blixard deployment delete`
+    Deployment { name: Name },
     /// Same as `blixard network delete`
     Network { name: Name },
     /// Same as `blixard service delete`
@@ -245,59 +312,10 @@ enum Kind {
     Services,
     #[value(alias = "ingress", alias = "ing")]
     Ingresses,
-}
-
-/// Who is asked, and how it is said.
-#[derive(Debug)]
-struct Context {
-    node: Client,
-    json: bool,
-}
-
-impl Context {
-    /// Prints a command's result as JSON or as text.
-    fn print(&self, value: &impl serde::Serialize, text: &str) -> Ended {
-        match self.json {
-            true => output::json(value),
-            false => output::line(text),
-        }
-        Ok(())
-    }
-    /// Asks for a change, and again where the cluster does not answer: it knows the request by its id, and makes the change once.
-    async fn change<T: DeserializeOwned>(
-        &self,
-        method: Method,
-        path: &str,
-        body: Value,
-    ) -> Result<T, ClientError> {
-        let path = format!("{path}?request_id={}&replace_settings=true", chance());
-        self.ask(method, &path, Some(&body)).await
-    }
-
-    /// Asks something that may be asked twice, and again where the cluster does not answer.
-    async fn ask<T: DeserializeOwned>(
-        &self,
-        method: Method,
-        path: &str,
-        body: Option<&Value>,
-    ) -> Result<T, ClientError> {
-        let began = Instant::now();
-        loop {
-            match self.node.ask(method.clone(), path, body).await {
-                Err(error) if error.is_unclear() && began.elapsed() < ANSWER_WAIT_MAX => {
-                    tokio::time::sleep(LOOK_EVERY).await;
-                }
-                answered => return answered,
-            }
-        }
-    }
-}
-
-fn chance() -> String {
-    let mut bytes = [0; 16];
-    let flags = rustix::rand::GetRandomFlags::empty();
-    rustix::rand::getrandom(&mut bytes, flags).expect("the system has chance");
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+    #[value(alias = "deployment", alias = "deploy")]
+    Deployments,
+    #[value(alias = "namespace", alias = "ns")]
+    Namespaces,
 }
 
 /// Why a command failed, and the exit code that says how.
@@ -335,6 +353,12 @@ impl From<ClientError> for Failure {
     fn from(error: ClientError) -> Self {
         match error {
             ClientError::Refused { message, .. } => Self::refused(message),
+            ClientError::Unreachable {
+                address: Address::Node { .. },
+                ..
+            } => Self::unusable(format!(
+                "cannot reach the cluster at {error}; check the URL and --ca of `blixard login`, or pass --context local for the node on this host"
+            )),
             ClientError::Unreachable { .. } => Self::unusable(format!(
                 "cannot reach a node at {error}; start it with `blixard cluster init` (add its -c or --data if it has one), or pass --socket"
             )),
@@ -369,13 +393,14 @@ fn run(arguments: Arguments) -> Ended {
         return written
             .map_err(|error| Failure::unusable(format!("{}: {error}", folder.display())));
     }
-    let socket = blixard_api::paths::expand_home(&arguments.socket.unwrap_or_else(found_socket))
-        .map_err(Failure::unusable)?;
+    let mut node = match &arguments.command {
+        // These must work even if the current context is broken.
+        Command::Login(_) | Command::Context(_) => login::local(None)?,
+        _ => login::choose(arguments.context, arguments.socket)?,
+    };
+    node.namespace = arguments.namespace.or(node.namespace);
     let context = Context {
-        node: Client {
-            address: Address::Unix(socket),
-            token: None,
-        },
+        node,
         json: arguments.json || arguments.output == Some(Format::Json),
     };
     let mut runtime = tokio::runtime::Builder::new_current_thread();
@@ -384,17 +409,25 @@ fn run(arguments: Arguments) -> Ended {
     runtime.block_on(answer(&context, arguments.command))
 }
 
-fn found_socket() -> PathBuf {
-    let mut candidates = SOCKETS.iter().map(PathBuf::from);
-    let found = candidates.find(|it| it.exists());
-    found.unwrap_or_else(|| SOCKETS[0].into())
-}
-
 async fn answer(context: &Context, command: Command) -> Ended {
     match command {
         Command::Vm(command) => Box::pin(vm::run(context, command)).await,
         Command::Image(command) => Box::pin(image::run(context, command)).await,
         Command::Apply(arguments) => Box::pin(apply::run(context, &arguments)).await,
+        Command::Diff { file } => Box::pin(apply::diff(context, file)).await,
+        Command::Deployment(command) => Box::pin(command.run(context)).await,
+        Command::Delete(Deletable::Deployment { name }) => {
+            deployment::DEPLOYMENT.delete(context, &name).await
+        }
+        Command::Gitops(command) => Box::pin(command.run(context)).await,
+        Command::Backup(command) => Box::pin(command.run(context)).await,
+        Command::Login(arguments) => arguments.run(context).await,
+        Command::Context(command) => command.run(context),
+        Command::Token(command) => command.run(context).await,
+        Command::Namespace(command) => command.run(context).await,
+        Command::Audit { user, limit } => access::audit(context, user, limit).await,
+        Command::Doctor => doctor::run(context).await,
+        Command::Dashboard(arguments) => arguments.run(context).await,
         Command::Get { what, name, watch } => get(context, (what, name.as_ref()), watch).await,
         Command::Describe { name } => vm::describe(context, &vm_name(&name)?).await,
         Command::Delete(Deletable::Vm(arguments)) => vm::delete(context, &arguments).await,
@@ -444,6 +477,8 @@ async fn get(context: &Context, (what, name): (Kind, Option<&Name>), watch: bool
             "this kind supports neither a name nor --watch; omit them to list all",
         )),
         (Kind::Functions, _) => function::list(context).await,
+        (Kind::Deployments, _) => deployment::DEPLOYMENT.list(context).await,
+        (Kind::Namespaces, _) => access::NamespaceCommand::List.run(context).await,
         (Kind::Images, _) => image::list(context).await,
         (Kind::Volumes, _) => resource::VOLUME.list(context).await,
         (Kind::Networks, _) => resource::NETWORK.list(context).await,

@@ -1,19 +1,21 @@
-//! The create, list and delete commands that networks, services, ingresses and volumes share.
+//! The create, list and delete commands that most kinds of resources share.
 
 use blixard_api::model::Name;
 use blixard_api::resources::Done;
 use hyper::Method;
+use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use crate::output::{self, Table};
+use crate::wait::{self, Step};
 use crate::{Context, Ended, Failure};
 
 #[derive(Debug)]
 pub(crate) struct Kind {
     pub(crate) name: &'static str,
     pub(crate) path: &'static str,
-    /// Each column's heading, JSON field and format.
-    columns: &'static [(&'static str, &'static str, Format)],
+    /// Each column's heading, JSON path and format.
+    pub(crate) columns: &'static [(&'static str, &'static str, Format)],
 }
 
 type Format = fn(&Value) -> String;
@@ -124,6 +126,56 @@ impl Kind {
         Ok(all.into_iter().find(|it| it["name"] == name.as_str()))
     }
 
+    pub(crate) async fn put(&self, context: &Context, spec: Value) -> Ended {
+        Ok(context
+            .change::<Done>(Method::PUT, self.path, spec)
+            .await
+            .map(drop)?)
+    }
+
+    pub(crate) async fn post(&self, context: &Context, name: &Name, action: &str) -> Ended {
+        Ok(context
+            .change::<Done>(
+                Method::POST,
+                &format!("{}/{name}/{action}", self.path),
+                json!({}),
+            )
+            .await
+            .map(drop)?)
+    }
+
+    pub(crate) async fn get<T: DeserializeOwned>(
+        &self,
+        context: &Context,
+        name: &Name,
+    ) -> Result<T, Failure> {
+        let found = self.find(context, name).await?.ok_or_else(|| {
+            Failure::refused(format!(
+                "{0} `{name}` does not exist; see `blixard {0} list`",
+                self.name
+            ))
+        })?;
+        serde_json::from_value(found).map_err(|error| {
+            Failure::refused(format!(
+                "cannot read the node's response: {error}; upgrade this CLI"
+            ))
+        })
+    }
+
+    /// Reads a resource until `step` accepts it.
+    pub(crate) async fn wait<T: DeserializeOwned>(
+        &self,
+        context: &Context,
+        name: &Name,
+        timeout_s: u64,
+        step: impl Fn(&T) -> Step,
+    ) -> Result<T, Failure> {
+        wait::repeat(name, timeout_s, async || {
+            self.get(context, name).await.map(|it| (step(&it), it))
+        })
+        .await
+    }
+
     pub(crate) async fn report(&self, context: &Context, name: &Name, outcome: &str) -> Ended {
         match context.json {
             true => output::json(&self.find(context, name).await?),
@@ -134,26 +186,30 @@ impl Kind {
 
     pub(crate) async fn list(&self, context: &Context) -> Ended {
         let all: Vec<Value> = context.ask(Method::GET, self.path, None).await?;
+        self.print(context, &all)
+    }
+
+    pub(crate) fn print(&self, context: &Context, all: &[Value]) -> Ended {
         let mut table = Table::new(&self.columns.iter().map(|it| it.0).collect::<Vec<_>>());
-        for item in &all {
+        for item in all {
             table.row(
-                self.columns
-                    .iter()
-                    .map(|(_, field, format)| format(&item[field])),
+                self.columns.iter().map(|(_, field, format)| {
+                    format(field.split('/').fold(item, |it, key| &it[key]))
+                }),
             );
         }
-        match context.json {
-            true => output::json(&all),
-            false => table.print(),
-        }
-        Ok(())
+        context.print_table(&all, &table)
     }
 }
 
-fn text(value: &Value) -> String {
+pub(crate) fn time(ms: &Value) -> String {
+    ms.as_u64().map_or_else(|| "never".to_owned(), output::time)
+}
+
+pub(crate) fn text(value: &Value) -> String {
     match value {
         Value::Null => "-".to_owned(),
-        Value::String(text) => text.clone(),
+        Value::String(text) => text.replace(char::is_control, " "),
         Value::Object(pairs) => pairs
             .iter()
             .map(|(key, value)| format!("{key}={}", text(value)))
@@ -163,7 +219,7 @@ fn text(value: &Value) -> String {
     }
 }
 
-fn flag(value: &Value) -> String {
+pub(crate) fn flag(value: &Value) -> String {
     if matches!(value, Value::Null | Value::Bool(false)) {
         "no"
     } else {
@@ -172,7 +228,7 @@ fn flag(value: &Value) -> String {
     .to_owned()
 }
 
-fn count(value: &Value) -> String {
+pub(crate) fn count(value: &Value) -> String {
     value
         .as_array()
         .map(Vec::len)

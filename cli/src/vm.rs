@@ -71,6 +71,9 @@ pub(crate) enum Command {
         /// Target for the pause; a guest that dirties memory faster is throttled
         #[arg(long, value_name = "MS", default_value_t = 300)]
         downtime_max: u32,
+        /// Cancel the VM's migration; it keeps running where it is
+        #[arg(long, conflicts_with = "to")]
+        cancel: bool,
     },
     /// Create a VM from copy-on-write forks of another VM's disks
     #[command(visible_aliases = ["copy", "clone"], after_help = "Example:\n  blixard vm fork web web-2 --snapshot v1")]
@@ -197,8 +200,17 @@ pub(crate) async fn run(context: &Context, command: Command) -> Ended {
         }
         Command::Migrate {
             named,
+            cancel: true,
+            ..
+        } => (
+            cancel_migration(context, named).await?,
+            Goal::State(Wanted::Running),
+        ),
+        Command::Migrate {
+            named,
             to,
             downtime_max,
+            ..
         } => {
             let before = look(context, &named.name, None).await?;
             post(
@@ -216,6 +228,17 @@ pub(crate) async fn run(context: &Context, command: Command) -> Ended {
         ),
     };
     wait::report(context, &named.name, goal, named.wait).await
+}
+
+async fn cancel_migration(context: &Context, named: Named) -> Result<Named, ClientError> {
+    context
+        .change::<Done>(
+            Method::DELETE,
+            &format!("/v1/vms/{}/migrate", named.name),
+            json!({}),
+        )
+        .await
+        .map(|_| named)
 }
 
 async fn fork(

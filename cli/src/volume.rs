@@ -256,7 +256,11 @@ async fn snapshots(context: &Context, name: &Name, action: SnapshotAction) -> En
     let all: Vec<Snapshot> = context
         .node
         .ask(
-            Method::POST,
+            if matches!(action, SnapshotAction::List) {
+                Method::GET
+            } else {
+                Method::POST
+            },
             &format!("{}/{name}/snapshots", VOLUME.path),
             Some(&json!(action)),
         )

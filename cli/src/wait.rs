@@ -157,6 +157,7 @@ async fn poll(
         if goal.is_reached(&vm).map_err(failed)? {
             return Ok(Some(vm));
         }
+        let is_migrating = vm.moving_to.is_some();
         let target = vm
             .moving_to
             .map_or_else(String::new, |to| format!(", migrating to {to}"));
@@ -168,8 +169,48 @@ async fn poll(
             }
             (_, other) => phase(other),
         };
-        progress.show(name, format!("{phase}{target}{why}"));
-        after = Some(vm.changed);
+        match vm.migrated_bytes.filter(|it| *it > 0) {
+            Some(bytes) => progress.update(
+                name,
+                format!(
+                    "{phase}{target}, {} of memory sent",
+                    indicatif::HumanBytes(bytes)
+                ),
+            ),
+            None => progress.show(name, format!("{phase}{target}{why}")),
+        }
+        // The progress of a migration is not in the cluster's state, so a long poll would miss it.
+        after = Some(vm.changed).filter(|_| !is_migrating);
+        if is_migrating {
+            tokio::time::sleep(LOOK_EVERY / 3).await;
+        }
+    }
+}
+
+pub(crate) enum Step {
+    Done,
+    /// With the status to show.
+    Waiting(String),
+}
+
+/// Calls `check` until it is done, and returns its last value.
+pub(crate) async fn repeat<T>(
+    name: &Name,
+    timeout_s: u64,
+    check: impl AsyncFn() -> Result<(Step, T), Failure>,
+) -> Result<T, Failure> {
+    let (mut progress, started) = (Progress::new(), tokio::time::Instant::now());
+    loop {
+        match check().await? {
+            (Step::Done, value) => return Ok(value),
+            (Step::Waiting(status), _) if started.elapsed().as_secs() >= timeout_s => {
+                return Err(Failure::refused(format!(
+                    "timed out after {timeout_s} s waiting for `{name}` ({status}). The cluster keeps trying; use --timeout to wait longer"
+                )));
+            }
+            (Step::Waiting(status), _) => progress.show(name, status),
+        }
+        tokio::time::sleep(LOOK_EVERY).await;
     }
 }
 

@@ -408,6 +408,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
 
     async fn start(&self, vm: &Vm, generation: Generation) -> Result<(), StepError> {
         // Before its disks are taken from where they are.
+        let started = Instant::now();
         self.able(vm).await?;
         self.devices(vm, generation, None).await?;
         self.fence(vm, generation).await?;
@@ -422,6 +423,16 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         if !goes_on {
             Box::pin(self.boot(vm, generation)).await?;
         }
+        let kind = match vm.lost_ms {
+            Some(_) => "failover",
+            None if goes_on => "resume",
+            None if vm.last_node.is_some() => "wake",
+            None => "first",
+        };
+        crate::metrics::METRICS
+            .starts
+            .get_or_create(&[("kind", kind)])
+            .observe(started.elapsed().as_secs_f64());
         let name = &vm.spec.name;
         self.report(name, generation, Found::Running).await?;
         self.forget_memory(vm, generation).await;

@@ -230,6 +230,16 @@ async fn settle_in(
     // Before there is a quorum, so that the operator can see which nodes are missing.
     let listener = listen(&socket).map_err(|error| folder_error(&socket, &error))?;
     let cluster = &node.cluster;
+    let _remote =
+        match config.api.listen {
+            Some(listen) => Some(server::remote::start(node, listen).await.map_err(|error| {
+                NodeError::Port {
+                    listen,
+                    why: error.to_string(),
+                }
+            })?),
+            None => None,
+        };
     let agent = Agent {
         cluster: cluster.clone(),
         hypervisor: node.hypervisor.clone(),
@@ -257,6 +267,9 @@ async fn settle_in(
             () = lease::end_late_maintenance(cluster) => {}
             () = functions => {}
             () = node.keep_advertising() => {}
+            () = Box::pin(node.run_gitops()) => {}
+            () = Box::pin(node.run_backups()) => {}
+            () = Box::pin(node.keep_state_backed_up()) => {}
             () = agent.run() => {}
             () = lead(cluster) => {}
         }

@@ -28,6 +28,7 @@ pub mod daemon;
 mod functions;
 mod guest;
 pub mod hypervisor;
+mod metrics;
 mod network;
 mod program;
 pub mod scheduler;

@@ -215,7 +215,9 @@ pub(crate) fn leaving(vm: &Vm) -> Vm {
 
 /// Why no other node can take the VM, or `None` if one can.
 pub(crate) fn stuck(state: &State, vm: &Vm) -> Option<String> {
-    if let Some(why) = vm.guest.settings.migration_obstacle() {
+    if let Some(why) = vm.guest.settings.migration_obstacle()
+        && vm.guest.deployment.is_none()
+    {
         return Some(why);
     }
     let plan = plan(state, vm);

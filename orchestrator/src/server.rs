@@ -2,16 +2,23 @@
 //!
 //! They decode a request, call [`crate::service`] and encode the result.
 
+mod catalog;
 mod ceph;
+mod dashboard;
 mod functions;
+mod gateway;
+mod grpc;
 mod http;
 mod images;
 mod ingress;
 pub(crate) mod lambda;
+mod openapi;
 pub(crate) mod peers;
 pub(crate) mod ports;
+pub(crate) mod remote;
 mod resources;
 pub(crate) mod tailscale;
+mod team;
 mod upload;
 
 use axum::Json;
@@ -26,13 +33,32 @@ use tokio::net::UnixListener;
 use crate::service::{ApiError, Node};
 use http::routes;
 
+/// The header of a list's page that has the cursor of the next one.
+const NEXT_CURSOR: &str = "blixard-next-cursor";
+
 type Reply<T> = Result<Json<T>, ApiError>;
 
 /// Serves the API until the process exits.
 pub async fn serve(listener: UnixListener, node: Node) {
-    if let Err(error) = axum::serve(listener, routes(&node)).await {
+    if let Err(error) = axum::serve(listener, public_routes(&node, gateway::Trust::Socket)).await {
         tracing::error!(%error, "the API server exited; restart blixardd");
     }
+}
+
+/// The API behind its gateway. The OpenAPI document and the dashboard's files hold no data, and need no token.
+fn public_routes(node: &Node, trust: gateway::Trust) -> axum::Router {
+    let gateway = std::sync::Arc::new(gateway::Gateway::new(node.clone(), trust));
+    let api = routes(node).route_layer(axum::middleware::from_fn_with_state(
+        gateway,
+        gateway::handle,
+    ));
+    let document = axum::routing::get(async || Json(openapi::document()));
+    let missing = async || ApiError::not_found("there is no such route; see /openapi.json");
+    api.clone()
+        .merge(grpc::routes(api, node.cluster.clone()))
+        .merge(dashboard::routes())
+        .route("/openapi.json", document)
+        .fallback(missing)
 }
 
 impl IntoResponse for ApiError {

@@ -4,20 +4,28 @@
 mod access;
 mod activity;
 mod admission;
+mod authorization;
+mod backups;
 mod balancer;
 mod ceph;
 mod console_lock;
+mod deployments;
+mod doctor;
 mod dry_run;
 mod error;
 mod functions;
+mod gitops;
 mod guests;
 mod images;
+mod metrics;
 mod networks;
 mod nodes;
 mod placement;
 mod platform;
+mod recovery;
 mod routes;
 mod snapshots;
+mod tenancy;
 mod views;
 mod vms;
 mod volumes;
@@ -36,11 +44,13 @@ use crate::cluster::identity::Identity;
 use crate::cluster::raft::Cluster;
 use crate::hypervisor::drivers::Drivers;
 use crate::state::{Command, Done, Kind, Refused, ResourceError, State, Vm};
+pub(crate) use authorization::Caller;
 pub(crate) use balancer::{Balancer, Endpoint};
 pub(crate) use console_lock::Consoles;
 pub(crate) use error::ApiError;
 pub(crate) use functions::FunctionService;
 pub(crate) use routes::certified_key;
+pub(crate) use vms::ListOptions;
 
 const READY_WAIT_MAX: Duration = Duration::from_secs(3);
 
@@ -98,7 +108,7 @@ impl<H, S> Node<H, S> {
     }
 
     /// A linearizable read.
-    async fn read<T>(&self, read: impl FnOnce(&State) -> T) -> Result<T> {
+    pub(crate) async fn read<T>(&self, read: impl FnOnce(&State) -> T) -> Result<T> {
         Ok(Box::pin(self.cluster.current()).await?.look(read))
     }
 

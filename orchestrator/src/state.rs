@@ -14,8 +14,10 @@
 
 mod ceph;
 mod command;
+mod deployments;
 mod disks;
 mod events;
+mod footprint;
 mod functions;
 mod grants;
 mod guests;
@@ -23,9 +25,13 @@ mod images;
 mod index;
 mod keys;
 mod moves;
+mod namespaces;
 mod networks;
 mod nodes;
+mod operations;
+mod quotas;
 mod refusal;
+mod request_ids;
 mod services;
 mod vms;
 mod volumes;
@@ -44,6 +50,8 @@ pub(crate) use ceph::Assignment;
 pub use ceph::{CephAccess, CephChange};
 pub use command::Define;
 pub use command::{Command, Found, Moving, Request};
+pub use deployments::{DeploymentChange, RolloutStep};
+pub(crate) use footprint::Footprint;
 pub use functions::FunctionChange;
 pub(crate) use functions::{Function, Tick};
 pub use grants::{FunctionHost, GrantChange};
@@ -51,7 +59,9 @@ pub use guests::{Guest, GuestReport};
 pub use images::ImageChange;
 use index::Index;
 pub use keys::{KeyChange, RotationPhase};
+pub use namespaces::TenancyChange;
 pub use networks::{Network, NetworkChange};
+pub use operations::OperationsChange;
 pub use refusal::{Kind, ResourceError};
 pub(crate) use services::Endpoints;
 pub use services::RouteChange;
@@ -115,6 +125,14 @@ pub struct State {
     pub(crate) ceph: Box<ceph::Catalog>,
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) keys: Box<keys::Keys>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) tenancy: Box<namespaces::Tenancy>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) operations: Box<operations::Operations>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) deployments: BTreeMap<Name, deployments::Deployment>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    forgotten: request_ids::Forgotten,
     #[serde(skip)]
     index: Index,
 }
@@ -349,6 +367,10 @@ impl Default for State {
             nix_keys: BTreeSet::new(),
             ceph: Box::default(),
             keys: Box::default(),
+            tenancy: Box::default(),
+            operations: Box::default(),
+            deployments: BTreeMap::new(),
+            forgotten: request_ids::Forgotten::default(),
             index: Index::default(),
         }
     }
@@ -380,8 +402,11 @@ impl State {
         });
         if let Some(id) = &request.id {
             self.answers.push_back((id.clone(), outcome.clone()));
-            if self.answers.len() > ANSWERS_MAX {
-                self.answers.pop_front();
+            if self.answers.len() > ANSWERS_MAX
+                && let Some((id, _)) = self.answers.pop_front()
+                && self.schema >= 9
+            {
+                self.forgotten.insert(&id, request.at_ms);
             }
         }
         outcome
@@ -389,6 +414,7 @@ impl State {
 
     #[expect(clippy::too_many_lines, reason = "one arm per command")]
     fn change(&mut self, request: &Request) -> Result<(), Refused> {
+        self.check_fence(&request.command)?;
         match &request.command {
             Command::Join {
                 node,
@@ -434,6 +460,9 @@ impl State {
             }
             Command::Ceph(change) => self.change_ceph(change),
             Command::Keys(change) => Ok(self.change_keys(change)?),
+            Command::Tenancy(change) => Ok(self.change_tenancy(change, request.at_ms)?),
+            Command::Operations(change) => Ok(self.change_operations(change, request.at_ms)?),
+            Command::Deployment(change) => self.change_deployment(change, request.at_ms),
             Command::Grant(change) => self.change_grant(change),
             Command::ForkMemory {
                 vm,
@@ -518,7 +547,11 @@ impl State {
     /// What came of the request with an id, if it was made lately.
     pub(crate) fn answered(&self, id: &str) -> Option<Outcome> {
         let known = self.answers.iter().find(|(known, _)| id == known);
-        known.map(|(_, outcome)| outcome.clone())
+        known.map(|(_, outcome)| outcome.clone()).or_else(|| {
+            self.forgotten
+                .contains(id)
+                .then_some(Err(ResourceError::Forgotten.into()))
+        })
     }
 
     /// What the machines that are placed on a node take of it. By what was promised, never by what is measured (protocol rule 41).
@@ -628,5 +661,7 @@ pub(crate) fn includes(labels: &Labels, wanted: &Labels) -> bool {
 
 #[cfg(test)]
 mod resource_tests;
+#[cfg(test)]
+mod team_tests;
 #[cfg(test)]
 mod tests;

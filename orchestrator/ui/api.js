@@ -115,6 +115,16 @@ export async function getPage(path, query) {
 }
 
 /**
+ * Sorted by name. The server lists them by ID.
+ * @param {string} [search]
+ */
+export async function getNodes(search) {
+  /** @type {ClusterNode[]} */
+  const nodes = await get("/v1/nodes", { search });
+  return nodes.sort((a, b) => a.name.localeCompare(b.name, "en", { numeric: true }));
+}
+
+/**
  * Newest first. The server keeps at most 1000 events, and lists the oldest first.
  * @param {string} [search]
  */

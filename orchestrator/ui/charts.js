@@ -110,7 +110,7 @@ export function heatMap(vms) {
       return box(`heat heat-${Math.ceil(percent / 25)}`, marker, `${percent}%`);
     };
   }
-  const legend = vms.length > 0 && note("Share of each VM's data in each node's cache. ● marks the VM's node.");
+  const legend = vms.length > 0 && note("Cached share of each VM's data. ● marks its node.");
   return box("heat-map", table(columns, vms), legend);
 }
 

@@ -2,7 +2,7 @@
 
 /** @import {ClusterEvent, ClusterNode, Deployment, Diagnosis, FunctionStatus, Page, PageQuery, Vm, Volume} from "./api.js" */
 /** @import {Columns} from "./dom.js" */
-import { get, getEvents, getPage, invocations } from "./api.js";
+import { get, getEvents, getNodes, getPage, invocations } from "./api.js";
 import { activityCharts, heatMap, invocationChart, sum, usageBar } from "./charts.js";
 import {
   badge,
@@ -96,28 +96,34 @@ const CHECK_COLUMNS = {
   Advice: (it) => it.advice,
 };
 
-export const nodes = resourceList("/v1/nodes", { ...NODE_COLUMNS, Labels: (node) => labels(node.labels) });
 export const vms = resourceList("/v1/vms", VM_COLUMNS);
 export const deployments = resourceList("/v1/deployments", DEPLOYMENT_COLUMNS);
 export const functions = resourceList("/v1/functions", FUNCTION_COLUMNS);
 export const volumes = resourceList("/v1/volumes", VOLUME_COLUMNS);
 
 /** @type {View} */
+export function nodes(signal) {
+  /** @type {Columns<ClusterNode>} */
+  const columns = { ...NODE_COLUMNS, Labels: (node) => labels(node.labels) };
+  return pagedList(signal, pageLocally(getNodes), (items) => table(columns, items));
+}
+
+/** @type {View} */
 export const warmth = (signal) => pagedList(signal, (query) => getPage("/v1/warmth", query), heatMap);
 
 /** @type {View} */
-export const events = (signal) => pagedList(signal, eventPage, (items) => table(EVENT_COLUMNS, items));
+export const events = (signal) => pagedList(signal, pageLocally(getEvents), (items) => table(EVENT_COLUMNS, items));
 
 /** @type {View} */
 export function overview(signal) {
-  const nodeTable = async () => table(NODE_COLUMNS, await get("/v1/nodes", { limit: PAGE_ROWS }));
+  const nodeTable = async () => table(NODE_COLUMNS, (await getNodes()).slice(0, PREVIEW_ROWS));
   const firstVms = async () => heatMap(await get("/v1/warmth", { limit: PREVIEW_ROWS }));
   const recentEvents = async () => table(EVENT_COLUMNS, (await getEvents()).slice(0, PREVIEW_ROWS));
   return box(
     "stack",
     live(signal, totals),
     box("columns two-to-one", activityCharts(signal), invocationChart(signal)),
-    card("Nodes", live(signal, nodeTable)),
+    card("Nodes", el("a", { href: "#/nodes" }, "All nodes"), live(signal, nodeTable)),
     box(
       "columns",
       card("Cache warmth", el("a", { href: "#/warmth" }, "All VMs"), live(signal, firstVms, SLOW_POLL_MS)),
@@ -170,12 +176,19 @@ function nodeState(node) {
   return node.is_draining ? "draining" : "ready";
 }
 
-/** @param {PageQuery} query */
-async function eventPage({ limit, cursor, search }) {
-  const all = await getEvents(search);
-  const start = Number(cursor ?? 0);
-  const end = start + limit;
-  return { items: all.slice(start, end), next: end < all.length ? String(end) : null };
+/**
+ * For short lists that the browser reorders.
+ * @template T
+ * @param {(search?: string) => Promise<T[]>} loadAll
+ * @returns {(query: PageQuery) => Promise<Page<T>>}
+ */
+function pageLocally(loadAll) {
+  return async ({ limit, cursor, search }) => {
+    const all = await loadAll(search);
+    const start = Number(cursor ?? 0);
+    const end = start + limit;
+    return { items: all.slice(start, end), next: end < all.length ? String(end) : null };
+  };
 }
 
 /**

@@ -3,12 +3,13 @@
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
 
 use super::VmDocument;
 use crate::model::{Labels, Name, NodeId, Resources};
 
 /// A node and its allocated resources.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct NodeDocument {
     pub id: NodeId,
     pub name: Name,
@@ -21,6 +22,7 @@ pub struct NodeDocument {
     pub cpu_overcommit: u32,
     pub vms: usize,
     #[serde(deserialize_with = "crate::model::labels")]
+    #[schema(value_type = std::collections::BTreeMap<String, String>)]
     pub labels: Labels,
     pub taints: BTreeSet<Name>,
     /// The cluster cannot reach the node.
@@ -35,7 +37,7 @@ pub struct NodeDocument {
 }
 
 /// A node's Raft role: leader, voter or learner.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Role {
     Leads,
@@ -44,7 +46,7 @@ pub enum Role {
 }
 
 /// One node's view of the cluster, which may be out of date. It is available without a quorum.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct LastKnown {
     pub nodes: Vec<NodeDocument>,
     pub vms: Vec<VmDocument>,
@@ -54,7 +56,7 @@ pub struct LastKnown {
 }
 
 /// An entry in the cluster's event log.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Event {
     pub revision: u64,
     pub at_ms: u64,
@@ -63,13 +65,13 @@ pub struct Event {
 }
 
 /// The revision at which a change took effect.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Done {
     pub revision: u64,
 }
 
 /// The credentials to join a cluster. Any holder can join as a node.
-#[derive(Clone, Serialize, Deserialize)]
+#[derive(Clone, Serialize, Deserialize, ToSchema)]
 pub struct Invitation {
     /// The address of the inviting node.
     pub address: String,

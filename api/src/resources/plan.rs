@@ -1,17 +1,18 @@
 //! The scheduler's ranking of the nodes for one VM.
 
 use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
 
 use crate::model::{Name, NodeId, Resources};
 
 /// The evaluated nodes, best first.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Plan {
     pub nodes: Vec<Verdict>,
 }
 
 /// The scheduler's evaluation of one node.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Verdict {
     pub node: NodeId,
     pub name: Name,
@@ -30,7 +31,7 @@ pub struct Verdict {
 }
 
 /// Why a node is ineligible.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum WhyNot {
     #[error("the node is unreachable")]

@@ -3,12 +3,13 @@
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
 
 use crate::definition::{Hardware, Health, VmDefinition, VmSettings};
 use crate::model::{Name, VmSpec};
 
 /// A VM's spec and status.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct VmDocument {
     pub name: Name,
     pub phase: Phase,
@@ -28,6 +29,7 @@ pub struct VmDocument {
     #[serde(default)]
     pub created_disks: BTreeSet<Name>,
     /// The VM's address on its named network.
+    #[schema(value_type = Option<String>)]
     pub address: Option<std::net::Ipv4Addr>,
     /// Set while a VM with a health check is on a node.
     pub health: Option<Health>,
@@ -35,6 +37,9 @@ pub struct VmDocument {
     #[serde(default, skip_serializing_if = "VmSettings::is_default")]
     pub settings: Box<VmSettings>,
     pub hardware: Option<Box<Hardware>>,
+    /// Memory that the current migration has sent. Pages that the guest changes are sent again.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub migrated_bytes: Option<u64>,
 }
 
 impl VmDocument {
@@ -47,7 +52,7 @@ impl VmDocument {
 }
 
 /// A VM's desired state.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Wanted {
     Running,
@@ -62,7 +67,7 @@ pub enum Wanted {
 }
 
 /// A VM's observed state.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Phase {
     Waiting,
@@ -77,7 +82,7 @@ pub enum Phase {
 }
 
 /// A VM's usage counters since it started. Compare two samples to get rates.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct VmActivity {
     pub name: Name,
     pub node: Name,
@@ -90,7 +95,7 @@ pub struct VmActivity {
 }
 
 /// A point-in-time snapshot of a disk.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Snapshot {
     pub name: String,
     pub taken_at: String,

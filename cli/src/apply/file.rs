@@ -5,6 +5,7 @@ use std::io::Read;
 use std::path::Path;
 
 use blixard_api::definition::VmDefinition;
+use blixard_api::deployment::DeploymentSpec;
 use blixard_api::function::FunctionSpec;
 use blixard_api::model::Name;
 use blixard_api::network::{IngressSpec, NetworkSpec, ServiceSpec};
@@ -29,6 +30,7 @@ struct Tables {
     function: Vec<FunctionSpec>,
     ingress: Vec<IngressSpec>,
     vm: Vec<VmDefinition>,
+    deployment: Vec<DeploymentSpec>,
 }
 
 #[derive(Debug)]
@@ -42,9 +44,31 @@ pub(super) enum Item {
     Function(Package),
     Ingress(IngressSpec),
     Vm(Box<VmDefinition>),
+    Deployment(DeploymentSpec),
+}
+
+impl Tables {
+    fn append(&mut self, other: Self) {
+        self.image.extend(other.image);
+        self.network.extend(other.network);
+        self.volume.extend(other.volume);
+        self.bucket.extend(other.bucket);
+        self.service.extend(other.service);
+        self.function.extend(other.function);
+        self.ingress.extend(other.ingress);
+        self.vm.extend(other.vm);
+        self.deployment.extend(other.deployment);
+    }
 }
 
 impl Item {
+    /// A VM, or a deployment's template.
+    pub(super) fn vm(&self) -> Option<&VmDefinition> {
+        match self {
+            Self::Vm(vm) | Self::Deployment(DeploymentSpec { template: vm, .. }) => Some(vm),
+            _ => None,
+        }
+    }
     pub(super) fn kind_and_name(&self) -> (&'static str, &Name) {
         match self {
             Self::Image(it, _) => ("image", &it.name),
@@ -54,6 +78,7 @@ impl Item {
             Self::Service(it) => ("service", &it.name),
             Self::Ingress(it) => ("ingress", &it.name),
             Self::Function(it) => ("function", &it.spec.name),
+            Self::Deployment(it) => ("deployment", &it.name),
             Self::Vm(it) => ("VM", &it.spec.name),
         }
     }
@@ -67,6 +92,7 @@ impl Item {
             Self::Service(it) => Resource::Service(it.clone()),
             Self::Ingress(it) => Resource::Ingress(it.clone()),
             Self::Function(it) => Resource::Function(it.spec.clone()),
+            Self::Deployment(it) => Resource::Deployment(it.clone()),
             Self::Vm(it) => Resource::Vm(it.clone()),
         }
     }
@@ -74,8 +100,11 @@ impl Item {
 
 /// Returns the resources in an order in which each follows those that it needs.
 pub(super) fn load(file: &Path) -> Result<Vec<Item>, String> {
-    let tables = parse(file)?;
-    let (directory, mut items) = (file.parent().unwrap_or(file), Vec::new());
+    let (tables, directory) = match file.is_dir() {
+        true => (parse_directory(file)?, file),
+        false => (parse(file)?, file.parent().unwrap_or(file)),
+    };
+    let mut items = Vec::new();
     for mut image in tables.image {
         let origin = blake3::hash(
             toml::to_string(&image)
@@ -113,6 +142,10 @@ pub(super) fn load(file: &Path) -> Result<Vec<Item>, String> {
     for mut vm in tables.vm {
         complete(&mut vm, directory, &tables.volume)?;
         items.push(Item::Vm(Box::new(vm)));
+    }
+    for mut deployment in tables.deployment {
+        complete(&mut deployment.template, directory, &[])?;
+        items.push(Item::Deployment(deployment));
     }
     let mut seen = BTreeSet::new();
     match items
@@ -179,30 +212,71 @@ fn inline(directory: &Path, text: &mut String) -> Result<(), String> {
     Ok(())
 }
 
+/// Subdirectories are left for what the files refer to, such as the code of functions.
+fn parse_directory(directory: &Path) -> Result<Tables, String> {
+    let names: BTreeSet<String> = std::fs::read_dir(directory)
+        .and_then(|all| {
+            all.map(|it| Ok(it?.file_name().to_string_lossy().into_owned()))
+                .collect()
+        })
+        .map_err(|error| error.to_string())?;
+    let mut files = names
+        .iter()
+        .filter(|it| {
+            !it.starts_with('.')
+                && *it != "flake.nix"
+                && matches!(it.rsplit_once('.'), Some((_, "toml" | "nix")))
+        })
+        .peekable();
+    files
+        .peek()
+        .ok_or("the directory has no .toml or .nix file; check the path")?;
+    let mut tables = Tables::default();
+    for name in files {
+        tables.append(parse(&directory.join(name)).map_err(|why| format!("{name}: {why}"))?);
+    }
+    Ok(tables)
+}
+
+/// The tables that define a VM.
+fn vm_tables(tables: &mut serde_json::Value) -> impl Iterator<Item = &mut serde_json::Value> {
+    tables
+        .as_object_mut()
+        .into_iter()
+        .flatten()
+        .flat_map(|(kind, all)| {
+            all.as_array_mut()
+                .into_iter()
+                .flatten()
+                .filter_map(move |it| match kind.as_str() {
+                    "vm" => Some(it),
+                    "deployment" => {
+                        let name = it["name"].clone();
+                        it.get_mut("template")?
+                            .as_object_mut()?
+                            .insert("name".to_owned(), name);
+                        it.get_mut("template")
+                    }
+                    _ => None,
+                })
+        })
+}
+
 fn parse(file: &Path) -> Result<Tables, String> {
     let mut tables: serde_json::Value = if file.extension().is_some_and(|it| it == "nix") {
         serde_json::from_str(&crate::nix::evaluate_file(file)?)
             .map_err(|error| error.to_string())?
     } else {
         let text = read(file)?;
-        let tables: serde_json::Value = toml::from_str(&text).map_err(|error| error.to_string())?;
+        let mut tables: serde_json::Value =
+            toml::from_str(&text).map_err(|error| error.to_string())?;
         // Errors have line numbers only if the text is parsed directly.
-        if tables["vm"]
-            .as_array()
-            .into_iter()
-            .flatten()
-            .all(|it| it.get("flake").is_none())
-        {
+        if vm_tables(&mut tables).all(|it| it.get("flake").is_none()) {
             return toml::from_str(&text).map_err(|error| error.to_string());
         }
         tables
     };
-    for vm in tables
-        .get_mut("vm")
-        .and_then(|it| it.as_array_mut())
-        .into_iter()
-        .flatten()
-    {
+    for vm in vm_tables(&mut tables) {
         crate::nix::expand_flake(vm, file.parent().unwrap_or(file))?;
     }
     serde_json::from_value(tables).map_err(|error| error.to_string())

@@ -4,7 +4,7 @@ use std::io::{self, Read as _};
 use std::path::Path;
 
 use base64::Engine as _;
-use blixard_api::client::ClientError;
+
 use blixard_api::function::{FunctionRef, FunctionSpec, PAYLOAD_BYTES_MAX};
 use clap::Args;
 use http_body_util::BodyExt as _;
@@ -72,7 +72,7 @@ impl Invoke {
                 Failure::refused(format!("cannot start a temporary node: {error}"))
             })?;
             let context = Context {
-                node: node.client(),
+                node: node.client().into(),
                 json: context.json,
             };
             Box::pin(package.deploy(&context, 100)).await?;
@@ -106,17 +106,7 @@ impl Invoke {
     }
 
     async fn send(&self, context: &Context, function: &FunctionRef, event: Vec<u8>) -> Ended {
-        let mut connection =
-            context
-                .node
-                .connect()
-                .await
-                .map_err(|error| ClientError::Unreachable {
-                    address: context.node.address.clone(),
-                    why: error.to_string(),
-                })?;
         let request = hyper::Request::post(format!("/2015-03-31/functions/{function}/invocations"))
-            .header("host", "localhost")
             .header("x-amz-log-type", "Tail")
             .header(
                 "x-amz-invocation-type",
@@ -126,9 +116,10 @@ impl Invoke {
                     "RequestResponse"
                 },
             );
-        let response = connection
+        let response = context
+            .node
             .send(request.body(event.into()).map_err(interrupted)?)
-            .await
+            .await?
             .map_err(interrupted)?;
         self.print(context, function, response).await
     }

@@ -41,12 +41,13 @@ impl Ssh {
             .parse::<Name>()
             .map_err(|error| Failure::unusable(error.to_string()))?;
         // The paths go through the environment, so that neither ssh nor the shell interprets them.
-        let error = std::process::Command::new("ssh")
+        let mut ssh = std::process::Command::new("ssh");
+        context.node.pass_to(&mut ssh);
+        let error = ssh
             .env(
                 "BLIXARD_PROGRAM",
                 std::env::current_exe().unwrap_or_else(|_| "blixard".into()),
             )
-            .env("BLIXARD_SOCKET", context.node.address.to_string())
             .arg(format!(
                 "-oProxyCommand=\"$BLIXARD_PROGRAM\" vm connect {name} %p"
             ))

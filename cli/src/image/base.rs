@@ -6,6 +6,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
+use blixard_api::image::BUILT_IN;
 use blixard_api::image::{Image, ImageRef};
 use hyper::Method;
 
@@ -13,8 +14,7 @@ use super::import;
 use crate::{Context, Ended, Failure};
 
 pub(crate) const PREFIX: &str = "builtin:";
-/// The images that are built on first use.
-const BUILT_IN: [&str; 4] = ["base", "runtime-nix", "runtime-python", "runtime-provided"];
+
 const SCRIPTS: [(&str, &str); 5] = [
     ("runtime.sh", include_str!("base/runtime.sh")),
     ("bootstrap.py", include_str!("base/bootstrap.py")),

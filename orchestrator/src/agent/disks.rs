@@ -7,7 +7,7 @@ use super::suspend::Cuts;
 use super::{Agent, StepError};
 use crate::cluster::raft::AskError;
 use crate::hypervisor::Hypervisor;
-use crate::state::{Command, Vm};
+use crate::state::{Command, Kind, Vm};
 use crate::storage::{DiskError, Storage};
 
 impl<H: Hypervisor, D: Storage> Agent<H, D> {
@@ -56,6 +56,15 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
             }
         };
         match (self.disks.find(name).await?, disk.parent()) {
+            // The source may have been deleted, and its name reused, since the VM was defined.
+            (None, Some((parent, _))) if self.is_foreign(vm, parent) => {
+                return Err(DiskError {
+                    disk: name.clone(),
+                    why: format!("its source `{parent}` is not a volume of its namespace"),
+                    is_final: false,
+                }
+                .into());
+            }
             (Some(existing), Some((parent, _))) if existing.parent.as_deref() != Some(parent) => {
                 if vm.created.contains(name) {
                     claim(false).await?;
@@ -189,6 +198,18 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
                 .await?;
         }
         Ok(self.hypervisor.forget(&vm.spec.name).await?)
+    }
+
+    fn is_foreign(&self, vm: &Vm, volume: &str) -> bool {
+        volume.parse().is_ok_and(|it| {
+            self.cluster.known().look(|state| {
+                !state.is_visible(
+                    state.namespace_of(Kind::Vm, &vm.spec.name),
+                    Kind::Volume,
+                    &it,
+                )
+            })
+        })
     }
 
     async fn warn(&self, vm: &Vm, what: String) {

@@ -1,5 +1,7 @@
 //! The source and target sides of a live migration. `state/moves.rs` defines the steps.
 
+mod progress;
+
 use std::time::Duration;
 
 use blixard_api::model::{Generation, Name};
@@ -9,6 +11,7 @@ use tokio::time::Instant;
 use super::{Agent, StepError};
 use crate::cluster::raft::{AskError, Cluster};
 use crate::hypervisor::{Hypervisor, HypervisorError, VmInstance};
+use crate::metrics::METRICS;
 use crate::state::{Command, Move, Moving, Refused, Vm};
 use crate::storage::Storage;
 
@@ -80,8 +83,14 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         let why = error.to_string();
         // This is refused after the handover; the next agent pass then kills the local instance. The VM must not resume
         // here in that case, or if the outcome is unknown.
-        self.tell_moving(vm, moves, Moving::Failed { why }).await?;
-        let is_ours = self.cluster.known().look(|state| {
+        METRICS.migration_failures.inc();
+        // A refusal means that the migration was cancelled or handed over. The placement says which.
+        if let Err(error @ StepError::Cluster(_)) =
+            self.tell_moving(vm, moves, Moving::Failed { why }).await
+        {
+            return Err(error);
+        }
+        let is_ours = self.cluster.current().await?.look(|state| {
             let placement = state.vms.get(&machine.name)?.placement?;
             Some(placement.generation == machine.generation)
         });
@@ -116,7 +125,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         // The last drain's duration estimates the disks' share of the downtime.
         let downtime = Duration::from_millis(u64::from(moves.downtime_max_ms));
         let memory = downtime.saturating_sub(storage).max(MEMORY_TIME_MIN);
-        self.hypervisor.send(machine, line, memory).await?;
+        Box::pin(self.send_memory(machine, moves, line, memory)).await?;
         tracing::debug!(machine = %name, "paused");
         // Downtime is measured from here.
         let paused = Instant::now();
@@ -129,6 +138,9 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         self.hypervisor.finish_sending(machine).await?;
         let paused_ms = u64::try_from(paused.elapsed().as_millis()).unwrap_or(u64::MAX);
         tracing::info!(machine = %name, paused_ms, storage_ms, "migrated");
+        METRICS
+            .migration_downtime
+            .observe(paused.elapsed().as_secs_f64());
         let arrived = Moving::Arrived { paused_ms };
         if let Err(error) = self.tell_moving(vm, moves, arrived).await {
             tracing::debug!(%error, "cannot report the migration downtime");

@@ -112,7 +112,12 @@ pub enum AskError {
 
 impl AskError {
     fn unavailable(error: &dyn std::fmt::Display) -> Self {
-        Self::Unavailable(error.to_string())
+        // Another node's error already has this wording around its cause.
+        let text = error.to_string();
+        let cause = text
+            .strip_prefix("the cluster is unavailable (")
+            .and_then(|it| it.strip_suffix("); try again"));
+        Self::Unavailable(cause.unwrap_or(&text).to_owned())
     }
 }
 
@@ -364,6 +369,32 @@ impl Cluster {
     /// The local state, which may be stale.
     pub fn known(&self) -> &Replica {
         &self.replica
+    }
+
+    /// The term, and the indexes of the last stored and the last applied entry.
+    pub(crate) fn position(&self) -> [u64; 3] {
+        let metrics = self.raft.metrics();
+        let it = metrics.borrow();
+        [
+            it.current_term,
+            it.last_log_index.unwrap_or(0),
+            it.last_applied.map_or(0, |it| it.index),
+        ]
+    }
+
+    /// Replaces the log with a snapshot, so that joining nodes need not replay a very large entry.
+    pub(crate) async fn compact(&self) {
+        let [_, index, _] = self.position();
+        self.raft.trigger().snapshot().await.ok();
+        self.raft
+            .wait(Some(LEADER_WAIT_MAX))
+            .metrics(
+                |it| it.snapshot.is_some_and(|it| it.index >= index),
+                "a snapshot",
+            )
+            .await
+            .ok();
+        self.raft.trigger().purge_log(index).await.ok();
     }
 
     pub fn is_leader(&self) -> bool {

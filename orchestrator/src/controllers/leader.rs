@@ -40,7 +40,12 @@ async fn decide(cluster: &Cluster) {
                     .cache_reports()
                     .with(|warmth| reconcile::next_commands(state, warmth, &mut last))
             };
-            let missing = cluster.known().look(look);
+            let mut missing = cluster.known().look(look);
+            missing.extend(
+                cluster
+                    .known()
+                    .look(|state| state.rollout_commands(crate::clock::now_ms())),
+            );
             for command in heard(cluster, since).into_iter().chain(missing) {
                 // Recheck: earlier commands may have waited long for a quorum, and the node may be back.
                 if let Command::Evict { node, .. } = command

@@ -103,6 +103,15 @@ fn leaving(state: &State, warmth: &Warmth, node: NodeId) -> Vec<Command> {
             && vm.why.is_none()
             && vm.guest.settings.migration_obstacle().is_none()
     });
+    let mut disturbed = BTreeSet::new();
+    let ready = ready.filter(|vm| {
+        state.may_disturb(vm)
+            && vm
+                .guest
+                .deployment
+                .as_ref()
+                .is_none_or(|it| disturbed.insert(it))
+    });
     let moves = ready.filter_map(|vm| {
         let node =
             scheduler::choose_with(state, warmth, &scheduler::leaving(vm), &BTreeSet::new())?;

@@ -204,7 +204,7 @@ fn addresses(state: &State, network: &Name, name: &Name) -> Option<Vec<Ipv4Addr>
         .services
         .get(name)
         .into_iter()
-        .flat_map(|it| state.labelled(&it.selector))
+        .flat_map(|it| state.members(it))
         .filter(is_member)
         .peekable();
     let vms = match (members.peek().is_some(), Endpoints::of(members)) {

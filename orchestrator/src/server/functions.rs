@@ -28,8 +28,8 @@ pub(super) fn routes() -> Router<Node> {
 }
 
 async fn deploy(node: State<Node>, request: Request) -> Response {
-    upload::start(node.0, request, |node, header, input, progress| {
-        Box::pin(node.deploy(header, input, progress))
+    upload::start(node.0, request, |node, caller, header, input, progress| {
+        Box::pin(node.deploy(caller, header, input, progress))
     })
 }
 

@@ -5,7 +5,7 @@ use axum::http::header;
 use axum::middleware::{self, Next};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::{delete, get, post};
-use axum::{Json, Router};
+use axum::{Extension, Json, Router};
 use blixard_api::definition::VmDefinition;
 use blixard_api::model::Name;
 use blixard_api::requests::{
@@ -14,11 +14,13 @@ use blixard_api::requests::{
 use blixard_api::resources::{
     Done, Event, Invitation, LastKnown, NodeDocument, Plan, Snapshot, VmActivity, VmDocument,
 };
+use tokio::io::AsyncWriteExt as _;
 
 use super::{Reply, upgrade};
-use crate::service::{ApiError, Node};
+use crate::service::{ApiError, Caller, ListOptions, Node};
 
 const ERROR_BYTES_MAX: usize = 64 << 10;
+const CONSOLE_INPUT_BYTES_MAX: usize = 4096;
 
 pub(super) fn routes(node: &Node) -> Router {
     Router::new()
@@ -26,7 +28,12 @@ pub(super) fn routes(node: &Node) -> Router {
         .route("/v1/vms/{name}", get(get_vm).put(update_vm))
         .route("/v1/vms/{name}/want", post(set_state))
         .route("/v1/vms/{name}/restart", post(restart))
-        .route("/v1/vms/{name}/migrate", post(migrate))
+        .route(
+            "/v1/vms/{name}/migrate",
+            post(migrate).delete(async |node: State<Node>, Path(name), Query(options)| {
+                node.cancel_migration(name, &options).await.map(Json)
+            }),
+        )
         .route("/v1/vms/{name}/fork", post(fork))
         .route(
             "/v1/vms/{name}/snapshots",
@@ -38,7 +45,7 @@ pub(super) fn routes(node: &Node) -> Router {
         )
         .route("/v1/vms/{name}/plan", get(plan))
         .route("/v1/vms/{name}/log", get(console_log))
-        .route("/v1/vms/{name}/console", get(console))
+        .route("/v1/vms/{name}/console", get(console).post(console_input))
         .route("/v1/vms/{name}/log-tail", get(follow_log))
         .route("/v1/vms/{name}/agent", get(agent))
         .route("/v1/vms/{name}/ports/{port}", get(port))
@@ -59,11 +66,13 @@ pub(super) fn routes(node: &Node) -> Router {
         )
         .merge(super::ceph::routes())
         .merge(super::images::routes())
+        .merge(super::team::routes())
         .merge(super::resources::routes())
         .merge(super::functions::routes())
         .merge(super::lambda::routes())
         .layer(middleware::from_fn_with_state(node.clone(), once_ready))
         .route("/v1/last-known", get(last_known))
+        .merge(super::team::diagnostic_routes())
         .layer(middleware::map_response(as_json_error))
         .with_state(node.clone())
 }
@@ -91,8 +100,38 @@ async fn as_json_error(response: Response) -> Response {
     ApiError(status, cause.to_owned()).into_response()
 }
 
-async fn list_vms(node: State<Node>) -> Reply<Vec<VmDocument>> {
-    node.list_vms().await.map(Json)
+async fn list_vms(
+    node: State<Node>,
+    caller: Extension<Caller>,
+    list: Query<ListOptions>,
+) -> Reply<Vec<VmDocument>> {
+    node.list_vms(&caller, &list).await.map(Json)
+}
+
+/// For browsers, which cannot upgrade a connection. They read the output from the log.
+async fn console_input(
+    node: State<Node>,
+    name: Path<Name>,
+    options: Query<Options>,
+    text: Json<String>,
+) -> Reply<()> {
+    if text.len() > CONSOLE_INPUT_BYTES_MAX {
+        return Err(ApiError::invalid("send at most 4096 bytes at a time"));
+    }
+    let mut console = node.open_console(&name, &options).await?;
+    console
+        .write_all(text.as_bytes())
+        .await
+        .and(console.flush().await)
+        .map_err(ApiError::conflict)?;
+    // A serial port reads slowly, and drops the rest of its input when the connection closes.
+    tokio::time::timeout(
+        std::time::Duration::from_millis(50 + text.len() as u64),
+        tokio::io::copy(&mut console, &mut tokio::io::sink()),
+    )
+    .await
+    .ok();
+    Ok(Json(()))
 }
 
 async fn get_vm(node: State<Node>, name: Path<Name>, options: Query<Options>) -> Reply<VmDocument> {
@@ -183,13 +222,24 @@ async fn plan(node: State<Node>, name: Path<Name>) -> Reply<Plan> {
     node.plan(&name).await.map(Json)
 }
 
-async fn plan_new(node: State<Node>, spec: Json<VmDefinition>) -> Reply<Plan> {
+async fn plan_new(
+    node: State<Node>,
+    caller: Extension<Caller>,
+    spec: Json<VmDefinition>,
+) -> Reply<Plan> {
+    node.read(|state| caller.check(state, &crate::state::Footprint::of_vm(state, &spec, None)))
+        .await??;
     node.plan_new(spec.0).await.map(Json)
 }
 
-async fn validate(node: State<Node>, specs: Json<Vec<VmDefinition>>) -> Reply<Vec<Option<String>>> {
+async fn validate(
+    node: State<Node>,
+    caller: Extension<Caller>,
+    specs: Json<Vec<VmDefinition>>,
+) -> Reply<Vec<Option<String>>> {
     dry_run(
         node,
+        caller,
         Json(
             specs
                 .0
@@ -201,8 +251,12 @@ async fn validate(node: State<Node>, specs: Json<Vec<VmDefinition>>) -> Reply<Ve
     .await
 }
 
-async fn dry_run(node: State<Node>, resources: Json<Vec<Resource>>) -> Reply<Vec<Option<String>>> {
-    node.dry_run(resources.0).await.map(Json)
+async fn dry_run(
+    node: State<Node>,
+    caller: Extension<Caller>,
+    resources: Json<Vec<Resource>>,
+) -> Reply<Vec<Option<String>>> {
+    node.dry_run(&caller, resources.0).await.map(Json)
 }
 
 async fn follow_log(

@@ -42,8 +42,8 @@ async fn export(
 }
 
 async fn import(node: State<Node>, request: Request) -> Response {
-    super::upload::start(node.0, request, |node, header, input, progress| {
-        Box::pin(node.import_image(header, input, progress))
+    super::upload::start(node.0, request, |node, caller, header, input, progress| {
+        Box::pin(node.import_image(caller, header, input, progress))
     })
 }
 

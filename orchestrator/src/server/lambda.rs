@@ -75,6 +75,13 @@ async fn invoke(
     headers: HeaderMap,
     body: Body,
 ) -> Response {
+    // The qualifier must not turn the name into the ARN of another function.
+    if query
+        .get("Qualifier")
+        .is_some_and(|it| it.contains(':') || name.ends_with(":function"))
+    {
+        return error_response(ApiError::invalid("the qualifier is invalid"));
+    }
     let name = query
         .get("Qualifier")
         .map_or(name.0.clone(), |it| format!("{}:{it}", name.0));

@@ -31,13 +31,27 @@ pub(crate) fn routes(node: &Node) -> Routes {
         .route("/cluster/ports/{name}/{generation}/{port}", get(enter))
         .route("/cluster/take/{name}/{generation}", post(take))
         .route(
+            "/cluster/warmth",
+            post(
+                async |node: State<Node>, extract::Query(options), Json(vms)| {
+                    node.warmth(vms, &options).await.map(Json)
+                },
+            ),
+        )
+        .route(
+            "/cluster/doctor",
+            post(async |node: State<Node>| Json(node.diagnose_node().await)),
+        )
+        .route(
             "/cluster/function-usage",
             post(async |node: State<Node>| Json(node.functions.runner.usage())),
         );
     let strangers = Router::new()
         .route("/join", post(join))
         .layer(DefaultBodyLimit::max(STRANGER_BYTES_MAX));
-    let members = members.with_state(node.clone()).merge(super::routes(node));
+    let members = members
+        .with_state(node.clone())
+        .merge(super::routes(node).layer(axum::Extension(crate::service::Caller::local())));
     Routes {
         members: members
             .merge(raft_routes(&node.cluster))

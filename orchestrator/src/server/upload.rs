@@ -16,7 +16,7 @@ use tokio::io::{
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use crate::service::{ApiError, Node};
+use crate::service::{ApiError, Caller, Node};
 
 const HEADER_BYTES_MAX: u64 = 64 << 10;
 const CLIENT_WAIT_MAX: Duration = Duration::from_secs(30);
@@ -26,6 +26,7 @@ const STATUS_INTERVAL: Duration = Duration::from_secs(1);
 type Input = BufReader<ReadHalf<DuplexStream>>;
 type Operation<R, T> = for<'a> fn(
     &'a Node,
+    &'a Caller,
     R,
     &'a mut Input,
     watch::Sender<String>,
@@ -38,12 +39,22 @@ pub(super) fn start<R: DeserializeOwned + Send + 'static, T: Serialize + Send + 
     operation: Operation<R, T>,
 ) -> Response {
     let (ours, theirs) = tokio::io::duplex(CHUNK_BYTES_MAX);
-    tokio::spawn(serve(node, ours, operation));
+    if let Some(caller) = request.extensions_mut().remove() {
+        tokio::spawn(serve(
+            node,
+            caller,
+            format!("UPLOAD {}", request.uri().path()),
+            ours,
+            operation,
+        ));
+    }
     super::upgrade(&mut request, theirs)
 }
 
 async fn serve<R: DeserializeOwned, T: Serialize>(
     node: Node,
+    caller: Caller,
+    route: String,
     stream: DuplexStream,
     operation: Operation<R, T>,
 ) -> io::Result<u64> {
@@ -58,8 +69,16 @@ async fn serve<R: DeserializeOwned, T: Serialize>(
         Ok(request) => {
             let (progress, updates) = watch::channel(String::new());
             let (outcome, _) = tokio::join!(
-                operation(&node, request, &mut input, progress),
+                operation(&node, &caller, request, &mut input, progress),
                 send_progress(&mut output, updates)
+            );
+            node.audit(
+                &caller,
+                route,
+                header.as_bytes(),
+                outcome
+                    .as_ref()
+                    .map_or_else(|it| it.0, |_| hyper::StatusCode::OK),
             );
             outcome.map_or_else(|error| ImportStatus::Failed(error.1), ImportStatus::Done)
         }

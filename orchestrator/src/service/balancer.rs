@@ -134,7 +134,7 @@ impl Balancer {
 
     fn choose(&self, state: &State, index: usize) -> Option<Choice> {
         let service = state.services.get(&self.service)?;
-        Some(match Endpoints::of(state.labelled(&service.selector)) {
+        Some(match Endpoints::of(state.members(service)) {
             Endpoints::Ready(vms) => {
                 let vm = vms[index % vms.len()];
                 Choice::Connect(

@@ -7,13 +7,17 @@ use blixard_api::image::Image;
 use blixard_api::requests::Resource;
 use blixard_api::storage::VolumeSpec;
 
-use super::{ApiError, Node, Result, admission, random_token, volumes};
+use super::{ApiError, Caller, Node, Result, admission, random_token, volumes};
 use crate::hypervisor::Hypervisor;
-use crate::state::{Assignment, CephChange, Command, Define, ImageChange, State};
+use crate::state::{Assignment, CephChange, Command, Define, Footprint, ImageChange, State};
 
 impl<H: Hypervisor, S> Node<H, S> {
     /// For each resource, why applying them in this order would refuse it.
-    pub(crate) async fn dry_run(&self, resources: Vec<Resource>) -> Result<Vec<Option<String>>> {
+    pub(crate) async fn dry_run(
+        &self,
+        caller: &Caller,
+        resources: Vec<Resource>,
+    ) -> Result<Vec<Option<String>>> {
         let (mut state, mut vms, mut refusals) = (
             Box::new(self.read(State::clone).await?),
             BTreeSet::new(),
@@ -24,7 +28,7 @@ impl<H: Hypervisor, S> Node<H, S> {
                 Resource::Vm(vm) if !vms.insert(vm.spec.name.clone()) => {
                     Some(format!("VM `{}` is defined twice", vm.spec.name))
                 }
-                _ => Box::pin(self.simulate(&mut state, resource))
+                _ => Box::pin(self.simulate(&mut state, caller, resource))
                     .await
                     .err()
                     .map(|it| it.1),
@@ -33,7 +37,13 @@ impl<H: Hypervisor, S> Node<H, S> {
         Ok(refusals)
     }
 
-    async fn simulate(&self, state: &mut State, resource: Resource) -> Result<()> {
+    async fn simulate(&self, state: &mut State, caller: &Caller, resource: Resource) -> Result<()> {
+        let footprint = Footprint::of(state, &resource);
+        state.claim(
+            &caller.check(state, &footprint)?,
+            &footprint.defines,
+            crate::clock::now_ms(),
+        )?;
         let command = match resource {
             Resource::Image(name) => {
                 let id: blixard_api::model::Name =
@@ -62,6 +72,7 @@ impl<H: Hypervisor, S> Node<H, S> {
                 })
             }
             Resource::Network(spec) => self.survey_host().await?.network_command(state, spec)?,
+            Resource::Deployment(spec) => self.deployment_command(spec).await?,
             Resource::Service(spec) => self.service_command(spec).await?,
             Resource::Ingress(spec) => self.ingress_command(spec).await?,
             Resource::Function(spec) => return self.simulate_deploy(state, spec).await,
@@ -91,6 +102,11 @@ fn simulate_volume(state: &mut State, spec: VolumeSpec) -> Result<()> {
     match state.volume(&spec.disk.name) {
         Ok(_) if spec.disk.from.is_some() => Ok(()),
         Ok(volume) => volumes::check_growth(&volume, spec.disk.size_gb),
-        Err(_) => volumes::resolve_source(state, spec.disk).map(drop),
+        Err(_) => {
+            state.check_volume_quota(&spec.disk)?;
+            let disk = volumes::resolve_source(state, spec.disk)?;
+            state.volumes.insert(disk.name, disk.size_gb);
+            Ok(())
+        }
     }
 }

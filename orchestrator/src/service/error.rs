@@ -20,6 +20,10 @@ impl ApiError {
         Self(StatusCode::BAD_REQUEST, why.to_string())
     }
 
+    pub(crate) fn forbidden(why: impl Display) -> Self {
+        Self(StatusCode::FORBIDDEN, why.to_string())
+    }
+
     pub(crate) fn not_found(why: impl Display) -> Self {
         Self(StatusCode::NOT_FOUND, why.to_string())
     }

@@ -10,7 +10,7 @@ use blixard_api::function::{
 };
 use blixard_api::image::Part;
 use blixard_api::model::Name;
-use blixard_api::requests::Options;
+use blixard_api::requests::{Options, Resource};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tokio::io::AsyncRead;
@@ -45,6 +45,7 @@ impl<H: Hypervisor, S> Node<H, S> {
     /// Builds and publishes the next version. Dropping the receiver of `progress` cancels the build.
     pub(crate) async fn deploy(
         &self,
+        caller: &super::Caller,
         request: DeployRequest,
         body: &mut (impl AsyncRead + Unpin),
         progress: watch::Sender<String>,
@@ -68,6 +69,8 @@ impl<H: Hypervisor, S> Node<H, S> {
                     })?,
             ),
         };
+        // After the upload, which can take long enough for a name to change its owner.
+        Box::pin(self.authorize_resource(caller, &Resource::Function(spec.clone()))).await?;
         let (id, name): (Name, _) = (
             random_token()?[..16].parse().map_err(ApiError::internal)?,
             spec.name.clone(),
@@ -365,7 +368,7 @@ impl<H: Hypervisor, S> Node<H, S> {
         Ok(records)
     }
 
-    async fn ask_peers<T: DeserializeOwned>(&self, path: &str, body: &Value) -> Vec<T> {
+    pub(super) async fn ask_peers<T: DeserializeOwned>(&self, path: &str, body: &Value) -> Vec<T> {
         let peers: Vec<_> = self.cluster.known().look(|state| {
             state
                 .nodes

@@ -58,6 +58,7 @@ impl<H, S: Storage> Node<H, S> {
     /// Stores the next version of an image. Dropping the receiver of `progress` cancels the conversion.
     pub(crate) async fn import_image(
         &self,
+        caller: &super::Caller,
         request: ImportRequest,
         body: &mut (impl AsyncRead + Unpin),
         progress: watch::Sender<String>,
@@ -72,6 +73,12 @@ impl<H, S: Storage> Node<H, S> {
                     .map_err(|why| ApiError::invalid(format!("cannot import the {part}: {why}")))?,
             );
         }
+        // After the upload, which can take long enough for the name to change its owner.
+        Box::pin(self.authorize_resource(
+            caller,
+            &blixard_api::requests::Resource::Image(request.name.clone()),
+        ))
+        .await?;
         let id: Name = random_token()?[..16].parse().map_err(ApiError::internal)?;
         let parts = uploads
             .iter()

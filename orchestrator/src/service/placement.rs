@@ -3,6 +3,7 @@
 use blixard_api::client::Stream;
 use blixard_api::definition::VmDefinition;
 use blixard_api::model::{Generation, Name};
+use blixard_api::operations::VmWarmth;
 use blixard_api::requests::{Migrate, Options};
 
 use super::{ApiError, Node, Result};
@@ -75,6 +76,58 @@ impl<H: Hypervisor, S: Storage> Node<H, S> {
             downtime_max_ms,
         };
         self.propose(command, options).await
+    }
+
+    /// Possible until the disks are handed over.
+    pub(crate) async fn cancel_migration(&self, vm: Name, options: &Options) -> Result<Done> {
+        let migration = self.find_vm(&vm).await?.moving.ok_or_else(|| {
+            ApiError::conflict(format!(
+                "VM `{vm}` is not migrating, or has already switched nodes"
+            ))
+        })?;
+        self.propose(
+            Command::Moving {
+                vm,
+                generation: migration.to.generation,
+                step: state::Moving::Failed {
+                    why: "cancelled by request".to_owned(),
+                },
+            },
+            options,
+        )
+        .await
+    }
+
+    /// Only the leader has the nodes' cache reports.
+    pub(crate) async fn warmth(&self, vms: Vec<Name>, options: &Options) -> Result<Vec<VmWarmth>> {
+        if let Some(leader) = self.forward_to(self.cluster.voters().1, options)? {
+            return Ok(leader
+                .ask(
+                    hyper::Method::POST,
+                    "/cluster/warmth?passed_on=true",
+                    Some(&serde_json::json!(vms)),
+                )
+                .await?);
+        }
+        Ok(self.cluster.known().look(|state| {
+            self.cluster.cache_reports().with(|warmth| {
+                let row = |vm: &Vm| VmWarmth {
+                    name: vm.spec.name.clone(),
+                    node: vm
+                        .placement
+                        .and_then(|it| Some(state.nodes.get(&it.node)?.name.clone())),
+                    cached_percent: scheduler::plan_with(state, warmth, vm)
+                        .nodes
+                        .into_iter()
+                        .map(|it| (it.name.into(), it.cached_percent))
+                        .collect(),
+                };
+                vms.iter()
+                    .filter_map(|it| state.vms.get(it))
+                    .map(row)
+                    .collect()
+            })
+        }))
     }
 
     /// On the target of a migration: opens the stream for the VM's memory.

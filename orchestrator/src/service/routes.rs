@@ -21,7 +21,7 @@ impl<H: Hypervisor, S> Node<H, S> {
             let status = |spec: &ServiceSpec| {
                 let names = |keep: fn(&Vm) -> bool| {
                     state
-                        .labelled(&spec.selector)
+                        .members(spec)
                         .filter(|it| keep(it))
                         .map(|it| it.spec.name.clone())
                         .collect()

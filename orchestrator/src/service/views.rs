@@ -27,6 +27,7 @@ pub(crate) fn vm(state: &State, vm: &Vm) -> VmDocument {
         spec: vm.spec.clone(),
         settings: Box::new(vm.guest.settings.clone()),
         address: vm.guest.address,
+        migrated_bytes: vm.moving.and(vm.guest.migrated_bytes),
         hardware: vm.guest.hardware.clone().map(Box::new),
         health: (vm.placement.is_some() && vm.guest.settings.health.is_some())
             .then_some(vm.guest.health),
@@ -78,4 +79,21 @@ pub(crate) fn nodes(state: &State, me: NodeId, role: impl Fn(NodeId) -> Role) ->
 
 pub(super) fn vms(state: &State) -> Vec<VmDocument> {
     state.vms.values().map(|it| vm(state, it)).collect()
+}
+
+pub(super) fn count_phases<'a>(vms: impl Iterator<Item = &'a Vm>) -> [(&'static str, usize); 8] {
+    // In the order of `Phase`.
+    let mut counts = [
+        "waiting",
+        "starting",
+        "running",
+        "stopping",
+        "stopped",
+        "asleep",
+        "suspended",
+        "failed",
+    ]
+    .map(|it| (it, 0));
+    vms.for_each(|vm| counts[vm.phase as usize].1 += 1);
+    counts
 }

@@ -1,5 +1,6 @@
 //! Reads, creates and changes VMs.
 
+use std::ops::Bound;
 use std::time::Duration;
 
 use blixard_api::definition::{VmDefinition, is_public_key};
@@ -9,9 +10,9 @@ use blixard_api::resources::VmDocument;
 use tokio::net::TcpListener;
 use tokio::time::Instant;
 
-use super::{ApiError, Node, Result, admission, views};
+use super::{ApiError, Caller, Node, Result, admission, views};
 use crate::hypervisor::Hypervisor;
-use crate::state::{Command, Define, Done, Refused, Wanted};
+use crate::state::{Command, Define, Done, Kind, Refused, Wanted};
 
 /// A long poll returns the unchanged VM after this time.
 const CHANGE_WAIT_MAX: Duration = Duration::from_secs(20);
@@ -19,9 +20,66 @@ const CHANGE_WAIT_MAX: Duration = Duration::from_secs(20);
 const PORT_RELEASE_WAIT_MAX: Duration = Duration::from_millis(500);
 const PORT_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
+/// The query of a list.
+#[derive(Debug, Default, serde::Deserialize, utoipa::ToSchema)]
+pub(crate) struct ListOptions {
+    /// The page size. Without it, the whole list is returned.
+    #[schema(minimum = 1, maximum = 1000)]
+    pub(crate) limit: Option<usize>,
+    /// The `blixard-next-cursor` header of the previous page.
+    pub(crate) cursor: Option<String>,
+    /// Only names that contain this text.
+    pub(crate) search: Option<String>,
+}
+
 impl<H: Hypervisor, S> Node<H, S> {
-    pub(crate) async fn list_vms(&self) -> Result<Vec<VmDocument>> {
-        self.read(views::vms).await
+    /// The cursor is the last name of the previous page.
+    pub(crate) async fn list_vms(
+        &self,
+        caller: &Caller,
+        list: &ListOptions,
+    ) -> Result<Vec<VmDocument>> {
+        let after: Option<Name> = list
+            .cursor
+            .as_deref()
+            .map(str::parse)
+            .transpose()
+            .map_err(ApiError::invalid)?;
+        self.read(|state| {
+            let vms = state.vms.range((
+                after.map_or(Bound::Unbounded, Bound::Excluded),
+                Bound::Unbounded,
+            ));
+            let matching = vms.filter(|(name, _)| {
+                caller.sees(state, Kind::Vm, name)
+                    && list
+                        .search
+                        .as_ref()
+                        .is_none_or(|it| name.as_str().contains(it))
+            });
+            matching
+                .take(list.limit.unwrap_or(usize::MAX))
+                .map(|(_, vm)| views::vm(state, vm))
+                .collect()
+        })
+        .await
+    }
+
+    /// The number of VMs in each phase.
+    pub(crate) async fn count_vms(
+        &self,
+        caller: &Caller,
+    ) -> Result<std::collections::BTreeMap<&'static str, usize>> {
+        self.read(|state| {
+            views::count_phases(
+                state
+                    .vms
+                    .values()
+                    .filter(|it| caller.sees(state, Kind::Vm, &it.spec.name)),
+            )
+            .into()
+        })
+        .await
     }
 
     /// With `after`, waits for a change after that revision.

@@ -77,6 +77,7 @@ impl Node {
         options: &Options,
     ) -> Result<Done> {
         let spec = request.disk.clone();
+        self.read(|state| state.check_volume_quota(&spec)).await??;
         let parent = spec
             .from
             .as_ref()
@@ -142,6 +143,7 @@ impl Node {
         )
         .map_err(ApiError::invalid)?;
         check_growth(&volume, disk.size_gb)?;
+        self.read(|state| state.check_volume_quota(&disk)).await??;
         let vm = match (volume.vm, update.attach_to) {
             (Some(vm), Some(other)) if vm != other => {
                 return Err(ResourceError::Attached(name.clone(), vm).into());

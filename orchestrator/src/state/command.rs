@@ -180,6 +180,9 @@ pub enum Command {
     Grant(super::GrantChange),
     Ceph(super::CephChange),
     Keys(super::KeyChange),
+    Tenancy(super::TenancyChange),
+    Operations(super::OperationsChange),
+    Deployment(super::DeploymentChange),
     Advertise {
         node: NodeId,
         platform: blixard_api::platform::Platform,
@@ -287,7 +290,15 @@ impl Command {
             Self::Create { spec } | Self::Change { spec } => of_spec(spec),
             Self::Restart { next, .. } => next.as_deref().map_or(1, of_spec).max(2),
             Self::Want { at_once: true, .. } | Self::Note { .. } => 2,
-            Self::Ceph(_) | Self::Keys(_) => 9,
+            Self::Ceph(_)
+            | Self::Keys(_)
+            | Self::Tenancy(_)
+            | Self::Operations(_)
+            | Self::Deployment(_)
+            | Self::Guest {
+                report: super::GuestReport::Migrated { .. },
+                ..
+            } => 9,
             Self::Define { vm, .. } | Self::ForkMemory { vm, .. }
                 if needs_schema_9(&vm.settings) =>
             {
@@ -355,8 +366,11 @@ impl Command {
             | Self::Drain { node, .. }
             | Self::Maintain { node, .. }
             | Self::Hear { node, .. } => (None, Some(*node)),
+            Self::Deployment(change) => (change.vm(), None),
             Self::Invite { .. }
             | Self::Admit { .. }
+            | Self::Tenancy(_)
+            | Self::Operations(_)
             | Self::Ceph(_)
             | Self::Keys(_)
             | Self::Advertise { .. }

@@ -207,6 +207,7 @@ impl State {
 
     /// Whether the cluster can take this spec.
     pub(crate) fn check_function(&self, spec: &FunctionSpec) -> Result<(), Refused> {
+        self.check_function_quota(spec)?;
         let existing = self.functions.all.get(&spec.name);
         if existing.is_none() && self.functions.all.len() >= FUNCTIONS_MAX {
             return Err(ResourceError::TooMany(Kind::Function, FUNCTIONS_MAX).into());

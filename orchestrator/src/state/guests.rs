@@ -25,6 +25,14 @@ pub struct Guest {
     pub(crate) needs_identity: bool,
     /// The nodes that the VM has migrated from, newest first. They keep translating its older outbound connections.
     pub(crate) earlier_nodes: Vec<NodeId>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) deployment: Option<Name>,
+    /// When its deployment took it out of service.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) retired_ms: Option<u64>,
+    /// Memory sent by the latest migration.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) migrated_bytes: Option<u64>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -33,6 +41,9 @@ pub enum GuestReport {
     /// The VM is about to boot with this hardware.
     Booting(Hardware),
     IdentitySet,
+    Migrated {
+        bytes: u64,
+    },
     Ready,
     Unhealthy {
         why: String,
@@ -70,6 +81,7 @@ impl Vm {
     /// Whether the VM runs and passes its health check, if it has one.
     pub(crate) fn is_ready(&self) -> bool {
         self.runs_at().is_some()
+            && self.guest.retired_ms.is_none()
             && (self.guest.settings.health.is_none() || self.guest.health == Health::Ready)
     }
 
@@ -111,6 +123,7 @@ impl State {
         }
         match report {
             GuestReport::Booting(hardware) => vm.guest.hardware = Some(hardware.clone()),
+            GuestReport::Migrated { bytes } => vm.guest.migrated_bytes = Some(*bytes),
             GuestReport::IdentitySet => vm.guest.needs_identity = false,
             _ if vm.phase != Phase::Running => return Err(Refused::Stale(name.clone())),
             GuestReport::Ready => {

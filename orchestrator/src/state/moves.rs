@@ -33,6 +33,7 @@ impl State {
         let generation = self.next_generation(at_ms);
         let vm = self.vm(name)?;
         vm.why = None;
+        vm.guest.migrated_bytes = None;
         vm.moving = Some(Move {
             to: Placement {
                 node,

@@ -6,7 +6,7 @@ use std::num::NonZeroU16;
 use blixard_api::model::Name;
 use serde::{Deserialize, Serialize};
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum Kind {
@@ -18,19 +18,19 @@ pub enum Kind {
     Function,
     Secret,
     Bucket,
+    Image,
+    Deployment,
+    Namespace,
+    Token,
+    Gitops,
+    Backup,
 }
 
 impl fmt::Display for Kind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Network => "network",
-            Self::Service => "service",
-            Self::Ingress => "ingress",
-            Self::Volume => "volume",
             Self::Vm => "VM",
-            Self::Function => "function",
-            Self::Secret => "secret",
-            Self::Bucket => "bucket",
+            other => return other.serialize(f),
         })
     }
 }
@@ -39,7 +39,7 @@ impl fmt::Display for Kind {
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum ResourceError {
-    #[error("{0} `{1}` not found; see `blixard {0} list`")]
+    #[error("{0} `{1}` not found; see `blixard {command} list`", command = .0.to_string().to_lowercase())]
     NotFound(Kind, Name),
     #[error("{0} `{1}` already exists; delete it first, or change it with `blixard apply`")]
     Exists(Kind, Name),
@@ -83,4 +83,32 @@ pub enum ResourceError {
         "there is no cephfs volume `{0}`; create it with `blixard volume create {0} --class cephfs`"
     )]
     NotAShare(Name),
+    #[error(
+        "another namespace has a {0} named `{1}`; names are unique across the cluster, so choose another"
+    )]
+    NameTaken(Kind, Name),
+    #[error(
+        "an ingress of another namespace serves this host on this port; choose another host or port"
+    )]
+    HostTaken,
+    #[error(
+        "namespace `{0}` would use {1} {2}, but its quota is {3}; delete something, or have an admin run `blixard namespace set`"
+    )]
+    OverQuota(Name, u64, String, u64),
+    #[error("token `{0}` already exists; revoke it first, or choose another name")]
+    TokenExists(Name),
+    #[error("deployment `{0}` has no earlier revision to roll back to")]
+    NoEarlierRevision(Name),
+    #[error(
+        "this request ID is too old for its result to be known, so the request was not executed again; check the resource, and use a new ID"
+    )]
+    Forgotten,
+    #[error(
+        "a restore needs a new cluster of one node without resources; start a node with an empty data directory"
+    )]
+    NotEmpty,
+    #[error(
+        "this cluster is fenced, because its state was restored on another cluster; join its nodes to that one with empty data directories"
+    )]
+    Fenced,
 }

@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use super::*;
 use crate::controllers::reconcile::missing;
 
-fn apply(state: &mut State, command: Value) -> Result<(), String> {
+pub(super) fn apply(state: &mut State, command: Value) -> Result<(), String> {
     let request = serde_json::from_value(json!({"at_ms": 7, "command": command})).unwrap();
     state.apply(&request).map(drop).map_err(|it| it.to_string())
 }
@@ -32,12 +32,12 @@ fn create(state: &mut State, name: &str) -> Result<(), String> {
     apply(state, json!({"define": {"vm": vm, "how": "create"}}))
 }
 
-fn vm<'a>(state: &'a State, name: &str) -> &'a Vm {
+pub(super) fn vm<'a>(state: &'a State, name: &str) -> &'a Vm {
     &state.vms[&name.parse().unwrap()]
 }
 
 /// Requests a state, places the VM, and reports as its node would.
-fn drive(state: &mut State, name: &str, wanted: &str, found: &str) {
+pub(super) fn drive(state: &mut State, name: &str, wanted: &str, found: &str) {
     apply(state, json!({"want": {"vm": name, "wanted": wanted}})).unwrap();
     apply(state, json!({"place": {"vm": name, "node": 1}})).ok();
     let generation = vm(state, name).placement.unwrap().generation;

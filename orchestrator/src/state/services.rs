@@ -115,6 +115,9 @@ impl State {
                 && (*name == new.name || self.ingresses[name].tls.is_some() == new.tls.is_some())
         })?;
         let mut others = self.ingresses.values().filter(|it| it.name != new.name);
+        if others.clone().any(|it| self.shares_host(it, new)) {
+            return Err(ResourceError::HostTaken.into());
+        }
         if others.clone().count() >= ROUTES_MAX {
             return Err(ResourceError::TooMany(Kind::Ingress, ROUTES_MAX).into());
         }

@@ -102,6 +102,14 @@ impl State {
 
     /// A disk has one writer, so it has one machine; and so has a port.
     fn check_shared(&self, definition: &VmDefinition) -> Result<(), Refused> {
+        self.check_vm_quota(
+            self.namespace_of(super::Kind::Vm, &definition.spec.name),
+            &definition.spec,
+        )?;
+        self.check_references(definition)
+    }
+
+    pub(super) fn check_references(&self, definition: &VmDefinition) -> Result<(), Refused> {
         let spec = &definition.spec;
         self.check_network(definition)?;
         self.check_storage(definition)?;
@@ -411,6 +419,7 @@ impl State {
     fn remove_vm(&mut self, name: &Name) {
         self.release_address(name);
         self.keep_as_volumes(name, |vm, disk| !vm.created.contains(disk));
+        self.forget_replica(name);
         self.vms.remove(name);
         self.forget_deleted_classes();
         if self.schema >= 5 {

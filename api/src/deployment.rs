@@ -1,0 +1,127 @@
+//! Replicated VMs with rolling updates.
+
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use crate::definition::{VmDefinition, require};
+use crate::model::{Invalid, Name};
+
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(try_from = "WrittenDeployment")]
+pub struct DeploymentSpec {
+    pub name: Name,
+    pub replicas: u32,
+    /// Updates and drains keep this many replicas ready. The default is all of them.
+    pub min_available: Option<u32>,
+    /// An update rolls back if a new replica is not ready in this time.
+    #[schema(required = false)]
+    pub timeout_s: u32,
+    /// How long a replica finishes its requests after it stops getting new ones.
+    #[schema(required = false)]
+    pub drain_s: u32,
+    /// Each replica gets its own disks, which are deleted with it.
+    pub template: Box<VmDefinition>,
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct WrittenDeployment {
+    name: Name,
+    replicas: Option<u32>,
+    min_available: Option<u32>,
+    timeout_s: Option<u32>,
+    drain_s: Option<u32>,
+    template: serde_json::Map<String, serde_json::Value>,
+}
+
+impl TryFrom<WrittenDeployment> for DeploymentSpec {
+    type Error = String;
+
+    fn try_from(mut it: WrittenDeployment) -> Result<Self, String> {
+        it.template
+            .insert("name".to_owned(), it.name.as_str().into());
+        let template = serde_json::from_value(it.template.into())
+            .map_err(|error| format!("template: {error}"))?;
+        let spec = Self {
+            name: it.name,
+            replicas: it.replicas.unwrap_or(1),
+            min_available: it.min_available,
+            timeout_s: it.timeout_s.unwrap_or(300),
+            drain_s: it.drain_s.unwrap_or(5),
+            template,
+        };
+        spec.check()
+            .map_err(|(field, must)| format!("deployment `{}`: {field}: {must}", spec.name))?;
+        Ok(spec)
+    }
+}
+
+impl DeploymentSpec {
+    fn check(&self) -> Result<(), crate::definition::Violation> {
+        require(self.replicas <= 1000, "replicas", "must be at most 1000")?;
+        require(
+            self.min_available <= Some(self.replicas),
+            "min_available",
+            "must be at most `replicas`",
+        )?;
+        require(
+            (1..=86_400).contains(&self.timeout_s) && self.drain_s <= 3600,
+            "timeout_s and drain_s",
+            "must be 1 to 86400, and at most 3600",
+        )?;
+        require(
+            self.template.settings.health.is_some(),
+            "template.health",
+            "is required, because it gates updates",
+        )?;
+        require(
+            self.template.spec.ports.is_empty(),
+            "template.ports",
+            "replicas cannot share a port; use a service",
+        )?;
+        require(
+            replica(&self.template, "000000").is_ok(),
+            "name",
+            "is too long to name replicas and their disks",
+        )
+    }
+}
+
+/// The VM `NAME-SUFFIX`, with disks that are named after it.
+pub fn replica(template: &VmDefinition, suffix: &str) -> Result<VmDefinition, Invalid> {
+    let mut spec = template
+        .spec
+        .fork(&format!("{}-{suffix}", template.spec.name).parse()?, None)?;
+    for (disk, original) in spec.disks.iter_mut().zip(&template.spec.disks) {
+        disk.from.clone_from(&original.from);
+    }
+    Ok(VmDefinition {
+        spec,
+        settings: template.settings.clone(),
+    })
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum Rollout {
+    Progressing,
+    Complete,
+    RolledBack,
+}
+
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct DeploymentStatus {
+    pub name: Name,
+    pub spec: DeploymentSpec,
+    pub rollout: Rollout,
+    /// Why it rolled back or cannot add a replica.
+    pub why: Option<String>,
+    pub revision: u64,
+    pub replicas: u32,
+    pub ready: usize,
+    /// Ready replicas of the current revision.
+    pub updated: usize,
+    pub vms: Vec<Name>,
+    /// The template names an image without a version, and a newer one exists. Applying it again starts an update.
+    pub has_newer_image: bool,
+}

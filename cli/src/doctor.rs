@@ -1,0 +1,38 @@
+//! `blixard doctor`.
+
+use blixard_api::operations::{Diagnosis, Severity};
+use hyper::Method;
+use serde_json::json;
+
+use crate::output::Table;
+use crate::resource::text;
+use crate::{Context, Ended, Failure};
+
+pub(crate) async fn run(context: &Context) -> Ended {
+    let all: Vec<Diagnosis> = crate::wait::with_progress(
+        "checking",
+        context.node.ask(Method::GET, "/v1/doctor", None),
+    )
+    .await?;
+    let mut table = Table::new(&["NODE", "CHECK", "RESULT", "ADVICE"]);
+    for it in &all {
+        table.row([
+            it.node.clone(),
+            it.check.clone(),
+            text(&json!(it.result)),
+            it.advice.clone().unwrap_or_default(),
+        ]);
+    }
+    context.print_table(&all, &table)?;
+    match all
+        .iter()
+        .filter(|it| it.result == Severity::Failed)
+        .count()
+    {
+        0 => Ok(()),
+        count => Err(Failure::refused(format!(
+            "{count} of {} checks failed",
+            all.len()
+        ))),
+    }
+}

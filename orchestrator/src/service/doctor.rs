@@ -1,0 +1,178 @@
+//! Finds what the cluster and each node lack. Works without a quorum.
+
+use std::time::Duration;
+
+use blixard_api::operations::{Diagnosis, Severity};
+use blixard_api::paths::find_program;
+use blixard_api::platform::Feature;
+use serde_json::Value;
+
+use super::Node;
+use crate::agent::plan::LEASE;
+use crate::metrics::METRICS;
+use crate::state::{ResourceError, SCHEMA, State};
+
+const GLIDEFS_WAIT_MAX: Duration = Duration::from_secs(2);
+const FREE_BYTES_MIN: u64 = 2 << 30;
+
+struct Report {
+    node: String,
+    all: Vec<Diagnosis>,
+}
+
+impl Report {
+    fn check(&mut self, check: &str, holds: bool, otherwise: Severity, advice: impl ToString) {
+        let (result, advice) = if holds {
+            (Severity::Ok, None)
+        } else {
+            (otherwise, Some(advice.to_string()))
+        };
+        self.all.push(Diagnosis {
+            node: self.node.clone(),
+            check: check.to_owned(),
+            result,
+            advice,
+        });
+    }
+}
+
+impl Node {
+    pub(crate) async fn diagnose(&self) -> Vec<Diagnosis> {
+        let mut nodes = self.diagnose_node().await;
+        nodes.extend(
+            self.ask_peers::<Vec<Diagnosis>>("/cluster/doctor", &Value::Null)
+                .await
+                .concat(),
+        );
+        let (mut report, voters) = (
+            Report {
+                node: "cluster".to_owned(),
+                all: Vec::new(),
+            },
+            self.cluster.voters().0.len(),
+        );
+        report.check(
+            "voters",
+            voters >= 3,
+            Severity::Warning,
+            "the loss of one node stops the cluster; join at least three",
+        );
+        self.cluster.known().look(|state| {
+            let silent = state.nodes.values().map(|it| it.name.as_str()).filter(|name| nodes.iter().all(|it| it.node != *name));
+            let silent = Vec::from_iter(silent).join(", ");
+            report.check("nodes", silent.is_empty(), Severity::Failed, format!("no report from {silent}; start or upgrade blixardd there, or run `blixard cluster remove`"));
+            report.check("version", state.schema == SCHEMA, Severity::Warning, "some nodes run an older blixardd; run `blixard cluster upgrade`");
+            report.check("fence", !state.operations.is_fenced, Severity::Failed, ResourceError::Fenced);
+            report.check("CA", !state.keys.is_rotating(), Severity::Warning, super::nodes::pending_rotation(state).unwrap_or_default());
+            report.check("backups", state.operations.backups.values().flat_map(|it| &it.last).all(|it| it.error.is_none()), Severity::Warning, "a backup failed; see `blixard backup list`");
+            report.check("gitops", state.operations.git.values().all(|it| it.sync.error.is_none()), Severity::Warning, "a sync failed; see `blixard gitops list`");
+        });
+        [report.all, nodes].concat()
+    }
+
+    pub(crate) async fn diagnose_node(&self) -> Vec<Diagnosis> {
+        let (mut report, glidefs) = (
+            Report {
+                node: self.cluster.node_name(),
+                all: Vec::new(),
+            },
+            &self.config.glidefs,
+        );
+        report.check("quorum", self.cluster.cut_off_for() < LEASE, Severity::Failed, "it cannot reach a majority; check the other nodes and the firewall for their `listen` ports");
+        let health = tokio::time::timeout(GLIDEFS_WAIT_MAX, self.disks.api.bytes("/healthz")).await;
+        report.check(
+            "GlideFS",
+            matches!(health, Ok(Ok(_))),
+            Severity::Failed,
+            "it is not healthy; see glidefs.log in the data directory",
+        );
+        let free = rustix::fs::statvfs(&self.config.data_dir)
+            .map_or(0, |it| it.f_bavail.saturating_mul(it.f_frsize));
+        report.check(
+            "disk space",
+            free >= FREE_BYTES_MIN,
+            Severity::Warning,
+            "the data directory has less than 2 GiB free; make room",
+        );
+        report.check(
+            "store",
+            glidefs.store.is_some() || glidefs.api.is_some(),
+            Severity::Warning,
+            "all data is on this node; set `glidefs.store` before the first start",
+        );
+        report.check("encryption", glidefs.encryption_password_file.is_some(), Severity::Warning, "`glidefs.encryption_password_file` is not set, so a restore cannot recover secrets; set it before the first start");
+        report.check(
+            "state backup",
+            METRICS.state_backup_failing.get() == 0,
+            Severity::Warning,
+            "the last one failed; see blixardd's log",
+        );
+        for (check, feature) in [
+            ("KVM", Feature::Kvm),
+            ("root", Feature::Runner),
+            ("virtiofs", Feature::Virtiofs),
+            ("Nix", Feature::Nix),
+        ] {
+            report.check(
+                check,
+                self.hypervisor.platform.features.contains(&feature),
+                Severity::Warning,
+                feature.advice(),
+            );
+        }
+        report.check(
+            "guest agent",
+            blixard_api::guest::executable().is_some(),
+            Severity::Warning,
+            "install `blixard-guest` beside blixardd",
+        );
+        let keyring = self.cluster.keyring.borrow().clone();
+        let (has_keys, programs) = self.cluster.known().look(|state| {
+            (
+                state.secret_values().all(|it| keyring.open(it.2).is_some()),
+                self.programs(state),
+            )
+        });
+        report.check(
+            "secrets",
+            has_keys,
+            Severity::Failed,
+            "some cannot be decrypted; start a node that has the keys, or set the secrets again",
+        );
+        for (program, package, _) in programs.into_iter().filter(|it| it.2) {
+            report.check(
+                program,
+                find_program(program).is_some(),
+                Severity::Failed,
+                format!("`{program}` is not on PATH; install {package}"),
+            );
+        }
+        report.all
+    }
+
+    /// Each program, its Debian package, and whether the cluster needs it.
+    fn programs(&self, state: &State) -> [(&str, &str, bool); 8] {
+        [
+            (&self.config.qemu.program, "qemu-system-x86", true),
+            ("qemu-img", "qemu-utils", true),
+            ("ip", "iproute2", !state.networks.is_empty()),
+            ("nft", "nftables", !state.networks.is_empty()),
+            ("git", "git", !state.operations.git.is_empty()),
+            (
+                "rbd",
+                "ceph-common and qemu-block-extra",
+                state.ceph.access.is_some(),
+            ),
+            (
+                "ceph-fuse",
+                "ceph-fuse",
+                state
+                    .ceph
+                    .volumes
+                    .values()
+                    .any(|it| it.backing.class == blixard_api::storage::Class::Cephfs),
+            ),
+            ("curl", "curl", !state.ceph.buckets.is_empty()),
+        ]
+    }
+}

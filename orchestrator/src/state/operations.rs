@@ -1,0 +1,227 @@
+//! GitOps sources, backup policies, and both sides of a restore. Pure.
+
+use std::collections::BTreeMap;
+
+use blixard_api::model::{Generation, Name};
+use blixard_api::operations::{
+    BackupPolicy, BackupRun, BackupStatus, GitSource, GitStatus, GitSync,
+};
+use serde::{Deserialize, Serialize};
+
+use super::index::Index;
+use super::{Command, Kind, Phase, ResourceError, State, Wanted};
+
+/// Of each: GitOps sources and backup policies.
+const ENTRIES_MAX: usize = 100;
+/// More placements than the old cluster can have made since its backup, so the new cluster's always win.
+const GENERATION_LEAD: u64 = 1 << 27;
+
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum OperationsChange {
+    PutGit(Box<GitSource>),
+    GitSynced(Name, Box<GitSync>),
+    PutBackup(BackupPolicy),
+    BackupRan(Name, BackupRun),
+    /// Requests a sync of a GitOps source or a run of a backup policy.
+    Trigger(Kind, Name),
+    Delete(Kind, Name),
+    /// Names the cluster's state backup, once.
+    Identify(Name),
+    Restore(Box<State>),
+    /// Another cluster has restored this one's state.
+    Fence,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Operations {
+    pub(crate) cluster_id: Option<Name>,
+    pub(crate) is_fenced: bool,
+    pub(crate) git: BTreeMap<Name, GitStatus>,
+    pub(crate) backups: BTreeMap<Name, BackupStatus>,
+}
+
+impl State {
+    /// Whether there is anything to back up, or that a restore would replace.
+    pub(crate) fn has_resources(&self) -> bool {
+        let counts = [
+            self.vms.len(),
+            self.volumes.len(),
+            self.images.len(),
+            self.networks.len(),
+            self.services.len(),
+            self.functions.secrets.len(),
+            self.deployments.len(),
+            self.ceph.pools.len(),
+            self.tenancy.namespaces.len(),
+            self.operations.git.len(),
+            self.operations.backups.len(),
+        ];
+        counts.iter().any(|it| *it > 0)
+    }
+
+    pub(crate) fn may_restore(&self) -> Result<(), ResourceError> {
+        (self.nodes.len() == 1 && !self.has_resources())
+            .then_some(())
+            .ok_or(ResourceError::NotEmpty)
+    }
+
+    /// A fenced cluster only keeps its nodes running.
+    pub(crate) fn check_fence(&self, command: &Command) -> Result<(), ResourceError> {
+        let is_harmless = matches!(
+            command,
+            Command::Join { .. }
+                | Command::Hear { .. }
+                | Command::Maintain { .. }
+                | Command::Keys(_)
+                | Command::Advertise { .. }
+                | Command::Grant(_)
+                | Command::Tenancy(_)
+        );
+        (is_harmless || !self.operations.is_fenced)
+            .then_some(())
+            .ok_or(ResourceError::Fenced)
+    }
+
+    pub(super) fn change_operations(
+        &mut self,
+        change: &OperationsChange,
+        now_ms: u64,
+    ) -> Result<(), ResourceError> {
+        let (
+            Operations {
+                git,
+                backups,
+                cluster_id,
+                ..
+            },
+            requested,
+        ) = (&mut *self.operations, self.revision);
+        let missing = ResourceError::NotFound;
+        match change.clone() {
+            OperationsChange::PutGit(it)
+                if git.len() >= ENTRIES_MAX && !git.contains_key(&it.name) =>
+            {
+                return Err(ResourceError::TooMany(Kind::Gitops, ENTRIES_MAX));
+            }
+            OperationsChange::PutGit(source) => {
+                let sync = git
+                    .remove(&source.name)
+                    .map(|it| it.sync)
+                    .unwrap_or_default();
+                git.insert(
+                    source.name.clone(),
+                    GitStatus {
+                        name: source.name.clone(),
+                        source: *source,
+                        sync,
+                        requested,
+                    },
+                );
+            }
+            OperationsChange::GitSynced(name, sync) => {
+                git.get_mut(&name).ok_or(missing(Kind::Gitops, name))?.sync = *sync;
+            }
+            OperationsChange::PutBackup(it)
+                if backups.len() >= ENTRIES_MAX && !backups.contains_key(&it.name) =>
+            {
+                return Err(ResourceError::TooMany(Kind::Backup, ENTRIES_MAX));
+            }
+            OperationsChange::PutBackup(policy) => drop(backups.insert(
+                policy.name.clone(),
+                BackupStatus {
+                    name: policy.name.clone(),
+                    policy,
+                    created_ms: now_ms,
+                    requested: 0,
+                    last: None,
+                    last_success_ms: None,
+                },
+            )),
+            OperationsChange::BackupRan(name, run) => {
+                let it = backups.get_mut(&name).ok_or(missing(Kind::Backup, name))?;
+                it.last_success_ms = run
+                    .error
+                    .is_none()
+                    .then_some(run.started_ms)
+                    .or(it.last_success_ms);
+                it.last = Some(run);
+            }
+            OperationsChange::Trigger(kind @ Kind::Gitops, name) => {
+                git.get_mut(&name).ok_or(missing(kind, name))?.requested = requested;
+            }
+            OperationsChange::Trigger(kind, name) => {
+                backups.get_mut(&name).ok_or(missing(kind, name))?.requested = requested;
+            }
+            OperationsChange::Delete(kind @ Kind::Gitops, name) => {
+                drop(git.remove(&name).ok_or(missing(kind, name))?);
+            }
+            OperationsChange::Delete(kind, name) => {
+                drop(backups.remove(&name).ok_or(missing(kind, name))?);
+            }
+            OperationsChange::Identify(id) => *cluster_id = cluster_id.take().or(Some(id)),
+            OperationsChange::Restore(backup) => self.restore(*backup, now_ms)?,
+            OperationsChange::Fence => self.fence(),
+        }
+        Ok(())
+    }
+
+    /// Keeps this cluster's node and keys, and takes everything else from the backup.
+    fn restore(&mut self, backup: Self, now_ms: u64) -> Result<(), ResourceError> {
+        self.may_restore()?;
+        let ours = std::mem::replace(self, backup);
+        for node in std::mem::replace(&mut self.nodes, ours.nodes).into_keys() {
+            self.end_function_work(node);
+        }
+        (self.schema, self.keys, self.platforms, self.functions.hosts) =
+            (ours.schema, ours.keys, ours.platforms, ours.functions.hosts);
+        (
+            self.invitations,
+            self.volume_locks,
+            self.operations.cluster_id,
+        ) = (ours.invitations, ours.volume_locks, None);
+        self.tenancy.tokens.extend(ours.tenancy.tokens);
+        self.revision = self.revision.max(ours.revision) + 1;
+        self.generation = Generation((self.generation.0 + GENERATION_LEAD).max(now_ms));
+        for vm in self.vms.values_mut() {
+            vm.must_fence |= vm.placement.take().is_some() && !vm.made.is_empty();
+            // The memory image may belong to another moment than the disks.
+            (vm.moving, vm.evicted, vm.last_node, vm.memory, vm.why) =
+                (None, None, None, None, None);
+            vm.unfit.clear();
+            vm.guest.earlier_nodes.clear();
+            (vm.wanted, vm.phase) = match vm.wanted {
+                Wanted::Asleep | Wanted::Suspended if !vm.must_fence => {
+                    (Wanted::Asleep, Phase::Asleep)
+                }
+                Wanted::Stopped if !vm.must_fence => (Wanted::Stopped, Phase::Stopped),
+                wanted => (wanted, Phase::Waiting),
+            };
+        }
+        self.assign_node_addresses();
+        self.index = Index::of(&self.nodes, &self.vms);
+        Ok(())
+    }
+
+    /// Nodes kill the VMs that are no longer placed on them, without touching their disks.
+    fn fence(&mut self) {
+        self.operations.is_fenced = true;
+        for vm in self.vms.values_mut() {
+            (
+                vm.placement,
+                vm.moving,
+                vm.evicted,
+                vm.memory,
+                vm.must_fence,
+            ) = (None, None, None, None, false);
+            (vm.wanted, vm.phase, vm.why) = (
+                Wanted::Stopped,
+                Phase::Stopped,
+                Some(ResourceError::Fenced.to_string()),
+            );
+        }
+        self.functions.all.clear();
+        self.functions.garbage.clear();
+        self.index = Index::of(&self.nodes, &self.vms);
+    }
+}
