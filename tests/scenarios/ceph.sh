@@ -66,6 +66,57 @@ start_rgw() {
 # start_rbd_mirror: starts the daemon that copies mirrored images from the peers into this cluster.
 start_rbd_mirror() { ceph_daemon rbd-mirror -n client.rbd-mirror; }
 
+# connect_ceph [OPTION...]: connects the Blixard cluster.
+connect_ceph() {
+    blixard storage connect --conf "$(ceph_directory)/ceph.conf" --keyring "$(ceph_directory)/client.admin.keyring" "$@"
+}
+
+# start_glidefs N STORE_URL [SETTINGS]: starts a standalone server in the directory gN, and waits for it.
+# SETTINGS continue the [servers.nbd] table. $GLIDEFS selects another binary.
+start_glidefs() {
+    write_glidefs_conf "$@"
+    "${GLIDEFS:-glidefs}" run -c "g$1/glidefs.toml" >>"g$1/log" 2>&1 &
+    echo $! >"g$1/pid"
+    disown
+    (eventually glidefs_on "$1" export list) || fail "$(tail "g$1/log")"
+}
+
+write_glidefs_conf() {
+    mkdir -p "g$1"
+    cat >"g$1/glidefs.toml" <<END
+cache = { dir = "$WORK/g$1/cache", disk_size_gb = ${CACHE_GB:-1} }
+storage = { url = "$2", encryption_password = "a password for tests", compression = "none" }
+[servers.api]
+address = "127.0.0.1:$((8080 + $1))"
+[servers.nbd]
+unix_socket = "$WORK/g$1/socket"
+${3:-}
+END
+}
+
+# glidefs_on N ARGUMENT...: sends a command to standalone server N.
+glidefs_on() { GLIDEFS_API="http://127.0.0.1:$((8080 + $1))" glidefs "${@:2}"; }
+
+# is_journaling N EXPORT
+is_journaling() { glidefs_on "$1" export durability "$2" --json | jq -e .journaling; }
+
+# json_matches FILTER COMMAND...: a jq filter must be true for the command's output.
+json_matches() {
+    local output
+    output=$("${@:2}") || fail "${*:2} failed: $output"
+    [[ $(jq "$1" <<<"$output") == true ]] || fail "$1 is not true for ${*:2}: $output"
+}
+
+# run_steps NAME...: runs each function check_NAME. $STEPS replaces the list.
+run_steps() {
+    local check
+    for check in ${STEPS:-$*}; do
+        step "$check"
+        "check_$check"
+    done
+    step passed
+}
+
 # ceph_matches FILTER ARGUMENT...: succeeds if a jq filter is true for the output of `ceph ARGUMENT...`.
 ceph_matches() { [[ $(ceph_admin timeout 20 ceph --format json "${@:2}" | jq "$1") == true ]]; }
 
