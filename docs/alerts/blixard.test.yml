@@ -164,7 +164,7 @@ tests:
           - exp_labels: { job: blixard, severity: page, deployment: web }
             exp_annotations:
               summary: "Deployment web lacks ready replicas. See `blixard deployment status`."
-              runbook: docs/guides/monitoring.md
+              runbook: docs/guides/deployments.md
 
   - name: BlixardDeploymentRolledBack
     interval: 1m
@@ -179,7 +179,7 @@ tests:
           - exp_labels: { job: blixard, severity: ticket, deployment: web }
             exp_annotations:
               summary: "The last update of web rolled back. See `blixard deployment status`."
-              runbook: docs/guides/monitoring.md
+              runbook: docs/guides/deployments.md
 
   - name: BlixardFunctionErrors
     interval: 1m
@@ -238,7 +238,7 @@ tests:
           - exp_labels: { job: blixard, severity: ticket, source: shop }
             exp_annotations:
               summary: "Source shop does not sync. See `blixard gitops status`."
-              runbook: docs/guides/monitoring.md
+              runbook: docs/guides/gitops.md
 
   - name: BlixardGitopsDrift
     interval: 1m
@@ -253,7 +253,7 @@ tests:
           - exp_labels: { job: blixard, severity: ticket, source: shop }
             exp_annotations:
               summary: "The cluster differs from source shop. See `blixard gitops status`."
-              runbook: docs/guides/monitoring.md
+              runbook: docs/guides/gitops.md
 
   - name: BlixardBackupFailing
     interval: 1m
@@ -268,7 +268,7 @@ tests:
           - exp_labels: { job: blixard, severity: ticket, policy: nightly }
             exp_annotations:
               summary: "Backup nightly failed. See `blixard backup list`."
-              runbook: docs/guides/monitoring.md
+              runbook: docs/guides/backup.md
 
   - name: BlixardBackupStale
     interval: 1m
@@ -283,7 +283,7 @@ tests:
           - exp_labels: { job: blixard, severity: ticket, policy: nightly }
             exp_annotations:
               summary: "Backup nightly has not succeeded for two days. See `blixard backup list`."
-              runbook: docs/guides/monitoring.md
+              runbook: docs/guides/backup.md
 
   - name: BlixardStateBackupFailing
     interval: 1m

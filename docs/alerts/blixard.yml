@@ -95,7 +95,7 @@ groups:
         labels: { severity: page }
         annotations:
           summary: "Deployment {{ $labels.deployment }} lacks ready replicas. See `blixard deployment status`."
-          runbook: docs/guides/monitoring.md
+          runbook: docs/guides/deployments.md
 
       - alert: BlixardDeploymentRolledBack
         expr: max by (job, deployment) (blixard_deployment_rolled_back and on (job, instance) blixard_raft_quorum == 1) == 1
@@ -103,7 +103,7 @@ groups:
         labels: { severity: ticket }
         annotations:
           summary: "The last update of {{ $labels.deployment }} rolled back. See `blixard deployment status`."
-          runbook: docs/guides/monitoring.md
+          runbook: docs/guides/deployments.md
 
       - alert: BlixardFunctionErrors
         expr: >-
@@ -139,7 +139,7 @@ groups:
         labels: { severity: ticket }
         annotations:
           summary: "Source {{ $labels.source }} does not sync. See `blixard gitops status`."
-          runbook: docs/guides/monitoring.md
+          runbook: docs/guides/gitops.md
 
       - alert: BlixardGitopsDrift
         expr: max by (job, source) (blixard_gitops_drifted_resources and on (job, instance) blixard_raft_quorum == 1) > 0
@@ -147,7 +147,7 @@ groups:
         labels: { severity: ticket }
         annotations:
           summary: "The cluster differs from source {{ $labels.source }}. See `blixard gitops status`."
-          runbook: docs/guides/monitoring.md
+          runbook: docs/guides/gitops.md
 
       - alert: BlixardBackupFailing
         expr: max by (job, policy) (blixard_backup_failing and on (job, instance) blixard_raft_quorum == 1) == 1
@@ -155,7 +155,7 @@ groups:
         labels: { severity: ticket }
         annotations:
           summary: "Backup {{ $labels.policy }} failed. See `blixard backup list`."
-          runbook: docs/guides/monitoring.md
+          runbook: docs/guides/backup.md
 
       - alert: BlixardBackupStale
         expr: >-
@@ -165,7 +165,7 @@ groups:
         labels: { severity: ticket }
         annotations:
           summary: "Backup {{ $labels.policy }} has not succeeded for two days. See `blixard backup list`."
-          runbook: docs/guides/monitoring.md
+          runbook: docs/guides/backup.md
 
       - alert: BlixardStateBackupFailing
         expr: blixard_state_backup_failing == 1 and blixard_raft_leader == 1

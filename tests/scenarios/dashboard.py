@@ -42,6 +42,8 @@ def main() -> None:
             viewer,
             namespace,
         ):
+            if check.__name__ in os.environ.get("SKIP", "").split():
+                continue
             print(f"== {check.__name__}", flush=True)
             try:
                 check(page)
@@ -86,7 +88,7 @@ def lifecycle(page: Page) -> None:
     expect(status).to_contain_text("running")
     blixard("vm", "exec", "web", "--", "true")
 
-    source = node_of("web")
+    source = show_vm("web")["node"]
     target, drained = sorted({"n1", "n2", "n3"} - {source})
     call(page, "POST", f"/v1/nodes/{drained}/drain", {"is_draining": True})
     expect(card(page, "Placement")).to_contain_text("Draining")
@@ -97,7 +99,7 @@ def lifecycle(page: Page) -> None:
     page.get_by_label("Migration target").select_option(target)
     click(page, "Migrate")
     expect(events).to_contain_text("migrated with a downtime")
-    assert node_of("web") == target
+    assert show_vm("web")["node"] == target
 
 
 def invoke(page: Page) -> None:
@@ -194,14 +196,13 @@ def lists(page: Page) -> None:
 def markup_in_fields(page: Page) -> None:
     """The server rejects such names and labels, so they are added to its response."""
 
-    def add_markup(route: Route) -> None:
-        vm = route.fetch().json()[0] | {"name": MARKUP, "why": MARKUP}
-        vm["spec"]["labels"] = {MARKUP: MARKUP}
-        route.fulfill(json=[vm])
-
-    page.route(re.compile(r"/v1/vms\?"), add_markup, times=1)
+    vm = show_vm("web") | {"name": MARKUP, "why": MARKUP}
+    vm["spec"]["labels"] = {MARKUP: MARKUP}
+    vm_list = re.compile(r"/v1/vms\?")
+    page.route(vm_list, lambda route: route.fulfill(json=[vm]))
     visit(page, "VMs")
     expect(page.get_by_text(MARKUP)).to_have_count(3)
+    page.unroute(vm_list)
 
 
 def outage(page: Page) -> None:
@@ -319,8 +320,8 @@ def call(page: Page, method: str, path: str, body: dict[str, object]) -> None:
     assert response.ok, response.text()
 
 
-def node_of(vm: str) -> str:
-    return json.loads(blixard("--json", "vm", "show", vm))["node"]
+def show_vm(name: str) -> dict:
+    return json.loads(blixard("--json", "vm", "show", name))
 
 
 def blixard(*arguments: str) -> str:

@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # The web dashboard in Chromium, on three nodes. dashboard.py has the checks, and needs Playwright in $BIN/../playwright.
 # SCREENSHOTS is an absolute path for pictures of the pages. UI is one to serve instead of the embedded files.
+# SKIP names checks to leave out.
 # shellcheck source=tests/scenarios/cluster.sh
 . "$(dirname "$0")/cluster.sh"
 NODE_CONFIG='api.listen = "0.0.0.0:8443"
