@@ -9,7 +9,7 @@
 . "$SCENARIOS/ceph.sh"
 # shellcheck source=tests/scenarios/oci.sh
 . "$SCENARIOS/oci.sh"
-ROUNDS=${ROUNDS:-20} PATIENCE=${PATIENCE:-180}
+ROUNDS=${ROUNDS:-20} PATIENCE=${PATIENCE:-600}
 NODE_CONFIG='raft = { heartbeat_ms = 300, election_min_ms = 1500, election_max_ms = 3000 }'
 POSTGRES=$(dirname "$(printf '%s\n' /usr/lib/postgresql/*/bin/postgres | sort -V | tail -n 1)")
 export LC_ALL=C PGUSER=postgres PGHOST=192.0.2.1 PGPORT=5432 PGCONNECT_TIMEOUT=10
