@@ -103,7 +103,7 @@ pub(crate) async fn run(context: &Context, command: Command) -> Ended {
             let done: Done = context
                 .change(Method::POST, "/v1/rotate-ca", serde_json::json!({}))
                 .await?;
-            context.print(&done, "The rotation has started, and ends when every node has the new CA. `blixard doctor` shows its state.")?;
+            context.print(&done, "Every node now uses the new CA.")?;
         }
         Command::Leave | Command::Stop { .. } if context.node.context.is_some() => {
             return Err(Failure::unusable(
@@ -213,7 +213,7 @@ async fn leave(context: &Context) -> Ended {
 /// Waits until no machine is on a node, and says how many are.
 async fn empty(context: &Context, node: &str) -> Ended {
     let path = format!("/v1/nodes/{node}/vms");
-    let mut told = usize::MAX;
+    let (mut told, mut started) = (usize::MAX, Some(tokio::time::Instant::now()));
     loop {
         let there: Vec<VmDocument> = context.ask(Method::GET, &path, None).await?;
         if there.len() != told {
@@ -222,6 +222,13 @@ async fn empty(context: &Context, node: &str) -> Ended {
         }
         if there.is_empty() {
             return Ok(());
+        }
+        if there.iter().all(|it| it.moving_to.is_none())
+            && started.take_if(|it| it.elapsed().as_secs() >= 60).is_some()
+        {
+            output::notice(
+                "Still waiting. A replica moves only while its deployment has `min_available` ready; see `blixard deployment list`.",
+            );
         }
         // While others move, there may be room for these.
         let is_stuck = |vm: &VmDocument| vm.moving_to.is_none() && vm.why.is_some();

@@ -67,6 +67,7 @@ impl Arguments {
 }
 
 /// The URL goes through a private file, because other users can read a command line.
+#[expect(clippy::disallowed_methods, reason = "starts the user's browser")]
 fn open_browser(url: &str) -> io::Result<NamedTempFile> {
     let mut page = NamedTempFile::with_suffix(".html")?;
     write!(

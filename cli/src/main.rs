@@ -170,7 +170,7 @@ enum Command {
     Backup(backup::Command),
     /// Connect to a remote cluster; reads the token from standard input
     #[command(
-        after_help = "Example:\n  blixard login https://node-1:7443 --ca api.crt < token.txt"
+        after_help = "Example:\n  blixard login https://node-1:8443 --ca api.crt < token.txt"
     )]
     Login(login::Login),
     /// List, choose and forget remote clusters

@@ -34,6 +34,10 @@ fn seconds() -> Histogram {
 
 impl Metrics {
     pub(crate) fn registry(&self) -> Registry {
+        // `rate()` misses the first observation of a series that did not exist before.
+        for kind in ["first", "wake", "resume", "failover"] {
+            drop(self.starts.get_or_create(&[("kind", kind)]));
+        }
         let mut all = Registry::with_prefix("blixard");
         all.register(
             "vm_start_seconds",

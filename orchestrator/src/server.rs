@@ -47,15 +47,21 @@ pub async fn serve(listener: UnixListener, node: Node) {
 
 /// The API behind its gateway. The OpenAPI document and the dashboard's files hold no data, and need no token.
 fn public_routes(node: &Node, trust: gateway::Trust) -> axum::Router {
+    static DOCUMENT: std::sync::LazyLock<serde_json::Value> =
+        std::sync::LazyLock::new(openapi::document);
     let gateway = std::sync::Arc::new(gateway::Gateway::new(node.clone(), trust));
+    let limit = axum::middleware::from_fn_with_state(
+        std::sync::Arc::clone(&gateway),
+        gateway::limit_anonymous,
+    );
     let api = routes(node).route_layer(axum::middleware::from_fn_with_state(
         gateway,
         gateway::handle,
     ));
-    let document = axum::routing::get(async || Json(openapi::document()));
+    let document = axum::routing::get(async || Json(&*DOCUMENT));
     let missing = async || ApiError::not_found("there is no such route; see /openapi.json");
     api.clone()
-        .merge(grpc::routes(api, node.cluster.clone()))
+        .merge(grpc::routes(api, node.cluster.clone()).layer(limit))
         .merge(dashboard::routes())
         .route("/openapi.json", document)
         .fallback(missing)

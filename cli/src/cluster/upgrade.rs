@@ -68,6 +68,7 @@ impl Upgrade {
         )
     }
 
+    #[expect(clippy::disallowed_methods, reason = "runs the user's upgrade step")]
     async fn upgrade(&self, context: &Context, node: &NodeDocument) -> Ended {
         let id = node.id.to_string();
         if !self.no_drain {
@@ -76,7 +77,7 @@ impl Upgrade {
                 Box::pin(super::drain(context, &id, true)),
             )
             .await
-            .map_err(|_| Failure::refused("the drain did not finish in time"))??;
+            .map_err(|_late| Failure::refused("the drain did not finish in time"))??;
         }
         let mut step = std::process::Command::new("sh");
         context.node.pass_to(&mut step);

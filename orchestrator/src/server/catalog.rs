@@ -15,7 +15,7 @@ use serde_json::{Value, from_slice};
 
 use super::openapi::{Schema, list, of};
 use crate::state::{Footprint, Kind, State};
-use Scope::{Anywhere, Cluster, Diagnostics, Events, List, Object, VmPage};
+use Scope::{Anywhere, Cluster, Diagnostics, Events, List, Object, Paged};
 
 /// What an operation touches.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -31,7 +31,7 @@ pub(super) enum Scope {
     /// A list that the gateway filters and pages.
     List(Kind),
     /// A list that its handler filters and pages.
-    VmPage,
+    Paged(Kind),
     Events,
 }
 
@@ -137,7 +137,7 @@ const ANY: Schema = of::<Value>;
 
 #[rustfmt::skip]
 pub(super) static OPERATIONS: &[Operation] = &[
-    op("GET /v1/vms", Viewer, VmPage, "List VMs").lists::<VmDocument>(),
+    op("GET /v1/vms", Viewer, Paged(Kind::Vm), "List VMs").lists::<VmDocument>(),
     op("POST /v1/vms", Operator, Anywhere, "Create a VM").takes(of::<VmDefinition>).names(resource!(Vm)),
     op("GET /v1/vms/{name}", Viewer, VM, "Show a VM, or wait for its next change").returns(of::<VmDocument>),
     op("PUT /v1/vms/{name}", Operator, VM, "Change a stopped VM").takes(of::<VmDefinition>).names(resource!(Vm)),
@@ -157,7 +157,7 @@ pub(super) static OPERATIONS: &[Operation] = &[
     op("GET /v1/vms/{name}/agent", Operator, VM, "Open a guest agent session").sends(Output::Upgrade),
     op("GET /v1/vms/{name}/ports/{port}", Operator, VM, "Connect to a guest port").sends(Output::Upgrade),
     op("GET /v1/vm-counts", Viewer, Anywhere, "Count VMs by phase").returns(of::<BTreeMap<String, u64>>),
-    op("GET /v1/warmth", Viewer, VmPage, "Show which nodes cache which VMs").lists::<VmWarmth>(),
+    op("GET /v1/warmth", Viewer, Paged(Kind::Vm), "Show which nodes cache which VMs").lists::<VmWarmth>(),
     op("GET /v1/activity", Viewer, List(Kind::Vm), "Show the usage of running VMs").lists::<VmActivity>(),
     op("GET /v1/events", Viewer, Events, "List events").lists::<Event>(),
     op("POST /v1/plan", Viewer, Anywhere, "Rank the nodes for a new VM").takes(of::<VmDefinition>).returns(of::<Plan>),
@@ -171,7 +171,7 @@ pub(super) static OPERATIONS: &[Operation] = &[
     op("POST /v1/deployments/{name}/scale", Operator, DEPLOYMENT, "Set the number of replicas").takes(of::<u32>),
     op("POST /v1/deployments/{name}/rollback", Operator, DEPLOYMENT, "Return to the previous revision"),
 
-    op("GET /v1/volumes", Viewer, List(Kind::Volume), "List volumes").lists::<VolumeStatus>(),
+    op("GET /v1/volumes", Viewer, Paged(Kind::Volume), "List volumes").lists::<VolumeStatus>(),
     op("POST|PUT /v1/volumes", Operator, Anywhere, "Create a volume; PUT also grows").takes(of::<VolumeSpec>).names(resource!(Volume)),
     op("PATCH /v1/volumes/{name}", Operator, VOLUME, "Attach, detach or grow a volume").takes(of::<VolumeUpdate>).names(attach),
     op("DELETE /v1/volumes/{name}", Operator, VOLUME, "Delete a volume"),
@@ -277,6 +277,15 @@ fn attach(_: &State, name: Option<&Name>, body: &[u8]) -> serde_json::Result<Foo
 /// The source is the subject, so the fork lands in its namespace.
 fn fork(state: &State, name: Option<&Name>, body: &[u8]) -> serde_json::Result<Footprint> {
     let (request, mut footprint) = (from_slice::<Fork>(body)?, own(Kind::Vm, name));
+    if request
+        .request_id
+        .as_ref()
+        .is_some_and(|it| it.len() > super::gateway::REQUEST_ID_BYTES_MAX)
+    {
+        return Err(serde::de::Error::custom(
+            "`request_id` has at most 256 bytes",
+        ));
+    }
     let fork = name.and_then(|it| state.vms.get(it)?.spec.fork(&request.name, None).ok());
     footprint.defines.extend(
         fork.into_iter()

@@ -23,6 +23,7 @@ use crate::state::{Kind, ResourceError};
 use rate_limiter::RateLimiter;
 
 const BODY_BYTES_MAX: usize = 2 << 20;
+const ANONYMOUS_BYTES_MAX: usize = 16 << 10;
 const BODY_WAIT_MAX: Duration = Duration::from_secs(30);
 pub(super) const REQUEST_ID_BYTES_MAX: usize = 256;
 
@@ -71,6 +72,35 @@ pub(super) async fn handle(
     response
 }
 
+/// gRPC reads a whole message before the gateway sees it. Without a token, allow only enough for health and reflection.
+pub(super) async fn limit_anonymous(
+    State(gateway): State<std::sync::Arc<Gateway>>,
+    mut request: Request,
+    next: Next,
+) -> Response {
+    let is_known = |secret| {
+        gateway
+            .node
+            .cluster
+            .known()
+            .look(|state| Caller::with_secret(state, secret).is_some())
+    };
+    if gateway.trust == Trust::Token && !bearer(request.headers()).is_some_and(is_known) {
+        request =
+            request.map(|it| Body::new(http_body_util::Limited::new(it, ANONYMOUS_BYTES_MAX)));
+    }
+    next.run(request).await
+}
+
+fn bearer(headers: &axum::http::HeaderMap) -> Option<&str> {
+    let (scheme, secret) = headers
+        .get(header::AUTHORIZATION)?
+        .to_str()
+        .ok()?
+        .split_once(' ')?;
+    scheme.eq_ignore_ascii_case("bearer").then(|| secret.trim())
+}
+
 impl Gateway {
     pub(super) fn new(node: Node, trust: Trust) -> Self {
         Self {
@@ -98,6 +128,19 @@ impl Gateway {
         })?;
         let caller = self.identify(&parts, operation).await?;
         parts.extensions.insert(caller.clone());
+        // The request IDs of different namespaces must not collide.
+        if let (Some(namespace), Some(query)) = (&caller.token.namespace, parts.uri.query()) {
+            let pairs = Vec::from_iter(query.split('&').map(|it| {
+                if it.starts_with("request_id=") {
+                    format!("{it}.{namespace}")
+                } else {
+                    it.to_owned()
+                }
+            }));
+            parts.uri = format!("{}?{}", parts.uri.path(), pairs.join("&"))
+                .parse()
+                .map_err(ApiError::invalid)?;
+        }
         if !operation.is_audited {
             Box::pin(self.authorize(&mut parts, operation, &caller, &[])).await?;
             let request = Request::from_parts(parts, body);
@@ -176,25 +219,19 @@ impl Gateway {
         let refused = || {
             ApiError(StatusCode::UNAUTHORIZED, "the token is missing, expired or revoked; get one from `blixard token create`, and run `blixard login`".to_owned())
         };
-        let credentials = parts
-            .headers
-            .get(header::AUTHORIZATION)
-            .and_then(|it| it.to_str().ok()?.split_once(' '));
-        let (_, secret) = credentials
-            .filter(|it| it.0.eq_ignore_ascii_case("bearer"))
-            .ok_or_else(refused)?;
+        let secret = bearer(&parts.headers).ok_or_else(refused)?;
         let known = self
             .node
             .cluster
             .known()
-            .look(|state| Caller::with_secret(state, secret.trim()));
+            .look(|state| Caller::with_secret(state, secret));
         self.limiter
             .admit(known.as_ref().map(|it| &it.token.name))?;
         match known {
             Some(caller) if operation.scope == Scope::Diagnostics => Ok(caller),
             _ => self
                 .node
-                .read(|state| Caller::with_secret(state, secret.trim()))
+                .read(|state| Caller::with_secret(state, secret))
                 .await?
                 .ok_or_else(refused),
         }

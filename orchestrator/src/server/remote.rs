@@ -26,6 +26,7 @@ use crate::tasks::Task;
 
 /// Further clients wait in the listen queue.
 const CONNECTIONS_MAX: usize = 4096;
+const STREAMS_MAX: u32 = 32;
 /// For the handshake, and for the headers of each request.
 const CLIENT_WAIT_MAX: Duration = Duration::from_secs(30);
 /// A connection then closes as soon as it is idle.
@@ -72,6 +73,7 @@ async fn serve(stream: TcpStream, tls: TlsAcceptor, routes: Router) -> Option<()
         .http1()
         .timer(TokioTimer::new())
         .header_read_timeout(CLIENT_WAIT_MAX);
+    builder.http2().max_concurrent_streams(STREAMS_MAX);
     let mut serving = Box::pin(builder.serve_connection_with_upgrades(
         TokioIo::new(Box::new(stream) as blixard_api::client::Stream),
         TowerToHyperService::new(routes),

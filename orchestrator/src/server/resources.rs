@@ -131,8 +131,12 @@ async fn delete_ingress(
     node.delete_ingress(name.0, &options).await.map(Json)
 }
 
-async fn list_volumes(node: State<Node>) -> Reply<Vec<VolumeStatus>> {
-    node.list_volumes().await.map(Json)
+async fn list_volumes(
+    node: State<Node>,
+    caller: axum::Extension<crate::service::Caller>,
+    list: Query<crate::service::ListOptions>,
+) -> Reply<Vec<VolumeStatus>> {
+    node.list_volumes(&caller, &list).await.map(Json)
 }
 
 async fn put_volume(

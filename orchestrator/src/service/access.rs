@@ -23,6 +23,8 @@ impl<H: Hypervisor, S> Node<H, S> {
             let path = format!("/v1/vms/{name}/log?passed_on=true");
             return Ok(other.bytes(&path).await?.to_vec());
         }
+        // A log here could be from a deleted VM of the same name.
+        node.ok_or_else(|| ApiError::not_found(format!("VM `{name}` has no console log yet")))?;
         let log = self.hypervisor.console_log(name, LOG_BYTES_MAX).await;
         log.map_err(|error| {
             ApiError::not_found(format!(
@@ -51,10 +53,11 @@ impl<H: Hypervisor, S> Node<H, S> {
         });
         let mut output = Vec::new();
         // An instance that is about to start has no log yet.
-        if let Ok((read, next)) = self
-            .hypervisor
-            .console_log_from(name, Generation(generation), offset)
-            .await
+        if vm.disks_are_on().is_some()
+            && let Ok((read, next)) = self
+                .hypervisor
+                .console_log_from(name, Generation(generation), offset)
+                .await
         {
             (output, cursor) = (
                 read,

@@ -135,7 +135,10 @@ impl<H, S> Node<H, S> {
             blixard_api::guest::printable(&request),
         );
         tracing::info!(target: "audit", %user, request, detail, status = status.as_u16());
-        if !status.is_client_error() {
+        // A rotation that is still waiting for a node reports a conflict, but has started.
+        if !status.is_client_error()
+            || status == StatusCode::CONFLICT && request.ends_with("/rotate-ca")
+        {
             let (cluster, node) = (self.cluster.clone(), self.cluster.node_name());
             let record = AuditRecord {
                 at_ms: now_ms(),

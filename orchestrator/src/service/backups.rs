@@ -86,6 +86,9 @@ impl Node {
             handled: *requested,
             ..BackupRun::default()
         };
+        if Box::pin(self.notice_fence()).await.unwrap_or(false) {
+            return run;
+        }
         for volume in self.cluster.known().look(|state| selected(state, policy)) {
             match Box::pin(self.snapshot_and_prune(&volume, policy, run.started_ms)).await {
                 Ok(()) => run.snapshots += 1,

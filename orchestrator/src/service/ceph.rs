@@ -28,6 +28,21 @@ impl Node {
         })?;
         let known = self.read(|state| state.ceph.clone()).await?;
         let is_same = known.access.as_ref().is_some_and(|it| it.fsid == fsid);
+        let is_journaling = self
+            .read(|state| {
+                state
+                    .vms
+                    .values()
+                    .filter(|it| it.placement.is_some())
+                    .flat_map(|it| &it.spec.disks)
+                    .any(|it| state.backing(&it.name).class == Class::Replicated)
+            })
+            .await?;
+        if !is_same && is_journaling {
+            return Err(ApiError::conflict(
+                "VMs with replicated volumes are using a different Ceph cluster; put them to sleep first",
+            ));
+        }
         let has_data = !known.buckets.is_empty()
             || known
                 .volumes

@@ -107,6 +107,11 @@ impl Node {
             Severity::Warning,
             "the last one failed; see blixardd's log",
         );
+        self.check_installation(&mut report);
+        report.all
+    }
+
+    fn check_installation(&self, report: &mut Report) {
         for (check, feature) in [
             ("KVM", Feature::Kvm),
             ("root", Feature::Runner),
@@ -147,7 +152,6 @@ impl Node {
                 format!("`{program}` is not on PATH; install {package}"),
             );
         }
-        report.all
     }
 
     /// Each program, its Debian package, and whether the cluster needs it.

@@ -137,6 +137,9 @@ impl Node {
                 .join("gitops")
                 .join(status.name.as_str()),
         );
+        if Box::pin(self.notice_fence()).await.unwrap_or(false) {
+            return Ok(());
+        }
         let head = Box::pin(self.check_out(source, &checkout)).await?;
         sync.head = Some(head.clone());
         let differences = self.apply(source, &checkout, &["--dry-run"]).await?;
@@ -179,8 +182,28 @@ impl Node {
                 .await
                 .map_err(|error| io::Error::other(format!("cannot prune yet: {}", error.1)))?;
         }
+        sync.drift.extend(self.rollbacks(&defined));
         sync.managed = defined;
         Ok(())
+    }
+
+    fn rollbacks(&self, defined: &BTreeSet<String>) -> Vec<String> {
+        self.cluster.known().look(|state| {
+            let ours = state
+                .deployments
+                .values()
+                .filter(|it| defined.contains(&format!("deployment/{}", it.spec.name)))
+                .map(|it| state.deployment_status(it));
+            ours.filter(|it| it.rollout == blixard_api::deployment::Rollout::RolledBack)
+                .map(|it| {
+                    format!(
+                        "deployment {}: rolled back: {}",
+                        it.name,
+                        it.why.unwrap_or_default()
+                    )
+                })
+                .collect()
+        })
     }
 
     /// Returns the commit. Symbolic links become plain files.
@@ -303,6 +326,8 @@ impl Node {
                     .await?;
                 let command = match kind {
                     _ if !is_ours => continue,
+                    // `blixard apply` lists this network only when it creates it for a flake.
+                    Kind::Network if name.as_str() == "default" => continue,
                     Kind::Ingress => Command::Route(RouteChange::DeleteIngress(name)),
                     Kind::Service => Command::Route(RouteChange::DeleteService(name)),
                     Kind::Function => Command::Function(FunctionChange::Delete { name }),

@@ -158,7 +158,9 @@ impl<H, S> Node<H, S> {
         if let Err(error) = self.cluster.dismiss(node).await {
             tracing::debug!(%error, "leaving the membership change to the leader");
         }
-        Ok(self.cluster.see_off(node).await?)
+        self.cluster.see_off(node).await?;
+        self.wait_for_rotation().await;
+        Ok(())
     }
 
     /// Removes this node. It must run until this returns, because the change may need its vote.

@@ -82,7 +82,7 @@ impl Node {
         }
     }
 
-    async fn notice_fence(&self) -> Result<bool> {
+    pub(super) async fn notice_fence(&self) -> Result<bool> {
         let is_fenced = self
             .disks
             .find(&state_volume(&self.cluster_id().await?, FENCED))
@@ -202,6 +202,10 @@ impl Node {
             .secret_values()
             .filter(|it| keyring.open(it.2).is_none())
             .map(|(kind, name, _)| format!("{kind} {name}"))
+            .chain(
+                (keyring.keys.is_empty() && state.ceph.access.is_some())
+                    .then(|| "the Ceph connection".to_owned()),
+            )
             .collect();
         let ours = self
             .cluster

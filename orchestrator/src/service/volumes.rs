@@ -19,8 +19,24 @@ use crate::state::{
 use crate::storage::Storage;
 
 impl Node {
-    pub(crate) async fn list_volumes(&self) -> Result<Vec<VolumeStatus>> {
-        self.read(State::all_volumes).await
+    /// The cursor is the last name of the previous page.
+    pub(crate) async fn list_volumes(
+        &self,
+        caller: &super::Caller,
+        list: &super::ListOptions,
+    ) -> Result<Vec<VolumeStatus>> {
+        self.read(|state| {
+            let matches = |name: &Name| {
+                list.cursor.as_deref() < Some(name.as_str())
+                    && caller.sees(state, Kind::Volume, name)
+                    && list
+                        .search
+                        .as_ref()
+                        .is_none_or(|it| name.as_str().contains(it))
+            };
+            state.first_volumes(list.limit.unwrap_or(usize::MAX), matches)
+        })
+        .await
     }
 
     /// Adopts an export of this name, which may be left from an interrupted attempt.

@@ -61,6 +61,12 @@ pub(crate) struct Assignment {
     pub(crate) clients: BTreeSet<String>,
 }
 
+/// Includes the settings of a pending restart.
+fn all_settings(vm: &super::Vm) -> impl Iterator<Item = &blixard_api::definition::VmSettings> {
+    std::iter::once::<&blixard_api::definition::VmSettings>(&vm.guest.settings)
+        .chain(vm.guest.next_settings.as_deref())
+}
+
 impl State {
     /// The backing that was chosen for this volume or its VM, if any.
     pub(crate) fn chosen_backing(&self, name: &Name) -> Option<Backing> {
@@ -183,7 +189,7 @@ impl State {
         let vms = self
             .vms
             .values()
-            .map(|it| (Kind::Vm, &it.spec.name, &it.guest.settings.secrets));
+            .flat_map(|vm| all_settings(vm).map(|it| (Kind::Vm, &vm.spec.name, &it.secrets)));
         match functions
             .chain(vms)
             .find(|it| it.2.values().any(|it| it == name))
@@ -240,10 +246,8 @@ impl State {
         let mut vms = self.vms.values();
         Some(
             &vms.find(|vm| {
-                vm.guest
-                    .settings
-                    .shares
-                    .iter()
+                all_settings(vm)
+                    .flat_map(|it| &it.shares)
                     .any(|it| it.volume().as_ref() == Some(volume))
             })?
             .spec

@@ -35,12 +35,19 @@ impl Footprint {
             || state
                 .owner(&disk.name)
                 .is_some_and(|it| it.made.contains(&disk.name));
+        let is_unchanged = state.owner(&disk.name).is_some_and(|vm| {
+            vm.spec
+                .disks
+                .iter()
+                .any(|it| (&it.name, &it.from) == (&disk.name, &disk.from))
+        });
         match (disk.image(), disk.parent().map(|it| it.0.parse())) {
             (Some(image), _) => self.uses.push((Kind::Image, image.name)),
             (None, Some(Ok(source))) if state.exists(Kind::Volume, &source) => {
                 self.uses.push((Kind::Volume, source));
             }
-            (None, Some(_)) if !is_made => {
+            // A source that is not a plain name is an internal export, such as a VM's memory.
+            (None, Some(source)) if !is_made || source.is_err() && !is_unchanged => {
                 self.privilege = Some("a source that is not an image or an existing volume");
             }
             (None, _) => {}
@@ -137,9 +144,13 @@ impl Footprint {
                 }
             }
             Resource::Deployment(spec) => {
-                // A replica's disks are always new, whichever volumes have the template's names.
-                let replica = blixard_api::deployment::replica(&spec.template, "000000")
-                    .unwrap_or_else(|_| (*spec.template).clone());
+                // A replica's disks are always new, so they are checked under names that no volume can have.
+                let mut replica = (*spec.template).clone();
+                replica
+                    .spec
+                    .disks
+                    .iter_mut()
+                    .for_each(|it| it.name = it.name.of_memory());
                 Self {
                     defines: vec![(Kind::Deployment, spec.name.clone())],
                     ..Self::of_vm(

@@ -115,9 +115,10 @@ impl State {
         Ok(())
     }
 
-    /// The disk of a removed node has the CA key, so its removal starts a rotation.
+    /// The disk of a removed node has its invitation and the CA key, so its removal starts a rotation.
     pub(super) fn revoke_keys(&mut self, node: NodeId) {
         if self.schema >= 9 {
+            self.invitations.retain(|_, it| it.node != Some(node));
             self.keys.public.remove(&node);
             self.keys.copies.remove(&node);
             self.keys.version += 1;

@@ -193,7 +193,7 @@ impl State {
                 return Err(ResourceError::TooMany(Kind::Namespace, NAMESPACES_MAX));
             }
             TenancyChange::PutNamespace(spec) => {
-                drop(self.tenancy.namespaces.insert(spec.name, spec.quota));
+                self.tenancy.namespaces.insert(spec.name, spec.quota);
             }
             TenancyChange::DeleteNamespace(name) => self.delete_namespace(&name)?,
             TenancyChange::Claim { namespace, names } => self.claim(&namespace, &names, now_ms)?,

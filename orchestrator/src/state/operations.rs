@@ -88,15 +88,8 @@ impl State {
         change: &OperationsChange,
         now_ms: u64,
     ) -> Result<(), ResourceError> {
-        let (
-            Operations {
-                git,
-                backups,
-                cluster_id,
-                ..
-            },
-            requested,
-        ) = (&mut *self.operations, self.revision);
+        let (operations, requested) = (&mut *self.operations, self.revision);
+        let (git, backups) = (&mut operations.git, &mut operations.backups);
         let missing = ResourceError::NotFound;
         match change.clone() {
             OperationsChange::PutGit(it)
@@ -159,7 +152,7 @@ impl State {
             OperationsChange::Delete(kind, name) => {
                 drop(backups.remove(&name).ok_or(missing(kind, name))?);
             }
-            OperationsChange::Identify(id) => *cluster_id = cluster_id.take().or(Some(id)),
+            OperationsChange::Identify(id) => _ = operations.cluster_id.get_or_insert(id),
             OperationsChange::Restore(backup) => self.restore(*backup, now_ms)?,
             OperationsChange::Fence => self.fence(),
         }
@@ -197,6 +190,10 @@ impl State {
                 Wanted::Stopped if !vm.must_fence => (Wanted::Stopped, Phase::Stopped),
                 wanted => (wanted, Phase::Waiting),
             };
+        }
+        // The state was copied during a backup. Repeating that run now would prune a snapshot from before the disaster.
+        for it in self.operations.backups.values_mut() {
+            (it.created_ms, it.requested, it.last) = (now_ms, 0, None);
         }
         self.assign_node_addresses();
         self.index = Index::of(&self.nodes, &self.vms);

@@ -37,7 +37,7 @@ impl State {
         namespace: &Name,
         spec: &VmSpec,
     ) -> Result<(), ResourceError> {
-        self.check_quota(namespace, |costs| add_vm(costs, spec))
+        self.check_quota(namespace, |costs| add_vm(self, costs, spec))
     }
 
     pub(super) fn check_function_quota(&self, spec: &FunctionSpec) -> Result<(), ResourceError> {
@@ -48,7 +48,7 @@ impl State {
 
     pub(crate) fn check_volume_quota(&self, spec: &DiskSpec) -> Result<(), ResourceError> {
         self.check_quota(self.namespace_of(Kind::Volume, &spec.name), |costs| {
-            add_volume(costs, &spec.name, spec.size_gb);
+            add_disk(self, costs, spec);
         })
     }
 
@@ -99,7 +99,12 @@ impl State {
         self.vms
             .values()
             .filter(|it| has(Kind::Vm, &it.spec.name))
-            .for_each(|it| add_vm(&mut costs, &it.spec));
+            .for_each(|it| {
+                add_vm(self, &mut costs, &it.spec);
+                it.next
+                    .iter()
+                    .for_each(|next| add_vm(self, &mut costs, next));
+            });
         self.functions
             .all
             .values()
@@ -113,14 +118,37 @@ impl State {
     }
 }
 
-fn add_vm<'a>(costs: &mut Costs<'a>, spec: &'a VmSpec) {
-    costs.insert(
-        (Kind::Vm, &spec.name),
-        [1, 0, spec.cpus.into(), spec.memory_mb, 0],
+/// A VM with a pending change counts at the larger of its two specs.
+fn add_vm<'a>(state: &State, costs: &mut Costs<'a>, spec: &'a VmSpec) {
+    let [vms, _, cpus, memory_mb, _] = costs.entry((Kind::Vm, &spec.name)).or_default();
+    (*vms, *cpus, *memory_mb) = (
+        1,
+        u64::from(spec.cpus).max(*cpus),
+        spec.memory_mb.max(*memory_mb),
     );
-    spec.disks
-        .iter()
-        .for_each(|it| add_volume(costs, &it.name, it.size_gb));
+    spec.disks.iter().for_each(|it| add_disk(state, costs, it));
+}
+
+/// A fork is at least as large as its source.
+fn add_disk<'a>(state: &State, costs: &mut Costs<'a>, disk: &'a DiskSpec) {
+    let source_gb = match disk.image() {
+        Some(image) => state
+            .find_image(&image)
+            .ok()
+            .and_then(|it| {
+                u32::try_from(it.parts.get(&blixard_api::image::Part::Disk)?.size_bytes >> 20).ok()
+            })
+            .map(|mb| f64::from(mb) / 1024.0),
+        None => disk
+            .parent()
+            .and_then(|it| state.volume(&it.0.parse().ok()?).ok())
+            .map(|it| it.size_gb),
+    };
+    add_volume(
+        costs,
+        &disk.name,
+        disk.size_gb.max(source_gb.unwrap_or(0.0)),
+    );
 }
 
 fn add_function<'a>(costs: &mut Costs<'a>, spec: &'a FunctionSpec) {

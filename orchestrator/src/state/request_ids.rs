@@ -44,7 +44,7 @@ fn hash(id: &str) -> u64 {
 }
 
 fn time_of(id: &str) -> Option<u64> {
-    let is_uuid_v7 = id.len() == 36 && id.get(8..9) == Some("-") && id.get(13..15) == Some("-7");
+    let is_uuid_v7 = id.len() >= 36 && id.get(8..9) == Some("-") && id.get(13..15) == Some("-7");
     u64::from_str_radix(&id.get(..13).filter(|_| is_uuid_v7)?.replace('-', ""), 16).ok()
 }
 

@@ -75,10 +75,24 @@ impl State {
     }
 
     pub(crate) fn all_volumes(&self) -> Vec<VolumeStatus> {
-        let names: std::collections::BTreeSet<&Name> =
-            self.volumes.keys().chain(self.index.disks.keys()).collect();
-        names
+        self.first_volumes(usize::MAX, |_| true)
+    }
+
+    pub(crate) fn first_volumes(
+        &self,
+        limit: usize,
+        matches: impl Fn(&Name) -> bool,
+    ) -> Vec<VolumeStatus> {
+        let disks = self.index.disks.keys().filter(|it| matches(it)).take(limit);
+        let names = self
+            .volumes
+            .keys()
+            .filter(|it| matches(it))
+            .take(limit)
+            .chain(disks);
+        std::collections::BTreeSet::from_iter(names)
             .into_iter()
+            .take(limit)
             .filter_map(|it| self.volume(it).ok())
             .collect()
     }

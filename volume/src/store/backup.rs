@@ -15,12 +15,14 @@ use world::store::Part;
 use world::{Listed, Object, Store, StoreErrorKind, World};
 
 use super::retry;
+use crate::crypto::keyring::Keyring;
 use crate::format::name::{KEYRING, VOLUMES, VolumeName};
 use crate::format::root::{Home, Root, State};
 use crate::group::{self, GROUPS, Group};
 use crate::{Bucket, VolumeError};
 
-/// Identifies a prefix as a backup.
+/// Identifies a prefix as a backup. It has the source's marker, if any, and a line with the source's ID. So neither another
+/// store nor a restored copy of this one can overwrite the backup.
 const MARKER: &str = "backup";
 /// Starts the nonce of each copied root. Any other nonce means that a server has used the backup.
 const NONCE_MARK: &[u8] = b"backup";
@@ -66,15 +68,20 @@ impl<W: World> Bucket<W> {
             report: BackupReport::default(),
             progress,
         };
-        Box::pin(backup.inspect_target()).await?;
-        backup
-            .put(
-                KEYRING,
-                retry::get(self.world(), self.store(), KEYRING, Part::All)
-                    .await?
-                    .bytes,
-            )
-            .await?;
+        let keyring = retry::get(self.world(), self.store(), KEYRING, Part::All)
+            .await?
+            .bytes;
+        let (Keyring::Plain { prefix } | Keyring::Password { prefix, .. }) =
+            Keyring::decode(&keyring)?;
+        let inherited = match retry::get(self.world(), self.store(), MARKER, Part::All).await {
+            Err(error) if error.kind == StoreErrorKind::NotFound => Bytes::new(),
+            found => found?.bytes,
+        };
+        let line = format!("GlideFS backup of store {}\n", Id(prefix));
+        Box::pin(backup.inspect_target([&inherited, line.as_bytes()].concat().into())).await?;
+        backup.put(KEYRING, keyring).await?;
+        // The bulk goes first, so that the volumes are listed and copied close together in time.
+        Box::pin(backup.copy_objects(VOLUMES)).await?;
         let mut volumes = BTreeMap::new();
         for name in list(self.world(), self.store(), VOLUMES)
             .await?
@@ -115,7 +122,7 @@ impl<W: World> Bucket<W> {
 }
 
 impl<W: World, T: Store> Backup<'_, W, T> {
-    async fn inspect_target(&mut self) -> Result<(), VolumeError> {
+    async fn inspect_target(&mut self, marker: Bytes) -> Result<(), VolumeError> {
         let (world, mac) = (self.source.world(), self.source.root_mac());
         let refuse = |why: String| {
             VolumeError::Invalid(format!(
@@ -129,18 +136,20 @@ impl<W: World, T: Store> Backup<'_, W, T> {
             .collect();
         match keys.first() {
             None => {
-                retry::create(
-                    world,
-                    self.target,
-                    MARKER,
-                    "This prefix is a GlideFS backup.\n".into(),
-                )
-                .await?;
+                retry::create(world, self.target, MARKER, marker).await?;
             }
             Some(key) if !keys.iter().any(|it| it == MARKER) => {
                 return Err(refuse(format!("it has other data, such as `{key}`")));
             }
-            Some(_) => {}
+            Some(_) => {
+                if retry::get(world, self.target, MARKER, Part::All)
+                    .await?
+                    .bytes
+                    != marker
+                {
+                    return Err(refuse("it is the backup of another store".to_owned()));
+                }
+            }
         }
         for key in keys {
             let (name, group) = (

@@ -43,3 +43,20 @@ fn a_backup_is_incremental_and_never_overwrites_a_store_in_use() {
             .contains("a server has changed")
     );
 }
+
+#[test]
+fn neither_another_store_nor_a_restored_copy_overwrites_a_backup() {
+    let [source, target, drill, other] = std::array::from_fn(|_| TestStore::default());
+    let node = Node::new(1, &source, None);
+    node.create("a");
+    back_up(&node, &target).unwrap();
+    back_up(&node, &drill).unwrap();
+    for store in [drill, other] {
+        assert!(
+            back_up(&Node::new(2, &store, None), &target)
+                .unwrap_err()
+                .to_string()
+                .contains("another store")
+        );
+    }
+}

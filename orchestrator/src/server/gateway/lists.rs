@@ -10,7 +10,7 @@ use serde_json::Value;
 use super::Scope;
 use crate::server::NEXT_CURSOR;
 use crate::service::{ApiError, Caller, ListOptions, Node};
-use crate::state::{Kind, State};
+use crate::state::State;
 
 const PAGE_ITEMS_MAX: usize = 1000;
 
@@ -42,7 +42,7 @@ pub(super) async fn respond(
     let mut items: Vec<Value> = serde_json::from_slice(&body).unwrap_or_default();
     known.look(|state| items.retain_mut(|item| label(state, caller, scope, item)));
     let cursor = match scope {
-        Scope::VmPage => items
+        Scope::Paged(_) => items
             .last()
             .filter(|_| Some(items.len()) == list.limit)
             .and_then(name_of)
@@ -55,8 +55,7 @@ pub(super) async fn respond(
 /// Adds the item's namespace, and returns whether the caller may see it.
 fn label(state: &State, caller: &Caller, scope: Scope, item: &mut Value) -> bool {
     let kind = match scope {
-        Scope::List(kind) => kind,
-        Scope::VmPage => Kind::Vm,
+        Scope::List(kind) | Scope::Paged(kind) => kind,
         Scope::Events => {
             return caller
                 .namespace
