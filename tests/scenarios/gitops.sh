@@ -25,7 +25,7 @@ versions() { curl -fsS -m 60 '192.0.2.[1-3]/?[1-3]' | sort -u; }
 # load NODE OPTION...: sends requests until the file `finished` exists, and prints each response or error.
 load() {
     while [[ ! -e finished ]] && ((SECONDS < 3600)); do
-        curl -fsS -m 60 --rate 10/s "${@:2}" "192.0.2.$1/?[1-30]" 2>&1 || true
+        curl -fsS -m 60 --rate 5/s "${@:2}" "192.0.2.$1/?[1-30]" 2>&1 || true
     done
 }
 no_request_failed() { prints '' sed '/^v[12]$/d' load?.log; }
@@ -69,7 +69,7 @@ TOML
 echo '{ volume = [ { name = "uploads"; size_gb = 1; } ]; }' >repo/deploy/volumes.nix
 push 'Add the site'
 refuses 'deployment web: new' blixard diff -f repo/deploy
-follow=(blixard gitops add site git://192.0.2.254/origin.git --path deploy --interval 3 --timeout "$PATIENCE")
+follow=(blixard gitops add site git://192.0.2.254/origin.git --path deploy --interval 5 --timeout "$PATIENCE")
 "${follow[@]}"
 blixard diff -f repo/deploy
 

@@ -58,6 +58,11 @@ echo "copied $full bytes, then $incremental"
 ((incremental > 0 && incremental < full / 10))
 refuses '' grep -rlE 'hunter2|confidential' store second
 
+step 'a duplicate of the copy cannot overwrite it'
+cp -r second drill
+sed "s|$WORK/store|$WORK/drill|" n1/glidefs.toml >drill.toml
+refuses 'another store' glidefs backup -c drill.toml "file://$WORK/second"
+
 step 'a backup keeps suspended memory valid'
 prints "$booted" boot_id idle
 blixard vm suspend idle
@@ -88,7 +93,7 @@ for volume in db data idle detached; do prints 2 backups "$volume" nightly; done
 expected=$(checksum)
 kept=$(snapshots data)
 address=$(field db address)
-refuses 'new' blixard cluster restore
+refuses 'needs a new cluster' blixard cluster restore
 
 step 'all nodes and the first store are lost'
 for node in 1 2 3; do kill_node "$node"; done

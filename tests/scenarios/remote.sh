@@ -2,7 +2,9 @@
 # A cluster that the scenario manages over TLS, like a remote user. Source it after cluster.sh.
 export XDG_CONFIG_HOME="$WORK/config"
 unset BLIXARD_SOCKET BLIXARD_CONTEXT BLIXARD_NAMESPACE
-API_CONFIG='api.listen = "0.0.0.0:8443"'
+# On a busy host the default timeouts cause elections, and each one restarts a GitOps sync.
+API_CONFIG='api.listen = "0.0.0.0:8443"
+raft = { heartbeat_ms = 300, election_min_ms = 1500, election_max_ms = 3000 }'
 
 # add_remote_host N: like add_host, with the API and the store in the directory $STORE.
 add_remote_host() {
