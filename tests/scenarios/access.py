@@ -53,12 +53,13 @@ class Client:
         self.connection = http.client.HTTPSConnection(
             f"192.0.2.{node}", 8443, context=TLS, timeout=60
         )
-        self.used = time.monotonic()
+        self.opened = time.monotonic()
 
     def send(self, method, path, body=None):
-        # The server closes idle connections.
-        if time.monotonic() - self.used > 5:
+        # The server closes idle and old connections.
+        if time.monotonic() - self.opened > 20:
             self.connection.close()
+            self.opened = time.monotonic()
         headers = {"content-type": "application/json"}
         if self.token:
             headers["authorization"] = f"Bearer {self.token}"
@@ -67,7 +68,6 @@ class Client:
         self.connection.request(method, path, data, headers)
         response = self.connection.getresponse()
         self.headers, self.text = response.headers, response.read().decode()
-        self.used = time.monotonic()
         if response.status in (101, 400, 413):
             self.connection.close()
         return response.status

@@ -94,7 +94,8 @@ refuses NotFound rpc lab Logs '{kind: "function", name: "web"}'
 
 # fuzz URL TOKEN OPTION...: with $EXISTING, every path names that resource instead of a random one.
 fuzz() {
-    echo "parameters = { ${EXISTING:+\"path.name\" = \"$EXISTING\"} }" >schemathesis.toml
+    printf '[parameters]\n"query.namespace" = "default"\n' >schemathesis.toml
+    [[ -z ${EXISTING:-} ]] || echo "'path.name' = '$EXISTING'" >>schemathesis.toml
     PYTHONPATH="$BIN/../schemathesis" timeout 900 /usr/bin/python3 -m schemathesis.cli run "$1/openapi.json" \
         --header "Authorization: Bearer $2" --phases fuzzing --max-examples "${EXAMPLES:-10}" --seed 1 --no-shrink \
         --checks not_a_server_error,status_code_conformance,content_type_conformance,response_schema_conformance \
