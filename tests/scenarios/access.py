@@ -56,6 +56,14 @@ class Client:
         self.opened = time.monotonic()
 
     def send(self, method, path, body=None):
+        """Retries like the CLI, because a quorum read can time out on a busy host."""
+        for _ in range(5):
+            if (status := self.send_once(method, path, body)) != 503:
+                break
+            time.sleep(0.5)
+        return status
+
+    def send_once(self, method, path, body):
         # The server closes idle and old connections.
         if time.monotonic() - self.opened > 20:
             self.connection.close()
