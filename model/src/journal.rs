@@ -129,7 +129,7 @@ impl Model for Scene {
                 it.next = Step::Claim;
             }
             Step::Claim if state.claim <= epoch => {
-                (state.claim, it.next) = (epoch, Step::NameSession)
+                (state.claim, it.next) = (epoch, Step::NameSession);
             }
             Step::NameSession if has(Mistake::AppendsUnnamed) => it.next = Step::Clear,
             Step::NameSession | Step::Publish if owns_root => {
@@ -157,10 +157,10 @@ impl Model for Scene {
                 if owns_journal
                     && (state.journal.1 & !it.root.writes == 0 || has(Mistake::TrimsEarly)) =>
             {
-                state.journal.1 = 0
+                state.journal.1 = 0;
             }
             Step::Remove if owns_journal && it.writes == it.root.writes => {
-                (state.claim, state.journal, it.next) = (0, (0, 0), Step::Stopped)
+                (state.claim, state.journal, it.next) = (0, (0, 0), Step::Stopped);
             }
             _ => return None,
         }

@@ -124,6 +124,22 @@ fn preferred(state: &State, vm: &Vm, cached: &BTreeMap<NodeId, Cached>) -> Vec<N
     {
         return vec![node];
     }
+    // Replicas spread out, so that a node failure leaves some running.
+    if vm.guest.deployment.is_some() {
+        let is_sibling = |it: &&Vm| {
+            it.guest.deployment == vm.guest.deployment
+                && it.spec.name != vm.spec.name
+                && it.guest.retired_ms.is_none()
+        };
+        let mut nodes: Vec<NodeId> = state.by_room().map(|it| it.1).filter(may).collect();
+        nodes.sort_by_cached_key(|node| {
+            (
+                state.on(*node).filter(is_sibling).count(),
+                Reverse(cached.get(node).map(|it| it.weighted_bytes)),
+            )
+        });
+        return nodes;
+    }
     let warm = cached
         .iter()
         .filter(|(node, it)| it.weighted_bytes > 0 && may(node));

@@ -164,6 +164,7 @@ const GLIDEFS: &Layers = &[
 const ORCHESTRATOR: &Layers = &[
     ("clock", &[]),
     ("tasks", &[]),
+    ("metrics", &[]),
     ("program", &[]),
     ("hypervisor", &["program", "tasks"]),
     ("state", &["controllers", "scheduler"]),
@@ -192,6 +193,7 @@ const ORCHESTRATOR: &Layers = &[
             "cluster",
             "guest",
             "hypervisor",
+            "metrics",
             "network",
             "scheduler",
             "state",
@@ -210,7 +212,10 @@ const ORCHESTRATOR: &Layers = &[
             "tasks",
         ],
     ),
-    ("controllers", &["agent", "cluster", "scheduler", "state"]),
+    (
+        "controllers",
+        &["agent", "clock", "cluster", "scheduler", "state"],
+    ),
     (
         "service",
         &[
@@ -221,15 +226,27 @@ const ORCHESTRATOR: &Layers = &[
             "functions",
             "guest",
             "hypervisor",
+            "metrics",
             "network",
+            "program",
             "scheduler",
             "state",
             "storage",
+            "tasks",
         ],
     ),
     (
         "server",
-        &["cluster", "functions", "service", "state", "tasks"],
+        &[
+            "agent",
+            "cluster",
+            "functions",
+            "metrics",
+            "program",
+            "service",
+            "state",
+            "tasks",
+        ],
     ),
     (
         "daemon",

@@ -77,6 +77,8 @@ async fn context(world: &SimWorld) -> Rc<ShardContext<SimWorld>> {
     let bucket = BucketConfig::new(Compression::Lz4);
     let config = config();
     Rc::new(ShardContext {
+        journal: Default::default(),
+        replaying: Semaphore::new(1),
         owner: Owner {
             cache: cache.id(),
             host: "node".into(),

@@ -55,6 +55,11 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
                 Err(error) => Err(error),
             }
         };
+        // An RBD image is a copy, which does not record its source.
+        let knows_parent = self
+            .cluster
+            .known()
+            .look(|state| state.backing(name).class.is_glidefs());
         match (self.disks.find(name).await?, disk.parent()) {
             // The source may have been deleted, and its name reused, since the VM was defined.
             (None, Some((parent, _))) if self.is_foreign(vm, parent) => {
@@ -65,7 +70,9 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
                 }
                 .into());
             }
-            (Some(existing), Some((parent, _))) if existing.parent.as_deref() != Some(parent) => {
+            (Some(existing), Some((parent, _)))
+                if knows_parent && existing.parent.as_deref() != Some(parent) =>
+            {
                 if vm.created.contains(name) {
                     claim(false).await?;
                 }

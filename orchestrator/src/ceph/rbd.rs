@@ -95,17 +95,32 @@ impl Ceph {
     }
 
     pub(super) async fn delete_image(&self, image: &Image) -> io::Result<()> {
-        for verb in ["snap purge", "rm --rbd-move-parent-to-trash-on-remove=true"] {
-            tolerate(
-                &[ABSENT],
-                self.run_with(
-                    &format!("rbd {verb} --no-progress {image}"),
-                    &[],
-                    COPY_WAIT_MAX,
-                )
-                .await,
-            )?;
+        let id = async || {
+            Ok::<_, io::Error>(
+                tolerate(&[ABSENT], self.json(&format!("rbd info {image}")).await)?
+                    .map(|it| text(&it["id"]).to_owned()),
+            )
+        };
+        let run = async |command: String| {
+            tolerate(&[ABSENT], self.run_with(&command, &[], COPY_WAIT_MAX).await)
+        };
+        // A purge can outlast this node's lock, and another node may then create a new image of this name.
+        if let Some(ours) = id().await? {
+            run(format!(
+                "rbd snap purge --no-progress --pool {} --image-id {ours}",
+                image.pool
+            ))
+            .await?;
+            if id().await?.is_some_and(|it| it != ours) {
+                return Err(io::Error::other(
+                    "the image was replaced during its deletion",
+                ));
+            }
         }
+        run(format!(
+            "rbd rm --rbd-move-parent-to-trash-on-remove=true --no-progress {image}"
+        ))
+        .await?;
         self.remove_user(&image.user()).await
     }
 

@@ -131,6 +131,7 @@ async fn service(cluster: Cluster, here: Here, directory: &std::path::Path) -> S
         cluster,
         hypervisor: here.clone(),
         disks: here,
+        config: Default::default(),
         identity: None,
         address: None,
         images_dir: "unused".into(),

@@ -118,6 +118,15 @@ fn is_available(vm: &Vm) -> bool {
         || vm.wakes_on_traffic() && vm.guest.health == Health::Ready
 }
 
+/// Unavailable replicas go first, then those on the node with the most replicas.
+fn retirement_order(vm: &Vm, serving: &[(&Vm, &Member)]) -> (bool, usize) {
+    let node = |vm: &Vm| vm.placement.map(|it| it.node);
+    (
+        is_available(vm),
+        serving.iter().filter(|it| node(it.0) != node(vm)).count(),
+    )
+}
+
 fn is_broken(vm: &Vm) -> bool {
     vm.phase == Phase::Failed
         || vm.phase == Phase::Stopped && !vm.restarts
@@ -253,11 +262,8 @@ impl State {
         let surplus = unready
             .or(current.last().map(|it| it.0))
             .filter(|_| current.len() > wanted);
-        let victim = outdated
-            .iter()
-            .map(|it| it.0)
-            .chain(surplus)
-            .min_by_key(|vm| is_available(vm));
+        let candidates = outdated.iter().map(|it| it.0).chain(surplus);
+        let victim = candidates.min_by_key(|vm| retirement_order(vm, &serving));
         if let Some(vm) = victim.filter(|vm| has_spare || !is_available(vm)) {
             return Some(RolloutStep::Retire(vm.spec.name.clone()));
         }

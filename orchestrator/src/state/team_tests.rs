@@ -39,7 +39,7 @@ fn roll(state: &mut State, seed: u64, memory_mb: u64, now_ms: &mut u64) -> Deplo
         let random = *blake3::hash(format!("{seed} {now_ms}").as_bytes()).as_bytes();
         let mut coins = random.iter().cycle();
         for command in
-            pending.extract_if(.., |_| status.is_none() || coins.next().unwrap() % 3 == 0)
+            pending.extract_if(.., |_| status.is_none() || coins.next().unwrap().is_multiple_of(3))
         {
             state
                 .apply(
@@ -183,4 +183,18 @@ fn a_restored_cluster_outranks_the_old_one() {
         (None, Vec::new())
     );
     apply(&mut old, json!({"want": {"vm": "db", "wanted": "deleted"}})).unwrap_err();
+}
+
+#[test]
+fn replicas_spread_over_the_nodes() {
+    let mut state = cluster(&[1, 2, 3]);
+    apply(&mut state, json!({"define": {"vm": {"name": "large", "memory_mb": 8192, "disks": [{"name": "large"}]}, "how": "create"}})).unwrap();
+    drive(&mut state, "large", "running", "running");
+    apply(&mut state, json!({"deployment": {"put": {"name": "web", "replicas": 3, "template": {"disks": [{"name": "web"}], "health": {"port": 80}}}}})).unwrap();
+    for _ in 0..4 {
+        for command in [missing(&state), state.rollout_commands(7)].concat() {
+            apply(&mut state, json!(command)).unwrap();
+        }
+    }
+    assert_eq!([1, 2, 3].map(|it| state.on(NodeId(it)).count()), [2, 1, 1]);
 }

@@ -89,3 +89,63 @@ fn guests_mount_shared_directories() -> Result<()> {
 fn long_alioth_passes_the_conformance_suite_under_nested_kvm() -> Result<()> {
     run_with("nested", &["alioth"], &["alioth"])
 }
+
+#[test]
+fn a_ceph_journal_keeps_flushed_writes_through_a_takeover() -> Result<()> {
+    run("journal", &["ceph-osd"])
+}
+
+#[test]
+fn a_vm_runs_on_ceph_storage() -> Result<()> {
+    run_with("storage", &["short"], &["ceph-osd"])
+}
+
+#[test]
+fn long_every_storage_class_works_on_ceph() -> Result<()> {
+    run("storage", &["ceph-mds", "ceph-fuse", "radosgw", "aws"])
+}
+
+#[test]
+fn long_a_volume_is_mirrored_to_a_second_site() -> Result<()> {
+    run("mirror", &["rbd-mirror"])
+}
+
+#[test]
+fn long_postgres_loses_no_commit_with_its_node() -> Result<()> {
+    run("postgres-failover", &["ceph-osd", "pg_ctlcluster"])
+}
+
+#[test]
+fn every_route_checks_the_role_and_the_namespace() -> Result<()> {
+    run("access", &[])
+}
+
+#[test]
+fn long_grpcurl_and_schemathesis_accept_the_apis() -> Result<()> {
+    run("api-clients", &["grpcurl"])
+}
+
+#[test]
+fn long_the_dashboard_works_in_chromium() -> Result<()> {
+    run("dashboard", &["chromium"])
+}
+
+#[test]
+fn long_prometheus_scrapes_the_nodes_and_alerts() -> Result<()> {
+    run("monitoring", &["prometheus", "promtool"])
+}
+
+#[test]
+fn long_a_git_push_rolls_a_deployment_without_a_failed_request() -> Result<()> {
+    run("gitops", &["git"])
+}
+
+#[test]
+fn long_a_cluster_is_restored_from_a_second_store() -> Result<()> {
+    run("recovery", &[])
+}
+
+#[test]
+fn long_vms_keep_running_through_a_rolling_upgrade() -> Result<()> {
+    run("upgrade", &[])
+}

@@ -3,7 +3,7 @@
 use super::snapshots::publish;
 use super::*;
 
-fn back_up(node: &Node, target: &TestStore) -> Result<crate::BackupReport, VolumeError> {
+fn back_up(node: &Node, target: &TestStore) -> Result<BackupReport, VolumeError> {
     let (bucket, target) = (node.bucket.clone(), target.clone());
     node.world
         .run(async move { Box::pin(bucket.back_up(&target, &|_| ())).await })

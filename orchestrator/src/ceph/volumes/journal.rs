@@ -41,9 +41,10 @@ impl Volumes {
             .await
             .map_err(io::Error::other)?;
         let conf = self.ceph().await?.write_conf(JOURNAL_USER, &key, "")?;
-        let (file, pending) = (
+        // `loaded` is a copy of the settings that GlideFS last read.
+        let (file, loaded) = (
             self.data.join("glidefs.toml"),
-            conf.with_file_name("reload-pending"),
+            conf.with_file_name("loaded"),
         );
         // An external server is configured by its operator.
         let Ok(text) = std::fs::read_to_string(&file) else {
@@ -55,7 +56,7 @@ impl Volumes {
             .contains_key("ceph")
         {
             let conf = toml::Value::String(conf.display().to_string().replace('$', "$$"));
-            write_private(&pending, "")?;
+            write_private(&loaded, "")?;
             write_private(
                 &file,
                 &format!(
@@ -63,9 +64,10 @@ impl Volumes {
                 ),
             )?;
         }
-        if pending.exists() {
+        let settings = std::fs::read_to_string(&conf)?;
+        if !std::fs::read_to_string(&loaded).is_ok_and(|it| it == settings) {
             self.reload().await?;
-            std::fs::remove_file(pending)?;
+            write_private(&loaded, &settings)?;
         }
         Ok(())
     }

@@ -52,7 +52,7 @@ impl MicroVms {
         let directory = scratch.path();
         self.prepare(recipe, directory).await?;
         let command_line = format!(
-            "{} console=ttyS0 panic=-1 blixard_function=1",
+            "{} console=ttyS0 no_timer_check panic=-1 blixard_function=1",
             image.command_line
         );
         let (mut template, port) = timeout(
@@ -67,7 +67,7 @@ impl MicroVms {
             let console = timeout(BOOT_WAIT_MAX, template.console())
                 .await?
                 .unwrap_or_default();
-            return Err(format!("image `{image}` did not start its guest agent; check the image, or give the function more memory. {}", printable(console.trim().lines().next_back().unwrap_or_default())).into());
+            return Err(format!("image `{image}` did not start its guest agent within {BOOT_WAIT_MAX:?}; check the image, or give the function more memory. {}", printable(console.trim().lines().next_back().unwrap_or_default())).into());
         };
         report("initializing");
         timeout(INSTALL_WAIT_MAX, install(&link, recipe)).await??;
