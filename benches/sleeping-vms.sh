@@ -2,6 +2,7 @@
 # Measures one node that has many sleeping VMs: the latency of the dashboard's requests, and blixardd's memory.
 # The control is /v1/whoami, which passes the same gateway and reads no VM. The VMs have never run, so they have no data.
 #
+# STATE=stopped creates the same records much faster, because a stop needs no work on the node.
 # Run as root: BIN=target/release bash benches/sleeping-vms.sh [COUNT...]
 # shellcheck source=tests/scenarios/cluster.sh
 . "$(dirname "$0")/../tests/scenarios/cluster.sh"
@@ -13,6 +14,8 @@ post() {
         curl --no-progress-meter --fail-early --parallel --parallel-immediate --parallel-max 64 --config - >/dev/null
 }
 
+count_asleep() { curl -fsS --unix-socket "$BLIXARD_SOCKET" http://localhost/v1/vm-counts | jq ".$STATE"; }
+
 median_ms() {
     for _ in {1..11}; do
         curl -fsS -o /dev/null -w '%{time_total}\n' --unix-socket "$BLIXARD_SOCKET" "http://localhost$1"
@@ -22,15 +25,15 @@ median_ms() {
 start_cluster 1
 blixard cluster drain n1 >/dev/null
 touch kernel
-created=0
+created=0 STATE=${STATE:-asleep}
 (($#)) || set -- 10000 100000
 for count; do
     for (( ; created < count; created += 500)); do
         ((created % 5000)) || step "$created VMs"
         post $((created + 1)) $((created + 500)) /v1/vms '{"name":"&","kernel":"'"$WORK"'/kernel","disks":[{"name":"&"}]}'
-        post $((created + 1)) $((created + 500)) '/v1/vms/&/want' '{"wanted":"asleep"}'
+        post $((created + 1)) $((created + 500)) '/v1/vms/&/want' '{"wanted":"'"$STATE"'"}'
+        eventually prints $((created + 500)) count_asleep
     done
-    prints "$created" jq .asleep <(curl -fsS --unix-socket "$BLIXARD_SOCKET" http://localhost/v1/vm-counts)
     sleep 10
     control=$(median_ms /v1/whoami)
     for path in /v1/whoami /v1/{vms,volumes,warmth}'?limit=100' '/v1/vms?limit=100&search=999' /v1/{vm-counts,nodes,namespaces} /metrics; do

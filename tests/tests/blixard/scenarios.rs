@@ -137,7 +137,7 @@ fn long_prometheus_scrapes_the_nodes_and_alerts() -> Result<()> {
 
 #[test]
 fn long_a_git_push_rolls_a_deployment_without_a_failed_request() -> Result<()> {
-    run("gitops", &["git"])
+    run("gitops", &["git", "nginx", "umoci", "skopeo", "nix"])
 }
 
 #[test]
