@@ -121,6 +121,12 @@ impl AskError {
     }
 }
 
+/// Followers get one heartbeat interval to confirm the leader, which a busy one can miss.
+async fn may_confirm_again(began: Instant) -> bool {
+    tokio::time::sleep(LOOK_EVERY).await;
+    began.elapsed() < Duration::from_millis(500)
+}
+
 impl From<ClientError> for AskError {
     fn from(error: ClientError) -> Self {
         Self::unavailable(&error)
@@ -265,6 +271,9 @@ impl Cluster {
                 Ok(_) => return self.commit_once().await.map(|()| &*self.replica),
                 Err(RaftError::APIError(CheckIsLeaderError::ForwardToLeader(to))) => to,
                 Err(RaftError::APIError(CheckIsLeaderError::QuorumNotEnough(_))) => {
+                    if may_confirm_again(began).await {
+                        continue;
+                    }
                     return Err(AskError::unavailable(&NO_QUORUM));
                 }
                 Err(error) => return Err(AskError::unavailable(&error)),
@@ -297,10 +306,15 @@ impl Cluster {
     }
 
     async fn read_index(&self) -> Result<Option<u64>, AskError> {
-        match self.raft.get_read_log_id().await {
-            Ok((index, _)) => Ok(index.map(|it| it.index)),
-            Err(RaftError::APIError(_)) => Err(AskError::unavailable(&NO_QUORUM)),
-            Err(error) => Err(AskError::unavailable(&error)),
+        let began = Instant::now();
+        loop {
+            match self.raft.get_read_log_id().await {
+                Ok((index, _)) => return Ok(index.map(|it| it.index)),
+                Err(RaftError::APIError(CheckIsLeaderError::QuorumNotEnough(_)))
+                    if may_confirm_again(began).await => {}
+                Err(RaftError::APIError(_)) => return Err(AskError::unavailable(&NO_QUORUM)),
+                Err(error) => return Err(AskError::unavailable(&error)),
+            }
         }
     }
 

@@ -38,9 +38,9 @@ fn roll(state: &mut State, seed: u64, memory_mb: u64, now_ms: &mut u64) -> Deplo
         *now_ms += 1000;
         let random = *blake3::hash(format!("{seed} {now_ms}").as_bytes()).as_bytes();
         let mut coins = random.iter().cycle();
-        for command in
-            pending.extract_if(.., |_| status.is_none() || coins.next().unwrap().is_multiple_of(3))
-        {
+        for command in pending.extract_if(.., |_| {
+            status.is_none() || coins.next().unwrap().is_multiple_of(3)
+        }) {
             state
                 .apply(
                     &serde_json::from_value(json!({"at_ms": now_ms, "command": command})).unwrap(),

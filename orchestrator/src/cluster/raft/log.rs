@@ -68,7 +68,8 @@ impl Debug for Log {
 impl Log {
     /// Opens the log, or creates it with a new node ID.
     pub(super) fn open(path: &Path) -> Result<Self, redb::Error> {
-        let file = Database::create(path)?;
+        // The default cache of 1 GiB would keep old snapshots in memory.
+        let file = Database::builder().set_cache_size(16 << 20).create(path)?;
         let is_new = {
             let change = file.begin_write()?;
             known::<u64>(&change, JOURNAL)?.is_none()
