@@ -7,6 +7,19 @@ let
   cfg = config.services.glidefs;
   inherit (cfg.settings.servers) api nbd;
   usesCeph = cfg.settings.ceph.pool != null || lib.hasPrefix "rados://" cfg.settings.storage.url;
+  nbdAddresses = lib.optional (nbd.address != null) nbd.address ++ lib.optionals (nbd.addresses != null) nbd.addresses;
+
+  size = types.either types.numbers.positive (types.strMatching "[0-9.]+ ?[A-Za-z]+");
+  # Keeps the secret itself out of the world-readable Nix store.
+  variable = types.strMatching "[$][{][A-Za-z0-9_]+[}]";
+  export = types.submodule {
+    options = { name = required types.str "Export name."; size_gb = required size "Size in GiB."; };
+  };
+  # Not systemd credentials: the server rereads renewed files.
+  certificate = {
+    certificate_file = nullable runtimePath "PEM file with the certificate chain. Enables TLS.";
+    key_file = nullable runtimePath "PEM file with the private key.";
+  };
 
   credential = name: if cfg.credentials.${name} == null then null else "\${CREDENTIALS_DIRECTORY}/${name}";
   configFile = pkgs.writeText "glidefs.toml" (toTOML cfg.settings + toTOML {
@@ -24,7 +37,10 @@ let
       GLIDEFS_API_TOKEN="$(<"$CREDENTIALS_DIRECTORY/apiToken")"
       export GLIDEFS_API_TOKEN
     ''}
-    exec ${cfg.package}/bin/glidefs upgrade --api ${lib.escapeShellArg "http://${api.address}"}
+    exec ${cfg.package}/bin/glidefs upgrade ${lib.escapeShellArgs (
+      [ "--api" (if cfg.reload.apiUrl == null then "http://${api.address}" else cfg.reload.apiUrl) ]
+      ++ lib.optionals (cfg.reload.caFile != null) [ "--ca-file" cfg.reload.caFile ]
+    )}
   '';
 in
 {
@@ -37,28 +53,41 @@ in
       encryptionPassword = nullable runtimePath "File with the encryption password. Set it before the first start.";
       apiToken = nullable runtimePath "File with the bearer token of the HTTP API.";
     };
+    reload = {
+      apiUrl = nullable (types.strMatching "https://.+") "With TLS, this server's API under a name in its certificate.";
+      caFile = nullable runtimePath "The CA of that certificate, unless the system trusts it.";
+    };
     firewall = {
       interface = firewallInterface;
-      openNbd = withDefault types.bool false "Open the NBD port, which has no authentication or encryption.";
+      openNbd = withDefault types.bool false "Open the NBD ports. Only `servers.nbd.tls` authenticates clients.";
       openApi = withDefault types.bool false "Open the port of the HTTP API. Requires `credentials.apiToken`.";
     };
     settings = {
       cache = {
         dir = withDefault runtimePath "/var/lib/glidefs/cache" "Directory with the only copy of unpublished writes.";
-        disk_size_gb = nullable types.numbers.positive "Cache size in GiB.";
-        dirty_max_gb = nullable types.numbers.positive "GiB of unpublished data at which writes are throttled.";
-        memory_size_gb = nullable types.numbers.positive "Approximate page cache limit in GiB.";
+        disk_size_gb = nullable size "Cache size in GiB.";
+        dirty_max_gb = nullable size "GiB of unpublished data at which writes are throttled.";
+        memory_size_gb = nullable size "Approximate page cache limit in GiB.";
         shards = nullable (types.ints.between 1 64) "Serving threads.";
       };
       storage = {
         url = required types.str "The object store, such as `s3://bucket/prefix`.";
         compression = nullable (types.enum [ "lz4" "zstd" "none" ]) "Compression of new data.";
+        storage_class = nullable types.str "Storage class of new objects.";
+        strict_conditional_writes = nullable types.bool "Refuse a store whose If-Match creates a missing key.";
       };
       servers.api.address = withDefault socketAddress "127.0.0.1:8080" "IP and port of the HTTP API.";
+      servers.api.tls = certificate;
       servers.nbd = {
         unix_socket = withDefault (types.nullOr runtimePath) "/run/glidefs/nbd.sock" "Socket path.";
         address = nullable socketAddress "IP and port for NBD over TCP.";
-        auto_create_size_gb = nullable types.numbers.positive "Size of the export that connecting to a new name creates.";
+        addresses = nullable (types.listOf socketAddress) "Further addresses for NBD over TCP.";
+        tls = certificate // {
+          client_ca_file = nullable runtimePath "PEM file with the CAs of client certificates.";
+          clients = nullable (types.attrsOf (types.listOf types.str)) "Allowed exports, by the name in a certificate.";
+        };
+        exports = nullable (types.listOf export) "Exports to create or grow at startup.";
+        auto_create_size_gb = nullable size "Size of the export that connecting to a new name creates.";
         blocks_per_batch = nullable (types.ints.between 1 1000) "Segment size in 128 KiB blocks.";
         sync_delay_ms = nullable (types.ints.between 1 3600000) "Delay before uploading.";
         durability = nullable (types.enum [ "local" "ceph" ]) "With `ceph`, flushed writes survive the loss of the node.";
@@ -74,12 +103,29 @@ in
       };
       aws = {
         endpoint = nullable types.str "S3 endpoint URL.";
-        default_region = nullable types.str "S3 region.";
+        region = nullable types.str "S3 region.";
+        default_region = nullable types.str "Same as `region`.";
+        profile = nullable types.str "AWS profile. The unit hides home directories, so set `AWS_CONFIG_FILE`.";
+        ca_bundle = nullable types.str "PEM file with the endpoint's CA.";
+        addressing_style = nullable (types.enum [ "auto" "path" "virtual" ]) "Where requests name the bucket.";
+        server_side_encryption = nullable (types.enum [ "AES256" "aws:kms" "aws:kms:dsse" ]) "Encryption by the store.";
+        sse_kms_key_id = nullable types.str "KMS key for server-side encryption.";
         allow_http = nullable types.bool "Allow an endpoint without TLS.";
         # Not systemd credentials: those are copied once, and the server rereads these files when keys rotate.
         access_key_id_file = nullable runtimePath "File with the access key ID.";
         secret_access_key_file = nullable runtimePath "File with the secret access key.";
         session_token_file = nullable runtimePath "File with the session token.";
+      };
+      azure = {
+        storage_account_name = nullable types.str "Storage account.";
+        storage_account_key = nullable variable "Account key, as `\${NAME}` for a variable in `environmentFile`.";
+        endpoint = nullable types.str "Blob service URL.";
+        allow_http = nullable types.bool "Allow an endpoint without TLS.";
+      };
+      gcp = {
+        service_account = nullable runtimePath "File with a service account key.";
+        application_credentials = nullable runtimePath "File with application default credentials.";
+        allow_http = nullable types.bool "Allow an endpoint without TLS.";
       };
       ceph = {
         conf = nullable runtimePath "File that names the monitors and the keyring. Defaults to /etc/ceph/ceph.conf.";
@@ -104,7 +150,11 @@ in
         message = "services.glidefs: `firewall.openApi` requires `credentials.apiToken`";
       }
       {
-        assertion = cfg.firewall.openNbd -> nbd.address != null;
+        assertion = (api.tls.certificate_file == null) == (cfg.reload.apiUrl == null);
+        message = "services.glidefs: set both `settings.servers.api.tls` and `reload.apiUrl`, or neither";
+      }
+      {
+        assertion = cfg.firewall.openNbd -> nbdAddresses != [ ];
         message = "services.glidefs: `firewall.openNbd` requires `settings.servers.nbd.address`";
       }
     ];
@@ -117,7 +167,7 @@ in
     } // lib.optionalAttrs usesCeph { "glidefs/lib".source = "${lib.getLib cfg.ceph.package}/lib"; };
 
     networking.firewall = onInterface cfg.firewall.interface {
-      allowedTCPPorts = lib.optionals cfg.firewall.openNbd (portsOf nbd.address)
+      allowedTCPPorts = lib.optionals cfg.firewall.openNbd (builtins.concatMap portsOf nbdAddresses)
         ++ lib.optionals cfg.firewall.openApi (portsOf api.address);
     };
 

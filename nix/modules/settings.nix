@@ -2,12 +2,16 @@
 lib:
 let
   inherit (lib) mkOption types;
-  inherit (builtins) concatLists concatStringsSep elemAt isAttrs match toJSON;
+  inherit (builtins) concatLists concatStringsSep elemAt isAttrs isList match toJSON;
 
+  inline = value:
+    if isList value then "[${concatStringsSep "," (map inline value)}]"
+    else if isAttrs value then "{${concatStringsSep "," (lib.mapAttrsToList (key: it: "${toJSON key} = ${inline it}") value)}}"
+    else toJSON value;
   tomlLines = path: value:
     if value == null then [ ]
     else if isAttrs value then concatLists (lib.mapAttrsToList (key: tomlLines (path ++ [ key ])) value)
-    else [ "${concatStringsSep "." (map toJSON path)} = ${toJSON value}\n" ];
+    else [ "${concatStringsSep "." (map toJSON path)} = ${inline value}\n" ];
 in
 rec {
   # Uses dotted keys and no table headers, so that a start script can append a secret to any table.
