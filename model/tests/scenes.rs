@@ -2,7 +2,7 @@
 
 use clap::ValueEnum;
 use glidefs_model::check::{Bounds, Scene, explore};
-use glidefs_model::{groups, joins, journal, owners, space};
+use glidefs_model::{groups, joins, journal, lax_store, owners, space};
 
 const BOUNDS: Bounds = Bounds {
     threads: 2,
@@ -77,4 +77,10 @@ fn every_mistake_about_joins_is_found() {
 fn a_journaled_flush_survives_and_every_mistake_is_found() {
     holds::<journal::Scene>();
     finds_every_mistake::<journal::Scene>();
+}
+
+#[test]
+fn a_store_that_recreates_keys_is_safe_only_if_groups_are_kept() {
+    holds::<lax_store::Scene>();
+    finds_every_mistake::<lax_store::Scene>();
 }

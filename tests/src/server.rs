@@ -35,6 +35,8 @@ pub enum Store {
     S3 { endpoint: String, prefix: String },
     /// A folder.
     File(PathBuf),
+    /// Any store: its URL, and the TOML tables with its settings.
+    Configured { url: String, tables: String },
 }
 
 /// What the config file shall say.
@@ -87,6 +89,10 @@ impl Settings {
         let (url, endpoint) = match &self.store {
             Store::S3 { endpoint, prefix } => {
                 (format!("s3://{}/{prefix}", s3::BUCKET), Some(endpoint))
+            }
+            Store::Configured { url, tables } => {
+                writeln!(text, "{tables}")?;
+                (url.clone(), None)
             }
             Store::File(folder) => (format!("file://{}", folder.display()), None),
         };

@@ -104,6 +104,15 @@ pub trait File: Clone + std::fmt::Debug + 'static {
     /// of its own map. A full disk is [`DiskErrorKind::Full`] and leaves the length as it was.
     fn grow(&self, to: u64) -> impl Future<Output = Result<(), DiskError>>;
 
+    /// Shortens a file that has no I/O in flight. After a crash it has either length.
+    fn truncate(&self, _to: u64) -> impl Future<Output = Result<(), DiskError>> {
+        std::future::ready(Err(DiskError {
+            operation: "truncate",
+            path: PathBuf::new(),
+            kind: DiskErrorKind::Io(libc::EOPNOTSUPP),
+        }))
+    }
+
     /// Drops what the page cache holds of the file and no write-back is to come for, so that reads
     /// see what the device holds also where a failed write-back left other bytes in memory (protocol
     /// rule 8). What was written and not persisted yet stays.

@@ -40,7 +40,8 @@ pub use heap::{return_free_pages, return_large_buffers};
 pub use net::{Door, LinuxListener, LinuxStream, LooseStream};
 pub use shard::run;
 pub use store::{
-    LinuxStore, RadosConfig, RadosJournal, ReadKeys, StoreConfig, StoreConfigError, StoreKeys,
+    AddressingStyle, ClientOptionError, LinuxStore, RadosConfig, RadosJournal, ReadKeys,
+    StoreConfig, StoreConfigError, StoreKeys, StoreOptions,
 };
 
 use crate::sync::Semaphore;

@@ -85,6 +85,15 @@ pub trait Store: Clone + fmt::Debug + 'static {
     fn keeps_versions(&self) -> bool {
         false
     }
+
+    /// For a store whose `If-Match` creates a missing key: makes [`Store::replace`] check first that the object exists,
+    /// if the implementation and its settings allow that. The check and the write are not atomic.
+    fn enable_check_before_replace(&self) {}
+
+    /// If true, a caller must never delete an object that a delayed replace may still reach.
+    fn checks_before_replace(&self) -> bool {
+        false
+    }
 }
 
 /// A request that failed: which, on what, and what that means for the caller.

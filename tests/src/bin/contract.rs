@@ -16,6 +16,9 @@ struct Arguments {
     user: Option<String>,
     #[arg(long, env = "AWS_SECRET_ACCESS_KEY", hide = true)]
     secret: Option<String>,
+    /// For a store whose If-Match creates a missing key
+    #[arg(long)]
+    check_before_replace: bool,
 }
 
 fn main() -> anyhow::Result<()> {
@@ -30,6 +33,9 @@ fn main() -> anyhow::Result<()> {
     let runtime = tokio::runtime::Runtime::new()?;
     let edge = runtime.handle().clone();
     let store = LinuxStore::open(&config, edge.clone())?;
+    if arguments.check_before_replace {
+        world::Store::enable_check_before_replace(&store);
+    }
     world::linux::run(LinuxConfig::new(edge.clone(), 1), |_world| {
         Box::pin(async move {
             contract::store(store, Losers::MayNotKnow).await;

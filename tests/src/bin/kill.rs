@@ -33,6 +33,9 @@ struct Arguments {
     /// URL of an S3 endpoint with the bucket and the keys of the tests' own one.
     #[arg(long)]
     endpoint: Option<String>,
+    /// A config file with `[storage]`, its `url`, and then the store's own table, such as `[azure]`.
+    #[arg(long, conflicts_with = "endpoint")]
+    store_config: Option<std::path::PathBuf>,
 }
 
 fn main() -> Result<()> {
@@ -59,12 +62,12 @@ fn main() -> Result<()> {
     println!("node and cache lost: {:?}", rounds.tally);
     drop(rounds);
     let folder = tempfile::tempdir()?;
-    let told = match &arguments.endpoint {
+    let told = match external(&arguments, "moves")? {
         None => {
             let s3 = S3Server::start(&folder.path().join("objects"), 0)?;
             moves::play(folder.path(), &store(&s3.url(), "moves"), arguments.seed)?
         }
-        Some(endpoint) => moves::play(folder.path(), &store(endpoint, "moves"), arguments.seed)?,
+        Some(store) => moves::play(folder.path(), &store, arguments.seed)?,
     };
     println!("moved between two nodes: {told:?}");
     Ok(())
@@ -78,8 +81,22 @@ fn store(endpoint: &str, name: &str) -> Store {
 }
 
 fn rounds(arguments: &Arguments, folder: &Path, load: Load, name: &str) -> Result<Rounds> {
-    match &arguments.endpoint {
+    match external(arguments, name)? {
         None => Rounds::new(folder, load),
-        Some(endpoint) => Ok(Rounds::with(folder, load, store(endpoint, name))),
+        Some(store) => Ok(Rounds::with(folder, load, store)),
     }
+}
+
+fn external(arguments: &Arguments, name: &str) -> Result<Option<Store>> {
+    let Some(file) = &arguments.store_config else {
+        return Ok(arguments.endpoint.as_ref().map(|it| store(it, name)));
+    };
+    let text = std::fs::read_to_string(file)?;
+    let [_, url, tables] = text.splitn(3, '"').collect::<Vec<_>>()[..] else {
+        anyhow::bail!("{} has no `url`", file.display());
+    };
+    Ok(Some(Store::Configured {
+        url: format!("{url}/{}", own_prefix(name)),
+        tables: tables.to_owned(),
+    }))
 }

@@ -541,6 +541,10 @@ impl File for LinuxFile {
         self.failed("grow")(errno)
     }
 
+    async fn truncate(&self, to: u64) -> Result<(), DiskError> {
+        rustix::fs::ftruncate(&self.open.fd, to).or_else(self.failed("truncate"))
+    }
+
     async fn forget_cached(&self) -> Result<(), DiskError> {
         // Without a length: to the end of the file.
         rustix::fs::fadvise(&self.open.fd, 0, None, rustix::fs::Advice::DontNeed)

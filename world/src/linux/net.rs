@@ -524,6 +524,22 @@ impl LooseStream {
         Ok(Self { fd, peer })
     }
 
+    /// For a proxy in this process that relays `client`. Returns a connection that has the client's identity, and the
+    /// proxy's non-blocking end of it.
+    pub fn relaying(client: std::os::fd::BorrowedFd<'_>) -> io::Result<(Self, OwnedFd)> {
+        let peer = Self::new(client.try_clone_to_owned()?)?.peer;
+        let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
+        let (ours, theirs) =
+            rustix::net::socketpair(AddressFamily::UNIX, SocketType::STREAM, flags, None)?;
+        Ok((
+            Self {
+                peer,
+                ..Self::new(ours)?
+            },
+            theirs,
+        ))
+    }
+
     pub fn into_fd(self) -> OwnedFd {
         self.fd
     }

@@ -9,13 +9,17 @@
 //! - Keys that are renewed while it runs are used soon (`keys.rs`).
 //! - What a store says of when to come again is passed on (`retry_after.rs`).
 //!
-//! GCS and Azure run through the same code as S3 and are not tested.
+//! `docs/reference/stores.md` lists the stores that are tested.
 
+mod aws_credentials;
+mod aws_profile;
+mod clients;
 mod cloud;
 mod downloads;
 mod failure;
 mod files;
 mod keys;
+mod options;
 mod rados;
 mod retry_after;
 mod transport;
@@ -39,6 +43,7 @@ use cloud::Cloud;
 use failure::Failure;
 use files::Files;
 pub use keys::{ReadKeys, StoreKeys};
+pub use options::{AddressingStyle, ClientOptionError, StoreOptions};
 use rados::objects::Rados;
 pub use rados::{RadosConfig, RadosJournal};
 
@@ -148,6 +153,15 @@ impl LinuxStore {
     /// Prepares a store, without asking it anything; a folder is created where it is missing.
     /// Requests run on `edge`, which must have its I/O and time drivers enabled.
     pub fn open(config: &StoreConfig, edge: Handle) -> Result<Self, StoreConfigError> {
+        Self::open_with(config, &StoreOptions::default(), edge)
+    }
+
+    /// Like [`Self::open`], with further settings for a cloud.
+    pub fn open_with(
+        config: &StoreConfig,
+        options: &StoreOptions,
+        edge: Handle,
+    ) -> Result<Self, StoreConfigError> {
         let backend = if let Some(folder) = config.url.strip_prefix("file://") {
             let path = PathBuf::from(folder);
             let files = Files::open(&path);
@@ -156,7 +170,7 @@ impl LinuxStore {
         } else if let Some(location) = config.url.strip_prefix("rados://") {
             Backend::Rados(Rados::new(location, config, edge.clone()))
         } else {
-            Backend::Cloud(Arc::new(Cloud::open(config)?))
+            Backend::Cloud(Arc::new(Cloud::open(config, options)?))
         };
         Ok(Self {
             url: config.url.as_str().into(),
@@ -306,6 +320,16 @@ impl Store for LinuxStore {
             Backend::Rados(rados) => rados.request(move |it| it.delete(&name)),
         };
         self.request("delete", key, request).await
+    }
+
+    fn enable_check_before_replace(&self) {
+        if let Backend::Cloud(cloud) = &self.backend {
+            cloud.enable_check_before_replace();
+        }
+    }
+
+    fn checks_before_replace(&self) -> bool {
+        matches!(&self.backend, Backend::Cloud(cloud) if cloud.checks_before_replace())
     }
 
     fn keeps_versions(&self) -> bool {

@@ -365,6 +365,14 @@ impl File for SimFile {
         self.opening.perform(self.disk_spread(), effect).await
     }
 
+    async fn truncate(&self, to: u64) -> Result<(), DiskError> {
+        let opening = Rc::clone(&self.opening);
+        opening.world.begin().await;
+        let effect = move |_: &Sim| opening.state.borrow_mut().truncate(to);
+        self.opening.perform(self.disk_spread(), effect).await;
+        Ok(())
+    }
+
     async fn forget_cached(&self) -> Result<(), DiskError> {
         let opening = Rc::clone(&self.opening);
         opening.world.begin().await;

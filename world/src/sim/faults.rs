@@ -306,6 +306,14 @@ impl FileState {
         }
     }
 
+    /// Durable at once. A crash just before it gives the other outcome.
+    pub(super) fn truncate(&mut self, to: u64) {
+        self.persisted(self.mark());
+        self.kernel.truncate(to);
+        self.durable.truncate(to);
+        (self.len, self.durable_len) = (to, to);
+    }
+
     fn changed(&mut self, change: Change) {
         self.changes += 1;
         self.unsynced.push(Unsynced {

@@ -4,33 +4,34 @@
 //! second look tells them apart; and some S3-compatible stores compare ETags without their quotes,
 //! which shows when a store refuses the very version that it has.
 
+mod listing;
+
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::StreamExt;
-use object_store::aws::{AmazonS3Builder, S3ConditionalPut};
-use object_store::azure::MicrosoftAzureBuilder;
-use object_store::gcp::GoogleCloudStorageBuilder;
-use object_store::memory::InMemory;
+use object_store::list::PaginatedListStore;
 use object_store::path::Path;
 use object_store::{
-    BackoffConfig, ClientOptions, GetOptions, GetRange, ObjectMeta, ObjectStore, ObjectStoreExt,
-    PutMode, PutOptions, PutResult, RetryConfig, UpdateVersion,
+    Attribute, GetOptions, GetRange, ObjectMeta, ObjectStore, ObjectStoreExt, PutMode, PutOptions,
+    PutResult, UpdateVersion,
 };
 use url::Url;
 
 use super::downloads::Downloads;
 use super::failure::{Access, Failure, http_status};
-use super::keys::RenewedKeys;
-use super::retry_after::Connector;
-use super::{StoreConfig, StoreConfigError};
-use crate::store::{ETag, Listed, Object, Part, StoreErrorKind, WHOLE_BYTES_MAX};
+use super::{StoreConfig, StoreConfigError, StoreOptions, clients};
+use crate::store::{ETag, Object, Part, StoreErrorKind, WHOLE_BYTES_MAX};
 
 /// A bucket and a prefix in it.
 pub(super) struct Cloud {
     store: Arc<dyn ObjectStore>,
+    /// `None` for memory.
+    pages: Option<Arc<dyn PaginatedListStore>>,
+    is_azure: bool,
+    storage_class: Option<String>,
+    is_strict: bool,
+    checks_before_replace: AtomicBool,
     prefix: Path,
     version: Version,
     /// This store compares ETags without their quotes.
@@ -49,7 +50,10 @@ enum Version {
 }
 
 impl Cloud {
-    pub(super) fn open(config: &StoreConfig) -> Result<Self, StoreConfigError> {
+    pub(super) fn open(
+        config: &StoreConfig,
+        options: &StoreOptions,
+    ) -> Result<Self, StoreConfigError> {
         let bad_url = |why: String| StoreConfigError::Url {
             url: config.url.clone(),
             why,
@@ -60,23 +64,15 @@ impl Cloud {
             return Err(bad_url("missing bucket name".to_owned()));
         }
         let prefix = Path::from_url_path(url.path()).map_err(|error| bad_url(error.to_string()))?;
-        super::validate::settings(config, &url).map_err(bad_url)?;
-        let built = match url.scheme() {
-            "s3" => s3(config, bucket),
-            "gs" => gcs(config, bucket),
-            "az" => azure(config, bucket),
-            "memory" => Ok(Arc::new(InMemory::new()) as Arc<dyn ObjectStore>),
-            other => {
-                return Err(bad_url(format!(
-                    "unknown scheme `{other}`; use s3, gs, az, file or memory"
-                )));
-            }
-        };
+
+        let (store, pages) = clients::build(config, options, &url)?;
         Ok(Self {
-            store: built.map_err(|source| StoreConfigError::Client {
-                url: config.url.clone(),
-                source,
-            })?,
+            store,
+            pages,
+            is_azure: url.scheme() == "az",
+            storage_class: options.storage_class.clone(),
+            is_strict: options.strict_conditional_writes,
+            checks_before_replace: AtomicBool::new(false),
             prefix,
             version: match url.scheme() {
                 "gs" => Version::Generation,
@@ -182,7 +178,12 @@ impl Cloud {
 
     pub(super) async fn create(&self, key: &str, body: Bytes) -> Result<ETag, Failure> {
         let path = self.path(key)?;
-        let options = PutOptions::from(PutMode::Create);
+        let mut options = PutOptions::from(PutMode::Create);
+        if let Some(class) = &self.storage_class {
+            options
+                .attributes
+                .insert(Attribute::StorageClass, class.clone().into());
+        }
         match self.store.put_opts(&path, body.into(), options).await {
             Ok(put) => self.etag_of(put),
             Err(error) => {
@@ -206,6 +207,10 @@ impl Cloud {
         body: Bytes,
     ) -> Result<ETag, Failure> {
         let path = self.path(key)?;
+        if self.checks_before_replace() {
+            // Not a HEAD, whose 404 does not say that it is this key that is missing.
+            self.get(key, Part::Suffix(1)).await?;
+        }
         let refused = match self.put_over(&path, seen, body.clone()).await {
             Ok(put) => return self.etag_of(put),
             Err(error) => Failure::of(Access::Write, &error),
@@ -284,46 +289,6 @@ impl Cloud {
         self.version == Version::ETag && bare(&etag.0) != etag.0
     }
 
-    pub(super) async fn list(
-        &self,
-        prefix: &str,
-        after: &str,
-        count_max: usize,
-    ) -> Result<Vec<Listed>, Failure> {
-        // The library lists whole path segments; the rest of the prefix is filtered.
-        let folder = prefix.rsplit_once('/').map_or("", |(folder, _)| folder);
-        let under = self.path(folder)?;
-        let mut rows = if after.is_empty() {
-            self.store.list(Some(&under))
-        } else {
-            let after = self.path(after)?;
-            self.store.list_with_offset(Some(&under), &after)
-        };
-        let mut listed = Vec::new();
-        let mut previous = String::new();
-        while listed.len() < count_max {
-            let Some(row) = rows.next().await else {
-                break;
-            };
-            let row = row.map_err(|error| Failure::of(Access::Read, &error))?;
-            let Some(key) = self.key(&row.location) else {
-                continue;
-            };
-            check_order(&previous, &key)?;
-            previous.clone_from(&key);
-            if key.starts_with(prefix) {
-                listed.push(Listed {
-                    key,
-                    size: row.size,
-                });
-            } else if key.as_str() > prefix {
-                // In order, so nothing more will match.
-                break;
-            }
-        }
-        Ok(listed)
-    }
-
     pub(super) async fn delete(&self, key: &str) -> Result<(), Failure> {
         let path = self.path(key)?;
         match self.store.delete(&path).await {
@@ -348,6 +313,15 @@ impl Cloud {
     fn key(&self, path: &Path) -> Option<String> {
         let key = path.as_ref().strip_prefix(self.prefix.as_ref())?;
         Some(key.strip_prefix('/').unwrap_or(key).to_owned())
+    }
+
+    pub(super) fn enable_check_before_replace(&self) {
+        self.checks_before_replace
+            .store(!self.is_strict, Ordering::Relaxed);
+    }
+
+    pub(super) fn checks_before_replace(&self) -> bool {
+        self.checks_before_replace.load(Ordering::Relaxed)
     }
 
     pub(super) fn keeps_versions(&self) -> bool {
@@ -405,19 +379,6 @@ struct Answer {
     bytes: Bytes,
 }
 
-/// Paging continues after the last key seen, so an unsorted listing would hide keys, pins among them. Only keys of one
-/// directory are compared: stores built on filesystems sort `/` differently, which hides nothing.
-fn check_order(previous: &str, key: &str) -> Result<(), Failure> {
-    let [before, now] = [previous, key].map(|it| it.rsplit_once('/').unwrap_or(("", it)));
-    if before.0 == now.0 && before.1 > now.1 {
-        let why = format!(
-            "the store listed `{key}` after `{previous}`; use a store that lists keys in order"
-        );
-        return Err(Failure::new(StoreErrorKind::Unsupported, why));
-    }
-    Ok(())
-}
-
 fn suffix_refused(error: &object_store::Error) -> bool {
     http_status(error) == Some(416)
         || matches!(error, object_store::Error::NotSupported { .. })
@@ -429,95 +390,4 @@ fn bare(etag: &str) -> &str {
     etag.strip_prefix('"')
         .and_then(|etag| etag.strip_suffix('"'))
         .unwrap_or(etag)
-}
-
-fn client_options(config: &StoreConfig) -> ClientOptions {
-    ClientOptions::new().with_allow_http(config.allow_http)
-}
-
-/// A repeated conditional put would lose against itself: its first answer got lost, and the second
-/// says "conflict". Who calls knows how to find out.
-fn no_retries() -> RetryConfig {
-    RetryConfig {
-        backoff: BackoffConfig::default(),
-        max_retries: 0,
-        retry_timeout: Duration::ZERO,
-    }
-}
-
-fn s3(config: &StoreConfig, bucket: &str) -> object_store::Result<Arc<dyn ObjectStore>> {
-    let mut builder = match (&config.access_key_id, &config.secret_access_key) {
-        (Some(id), Some(secret)) => AmazonS3Builder::new()
-            .with_access_key_id(id)
-            .with_secret_access_key(secret),
-        _ => AmazonS3Builder::from_env(),
-    };
-    if let Some(token) = &config.session_token {
-        builder = builder.with_token(token);
-    }
-    if let Some(renewed) = RenewedKeys::of(config) {
-        // In place of those above, which are what it begins with.
-        builder = builder.with_credentials(Arc::new(renewed));
-    }
-    if let Some(region) = &config.region {
-        builder = builder.with_region(region);
-    }
-    let plain = match &config.endpoint {
-        Some(endpoint) => {
-            builder = builder.with_endpoint(endpoint);
-            endpoint.starts_with("http://")
-        }
-        None => false,
-    };
-    // Amazon wants the bucket in the host name; a dot in it would not match the certificate.
-    let virtual_hosted = config.endpoint.is_none() && !bucket.contains('.');
-    let store = builder
-        .with_bucket_name(bucket)
-        .with_virtual_hosted_style_request(virtual_hosted)
-        .with_allow_http(config.allow_http)
-        .with_client_options(client_options(config))
-        .with_http_connector(Connector {
-            stall_timeout: config.request_timeout,
-        })
-        .with_retry(no_retries())
-        .with_conditional_put(S3ConditionalPut::ETagMatch)
-        .with_disable_bulk_delete(true)
-        // TLS protects the body on its way already; hashing it once more costs 4x the CPU of a put.
-        .with_unsigned_payload(!plain)
-        .build()?;
-    Ok(Arc::new(store))
-}
-
-fn gcs(config: &StoreConfig, bucket: &str) -> object_store::Result<Arc<dyn ObjectStore>> {
-    let store = GoogleCloudStorageBuilder::from_env()
-        .with_bucket_name(bucket)
-        .with_client_options(client_options(config))
-        .with_http_connector(Connector {
-            stall_timeout: config.request_timeout,
-        })
-        .with_retry(no_retries())
-        .build()?;
-    Ok(Arc::new(store))
-}
-
-fn azure(config: &StoreConfig, container: &str) -> object_store::Result<Arc<dyn ObjectStore>> {
-    let mut builder = MicrosoftAzureBuilder::from_env().with_container_name(container);
-    if let Some(account) = &config.access_key_id {
-        builder = builder.with_account(account);
-    }
-    if let Some(key) = &config.secret_access_key {
-        builder = builder.with_access_key(key);
-    }
-    if let Some(endpoint) = &config.endpoint {
-        builder = builder.with_endpoint(endpoint.clone());
-    }
-    let store = builder
-        .with_allow_http(config.allow_http)
-        .with_client_options(client_options(config))
-        .with_http_connector(Connector {
-            stall_timeout: config.request_timeout,
-        })
-        .with_retry(no_retries())
-        .build()?;
-    Ok(Arc::new(store))
 }

@@ -88,6 +88,14 @@ impl Access {
 }
 
 fn kind_of(access: Access, error: &object_store::Error, message: &str) -> StoreErrorKind {
+    if let Some(credentials) = find::<super::aws_credentials::LoadError>(error) {
+        // No request was sent.
+        return if credentials.is_temporary {
+            StoreErrorKind::Retry
+        } else {
+            StoreErrorKind::Refused
+        };
+    }
     if let Some(status) = http_status(error) {
         return kind_of_status(access, status, message);
     }
@@ -151,6 +159,16 @@ pub(super) fn http_status(error: &object_store::Error) -> Option<u16> {
         if text.starts_with("Server returned error response") {
             return Some(200);
         }
+        // Azure deletes in batches, and reports each part's status in the body. The library handles a 404 there.
+        if text.starts_with("Bulk delete request failed") {
+            return text
+                .rsplit_once("(code: ")?
+                .1
+                .get(..3)?
+                .parse()
+                .ok()
+                .filter(|it| *it != 404);
+        }
         let status = text.strip_prefix("Server returned non-2xx status code: ")?;
         status.get(..3)?.parse().ok()
     })
@@ -158,7 +176,7 @@ pub(super) fn http_status(error: &object_store::Error) -> Option<u16> {
 
 /// What failed, and why: the library ends with "error sending request", and that a name does not resolve
 /// or a certificate is not trusted stands in the causes below.
-pub(super) fn words_of(error: &object_store::Error) -> String {
+pub(super) fn words_of(error: &(dyn Error + 'static)) -> String {
     let mut words = error.to_string();
     for cause in chain(error).skip(1) {
         let cause = cause.to_string();
@@ -170,11 +188,10 @@ pub(super) fn words_of(error: &object_store::Error) -> String {
     words
 }
 
-fn find<T: Error + 'static>(error: &object_store::Error) -> Option<&T> {
+pub(super) fn find<'a, T: Error + 'static>(error: &'a (dyn Error + 'static)) -> Option<&'a T> {
     chain(error).find_map(|error| error.downcast_ref())
 }
 
-fn chain(error: &object_store::Error) -> impl Iterator<Item = &(dyn Error + 'static)> {
-    let first: &(dyn Error + 'static) = error;
+fn chain<'a>(first: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a (dyn Error + 'static)> {
     std::iter::successors(Some(first), |&error| error.source())
 }

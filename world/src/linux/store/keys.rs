@@ -171,7 +171,7 @@ impl RenewedKeys {
     }
 }
 
-fn credential(keys: StoreKeys) -> AwsCredential {
+pub(super) fn credential(keys: StoreKeys) -> AwsCredential {
     AwsCredential {
         key_id: keys.access_key_id,
         secret_key: keys.secret_access_key,

@@ -38,11 +38,13 @@ pub(super) struct Told {
 #[derive(Debug)]
 pub(super) struct Connector {
     pub(super) stall_timeout: Duration,
+    /// Trusted instead of the system's certificates.
+    pub(super) roots: Option<Vec<reqwest::Certificate>>,
 }
 
 impl HttpConnector for Connector {
     fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
-        let transport = Transport::new(options, self.stall_timeout);
+        let transport = Transport::new(options, self.stall_timeout, self.roots.clone());
         let transport = transport.map_err(|error| object_store::Error::Generic {
             store: "HTTP client",
             source: error.into(),

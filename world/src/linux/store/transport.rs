@@ -7,13 +7,14 @@ use std::future::Future;
 use std::net::SocketAddr;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, StreamBody};
 use hyper::body::{Body, Frame, SizeHint};
+use hyper::header::{CONNECTION, HeaderValue, SERVER};
 use object_store::client::{
     HttpError, HttpErrorKind, HttpRequest, HttpRequestBody, HttpResponse, HttpResponseBody,
 };
@@ -27,6 +28,9 @@ const PIECE_BYTES: usize = 16 << 10;
 const CONNECT_TIMEOUT_MAX: Duration = Duration::from_secs(5);
 /// Limit on the time allowed for the socket buffers to drain, as a multiple of the stall timeout.
 const DRAIN_TIMEOUTS_MAX: u32 = 4;
+/// MinIO closes the connection after it rejects a PUT. Below this size it does not announce that, and the next request
+/// on the connection would fail.
+const MINIO_SILENT_CLOSE_BYTES: usize = 256 << 10;
 
 #[derive(Debug, thiserror::Error)]
 #[error("request timed out: no data was transferred for {:.1} s", .0.as_secs_f64())]
@@ -35,18 +39,27 @@ struct Stalled(Duration);
 #[derive(Debug)]
 pub(super) struct Transport {
     client: reqwest::Client,
+    is_minio: AtomicBool,
     stall_timeout: Duration,
 }
 
 impl Transport {
-    pub(super) fn new(options: &ClientOptions, stall_timeout: Duration) -> reqwest::Result<Self> {
+    pub(super) fn new(
+        options: &ClientOptions,
+        stall_timeout: Duration,
+        roots: Option<Vec<reqwest::Certificate>>,
+    ) -> reqwest::Result<Self> {
         // The library overrides these two options for its requests to credential services.
         let allow_http = options.get_config_value(&ClientConfigKey::AllowHttp);
         let connect_timeout = options
             .get_config_value(&ClientConfigKey::ConnectTimeout)
             .and_then(|text| text.strip_suffix('s')?.parse().ok())
             .map_or(CONNECT_TIMEOUT_MAX, Duration::from_secs);
-        let client = reqwest::Client::builder()
+        let mut builder = reqwest::Client::builder();
+        if let Some(roots) = roots {
+            builder = builder.tls_certs_only(roots);
+        }
+        let client = builder
             .user_agent(concat!("glidefs/", env!("CARGO_PKG_VERSION")))
             .http1_only()
             .https_only(allow_http.as_deref() != Some("true"))
@@ -59,11 +72,23 @@ impl Transport {
             .build()?;
         Ok(Self {
             client,
+            is_minio: AtomicBool::new(false),
             stall_timeout,
         })
     }
 
-    pub(super) async fn execute(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
+    pub(super) async fn execute(
+        &self,
+        mut request: HttpRequest,
+    ) -> Result<HttpResponse, HttpError> {
+        if self.is_minio.load(Ordering::Relaxed)
+            && request.method() == hyper::Method::PUT
+            && request.body().content_length() < MINIO_SILENT_CLOSE_BYTES
+        {
+            request
+                .headers_mut()
+                .insert(CONNECTION, HeaderValue::from_static("close"));
+        }
         let (progress, last_progress) = watch::channel(Instant::now());
         let request = request.map(|body| match body.as_bytes() {
             // reqwest follows a redirect only if it can send the body again.
@@ -77,6 +102,13 @@ impl Transport {
         let response = self.client.execute(request.try_into().map_err(http_error)?);
         let response = self.until_stalled(response, &last_progress).await?;
         let response: hyper::Response<reqwest::Body> = response.map_err(http_error)?.into();
+        if response
+            .headers()
+            .get(SERVER)
+            .is_some_and(|it| it == "MinIO")
+        {
+            self.is_minio.store(true, Ordering::Relaxed);
+        }
         Ok(response.map(|body| download(body, self.stall_timeout)))
     }
 

@@ -14,7 +14,7 @@ const URL_BYTES_MAX: usize = 1024;
 pub(super) fn settings(config: &StoreConfig, url: &Url) -> Result<(), String> {
     let has_keys = config.access_key_id.is_some() && config.secret_access_key.is_some();
     let prefix = match url.scheme() {
-        "s3" => Some("AWS_").filter(|_| !has_keys),
+        "s3" => Some(if has_keys { "AWS_SSE_" } else { "AWS_" }),
         "az" => Some("AZURE_"),
         "gs" => Some("GOOGLE_"),
         _ => return Ok(()),
@@ -53,6 +53,7 @@ pub(super) fn settings(config: &StoreConfig, url: &Url) -> Result<(), String> {
         .try_for_each(|it| header_value("the session token", it))?;
     for (name, value) in std::env::vars_os() {
         if let Some((name, value)) = name.to_str().zip(value.to_str())
+            && !value.is_empty()
             && prefix.is_some_and(|prefix| name.starts_with(prefix))
         {
             variable(name, value)?;
@@ -76,7 +77,7 @@ pub(super) fn keys(keys: StoreKeys) -> Result<StoreKeys, String> {
     Ok(keys)
 }
 
-fn variable(name: &str, value: &str) -> Result<(), String> {
+pub(super) fn variable(name: &str, value: &str) -> Result<(), String> {
     let ends_with = |suffixes: &[&str]| suffixes.iter().any(|it| name.ends_with(it));
     if ends_with(&[
         "_ENDPOINT",
@@ -96,7 +97,7 @@ fn variable(name: &str, value: &str) -> Result<(), String> {
     }
 }
 
-fn header_value(what: &str, value: &str) -> Result<(), String> {
+pub(super) fn header_value(what: &str, value: &str) -> Result<(), String> {
     if value.len() > VALUE_BYTES_MAX || value.contains(char::is_control) {
         return Err(format!(
             "{what} contains a line break or control character, or exceeds {VALUE_BYTES_MAX} bytes; put the value alone on one line"
