@@ -33,6 +33,7 @@ mod indexing;
 mod open;
 mod read;
 mod shared;
+mod shrink;
 mod tasks;
 mod together;
 mod volume;

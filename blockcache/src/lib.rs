@@ -15,6 +15,8 @@ mod cache;
 mod error;
 mod extents;
 mod format;
+#[cfg(any(test, feature = "fuzz"))]
+pub mod fuzz;
 mod index;
 mod log;
 mod reach;

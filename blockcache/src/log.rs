@@ -100,7 +100,7 @@ pub(crate) struct Volume {
 
 impl Volume {
     /// Nobody has it open, or waits for anything of it, and the file says so.
-    fn is_idle(&self) -> bool {
+    pub(crate) fn is_idle(&self) -> bool {
         let state = &self.state;
         let waits = !state.intents.is_empty() || !state.forks.is_empty() || state.base.is_some();
         let is_noted = self.noted >= state.published && self.last <= state.published;

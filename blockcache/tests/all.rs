@@ -8,4 +8,5 @@ mod forks;
 mod full;
 mod outcomes;
 mod second_chance;
+mod shrink;
 mod together;

@@ -9,6 +9,7 @@
 //! The kernel speaks NBD itself. It holds requests while it has no connection, and sends again what had no answer: up to 30 s after the
 //! server is back, when it next looks after them. Debian's `nbd-client` (3.24) neither asks it to nor connects again.
 
+mod multicast;
 mod netlink;
 
 use std::io;
@@ -165,13 +166,13 @@ struct Kernel {
 
 impl Kernel {
     fn connect() -> io::Result<Self> {
-        let orders = socket(0)?;
+        let orders = socket()?;
         let family = netlink::family(&ask(&orders, &netlink::ask_family())?)?;
         Ok(Self {
             family,
             orders,
             // Before there is a device, so that no death is missed.
-            events: socket(family.group_mask()?)?,
+            events: multicast::join(socket()?, family.group)?,
         })
     }
 
@@ -183,7 +184,7 @@ impl Kernel {
     ) -> io::Result<()> {
         let socket = u32::try_from(stream.as_raw_fd()).map_err(io::Error::other)?;
         // Of its own: to make a device the kernel answers twice.
-        let orders = self::socket(0)?;
+        let orders = self::socket()?;
         netlink::acknowledged(self.family, &ask(&orders, &message(self.family, socket))?)
     }
 
@@ -203,14 +204,14 @@ impl Kernel {
     }
 }
 
-fn socket(groups: u32) -> io::Result<OwnedFd> {
+fn socket() -> io::Result<OwnedFd> {
     let socket = rustix::net::socket_with(
         AddressFamily::NETLINK,
         SocketType::RAW,
         SocketFlags::CLOEXEC,
         Some(GENERIC),
     )?;
-    rustix::net::bind(&socket, &SocketAddrNetlink::new(0, groups))?;
+    rustix::net::bind(&socket, &SocketAddrNetlink::new(0, 0))?;
     Ok(socket)
 }
 

@@ -20,6 +20,7 @@
     reason = "processes of their own, on the real machine: their queues belong to several threads"
 )]
 
+pub mod image;
 pub mod kernel;
 mod link;
 pub mod stream;

@@ -4,7 +4,7 @@
 //! the shard ([`crate::control`]). Bodies, connections and requests in flight are bounded. A body
 //! is read as JSON whatever its content type says, because `curl -d` says "form"; so that no web
 //! page can use that, requests that carry an `Origin` (browsers send one, tools do not) may change
-//! nothing. Deliberately absent: TLS (bind to loopback, or put a proxy in front).
+//! nothing.
 
 mod answered;
 mod error;
@@ -31,6 +31,7 @@ use utoipa::ToSchema;
 use world::sync::watch;
 
 pub use error::{ApiError, ErrorBody, ErrorDocument};
+pub(crate) use server::serve_with;
 pub use server::{API_CONNECTIONS_MAX, BindError, bind, serve};
 pub use upgrade::{UpgradeDocument, Upgrades};
 
@@ -182,6 +183,7 @@ impl Api {
         // Outside the guards: a busy or locked server is still alive.
         Router::new()
             .route("/healthz", get(health))
+            .route("/health", get(earlier_health))
             .route("/openapi.json", get(async || Json(openapi::document())))
             .merge(guarded)
             .fallback(error::no_such_route)
@@ -545,6 +547,18 @@ async fn health(State(api): State<Api>) -> Response {
         upgrades: api.upgrades_done,
     };
     (code, Json(document)).into_response()
+}
+
+/// The same check, with the path and body that probes for the earlier open GlideFS expect.
+async fn earlier_health(State(api): State<Api>) -> impl IntoResponse {
+    let (code, message) = match api.unhealthy().await {
+        None => (axum::http::StatusCode::OK, "healthy".to_owned()),
+        Some(why) => (axum::http::StatusCode::SERVICE_UNAVAILABLE, why),
+    };
+    (
+        code,
+        Json(serde_json::json!({"success": code.is_success(), "message": message})),
+    )
 }
 
 impl Api {

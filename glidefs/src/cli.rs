@@ -12,12 +12,14 @@
 mod cached;
 mod check;
 mod client;
+mod connect;
 mod doors;
 mod durability;
 mod export;
 mod fork;
 mod gc;
 mod group;
+mod image;
 mod key;
 mod operation;
 mod salvage;
@@ -232,6 +234,41 @@ enum Command {
         #[arg(long)]
         json: bool,
     },
+    /// Read all published data of a volume from the store, and report damaged ranges
+    ///
+    /// Does not require a running server. Exits with 1 if it finds damage.
+    #[command(after_help = "Example:\n  glidefs verify -c glidefs.toml vm-alice")]
+    Verify {
+        #[command(flatten)]
+        config: ConfigArgument,
+        /// Volume name, or VOLUME@SNAPSHOT
+        volume: String,
+        /// Print JSON
+        #[arg(long)]
+        json: bool,
+    },
+    /// Create an export from a raw or qcow2 image
+    ///
+    /// Requires a running server and qemu-img. The export's size is rounded up to 4 KiB.
+    #[command(after_help = "Example:\n  glidefs import -c glidefs.toml debian debian-12.qcow2")]
+    Import(image::Transfer),
+    /// Write an unused export or a snapshot to a new raw or qcow2 file
+    ///
+    /// Requires a running server and qemu-img.
+    #[command(after_help = "Example:\n  glidefs dump -c glidefs.toml vm-alice@nightly alice.qcow2")]
+    Dump {
+        #[command(flatten)]
+        transfer: image::Transfer,
+        /// Cut a raw file to this length, such as that of the imported file
+        #[arg(long, value_name = "BYTES", value_parser = warm::bytes)]
+        length: Option<u64>,
+    },
+    /// Write manual pages into a directory
+    #[command(after_help = "Example:\n  glidefs man /usr/local/share/man/man1")]
+    Man {
+        /// An existing directory
+        directory: PathBuf,
+    },
     /// Print a shell completion script
     #[command(after_help = "Example:
   glidefs completions bash")]
@@ -267,6 +304,12 @@ struct Remote {
         hide_env_values = true
     )]
     token: Option<String>,
+    /// CA certificate of an https:// API; defaults to the system's
+    #[arg(long, value_name = "FILE", env = "GLIDEFS_API_CA_FILE")]
+    ca_file: Option<PathBuf>,
+    /// The server's own certificate, from its configuration.
+    #[arg(skip)]
+    certificate_file: Option<PathBuf>,
 }
 
 #[derive(Debug, Args)]
@@ -415,6 +458,20 @@ fn dispatch(
             json,
         } => back_up(&config, &target, json, environment),
         Command::Key { command } => key::run(command, environment),
+        Command::Verify {
+            config,
+            volume,
+            json,
+        } => crate::daemon::verify(
+            &config_file::load(config.config.as_deref(), environment)?,
+            &volume,
+            json,
+        ),
+        Command::Import(transfer) => transfer.import(environment),
+        Command::Dump { transfer, length } => transfer.dump(length, environment),
+        Command::Man { directory } => clap_mangen::generate_to(Arguments::command(), &directory)
+            .map(|()| ExitCode::SUCCESS)
+            .map_err(|error| Failure::unusable(format!("{}: {error}", directory.display()))),
         Command::Completions { shell } => {
             let mut script = Vec::new();
             clap_complete::generate(shell, &mut Arguments::command(), "glidefs", &mut script);

@@ -7,13 +7,17 @@
 //! files of their own (`KeyFiles`). What a restart would change can be told (`changes.rs`).
 
 mod changes;
+mod cloud;
 mod environment;
 mod error;
 mod expand;
+mod exports;
 mod full;
 mod secret;
+mod size;
 mod source;
 mod store_url;
+mod tls;
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -31,6 +35,7 @@ use glidefs_volume::{
     BURST_MS_DEFAULT, BURST_MS_MAX, BYTES_PER_S_MIN, Compression, GUESTS_MAX, Limits,
 };
 use source::Source;
+pub(crate) use tls::TlsSettings;
 
 /// The commented file that `glidefs init` writes.
 pub const TEMPLATE: &str = include_str!("config/template.toml");
@@ -253,7 +258,7 @@ impl Config {
         if let Some(address) = self.nbd.address.filter(|it| !it.ip().is_loopback()) {
             warnings.push(format!(
                 "`servers.nbd.address` = {address}: NBD over TCP is neither encrypted nor \
-                 authenticated; anyone who can reach this port can read and write every export"
+                 authenticated; anyone who can reach this port can read and write every export. Set up [servers.nbd.tls]"
             ));
         }
         if !self.api.address.ip().is_loopback() && self.api.token.is_none() {
@@ -334,10 +339,10 @@ fn read_cache(source: &mut Source<'_>) -> Option<CacheSettings> {
     let dir = source.path("cache.dir").filter(|dir| !dir.is_empty());
     let sizes = SIZE_GB_MIN..=SIZE_GB_MAX;
     let size = source
-        .number("cache.disk_size_gb", sizes.clone())
+        .size_gb("cache.disk_size_gb", sizes.clone())
         .unwrap_or(CACHE_GB_DEFAULT);
-    let memory = source.number("cache.memory_size_gb", sizes.clone());
-    let dirty = source.number("cache.dirty_max_gb", sizes);
+    let memory = source.size_gb("cache.memory_size_gb", sizes.clone());
+    let dirty = source.size_gb("cache.dirty_max_gb", sizes);
     let shards = source.integer("cache.shards", 1..=SHARDS_MAX);
     if dirty.is_some_and(|dirty| dirty > size * DIRTY_SHARE_MAX) {
         source.problem(
@@ -540,7 +545,7 @@ fn read_nbd(source: &mut Source<'_>) -> NbdSettings {
     if unix_socket.is_none() && address.is_none() {
         address = Some(default_address(NBD_ADDRESS_DEFAULT));
     }
-    let auto_create = source.number("servers.nbd.auto_create_size_gb", SIZE_GB_MIN..=SIZE_GB_MAX);
+    let auto_create = source.size_gb("servers.nbd.auto_create_size_gb", SIZE_GB_MIN..=SIZE_GB_MAX);
     let blocks = source
         .integer("servers.nbd.blocks_per_batch", 1..=BLOCKS_PER_BATCH_MAX)
         .unwrap_or(BLOCKS_PER_BATCH_DEFAULT);
@@ -631,7 +636,7 @@ fn log_filter(level: &str, environment: &Environment) -> String {
     environment.get("RUST_LOG").unwrap_or(level).to_owned()
 }
 
-fn read_address(source: &mut Source<'_>, key: &'static str) -> Option<SocketAddr> {
+fn read_address(source: &mut Source<'_>, key: &str) -> Option<SocketAddr> {
     let text = source.string(key)?;
     let numeric = text
         .strip_prefix("localhost:")

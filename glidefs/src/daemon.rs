@@ -22,15 +22,18 @@
 mod backup;
 mod banner;
 mod cache_watch;
+mod declared_exports;
 mod drain;
 mod handover;
 mod keys;
+mod nbd_tls;
 mod notify;
 mod probe;
 mod reload;
 mod settings;
 mod shard_thread;
 mod upgrade;
+mod verify;
 mod watchdog;
 
 use std::path::PathBuf;
@@ -46,6 +49,7 @@ use crate::api::{self, Api};
 use crate::config::{Config, Environment, FullConfig, LogFormat, LogSettings};
 use crate::control::Control;
 use crate::program::process::Hangups;
+use crate::program::tls::Acceptor;
 use crate::program::{Failure, output};
 pub(crate) use backup::back_up;
 use handover::Baton;
@@ -55,10 +59,11 @@ pub(crate) use probe::{Finding, Why, probe};
 use reload::Reload;
 use shard_thread::{Ended, Orders, ShardThreads};
 use upgrade::Successor;
+pub(crate) use verify::verify;
 
 /// Calls each handshake that fails an error, once a request. The store's error says the same, and ours is
 /// said once, with what to do.
-const QUIET: &str = "rustls_platform_verifier=off";
+const QUIET: &str = "rustls_platform_verifier=off,aws_=off";
 /// Threads that wait for HTTP and the object store. Computing has threads of its own.
 const EDGE_THREADS: usize = 2;
 /// How long requests of the API in flight are given at the end.
@@ -85,6 +90,7 @@ pub(crate) fn run(
 ) -> Result<ExitCode, Failure> {
     world::linux::return_large_buffers();
     start_logging(&config.log);
+    crate::program::process::prepare_to_serve();
     for warning in config.warnings() {
         tracing::warn!("{warning}");
     }
@@ -128,15 +134,11 @@ async fn serve(
 ) -> Result<After, Failure> {
     let mut signals = Signals::new()?;
     // Heard since the process began; what came before the server is ready is answered then.
-    let hangups = match hangups.into_signal() {
-        Some(hangups) => hangups,
-        None => listen(SignalKind::hangup())?,
-    };
+    let hangups = hangups
+        .into_signal()
+        .map_or_else(|| listen(SignalKind::hangup()), Ok)?;
     // Before the shard: a port that is taken must not cost a recovery of the cache.
-    let listener = api::bind(config.api.address)
-        .await
-        .map_err(|error| Failure::unusable(error.to_string()))?;
-    let api_address = listener.local_addr().unwrap_or(config.api.address);
+    let (tls_addresses, tls_clients) = nbd_tls::listen(&config).await?;
     let (control, requests) = Control::new();
     let (stop, stopping) = watch::channel(false);
     let (hand_over, handing) = watch::channel(false);
@@ -144,23 +146,26 @@ async fn serve(
     let api = Api::new(control.clone(), config.api.token.clone(), stopping.clone());
     let api = api.upgradable(upgrades, successor.upgrades);
     let fault = api.fault();
-    spawn(api::serve(listener, api.router()));
+    let declared = declared_exports::create(config.exports.clone(), control.clone(), api.fault());
+    let api_url = start_api(&config, api).await?;
     let reloads = reload.answer(hangups, supervisor.clone(), stopping.clone());
 
     let orders = Orders {
         stopping: stopping.clone(),
         handing,
         baton: successor.baton(),
+        tls_clients,
     };
     let mut shard = ShardThreads::start(&config, requests, orders, &Handle::current())?;
     let ready = tokio::select! {
         ready = shard.ready() => ready?,
         signal = signals.next() => stop_at_once(signal),
     };
+    Box::pin(declared).await;
     let cache_watch = cache_watch::CacheWatch::new(&settings::cache_folders(&config));
     spawn(cache_watch.run(control.clone(), fault));
     tracing::info!(config = %config.origin, "ready");
-    output::line(banner::text(&config, &ready, api_address));
+    output::line(banner::text(&config, &ready, &tls_addresses, &api_url));
     supervisor.ready();
     if let Some(wait_max) = supervisor.watchdog {
         spawn(watchdog::keep_telling(
@@ -196,6 +201,25 @@ async fn serve(
     announce_drain(first);
     stop.send_replace(true);
     Box::pin(drained(&config, &control, shard, signals)).await
+}
+
+/// Returns its URL.
+async fn start_api(config: &FullConfig, api: Api) -> Result<String, Failure> {
+    let tls = config
+        .api_tls
+        .as_ref()
+        .map(Acceptor::reloading)
+        .transpose()?;
+    let listener = api::bind(config.api.address)
+        .await
+        .map_err(|error| Failure::unusable(error.to_string()))?;
+    let url = format!(
+        "{}://{}",
+        if tls.is_some() { "https" } else { "http" },
+        listener.local_addr().unwrap_or(config.api.address)
+    );
+    spawn(api::serve_with(listener, api.router(), tls));
+    Ok(url)
 }
 
 fn announce_drain(signal: Received) {

@@ -5,6 +5,7 @@ pub(crate) mod output;
 pub(crate) mod process;
 pub(crate) mod secret;
 pub(crate) mod text;
+pub(crate) mod tls;
 
 pub(crate) use secret::read as read_secret;
 

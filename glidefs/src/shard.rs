@@ -205,6 +205,7 @@ impl<W: World> Shard<W> {
             journal,
             residency: Residency::default(),
             closing: Cell::new(false),
+            keeps_maps_offline: Cell::new(false),
             clients_come_until: world.now() + config.clients_come_for,
             world,
             cache,
@@ -242,6 +243,17 @@ impl<W: World> Shard<W> {
     pub fn trim_memory(&self) {
         self.registry.context().cache.trim_memory();
         glidefs_nbd::buffers::trim();
+    }
+
+    /// Copies the map of each writable export into the cache, now and after every publish, for a restart during a store
+    /// outage. Call it again periodically to restore evicted copies.
+    pub async fn keep_maps_offline(&self) {
+        let context = self.registry.context();
+        context.keeps_maps_offline.set(true);
+        for export in self.registry.exports() {
+            context.keep_map_offline(&export);
+            context.world.yield_now().await;
+        }
     }
 
     /// Every open export.

@@ -164,6 +164,9 @@ impl<W: World> Syncer<W> {
         }
         self.put_in_order();
         loop {
+            for member in &self.members {
+                self.context.keep_map_offline(&member.export);
+            }
             match self.next_work().await {
                 Work::Sync => {}
                 // Whoever connects from now on opens the volumes anew, after this task has ended.

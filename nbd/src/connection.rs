@@ -135,6 +135,8 @@ pub(crate) enum Negotiated<D> {
 /// Connection state for another shard or process to resume.
 #[derive(Debug)]
 pub(crate) enum Paused {
+    /// The client has completed STARTTLS.
+    Authenticated(Handshake),
     Handshake(Half),
     Transmission(Handed),
 }
@@ -189,6 +191,7 @@ impl<W: World, E: Exports> Server<W, E> {
         };
         let (mut handshake, mut next, mut hops) = match paused {
             Some(Paused::Transmission(handed)) => return self.go_on(stream, handed).await,
+            Some(Paused::Authenticated(handshake)) => (handshake, None, 0),
             Some(Paused::Handshake(half)) => {
                 (talk.received, talk.deadline) = (half.received, half.deadline);
                 (half.handshake, Some(half.option), half.hops)
@@ -409,9 +412,10 @@ impl<W: World, E: Exports> Talk<'_, W, E> {
             Action::List => {
                 // Listing takes one store request per volume and must not delay shutdown.
                 let stop = stopped(self.server.stop.clone());
-                let First::Left(names) = race(exports.names(), stop).await else {
+                let First::Left(mut names) = race(exports.names(), stop).await else {
                     return Err(End::Stopped);
                 };
+                names.retain(|name| handshake.allows(name));
                 self.send(&Handshake::listed(&names)).await?;
             }
             Action::Info(question) => {

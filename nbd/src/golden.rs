@@ -55,6 +55,7 @@ fn handshake() -> Vec<Group> {
         ("ERR_UNSUP", reply::ERR_UNSUP, 0x8000_0001),
         ("ERR_POLICY", reply::ERR_POLICY, 0x8000_0002),
         ("ERR_INVALID", reply::ERR_INVALID, 0x8000_0003),
+        ("ERR_TLS_REQD", reply::ERR_TLS_REQD, 0x8000_0005),
         ("ERR_UNKNOWN", reply::ERR_UNKNOWN, 0x8000_0006),
         ("ERR_SHUTDOWN", reply::ERR_SHUTDOWN, 0x8000_0007),
         ("ERR_TOO_BIG", reply::ERR_TOO_BIG, 0x8000_0009),

@@ -31,6 +31,8 @@ pub(crate) struct Handshake {
     /// The export for which `base:allocation` was asked.
     allocation_for: Option<String>,
     options: u32,
+    /// Set for a TLS client.
+    pub(crate) allowed: Option<crate::tls::AllowedExports>,
 }
 
 /// What the two sides agreed on for the transmission.
@@ -102,11 +104,27 @@ impl Handshake {
             structured: false,
             allocation_for: None,
             options: 0,
+            allowed: None,
         })
     }
 
     /// Decides about one option. `data` is none if it was longer than [`OPTION_DATA_MAX`].
     pub(crate) fn option(&mut self, kind: u32, data: Option<&[u8]>) -> Result<Action, Violation> {
+        let action = self.parse_option(kind, data)?;
+        let text =
+            "the client certificate does not allow this export; see `servers.nbd.tls.clients`";
+        match action.export().is_none_or(|name| self.allows(name)) {
+            true => Ok(action),
+            false if kind == option::EXPORT_NAME => Err(Violation::ExportName(text.to_owned())),
+            false => Ok(error(kind, reply::ERR_POLICY, text)),
+        }
+    }
+
+    pub(crate) fn allows(&self, export: &str) -> bool {
+        self.allowed.as_ref().is_none_or(|it| it.contains(export))
+    }
+
+    fn parse_option(&mut self, kind: u32, data: Option<&[u8]>) -> Result<Action, Violation> {
         self.options += 1;
         if self.options > OPTIONS_MAX {
             return Err(Violation::TooManyOptions(OPTIONS_MAX));
@@ -133,7 +151,10 @@ impl Handshake {
                 error(kind, reply::ERR_INVALID, "the option takes no data")
             }
             option::LIST_META_CONTEXT | option::SET_META_CONTEXT => self.meta_context(kind, data),
-            option::STARTTLS => error(kind, reply::ERR_UNSUP, "TLS is not supported"),
+            option::STARTTLS if self.allowed.is_some() => {
+                error(kind, reply::ERR_INVALID, "TLS is already in use")
+            }
+            option::STARTTLS => error(kind, reply::ERR_UNSUP, "TLS is not enabled on this socket"),
             option::EXTENDED_HEADERS => {
                 let text = "extended headers are not supported";
                 error(kind, reply::ERR_UNSUP, text)
@@ -333,7 +354,7 @@ fn error(option: u32, kind: u32, text: &str) -> Action {
     Action::Reply(single(option, kind, wire::clip(text).as_bytes()))
 }
 
-fn single(option: u32, kind: u32, data: &[u8]) -> Vec<u8> {
+pub(crate) fn single(option: u32, kind: u32, data: &[u8]) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(wire::OPTION_REPLY_HEADER_BYTES + data.len());
     wire::push_option_reply(&mut bytes, option, kind, data);
     bytes

@@ -15,13 +15,15 @@
 //! - A started request completes even after a disconnect, unless it stalls for longer than [`ORPHAN_TIMEOUT`].
 //! - A stalled request blocks no other request.
 //!
-//! Deliberately unsupported: TLS, oldstyle negotiation, extended headers and export descriptions. See
+//! Deliberately unsupported: oldstyle negotiation, extended headers and export descriptions. See
 //! `docs/format/nbd.md`.
 
 pub mod buffers;
 mod connection;
 mod decoder;
 pub mod device;
+#[cfg(any(test, feature = "fuzz"))]
+pub mod fuzz;
 #[cfg(test)]
 mod golden;
 mod handshake;
@@ -30,6 +32,7 @@ mod memory_budget;
 mod request;
 #[cfg(test)]
 mod testing;
+pub mod tls;
 pub mod wire;
 
 use std::time::Duration;

@@ -55,11 +55,21 @@ impl<W: World> Visitor<W> {
         Self { stream, paused }
     }
 
+    /// Wraps the plaintext side of a connection that has just completed STARTTLS.
+    pub fn authenticated(
+        stream: <W::Stream as Stream>::Loose,
+        client_flags: [u8; 4],
+        allowed: crate::tls::AllowedExports,
+    ) -> Result<Self, crate::wire::Violation> {
+        let paused = Paused::Authenticated(allowed.handshake(client_flags)?);
+        Ok(Self { stream, paused })
+    }
+
     /// Returns `None` for a connection in the handshake phase.
     pub fn into_parts(self) -> Option<(<W::Stream as Stream>::Loose, Handed)> {
         match self.paused {
             Paused::Transmission(handed) => Some((self.stream, handed)),
-            Paused::Handshake(_) => None,
+            Paused::Authenticated(_) | Paused::Handshake(_) => None,
         }
     }
 }

@@ -44,7 +44,7 @@ impl Reply {
 
 /// A validated request.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Operation {
+pub(crate) enum Operation {
     Read { at: u64, len: u64 },
     Write { at: u64, data: Bytes, fua: Fua },
     Zero { at: u64, len: u64, fua: Fua },
@@ -90,7 +90,7 @@ pub(crate) async fn answer<D: BlockDevice>(
 
 /// Why a request failed validation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Refusal {
+pub(crate) struct Refusal {
     errno: Errno,
     text: &'static str,
 }
@@ -100,7 +100,7 @@ const fn invalid(text: &'static str) -> Refusal {
     Refusal { errno, text }
 }
 
-fn judge(
+pub(crate) fn judge(
     request: Request,
     features: Features,
     size_bytes: u64,
@@ -173,7 +173,7 @@ fn check_place(header: &RequestHeader, size_bytes: u64, access: Access) -> Resul
     }
     if at.checked_add(len).is_none_or(|end| end > size_bytes) {
         let text = "beyond the end of the export";
-        return Err(if changes {
+        return Err(if changes && header.command != command::TRIM {
             let errno = Errno::NoSpace;
             Refusal { errno, text }
         } else {

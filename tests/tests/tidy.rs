@@ -61,6 +61,7 @@ const FORBIDDEN: [Rule; 14] = [
             "world/src/linux/ring.rs",
             "world/src/linux/heap.rs",
             "world/src/linux/store/rados/binding.rs",
+            "doors/src/kernel/multicast.rs",
             "doors/src/ublk/driver.rs",
             "guest/src/kernel.rs",
         ],
@@ -144,7 +145,7 @@ const GLIDEFS: &Layers = &[
         &["backoff", "control", "export", "operations", "sync"],
     ),
     ("switchboard", &["control", "export"]),
-    ("api", &["config", "control", "metrics"]),
+    ("api", &["config", "control", "metrics", "program"]),
     (
         "daemon",
         &[

@@ -1,7 +1,7 @@
 //! A volume's side of the replicated journal: the root's durability field, the batch format and replay (rule 32). See
 //! `docs/format/journal.md`.
 
-mod batch;
+pub(crate) mod batch;
 mod replay;
 
 use serde::{Deserialize, Serialize};

@@ -22,6 +22,8 @@
 mod crypto;
 mod error;
 mod format;
+#[cfg(any(test, feature = "fuzz"))]
+pub mod fuzz;
 mod gc;
 mod group;
 pub mod journal;
@@ -100,12 +102,15 @@ pub use lineage::restore::Restore;
 pub use lineage::snapshots::{SnapshotChange, SnapshotView};
 pub use lineage::snapshots::{fork_snapshot, is_of_fork};
 pub use map::lookup::SHORT_LOOKUP_PAGES_MAX;
+pub use map::offline::OfflineMap;
 pub use prefetch::boot::{BootReader, Layout, Worth};
 pub use prefetch::recent::{in_place, openings, span_bytes, together};
 pub use store::backup::BackupReport;
+pub use store::bucket::IF_MATCH_HINT;
 pub use store::bucket::{Bucket, BucketConfig, FoundName, Looked, Prefix, versions_hint};
 pub use store::metered::Metered;
 pub use store::publish::Published;
+pub use store::verify::{DamagedRange, VerifyReport};
 
 pub use format::container::ObjectRef;
 use format::container::{Frame, Hash, Kind, Target};
@@ -221,6 +226,7 @@ struct Inner<W: World> {
     cache: OnceCell<Cache<W>>,
     /// Number of client reads that resolved to a frame through this handle.
     frame_reads: Cell<u64>,
+    offline: map::offline::Saved,
     /// If set, replaces the root's durability at each publish.
     staged_durability: Cell<Option<Option<journal::Durability>>>,
 }
@@ -405,6 +411,7 @@ impl<W: World> Volume<W> {
             spoiled_boot: Cell::new(None),
             cache: OnceCell::new(),
             frame_reads: Cell::new(0),
+            offline: map::offline::Saved::default(),
             staged_durability: Cell::new(None),
         };
         Self {
@@ -624,7 +631,7 @@ impl<W: World> Volume<W> {
                 .inner
                 .cache
                 .get()
-                .filter(|_| self.inner.frame_reads.get() > 0)
+                .filter(|_| self.inner.frame_reads.get() > 0 || self.inner.offline.is_enabled.get())
                 .cloned(),
         }
     }

@@ -6,6 +6,7 @@ pub(crate) mod lookup;
 pub(crate) mod lru;
 pub(crate) mod merge;
 pub(crate) mod node_cache;
+pub(crate) mod offline;
 pub(crate) mod reserved_runs;
 pub(crate) mod runs;
 pub(crate) mod tail;

@@ -3,6 +3,7 @@
 pub(crate) mod backup;
 pub(crate) mod bucket;
 pub(crate) mod buffer_pool;
+mod foreign;
 pub(crate) mod hedge;
 pub(crate) mod metered;
 pub(crate) mod probe;
@@ -10,3 +11,4 @@ pub(crate) mod publish;
 pub(crate) mod reader;
 pub(crate) mod retry;
 pub(crate) mod root_swap;
+pub(crate) mod verify;

@@ -223,6 +223,7 @@ pub(crate) enum Flaw {
     IgnoresIfMatch,
     /// Replacing an absent object creates it.
     CreatesAbsent,
+    CreatesAbsentAfterCheck,
     /// Every replace fails its precondition.
     RefusesIfMatch,
     /// Reads and writes report different ETags.
@@ -410,7 +411,9 @@ impl Objects {
         let careless = match self.flaw {
             Some(Flaw::IgnoresConditions) => true,
             Some(Flaw::IgnoresIfMatch) => seen.is_some(),
-            Some(Flaw::CreatesAbsent) => seen.is_some() && there.is_none(),
+            Some(Flaw::CreatesAbsent | Flaw::CreatesAbsentAfterCheck) => {
+                seen.is_some() && there.is_none()
+            }
             _ => false,
         };
         if self.flaw == Some(Flaw::RefusesIfMatch) && seen.is_some() {
@@ -497,6 +500,11 @@ impl Store for TestStore {
         yield_now().await;
         self.0.borrow_mut().objects.remove(key);
         Ok(())
+    }
+
+    /// Stands for a replace whose check passed long ago.
+    fn checks_before_replace(&self) -> bool {
+        self.0.borrow().flaw == Some(Flaw::CreatesAbsentAfterCheck)
     }
 
     fn keeps_versions(&self) -> bool {

@@ -50,12 +50,36 @@ impl<W: World> Cache<W> {
         let Some(file) = open_once_free(&world, &path).await? else {
             return Err(CacheError::InUse(config.dir));
         };
-        let (superblock, fresh) = match read_superblock(&file, &config).await? {
+        let (mut cache, mut backlog) =
+            Box::pin(Self::recovered(world.clone(), &file, config.clone())).await?;
+        if cache.empty_if_oversized().await? {
+            (cache, backlog) = Box::pin(Self::recovered(world, &file, config)).await?;
+        }
+        // Not before: a start compares what memory holds with what the device has (rule 8).
+        file.bound_memory(cache.shared.config.memory_bytes_max.max(MEMORY_BYTES_MIN));
+        Box::pin(cache.shared.begin_indexing(backlog)).await;
+        cache.start_log();
+        cache.first_chunks().await?;
+        cache.start_reclaimer();
+        Ok(cache)
+    }
+
+    /// Reads or creates the log, and starts no task.
+    async fn recovered(
+        world: W,
+        file: &W::File,
+        config: CacheConfig,
+    ) -> Result<(Self, Backlog), CacheError> {
+        let (mut superblock, fresh) = match read_superblock(file, &config).await? {
             Some(superblock) => (superblock, false),
-            None => (create(&world, &file, &config).await?, true),
+            None => (create(&world, file, &config).await?, true),
         };
+        let file_bytes = file.size().await?;
+        if !fresh && file_bytes == SUPERBLOCK_BYTES {
+            super::shrink::reset_superblock(file, &config, &mut superblock).await?;
+        }
         let chunk_bytes = u64::from(superblock.chunk_bytes);
-        let count = chunks_in(file.size().await?, chunk_bytes)?;
+        let count = chunks_in(file_bytes, chunk_bytes)?;
         check_size(&config, chunk_bytes, count)?;
         if superblock.stopped {
             // What is recovered is what the device has. Reads after the start must see the same: a page
@@ -65,7 +89,7 @@ impl<W: World> Cache<W> {
         let clock = world.clone();
         let reader = Reader {
             world: &clock,
-            file: &file,
+            file,
             chunk_bytes,
             from_device: superblock.stopped,
             patient_until: Cell::default(),
@@ -84,13 +108,7 @@ impl<W: World> Cache<W> {
         if !fresh {
             cache.report();
         }
-        // Not before: a start compares what memory holds with what the device has (rule 8).
-        file.bound_memory(cache.shared.config.memory_bytes_max.max(MEMORY_BYTES_MIN));
-        Box::pin(cache.shared.begin_indexing(backlog)).await;
-        cache.start_log();
-        cache.first_chunks().await?;
-        cache.start_reclaimer();
-        Ok(cache)
+        Ok((cache, backlog))
     }
 
     /// Looks at the cache folder as [`Cache::open`] would, and changes nothing in it: nothing is
@@ -488,11 +506,7 @@ async fn read_superblock<F: File>(
     }
 }
 
-async fn create<W: World>(
-    world: &W,
-    file: &W::File,
-    config: &CacheConfig,
-) -> Result<Superblock, CacheError> {
+pub(super) fn chunk_bytes_for(config: &CacheConfig) -> u32 {
     let by_size = config.size_bytes_max / CHUNKS_MIN / 2;
     let chosen = by_size.clamp(CHUNK_BYTES_MIN, CHUNK_BYTES_MAX);
     let floor = 1_u64 << (u64::BITS - 1 - chosen.leading_zeros());
@@ -502,9 +516,17 @@ async fn create<W: World>(
         chunk_bytes.is_power_of_two() && chunk_bytes >= crate::format::chunk::CHUNK_BYTES_MIN,
         "chunks of {chunk_bytes} bytes"
     );
+    chunk_bytes
+}
+
+async fn create<W: World>(
+    world: &W,
+    file: &W::File,
+    config: &CacheConfig,
+) -> Result<Superblock, CacheError> {
     let superblock = Superblock {
         cache: Id(world.random_id()),
-        chunk_bytes,
+        chunk_bytes: chunk_bytes_for(config),
         generation: 1,
         oldest_live: 1,
         stopped: false,
@@ -556,7 +578,11 @@ fn chunks_in(file_bytes: u64, chunk_bytes: u64) -> Result<u64, CacheError> {
 }
 
 /// A cache must hold the largest write several times over, and not lose chunks by shrinking.
-fn check_size(config: &CacheConfig, chunk_bytes: u64, count: u64) -> Result<(), CacheError> {
+pub(super) fn check_size(
+    config: &CacheConfig,
+    chunk_bytes: u64,
+    count: u64,
+) -> Result<(), CacheError> {
     if SUPERBLOCK_BYTES + count * chunk_bytes > LOG_PAGES_MAX * PAGE as u64 {
         return Err(CacheError::Foreign {
             path: config.dir.join("log"),

@@ -37,7 +37,7 @@ const GROW_CHUNKS_MIN: usize = 4;
 /// Chunks that the file may have beyond its configured size, where nothing could be published without
 /// them. Each start ends a chunk, so this is also about how many crashes a log bears that is full and
 /// whose store is down. At the bound it waits for a larger `cache.disk_size_gb`.
-const OVERGROWN_CHUNKS_MAX: u64 = 64;
+pub(super) const OVERGROWN_CHUNKS_MAX: u64 = 64;
 /// Full chunks that wait for a flush of the disk, which somebody asks for anyway, before one is made for them:
 /// each holds up the writes behind it. And each is read wholly by a start after a crash, and makes a
 /// client's flush longer.

@@ -50,16 +50,8 @@ const BLOCK_BYTES: u64 = 512;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Family {
     id: u16,
-    group: u32,
-}
-
-impl Family {
-    /// The mask of groups to bind to, to hear of links that died.
-    pub(super) fn group_mask(self) -> io::Result<u32> {
-        let bit = self.group.checked_sub(1);
-        let mask = bit.and_then(|bit| 1_u32.checked_shl(bit));
-        mask.ok_or_else(|| senseless(format_args!("group ID {}", self.group)))
-    }
+    /// The multicast group that reports dead connections.
+    pub(super) group: u32,
 }
 
 /// What a device is made of, beside its connection.
@@ -247,9 +239,6 @@ mod tests {
         let answer = message(KIND_CONTROL, 1, 2, &body.concat());
         let read = family(&answer).expect("a family");
         assert_eq!(read, FAMILY);
-        assert_eq!(read.group_mask().expect("a mask"), 1 << 8);
-        let far = Family { id: 31, group: 33 };
-        assert!(far.group_mask().is_err());
         for length in 0..answer.len() {
             assert!(family(&answer[..length]).is_err());
         }

@@ -60,9 +60,8 @@ const COMMIT_AND_FETCH: u32 = 0xc010_7521;
 const INFO_BYTES: usize = 64;
 /// `struct ublksrv_io_desc`
 const DESCRIPTION_BYTES: usize = 24;
-/// The table of each queue begins where one of the greatest depth (4096) would end.
-const TABLE_STRIDE: u64 = 4096 * DESCRIPTION_BYTES as u64;
-const PAGE_BYTES: usize = 4096;
+/// The kernel spaces the queues' tables by the size of the deepest possible one, rounded up to whole pages.
+const TABLE_BYTES_MAX: usize = 4096 * DESCRIPTION_BYTES;
 /// Where the data of requests begins in the device's file: then come the queue, the tag, and the byte.
 const DATA_AT: u64 = 0x8000_0000;
 const TAG_SHIFT: u32 = 25;
@@ -250,10 +249,14 @@ impl fmt::Debug for Requests {
 impl Requests {
     pub(super) fn new(queue: u16, file: Arc<File>) -> io::Result<Self> {
         let bytes = usize::from(DEPTH) * DESCRIPTION_BYTES;
-        let at = FileOffset::from_arc(Arc::clone(&file), u64::from(queue) * TABLE_STRIDE);
+        // SAFETY: `sysconf` takes no pointer.
+        let page_bytes = usize::try_from(unsafe { libc::sysconf(libc::_SC_PAGESIZE) })
+            .map_err(io::Error::other)?;
+        let stride = TABLE_BYTES_MAX.next_multiple_of(page_bytes) as u64;
+        let at = FileOffset::from_arc(Arc::clone(&file), u64::from(queue) * stride);
         let table = MmapRegion::build(
             Some(at),
-            bytes.next_multiple_of(PAGE_BYTES),
+            bytes.next_multiple_of(page_bytes),
             libc::PROT_READ,
             libc::MAP_SHARED | libc::MAP_POPULATE,
         );

@@ -17,8 +17,8 @@ use super::request::{self, Chain, SECTOR_BYTES, Status, Wanted};
 use crate::link::{Asker, Failed, Link, Order, lock};
 use crate::wire::Request;
 
-/// One for each processor of the guest, at most.
-const QUEUES: u16 = 16;
+/// QEMU asks for one per vCPU. The backend library cannot offer more: it assigns queues to threads by a 64-bit mask.
+const QUEUES: u16 = 64;
 const QUEUE_SIZE_MAX: usize = 1024;
 /// Descriptors of one request.
 const SEGMENTS_MAX: u32 = 126;
@@ -219,6 +219,10 @@ impl VhostUserBackend for Device {
 
     fn num_queues(&self) -> usize {
         usize::from(QUEUES)
+    }
+
+    fn queues_per_thread(&self) -> Vec<u64> {
+        vec![u64::MAX]
     }
 
     fn max_queue_size(&self) -> usize {

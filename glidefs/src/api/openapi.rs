@@ -23,6 +23,7 @@ const EITHER: Schema = |all| json!({"anyOf": [EXPORT(all), OPERATION(all)]});
 #[rustfmt::skip]
 const ROUTES: &[(&str, &str, Schema, Schema, Schema)] = &[
     ("get /healthz", "Check health", NONE, NONE, of::<HealthDocument>),
+    ("get /health", "Check health, for older probes", NONE, NONE, of::<Value>),
     ("get /metrics", "Get OpenMetrics text", NONE, NONE, NONE),
     ("get /openapi.json", "Get this document", NONE, NONE, of::<Value>),
     ("get /api/server", "Show the server", NONE, NONE, of::<ServerDocument>),

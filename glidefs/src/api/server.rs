@@ -13,6 +13,8 @@ use rustix::net::sockopt;
 use tokio::net::{TcpListener, TcpStream};
 use world::sync::{OwnedSemaphorePermit, Semaphore};
 
+use crate::program::tls::Acceptor;
+
 /// Connections at once. One more waits in the kernel until another ends.
 pub const API_CONNECTIONS_MAX: usize = 128;
 /// A connection that sends no request for so long is closed.
@@ -46,6 +48,10 @@ pub async fn bind(address: SocketAddr) -> Result<TcpListener, BindError> {
 
 /// Serves until it is dropped.
 pub async fn serve(listener: TcpListener, router: Router) {
+    serve_with(listener, router, None).await;
+}
+
+pub(crate) async fn serve_with(listener: TcpListener, router: Router, tls: Option<Acceptor>) {
     let slots = Arc::new(Semaphore::new(API_CONNECTIONS_MAX));
     let mut is_deaf = false;
     loop {
@@ -56,7 +62,7 @@ pub async fn serve(listener: TcpListener, router: Router) {
         match listener.accept().await {
             Ok((stream, _peer)) => {
                 is_deaf = false;
-                spawn(stream, router.clone(), slot);
+                spawn(stream, router.clone(), tls.clone(), slot);
             }
             Err(error) => {
                 // Once, not for every attempt.
@@ -69,7 +75,7 @@ pub async fn serve(listener: TcpListener, router: Router) {
     }
 }
 
-fn spawn(stream: TcpStream, router: Router, slot: OwnedSemaphorePermit) {
+fn spawn(stream: TcpStream, router: Router, tls: Option<Acceptor>, slot: OwnedSemaphorePermit) {
     // One whose host has died in the middle of a request would keep its place for ever. It is served without that too.
     let _kept = sockopt::set_socket_keepalive(&stream, true)
         .and_then(|()| sockopt::set_tcp_keepidle(&stream, IDLE_MAX))
@@ -82,9 +88,21 @@ fn spawn(stream: TcpStream, router: Router, slot: OwnedSemaphorePermit) {
             .header_read_timeout(IDLE_MAX);
         let service = TowerToHyperService::new(router);
         // A client that leaves in the middle is its own affair.
-        let _ended = builder
-            .serve_connection(TokioIo::new(stream), service)
-            .await;
+        let _ended = match tls {
+            None => {
+                builder
+                    .serve_connection(TokioIo::new(stream), service)
+                    .await
+            }
+            Some(tls) => match tls.accept(stream).await {
+                Ok(stream) => {
+                    builder
+                        .serve_connection(TokioIo::new(stream), service)
+                        .await
+                }
+                Err(error) => Err(error.into()),
+            },
+        };
         drop(slot);
     };
     #[expect(

@@ -112,11 +112,8 @@ fn is_in_use(finding: &Finding) -> bool {
 }
 
 /// Whether a server is at the address of the API.
-fn answers(config: &Config) -> bool {
-    let remote = Remote {
-        api: format!("http://{}", config.api.address),
-        token: None,
-    };
+fn answers(config: &crate::config::FullConfig) -> bool {
+    let remote = Remote::local(config);
     let asked = block_on(async {
         let client = Client::new(&remote)?;
         client

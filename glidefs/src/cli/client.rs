@@ -1,4 +1,4 @@
-//! A thin HTTP client for the API of a running server. Plain http only, as the API speaks.
+//! A thin HTTP client for the API of a running server.
 
 use std::time::Duration;
 
@@ -8,7 +8,6 @@ use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HOST};
 use hyper::{Method, Request, StatusCode};
 use hyper_util::rt::TokioIo;
 use serde::de::DeserializeOwned;
-use tokio::net::TcpStream;
 
 use super::Remote;
 use crate::api::ErrorDocument;
@@ -27,6 +26,7 @@ const ANSWER_BYTES_MAX: usize = 64 << 20;
 pub(super) struct Client<'a> {
     url: &'a str,
     authority: String,
+    tls: Option<std::sync::Arc<rustls::ClientConfig>>,
     token: Option<&'a str>,
 }
 
@@ -50,14 +50,14 @@ pub(super) struct Refusal {
 impl<'a> Client<'a> {
     pub(super) fn new(remote: &'a Remote) -> Result<Self, Failure> {
         let url = remote.api.trim_end_matches('/');
-        let Some(authority) = url.strip_prefix("http://") else {
+        let Some((scheme @ ("http" | "https"), authority)) = url.split_once("://") else {
             return Err(Failure::unusable(format!(
-                "--api {url}: expected http://HOST:PORT (the API uses plain HTTP)"
+                "--api {url}: expected http://HOST:PORT or https://HOST:PORT"
             )));
         };
         if authority.is_empty() || authority.contains(['/', '@', '?', ' ']) {
             return Err(Failure::unusable(format!(
-                "--api {url}: only a host and port may follow http://"
+                "--api {url}: only a host and port may follow {scheme}://"
             )));
         }
         let has_port = authority
@@ -66,9 +66,12 @@ impl<'a> Client<'a> {
         let authority = if has_port {
             authority.to_owned()
         } else {
-            format!("{authority}:80")
+            format!("{authority}:{}", if scheme == "https" { 443 } else { 80 })
         };
         Ok(Self {
+            tls: (scheme == "https")
+                .then(|| remote.tls_config())
+                .transpose()?,
             url,
             authority,
             token: remote.token.as_deref(),
@@ -135,10 +138,13 @@ impl<'a> Client<'a> {
         body: String,
     ) -> Result<(StatusCode, Bytes), Failure> {
         let broken = |error: &dyn std::fmt::Display| self.unreachable(&error.to_string());
-        let stream = within(CONNECT_WAIT_MAX, TcpStream::connect(&self.authority))
-            .await
-            .ok_or_else(|| self.unreachable("no response"))?
-            .map_err(|error| broken(&error))?;
+        let stream = within(
+            CONNECT_WAIT_MAX,
+            Box::pin(super::connect::connect(&self.authority, self.tls.clone())),
+        )
+        .await
+        .ok_or_else(|| self.unreachable("no response"))?
+        .map_err(|error| broken(&error))?;
         let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
             .await
             .map_err(|error| broken(&error))?;
@@ -311,6 +317,8 @@ mod tests {
         Remote {
             api: api.into(),
             token: None,
+            ca_file: None,
+            certificate_file: None,
         }
     }
 
@@ -327,7 +335,7 @@ mod tests {
             assert_eq!(client.authority, authority);
         }
         for api in [
-            "https://x:1",
+            "ftp://x:1",
             "localhost:8080",
             "http://",
             "http://u@h",

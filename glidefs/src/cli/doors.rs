@@ -103,6 +103,7 @@ pub(super) fn attach(arguments: Attach, environment: &Environment) -> Result<Exi
 fn source(what: What, environment: &Environment) -> Result<Source, Failure> {
     let config = load_quietly(what.config.config.as_deref(), environment)?;
     start_logging(&config.log);
+    crate::program::process::prepare_to_serve();
     let server = what.nbd.or(config.base.nbd.unix_socket);
     let server = server.ok_or_else(|| {
         Failure::unusable(

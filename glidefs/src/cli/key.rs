@@ -6,7 +6,6 @@
 //!
 //! A data key of an export that is open is its owner's to change: then the server of the configuration is asked.
 
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::pin::pin;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -16,7 +15,7 @@ use serde::Serialize;
 
 use super::client::{Client, block_on, export_path, within};
 use super::{ConfigArgument, KeyCommand, NewSlot, Remote};
-use crate::config::{Config, Environment, Secret};
+use crate::config::{Environment, FullConfig, Secret};
 use crate::control::{DataKeyDocument, RenewDataDocument};
 use crate::daemon::{self, KeyChanged, KeyWish, Renewed, SlotView};
 use crate::program::secret::new_password;
@@ -121,7 +120,7 @@ pub(super) fn run(command: KeyCommand, environment: &Environment) -> Result<Exit
 
 /// Nobody who has the export open is asked to give it up: its owner does it then.
 fn renew_data(
-    config: &Config,
+    config: &FullConfig,
     name: &str,
     request_id: Option<String>,
 ) -> Result<DataKeyDocument, Failure> {
@@ -136,12 +135,12 @@ fn renew_data(
 
 /// Asks the server of this configuration, which is the owner or says who is.
 fn ask_owner(
-    config: &Config,
+    config: &FullConfig,
     name: &str,
     wanted: &RenewDataDocument,
     why: &str,
 ) -> Result<DataKeyDocument, Failure> {
-    let remote = remote(config);
+    let remote = Remote::local(config);
     let client = Client::new(&remote)?;
     let path = export_path(name, "/renew-data");
     let body = serde_json::to_string(wanted).expect("our documents are JSON");
@@ -164,22 +163,6 @@ fn ask_owner(
     said.or_refused()
 }
 
-/// The API of a server that runs with this configuration on this machine.
-fn remote(config: &Config) -> Remote {
-    let mut address = config.api.address;
-    if address.ip().is_unspecified() {
-        address.set_ip(match address {
-            SocketAddr::V4(_) => Ipv4Addr::LOCALHOST.into(),
-            SocketAddr::V6(_) => Ipv6Addr::LOCALHOST.into(),
-        });
-    }
-    let token = config.api.token.as_ref();
-    Remote {
-        api: format!("http://{address}"),
-        token: token.map(|token| token.reveal().to_owned()),
-    }
-}
-
 fn data_key_text(key: &DataKeyDocument) -> String {
     let DataKeyDocument {
         name,
@@ -194,8 +177,8 @@ fn data_key_text(key: &DataKeyDocument) -> String {
     )
 }
 
-fn load(argument: &ConfigArgument, environment: &Environment) -> Result<Config, Failure> {
-    config_file::load(argument.config.as_deref(), environment).map(|full| full.base)
+fn load(argument: &ConfigArgument, environment: &Environment) -> Result<FullConfig, Failure> {
+    config_file::load(argument.config.as_deref(), environment)
 }
 
 fn with_password(

@@ -1,10 +1,13 @@
 //! The complete server configuration. Pure.
 
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 use std::ops::Deref;
 
 use world::linux::RadosConfig;
 
-use super::{Config, ConfigError, Environment, Source, StoreAccess};
+use super::cloud::CloudSettings;
+use super::{Config, ConfigError, Environment, Source, StoreAccess, TlsSettings};
 
 const DURABILITY: &str = "servers.nbd.durability";
 const PREPARE_ON_CONNECT: &str = "servers.nbd.prepare_on_connect";
@@ -20,6 +23,13 @@ pub(crate) struct FullConfig {
     pub journal: Option<RadosConfig>,
     /// Volumes without a setting of their own get `ceph` durability.
     pub journals_by_default: bool,
+    pub cloud: CloudSettings,
+    /// All TCP addresses for NBD.
+    pub nbd_addresses: BTreeSet<SocketAddr>,
+    pub nbd_tls: Option<TlsSettings>,
+    pub api_tls: Option<TlsSettings>,
+    /// Created or grown at startup. Sizes in GiB, by name.
+    pub exports: BTreeMap<String, f64>,
 }
 
 impl FullConfig {
@@ -57,9 +67,35 @@ impl FullConfig {
             ),
         }
         let prepare_on_connect = source.boolean(PREPARE_ON_CONNECT).unwrap_or(false);
+        let cloud = CloudSettings::read(&mut source, base.as_ref().map(|it| it.storage.url.kind()));
+        let nbd_addresses = nbd_addresses(&mut source, base.as_ref().and_then(|it| it.nbd.address));
+        let nbd_tls = TlsSettings::read_nbd(&mut source);
+        if nbd_tls.is_some() && nbd_addresses.is_empty() {
+            source.problem(
+                "servers.nbd.tls",
+                "applies only to TCP",
+                "set `servers.nbd.address`",
+            );
+        }
+        let api_tls = TlsSettings::read(&mut source, "servers.api.tls");
+        let exports = super::exports::read(&mut source);
+        let notes = source.take_notes();
         source.finish()?;
+        let mut base = base.expect("a missing required value was reported as a problem");
+        base.notes.extend(notes);
+        // `Config` holds one plaintext address: the one that deserves a warning, if any does.
+        base.nbd.address = nbd_addresses
+            .iter()
+            .copied()
+            .min_by_key(|it| it.ip().is_loopback())
+            .filter(|_| nbd_tls.is_none());
         Ok(Self {
-            base: base.expect("a missing required value was reported as a problem"),
+            base,
+            cloud,
+            nbd_addresses,
+            nbd_tls,
+            api_tls,
+            exports,
             prepare_on_connect,
             journal,
             journals_by_default: durability.as_deref() == Some("ceph"),
@@ -79,6 +115,18 @@ impl FullConfig {
                 self.journals_by_default != other.journals_by_default,
             ),
             ("ceph", self.journal != other.journal),
+            (
+                "store options",
+                self.cloud.options != other.cloud.options
+                    || self.cloud.allow_http != other.cloud.allow_http,
+            ),
+            (
+                "servers.nbd.address",
+                self.nbd_addresses != other.nbd_addresses && self.nbd.address == other.nbd.address,
+            ),
+            ("servers.nbd.exports", self.exports != other.exports),
+            ("servers.nbd.tls", self.nbd_tls != other.nbd_tls),
+            ("servers.api.tls", self.api_tls != other.api_tls),
         ];
         keys.extend(
             changes
@@ -89,9 +137,24 @@ impl FullConfig {
     }
 }
 
+/// `single` is `servers.nbd.address` or its default.
+fn nbd_addresses(source: &mut Source<'_>, single: Option<SocketAddr>) -> BTreeSet<SocketAddr> {
+    let keys = source.elements("servers.nbd.addresses");
+    let single = single.filter(|_| keys.is_empty() || source.has("servers.nbd.address"));
+    keys.iter()
+        .filter_map(|key| super::read_address(source, key))
+        .chain(single)
+        .collect()
+}
+
 impl From<Config> for FullConfig {
     fn from(base: Config) -> Self {
         Self {
+            cloud: CloudSettings::default(),
+            nbd_addresses: base.nbd.address.into_iter().collect(),
+            nbd_tls: None,
+            api_tls: None,
+            exports: BTreeMap::new(),
             base,
             prepare_on_connect: false,
             journal: None,
@@ -105,5 +168,83 @@ impl Deref for FullConfig {
 
     fn deref(&self) -> &Config {
         &self.base
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parse(rest: &str) -> Result<FullConfig, ConfigError> {
+        FullConfig::parse(
+            "t",
+            &format!("cache.dir = \"/c\"\nstorage.url = \"s3://b\"\n{rest}"),
+            &Environment::default(),
+        )
+    }
+
+    #[test]
+    fn a_file_of_the_earlier_glidefs_is_accepted() {
+        let config = parse(
+            r#"
+            aws = { allow_http = "true", region = "auto", conditional_put = "etag" }
+            azure = { storage_account_name = "a", storage_account_key = "k" }
+            gcp.service_account = "/key.json"
+            [servers.nbd]
+            addresses = ["127.0.0.1:1", "[::1]:2"]
+            api_address = "127.0.0.1:3"
+            exports = [{ name = "a", size_gb = 2.0, block_size = 4096 }, { name = "b", size = "512 MiB" }]
+            "#,
+        )
+        .unwrap();
+        assert!(config.storage.access.allow_http);
+        assert_eq!(config.storage.access.region.as_deref(), Some("auto"));
+        assert_eq!(
+            Vec::from_iter(
+                config
+                    .nbd_addresses
+                    .iter()
+                    .chain([&config.api.address])
+                    .map(SocketAddr::port)
+            ),
+            [1, 2, 3]
+        );
+        assert_eq!(
+            config.exports,
+            [("a".to_owned(), 2.0), ("b".to_owned(), 0.5)].into()
+        );
+        assert!(config.notes[0].contains("block_size` has no effect"));
+    }
+
+    #[test]
+    fn a_refused_key_gets_its_reason() {
+        for (line, reason) in [
+            ("aws.timeout = \"5s\"", "manages its connections"),
+            ("aws.bucket = \"x\"", "names the bucket"),
+            ("aws.regoin = \"x\"", "did you mean `aws.region`"),
+            (
+                "aws = { region = \"a\", default_region = \"b\" }",
+                "conflicts with",
+            ),
+            ("azure.endpoint = \"no url\"", "not a valid URL"),
+            ("cache.disk_size = 20", "a size with a unit"),
+            ("storage.storage_class = \"GLACIER\"", "archive class"),
+            ("servers.nbd.exports = [{ name = \"a\" }]", "incomplete"),
+            (
+                "servers.nbd.exports = [{ name = \"a\", size_gb = 1, s3_prefix = \"b\" }]",
+                "under its name",
+            ),
+            (
+                "servers.nbd.tls.key_file = \"k\"",
+                "client_ca_file`: is missing",
+            ),
+            (
+                "servers.nbd.tls.clients.\"a.example\" = [\"*-a\"]",
+                "wildcard",
+            ),
+        ] {
+            let error = parse(line).unwrap_err().to_string();
+            assert!(error.contains(reason), "{line}: {error}");
+        }
     }
 }

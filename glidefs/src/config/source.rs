@@ -18,6 +18,20 @@ use super::secret::Secret;
 /// Below this likeness (0 to 1) a suggestion confuses more than it helps.
 const LIKENESS_MIN: f64 = 0.6;
 
+/// Each key with its other spelling.
+const ALIASES: [(&str, &str); 7] = [
+    ("aws.default_region", "aws.region"),
+    ("aws.endpoint", "aws.endpoint_url"),
+    ("cache.dirty_max_gb", "cache.dirty_max"),
+    ("cache.disk_size_gb", "cache.disk_size"),
+    ("cache.memory_size_gb", "cache.memory_size"),
+    ("servers.api.address", "servers.nbd.api_address"),
+    (
+        "servers.nbd.auto_create_size_gb",
+        "servers.nbd.auto_create_size",
+    ),
+];
+
 /// The text, what was asked of it, and what was wrong.
 #[derive(Debug)]
 pub(super) struct Source<'a> {
@@ -25,7 +39,7 @@ pub(super) struct Source<'a> {
     text: &'a str,
     environment: &'a Environment,
     table: DeTable<'a>,
-    asked: BTreeSet<&'static str>,
+    asked: BTreeSet<String>,
     problems: Vec<Problem>,
     notes: Vec<String>,
 }
@@ -73,7 +87,7 @@ impl<'a> Source<'a> {
     }
 
     /// A string with its variables filled in.
-    pub(super) fn string(&mut self, key: &'static str) -> Option<String> {
+    pub(super) fn string(&mut self, key: &str) -> Option<String> {
         let environment = self.environment;
         let value = self.value(key)?;
         let span = value.span();
@@ -95,7 +109,7 @@ impl<'a> Source<'a> {
     }
 
     /// A path, with its variables and a leading `~` expanded.
-    pub(super) fn path(&mut self, key: &'static str) -> Option<String> {
+    pub(super) fn path(&mut self, key: &str) -> Option<String> {
         let text = self.string(key)?;
         Some(self.expand_home(key, &text))
     }
@@ -129,7 +143,7 @@ impl<'a> Source<'a> {
     }
 
     /// A string that nobody may see; an empty one is a mistake.
-    pub(super) fn secret(&mut self, key: &'static str) -> Option<Secret> {
+    pub(super) fn secret(&mut self, key: &str) -> Option<Secret> {
         let text = self.string(key)?;
         if text.is_empty() {
             self.problem(
@@ -143,20 +157,12 @@ impl<'a> Source<'a> {
     }
 
     /// A secret in the text, or in a file that the text names under `file_key`; never both.
-    pub(super) fn secret_or_file(
-        &mut self,
-        key: &'static str,
-        file_key: &'static str,
-    ) -> Option<Secret> {
+    pub(super) fn secret_or_file(&mut self, key: &str, file_key: &str) -> Option<Secret> {
         Some(self.found_secret(key, file_key)?.secret)
     }
 
     /// The same, with the file.
-    pub(super) fn found_secret(
-        &mut self,
-        key: &'static str,
-        file_key: &'static str,
-    ) -> Option<FoundSecret> {
+    pub(super) fn found_secret(&mut self, key: &str, file_key: &str) -> Option<FoundSecret> {
         let found = self.secret_in_file(file_key);
         if self.has(key) && self.has(file_key) {
             let remedy = "set only one of them";
@@ -172,7 +178,7 @@ impl<'a> Source<'a> {
     }
 
     /// A secret in a file that the text names.
-    pub(super) fn secret_in_file(&mut self, file_key: &'static str) -> Option<FoundSecret> {
+    pub(super) fn secret_in_file(&mut self, file_key: &str) -> Option<FoundSecret> {
         let path = self.path(file_key)?;
         match self.environment.secret_file(Path::new(&path)) {
             Ok(file) => {
@@ -199,17 +205,24 @@ impl<'a> Source<'a> {
         std::mem::take(&mut self.notes)
     }
 
-    pub(super) fn boolean(&mut self, key: &'static str) -> Option<bool> {
+    pub(super) fn boolean(&mut self, key: &str) -> Option<bool> {
         let value = self.value(key)?;
         let span = value.span();
-        let found = value.get_ref().as_bool();
+        let found = match value.get_ref() {
+            DeValue::String(_) => match self.string(key)?.to_lowercase().as_str() {
+                "true" | "1" | "yes" | "on" => Some(true),
+                "false" | "0" | "no" | "off" => Some(false),
+                _ => None,
+            },
+            other => other.as_bool(),
+        };
         if found.is_none() {
             self.mistyped(key, span, "true or false", "write it without quotes");
         }
         found
     }
 
-    pub(super) fn integer(&mut self, key: &'static str, range: RangeInclusive<u64>) -> Option<u64> {
+    pub(super) fn integer(&mut self, key: &str, range: RangeInclusive<u64>) -> Option<u64> {
         let value = self.value(key)?;
         let span = value.span();
         let number = value.get_ref().as_integer().map(|digits| {
@@ -227,17 +240,25 @@ impl<'a> Source<'a> {
         found
     }
 
-    /// A number that may have a fraction; whole ones need no `.0`.
-    pub(super) fn number(&mut self, key: &'static str, range: RangeInclusive<f64>) -> Option<f64> {
+    /// A size in GiB: text with a unit, or a number if the key ends in `_gb`.
+    pub(super) fn size_gb(&mut self, key: &str, range: RangeInclusive<f64>) -> Option<f64> {
+        let needs_unit = !self.spelling(key).ends_with("_gb");
         let value = self.value(key)?;
         let span = value.span();
         let number = match value.get_ref() {
+            DeValue::String(_) => super::size::parse_gib(&self.string(key)?),
+            _ if needs_unit => None,
             DeValue::Float(digits) => digits.as_str().parse::<f64>().ok(),
             DeValue::Integer(digits) if digits.radix() == 10 => digits.as_str().parse::<f64>().ok(),
             _ => None,
         };
         let Some(number) = number else {
-            self.mistyped(key, span, "a number", "write digits without quotes");
+            let wanted = if needs_unit {
+                "a size with a unit"
+            } else {
+                "a number of GiB, or a size with a unit"
+            };
+            self.mistyped(key, span, wanted, "write it as \"512MiB\" or \"20GiB\"");
             return None;
         };
         // Not a number is in no range.
@@ -246,6 +267,54 @@ impl<'a> Source<'a> {
             return None;
         }
         Some(number)
+    }
+
+    /// Text, a number or a boolean, as text.
+    pub(super) fn scalar(&mut self, key: &str) -> Option<String> {
+        match self.value(key)?.get_ref() {
+            DeValue::Boolean(it) => Some(it.to_string()),
+            DeValue::Integer(it) => Some(it.as_str().to_owned()),
+            _ => self.string(key),
+        }
+    }
+
+    /// The keys of an array's elements, such as `list.0`.
+    pub(super) fn elements(&mut self, key: &str) -> Vec<String> {
+        let Some(value) = self.value(key) else {
+            return Vec::new();
+        };
+        let (span, count) = (value.span(), value.get_ref().as_array().map(|it| it.len()));
+        if count.is_none() {
+            self.mistyped(key, span, "a list", "write it in square brackets");
+        }
+        (0..count.unwrap_or(0))
+            .map(|at| format!("{key}.{at}"))
+            .collect()
+    }
+
+    /// The names in a table that have not been read yet.
+    pub(super) fn unread(&self, table: &str) -> Vec<String> {
+        let names = self
+            .lookup(table)
+            .and_then(|it| it.get_ref().as_table())
+            .into_iter()
+            .flatten();
+        names
+            .map(|(name, _)| name.get_ref().to_string())
+            .filter(|it| !self.asked.contains(&format!("{table}.{it}")))
+            .collect()
+    }
+
+    /// Leaves a key to be reported as unknown.
+    pub(super) fn reject(&mut self, key: &str) {
+        self.asked.remove(key);
+    }
+
+    /// Accepts a key that has no effect, with a warning.
+    pub(super) fn ignore(&mut self, key: &str, why: &str) {
+        if self.value(key).is_some() {
+            self.notes.push(format!("`{key}` has no effect: {why}"));
+        }
     }
 
     /// Notes that a key's value is wrong (or that it is missing).
@@ -266,8 +335,12 @@ impl<'a> Source<'a> {
 
     /// Every key that was asked for.
     #[cfg(test)]
-    pub(super) fn asked(&self) -> Vec<&'static str> {
-        self.asked.iter().copied().collect()
+    pub(super) fn asked(&self) -> Vec<String> {
+        self.asked
+            .iter()
+            .filter(|key| !ALIASES.iter().any(|it| it.1 == *key))
+            .cloned()
+            .collect()
     }
 
     /// All problems, with the keys that nobody asked for among them; none means that all is well.
@@ -288,18 +361,32 @@ impl<'a> Source<'a> {
         })
     }
 
-    fn value(&mut self, key: &'static str) -> Option<&Spanned<DeValue<'a>>> {
-        self.asked.insert(key);
+    fn value(&mut self, key: &str) -> Option<&Spanned<DeValue<'a>>> {
+        self.asked.insert(key.to_owned());
+        if let Some((_, alias)) = ALIASES.iter().find(|it| it.0 == key) {
+            self.asked.insert((*alias).to_owned());
+            let [one, other] = [key, alias].map(|it| self.text.get(find(&self.table, it)?.span()));
+            if one.zip(other).is_some_and(|(one, other)| one != other) {
+                self.problem(
+                    alias,
+                    format!("conflicts with `{key}`"),
+                    "set only one of them",
+                );
+            }
+        }
         self.lookup(key)
     }
 
+    /// The key as the file spells it.
+    fn spelling<'k>(&self, key: &'k str) -> &'k str {
+        ALIASES
+            .iter()
+            .find(|it| it.0 == key && find(&self.table, it.1).is_some())
+            .map_or(key, |it| it.1)
+    }
+
     fn lookup(&self, key: &str) -> Option<&Spanned<DeValue<'a>>> {
-        let mut parts = key.split('.');
-        let mut value = self.table.get(parts.next()?)?;
-        for part in parts {
-            value = value.get_ref().as_table()?.get(part)?;
-        }
-        Some(value)
+        find(&self.table, self.spelling(key))
     }
 
     fn mistyped(&mut self, key: &str, span: Range<usize>, wanted: &str, remedy: &str) {
@@ -333,7 +420,7 @@ impl<'a> Source<'a> {
         self.problems.push(Problem {
             file: self.file.to_owned(),
             line,
-            key: key.to_owned(),
+            key: self.spelling(key).to_owned(),
             wrong,
             remedy: remedy.into(),
         });
@@ -347,7 +434,12 @@ impl<'a> Source<'a> {
         let best = self
             .asked
             .iter()
-            .copied()
+            .map(String::as_str)
+            .filter(|known| {
+                !ALIASES
+                    .iter()
+                    .any(|it| it.1 == *known && it.0.ends_with("_gb"))
+            })
             .chain(sections)
             .map(|known| (likeness(key, known), known))
             .max_by(|(left, _), (right, _)| left.total_cmp(right));
@@ -356,6 +448,23 @@ impl<'a> Source<'a> {
             _ => "remove it; `glidefs init` writes a file with every key explained".into(),
         }
     }
+}
+
+/// Follows a dotted key through tables and arrays. A name may itself contain dots.
+fn find<'t, 'a>(table: &'t DeTable<'a>, key: &str) -> Option<&'t Spanned<DeValue<'a>>> {
+    table.get(key).or_else(|| {
+        key.match_indices('.').find_map(|(dot, _)| {
+            let rest = &key[dot + 1..];
+            match (table.get(&key[..dot])?.get_ref(), rest.split_once('.')) {
+                (DeValue::Array(all), None) => all.get(rest.parse::<usize>().ok()?),
+                (DeValue::Array(all), Some((at, rest))) => find(
+                    all.get(at.parse::<usize>().ok()?)?.get_ref().as_table()?,
+                    rest,
+                ),
+                (inner, _) => find(inner.as_table()?, rest),
+            }
+        })
+    })
 }
 
 /// How alike two dotted keys are: the right word in the wrong section counts almost fully.
@@ -378,7 +487,7 @@ fn likeness(key: &str, known: &str) -> f64 {
 fn collect_unknown(
     table: &DeTable<'_>,
     path: &str,
-    asked: &BTreeSet<&'static str>,
+    asked: &BTreeSet<String>,
     unknown: &mut Vec<(String, Range<usize>)>,
 ) {
     for (name, value) in table {

@@ -34,11 +34,11 @@ impl StoreUrl {
             return Err("is not a URL".into());
         };
         let kind = match scheme {
-            "s3" | "rados" => StoreKind::S3,
+            "s3" | "s3a" | "rados" => StoreKind::S3,
             "file" => StoreKind::File,
             "memory" => StoreKind::Memory,
             "gs" => StoreKind::Gcs,
-            "az" => StoreKind::Azure,
+            "az" | "azure" | "abfs" | "abfss" | "adl" => StoreKind::Azure,
             _ => {
                 return Err(
                     "has an unsupported scheme (supported: s3, file, memory, gs, az, rados)".into(),

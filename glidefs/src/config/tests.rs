@@ -460,7 +460,7 @@ fn every_setting_that_differs_is_named_and_no_other() {
     read(&mut source, "t", &environment).expect("complete");
     let tried = CHANGES.map(|(section, key, _)| format!("{section}.{key}"));
     for key in source.asked() {
-        assert!(tried.iter().any(|it| it == key), "{key} is not compared");
+        assert!(tried.contains(&key), "{key} is not compared");
     }
     for (section, key, value) in CHANGES {
         // A half of a pair is changed, and never stands alone.

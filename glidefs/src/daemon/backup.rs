@@ -6,21 +6,26 @@ use std::time::Duration;
 
 use glidefs_volume::{BackupReport, Bucket, Keyslots, Metered};
 use world::World;
-use world::linux::{LinuxStore, LinuxWorld};
+use world::linux::LinuxWorld;
 
 use super::shard_thread::{linux, ring_text};
 use super::{EDGE_END_WAIT_MAX, edge, settings};
-use crate::config::Config;
+use crate::config::FullConfig;
 use crate::program::text::bytes_text;
 use crate::program::{Failure, output};
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
-pub(crate) fn back_up(source: &Config, target: &Config, json: bool) -> Result<ExitCode, Failure> {
+pub(crate) fn back_up(
+    source: &FullConfig,
+    target: &FullConfig,
+    json: bool,
+) -> Result<ExitCode, Failure> {
     let runtime = edge()?;
     let open = |config| {
-        LinuxStore::open(&settings::store(config), runtime.handle().clone())
-            .map_err(|error| Failure::unusable(error.to_string()))
+        settings::StoreSettings::new(config)
+            .open(runtime.handle().clone())
+            .map_err(Failure::unusable)
     };
     let (bucket, source, target) = (settings::bucket(source), open(source)?, open(target)?);
     let copy = |world: LinuxWorld| {

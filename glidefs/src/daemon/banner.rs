@@ -8,8 +8,13 @@ use world::Address;
 use crate::config::Config;
 use crate::program::text::bytes_text;
 
-/// `doors` and `api` are the addresses in fact bound.
-pub(super) fn text(config: &Config, doors: &[Address], api: SocketAddr) -> String {
+/// Takes the addresses that were in fact bound.
+pub(super) fn text(
+    config: &Config,
+    doors: &[Address],
+    tls: &[SocketAddr],
+    api_url: &str,
+) -> String {
     let mut text = format!(
         "GlideFS {} serves {} with a cache in {}.\n",
         env!("CARGO_PKG_VERSION"),
@@ -20,7 +25,11 @@ pub(super) fn text(config: &Config, doors: &[Address], api: SocketAddr) -> Strin
         let (uri, command) = ways(address);
         let _written = write!(text, "  NBD   {uri}\n        {command}\n");
     }
-    let _written = writeln!(text, "  API   http://{api}/api/exports");
+    text.extend(
+        tls.iter()
+            .map(|address| format!("  NBD   nbds://{address}/NAME\n")),
+    );
+    let _written = writeln!(text, "  API   {api_url}/api/exports");
     match config.nbd.auto_create_bytes {
         Some(bytes) => {
             let _written = write!(
@@ -83,7 +92,7 @@ mod tests {
             Address::Tcp("127.0.0.1:10809".parse().expect("legal")),
             Address::Tcp("[::1]:7000".parse().expect("legal")),
         ];
-        let text = text(&config, &doors, config.api.address);
+        let text = text(&config, &doors, &[], "http://127.0.0.1:8080");
         for line in [
             "  NBD   nbd+unix:///NAME?socket=/run/g.sock",
             "        sudo nbd-client -unix /run/g.sock /dev/nbd0 -N NAME",

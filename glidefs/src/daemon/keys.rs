@@ -12,7 +12,7 @@ use zeroize::Zeroizing;
 
 use super::shard_thread::{linux, ring_text};
 use super::{EDGE_END_WAIT_MAX, edge, settings};
-use crate::config::{Config, Secret, StoreKind};
+use crate::config::{FullConfig, Secret, StoreKind};
 use crate::control::DataKeyDocument;
 use crate::program::{Failure, output};
 use crate::shard::renew;
@@ -61,7 +61,7 @@ pub(crate) struct KeyChanged {
 }
 
 /// Looks at the slots, or changes them.
-pub(crate) fn keys(config: &Config, wish: Option<KeyWish>) -> Result<KeyChanged, Failure> {
+pub(crate) fn keys(config: &FullConfig, wish: Option<KeyWish>) -> Result<KeyChanged, Failure> {
     let password = config.storage.password.as_ref();
     if wish.is_some() && password.is_none() {
         return Err(Failure::unusable(
@@ -77,7 +77,7 @@ pub(crate) fn keys(config: &Config, wish: Option<KeyWish>) -> Result<KeyChanged,
 
 /// Gives an export that nobody has open a new data key.
 pub(crate) fn renew_data_key(
-    config: &Config,
+    config: &FullConfig,
     export: String,
     request_id: Option<&str>,
 ) -> Result<Renewed, Failure> {
@@ -112,7 +112,7 @@ type Work<T> = Pin<Box<dyn Future<Output = Result<T, Failure>>>>;
 
 /// Opens the store, on a thread of its own kind, and says that it is still at work now and then.
 fn with_store<T: Send + 'static>(
-    config: &Config,
+    config: &FullConfig,
     work: impl FnOnce(LinuxWorld, LinuxStore) -> Work<T> + Send + 'static,
 ) -> Result<T, Failure> {
     if config.storage.url.kind() == StoreKind::Memory {
@@ -121,11 +121,13 @@ fn with_store<T: Send + 'static>(
         ));
     }
     let runtime = edge()?;
-    let (config, handle) = (settings::store(config), runtime.handle().clone());
+    let (config, handle) = (
+        settings::StoreSettings::new(config),
+        runtime.handle().clone(),
+    );
     let body = |world: LinuxWorld| {
         Box::pin(async move {
-            let store = LinuxStore::open(&config, handle)
-                .map_err(|error| Failure::unusable(format!("`storage.url`: {error}")))?;
+            let store = config.open(handle).map_err(Failure::unusable)?;
             let waiting = world.clone();
             world.spawn(async move {
                 // Ends with the process: all retries are bounded.

@@ -11,8 +11,8 @@ use blockcache::{Cache, CacheError, Looked};
 use glidefs_volume::{Bucket, Prefix, VolumeError, versions_hint};
 use tokio::runtime::Handle;
 use world::journal::{Change, JournalStore};
-use world::linux::{LinuxStore, LinuxWorld, RadosJournal, StoreConfig};
-use world::{Address, World};
+use world::linux::{LinuxWorld, RadosJournal};
+use world::{Address, Store as _, World};
 
 use super::shard_thread::{door_text, linux, ring_text};
 use super::{EDGE_END_WAIT_MAX, edge, settings};
@@ -53,7 +53,7 @@ impl Wrong {
 struct Plan {
     cache: blockcache::CacheConfig,
     doors: Vec<(&'static str, Address)>,
-    store: StoreConfig,
+    store: settings::StoreSettings,
     password: Option<String>,
     url: String,
     /// Of the URL, inside of the bucket.
@@ -69,8 +69,11 @@ pub(crate) fn probe(config: &FullConfig) -> Vec<Finding> {
     };
     let plan = Plan {
         cache: settings::shard(config, &config.cache.dir, 1).cache,
-        doors: settings::doors(config),
-        store: settings::store(config),
+        doors: settings::doors(&FullConfig {
+            nbd_tls: None,
+            ..config.clone()
+        }),
+        store: settings::StoreSettings::new(config),
         password: settings::bucket(config).password,
         url: config.storage.url.to_string(),
         place: config.storage.url.prefix().to_owned(),
@@ -91,6 +94,15 @@ pub(crate) fn probe(config: &FullConfig) -> Vec<Finding> {
                 .block_on(journal(&pool))
                 .map_err(|error| Wrong::new(&error.message, Why::Other)),
         ));
+    }
+    for (check, tls) in [("nbd tls", &config.nbd_tls), ("api tls", &config.api_tls)] {
+        let loaded = tls.as_ref().map(|it| {
+            crate::program::tls::Acceptor::new(it)
+                .map(|_| it.certificate_file.display().to_string())
+        });
+        findings.extend(
+            loaded.map(|it| finding(check, it.map_err(|error| Wrong::new(&error, Why::Lasts)))),
+        );
     }
     let bound = runtime.block_on(api::bind(config.api.address));
     let api = bound.map_err(|error| match &error {
@@ -137,9 +149,10 @@ async fn door(world: &LinuxWorld, key: &str, address: &Address) -> Result<String
 }
 
 async fn store(world: &LinuxWorld, plan: Plan) -> Result<String, Wrong> {
-    let store = LinuxStore::open(&plan.store, plan.edge);
-    let unusable = |error| Wrong::new(&format!("`storage.url`: {error}"), Why::Lasts);
-    let store = store.map_err(unusable)?;
+    let store = plan
+        .store
+        .open(plan.edge)
+        .map_err(|error| Wrong::new(&error, Why::Lasts))?;
     let is_encrypted = plan.password.is_some();
     let found = Box::pin(Bucket::look(world, &store, plan.password)).await;
     let found = found.map_err(|error| match &error {
@@ -149,15 +162,15 @@ async fn store(world: &LinuxWorld, plan: Plan) -> Result<String, Wrong> {
     })?;
     let url = plan.url;
     let protection = prefix_text(found.prefix, is_encrypted);
-    let versions = if found.keeps_versions {
-        let hint = versions_hint(&plan.place);
-        format!("; the bucket is versioned: {hint}")
-    } else {
-        String::new()
-    };
-    Ok(format!(
-        "{url}: reachable, conditional writes, lists and ranges work, {protection}{versions}"
-    ))
+    let mut text =
+        format!("{url}: reachable, conditional writes, lists and ranges work, {protection}");
+    if store.checks_before_replace() {
+        text += &format!("; {}", glidefs_volume::IF_MATCH_HINT);
+    }
+    if found.keeps_versions {
+        text += &format!("; the bucket is versioned: {}", versions_hint(&plan.place));
+    }
+    Ok(text)
 }
 
 async fn journal(pool: &RadosJournal) -> Result<String, world::StoreError> {

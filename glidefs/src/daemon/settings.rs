@@ -7,7 +7,7 @@ use std::time::Duration;
 use blockcache::{CACHE_BYTES_MAX, CacheConfig};
 use glidefs_volume::BucketConfig;
 use world::Address;
-use world::linux::{RadosJournal, ReadKeys, StoreConfig, StoreKeys};
+use world::linux::{LinuxStore, RadosJournal, ReadKeys, StoreConfig, StoreKeys, StoreOptions};
 
 use crate::config::{Config, FullConfig, SHARD_CACHE_BYTES_MAX, Secret, StoreAccess, StoreKind};
 use crate::control::DurabilityMode;
@@ -26,24 +26,43 @@ const PUBLISH_INTERVAL: Duration = Duration::from_millis(100);
 /// A request to the store fails after this long without progress.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Where to listen, with the key that says so.
-pub(super) fn doors(config: &Config) -> Vec<(&'static str, Address)> {
+/// Where the first shard listens, with the key that says so. TLS listeners run on the edge.
+pub(super) fn doors(config: &FullConfig) -> Vec<(&'static str, Address)> {
     let unix = config.nbd.unix_socket.iter().map(|path| {
         let address = Address::Unix(path.clone());
         ("servers.nbd.unix_socket", address)
     });
     let tcp = config
-        .nbd
-        .address
+        .nbd_addresses
         .iter()
+        .filter(|_| config.nbd_tls.is_none())
         .map(|address| ("servers.nbd.address", Address::Tcp(*address)));
     unix.chain(tcp).collect()
 }
 
-pub(super) fn store(config: &Config) -> StoreConfig {
-    let access = &config.storage.access;
+/// Everything needed to open the store.
+#[derive(Debug)]
+pub(super) struct StoreSettings(StoreConfig, StoreOptions);
+
+impl StoreSettings {
+    pub(super) fn new(config: &FullConfig) -> Self {
+        Self(store(config), config.cloud.options.clone())
+    }
+
+    pub(super) fn open(&self, edge: tokio::runtime::Handle) -> Result<LinuxStore, String> {
+        LinuxStore::open_with(&self.0, &self.1, edge)
+            .map_err(|error| format!("`storage.url`: {error}"))
+    }
+}
+
+fn store(config: &FullConfig) -> StoreConfig {
+    let access = match config.storage.url.is_rados() {
+        true => &config.storage.access,
+        false => &config.cloud.explicit(config.storage.access.clone()),
+    };
     let mut store = StoreConfig::new(config.storage.url.to_string());
     store.request_timeout = REQUEST_TIMEOUT;
+    store.allow_http = config.cloud.allow_http;
     if config.storage.url.kind() == StoreKind::S3 {
         store.endpoint = access.endpoint.clone();
         store.region = access.region.clone();
@@ -211,7 +230,7 @@ mod tests {
             "access_key_id = \"AK\"\nsecret_access_key_file = {secret:?}\nsession_token_file = {token:?}\n"
         );
         let environment = Environment::default().with_files(read_secret);
-        let config = Config::parse("t", &text(&aws), &environment).expect("legal");
+        let config = FullConfig::parse("t", &text(&aws), &environment).expect("legal");
         let store = store(&config);
         assert_eq!(store.secret_access_key.as_deref(), Some("first"));
         assert_eq!(store.session_token.as_deref(), Some("first token"));
@@ -234,7 +253,7 @@ mod tests {
         assert!(!said.contains("token"), "{said}");
 
         let aws = "access_key_id = \"AK\"\nsecret_access_key = \"it\"\n";
-        let config = Config::parse("t", &text(aws), &environment).expect("legal");
+        let config = FullConfig::parse("t", &text(aws), &environment).expect("legal");
         assert!(
             super::store(&config).read_keys.is_none(),
             "nothing is renewed"

@@ -19,14 +19,12 @@ use blockcache::CacheError;
 use futures_util::future::{Either, select};
 use glidefs_nbd::Visitor;
 use tokio::runtime::Handle;
-use world::linux::{
-    Door, LinuxConfig, LinuxListener, LinuxStore, LinuxWorld, RadosJournal, StoreConfig,
-};
+use world::linux::{Door, LinuxConfig, LinuxListener, LinuxWorld, RadosJournal};
 use world::sync::{Receiver, Sender, channel, oneshot, watch};
 use world::{Address, Listener, World};
 
 use super::handover::Baton;
-use super::settings;
+use super::settings::{self, StoreSettings};
 use crate::config::FullConfig;
 use crate::control::{Control, DurabilityMode, ExportDocument, Request};
 use crate::export::context::shard_map::ShardMap;
@@ -48,6 +46,8 @@ const EARLY_ATTEMPTS_MAX: u32 = 20;
 const EARLY_PAUSE: Duration = Duration::from_millis(10);
 /// Buffers that nobody has used for so long go back to the kernel, after twice that at most.
 const TRIM_EVERY: Duration = Duration::from_secs(5);
+/// How soon an evicted copy of a map is written again.
+const MAP_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Shards, each on a thread of its own.
 #[derive(Debug)]
@@ -92,6 +92,8 @@ pub(super) struct Orders {
     pub(super) handing: watch::Receiver<bool>,
     /// What the process before this one left.
     pub(super) baton: Baton,
+    /// Clients that have completed STARTTLS.
+    pub(super) tls_clients: Option<Receiver<Visitor<LinuxWorld>>>,
 }
 
 /// Everything that goes over to the thread.
@@ -100,7 +102,7 @@ struct Plan {
     /// The number of the shard.
     own: usize,
     doors: Vec<(&'static str, Address)>,
-    store: StoreConfig,
+    store: StoreSettings,
     shard: ShardConfig,
     prepare_on_connect: bool,
     journal: Option<(RadosJournal, DurabilityMode)>,
@@ -168,7 +170,7 @@ impl ShardThreads {
                     0 => settings::doors(config),
                     _ => Vec::new(),
                 },
-                store: settings::store(config),
+                store: StoreSettings::new(config),
                 prepare_on_connect: config.prepare_on_connect,
                 journal: journal.clone(),
                 shard,
@@ -178,6 +180,7 @@ impl ShardThreads {
                     handing: orders.handing.clone(),
                     // To the first, which sends clients on as it does with new ones.
                     baton: std::mem::take(&mut orders.baton),
+                    tls_clients: orders.tls_clients.take(),
                 },
                 ready: ready.take(),
                 edge: edge.clone(),
@@ -330,8 +333,9 @@ pub(super) fn linux(edge: Handle) -> LinuxConfig {
 
 pub(super) fn ring_text(error: &io::Error) -> String {
     format!(
-        "io_uring is unavailable ({error}); it needs Linux 6.0 or later, and `sysctl \
-         kernel.io_uring_disabled` set to 0"
+        "io_uring is unavailable ({error}). Docker's default seccomp profile blocks it: use a profile that allows \
+         io_uring_setup, io_uring_enter and io_uring_register, or `--security-opt seccomp=unconfined`. It also needs \
+         Linux 6.0 or later, and `sysctl kernel.io_uring_disabled` set to 0"
     )
 }
 
@@ -348,6 +352,7 @@ async fn serve(world: LinuxWorld, plan: Plan) -> Result<Left, Failure> {
         shard.exports().prepare_on_connect();
     }
     world.spawn(keep_memory_small(world.clone(), Rc::downgrade(&shard)));
+    world.spawn(keep_maps_offline(world.clone(), Rc::downgrade(&shard)));
     plan.opened.send_modify(|opened| *opened += 1);
     let mut opened = plan.opened.subscribe();
     // One that fails ends the process.
@@ -361,9 +366,10 @@ async fn serve(world: LinuxWorld, plan: Plan) -> Result<Left, Failure> {
     let doors: Vec<Door> = listeners.iter().map(LinuxListener::door).collect();
     let (close, closing) = watch::channel(false);
     let (server, visitors) = front(&world, shard.exports(), closing, plan.beside);
-    let (open, mut still_open) = watch::channel(listeners.len() + usize::from(visitors.is_some()));
+    let sources = Vec::from_iter(visitors.into_iter().chain(plan.orders.tls_clients));
+    let (open, mut still_open) = watch::channel(listeners.len() + sources.len());
     let open = Rc::new(open);
-    if let Some(visitors) = visitors {
+    for visitors in sources {
         let (server, open) = (server.clone(), Rc::clone(&open));
         world.spawn(async move {
             Box::pin(server.receive(visitors)).await;
@@ -414,13 +420,12 @@ async fn serve(world: LinuxWorld, plan: Plan) -> Result<Left, Failure> {
 
 async fn open_shard(
     world: &LinuxWorld,
-    store: &StoreConfig,
+    store: &StoreSettings,
     edge: Handle,
     config: ShardConfig,
     pool: Option<(RadosJournal, DurabilityMode)>,
 ) -> Result<Rc<Shard<LinuxWorld>>, Failure> {
-    let store = LinuxStore::open(store, edge)
-        .map_err(|error| Failure::refused(format!("`storage.url`: {error}")))?;
+    let store = store.open(edge).map_err(Failure::refused)?;
     let mut journal = JournalConfig::default();
     if let Some((pool, default)) = pool {
         journal.store = Some(Rc::new(pool));
@@ -441,6 +446,14 @@ async fn open_shard(
 async fn keep_memory_small(world: LinuxWorld, shard: Weak<Shard<LinuxWorld>>) {
     while shard.upgrade().map(|it| it.trim_memory()).is_some() {
         world.sleep(TRIM_EVERY).await;
+    }
+}
+
+async fn keep_maps_offline(world: LinuxWorld, shard: Weak<Shard<LinuxWorld>>) {
+    while let Some(shard) = shard.upgrade() {
+        shard.keep_maps_offline().await;
+        drop(shard);
+        world.sleep(MAP_CHECK_INTERVAL).await;
     }
 }
 

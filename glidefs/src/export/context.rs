@@ -66,11 +66,22 @@ pub struct ShardContext<W: World> {
     pub(crate) residency: super::prefetch::residency::Residency,
     /// The server is shutting down: no export opens, and only the shutdown sequence detaches exports.
     pub(crate) closing: Cell<bool>,
+    pub(crate) keeps_maps_offline: Cell<bool>,
     /// Clients of the previous server process may still be reconnecting until this time.
     pub(crate) clients_come_until: Instant,
 }
 
 impl<W: World> ShardContext<W> {
+    pub(crate) fn keep_map_offline(&self, export: &super::Export<W>) {
+        if self.keeps_maps_offline.get()
+            && !self.closing.get()
+            && export.role() == super::Role::ReadWrite
+            && let Some(volume) = export.frames().volume()
+        {
+            volume.keep_map_offline();
+        }
+    }
+
     /// If the message should be logged now, returns how many repeats were suppressed.
     pub(crate) fn news(&self, what: &'static str, name: &str) -> Option<u64> {
         self.repeats.news(what, name, self.world.now())

@@ -4,6 +4,7 @@ pub(crate) mod block_status;
 pub(crate) mod fetch_scheduler;
 pub(crate) mod fork_base;
 pub(crate) mod frames;
+mod offline;
 pub(crate) mod parent_log;
 pub(crate) mod read_ahead;
 pub(crate) mod read_only;

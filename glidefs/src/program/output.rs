@@ -45,6 +45,13 @@ pub(crate) fn usage(error: &clap::Error) -> ExitCode {
     ExitCode::from(u8::try_from(error.exit_code()).unwrap_or(2))
 }
 
+/// A progress bar on standard error, if that is a terminal. It disappears when dropped.
+pub(crate) fn progress(total: u64) -> indicatif::ProgressBar {
+    let style = indicatif::ProgressStyle::with_template("{wide_bar} {percent}% {elapsed}")
+        .expect("a valid template");
+    indicatif::ProgressBar::new(total).with_style(style)
+}
+
 /// Whether standard error is a terminal.
 pub(crate) fn is_watched() -> bool {
     io::stderr().is_terminal()

@@ -53,6 +53,24 @@ pub(crate) fn protect() {
     }
 }
 
+/// For a process that serves disks. Call this before starting threads, which inherit the I/O flusher state.
+pub(crate) fn prepare_to_serve() {
+    let maximum = rustix::process::getrlimit(Resource::Nofile).maximum;
+    if let Err(error) = setrlimit(
+        Resource::Nofile,
+        Rlimit {
+            current: maximum,
+            maximum,
+        },
+    ) {
+        tracing::warn!(%error, "cannot raise the open-file limit; each connection needs one file");
+    }
+    // Otherwise an allocation under memory pressure can wait for writeback to a local disk that this process serves.
+    if let Err(error) = rustix::process::configure_io_flusher_behavior(true) {
+        tracing::debug!(%error, "PR_SET_IO_FLUSHER needs CAP_SYS_RESOURCE");
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use rustix::process::{Signal as Sent, dumpable_behavior, getpid, getrlimit, kill_process};

@@ -34,11 +34,11 @@ const LOOKING: [u16; 3] = [command::READ, command::CACHE, command::BLOCK_STATUS]
 #[test]
 fn what_lies_beyond_the_end_is_refused_by_kind() {
     for (offset, length) in [(SIZE, 512), (SIZE - 512, 1024), (u64::MAX - 511, 1024)] {
-        for command in CHANGING {
+        for command in [command::WRITE, command::WRITE_ZEROES] {
             let got = judged(command, 0, offset, length);
             assert_eq!(got, Err(Errno::NoSpace));
         }
-        for command in LOOKING {
+        for command in LOOKING.into_iter().chain([command::TRIM]) {
             let got = judged(command, 0, offset, length);
             assert_eq!(got, Err(Errno::Invalid));
         }

@@ -12,7 +12,7 @@ use super::{ApiError, Node, Result, random_token};
 use crate::clock::now_ms;
 use crate::state::{Command, ImageChange, Refused};
 use crate::storage::Storage;
-use crate::storage::images::{self, Upload, qemu_img};
+use crate::storage::images::{self, Upload};
 
 const MIB: u64 = 1 << 20;
 
@@ -154,8 +154,7 @@ impl<H, S: Storage> Node<H, S> {
                     .send(format!("writing the {part}: {percent}%"))
                     .is_ok()
             };
-            let converted =
-                spawn_blocking(move || qemu_img::convert(&upload, &socket, &export, report)).await;
+            let converted = spawn_blocking(move || upload.import(&socket, &export, report)).await;
             converted
                 .map_err(ApiError::internal)?
                 .map_err(ApiError::invalid)?;

@@ -2,7 +2,6 @@
 //!
 //! An upload is spooled to an unnamed file, inspected, and then converted into a volume by `qemu-img`.
 
-mod inspect;
 pub(crate) mod qemu_img;
 
 use std::fs::File;
@@ -15,10 +14,10 @@ use std::time::Duration;
 use aws_lc_rs::digest::{Context, Digest, SHA256};
 use blixard_api::image::{CHUNK_BYTES_MAX, Content, Part};
 use blixard_api::model::Name;
+use glidefs_doors::image::{self, Format, Location, SECTOR_BYTES};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite};
 
 use super::{DiskError, Storage};
-use inspect::Format;
 
 const DISK_BYTES_MAX: u64 = 2 << 40;
 /// A node holds a kernel or initrd in memory while it fetches it.
@@ -26,7 +25,6 @@ const BOOT_FILE_BYTES_MAX: u64 = 1 << 30;
 /// The Raft log shares the filesystem, so an upload must not fill it.
 const FREE_BYTES_MIN: u64 = 512 << 20;
 const CHUNK_WAIT_MAX: Duration = Duration::from_secs(120);
-const SECTOR_BYTES: u64 = 512;
 
 /// A received and checked file. It disappears with the last clone.
 #[derive(Clone, Debug)]
@@ -82,16 +80,33 @@ impl Upload {
 
     /// Determines a disk file's format and virtual size, and refuses one that is unsafe or incomplete. Blocks.
     pub(crate) fn inspect_disk(mut self) -> io::Result<Self> {
-        let mut header = [0; inspect::HEADER_BYTES];
-        let file_bytes = self.content.size_bytes;
-        let len = usize::try_from(file_bytes).map_or(header.len(), |it| it.min(header.len()));
-        self.file.read_exact_at(&mut header[..len], 0)?;
-        (self.format, self.content.size_bytes) =
-            inspect::disk(&header, file_bytes).map_err(io::Error::other)?;
-        if self.format == Format::Qcow2 {
-            qemu_img::check_qcow2(&self.file)?;
+        (self.format, self.content.size_bytes) = image::inspect(&self.file, None)?;
+        match self.content.size_bytes {
+            size if size > DISK_BYTES_MAX => {
+                Err(io::Error::other("the virtual size must be at most 2 TiB"))
+            }
+            size if !size.is_multiple_of(SECTOR_BYTES) && self.format == Format::Raw => {
+                Err(io::Error::other(format!(
+                    "the file is truncated or not a disk image: its {size} bytes are not whole sectors; download or copy it again"
+                )))
+            }
+            _ => Ok(self),
         }
-        Ok(self)
+    }
+
+    /// See [`image::import`].
+    pub(crate) fn import(
+        &self,
+        socket: &Path,
+        export: &Name,
+        report: impl Fn(u8) -> bool,
+    ) -> io::Result<()> {
+        image::import(
+            &self.file,
+            self.format,
+            Location::Export(socket, export.as_str()),
+            report,
+        )
     }
 }
 

@@ -448,6 +448,7 @@ async fn serve(
         config.siblings = view.clone();
         let shard = Box::pin(Shard::open(world.clone(), world.store(), config)).await;
         let shard = Rc::new(shard.map_err(|error| error.to_string())?);
+        Box::pin(shard.keep_maps_offline()).await;
         let (stop, stopped) = watch::channel(false);
         let doors = (own, doors.clone());
         servers.push((
@@ -494,6 +495,7 @@ async fn serve_one(world: SimWorld, config: ShardConfig) -> Result<(Control, Vec
     let store = world.store();
     let shard = Box::pin(Shard::open(world.clone(), store, config)).await;
     let shard = Rc::new(shard.map_err(|error| error.to_string())?);
+    Box::pin(shard.keep_maps_offline()).await;
     let listener = world.listen(&socket()).await;
     let listener = listener.map_err(|error| format!("cannot listen: {error}"))?;
     let (stop, stopped) = watch::channel(false);

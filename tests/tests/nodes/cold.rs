@@ -525,3 +525,23 @@ fn a_fork_reads_what_the_log_of_its_parent_has_and_nothing_that_was_written_sinc
         join(changed, returns).await;
     });
 }
+
+#[test]
+fn cached_frames_and_holes_are_read_after_a_restart_during_an_outage() {
+    simulate(12, |sim| async move {
+        let (node, device, mut image) = aged(&sim, 1 << 20).await;
+        node.shard.keep_maps_offline().await;
+        scatter(&node, &device, &mut image, 75..77).await;
+        check_image(&device, &image, 256).await;
+        sim.sleep(Duration::from_secs(30)).await;
+        sim.set_store_outage(None, true);
+        node.kill();
+
+        let (node, device) = start_c(&sim, 1 << 20).await;
+        node.shard.keep_maps_offline().await;
+        sim.sleep(Duration::from_secs(2)).await;
+        check_without_store(&sim, &device, &image[..128]).await;
+        let hole = device.read(VOLUME_BYTES - PAGE, PAGE).await;
+        assert_eq!(hole.expect("a known hole"), [0; 4096].as_slice());
+    });
+}

@@ -366,7 +366,8 @@ impl<W: World> Bucket<W> {
             let is_out = Box::pin(self.let_out(member, id)).await?;
             left += usize::from(!is_out);
         }
-        if dissolved.group.counts() && left == 0 {
+        // Where `If-Match` creates a missing key, a fenced owner's delayed publish would bring a deleted group back.
+        if dissolved.group.counts() && left == 0 && !Store::checks_before_replace(self.store()) {
             let key = group::key(id);
             retry::delete(self.world(), self.store(), &key).await?;
         }

@@ -124,7 +124,7 @@ impl Codec {
     }
 }
 
-fn take_entry(body: &mut Bytes) -> Option<Entry> {
+pub(crate) fn take_entry(body: &mut Bytes) -> Option<Entry> {
     body.get(..ENTRY_HEADER_BYTES)?;
     let (member, kind) = (body.get_u8(), body.get_u8());
     let [previous, seq, offset, len] = std::array::from_fn(|_| body.get_u64_le());

@@ -197,7 +197,7 @@ pub(crate) async fn leaves<W: World>(
 }
 
 /// The first page at or after `from` that a part of any run covers.
-fn first_part(runs: &[Rc<Run>], from: u64) -> Option<u64> {
+pub(crate) fn first_part(runs: &[Rc<Run>], from: u64) -> Option<u64> {
     let starts = runs.iter().filter_map(|run| {
         let next = run.parts.partition_point(|part| part.end <= from);
         run.parts.get(next).map(|part| part.first.max(from))
@@ -206,7 +206,7 @@ fn first_part(runs: &[Rc<Run>], from: u64) -> Option<u64> {
 }
 
 /// The parts of `wanted` not covered by `known` (sorted, disjoint, each within one wanted range).
-fn gaps(wanted: &[PageRange], known: &[Extent]) -> Vec<PageRange> {
+pub(crate) fn gaps(wanted: &[PageRange], known: &[Extent]) -> Vec<PageRange> {
     let (mut gaps, mut known) = (Vec::new(), known.iter().peekable());
     for pages in wanted {
         let mut at = pages.start.0;

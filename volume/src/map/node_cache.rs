@@ -328,6 +328,28 @@ impl Drop for Landing<'_> {
     }
 }
 
+/// The leaves of `part` that overlap `wanted`, if the SSD has them all.
+pub(crate) async fn leaves_on_ssd<W: World>(
+    cache: &Cache<W>,
+    part: &Part,
+    wanted: PageRange,
+) -> Option<Vec<Leaf>> {
+    let directory = OnSsd::new(cache, &directory_key(part))
+        .read(0..part.directory.plain as usize)
+        .await?;
+    let mut leaves = Vec::new();
+    for row in Directory::parse(part.pages(), &directory)
+        .ok()?
+        .within(wanted)
+    {
+        let plain = OnSsd::new(cache, &leaf_key(row))
+            .read(0..row.plain as usize)
+            .await?;
+        leaves.push(Leaf::parse(row.pages, &plain).ok()?);
+    }
+    Some(leaves)
+}
+
 fn directory_key(part: &Part) -> Key {
     let reference = &part.directory;
     let checked = (

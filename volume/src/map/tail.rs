@@ -91,6 +91,14 @@ impl Tail {
             .collect()
     }
 
+    /// The visible extents, including zeros, of the segments from index `first` on.
+    pub(crate) fn since(&self, first: usize) -> impl Iterator<Item = Extent> {
+        self.pieces
+            .iter()
+            .filter(move |it| usize::from(it.segment) >= first)
+            .map(|it| self.extent(it))
+    }
+
     /// The extents that overlap `pages`, clipped to that range and sorted by address.
     pub(crate) fn within(&self, pages: PageRange) -> impl Iterator<Item = Extent> {
         let first = self

@@ -135,6 +135,10 @@ pub fn versions_hint(place: &str) -> String {
     )
 }
 
+/// The weaker guarantee of a store for which [`Store::checks_before_replace`] is true.
+pub const IF_MATCH_HINT: &str = "this store's `If-Match` creates a missing key, so a root that another program deletes \
+     during a publish may reappear; `storage.strict_conditional_writes` refuses such stores (docs/reference/stores.md)";
+
 /// Whether a prefix is initialized.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Prefix {
@@ -186,6 +190,9 @@ impl<W: World> Bucket<W> {
     ) -> Result<Self, VolumeError> {
         if probe::probe(&world, &store).await?.keeps_versions {
             tracing::warn!("the bucket is versioned: {}", versions_hint(&config.place));
+        }
+        if store.checks_before_replace() {
+            tracing::warn!("{IF_MATCH_HINT}");
         }
         let password = config.password.map(Zeroizing::new);
         let keys = open_keyring(&world, &store, password, config.cost).await?;

@@ -108,6 +108,14 @@ impl<W: World> Store for Metered<W> {
         self.count(asked, request, |()| 0).await
     }
 
+    fn enable_check_before_replace(&self) {
+        self.store.enable_check_before_replace();
+    }
+
+    fn checks_before_replace(&self) -> bool {
+        self.store.checks_before_replace()
+    }
+
     fn keeps_versions(&self) -> bool {
         self.store.keeps_versions()
     }

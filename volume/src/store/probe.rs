@@ -50,6 +50,7 @@ pub(crate) struct Probed {
 /// Each step is retried by itself. Restarting the whole probe would never succeed on a store that fails every few
 /// requests.
 pub(crate) async fn probe<W: World>(world: &W, store: &impl Store) -> Result<Probed, VolumeError> {
+    Box::pin(super::foreign::refuse_earlier_format(world, store)).await?;
     let key = format!("probe/{}", blockcache::Id(world.random_id()));
     let outcome = Box::pin(abilities(world, store, &key)).await;
     // A store that asked for a pause gets no further request. A leftover probe object is harmless.
@@ -166,7 +167,10 @@ async fn makes_again<W: World>(
     };
     let again = Bytes::from_static(b"made again");
     match retry::read(world, || store.replace(&gone, last, again.clone())).await {
-        Ok(_) => Ok(Some(Lack::ReplaceAbsent)),
+        Ok(_) => {
+            store.enable_check_before_replace();
+            Ok((!store.checks_before_replace()).then_some(Lack::ReplaceAbsent))
+        }
         Err(error) => match error.kind {
             StoreErrorKind::NotFound | StoreErrorKind::Conflict => Ok(None),
             _ => Err(error),
@@ -232,7 +236,8 @@ impl Lack {
             Self::ReplaceAbsent => (
                 "conditional replace",
                 "this store accepts a PUT with `If-Match` on a key that does not exist, so a volume \
-                 whose root was lost would be recreated without its data; use a store that honours it",
+                 whose root was lost could be recreated without its data; use a store that honours it, \
+                 or turn off `storage.strict_conditional_writes` (docs/reference/stores.md)",
             ),
             Self::Replace => (
                 "conditional replace",

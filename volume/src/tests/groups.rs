@@ -636,6 +636,19 @@ fn a_dissolved_group_s_members_are_what_it_said_last_wherever_that_stops() {
 }
 
 #[test]
+fn a_dissolved_group_stays_where_a_late_replace_could_recreate_it() {
+    for is_lax in [false, true] {
+        let (store, node, group) = grouped(None);
+        if is_lax {
+            store.flawed(crate::testing::Flaw::CreatesAbsentAfterCheck);
+        }
+        dissolve(&node, group.id).expect("dissolved");
+        assert_eq!(store.keys().contains(&group::key(group.id)), is_lax);
+        assert!(seen(&store, None, NAMES) == pages([1, 0, 2, 0]));
+    }
+}
+
+#[test]
 fn lost_answers_of_a_dissolution_are_resolved() {
     use StoreErrorKind::{Conflict, Unknown};
     for at in 0..3 {

@@ -28,6 +28,7 @@ use world::{Instant, StoreErrorKind, World};
 
 use super::fetch_scheduler::FetchScheduler;
 use super::fork_base::{Base, Lineage};
+use super::offline::OfflineReader;
 use super::parent_log;
 
 /// Lookup attempts per read when the map changes concurrently.
@@ -53,6 +54,8 @@ pub(crate) struct Frames<W: World> {
     cache: Cache<W>,
     /// `None` after a restart during an outage, until the store responds.
     volume: RefCell<Option<Volume<W>>>,
+    /// Stands in for `volume` until then.
+    offline: RefCell<Option<Rc<OfflineReader<W>>>>,
     /// Set instead of `volume` for an unpublished fork.
     base: RefCell<Option<Rc<Base<W>>>>,
     /// Frames that are being fetched, or that the fill cache does not have yet.
@@ -160,8 +163,17 @@ impl<W: World> Frames<W> {
         if let Some(volume) = &parts.volume {
             volume.keep_frames_in(&parts.cache);
         }
+        let is_resumed = parts.role == crate::export::Role::ReadWrite
+            && parts.volume.is_none()
+            && parts.base.is_none();
+        let resumed = parts
+            .local
+            .as_ref()
+            .filter(|_| is_resumed)
+            .and_then(blockcache::CacheVolume::state);
         Rc::new(Self {
             world: parts.world.clone(),
+            offline: RefCell::new(resumed.map(|it| Rc::new(OfflineReader::new(it)))),
             cache: parts.cache.clone(),
             volume: RefCell::new(parts.volume.clone()),
             base: RefCell::new(parts.base.clone()),
@@ -193,6 +205,7 @@ impl<W: World> Frames<W> {
     /// Sets the volume once it is available from the store.
     pub(crate) fn set_volume(&self, volume: Volume<W>) {
         volume.keep_frames_in(&self.cache);
+        self.offline.take();
         let before = self.volume.replace(Some(volume));
         assert!(before.is_none(), "an export's volume is set once");
     }
@@ -232,6 +245,14 @@ impl<W: World> Frames<W> {
             if base.version() == version {
                 return read;
             }
+        }
+        let offline = self.offline.borrow().clone();
+        if let Some(offline) = offline
+            && Box::pin(offline.read(&self.cache, wanted, whole, out))
+                .await
+                .is_some()
+        {
+            return Ok(());
         }
         let volume = self.volume().ok_or(ReadError::NotYet)?;
         self.read_of(&volume, wanted, whole, out).await

@@ -2,7 +2,7 @@
 //!
 //! This runs before `qemu-img` sees the file, because `qemu-img` opens any other file that a qcow2 header names.
 
-use super::{DISK_BYTES_MAX, SECTOR_BYTES};
+use super::{Format, SECTOR_BYTES};
 
 pub(super) const HEADER_BYTES: usize = 2048;
 const QCOW2_EXTERNAL_DATA: u64 = 1 << 2;
@@ -26,12 +26,6 @@ const OTHER_FORMATS: [&[u8]; 7] = [
     b"QFI\xfb\0\0\0\x01",
 ];
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Format {
-    Raw,
-    Qcow2,
-}
-
 /// Returns the format and the virtual size.
 pub(super) fn disk(header: &[u8; HEADER_BYTES], file_bytes: u64) -> Result<(Format, u64), String> {
     let is_any = |magics: &[&[u8]]| magics.iter().any(|it| header.starts_with(it));
@@ -47,7 +41,7 @@ pub(super) fn disk(header: &[u8; HEADER_BYTES], file_bytes: u64) -> Result<(Form
     if header.starts_with(b"QFI\xfb") {
         return Ok((Format::Qcow2, qcow2_size(header)?));
     }
-    let needed = declared_size(header).max(file_bytes.next_multiple_of(SECTOR_BYTES));
+    let needed = declared_size(header);
     if file_bytes < needed {
         return Err(format!(
             "the file is truncated or not a disk image: it has {file_bytes} bytes but needs {needed}; download or copy it again"
@@ -70,8 +64,6 @@ fn qcow2_size(header: &[u8; HEADER_BYTES]) -> Result<u64, &'static str> {
         )
     } else if encryption != 0 {
         Err("the qcow2 file is encrypted; decrypt it with `qemu-img convert`")
-    } else if !(1..=DISK_BYTES_MAX).contains(&size) {
-        Err("the virtual size must be above zero and at most 2 TiB")
     } else {
         Ok(size)
     }

@@ -1,0 +1,5 @@
+#!/usr/bin/env bash
+# A rustc wrapper that adds libFuzzer's coverage counters. It works on stable Rust.
+[[ ${CARGO_CRATE_NAME:-world} != world ]] || exec "$@"
+exec "$@" -C passes=sancov-module \
+    -Cllvm-args=-sanitizer-coverage-{level=4,inline-8bit-counters,pc-table,trace-compares}

@@ -1,0 +1,184 @@
+//! `glidefs import` and `glidefs dump`, through the server of the given configuration.
+#![expect(clippy::disallowed_types, reason = "the user's image files")]
+
+use std::fs::File;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use clap::Args;
+use clap::builder::{PossibleValuesParser, TypedValueParser as _};
+use glidefs_doors::image::{self, Format, Location};
+use hyper::{Method, StatusCode};
+use serde_json::{Value, json};
+
+use super::client::{Client, Said, block_on, export_path, snapshot_path};
+use super::{ConfigArgument, Remote};
+use crate::config::Environment;
+use crate::control::ExportDocument;
+use crate::program::text::bytes_text;
+use crate::program::{Failure, config_file, output};
+
+#[derive(Debug, Args)]
+pub(super) struct Transfer {
+    #[command(flatten)]
+    config: ConfigArgument,
+    /// Export name; `dump` also takes EXPORT@SNAPSHOT
+    export: String,
+    /// Image file
+    file: PathBuf,
+    /// Image format; by default `import` looks at the content, and `dump` at the file extension
+    #[arg(long, value_parser = PossibleValuesParser::new(["raw", "qcow2"]).map(|it| if it == "raw" { Format::Raw } else { Format::Qcow2 }))]
+    format: Option<Format>,
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
+}
+
+impl Transfer {
+    pub(super) fn import(&self, environment: &Environment) -> Result<ExitCode, Failure> {
+        let (remote, socket) = self.server(environment)?;
+        let (client, path) = (Client::new(&remote)?, export_path(&self.export, ""));
+        let file = File::open(&self.file).map_err(|error| self.bad_file(&error))?;
+        let (format, size_bytes) =
+            image::inspect(&file, self.format).map_err(|error| self.bad_file(&error))?;
+        match block_on(client.look::<ExportDocument>(&path))? {
+            Said::No(refusal) if refusal.status != StatusCode::NOT_FOUND => {
+                return Err(refusal.into_failure());
+            }
+            Said::Yes(it) if it.role != "deleted" => return Err(self.exists()),
+            _ => {}
+        }
+        let size = json!({"size_gb": size_bytes as f64 / f64::from(1 << 30)}).to_string();
+        let created: ExportDocument =
+            block_on(client.change(Method::PUT, &path, size))?.or_refused()?;
+        // Another client may have created it meanwhile.
+        if created.clients > 0 || created.last_seq > 0 || created.parent.is_some() {
+            return Err(self.exists());
+        }
+        let request = |method, rest: &str| {
+            block_on(client.change::<Value>(method, &format!("{path}{rest}"), String::new()))?
+                .or_refused()
+        };
+        if let Err(error) = image::import(
+            &file,
+            format,
+            Location::Export(&socket, &self.export),
+            progress(),
+        ) {
+            let outcome = match request(
+                Method::DELETE,
+                &format!("?purge=true&volume={}", created.volume),
+            ) {
+                Ok(_) => "The incomplete export is being deleted".to_owned(),
+                Err(_) => format!(
+                    "Delete the incomplete export with `glidefs export delete {} --purge`",
+                    self.export
+                ),
+            };
+            return Err(Failure::refused(format!("{error}. {outcome}")));
+        }
+        output::notice("Uploading to the store …");
+        request(Method::POST, "/drain").map_err(|why| {
+            Failure::refused(format!(
+                "the image is in the cache, and its upload continues: {why}"
+            ))
+        })?;
+        Ok(self.report("Imported", format, size_bytes))
+    }
+
+    /// The file gets its name only once it is complete.
+    pub(super) fn dump(
+        &self,
+        length: Option<u64>,
+        environment: &Environment,
+    ) -> Result<ExitCode, Failure> {
+        let is_qcow2 = self
+            .file
+            .extension()
+            .is_some_and(|it| it.eq_ignore_ascii_case("qcow2"));
+        let format = self
+            .format
+            .unwrap_or(if is_qcow2 { Format::Qcow2 } else { Format::Raw });
+        if self.file.symlink_metadata().is_ok() {
+            return Err(self.bad_file(&"the file exists; choose another name"));
+        }
+        let (remote, socket) = self.server(environment)?;
+        // Connecting to a mistyped name could create an export.
+        let path = self.export.split_once('@').map_or_else(
+            || export_path(&self.export, ""),
+            |(export, it)| snapshot_path(export, it),
+        );
+        let source: Value = block_on(Client::new(&remote)?.look(&path))?.or_refused()?;
+        if source["clients"].as_u64() > Some(0) {
+            return Err(Failure::refused(format!(
+                "`{0}` is in use; run `glidefs snapshot take {0} NAME`, and dump {0}@NAME",
+                self.export
+            )));
+        }
+        let size_bytes = source["size_bytes"].as_u64().unwrap_or_default();
+        if length.is_some_and(|it| it > size_bytes || format != Format::Raw) {
+            return Err(Failure::unusable(format!(
+                "--length needs the raw format, and at most the export's {size_bytes} bytes"
+            )));
+        }
+        let file = tempfile::NamedTempFile::with_prefix_in(
+            "glidefs-dump.",
+            self.file.parent().unwrap_or(Path::new(".")),
+        )
+        .map_err(|error| self.bad_file(&error))?;
+        image::dump(
+            Location::Export(&socket, &self.export),
+            file.as_file(),
+            format,
+            progress(),
+        )
+        .and_then(|()| length.map_or(Ok(()), |it| file.as_file().set_len(it)))
+        .and_then(|()| file.as_file().sync_all())
+        .and_then(|()| file.persist_noclobber(&self.file)?.sync_all())
+        .map_err(|error| Failure::refused(format!("{}: {error}", self.file.display())))?;
+        Ok(self.report("Dumped", format, length.unwrap_or(size_bytes)))
+    }
+
+    fn server(&self, environment: &Environment) -> Result<(Remote, PathBuf), Failure> {
+        let config = config_file::load_quietly(self.config.config.as_deref(), environment)?;
+        let socket = config.nbd.unix_socket.clone().ok_or_else(|| {
+            Failure::unusable("the server has no Unix socket; set `servers.nbd.unix_socket`")
+        })?;
+        Ok((Remote::local(&config), socket))
+    }
+
+    fn bad_file(&self, why: &dyn std::fmt::Display) -> Failure {
+        Failure::unusable(format!("{}: {why}", self.file.display()))
+    }
+
+    fn exists(&self) -> Failure {
+        Failure::refused(format!(
+            "export `{}` already exists; choose another name",
+            self.export
+        ))
+    }
+
+    fn report(&self, verb: &str, format: Format, size_bytes: u64) -> ExitCode {
+        match self.json {
+            true => output::json(
+                &json!({"export": self.export, "file": self.file.to_string_lossy(), "format": format.name(), "size_bytes": size_bytes}),
+            ),
+            false => output::line(format!(
+                "{verb} `{}`: {} ({}, {})",
+                self.export,
+                self.file.display(),
+                format.name(),
+                bytes_text(size_bytes)
+            )),
+        }
+        ExitCode::SUCCESS
+    }
+}
+
+fn progress() -> impl Fn(u8) -> bool {
+    let bar = output::progress(100);
+    move |percent| {
+        bar.set_position(percent.into());
+        true
+    }
+}
