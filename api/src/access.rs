@@ -78,3 +78,6 @@ pub struct AuditRecord {
 pub fn default_namespace() -> Name {
     Name("default".to_owned())
 }
+
+/// On a node's socket, a bearer token of this prefix and a namespace gives up all rights but those of an operator there.
+pub const OPERATOR_OF: &str = "operator-of:";

@@ -85,13 +85,13 @@ pub(crate) fn file(text: &str) -> Result<PathBuf, String> {
 
 pub(crate) fn resolve(base: &Path, path: &Path) -> Result<PathBuf, String> {
     if path.is_absolute() {
-        return Ok(path.to_owned());
+        return crate::confinement::check(path.to_owned());
     }
     let path = base.join(blixard_api::paths::expand_home(path)?);
     let absolute =
         std::path::absolute(&path).map_err(|error| format!("{}: {error}", path.display()))?;
     match absolute.to_str() {
-        Some(_) => Ok(absolute),
+        Some(_) => crate::confinement::check(absolute),
         None => Err(format!(
             "{} is not valid UTF-8; move the file",
             absolute.display()

@@ -4,6 +4,7 @@ mod access;
 mod apply;
 mod backup;
 mod cluster;
+mod confinement;
 mod connection;
 mod console;
 mod context;
@@ -63,6 +64,9 @@ struct Arguments {
     /// Work only in this namespace [default: see all, and create in `default`]
     #[arg(long, value_name = "NAME", env = "BLIXARD_NAMESPACE", global = true)]
     namespace: Option<Name>,
+    /// Act as an operator of this namespace, and read no file outside the working directory
+    #[arg(long, hide = true, value_name = "NAMESPACE", requires = "socket")]
+    confine: Option<Name>,
     /// Print JSON
     #[arg(long, global = true)]
     json: bool,
@@ -399,6 +403,10 @@ fn run(arguments: Arguments) -> Ended {
         _ => login::choose(arguments.context, arguments.socket)?,
     };
     node.namespace = arguments.namespace.or(node.namespace);
+    if let Some(namespace) = arguments.confine {
+        confinement::enter(&mut node, namespace)
+            .map_err(|error| Failure::unusable(error.to_string()))?;
+    }
     let context = Context {
         node,
         json: arguments.json || arguments.output == Some(Format::Json),

@@ -60,10 +60,22 @@ pub(crate) fn evaluate_file(file: &Path) -> Result<String, String> {
     const PLAIN: &str = "let plain = v: with builtins; if isPath v then toString v else if isList v then map plain v \
         else if isAttrs v && !(v ? outPath) then mapAttrs (_: plain) v else v; in v: plain (if builtins.isFunction v then v { } else v)";
     let file = std::path::absolute(file).map_err(|error| error.to_string())?;
-    run(Command::new("nix")
-        .args(EVAL)
-        .args(["--apply", PLAIN, "--file"])
-        .arg(file))
+    let mut nix = Command::new("nix");
+    nix.args(EVAL);
+    if let Some(root) = crate::confinement::root() {
+        nix.env_remove("NIX_PATH")
+            .args([
+                "--restrict-eval",
+                "--no-allow-import-from-derivation",
+                "--allowed-uris",
+                "",
+                "--nix-path",
+                "",
+                "-I",
+            ])
+            .arg(root);
+    }
+    run(nix.args(["--apply", PLAIN, "--file"]).arg(file))
 }
 
 /// Builds the runner of a VM table that has a `flake`, and replaces that key with what the flake declares.
@@ -75,6 +87,7 @@ pub(crate) fn expand_flake(vm: &mut Value, directory: &Path) -> Result<(), Strin
     let Some(flake) = table.remove("flake").filter(|it| !it.is_null()) else {
         return Ok(());
     };
+    crate::confinement::forbid("a flake")?;
     let (flake, name) = flake
         .as_str()
         .zip(vm["name"].as_str().map(str::to_owned))

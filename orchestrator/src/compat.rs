@@ -9,8 +9,7 @@ pub use crate::scheduler as schedule;
 pub mod api {
     pub use blixard_api::resources::{NodeDocument, Role, VmActivity as Doing, VmDocument};
 
-    pub use crate::server::serve;
-    pub use crate::service::Node;
+    pub use crate::daemon::assembly::{NodeParts as Node, serve};
 }
 
 pub mod disks {

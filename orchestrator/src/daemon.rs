@@ -2,6 +2,7 @@
 //!
 //! Machines and disks outlive it: a daemon that is killed, stopped or replaced costs nobody anything but answers.
 
+pub(crate) mod assembly;
 pub(crate) mod functions;
 
 use std::net::{Ipv4Addr, SocketAddr};
@@ -31,7 +32,7 @@ use crate::cluster::peer_listener;
 use crate::cluster::raft::{AskError, Cluster, OpenError, Peers, Place, Stored};
 use crate::cluster::tls::Tls;
 use crate::controllers::leader::lead;
-use crate::hypervisor::drivers::{self, Drivers, NodeFencing};
+use crate::hypervisor::drivers::{self, NodeFencing};
 use crate::hypervisor::qemu::{self, Accelerator, Qemu};
 use crate::hypervisor::{Fencing as _, Hypervisor as _};
 use crate::server;
@@ -362,36 +363,14 @@ async fn come_in(
         logs: folders.logs.clone(),
         disks: disks.socket().to_owned(),
     };
-    let hypervisor = Drivers::new(hypervisor).map_err(|error| folder_error(data, &error))?;
-    let mut node = Node {
-        nix: crate::storage::nix::NixCache::new(config, data),
+    let parts = assembly::NodeParts {
         cluster: cluster.clone(),
-        functions: functions::assemble(
-            &config.functions,
-            data,
-            &cluster,
-            (&hypervisor, &hypervisor.platform),
-            &disks,
-        )
-        .await?,
         hypervisor,
-        disks: crate::ceph::Volumes::new(disks, cluster.clone(), data),
-        config: Arc::new(Config {
-            data_dir: data.clone(),
-            ..config.clone()
-        }),
-        ports_on: config
-            .ports_on
-            .or(config.listen.map(|it| it.ip()))
-            .unwrap_or(Ipv4Addr::LOCALHOST.into()),
-        consoles: crate::service::Consoles::default(),
-        overlay: crate::network::Overlay::default(),
-        guests: crate::guest::Guests::default(),
-        is_ready: watch::Sender::new(false),
+        disks,
         identity,
         address: None,
-        images_dir: data.join("images"),
     };
+    let mut node = Box::pin(parts.assemble(config, data)).await?;
     if let Some(shown) = &shown {
         open_the_door(config, &mut node, shown).await?;
     }

@@ -10,6 +10,7 @@
 //! The divisor applies only to a fork's first start. Warming one more node with an image benefits all later forks, so
 //! they spread.
 
+pub(crate) mod explain;
 #[cfg(test)]
 mod tests;
 pub(crate) mod warmth;

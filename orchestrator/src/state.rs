@@ -461,6 +461,9 @@ impl State {
             Command::Ceph(change) => self.change_ceph(change),
             Command::Keys(change) => Ok(self.change_keys(change)?),
             Command::Tenancy(change) => Ok(self.change_tenancy(change, request.at_ms)?),
+            Command::Operations(OperationsChange::Place { vm, node, reason }) => {
+                self.place(vm, *node, Some(reason), request.at_ms)
+            }
             Command::Operations(change) => Ok(self.change_operations(change, request.at_ms)?),
             Command::Deployment(change) => self.change_deployment(change, request.at_ms),
             Command::Grant(change) => self.change_grant(change),
@@ -519,7 +522,7 @@ impl State {
                 memory,
             } => self.keep(vm, *generation, memory),
             Command::Recall { vm, generation } => self.recall(vm, *generation),
-            Command::Place { vm, node } => self.place(vm, *node, request.at_ms),
+            Command::Place { vm, node } => self.place(vm, *node, None, request.at_ms),
             Command::Migrate {
                 vm,
                 node,

@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 use blixard_api::client::ClientError;
 use blixard_api::resources::Snapshot;
 pub use glidefs::GlideFs;
+pub(crate) use glidefs::RELOAD;
 pub(crate) use glidefs::confirm_owner;
 pub use managed::{ManagedError, ManagedGlideFs};
 use tokio::io::{AsyncRead, AsyncWrite};

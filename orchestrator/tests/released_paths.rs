@@ -38,3 +38,16 @@ use orchestrator::vmm::qemu::{Accelerator as _, Qemu as _};
 use orchestrator::vmm::{
     Activity as _, Actual as _, Capabilities as _, Hypervisor as _, Status as _, VmmError as _,
 };
+
+/// Programs construct a node with a struct literal.
+const _: fn(
+    orchestrator::raft::Cluster,
+    orchestrator::vmm::qemu::Qemu,
+    orchestrator::disks::GlideFs,
+) -> orchestrator::api::Node = |cluster, hypervisor, disks| orchestrator::api::Node {
+    cluster,
+    hypervisor,
+    disks,
+    identity: None,
+    address: None,
+};

@@ -9,7 +9,8 @@
  *   is_in_maintenance: boolean}} ClusterNode
  * @typedef {Resources & {labels?: Labels, disks: {name: string, size_gb: number}[]}} VmSpec
  * @typedef {{name: string, namespace?: string, phase: string, wanted: string, why: ?string, node: ?string,
- *   moving_to: ?string, migrated_bytes?: number, address: ?string, health: ?string, spec: VmSpec}} Vm
+ *   moving_to: ?string, migrated_bytes?: number, address: ?string, health: ?string, placement_reason?: string,
+ *   spec: VmSpec}} Vm
  * @typedef {{name: string, generation: number, busy_ms: number, written_bytes: number}} Activity
  * @typedef {{name: string, node: ?string, cached_percent: Record<string, number>}} Warmth
  * @typedef {{wanted: number, free: number}} Shortage

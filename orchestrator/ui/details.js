@@ -76,6 +76,7 @@ function vmFacts(vm) {
   return facts({
     State: vmState(vm),
     Node: vm.node,
+    "Why this node": vm.placement_reason,
     Migration: vm.moving_to && `to ${vm.moving_to}, ${bytes(vm.migrated_bytes ?? 0)} sent`,
     Address: vm.address,
     vCPUs: vm.spec.cpus,

@@ -40,6 +40,10 @@ pub struct VmDocument {
     /// Memory that the current migration has sent. Pages that the guest changes are sent again.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub migrated_bytes: Option<u64>,
+    /// Why the VM is on its node, as recorded when it was placed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>)]
+    pub placement_reason: Option<Box<str>>,
 }
 
 impl VmDocument {

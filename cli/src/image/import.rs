@@ -66,11 +66,24 @@ impl Arguments {
 
     /// Makes file names relative to `directory`.
     pub(crate) fn resolve(&mut self, directory: &std::path::Path) -> Result<(), String> {
+        if self
+            .kernel
+            .iter()
+            .chain(&self.initrd)
+            .any(|it| it.contains(':'))
+        {
+            crate::confinement::forbid("a kernel or initrd that is not a file of its repository")?;
+        }
         for text in [&mut self.source, &mut self.kernel, &mut self.initrd]
             .into_iter()
             .flatten()
         {
-            if !text.contains("://") && !text.starts_with(base::PREFIX) {
+            let is_url = text.contains("://");
+            // A download could fetch any page of the node's own network.
+            if is_url && !text.starts_with("oci://") {
+                crate::confinement::forbid("an image URL other than oci://")?;
+            }
+            if !is_url && !text.starts_with(base::PREFIX) {
                 let prefix = oci::ARCHIVES
                     .into_iter()
                     .find(|it| text.starts_with(it))

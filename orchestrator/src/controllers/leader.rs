@@ -36,9 +36,13 @@ async fn decide(cluster: &Cluster) {
         if cluster.is_leader() {
             let since = *leads_since.get_or_insert_with(Instant::now);
             let look = |state: &State| {
-                cluster
-                    .cache_reports()
-                    .with(|warmth| reconcile::next_commands(state, warmth, &mut last))
+                cluster.cache_reports().with(|warmth| {
+                    Vec::from_iter(
+                        reconcile::next_commands(state, warmth, &mut last)
+                            .into_iter()
+                            .map(|it| reconcile::with_reason(state, warmth, it)),
+                    )
+                })
             };
             let mut missing = cluster.known().look(look);
             missing.extend(

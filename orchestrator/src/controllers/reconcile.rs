@@ -59,6 +59,19 @@ pub(crate) fn next_commands(
     commands
 }
 
+/// Adds the scheduler's reason to a placement, once all nodes can store it.
+pub(crate) fn with_reason(state: &State, warmth: &Warmth, command: Command) -> Command {
+    match command {
+        Command::Place { vm, node }
+            if state.schema >= 9 && state.vms[&vm].wanted == Wanted::Running =>
+        {
+            let reason = scheduler::explain::reason(state, warmth, &state.vms[&vm], node);
+            Command::Operations(crate::state::OperationsChange::Place { vm, node, reason })
+        }
+        other => other,
+    }
+}
+
 /// Evicts the VMs of a lost node.
 fn evicted(state: &State, node: NodeId) -> impl Iterator<Item = Command> {
     let there = state

@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use super::warmth::{CachedVolume, REPORT_VOLUMES_MAX};
 use super::*;
-use crate::controllers::reconcile::next_commands;
+use crate::controllers::reconcile::{next_commands, with_reason};
 use crate::state::{Command, Request, SCHEMA};
 
 const MIB: u64 = 1 << 20;
@@ -55,7 +55,9 @@ fn settle(state: &mut State, warmth: &Warmth) {
             ),
             Some(_) => {}
         }
-        commands.iter().for_each(|it| apply(state, json!(it)));
+        for command in commands {
+            apply(state, json!(with_reason(state, warmth, command)));
+        }
     }
 }
 
@@ -85,6 +87,10 @@ fn create_drain_and_failover_follow_the_weighted_bytes() {
         [(4, 900, 90), (3, 200, 20), (2, 300, 30), (1, 0, 0)]
     );
     settle(&mut state, &warmth);
+    assert_eq!(
+        vm(&state, "web").guest.placement_reason.as_deref(),
+        Some("it had 90% of the VM's data in its cache")
+    );
     let generation = vm(&state, "web").placement.expect("placed").generation;
     apply(
         &mut state,

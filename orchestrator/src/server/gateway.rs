@@ -180,7 +180,14 @@ impl Gateway {
 
     async fn identify(&self, parts: &Parts, operation: &Operation) -> Result<Caller, ApiError> {
         let mut caller = match self.trust {
-            Trust::Socket => Caller::local(),
+            Trust::Socket => match bearer(&parts.headers)
+                .and_then(|it| it.strip_prefix(blixard_api::access::OPERATOR_OF))
+            {
+                Some(namespace) => {
+                    Caller::local_operator(namespace.parse().map_err(ApiError::invalid)?)
+                }
+                None => Caller::local(),
+            },
             Trust::Token => self.authenticate(parts, operation).await?,
         };
         let Query(query) =
@@ -285,7 +292,7 @@ impl Gateway {
         {
             Ok(footprint) => footprint,
             // The handler reports it.
-            Err(_) if self.trust == Trust::Socket => return Ok(()),
+            Err(_) if self.trust == Trust::Socket && caller.is_admin() => return Ok(()),
             Err(error) => {
                 return Err(ApiError(
                     StatusCode::UNPROCESSABLE_ENTITY,

@@ -34,6 +34,18 @@ impl Caller {
         }
     }
 
+    pub(crate) fn local_operator(namespace: Name) -> Self {
+        let token = Token {
+            role: AccessRole::Operator,
+            namespace: Some(namespace.clone()),
+            ..Self::local().token
+        };
+        Self {
+            token,
+            namespace: Some(namespace),
+        }
+    }
+
     pub(crate) fn with_secret(state: &State, secret: &str) -> Option<Self> {
         let token = state
             .tenancy

@@ -76,12 +76,16 @@ impl Node {
         connection.s3_endpoint = connection
             .s3_endpoint
             .or_else(|| known.access.filter(|_| is_same)?.connection.s3_endpoint);
-        self.change_ceph(CephChange::Connect(Box::new(CephAccess {
-            fsid,
-            connection,
-            journal_key,
-        })))
-        .await
+        let done = self
+            .change_ceph(CephChange::Connect(Box::new(CephAccess {
+                fsid,
+                connection,
+                journal_key,
+            })))
+            .await?;
+        // Otherwise, and on the other nodes, the next open of a volume does this.
+        Box::pin(self.disks.write_journal_settings()).await.ok();
+        Ok(done)
     }
 
     pub(crate) async fn storage_status(&self) -> Result<StorageStatus> {

@@ -286,15 +286,10 @@ impl Node {
             .env_remove("BLIXARD_CONTEXT")
             .arg("--socket")
             .arg(self.config.data_dir.join(blixard_api::paths::SOCKET));
-        cli.args(
-            source
-                .namespace
-                .iter()
-                .map(|it| format!("--namespace={it}")),
-        )
-        .args(["--json", "apply", "--file"])
-        .arg(Path::new(".").join(source.path.as_deref().unwrap_or_default()))
-        .args(flags);
+        cli.args(source.namespace.iter().map(|it| format!("--confine={it}")))
+            .args(["--json", "apply", "--file"])
+            .arg(Path::new(".").join(source.path.as_deref().unwrap_or_default()))
+            .args(flags);
         Ok(serde_json::from_str(
             &Box::pin(program::run(&mut cli, "", APPLY_WAIT_MAX)).await?,
         )?)

@@ -27,6 +27,7 @@ pub(crate) fn vm(state: &State, vm: &Vm) -> VmDocument {
         spec: vm.spec.clone(),
         settings: Box::new(vm.guest.settings.clone()),
         address: vm.guest.address,
+        placement_reason: vm.placement.and(vm.guest.placement_reason.clone()),
         migrated_bytes: vm.moving.and(vm.guest.migrated_bytes),
         hardware: vm.guest.hardware.clone().map(Box::new),
         health: (vm.placement.is_some() && vm.guest.settings.health.is_some())

@@ -350,6 +350,7 @@ impl Command {
             | Self::Guest { vm, .. }
             | Self::Rest { vm, .. }
             | Self::Place { vm, .. }
+            | Self::Operations(super::OperationsChange::Place { vm, .. })
             | Self::Wake { vm }
             | Self::Keep { vm, .. }
             | Self::Recall { vm, .. }

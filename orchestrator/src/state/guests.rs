@@ -33,6 +33,9 @@ pub struct Guest {
     /// Memory sent by the latest migration.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) migrated_bytes: Option<u64>,
+    /// Why the scheduler chose the VM's node.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) placement_reason: Option<Box<str>>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -56,6 +59,9 @@ impl Guest {
     }
 
     pub(super) fn record_migration(&mut self, source: Option<NodeId>) {
+        if let Some(reason) = &mut self.placement_reason {
+            *reason = "the VM was migrated to it".into();
+        }
         if let Some(source) = source.filter(|_| self.address.is_some()) {
             self.earlier_nodes.retain(|it| *it != source);
             self.earlier_nodes.insert(0, source);

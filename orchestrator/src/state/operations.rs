@@ -29,6 +29,12 @@ pub enum OperationsChange {
     /// Names the cluster's state backup, once.
     Identify(Name),
     Restore(Box<State>),
+    /// [`Command::Place`] with the scheduler's reason.
+    Place {
+        vm: Name,
+        node: blixard_api::model::NodeId,
+        reason: String,
+    },
     /// Another cluster has restored this one's state.
     Fence,
 }
@@ -92,6 +98,7 @@ impl State {
         let (git, backups) = (&mut operations.git, &mut operations.backups);
         let missing = ResourceError::NotFound;
         match change.clone() {
+            OperationsChange::Place { .. } => unreachable!("applied as a placement"),
             OperationsChange::PutGit(it)
                 if git.len() >= ENTRIES_MAX && !git.contains_key(&it.name) =>
             {

@@ -349,7 +349,13 @@ impl State {
     }
 
     /// Decided elsewhere, and checked here: two decisions may have been made for the same room.
-    pub(super) fn place(&mut self, name: &Name, node: NodeId, at_ms: u64) -> Result<(), Refused> {
+    pub(super) fn place(
+        &mut self,
+        name: &Name,
+        node: NodeId,
+        reason: Option<&str>,
+        at_ms: u64,
+    ) -> Result<(), Refused> {
         let on = self.nodes.get(&node).ok_or(Refused::NoNode(node))?;
         let on = on.name.clone();
         let vm = self.vms.get(name);
@@ -374,6 +380,7 @@ impl State {
             Wanted::Running => Phase::Starting,
             _ => Phase::Stopping,
         };
+        vm.guest.placement_reason = reason.map(Into::into);
         self.event(name, at_ms, format!("placed on {on}"));
         Ok(())
     }

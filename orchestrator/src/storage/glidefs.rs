@@ -23,6 +23,10 @@ const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// Group read and write bits. Connecting to a Unix socket requires write permission.
 const GROUP_MAY: u32 = 0o060;
 
+/// Requests share this lock. Reloading the server takes it exclusively, because a reload drops the API's connections.
+#[expect(clippy::disallowed_types, reason = "guards another process, not data")]
+pub(crate) static RELOAD: tokio::sync::RwLock<()> = tokio::sync::RwLock::const_new(());
+
 /// A client for a running GlideFS server.
 #[derive(Clone, Debug)]
 pub struct GlideFs {
@@ -44,8 +48,23 @@ impl GlideFs {
         path: &str,
         body: Option<Value>,
     ) -> Result<Value, ClientError> {
-        let path = format!("/api/exports/{path}");
-        self.api.ask(method, &path, body.as_ref()).await
+        self.request(method, &format!("/api/exports/{path}"), body.as_ref())
+            .await
+    }
+
+    /// Calls the API, outside any reload.
+    pub(crate) async fn request<T: serde::de::DeserializeOwned>(
+        &self,
+        method: Method,
+        path: &str,
+        body: Option<&Value>,
+    ) -> Result<T, ClientError> {
+        // A lease renewal must not wait, and is repeated anyway.
+        let _shared = match path.ends_with("/confirm") {
+            true => None,
+            false => Some(RELOAD.read().await),
+        };
+        Box::pin(self.api.ask(method, path, body)).await
     }
 
     /// Keeps the NBD socket accessible to VMs, which run as other users, across GlideFS restarts. Never returns.
@@ -67,7 +86,7 @@ impl GlideFs {
 
     /// How much of each volume is in the cache, the most cached first.
     pub(crate) async fn cached(&self) -> Result<Vec<CachedVolume>, ClientError> {
-        self.api.ask(Method::GET, "/api/cache", None).await
+        self.request(Method::GET, "/api/cache", None).await
     }
 
     /// Updates the estimate for an export or `EXPORT@SNAPSHOT` from the store.
@@ -87,7 +106,7 @@ impl GlideFs {
     /// The snapshots of a disk, the oldest first.
     pub async fn snapshots(&self, disk: &Name) -> Result<Vec<Snapshot>, ClientError> {
         let path = format!("/api/exports/{disk}/snapshots");
-        self.api.ask(Method::GET, &path, None).await
+        self.request(Method::GET, &path, None).await
     }
 
     pub async fn delete_snapshot(&self, disk: &Name, name: &str) -> Result<(), ClientError> {

@@ -12,10 +12,11 @@ use serde_json::{Value, json};
 use super::{Volumes, failed};
 use crate::ceph::pools::{JOURNAL_POOL, JOURNAL_USER};
 use crate::program::write_private;
-use crate::storage::DiskError;
+use crate::storage::{DiskError, RELOAD};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const POLLS_MAX: u32 = 600;
+const REQUESTS_WAIT_MAX: Duration = Duration::from_secs(30);
 
 impl Volumes {
     /// Runs before any volume is opened, because GlideFS cannot reload during a migration. Only a `replicated` volume fails with it.
@@ -26,7 +27,7 @@ impl Volumes {
         }
     }
 
-    async fn write_journal_settings(&self) -> io::Result<()> {
+    pub(crate) async fn write_journal_settings(&self) -> io::Result<()> {
         let Some(key) = self
             .cluster
             .known()
@@ -72,8 +73,10 @@ impl Volumes {
         Ok(())
     }
 
-    /// A live upgrade reads the configuration again and keeps all connections.
+    /// A live upgrade reads the configuration again and keeps the disks connected.
     async fn reload(&self) -> io::Result<()> {
+        // Waiting for the lock also delays new requests, so a long drain is interrupted instead.
+        let _exclusive = tokio::time::timeout(REQUESTS_WAIT_MAX, RELOAD.write()).await;
         let upgrade: Value = self
             .api
             .ask(Method::POST, "/api/upgrade", None)
@@ -114,9 +117,8 @@ impl Volumes {
                 "local"
             },
         );
-        if self.api.ask::<Value>(Method::GET, &path, None).await?["durability"] != wanted {
-            self.api
-                .ask::<Value>(Method::PUT, &path, Some(&json!({ "durability": wanted })))
+        if self.request::<Value>(Method::GET, &path, None).await?["durability"] != wanted {
+            self.request::<Value>(Method::PUT, &path, Some(&json!({ "durability": wanted })))
                 .await?;
         }
         Ok(())
