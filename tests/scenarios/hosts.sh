@@ -38,8 +38,8 @@ END
 for size in 2 3; do
     sed -i "s/^size_gb.*/size_gb = $size.0/" glidefs.toml
     GLIDEFS_API=http://127.0.0.1:8081 start_server
-    curl -fsS http://127.0.0.1:8081/health
-    for port in 10809 10810; do eventually prints $((size << 30)) nbdinfo --size "nbd://127.0.0.1:$port/disk"; done
+    eventually curl -fsS http://127.0.0.1:8081/health
+    for port in 10809 10810; do prints $((size << 30)) nbdinfo --size "nbd://127.0.0.1:$port/disk"; done
     stop_server
 done
 grep block_size "$LOG"

@@ -61,5 +61,6 @@ step 'verify names the damaged ranges'
 segment="$(echo store/nbd/damaged/seg/*)"
 printf corrupted | dd of="$segment" bs=1 seek=500000 conv=notrunc status=none
 verifies 1 damaged '.damaged_bytes < 1048576 and (.damaged[0] | .offset <= 8888608 and .offset + .length > 8888608)'
+# The index of a recent segment is part of the map, so its loss affects the whole volume.
 rm "$segment"
-verifies 1 damaged '.damaged_bytes == 1048576 and .damaged[0].offset == 8388608'
+verifies 1 damaged '.damaged_bytes == .size_bytes and (.damaged[0].error | test("/seg/.* is missing"))'

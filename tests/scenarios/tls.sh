@@ -23,7 +23,7 @@ mkdir other anonymous
     issue client unlisted
 } 2>n1/logs/openssl.log
 cp ca-cert.pem anonymous
-cp ca-cert.pem other/node-a
+cat ca-cert.pem >>other/node-a/ca-cert.pem
 
 configure "cache.shards = 2
 servers.nbd.address = '127.0.0.1:10809'
