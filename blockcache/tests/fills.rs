@@ -167,7 +167,7 @@ fn short_frames_share_their_headers_and_are_found_behind_a_crash() {
     sim.crash(host, Crash::Process);
     let read = sim.block_on(host, |world| async move {
         // The last ones are in a chunk without a footer.
-        read_all(&open(&world).await, &short_frames(3900)).await
+        read_all(&open(&world).await, &short_frames(4096)).await
     });
     assert_eq!(read.expect("no deadlock").expect("lives"), [0_usize; 0]);
     sim.end();

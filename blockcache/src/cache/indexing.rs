@@ -40,11 +40,12 @@ impl<W: World> Shared<W> {
                 return;
             }
             let next = backlog.left().take(FOOTERS_MAX);
-            let footers = join_all(next.map(|(no, life)| reader.footer(no, life))).await;
+            let footers =
+                join_all(next.map(|(no, life, kind)| reader.batches(no, life, kind))).await;
             for footer in footers {
                 self.world.yield_now().await;
                 // What cannot be read is in the store.
-                backlog.index_next(&mut self.log.borrow_mut(), footer.ok().flatten().as_deref());
+                backlog.index_next(&mut self.log.borrow_mut(), footer.as_deref());
             }
         }
         for volume in self.log.borrow_mut().volumes.values_mut() {

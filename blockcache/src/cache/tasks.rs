@@ -573,6 +573,8 @@ impl<W: World> Shared<W> {
                         forget_record(&mut log, record, at);
                     }
                 }),
+                // Expected of a fill chunk that was open at a crash.
+                Err(_) if kind == ChunkKind::Fills => forget_chunk(&mut log, victim),
                 // Everything in it is in the store: it may go without being read. If it stayed, so
                 // would all after it, and writers would wait for ever.
                 Err(error) => {

@@ -35,11 +35,11 @@ impl Backlog {
     }
 
     /// What is left, in the order in which it is to be indexed.
-    pub(crate) fn left(&self) -> impl ExactSizeIterator<Item = (ChunkNo, Id)> {
-        self.chunks.iter().rev().map(|(no, life, _)| (*no, *life))
+    pub(crate) fn left(&self) -> impl ExactSizeIterator<Item = (ChunkNo, Id, ChunkKind)> {
+        self.chunks.iter().rev().copied()
     }
 
-    /// Indexes the next one by what its footer says, if it has one.
+    /// Indexes the next chunk, if its batches could be read.
     pub(crate) fn index_next(&mut self, log: &mut Log, footer: Option<&[Batch]>) {
         let (no, life, kind) = self.chunks.pop().expect("its footer was read");
         let is_here = log.chunk(no).state == ChunkState::Sealed && log.chunk(no).life == life;
@@ -47,7 +47,7 @@ impl Backlog {
             (ChunkKind::Writes, Some(batches)) if !self.has_gap => index(log, no, batches),
             (ChunkKind::Writes, _) => self.has_gap = true,
             (ChunkKind::Fills, Some(batches)) => index(log, no, batches),
-            // Without a footer it is empty space: frames are fetched again.
+            // Unused or unreadable. Its frames are fetched again.
             (ChunkKind::Fills, None) if is_here => log.chunks.set(no, Chunk::free()),
             (ChunkKind::Fills, None) => {}
         }

@@ -464,7 +464,7 @@ fn kept_frames_are_read_without_the_store_once_the_volume_is_open_behind_a_kill(
         let (_c, device) = start_c(&sim, 1 << 20).await;
         sim.sleep(Duration::from_secs(2)).await;
         // What came last is in a chunk without a footer.
-        check_without_store(&sim, &device, &image[..128]).await;
+        check_without_store(&sim, &device, &image).await;
     });
 }
 
@@ -540,7 +540,7 @@ fn cached_frames_and_holes_are_read_after_a_restart_during_an_outage() {
         let (node, device) = start_c(&sim, 1 << 20).await;
         node.shard.keep_maps_offline().await;
         sim.sleep(Duration::from_secs(2)).await;
-        check_without_store(&sim, &device, &image[..128]).await;
+        check_without_store(&sim, &device, &image).await;
         let hole = device.read(VOLUME_BYTES - PAGE, PAGE).await;
         assert_eq!(hole.expect("a known hole"), [0; 4096].as_slice());
     });

@@ -191,6 +191,24 @@ impl<W: World> Reader<'_, W> {
         }
     }
 
+    /// The batches of a chunk whose data the store has too. A fill chunk that was open at a crash has no footer, and
+    /// yields its valid prefix.
+    pub(crate) async fn batches(&self, no: u32, life: Id, kind: ChunkKind) -> Option<Vec<Batch>> {
+        let footer = self.footer(no, life).await.ok()?;
+        if footer.is_some() || kind != ChunkKind::Fills || self.is_end((no, 1, life)).await {
+            return footer;
+        }
+        let chunk = self
+            .read(self.start(no), self.chunk_pages() as usize * PAGE)
+            .await
+            .ok()?;
+        let batch_at = |page: u32| sound_batch(&chunk, page as usize, life).map(|it| it.0);
+        Some(
+            std::iter::successors(Some(batch_at(1)?), |it| batch_at(it.page + it.pages()))
+                .collect(),
+        )
+    }
+
     /// Scans a chunk without a footer while its batches are valid and numbered consecutively from `expected`. Without
     /// `expected`, the scan skips a corrupt first batch if a later one proves that it was durable.
     pub(crate) async fn scan(
