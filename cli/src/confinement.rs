@@ -10,6 +10,17 @@ use crate::connection::Api;
 
 static ROOT: OnceLock<PathBuf> = OnceLock::new();
 
+/// Directories that this process made for its builds. Their names are random.
+#[expect(clippy::disallowed_types, reason = "builds run on other threads")]
+static SCRATCH: std::sync::Mutex<Vec<PathBuf>> = std::sync::Mutex::new(Vec::new());
+
+pub(crate) fn allow(directory: &Path) {
+    SCRATCH
+        .lock()
+        .expect("no holder panics")
+        .push(directory.to_owned());
+}
+
 /// Limits this process to the working directory, which must have no symbolic links, and to an operator's rights.
 pub(crate) fn enter(api: &mut Api, namespace: Name) -> std::io::Result<()> {
     ROOT.set(std::env::current_dir()?).ok();
@@ -31,7 +42,12 @@ pub(crate) fn forbid(what: &str) -> Result<(), String> {
 }
 
 pub(crate) fn check(absolute: PathBuf) -> Result<PathBuf, String> {
-    if root().is_some_and(|root| !stays_within(root, &absolute)) {
+    let is_scratch = SCRATCH
+        .lock()
+        .expect("no holder panics")
+        .iter()
+        .any(|it| stays_within(it, &absolute));
+    if !is_scratch && root().is_some_and(|root| !stays_within(root, &absolute)) {
         forbid(&format!(
             "{}, which is outside its repository",
             absolute.display()

@@ -472,7 +472,7 @@ fn read_keys(source: &mut Source<'_>, environment: &Environment) -> StoreAccess 
     const TOKEN_FILE: &str = "aws.session_token_file";
     let id = source.found_secret(ID, "aws.access_key_id_file");
     let secret = source.found_secret(SECRET, "aws.secret_access_key_file");
-    let token = source.secret_in_file(TOKEN_FILE);
+    let token = source.found_secret("aws.session_token", TOKEN_FILE);
     let [id, secret, token] = [(ID, id), (SECRET, secret), (TOKEN_FILE, token)]
         .map(|(key, found)| source.store_key(key, found?));
     let is_given = |key: &str| source.has(key) || source.has(&format!("{key}_file"));
@@ -484,6 +484,12 @@ fn read_keys(source: &mut Source<'_>, environment: &Environment) -> StoreAccess 
     } else if !has_id && source.has(TOKEN_FILE) {
         let remedy = format!("also set `{ID}_file` and `{SECRET}_file`");
         source.problem(TOKEN_FILE, "is set without its access keys", remedy);
+    } else if !has_id && source.has("aws.session_token") {
+        source.problem(
+            "aws.session_token",
+            "is set without its access keys",
+            format!("also set `{ID}` and `{SECRET}`"),
+        );
     }
     let variable = |name: &str| environment.get(name).map(|it| it.trim().to_owned());
     match (id, secret) {

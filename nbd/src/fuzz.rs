@@ -36,7 +36,7 @@ pub fn run(input: &[u8]) {
             .saturating_add(request.header.length.into());
         match judge(request, features, EXPORT_BYTES, access) {
             Ok(Operation::Write { .. } | Operation::Zero { .. }) => {
-                assert!(end <= EXPORT_BYTES && access == Access::ReadWrite)
+                assert!(end <= EXPORT_BYTES && access == Access::ReadWrite);
             }
             Ok(Operation::Read { .. } | Operation::Status { .. }) => assert!(end <= EXPORT_BYTES),
             _ => {}

@@ -49,6 +49,16 @@ check_precedence() {
     sends '.key == "work" and ."x-amz-security-token" == null' AWS_PROFILE=private "${VARIABLE_KEYS[@]}"
     configure 'aws.profile = "work"' "${FILE_KEYS[@]}"
     sends '.key == "file" and ."x-amz-security-token" == null' "${VARIABLE_KEYS[@]}"
+    echo secret >secret
+    configure "${FILE_KEYS[0]}" "aws.secret_access_key_file = '$WORK/secret'" 'aws.session_token = "file-token"'
+    sends "$(temporary_key file)"
+    configure "aws.metadata_endpoint = '$MOCK'"
+    sends "$(temporary_key instance)" "${VARIABLE_KEYS[@]}"
+    configure
+    sends '.key == "work"' AWS_PROFILE=work AWS_IMDSV1_FALLBACK=false
+    printf '[default]\nregion = eu-north-1\n' >default-profile
+    configure "${FILE_KEYS[@]}"
+    sends '.region == "us-east-1"' AWS_CONFIG_FILE="$WORK/default-profile"
 }
 
 check_roles() {

@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
 # Functions: a local run, Nix and Python handlers, each kind of failure, scaling, placement, versions, cron and the built-in queue.
+# The argument `short` stops after the local run.
 # shellcheck disable=SC2016 # Nix expands these.
 # shellcheck source=tests/scenarios/cluster.sh
 . "$(dirname "$0")/cluster.sh"
@@ -45,6 +46,8 @@ step 'a local run needs no cluster and leaves nothing behind'
 prints test greet test hello.nix --local
 prints '' ls tmp
 eventually refuses '' pgrep -r R,S,D 'qemu|glidefs|blixardd'
+
+[[ ${1:-} != short ]] || exit 0
 
 step 'a Nix handler gets its event as data'
 start_cluster 2

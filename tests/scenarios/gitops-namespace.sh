@@ -22,7 +22,11 @@ echo private >private
 blixard namespace create shop
 push app.nix '{ volume = [ { name = "data"; } ]; }'
 blixard --namespace shop gitops add shop "$WORK/repo"
-eventually blixard --namespace shop volume show data
+blixard --namespace shop volume list | grep data
+
+push app.toml '[[image]]' 'name = "built"' 'source = "builtin:base"'
+blixard gitops sync shop
+blixard --namespace shop image list | grep built
 
 vm=('[[vm]]' 'name = "a"' 'disks = [{ name = "data" }]')
 refused 'only an admin' app.toml "${vm[@]}" 'kernel = "app.toml"'

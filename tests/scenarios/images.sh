@@ -50,6 +50,15 @@ refuses absent run dump absent refused
 refuses length run dump raw-1 refused --length 4097
 test ! -e refused
 
+step 'an interrupted import leaves no export'
+mkdir slow
+# shellcheck disable=SC2016 # The wrapper expands these.
+printf '#!/bin/sh\n[ "$1" != convert ] || { kill -INT $PPID; set -- "$@" -r 1M; }\nexec %s "$@"\n' "$(command -v qemu-img)" >slow/qemu-img
+chmod +x slow/qemu-img
+head -c 16M /dev/urandom >large
+PATH="$WORK/slow:$PATH" refuses interrupted run import partial large
+eventually run import partial image
+
 step 'verify needs no server'
 glidefs export create damaged 1 >/dev/null
 nbd damaged 'h.pwrite(data, 8 * MIB)'

@@ -110,7 +110,6 @@ fn a_store_that_ignores_conditions_is_refused_by_name() -> Result<()> {
     ensure!(site.server.terminate()?.success(), "all is in the store");
     for (fault, words) in [
         ("careless", "`If-None-Match: *`"),
-        ("creates_absent", "on a key that does not exist"),
         (
             "refuses_if_match",
             "`If-Match` is the object's current ETag",
@@ -204,4 +203,16 @@ fn a_vanished_root_is_an_error() -> Result<()> {
 fn remove_root(path: &std::path::Path) -> Result<()> {
     ensure!(path.exists(), "no root at {}", path.display());
     Ok(std::fs::remove_file(path)?)
+}
+
+#[test]
+fn a_store_whose_if_match_creates_keys_is_served_with_a_warning() -> Result<()> {
+    let mut site = Site::new()?;
+    ensure!(site.server.terminate()?.success(), "a clean stop");
+    ensure!(site.s3.faults.set("creates_absent", 1), "no such fault");
+    site.restart()?;
+    write_all(&site, "vm", 1)?;
+    site.server.drain("vm")?;
+    ensure!(site.server.log().contains("If-Match"), "no warning");
+    check_all(&site, "vm", 1)
 }

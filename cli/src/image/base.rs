@@ -61,6 +61,7 @@ pub(crate) fn work_directory() -> io::Result<tempfile::TempDir> {
         .prefix("blixard-")
         .permissions(std::os::unix::fs::PermissionsExt::from_mode(0o700))
         .tempdir_in(parent)
+        .inspect(|it| crate::confinement::allow(it.path()))
 }
 
 /// Writes `kernel`, `initrd` and `disk` into the directory.

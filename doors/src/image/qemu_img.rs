@@ -136,6 +136,9 @@ fn convert(arguments: &[&str], file: &File, report: impl Fn(u8) -> bool) -> io::
     if output.status.success() {
         return Ok(());
     }
+    if output.status.code().is_none() && output.stderr.is_empty() {
+        return Err(io::Error::other("the copy was interrupted"));
+    }
     let cause = String::from_utf8_lossy(&output.stderr);
     Err(io::Error::other(format!(
         "the conversion failed ({}); check that the file is complete and that GlideFS is healthy",

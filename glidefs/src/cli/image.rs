@@ -4,12 +4,15 @@
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use clap::Args;
 use clap::builder::{PossibleValuesParser, TypedValueParser as _};
 use glidefs_doors::image::{self, Format, Location};
 use hyper::{Method, StatusCode};
 use serde_json::{Value, json};
+use tokio::signal::unix::{SignalKind, signal};
 
 use super::client::{Client, Said, block_on, export_path, snapshot_path};
 use super::{ConfigArgument, Remote};
@@ -48,6 +51,7 @@ impl Transfer {
             Said::Yes(it) if it.role != "deleted" => return Err(self.exists()),
             _ => {}
         }
+        let progress = progress()?;
         let size = json!({"size_gb": size_bytes as f64 / f64::from(1 << 30)}).to_string();
         let created: ExportDocument =
             block_on(client.change(Method::PUT, &path, size))?.or_refused()?;
@@ -63,7 +67,7 @@ impl Transfer {
             &file,
             format,
             Location::Export(&socket, &self.export),
-            progress(),
+            progress,
         ) {
             let outcome = match request(
                 Method::DELETE,
@@ -99,6 +103,19 @@ impl Transfer {
         let format = self
             .format
             .unwrap_or(if is_qcow2 { Format::Qcow2 } else { Format::Raw });
+        if self.file == Path::new("-") {
+            return Err(self.bad_file(&"a dump needs a file; to write to a pipe, use nbdcopy"));
+        }
+        let extension = self.file.extension().unwrap_or_default();
+        if self.format.is_none()
+            && ["vmdk", "vdi", "vhd", "vhdx"]
+                .iter()
+                .any(|it| extension.eq_ignore_ascii_case(it))
+        {
+            return Err(self.bad_file(
+                &"only raw and qcow2 are supported; dump one of those and run `qemu-img convert`",
+            ));
+        }
         if self.file.symlink_metadata().is_ok() {
             return Err(self.bad_file(&"the file exists; choose another name"));
         }
@@ -108,7 +125,8 @@ impl Transfer {
             || export_path(&self.export, ""),
             |(export, it)| snapshot_path(export, it),
         );
-        let source: Value = block_on(Client::new(&remote)?.look(&path))?.or_refused()?;
+        let look = || block_on(Client::new(&remote)?.look::<Value>(&path))?.or_refused();
+        let source = look()?;
         if source["clients"].as_u64() > Some(0) {
             return Err(Failure::refused(format!(
                 "`{0}` is in use; run `glidefs snapshot take {0} NAME`, and dump {0}@NAME",
@@ -130,10 +148,17 @@ impl Transfer {
             Location::Export(&socket, &self.export),
             file.as_file(),
             format,
-            progress(),
+            progress()?,
         )
         .and_then(|()| length.map_or(Ok(()), |it| file.as_file().set_len(it)))
         .and_then(|()| file.as_file().sync_all())
+        .and_then(|()| match look() {
+            Ok(now) if version(&now) == version(&source) => Ok(()),
+            Ok(_) => Err(std::io::Error::other(
+                "the export changed during the copy; dump a snapshot instead",
+            )),
+            Err(error) => Err(std::io::Error::other(error.to_string())),
+        })
         .and_then(|()| file.persist_noclobber(&self.file)?.sync_all())
         .map_err(|error| Failure::refused(format!("{}: {error}", self.file.display())))?;
         Ok(self.report("Dumped", format, length.unwrap_or(size_bytes)))
@@ -153,7 +178,7 @@ impl Transfer {
 
     fn exists(&self) -> Failure {
         Failure::refused(format!(
-            "export `{}` already exists; choose another name",
+            "export `{0}` already exists; choose another name, or delete its data with `glidefs export delete {0} --purge`",
             self.export
         ))
     }
@@ -175,10 +200,46 @@ impl Transfer {
     }
 }
 
-fn progress() -> impl Fn(u8) -> bool {
-    let bar = output::progress(100);
-    move |percent| {
-        bar.set_position(percent.into());
-        true
+fn version(export: &Value) -> (&Value, Option<u64>) {
+    (
+        &export["volume"],
+        export["last_seq"]
+            .as_u64()
+            .max(export["published_seq"].as_u64()),
+    )
+}
+
+/// The callback returns false after a signal, so that the caller cleans up. Once it is dropped, a signal ends the process.
+#[expect(
+    clippy::disallowed_methods,
+    clippy::exit,
+    reason = "a command line handles signals"
+)]
+fn progress() -> Result<impl Fn(u8) -> bool, Failure> {
+    let failed = |error| Failure::unusable(format!("cannot handle signals: {error}"));
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .map_err(failed)?;
+    let is_interrupted = Arc::new(AtomicBool::new(false));
+    for kind in [SignalKind::interrupt(), SignalKind::terminate()] {
+        let mut signals = runtime.block_on(async { signal(kind) }).map_err(failed)?;
+        let flag = Arc::downgrade(&is_interrupted);
+        runtime.spawn(async move {
+            while signals.recv().await.is_some() {
+                if flag
+                    .upgrade()
+                    .is_none_or(|it| it.swap(true, Ordering::Relaxed))
+                {
+                    std::process::exit(128 + kind.as_raw_value());
+                }
+            }
+        });
     }
+    std::thread::spawn(move || runtime.block_on(std::future::pending::<()>()));
+    let bar = output::progress(100);
+    Ok(move |percent: u8| {
+        bar.set_position(percent.into());
+        !is_interrupted.load(Ordering::Relaxed)
+    })
 }

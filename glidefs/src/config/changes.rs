@@ -137,14 +137,13 @@ fn in_api(ours: &ApiSettings, theirs: &ApiSettings) -> [Compared; 2] {
     ]
 }
 
-fn in_access(ours: &StoreAccess, theirs: &StoreAccess) -> [Compared; 8] {
+fn in_access(ours: &StoreAccess, theirs: &StoreAccess) -> [Compared; 9] {
     let StoreAccess {
         endpoint,
         region,
         access_key_id,
         secret_access_key,
-        // In the environment, which never changes, or in a file.
-        session_token: _,
+        session_token,
         files,
         allow_http,
     } = ours;
@@ -176,6 +175,12 @@ fn in_access(ours: &StoreAccess, theirs: &StoreAccess) -> [Compared; 8] {
         (
             "aws.session_token_file",
             *token_file == theirs.files.session_token,
+        ),
+        (
+            "aws.session_token",
+            token_file.is_some()
+                || theirs.files.session_token.is_some()
+                || *session_token == theirs.session_token,
         ),
         ("aws.allow_http", *allow_http == theirs.allow_http),
     ]

@@ -12,11 +12,7 @@ const ARCHIVE_CLASSES: [(StoreKind, &str); 3] = [
 ];
 /// Each table, its name in the store client, and its most common client options, which typos are compared with.
 const TABLES: [(&str, &str, &[&str]); 3] = [
-    (
-        "aws",
-        "aws",
-        &["server_side_encryption", "sse_kms_key_id", "session_token"],
-    ),
+    ("aws", "aws", &["server_side_encryption", "sse_kms_key_id"]),
     (
         "azure",
         "azure",
@@ -72,6 +68,8 @@ impl CloudSettings {
         let [azure_http, gcp_http] =
             ["azure.allow_http", "gcp.allow_http"].map(|key| source.boolean(key).unwrap_or(false));
         read_client_options(source, &mut options);
+        let has_keys = source.has("aws.access_key_id") || source.has("aws.access_key_id_file");
+        options.ignores_default_profile = has_keys;
         Self {
             options,
             allow_http: if kind == Some(StoreKind::Azure) {
@@ -81,15 +79,15 @@ impl CloudSettings {
             },
             has_region: source.has("aws.default_region"),
             has_endpoint: source.has("aws.endpoint"),
-            has_keys: source.has("aws.access_key_id") || source.has("aws.access_key_id_file"),
+            has_keys,
         }
     }
 
-    /// Drops the values of `access` that must not win over the AWS profile.
+    /// Drops the values of `access` that must not win over a profile or another credential source in the file.
     pub(crate) fn explicit(&self, mut access: StoreAccess) -> StoreAccess {
         access.region.take_if(|_| !self.has_region);
         access.endpoint.take_if(|_| !self.has_endpoint);
-        if self.options.profile.is_some() && !self.has_keys {
+        if self.options.has_credential_source() && !self.has_keys {
             (
                 access.access_key_id,
                 access.secret_access_key,

@@ -105,6 +105,7 @@ impl FullConfig {
     /// The keys whose effective values differ in `other`.
     pub(crate) fn changed_keys(&self, other: &Self) -> Vec<&'static str> {
         let mut keys = self.base.changed_keys(&other.base);
+        keys.retain(|it| *it != "servers.nbd.address");
         let changes = [
             (
                 PREPARE_ON_CONNECT,
@@ -122,7 +123,11 @@ impl FullConfig {
             ),
             (
                 "servers.nbd.address",
-                self.nbd_addresses != other.nbd_addresses && self.nbd.address == other.nbd.address,
+                self.nbd_addresses != other.nbd_addresses,
+            ),
+            (
+                "the presence of servers.nbd.tls",
+                self.nbd_tls.is_some() != other.nbd_tls.is_some(),
             ),
             ("servers.nbd.exports", self.exports != other.exports),
             ("servers.nbd.tls", self.nbd_tls != other.nbd_tls),

@@ -188,7 +188,7 @@ fn every_bad_value_is_an_error_that_names_key_and_cure() {
     nbd("blocks_per_batch = 2.5", &["must be a whole number"]);
     nbd("blocks_per_batch = 99999999999999999999999999", &["range"]);
     nbd("sync_delay_ms = -1", &["`servers.nbd.sync_delay_ms`"]);
-    nbd("shared = \"yes\"", &["must be true or false"]);
+    nbd("shared = \"maybe\"", &["must be true or false"]);
     nbd("unix_socket = 5", &["must be text", "quotes"]);
     nbd(
         &format!("unix_socket = \"/{}\"", "x".repeat(107)),
@@ -415,7 +415,7 @@ fn parse_table(table: &Table) -> Config {
 }
 
 /// Each key that exists, changed alone.
-const CHANGES: [(&str, &str, &str); 35] = [
+const CHANGES: [(&str, &str, &str); 36] = [
     ("cache", "dir", "\"/d\""),
     ("cache", "disk_size_gb", "11.0"),
     ("cache", "dirty_max_gb", "4.0"),
@@ -448,6 +448,7 @@ const CHANGES: [(&str, &str, &str); 35] = [
     ("aws", "access_key_id_file", "\"/run/s/new\""),
     ("aws", "secret_access_key_file", "\"/run/s/new\""),
     ("aws", "session_token_file", "\"/run/s/new\""),
+    ("aws", "session_token", "\"new\""),
     ("aws", "allow_http", "true"),
     ("log", "format", "\"json\""),
     ("log", "level", "\"warn\""),
@@ -505,7 +506,11 @@ fn keys_of_the_store_that_were_renewed_in_their_files_are_no_difference() {
     for config in [&mut running, &mut found] {
         config.storage.access.files = KeyFiles::default();
     }
-    let expected = ["aws.access_key_id", "aws.secret_access_key"];
+    let expected = [
+        "aws.access_key_id",
+        "aws.secret_access_key",
+        "aws.session_token",
+    ];
     assert_eq!(running.changed_keys(&found), expected);
 }
 

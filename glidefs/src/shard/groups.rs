@@ -115,6 +115,8 @@ async fn find<W: World>(bucket: &Bucket<W>, which: &str) -> Answer<GroupView> {
     let rank = |it: &GroupView| (it.state == GroupState::Formed, lives(it));
     let best = named.iter().map(rank).max();
     named.retain(|it| Some(rank(it)) == best);
+    // Some stores keep every dissolved group. Those are found by ID only.
+    named.retain(|it| lives(it) || !bucket.keeps_dissolved_groups());
     match (named.pop(), named.as_slice()) {
         (None, _) => Err(ControlError::new(
             ControlErrorKind::NotFound,

@@ -93,6 +93,7 @@ async fn context(world: &SimWorld) -> Rc<ShardContext<SimWorld>> {
         residency: crate::export::prefetch::residency::Residency::default(),
         warming: Semaphore::new(crate::export::prefetch::warm_up::READS_MAX),
         closing: Cell::new(false),
+        keeps_maps_offline: Cell::new(true),
         clients_come_until: world.now(),
         lazy_bucket: LazyBucket::new(world.clone(), world.store(), bucket),
         world: world.clone(),

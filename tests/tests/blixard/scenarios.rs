@@ -51,7 +51,12 @@ fn nodes_find_each_other_through_a_mock_of_tailscale() -> Result<()> {
 }
 
 #[test]
-fn functions_deploy_scale_and_fail_alone() -> Result<()> {
+fn a_function_runs_locally() -> Result<()> {
+    run_with("functions", &["short"], &["nix"])
+}
+
+#[test]
+fn long_functions_deploy_scale_and_fail_alone() -> Result<()> {
     run("functions", &["nix"])
 }
 
@@ -148,4 +153,44 @@ fn long_a_cluster_is_restored_from_a_second_store() -> Result<()> {
 #[test]
 fn long_vms_keep_running_through_a_rolling_upgrade() -> Result<()> {
     run("upgrade", &[])
+}
+
+#[test]
+fn long_a_gitops_source_is_confined_to_its_namespace() -> Result<()> {
+    run("gitops-namespace", &["git", "nix"])
+}
+
+#[test]
+fn credentials_follow_the_conventions_of_the_aws_cli() -> Result<()> {
+    run("credentials", &["openssl"])
+}
+
+#[test]
+fn nbd_and_the_api_work_over_tls() -> Result<()> {
+    run("tls", &["openssl", "nbdinfo"])
+}
+
+#[test]
+fn images_are_imported_dumped_and_verified() -> Result<()> {
+    run("images", &["qemu-img"])
+}
+
+#[test]
+fn earlier_configs_and_host_limits_are_handled() -> Result<()> {
+    run("hosts", &["nbdinfo"])
+}
+
+#[test]
+fn long_real_stores_pass_the_contract_and_the_kill_test() -> Result<()> {
+    run("stores", &["radosgw", "micromamba"])
+}
+
+#[test]
+fn long_the_linux_nbd_driver_survives_a_store_outage() -> Result<()> {
+    run("nbd-outage", &["nbd-client"])
+}
+
+#[test]
+fn long_the_debian_packages_work_outside_the_checkout() -> Result<()> {
+    run_with("install", &["deb"], &["dpkg-shlibdeps", "nix"])
 }

@@ -366,8 +366,7 @@ impl<W: World> Bucket<W> {
             let is_out = Box::pin(self.let_out(member, id)).await?;
             left += usize::from(!is_out);
         }
-        // Where `If-Match` creates a missing key, a fenced owner's delayed publish would bring a deleted group back.
-        if dissolved.group.counts() && left == 0 && !Store::checks_before_replace(self.store()) {
+        if dissolved.group.counts() && left == 0 && !self.keeps_dissolved_groups() {
             let key = group::key(id);
             retry::delete(self.world(), self.store(), &key).await?;
         }
@@ -446,6 +445,11 @@ impl<W: World> Bucket<W> {
             after = listed.last().map(|it| it.key.clone());
         }
         Ok(groups)
+    }
+
+    /// Where `If-Match` creates a missing key, a fenced owner's delayed publish would bring a deleted group back.
+    pub fn keeps_dissolved_groups(&self) -> bool {
+        Store::checks_before_replace(self.store())
     }
 }
 

@@ -640,7 +640,7 @@ fn a_dissolved_group_stays_where_a_late_replace_could_recreate_it() {
     for is_lax in [false, true] {
         let (store, node, group) = grouped(None);
         if is_lax {
-            store.flawed(crate::testing::Flaw::CreatesAbsentAfterCheck);
+            store.flawed(Flaw::CreatesAbsentAfterCheck);
         }
         dissolve(&node, group.id).expect("dissolved");
         assert_eq!(store.keys().contains(&group::key(group.id)), is_lax);

@@ -15,7 +15,10 @@ pub(super) fn complete(
     options: &StoreOptions,
 ) -> Result<(StoreConfig, StoreOptions), String> {
     let (mut config, mut options, env) = (config.clone(), options.clone(), Env::real());
+    let is_named =
+        options.profile.is_some() || env.get("AWS_PROFILE").is_ok_and(|it| !it.is_empty());
     let profiles = match load(&env, options.profile.clone()) {
+        _ if options.ignores_default_profile && !is_named => ProfileSet::default(),
         Err(why) if config.access_key_id.is_some() && options.profile.is_none() => {
             tracing::warn!(why, "ignoring the AWS profile");
             ProfileSet::default()

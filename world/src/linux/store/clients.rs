@@ -35,7 +35,7 @@ const GROUPS: [&[&str]; 2] = [
     ],
 ];
 /// Ways to get credentials that only `object_store` can be configured for.
-const LIBRARY_CREDENTIALS: [&str; 4] = [
+pub(super) const LIBRARY_CREDENTIALS: [&str; 4] = [
     "aws_web_identity_token_file",
     "aws_container_credentials_relative_uri",
     "aws_container_credentials_full_uri",
@@ -167,7 +167,10 @@ fn s3(
         builder = builder.with_config(key.parse()?, value);
     }
     // aws-config has no IMDSv1.
-    let uses_library = settings.contains_key("aws_imdsv1_fallback")
+    let is_true =
+        |it: &String| ["true", "1", "yes", "y", "on"].contains(&it.to_lowercase().as_str());
+    let uses_library = options.profile.is_none()
+        && settings.get("aws_imdsv1_fallback").is_some_and(is_true)
         || LIBRARY_CREDENTIALS
             .iter()
             .any(|it| options.client.contains_key(*it));

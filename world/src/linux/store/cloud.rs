@@ -382,6 +382,8 @@ struct Answer {
 fn suffix_refused(error: &object_store::Error) -> bool {
     http_status(error) == Some(416)
         || matches!(error, object_store::Error::NotSupported { .. })
+        // MinIO's Content-Range for an empty object.
+        || super::failure::words_of(error).contains("bytes 0--1/0")
         // Memory says so in words of its own.
         || matches!(error, object_store::Error::Generic { store: "InMemory", .. })
 }

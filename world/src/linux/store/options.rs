@@ -24,6 +24,8 @@ pub struct StoreOptions {
     pub storage_class: Option<String>,
     /// Turns [`crate::Store::enable_check_before_replace`] off.
     pub strict_conditional_writes: bool,
+    /// Read an AWS profile only if one is named. For a configuration that has its own keys.
+    pub ignores_default_profile: bool,
     /// By canonical `object_store` key.
     pub(super) client: BTreeMap<String, String>,
 }
@@ -57,6 +59,13 @@ impl AddressingStyle {
 }
 
 impl StoreOptions {
+    /// Whether these options say where AWS credentials come from.
+    pub fn has_credential_source(&self) -> bool {
+        self.profile.is_some()
+            || super::clients::LIBRARY_CREDENTIALS
+                .iter()
+                .any(|it| self.client.contains_key(*it))
+    }
     /// Sets an option of the `object_store` crate. `cloud` is `aws`, `azure` or `google`.
     pub fn set_client_option(
         &mut self,
