@@ -1,5 +1,7 @@
 #!/usr/bin/env bash
 # A rustc wrapper that adds libFuzzer's coverage counters. It works on stable Rust.
-[[ ${CARGO_CRATE_NAME:-world} != world ]] || exec "$@"
+case "${CARGO_CRATE_NAME:-}" in
+    '' | world | build_script_build) exec "$@" ;;
+esac
 exec "$@" -C passes=sancov-module \
     -Cllvm-args=-sanitizer-coverage-{level=4,inline-8bit-counters,pc-table,trace-compares}
