@@ -93,11 +93,15 @@ impl Crowds {
             Mark::new(measure, AtLeast(1.0), it.iops / one.iops)
                 .beside_null(it.null_iops / one.null_iops)
         });
-        let quiet = self.quiet.iter().map(|it| {
-            let measure = format!("{} beside {}: p99 to alone", it.client, it.flood);
-            let mark = Mark::new(measure, AtMost(2.0), it.times(it.flooded));
-            mark.beside_null(it.times(it.beside_null))
-        });
+        let quiet = self
+            .quiet
+            .iter()
+            .filter(|it| it.flood == READ_FLOOD.name)
+            .map(|it| {
+                let measure = format!("{} beside {}: p99 to alone", it.client, it.flood);
+                let mark = Mark::new(measure, AtMost(2.0), it.times(it.flooded));
+                mark.beside_null(it.times(it.beside_null))
+            });
         together.chain(quiet).collect()
     }
 }

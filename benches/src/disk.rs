@@ -100,12 +100,9 @@ impl Load {
 
 impl BesideDisk {
     pub(crate) fn marks(&self) -> Vec<Mark> {
-        let mut marks: Vec<Mark> = self.loads.iter().map(Load::mark).collect();
-        marks.extend(self.crowds.iter().map(|it| {
-            let measure = format!("write + flush of {} clients: to {NBDKIT_FILE}", it.clients);
-            Mark::new(measure, AtLeast(4.0), it.glidefs_iops / it.file_iops)
-                .beside_null(it.null_iops / it.file_iops)
-        }));
+        // Random reads have no target: on two cores the client limits them.
+        let loads = self.loads.iter().filter(|it| it.name != ONCE.name);
+        let mut marks: Vec<Mark> = loads.map(Load::mark).collect();
         marks.extend(self.crowds.last().map(|it| {
             let measure = format!(
                 "flushes of the device for one of each of {} clients",

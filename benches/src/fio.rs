@@ -53,7 +53,7 @@ const WORKLOADS: [Workload; 9] = [
     READ_FLOOD,
     READ_ONE,
     FLOOD,
-    workload(RANDOM_WRITE_ONE, "randwrite", "4k", 1),
+    WRITE_ONE,
     workload("mix 70/30 4 KiB, depth 64", "randrw", "4k", 64),
     workload("mix 70/30 4 KiB, depth 1", "randrw", "4k", 1),
     FLUSHED,
@@ -62,7 +62,8 @@ const WORKLOADS: [Workload; 9] = [
 
 pub const READ_IN_ORDER: Workload = workload("sequential read 1 MiB, depth 8", "read", "1m", 8);
 pub const READ_ONE: Workload = workload(RANDOM_READ_ONE, "randread", "4k", 1);
-const WRITE_IN_ORDER: Workload = workload("sequential write 1 MiB, depth 8", "write", "1m", 8);
+pub const WRITE_ONE: Workload = workload(RANDOM_WRITE_ONE, "randwrite", "4k", 1);
+pub const WRITE_IN_ORDER: Workload = workload("sequential write 1 MiB, depth 8", "write", "1m", 8);
 /// The same, timed until it is durable: a disk takes seconds of writes into a cache of its own. And each byte once,
 /// or that cache would spare it all but the last round.
 pub const COPY: Workload = Workload {
@@ -110,7 +111,7 @@ pub const QUIET_COMMITS: Workload = Workload {
 pub const GUESTS: Workload = Workload {
     flush_every: 32,
     ..workload(
-        "mix 70/30, 4 to 256 KiB, a flush after 32 writes, depth 16",
+        "mix 70/30, 4 to 256 KiB, fsync=32, depth 16",
         "randrw",
         "4k/80:64k/15:256k/5",
         16,
@@ -218,6 +219,13 @@ pub fn fill_thinly(uri: &str, shape: &Shape, at_random: bool) -> Result<()> {
     if at_random {
         arguments.extend(AT_RANDOM.map(str::to_owned));
     }
+    run_fio(&arguments).map(drop)
+}
+
+/// Fills the region with data that compresses to half its size.
+pub fn fill_half_compressible(uri: &str, shape: &Shape) -> Result<()> {
+    let mut arguments = filling(uri, shape);
+    arguments.extend(["--refill_buffers=1", "--buffer_compress_percentage=50"].map(str::to_owned));
     run_fio(&arguments).map(drop)
 }
 

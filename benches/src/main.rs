@@ -1,14 +1,19 @@
 //! `glidefs-bench`: GlideFS beside its controls, in one run on one machine, in one table.
 //!
-//! Every target gets a region filled by 1 MiB writes first, as a disk image is. Then each workload
+//! The default run has two parts: [`everyday`] and [`applications`]. `--full` adds loads on settled data.
+//!
+//! For those, every target gets a region filled by 1 MiB writes first, as a disk image is. Then each workload
 //! runs on each target in turn, several times; the run with the median rate is kept. Targets are
 //! measured alone: the others are idle, and GlideFS has drained what an earlier workload left.
 //! Deliberately absent: building anything, and verdicts on single numbers — only ratios to the
 //! controls of the same run carry over to another machine.
 
+mod applications;
 mod cold;
+mod comparison;
 mod crowd;
 mod disk;
+mod everyday;
 mod light;
 mod limits;
 mod marks;
@@ -49,6 +54,12 @@ struct Arguments {
     /// A glance instead of a measurement: 256 MiB, 2 seconds, 1 run.
     #[arg(long)]
     quick: bool,
+    /// Also measure settled and uncached data, many exports and the raw disk. Takes about an hour.
+    #[arg(long)]
+    full: bool,
+    /// Where to write the chart, an SVG file. Default: `glidefs-bench.svg` in `--folder`.
+    #[arg(long)]
+    chart: Option<PathBuf>,
     /// Where files of the targets go: the disk that is measured.
     #[arg(long, default_value = ".")]
     folder: PathBuf,
@@ -88,14 +99,20 @@ fn main() -> Result<()> {
     let report = measure(&arguments)?;
     println!("{}", report.markdown());
     if let Some(path) = &arguments.json {
-        write_json(path, &report)?;
+        save(path, &serde_json::to_string_pretty(&report)?)?;
+    }
+    if !report.comparisons.is_empty() {
+        let path = arguments
+            .chart
+            .unwrap_or(arguments.folder.join("glidefs-bench.svg"));
+        save(&path, &comparison::chart(&report.comparisons))?;
+        progress(&format!("wrote {}", path.display()));
     }
     Ok(())
 }
 
 #[expect(clippy::disallowed_methods, reason = "the result goes to a real file")]
-fn write_json(path: &Path, report: &Report) -> Result<()> {
-    let text = serde_json::to_string_pretty(report)?;
+fn save(path: &Path, text: &str) -> Result<()> {
     std::fs::write(path, text).with_context(|| format!("writing {}", path.display()))
 }
 
@@ -127,10 +144,36 @@ fn measure(arguments: &Arguments) -> Result<Report> {
         .prefix("glidefs-bench")
         .tempdir_in(&arguments.folder)?;
     let folder = folder.path().canonicalize()?;
+    let Arguments {
+        region_mib,
+        seconds,
+        sustained_seconds,
+        runs,
+        ..
+    } = *arguments;
+    let is_full = match arguments.only.as_deref() {
+        Some(only) => ![everyday::NAME, applications::NAME].contains(&only),
+        None => arguments.full,
+    };
+    let durations = match is_full {
+        true => format!("{seconds} s a run ({sustained_seconds} s of random writes at depth 64), "),
+        false => String::new(),
+    };
     let mut report = Report::new(&format!(
-        "region {} MiB, {} s a run ({} s of random writes at depth 64), median of {}",
-        arguments.region_mib, arguments.seconds, arguments.sustained_seconds, arguments.runs
+        "region {region_mib} MiB, {durations}median of {runs}"
     ))?;
+    if arguments.begins(everyday::NAME) {
+        report.comparisons = comparison::medians(runs, || everyday::round(&folder, region_mib))?;
+    }
+    if arguments.begins(applications::NAME) {
+        report
+            .comparisons
+            .extend(comparison::medians(runs, || applications::round(&folder))?);
+    }
+    if !is_full {
+        report.finish()?;
+        return Ok(report);
+    }
     if arguments.begins(cold::NAME) {
         report.cold = Some(cold::measure(
             &folder,

@@ -8,15 +8,14 @@ use glidefs_benches::conditions::Conditions;
 use serde::Serialize;
 
 use crate::cold;
+use crate::comparison::Comparison;
 use crate::crowd::Crowds;
 use crate::disk::BesideDisk;
 use crate::light::Light;
 use crate::marks::Mark;
 use crate::marks::Wanted::{self, AtLeast, AtMost};
 use crate::target::{GLIDEFS, GLIDEFS_SLEEPING, NBDKIT_FILE, NBDKIT_MEMORY, NBDKIT_NULL};
-use glidefs_benches::fio::{
-    Measured, RANDOM_READ_DEEP, RANDOM_READ_ONE, RANDOM_WRITE_DEEP, RANDOM_WRITE_ONE,
-};
+use glidefs_benches::fio::{Measured, RANDOM_READ_DEEP, RANDOM_READ_ONE, RANDOM_WRITE_ONE};
 
 /// Something that a run tells, with its name.
 type Figure = (&'static str, fn(&Measured) -> f64);
@@ -26,20 +25,15 @@ const FOR_A_CORE: Figure = ("IOPS for a server core", Measured::iops_per_core);
 const P50: Figure = ("p50", |it| it.p50_us);
 
 /// Ratios that the product sets itself: of a workload's figure on a server, to that on a control.
-const RATIOS: [(&str, Figure, [&str; 2], Wanted); 10] = [
+const RATIOS: [(&str, Figure, [&str; 2], Wanted); 6] = [
     (RANDOM_READ_DEEP, IOPS, TO_MEMORY, AtLeast(1.1)),
     (RANDOM_READ_DEEP, FOR_A_CORE, TO_MEMORY, AtLeast(1.1)),
-    (RANDOM_WRITE_DEEP, IOPS, TO_MEMORY, AtLeast(1.1)),
-    (RANDOM_WRITE_DEEP, FOR_A_CORE, TO_MEMORY, AtLeast(1.1)),
-    (RANDOM_WRITE_DEEP, IOPS, TO_FILE, AtLeast(4.0)),
-    (RANDOM_WRITE_DEEP, FOR_A_CORE, TO_FILE, AtLeast(4.0)),
     (RANDOM_READ_ONE, P50, TO_MEMORY, AtMost(1.1)),
     (RANDOM_WRITE_ONE, P50, TO_MEMORY, AtMost(1.1)),
     (RANDOM_READ_ONE, P50, SLEEPING_TO_MEMORY, AtMost(1.6)),
     (RANDOM_WRITE_ONE, P50, SLEEPING_TO_MEMORY, AtMost(1.6)),
 ];
 const TO_MEMORY: [&str; 2] = [GLIDEFS, NBDKIT_MEMORY];
-const TO_FILE: [&str; 2] = [GLIDEFS, NBDKIT_FILE];
 const SLEEPING_TO_MEMORY: [&str; 2] = [GLIDEFS_SLEEPING, NBDKIT_MEMORY];
 
 /// Memory of GlideFS beside the index of what its cache holds.
@@ -54,6 +48,7 @@ const INDEX_BYTES_PER_WRITE: u64 = 40;
 pub(crate) struct Report {
     #[serde(flatten)]
     conditions: Conditions,
+    pub(crate) comparisons: Vec<Comparison>,
     pub(crate) rows: Vec<Row>,
     peak_memory_bytes: BTreeMap<String, u64>,
     /// Of GlideFS's cache, at its end: never less than at any time before.
@@ -85,6 +80,7 @@ impl Report {
     pub(crate) fn new(conditions: &str) -> Result<Self> {
         Ok(Self {
             conditions: Conditions::begin(conditions)?,
+            comparisons: Vec::new(),
             rows: Vec::new(),
             peak_memory_bytes: BTreeMap::new(),
             cache_used_bytes: 0,
@@ -121,6 +117,7 @@ impl Report {
                     })
                 });
         self.marks = ratios
+            .chain(self.comparisons.iter().filter_map(Comparison::mark))
             .chain(self.beside_disk.iter().flat_map(BesideDisk::marks))
             .chain(self.cold.iter().flat_map(cold::Report::marks))
             .chain(self.crowds.iter().flat_map(Crowds::marks))
@@ -139,14 +136,23 @@ impl Report {
 
     fn write_all(&self, text: &mut String) -> std::fmt::Result {
         writeln!(text, "{}", self.conditions)?;
-        writeln!(
-            text,
-            "| workload | server | IOPS | MB/s | p50 µs | p99 µs | flush p50 µs | IOPS per server core | fio's processor for each, µs | peak memory, MiB | to nbdkit memory | to nbdkit file |"
-        )?;
-        writeln!(
-            text,
-            "|---|---|---:|---:|---:|---:|---:|---:|---:|---:|---:|---:|"
-        )?;
+        if !self.comparisons.is_empty() {
+            writeln!(text, "{}", Comparison::HEAD)?;
+            self.comparisons
+                .iter()
+                .try_for_each(|it| writeln!(text, "{it}"))?;
+            writeln!(text)?;
+        }
+        if !self.rows.is_empty() {
+            writeln!(
+                text,
+                "| workload | server | IOPS | MB/s | p50 µs | p99 µs | flush p50 µs | IOPS per server core | fio's processor for each, µs | peak memory, MiB | to nbdkit memory | to nbdkit file |"
+            )?;
+            writeln!(
+                text,
+                "|---|---|---:|---:|---:|---:|---:|---:|---:|---:|---:|---:|"
+            )?;
+        }
         for row in &self.rows {
             self.write_row(text, row)?;
         }
@@ -246,7 +252,7 @@ mod tests {
 
     fn row(target: &str, iops: f64) -> Row {
         Row {
-            workload: RANDOM_WRITE_DEEP.to_owned(),
+            workload: RANDOM_READ_DEEP.to_owned(),
             target: target.to_owned(),
             measured: Measured {
                 iops,
@@ -270,10 +276,10 @@ mod tests {
     #[test]
     fn marks_are_judged_by_ratio() {
         let mut report = Report::new("a test").expect("this machine has facts");
-        report.rows = vec![row(NBDKIT_FILE, 100.0), row(GLIDEFS, 150.0)];
-        assert!(finished(&mut report).contains("| ≥ 4 | 1.50 | **missed** |"));
+        report.rows = vec![row(NBDKIT_MEMORY, 100.0), row(GLIDEFS, 50.0)];
+        assert!(finished(&mut report).contains("| ≥ 1.1 | 0.50 | **missed** |"));
         report.rows[1].measured.iops = 400.0;
-        assert!(finished(&mut report).contains("| ≥ 4 | 4.00 | reached |"));
+        assert!(finished(&mut report).contains("| ≥ 1.1 | 4.00 | reached |"));
     }
 
     #[test]

@@ -128,6 +128,17 @@ impl Target {
         )
     }
 
+    pub(crate) fn glidefs_with_delay(
+        folder: &Path,
+        region_mib: u64,
+        cache_gb: f64,
+        sync_delay_ms: u64,
+    ) -> Result<Self> {
+        Self::ours(GLIDEFS, folder, (region_mib, cache_gb), |settings| {
+            settings.sync_delay_ms = sync_delay_ms;
+        })
+    }
+
     fn ours(
         name: &'static str,
         folder: &Path,

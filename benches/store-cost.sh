@@ -1,0 +1,57 @@
+#!/usr/bin/env bash
+# Counts store traffic. Run as root, with BIN=target/release:
+#
+#   store-cost.sh requests DELAY_MS BLOCKS   PUT cost of 200 writes/s with this sync_delay_ms and blocks_per_batch
+#   store-cost.sh gc MIB                     garbage collection in a volume of this size; needs twice that in free space
+# shellcheck source=tests/scenarios/server.sh
+. "$(dirname "$0")/../tests/scenarios/server.sh"
+
+write() { fio --name load --ioengine nbd --uri "nbd+unix:///vm?socket=$WORK/nbd.sock" --output /dev/null "$@"; }
+
+# metric PATTERN: the sum of the matching series.
+metric() { curl -fsS http://127.0.0.1:8080/metrics | awk "/^glidefs_$1/ { sum += \$2 } END { printf \"%.0f\n\", sum }"; }
+
+requests() {
+    local seconds=240 puts='store_requests_total.*(create|replace|list)' before
+    configure "servers.nbd.auto_create_size_gb = 1
+servers.nbd.sync_delay_ms = $1
+servers.nbd.blocks_per_batch = $2"
+    start_server
+    write --rw write --size 4k
+    before="$(metric "$puts")"
+    write --rw randwrite --rate_iops 200 --time_based --runtime $seconds
+    # At $0.005 per 1,000 requests, for 20% of 30 days.
+    jq -cn "($(metric "$puts") - $before) as \$puts | $(metric export_syncs_total) as \$syncs |
+        {\$puts, \$syncs, dollars_per_month: (\$puts / $seconds * 0.2 * 30 * 86400 * 0.005 / 1000)}"
+}
+
+# The map's bytes are the uploads that are neither new nor repacked segments.
+traffic() {
+    jq -cn "{moved: $(metric export_repacked_bytes), deleted: $(metric export_collected_bytes), read: $(metric store_received_bytes)} |
+        .map_written = $(metric store_sent_bytes) - $(metric export_uploaded_bytes) - .moved"
+}
+
+collect() {
+    glidefs export drain vm >&2
+    glidefs gc run vm >&2
+}
+
+gc() {
+    local before overwritten
+    CACHE_SIZE=4 configure "servers.nbd.auto_create_size_gb = $(jq -n "$1 / 1024")
+servers.nbd.grace_s = 3600" # An export that closes loses its counters.
+    start_server
+    write --rw write --bs 1m --iodepth 8
+    collect
+    for overwritten in 16 $(($1 / 4)); do
+        before="$(traffic)"
+        write --rw randwrite --iodepth 64 --io_size "${overwritten}m" --randseed "$overwritten"
+        collect
+        traffic | jq -c "{volume: $1, overwritten: $overwritten} + with_entries(.value = (.value - ${before}[.key]) / 1048576)"
+    done
+}
+
+case "${1:-}:$#" in
+    requests:3 | gc:2) "$@" ;;
+    *) fail 'usage: store-cost.sh requests DELAY_MS BLOCKS | gc MIB' ;;
+esac
