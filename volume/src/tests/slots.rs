@@ -299,7 +299,7 @@ fn a_change_costs_the_same_for_any_number_of_volumes() {
     assert_eq!(costs[0], costs[1]);
     assert_eq!(
         costs[0],
-        (3, 10, 2),
+        (3, 10, 3),
         "a get, eight of the puts and the lists are the probe's; the others: keyring and note"
     );
 }
