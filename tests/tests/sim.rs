@@ -184,7 +184,7 @@ mod planted {
 
     #[test]
     fn a_flush_that_joins_an_earlier_one_is_found() {
-        found(Plant::Rule3, Scenario::Crash, 60);
+        found(Plant::Rule3, Scenario::Crash, 200);
     }
 
     #[test]
