@@ -21,11 +21,10 @@ pub(crate) const NAME: &str = "beside the disk";
 const CLIENTS: [usize; 2] = [16, 64];
 /// Of each client's export.
 const REGION_MIB: u64 = 16;
-const LOADS: [(&Workload, Option<Whence>); 6] = [
+const LOADS: [(&Workload, Option<Whence>); 5] = [
     (&READ_IN_ORDER, Some(Whence::Memory)),
     (&ONCE_IN_ORDER, Some(Whence::Disk)),
     (&ONCE, Some(Whence::Disk)),
-    (&ONCE, Some(Whence::DiskAtBound)),
     (&FLUSHED, None),
     (&COPY, None),
 ];
@@ -34,18 +33,15 @@ const LOADS: [(&Workload, Option<Whence>); 6] = [
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Whence {
     Memory,
-    /// And it has room for it in memory, as behind the copy of an image.
+    /// Other data fills its memory, as for most of a server's life.
     Disk,
-    /// And its memory is full, as it is for most of a server's life.
-    DiskAtBound,
 }
 
 impl Whence {
     fn words(self) -> &'static str {
         match self {
             Self::Memory => ", hot",
-            Self::Disk => ", from the SSD with memory to spare",
-            Self::DiskAtBound => ", from the SSD with the memory full",
+            Self::Disk => ", from the SSD with the memory full",
         }
     }
 }
@@ -138,13 +134,18 @@ pub(crate) fn measure(
     fio::fill_file(text(&image), shape)?;
     let one = |workload: &Workload, whence: Option<Whence>, run: usize| {
         let server = match whence {
-            Some(Whence::DiskAtBound) => small,
+            Some(Whence::Disk) => small,
             _ => glidefs,
         };
         if whence.is_some() {
-            // As the file is, whatever was written before. Long writes and their sync leave nothing in memory.
+            // As the file is, whatever was written before.
             fio::fill(&server.uri, shape)?;
             server.settle()?;
+        }
+        if whence == Some(Whence::Disk) {
+            // Pushes the end of the fill out of memory.
+            fio::fill(&server.uri_of("filler"), shape)?;
+            server.settle_exports(&["filler".to_owned()])?;
         }
         let raw = fio::run_on_file(text(&image), workload, shape)?.iops;
         let null = fio::run(&null.uri, workload, shape)?.iops;

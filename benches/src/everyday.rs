@@ -1,4 +1,4 @@
-//! Loads that follow a fill without a pause, so that they overlap with its sync.
+//! Loads that follow a fill without waiting for its sync.
 
 use std::path::Path;
 

@@ -17,7 +17,7 @@ const PAGES_MAX: usize = 128;
 const KEPT_BYTES: RangeInclusive<usize> = (64 << 10)..=(1 << 20);
 /// Idle large buffers per thread: the number of large requests that a client keeps in flight.
 const KEPT_MAX: usize = 8;
-/// Sizes that get a huge-page slot if one is free. A few such requests form one direct I/O write.
+/// Sizes that get a huge-page slot if one is free. A direct read into a slot is one contiguous transfer.
 const SLOT_BYTES: RangeInclusive<usize> = (256 << 10)..=(1 << 20);
 const SLOTS_MAX: usize = 10;
 

@@ -6,9 +6,8 @@ use std::path::PathBuf;
 
 use crate::{Buf, Loan};
 
-/// A write of so many bytes goes past the page cache. More than a kept frame with its header, and than the
-/// small writes that one client has in flight: those are read soon, and must not wait while the
-/// device flushes. Nothing else may be written right beside one that is under way (`docs/internals/data-path.md`).
+/// Writes of this length bypass the page cache, except in [`File::write_cached_at`]. It exceeds one cached frame with its
+/// header. No adjacent range may be written while such a direct write is in flight (`docs/internals/data-path.md`).
 pub const LONG_WRITE_BYTES_MIN: usize = 512 << 10;
 
 /// How to open a file.
@@ -56,6 +55,17 @@ pub trait File: Clone + std::fmt::Debug + 'static {
     ) -> impl Future<Output = (Buf, Result<(), DiskError>)> {
         buf.settle(loans);
         self.write_at(at, buf)
+    }
+
+    /// Like [`File::write_lent_at`], for data that will be read soon. Even a long write enters the page cache, unless
+    /// reads are waiting for the device.
+    fn write_cached_at(
+        &self,
+        at: u64,
+        buf: Buf,
+        loans: &[Loan],
+    ) -> impl Future<Output = (Buf, Result<(), DiskError>)> {
+        self.write_lent_at(at, buf, loans)
     }
 
     /// As [`File::write_at`], for who calls [`File::persist_in_place`] next and has written nothing else for that: the shard's own

@@ -10,7 +10,7 @@
 mod background;
 mod behind;
 mod coalesce;
-mod courtesy;
+mod create;
 mod direct;
 mod disk;
 mod heap;

@@ -105,6 +105,28 @@ fn what_is_read_once_stays_out_of_the_page_cache_and_so_does_a_first_read() {
     });
 }
 
+#[test]
+fn a_long_cached_write_stays_in_memory_unless_the_device_is_being_read() {
+    use futures_util::FutureExt as _;
+    let folder = disk_folder();
+    let path = folder.path().join("file");
+    shard(|world, _| async move {
+        let file = world.open(&path, OpenMode::Create).await.expect("created");
+        let (_, written) = file.write_at(0, Buf::zeroed(8 << 20)).await;
+        written.expect("writable");
+        let stays = async |at: u64| {
+            let (_, written) = file.write_cached_at(at, Buf::zeroed(1 << 20), &[]).await;
+            written.expect("writable");
+            file.read_now(at, &mut vec![0; 1 << 20])
+        };
+        assert!(stays(4096).await);
+        let mut read = Box::pin(file.read_once_at(6 << 20, Buf::zeroed(128 << 10)));
+        assert!((&mut read).now_or_never().is_none());
+        let (stayed, (_, read)) = futures_util::future::join(stays(2 << 20), read).await;
+        assert!(!stayed && read.is_ok());
+    });
+}
+
 /// The kernel would have the whole shard wait in that write.
 #[test]
 fn on_a_recent_ext4_a_short_write_lets_others_run_behind_a_direct_read_and_meets_no_second() {

@@ -208,9 +208,8 @@ impl<W: World> Shared<W> {
         Ok(())
     }
 
-    /// Begins with an fdatasync that nobody has asked for yet, if a flush is about to follow these bytes. Not beside
-    /// another: whoever comes meanwhile would have to wait for both. Where several commit, or a neighbour may, only the bytes
-    /// go ahead.
+    /// Starts an fdatasync if a flush is predicted to follow these bytes and none is running: a client that flushes
+    /// meanwhile would wait for both. Otherwise starts writeback if another volume may flush.
     pub(super) fn persist_early(&self, written: Range<u64>) {
         let (mut log, started) = (self.log.borrow_mut(), self.persists_started.get());
         let is_idle =
@@ -220,8 +219,6 @@ impl<W: World> Shared<W> {
             self.file.expect_persist(written);
             self.persists_wanted.set(started + 1);
             self.persist_wanted.notify_one();
-        } else if log.flush_predictor.is_crowd() {
-            self.file.expect_persist(written);
         } else if log.contention.has_neighbours() {
             self.file.write_behind(written);
         }

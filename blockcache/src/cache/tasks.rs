@@ -84,7 +84,7 @@ async fn committer<W: World>(shared: Rc<Shared<W>>) {
             let (at, loans) = (staged.at, staged.loans);
             let (buf, written) = match loans.is_empty() && shared.is_lone_commit() {
                 true => shared.file.write_in_place_at(at, staged.buf).await,
-                false => shared.file.write_lent_at(at, staged.buf, &loans).await,
+                false => shared.file.write_cached_at(at, staged.buf, &loans).await,
             };
             if let Err(error) = written {
                 return shared.stop(error).await;

@@ -84,8 +84,7 @@ impl Log {
         usize::try_from((pages + pages / 32 + 4).div_ceil(usable)).unwrap_or(usize::MAX)
     }
 
-    /// Before a client's write of so many pages: a short one does not make a long write of what is being built. That would go past the
-    /// page cache, so all its writers would wait for the device, and the sync would read it from there page by page.
+    /// Ends a buffer of short writes before it becomes a long write. All its writers would wait for every step of that.
     pub(super) fn keep_short(&mut self, pages: u64) {
         let long = (LONG_WRITE_BYTES_MIN / PAGE) as u64;
         let built = self.building.as_ref().map_or(0, |it| u64::from(it.pages));

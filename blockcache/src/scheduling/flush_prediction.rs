@@ -4,9 +4,6 @@
 //! soon as the kernel has the write, overlapping the client's round trip. This applies only to a single active volume:
 //! several would each trigger a disk flush where one could serve them all.
 //!
-//! Several volumes still share flushes, but early writeback leaves little for each flush to do
-//! ([`FlushPredictor::is_crowd`]).
-//!
 //! A shard that has long served only one volume's commits may block on the disk ([`FlushPredictor::is_alone`]).
 
 use crate::Id;
@@ -16,10 +13,6 @@ const ROUNDS_MIN: u32 = 4;
 /// Equal rounds without a read after which no other client is expected: about 50 ms. A less frequent client waits for
 /// at most one disk flush.
 const ALONE_ROUNDS_MIN: u32 = 256;
-/// Maximum records per flush for a workload to count as commits. With more, writeback would start too often.
-const COMMIT_RECORDS_MAX: u32 = 3;
-/// Cap on `credit`, in records. From half of it upward, more flushes are expected.
-const CREDIT_MAX: u32 = 64;
 
 /// How many records a volume appends from one flush to the next.
 #[derive(Clone, Copy, Debug, Default)]
@@ -34,15 +27,12 @@ pub(crate) struct FlushPredictor {
     /// How many of `rounds` followed the last read.
     alone_rounds: u32,
     is_due: bool,
-    /// Shared by all volumes: flushes add credit and records consume it.
-    credit: u32,
 }
 
 impl FlushPredictor {
     /// A record was appended.
     pub(crate) fn wrote(&mut self, volume: Id) {
         self.is_about(volume);
-        self.credit = self.credit.saturating_sub(1);
         self.records = self.records.saturating_add(1);
         self.is_due = self.rounds >= ROUNDS_MIN && self.records == self.usual;
     }
@@ -50,11 +40,6 @@ impl FlushPredictor {
     /// Whether a flush is predicted after the newest record. Clears the prediction.
     pub(crate) fn take_due(&mut self) -> bool {
         std::mem::take(&mut self.is_due)
-    }
-
-    /// Whether flushes are frequent but follow no predictable pattern.
-    pub(crate) fn is_crowd(&self) -> bool {
-        self.credit >= CREDIT_MAX / 2 && self.rounds < ROUNDS_MIN
     }
 
     /// Records a read or fill for any volume.
@@ -70,7 +55,6 @@ impl FlushPredictor {
     /// A client asked for a flush.
     pub(crate) fn flushed(&mut self, volume: Id) {
         self.is_about(volume);
-        self.credit = CREDIT_MAX.min(self.credit + COMMIT_RECORDS_MAX);
         match std::mem::take(&mut self.records) {
             // A flush without new writes is not a round.
             0 => {}
@@ -86,7 +70,6 @@ impl FlushPredictor {
         if self.volume != volume {
             *self = Self {
                 volume,
-                credit: self.credit,
                 ..Self::default()
             };
         }
@@ -173,27 +156,5 @@ mod tests {
             assert!(!is_due_after(&mut flush_predictor, Id([2; 16])));
             flush_predictor.flushed(Id([2; 16]));
         }
-    }
-
-    #[test]
-    fn several_that_commit_are_a_crowd_until_one_floods_or_is_left_alone() {
-        let commit = |flush_predictor: &mut FlushPredictor, records: u32| {
-            for volume in (1..=4).cycle().take(100).map(|it| Id([it; 16])) {
-                (0..records).for_each(|_| flush_predictor.wrote(volume));
-                flush_predictor.flushed(volume);
-            }
-            flush_predictor.is_crowd()
-        };
-        let mut flush_predictor = FlushPredictor::default();
-        assert!(commit(&mut flush_predictor, 2));
-        assert!(!commit(&mut flush_predictor, COMMIT_RECORDS_MAX + 1));
-        assert!(commit(&mut flush_predictor, 1));
-        (0..CREDIT_MAX).for_each(|_| flush_predictor.wrote(ONE));
-        assert!(!flush_predictor.is_crowd(), "beside a flood");
-        (0..100).for_each(|_| drop(round(&mut flush_predictor, 2)));
-        assert!(
-            !flush_predictor.is_crowd(),
-            "the disk waits for the last of a round"
-        );
     }
 }

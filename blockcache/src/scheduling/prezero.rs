@@ -34,7 +34,7 @@ pub(crate) struct Prezero {
     /// Pages written since the last fdatasync began.
     pages: u32,
     small_rounds: u32,
-    /// How many of `pages` followed the last long append. A long append would wait for the zeros to be written.
+    /// How many of `pages` followed the last long append. Long appends gain nothing from zeros.
     short_pages: u32,
     /// The end of the last stretch zeroed in the page cache.
     cached: (ChunkNo, u32),

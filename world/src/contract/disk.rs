@@ -323,7 +323,7 @@ async fn lent<W: World>(world: &W, path: &Path) {
         // Each by itself, and as the end of a long write.
         for (skip, more_bytes) in [(aligned, 0), (aligned + 1, 0), (aligned, 1 << 20)] {
             let mut wanted = vec![own - u8::from(more_bytes > 0); pages * PAGE_BYTES];
-            let buf = Buf::copy_of(&wanted);
+            let (buf, copy) = (Buf::copy_of(&wanted), Buf::copy_of(&wanted));
             let loan = |&(first, pages): &(usize, usize)| {
                 let (at, len) = (first * PAGE_BYTES, pages * PAGE_BYTES);
                 let bytes = lender.slice(skip..skip + len);
@@ -339,6 +339,14 @@ async fn lent<W: World>(world: &W, path: &Path) {
             written.expect("writable");
             let found = read(&file, AT, wanted.len()).await;
             assert!(*found == wanted[..], "{pages} pages, lent from byte {skip}");
+            write(&file, AT, &vec![0; wanted.len()]).await;
+            let (_, written) = file.write_cached_at(AT, copy, &loans).await;
+            written.expect("writable");
+            let found = read(&file, AT, wanted.len()).await;
+            assert!(
+                *found == wanted[..],
+                "{pages} cached pages, lent from byte {skip}"
+            );
         }
     }
 }

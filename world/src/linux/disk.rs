@@ -1,13 +1,11 @@
 //! Files on Linux.
 //!
 //! What the page cache is known to hold ([`Resident`]) is read inline; everything else goes through
-//! the ring. Short writes are plain `pwrite` calls: they only copy into the page cache, and a file system
+//! the ring. Buffered writes are plain `pwrite` calls: they only copy into the page cache, and a file system
 //! that would make a ring write wait hands it to a kernel worker, which costs more than the copy.
 //! The price: when the kernel throttles dirty pages, the whole shard waits with the writer.
 //!
-//! Long writes go past the page cache, and are done when the device has them. A page that the cache did
-//! not hold costs more to get than a device needs to take it, most of all in a virtual machine whose host
-//! has yet to find the memory; and what comes in such numbers is seldom read soon
+//! Long writes use direct I/O, which saves allocating page cache, except as [`File::write_cached_at`] describes
 //! (`docs/internals/data-path.md`). Both ways meet in one file, which the kernel allows as long as
 //! no cached piece lies across the border of a direct write in flight: if somebody writes to it meanwhile,
 //! the next fdatasync fails. So nothing is read ahead: then each piece is of one read or one write.
@@ -35,6 +33,7 @@ use rustix::fs::{FallocateFlags, FlockOperation, Mode, OFlags};
 use rustix::io::{Errno, ReadWriteFlags};
 
 use super::behind::Behind;
+use super::create::{create, folder_of, open_at, persist_folder};
 use super::direct::DirectReads;
 use super::resident::{LONG_BYTES_MIN, Resident};
 use super::shard::{self, Shard};
@@ -49,6 +48,8 @@ const GROW_PIECE_BYTES: u64 = 1 << 20;
 const DIRECT_ALIGN: u64 = 4096;
 /// A device that takes longer for an fdatasync is busy, or so slow that a head start of microseconds is nothing.
 const QUICK_PERSIST_MAX: Duration = Duration::from_millis(1);
+/// The most that a long buffered write copies without yielding.
+const WRITE_STEP_BYTES: u64 = 256 << 10;
 /// Long writes to one file at a time: what a client waits for must not stand behind frames that are kept.
 const LONG_WRITES_MAX: u32 = 2;
 /// Long direct reads at a time while short writes come that wait for them.
@@ -205,6 +206,10 @@ impl LinuxFile {
         self.open.persists_since.set(Some(began));
         let outcome = call.await;
         self.open.resident.borrow_mut().persisted(number);
+        // Dirty pages could not be dropped until now.
+        if self.open.resident.borrow().is_over() {
+            self.see_to(Chore::Shed);
+        }
         let took = shard::now().since(began) + self.open.written_in_place.take();
         self.open.persists_quickly.set(took <= QUICK_PERSIST_MAX);
         self.open.persists_since.set(None);
@@ -257,7 +262,7 @@ impl LinuxFile {
 
     /// Waits until no direct transfer is in flight, for which the kernel would have the shard wait. That holds while the result is kept.
     async fn alone(&self) -> impl Sized {
-        // These first: all writes of the log wait behind one long write that waits.
+        // Reads first, so that direct writes can continue while those finish.
         let reads = self.open.direct_reads.stop().await;
         let writes = self.open.changes.acquire_many(LONG_WRITES_MAX).await;
         (writes, reads)
@@ -297,18 +302,58 @@ impl LinuxFile {
             self.open.resident.borrow_mut().bypassed(span(at, &buf));
             return (buf, outcome.or_else(self.failed("write")));
         }
+        let outcome = self.write_at_once(at, &buf, loans).await;
+        (buf, outcome)
+    }
+
+    /// Writes to the page cache in one call, once the kernel would not block that behind direct I/O.
+    async fn write_at_once(&self, at: u64, buf: &Buf, loans: &[Loan]) -> Result<(), DiskError> {
         self.shard.take_turns().await;
         let is_behind_direct = self.open.direct_reads.are_in_flight() || self.has_long_writes();
         let _alone = match self.open.short_writes_wait && is_behind_direct {
             true => Some(self.alone().await),
             false => None,
         };
-        let outcome = pwrite_pieces(&self.open.fd, at, &buf, loans).or_else(self.failed("write"));
-        if outcome.is_ok() {
-            self.open.resident.borrow_mut().dirtied(span(at, &buf));
-            self.used(span(at, &buf));
+        pwrite_pieces(&self.open.fd, at, buf, loans).or_else(self.failed("write"))?;
+        self.dirtied(span(at, buf));
+        Ok(())
+    }
+
+    fn dirtied(&self, range: Range<u64>) {
+        self.open.resident.borrow_mut().dirtied(range.clone());
+        self.used(range);
+    }
+
+    /// Lets other tasks run at each multiple of [`WRITE_STEP_BYTES`]. Aligned steps get the largest folios.
+    async fn write_in_steps(
+        &self,
+        mut at: u64,
+        buf: &Buf,
+        loans: &[Loan],
+    ) -> Result<(), DiskError> {
+        // Held throughout, or every step would wait for a new round of direct I/O.
+        let alone = match self.open.short_writes_wait {
+            true => Some(self.alone().await),
+            false => None,
+        };
+        for mut rest in buf.pieces(loans) {
+            while !rest.is_empty() {
+                let room = usize::try_from(WRITE_STEP_BYTES - at % WRITE_STEP_BYTES)
+                    .expect("at most one step");
+                let step;
+                (step, rest) = rest.split_at(rest.len().min(room));
+                pwrite_all(&self.open.fd, at, step).or_else(self.failed("write"))?;
+                self.dirtied(span(at, step));
+                at += bytes(step.len());
+                if step.len() == room {
+                    yield_now().await;
+                }
+            }
         }
-        (buf, outcome)
+        // Lets waiting reads start, so that back-to-back writes cannot starve them.
+        drop(alone);
+        yield_now().await;
+        Ok(())
     }
 
     /// Writes all of `buf` past the page cache, however many writes that takes.
@@ -464,13 +509,31 @@ impl File for LinuxFile {
         self.write(at, buf, loans).await
     }
 
+    async fn write_cached_at(
+        &self,
+        at: u64,
+        buf: Buf,
+        loans: &[Loan],
+    ) -> (Buf, Result<(), DiskError>) {
+        // Beside long buffered writes, reads from the device run at half their rate or less.
+        if self.shard.ring.is_reading() && is_long(at, &buf, loans) {
+            return self.write(at, buf, loans).await;
+        }
+        self.open.direct_reads.writes(shard::now);
+        let outcome = match buf.len() < LONG_WRITE_BYTES_MIN {
+            true => self.write_at_once(at, &buf, loans).await,
+            false => self.write_in_steps(at, &buf, loans).await,
+        };
+        (buf, outcome)
+    }
+
     async fn write_in_place_at(&self, at: u64, buf: Buf) -> (Buf, Result<(), DiskError>) {
         let is_short = buf.len() < LONG_WRITE_BYTES_MIN;
         let Some(fd) = self
             .direct(at, &buf)
             .filter(|_| is_short && self.is_quick())
         else {
-            return self.write_lent_at(at, buf, &[]).await;
+            return self.write_cached_at(at, buf, &[]).await;
         };
         // Nothing is written beside it while it is in flight: this thread is the only one that could.
         let began = shard::now();
@@ -633,56 +696,6 @@ fn is_recent_ext4(fd: &OwnedFd) -> bool {
 
 fn is_empty(fd: &OwnedFd) -> bool {
     rustix::fs::fstat(fd).is_ok_and(|stat| stat.st_size == 0)
-}
-
-fn open_at(path: &Path, more: OFlags) -> Result<OwnedFd, Errno> {
-    let flags = OFlags::RDWR | OFlags::CLOEXEC | more;
-    rustix::fs::open(path, flags, Mode::RUSR | Mode::WUSR)
-}
-
-/// Creates a file that survives a power cut as a name in its folder: a log that vanishes together
-/// with its folder entry would take flushed data with it.
-fn create(path: &Path) -> Result<OwnedFd, Errno> {
-    let folder = folder_of(path);
-    create_folder(folder)?;
-    let fd = open_at(path, OFlags::CREATE)?;
-    persist_folder(folder)?;
-    Ok(fd)
-}
-
-/// Creates a folder with those above it, each durably.
-pub(super) fn create_folder(folder: &Path) -> Result<(), Errno> {
-    let mode = Mode::RWXU | Mode::RGRP | Mode::XGRP;
-    match rustix::fs::mkdir(folder, mode) {
-        Ok(()) => persist_folder(folder_of(folder)),
-        // Whoever created it may have died before its name was durable. A folder above that may not
-        // be opened, or knows no fsync, is not one that we create anything in.
-        Err(Errno::EXIST) => match persist_folder(folder_of(folder)) {
-            Err(Errno::ACCESS | Errno::PERM | Errno::ROFS | Errno::INVAL) => Ok(()),
-            other => other,
-        },
-        Err(Errno::NOENT) if folder_of(folder) != folder => {
-            create_folder(folder_of(folder))?;
-            // Once: below a link to nowhere, or in /proc, it stays "not found" for ever.
-            rustix::fs::mkdir(folder, mode)?;
-            persist_folder(folder_of(folder))
-        }
-        Err(errno) => Err(errno),
-    }
-}
-
-pub(super) fn persist_folder(folder: &Path) -> Result<(), Errno> {
-    let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
-    rustix::fs::fsync(rustix::fs::open(folder, flags, Mode::empty())?)
-}
-
-/// The folder that holds `path`; the working directory for a bare name.
-pub(super) fn folder_of(path: &Path) -> &Path {
-    match path.parent() {
-        Some(parent) if parent.as_os_str().is_empty() => Path::new("."),
-        Some(parent) => parent,
-        None => path,
-    }
 }
 
 pub(super) fn pwrite_all(fd: &OwnedFd, mut at: u64, mut rest: &[u8]) -> Result<(), Errno> {

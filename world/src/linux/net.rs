@@ -12,7 +12,7 @@ use std::fs;
 use std::future::poll_fn;
 use std::io::{self, IoSlice};
 use std::net::SocketAddr;
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
@@ -33,7 +33,7 @@ use rustix::net::{
 };
 
 use super::coalesce::{self, Coalescing};
-use super::disk::folder_of;
+use super::create::folder_of;
 use super::ring::{Watch, has_unread};
 use super::shard::{self, Shard};
 use crate::steps::step_bytes;
@@ -391,7 +391,6 @@ impl LinuxStream {
             match rustix::net::sendmsg(&self.fd, batch, &mut control, SendFlags::NOSIGNAL) {
                 Ok(count) => {
                     self.shard.moved(count);
-                    self.shard.answered(self.fd.as_raw_fd());
                     IoSlice::advance_slices(&mut rest, count);
                     if is_step {
                         self.shard.poll_after(self.shard.poll_number()).await;

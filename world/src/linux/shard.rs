@@ -4,13 +4,11 @@ use std::cell::{Cell, RefCell};
 use std::fmt;
 use std::future::{Future, poll_fn};
 use std::io;
-use std::os::fd::RawFd;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::background::Background;
-use super::courtesy::Courtesy;
 use super::outbox::Outbox;
 use super::ring::{Doorbell, Ring};
 use super::spin::Spin;
@@ -44,7 +42,6 @@ pub(crate) struct Shard {
     polls: Cell<u64>,
     spin: Cell<Spin>,
     background: RefCell<Background>,
-    courtesy: RefCell<Courtesy>,
 }
 
 /// Runs a shard on the calling thread until the future that `main` makes has completed; then ends
@@ -106,7 +103,6 @@ impl Shard {
             polls: Cell::new(0),
             spin: Cell::new(spin),
             background: RefCell::default(),
-            courtesy: RefCell::default(),
         })
     }
 
@@ -119,9 +115,6 @@ impl Shard {
                 break;
             }
         }
-        self.courtesy
-            .borrow_mut()
-            .turned(now, rustix::thread::sched_yield);
         self.timers.fire(now());
     }
 
@@ -201,11 +194,6 @@ impl Shard {
     /// One call has moved so many bytes through a socket.
     pub(crate) fn moved(&self, bytes: usize) {
         self.spin.update(|spin| spin.moved(bytes));
-    }
-
-    /// A peer has been sent something, and may wait for this very core.
-    pub(crate) fn answered(&self, peer: RawFd) {
-        self.courtesy.borrow_mut().sent(peer);
     }
 
     /// [`crate::World::yield_to_clients`].

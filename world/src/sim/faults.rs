@@ -158,7 +158,7 @@ pub(super) struct PendingWrite {
     pub(super) buf: crate::Buf,
 }
 
-/// Writes that Linux would take past the page cache by their length ([`LONG_WRITE_BYTES_MIN`]).
+/// Writes of at least [`LONG_WRITE_BYTES_MIN`]. On Linux, these may bypass the page cache.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LongWrites {
     pub count: u64,

@@ -22,7 +22,8 @@ use rustix::fs::{AtFlags, CWD, FileType, FlockOperation, Mode, OFlags, Stat, Tim
 use rustix::io::Errno;
 
 use super::failure::Failure;
-use crate::linux::disk::{create_folder, folder_of, persist_folder, pwrite_all};
+use crate::linux::create::{create_folder, folder_of, persist_folder};
+use crate::linux::disk::pwrite_all;
 use crate::linux::fill_random;
 use crate::store::{ETag, Listed, Object, Part, StoreErrorKind, WHOLE_BYTES_MAX};
 
