@@ -98,6 +98,8 @@ pub(crate) struct Syncer<W: World> {
     turn: Cell<Instant>,
     /// The intent of which the store has not heard, and never will if it is taken back.
     unsent: Cell<Option<Id>>,
+    /// The last upload succeeded within the minimum interval between publishes.
+    uploads_quickly: Cell<bool>,
 }
 
 /// What is to be done next.
@@ -148,6 +150,7 @@ pub(crate) fn start<W: World>(context: &Rc<ShardContext<W>>, exports: &[Rc<Expor
         members,
         turn: Cell::new(turn),
         unsent: Cell::default(),
+        uploads_quickly: Cell::new(false),
     };
     context.world.spawn(async move { syncer.run().await });
 }
@@ -406,7 +409,11 @@ impl<W: World> Syncer<W> {
         let Some(attempt) = attempt else {
             return Ok(());
         };
+        let deadline = self.context.world.now() + self.context.config.sync.publish_interval_min;
+        self.uploads_quickly.set(false);
         self.upload(attempt).await?;
+        self.uploads_quickly
+            .set(self.context.world.now() < deadline);
         self.publish(attempt).await
     }
 

@@ -1,5 +1,6 @@
 //! State shared by all exports of a shard: cache, store, identity and settings.
 
+pub(crate) mod cut_budget;
 pub mod lazy_bucket;
 pub mod shard_map;
 mod sync_config;
@@ -20,6 +21,7 @@ use super::read::fetch_scheduler::FetchScheduler;
 use super::read::fork_base::Lineage;
 use super::read::frames::InFlightFetches;
 use crate::operations::Operations;
+use cut_budget::CutBudget;
 use lazy_bucket::LazyBucket;
 use shard_map::ShardMap;
 pub use sync_config::SyncConfig;
@@ -50,6 +52,7 @@ pub struct ShardContext<W: World> {
     pub(crate) uploads: UploadLimiter,
     /// Limits how many of those segments are being read and sealed.
     pub(crate) packing: Semaphore,
+    pub(crate) cuts: CutBudget,
     /// Limits concurrent map and segment maintenance. Each pass holds up to 16 MiB of data in memory, both compressed
     /// and uncompressed.
     pub(crate) tidying: Semaphore,

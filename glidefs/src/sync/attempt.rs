@@ -19,6 +19,7 @@ use super::member::Member;
 use super::plan::{SegmentLimits, SegmentPlan, plan, within};
 use super::{SyncError, Syncer};
 use crate::export::Role;
+use crate::export::context::cut_budget::Reservation;
 use crate::export::journal::{self, Journal};
 use crate::export::prefetch::boot;
 
@@ -38,6 +39,7 @@ pub(crate) struct Attempt<W: World> {
     parts: Vec<Part<W>>,
     /// The store may have heard of the nonce: it stands for these cuts from now on.
     is_sent: Cell<bool>,
+    _extents: Reservation,
 }
 
 /// What the change is for one member.
@@ -169,15 +171,21 @@ impl<W: World> Syncer<W> {
         let is_asked = leaving
             || sizes.iter().any(Option::is_some)
             || self.members.iter().any(Member::is_asked_to_publish);
-        // A detach goes with the last cut. Only what a vanished client had under way can be left for it.
-        let extents_max =
-            match leaving || self.journal().is_some_and(Journal::has_inherited_session) {
-                true => usize::MAX,
-                false => self.context.config.sync.cut_extents_max,
-            };
+        let extents_max = self.extents_max(kept, leaving);
+        // Other exports cut while this one waits for the disk, so an estimate stands in until the size is known.
+        let estimate = self
+            .context
+            .cuts
+            .reserve(self.unpublished_writes().min(extents_max));
         let Some(cuts) = self.cut(nonce, extents_max, is_asked).await? else {
             return Ok(None);
         };
+        drop(estimate);
+        let extents = cuts
+            .iter()
+            .flat_map(|it| &it.cut)
+            .map(|cut| cut.extents.len());
+        let extents = self.context.cuts.reserve(extents.sum());
         if leaving {
             // Before the store hears of it: after the detach no start may resume this epoch.
             for member in &self.members {
@@ -204,7 +212,32 @@ impl<W: World> Syncer<W> {
             state,
             parts,
             is_sent: Cell::new(false),
+            _extents: extents,
         }))
+    }
+
+    fn extents_max(&self, kept: &Kept, leaving: bool) -> usize {
+        // A detach goes with the last cut. Only what a vanished client had under way can be left for it.
+        if leaving || self.journal().is_some_and(Journal::has_inherited_session) {
+            return usize::MAX;
+        }
+        let full = self.context.config.sync.cut_extents_max;
+        // A smaller cut would slow a drain, and would make a retry discard the uploads of the cut that it replaces.
+        let needs_full = kept.uploaded_count() > 0 || self.members.iter().any(Member::is_awaited);
+        // It also adds publishes, and so lag (promise 3), unless the export is already behind and waits for its uploads.
+        let has_backlog = self.members.iter().any(Member::is_late) && !self.uploads_quickly.get();
+        match has_backlog && !needs_full {
+            true => self.context.cuts.limit(full),
+            false => full,
+        }
+    }
+
+    fn unpublished_writes(&self) -> usize {
+        let writes = self
+            .states()
+            .into_iter()
+            .map(|it| it.last.0.saturating_sub(it.published.0));
+        usize::try_from(writes.sum::<u64>()).expect("each has a record in memory")
     }
 
     /// The intent is durable with the cut, before the store hears of either (rules 5, 11). None if nothing is to be
@@ -404,8 +437,8 @@ impl<W: World> Member<W> {
         kept: Option<&KeptPart>,
         size_bytes: Option<u64>,
     ) -> Result<Part<W>, SyncError> {
-        let CutPart { seq, cut } = cut;
-        let segments = match &cut {
+        let CutPart { seq, mut cut } = cut;
+        let segments = match &mut cut {
             Some(cut) => self.segments(cut, kept).await?,
             None => Vec::new(),
         };
@@ -427,15 +460,17 @@ impl<W: World> Member<W> {
     }
 
     /// What is in the store already, and behind it what is to be uploaded: all the rest.
+    /// Frees the cut's extent list, which the plan replaces.
     async fn segments(
         &self,
-        cut: &Cut<W>,
+        cut: &mut Cut<W>,
         kept: Option<&KeptPart>,
     ) -> Result<Vec<Segment>, SyncError> {
         // A bounded cut may end before one that had fewer extents, or ended elsewhere, when it was taken.
         let kept = kept.filter(|kept| kept.seq <= cut.seq && !kept.uploaded.is_empty());
+        let extents = std::mem::take(&mut cut.extents);
         let extents = match kept {
-            None => cut.extents.clone(),
+            None => extents,
             Some(kept) => {
                 // Whatever else the cut holds, the one before held, and it is in the store.
                 let mut wanted = self.local.rewritten(kept.seq, cut.seq).await?;
@@ -444,7 +479,7 @@ impl<W: World> Member<W> {
                     wanted.clear();
                 }
                 wanted.extend_from_slice(&kept.lacking);
-                within(&cut.extents, wanted)
+                within(&extents, wanted)
             }
         };
         let blocks = self.context.config.sync.blocks_per_batch;

@@ -64,12 +64,25 @@ impl<W: World> Member<W> {
             || self.must_grow()
     }
 
+    /// Whether a drain, snapshot, fork, migration or detach waits for the unpublished writes.
+    pub(super) fn is_awaited(&self) -> bool {
+        let (orders, state) = (&self.export.orders, self.state());
+        orders.drain_to() > state.published
+            || orders.has_snapshots()
+            || orders.is_leaving()
+            || orders.skips_delay(self.context.world.now())
+            || self.forks_wait(&state)
+    }
+
     /// Whether the sync may leave the shard to its clients no longer: somebody waits for it, or the next one is due. Else a
     /// neighbour who keeps the shard busy would let the store fall behind a quick writer, however much it can take (promise 3).
     fn is_urgent(&self) -> bool {
-        let state = self.state();
-        let is_late = state.dirty_age >= 2 * self.context.config.sync.delay;
-        is_late || !self.is_writable() || self.is_ordered(&state)
+        self.is_late() || !self.is_writable() || self.is_ordered(&self.state())
+    }
+
+    /// Whether the oldest unpublished write has waited longer than busy clients may delay it.
+    pub(super) fn is_late(&self) -> bool {
+        self.state().dirty_age >= 2 * self.context.config.sync.delay
     }
 
     fn must_grow(&self) -> bool {

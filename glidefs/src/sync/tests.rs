@@ -86,6 +86,7 @@ async fn context(world: &SimWorld) -> Rc<ShardContext<SimWorld>> {
         uploads: UploadLimiter::new(config.sync.uploads_total_min, config.sync.uploads_total_max),
         start_sync: start,
         packing: Semaphore::new(PACKING_MAX),
+        cuts: Default::default(),
         tidying: Semaphore::new(1),
         turns: FetchScheduler::new(),
         flights: Rc::default(),

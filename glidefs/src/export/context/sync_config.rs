@@ -14,7 +14,8 @@ pub struct SyncConfig {
     /// Minimum time between writes of one root: some stores rate-limit updates to an object (rule 29).
     pub publish_interval_min: Duration,
     /// Maximum extents per cut; adjacent extents within a frame count as one. Bounds memory until the cut is in the
-    /// map: about 300 bytes per extent, plus its cache index entries. The next cut takes the remainder immediately.
+    /// map: about 300 bytes per extent, plus its cache index entries. The next cut takes the remainder.
+    /// While a shard's cuts hold four times this number, exports with a backlog get an eighth of it.
     pub cut_extents_max: usize,
     /// Maximum concurrent segment uploads per export.
     pub uploads_max: usize,
