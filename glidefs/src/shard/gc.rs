@@ -5,7 +5,8 @@ use std::rc::Rc;
 
 use blockcache::Id;
 use glidefs_volume::{
-    Collected, Deletes, Flattened, KeptAll, MaintenanceReport, Scope, Swept, Volume, VolumeError,
+    Collected, Deletes, Flattened, KeptAll, MaintenanceConfig, MaintenanceReport, Scope, Swept,
+    Volume, VolumeError,
 };
 use world::World;
 
@@ -20,6 +21,9 @@ use crate::operations::running;
 
 /// Passes over one export: each but the last one moves as much as a pass may.
 const PASSES_MAX: u32 = 1000;
+/// Passes that merge the whole map to find the garbage. A pass that merges does not repack, so later ones merge only at the
+/// usual thresholds. Otherwise a steady writer would keep the run from repacking or ending.
+const MERGING_PASSES: u32 = 3;
 
 /// Begins an operation. Asked again with the same request id, it is the same one.
 pub(super) fn run<W: World>(
@@ -199,13 +203,24 @@ async fn repack<W: World>(
     export: &Export<W>,
     volume: &Volume<W>,
 ) -> Answer<MaintenanceReport> {
-    let tidy = registry.context().config.sync.tidy.thorough();
+    let usual = registry.context().config.sync.tidy;
+    let mut tidy = usual.thorough();
     let mut all = MaintenanceReport::default();
-    for _ in 0..PASSES_MAX {
+    for pass in 0..PASSES_MAX {
+        if pass == MERGING_PASSES {
+            tidy = MaintenanceConfig {
+                tail_segments: usual.tail_segments,
+                hidden_share: usual.hidden_share,
+                hidden_bytes: usual.hidden_bytes,
+                hidden_bytes_per_entry: usual.hidden_bytes_per_entry,
+                ..tidy
+            };
+        }
         may_go_on(registry, export)?;
         publish_edits(export, volume).await?;
         let turn = registry.context().tidying.acquire().await;
         may_go_on(registry, export)?;
+        let had_edits = volume.has_edits();
         let tidied = Box::pin(volume.tidy_in_turn(&tidy)).await;
         drop(turn);
         let tidied = tidied.map_err(|error| volume_failure(&error))?;
@@ -213,7 +228,9 @@ async fn repack<W: World>(
         all.repacked.moved_bytes += tidied.repacked.moved_bytes;
         all.collected.deleted_objects += tidied.collected.deleted_objects;
         all.collected.deleted_bytes += tidied.collected.deleted_bytes;
-        if !volume.has_edits() {
+        // A concurrent publish may have taken the edits, so their absence alone does not mean that nothing is left.
+        let changed = had_edits || tidied.uncovers || tidied.repacked.victims > 0;
+        if !changed && !volume.has_edits() {
             return Ok(all);
         }
     }
