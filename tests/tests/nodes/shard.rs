@@ -1,6 +1,10 @@
 //! A shard in the simulated world: the real cache, volume, sync and registry; simulated disks,
 //! store, clocks and crashes.
 
+#[path = "shard/cut_budget.rs"]
+mod cut_budget;
+#[path = "shard/gc_run.rs"]
+mod gc_run;
 #[path = "driver/node.rs"]
 mod node;
 #[path = "shard/orders.rs"]
