@@ -1,5 +1,7 @@
 //! Exports with a backlog share a memory budget for their cuts.
 
+use glidefs::control::{FormGroupDocument, GroupRequest};
+
 use super::*;
 
 /// Scattered writes per export: exactly one cut of the maximum size.
@@ -9,18 +11,42 @@ fn names() -> Vec<String> {
     (0..12).map(|number| format!("vm-{number}")).collect()
 }
 
-async fn busy_node(sim: &Sim) -> (Node, Vec<Device>) {
+async fn idle_node(sim: &Sim) -> Node {
     let mut config = config(None);
     config.exports.sync.cut_extents_max = 40;
-    let node = start_with(sim, sim.host("a"), config).await;
+    start_with(sim, sim.host("a"), config).await
+}
+
+async fn connect_all(node: &Node) -> Vec<Device> {
     let mut devices = Vec::new();
     for name in names() {
-        devices.push(node.connect(&name).await.expect("created"));
+        devices.push(node.connect(&name).await.expect("connected"));
     }
+    devices
+}
+
+async fn busy_node(sim: &Sim) -> (Node, Vec<Device>) {
+    let node = idle_node(sim).await;
+    let devices = connect_all(&node).await;
     for number in 0..WRITES {
         join_all(devices.iter().map(|it| write(it, 2 * number, 1))).await;
     }
     (node, devices)
+}
+
+/// Kills the node once an export has published some writes, but fewer than `writes`.
+async fn kill_after_a_small_cut(node: Node, writes: u64) {
+    for _ in 0..3000 {
+        let exports = meters(&node).await.exports;
+        if exports
+            .iter()
+            .any(|it| (1..writes).contains(&it.export.published_seq))
+        {
+            return node.kill();
+        }
+        node.sim.sleep(Duration::from_millis(20)).await;
+    }
+    panic!("no cut was small");
 }
 
 /// Waits for each export's first publish, and returns how many writes it held.
@@ -76,18 +102,7 @@ fn a_node_lost_after_a_small_cut_leaves_a_prefix() {
     simulate(2, |sim| async move {
         let (node, _devices) = busy_node(&sim).await;
         outage(&sim).await;
-        let is_partial = async || {
-            let exports = meters(&node).await.exports;
-            exports
-                .iter()
-                .any(|it| (1..WRITES).contains(&it.export.published_seq))
-        };
-        let began = sim.now();
-        while !is_partial().await {
-            assert!(sim.now().since(began).as_secs() < 60, "no cut was small");
-            sim.sleep(Duration::from_millis(20)).await;
-        }
-        node.kill();
+        kill_after_a_small_cut(node, WRITES).await;
         let other = start(&sim, "b").await;
         for name in &names() {
             let published = other.force(name).await.published_seq;
@@ -100,6 +115,52 @@ fn a_node_lost_after_a_small_cut_leaves_a_prefix() {
                 );
             }
         }
+    });
+}
+
+#[test]
+fn a_small_cut_keeps_the_write_order_of_a_group() {
+    simulate(4, |sim| async move {
+        let node = idle_node(&sim).await;
+        drop(connect_all(&node).await);
+        for members in names().chunks(2) {
+            let group = FormGroupDocument {
+                name: format!("group-{}", members[0]),
+                members: members.to_vec(),
+                request_id: None,
+            };
+            let request = |reply| Request::Group(GroupRequest::Form(group, reply));
+            node.control.ask(request).await.expect("accepted");
+            sim.sleep(Duration::from_secs(60)).await;
+        }
+        let devices = connect_all(&node).await;
+        // Each group gets one cut of the maximum size, with its members' writes alternating.
+        for number in 0..WRITES / 2 {
+            for device in &devices {
+                write(device, 2 * number, 1).await;
+            }
+        }
+        outage(&sim).await;
+        kill_after_a_small_cut(node, WRITES / 2).await;
+
+        let other = start(&sim, "b").await;
+        let mut partial_groups = 0;
+        for members in names().chunks(2) {
+            assert!(other.force(&members[0]).await.group.is_some());
+            let first = other.connect(&members[0]).await.expect("opened");
+            let second = other.connect(&members[1]).await.expect("opened");
+            let mut survived = Vec::new();
+            for number in 0..WRITES / 2 {
+                survived.push(stamp(&first, 2 * number).await);
+                survived.push(stamp(&second, 2 * number).await);
+            }
+            assert!(
+                survived.iter().rev().is_sorted(),
+                "{members:?}: {survived:?}"
+            );
+            partial_groups += usize::from(survived.first() != survived.last());
+        }
+        assert!(partial_groups > 0);
     });
 }
 
