@@ -163,15 +163,3 @@ impl Client {
         Ok(())
     }
 }
-
-#[cfg(test)]
-mod tests {
-    #[test]
-    fn pages_stay_what_was_written_while_the_log_turns_over() {
-        let is_synced = |window: super::Window| {
-            anyhow::ensure!(window.stored_bytes > 1 << 20, "{window:?}");
-            Ok(())
-        };
-        super::run(1, 2, 150_000, is_synced).unwrap();
-    }
-}

@@ -5,6 +5,7 @@ mod blixard;
 mod clients;
 mod corrupt;
 mod crash_points;
+mod endurance;
 mod faults;
 mod groups;
 mod guests;
