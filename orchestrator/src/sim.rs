@@ -643,6 +643,11 @@ fn seeds() -> Range<u64> {
     from.parse().expect("a number")..to.parse().expect("a number")
 }
 
+/// Scripted scenarios vary little between seeds, so they use a fifth of them, and at most three.
+fn script_seeds() -> impl Iterator<Item = u64> {
+    seeds().take(seeds().count().div_ceil(5).min(3))
+}
+
 #[test]
 fn whatever_fails_one_machine_runs_and_reads_what_it_wrote() {
     for seed in seeds() {

@@ -141,7 +141,7 @@ async fn deploy(cluster: &Cluster, spec: &Value, number: u32) {
 }
 
 fn check(script: impl AsyncFn(&mut Play)) {
-    for seed in 0..3 {
+    for seed in script_seeds() {
         assert_eq!(
             play_script(seed, Planted::Nothing, &script).0,
             [""; 0],

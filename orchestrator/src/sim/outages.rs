@@ -29,7 +29,7 @@ fn pauses(play: &Play) -> usize {
 
 /// Runs a script on a cluster whose VMs are all running, and returns the violations.
 fn violations(planted: Planted, script: impl AsyncFn(&mut Play)) -> Vec<String> {
-    let outcomes = (0..3).map(|seed| {
+    let outcomes = script_seeds().map(|seed| {
         play_script(seed, planted, async |play| {
             Box::pin(play.set_up()).await;
             play.wait(40, &[]).await;
