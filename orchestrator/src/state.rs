@@ -32,6 +32,7 @@ mod operations;
 mod quotas;
 mod refusal;
 mod request_ids;
+mod schema;
 mod services;
 mod vms;
 mod volumes;
@@ -662,6 +663,8 @@ pub(crate) fn includes(labels: &Labels, wanted: &Labels) -> bool {
     wanted.all(|(key, value)| labels.get(key) == Some(value))
 }
 
+#[cfg(test)]
+pub(crate) mod golden;
 #[cfg(test)]
 mod resource_tests;
 #[cfg(test)]

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use blixard_api::definition::VmDefinition;
-use blixard_api::model::{Generation, Labels, Name, NodeId, Resources, VmSpec, is_plain_label};
+use blixard_api::model::{Generation, Labels, Name, NodeId, Resources, VmSpec};
 use serde::{Deserialize, Serialize};
 
 use super::{Memory, Wanted, downtime_max_ms, first_schema, is_first_schema};
@@ -268,77 +268,6 @@ impl Command {
         }
     }
 
-    /// The first schema that supports this command. An older node would misread it or fail to decode it.
-    pub(crate) fn schema(&self) -> u32 {
-        let are_plain =
-            |labels: &Labels| labels.iter().all(|(key, value)| is_plain_label(key, value));
-        let of_spec = |spec: &VmSpec| {
-            let labels = [
-                &spec.labels,
-                &spec.place.on,
-                &spec.place.near,
-                &spec.place.apart,
-            ];
-            match (labels.into_iter().all(are_plain), spec.stop_wait_s) {
-                _ if spec.disks.iter().any(|it| it.image().is_some()) => 6,
-                (false, _) => 6,
-                (true, Some(_)) => 2,
-                (true, None) => 1,
-            }
-        };
-        match self {
-            Self::Create { spec } | Self::Change { spec } => of_spec(spec),
-            Self::Restart { next, .. } => next.as_deref().map_or(1, of_spec).max(2),
-            Self::Want { at_once: true, .. } | Self::Note { .. } => 2,
-            Self::Ceph(_)
-            | Self::Keys(_)
-            | Self::Tenancy(_)
-            | Self::Operations(_)
-            | Self::Deployment(_)
-            | Self::Guest {
-                report: super::GuestReport::Migrated { .. },
-                ..
-            } => 9,
-            Self::Define { vm, .. } | Self::ForkMemory { vm, .. }
-                if needs_schema_9(&vm.settings) =>
-            {
-                9
-            }
-            Self::Define { vm, .. } | Self::ForkMemory { vm, .. }
-                if needs_schema_8(&vm.settings) =>
-            {
-                8
-            }
-            Self::Grant(super::GrantChange::Advertise { host, .. })
-                if host.other_platform.is_some() =>
-            {
-                8
-            }
-            Self::Advertise { .. } | Self::TrustNixKey(_) => 8,
-            Self::Define { .. }
-            | Self::ForkMemory { .. }
-            | Self::Guest { .. }
-            | Self::Network(_)
-            | Self::Route(_)
-            | Self::Function(_)
-            | Self::Grant(_)
-            | Self::Volume(_) => 7,
-            Self::Image(super::ImageChange::Add(image))
-                if image.firmware.is_some() || image.origin.is_some() =>
-            {
-                7
-            }
-            Self::Join { labels, .. } if !are_plain(labels) => 6,
-            Self::Maintain { .. }
-            | Self::ClaimDisk { .. }
-            | Self::CreateFork { .. }
-            | Self::DeleteKeepingDisks { .. }
-            | Self::Image(_)
-            | Self::Warn { .. } => 6,
-            _ => 1,
-        }
-    }
-
     /// The VM and node whose index entries this command may change.
     pub(super) fn about(&self) -> (Option<&Name>, Option<NodeId>) {
         match self {
@@ -385,17 +314,4 @@ impl Command {
             | Self::Warn { .. } => (None, None),
         }
     }
-}
-
-fn needs_schema_8(settings: &blixard_api::definition::VmSettings) -> bool {
-    settings.hypervisor.is_some()
-        || settings.architecture.is_some()
-        || settings.runner.is_some()
-        || !settings.shares.is_empty()
-}
-
-fn needs_schema_9(settings: &blixard_api::definition::VmSettings) -> bool {
-    settings.storage_class.is_some()
-        || !settings.secrets.is_empty()
-        || settings.shares.iter().any(|it| it.volume().is_some())
 }

@@ -144,23 +144,9 @@ fn a_volume_is_never_locked_and_in_use_at_once_and_a_lost_lock_is_fenced() {
 }
 
 #[test]
-fn the_golden_log_of_schema_7_is_accepted_and_survives_a_snapshot() {
-    let mut state = State::default();
-    for line in include_str!("golden-7.jsonl").lines() {
-        state
-            .apply(&serde_json::from_str(line).unwrap())
-            .expect(line);
-        assert_eq!(
-            serde_json::from_slice::<State>(&serde_json::to_vec(&state).unwrap()).unwrap(),
-            state
-        );
-    }
-}
-
-#[test]
 fn a_vm_of_schema_8_goes_only_to_a_node_with_its_platform() {
     let mut state = State::default();
-    for line in include_str!("golden-8.jsonl").lines() {
+    for line in include_str!("golden/8.jsonl").lines() {
         state
             .apply(&serde_json::from_str(line).unwrap())
             .expect(line);

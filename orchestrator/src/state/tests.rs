@@ -240,48 +240,6 @@ fn a_guest_that_powers_itself_off_stays_off() {
     assert_eq!(state.vms[&name("web")].wanted, Wanted::Stopped);
 }
 
-/// Written by the first version, and read by all that follow: what a log says must go on meaning the same.
-#[test]
-fn an_old_log_makes_the_state_that_it_made() {
-    let logs = [
-        (include_str!("golden.jsonl"), include_str!("golden.json")),
-        (
-            include_str!("golden-2.jsonl"),
-            include_str!("golden-2.json"),
-        ),
-        (
-            include_str!("golden-3.jsonl"),
-            include_str!("golden-3.json"),
-        ),
-        (
-            include_str!("golden-4.jsonl"),
-            include_str!("golden-4.json"),
-        ),
-        (
-            include_str!("golden-5.jsonl"),
-            include_str!("golden-5.json"),
-        ),
-        (
-            include_str!("golden-6.jsonl"),
-            include_str!("golden-6.json"),
-        ),
-        (
-            include_str!("golden-7.jsonl"),
-            include_str!("golden-7.json"),
-        ),
-    ];
-    for (log, known) in logs {
-        let mut state = State::default();
-        for line in log.lines() {
-            let request: Request = serde_json::from_str(line).expect("a request");
-            // Some were refused then, too.
-            state.apply(&request).ok();
-        }
-        let made = serde_json::to_string_pretty(&state).expect("a document");
-        assert_eq!(made, known.trim_end());
-    }
-}
-
 #[test]
 fn a_machine_that_restarts_runs_again_also_when_its_node_is_lost_meanwhile() {
     let mut state = cluster(&[(A, "a", 4096), (B, "b", 1000)]);

@@ -97,18 +97,22 @@ async fn write(raft: Raft<Types>, mut waiting: mpsc::Receiver<(Request, Answer)>
 }
 
 #[cfg(test)]
-#[test]
-fn the_commands_of_schema_7_can_be_read_back_from_an_entry() {
-    for line in include_str!("../../state/golden-7.jsonl").lines() {
-        let requests: Vec<Request> = vec![serde_json::from_str(line).unwrap()];
-        let entry = serde_json::to_string(&Batch(requests.clone())).unwrap();
-        assert_eq!(serde_json::from_str::<Batch>(&entry).unwrap().0, requests);
-    }
-}
-
-#[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn every_golden_command_can_be_read_back_from_an_entry() {
+        for (log, _) in crate::state::golden::LOGS {
+            for line in log.lines() {
+                let requests: Vec<Request> = vec![serde_json::from_str(line).unwrap()];
+                let entry = serde_json::to_string(&Batch(requests.clone())).unwrap();
+                assert_eq!(
+                    serde_json::from_str::<Batch>(&entry).expect(line).0,
+                    requests
+                );
+            }
+        }
+    }
 
     #[test]
     fn entries_of_one_command_are_read_still() {
