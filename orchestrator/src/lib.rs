@@ -20,6 +20,7 @@
 
 pub mod agent;
 pub mod ceph;
+mod cli;
 mod clock;
 pub mod cluster;
 mod compat;
@@ -40,5 +41,7 @@ pub mod state;
 pub mod storage;
 mod tasks;
 
+#[doc(hidden)]
+pub use cli::main;
 #[doc(hidden)]
 pub use compat::*;

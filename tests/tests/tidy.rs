@@ -267,6 +267,7 @@ const ORCHESTRATOR: &Layers = &[
             "storage",
         ],
     ),
+    ("cli", &["daemon"]),
 ];
 /// Files that stand above the modules.
 const ROOTS: [&str; 5] = ["lib.rs", "main.rs", "compat.rs", "sim.rs", "sim/"];
