@@ -34,6 +34,8 @@ install_tools() {
     "${as_root[@]}" apt-get update -q || fail "apt-get update failed, and ${missing[*]} are needed"
     "${as_root[@]}" apt-get install -q -y --no-install-recommends "${missing[@]}" ||
         fail "cannot install ${missing[*]}"
+    # One package may have removed another: this release's QEMU removes a newer qemu-utils.
+    [[ ${FUNCNAME[1]} == install_tools ]] || install_tools "$@"
 }
 
 # An apt tool on lists and folders of our own. As whoever we are: the user `_apt` cannot write to our folder.
