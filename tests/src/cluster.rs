@@ -16,8 +16,6 @@ use crate::server::{self, wait_until};
 use crate::site::text;
 use crate::tool::{self, Background, Talk};
 
-/// What it takes, beside the machine that `scripts/guest-image` makes.
-pub const TOOLS: [&str; 2] = ["qemu-system-x86_64", "pkill"];
 const START_WAIT_MAX: Duration = Duration::from_secs(60);
 /// A console says so many lines at most before its answer.
 const LINES_MAX: usize = 2000;
@@ -385,17 +383,14 @@ impl Drop for Cluster {
     }
 }
 
-/// The kernel and the first filesystem that `scripts/guest-image` made; none, with a word, if it has not.
-#[expect(clippy::print_stderr, reason = "a skipped test says so")]
-pub fn image() -> Result<Option<[String; 2]>> {
+/// The kernel and the first filesystem that `scripts/guest-image` made.
+pub fn image() -> Result<[String; 2]> {
     let own = std::env::current_exe()?;
     let mut folders = own.ancestors().skip(1).map(|it| it.join("guest-image"));
-    let Some(folder) = folders.find(|it| it.join("initrd").is_file()) else {
-        eprintln!("skipped: scripts/guest-image has not made a machine");
-        return Ok(None);
-    };
+    let folder = folders.find(|it| it.join("initrd").is_file());
+    let folder = folder.context("there is no guest image: run scripts/guest-image")?;
     let path = |name: &str| text(&folder.join(name)).to_owned();
-    Ok(Some([path("vmlinuz"), path("initrd")]))
+    Ok([path("vmlinuz"), path("initrd")])
 }
 
 #[expect(clippy::disallowed_methods, reason = "the configuration is a file")]

@@ -8,8 +8,6 @@ use anyhow::Result;
 
 use crate::tool;
 
-pub const TOOLS: [&str; 2] = ["ip", "nft"];
-
 static MADE: AtomicU32 = AtomicU32::new(0);
 /// Processes that begin together have numbers that are near.
 const APART: u32 = 5003;

@@ -161,17 +161,11 @@ fn name_server() -> Result<UdpSocket> {
 mod tests {
     use super::*;
 
+    #[test_requires::requires(root, "getent")]
     #[test]
     fn a_name_comes_and_goes_for_who_sees_it_and_for_nobody_else() {
         let folder = tempfile::tempdir().expect("a folder");
-        let names = match Names::make(folder.path(), Dns::Absent) {
-            Ok(names) => names,
-            Err(error) if error.downcast_ref::<NotHere>().is_some() => {
-                eprintln!("skipped: {error}");
-                return;
-            }
-            Err(error) => panic!("{error:?}"),
-        };
+        let names = Names::make(folder.path(), Dns::Absent).expect("a mount namespace");
         assert_eq!(names.look_up().expect("it resolves"), LOOPBACK);
         names.forget().expect("written");
         names.look_up().expect_err("it does not resolve");

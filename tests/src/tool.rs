@@ -1,5 +1,5 @@
-//! Other people's programs: the real clients. A tool that is not installed may be skipped at a
-//! desk; where the environment says `CI`, it must be there.
+//! Other people's programs: the real clients. A test names those that it needs in
+//! `#[requires]`.
 
 use std::io::{BufRead as _, Write as _};
 use std::path::PathBuf;
@@ -15,7 +15,7 @@ use crate::site::text;
 #[error("it cannot be played here: {0}")]
 pub struct NotHere(pub String);
 
-/// Whether all tools are there. False means: skip the test, and say so.
+/// Whether all tools are there. For programs that report a missing tool; tests use `#[requires]`.
 ///
 /// # Panics
 /// In CI, where a missing tool would be a test that silently tests nothing.

@@ -17,7 +17,6 @@ mod nodes;
 mod operations;
 mod power;
 mod released_data;
-mod released_paths;
 mod s3_endpoint;
 mod seeing;
 mod shards;

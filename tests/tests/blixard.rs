@@ -20,19 +20,12 @@ use glidefs_tests::blocking_client::{Address, Client};
 use glidefs_tests::cluster::{self, Cluster};
 use glidefs_tests::linear::History;
 use glidefs_tests::server::{self, wait_until};
-use glidefs_tests::{hosts, http, tool};
+use glidefs_tests::{http, tool};
+use test_requires::requires;
 
 const SUM: &str = "sha256sum </data/file";
 const PATIENCE: Duration = Duration::from_secs(60);
 const CLIENT_PAUSE: Duration = Duration::from_millis(150);
-
-/// The guest's kernel and initrd, or `None` if guests cannot run here.
-fn guest_image() -> Result<Option<[String; 2]>> {
-    match tool::are_here(&[cluster::TOOLS, hosts::TOOLS].concat()) {
-        true => cluster::image(),
-        false => Ok(None),
-    }
-}
 
 /// Checks a script's exit code, and that its output contains `text`.
 #[track_caller]
@@ -98,14 +91,10 @@ fn told_another(cluster: &Cluster) -> Result<String> {
     Ok(String::from_utf8_lossy(&told.stderr).into_owned())
 }
 
+#[requires(root, guest, "nbdinfo")]
 #[test]
 fn a_machine_outlives_its_node_sleeps_and_wakes_with_its_disk() -> Result<()> {
-    if !tool::are_here(&cluster::TOOLS) {
-        return Ok(());
-    }
-    let Some(image) = cluster::image()? else {
-        return Ok(());
-    };
+    let image = cluster::image()?;
     let mut cluster = Cluster::alone()?;
     let (_, sum) = make(&cluster, &image)?;
     let before = cluster.ask(0, &["vm", "show", "web"])?;
@@ -155,14 +144,10 @@ fn a_machine_outlives_its_node_sleeps_and_wakes_with_its_disk() -> Result<()> {
 }
 
 /// All that a cluster knew is lost, and nobody made a copy. Its disks are in the store, and a new cluster goes on with them.
+#[requires(guest)]
 #[test]
 fn a_new_cluster_goes_on_with_the_disks_of_a_lost_one() -> Result<()> {
-    if !tool::are_here(&cluster::TOOLS) {
-        return Ok(());
-    }
-    let Some(image) = cluster::image()? else {
-        return Ok(());
-    };
+    let image = cluster::image()?;
     let mut cluster = Cluster::of(1)?;
     let (_, sum) = make(&cluster, &image)?;
     // The disk knows the number of its newest placement, which is not the first.
@@ -181,14 +166,10 @@ fn a_new_cluster_goes_on_with_the_disks_of_a_lost_one() -> Result<()> {
 }
 
 /// Nobody uses it, so nothing of it is on any node; somebody comes by the port of another node, and it goes on where it was.
+#[requires(guest)]
 #[test]
 fn a_machine_that_rests_goes_on_when_somebody_comes() -> Result<()> {
-    if !tool::are_here(&cluster::TOOLS) {
-        return Ok(());
-    }
-    let Some(image) = cluster::image()? else {
-        return Ok(());
-    };
+    let image = cluster::image()?;
     let cluster = Cluster::of(2)?;
     let port = server::free_address()?.port();
     let way = format!("{port}:80");
@@ -250,11 +231,9 @@ fn a_machine_that_rests_goes_on_when_somebody_comes() -> Result<()> {
     Ok(())
 }
 
+#[requires("qemu-system-x86_64", "pkill")]
 #[test]
 fn nodes_begin_join_leave_and_stop_by_the_command_line() -> Result<()> {
-    if !tool::are_here(&cluster::TOOLS) {
-        return Ok(());
-    }
     let cluster = Cluster::empty()?;
     let names = |by: usize| -> Result<Vec<String>> {
         let nodes = cluster.ask(by, &["nodes"])?;
@@ -288,14 +267,10 @@ fn nodes_begin_join_leave_and_stop_by_the_command_line() -> Result<()> {
 }
 
 /// Its shell knows afterwards what it knew before, and no request of its disk failed.
+#[requires(guest)]
 #[test]
 fn a_machine_moves_between_nodes_while_it_writes() -> Result<()> {
-    if !tool::are_here(&cluster::TOOLS) {
-        return Ok(());
-    }
-    let Some(image) = cluster::image()? else {
-        return Ok(());
-    };
+    let image = cluster::image()?;
     let cluster = Cluster::of(2)?;
     let (first, sum) = make(&cluster, &image)?;
     let load = "touch /run/written; (while true; do date +%s%N >>/data/load; sync; echo x >>/run/written; done) >/dev/null 2>&1 & echo $! >/run/load";
@@ -391,15 +366,10 @@ fn use_api(cluster: &Cluster, nodes: usize) -> Result<Arc<Mutex<History>>> {
 }
 
 /// Three hosts before an S3 server. The one with the machine is cut off while it sleeps, and while it runs, and then loses its power.
+#[requires(cluster)]
 #[test]
 fn a_machine_outlives_the_loss_of_its_node() -> Result<()> {
-    let tools = [cluster::TOOLS, hosts::TOOLS].concat();
-    if !tool::are_here(&tools) {
-        return Ok(());
-    }
-    let Some(image) = cluster::image()? else {
-        return Ok(());
-    };
+    let image = cluster::image()?;
     let mut cluster = Cluster::on_hosts(3)?;
     let first = create(&cluster, &image, &["--port", "8080:80"])?;
     let boots = |cluster: &Cluster, by: usize| -> Result<usize> {
@@ -483,14 +453,10 @@ fn runs_elsewhere(cluster: &Cluster, than: usize) -> Result<usize> {
 }
 
 /// A machine that writes is forked, and what it was is kept. None of the three notices the others.
+#[requires(guest)]
 #[test]
 fn a_fork_begins_as_the_machine_is_or_was() -> Result<()> {
-    if !tool::are_here(&cluster::TOOLS) {
-        return Ok(());
-    }
-    let Some(image) = cluster::image()? else {
-        return Ok(());
-    };
+    let image = cluster::image()?;
     let cluster = Cluster::of(2)?;
     let (on, old) = make(&cluster, &image)?;
     cluster.ask(1, &["vm", "snapshot", "create", "web", "v1"])?;

@@ -2,19 +2,18 @@
 //! and encryption behind it, and once with a folder.
 
 use anyhow::{Context, Result, anyhow, ensure};
-use glidefs_tests::attached::{self, Between, Disk, Mounted};
+use glidefs_tests::attached::{Between, Disk, Mounted};
 use glidefs_tests::server::{Server, wait_until};
 use glidefs_tests::site::{Site, text};
 use glidefs_tests::tool::{self, Background};
+use test_requires::requires;
 
 const MIB: usize = 1 << 20;
 const PATIENCE: std::time::Duration = std::time::Duration::from_secs(30);
 
+#[requires("nbdinfo")]
 #[test]
 fn nbdinfo_sees_size_and_abilities() -> Result<()> {
-    if !tool::are_here(&["nbdinfo"]) {
-        return Ok(());
-    }
     let site = Site::new()?;
     for uri in [site.server.unix_uri("info"), site.server.tcp_uri("info")] {
         let document: serde_json::Value =
@@ -48,11 +47,9 @@ fn nbdinfo_sees_size_and_abilities() -> Result<()> {
 }
 
 /// A server in a container, and clients outside: they have no process id there.
+#[requires(root, "nbdinfo")]
 #[test]
 fn a_client_that_the_server_cannot_see_is_let_in_alone() -> Result<()> {
-    if !(tool::are_here(&["unshare"]) && attached::is_root()?) {
-        return Ok(());
-    }
     let container = ["unshare", "--pid", "--fork", "--kill-child"];
     let site = Site::with(|settings| settings.wrapper = container.map(str::to_owned).to_vec())?;
     let mut client = site.server.connect("vm")?;
@@ -69,11 +66,9 @@ fn a_client_that_the_server_cannot_see_is_let_in_alone() -> Result<()> {
     Ok(())
 }
 
+#[requires("nbdcopy")]
 #[test]
 fn nbdcopy_brings_back_what_it_took() -> Result<()> {
-    if !tool::are_here(&["nbdcopy"]) {
-        return Ok(());
-    }
     let site = Site::with(|settings| settings.auto_create_size_gb = Some(0.125))?;
     let image = site.image("image", 96 * MIB)?;
     for (name, uri) in [
@@ -91,11 +86,9 @@ fn nbdcopy_brings_back_what_it_took() -> Result<()> {
     Ok(())
 }
 
+#[requires("nbdcopy")]
 #[test]
 fn nbdcopy_works_on_a_folder_as_the_store() -> Result<()> {
-    if !tool::are_here(&["nbdcopy"]) {
-        return Ok(());
-    }
     let mut site = Site::on_files()?;
     let image = site.image("image", 48 * MIB)?;
     tool::run("nbdcopy", &[text(&image), &site.server.unix_uri("filed")])?;
@@ -113,11 +106,9 @@ fn nbdcopy_works_on_a_folder_as_the_store() -> Result<()> {
     Ok(())
 }
 
+#[requires("qemu-img")]
 #[test]
 fn qemu_img_converts_and_compares() -> Result<()> {
-    if !tool::are_here(&["qemu-img"]) {
-        return Ok(());
-    }
     let site = Site::with(|settings| settings.auto_create_size_gb = Some(0.0625))?;
     let image = site.image("image", 64 * MIB)?;
     for uri in [
@@ -144,11 +135,9 @@ fn qemu_img_converts_and_compares() -> Result<()> {
     Ok(())
 }
 
+#[requires("fio")]
 #[test]
 fn fio_verifies_what_it_wrote() -> Result<()> {
-    if !tool::are_here(&["fio"]) {
-        return Ok(());
-    }
     let site = Site::new()?;
     for uri in [
         site.server.unix_uri("fio-unix"),
@@ -180,13 +169,11 @@ fn fio_verifies_what_it_wrote() -> Result<()> {
     Ok(())
 }
 
+#[requires("/usr/lib/python3/dist-packages/nbd.py")]
 #[test]
 fn libnbd_exercises_the_protocol_from_python() -> Result<()> {
     // The distribution's Python: its libnbd is not visible to others.
     const PYTHON: &str = "/usr/bin/python3";
-    if !tool::are_here(&[PYTHON, "/usr/lib/python3/dist-packages/nbd.py"]) {
-        return Ok(());
-    }
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/clients/libnbd.py");
     let site = Site::new()?;
     for uri in [
@@ -198,19 +185,9 @@ fn libnbd_exercises_the_protocol_from_python() -> Result<()> {
     Ok(())
 }
 
+#[requires(root, loop_device, "mkfs.ext4")]
 #[test]
 fn a_filesystem_lives_on_it() -> Result<()> {
-    let tools = [
-        "nbdfuse",
-        "fusermount3",
-        "losetup",
-        "mkfs.ext4",
-        "fsck.ext4",
-        "/dev/fuse",
-    ];
-    if !tool::are_here(&tools) || !attached::is_root()? {
-        return Ok(());
-    }
     let mut site = Site::new()?;
     let image = site.image("file", 16 * MIB)?;
     {
@@ -303,14 +280,10 @@ const MODES: [Mode; 9] = [
 ];
 
 /// nbd's own tester, on a fresh export of its own for each mode. What qemu-nbd passes must pass here.
+#[requires("target/nbd-tester/nbd-tester-client", "qemu-nbd")]
 #[test]
 fn nbd_tester_passes_wherever_qemu_nbd_does() -> Result<()> {
-    let Some(folder) = tester() else {
-        return Ok(());
-    };
-    if !tool::are_here(&["qemu-nbd", "timeout"]) {
-        return Ok(());
-    }
+    let folder = std::path::Path::new(env!("CARGO_TARGET_TMPDIR")).with_file_name("nbd-tester");
     let site = Site::with(|settings| settings.auto_create_size_gb = Some(0.0625))?;
     // Another node: what the first one serves is read-only there.
     let mut other = site.settings.clone();
@@ -348,18 +321,6 @@ fn nbd_tester_passes_wherever_qemu_nbd_does() -> Result<()> {
         })?;
     }
     Ok(())
-}
-
-/// Where `scripts/nbd-tester` puts the tester; none, with a word, if it has not been built. Also in
-/// CI: whether a mirror has the source package is not ours to say.
-#[expect(clippy::print_stderr, reason = "a skipped test says so")]
-fn tester() -> Option<std::path::PathBuf> {
-    let folder = std::path::Path::new(env!("CARGO_TARGET_TMPDIR")).with_file_name("nbd-tester");
-    if folder.join("nbd-tester-client").is_file() {
-        return Some(folder);
-    }
-    eprintln!("skipped: scripts/nbd-tester has not built nbd-tester-client");
-    None
 }
 
 /// Runs a mode to its end: what the testers said if one of them failed.

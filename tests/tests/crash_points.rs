@@ -5,8 +5,8 @@
 use anyhow::{Result, ensure};
 use glidefs_tests::crashpoints::{
     self, Examine, Filesystem, Lab, Options, Plant, Reached, Recording, Scale, Tally, What,
-    is_possible,
 };
+use test_requires::requires;
 
 /// Every how many flushes there is a crash point, so that a slice ends in seconds.
 const FLUSH_EVERY: u64 = 5;
@@ -26,9 +26,6 @@ fn quiet() -> crashpoints::Progress {
 }
 
 fn slice(filesystem: Filesystem) -> Result<()> {
-    if !is_possible(filesystem)? {
-        return Ok(());
-    }
     let recording = Recording::make(filesystem, Scale::SLICE)?;
     let tally = crashpoints::run(&recording, options(None), Examine::Images, quiet())?;
     ensure!(tally.failed == 0, "{}", tally.failures.join("\n"));
@@ -36,51 +33,46 @@ fn slice(filesystem: Filesystem) -> Result<()> {
     Ok(())
 }
 
+#[requires(root, loop_device, "fstrim", "/usr/bin/python3", "mkfs.ext4")]
 #[test]
 fn ext4_is_whole_at_every_crash_point() -> Result<()> {
     slice(Filesystem::Ext4)
 }
 
+#[requires(root, loop_device, "fstrim", "/usr/bin/python3", xfs)]
 #[test]
 fn xfs_is_whole_at_every_crash_point() -> Result<()> {
     slice(Filesystem::Xfs)
 }
 
+#[requires(root, loop_device, "fstrim", "/usr/bin/python3", btrfs)]
 #[test]
 fn btrfs_is_whole_at_every_crash_point() -> Result<()> {
     slice(Filesystem::Btrfs)
 }
 
-fn planted(plant: Plant) -> Result<Option<Tally>> {
-    if !is_possible(Filesystem::Ext4)? {
-        return Ok(None);
-    }
+fn planted(plant: Plant) -> Result<Tally> {
     let recording = Recording::make(Filesystem::Ext4, Scale::SLICE)?;
-    let lied = crashpoints::run(&recording, options(Some(plant)), Examine::Nothing, quiet());
-    Ok(Some(lied?))
+    crashpoints::run(&recording, options(Some(plant)), Examine::Nothing, quiet())
 }
 
+#[requires(root, loop_device, "fstrim", "/usr/bin/python3", "mkfs.ext4")]
 #[test]
 fn a_write_that_is_only_answered_is_found() -> Result<()> {
-    if let Some(tally) = planted(Plant::LostWrite)? {
-        ensure!(tally.failed > 0, "nothing was found");
-    }
+    ensure!(planted(Plant::LostWrite)?.failed > 0, "nothing was found");
     Ok(())
 }
 
+#[requires(root, loop_device, "fstrim", "/usr/bin/python3", "mkfs.ext4")]
 #[test]
 fn flushes_that_are_only_answered_are_found() -> Result<()> {
-    if let Some(tally) = planted(Plant::LostFlush)? {
-        ensure!(tally.failed > 0, "nothing was found");
-    }
+    ensure!(planted(Plant::LostFlush)?.failed > 0, "nothing was found");
     Ok(())
 }
 
+#[requires(root, loop_device, "fstrim", "/usr/bin/python3", "mkfs.ext4")]
 #[test]
 fn a_content_without_what_was_synced_is_found() -> Result<()> {
-    if !is_possible(Filesystem::Ext4)? {
-        return Ok(());
-    }
     let recording = Recording::make(Filesystem::Ext4, Scale::SLICE)?;
     let Recording { stream, owed, .. } = &recording;
     let mut lab = Lab::new(recording.filesystem, stream.size_bytes)?;

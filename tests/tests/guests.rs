@@ -6,13 +6,14 @@ use glidefs_tests::filesystems;
 use glidefs_tests::guest::files::{
     self, FOUND, KILLS, MEANT, ensure_no_complaints, kill_under_load,
 };
-use glidefs_tests::guest::{self, Contents, Disk, Guest, Kernel, SERVER, SERVER_PORT};
-use glidefs_tests::migration::{self, Kill, Migration};
+use glidefs_tests::guest::talk;
+use glidefs_tests::guest::{Contents, Disk, Guest, Kernel, SERVER, SERVER_PORT};
+use glidefs_tests::migration::{Kill, Migration};
 use glidefs_tests::power::host::{self, Host};
 use glidefs_tests::server;
 use glidefs_tests::site::{Site, text};
 use glidefs_tests::tool::Background;
-use glidefs_tests::{guest::talk, tool};
+use test_requires::requires;
 
 const PATIENCE: std::time::Duration = std::time::Duration::from_secs(30);
 /// After so many seconds the kernel sends a request again that was on its way when the server died.
@@ -22,12 +23,11 @@ const SOCKET: &str = "\
 socat UNIX-LISTEN:/run/nbd.sock,fork TCP:192.0.2.100:10809 >/run/socat.log 2>&1 &
 until [ -e /run/nbd.sock ]; do sleep 0.1; done";
 
+#[requires(guest, "nbd-client")]
 #[test]
 fn a_kernels_filesystem_survives_kill_9_and_moves_to_another_node() -> Result<()> {
     let tools = ["nbd-client", "mkfs.ext4", "e2fsck"];
-    let Some(kernel) = kernel(&tools)? else {
-        return Ok(());
-    };
+    let kernel = Kernel::fetched()?;
     let ours = [server::binary()?, "socat".into()];
     let contents = Contents {
         modules: vec!["nbd"],
@@ -73,12 +73,11 @@ fn a_kernels_filesystem_survives_kill_9_and_moves_to_another_node() -> Result<()
     ensure_no_complaints(&mut guest)
 }
 
+#[requires(guest)]
 #[test]
 fn a_disk_of_qemu_stalls_while_its_server_is_dead_and_loses_nothing() -> Result<()> {
     let tools = ["mkfs.ext4", "e2fsck"];
-    let Some(kernel) = kernel(&tools)? else {
-        return Ok(());
-    };
+    let kernel = Kernel::fetched()?;
     let contents = Contents {
         modules: vec!["virtio_blk"],
         tools: tools.map(Into::into).to_vec(),
@@ -99,12 +98,11 @@ fn a_disk_of_qemu_stalls_while_its_server_is_dead_and_loses_nothing() -> Result<
 }
 
 /// The kernel's own NBD client, and QEMU's: neither notices that the server became another process.
+#[requires(guest, "nbd-client")]
 #[test]
 fn kernels_write_on_while_the_server_is_replaced_by_another_process() -> Result<()> {
     let tools = ["nbd-client", "mkfs.ext4", "e2fsck"];
-    let Some(kernel) = kernel(&tools)? else {
-        return Ok(());
-    };
+    let kernel = Kernel::fetched()?;
     let contents = Contents {
         modules: vec!["nbd", "virtio_blk"],
         tools: tools.map(Into::into).to_vec(),
@@ -139,11 +137,10 @@ fn kernels_write_on_while_the_server_is_replaced_by_another_process() -> Result<
 }
 
 /// Several connections, both sizes of blocks, two exports at once, a snapshot, discard, and an export that grew.
+#[requires(guest, "nbd-client")]
 #[test]
 fn a_kernel_meets_exports_of_every_kind() -> Result<()> {
-    let Some(kernel) = kernel(&["nbd-client"])? else {
-        return Ok(());
-    };
+    let kernel = Kernel::fetched()?;
     let contents = Contents {
         modules: vec!["nbd"],
         tools: vec!["nbd-client".into()],
@@ -193,12 +190,11 @@ fn a_kernel_meets_exports_of_every_kind() -> Result<()> {
 }
 
 /// Through `glidefs vhost-user`: its monitor knows nothing of NBD, and the guest nothing of any server.
+#[requires(guest)]
 #[test]
 fn a_vhost_user_disk_stalls_while_its_server_is_dead_and_loses_nothing() -> Result<()> {
     let tools = ["mkfs.ext4", "e2fsck"];
-    let Some(kernel) = kernel(&tools)? else {
-        return Ok(());
-    };
+    let kernel = Kernel::fetched()?;
     let contents = Contents {
         modules: vec!["virtio_blk"],
         tools: tools
@@ -232,15 +228,11 @@ fn a_vhost_user_disk_stalls_while_its_server_is_dead_and_loses_nothing() -> Resu
 }
 
 /// Through `glidefs ublk`, in the guest: a block device without an NBD client of the kernel's.
+#[requires(guest, "target/guest-kernel-newest/vmlinuz")]
 #[test]
 fn a_ublk_device_stalls_while_its_server_is_dead_and_loses_nothing() -> Result<()> {
     let tools = ["mkfs.ext4", "e2fsck", "socat"];
-    if !tool::are_here(&[&guest::TOOLS[..], &tools].concat()) {
-        return Ok(());
-    }
-    let Some(kernel) = Kernel::newest()? else {
-        return Ok(());
-    };
+    let kernel = Kernel::newest()?;
     let ours = [server::binary()?, server::built("exercise")?];
     let contents = Contents {
         modules: vec!["ublk_drv", "ext4"],
@@ -272,12 +264,11 @@ fn a_ublk_device_stalls_while_its_server_is_dead_and_loses_nothing() -> Result<(
 }
 
 /// Every `nbd-client` line of the README, as it stands there.
+#[requires(guest, "nbd-client")]
 #[test]
 fn the_readme_connects_a_kernel() -> Result<()> {
     let tools = ["nbd-client", "socat"];
-    let Some(kernel) = kernel(&tools)? else {
-        return Ok(());
-    };
+    let kernel = Kernel::fetched()?;
     let contents = Contents {
         modules: vec!["nbd"],
         tools: tools.map(Into::into).to_vec(),
@@ -310,11 +301,10 @@ fn the_readme_connects_a_kernel() -> Result<()> {
 }
 
 /// The server and the kernel that uses it are one machine, connected as the README says.
+#[requires(guest, "nbd-client")]
 #[test]
 fn a_kernel_uses_the_server_on_its_own_machine() -> Result<()> {
-    let Some(kernel) = kernel(&["nbd-client", "mkfs.ext4", "e2fsck"])? else {
-        return Ok(());
-    };
+    let kernel = Kernel::fetched()?;
     let more = Contents {
         modules: vec!["nbd"],
         tools: vec!["nbd-client".into(), "e2fsck".into()],
@@ -353,19 +343,16 @@ fn a_kernel_uses_the_server_on_its_own_machine() -> Result<()> {
 #[test]
 #[ignore = "two minutes: `scripts/test clients` plays it, with the other filesystems"]
 fn xfs_on_two_tebibytes_is_made_exercised_trimmed_and_whole_after_kill_9() -> Result<()> {
-    let Some(kernel) = kernel(&filesystems::tools(Filesystem::Xfs))? else {
-        return Ok(());
-    };
+    let kernel = Kernel::fetched()?;
     filesystems::play(Filesystem::Xfs, &kernel, 1)?;
     Ok(())
 }
 
 /// There and back, and once more with the new owner killed at the moment that it is one.
+#[requires(guest)]
 #[test]
 fn a_guest_moves_between_two_nodes_while_it_writes() -> Result<()> {
-    let Some(kernel) = kernel(&migration::TOOLS)? else {
-        return Ok(());
-    };
+    let kernel = Kernel::fetched()?;
     let folder = tempfile::tempdir()?;
     let mut migration = Migration::begin(folder.path(), &kernel)?;
     migration.go()?;
@@ -373,14 +360,6 @@ fn a_guest_moves_between_two_nodes_while_it_writes() -> Result<()> {
     migration.go_despite(Some(Kill::TargetPromoted))?;
     migration.judge()?;
     Ok(())
-}
-
-/// None, with a word, where the test cannot run.
-fn kernel(tools: &[&str]) -> Result<Option<Kernel>> {
-    if !tool::are_here(&[&guest::TOOLS, tools].concat()) {
-        return Ok(None);
-    }
-    Kernel::fetched()
 }
 
 fn connect(guest: &mut Guest) -> Result<()> {

@@ -8,6 +8,7 @@ use glidefs_tests::cluster::{self, Cluster};
 use glidefs_tests::site::text;
 use glidefs_tests::{server, tool};
 use pulldown_cmark::{CodeBlockKind, Event, Options, Parser, Tag, TagEnd};
+use test_requires::requires;
 
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
@@ -137,12 +138,10 @@ fn the_cli_reference_is_current() -> Result<()> {
     Ok(())
 }
 
+#[requires(guest, "curl")]
 #[test]
 fn the_tutorial_wakes_a_vm_on_another_node() -> Result<()> {
-    let tools = [&cluster::TOOLS[..], &["curl"]].concat();
-    let Some([kernel, _]) = cluster::image()?.filter(|_| tool::are_here(&tools)) else {
-        return Ok(());
-    };
+    let [kernel, _] = cluster::image()?;
     let markdown = std::fs::read_to_string(root().join("docs/guides/tutorial.md"))?;
     let blocks = texts(
         &markdown,

@@ -3,19 +3,15 @@
 
 use anyhow::{Result, ensure};
 use glidefs_tests::commits::{self, Database};
-use glidefs_tests::guest::{self, Kernel};
+use glidefs_tests::guest::Kernel;
 use glidefs_tests::life::{Event, Life};
-use glidefs_tests::power::{PowerCuts, TOOLS};
-use glidefs_tests::tool;
+use glidefs_tests::power::PowerCuts;
+use test_requires::requires;
 
+#[requires(guest)]
 #[test]
 fn what_was_flushed_survives_the_power_of_the_servers_host() -> Result<()> {
-    if !tool::are_here(&[&guest::TOOLS[..], &TOOLS].concat()) {
-        return Ok(());
-    }
-    let Some(kernel) = Kernel::fetched()? else {
-        return Ok(());
-    };
+    let kernel = Kernel::fetched()?;
     let folder = tempfile::tempdir()?;
     let mut power = PowerCuts::new(folder.path(), &kernel, 1)?;
     power.go(2)?;
@@ -35,10 +31,9 @@ fn a_volume_outlives_all_that_it_meets() -> Result<()> {
     Ok(())
 }
 
+#[requires(root, loop_device, "mkfs.ext4", "/usr/bin/python3")]
 #[test]
 fn what_sqlite_committed_survives_the_power_of_its_machine() -> Result<()> {
-    if Database::Sqlite.is_here()? {
-        commits::play(Database::Sqlite, 3, 1)?;
-    }
+    commits::play(Database::Sqlite, 3, 1)?;
     Ok(())
 }

@@ -7,11 +7,12 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use glidefs_tests::blocking_client::{Address, Client};
-use glidefs_tests::cluster::{self, Cluster};
+use glidefs_tests::cluster::Cluster;
 use glidefs_tests::server::{Server, Settings, Store, wait_until};
 use glidefs_tests::site::text;
 use glidefs_tests::tool;
 use serde_json::Value;
+use test_requires::requires;
 
 const ARCHIVE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/fixtures/0.1.0.tar.gz");
 
@@ -65,11 +66,9 @@ fn a_released_bucket_and_cache_open_and_publish() -> Result<()> {
     Ok(())
 }
 
+#[requires("qemu-system-x86_64", "pkill")]
 #[test]
 fn a_released_blixard_node_keeps_its_vms_events_and_disks() -> Result<()> {
-    if !tool::are_here(&cluster::TOOLS) {
-        return Ok(());
-    }
     let cluster = Cluster::restored(ARCHIVE)?;
     let recorded = |file| -> Result<Vec<Value>> {
         Ok(serde_json::from_str(&tool::run(

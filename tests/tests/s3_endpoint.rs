@@ -10,13 +10,13 @@ use glidefs_tests::s3::identity::{Flaw, Identities};
 use glidefs_tests::s3::keys::Keys;
 use glidefs_tests::s3::{ACCESS_KEY, BUCKET, REGION, S3Server, SECRET_KEY};
 use glidefs_tests::server::wait_until;
-use glidefs_tests::tool::are_here;
 use object_store::aws::{AmazonS3, AmazonS3Builder};
 use object_store::path::Path;
 use object_store::{
     Certificate, ClientOptions, Error, ObjectStore, ObjectStoreExt, PutMode, PutPayload, PutResult,
     RetryConfig, UpdateVersion,
 };
+use test_requires::requires;
 use world::contract::Losers;
 
 const RACERS: usize = 16;
@@ -206,11 +206,9 @@ fn a_token_is_refused_once_it_has_expired() {
 }
 
 /// A client keeps its connections for minutes: they must not hide what is new.
+#[requires("openssl")]
 #[test]
 fn a_door_that_changes_is_met_by_clients_that_were_connected() {
-    if !are_here(&["openssl"]) {
-        return;
-    }
     let folder = tempfile::tempdir().expect("a folder");
     let server = S3Server::start(&folder.path().join("objects"), 0).expect("an endpoint");
     let made = Identities::make(&folder.path().join("tls")).expect("certificates");

@@ -3,6 +3,7 @@
 use std::future::Future;
 use std::path::{Path, PathBuf};
 
+use test_requires::requires;
 use world::linux::{LinuxConfig, LinuxStore, LinuxWorld, StoreConfig, run};
 use world::{Address, Buf, DiskErrorKind, File, OpenMode, World, contract};
 
@@ -53,11 +54,10 @@ fn disk() {
     shard(|world, _| async move { contract::disk(world, &dir).await });
 }
 
+#[requires("/dev/shm")]
 #[test]
 fn disk_on_a_tmpfs() {
-    let Ok(folder) = tempfile::tempdir_in("/dev/shm") else {
-        return;
-    };
+    let folder = tempfile::tempdir_in("/dev/shm").expect("a tmpfs");
     let dir = folder.path().join("made");
     shard(|world, _| async move { contract::disk(world, &dir).await });
 }
@@ -188,6 +188,7 @@ fn what_is_beyond_the_bound_leaves_the_page_cache_and_is_read_from_the_disk() {
     });
 }
 
+#[requires(direct_io)]
 #[test]
 fn what_is_written_behind_reaches_the_device_without_a_persist() {
     use rustix::fs::{Mode, OFlags};
@@ -214,10 +215,7 @@ fn what_is_written_behind_reaches_the_device_without_a_persist() {
             if at == 0 {
                 let dirty = on_device(0);
                 file.persist().await.expect("sound");
-                if (dirty, on_device(0)) != (None, Some(7)) {
-                    // This file system cannot be asked.
-                    return;
-                }
+                assert_eq!((dirty, on_device(0)), (None, Some(7)), "the probe works");
             }
             file.write_behind(at..at + PIECE);
         }
@@ -229,12 +227,11 @@ fn what_is_written_behind_reaches_the_device_without_a_persist() {
     });
 }
 
+#[requires("/dev/shm")]
 #[test]
 fn a_full_disk_leaves_the_length_as_it_was() {
     // A tmpfs refuses at once what it can never hold; a disk would be filled first.
-    let Ok(folder) = tempfile::tempdir_in("/dev/shm") else {
-        return;
-    };
+    let folder = tempfile::tempdir_in("/dev/shm").expect("a tmpfs");
     let path = folder.path().join("file");
     shard(|world, _| async move {
         let file = world.open(&path, OpenMode::Create).await.expect("created");
@@ -323,14 +320,18 @@ fn net_over_a_unix_socket() {
 
 #[test]
 fn net_over_tcp() {
-    for host in ["127.0.0.1:0", "[::1]:0"] {
-        let address = host.parse().expect("an address");
-        if std::net::TcpListener::bind(address).is_err() {
-            continue; // A machine without IPv6.
-        }
-        let address = Address::Tcp(address);
-        shard(|world, _| async move { contract::net(world, &address).await });
-    }
+    tcp("127.0.0.1:0");
+}
+
+#[requires(ipv6)]
+#[test]
+fn net_over_tcp_with_ipv6() {
+    tcp("[::1]:0");
+}
+
+fn tcp(address: &str) {
+    let address = Address::Tcp(address.parse().expect("an address"));
+    shard(|world, _| async move { contract::net(world, &address).await });
 }
 
 fn store(url: String) {

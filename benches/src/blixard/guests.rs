@@ -56,7 +56,7 @@ struct Scene {
 
 impl Scene {
     fn new(cluster: Cluster) -> Result<Self> {
-        let image = cluster::image()?.context("scripts/guest-image makes one")?;
+        let image = cluster::image()?;
         let port = server::free_address()?.port();
         let way = format!("{port}:80");
         let words = ["vm", "create", "web", "--memory-mb", "192"];

@@ -39,7 +39,7 @@ pub(crate) struct Idle {
 pub(crate) fn losses(arguments: &Losses) -> Result<()> {
     let about = "3 hosts before an S3 server; the one with the machine is lost";
     let mut conditions = Conditions::begin(about)?;
-    let image = cluster::image()?.context("scripts/guest-image makes one")?;
+    let image = cluster::image()?;
     let (mut boots, mut off, mut cut) = (Vec::new(), Vec::new(), Vec::new());
     for _ in 0..arguments.times {
         // A new one each time: nodes that have lost something keep the machine away until somebody has looked.
@@ -128,7 +128,7 @@ pub(crate) fn idle(arguments: &Idle) -> Result<()> {
     let &Idle { machines, seconds } = arguments;
     let about = format!("{machines} machines that nobody uses, on a cluster of one node");
     let mut conditions = Conditions::begin(about)?;
-    let image = cluster::image()?.context("scripts/guest-image makes one")?;
+    let image = cluster::image()?;
     let cluster = Cluster::alone()?;
     let pid = cluster.pid(0)?;
     let names: Vec<String> = (0..machines).map(|it| format!("idle-{it}")).collect();

@@ -3,7 +3,7 @@
 //! The guest writes new data before each sleep, so exactly one node is warm. The control wakes it once on that node and
 //! once on each other node. That gives the expected value of a uniform random choice without its variance.
 
-use anyhow::{Context as _, Result};
+use anyhow::Result;
 use clap::Args;
 use glidefs_benches::conditions::Conditions;
 use glidefs_tests::cluster;
@@ -25,7 +25,7 @@ pub(crate) fn run(arguments: &Arguments) -> Result<()> {
         "{NODES} nodes, a guest that reads back {} MiB",
         arguments.mib
     ))?;
-    let mut guest = Guest::start(&cluster::image()?.context("run scripts/guest-image first")?)?;
+    let mut guest = Guest::start(&cluster::image()?)?;
     let (mut scheduled, mut random) = (Vec::new(), Vec::new());
     for offset in 0..arguments.rounds * NODES {
         for (wakes, is_random) in [(&mut scheduled, false), (&mut random, true)] {

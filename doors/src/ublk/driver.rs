@@ -387,11 +387,9 @@ mod tests {
         assert_eq!(data_at(1, 0), 0x200_8000_0000);
     }
 
+    #[test_requires::requires(no_ublk)]
     #[test]
     fn without_the_driver_it_says_what_to_load() {
-        if std::path::Path::new(CONTROL).exists() {
-            return;
-        }
         let error = add(1).expect_err("there is no driver");
         assert!(error.to_string().contains("modprobe ublk_drv"), "{error}");
     }

@@ -4,7 +4,7 @@
 
 #![expect(clippy::print_stdout, reason = "the tally is for a person or a log")]
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use clap::Parser;
 use glidefs_tests::guest::{self, Kernel};
 use glidefs_tests::migration::{Kill, Migration, Moved, TOOLS};
@@ -27,7 +27,7 @@ fn main() -> Result<()> {
         tool::are_here(&[&guest::TOOLS[..], &TOOLS].concat()),
         "install what `scripts/test` installs"
     );
-    let kernel = Kernel::fetched()?.context("run `scripts/guest-kernel` first")?;
+    let kernel = Kernel::fetched()?;
     let folder = tempfile::tempdir()?;
     let mut migration = Migration::begin(folder.path(), &kernel)?;
     let mut moves = Vec::new();

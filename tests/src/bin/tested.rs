@@ -75,7 +75,7 @@ fn main() -> Result<()> {
         tool::are_here(&[&guest::TOOLS[..], &power::TOOLS].concat()),
         "install what `scripts/test` installs"
     );
-    let kernel = Kernel::fetched()?.context("run `scripts/guest-kernel` first")?;
+    let kernel = Kernel::fetched()?;
     let mut rows = Vec::new();
     let mut play = |name: &str, play: &dyn Fn() -> Result<Row>| -> Result<()> {
         let is_wanted = arguments.only.as_ref().is_none_or(|it| name.contains(it));

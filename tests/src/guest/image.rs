@@ -32,26 +32,23 @@ pub struct Kernel {
 }
 
 impl Kernel {
-    /// The one in the target folder of this build; none, with a word, if it has not been fetched. Also
-    /// in CI: whether a mirror has the package is not ours to say.
-    pub fn fetched() -> Result<Option<Self>> {
+    /// The one in the target folder of this build.
+    pub fn fetched() -> Result<Self> {
         Self::at("guest-kernel")
     }
 
     /// That of Debian's newest release.
-    pub fn newest() -> Result<Option<Self>> {
+    pub fn newest() -> Result<Self> {
         Self::at("guest-kernel-newest")
     }
 
-    #[expect(clippy::print_stderr, reason = "a skipped test says so")]
-    fn at(name: &str) -> Result<Option<Self>> {
+    fn at(name: &str) -> Result<Self> {
         let own = std::env::current_exe()?;
         let mut folders = own.ancestors().skip(1).map(|it| it.join(name));
         let found = folders.find(|it| it.join("vmlinuz").is_file());
-        if found.is_none() {
-            eprintln!("skipped: scripts/guest-kernel has fetched no {name}");
-        }
-        Ok(found.map(|folder| Self { folder, more: None }))
+        let folder =
+            found.with_context(|| format!("there is no {name}: run scripts/guest-kernel"))?;
+        Ok(Self { folder, more: None })
     }
 
     /// With ZFS, which a guest then has in `/modules/zfs` and loads itself; none, with a word, if it has not been built.

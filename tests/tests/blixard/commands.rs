@@ -4,17 +4,10 @@ use std::net::TcpListener;
 
 use super::*;
 
-fn single_node() -> Result<Option<Cluster>> {
-    tool::are_here(&cluster::TOOLS)
-        .then(Cluster::alone)
-        .transpose()
-}
-
+#[requires("qemu-system-x86_64", "pkill")]
 #[test]
 fn delete_purges_only_the_disks_that_the_vm_created() -> Result<()> {
-    let Some(cluster) = single_node()? else {
-        return Ok(());
-    };
+    let cluster = Cluster::alone()?;
     let exists = |name| cluster.glidefs(0, &["snapshot", "take", name]).is_ok();
     cluster.glidefs(0, &["export", "create", "golden", "1"])?;
     expect(
@@ -54,11 +47,10 @@ fn delete_purges_only_the_disks_that_the_vm_created() -> Result<()> {
     Ok(())
 }
 
+#[requires("qemu-system-x86_64", "pkill")]
 #[test]
 fn invalid_requests_name_their_cause() -> Result<()> {
-    let Some(cluster) = single_node()? else {
-        return Ok(());
-    };
+    let cluster = Cluster::alone()?;
     let taken = TcpListener::bind("127.0.0.1:0")?;
     let port = taken.local_addr()?.port().to_string();
     for (arguments, cause) in [
@@ -82,11 +74,10 @@ fn invalid_requests_name_their_cause() -> Result<()> {
     Ok(())
 }
 
+#[requires("qemu-system-x86_64", "pkill")]
 #[test]
 fn kubectl_and_incus_forms_are_accepted() -> Result<()> {
-    let Some(cluster) = single_node()? else {
-        return Ok(());
-    };
+    let cluster = Cluster::alone()?;
     expect(
         &cluster,
         "blixard vm create a --dry-run --memory 1GiB --disk a:10G",
@@ -101,11 +92,10 @@ fn kubectl_and_incus_forms_are_accepted() -> Result<()> {
     Ok(())
 }
 
+#[requires("qemu-system-x86_64", "pkill")]
 #[test]
 fn a_vm_with_nothing_to_boot_is_shown_as_failed() -> Result<()> {
-    let Some(cluster) = single_node()? else {
-        return Ok(());
-    };
+    let cluster = Cluster::alone()?;
     cluster.ask(
         0,
         &["vm", "create", "a", "--memory", "64M", "--disk", "a:1"],
@@ -116,11 +106,9 @@ fn a_vm_with_nothing_to_boot_is_shown_as_failed() -> Result<()> {
     Ok(())
 }
 
+#[requires("qemu-system-x86_64", "pkill")]
 #[test]
 fn a_long_data_directory_works_and_a_failed_init_leaves_no_process() -> Result<()> {
-    if !tool::are_here(&cluster::TOOLS) {
-        return Ok(());
-    }
     let cluster = Cluster::empty()?;
     let taken = TcpListener::bind("127.0.0.1:0")?;
     let config = format!(
@@ -147,11 +135,10 @@ fn a_long_data_directory_works_and_a_failed_init_leaves_no_process() -> Result<(
     Ok(())
 }
 
+#[requires(guest)]
 #[test]
 fn a_change_reaches_a_suspended_vm_and_its_console_has_one_user() -> Result<()> {
-    let Some([kernel, initrd]) = guest_image()? else {
-        return Ok(());
-    };
+    let [kernel, initrd] = cluster::image()?;
     let cluster = Cluster::alone()?;
     let apply = |release: u32| {
         let spec = format!(

@@ -2,25 +2,20 @@
 
 use super::*;
 
-const TOOLS: [&str; 3] = ["qemu-img", "mkfs.ext4", "sfdisk"];
 /// Makes `disk.raw` and `disk.qcow2`: ext4 with the files `greeting` and `random`.
 const MAKE_DISK: &str = "PATH=$PATH:/sbin; mkdir files; echo hello >files/greeting; head -c 1M /dev/urandom >files/random
     mkfs.ext4 -q -d files disk.raw 64M; qemu-img convert -O qcow2 disk.raw disk.qcow2";
 
-fn with_disk(nodes: usize) -> Result<Option<Cluster>> {
-    if !tool::are_here(&TOOLS) || !tool::are_here(&cluster::TOOLS) {
-        return Ok(None);
-    }
+fn with_disk(nodes: usize) -> Result<Cluster> {
     let cluster = Cluster::of(nodes)?;
     expect(&cluster, MAKE_DISK, 0, "");
-    Ok(Some(cluster))
+    Ok(cluster)
 }
 
+#[requires(guest, "qemu-img", "sfdisk")]
 #[test]
 fn an_image_boots_on_any_node_and_outlives_its_files() -> Result<()> {
-    let Some(([kernel, initrd], cluster)) = guest_image()?.zip(with_disk(2)?) else {
-        return Ok(());
-    };
+    let ([kernel, initrd], cluster) = (cluster::image()?, with_disk(2)?);
     let import = format!(
         "cp '{kernel}' '{initrd}' .; blixard image import base disk.qcow2 --kernel vmlinuz --initrd initrd --command-line 'quiet from=image'; rm vmlinuz initrd"
     );
@@ -84,11 +79,10 @@ fn an_image_boots_on_any_node_and_outlives_its_files() -> Result<()> {
     Ok(())
 }
 
+#[requires("qemu-system-x86_64", "pkill", "qemu-img", "mkfs.ext4")]
 #[test]
 fn an_export_equals_the_import_and_is_sparse() -> Result<()> {
-    let Some(cluster) = with_disk(1)? else {
-        return Ok(());
-    };
+    let cluster = with_disk(1)?;
     for import in [
         "blixard image import a - --sha256 $(sha256sum disk.raw | cut -c-64) <disk.raw",
         "qemu-img convert -c -O qcow2 disk.raw 'a b,c'; blixard image import a 'a b,c'",
@@ -104,11 +98,10 @@ fn an_export_equals_the_import_and_is_sparse() -> Result<()> {
     Ok(())
 }
 
+#[requires("qemu-system-x86_64", "pkill", "qemu-img", "mkfs.ext4")]
 #[test]
 fn a_bad_image_is_refused_and_leaves_nothing_behind() -> Result<()> {
-    let Some(cluster) = with_disk(1)? else {
-        return Ok(());
-    };
+    let cluster = with_disk(1)?;
     let partitioned = |label| {
         format!(
             "truncate -s 8M bad; echo , | /sbin/sfdisk -q -X {label} bad; blixard image import ok bad; blixard image delete ok; truncate -s -512 bad"
@@ -162,11 +155,10 @@ fn a_bad_image_is_refused_and_leaves_nothing_behind() -> Result<()> {
     Ok(())
 }
 
+#[requires("qemu-system-x86_64", "pkill", "qemu-img", "mkfs.ext4")]
 #[test]
 fn an_existing_disk_never_changes_its_image_version() -> Result<()> {
-    let Some(cluster) = with_disk(1)? else {
-        return Ok(());
-    };
+    let cluster = with_disk(1)?;
     let apply = |source| {
         format!("printf '[[vm]]\\nname=\"a\"\\nmemory_mb=64\\n{source}' | blixard apply -f -")
     };

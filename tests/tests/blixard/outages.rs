@@ -17,11 +17,10 @@ fn assert_no_reboot_and_no_lost_write(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
+#[requires(cluster)]
 #[test]
 fn a_rolling_restart_reboots_no_vm_and_loses_no_write() -> Result<()> {
-    let Some(image) = guest_image()? else {
-        return Ok(());
-    };
+    let image = cluster::image()?;
     let mut cluster = Cluster::on_hosts(3)?;
     let (on, _) = make(&cluster, &image)?;
     cluster.say(0, "web", WRITER)?;
@@ -34,11 +33,10 @@ fn a_rolling_restart_reboots_no_vm_and_loses_no_write() -> Result<()> {
     assert_no_reboot_and_no_lost_write(&cluster)
 }
 
+#[requires(guest)]
 #[test]
 fn without_a_quorum_vms_run_and_reads_are_marked_stale() -> Result<()> {
-    let Some(image) = guest_image()? else {
-        return Ok(());
-    };
+    let image = cluster::image()?;
     let mut cluster = Cluster::of(3)?;
     let (on, _) = make(&cluster, &image)?;
     cluster.say(0, "web", WRITER)?;
@@ -55,12 +53,11 @@ fn without_a_quorum_vms_run_and_reads_are_marked_stale() -> Result<()> {
     assert_no_reboot_and_no_lost_write(&cluster)
 }
 
+#[requires(cluster)]
 #[test]
 fn salvage_is_saved_to_a_file_and_does_not_bar_the_vm() -> Result<()> {
     const MARKER: &str = "never-published";
-    let Some(image) = guest_image()? else {
-        return Ok(());
-    };
+    let image = cluster::image()?;
     let mut cluster = Cluster::on_hosts(3)?;
     let (on, _) = make(&cluster, &image)?;
     let faults = Arc::clone(&cluster.store().context("no S3 server")?.faults);

@@ -4,13 +4,12 @@ use glidefs_tests::warm_wake::Guest;
 
 use super::*;
 
+#[requires(guest)]
 #[test]
 fn a_vm_wakes_where_its_data_is_cached() -> Result<()> {
     const MEBIBYTES: u64 = 256;
     const FETCHED_BYTES_MAX: u64 = (MEBIBYTES << 20) / 20;
-    let Some(image) = guest_image()? else {
-        return Ok(());
-    };
+    let image = cluster::image()?;
     let mut guest = Guest::start(&image)?;
     let warm = guest.node;
     guest.write(MEBIBYTES)?;

@@ -2,18 +2,7 @@
 
 use super::*;
 
-fn run(name: &str, tools: &[&str]) -> Result<()> {
-    run_with(name, &[], tools)
-}
-
-fn run_with(name: &str, arguments: &[&str], tools: &[&str]) -> Result<()> {
-    if guest_image()?.is_none() || !tool::are_here(&[&["jq", "socat", "curl"], tools].concat()) {
-        return Ok(());
-    }
-    if !rustix::process::geteuid().is_root() {
-        ensure!(std::env::var_os("CI").is_none(), "the scenarios need root");
-        return Ok(());
-    }
+fn run(name: &str, arguments: &[&str]) -> Result<()> {
     let programs = format!(
         "BIN={}",
         server::built("blixard")?.with_file_name("").display()
@@ -30,167 +19,219 @@ fn run_with(name: &str, arguments: &[&str], tools: &[&str]) -> Result<()> {
     .map(drop)
 }
 
+#[requires(cluster)]
 #[test]
 fn vms_on_a_network_stay_connected_and_isolated() -> Result<()> {
     run("network", &[])
 }
 
+#[requires(cluster, "script")]
 #[test]
 fn the_guest_agent_and_volumes_work_across_nodes() -> Result<()> {
-    run("guest", &["script"])
+    run("guest", &[])
 }
 
+#[requires(cluster, "umoci", "skopeo", "nginx", "dnsmasq")]
 #[test]
 fn the_ingress_routes_balances_and_wakes_declared_vms() -> Result<()> {
-    run("ingress", &["umoci", "skopeo", "nginx", "dnsmasq"])
+    run("ingress", &[])
 }
 
+#[requires(cluster)]
 #[test]
 fn nodes_find_each_other_through_a_mock_of_tailscale() -> Result<()> {
     run("tailscale", &[])
 }
 
+#[requires(cluster, "nix")]
 #[test]
 fn a_function_runs_locally() -> Result<()> {
-    run_with("functions", &["short"], &["nix"])
+    run("functions", &["short"])
 }
 
+#[requires(cluster, "nix")]
 #[test]
 fn long_functions_deploy_scale_and_fail_alone() -> Result<()> {
-    run("functions", &["nix"])
+    run("functions", &[])
 }
 
+#[requires(
+    cluster,
+    "wrk",
+    "docker-registry",
+    "psql",
+    "ssh",
+    "target/debian-image"
+)]
 #[test]
 fn long_a_web_tier_and_its_database_migrate_under_load() -> Result<()> {
-    run("web-tier", &["wrk", "docker-registry", "psql", "ssh"])
+    run("web-tier", &[])
 }
 
+#[requires(cluster, "nats-server")]
 #[test]
 fn long_no_event_is_lost_in_a_node_failure_and_a_deploy() -> Result<()> {
-    run("events", &["nats-server"])
+    run("events", &[])
 }
 
+#[requires(cluster, "aws", "umoci", "skopeo")]
 #[test]
 fn long_lambda_handlers_and_clients_work_unchanged() -> Result<()> {
-    run("lambda", &["aws", "umoci", "skopeo"])
+    run("lambda", &[])
 }
 
+#[requires(cluster)]
 #[test]
 fn the_hypervisors_of_this_host_pass_the_conformance_suite() -> Result<()> {
     run("hypervisors", &[])
 }
 
+#[requires(cluster, "nix", "slirp4netns")]
 #[test]
 fn a_runner_built_by_nix_wakes_on_another_node() -> Result<()> {
-    run("nix", &["nix", "slirp4netns"])
+    run("nix", &[])
 }
 
+#[requires(cluster)]
 #[test]
 fn guests_mount_shared_directories() -> Result<()> {
     run("shares", &[])
 }
 
+#[requires(cluster, "alioth")]
 #[test]
 fn long_alioth_passes_the_conformance_suite_under_nested_kvm() -> Result<()> {
-    run_with("nested", &["alioth"], &["alioth"])
+    run("nested", &["alioth"])
 }
 
+#[requires(cluster, "ceph-osd")]
 #[test]
 fn a_ceph_journal_keeps_flushed_writes_through_a_takeover() -> Result<()> {
-    run("journal", &["ceph-osd"])
+    run("journal", &[])
 }
 
+#[requires(cluster, "ceph-osd")]
 #[test]
 fn a_vm_runs_on_ceph_storage() -> Result<()> {
-    run_with("storage", &["short"], &["ceph-osd"])
+    run("storage", &["short"])
 }
 
+#[requires(cluster, "ceph-mds", "ceph-fuse", "radosgw", "aws")]
 #[test]
 fn long_every_storage_class_works_on_ceph() -> Result<()> {
-    run("storage", &["ceph-mds", "ceph-fuse", "radosgw", "aws"])
+    run("storage", &[])
 }
 
+#[requires(cluster, "rbd-mirror")]
 #[test]
 fn long_a_volume_is_mirrored_to_a_second_site() -> Result<()> {
-    run("mirror", &["rbd-mirror"])
+    run("mirror", &[])
 }
 
+#[requires(cluster, "ceph-osd", "pg_ctlcluster")]
 #[test]
 fn long_postgres_loses_no_commit_with_its_node() -> Result<()> {
-    run("postgres-failover", &["ceph-osd", "pg_ctlcluster"])
+    run("postgres-failover", &[])
 }
 
+#[requires(cluster)]
 #[test]
 fn every_route_checks_the_role_and_the_namespace() -> Result<()> {
     run("access", &[])
 }
 
+#[requires(cluster, "grpcurl", "target/schemathesis")]
 #[test]
 fn long_grpcurl_and_schemathesis_accept_the_apis() -> Result<()> {
-    run("api-clients", &["grpcurl"])
+    run("api-clients", &[])
 }
 
+#[requires(cluster, "chromium", "target/playwright")]
 #[test]
 fn long_the_dashboard_works_in_chromium() -> Result<()> {
-    run("dashboard", &["chromium"])
+    run("dashboard", &[])
 }
 
+#[requires(cluster, "prometheus", "promtool")]
 #[test]
 fn long_prometheus_scrapes_the_nodes_and_alerts() -> Result<()> {
-    run("monitoring", &["prometheus", "promtool"])
+    run("monitoring", &[])
 }
 
+#[requires(cluster, "git", "nginx", "umoci", "skopeo", "nix")]
 #[test]
 fn long_a_git_push_rolls_a_deployment_without_a_failed_request() -> Result<()> {
-    run("gitops", &["git", "nginx", "umoci", "skopeo", "nix"])
+    run("gitops", &[])
 }
 
+#[requires(cluster)]
 #[test]
 fn long_a_cluster_is_restored_from_a_second_store() -> Result<()> {
     run("recovery", &[])
 }
 
+#[requires(cluster, "target/newer-qemu")]
 #[test]
 fn long_vms_keep_running_through_a_rolling_upgrade() -> Result<()> {
     run("upgrade", &[])
 }
 
+#[requires(cluster, "git", "nix")]
 #[test]
 fn long_a_gitops_source_is_confined_to_its_namespace() -> Result<()> {
-    run("gitops-namespace", &["git", "nix"])
+    run("gitops-namespace", &[])
 }
 
+#[requires(cluster, "openssl")]
 #[test]
 fn credentials_follow_the_conventions_of_the_aws_cli() -> Result<()> {
-    run("credentials", &["openssl"])
+    run("credentials", &[])
 }
 
+#[requires(cluster, "openssl", "nbdinfo")]
 #[test]
 fn nbd_and_the_api_work_over_tls() -> Result<()> {
-    run("tls", &["openssl", "nbdinfo"])
+    run("tls", &[])
 }
 
+#[requires(cluster, "qemu-img")]
 #[test]
 fn images_are_imported_dumped_and_verified() -> Result<()> {
-    run("images", &["qemu-img"])
+    run("images", &[])
 }
 
+#[requires(cluster, "nbdinfo")]
 #[test]
 fn earlier_configs_and_host_limits_are_handled() -> Result<()> {
-    run("hosts", &["nbdinfo"])
+    run("hosts", &[])
 }
 
+#[requires(cluster, "radosgw", "micromamba")]
 #[test]
 fn long_real_stores_pass_the_contract_and_the_kill_test() -> Result<()> {
-    run("stores", &["radosgw", "micromamba"])
+    run("stores", &[])
 }
 
+#[requires(cluster, "nbd-client")]
 #[test]
 fn long_the_linux_nbd_driver_survives_a_store_outage() -> Result<()> {
-    run("nbd-outage", &["nbd-client"])
+    run("nbd-outage", &[])
 }
 
+#[requires(cluster, "dpkg-shlibdeps", "nix")]
 #[test]
 fn long_the_debian_packages_work_outside_the_checkout() -> Result<()> {
-    run_with("install", &["deb"], &["dpkg-shlibdeps", "nix"])
+    run("install", &["deb"])
+}
+
+#[requires(cluster, "qemu-io")]
+#[test]
+fn the_data_of_release_0_2_0_opens() -> Result<()> {
+    run("released-data", &[])
+}
+
+#[requires(cluster, "qemu-io", "ceph-osd")]
+#[test]
+fn the_ceph_journal_of_release_0_2_0_is_replayed() -> Result<()> {
+    run("released-data", &["ceph"])
 }

@@ -67,12 +67,11 @@ mod tests {
 
     use super::*;
 
+    #[test_requires::requires(root, "nft")]
     #[tokio::test]
     #[expect(clippy::disallowed_methods, reason = "another user connects")]
     async fn a_guest_does_not_reach_what_its_node_keeps_to_itself() {
-        let Some(guest) = sandbox::user(Generation(7)) else {
-            return;
-        };
+        let guest = sandbox::user(Generation(7)).expect("root may switch to the VM users");
         build().await.expect("nftables is installed");
         let listed = Command::new("nft").arg("list table inet blixard").output();
         let listed = String::from_utf8(listed.expect("nft").stdout).expect("text");
