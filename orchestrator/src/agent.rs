@@ -125,6 +125,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         let mut steps = Steps::default();
         let mut busy: BTreeSet<Name> = BTreeSet::new();
         let mut strangers: BTreeSet<Name> = BTreeSet::new();
+        let mut incoming: BTreeMap<Name, Vm> = BTreeMap::new();
         loop {
             match steps.beside(self.hypervisor.list()).await {
                 Ok(machines) => {
@@ -148,10 +149,20 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
                         let since = memory.unheard_since.unwrap_or_else(Instant::now);
                         memory.unheard_since = (waits && vm.moving.is_none()).then_some(since);
                         if let Some(step) = self.next_step(&vm, actual, memory, held_for) {
+                            if step == Step::Receive {
+                                incoming.insert(name.clone(), vm.clone());
+                            }
                             busy.insert(name);
                             let step = self.perform(vm, actual.cloned(), step);
                             steps.running.push(Box::pin(step));
                         }
+                    }
+                    let is_active = |name: &Name| {
+                        busy.contains(name) || machines.iter().any(|it| it.name == *name)
+                    };
+                    for vm in self.aborted(&mut incoming, is_active) {
+                        busy.insert(vm.spec.name.clone());
+                        steps.running.push(Box::pin(self.cancel_receive(vm)));
                     }
                     if cut_off_for < plan::LEASE {
                         let idle = machines.iter().filter(|it| !busy.contains(&it.name));

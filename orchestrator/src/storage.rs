@@ -58,6 +58,11 @@ pub trait Storage {
     /// Opens a disk that another node owns, for an incoming migration. Writes block until [`Storage::open`].
     async fn prepare(&self, disk: &Name) -> Result<(), DiskError>;
 
+    /// Closes a disk that is only prepared. A disk in any other state is left as it is.
+    async fn cancel_prepare(&self, _disk: &Name) -> Result<(), DiskError> {
+        Ok(())
+    }
+
     /// Publishes acknowledged writes and returns the number of bytes dirtied since.
     async fn drain(&self, disk: &Name) -> Result<u64, DiskError>;
 

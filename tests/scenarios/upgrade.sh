@@ -14,6 +14,11 @@ cp -rL "$BIN/../newer-qemu" "$BIN/../guest-image" /run
 boots() { curl -fsS -m 30 192.0.2.1:8000/boots; }
 # executables NAME: prints the distinct executables of the processes with this name.
 executables() { pgrep -r R,S,D "$1" | xargs -I{} readlink /proc/{}/exe | sort -u; }
+prepared_exports() {
+    local address token
+    read -r address token < <(jq -r '"\(.address) \(.token)"' "n$1/guard.json")
+    GLIDEFS_API="http://$address" GLIDEFS_API_TOKEN=$token on "$1" glidefs export list --json | jq -c 'map(select(.role == "prepared").name)'
+}
 
 # The upgrade step: installs this build on the node, and adds its argument to the configuration.
 install /dev/stdin upgrade-node <<'SH'
@@ -73,6 +78,8 @@ prints "$source" field web node
 eventually prints 1 pgrep -c -r R,S,D qemu
 prints "$booted" boots
 refuses 'not migrating' blixard vm migrate web --cancel
+# A disk that stayed prepared on the target would block the upgrade of its GlideFS.
+for node in 1 2 3; do PATIENCE=30 eventually prints '[]' prepared_exports "$node"; done
 
 step 'a failed step stops the upgrade at its node'
 refuses 'The upgrade stopped at n1' blixard cluster upgrade --exec false

@@ -2,13 +2,15 @@
 
 mod progress;
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use blixard_api::model::{Generation, Name};
 use hyper::Method;
 use tokio::time::Instant;
 
-use super::{Agent, StepError};
+use super::plan::Step;
+use super::{Agent, Ended, StepError};
 use crate::cluster::raft::{AskError, Cluster};
 use crate::hypervisor::{Hypervisor, HypervisorError, VmInstance};
 use crate::metrics::METRICS;
@@ -21,6 +23,9 @@ const LITTLE_BYTES: u64 = 4 << 20;
 const DRAINS_MAX: usize = 8;
 /// Minimum downtime allowed for the final memory transfer, however long the disks take.
 const MEMORY_TIME_MIN: Duration = Duration::from_millis(20);
+/// Attempts to close a prepared disk, which counts a killed client for a few seconds. GlideFS closes it by itself later.
+const CANCEL_ATTEMPTS_MAX: u32 = 10;
+const CANCEL_RETRY: Duration = Duration::from_secs(1);
 
 /// Takes ownership of the disks of a VM that was handed over to this node, before the VM resumes.
 pub(crate) async fn take(
@@ -61,6 +66,41 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
             return self.tell_moving(vm, moves, Moving::Failed { why }).await;
         }
         self.tell_ready(vm).await
+    }
+
+    /// Removes the migrations that have ended from `incoming`, and returns the VMs that did not arrive.
+    /// `is_active` says whether a VM still has a step or a process on this node.
+    pub(super) fn aborted(
+        &self,
+        incoming: &mut BTreeMap<Name, Vm>,
+        is_active: impl Fn(&Name) -> bool,
+    ) -> Vec<Vm> {
+        let me = self.cluster.me;
+        self.cluster.known().look(|state| {
+            let is_placed = |vm: &Vm| vm.placement.is_some_and(|it| it.node == me);
+            incoming.retain(|name, _| !state.vms.get(name).is_some_and(is_placed));
+            let is_expected = |name: &Name| state.vms.get(name).is_some_and(|vm| vm.is_on(me));
+            incoming
+                .extract_if(.., |name, _| !is_expected(name) && !is_active(name))
+                .map(|(_, vm)| vm)
+                .collect()
+        })
+    }
+
+    /// Closes the disks that an aborted migration prepared here. They would block an upgrade of GlideFS.
+    pub(super) async fn cancel_receive(&self, vm: Vm) -> Ended {
+        for disk in &vm.spec.disks {
+            for attempt in 1..=CANCEL_ATTEMPTS_MAX {
+                match self.disks.cancel_prepare(&disk.name).await {
+                    Ok(()) => break,
+                    Err(error) if attempt == CANCEL_ATTEMPTS_MAX => {
+                        tracing::warn!(machine = %vm.spec.name, %error, "cannot close the disk of an aborted migration");
+                    }
+                    Err(_) => tokio::time::sleep(CANCEL_RETRY).await,
+                }
+            }
+        }
+        (vm.spec.name, Step::End, Ok(()))
     }
 
     pub(super) async fn tell_ready(&self, vm: &Vm) -> Result<(), StepError> {

@@ -185,6 +185,10 @@ impl Storage for Volumes {
         self.glidefs.prepare(disk).await
     }
 
+    async fn cancel_prepare(&self, disk: &Name) -> Result<(), DiskError> {
+        self.glidefs.cancel_prepare(disk).await
+    }
+
     async fn drain(&self, disk: &Name) -> Result<u64, DiskError> {
         if self.is_glidefs(disk) {
             self.glidefs.drain(disk).await

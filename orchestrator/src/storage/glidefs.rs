@@ -262,6 +262,15 @@ impl Storage for GlideFs {
         done(disk, self.ask(Method::POST, &path, None).await)
     }
 
+    async fn cancel_prepare(&self, disk: &Name) -> Result<(), DiskError> {
+        match self.ask(Method::GET, disk.as_str(), None).await {
+            Ok(export) if export["role"] == "prepared" => {
+                done(disk, self.ask(Method::DELETE, disk.as_str(), None).await)
+            }
+            other => done(disk, other),
+        }
+    }
+
     async fn drain(&self, disk: &Name) -> Result<u64, DiskError> {
         // Skip the boot object: the guest is paused, or this drain estimates the pause, or a release follows and writes
         // it.
