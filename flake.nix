@@ -30,7 +30,7 @@
       };
 
       devShells.${system}.default = pkgs.mkShell {
-        packages = packages.blixard.tools ++ (with pkgs; [ cargo clippy cmake fio jq libnbd rustc rustfmt shellcheck ]);
+        packages = packages.blixard.tools ++ (with pkgs; [ cargo clippy fio jq libnbd rustc rustfmt shellcheck ]);
         BLIXARD_GUEST_KERNEL = packages.blixard.guestKernel;
       };
 

@@ -15,8 +15,7 @@ let
     inherit (workspace.package) version;
     cargoLock.lockFile = ../../Cargo.lock;
     cargoBuildFlags = map (crate: "--package=${crate}") crates;
-    # Only aws-lc-sys uses CMake.
-    dontUseCmakeConfigure = true;
+    buildType = "packaged";
     # The tests need io_uring, root and network namespaces: see scripts/test.
     doCheck = false;
     meta = {
@@ -40,16 +39,13 @@ let
 in
 rec {
   # Not wrapped: `glidefs upgrade` executes argv[0] again.
-  glidefs = buildCrates pkgs.rustPlatform [ "glidefs" ] {
-    pname = "glidefs";
-    nativeBuildInputs = [ pkgs.cmake ];
-  };
+  glidefs = buildCrates pkgs.rustPlatform [ "glidefs" ] { pname = "glidefs"; };
 
   blixard-guest = buildCrates pkgs.pkgsStatic.rustPlatform [ "blixard-guest" ] { pname = "blixard-guest"; };
 
   blixard = buildCrates pkgs.rustPlatform [ "blixard" "orchestrator" ] {
     pname = "blixard";
-    nativeBuildInputs = [ pkgs.cmake pkgs.makeWrapper ];
+    nativeBuildInputs = [ pkgs.makeWrapper ];
     postInstall = ''
       mkdir -p $out/share/blixard
       ln -s ${guestKernel} $out/share/blixard/guest-kernel

@@ -10,7 +10,7 @@
         text = builtins.toJSON arguments;
       };
       tools = builtins.listToAttrs (map (name: { inherit name; value = "/usr"; }) [
-        "bash" "cargo" "clippy" "cmake" "coreutils" "e2fsprogs" "findutils" "fio" "gnugrep" "gnused" "gnutar" "iproute2"
+        "bash" "cargo" "clippy" "coreutils" "e2fsprogs" "findutils" "fio" "gnugrep" "gnused" "gnutar" "iproute2"
         "jq" "libnbd" "makeWrapper" "nftables" "openssh" "rustc" "rustfmt" "shellcheck" "skopeo" "umoci"
         "util-linux" "xz" "zstd" "busybox" "diffutils" "kmod" "slirp4netns" "virtiofsd" "ceph" "curl" "lz4" "gitMinimal"
       ]);
