@@ -363,7 +363,7 @@ class Requests(unittest.TestCase):
             f"GET /metrics HTTP/1.1\r\nauthorization: Bearer {client.token}\r\n\r\n"
         )
         stream, started = client.connection.sock.makefile("rb"), time.monotonic()
-        for admitted in range(3000):
+        for admitted in range(20_000):
             if admitted % 100 == 0:
                 client.connection.send(request.encode() * 100)
             status, headers = stream.readline(), http.client.parse_headers(stream)
@@ -372,7 +372,7 @@ class Requests(unittest.TestCase):
                 break
             self.assertLessEqual(admitted, 1000 + 200 * (time.monotonic() - started))
         else:
-            self.skipTest("this host is too slow to exceed the rate")
+            self.fail("the client did not exceed the rate")
         self.assertGreaterEqual(admitted, 999)
         self.assertEqual(headers["retry-after"], "1")
         viewer.ok("GET", "vms")

@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
 # A deployment that follows a git branch, on three nodes. An update, a rollback and a drain must fail no request.
+# The argument `short` runs only the update, with two replicas on one node.
 # shellcheck disable=SC2016 # The guests and nginx expand these variables.
 # shellcheck source=tests/scenarios/cluster.sh
 . "$(dirname "$0")/cluster.sh"
@@ -9,7 +10,9 @@
 . "$SCENARIOS/oci.sh"
 export GIT_CONFIG_GLOBAL=/dev/null
 PATIENCE=400
-start_remote_cluster 1 2 3
+NODES=(1 2 3) REPLICAS=3 VERSIONS=(v1 v2 broken)
+[[ ${1:-} != short ]] || NODES=(1) REPLICAS=2 VERSIONS=(v1 v2)
+start_remote_cluster "${NODES[@]}"
 
 push() {
     git -C repo add -A
@@ -20,7 +23,7 @@ edit() { sed -i "$1" repo/deploy/web.toml; }
 source_status() { query ".[0].sync | $1" gitops list; }
 await_commit() { eventually prints "$(git -C repo rev-parse HEAD)" source_status .revision; }
 web() { query ".[0] | $1" deployment list; }
-versions() { curl -fsS -m 60 '192.0.2.[1-3]/?[1-3]' | sort -u; }
+versions() { curl -fsS -m 60 "192.0.2.[1-${NODES[-1]}]/?[1-3]" | sort -u; }
 
 # load NODE OPTION...: sends requests until the file `finished` exists, and prints each response or error.
 load() {
@@ -30,6 +33,15 @@ load() {
 }
 no_request_failed() { prints '' sed '/^v[12]$/d' load?.log; }
 
+finish_load() {
+    local log
+    touch finished
+    wait "${loads[@]}"
+    no_request_failed
+    for log in load?.log; do prints $'v1\nv2' sort -u "$log"; done
+    sort load?.log | uniq -c
+}
+
 add_programs nginx
 nginx_config /tmp 'server { listen 80; return 200 "VERSION\n"; }' >rootfs/etc/nginx.conf
 add_script start <<'SH'
@@ -37,7 +49,7 @@ add_script start <<'SH'
 sed -i "s/VERSION/$1/" /etc/nginx.conf
 exec nginx -e stderr -c /etc/nginx.conf
 SH
-for version in v1 v2 broken; do
+for version in "${VERSIONS[@]}"; do
     pack_image "$version.tar" --config.entrypoint /bin/start --config.cmd "$version"
     rm -r layout
 done
@@ -55,7 +67,7 @@ ingress = [{ name = "web", service = "web" }]
 
 [[deployment]]
 name = "web"
-replicas = 3
+replicas = $REPLICAS
 timeout_s = 300
 drain_s = 2
 
@@ -73,45 +85,47 @@ follow=(blixard gitops add site git://192.0.2.254/origin.git --path deploy --int
 "${follow[@]}"
 blixard diff -f repo/deploy
 
-step 'an invalid commit changes nothing'
-applied=$(source_status .revision)
-edit 's/replicas = 3/replicas = 1/'
-for invalid in 'not TOML' 'ingress = [{ name = "bad", host = "bad.test", service = "missing" }]'; do
-    echo "$invalid" >repo/deploy/bad.toml
-    push 'Break the files'
-    refuses bad blixard gitops sync site
-    prints "$applied" source_status .revision
-    prints 3 web .replicas
-done
-edit 's/replicas = 1/replicas = 3/'
-echo 'service = [{ name = "extra", selector = { app = "web" }, port = 81 }]' >repo/deploy/bad.toml
-push 'Repair the files'
-await_commit
+if [[ ${1:-} != short ]]; then
+    step 'an invalid commit changes nothing'
+    applied=$(source_status .revision)
+    edit 's/replicas = 3/replicas = 1/'
+    for invalid in 'not TOML' 'ingress = [{ name = "bad", host = "bad.test", service = "missing" }]'; do
+        echo "$invalid" >repo/deploy/bad.toml
+        push 'Break the files'
+        refuses bad blixard gitops sync site
+        prints "$applied" source_status .revision
+        prints 3 web .replicas
+    done
+    edit 's/replicas = 1/replicas = 3/'
+    echo 'service = [{ name = "extra", selector = { app = "web" }, port = 81 }]' >repo/deploy/bad.toml
+    push 'Repair the files'
+    await_commit
 
-step 'drift is reported, and undone on request or by --self-heal'
-blixard service delete extra
-eventually prints '["service extra: new"]' source_status .drift
-refuses 'service extra: new' blixard diff -f repo/deploy
-blixard gitops sync site
-blixard diff -f repo/deploy >/dev/null
-"${follow[@]}" --self-heal
-blixard service delete extra
-eventually blixard diff -f repo/deploy
+    step 'drift is reported, and undone on request or by --self-heal'
+    blixard service delete extra
+    eventually prints '["service extra: new"]' source_status .drift
+    refuses 'service extra: new' blixard diff -f repo/deploy
+    blixard gitops sync site
+    blixard diff -f repo/deploy >/dev/null
+    "${follow[@]}" --self-heal
+    blixard service delete extra
+    eventually blixard diff -f repo/deploy
 
-step 'nothing is pruned by default'
-rm repo/deploy/bad.toml
-push 'Remove a service'
-await_commit
-prints '["extra","web"]' query 'map(.name)' service list
+    step 'nothing is pruned by default'
+    rm repo/deploy/bad.toml
+    push 'Remove a service'
+    await_commit
+    prints '["extra","web"]' query 'map(.name)' service list
+fi
 
-step 'a push rolls three replicas under load'
+step 'a push rolls the replicas under load'
 blixard deployment status web --timeout "$PATIENCE"
 eventually prints v1 versions
 load 1 >load1.log &
 loads=($!)
-load 2 -H 'Connection: close' >load2.log &
+load "${NODES[1]:-1}" -H 'Connection: close' >load2.log &
 loads+=($!)
-load 3 -d body >load3.log &
+load "${NODES[-1]}" -d body >load3.log &
 loads+=($!)
 edit 's/v1.tar/v2.tar/'
 push 'Update the image'
@@ -119,6 +133,10 @@ await_commit
 blixard deployment status web --timeout "$PATIENCE"
 prints v2 versions
 no_request_failed
+if [[ ${1:-} == short ]]; then
+    finish_load
+    exit
+fi
 
 step 'a broken image rolls back'
 replicas=$(web .vms)
@@ -138,11 +156,7 @@ timeout "$PATIENCE" blixard cluster drain "$drained"
 [[ $(field "$replica" node) != "$drained" ]]
 eventually prints 3 web .ready
 prints "$replicas" web .vms
-touch finished
-wait "${loads[@]}"
-no_request_failed
-for node in 1 2 3; do prints $'v1\nv2' sort -u "load$node.log"; done
-sort load?.log | uniq -c
+finish_load
 
 step 'pruning keeps the data'
 "${follow[@]}" --prune

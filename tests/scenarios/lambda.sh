@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
 # AWS Lambda compatibility: the AWS CLI, a zip file, a shell `bootstrap`, a streamed response and an OCI image.
+# The argument `short` stops after the first invocation.
 # shellcheck source=tests/scenarios/cluster.sh
 . "$(dirname "$0")/cluster.sh"
 # shellcheck source=tests/scenarios/oci.sh
@@ -33,6 +34,7 @@ python3 -m zipfile -c divide.zip lambda_function.py arithmetic
 blixard fn deploy divide divide.zip
 prints $'200\t1\tNone' invoke divide '{"by":2}' '[StatusCode, ExecutedVersion, FunctionError]'
 prints '[42,"divide","256"]' jq -c . response
+[[ ${1:-} != short ]] || exit 0
 invoke arn:aws:lambda:us-east-1:000000000000:function:divide '{"by":3}' LogResult --qualifier 1 --log-type Tail |
     base64 -d | grep 'dividing by 3'
 prints 204 invoke divide '{"by":4}' StatusCode --invocation-type DryRun

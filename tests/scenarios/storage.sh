@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Blixard on real Ceph: pools, storage classes, CephFS and buckets. The argument `short` runs one VM on one node.
+# Blixard on real Ceph: pools, storage classes, CephFS and buckets. The argument `short` uses each storage class once, on one node.
 # STEPS selects among the checks in CHECKS. `snapshots`, `migration`, `failover` and `keys` need the VM that `boot` creates.
 # shellcheck disable=SC2016 # The guests expand these variables.
 # shellcheck source=tests/scenarios/cluster.sh
@@ -7,7 +7,7 @@
 # shellcheck source=tests/scenarios/ceph.sh
 . "$SCENARIOS/ceph.sh"
 NODES=3 CHECKS=(pools volumes moves image boot snapshots migration cephfs bucket keys failover status)
-[[ ${1:-} != short ]] || NODES=1 CHECKS=(boot keys)
+[[ ${1:-} != short ]] || NODES=1 CHECKS=(boot cephfs bucket keys)
 NODE_CONFIG='raft = { heartbeat_ms = 300, election_min_ms = 1500, election_max_ms = 3000 }'
 S3=http://192.0.2.254:7480
 

@@ -74,7 +74,13 @@ fn long_no_event_is_lost_in_a_node_failure_and_a_deploy() -> Result<()> {
     run("events", &[])
 }
 
-#[requires(cluster, "aws", "umoci", "skopeo")]
+#[requires(cluster, "aws", "target/wheels")]
+#[test]
+fn the_aws_cli_invokes_a_lambda_handler() -> Result<()> {
+    run("lambda", &["short"])
+}
+
+#[requires(cluster, "aws", "target/wheels", "umoci", "skopeo")]
 #[test]
 fn long_lambda_handlers_and_clients_work_unchanged() -> Result<()> {
     run("lambda", &[])
@@ -110,7 +116,7 @@ fn a_ceph_journal_keeps_flushed_writes_through_a_takeover() -> Result<()> {
     run("journal", &[])
 }
 
-#[requires(cluster, "ceph-osd")]
+#[requires(cluster, "ceph-osd", "ceph-mds", "ceph-fuse", "radosgw")]
 #[test]
 fn a_vm_runs_on_ceph_storage() -> Result<()> {
     run("storage", &["short"])
@@ -146,16 +152,22 @@ fn long_grpcurl_and_schemathesis_accept_the_apis() -> Result<()> {
     run("api-clients", &[])
 }
 
-#[requires(cluster, "chromium", "target/playwright")]
+#[requires(cluster, "chromium", "target/playwright", "nix")]
 #[test]
-fn long_the_dashboard_works_in_chromium() -> Result<()> {
+fn the_dashboard_works_in_chromium() -> Result<()> {
     run("dashboard", &[])
 }
 
-#[requires(cluster, "prometheus", "promtool")]
+#[requires(cluster, "prometheus", "promtool", "ceph-osd", "git", "nix")]
 #[test]
-fn long_prometheus_scrapes_the_nodes_and_alerts() -> Result<()> {
+fn prometheus_scrapes_the_nodes_and_alerts() -> Result<()> {
     run("monitoring", &[])
+}
+
+#[requires(cluster, "git", "nginx", "umoci", "skopeo", "nix")]
+#[test]
+fn a_git_push_updates_a_deployment() -> Result<()> {
+    run("gitops", &["short"])
 }
 
 #[requires(cluster, "git", "nginx", "umoci", "skopeo", "nix")]
@@ -166,19 +178,25 @@ fn long_a_git_push_rolls_a_deployment_without_a_failed_request() -> Result<()> {
 
 #[requires(cluster)]
 #[test]
+fn a_backup_restores_a_vm_on_a_new_cluster() -> Result<()> {
+    run("backup", &[])
+}
+
+#[requires(cluster, "target/wheels")]
+#[test]
 fn long_a_cluster_is_restored_from_a_second_store() -> Result<()> {
     run("recovery", &[])
 }
 
 #[requires(cluster, "target/newer-qemu")]
 #[test]
-fn long_vms_keep_running_through_a_rolling_upgrade() -> Result<()> {
+fn vms_keep_running_through_a_rolling_upgrade() -> Result<()> {
     run("upgrade", &[])
 }
 
 #[requires(cluster, "git", "nix")]
 #[test]
-fn long_a_gitops_source_is_confined_to_its_namespace() -> Result<()> {
+fn a_gitops_source_is_confined_to_its_namespace() -> Result<()> {
     run("gitops-namespace", &[])
 }
 
@@ -206,7 +224,7 @@ fn earlier_configs_and_host_limits_are_handled() -> Result<()> {
     run("hosts", &[])
 }
 
-#[requires(cluster, "radosgw", "micromamba")]
+#[requires(cluster, "radosgw", "target/stores")]
 #[test]
 fn long_real_stores_pass_the_contract_and_the_kill_test() -> Result<()> {
     run("stores", &[])
@@ -220,7 +238,7 @@ fn long_the_linux_nbd_driver_survives_a_store_outage() -> Result<()> {
 
 #[requires(cluster, "dpkg-shlibdeps", "nix")]
 #[test]
-fn long_the_debian_packages_work_outside_the_checkout() -> Result<()> {
+fn the_debian_packages_work_outside_the_checkout() -> Result<()> {
     run("install", &["deb"])
 }
 
