@@ -253,3 +253,9 @@ fn the_data_of_release_0_2_0_opens() -> Result<()> {
 fn the_ceph_journal_of_release_0_2_0_is_replayed() -> Result<()> {
     run("released-data", &["ceph"])
 }
+
+#[requires(cluster, "cc", "qemu-img")]
+#[test]
+fn the_quick_start_boots_stops_and_resumes_a_vm() -> Result<()> {
+    run("try-blixard", &[])
+}
