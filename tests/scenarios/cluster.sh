@@ -32,6 +32,8 @@ trap finish EXIT
 trap 'echo "FAILED at ${BASH_SOURCE[0]##*/}:$LINENO: $BASH_COMMAND" >&2' ERR
 
 mount -t tmpfs tmpfs /run
+# A run by hand must not create cgroups on the host. scripts/test-sandbox provides private ones.
+[[ -v TEST_SANDBOX ]] || mount -t tmpfs -o ro tmpfs /sys/fs/cgroup
 ip link set lo up
 ip link add lan type bridge
 ip address add 192.0.2.254/24 dev lan
