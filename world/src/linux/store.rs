@@ -1,13 +1,13 @@
-//! Object stores on Linux: clouds through the `object_store` crate, folders (`file://`) and memory
-//! (`memory://`), all on the edge runtime; a shard only waits for the result.
+//! Object stores on Linux: cloud stores through the `object_store` crate, RADOS, a directory (`file://`) and memory
+//! (`memory://`). Requests run on the edge (tokio) runtime, and a shard only awaits the result.
 //!
-//! Promises:
-//! - Nothing is retried here: an answer that was lost is reported as lost (protocol rule 13).
-//! - A read whose future is dropped is given up; so is a write, whose outcome is unknown then.
-//! - Only what the store itself calls an absent key is [`StoreErrorKind::NotFound`]: a missing
-//!   bucket, folder or permission is not.
-//! - Keys that are renewed while it runs are used soon (`keys.rs`).
-//! - What a store says of when to come again is passed on (`retry_after.rs`).
+//! Guarantees:
+//! - Nothing is retried here. A lost response is reported to the caller (protocol rule 13).
+//! - Dropping a future cancels its request. The outcome of a cancelled write is unknown.
+//! - [`StoreErrorKind::NotFound`] means that the store reported a missing key, never a missing bucket, directory or
+//!   permission.
+//! - Rotated credentials are picked up without a restart (`keys.rs`).
+//! - A store's `Retry-After` is passed to the caller (`retry_after.rs`).
 //!
 //! `docs/reference/stores.md` lists the stores that are tested.
 
@@ -47,26 +47,24 @@ pub use options::{AddressingStyle, ClientOptionError, StoreOptions};
 use rados::objects::Rados;
 pub use rados::{RadosConfig, RadosJournal};
 
-/// Requests in flight through one [`LinuxStore`] and its clones; more wait their turn.
+/// Maximum requests in flight through one [`LinuxStore`] and its clones. Further requests wait.
 const REQUESTS_MAX: usize = 256;
 
-/// Where the objects are, and how to get there.
+/// The location of a store, and how to connect to it.
 #[derive(Clone)]
 pub struct StoreConfig {
-    /// `s3://bucket/prefix`, `gs://…`, `az://container/prefix`, `file:///folder` (or `file://` and a
-    /// relative path; no percent-encoding), `memory://`.
+    /// `s3://bucket/prefix`, `gs://…`, `az://container/prefix`, `rados://pool/prefix`, `memory://` or
+    /// `file:///directory`. A `file://` path may be relative, and is not percent-encoded.
     pub url: String,
-    /// Where an S3-compatible store listens, if it is not Amazon's.
-    /// For `rados://`, the path of `ceph.conf`.
+    /// The endpoint of an S3-compatible store other than AWS. For `rados://`, the path of `ceph.conf`.
     pub endpoint: Option<String>,
     pub region: Option<String>,
-    /// For Azure the account. None: what the environment of the process says, by the cloud's own
-    /// rules.
-    /// For `rados://`, the cephx user.
+    /// For Azure, the account name. For `rados://`, the cephx user. With `None`, a cloud store takes its credentials
+    /// from the environment, by that cloud's usual rules.
     pub access_key_id: Option<String>,
     pub secret_access_key: Option<String>,
     pub session_token: Option<String>,
-    /// Of S3: reads the three above again, which may be renewed while the store is used. None: they stay as they are.
+    /// S3 only: reloads the three credentials above, so that they can be rotated. With `None` they are fixed.
     pub read_keys: Option<ReadKeys>,
     /// Allow an endpoint without TLS.
     pub allow_http: bool,
@@ -92,7 +90,7 @@ impl StoreConfig {
 }
 
 impl fmt::Debug for StoreConfig {
-    /// Without the secrets.
+    /// Omits the secrets.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("StoreConfig")
             .field("url", &self.url)
@@ -105,7 +103,7 @@ impl fmt::Debug for StoreConfig {
     }
 }
 
-/// A store that cannot even be asked.
+/// The configuration does not yield a usable store client.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreConfigError {
     #[error("store url `{url}`: {why}")]
@@ -122,7 +120,7 @@ pub enum StoreConfigError {
     },
 }
 
-/// Of a system without certificates the library says nothing but "builder error", also where none would be needed.
+/// On a host without CA certificates the library reports only "builder error", even if it would need none.
 fn why_no_client(error: &object_store::Error) -> String {
     let why = failure::words_of(error);
     match why.contains("certificate") {
@@ -133,7 +131,7 @@ fn why_no_client(error: &object_store::Error) -> String {
     }
 }
 
-/// An object store. A cheap handle that may be used by any number of shards.
+/// An object store. Cheap to clone, and any number of shards may share it.
 #[derive(Clone)]
 pub struct LinuxStore {
     url: Arc<str>,
@@ -150,8 +148,8 @@ enum Backend {
 }
 
 impl LinuxStore {
-    /// Prepares a store, without asking it anything; a folder is created where it is missing.
-    /// Requests run on `edge`, which must have its I/O and time drivers enabled.
+    /// Prepares a store without sending a request. For `file://`, creates the directory if it is missing. Requests run
+    /// on `edge`, which must have its I/O and time drivers enabled.
     pub fn open(config: &StoreConfig, edge: Handle) -> Result<Self, StoreConfigError> {
         Self::open_with(config, &StoreOptions::default(), edge)
     }
@@ -180,14 +178,14 @@ impl LinuxStore {
         })
     }
 
-    /// Runs a request on the edge and says, if it fails, which one it was.
+    /// Runs a request on the edge runtime, and adds the operation and key to its error.
     async fn request<T: Send + 'static>(
         &self,
         operation: &'static str,
         key: &str,
         request: Request<T>,
     ) -> Result<T, StoreError> {
-        // Never closed: an error would only lift the bound.
+        // The semaphore is never closed, and an error would only bypass the limit.
         let permit = Arc::clone(&self.requests).acquire_owned().await.ok();
         let task = match (request, &self.backend) {
             (Request::Cloud(future), _) => self.edge.spawn(future),
@@ -221,7 +219,7 @@ impl LinuxStore {
     }
 }
 
-/// Work for the edge: asynchronous for a cloud, blocking for a folder.
+/// Work for the edge runtime: a future for a cloud store or RADOS, or a blocking call for a directory.
 enum Request<T> {
     Cloud(Pin<Box<dyn Future<Output = Result<T, Failure>> + Send>>),
     Files(FilesWork<T>),

@@ -20,7 +20,8 @@ use super::options::canonical_key;
 use super::retry_after::Connector;
 use super::{AddressingStyle, StoreConfig, StoreConfigError, StoreOptions, aws_profile, validate};
 
-/// Settings that belong together, by parts of their keys. If one is explicit, the environment supplies none of its group.
+/// Settings that belong together, by parts of their keys. If one is explicit, the environment supplies none of its
+/// group.
 const GROUPS: [&[&str]; 2] = [
     &["server_side_encryption", "_sse_"],
     &[

@@ -1,8 +1,8 @@
-//! Clouds, and memory, through the `object_store` crate.
+//! Cloud stores and the in-memory store, through the `object_store` crate.
 //!
-//! Two of its habits are undone: it reports a failed If-Match and a missing object alike, so a
-//! second look tells them apart; and some S3-compatible stores compare ETags without their quotes,
-//! which shows when a store refuses the very version that it has.
+//! This module works around two quirks. The crate reports a failed `If-Match` and a missing object alike, so a second
+//! request tells them apart. Some S3-compatible stores compare `ETag`s without quotes, which is detected when a store
+//! rejects its own current `ETag`.
 
 mod listing;
 
@@ -36,12 +36,12 @@ pub(super) struct Cloud {
     version: Version,
     /// This store compares ETags without their quotes.
     bare_etags: AtomicBool,
-    /// An answer named the version of an object beside its ETag.
+    /// A response included a version ID, so the bucket is versioned.
     keeps_versions: AtomicBool,
     downloads: Arc<Downloads>,
 }
 
-/// What names the version of an object.
+/// The field that identifies an object's version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Version {
     ETag,
@@ -88,14 +88,14 @@ impl Cloud {
         let path = self.path(key)?;
         let range = match part {
             Part::All => None,
-            // A client refuses to ask for nothing; so it is taken from the description.
+            // The library rejects an empty range, so get the metadata with a HEAD.
             Part::Range(range) if range.is_empty() => return self.get_nothing(&path).await,
             Part::Suffix(0) => return self.get_nothing(&path).await,
             Part::Range(range) => Some(GetRange::Bounded(range)),
             Part::Suffix(len) => Some(GetRange::Suffix(len)),
         };
         match self.get_range(&path, range.clone()).await {
-            // Not even the end of an empty object exists, say some; and Azure knows no suffixes.
+            // Some stores reject a suffix range on an empty object, and Azure has no suffix ranges.
             Err(error) if matches!(range, Some(GetRange::Suffix(_))) && suffix_refused(&error) => {
                 self.get_end(&path, range).await
             }
@@ -123,7 +123,7 @@ impl Cloud {
         Ok(Answer { meta, range, bytes })
     }
 
-    /// The last bytes, by length: for stores that do not count from the end.
+    /// Emulates a suffix range with a HEAD and a bounded range.
     async fn get_end(&self, path: &Path, range: Option<GetRange>) -> Result<Object, Failure> {
         let nothing = self.get_nothing(path).await?;
         let Some(GetRange::Suffix(len)) = range else {
@@ -149,7 +149,7 @@ impl Cloud {
         })
     }
 
-    /// Checks that what came is what was asked for, in full.
+    /// Checks that the response contains exactly the requested range.
     fn object(&self, asked: Option<GetRange>, answer: Answer) -> Result<Object, Failure> {
         let Answer { meta, range, bytes } = answer;
         if asked.is_none() && meta.size > WHOLE_BYTES_MAX {
@@ -189,7 +189,7 @@ impl Cloud {
             Err(error) => {
                 let failure = Failure::of(Access::Write, &error);
                 Err(match failure.kind {
-                    // A key cannot be missing for a create: it is the bucket.
+                    // On a create, "not found" can only refer to the bucket.
                     StoreErrorKind::NotFound => Failure {
                         kind: StoreErrorKind::Refused,
                         ..failure
@@ -218,11 +218,11 @@ impl Cloud {
         if refused.kind != StoreErrorKind::Conflict {
             return Err(refused);
         }
-        // Is it gone, or another version? A wrong answer here (it changed since) is still one that
-        // was true at some moment after the request.
+        // Find out whether the object is missing or has another version. If it changed meanwhile, the result was still
+        // true at some point after the request.
         match self.store.head(&path).await {
-            // The answer to a HEAD has no body, and a 404 without one may be a proxy's. That of a GET
-            // says whether it is this key that is missing (protocol rule 16).
+            // A HEAD response has no body, so this 404 could come from a proxy. The body of a GET response says whether
+            // the key is missing (protocol rule 16).
             Err(error) if Failure::of_head(&error).kind == StoreErrorKind::NotFound => {
                 match self.get(key, Part::All).await {
                     Err(gone) if gone.kind == StoreErrorKind::NotFound => Err(gone),
@@ -232,7 +232,7 @@ impl Cloud {
             Err(_) => Err(refused),
             Ok(meta) if self.is_quoted(seen) && meta.e_tag.as_ref() == Some(&seen.0) => {
                 match self.replace_by_bare_etag(&path, seen, body).await {
-                    // It does not understand that at all: so its first answer is the one that counts.
+                    // The store rejects unquoted `ETag`s, so the original conflict stands.
                     Err(worse) if worse.kind == StoreErrorKind::Refused => Err(refused),
                     outcome => outcome,
                 }
@@ -241,8 +241,8 @@ impl Cloud {
         }
     }
 
-    /// The store refused the version that it says it has. It may want the ETag bare; asking so is
-    /// still a conditional put. Only a success proves it, and is remembered.
+    /// Retries with an unquoted `ETag` after the store rejected its own current one. The put is still conditional. Only
+    /// a success switches later requests to unquoted `ETag`s.
     async fn replace_by_bare_etag(
         &self,
         path: &Path,
@@ -329,8 +329,7 @@ impl Cloud {
     }
 
     fn etag_of(&self, put: PutResult) -> Result<ETag, Failure> {
-        // Without versions, or while they are suspended, S3 calls it `null`, if anything. GCS names a
-        // generation always.
+        // With versioning off or suspended, S3 returns `null` or no version. GCS always returns a generation.
         let named = put.version.as_ref().is_some_and(|name| name != "null");
         if named && self.version == Version::ETag {
             self.keeps_versions.store(true, Ordering::Relaxed);
@@ -350,7 +349,7 @@ impl Cloud {
         };
         let kind = match access {
             Access::Read => StoreErrorKind::Unsupported,
-            // It was written; what it is called now has to be read.
+            // The write succeeded, but the caller must read the object to learn its version.
             Access::Write => StoreErrorKind::Unknown,
         };
         name.filter(|name| !name.is_empty())
@@ -360,7 +359,7 @@ impl Cloud {
 }
 
 impl Failure {
-    /// Of a HEAD request: its answer has no body that could name the reason for a 404.
+    /// Classifies the error of a HEAD request, whose response has no body to explain a 404.
     fn of_head(error: &object_store::Error) -> Self {
         let failure = Self::of(Access::Read, error);
         match error {
@@ -384,7 +383,7 @@ fn suffix_refused(error: &object_store::Error) -> bool {
         || matches!(error, object_store::Error::NotSupported { .. })
         // MinIO's Content-Range for an empty object.
         || super::failure::words_of(error).contains("bytes 0--1/0")
-        // Memory says so in words of its own.
+        // The in-memory store has its own error for this.
         || matches!(error, object_store::Error::Generic { store: "InMemory", .. })
 }
 

@@ -1,5 +1,5 @@
-//! The memory that long answers arrive in. While several are in use the next comes where another was, as new pages cost
-//! more than the bytes do. Once none is in use nothing is kept.
+//! A buffer pool for large response bodies, because faulting in new pages costs more than the copy. The pool is emptied
+//! when no buffer is in use.
 
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -10,12 +10,12 @@ use crossbeam_queue::ArrayQueue;
 use futures_util::TryStreamExt;
 use object_store::GetResult;
 
-/// From what the heap gives a mapping of its own up to a piece of read-ahead.
+/// Pooled body sizes: from the allocator's mmap threshold up to one piece of read-ahead.
 const LONG_BYTES: RangeInclusive<usize> = (256 << 10)..=(2 << 20);
-/// Memory is of so many sizes: a short answer must not keep what a long one has touched.
+/// The number of size classes. A small response must not hold the pages that a large one faulted in.
 const SIZES: usize = 4;
 const SIZE_STEP_BYTES: usize = *LONG_BYTES.end() / SIZES;
-/// Of each size.
+/// Maximum free buffers per size class.
 const SPARES_MAX: usize = 3;
 
 pub(super) struct Downloads {
@@ -37,7 +37,7 @@ impl Downloads {
         })
     }
 
-    /// The body of an answer. Whether it is as long as announced is the caller's to check.
+    /// Reads a response body. The caller must check its length.
     pub(super) async fn body(self: &Arc<Self>, answer: GetResult) -> object_store::Result<Bytes> {
         let len = usize::try_from(answer.range.end.saturating_sub(answer.range.start));
         let Some(len) = len.ok().filter(|len| LONG_BYTES.contains(len)) else {
@@ -71,7 +71,7 @@ impl AsRef<[u8]> for Download {
 impl Drop for Download {
     fn drop(&mut self) {
         self.bytes.clear();
-        // An error: there are enough.
+        // If the pool is full, the buffer is freed.
         drop(self.of.spares[self.size].push(std::mem::take(&mut self.bytes)));
         if self.of.in_use.fetch_sub(1, Ordering::SeqCst) == 1 {
             for spares in &self.of.spares {

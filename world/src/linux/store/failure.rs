@@ -1,11 +1,11 @@
-//! What a failed request means for the caller: pure, from the client library's error.
+//! Classifies the client library's errors by what the caller must do. Performs no I/O.
 //!
-//! The library keeps the HTTP status only in the words of its errors. So the words are read here,
-//! in one place, and tests hold them against the real client talking to a real socket. An answer that
-//! says when to come again has a type of its own (`retry_after.rs`).
+//! The library exposes the HTTP status only in its error text. That text is parsed only here, and tests check the
+//! parsing against the real client on a real socket. A response with `Retry-After` has its own error type
+//! (`retry_after.rs`).
 //!
-//! The rule when in doubt: a write is [`StoreErrorKind::Unknown`] (its effect may still come), a
-//! read [`StoreErrorKind::Retry`].
+//! When in doubt, a write is [`StoreErrorKind::Unknown`], since it may still take effect, and a read is
+//! [`StoreErrorKind::Retry`].
 
 use std::error::Error;
 use std::time::Duration;
@@ -15,10 +15,10 @@ use object_store::client::{HttpError, HttpErrorKind};
 use super::retry_after::Told;
 use crate::store::StoreErrorKind;
 
-/// Characters of a store's answer that are passed on: some answer with whole web pages.
+/// Error messages are truncated to this length, because some stores respond with whole web pages.
 const MESSAGE_CHARS_MAX: usize = 1000;
 
-/// A failed request, without its name.
+/// A store error without its operation and key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Failure {
     pub(super) kind: StoreErrorKind,
@@ -27,7 +27,7 @@ pub(super) struct Failure {
 }
 
 impl Failure {
-    /// Of an object that was asked for whole.
+    /// The object is too large to read whole.
     pub(super) fn too_long(bytes: u64) -> Self {
         let why = format!("it has {bytes} bytes, far too large for this key: restore it");
         Self::new(StoreErrorKind::Refused, why)
@@ -51,11 +51,11 @@ impl Failure {
     }
 }
 
-/// Parts of a store's answer that people get to see, in this order.
+/// The elements of an S3 error response that are kept, in this order.
 const SHOWN: [&str; 3] = ["Code", "Message", "RequestId"];
 
-/// The words without the rest of what S3 answers: to a request with an expired token it repeats the whole token, and to one
-/// with a wrong signature all that was signed, the token too. That must not get into a log.
+/// Reduces an S3 error body to the [`SHOWN`] elements, to keep secrets out of logs. S3 echoes an expired token, and
+/// after a signature mismatch the whole signed request, including the token.
 fn shown(words: &str) -> String {
     let Some((before, answer)) = words.split_once("<Error>") else {
         return words.to_owned();
@@ -70,7 +70,7 @@ fn shown(words: &str) -> String {
     format!("{before}{}{}", parts.join(": "), shown(after))
 }
 
-/// Whether a request that failed may have changed something.
+/// Whether a failed request could have modified the store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Access {
     Read,
@@ -78,7 +78,7 @@ pub(super) enum Access {
 }
 
 impl Access {
-    /// Nobody knows whether the request arrived.
+    /// The error kind for a request that may or may not have reached the store.
     fn unclear(self) -> StoreErrorKind {
         match self {
             Self::Read => StoreErrorKind::Retry,
@@ -101,7 +101,7 @@ fn kind_of(access: Access, error: &object_store::Error, message: &str) -> StoreE
     }
     if let Some(http) = find::<HttpError>(error) {
         return match http.kind() {
-            // No connection: the request has not left this machine.
+            // The connect failed, so the request was never sent.
             HttpErrorKind::Connect => StoreErrorKind::Retry,
             _ => access.unclear(),
         };
@@ -118,12 +118,12 @@ fn kind_of(access: Access, error: &object_store::Error, message: &str) -> StoreE
         | object_store::Error::PermissionDenied { .. }
         | object_store::Error::Unauthenticated { .. }
         | object_store::Error::UnknownConfigurationKey { .. } => StoreErrorKind::Refused,
-        // Memory's only other complaint: a range that the object does not have.
+        // The in-memory store's only other error is an invalid range.
         object_store::Error::Generic {
             store: "InMemory", ..
         } => StoreErrorKind::Refused,
         _ if message.contains("redirect without LOCATION") => StoreErrorKind::Refused,
-        // The whole object came where a part of it was asked for.
+        // The store ignored the range and returned the whole object.
         _ if message.contains("non-partial response") => StoreErrorKind::Unsupported,
         _ => access.unclear(),
     }
@@ -132,15 +132,15 @@ fn kind_of(access: Access, error: &object_store::Error, message: &str) -> StoreE
 fn kind_of_status(access: Access, status: u16, message: &str) -> StoreErrorKind {
     let says = |codes: &[&str]| codes.iter().any(|code| message.contains(code));
     match status {
-        // Success in the status and a failure in the body.
+        // A success status with an error in the body.
         200..=299 => access.unclear(),
         304 | 412 => StoreErrorKind::Conflict,
         400 if says(&["RequestTimeout"]) => access.unclear(),
-        // A proxy's page, a missing bucket or a wrong path answer 404 too; they say nothing of the
-        // object (protocol rule 16).
+        // A proxy, a missing bucket or a wrong path also gives 404, which says nothing about the object (protocol
+        // rule 16).
         404 if says(&["NoSuchKey", "BlobNotFound"]) => StoreErrorKind::NotFound,
         408 | 425 | 429 => access.unclear(),
-        // Another conditional request was being worked on; this one was turned away.
+        // Rejected because another conditional request was in progress.
         409 if says(&["ConditionalRequestConflict", "OperationAborted"]) => StoreErrorKind::Retry,
         409 => StoreErrorKind::Conflict,
         501 => StoreErrorKind::Unsupported,
@@ -149,7 +149,7 @@ fn kind_of_status(access: Access, status: u16, message: &str) -> StoreErrorKind 
     }
 }
 
-/// The status that the store answered with, if it answered.
+/// The HTTP status of the response, if there was one.
 pub(super) fn http_status(error: &object_store::Error) -> Option<u16> {
     if let Some(told) = find::<Told>(error) {
         return Some(told.status);
@@ -174,8 +174,8 @@ pub(super) fn http_status(error: &object_store::Error) -> Option<u16> {
     })
 }
 
-/// What failed, and why: the library ends with "error sending request", and that a name does not resolve
-/// or a certificate is not trusted stands in the causes below.
+/// The error's message followed by its causes. The library says only "error sending request", and a DNS or certificate
+/// failure appears further down the chain.
 pub(super) fn words_of(error: &(dyn Error + 'static)) -> String {
     let mut words = error.to_string();
     for cause in chain(error).skip(1) {

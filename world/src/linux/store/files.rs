@@ -1,16 +1,15 @@
-//! A folder as an object store: an object is a file, `/` in a key is a folder.
+//! A directory as an object store. Each object is a file, and `/` in a key separates directories.
 //!
-//! Promises, also between processes that share the folder:
-//! - An object appears and changes whole or not at all, and is durable when the call returns.
-//! - Of several creates, or several replaces of one version, exactly one wins.
-//! - Files hold the object's bytes and nothing else: the folder may be copied to a real store.
+//! Guarantees, which also hold between processes that share the directory:
+//! - Writes are atomic, and durable when the call returns.
+//! - Of concurrent creates, or concurrent replaces of one version, exactly one succeeds.
+//! - A file holds only the object's bytes, so the directory can be copied to a real store.
 //!
-//! The ETag is the file's modification time to the nanosecond and its size. The time is set here,
-//! and by every replace to a later one than before, so that a version never comes back. A file
-//! touched by hand is another version.
+//! The `ETag` is the file's size and its mtime in nanoseconds. Every replace sets a later mtime than the previous one,
+//! so a version never recurs. Touching a file by hand changes its version.
 //!
-//! Deliberately absent: removal of empty folders (a create in another process may be about to use
-//! them), keys that are both object and folder.
+//! Deliberately absent: removal of empty directories, which a create in another process may be about to use, and keys
+//! that are both an object and a directory.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -27,25 +26,24 @@ use crate::linux::disk::pwrite_all;
 use crate::linux::fill_random;
 use crate::store::{ETag, Listed, Object, Part, StoreErrorKind, WHOLE_BYTES_MAX};
 
-/// Where files are written before they become objects. Its presence also shows that the store is
-/// there: an unmounted disk leaves an empty folder, in which nothing is "not found".
+/// The directory for files that are still being written. It also marks the store as present, so that an empty mount
+/// point is not mistaken for missing objects.
 const STAGING: &str = ".staging";
 const NANOS_PER_SECOND: i64 = 1_000_000_000;
 
-/// See the module.
 #[derive(Debug)]
 pub(super) struct Files {
     root: PathBuf,
     staging: PathBuf,
-    /// Set once the disk has refused to keep a name: from then on nothing is answered, reads
-    /// included. A reader would find the name in memory and take it for durable.
+    /// Set when a directory fsync fails. All later requests fail, including reads, which would otherwise find the entry
+    /// in the kernel's cache and assume that it is durable.
     failed: OnceLock<String>,
 }
 
 impl Files {
-    /// Opens a folder, and creates it where it is missing.
+    /// Opens the directory, creating it if needed.
     pub(super) fn open(root: &Path) -> io::Result<Self> {
-        // Absolute: a later change of the working directory must not move the store.
+        // Use an absolute path, so that changing the working directory does not move the store.
         let root = std::path::absolute(root)?;
         let files = Self {
             staging: root.join(STAGING),
@@ -53,16 +51,15 @@ impl Files {
             failed: OnceLock::new(),
         };
         create_folder(&files.staging)?;
-        // A writer that died may have left names that only memory holds. Whoever reads them from here
-        // on takes them for stored.
+        // A crashed writer may have left unsynced directory entries, which readers would assume to be durable.
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
         rustix::fs::syncfs(rustix::fs::open(&files.root, flags, Mode::empty())?)?;
         files.sweep_staging()?;
         Ok(files)
     }
 
-    /// Removes what writers that died have left. A living one holds a lock on its file, and until it
-    /// does, one on the folder.
+    /// Removes the staged files of crashed writers. A live writer holds a lock on its file, and until then on the
+    /// staging directory.
     fn sweep_staging(&self) -> io::Result<()> {
         let _nobody_begins = lock_folder(&self.staging, FlockOperation::LockExclusive)?;
         for entry in std::fs::read_dir(&self.staging)? {
@@ -106,12 +103,12 @@ impl Files {
         let path = self.path(key)?;
         self.check_present()?;
         create_folder(folder_of(&path)).map_err(|errno| match errno {
-            // The disk tells once: the next attempt would find the folder and be told that all is well.
+            // The kernel reports this error once. A retry would find the directory and succeed.
             Errno::IO => self.not_kept(folder_of(&path), errno),
             _ => self.failure(errno),
         })?;
         let staged = self.stage(body, i64::MIN)?;
-        // Fails if the name is taken: the one step in which creates race.
+        // `link` fails if the name exists, which decides a race between creates.
         match rustix::fs::link(&staged.path, &path) {
             Ok(()) => {}
             Err(Errno::EXIST) => {
@@ -147,7 +144,7 @@ impl Files {
             StoreErrorKind::NotFound => Ok(()),
             _ => Err(failure),
         };
-        // Against a replace that has just looked at the object.
+        // Excludes a replace that has just checked the object's version.
         let _locked = match lock_folder(folder_of(&path), FlockOperation::LockExclusive) {
             Ok(locked) => locked,
             Err(errno) => return gone(self.failure(errno)),
@@ -166,7 +163,7 @@ impl Files {
     ) -> Result<Vec<Listed>, Failure> {
         self.check_present()?;
         let folder = prefix.rfind('/').map_or("", |slash| &prefix[..=slash]);
-        // Refuses prefixes that lead out of the store.
+        // Rejects prefixes that escape the store.
         if !folder.is_empty() {
             self.path(folder.trim_end_matches('/'))?;
         }
@@ -183,7 +180,7 @@ impl Files {
         }
     }
 
-    /// Writes a body durably under a passing name, with a version later than `modified_before`.
+    /// Durably writes `body` to a temporary file with an mtime later than `modified_before`.
     fn stage(&self, body: &Bytes, modified_before: i64) -> Result<Staged, Failure> {
         let mut id = [0; 16];
         fill_random(&mut id);
@@ -205,7 +202,7 @@ impl Files {
         Ok(staged)
     }
 
-    /// Creates a staged file and shows others that its writer lives, with no sweep in between.
+    /// Creates and locks a staged file, so that no sweep can run between the two steps.
     fn begin(&self, path: &Path, flags: OFlags, mode: Mode) -> Result<OwnedFd, Errno> {
         let _no_sweep = lock_folder(&self.staging, FlockOperation::LockShared)?;
         let fd = rustix::fs::open(path, flags, mode)?;
@@ -213,13 +210,13 @@ impl Files {
         Ok(fd)
     }
 
-    /// The folder holds the name of what was created, replaced or removed, also after a power cut.
+    /// Syncs the parent directory, so that a create, replace or delete survives power loss.
     fn persist_name(&self, path: &Path) -> Result<(), Failure> {
         let folder = folder_of(path);
         persist_folder(folder).map_err(|errno| self.not_kept(folder, errno))
     }
 
-    /// From here on nothing is answered.
+    /// Marks the store as failed, so that all later requests fail.
     fn not_kept(&self, folder: &Path, errno: Errno) -> Failure {
         let why = format!(
             "cannot persist a change to {} ({errno}): stored data may be lost on power failure; \
@@ -262,7 +259,7 @@ impl Files {
         }
     }
 
-    /// A failure before anything has changed.
+    /// Classifies an error that occurred before any change.
     fn failure(&self, errno: Errno) -> Failure {
         let kind = match errno {
             Errno::NOENT | Errno::NOTDIR | Errno::ISDIR => {
@@ -275,13 +272,13 @@ impl Files {
             Errno::ACCESS | Errno::PERM | Errno::ROFS | Errno::NAMETOOLONG | Errno::INVAL => {
                 StoreErrorKind::Refused
             }
-            // Disk full, too many open files, a failing disk: it may pass.
+            // Possibly transient: a full or failing disk, or too many open files.
             _ => StoreErrorKind::Retry,
         };
         Failure::new(kind, errno.to_string())
     }
 
-    /// A failure while or after the change was made.
+    /// Classifies an error that occurred during or after a change.
     fn unclear(&self, errno: Errno) -> Failure {
         let failure = self.failure(errno);
         match failure.kind {
@@ -294,7 +291,7 @@ impl Files {
     }
 }
 
-/// A body on disk that is no object yet. The passing name goes away when dropped.
+/// A temporary file that is not yet an object. It is unlinked on drop.
 #[derive(Debug)]
 struct Staged {
     fd: OwnedFd,
@@ -320,7 +317,7 @@ impl Staged {
         rustix::fs::fsync(&self.fd)?;
         let stat = rustix::fs::fstat(&self.fd)?;
         if modified_nanos(&stat) != modified {
-            // The file system rounds times: two versions could look alike.
+            // The filesystem rounds timestamps, so two versions could get the same `ETag`.
             return Err(Errno::OPNOTSUPP);
         }
         self.etag = etag_of(&stat);
@@ -330,12 +327,12 @@ impl Staged {
 
 impl Drop for Staged {
     fn drop(&mut self) {
-        // After a rename it is gone already; else the next start sweeps what stays.
+        // Fails harmlessly after a rename. The next start removes any other leftover.
         let _removed = rustix::fs::unlink(&self.path);
     }
 }
 
-/// An object's file, opened: it stays this version whatever happens to its name.
+/// An open object file. The descriptor keeps this version even if the object is replaced or deleted.
 struct Found {
     fd: OwnedFd,
     size: u64,
@@ -363,7 +360,7 @@ fn read_range(fd: &OwnedFd, start: u64, end: u64) -> Result<Bytes, Errno> {
     let (mut at, mut rest) = (start, &mut bytes[..]);
     while !rest.is_empty() {
         match rustix::io::pread(fd, &mut *rest, at) {
-            // Shorter than it was a moment ago: somebody cuts objects by hand.
+            // The file was truncated from outside the store.
             Ok(0) => return Err(Errno::IO),
             Ok(count) => {
                 at += u64::try_from(count).unwrap_or(0);
@@ -376,7 +373,7 @@ fn read_range(fd: &OwnedFd, start: u64, end: u64) -> Result<Bytes, Errno> {
     Ok(Bytes::from(bytes))
 }
 
-/// Exclusive for whoever looks at an object of the folder in order to change it. Ends with the process.
+/// Takes an `flock` on a directory. Replaces and deletes hold it exclusively. It is released if the process dies.
 fn lock_folder(folder: &Path, how: FlockOperation) -> Result<OwnedFd, Errno> {
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
     let fd = rustix::fs::open(folder, flags, Mode::empty())?;
@@ -410,7 +407,7 @@ fn size_of_file(stat: &Stat) -> u64 {
     u64::try_from(stat.st_size).unwrap_or(0)
 }
 
-/// A listing in the order of whole keys.
+/// A directory walk that lists keys in byte order.
 struct Walk<'a> {
     root: &'a Path,
     prefix: &'a str,
@@ -449,14 +446,14 @@ impl Walk<'_> {
         Ok(())
     }
 
-    /// The names in a folder, those of folders with a slash: so sorted, a walk meets all keys in
-    /// their order (`a-b` comes before `a/b`).
+    /// The sorted entries of a directory. Subdirectories get a trailing slash, so that the walk visits keys in byte
+    /// order (`a-b` before `a/b`).
     fn names(&self, folder: &str) -> Result<Vec<String>, Errno> {
         let read = |error: io::Error| Errno::from_io_error(&error).unwrap_or(Errno::IO);
         let mut names = Vec::new();
         for entry in std::fs::read_dir(self.root.join(folder)).map_err(read)? {
             let entry = entry.map_err(read)?;
-            // A key is text; other names are none of ours.
+            // Keys are UTF-8, so any other name is not an object.
             let Ok(name) = entry.file_name().into_string() else {
                 continue;
             };

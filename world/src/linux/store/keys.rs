@@ -1,16 +1,16 @@
-//! Keys of an S3 store that are renewed while the process runs: read again now and then, and taken over when they are
-//! others. Keys of a role last for hours only.
+//! Periodically reloads S3 credentials, so that they can be rotated without a restart. A role's credentials last only
+//! hours.
 //!
-//! Promises:
-//! - A request is signed with keys that were read at most [`LOOK_EVERY`] before, and the time that one look takes; or with
-//!   the last good ones, where they cannot be read: a file that is being replaced stops nobody.
-//! - One request looks, on a thread for what may block; others go on with what is known meanwhile.
+//! Guarantees:
+//! - A request is signed with credentials that are at most [`LOOK_EVERY`] old, plus the duration of one reload. If a
+//!   reload fails, for example while a file is being replaced, the last valid credentials stay in use.
+//! - One request performs the reload, on a blocking thread. The others use the current credentials meanwhile.
 //!
-//! Keys that belong together and are read from several files may be read half renewed. Requests that are signed with such
-//! ones are refused, and the next look cures it; who asks waits for longer than that before he gives up.
+//! Credentials that span several files may be read in the middle of a rotation. The store then rejects requests until
+//! the next reload, and callers retry for longer than that.
 //!
-//! Deliberately absent: watching the files. A look costs little beside the requests between two of them, and it sees also
-//! what a mount or a link has changed.
+//! Deliberately absent: watching the files. Polling is cheap compared with the requests, and also detects changed
+//! mounts and symlinks.
 
 use std::fmt;
 use std::future::Future;
@@ -27,12 +27,12 @@ use crate::Instant;
 use crate::linux::shard;
 use crate::sync::watch;
 
-/// Between two looks.
+/// Interval between reloads.
 const LOOK_EVERY: Duration = Duration::from_secs(5);
-/// How long a look may take.
+/// Timeout of one reload.
 const LOOK_MAX: Duration = Duration::from_secs(2);
 
-/// The keys of an S3 store.
+/// S3 credentials.
 #[derive(Clone, PartialEq, Eq)]
 pub struct StoreKeys {
     pub access_key_id: String,
@@ -41,7 +41,7 @@ pub struct StoreKeys {
 }
 
 impl fmt::Debug for StoreKeys {
-    /// Without the secrets.
+    /// Omits the secrets.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("StoreKeys")
             .field("access_key_id", &self.access_key_id)
@@ -49,20 +49,20 @@ impl fmt::Debug for StoreKeys {
     }
 }
 
-/// Reads the keys that are current now; or says what is wrong and what to do. May block.
+/// Reads the current credentials. May block. An error says what is wrong and how to fix it.
 pub type ReadKeys = Arc<dyn Fn() -> Result<StoreKeys, String> + Send + Sync>;
 
-/// Keys that are looked for again while they are used.
+/// A credential provider that reloads periodically.
 pub(super) struct RenewedKeys {
     read: ReadKeys,
     known: watch::Sender<Known>,
-    /// When the next look is due, in nanoseconds of the clock of shards.
+    /// When the next reload is due, in nanoseconds of the shards' monotonic clock.
     due: AtomicU64,
-    /// A look is under way. One at a mount that hangs holds a thread, of which there are only so many.
+    /// A reload is in progress. Only one may run, because on a hung mount each would occupy a blocking thread.
     looks: Arc<AtomicBool>,
 }
 
-/// One that is under way, however it ends.
+/// Guard that marks a reload as in progress until it is dropped.
 struct Look(Arc<AtomicBool>);
 
 impl Look {
@@ -78,15 +78,15 @@ impl Drop for Look {
     }
 }
 
-/// What the last look found.
+/// The last valid credentials, and the outcome of the last reload.
 struct Known {
     keys: Arc<AwsCredential>,
-    /// Why the keys could not be read, if they could not: it has been said.
+    /// The last reload's error, which has already been logged.
     trouble: Option<String>,
 }
 
 impl RenewedKeys {
-    /// None where the keys stay what they are.
+    /// `None` if the credentials are fixed.
     pub(super) fn of(config: &StoreConfig) -> Option<Self> {
         let read = config.read_keys.clone()?;
         let first = StoreKeys {
@@ -97,7 +97,7 @@ impl RenewedKeys {
         Some(Self::new(first, read, shard::now()))
     }
 
-    /// `first` was read a moment ago.
+    /// `first` must have been read just now.
     fn new(first: StoreKeys, read: ReadKeys, now: Instant) -> Self {
         let (known, _) = watch::channel(Known {
             keys: Arc::new(credential(first)),
@@ -111,7 +111,7 @@ impl RenewedKeys {
         }
     }
 
-    /// The keys to sign with.
+    /// The credentials to sign with. Reloads them first if that is due.
     #[expect(
         clippy::disallowed_methods,
         reason = "edge: the library's own runtime waits"
@@ -123,7 +123,7 @@ impl RenewedKeys {
                 let _look = look;
                 read()
             });
-            // A file on a mount that hangs must not take one request after the other with it.
+            // A hung mount must not block one request after another.
             let found = match tokio::time::timeout(LOOK_MAX, looking).await {
                 Ok(Ok(found)) => found,
                 Ok(Err(error)) => Err(format!("reading them was interrupted: {error}")),
@@ -137,7 +137,7 @@ impl RenewedKeys {
         Arc::clone(&self.known.borrow().keys)
     }
 
-    /// Whether a look is due, and no other request takes it.
+    /// Claims the next reload, if it is due and no other request has claimed it.
     fn takes_a_look(&self, now: Instant) -> bool {
         let due = self.due.load(Ordering::Relaxed);
         if now.as_nanos() < due || self.looks.load(Ordering::Relaxed) {
@@ -182,7 +182,7 @@ pub(super) fn credential(keys: StoreKeys) -> AwsCredential {
 impl CredentialProvider for RenewedKeys {
     type Credential = AwsCredential;
 
-    /// Written as the macro of `async_trait` would write it, which nothing else here needs.
+    /// The expansion of `async_trait`, written by hand to avoid the dependency.
     fn get_credential<'a, 'b>(
         &'a self,
     ) -> Pin<Box<dyn Future<Output = object_store::Result<Arc<AwsCredential>>> + Send + 'b>>
@@ -195,7 +195,7 @@ impl CredentialProvider for RenewedKeys {
 }
 
 impl fmt::Debug for RenewedKeys {
-    /// Without the secrets.
+    /// Omits the secrets.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("RenewedKeys").finish_non_exhaustive()
     }

@@ -1,10 +1,10 @@
-//! `Retry-After`: for how long a store asks to be left alone.
+//! Passes a store's `Retry-After` header to the caller.
 //!
-//! The library drops the headers of an answer that says no. So the client below it is wrapped, and an answer that names a
-//! wait becomes an error of the library's client, which its own errors carry to us; every other answer goes through as it is.
+//! The library discards the headers of error responses. This module wraps its HTTP client and converts a response with
+//! `Retry-After` into an error that the library propagates. Other responses pass through unchanged.
 //!
-//! A date is compared with the `Date` of the same answer, that is by the store's own clock: wall time of this machine
-//! decides nothing. One without the other says nothing.
+//! A date is interpreted relative to the `Date` header of the same response, so the local clock plays no part. Without
+//! that header, the date is ignored.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -18,14 +18,14 @@ use object_store::{ClientOptions, HeaderMap};
 use super::transport::Transport;
 use crate::store::RETRY_AFTER_MAX;
 
-/// Answers that may name a wait: too many requests, and not available now.
+/// The statuses on which `Retry-After` is honoured: Too Many Requests and Service Unavailable.
 const STATUSES: [u16; 2] = [429, 503];
 
 const MONTHS: [&str; 12] = [
     "Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec",
 ];
 
-/// An answer that names a wait.
+/// An error response with a `Retry-After` header.
 #[derive(Debug, thiserror::Error)]
 #[error("Server returned non-2xx status code: {status}, retry after {} s: {body}", wait.as_secs())]
 pub(super) struct Told {
@@ -57,7 +57,7 @@ impl HttpConnector for Connector {
 struct Wrapped(Transport);
 
 impl HttpService for Wrapped {
-    /// Written as the macro of `async_trait` would write it, which nothing else here needs.
+    /// The expansion of `async_trait`, written by hand to avoid the dependency.
     fn call<'a, 'b>(
         &'a self,
         request: HttpRequest,
@@ -74,14 +74,14 @@ impl HttpService for Wrapped {
             };
             let body = answer.into_body().bytes().await?;
             let body = String::from_utf8_lossy(&body).into_owned();
-            // Of this kind nothing is repeated by the library, whatever it is set to.
+            // The library never retries this kind, whatever its retry settings.
             let told = Told { status, wait, body };
             Err(HttpError::new(HttpErrorKind::Unknown, told))
         })
     }
 }
 
-/// For how long an answer asks to be left alone; none if it does not.
+/// The delay that a response requests, if any.
 fn wait_of(status: u16, headers: &HeaderMap) -> Option<Duration> {
     if !STATUSES.contains(&status) {
         return None;
@@ -89,7 +89,7 @@ fn wait_of(status: u16, headers: &HeaderMap) -> Option<Duration> {
     let asked = header(headers, "retry-after")?;
     let is_number = !asked.is_empty() && asked.bytes().all(|byte| byte.is_ascii_digit());
     let seconds = if is_number {
-        // Beyond 64 bits it is too long as well.
+        // A number that overflows is capped like any other long delay.
         asked.parse().unwrap_or(u64::MAX)
     } else {
         let now = unix_seconds(header(headers, "date")?)?;
@@ -102,8 +102,8 @@ fn header<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
     Some(headers.get(name)?.to_str().ok()?.trim())
 }
 
-/// Of `Sun, 06 Nov 1994 08:49:37 GMT`, the one form in which servers may write dates (RFC 9110, 5.6.7). By Howard Hinnant's
-/// `days_from_civil`.
+/// Parses `Sun, 06 Nov 1994 08:49:37 GMT`, the only date format that servers may send (RFC 9110, 5.6.7). Uses Howard
+/// Hinnant's `days_from_civil`.
 fn unix_seconds(date: &str) -> Option<u64> {
     let parts: Vec<&str> = date.split([' ', ':']).collect();
     let &[_, day, month, year, hour, minute, second, "GMT"] = parts.as_slice() else {
@@ -113,7 +113,7 @@ fn unix_seconds(date: &str) -> Option<u64> {
     let (day, year) = (number(day, 31)?, number(year, 9999)?);
     let month = MONTHS.iter().position(|name| *name == month)?;
     let month = u64::try_from(month).ok()? + 1;
-    // Years begin with March here, so that a leap day is the last of one.
+    // Years start in March here, so that the leap day comes last.
     let (year, month_index) = if month > 2 {
         (year, month - 3)
     } else {

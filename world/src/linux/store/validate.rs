@@ -1,5 +1,5 @@
-//! Rejects settings that the client library would panic on. It unwraps when it builds URLs and signs requests, and a panic
-//! aborts the server.
+//! Rejects settings that the client library would panic on. It unwraps when it builds URLs and signs requests, and a
+//! panic aborts the server.
 
 use url::Url;
 

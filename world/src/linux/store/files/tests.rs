@@ -1,6 +1,6 @@
 use super::*;
 
-/// Handles share nothing but the folder, as processes do: locks are per handle.
+/// Each handle has its own locks and shares only the directory, like a separate process.
 fn files(folder: &tempfile::TempDir) -> Files {
     Files::open(&folder.path().join("store")).expect("a folder")
 }
@@ -49,7 +49,7 @@ fn a_version_never_comes_back_with_the_same_bytes() {
     let folder = tempfile::tempdir().expect("a folder");
     let files = files(&folder);
     let mut seen = vec![files.create("root", &body("a")).expect("created")];
-    // Faster than clocks tick.
+    // The replaces may all fall within one clock tick.
     for text in ["b", "a", "b", "a"] {
         let last = seen.last().expect("one was created");
         let next = files.replace("root", last, &body(text));
@@ -67,7 +67,7 @@ fn a_store_whose_folder_is_gone_does_not_say_that_objects_are_absent() {
     let files = files(&folder);
     let etag = files.create("nbd/vm/root", &body("a")).expect("created");
     std::fs::remove_dir_all(&files.root).expect("removed");
-    // An empty mount point, say.
+    // Like an empty mount point.
     std::fs::create_dir(&files.root).expect("created");
     let refused = StoreErrorKind::Refused;
     assert_eq!(kind(files.get("nbd/vm/root", &Part::All)), refused);
@@ -152,7 +152,7 @@ fn an_object_that_is_open_stays_as_it_was() {
     assert_eq!(&*bytes, b"old");
 }
 
-/// A name that the disk refused to keep is still seen in memory: a read-back would take it for stored.
+/// After a failed directory fsync the entry is still cached, and a read-back would assume that it is durable.
 #[test]
 fn after_a_name_was_not_kept_nothing_is_answered() {
     let folder = tempfile::tempdir().expect("a folder");

@@ -74,8 +74,8 @@ functions! {
 /// Calls librados. The caller passes live handles, NUL-terminated strings, and buffers with their own lengths.
 macro_rules! call {
     ($pool:ident.$name:ident($($argument:expr),*)) => {{
-        // SAFETY: `Pool` owns its handles until it is dropped. Calls are synchronous and operations copy their inputs, so
-        // each pointer outlives its use.
+        // SAFETY: `Pool` owns its handles until it is dropped. Calls are synchronous and operations copy their inputs,
+        // so each pointer outlives its use.
         unsafe { ($pool.functions.$name)($($argument),*) }
     }};
 }

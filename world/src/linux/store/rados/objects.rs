@@ -1,8 +1,8 @@
 //! The object store on a RADOS pool (`rados://pool/prefix`).
 //!
-//! An attribute holds each object's ETag, `CREATION-VERSION-SIZE`, which conditional writes compare. RADOS cannot list by
-//! prefix, so a sorted index has one entry per creation. The entry is added before the object and removed after it: the
-//! index never misses an object, and a listing skips entries without one.
+//! An attribute holds each object's ETag, `CREATION-VERSION-SIZE`, which conditional writes compare. RADOS cannot list
+//! by prefix, so a sorted index has one entry per creation. The entry is added before the object and removed after it:
+//! the index never misses an object, and a listing skips entries without one.
 
 use std::collections::BTreeSet;
 use std::ffi::{CStr, CString};
