@@ -1,11 +1,10 @@
-//! The world on Linux: one io_uring per shard thread, system calls for what never waits, and the
-//! tokio runtime of the caller (the *edge*) for object stores and computing.
+//! The Linux implementation: one `io_uring` per shard thread, plain system calls for operations that never block, and
+//! the caller's tokio runtime (the *edge* runtime) for object stores and CPU-bound work.
 //!
-//! [`run`] makes a thread a shard. Everything here but [`LinuxStore`] and [`LinuxConfig`] belongs to
-//! the thread it was made on.
+//! [`run`] turns a thread into a shard. Its world, files and sockets are bound to that thread, whereas [`LinuxStore`]
+//! and [`LinuxConfig`] can be shared.
 //!
-//! Deliberately absent: threads of its own (the caller starts them), tokio in the data path, any
-//! reading of configuration.
+//! Deliberately absent: spawning threads (the caller does that), tokio in the data path, and reading configuration.
 
 mod background;
 mod behind;
@@ -48,7 +47,7 @@ use crate::sync::Semaphore;
 use crate::{Address, DiskError, Instant, OpenMode, UnixTime, World, exec};
 use shard::Shard;
 
-/// What a shard needs from its process. Clones share the threads for computing.
+/// Process-wide settings and resources for shards. Clones share the compute threads.
 #[derive(Clone)]
 pub struct LinuxConfig {
     edge: Handle,
@@ -57,8 +56,8 @@ pub struct LinuxConfig {
 }
 
 impl LinuxConfig {
-    /// `edge` is the runtime whose blocking threads compute, at most `compute_threads_max` of them
-    /// at a time for all shards that share this configuration; more work waits its turn.
+    /// CPU-bound work runs on the blocking threads of `edge`. All shards that share this configuration use at most
+    /// `compute_threads_max` of them at a time, and further work waits.
     pub fn new(edge: Handle, compute_threads_max: usize) -> Self {
         assert!(compute_threads_max > 0, "nothing could be computed");
         Self {
@@ -68,8 +67,8 @@ impl LinuxConfig {
         }
     }
 
-    /// Each shard looks for work at most so long before it sleeps, where work comes that often (and not at
-    /// all where it does not): latency of clients with few requests in flight, for time of the processor.
+    /// Lets each shard busy-poll for up to `max` before it sleeps, as long as work arrives that often. Trades CPU time
+    /// for lower latency at low queue depths.
     #[must_use]
     pub fn spinning(mut self, max: Duration) -> Self {
         self.spin_max = max;
@@ -83,7 +82,7 @@ impl fmt::Debug for LinuxConfig {
     }
 }
 
-/// One shard's view of Linux. See [`run`].
+/// One shard's [`World`] on Linux. See [`run`].
 #[derive(Clone, Debug)]
 pub struct LinuxWorld {
     shard: Rc<Shard>,
@@ -96,7 +95,7 @@ impl LinuxWorld {
         }
     }
 
-    /// Goes on listening at a [`Door`] that was kept open, by this process or by the one before it.
+    /// Resumes listening on a socket that [`Door::keep`] kept open, in this process or its predecessor.
     pub fn adopt(&self, door: OwnedFd) -> io::Result<LinuxListener> {
         LinuxListener::adopt(&self.shard, door)
     }
@@ -176,7 +175,7 @@ impl World for LinuxWorld {
     }
 }
 
-/// The kernel's random generator, which blocks only in the first moments of a machine's life.
+/// `getrandom`, which blocks only early in boot.
 fn fill_random(mut bytes: &mut [u8]) {
     while !bytes.is_empty() {
         let flags = rustix::rand::GetRandomFlags::empty();

@@ -1,7 +1,7 @@
-//! Work of a shard that can wait: it gets the time that clients leave, and a share where they leave none.
+//! Schedules a shard's background work: it runs when the shard is idle, and at a minimum rate when it is busy.
 //!
-//! Tasks take turns, and a request needs three of them: to be read, to be written, to be answered. Beside a sync that takes
-//! one between each two, a client is left with a fifth of the shard (`docs/internals/data-path.md`).
+//! Tasks are polled round-robin, and a request needs three polls: receive, write and respond. If a sync ran a step
+//! between each of them, the client would get only a fifth of the shard (`docs/internals/data-path.md`).
 
 use std::collections::VecDeque;
 use std::task::{Poll, Waker};
@@ -9,23 +9,23 @@ use std::time::Duration;
 
 use crate::Instant;
 
-/// From the beginning of one step to that of the next on a shard that is never idle. A step of a sync takes a quarter of that.
+/// Interval between the starts of two steps on a shard that is never idle. A sync step takes a quarter of it.
 pub(super) const PAUSE_MAX: Duration = Duration::from_micros(600);
 
-/// Steps that wait, which go on one at a time in the order in which they came.
+/// A FIFO queue of background steps, which are released one at a time.
 #[derive(Debug, Default)]
 pub(super) struct Background {
-    /// Of the tickets from `called` on. One that was given up keeps its place, and is called in vain.
+    /// The wakers of the tickets from `called` on. A cancelled ticket keeps its place and uses up its slot.
     waiting: VecDeque<Waker>,
-    /// All tickets below this may go on.
+    /// All tickets below this have been released.
     called: usize,
-    /// None below this waits for a pause: the last of them is urgent.
+    /// One past the last urgent ticket. Tickets below this are released without a pause.
     hurried: usize,
     due: Instant,
 }
 
 impl Background {
-    /// The place behind all others.
+    /// Takes a ticket at the back of the queue.
     pub(super) fn ticket(&mut self, is_urgent: bool) -> usize {
         let ticket = self.called + self.waiting.len();
         self.waiting.push_back(Waker::noop().clone());
@@ -35,7 +35,7 @@ impl Background {
         ticket
     }
 
-    /// Ready once the ticket was called, which wakes the last waker that it was polled with.
+    /// Ready once the ticket has been released. Otherwise registers `waker`.
     pub(super) fn poll(&mut self, ticket: usize, waker: &Waker) -> Poll<()> {
         let Some(place) = ticket.checked_sub(self.called) else {
             return Poll::Ready(());
@@ -48,7 +48,7 @@ impl Background {
         self.waiting.is_empty()
     }
 
-    /// Who is to go on now. `is_idle`: no task is ready.
+    /// Releases the next ticket if it is due, and returns its waker. `is_idle` means that no task is ready.
     pub(super) fn call(&mut self, now: Instant, is_idle: bool) -> Option<Waker> {
         let is_due = is_idle || now >= self.due || self.called < self.hurried;
         let next = self.waiting.pop_front_if(|_| is_due)?;

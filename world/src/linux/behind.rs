@@ -1,30 +1,30 @@
-//! Which bytes of a file go to the device before anybody asks for that. Pure.
+//! Write-behind: chooses the ranges of a file to write back before the next `fdatasync`. Pure.
 //!
-//! An fdatasync writes all that is dirty, whoever wrote it: one page of a client that commits would wait for the megabytes of
-//! a neighbour that never flushes. So what was appended is sent on its way a stretch at a time, and little is left
+//! An `fdatasync` writes all dirty pages of the file, so a client that flushes one page would wait for megabytes from a
+//! neighbour that never flushes. Starting writeback after each appended stretch leaves little dirty data
 //! (`docs/internals/data-path.md`).
 
 use std::collections::VecDeque;
 use std::ops::Range;
 
-/// Of one request to the device, at least. About as much is left for a flush, if the device keeps up.
+/// A stretch is the minimum unit of writeback. If the device keeps up, a flush finds about one stretch dirty.
 const STRETCH_BYTES: u64 = 256 << 10;
-/// Places in the file that wait for a slow device. What finds no room is left to the next fdatasync.
+/// Maximum ranges queued for a slow device. Further ranges are left to the next `fdatasync`.
 const RANGES_MAX: usize = 16;
 
-/// Of one file, which is written in order at a few places.
+/// Write-behind state of one file, which is written sequentially at a few positions.
 #[derive(Debug, Default)]
 pub(super) struct Behind {
     due: VecDeque<Range<u64>>,
-    /// Written since the device was last given everything.
+    /// Bytes written since the last `fdatasync` began.
     unsent_bytes: u64,
     /// The last append went into the page cache.
     was_cached: bool,
 }
 
 impl Behind {
-    /// These bytes went into the page cache, or past it. Whether something is due: the stretches that they leave behind. Not
-    /// that in which the next write begins, which would have to wait for a page that is being sent.
+    /// Records a buffered (`is_cached`) or direct append, and returns whether writeback is due. Queues only completed
+    /// stretches, because the next append would block on a page that is under writeback.
     pub(super) fn appended(&mut self, bytes: Range<u64>, is_cached: bool) -> bool {
         if !std::mem::replace(&mut self.was_cached, is_cached) && !is_cached {
             return false;
@@ -43,13 +43,13 @@ impl Behind {
         true
     }
 
-    /// The device gets all that was written by another way.
+    /// Clears the queue, because an `fdatasync` is about to write everything.
     pub(super) fn overtaken(&mut self) {
         self.due.clear();
         self.unsent_bytes = 0;
     }
 
-    /// What is to be sent next.
+    /// The next range to write back.
     pub(super) fn next(&mut self) -> Option<Range<u64>> {
         self.due.pop_front()
     }
@@ -61,7 +61,7 @@ mod tests {
 
     const PAGE: u64 = 4096;
 
-    /// Appends to so many stretches, two pages at a time.
+    /// Appends to `stretches`, two pages at a time.
     fn append(behind: &mut Behind, stretches: Range<u64>, between: impl Fn(&mut Behind)) {
         let bytes = stretches.start * STRETCH_BYTES..stretches.end * STRETCH_BYTES;
         for at in bytes.step_by(8192) {
@@ -85,7 +85,7 @@ mod tests {
         assert_eq!(due(&mut behind), [(0, 3)]);
         assert!(behind.appended(next - PAGE..next + PAGE, true));
         assert_eq!(due(&mut behind), [(3, 4)]);
-        // Of long writes only the first leaves anything behind.
+        // Of consecutive direct writes, only the first triggers writeback.
         assert!(behind.appended(next + PAGE..2 * next, false));
         assert!(!behind.appended(2 * next..3 * next, false));
         assert_eq!(due(&mut behind), [(4, 8)]);

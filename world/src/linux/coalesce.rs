@@ -1,43 +1,41 @@
-//! When a connection lets requests gather before it reads them. Pure.
+//! Request coalescing: decides when a connection pauses before a read, so that requests arrive in batches. Pure.
 //!
-//! A server that is faster than its client takes each request by itself: a wake-up, a read, a write to the log and a send
-//! for each, and its answer only joins those that the client has not read yet. As long as there are such answers, a pause
-//! keeps nothing from the client, and a dozen requests share all that work. It is what a network card does when it
-//! coalesces interrupts (`docs/internals/data-path.md`).
+//! A server that is faster than its client pays for a wakeup, a read, a log write and a send per request. While the
+//! client has unread responses, a pause does not delay it, and a dozen requests share those costs. A NIC coalesces
+//! interrupts in the same way (`docs/internals/data-path.md`).
 //!
-//! Each pause is judged by the next send. If the client has read everything by then, it may have waited: there are no
-//! more pauses, and it takes twice the evidence to try again.
+//! The next send checks each pause. If the client has read everything by then, the pause may have stalled it. Pausing
+//! then stops, and the threshold for resuming it doubles.
 
 use std::time::Duration;
 
-/// How long requests gather.
 pub(super) const PAUSE: Duration = Duration::from_micros(100);
-/// Sends in a row that must find the peer behind before the first pause: at first, and after many mistakes.
+/// Bounds on the threshold: the number of consecutive sends that must find unread responses before pausing starts.
 const EVIDENCE_MIN: u32 = 16;
 const EVIDENCE_MAX: u32 = 8192;
-/// Pauses in a row that did no harm, for which one mistake is forgiven.
+/// The threshold halves after this many consecutive harmless pauses.
 const FORGIVEN_AFTER: u32 = 16;
-/// Sends for which a peer that kept up is not asked about: it costs a system call.
+/// Sends that skip the check for unread responses after the peer has kept up. The check is a system call.
 const UNASKED: u32 = 15;
-/// With so much in one send, or from the peer between two, there is nothing to gain. And the peer's socket (208 KiB unless it
-/// asked for more) would be full within a pause: then it waits, though it has answers to read.
+/// Pausing gains nothing once this much is sent at once, or received between two sends. The peer's socket buffer
+/// (208 KiB by default) would also fill during the pause, and block the peer although it has responses to read.
 const BULK_BYTES: usize = 192 << 10;
 
-/// What a connection has learned of how its peer reads.
+/// The coalescing state of one connection.
 #[derive(Debug)]
 pub(super) struct Coalescing {
-    /// Sends in a row that found the peer behind, and how many of them it takes.
+    /// Consecutive sends that found unread responses. `evidence` is the current threshold.
     behind: u32,
     evidence: u32,
     unasked: u32,
-    /// Pauses since a mistake was last made or forgiven.
+    /// Harmless pauses since the peer last caught up or the threshold was halved.
     harmless: u32,
-    /// Since the last send.
+    /// This and `received_bytes` cover the time since the last send.
     has_paused: bool,
     received_bytes: usize,
-    /// That send, or what came before it.
+    /// The last send, or the data received before it, reached [`BULK_BYTES`].
     was_bulk: bool,
-    /// The last read took all that there was.
+    /// The last read emptied the socket.
     is_drained: bool,
 }
 
@@ -55,7 +53,7 @@ impl Coalescing {
         }
     }
 
-    /// So many bytes are about to be sent. `is_behind`: whether the peer has yet to read some of what was sent before.
+    /// Records a send of `bytes`. `is_behind` checks whether the peer has unread responses.
     pub(super) fn sends(&mut self, bytes: usize, is_behind: impl FnOnce() -> bool) {
         self.was_bulk = std::mem::take(&mut self.received_bytes).max(bytes) >= BULK_BYTES;
         if self.unasked > 0 {
@@ -77,19 +75,19 @@ impl Coalescing {
         }
     }
 
-    /// A read has brought so many bytes. `is_drained`: it had room for more.
+    /// Records a read of `bytes`. `is_drained` means that the read did not fill its buffer.
     pub(super) fn received(&mut self, bytes: usize, is_drained: bool) {
         self.received_bytes = self.received_bytes.saturating_add(bytes);
         self.is_drained = is_drained;
     }
 
-    /// Whether to pause before the next read. To look first would find the one request that came meanwhile, again and again.
+    /// Whether to pause before the next read. Trying a read first would keep finding a single new request.
     pub(super) fn is_due(&self) -> bool {
         self.behind >= self.evidence && self.is_drained && !self.was_bulk && !self.has_paused
     }
 
-    /// Whether to look again after [`PAUSE`], and not as soon as something arrives. Once for each send at most, so a peer
-    /// that has stopped costs no timer.
+    /// Whether to sleep for [`PAUSE`] instead of waiting for data. True at most once per send, so an idle peer needs no
+    /// timer.
     pub(super) fn pauses(&mut self) -> bool {
         let is_due = self.is_due();
         self.has_paused |= is_due;
@@ -104,7 +102,7 @@ mod tests {
 
     const SENDS: u32 = 100_000;
 
-    /// Pauses and questions of [`SENDS`] rounds. The peer is told whether there was a pause in this one.
+    /// Counts the pauses and the unread checks in [`SENDS`] rounds. `is_behind` is told whether the round paused.
     fn serve(coalescing: &mut Coalescing, is_behind: impl Fn(bool) -> bool) -> (u32, u32) {
         let (mut pauses, mut questions) = (0, 0);
         for _ in 0..SENDS {

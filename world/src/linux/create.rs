@@ -11,8 +11,7 @@ pub(super) fn open_at(path: &Path, more: OFlags) -> Result<OwnedFd, Errno> {
     rustix::fs::open(path, flags, Mode::RUSR | Mode::WUSR)
 }
 
-/// Creates a file that survives a power cut as a name in its folder: a log that vanishes together
-/// with its folder entry would take flushed data with it.
+/// Creates a file and syncs its directory entry. A log that lost its entry on power loss would lose flushed data.
 pub(super) fn create(path: &Path) -> Result<OwnedFd, Errno> {
     let folder = folder_of(path);
     create_folder(folder)?;
@@ -21,20 +20,20 @@ pub(super) fn create(path: &Path) -> Result<OwnedFd, Errno> {
     Ok(fd)
 }
 
-/// Creates a folder with those above it, each durably.
+/// Durably creates a directory and its parents.
 pub(super) fn create_folder(folder: &Path) -> Result<(), Errno> {
     let mode = Mode::RWXU | Mode::RGRP | Mode::XGRP;
     match rustix::fs::mkdir(folder, mode) {
         Ok(()) => persist_folder(folder_of(folder)),
-        // Whoever created it may have died before its name was durable. A folder above that may not
-        // be opened, or knows no fsync, is not one that we create anything in.
+        // Its creator may have crashed before syncing the parent. If the parent cannot be opened or does not support
+        // fsync, GlideFS did not create this directory.
         Err(Errno::EXIST) => match persist_folder(folder_of(folder)) {
             Err(Errno::ACCESS | Errno::PERM | Errno::ROFS | Errno::INVAL) => Ok(()),
             other => other,
         },
         Err(Errno::NOENT) if folder_of(folder) != folder => {
             create_folder(folder_of(folder))?;
-            // Once: below a link to nowhere, or in /proc, it stays "not found" for ever.
+            // Retry only once: under a dangling symlink or in /proc, `mkdir` always fails with `ENOENT`.
             rustix::fs::mkdir(folder, mode)?;
             persist_folder(folder_of(folder))
         }
@@ -47,7 +46,7 @@ pub(super) fn persist_folder(folder: &Path) -> Result<(), Errno> {
     rustix::fs::fsync(rustix::fs::open(folder, flags, Mode::empty())?)
 }
 
-/// The folder that holds `path`; the working directory for a bare name.
+/// The parent directory of `path`, or the working directory for a bare name.
 pub(super) fn folder_of(path: &Path) -> &Path {
     match path.parent() {
         Some(parent) if parent.as_os_str().is_empty() => Path::new("."),

@@ -1,9 +1,9 @@
-//! The direct reads of one file, and who must not meet them.
+//! Keeps the direct reads of one file apart from the system calls that would block on them.
 //!
-//! The kernel has some calls wait until no direct transfer of the file is in flight, and with them the whole shard: a change of
-//! the length, and on ext4 of Linux 7.3 each write to the page cache. They wait here instead. And once a write of data has had
-//! to, short reads take another way and long ones are few, for as long as such writes keep coming
-//! (`docs/internals/data-path.md`).
+//! Some calls block in the kernel, and so stall the shard, until the file has no direct I/O in flight: a size change,
+//! and on ext4 in Linux 7.3 every buffered write. Those calls wait asynchronously here instead. Once a data write has
+//! had to wait, a *detour* begins and lasts while such writes continue: short reads avoid direct I/O, and long ones are
+//! limited (`docs/internals/data-path.md`).
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -11,31 +11,31 @@ use std::time::Duration;
 use crate::Instant;
 use crate::sync::Notify;
 
-/// Behind the last write. Who writes less often waits for the reads in flight each time.
+/// How long the detour lasts after the last write. A less frequent writer waits for in-flight reads each time.
 const DETOUR_FOR: Duration = Duration::from_secs(1);
 
-/// Counted without a lock: a flood has one for each request.
+/// Uses plain counters instead of a lock, because under load every request starts a direct read.
 #[derive(Debug, Default)]
 pub(super) struct DirectReads {
     in_flight: Cell<u32>,
-    /// Those that wait for the last of them, or have.
+    /// Callers of `stop` that are waiting or hold its guard.
     stoppers: Cell<u32>,
-    /// One of the two has become zero.
+    /// Notified when either counter reaches zero.
     changed: Notify,
     detour_until: Cell<Option<Instant>>,
 }
 
 impl DirectReads {
-    /// Waits until one may begin. It is in flight while the result is kept.
+    /// Waits until a direct read may start. The read counts as in flight until the guard is dropped.
     pub(super) async fn begin(&self) -> impl Sized {
         while self.stoppers.get() > 0 {
-            // Boxed, or each request would carry the memory for it.
+            // Boxed to keep the future of every request small.
             Box::pin(self.changed.notified()).await;
         }
         self.counted(&self.in_flight)
     }
 
-    /// Waits until none is in flight. None begins from the first poll on, and while the result is kept.
+    /// Waits until no read is in flight. Blocks new reads from the first poll until the guard is dropped.
     pub(super) async fn stop(&self) -> impl Sized {
         let stopper = self.counted(&self.stoppers);
         while self.are_in_flight() {
@@ -48,15 +48,15 @@ impl DirectReads {
         self.in_flight.get() > 0
     }
 
-    /// A write of data is about to go to the page cache. One that meets no read changes nothing: each sync
-    /// begins with such a write, and then reads gigabytes.
+    /// Records a buffered data write. It starts a detour only if a read is in flight, because each sync begins with
+    /// such a write and then reads gigabytes.
     pub(super) fn writes(&self, now: impl Fn() -> Instant) {
         if self.are_in_flight() || self.has_detour(&now) {
             self.detour_until.set(Some(now() + DETOUR_FOR));
         }
     }
 
-    /// Whether one more would wait, or is likely to keep a write waiting.
+    /// Whether a new direct read would have to wait, or would probably delay a write.
     pub(super) fn are_in_the_way(&self, now: impl Fn() -> Instant) -> bool {
         self.stoppers.get() > 0 || self.has_detour(now)
     }
@@ -73,7 +73,7 @@ impl DirectReads {
     }
 }
 
-/// A read or a stopper, also one that is given up.
+/// Guard for a read or a stopper. Also decrements the counter on cancellation.
 struct Counted<'a> {
     of: &'a DirectReads,
     count: &'a Cell<u32>,
@@ -81,7 +81,7 @@ struct Counted<'a> {
 
 impl Drop for Counted<'_> {
     fn drop(&mut self) {
-        // Before it is counted out: without a stopper nobody waits.
+        // Check before decrementing, since this may be the last stopper. Without a stopper there are no waiters.
         if self.count.get() == 1 && self.of.stoppers.get() > 0 {
             self.of.changed.notify_waiters();
         }

@@ -1,25 +1,23 @@
 //! Files on Linux.
 //!
-//! What the page cache is known to hold ([`Resident`]) is read inline; everything else goes through
-//! the ring. Buffered writes are plain `pwrite` calls: they only copy into the page cache, and a file system
-//! that would make a ring write wait hands it to a kernel worker, which costs more than the copy.
-//! The price: when the kernel throttles dirty pages, the whole shard waits with the writer.
+//! Data known to be in the page cache ([`Resident`]) is read inline, and other reads go through the ring. Buffered
+//! writes are plain `pwrite` calls, because `io_uring` may hand them to a kernel worker, which costs more than the
+//! copy. The drawback is that dirty-page throttling stalls the whole shard.
 //!
-//! Long writes use direct I/O, which saves allocating page cache, except as [`File::write_cached_at`] describes
-//! (`docs/internals/data-path.md`). Both ways meet in one file, which the kernel allows as long as
-//! no cached piece lies across the border of a direct write in flight: if somebody writes to it meanwhile,
-//! the next fdatasync fails. So nothing is read ahead: then each piece is of one read or one write.
-//! What is read only once goes past the page cache too (`docs/internals/data-path.md`).
-//! So does a lone client's commit, for which the shard waits anyway (`docs/internals/data-path.md`).
-//! Some kernels have a short write wait for all of that ([`DirectReads`]).
+//! Long writes use direct I/O, which saves allocating page cache, except as [`File::write_cached_at`] describes. So do
+//! one-time reads and a lone client's commits, for which the shard waits anyway (`docs/internals/data-path.md`). Some
+//! kernels block buffered writes during direct I/O ([`DirectReads`]).
 //!
-//! The exclusive lock is `flock`: it belongs to an open file, and dies with the process and with what that had
-//! in flight. So it is on the descriptor that the ring writes by: a process that was killed may have a
-//! write on its way for as long as the device takes, and who comes next must not have the file before that.
+//! Mixing both modes in one file is safe only if no cached folio straddles the edge of an in-flight direct write:
+//! dirtying such a folio fails the next `fdatasync`. Read-ahead is therefore disabled, so that each folio comes from a
+//! single read or write.
 //!
-//! [`File::read_device_at`] uses a second descriptor with O_DIRECT. Where the file system refuses
-//! that, the cached pages are dropped by `posix_fadvise` before a normal read, which is best effort:
-//! pages that are dirty or in use stay.
+//! The exclusive lock is an `flock` on the descriptor that the ring writes through. A killed process can leave a write
+//! in flight for as long as the device takes. That write keeps the open file, and so the lock, alive, which keeps a
+//! successor out until it completes.
+//!
+//! [`File::read_device_at`] uses a second descriptor with `O_DIRECT`. If the filesystem rejects that flag, it calls
+//! `posix_fadvise` to drop the cached pages and then reads normally. That is best effort: dirty and busy pages stay.
 
 use std::cell::{Cell, RefCell};
 use std::io::{IoSlice, IoSliceMut};
@@ -42,28 +40,28 @@ use crate::exec::yield_now;
 use crate::sync::Semaphore;
 use crate::{Buf, DiskError, DiskErrorKind, File, Instant, Loan, OpenMode};
 
-/// Bytes of zeros written at once while a file grows where blocks cannot be reserved; other tasks run in between.
+/// Step size for zero-filling on a filesystem without `fallocate`. Other tasks run between steps.
 const GROW_PIECE_BYTES: u64 = 1 << 20;
-/// What offsets and lengths of a direct transfer are multiples of.
+/// Alignment of the offsets and lengths of direct I/O.
 const DIRECT_ALIGN: u64 = 4096;
-/// A device that takes longer for an fdatasync is busy, or so slow that a head start of microseconds is nothing.
+/// A device whose `fdatasync` takes longer is busy, or too slow for a saving of microseconds to matter.
 const QUICK_PERSIST_MAX: Duration = Duration::from_millis(1);
 /// The most that a long buffered write copies without yielding.
 const WRITE_STEP_BYTES: u64 = 256 << 10;
-/// Long writes to one file at a time: what a client waits for must not stand behind frames that are kept.
+/// Maximum concurrent direct writes per file, so that client I/O does not queue behind writes of cached frames.
 const LONG_WRITES_MAX: u32 = 2;
-/// Long direct reads at a time while short writes come that wait for them.
+/// Maximum concurrent long direct reads while buffered writes are waiting for such reads.
 const LONG_READS_BESIDE_WRITES_MAX: usize = 8;
-/// Of a read through the page cache that leaves nothing there, and of all others.
+/// Flags for a buffered read that leaves nothing in the page cache. Other reads use `PLAIN`.
 const UNCACHED: ReadWriteFlags =
     ReadWriteFlags::from_bits_retain(libc::RWF_DONTCACHE.cast_unsigned());
 const PLAIN: ReadWriteFlags = ReadWriteFlags::empty();
-/// Bytes of one pwrite: what the kernel moves at most in one call.
+/// The most that the kernel writes in one call.
 const WRITE_BYTES_MAX: usize = 0x7fff_f000;
-/// Loans of one call: with what is between them, the kernel's IOV_MAX of 1024 pieces at most.
+/// Maximum [`Loan`]s per call. With the gaps between them, they must fit the kernel's `IOV_MAX` of 1024.
 const LOANS_MAX: usize = 511;
 
-/// An open, locked file. A cheap handle.
+/// An open, locked file. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct LinuxFile {
     shard: Rc<Shard>,
@@ -75,38 +73,39 @@ struct Open {
     path: PathBuf,
     fd: Rc<OwnedFd>,
     device: Device,
-    /// A long write holds one permit, and who changes the length all: the kernel lets that wait for direct writes in flight, with
-    /// this whole thread, and some (6.6) end such a write on the thread that waits.
+    /// A direct write holds one permit, and a size change holds all. Otherwise the kernel would block this thread until
+    /// in-flight direct writes finish, and some kernels (6.6) complete those writes on the blocked thread.
     changes: Semaphore,
     direct_reads: DirectReads,
-    /// A write to the page cache may wait for direct transfers in the same way, and reads can be [`UNCACHED`].
+    /// The kernel also blocks buffered writes during direct I/O, and supports [`UNCACHED`] reads.
     short_writes_wait: bool,
     long_reads: Semaphore,
     resident: RefCell<Resident>,
-    /// A task drops what is beyond the bound of the memory.
+    /// The page cache eviction task is running.
     is_shedding: Cell<bool>,
     behind: RefCell<Behind>,
-    /// A task sends what that says.
+    /// The write-behind task is running.
     is_writing_behind: Cell<bool>,
-    /// The last fdatasync took [`QUICK_PERSIST_MAX`] at most.
+    /// The last `fdatasync` took at most [`QUICK_PERSIST_MAX`].
     persists_quickly: Cell<bool>,
-    /// What was written in place since then has taken so long, and counts for the next: that finds nothing left to write.
+    /// Time spent on in-place writes since the last `fdatasync`. It counts towards the next, which has no data left to
+    /// write.
     written_in_place: Cell<Duration>,
-    /// When the one began that is under way.
+    /// When the `fdatasync` in progress began.
     persists_since: Cell<Option<Instant>>,
 }
 
-/// How to read and write past the page cache.
+/// How to bypass the page cache.
 #[derive(Debug)]
 enum Device {
     Direct(Rc<OwnedFd>),
-    /// The file system refuses O_DIRECT.
+    /// The filesystem rejects `O_DIRECT`.
     DropCached,
 }
 
 impl Device {
     fn of(fd: &OwnedFd) -> Self {
-        // By descriptor, not by path: the path may name another file by now.
+        // Reopen by descriptor, because the path may name another file by now.
         let path = format!("/proc/self/fd/{}", fd.as_raw_fd());
         let flags = OFlags::RDWR | OFlags::CLOEXEC | OFlags::DIRECT;
         match rustix::fs::open(path, flags, Mode::empty()) {
@@ -121,7 +120,8 @@ impl LinuxFile {
         let failed = |operation| move |errno| disk_error(operation, path, errno);
         let fd = match open_at(path, OFlags::empty()) {
             Err(Errno::NOENT) if mode == OpenMode::Create => create(path).map_err(failed("create")),
-            // Whoever created it may have died before its name was durable; but nobody puts anything into it before that.
+            // Its creator may have crashed before syncing the directory. Data is only written after that sync, so only
+            // an empty file needs it.
             Ok(fd) if mode == OpenMode::Create && is_empty(&fd) => persist_folder(folder_of(path))
                 .map(|()| fd)
                 .map_err(failed("fsync the directory of")),
@@ -139,7 +139,7 @@ impl LinuxFile {
             }
             error
         })?;
-        // Also a promise to `write_at`: see above.
+        // Disables read-ahead, which direct writes rely on (see the module doc).
         rustix::fs::fadvise(&fd, 0, None, rustix::fs::Advice::Random)
             .map_err(failed("advise on"))?;
         let open = Open {
@@ -183,10 +183,10 @@ impl LinuxFile {
         }
     }
 
-    /// Whether the shard's own thread may go to the device: all its exports would wait for one that is slow or busy.
+    /// Whether the shard thread may block on the device. A slow or busy device would stall all its exports.
     fn is_quick(&self) -> bool {
         let is_busy = self.shard.ring.is_reading() || self.has_long_writes();
-        // One that hangs never says how long it took.
+        // A hung `fdatasync` never reports its duration.
         let since = self.open.persists_since.get();
         let is_late = since.is_some_and(|began| shard::now().since(began) > QUICK_PERSIST_MAX);
         self.open.persists_quickly.get() && !is_busy && !is_late
@@ -196,7 +196,7 @@ impl LinuxFile {
         self.open.changes.available_permits() < LONG_WRITES_MAX as usize
     }
 
-    /// Makes all durable by this fdatasync, which has not begun.
+    /// Runs `call`, an `fdatasync` that has not started yet, and records its effects and duration.
     async fn persist_by(
         &self,
         call: impl Future<Output = Result<(), Errno>>,
@@ -206,7 +206,7 @@ impl LinuxFile {
         self.open.persists_since.set(Some(began));
         let outcome = call.await;
         self.open.resident.borrow_mut().persisted(number);
-        // Dirty pages could not be dropped until now.
+        // Dirty pages could not be evicted until now.
         if self.open.resident.borrow().is_over() {
             self.see_to(Chore::Shed);
         }
@@ -216,7 +216,7 @@ impl LinuxFile {
         outcome.or_else(self.failed("persist"))
     }
 
-    /// These bytes are in the page cache now; others go for them if it holds too many.
+    /// Records that `bytes` are in the page cache, and starts eviction if needed.
     fn used(&self, bytes: Range<u64>) {
         let mut resident = self.open.resident.borrow_mut();
         resident.used(bytes);
@@ -232,7 +232,7 @@ impl LinuxFile {
         }
     }
 
-    /// By what these bytes can be read past the page cache.
+    /// The `O_DIRECT` descriptor, if there is one and this transfer is aligned.
     fn direct(&self, at: u64, buf: &Buf) -> Option<&Rc<OwnedFd>> {
         let Device::Direct(fd) = &self.open.device else {
             return None;
@@ -240,7 +240,7 @@ impl LinuxFile {
         (at.is_multiple_of(DIRECT_ALIGN) && is_aligned(buf)).then_some(fd)
     }
 
-    /// Reads what is not to stay in memory: by `direct`, unless that would hold up writes.
+    /// Reads without populating the page cache. Uses `direct`, unless that would delay writes.
     async fn read_past(
         &self,
         direct: &Rc<OwnedFd>,
@@ -252,7 +252,7 @@ impl LinuxFile {
             true if bytes(buf.len()) < LONG_BYTES_MIN => {
                 return self.read_by_ring((&self.open.fd, UNCACHED), at, buf).await;
             }
-            // That way these would cost the shard more than they spare the writes.
+            // Uncached buffered reads of this size would cost the shard more than the writes gain.
             true => Some(Box::pin(self.open.long_reads.acquire()).await),
             false => None,
         };
@@ -260,7 +260,8 @@ impl LinuxFile {
         self.read_by_ring((direct, PLAIN), at, buf).await
     }
 
-    /// Waits until no direct transfer is in flight, for which the kernel would have the shard wait. That holds while the result is kept.
+    /// Waits until no direct I/O is in flight, so that the kernel will not block the shard. Holds off new direct I/O
+    /// until the guard is dropped.
     async fn alone(&self) -> impl Sized {
         // Reads first, so that direct writes can continue while those finish.
         let reads = self.open.direct_reads.stop().await;
@@ -268,7 +269,7 @@ impl LinuxFile {
         (writes, reads)
     }
 
-    /// Fills `buf` through the ring, however many reads that takes.
+    /// Fills `buf` through the ring, continuing after short reads.
     async fn read_by_ring(
         &self,
         way: (&Rc<OwnedFd>, ReadWriteFlags),
@@ -283,7 +284,7 @@ impl LinuxFile {
             match outcome {
                 Ok(0) => return (buf, self.short("read")),
                 Ok(count) => filled += count,
-                // A direct read has ended with the file, inside a page.
+                // A direct read reached EOF in the middle of a page.
                 Err(Errno::INVAL) if filled > 0 => return (buf, self.short("read")),
                 Err(Errno::INTR | Errno::AGAIN) => {}
                 Err(errno) => return (buf, self.failed("read")(errno)),
@@ -292,7 +293,7 @@ impl LinuxFile {
         (buf, Ok(()))
     }
 
-    /// Past the page cache if it is long, else into it.
+    /// Uses direct I/O for a long write, and the page cache otherwise.
     async fn write(&self, at: u64, buf: Buf, loans: &[Loan]) -> (Buf, Result<(), DiskError>) {
         if is_long(at, &buf, loans)
             && let Device::Direct(fd) = &self.open.device
@@ -306,7 +307,7 @@ impl LinuxFile {
         (buf, outcome)
     }
 
-    /// Writes to the page cache in one call, once the kernel would not block that behind direct I/O.
+    /// Writes to the page cache in one call, after waiting for any direct I/O that would block it.
     async fn write_at_once(&self, at: u64, buf: &Buf, loans: &[Loan]) -> Result<(), DiskError> {
         self.shard.take_turns().await;
         let is_behind_direct = self.open.direct_reads.are_in_flight() || self.has_long_writes();
@@ -356,7 +357,7 @@ impl LinuxFile {
         Ok(())
     }
 
-    /// Writes all of `buf` past the page cache, however many writes that takes.
+    /// Writes all of `buf` with direct I/O, continuing after short writes.
     async fn write_by_ring(
         &self,
         fd: &Rc<OwnedFd>,
@@ -370,7 +371,7 @@ impl LinuxFile {
             let rest = done..buf.len();
             (buf, outcome) = self.shard.ring.write(fd, from, buf, rest).await;
             match outcome {
-                // A regular file takes something or says why not.
+                // A write to a regular file makes progress or fails.
                 Ok(0) => return (buf, Err(Errno::IO)),
                 Ok(count) => done += count,
                 Err(Errno::INTR | Errno::AGAIN) => {}
@@ -380,7 +381,8 @@ impl LinuxFile {
         (buf, Ok(()))
     }
 
-    /// The same with loans: from where they are if the device takes them so, and all in one write; else by a copy.
+    /// Like `write_by_ring`, with loans. Tries one vectored write if all pieces are aligned, and otherwise copies the
+    /// loans.
     async fn write_lent_by_ring(
         &self,
         fd: &Rc<OwnedFd>,
@@ -401,26 +403,24 @@ impl LinuxFile {
         self.write_by_ring(fd, at, buf).await
     }
 
-    /// Allocates `from..to`, which holds zeros then.
+    /// Allocates `from..to`, which then reads as zeros.
     async fn allocate(&self, from: u64, to: u64) -> Result<(), Errno> {
         let fd = &self.open.fd;
-        // The new length first, where the file system can promise the space: a direct write beyond the
-        // end of a file holds off every other write until it is done. Where it cannot, the length grows
-        // with the zeros, so that a growth that is given up half-way leaves no range without space.
+        // Extend with `fallocate` first, because a direct write past EOF blocks all other writes until it completes.
+        // Without `fallocate`, the file grows as zeros are written, so an interrupted grow leaves no unallocated range.
         let alone = self.alone().await;
         let allocate = || rustix::fs::fallocate(fd, FallocateFlags::empty(), from, to - from);
         let allocated = rustix::io::retry_on_intr(allocate);
         drop(alone);
         match allocated {
             Ok(()) => return Ok(()),
-            // The writes below find out whether there is space.
+            // The writes below detect a full disk.
             Err(Errno::OPNOTSUPP) => {}
             Err(errno) => return Err(errno),
         }
         let mut zeros = Buf::zeroed(usize::try_from(GROW_PIECE_BYTES.min(to - from)).unwrap_or(0));
         let mut at = from;
-        // Past the page cache: as dirty pages the zeros would have to be written by the next
-        // fdatasync, and every flush of a client would wait for them.
+        // Use direct I/O. As dirty pages, the zeros would delay the next `fdatasync`, and with it every client's flush.
         if let Device::Direct(fd) = &self.open.device
             && from.is_multiple_of(DIRECT_ALIGN)
             && to.is_multiple_of(DIRECT_ALIGN)
@@ -471,7 +471,7 @@ impl File for LinuxFile {
     }
 
     fn read_now(&self, at: u64, into: &mut [u8]) -> bool {
-        // To ask is not free: the kernel begins to read what it lacks, and tells the device of each read by itself.
+        // A `NOWAIT` miss is not free: the kernel starts the read and submits it to the device unbatched.
         if !self.open.resident.borrow().has(span(at, into)) {
             return false;
         }
@@ -535,7 +535,7 @@ impl File for LinuxFile {
         else {
             return self.write_cached_at(at, buf, &[]).await;
         };
-        // Nothing is written beside it while it is in flight: this thread is the only one that could.
+        // No adjacent write can start meanwhile, because only this thread writes to the file.
         let began = shard::now();
         let outcome = pwrite_all(fd, at, &buf).or_else(self.failed("write"));
         let took = shard::now().since(began);
@@ -595,8 +595,8 @@ impl File for LinuxFile {
         let Err(errno) = self.allocate(from, to).await else {
             return Ok(());
         };
-        // Also frees what was allocated behind the end. If even this fails, the length is wrong
-        // but harmless: the bytes behind the old end are zeros, and the caller hears of the failure.
+        // Also frees the blocks allocated past the old end. If this fails too, the wrong length is harmless: the extra
+        // bytes are zeros, and the caller gets an error.
         let _alone = self.alone().await;
         if let Err(error) = rustix::fs::ftruncate(&self.open.fd, from) {
             tracing::warn!(path = %self.open.path.display(), %error, "cannot restore file size");
@@ -609,7 +609,7 @@ impl File for LinuxFile {
     }
 
     async fn forget_cached(&self) -> Result<(), DiskError> {
-        // Without a length: to the end of the file.
+        // No length means up to EOF.
         rustix::fs::fadvise(&self.open.fd, 0, None, rustix::fs::Advice::DontNeed)
             .or_else(self.failed("drop the cached pages of"))
     }
@@ -629,13 +629,13 @@ impl File for LinuxFile {
     }
 }
 
-/// What a task does for a file in the background, one request at a time: however slow the device is, one thread of the kernel
-/// waits for it, and not the shard.
+/// A file's background task. It issues one request at a time through the ring, so a slow device blocks one kernel
+/// worker and never the shard.
 #[derive(Clone, Copy, Debug)]
 enum Chore {
-    /// Drops pages until the file is within its bound.
+    /// Evicts pages until the file is within its page cache limit.
     Shed,
-    /// Sends to the device what is due.
+    /// Starts writeback of the queued ranges.
     WriteBehind,
 }
 
@@ -647,7 +647,7 @@ impl Chore {
         }
     }
 
-    /// Until nothing is left. It does not keep a file open, and locked, that all others have closed.
+    /// Runs until no work is left. The weak reference avoids keeping a closed file open and locked.
     async fn run(self, shard: Rc<Shard>, open: Weak<Open>) {
         let next = || {
             let open = open.upgrade()?;
@@ -659,7 +659,8 @@ impl Chore {
             Some((Rc::clone(&open.fd), bytes?))
         };
         while let Some((fd, bytes)) = next() {
-            // Pages that stay the kernel takes when it needs the memory; of a write that goes wrong the next fdatasync tells.
+            // Errors are ignored. The kernel reclaims leftover pages itself, and the next `fdatasync` reports a failed
+            // writeback.
             let _best_effort = match self {
                 Self::Shed => shard.ring.drop_cached(&fd, bytes).await,
                 Self::WriteBehind => shard.ring.begin_write_back(&fd, bytes).await,
@@ -672,25 +673,27 @@ fn span(at: u64, content: &[u8]) -> Range<u64> {
     at..at.saturating_add(bytes(content.len()))
 }
 
-/// Whether a write is one that goes past the page cache. The short end of a long one does too: it would cost more than the rest.
+/// Whether a write should use direct I/O. That includes the short tail of a long write, which if buffered would cost
+/// more than the rest.
 fn is_long(at: u64, buf: &Buf, loans: &[Loan]) -> bool {
     let is_whole = at.is_multiple_of(DIRECT_ALIGN) && bytes(buf.len()).is_multiple_of(DIRECT_ALIGN);
     let wholes = loans.iter().map(|loan| loan.whole_bytes);
     is_whole && wholes.fold(buf.len(), usize::max) >= LONG_WRITE_BYTES_MIN
 }
 
-/// Whether a device takes these bytes from where they are.
+/// Whether the slice's address and length are aligned for direct I/O.
 fn is_aligned(piece: &[u8]) -> bool {
     bytes(piece.as_ptr().addr() | piece.len()).is_multiple_of(DIRECT_ALIGN)
 }
 
-/// Whether it is on an ext4 of Linux 7 or later that has [`UNCACHED`] reads. No kernel tells whether its short writes wait.
+/// Whether the file is on ext4, on Linux 7 or later, with [`UNCACHED`] reads. This is a heuristic: no kernel reports
+/// whether buffered writes block on direct I/O.
 fn is_recent_ext4(fd: &OwnedFd) -> bool {
     if let [b'5' | b'6', b'.', ..] = rustix::system::uname().release().to_bytes() {
         return false;
     }
     let is_ext4 = rustix::fs::fstatfs(fd).is_ok_and(|it| it.f_type == libc::EXT4_SUPER_MAGIC);
-    // Beyond the end of any file, so that the device is not asked.
+    // Probe far past EOF, so that no I/O reaches the device.
     is_ext4 && rustix::io::preadv2(fd, &mut [IoSliceMut::new(&mut [0])], 1 << 62, UNCACHED).is_ok()
 }
 
@@ -701,7 +704,7 @@ fn is_empty(fd: &OwnedFd) -> bool {
 pub(super) fn pwrite_all(fd: &OwnedFd, mut at: u64, mut rest: &[u8]) -> Result<(), Errno> {
     while !rest.is_empty() {
         match rustix::io::pwrite(fd, &rest[..rest.len().min(WRITE_BYTES_MAX)], at) {
-            // A regular file takes at least a byte or says why not.
+            // A write to a regular file makes progress or fails.
             Ok(0) => return Err(Errno::IO),
             Ok(count) => {
                 at = at.saturating_add(bytes(count));
@@ -714,7 +717,7 @@ pub(super) fn pwrite_all(fd: &OwnedFd, mut at: u64, mut rest: &[u8]) -> Result<(
     Ok(())
 }
 
-/// Writes a buffer with its loans through the page cache, by one call where the kernel takes it all.
+/// Buffered write of `buf` with its loans. Uses one `pwritev` unless the kernel writes only part.
 fn pwrite_pieces(fd: &OwnedFd, mut at: u64, buf: &Buf, loans: &[Loan]) -> Result<(), Errno> {
     let mut done = 0;
     if (1..=LOANS_MAX).contains(&loans.len()) {
@@ -743,7 +746,7 @@ fn disk_error(operation: &'static str, path: &Path, errno: Errno) -> DiskError {
     }
 }
 
-/// Lengths in memory are lengths on disk.
+/// Converts an in-memory length to a file length.
 fn bytes(len: usize) -> u64 {
     u64::try_from(len).unwrap_or(u64::MAX)
 }

@@ -1,4 +1,4 @@
-//! The heap of the process: large buffers go back to the kernel when they are freed, small ones when it is asked for.
+//! Allocator tuning: large buffers return to the kernel when freed, and other free memory on request.
 #![expect(
     unsafe_code,
     reason = "the heap of the C library and advice on its pages, which no crate offers as a safe call"
@@ -6,27 +6,26 @@
 
 use bytes::{Buf as _, BytesMut};
 
-/// A huge page, where pages are of 4 KiB.
+/// The huge page size with 4 KiB base pages.
 const HUGE_PAGE_BYTES: usize = 2 << 20;
 
-/// Smaller buffers come from the heap. Above the largest frame of a volume (128 KiB), of which one is
-/// made for each read and each part of a segment; below a segment.
+/// The mmap threshold. It is above the largest frame (128 KiB), which is allocated for each read and each part of a
+/// segment, and below the size of a segment.
 #[cfg(target_env = "gnu")]
 const MAPPED_BYTES_MIN: i32 = 256 * 1024;
-/// So much may be free at the end of a heap. With the 128 KiB that glibc keeps once the bound above is set, the heap
-/// shrinks and grows again for each frame: a sixth of the processor time of a cold read.
+/// The trim threshold. Setting the mmap threshold fixes it at 128 KiB, and the heap would then shrink and grow for
+/// every frame, which costs a sixth of the CPU time of a cold read.
 #[cfg(target_env = "gnu")]
 const FREE_BYTES_MAX: i32 = 4 << 20;
 
-/// Gives every buffer of 256 KiB or more a mapping of its own from now on. To be called before there are
-/// threads.
+/// Makes glibc `mmap` every allocation of 256 KiB or more. Call this before starting threads.
 ///
-/// By itself glibc raises that bound to the largest buffer that was ever freed, and then keeps segments
-/// of some MiB on the heaps of several threads: that was half of all memory
-/// (`docs/internals/data-path.md`). Other C libraries do no such thing.
+/// By default glibc raises that threshold to the largest buffer ever freed, and then retains multi-MiB segments in
+/// several arenas, which can make up half of all memory use (`docs/internals/data-path.md`). Other C libraries do not
+/// do this.
 ///
-/// There is a heap for each core, where glibc allows eight: threads that compute come and go, and what is free on the
-/// heap of one is of no use to the others.
+/// Also allows one arena per CPU instead of eight. Compute threads come and go, and free memory in one arena is of no
+/// use to the others.
 pub fn return_large_buffers() {
     #[cfg(target_env = "gnu")]
     for (setting, value) in [
@@ -34,31 +33,30 @@ pub fn return_large_buffers() {
         (libc::M_TRIM_THRESHOLD, FREE_BYTES_MAX),
         (libc::M_ARENA_MAX, cores()),
     ] {
-        // SAFETY: sets a number inside the C library, which takes its own lock; no memory is touched.
+        // SAFETY: `mallopt` only sets a parameter, under the C library's own lock, and touches no other memory.
         let done = unsafe { libc::mallopt(setting, value) };
         debug_assert_eq!(done, 1, "the C library takes bounds up to 32 MiB");
     }
 }
 
-/// Gives the free pages in the middle of the heaps back to the kernel: by itself glibc only shortens a heap, so a process
-/// keeps what its busiest moment took. Who allocates meanwhile waits, some milliseconds for each 10 MB: to be called seldom.
+/// Returns free pages from the middle of the heaps to the kernel. By itself glibc only trims the top of a heap, so the
+/// process stays at its peak size. Call this rarely: it blocks allocation for a few milliseconds per 10 MB.
 pub fn return_free_pages() {
     #[cfg(target_env = "gnu")]
-    // SAFETY: takes the locks of the heaps, and touches only memory that is free.
+    // SAFETY: `malloc_trim` takes the arena locks and touches only free memory.
     unsafe {
         libc::malloc_trim(0);
     }
 }
 
-/// So many zeros, from the beginning of a page, that lie together in the machine's memory if the kernel has huge pages to give. A
-/// device takes them as one piece, where it has a piece for each 4 KiB of other memory (`docs/internals/data-path.md`).
-/// They take memory 2 MiB at a time, as they are written to.
+/// Allocates `len` page-aligned zero bytes, in huge pages if available. The device then needs one scatter-gather entry
+/// per huge page instead of one per 4 KiB (`docs/internals/data-path.md`). Writes fault the memory in 2 MiB at a time.
 pub(crate) fn contiguous(len: usize) -> BytesMut {
     let whole = len.next_multiple_of(HUGE_PAGE_BYTES);
     let mut memory = BytesMut::zeroed(whole + HUGE_PAGE_BYTES);
     memory.advance(memory.as_ptr().addr().wrapping_neg() % HUGE_PAGE_BYTES);
     let advice = rustix::mm::Advice::LinuxHugepage;
-    // SAFETY: the range is within `memory`, and this advice changes no byte of it. Without it all is right and slower.
+    // SAFETY: the range is within `memory`, and this advice does not change its contents. A failure only costs speed.
     let _advised = unsafe { rustix::mm::madvise(memory.as_mut_ptr().cast(), whole, advice) };
     memory.truncate(len);
     memory

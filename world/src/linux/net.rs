@@ -1,9 +1,8 @@
-//! Sockets on Linux: every call is tried at once, and only if it would wait, the ring says when to
-//! try again.
+//! Sockets on Linux. Each call is first tried without blocking, and the ring polls for readiness only on `EAGAIN`.
 //!
-//! Unix sockets get larger buffers than the system's default, so that a deep queue of requests
-//! crosses in few system calls. And where their peer is behind with reading, requests gather before they are read
-//! ([`Coalescing`]). TCP sockets send without delay. Short messages to many peers go together ([`super::outbox`]).
+//! Unix sockets get larger buffers than the default, so that a deep request queue needs few system calls. They also
+//! coalesce reads while the peer has unread responses ([`Coalescing`]). TCP sockets use `TCP_NODELAY`. Short messages
+//! to many peers are batched ([`super::outbox`]).
 
 use std::cell::{Cell, RefCell};
 use std::ffi::OsStr;
@@ -39,22 +38,21 @@ use super::shard::{self, Shard};
 use crate::steps::step_bytes;
 use crate::{Address, Listener, Peer, Stream};
 
-/// Connections that the kernel holds until they are accepted; further ones wait or are refused.
+/// The listen backlog. Further connections wait or are refused.
 const BACKLOG_MAX: i32 = 1024;
 const UNIX_BUFFER_BYTES: usize = 1 << 20;
-/// After so much silence the other host is asked whether it is there, and then every so often.
+/// TCP keepalive: the idle time before the first probe, and the interval between probes.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
 const PROBE_PAUSE: Duration = Duration::from_secs(10);
-/// From the last that was heard of a host to the end of its connections. Also of one that lives and takes nothing, as it was
-/// stopped by hand perhaps: so not too short.
+/// `TCP_USER_TIMEOUT`. It is generous because it also disconnects a live peer that stops reading, such as a paused one.
 const GONE_AFTER: Duration = Duration::from_secs(120);
-/// Parts of one sendmsg call: the kernel's IOV_MAX.
+/// The kernel's `IOV_MAX`, which limits the parts of one `sendmsg`.
 const PARTS_MAX: usize = 1024;
-/// How often something that cannot be waited for by the ring is tried, and the pause in between.
+/// Retry limit and interval for operations that the ring cannot wait for.
 const ATTEMPTS_MAX: u32 = 200;
 const ATTEMPT_PAUSE: Duration = Duration::from_millis(5);
 
-/// A listening socket; closed, and its unix socket file removed, when dropped, unless its [`Door`] is kept open.
+/// A listening socket. Dropping it closes it and removes its Unix socket file, unless [`Door::keep`] was called.
 #[derive(Debug)]
 pub struct LinuxListener {
     shard: Rc<Shard>,
@@ -64,7 +62,7 @@ pub struct LinuxListener {
     is_kept: Rc<Cell<bool>>,
 }
 
-/// What a listener stands at. Kept open, it lets clients wait for the process that goes on with it.
+/// A handle to a listener's socket. Keeping it open lets clients wait in the backlog until a successor adopts it.
 #[derive(Clone, Debug)]
 pub struct Door {
     fd: Rc<OwnedFd>,
@@ -72,7 +70,8 @@ pub struct Door {
 }
 
 impl Door {
-    /// From here on its listener closes nothing. For [`super::LinuxWorld::adopt`], in whichever process.
+    /// Duplicates the socket for [`super::LinuxWorld::adopt`], in this or another process. Dropping the listener then
+    /// no longer shuts the socket down.
     pub fn keep(&self) -> io::Result<OwnedFd> {
         let fd = rustix::io::fcntl_dupfd_cloexec(&self.fd, 0)?;
         self.is_kept.set(true);
@@ -80,7 +79,7 @@ impl Door {
     }
 }
 
-/// The file of a listening unix socket: which one it was, since another may have its name now.
+/// The file of a listening Unix socket. It is identified by inode, because another socket may take over the path.
 #[derive(Debug)]
 struct SocketFile {
     path: PathBuf,
@@ -123,7 +122,7 @@ impl LinuxListener {
         Ok(Self::new(shard, fd, address, file))
     }
 
-    /// Goes on with a door that was kept open.
+    /// Resumes listening on a socket that [`Door::keep`] kept open.
     pub(crate) fn adopt(shard: &Rc<Shard>, fd: OwnedFd) -> io::Result<Self> {
         let bound = rustix::net::getsockname(&fd)?;
         if let Ok(address) = SocketAddr::try_from(bound.clone()) {
@@ -164,7 +163,7 @@ impl Listener for LinuxListener {
             match rustix::net::accept_with(&self.fd, flags) {
                 Ok(fd) => match LinuxStream::new(&self.shard, fd) {
                     Ok(stream) => return Ok(stream),
-                    // It has gone already; that is no fault of the listener.
+                    // The client has already disconnected, which is not an error of the listener.
                     Err(error) => tracing::debug!(%error, "a connection closed during accept"),
                 },
                 Err(Errno::AGAIN) => {
@@ -186,11 +185,11 @@ impl Drop for LinuxListener {
         if self.is_kept.get() {
             return;
         }
-        // The name goes first: whoever finds it can still connect.
+        // Unlink first, so that a client that finds the path can still connect.
         if let Some(file) = &self.file {
             file.remove();
         }
-        // An accept that was given up may keep the descriptor for a moment longer.
+        // Shut down explicitly: a cancelled accept may briefly keep the descriptor open.
         let _ended = rustix::net::shutdown(&self.fd, Shutdown::Both);
     }
 }
@@ -216,10 +215,10 @@ fn listen_tcp(addr: SocketAddr) -> io::Result<(OwnedFd, SocketAddr)> {
     Ok((fd, bound))
 }
 
-/// Binds a path. A file that is there stays unless it is a socket on which nobody listens.
+/// Binds `path`. Replaces an existing file only if it is a socket without a listener.
 ///
-/// The look and the replacement happen under a lock on the folder: of two servers that start at the
-/// same time and find the same left-over, the second would otherwise remove the first one's socket.
+/// The directory is locked during the check and the replacement. Otherwise two servers could find the same stale
+/// socket, and the second would remove the first one's new socket.
 async fn listen_unix(shard: &Rc<Shard>, path: &Path) -> io::Result<(OwnedFd, SocketFile)> {
     let _locked = lock_folder(shard, folder_of(path)).await?;
     let address = SocketAddrUnix::new(path)?;
@@ -255,12 +254,11 @@ async fn lock_folder(shard: &Rc<Shard>, folder: &Path) -> io::Result<OwnedFd> {
 }
 
 fn is_left_over(path: &Path, address: &SocketAddrUnix) -> io::Result<bool> {
-    // Connecting to a file of another kind is refused too, and such a file is somebody's data.
+    // Connecting to a non-socket also gives `ECONNREFUSED`, and such a file must not be deleted.
     if !fs::symlink_metadata(path)?.file_type().is_socket() {
         return Ok(false);
     }
-    // A datagram socket cannot connect to a listener; the kernel says so if there is one, and the
-    // listener never sees a connection that nobody meant.
+    // Probe with a datagram socket. A live listener then gives a different error, and sees no spurious connection.
     let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
     let probe = rustix::net::socket_with(AddressFamily::UNIX, SocketType::DGRAM, flags, None)?;
     Ok(rustix::net::connect(&probe, address) == Err(Errno::CONNREFUSED))
@@ -270,19 +268,19 @@ async fn pause(shard: &Shard) {
     shard.timers.sleep_until(shard::now() + ATTEMPT_PAUSE).await;
 }
 
-/// A connection.
 pub struct LinuxStream {
     shard: Rc<Shard>,
     fd: Rc<OwnedFd>,
     peer: Peer,
-    /// What had arrived before the end stays readable for the kernel, but not for us.
+    /// Set by `shutdown`. Reads then return EOF, although the kernel would still return buffered data.
     ended: Cell<bool>,
     coalescing: RefCell<Coalescing>,
-    /// From the first wait for bytes on, but for the time in which requests gather.
+    /// The multishot poll. Armed by the first wait for data, and disarmed during coalescing pauses.
     watch: RefCell<Option<Watch>>,
-    /// The last poll in which a step of a long payload was read.
+    /// The last task poll that read part of a long payload. Each poll reads one step (see [`crate::steps`]).
     stepped_in: Cell<u64>,
-    /// The wait for the peer's end. Kept from one pause to the next: to cancel it would cost each a system call.
+    /// The poll for the peer's hangup. Reused across coalescing pauses, since cancelling it would cost a system call
+    /// each time.
     hang_up: Cell<Option<LocalBoxFuture<'static, ()>>>,
 }
 
@@ -318,7 +316,7 @@ impl LinuxStream {
         }
     }
 
-    /// [`Stream::read_now`] by a call that has room for so many bytes.
+    /// Implements [`Stream::read_now`] with `read`, whose buffer holds `room` bytes.
     async fn receive(
         &self,
         room: usize,
@@ -350,7 +348,7 @@ impl LinuxStream {
         }
     }
 
-    /// Waits until something may have come that no read has found.
+    /// Waits until unread data may have arrived.
     async fn arrival(&self) -> Result<(), Errno> {
         let end = poll_fn(|cx| match &mut *self.watch.borrow_mut() {
             Some(watch) => watch.poll(cx),
@@ -369,10 +367,10 @@ impl LinuxStream {
         }
     }
 
-    /// These are about to be sent. Returns how many bytes they have.
+    /// Records an upcoming send for coalescing, and returns its length.
     fn sends(&self, parts: &[IoSlice<'_>]) -> usize {
         let bytes = parts.iter().map(|part| part.len()).sum();
-        // Of TCP the kernel knows what was not acknowledged, which says nothing about the reader.
+        // For TCP the kernel reports unacknowledged bytes, which says nothing about the reader.
         if !matches!(self.peer, Peer::Host(_)) {
             let mut coalescing = self.coalescing.borrow_mut();
             coalescing.sends(bytes, || has_unread(&self.fd));
@@ -381,7 +379,7 @@ impl LinuxStream {
     }
 
     async fn send(&self, mut rest: &mut [IoSlice<'_>]) -> io::Result<()> {
-        // Empty parts in front would look like "nothing was sent".
+        // Skip leading empty parts, which would look like a send without progress.
         IoSlice::advance_slices(&mut rest, 0);
         while !rest.is_empty() {
             self.shard.take_turns().await;
@@ -404,8 +402,8 @@ impl LinuxStream {
         Ok(())
     }
 
-    /// Waits until there may be room to send. A client that says goodbye and closes its direction before it has read its answers
-    /// cannot be waited for by the ring, and would keep the shard spinning.
+    /// Waits until the socket may be writable. If the client has half-closed with responses unread, every poll
+    /// completes at once. This then sleeps instead, so that the shard does not spin.
     async fn room(&self) -> Result<(), Errno> {
         if !self.shard.ring.ready(&self.fd, PollFlags::OUT).await? {
             pause(&self.shard).await;
@@ -413,10 +411,10 @@ impl LinuxStream {
         Ok(())
     }
 
-    /// Lets requests gather, unless the peer closes: it may send its last write again by another connection, and newer
-    /// ones behind that, which the one in this socket must not land on.
+    /// The coalescing pause. It ends early if the peer closes: the peer may resend its last write on another
+    /// connection, followed by newer writes, which the copy in this socket must not overwrite.
     async fn gather(&self) {
-        // Or each would wake the shard.
+        // Otherwise each arriving request would wake the shard.
         self.unwatch();
         let hang_up = self.hang_up.take().unwrap_or_else(|| {
             let (shard, fd) = (Rc::clone(&self.shard), Rc::clone(&self.fd));
@@ -441,7 +439,7 @@ impl LinuxStream {
     }
 }
 
-/// Where one of the parts of a call is too long to go at once: all before it, and one step of it.
+/// If a part is too long to send at once, returns the parts before it and its first step ([`step_bytes`]).
 fn first_step<'a>(parts: &'a [IoSlice<'_>]) -> Option<Vec<IoSlice<'a>>> {
     let mut within = parts.iter().take(PARTS_MAX);
     let long = within.position(|part| step_bytes(part.len()) < part.len())?;
@@ -450,7 +448,7 @@ fn first_step<'a>(parts: &'a [IoSlice<'_>]) -> Option<Vec<IoSlice<'a>>> {
 }
 
 async fn hung_up(shard: &Shard, fd: &Rc<OwnedFd>) {
-    // A socket that cannot be asked is of no use either.
+    // A failed poll counts as a hangup.
     let _told = shard.ring.ready(fd, PollFlags::RDHUP).await;
 }
 
@@ -460,7 +458,7 @@ async fn connect_unix(shard: &Rc<Shard>, path: &Path) -> io::Result<OwnedFd> {
     for _ in 0..ATTEMPTS_MAX {
         match rustix::net::connect(&fd, &address) {
             Ok(()) => return Ok(fd),
-            // The listener's backlog is full; the kernel does not tell when that changes.
+            // The listener's backlog is full, and there is no event for when that changes.
             Err(Errno::AGAIN | Errno::INTR) => pause(shard).await,
             Err(errno) => return Err(errno.into()),
         }
@@ -477,21 +475,21 @@ async fn connect_tcp(shard: &Rc<Shard>, addr: SocketAddr) -> io::Result<OwnedFd>
         }
         other => other?,
     }
-    // The poll has been answered, so the ring has let go of it.
+    // The poll has completed, so the ring has released its reference.
     Rc::into_inner(fd).ok_or_else(|| Errno::BADF.into())
 }
 
-/// A host that lost its power says nothing more: without this its connections would be open for ever, and what they use in use.
+/// Enables dead-peer detection. Otherwise the connections of a host that lost power would hold their resources forever.
 fn notice_end(fd: &OwnedFd) -> io::Result<()> {
     sockopt::set_socket_keepalive(fd, true)?;
     sockopt::set_tcp_keepidle(fd, SILENCE_MAX)?;
     sockopt::set_tcp_keepintvl(fd, PROBE_PAUSE)?;
-    // Also of what was sent and is not acknowledged, and of a host that takes nothing more.
+    // Also covers unacknowledged data, and a peer that advertises a zero window.
     let gone_ms = u32::try_from(GONE_AFTER.as_millis()).unwrap_or(u32::MAX);
     Ok(sockopt::set_tcp_user_timeout(fd, gone_ms)?)
 }
 
-/// A connection on its way from one shard to another, or to another process.
+/// A connection in transit to another shard or process.
 #[derive(Debug)]
 pub struct LooseStream {
     fd: OwnedFd,
@@ -499,10 +497,10 @@ pub struct LooseStream {
 }
 
 impl LooseStream {
-    /// Sets the socket up as all connections are.
+    /// Applies the standard socket options and identifies the peer.
     pub fn new(fd: OwnedFd) -> io::Result<Self> {
         let peer = if sockopt::socket_domain(&fd)? == AddressFamily::UNIX {
-            // The system may allow less; it is a wish.
+            // Best effort: the system may cap the sizes.
             let _grown = sockopt::set_socket_send_buffer_size(&fd, UNIX_BUFFER_BYTES);
             let _grown = sockopt::set_socket_recv_buffer_size(&fd, UNIX_BUFFER_BYTES);
             let credentials = getsockopt(&fd, PeerCredentials)?;
@@ -548,7 +546,7 @@ impl Stream for LinuxStream {
     type Loose = LooseStream;
 
     fn let_go(self) -> io::Result<LooseStream> {
-        // A wait that was given up may keep the descriptor in the ring for a moment longer.
+        // Duplicate, because a cancelled poll may briefly keep a reference to the descriptor.
         let fd = rustix::io::fcntl_dupfd_cloexec(&self.fd, 0)?;
         let peer = self.peer.clone();
         Ok(LooseStream { fd, peer })
@@ -583,7 +581,7 @@ impl Stream for LinuxStream {
         hung_up(&self.shard, &self.fd).await;
     }
 
-    /// Not by the ring, which answers in its next turn.
+    /// Calls `poll` directly, because the ring would respond only in the next iteration.
     fn has_left(&self) -> bool {
         let mut asked = [PollFd::new(&self.fd, PollFlags::RDHUP)];
         rustix::event::poll(&mut asked, Some(&Timespec::default())) == Ok(1)
@@ -608,7 +606,7 @@ impl Stream for LinuxStream {
 
     fn shutdown(&self) {
         self.ended.set(true);
-        // Wakes the polls of both directions. Fails only if the peer was faster.
+        // Wakes the polls of both directions. Fails only if the peer has already closed.
         let _ended = rustix::net::shutdown(&self.fd, Shutdown::Both);
     }
 

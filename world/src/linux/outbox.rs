@@ -1,8 +1,8 @@
-//! Short messages to many peers, which go to the kernel together.
+//! Batches short sends to many peers into one system call.
 //!
-//! A send wakes its reader, and the kernel likes to run that at once, in the sender's place. A shard that answers sixty clients
-//! one by one is put aside sixty times, while another core has nothing to do. Sends that are handed over by one call wake
-//! them all, and they spread over the cores (`docs/internals/data-path.md`).
+//! A send wakes its reader, which the kernel tends to run at once on the sender's CPU. A shard that responds to sixty
+//! clients one by one is preempted sixty times while other CPUs are idle. A batch wakes all readers together, and they
+//! spread over the CPUs (`docs/internals/data-path.md`).
 
 use std::cell::{Cell, RefCell};
 use std::io::IoSlice;
@@ -15,34 +15,34 @@ use super::ring::Ring;
 use crate::Buf;
 use crate::buf::PAGE_BYTES;
 
-/// Of one message, which is copied: the answer to a read of one page.
+/// Maximum size of a batched message, which is copied. It fits the response to a one-page read.
 const MESSAGE_BYTES_MAX: usize = 2 * PAGE_BYTES;
-/// Tasks that must be ready for a message to wait for theirs. More than one busy export has: a quiet client's answer
-/// does not wait for the turn of a flood.
+/// Ready tasks needed to start a batch. One busy export has fewer, so it does not delay a quiet client's response.
 const TASKS_MIN: usize = 4;
-/// Buffers that are kept for the next messages.
+/// Maximum buffers kept for reuse.
 const SPARES_MAX: usize = 64;
 
-/// Of one shard.
+/// One shard's batch of sends.
 #[derive(Debug, Default)]
 pub(super) struct Outbox {
-    /// A message waits for the next turn of the ring.
+    /// A message is queued for the next ring submission.
     is_open: Cell<bool>,
     spares: RefCell<Vec<Buf>>,
 }
 
 impl Outbox {
-    /// Whether so many bytes are to go with others, where so many other tasks are ready.
+    /// Whether to batch a message of `bytes`, given the number of other ready tasks.
     pub(super) fn takes(&self, bytes: usize, ready_tasks: usize) -> bool {
         (1..=MESSAGE_BYTES_MAX).contains(&bytes) && (self.is_open.get() || ready_tasks >= TASKS_MIN)
     }
 
-    /// The ring has its turn.
+    /// Closes the batch, because the ring is about to submit it.
     pub(super) fn leaves(&self) {
         self.is_open.set(false);
     }
 
-    /// Sends what it [takes](Outbox::takes) with the next turn of the ring, as far as the socket has room; returns how many bytes.
+    /// Sends a message that [`Outbox::takes`] accepted with the next ring submission. Returns how many bytes fit in the
+    /// socket.
     pub(super) async fn send(
         &self,
         ring: &Ring,
@@ -60,7 +60,7 @@ impl Outbox {
         self.is_open.set(true);
         let (buf, sent) = ring.send(fd, buf).await;
         let mut spares = self.spares.borrow_mut();
-        // A ring that is closed gives none back.
+        // A closed ring does not return the buffer.
         if spares.len() < SPARES_MAX && buf.capacity() == MESSAGE_BYTES_MAX {
             spares.push(buf);
         }
@@ -96,7 +96,7 @@ mod tests {
         run(config, |world| async move { main(world).await }).expect("io_uring is available")
     }
 
-    /// With as little room as the kernel allows.
+    /// A socket pair with the smallest possible send buffers.
     fn pair(world: &LinuxWorld) -> [LinuxStream; 2] {
         let pair = <[UnixStream; 2]>::from(UnixStream::pair().expect("sockets"));
         pair.map(|socket| {
@@ -108,7 +108,7 @@ mod tests {
         })
     }
 
-    /// Or a handshake that is stopped would tell its client of an export, and then close.
+    /// Otherwise a cancelled handshake could confirm an export to its client and then close.
     #[test]
     fn a_plain_write_does_not_wait_for_others() {
         on_a_shard(async |world| {
@@ -120,7 +120,7 @@ mod tests {
         });
     }
 
-    /// Their peers read nothing until the sockets are full, so some messages are taken in part, or not at all.
+    /// The peers read nothing until the sockets are full, so some sends are partial or would block.
     #[test]
     fn all_that_a_crowd_sends_arrives_in_order_and_a_peer_that_left_is_an_error() {
         const PEERS: u8 = 16;

@@ -1,18 +1,20 @@
-//! Which pages of a file the page cache holds, as far as its one user can tell, and which go at the bound. Pure.
+//! Estimates which pages of a file are in the page cache, and picks the pages to evict at the memory limit. Pure.
 //!
-//! Only a guess, on which no byte depends: the kernel takes pages back without a word, and keeps those of the process
-//! before. It serves two ends. A read of what is not there goes to the ring, together with others, and does not ring the
-//! device by itself. And a log that is only written does not push everything else out of the machine's memory.
+//! Correctness never depends on the estimate: the kernel evicts pages silently, and may still hold those of an earlier
+//! process. The estimate lets cache misses be batched on the ring instead of submitted one by one. It also keeps a
+//! write-only log from filling the host's memory.
 //!
-//! Stretches go by second chance (Corbató: "A paging experiment with the Multics system", 1968). A client earns it, by wanting
-//! a page that is there. A sync does not: it reads pages just before nobody needs them any more.
+//! Eviction works on 2 MiB *stretches* and uses the second-chance (CLOCK) algorithm (Corbató: "A paging experiment with
+//! the Multics system", 1968). A client's cache hit earns a second chance. A sync's does not, because a sync reads
+//! pages just before they stop being needed.
 //!
-//! Below the bound, what is written takes the place of what is spent: published, and read by no client. So a writer's pages go
-//! round, and the page cache holds what is unpublished and what is read (`docs/internals/cache.md`).
+//! Even below the limit, new writes displace *spent* stretches: those that are published and that no client has read.
+//! The page cache thus holds unpublished data and data that clients read (`docs/internals/cache.md`).
 //!
-//! Pages come in only when they are asked for again (the doorkeeper of Einziger, Friedman, Manes: "TinyLFU", 2017). A guest has
-//! a page cache of its own, and reads most pages once. Each would pay for a place here, which costs as much as the read, and at the bound
-//! push out what others read often. But short reads of what the process before may have left there go through it while it has room.
+//! A page is admitted only on its second read (the doorkeeper of Einziger, Friedman, Manes: `TinyLFU`, 2017). A guest
+//! has its own page cache and reads most pages once. Caching those would cost as much as the read, and at the limit
+//! would evict hot pages. As an exception, while there is room, short reads stay buffered if an earlier process may
+//! have cached the data.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -22,55 +24,55 @@ use crate::buf::PAGE_BYTES;
 const PAGE: u64 = PAGE_BYTES as u64;
 const WORD_PAGES: u64 = u64::BITS as u64;
 const WORDS: usize = 8;
-/// What goes at once: 2 MiB, the largest piece of the page cache, so that none lies across two.
+/// The unit of eviction: 2 MiB, the largest folio size, so that no folio spans two stretches.
 const STRETCH_PAGES: u64 = WORD_PAGES * WORDS as u64;
-/// The newest spent ones stay, 256 MiB: what was written a moment ago may be read yet.
+/// The newest spent stretches (256 MiB) are kept, because recent writes may still be read.
 const SPENT_KEPT: usize = 128;
-/// Pages that a writer may be ahead of those that go for them. Of a load that found nothing spent, no more is made up for.
+/// Cap on `owed_pages`, which limits the catch-up eviction after a period in which no stretch was spent.
 const OWED_PAGES_MAX: u64 = 8 * STRETCH_PAGES;
-/// Of a read for which a place costs several times as much as the device.
+/// From this read size on, caching costs several times as much as reading from the device.
 pub(super) const LONG_BYTES_MIN: u64 = 64 << 10;
 
 #[derive(Debug)]
 pub(super) struct Resident {
     stretches: Vec<Stretch>,
-    /// Those that hold pages, the next to be looked at first.
+    /// The CLOCK queue of stretches that hold pages, with the next candidate first.
     clock: VecDeque<usize>,
-    /// Those that were spent, the oldest first. Each is here once at most.
+    /// Spent stretches, oldest first and without duplicates.
     spent: VecDeque<usize>,
-    /// Written since as many that were spent have gone.
+    /// Newly written pages that evictions have not yet offset.
     owed_pages: u64,
     pages: u64,
     pages_max: u64,
-    /// Pages that were turned away since the last were forgotten.
+    /// Pages denied admission since the doorkeeper was last reset.
     refusals: u64,
-    /// Fdatasyncs that have begun, and the last of them that has ended.
+    /// The numbers of the last `fdatasync` that began and of the last that ended.
     persists_begun: u64,
     persists_ended: u64,
 }
 
 #[derive(Clone, Debug, Default)]
 struct Stretch {
-    /// A bit for each page that came into memory: what counts for the bound.
+    /// Bitmap of the pages that entered the page cache. These count towards the limit.
     held: [u64; WORDS],
-    /// Those of them that were seen since the kernel was last found to have taken some.
+    /// The held pages that were used since the last unexpected miss in this stretch.
     seen: [u64; WORDS],
-    /// Those that were asked for, and turned away.
+    /// The doorkeeper: pages that were read and denied admission.
     refused: [u64; WORDS],
-    /// The fdatasync behind which none of them is dirty.
+    /// The number of the `fdatasync` after which the whole stretch is clean.
     clean_after: u64,
-    /// Since its last chance.
+    /// The CLOCK reference bit.
     is_wanted: bool,
     is_in_clock: bool,
-    /// Since it was last written.
+    /// Marked as spent, and not written since.
     is_spent: bool,
     is_among_spent: bool,
-    /// This process has written it past the page cache, or had it dropped: it holds nothing of the one before.
+    /// This process has evicted the stretch or written to it directly, so it holds no pages from an earlier process.
     is_own: bool,
 }
 
 impl Resident {
-    /// Of a file of which nothing is known, and all may stay.
+    /// Starts with no known pages and no limit.
     pub(super) fn new() -> Self {
         Self {
             stretches: Vec::new(),
@@ -89,7 +91,7 @@ impl Resident {
         self.pages_max = bytes_max / PAGE;
     }
 
-    /// Whether a read of these bytes is likely to need no device.
+    /// Whether all of `bytes` are probably cached.
     pub(super) fn has(&self, bytes: Range<u64>) -> bool {
         words(bytes).all(|(number, word, mask)| {
             self.stretches
@@ -98,8 +100,8 @@ impl Resident {
         })
     }
 
-    /// Whether none of them came into memory, or all have left it. One that is only in doubt may be dirty: a direct read would have it
-    /// written first, and hold up writes meanwhile.
+    /// Whether none of `bytes` are cached. A page of uncertain state counts as cached, because it may be dirty: a
+    /// direct read would wait for its writeback and delay writes meanwhile.
     pub(super) fn lacks(&self, bytes: Range<u64>) -> bool {
         words(bytes).all(|(number, word, mask)| {
             let stretch = self.stretches.get(number);
@@ -107,13 +109,14 @@ impl Resident {
         })
     }
 
-    /// Whether these bytes, which need the device, are to be read through the page cache.
+    /// Whether a read that missed should go through the page cache.
     pub(super) fn admits(&mut self, bytes: Range<u64>) -> bool {
-        // All without a bound: a start is to see what the process before left in memory (rule 8).
+        // Without a limit, admit everything: at startup, reads must see what the previous process left in memory
+        // (protocol rule 8).
         if self.pages_max == u64::MAX || !self.lacks(bytes.clone()) {
             return true;
         }
-        // Room is made a stretch at a time.
+        // Eviction frees a whole stretch at a time.
         let has_room = self.pages + STRETCH_PAGES <= self.pages_max;
         let is_own =
             |(number, ..): (usize, _, _)| self.stretches.get(number).is_some_and(|it| it.is_own);
@@ -121,7 +124,7 @@ impl Resident {
         {
             return true;
         }
-        // One that comes again after more others than there is room for would not have stayed.
+        // Reset the doorkeeper: a page with a reuse distance above the limit would have been evicted anyway.
         if self.refusals >= self.pages_max {
             self.refusals = 0;
             for stretch in &mut self.stretches {
@@ -138,7 +141,7 @@ impl Resident {
         is_again
     }
 
-    /// They went through the page cache.
+    /// Records that `bytes` went through the page cache.
     pub(super) fn used(&mut self, bytes: Range<u64>) {
         for (number, word, mask) in words(bytes) {
             let stretch = stretch(&mut self.stretches, number);
@@ -151,7 +154,8 @@ impl Resident {
         }
     }
 
-    /// They are dirty: told to go, they would stay, and count no more.
+    /// Records that `bytes` are dirty, which defers their eviction: the kernel would keep the pages, and they would no
+    /// longer be counted.
     pub(super) fn dirtied(&mut self, bytes: Range<u64>) {
         for (number, word, mask) in words(bytes) {
             let stretch = stretch(&mut self.stretches, number);
@@ -161,7 +165,8 @@ impl Resident {
         }
     }
 
-    /// Nobody is likely to read them again, unless a client has. Holds for the stretches of which they are the greater part.
+    /// Marks `bytes` as unlikely to be read again, unless a client has read them. Rounds to the nearest stretch
+    /// boundaries.
     pub(super) fn spent(&mut self, bytes: Range<u64>) {
         let nearest = |at: u64| (at / PAGE + STRETCH_PAGES / 2) / STRETCH_PAGES;
         let [first, end] = [bytes.start, bytes.end].map(nearest).map(usize::try_from);
@@ -176,7 +181,7 @@ impl Resident {
         }
     }
 
-    /// An fdatasync begins; returns its number.
+    /// Records the start of an `fdatasync`, and returns its number.
     pub(super) fn persists(&mut self) -> u64 {
         self.persists_begun += 1;
         self.persists_begun
@@ -186,7 +191,7 @@ impl Resident {
         self.persists_ended = self.persists_ended.max(number);
     }
 
-    /// A client is about to read them.
+    /// Records that a client is about to read `bytes`.
     pub(super) fn wanted(&mut self, bytes: Range<u64>) {
         for (number, word, mask) in words(bytes) {
             if let Some(stretch) = self.stretches.get_mut(number) {
@@ -195,7 +200,7 @@ impl Resident {
         }
     }
 
-    /// They were written past the page cache, which drops what it had there.
+    /// Records a direct write, which invalidates the cached pages.
     pub(super) fn bypassed(&mut self, bytes: Range<u64>) {
         for (number, word, mask) in words(bytes) {
             let stretch = stretch(&mut self.stretches, number);
@@ -206,7 +211,7 @@ impl Resident {
         }
     }
 
-    /// Some of them were not there after all, so their neighbours are in doubt as well.
+    /// Records an unexpected miss, which makes the state of the whole stretch uncertain.
     pub(super) fn missed(&mut self, bytes: Range<u64>) {
         for (number, _, _) in words(bytes) {
             if let Some(stretch) = self.stretches.get_mut(number) {
@@ -219,12 +224,13 @@ impl Resident {
         self.pages > self.pages_max
     }
 
-    /// Whether something that is spent is to go for what was written.
+    /// Whether a spent stretch should be evicted to offset new writes.
     pub(super) fn owes(&self) -> bool {
         self.owed_pages >= STRETCH_PAGES && self.spent.len() > SPENT_KEPT
     }
 
-    /// The bytes that are to go next, and count as gone; none within the bound if nothing is owed, or if all are dirty.
+    /// Picks the next range to evict, and counts it as evicted. `None` if no eviction is due or all candidates are
+    /// dirty.
     pub(super) fn victim(&mut self) -> Option<Range<u64>> {
         let number = self.next_spent().or_else(|| self.next_in_clock())?;
         let stretch = &mut self.stretches[number];
@@ -241,7 +247,7 @@ impl Resident {
         Some(start..start + STRETCH_PAGES * PAGE)
     }
 
-    /// At the bound the newest of them go too, before anything that is unpublished or was read.
+    /// At the limit, even the newest spent stretches are evicted before any data that is unpublished or was read.
     fn next_spent(&mut self) -> Option<usize> {
         while self.owes() || self.is_over() {
             let number = self.spent.pop_front()?;
@@ -259,7 +265,7 @@ impl Resident {
         if !self.is_over() {
             return None;
         }
-        // Twice around: each that is spared has used its chance by then.
+        // Two passes suffice, because the first clears all reference bits.
         for _ in 0..2 * self.clock.len() {
             let number = self.clock.pop_front()?;
             let stretch = &mut self.stretches[number];
@@ -283,7 +289,7 @@ fn stretch(stretches: &mut Vec<Stretch>, number: usize) -> &mut Stretch {
     &mut stretches[number]
 }
 
-/// The pages that the bytes touch: stretch, word of it, and bits of that.
+/// The pages that `bytes` touch, as (stretch, bitmap word, mask).
 fn words(bytes: Range<u64>) -> impl Iterator<Item = (usize, usize, u64)> {
     let (first, end) = match bytes.is_empty() {
         true => (0, 0),
@@ -344,7 +350,7 @@ mod tests {
         assert!(gone.contains(&Some(stretch(0))), "nobody reads it any more");
     }
 
-    /// Writes a stretch as the file does, and makes it durable. Returns what goes for it.
+    /// Writes and syncs a stretch, as `LinuxFile` does. Returns the stretches evicted as a result.
     fn write(resident: &mut Resident, number: u64) -> Vec<u64> {
         resident.dirtied(stretch(number));
         resident.used(stretch(number));
@@ -360,7 +366,7 @@ mod tests {
         for number in 0..all {
             assert_eq!(write(&mut resident, number), [0; 0], "all is unpublished");
         }
-        // As chunks lie, behind the superblock.
+        // Offset like the log's chunks, which follow the superblock.
         resident.wanted(stretch(1));
         resident.spent(16 * PAGE..all * STRETCH + 16 * PAGE);
         resident.bypassed(2 * STRETCH..2 * STRETCH + PAGE);

@@ -1,14 +1,12 @@
-//! One io_uring per shard thread: operations go in, futures complete with their results.
+//! One `io_uring` per shard thread, with a future for each operation.
 //!
-//! Promises:
-//! - What an operation needs (its file and its buffer) belongs to the operation until the kernel has
-//!   answered it, also when the future that waited was dropped: such an operation is cancelled, and
-//!   its buffer is freed when the answer arrives, not before.
-//! - Dropping the ring waits for everything in flight.
-//! - Operations reach the kernel once per [`Ring::turn`], together; a full submission queue is
-//!   handed over early.
+//! Guarantees:
+//! - An operation owns its file and buffer until the kernel completes it. Dropping its future cancels the operation,
+//!   but the buffer is freed only on completion.
+//! - Dropping the ring waits for all operations in flight.
+//! - Operations are submitted in one batch per [`Ring::turn`], or earlier if the submission queue is full.
 //!
-//! Deliberately absent: registered files and buffers, linked operations, kernel-side polling.
+//! Deliberately absent: registered files and buffers, linked operations and kernel-side polling.
 #![expect(
     unsafe_code,
     reason = "the kernel works on memory behind the compiler's back; this is the only file that lets it"
@@ -37,30 +35,30 @@ use crate::{Buf, Loan};
 
 pub(crate) use watch::Watch;
 
-/// Operations that fit into one batch to the kernel; more are handed over in several.
+/// Size of the submission queue. More operations are submitted in several batches.
 const SUBMISSIONS_MAX: u32 = 1024;
-/// Answers that fit into the shared queue; the kernel keeps what does not fit.
+/// Size of the completion queue. The kernel buffers any overflow.
 const COMPLETIONS_MAX: u32 = 4096;
-/// Reads of the disk in flight; further callers wait. Polls do not count: each open socket has at
-/// most three. Nor do writes and fdatasyncs: a file has few, which must not wait behind a reader.
+/// Maximum disk reads in flight. Further readers wait. Polls are exempt, as each socket has at most three. So are
+/// writes and syncs, which are few and must not queue behind reads.
 const DISK_OPERATIONS_MAX: usize = 1024;
-/// So many of those are only counted: the semaphore at which the others wait takes a lock for each.
+/// This many reads use a plain counter. Only the rest use the semaphore, which takes a lock for each.
 const COUNTED_READS_MAX: usize = DISK_OPERATIONS_MAX / 2;
 const QUEUED_READS_MAX: usize = DISK_OPERATIONS_MAX - COUNTED_READS_MAX;
-/// Bytes of one read or write: what the kernel moves at most in one call.
+/// The most that the kernel reads or writes in one call.
 const TRANSFER_BYTES_MAX: usize = 0x7fff_f000;
-/// None of those that wait: such a call would be told of an error in place of the next fdatasync (promise 8).
+/// No `WAIT` flags: a waiting call would consume an error that the next `fdatasync` must report (promise 8).
 const WRITE_BACK_FLAGS: u32 = libc::SYNC_FILE_RANGE_WRITE;
 
-/// Answers to these are nobody's: cancel requests, and the doorbell.
+/// The `user_data` of the completions that have no slot: cancel requests and the doorbell.
 const CANCEL: u64 = u64::MAX;
 const DOORBELL: u64 = u64::MAX - 1;
 
-/// Wakes a shard that sleeps in the kernel, from another thread.
+/// An eventfd with which other threads wake a shard that sleeps in the kernel.
 #[derive(Debug)]
 pub(crate) struct Doorbell {
     eventfd: OwnedFd,
-    /// The shard sleeps, or is about to. Saves a system call for each wake of a busy shard.
+    /// The shard is asleep or about to be. Saves a system call on each wake of a busy shard.
     asleep: AtomicBool,
 }
 
@@ -73,18 +71,18 @@ impl Doorbell {
         })
     }
 
-    /// To be called after the work was put where the shard will look for it.
+    /// Call this after queueing the work.
     pub(crate) fn ring(&self) {
-        // Pairs with the fence in `announce_sleep`: either this load sees `asleep`, or the shard,
-        // looking again after it announced its sleep, sees the work.
+        // Pairs with the fence in `announce_sleep`: either this load sees `asleep`, or the shard's final check sees the
+        // work.
         fence(Ordering::SeqCst);
         if self.asleep.swap(false, Ordering::SeqCst) {
-            // Fails only when the counter is full, and then the shard is being woken anyway.
+            // Fails only if the counter is full, and then a wakeup is already pending.
             let _woken = rustix::io::write(&self.eventfd, &1_u64.to_le_bytes());
         }
     }
 
-    /// To be called before the shard looks for work a last time and sleeps.
+    /// Call this before the shard's final check for work.
     pub(crate) fn announce_sleep(&self) {
         self.asleep.store(true, Ordering::SeqCst);
         fence(Ordering::SeqCst);
@@ -96,12 +94,12 @@ impl Doorbell {
 
     fn reset(&self) {
         let mut count = [0; 8];
-        // Nothing to read is fine too.
+        // `EAGAIN` is harmless.
         let _count = rustix::io::read(&self.eventfd, &mut count);
     }
 }
 
-/// What the kernel may touch while an operation is in flight.
+/// The resources that the kernel may access while an operation is in flight.
 #[derive(Debug, Default)]
 #[expect(
     dead_code,
@@ -112,7 +110,7 @@ struct Held {
     buf: Buf,
     permit: Option<Permit>,
     loans: Vec<Loan>,
-    /// They point into `buf` and `loans`.
+    /// These point into `buf` and `loans`.
     pieces: Vec<libc::iovec>,
 }
 
@@ -130,7 +128,7 @@ impl Held {
     }
 }
 
-/// For one read of the disk.
+/// A permit for one disk read.
 #[derive(Debug)]
 #[expect(dead_code, reason = "only kept, and then dropped")]
 enum Permit {
@@ -138,7 +136,7 @@ enum Permit {
     Queued(OwnedSemaphorePermit),
 }
 
-/// One more, as long as it lives.
+/// Increments a counter until it is dropped.
 struct Counted<'a>(&'a Cell<u32>);
 
 impl<'a> Counted<'a> {
@@ -161,7 +159,7 @@ enum Slot {
         held: Held,
         waiter: Waiter,
     },
-    /// Answered, and not yet fetched by its future.
+    /// Completed, but its future has not yet taken the result.
     Answered {
         held: Held,
         result: i32,
@@ -170,23 +168,23 @@ enum Slot {
 
 #[derive(Debug)]
 enum Waiter {
-    /// The future lives, and has not been polled yet.
+    /// The future exists but has not been polled yet.
     Unpolled,
     Polled(Waker),
-    /// The future was dropped: nobody wants the answer.
+    /// The future was dropped, so the result is discarded.
     Gone,
-    /// Of an operation that answers again and again.
+    /// A multishot operation.
     Watching(Rc<watch::News>),
 }
 
 /// The ring of one shard thread.
 pub(crate) struct Ring {
     inner: RefCell<Inner>,
-    /// Each read that is counted holds it.
+    /// The reference count tracks the reads in flight that bypass the semaphore.
     counted_reads: Rc<()>,
     queued_reads: Arc<Semaphore>,
     doorbell: Arc<Doorbell>,
-    /// Files that the kernel makes durable now.
+    /// The number of `fdatasync` operations in flight.
     persists: Cell<u32>,
 }
 
@@ -196,9 +194,9 @@ struct Inner {
     vacant: Vec<usize>,
     in_flight: usize,
     doorbell_armed: bool,
-    /// No new operations: the shard ends.
+    /// The shard is shutting down, and new operations fail.
     closed: bool,
-    /// Collected under the borrow, to be woken and dropped outside it.
+    /// Collected while `Inner` is borrowed, and woken or dropped afterwards.
     woken: Vec<Waker>,
     released: Vec<Held>,
 }
@@ -206,7 +204,8 @@ struct Inner {
 impl Ring {
     pub(crate) fn new(doorbell: Arc<Doorbell>) -> io::Result<Self> {
         let uring = new_uring()?;
-        // Multishot polls came with it, and have no flag of their own. Without them each connection would break at its first wait.
+        // Multishot poll has no feature flag, but came in the same release as resource tagging. Without it, every
+        // connection would fail at its first wait.
         if !uring.params().is_feature_resource_tagging() {
             let text = "multishot poll is not supported";
             return Err(io::Error::new(io::ErrorKind::Unsupported, text));
@@ -230,8 +229,8 @@ impl Ring {
         })
     }
 
-    /// Waits until a socket is ready for `events` (or broken: its next system call tells). False if it is neither: the kernel
-    /// also answers, unasked and each time, for a peer that has closed its own direction.
+    /// Waits until a socket is ready for `events` or has failed, which its next system call reports. Returns false if
+    /// it is neither: `io_uring` always reports a peer's half-close, even if `events` does not include it.
     pub(crate) async fn ready(&self, fd: &Rc<OwnedFd>, events: PollFlags) -> Result<bool, Errno> {
         let entry =
             opcode::PollAdd::new(types::Fd(fd.as_raw_fd()), u32::from(events.bits())).build();
@@ -240,7 +239,7 @@ impl Ring {
         Ok(found & u32::from(wanted.bits()) != 0)
     }
 
-    /// Reads into `buf` from its byte `filled` on; returns how many bytes arrived.
+    /// Reads into `buf[filled..]`, and returns the number of bytes read.
     pub(crate) async fn read(
         &self,
         (fd, flags): (&Rc<OwnedFd>, ReadWriteFlags),
@@ -265,7 +264,7 @@ impl Ring {
         transferred(self.start(entry, held)).await
     }
 
-    /// Writes these bytes of `buf`; returns how many were taken.
+    /// Writes `buf[range]`, and returns the number of bytes written.
     pub(crate) async fn write(
         &self,
         fd: &Rc<OwnedFd>,
@@ -283,7 +282,7 @@ impl Ring {
         transferred(self.start(entry, Held::with(fd, buf))).await
     }
 
-    /// Writes `buf` with its loans; returns how many bytes were taken.
+    /// Vectored write of `buf` with each [`Loan`] substituted. Returns the number of bytes written.
     pub(crate) async fn write_lent(
         &self,
         fd: &Rc<OwnedFd>,
@@ -291,7 +290,7 @@ impl Ring {
         buf: Buf,
         loans: &[Loan],
     ) -> (Buf, Result<usize, Errno>) {
-        // Before they are pointed to: it is these that stay alive.
+        // Clone first, so that the iovecs point into the loans that the operation keeps alive.
         let loans = loans.to_vec();
         let pieces = buf.pieces(&loans).map(|piece| libc::iovec {
             iov_base: piece.as_ptr().cast_mut().cast(),
@@ -312,7 +311,7 @@ impl Ring {
         transferred(self.start(entry, held)).await
     }
 
-    /// Sends as much of `buf` as the socket takes without waiting; returns how many bytes that were.
+    /// Sends as much of `buf` as possible without blocking, and returns the number of bytes sent.
     pub(crate) async fn send(&self, fd: &Rc<OwnedFd>, buf: Buf) -> (Buf, Result<usize, Errno>) {
         let Ok(len) = u32::try_from(buf.len()) else {
             return (buf, Err(Errno::MSGSIZE));
@@ -334,7 +333,7 @@ impl Ring {
         result.map(|_zero| ())
     }
 
-    /// Has the page cache drop what it holds of these bytes and need not write any more.
+    /// Drops the clean pages of this range from the page cache.
     pub(crate) async fn drop_cached(
         &self,
         fd: &Rc<OwnedFd>,
@@ -347,7 +346,7 @@ impl Ring {
         self.start(entry, Held::of(fd))?.await.1.map(|_zero| ())
     }
 
-    /// [`begin_write_back`] by a thread of the kernel; of the first 4 GiB, if they are more.
+    /// Runs [`begin_write_back`] on a kernel worker, for at most the first 4 GiB of the range.
     pub(crate) async fn begin_write_back(
         &self,
         fd: &Rc<OwnedFd>,
@@ -361,13 +360,13 @@ impl Ring {
         self.start(entry, Held::of(fd))?.await.1.map(|_zero| ())
     }
 
-    /// Whether a thread of the kernel works for this ring that must not be kept from the processor: it begins where the
-    /// operation was handed over.
+    /// Whether a kernel worker is running an `fdatasync` for this ring. The worker starts on the submitter's CPU, so
+    /// the shard must not spin there.
     pub(crate) fn is_persisting(&self) -> bool {
         self.persists.get() > 0
     }
 
-    /// Whether reads of the disk are in flight.
+    /// Whether disk reads are in flight.
     pub(crate) fn is_reading(&self) -> bool {
         Rc::strong_count(&self.counted_reads) > 1
             || self.queued_reads.available_permits() < QUEUED_READS_MAX
@@ -377,12 +376,12 @@ impl Ring {
         if Rc::strong_count(&self.counted_reads) <= COUNTED_READS_MAX {
             return Some(Permit::Counted(Rc::clone(&self.counted_reads)));
         }
-        // The semaphore is never closed; an error would only lift the bound.
+        // The semaphore is never closed, and an error would only bypass the limit.
         let queued = Box::pin(Arc::clone(&self.queued_reads).acquire_owned());
         queued.await.ok().map(Permit::Queued)
     }
 
-    /// Queues an operation that answers once.
+    /// Queues a single-shot operation.
     fn start(&self, entry: squeue::Entry, held: Held) -> Result<Operation<'_>, Errno> {
         let index = self.queue(entry, held, Waiter::Unpolled)?;
         Ok(Operation { ring: self, index })
@@ -406,8 +405,8 @@ impl Ring {
         Ok(index)
     }
 
-    /// Hands what was queued to the kernel and collects what it has answered. With nothing
-    /// collected it waits for an answer: for ever (`None`), or for so long.
+    /// Submits the queued operations and reaps completions. If there are none, waits for one for up to `timeout`, or
+    /// indefinitely with `None`.
     pub(crate) fn turn(&self, timeout: Option<Duration>) -> io::Result<()> {
         let (mut woken, released) = {
             let mut inner = self.inner.borrow_mut();
@@ -427,13 +426,13 @@ impl Ring {
             )
         };
         woken.drain(..).for_each(Waker::wake);
-        // Its memory serves the next turn. A wake only queues its task, so nothing was collected meanwhile.
+        // Reuse the allocation. A wake only queues its task, so nothing was collected meanwhile.
         self.inner.borrow_mut().woken = woken;
         drop(released);
         Ok(())
     }
 
-    /// Whether a turn would find answers. Asks the kernel nothing.
+    /// Whether completions are pending. Makes no system call.
     pub(crate) fn has_news(&self) -> bool {
         let mut inner = self.inner.borrow_mut();
         let has_work = inner.uring.submission().taskrun();
@@ -472,15 +471,14 @@ impl Drop for Ring {
 impl Inner {
     fn push(&mut self, entry: &squeue::Entry) {
         loop {
-            // SAFETY: the file and the buffer of the entry are owned by its slot until the kernel
-            // answers it (`collect` is the only place that takes them out), so they stay valid for
-            // as long as the kernel may use them. Cancel and doorbell entries point to nothing.
+            // SAFETY: the entry's slot owns its file and buffer until the completion arrives (only `collect` removes
+            // them), so they stay valid for as long as the kernel may use them. Cancel and doorbell entries point to
+            // nothing.
             let pushed = unsafe { self.uring.submission().push(entry) };
             if pushed.is_ok() {
                 return;
             }
-            // The queue is full: make room. An error here leaves it full, so it is tried again;
-            // a ring that accepts nothing any more is a broken kernel.
+            // The queue is full, so submit it. Transient errors are retried, and any other means a broken kernel.
             if let Err(error) = self.uring.submit() {
                 let passing = matches!(
                     Errno::from_io_error(&error),
@@ -518,14 +516,14 @@ impl Inner {
         match entered {
             Ok(_submitted) => Ok(()),
             Err(error) => match Errno::from_io_error(&error) {
-                // Time is up, a signal, or answers to be collected first: the next turn goes on.
+                // A timeout, a signal or a full completion queue. The next iteration continues.
                 Some(Errno::TIME | Errno::INTR | Errno::AGAIN | Errno::BUSY) => Ok(()),
                 _ => Err(error),
             },
         }
     }
 
-    /// Takes the kernel's answers out of the shared queue.
+    /// Drains the completion queue.
     fn collect(&mut self, doorbell: &Doorbell) {
         for answer in self.uring.completion() {
             let name = answer.user_data();
@@ -581,7 +579,7 @@ impl Inner {
         }
         while self.in_flight > 0 || self.doorbell_armed {
             if let Err(error) = self.enter(None) {
-                // The kernel may still write into these buffers: they are given away for good.
+                // Leak the buffers, because the kernel may still write to them.
                 tracing::error!(%error, "io_uring cannot be drained; restart the process if it does not exit");
                 Box::leak(Box::new(std::mem::take(&mut self.slots)));
                 return;
@@ -596,13 +594,13 @@ impl Inner {
     }
 }
 
-/// An operation that the kernel has, or will get at the next turn.
+/// The future of a queued or submitted operation.
 struct Operation<'a> {
     ring: &'a Ring,
     index: usize,
 }
 
-/// The slot was emptied by the future's completion.
+/// Marks an operation whose future has completed and released its slot.
 const FETCHED: usize = usize::MAX;
 
 impl Future for Operation<'_> {
@@ -635,7 +633,7 @@ impl Drop for Operation<'_> {
             return;
         }
         let mut inner = self.ring.inner.borrow_mut();
-        // None: the ring could not be drained, and its slots were given away.
+        // `None` if the ring could not be drained and leaked its slots.
         let Some(slot) = inner.slots.get_mut(self.index) else {
             return;
         };
@@ -648,7 +646,7 @@ impl Drop for Operation<'_> {
                 let slot = std::mem::replace(slot, Slot::Vacant);
                 inner.vacant.push(self.index);
                 drop(inner);
-                // Its permit may wake somebody: not under the borrow.
+                // Release the borrow first: dropping the permit may wake a task.
                 drop(slot);
             }
         }
@@ -659,7 +657,7 @@ fn outcome(result: i32) -> Result<u32, Errno> {
     u32::try_from(result).map_err(|_negative| Errno::from_raw_os_error(-result))
 }
 
-/// The buffer of a read or write, and how many bytes it has moved.
+/// Awaits a transfer, and returns its buffer and byte count.
 async fn transferred(started: Result<Operation<'_>, Errno>) -> (Buf, Result<usize, Errno>) {
     match started {
         Ok(operation) => {
@@ -670,18 +668,18 @@ async fn transferred(started: Result<Operation<'_>, Errno>) -> (Buf, Result<usiz
     }
 }
 
-/// Sends these bytes of the page cache on their way to the device. Waits for a place in its queue, and not for its answer.
-/// Just before a flush this is not for the ring, which would wake a thread for it: that takes as long as there is to gain.
+/// Starts writeback of a range. May block on the device's queue, but does not wait for completion. Just before a flush,
+/// call this directly: the ring would wake a worker thread, which takes as long as the early start saves.
 pub(super) fn begin_write_back(fd: &OwnedFd, bytes: Range<u64>) {
     let (at, len) = (
         bytes.start.cast_signed(),
         (bytes.end - bytes.start).cast_signed(),
     );
-    // SAFETY: the descriptor is open while it is borrowed, and no memory of the process is named.
+    // SAFETY: the descriptor stays open while it is borrowed, and the call takes no pointers.
     let _begun = unsafe { libc::sync_file_range(fd.as_raw_fd(), at, len, WRITE_BACK_FLAGS) };
 }
 
-/// Whether the peer of a unix socket has yet to read some of what was sent (`SIOCOUTQ`); no, if the kernel does not say.
+/// Whether the peer of a Unix socket has unread data (`SIOCOUTQ`). False if the ioctl fails.
 pub(super) fn has_unread(fd: &OwnedFd) -> bool {
     let mut bytes: libc::c_int = 0;
     // SAFETY: the descriptor is open while it is borrowed, and this request writes one `int`.
@@ -689,8 +687,8 @@ pub(super) fn has_unread(fd: &OwnedFd) -> bool {
     failed == 0 && bytes > 0
 }
 
-/// Answers are processed on this thread when it asks for them, without interrupting it; kernels
-/// before 6.1 do not know how, and get a plain ring.
+/// Uses `DEFER_TASKRUN`, so that completions are processed on request instead of interrupting this thread. Kernels
+/// before 6.1 lack it and get a plain ring.
 fn new_uring() -> io::Result<IoUring> {
     let modern = IoUring::builder()
         .setup_cqsize(COMPLETIONS_MAX)

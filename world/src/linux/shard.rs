@@ -1,4 +1,4 @@
-//! One shard thread: run what is ready, hand operations to the kernel, sleep if there is nothing.
+//! A shard's event loop: run the ready tasks, submit their operations, and sleep when idle.
 
 use std::cell::{Cell, RefCell};
 use std::fmt;
@@ -17,19 +17,19 @@ use super::{LinuxConfig, LinuxWorld};
 use crate::Instant;
 use crate::exec::{Executor, yield_now};
 
-/// How long tasks are polled between two looks at the kernel's answers. A request of a quiet client is not seen for as long,
-/// and for the rest of the poll that is under way.
+/// How long tasks run between two checks for completions. A new request can go unnoticed for this long, plus the rest
+/// of the current poll.
 const TURN_MAX: Duration = Duration::from_micros(50);
-/// System calls that one task may make in a row without letting others run. A peer that always has
-/// more to read would otherwise keep the shard for itself.
+/// System calls that a task may make before it must yield. Otherwise a peer that never stops sending would monopolize
+/// the shard.
 const CALLS_PER_POLL_MAX: u32 = 32;
-/// How often the tasks of an ending shard may start new ones from their destructors.
+/// Maximum rounds of dropping tasks at shutdown. Their destructors may spawn new ones.
 const KILL_ROUNDS_MAX: u32 = 16;
 
-/// How far threads that compute step back (`nice`): a third of the share of a thread that serves.
+/// The nice value of compute threads, which gives them a third of a shard thread's CPU share.
 const COMPUTE_NICE: i32 = 5;
 
-/// What all handles of one shard share.
+/// The state shared by all handles of one shard.
 pub(crate) struct Shard {
     pub(crate) executor: Executor,
     pub(crate) ring: Ring,
@@ -38,16 +38,16 @@ pub(crate) struct Shard {
     pub(crate) config: LinuxConfig,
     doorbell: Arc<Doorbell>,
     calls_left: Cell<u32>,
-    /// Of tasks, so far.
+    /// The number of task polls so far.
     polls: Cell<u64>,
     spin: Cell<Spin>,
     background: RefCell<Background>,
 }
 
-/// Runs a shard on the calling thread until the future that `main` makes has completed; then ends
-/// every other task of the shard, cancels what is in flight and waits for it.
+/// Runs a shard on the calling thread until the future from `main` completes. Then drops all other tasks, cancels the
+/// operations in flight and waits for them.
 ///
-/// Fails if the kernel gives no io_uring, or one that is too old.
+/// Fails if `io_uring` is unavailable or too old.
 pub fn run<T, F>(config: LinuxConfig, main: impl FnOnce(LinuxWorld) -> F) -> io::Result<T>
 where
     T: 'static,
@@ -63,7 +63,7 @@ where
     });
     loop {
         shard.run_tasks();
-        // Before the wait: there may be nothing left that would end it.
+        // Check before waiting: there may be no event left to end the wait.
         if let Some(output) = outcome.borrow_mut().take() {
             return Ok(output);
         }
@@ -71,7 +71,7 @@ where
     }
 }
 
-/// Ends the shard on every way out, a panic too.
+/// Shuts the shard down on every exit path, including a panic.
 struct Running(Rc<Shard>);
 
 impl Drop for Running {
@@ -118,11 +118,11 @@ impl Shard {
         self.timers.fire(now());
     }
 
-    /// Hands operations to the kernel and takes its answers; waits if no task is ready.
+    /// Submits operations and reaps completions. Waits if no task is ready.
     fn wait(&self) -> io::Result<()> {
         self.outbox.leaves();
         if !self.background.borrow().is_empty() {
-            // First: requests that have come make their tasks ready.
+            // Reap first, so that the tasks of new requests count as ready.
             self.ring.turn(Some(Duration::ZERO))?;
             let is_idle = self.executor.ready_count() == 0;
             if let Some(next) = self.background.borrow_mut().call(now(), is_idle) {
@@ -133,8 +133,8 @@ impl Shard {
         if self.executor.ready_count() > 0 {
             return self.ring.turn(Some(Duration::ZERO));
         }
-        // Whoever flushes waits for a thread of the kernel, which would wait for a shard that looks out: 50 of a
-        // commit's 320 µs.
+        // Do not spin during an `fdatasync`. Spinning keeps its kernel worker off the CPU, which costs 50 of a commit's
+        // 320 µs.
         if self.ring.is_persisting() {
             return self.sleep();
         }
@@ -142,7 +142,7 @@ impl Shard {
         if spin.window().is_zero() || !self.look_out(began, spin.window())? {
             self.sleep()?;
         }
-        // A timer is no reason to look out: nobody waits for the microseconds that it is late by.
+        // A timer wakeup is no reason to spin: a few microseconds of timer latency do not matter.
         let has_work = self.executor.ready_count() > 0;
         spin.learn(if has_work {
             now().since(began)
@@ -153,7 +153,7 @@ impl Shard {
         Ok(())
     }
 
-    /// Looks for work without sleeping; whether there is some.
+    /// Busy-polls for up to `window`, and returns whether it found work.
     fn look_out(&self, began: Instant, window: Duration) -> io::Result<bool> {
         self.ring.turn(Some(Duration::ZERO))?;
         let due = self.timers.next_deadline();
@@ -177,7 +177,7 @@ impl Shard {
 
     fn sleep(&self) -> io::Result<()> {
         self.doorbell.announce_sleep();
-        // After the announcement: a wake from another thread is either seen here or rings.
+        // Check after the announcement: a wake from another thread is either seen here or rings the doorbell.
         let timeout = if self.executor.ready_count() > 0 {
             Some(Duration::ZERO)
         } else {
@@ -191,7 +191,7 @@ impl Shard {
         turned
     }
 
-    /// One call has moved so many bytes through a socket.
+    /// Records that one socket call transferred `bytes`.
     pub(crate) fn moved(&self, bytes: usize) {
         self.spin.update(|spin| spin.moved(bytes));
     }
@@ -202,19 +202,19 @@ impl Shard {
         poll_fn(|cx| self.background.borrow_mut().poll(ticket, cx.waker())).await;
     }
 
-    /// The number of the poll that is under way.
+    /// The number of the current task poll.
     pub(crate) fn poll_number(&self) -> u64 {
         self.polls.get()
     }
 
-    /// Returns in a later poll than that, also in a task that polls its parts several times in one.
+    /// Yields until task poll `number` is over, even if the task polls this future several times within it.
     pub(crate) async fn poll_after(&self, number: u64) {
         while self.polls.get() == number {
             yield_now().await;
         }
     }
 
-    /// To be awaited before a system call that may succeed at once again and again.
+    /// Cooperative scheduling: await this before a system call that could keep succeeding without blocking.
     pub(crate) async fn take_turns(&self) {
         if self.calls_left.get() == 0 {
             yield_now().await;
@@ -236,16 +236,15 @@ thread_local! {
     static GIVES_WAY: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Lets the calling thread come after shards and guests where all of them want the processor: what
-/// it computes can wait, an answer cannot.
+/// Lowers the calling thread's priority below that of shards and guests. Compute work can wait, but responses cannot.
 pub(crate) fn give_way() {
     if !GIVES_WAY.replace(true) {
-        // Of a thread, on Linux. Best effort: without it everything is right and slower.
+        // On Linux this affects only the calling thread. A failure only costs speed.
         rustix::process::setpriority_process(None, COMPUTE_NICE).ok();
     }
 }
 
-/// CLOCK_MONOTONIC: stands still while the machine is suspended, never jumps.
+/// `CLOCK_MONOTONIC`, which never jumps, and stops while the host is suspended.
 pub(crate) fn now() -> Instant {
     let time = rustix::time::clock_gettime(rustix::time::ClockId::Monotonic);
     let seconds = u64::try_from(time.tv_sec).unwrap_or(0);
@@ -267,7 +266,7 @@ mod tests {
             .expect("a runtime")
     }
 
-    /// Says that it was dropped.
+    /// Sets its flag when dropped.
     struct Tell(Rc<Cell<bool>>);
 
     impl Drop for Tell {
@@ -316,7 +315,7 @@ mod tests {
                     assert!(world.yield_to_clients(false).now_or_never().is_none());
                     world.yield_to_clients(false).await;
                 }
-                // Clients had the pauses. A slow machine only makes it longer.
+                // Each step left a pause for clients. A slow host only lengthens the total.
                 assert!(!is_busy || now().since(began) >= 19 * PAUSE_MAX);
             });
             ended.expect("io_uring is available");

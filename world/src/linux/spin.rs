@@ -1,34 +1,33 @@
-//! How long a shard looks for work before it sleeps. Pure.
+//! Adaptive busy-polling: decides how long a shard spins before it sleeps. Pure.
 //!
-//! A sleep in the kernel costs tens of microseconds: an interrupt to the core, which may have gone to rest, and a
-//! thread to be put on it. A client that has one request in flight pays that each time. So a shard to
-//! which work came soon after its last looks out for the next a while; one that was looked out for in
-//! vain sleeps at once soon after. The rule is that of KVM's `halt_poll_ns`
-//! (linux: Documentation/virt/kvm/halt-polling.rst), with growth in one step.
+//! Waking from a sleep costs tens of microseconds, for an interrupt to a possibly idle CPU and a context switch. A
+//! client at queue depth 1 pays that for every request. So a shard spins while work keeps arriving quickly, and soon
+//! stops when spinning finds nothing. This follows KVM's `halt_poll_ns` (linux:
+//! Documentation/virt/kvm/halt-polling.rst), except that the window grows in one step.
 //!
-//! The pieces of a long transfer come soon too, but nobody waits for one of them: to look out only takes from their sender
-//! what the machine has.
+//! The pieces of a long transfer also arrive quickly, but their latency does not matter, and spinning would only take
+//! CPU time from the sender.
 
 use std::time::Duration;
 
-/// A window below this is not worth a look at the clock.
+/// A shorter window is not worth reading the clock for.
 const WINDOW_MIN: Duration = Duration::from_micros(5);
-/// To move so many bytes takes as long as to wake up.
+/// A transfer of this size takes as long as a wakeup.
 const LONG_BYTES_MIN: usize = 64 << 10;
-/// Waits without a look behind such a transfer: those for the disk, and for its next piece.
+/// Waits that skip spinning after a long transfer. They cover the waits for the disk and for the next piece.
 const LONG_RESTS: u32 = 8;
 
-/// What a shard has learned of when work comes.
+/// One shard's busy-polling state.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Spin {
     window: Duration,
     max: Duration,
-    /// Waits that are to pass without a look.
+    /// Remaining waits that skip spinning.
     rests: u32,
 }
 
 impl Spin {
-    /// Never looks out for longer than `max`; not at all where that is zero.
+    /// Spins for at most `max`. Zero disables spinning.
     pub(super) fn new(max: Duration) -> Self {
         let window = Duration::ZERO;
         Self {
@@ -38,7 +37,7 @@ impl Spin {
         }
     }
 
-    /// How long to look out now; zero: sleep at once.
+    /// How long to spin now. Zero means to sleep immediately.
     pub(super) fn window(&self) -> Duration {
         match self.rests {
             0 => self.window,
@@ -46,7 +45,7 @@ impl Spin {
         }
     }
 
-    /// After a call that has moved so many bytes.
+    /// Records that one call transferred `bytes`.
     pub(super) fn moved(mut self, bytes: usize) -> Self {
         if bytes >= LONG_BYTES_MIN {
             self.rests = LONG_RESTS;
@@ -54,7 +53,7 @@ impl Spin {
         self
     }
 
-    /// Work came after so long, waking or asleep.
+    /// Adapts the window to how long the shard waited for work, whether spinning or asleep.
     pub(super) fn learn(&mut self, waited: Duration) {
         self.rests = self.rests.saturating_sub(1);
         self.window = if waited <= self.max {
@@ -95,7 +94,7 @@ mod tests {
             spin.learn(Duration::from_micros(1));
             assert_eq!(spin.window(), MAX);
         }
-        // One pause does not end it.
+        // One long wait does not stop the spinning.
         spin.learn(Duration::from_millis(1));
         assert!(spin.window() > Duration::ZERO);
     }

@@ -1,4 +1,4 @@
-//! Who sleeps on a shard, by deadline.
+//! A shard's timers, ordered by deadline.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -8,11 +8,11 @@ use std::task::{Context, Poll, Waker};
 
 use crate::Instant;
 
-/// The sleepers of one shard. Their number is bounded by that of its tasks' sleeps.
+/// The pending timers of one shard, with one entry per sleeping future.
 #[derive(Debug, Default)]
 pub(crate) struct Timers {
     sleepers: RefCell<BTreeMap<(Instant, u64), Waker>>,
-    /// Tells sleepers with the same deadline apart.
+    /// Distinguishes timers with the same deadline.
     next: Cell<u64>,
 }
 
@@ -33,7 +33,7 @@ impl Timers {
         sleepers.keys().next().map(|&(deadline, _)| deadline)
     }
 
-    /// Wakes who has slept long enough.
+    /// Wakes the timers that have expired.
     pub(crate) fn fire(&self, now: Instant) {
         loop {
             let mut sleepers = self.sleepers.borrow_mut();
@@ -41,7 +41,7 @@ impl Timers {
                 return;
             };
             let waker = entry.remove();
-            // The waker may be anybody's code: not under the borrow.
+            // Release the borrow first: a waker can run arbitrary code.
             drop(sleepers);
             waker.wake();
         }

@@ -22,7 +22,7 @@ fn drive<F: Future>(ring: &Ring, future: F) -> F::Output {
     }
 }
 
-/// A pipe that is read: such a read waits until somebody writes.
+/// Returns the reader and writer of a pipe. A read stays in flight until the test writes.
 fn pipe() -> (Rc<OwnedFd>, OwnedFd) {
     let (reader, writer) = io::pipe().expect("a pipe");
     (Rc::new(reader.into()), writer.into())
@@ -120,7 +120,7 @@ fn the_doorbell_ends_a_sleep() {
         scope.spawn(|| doorbell.ring());
         ring.turn(None).expect("the ring works");
     });
-    // And again: it is armed anew.
+    // The doorbell is rearmed for the next sleep.
     doorbell.announce_sleep();
     doorbell.ring();
     ring.turn(None).expect("the ring works");
@@ -177,7 +177,7 @@ fn a_watch_whose_answer_finds_no_room_is_over_and_its_end_cancels_nobody_else() 
         drive(&ring, poll).expect("readable");
     }
 
-    // They take every slot that was used, and so the watch's.
+    // These polls reuse every slot, including the watch's.
     assert_eq!(rustix::io::read(&second, &mut [0; 8]), Ok(1));
     let polls = [begun(&second), begun(&second)];
     ring.unwatch(watch);

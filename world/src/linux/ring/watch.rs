@@ -1,10 +1,10 @@
-//! A wait for what comes in at a socket, which stands from one arrival to the next (a multishot poll, Linux 5.13).
+//! A persistent wait for incoming data on a socket (multishot poll, Linux 5.13).
 //!
-//! A poll that ends with its answer has to leave the socket's wait queue and enter it again. The sender still holds the lock of that
-//! queue while it has the reader's core woken, so the reader wakes up to wait for it; in a virtual machine whose host takes the
-//! sender's core just then, for milliseconds (`docs/internals/data-path.md`).
+//! A one-shot poll has to leave and rejoin the socket's wait queue. The sender still holds that queue's lock while it
+//! wakes the reader's CPU, so the reader wakes up only to wait for the lock. In a VM whose host preempts the sender's
+//! vCPU at that moment, the wait lasts milliseconds (`docs/internals/data-path.md`).
 //!
-//! Only arrivals are told, and not that something is there. So a socket counts as readable until a read has found nothing.
+//! The poll is edge-triggered, so a socket counts as readable until a read returns `EAGAIN`.
 
 use std::cell::Cell;
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -17,24 +17,24 @@ use rustix::io::Errno;
 
 use super::{Held, Ring, Waiter, slot_name};
 
-/// Of one socket. It keeps that open until it is given to [`Ring::unwatch`].
+/// A multishot poll on one socket. It keeps the socket open until it is passed to [`Ring::unwatch`].
 #[derive(Debug)]
 pub(crate) struct Watch {
     index: usize,
     news: Rc<News>,
 }
 
-/// What the ring tells a watch.
+/// The state that the ring shares with a watch.
 #[derive(Default)]
 pub(super) struct News {
     is_readable: Cell<bool>,
-    /// The last answer: the kernel ends a poll when it likes, as when its answers find no room.
+    /// The final completion. The kernel may end the poll at any time, for example when the completion queue overflows.
     end: Cell<Option<Result<(), Errno>>>,
     waker: Cell<Option<Waker>>,
 }
 
 impl News {
-    /// The kernel has answered. Returns who waits for that.
+    /// Records a completion, and returns the waiting task's waker.
     pub(super) fn tell(&self, result: i32, is_last: bool) -> Option<Waker> {
         self.is_readable.set(true);
         if is_last {
@@ -54,12 +54,13 @@ impl std::fmt::Debug for News {
 }
 
 impl Watch {
-    /// A read has found nothing.
+    /// Records that a read returned `EAGAIN`.
     pub(crate) fn drained(&self) {
         self.news.is_readable.set(false);
     }
 
-    /// Ready if something may have come since then. With `Some` the watch is over, and the next wait needs another.
+    /// Ready if data may have arrived since the last `drained`. `Some` means that the watch has ended and must be
+    /// replaced.
     pub(crate) fn poll(&self, cx: &Context<'_>) -> Poll<Option<Result<(), Errno>>> {
         let end = self.news.end.get();
         if end.is_some() || self.news.is_readable.get() {
@@ -73,7 +74,8 @@ impl Watch {
 }
 
 impl Ring {
-    /// Begins to watch a socket, with the next turn. What is there by then counts as an arrival, and so does its end.
+    /// Starts watching a socket at the next submission. Data that is already buffered triggers the watch, and so does
+    /// EOF.
     pub(crate) fn watch(&self, fd: &Rc<OwnedFd>) -> Result<Watch, Errno> {
         let events = u32::from(PollFlags::IN.bits());
         let entry = opcode::PollAdd::new(types::Fd(fd.as_raw_fd()), events).multi(true);
@@ -83,9 +85,9 @@ impl Ring {
         Ok(Watch { index, news })
     }
 
-    /// Ends it, with the next turn.
+    /// Cancels the watch at the next submission.
     pub(crate) fn unwatch(&self, Watch { index, news }: Watch) {
-        // Behind its last answer the slot may be another operation's.
+        // After the final completion, the slot may belong to another operation.
         if news.end.get().is_none() {
             self.inner.borrow_mut().cancel(slot_name(index));
         }
