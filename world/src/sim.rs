@@ -1,20 +1,17 @@
-//! The simulated world: one seed decides every delay, fault, crash and choice of task.
+//! Deterministic simulation: one seed determines every delay, fault, crash and scheduling decision.
 //!
-//! A [`Sim`] holds hosts, each with a disk, and one object store for all. A *process* is a
-//! [`SimWorld`] with tasks of its own ([`Sim::start`], [`Sim::call`]); it lives until it is killed
-//! or its host crashes, also after its first task has returned. The scenario itself (the *driver*)
-//! runs outside of all hosts, with the [`Sim`] in its hands: [`Sim::run`].
+//! A [`Sim`] has hosts, each with a disk, and one shared object store. A *process* is a [`SimWorld`] with its own tasks
+//! ([`Sim::start`], [`Sim::call`]). It lives until it is killed or its host crashes, even after its first task returns.
+//! The test scenario (the *driver*) runs outside all hosts and controls the [`Sim`]: see [`Sim::run`].
 //!
-//! It promises: the same seed, configuration and scenario give the same trace ([`Sim::trace_hash`]);
-//! time jumps and nothing waits for real; a run that goes nowhere ends as [`Stuck`], with the tail
-//! of the trace.
+//! The same seed, configuration and scenario give the same trace ([`Sim::trace_hash`]). Time is virtual, so nothing
+//! really waits. A run that makes no progress ends as [`Stuck`], with the tail of the trace.
 //!
-//! What may break, and how, is said where it is done: `faults` (disks), [`net`] (sockets), [`store`]
-//! (object store). Clocks are bad on purpose: each process has an origin of its own, each host a
-//! wall clock of its own.
+//! The fault models are described in `faults` (disks), [`net`] (sockets) and [`store`] (object store). Clocks are
+//! skewed on purpose: each process has its own monotonic origin, and each host its own wall clock.
 //!
-//! Deliberately absent: threads (wakes must come from the simulating thread), and CPU time (a step
-//! of a task takes about a microsecond, whatever it does).
+//! Deliberately absent: threads (wakes must come from the simulation's thread) and CPU time (each *step*, or poll of a
+//! task, takes about a microsecond).
 
 mod chance;
 mod clock;
@@ -51,22 +48,22 @@ use hosts::Host;
 use process::Process;
 use trace::Trace;
 
-/// What a simulation starts with. The defaults are quick machines that crash and never lie.
+/// The settings of a simulation. The defaults are fast hosts without disk or store faults.
 #[derive(Clone, Debug)]
 pub struct SimConfig {
-    /// Steps of tasks in one [`Sim::run`], beyond which it is stuck.
+    /// Maximum task polls in one [`Sim::run`] before it counts as stuck.
     pub steps_max: u64,
-    /// Virtual time in one [`Sim::run`], beyond which it is stuck.
+    /// Maximum virtual time in one [`Sim::run`] before it counts as stuck.
     pub time_max: Duration,
-    /// Lines of the trace that are kept.
+    /// Trace lines to keep.
     pub trace_lines_max: usize,
-    /// Lines of it that are printed when a task panics.
+    /// Trace lines to print when a task panics.
     pub panic_lines_max: usize,
-    /// Bytes of all files of one host.
+    /// Disk capacity of each host.
     pub disk_bytes_max: u64,
     pub disk_faults: DiskFaults,
     pub store_faults: StoreFaults,
-    /// How often [`crate::File::read_now`] finds the page cache warm.
+    /// The page cache hit rate of [`crate::File::read_now`].
     pub read_now: Odds,
     pub delays: Delays,
 }
@@ -74,12 +71,12 @@ pub struct SimConfig {
 /// How long operations take.
 #[derive(Clone, Copy, Debug)]
 pub struct Delays {
-    /// Reads and writes of files.
+    /// File reads and writes.
     pub disk: Spread,
     pub persist: Spread,
-    /// One way of a request to the object store.
+    /// One-way latency to the object store.
     pub store: Spread,
-    /// One way between two hosts, and between two processes.
+    /// One-way latency between hosts or processes.
     pub net: Spread,
     pub compute: Spread,
 }
@@ -106,7 +103,7 @@ impl Default for SimConfig {
     }
 }
 
-/// A simulated world: a handle, cloned into the driver.
+/// A handle to a simulation. Cheap to clone.
 #[derive(Clone)]
 pub struct Sim {
     shared: Rc<Shared>,
@@ -129,7 +126,7 @@ struct Shared {
     store: RefCell<store::Objects>,
 }
 
-/// A run that goes nowhere.
+/// A run that deadlocked or exceeded its step or time limit.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("seed {seed}: {why} after {steps} steps, at {}\n{trace}", seconds(*.at))]
 pub struct Stuck {
@@ -155,7 +152,7 @@ fn seconds(at: Instant) -> String {
     format!("{:?}", at.since(Instant::default()))
 }
 
-/// A step of a task takes this long, in nanoseconds.
+/// Bounds on the virtual duration of one task poll.
 const STEP_NS_MIN: u64 = 100;
 const STEP_NS_MAX: u64 = 2_000;
 
@@ -181,8 +178,7 @@ impl Sim {
         }
     }
 
-    /// A whole scenario from its seed to its end, with everything freed behind it. Returns what it
-    /// returned and the hash of its trace.
+    /// Runs a scenario in a new simulation, then frees it. Returns the scenario's result and the trace hash.
     pub fn simulate<T, F>(
         seed: u64,
         config: SimConfig,
@@ -200,7 +196,7 @@ impl Sim {
         outcome.map(|value| (value, hash))
     }
 
-    /// Runs the world until the driver has finished.
+    /// Runs the simulation until the driver has finished.
     pub fn run<T: 'static>(&self, driver: impl Future<Output = T> + 'static) -> Result<T, Stuck> {
         let result = Rc::new(RefCell::new(None));
         let place = Rc::clone(&result);
@@ -213,7 +209,7 @@ impl Sim {
         Ok(value.expect("the condition of the loop above"))
     }
 
-    /// Runs the world until `done`, which is asked after each step.
+    /// Runs the simulation until `done`, which is checked after each step.
     pub fn run_until(&self, done: impl Fn() -> bool) -> Result<(), Stuck> {
         let _seen = PanicTail(self);
         let steps_end = self.shared.steps.get() + self.shared.config.steps_max;
@@ -232,13 +228,13 @@ impl Sim {
         Ok(())
     }
 
-    /// Runs the world for a time.
+    /// Runs the simulation for `duration` of virtual time.
     pub fn run_for(&self, duration: Duration) -> Result<(), Stuck> {
         let sim = self.clone();
         self.run(async move { sim.sleep(duration).await })
     }
 
-    /// Runs `main` as a process of the host until it has finished. None if the host crashed first.
+    /// Runs `main` to completion as a process on the host. `None` if the host crashed first.
     pub fn block_on<T, F>(
         &self,
         host: HostId,
@@ -251,12 +247,12 @@ impl Sim {
         self.run(self.call(host, main))
     }
 
-    /// Adds a task of the driver.
+    /// Spawns a driver task.
     pub fn spawn(&self, task: impl Future<Output = ()> + 'static) {
         self.shared.driver.spawn(task);
     }
 
-    /// Waits in virtual time, for the driver.
+    /// Sleeps in virtual time. For use by the driver.
     pub fn sleep(&self, duration: Duration) -> Sleep {
         self.sleep_until(self.now() + duration)
     }
@@ -265,7 +261,7 @@ impl Sim {
         Sleep::new(self.clone(), until)
     }
 
-    /// Waits until `condition` holds, looking every tenth of a millisecond.
+    /// Waits until `condition` holds, checking every 100 µs.
     pub async fn until(&self, condition: impl Fn() -> bool) {
         while !condition() {
             self.sleep(Duration::from_micros(100)).await;
@@ -281,22 +277,22 @@ impl Sim {
         self.shared.seed
     }
 
-    /// How many steps of tasks there have been.
+    /// The number of task polls so far.
     pub fn steps(&self) -> u64 {
         self.shared.steps.get()
     }
 
-    /// Draws from the chance of this world.
+    /// Draws from the simulation's random number generator.
     pub fn chance<T>(&self, draw: impl FnOnce(&mut Chance) -> T) -> T {
         draw(&mut self.shared.chance.borrow_mut())
     }
 
-    /// Adds a line of the scenario to the trace.
+    /// Adds a line from the scenario to the trace.
     pub fn note(&self, what: impl fmt::Display) {
         self.trace_line("driver", format_args!("{what}"));
     }
 
-    /// A number that stands for everything that has happened.
+    /// A hash of everything that has happened so far.
     pub fn trace_hash(&self) -> u64 {
         self.shared.trace.borrow().hash()
     }
@@ -306,8 +302,8 @@ impl Sim {
         self.shared.trace.borrow().tail(lines)
     }
 
-    /// Ends the world: kills everybody and drops what is on its way. Without it, tasks that are left
-    /// keep the memory of the world.
+    /// Kills all processes and drops all pending events. Otherwise the remaining tasks would leak the simulation's
+    /// memory.
     pub fn end(&self) {
         let processes = std::mem::take(&mut *self.shared.processes.borrow_mut());
         for process in processes.values() {
@@ -319,8 +315,8 @@ impl Sim {
         drop(processes);
     }
 
-    /// What is due happens, then one task makes a step; if none can, time jumps to the next event.
-    /// False if there is nothing left that could ever happen.
+    /// Fires the due events, then polls one task. If no task is ready, advances time to the next event. Returns false
+    /// if there is none.
     fn step(&self) -> bool {
         self.fire_due();
         let ready = self.ready_count();
@@ -356,7 +352,7 @@ impl Sim {
         self.shared.driver.ready_count() + of_processes
     }
 
-    /// Polls the ready task of this number, counted over the driver and then all processes.
+    /// Polls the ready task at index `number`, counting the driver's tasks first and then each process's.
     fn poll(&self, mut number: usize) {
         let shared = &self.shared;
         shared.steps.set(shared.steps.get() + 1);
@@ -378,7 +374,7 @@ impl Sim {
         shared.running.set(None);
     }
 
-    /// Whose ready task it is; `number` counts within that process afterwards.
+    /// Finds the process of ready task `number`, and makes `number` relative to that process.
     fn process_of_ready(&self, number: &mut usize) -> Rc<Process> {
         let processes = self.shared.processes.borrow();
         for process in processes.values() {
@@ -406,7 +402,7 @@ impl Sim {
         self.shared.trace.borrow_mut().note(now, who, what);
     }
 
-    /// Does `act` after `delay`, whoever lives or dies meanwhile.
+    /// Runs `act` after `delay`, even if processes die meanwhile.
     fn later(&self, delay: Duration, act: impl FnOnce(&Self) + 'static) -> EventKey {
         let at = self.now() + delay;
         self.shared
@@ -427,7 +423,7 @@ impl fmt::Debug for Sim {
     }
 }
 
-/// Ends the world also where a task panics.
+/// Tears the simulation down, even if a task panics.
 struct TearDown(Sim);
 
 impl Drop for TearDown {
@@ -436,7 +432,7 @@ impl Drop for TearDown {
     }
 }
 
-/// Prints the tail of the trace if a task panics: the seed alone does not tell what happened.
+/// Prints the tail of the trace if a task panics, because the seed alone does not show what happened.
 struct PanicTail<'a>(&'a Sim);
 
 impl Drop for PanicTail<'_> {

@@ -1,11 +1,11 @@
-//! The only source of chance in a simulated world: xoshiro256++ filled by splitmix64.
+//! The simulation's only source of randomness: xoshiro256++, seeded with splitmix64. Not cryptographically secure.
 //!
-//! Not for secrets. One generator serves the whole world, so an additional draw anywhere changes
-//! everything after it; what must stay comparable between two runs takes a generator of its own.
+//! The whole simulation shares one generator, so an extra draw anywhere changes everything after it. Code that must
+//! stay comparable between two runs needs its own generator.
 
 use std::time::Duration;
 
-/// How likely something is, in millionths.
+/// A probability, in millionths.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Odds(u32);
 
@@ -15,7 +15,7 @@ impl Odds {
     pub const NEVER: Self = Self(0);
     pub const ALWAYS: Self = Self(MILLION);
 
-    /// `millionths` out of a million; more than a million is always.
+    /// Values above a million are clamped.
     pub const fn per_million(millionths: u32) -> Self {
         if millionths > MILLION {
             Self::ALWAYS
@@ -31,7 +31,7 @@ impl Odds {
     }
 }
 
-/// The shortest and the usual longest duration of an operation.
+/// A latency range: the minimum and the usual maximum duration of an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Spread {
     min_ns: u64,
@@ -50,17 +50,17 @@ impl Spread {
         }
     }
 
-    /// The longest that anything with this spread ever takes.
+    /// The worst-case duration, including outliers.
     pub const fn longest(self) -> Duration {
         Duration::from_nanos(self.max_ns.saturating_mul(SLOW_FACTOR))
     }
 }
 
-/// One operation in so many takes up to so many times its usual longest time.
+/// One operation in `SLOW_ONE_IN` is an outlier, which takes up to `SLOW_FACTOR` times the usual maximum.
 const SLOW_ONE_IN: u64 = 64;
 const SLOW_FACTOR: u64 = 8;
 
-/// A generator of numbers that depend on the seed and on nothing else.
+/// A seeded pseudorandom number generator.
 #[derive(Clone, Debug)]
 pub struct Chance {
     state: [u64; 4],
@@ -88,26 +88,26 @@ impl Chance {
         result
     }
 
-    /// A number below `bound`, which must not be 0. The bias of the remainder does not matter here.
+    /// A number below `bound`, which must not be 0. Modulo bias does not matter here.
     pub fn below(&mut self, bound: u64) -> u64 {
         assert!(bound > 0, "no number is below 0");
         self.bits() % bound
     }
 
-    /// An index into something of `len` elements, which must not be 0.
+    /// An index below `len`, which must not be 0.
     pub fn index(&mut self, len: usize) -> usize {
         let bound = u64::try_from(len).expect("a length fits u64");
         usize::try_from(self.below(bound)).expect("below a usize")
     }
 
-    /// A number from `low` to `high`, both included.
+    /// A number in `low..=high`.
     pub fn between(&mut self, low: u64, high: u64) -> u64 {
         assert!(low <= high, "between {low} and {high} there is nothing");
         low + self.below((high - low).saturating_add(1))
     }
 
     pub fn hit(&mut self, odds: Odds) -> bool {
-        // No draw where nothing can happen, so that a fault that is off costs no determinism.
+        // Skip the draw for `NEVER`, so that a disabled fault does not shift the random sequence.
         odds != Odds::NEVER && self.below(u64::from(MILLION)) < u64::from(odds.0)
     }
 
@@ -115,7 +115,7 @@ impl Chance {
         self.below(times) == 0
     }
 
-    /// How long an operation takes: even over the spread, now and then much longer.
+    /// Draws a latency: uniform over `spread`, with occasional outliers.
     pub fn delay(&mut self, spread: Spread) -> Duration {
         let nanos = if self.one_in(SLOW_ONE_IN) {
             self.between(spread.min_ns, spread.max_ns.saturating_mul(SLOW_FACTOR))
@@ -175,7 +175,7 @@ mod tests {
         );
     }
 
-    /// A fault that a run does not have must leave the run what it was.
+    /// A disabled fault must not change the run.
     #[test]
     fn odds_of_never_draw_nothing() {
         let mut chance = Chance::seeded(5);

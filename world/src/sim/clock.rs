@@ -1,7 +1,7 @@
-//! Virtual time and what is to happen at which moment of it.
+//! Virtual time and the event queue.
 //!
-//! Time moves a little with every step of a task, and jumps to the next event when no task is
-//! ready. Events of one moment happen in the order in which they were set.
+//! Time advances slightly with every task poll, and jumps to the next event when no task is ready. Simultaneous events
+//! fire in the order in which they were scheduled.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -13,13 +13,13 @@ use std::time::Duration;
 use super::Sim;
 use crate::Instant;
 
-/// What happens when its time has come.
+/// A scheduled action.
 pub(super) enum Event {
     Wake(Waker),
     Act(Box<dyn FnOnce(&Sim)>),
 }
 
-/// When, and the how-manieth event ever set it is.
+/// An event's time, and a sequence number that breaks ties.
 pub(super) type EventKey = (Instant, u64);
 
 #[derive(Default)]
@@ -52,23 +52,23 @@ impl Clock {
         self.events.remove(&key)
     }
 
-    /// The first event whose time has come.
+    /// Removes and returns the earliest event, if it is due.
     pub(super) fn pop_due(&mut self) -> Option<Event> {
         let entry = self.events.first_entry()?;
         (entry.key().0 <= self.now).then(|| entry.remove())
     }
 
-    /// When the next event is.
+    /// The time of the next event.
     pub(super) fn next(&self) -> Option<Instant> {
         self.events.first_key_value().map(|((at, _), _)| *at)
     }
 
-    /// Moves on to `to`, unless it is later already.
+    /// Advances the clock to `to`, unless that is in the past.
     pub(super) fn advance(&mut self, to: Instant) {
         self.now = self.now.max(to);
     }
 
-    /// Takes all events, so that they can be dropped where no borrow is held.
+    /// Takes all events, so that the caller can drop them after releasing its borrow.
     pub(super) fn clear(&mut self) -> BTreeMap<EventKey, Event> {
         std::mem::take(&mut self.events)
     }
@@ -80,7 +80,7 @@ impl fmt::Debug for Clock {
     }
 }
 
-/// Waits for a moment. Dropped earlier, it leaves no event behind.
+/// Sleeps until a virtual instant. Dropping it cancels its event.
 #[derive(Debug)]
 pub struct Sleep {
     sim: Sim,

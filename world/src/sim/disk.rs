@@ -1,8 +1,8 @@
-//! The disks of the simulated hosts: operations that take time, on files that follow `faults`.
+//! Simulated disks. This module adds latency to file operations, and `faults` has the crash model.
 //!
-//! An operation begins when its future is first polled, takes effect at some moment, and answers
-//! later: so a crash may come before the effect or between effect and answer. It goes on when its
-//! caller gives it up, as on io_uring.
+//! An operation starts when its future is first polled, takes effect later, and completes later still. A crash can
+//! therefore come before the effect, or between effect and completion. As on `io_uring`, dropping the future does not
+//! stop the operation.
 
 mod image;
 
@@ -130,7 +130,7 @@ impl SimFile {
     }
 }
 
-/// Where a read looks.
+/// Whether a read sees the page cache or the device.
 #[derive(Clone, Copy, Debug)]
 enum Face {
     Kernel,
@@ -138,8 +138,8 @@ enum Face {
 }
 
 impl Opening {
-    /// Has `effect` happen somewhere in a duration out of `spread`, and returns at its end. It never
-    /// happens if the process is dead by then.
+    /// Runs `effect` partway through a delay drawn from `spread`, and returns at the end of the delay. Skips the effect
+    /// if the process has died by then.
     async fn perform<T: 'static>(
         self: &Rc<Self>,
         spread: Spread,
@@ -154,7 +154,7 @@ impl Opening {
                 return;
             }
             let result = effect(sim);
-            // The caller may have given up: the effect stands.
+            // The effect stands even if the caller has dropped the future.
             sim.later(after / 2, move |_| drop(sender.send(result)));
         });
         finished(receiver).await
@@ -214,7 +214,7 @@ impl Opening {
             .is_none_or(|end| end > self.state.borrow().len())
     }
 
-    /// A pending write takes effect: wholly, or as far as its error lets it.
+    /// Applies a pending write. After an injected error, applies only a prefix.
     fn write(&self, sim: &Sim, number: u64) -> (Buf, Result<(), DiskError>) {
         let write = self.state.borrow_mut().take(number);
         let write = write.expect("only a crash takes a pending write, and the process lives");
@@ -229,7 +229,7 @@ impl Opening {
         };
         let landed = match error {
             None => write.buf.len(),
-            // Not a byte more than the disk has.
+            // Never exceed the disk's capacity.
             Some(_) if !self.has_room(end) => 0,
             Some(_) => sim.chance(|chance| part_of(write.buf.len(), chance)),
         };
@@ -275,7 +275,7 @@ impl Opening {
     }
 }
 
-/// What was sent; never, if the sender died with its process.
+/// Awaits the result. Never returns if the sender died with its process.
 async fn finished<T>(receiver: oneshot::Receiver<T>) -> T {
     match receiver.await {
         Ok(value) => value,
@@ -287,7 +287,7 @@ fn length(len: usize) -> u64 {
     u64::try_from(len).expect("a length fits u64")
 }
 
-/// One write in so many is seen in part before it is done.
+/// One write in this many becomes partly visible before it completes.
 const WRITE_IN_PARTS_ONE_IN: u64 = 8;
 
 impl File for SimFile {
@@ -295,7 +295,7 @@ impl File for SimFile {
         self.read_face(Face::Kernel, at, buf)
     }
 
-    /// The same bytes, so this only leaves a trace.
+    /// Same as `read_at`, plus a trace line.
     async fn read_once_at(&self, at: u64, buf: Buf) -> (Buf, Result<(), DiskError>) {
         self.opening.world.trace(format_args!("once at {at}"));
         self.read_at(at, buf).await
@@ -345,7 +345,7 @@ impl File for SimFile {
         self.opening.perform(spread, effect).await
     }
 
-    /// A power cut may spare any bytes as it is, so this only leaves a trace.
+    /// Only adds a trace line, because the model already lets any unsynced data survive power loss.
     fn write_behind(&self, bytes: std::ops::Range<u64>) {
         let world = &self.opening.world;
         world.trace(format_args!("write behind {bytes:?}"));
@@ -401,13 +401,13 @@ impl File for SimFile {
 }
 
 impl Opening {
-    /// The first part of a write becomes visible before the rest.
+    /// Makes a prefix of a pending write visible.
     fn write_part(&self, number: u64, part: usize) {
         let mut state = self.state.borrow_mut();
         let Some(write) = state.pending(number) else {
             return;
         };
-        // Only in place: the room behind the end is not known to be there yet.
+        // Only within the current length: space past EOF has not been checked yet.
         if write.at.saturating_add(length(part)) <= state.len() {
             state.land_part(number, part);
         }
@@ -430,7 +430,7 @@ impl fmt::Debug for SimFile {
 }
 
 impl SimWorld {
-    /// An operation begins: it counts, and those of the dead never end.
+    /// Starts an operation and counts it for `Sim::crash_after`. Never returns in a dead process.
     pub(super) async fn begin(&self) {
         self.while_alive().await;
         self.sim.begin(self.host());

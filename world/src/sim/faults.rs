@@ -1,33 +1,28 @@
-//! One file of a simulated disk, and what a crash leaves of it. Pure: values in, values out.
+//! One file of a simulated disk, and its state after a crash. Pure: it performs no I/O.
 //!
 //! # The fault model
 //!
-//! A file has three faces: the *kernel's* (page cache: what reads return), the *device's* (what
-//! O_DIRECT reads return) and the *durable* one (what is there after a power cut).
+//! A file has three views: the *kernel* view (the page cache, which reads return), the *device* view (which `O_DIRECT`
+//! reads return) and the *durable* view (which survives power loss). A *persist* is an `fdatasync`.
 //!
-//! - A write that returned is in the kernel's face. A write that was submitted and did not return
-//!   when its process died is there wholly, not at all, or up to some sector: the process was killed
-//!   inside the call. While it is under way a reader may see its first part.
-//! - A completed persist makes durable every change that returned before the persist was submitted.
-//!   A change made while it was under way is covered or not.
-//! - A power cut takes the kernel's face away. For each 512-byte sector, by the seed and
-//!   independently of every other, any state since the last completed persist may be what the device
-//!   holds: the durable one, the last, or one between. So unsynced writes are lost, torn at sector
-//!   borders and reordered, each also with a persist under way. Some cuts instead keep all, nothing,
-//!   or a prefix of the changes: the cases that a fair coin for each sector would never show.
-//!   Writes that were submitted and had not returned take part. A sector itself is never torn.
-//! - A growth counts as a change: a cut may take it back, with all that lies behind the old end. A
-//!   file that was never persisted may be gone as a whole.
-//! - A persist that fails has tried: by the seed, of the changes that it was to cover, some became
-//!   durable and the others never will, though the kernel still shows them (Linux marks the pages
-//!   clean). The error is told once: the next persist succeeds. The device's face lacks what was
-//!   lost, until something else is written to that page: the kernel writes back whole pages, so it
-//!   takes along what was lost on it.
-//! - A write that fails has written a part by the seed, up to some sector.
-//! - A bit that flips at rest flips in the kernel's and in the durable face.
+//! - A write that has returned is in the kernel view. A write in flight when its process dies is applied fully, not at
+//!   all, or up to some sector. A reader may see a prefix of a write in flight.
+//! - A completed persist makes durable every change that returned before the persist was submitted. A concurrent change
+//!   may or may not be covered.
+//! - Power loss discards the kernel view. Each 512-byte sector independently keeps any one of its states since the last
+//!   completed persist. Unsynced writes can therefore be lost, torn at sector boundaries or reordered, even during a
+//!   persist, and so can writes in flight. A sector itself is never torn. Some power losses instead keep all, none or a
+//!   prefix of the changes, which independent choices would almost never produce.
+//! - Growing a file is a change too. Power loss may undo it, along with all data past the old end. A file that was
+//!   never persisted may disappear.
+//! - A failed persist makes a random subset of its changes durable. The rest are lost, but stay in the kernel view,
+//!   because Linux marks their pages clean. The error is reported once, and the next persist succeeds. The device view
+//!   lacks the lost data until its page is dirtied again, because writeback covers whole pages.
+//! - A failed write applies a random prefix, up to some sector.
+//! - A bit flip affects both the kernel view and the durable view.
 //!
-//! Deliberately absent: sectors larger than 512 bytes, device errors that come and go by
-//! themselves, and a page cache that forgets clean pages.
+//! Deliberately absent: sectors larger than 512 bytes, device errors that come and go by themselves, and spontaneous
+//! eviction of clean pages.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -36,10 +31,10 @@ use super::chance::{Chance, Odds};
 use crate::buf::PAGE_BYTES;
 use crate::disk::LONG_WRITE_BYTES_MIN;
 
-/// What a power cut leaves whole.
+/// The unit that power loss never tears.
 pub const SECTOR_BYTES: u64 = 512;
 
-/// How often the operations of a disk fail. All off at first.
+/// The probability of each disk fault. All default to zero.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DiskFaults {
     /// A persist fails with EIO.
@@ -48,13 +43,13 @@ pub struct DiskFaults {
     pub write_error: Odds,
     /// A write fails with ENOSPC.
     pub write_full: Odds,
-    /// A read fails with EIO; the bytes are unharmed.
+    /// A read fails with EIO, but the data is intact.
     pub read_error: Odds,
-    /// A bit of the range that is read has flipped, for good.
+    /// A read permanently flips a bit in its range.
     pub bit_flip: Odds,
 }
 
-/// Sparse bytes in shared pages, so that a copy of a disk costs little.
+/// Sparse file contents in copy-on-write pages, so that copying a disk is cheap.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Pages(BTreeMap<u64, Rc<[u8; PAGE_BYTES]>>);
 
@@ -101,7 +96,7 @@ impl Pages {
     }
 }
 
-/// The page, the offset in it, and the part of the whole, for each page of `at..at + len`.
+/// Splits `at..at + len` by page, into (page number, offset in the page, range in the buffer).
 fn split(at: u64, len: usize) -> impl Iterator<Item = (u64, usize, std::ops::Range<usize>)> {
     let mut done = 0;
     std::iter::from_fn(move || {
@@ -147,10 +142,10 @@ enum Change {
     Grow { to: u64 },
 }
 
-/// Beyond this the oldest changes become durable by themselves, as the kernel writes back.
+/// Above this much unsynced data the oldest changes become durable, which models background writeback.
 const UNSYNCED_BYTES_MAX: usize = 64 << 20;
 
-/// A write between submission and return.
+/// A write in flight.
 #[derive(Clone, Debug)]
 pub(super) struct PendingWrite {
     pub(super) pid: u32,
@@ -162,18 +157,18 @@ pub(super) struct PendingWrite {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LongWrites {
     pub count: u64,
-    /// How often one was under way together with a write right beside it.
+    /// How often a long write was in flight together with an adjacent write.
     pub neighbours: u64,
 }
 
-/// A file: its faces, and what is on the way to them.
+/// A file's views, with its unsynced changes and its writes in flight.
 #[derive(Clone, Debug, Default)]
 pub(super) struct FileState {
     kernel: Pages,
     len: u64,
     durable: Pages,
     durable_len: u64,
-    /// A persist of it has completed, so that its name survives a power cut.
+    /// A persist has completed, so the directory entry survives power loss.
     named: bool,
     unsynced: Vec<Unsynced>,
     unsynced_bytes: usize,
@@ -181,14 +176,14 @@ pub(super) struct FileState {
     pending: BTreeMap<u64, PendingWrite>,
     submitted: u64,
     pub(super) long_writes: LongWrites,
-    /// Pages that the kernel shows otherwise than the device and holds for clean.
+    /// Pages whose writeback failed: the kernel considers them clean, but they differ from the device.
     lost: BTreeSet<u64>,
-    /// Who has it open: the number of the opening, and the process.
+    /// The lock holder, as (open number, pid).
     pub(super) lock: Option<(u64, u32)>,
 }
 
 impl FileState {
-    /// A file that a copy or a restore put there: durable as it is.
+    /// A fully durable file, as created by a copy or restore.
     pub(super) fn settled(content: Pages, len: u64) -> Self {
         Self {
             kernel: content.clone(),
@@ -200,7 +195,7 @@ impl FileState {
         }
     }
 
-    /// The content as a copying program sees it.
+    /// The kernel view and the length.
     pub(super) fn content(&self) -> (Pages, u64) {
         (self.kernel.clone(), self.len)
     }
@@ -213,7 +208,7 @@ impl FileState {
         self.kernel.read(at, out);
     }
 
-    /// What an O_DIRECT read returns: dirty pages are written back for it, lost ones are not.
+    /// An `O_DIRECT` read. It sees dirty pages, which the kernel writes back first, but not lost ones.
     pub(super) fn read_device(&self, at: u64, out: &mut [u8]) {
         self.durable.read(at, out);
         for unsynced in &self.unsynced {
@@ -241,12 +236,12 @@ impl FileState {
         self.pending.get(&number)
     }
 
-    /// Takes a pending write out; none if a crash took it.
+    /// Removes a pending write. `None` if a crash already removed it.
     pub(super) fn take(&mut self, number: u64) -> Option<PendingWrite> {
         self.pending.remove(&number)
     }
 
-    /// The first `len` bytes of a pending write reach the page cache.
+    /// Applies the first `len` bytes of a pending write to the page cache.
     pub(super) fn land_part(&mut self, number: u64, len: usize) {
         if let Some(write) = self.pending.get(&number) {
             let (at, bytes) = (write.at, Rc::from(&write.buf[..len]));
@@ -254,7 +249,7 @@ impl FileState {
         }
     }
 
-    /// Bytes reach the page cache.
+    /// Applies a write to the page cache.
     pub(super) fn land(&mut self, at: u64, bytes: &[u8]) {
         self.land_shared(at, Rc::from(bytes));
     }
@@ -279,7 +274,7 @@ impl FileState {
         self.write_back();
     }
 
-    /// The whole page will be written back as the kernel has it.
+    /// Marks a whole page dirty with its cached contents.
     fn dirty_again(&mut self, page: u64) {
         let at = page * PAGE;
         let mut bytes = vec![0; index(PAGE.min(self.len.saturating_sub(at)))];
@@ -289,7 +284,7 @@ impl FileState {
         self.changed(Change::Data { at, bytes });
     }
 
-    /// The kernel drops the pages that it holds for clean.
+    /// Drops the clean pages, so that lost pages revert to the device's contents.
     pub(super) fn forget_cached(&mut self) {
         for page in std::mem::take(&mut self.lost) {
             let at = page * PAGE;
@@ -330,24 +325,24 @@ impl FileState {
         }
     }
 
-    /// What a persist submitted now will cover.
+    /// The number of the last change that a persist submitted now would cover.
     pub(super) fn mark(&self) -> u64 {
         self.changes
     }
 
-    /// A persist with this mark has completed.
+    /// Completes a persist of the changes up to `mark`.
     pub(super) fn persisted(&mut self, mark: u64) {
         self.settle(mark, |_| true);
         self.named = true;
     }
 
-    /// A persist with this mark has failed: of what it was to cover, a part is lost.
+    /// Fails a persist of the changes up to `mark`, and loses a random subset of them.
     pub(super) fn persist_failed(&mut self, mark: u64, chance: &mut Chance) {
         self.settle(mark, |change| match change {
             Change::Data { .. } => chance.one_in(2),
             Change::Grow { .. } => true,
         });
-        // What was written to such a page since then has it written back all the same.
+        // A lost page that was dirtied again meanwhile is still written back in full.
         let dirty: BTreeSet<u64> = self.unsynced.iter().flat_map(Unsynced::pages).collect();
         let rescued: Vec<u64> = self.lost.intersection(&dirty).copied().collect();
         for page in rescued {
@@ -356,7 +351,7 @@ impl FileState {
         }
     }
 
-    /// Moves changes up to `mark` to the durable face, or drops them where `keep` says no.
+    /// Makes the changes up to `mark` durable, except for the writes that `keep` rejects, which are lost.
     fn settle(&mut self, mark: u64, mut keep: impl FnMut(&Change) -> bool) {
         let covered = self.unsynced.partition_point(|u| u.number <= mark);
         for Unsynced { change, .. } in self.unsynced.drain(..covered) {
@@ -381,7 +376,7 @@ impl FileState {
         self.durable.flip(at, bit);
     }
 
-    /// Every process that writes to it dies.
+    /// Simulates the death of every process with a write in flight.
     pub(super) fn all_died(&mut self, chance: &mut Chance) {
         let pids: BTreeSet<u32> = self.pending.values().map(|write| write.pid).collect();
         for pid in pids {
@@ -389,7 +384,7 @@ impl FileState {
         }
     }
 
-    /// The process dies: its writes under way land wholly, partly or not at all.
+    /// Simulates a process's death. Each of its writes in flight is applied fully, partly or not at all.
     pub(super) fn process_died(&mut self, pid: u32, chance: &mut Chance) {
         if self.lock.is_some_and(|(_, holder)| holder == pid) {
             self.lock = None;
@@ -411,7 +406,7 @@ impl FileState {
         }
     }
 
-    /// The power goes. False if the file as a whole did not survive.
+    /// Simulates power loss. Returns false if the whole file is lost.
     pub(super) fn power_cut(&mut self, chance: &mut Chance) -> bool {
         self.lock = None;
         for (_, write) in std::mem::take(&mut self.pending) {
@@ -432,13 +427,13 @@ impl FileState {
     }
 }
 
-/// A length below `len` on a sector border.
+/// A random sector-aligned length below `len`.
 pub(super) fn part_of(len: usize, chance: &mut Chance) -> usize {
     let sectors = offset(len).div_ceil(SECTOR_BYTES).max(1);
     index(chance.below(sectors) * SECTOR_BYTES)
 }
 
-/// Copies what of `bytes` at `from` lies in `out` at `at`.
+/// Copies the overlapping part of `bytes`, at file offset `from`, into `out`, at file offset `at`.
 fn overlay(at: u64, out: &mut [u8], from: u64, bytes: &[u8]) {
     let start = at.max(from);
     let end = (at + offset(out.len())).min(from + offset(bytes.len()));
@@ -448,11 +443,11 @@ fn overlay(at: u64, out: &mut [u8], from: u64, bytes: &[u8]) {
     }
 }
 
-/// What a power cut leaves of the unsynced changes.
+/// Which unsynced changes survive power loss.
 enum Survivors {
-    /// The first so many, wholly.
+    /// The first N changes, in full.
     Prefix(usize),
-    /// Each sector for itself: its last state with these odds, else any earlier one.
+    /// Each sector independently keeps its last state with this probability, and otherwise a random earlier one.
     Sectors(Odds),
 }
 

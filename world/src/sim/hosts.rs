@@ -1,4 +1,4 @@
-//! Hosts: what starts on them, and how they go down.
+//! Simulated hosts: starting, pausing and killing processes, and crashing hosts.
 
 use std::fmt;
 use std::future::Future;
@@ -13,11 +13,11 @@ use super::process::Process;
 use super::{Sim, SimWorld};
 use crate::sync::oneshot;
 
-/// A simulated machine.
+/// Identifies a simulated host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct HostId(pub(super) usize);
 
-/// A simulated process; numbers are never used twice.
+/// Identifies a simulated process. Never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Pid(pub(super) u32);
 
@@ -27,23 +27,22 @@ impl fmt::Display for Pid {
     }
 }
 
-/// How a host goes down.
+/// The kind of a host crash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Crash {
-    /// All its processes are killed; the kernel lives on.
+    /// All processes are killed, but the kernel and its page cache survive.
     Process,
-    /// The power goes: what was not durable is lost by the fault model of its disk.
+    /// Power loss. The disk's fault model decides which unsynced data survives.
     Power,
 }
 
-/// A machine and what it owns.
 pub(super) struct Host {
     pub(super) name: String,
     pub(super) disk: Disk,
-    /// The store cannot be reached from here.
+    /// This host cannot reach the store.
     pub(super) store_outage: bool,
     wall_skew_ms: u64,
-    /// Operations that may begin before the host crashes by itself.
+    /// A scheduled crash, and the number of operations that may start before it.
     fuse: Option<(u64, Crash)>,
 }
 
@@ -51,11 +50,11 @@ pub(super) struct Host {
 const WALL_SKEW_MS_MAX: u64 = 2 * 3_600 * 1_000;
 /// Monotonic clocks start within this much of each other.
 const CLOCK_AHEAD_NS_MAX: u64 = 1_000_000_000_000;
-/// Hosts have addresses in one network.
+/// All hosts share one /24 subnet.
 const HOSTS_MAX: usize = 250;
 const FIRST_PID: u32 = 100;
 
-/// Waits for the end of a process's first task: what it returned, or none if it was killed first.
+/// Resolves to the result of a process's first task, or to `None` if the process was killed first.
 #[derive(Debug)]
 pub struct Call<T> {
     pid: Pid,
@@ -77,7 +76,7 @@ impl<T> Future for Call<T> {
 }
 
 impl Sim {
-    /// The host of this name; made where there is none.
+    /// Returns the host with this name, creating it if needed.
     pub fn host(&self, name: &str) -> HostId {
         let mut hosts = self.shared.hosts.borrow_mut();
         if let Some(known) = hosts.iter().position(|host| host.name == name) {
@@ -102,7 +101,6 @@ impl Sim {
         self.with_host(host, |host| host.name.clone())
     }
 
-    /// The address of a host for TCP.
     pub fn ip(&self, host: HostId) -> IpAddr {
         let last = u8::try_from(host.0 + 1).expect("the number of hosts is bounded");
         IpAddr::V4(Ipv4Addr::new(10, 0, 0, last))
@@ -120,8 +118,8 @@ impl Sim {
         pid
     }
 
-    /// Starts a process on the host and waits for what `main` returns. None if it was killed first.
-    /// The process lives on, with what it spawned.
+    /// Starts a process on the host and waits for the result of `main`, or `None` if it is killed first. The process
+    /// and its other tasks keep running afterwards.
     pub fn call<T, F>(&self, host: HostId, main: impl FnOnce(SimWorld) -> F) -> Call<T>
     where
         T: 'static,
@@ -132,14 +130,14 @@ impl Sim {
         let pid = world.pid();
         let task = main(world.clone());
         world.process.spawn(async move {
-            // Nobody waits any more: fine.
+            // The caller may have stopped waiting.
             drop(sender.send(task.await));
         });
         Call { pid, result }
     }
 
-    /// A process with no task yet. The driver may await this world's futures itself; once the
-    /// process was killed they never finish.
+    /// Creates a process without tasks. The driver may await this world's futures itself, but they never finish once
+    /// the process is killed.
     pub fn process(&self, host: HostId) -> SimWorld {
         let number = self.shared.next_pid.get();
         self.shared.next_pid.set(number + 1);
@@ -160,14 +158,13 @@ impl Sim {
         self.shared.processes.borrow().contains_key(&pid)
     }
 
-    /// True while any process of the host lives.
+    /// Whether any process of the host is alive.
     pub fn is_up(&self, host: HostId) -> bool {
         let processes = self.shared.processes.borrow();
         processes.values().any(|process| process.host == host)
     }
 
-    /// Stops all processes of a host where they are, as a frozen virtual machine. What they have in
-    /// flight goes on.
+    /// Freezes all processes of a host, like a paused VM. Their operations in flight continue.
     pub fn pause(&self, host: HostId) {
         self.trace_line(&self.host_name(host), format_args!("is paused"));
         self.each_process(host, |process| process.pause());
@@ -189,14 +186,14 @@ impl Sim {
             return;
         };
         self.trace_line(&process.label, format_args!("is killed"));
-        // Sockets first, from outside: also those whose handles the driver holds are closed.
+        // Dropping the tasks closes their sockets. The next call also closes those whose handles the driver holds.
         process.end();
         self.net_process_died(pid);
         self.disk_process_died(process.host, pid);
     }
 
-    /// Takes a host down, now. Called from a task of that host, right after its step. Processes can
-    /// be started again at once.
+    /// Crashes a host now or, if called from one of its tasks, right after the current poll. New processes can start
+    /// immediately.
     pub fn crash(&self, host: HostId, how: Crash) {
         if self.is_running_on(host) {
             self.pause(host);
@@ -219,13 +216,13 @@ impl Sim {
         }
     }
 
-    /// The host crashes by itself when `operations` more operations (of disk, network or store) have
-    /// begun on it: [`Sim::is_up`] tells. A crash for any other reason calls it off.
+    /// Crashes the host once `operations` more disk, network or store operations have started on it. Use [`Sim::is_up`]
+    /// to detect that. Any other crash cancels this one.
     pub fn crash_after(&self, host: HostId, operations: u64, how: Crash) {
         self.with_host(host, |host| host.fuse = Some((operations, how)));
     }
 
-    /// Every operation of a host begins here.
+    /// Counts the start of an operation towards a scheduled crash.
     pub(super) fn begin(&self, host: HostId) {
         let how = self.with_host(host, |host| match &mut host.fuse {
             Some((0, how)) => Some(*how),
@@ -237,7 +234,7 @@ impl Sim {
         });
         if let Some(how) = how {
             self.with_host(host, |host| host.fuse = None);
-            // No more steps of it: the crash is the next thing that happens.
+            // Pause the host, so that none of its tasks runs before the crash.
             self.pause(host);
             self.later(Duration::ZERO, move |sim| sim.crash(host, how));
         }

@@ -1,10 +1,9 @@
-//! Sockets between simulated processes: byte streams that chop, delay and block.
+//! Simulated sockets: byte streams with fragmentation, latency and backpressure.
 //!
-//! A stream delivers in order, in pieces of any size, each after a delay; a writer waits while
-//! [`STREAM_BYTES_MAX`] bytes are under way or unread. A process that dies closes its streams as a
-//! kernel does: what was sent still arrives, then the end, or a reset if it left bytes unread. A
-//! power cut loses a part of what was under way, and the other side hears of it only later. Between
-//! partitioned hosts nothing arrives until the partition heals; TCP brings it all then.
+//! A stream delivers in order, in delayed pieces of any size. A writer blocks while [`STREAM_BYTES_MAX`] bytes are in
+//! flight or unread. When a process dies, its peers receive the data already sent and then EOF, or a reset if it left
+//! data unread. Power loss drops some of the data in flight, and the peer notices only later. A partition holds back
+//! all data until it heals, as TCP retransmission would.
 
 mod wire;
 
@@ -25,19 +24,19 @@ use super::{HostId, Pid, Sim, SimWorld, Spread};
 use crate::net::{Listener, Stream};
 use crate::{Address, Peer};
 
-/// Bytes of one direction of a stream that may be under way or unread.
+/// Maximum bytes in flight or unread in one direction of a stream.
 pub const STREAM_BYTES_MAX: usize = 256 << 10;
-/// Connections that may wait to be accepted; more are refused.
+/// The listen backlog. Further connections are refused.
 pub const BACKLOG_MAX: usize = 128;
 
 const UID: u32 = 1_000;
 const FIRST_FREE_PORT: u16 = 32_768;
-/// One piece in so many is short.
+/// One read or write in this many is short.
 const SHORT_ONE_IN: u64 = 4;
-/// When a connection attempt over a partition gives up.
+/// The connect timeout across a partition.
 const CONNECT: Spread = Spread::micros(1_000_000, 10_000_000);
 
-/// Who listens, which connections there are, and which hosts cannot reach each other.
+/// All listeners, connections and partitions.
 #[derive(Default)]
 pub(super) struct Net {
     listeners: BTreeMap<(HostId, Name), Weak<RefCell<Waiting>>>,
@@ -46,14 +45,14 @@ pub(super) struct Net {
     partitions: BTreeSet<(HostId, HostId)>,
 }
 
-/// What an address is within its host.
+/// An address within one host.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Name {
     Path(PathBuf),
     Port(u16),
 }
 
-/// The connections that a listener has not accepted yet.
+/// A listener's accept queue.
 struct Waiting {
     pid: Pid,
     world: SimWorld,
@@ -68,7 +67,7 @@ pub struct SimStream {
     connection: Rc<RefCell<Connection>>,
     side: usize,
     peer: Peer,
-    /// A read has begun and found nothing yet: it is one operation, however often it looks.
+    /// The last read found no data. Its retries count as the same operation.
     reading: Cell<bool>,
 }
 
@@ -177,7 +176,7 @@ impl SimStream {
         Ok(stream)
     }
 
-    /// Makes both ends, and puts the far one before the listener.
+    /// Creates both ends of a connection, and queues the server's end for accept.
     fn join(world: &SimWorld, to: &Address, waiting: &Rc<RefCell<Waiting>>) -> Self {
         let far_world = waiting.borrow().world.clone();
         let sim = &world.sim;
@@ -216,7 +215,7 @@ impl SimStream {
         near
     }
 
-    /// Waits for what [`SimStream::take`] takes.
+    /// Ready when [`SimStream::take`] has data, EOF or an error to return.
     fn poll_readable(&self, cx: &Context<'_>) -> Poll<()> {
         let mut connection = self.connection.borrow_mut();
         let is_open = connection.sides[self.side].open;
@@ -239,7 +238,7 @@ impl SimStream {
         Poll::Pending
     }
 
-    /// Takes a first piece of what has arrived, if anything has; returns how long it was.
+    /// Reads a prefix of the received data, and returns its length. `None` if there is no data yet.
     fn take(&self, into: &mut Vec<u8>) -> io::Result<Option<usize>> {
         let mut connection = self.connection.borrow_mut();
         if !connection.sides[self.side].open {
@@ -264,7 +263,7 @@ impl SimStream {
         Ok(Some(count))
     }
 
-    /// Takes a first piece of `bytes` over; returns how long it was.
+    /// Sends a prefix of `bytes`, and returns its length.
     fn poll_write(&self, cx: &Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let mut connection = self.connection.borrow_mut();
         if !connection.sides[self.side].open {
@@ -272,7 +271,7 @@ impl SimStream {
         }
         let way = &mut connection.ways[self.side];
         if way.broken {
-            // The kernel learns of it by the answer to some packet: until then it takes bytes.
+            // A real kernel accepts writes until it receives the peer's reset.
             let silent = self.world.sim.chance(|chance| chance.one_in(2));
             return Poll::Ready(if silent {
                 Ok(bytes.len())
@@ -390,7 +389,7 @@ impl Drop for SimListener {
     }
 }
 
-/// Refuses what comes, and closes what has come.
+/// Refuses new connections and closes the queued ones.
 fn close_listener(waiting: &RefCell<Waiting>) {
     let streams = {
         let mut waiting = waiting.borrow_mut();
@@ -413,7 +412,7 @@ impl fmt::Debug for SimStream {
 }
 
 impl Sim {
-    /// Cuts two hosts off from each other. Nothing is lost: it arrives after [`Sim::heal`].
+    /// Partitions two hosts. No data is lost: it arrives after [`Sim::heal`].
     pub fn partition(&self, one: HostId, other: HostId) {
         self.note(format_args!("partitions {one:?} and {other:?}"));
         let mut net = self.shared.net.borrow_mut();
@@ -452,7 +451,7 @@ impl Sim {
         host.ok_or_else(|| io::ErrorKind::HostUnreachable.into())
     }
 
-    /// Who `other` is for `own`, on a connection to `to`.
+    /// The identity of `other` as `own` sees it, on a connection to `to`.
     fn peer(&self, to: &Address, other: &SimWorld, own: &SimWorld) -> Peer {
         match to {
             Address::Unix(_) => Peer::Process {
@@ -466,7 +465,7 @@ impl Sim {
         }
     }
 
-    /// How much of `count` bytes goes in one piece: at least one.
+    /// The length of a possibly short read or write of `count` bytes. At least 1.
     fn piece(&self, count: usize) -> usize {
         self.chance(|chance| {
             if count > 1 && chance.one_in(SHORT_ONE_IN) {
@@ -477,7 +476,7 @@ impl Sim {
         })
     }
 
-    /// Closes what the process had open and its tasks did not close by being dropped.
+    /// Closes the process's sockets that dropping its tasks did not close.
     pub(super) fn net_process_died(&self, pid: Pid) {
         let (connections, listeners) = {
             let net = self.shared.net.borrow();

@@ -1,4 +1,4 @@
-//! A process of a simulated host: its tasks, and the world as it sees it.
+//! A simulated process: its tasks and its `World` implementation.
 
 use std::cell::{Cell, RefCell};
 use std::fmt;
@@ -14,7 +14,6 @@ use super::{HostId, Pid, Sim, SimFile, SimListener, SimStore, SimStream};
 use crate::exec::Executor;
 use crate::{Address, DiskError, Instant, OpenMode, UnixTime, World};
 
-/// The tasks of a process, and whether it lives.
 pub(super) struct Process {
     pub(super) pid: Pid,
     pub(super) host: HostId,
@@ -23,19 +22,18 @@ pub(super) struct Process {
     executor: Executor,
     state: Cell<State>,
     yielded: Yielded,
-    /// What its monotonic clock shows more than the simulation's.
+    /// The offset of the process's monotonic clock from the simulation's.
     clock_ahead: Duration,
 }
 
-/// Tasks that let all others that are ready go first. As the next task is chosen by chance, that is
-/// certain only when no other is left.
+/// Tasks that have yielded. Scheduling is random, so they are held back until no other task is ready.
 #[derive(Default)]
 struct Yielded {
     wakers: RefCell<Vec<Waker>>,
     steps: Cell<u32>,
 }
 
-/// Where tasks never cease to be ready, a task that yielded goes on after so many steps of them.
+/// If other tasks are always ready, a task that yielded resumes after this many polls.
 const YIELDED_STEPS_MAX: u32 = 1_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,7 +43,7 @@ enum State {
     Dead,
 }
 
-/// 2026-11-20: what the wall clocks show at the start, give or take.
+/// 2026-11-20: the wall-clock time at the start, before each host's skew.
 const UNIX_MS_AT_START: u64 = 1_795_132_800_000;
 
 impl Process {
@@ -77,7 +75,7 @@ impl Process {
         }
     }
 
-    /// Drops all tasks where they stand.
+    /// Marks the process as dead and drops all its tasks.
     pub(super) fn end(&self) {
         self.state.set(State::Dead);
         self.executor.kill();
@@ -121,7 +119,7 @@ impl Process {
         .await;
     }
 
-    /// A dead process starts nothing: its destructors may try.
+    /// Does nothing in a dead process, whose destructors may still try to spawn.
     pub(super) fn spawn(&self, task: impl Future<Output = ()> + 'static) {
         if self.is_alive() {
             self.executor.spawn(task);
@@ -151,12 +149,12 @@ impl SimWorld {
         self.process.pid
     }
 
-    /// The object store as this process reaches it.
+    /// This process's client for the object store.
     pub fn store(&self) -> SimStore {
         SimStore::of_process(self)
     }
 
-    /// False once the process was killed; its futures never finish from then on.
+    /// False once the process has been killed. Its futures then never finish.
     pub fn is_alive(&self) -> bool {
         self.process.is_alive()
     }
@@ -230,7 +228,7 @@ impl World for SimWorld {
         SimStream::connect(self.clone(), to.clone())
     }
 
-    /// Shards of one process live in one world.
+    /// All shards of a simulated process share one world, so there is nothing to transfer.
     fn take_up(&self, loose: SimStream) -> io::Result<SimStream> {
         Ok(loose)
     }

@@ -1,21 +1,19 @@
-//! The object store of a simulated world: one for all hosts, always right, seldom on time.
+//! The simulated object store, shared by all hosts: strongly consistent, with random latency and injected faults.
 //!
-//! A request takes effect at one moment, wholly, and its answer takes another while. What may go
-//! wrong, by the seed:
+//! A request takes effect atomically, and its response arrives later. The seed chooses among these faults:
 //!
-//! - It never arrives: `Retry`, no effect. So does all that meets an outage, or for a write also
-//!   `Unknown`, as nobody can tell the two apart who waited in vain.
-//! - It is turned away as too much: `Retry`. Some stores say when to come again, and an honest caller keeps it.
-//! - It is turned away as not allowed (a token that ran out, a clock that is off): `Refused`.
-//! - A write is told that its condition failed, and nothing was done and nobody else was there.
-//! - It takes effect and the answer is lost: `Unknown` for writes and deletions.
-//! - It is late: the caller hears `Unknown`, and long afterwards it takes effect after all, even if
-//!   the process is dead by then.
-//! - Somebody on the way repeats it: it takes effect, and what the caller hears is the answer to the
-//!   second copy, which for a conditional write is "condition failed".
-//! - The process dies in between: what is on its way arrives or not.
+//! - Lost request: `Retry`, with no effect. An outage is the same, except that a write may also get `Unknown`, because
+//!   a timeout does not show whether the request arrived.
+//! - Throttling: `Retry`, sometimes with a `Retry-After` that the caller must honour.
+//! - Authentication failure, such as an expired token or clock skew: `Refused`.
+//! - Spurious conflict: a conditional write fails with no effect, although there is no competing writer.
+//! - Lost response: the request takes effect, and a write or delete gets `Unknown`.
+//! - Late write: the caller gets `Unknown`, and the write takes effect much later, even if the process has died.
+//! - Duplicate request: it takes effect, and the caller gets the response to the second copy. For a conditional write,
+//!   that is a conflict.
+//! - Process death: a request in flight may or may not arrive.
 //!
-//! Conditions are exact, lists show every write that took effect, and an etag is never used twice.
+//! Preconditions are exact, listings show every applied write, and an `ETag` is never reused.
 
 mod objects;
 
@@ -34,24 +32,24 @@ use crate::store::{Part, RETRY_AFTER_MAX};
 use crate::sync::oneshot;
 use crate::{ETag, Listed, Object, Store, StoreError, StoreErrorKind};
 
-/// How often requests fail. All off at first.
+/// The probability of each store fault. All default to zero.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StoreFaults {
-    /// Fails without effect.
+    /// The request fails without effect.
     pub lost_request: Odds,
-    /// Is turned away without effect: too many requests.
+    /// The request is throttled without effect.
     pub throttled: Odds,
-    /// Is turned away like that, by a store that says for how long it is to be left alone.
+    /// Like `throttled`, with a `Retry-After`.
     pub asks_to_wait: Odds,
-    /// Is turned away without effect: credentials, a clock that is off.
+    /// The request fails authentication without effect.
     pub refused: Odds,
-    /// A write is turned away without effect, and with the words for a failed condition.
+    /// A conditional write has no effect and reports a spurious conflict.
     pub false_conflict: Odds,
-    /// Takes effect, and nobody hears of it.
+    /// The request takes effect, but the response is lost.
     pub lost_answer: Odds,
     /// A write takes effect long after its caller was told that the outcome is unknown.
     pub late: Odds,
-    /// Takes effect, and is then answered as if it had come a second time.
+    /// The request is applied twice, and the caller gets the second response.
     pub repeated: Odds,
 }
 
@@ -60,8 +58,8 @@ const LATE: Spread = Spread::micros(50_000, 30_000_000);
 /// How long it takes to notice that the store cannot be reached.
 const OUTAGE: Spread = Spread::micros(1_000, 2_000_000);
 
-/// How long a store asks to be left alone, in whole seconds as they say it: mostly so short that the request is
-/// repeated where it was made, now and then so long that whoever made it hears of it.
+/// `Retry-After` values, in whole seconds. Most are short enough for a request's own retry loop to wait out. A few are
+/// so long that the error reaches that loop's caller.
 const ASKS_LONG_ONE_IN: u64 = 8;
 const ASKS_SHORT_S_MAX: u64 = 2;
 const ASKS_LONG_S_MAX: u64 = RETRY_AFTER_MAX.as_secs();
@@ -77,13 +75,13 @@ pub enum Corruption {
     Truncate {
         len: u64,
     },
-    /// Other bytes altogether, under the same etag.
+    /// Replaces the contents and keeps the `ETag`.
     Replace(Bytes),
-    /// The bytes of that other object.
+    /// Replaces the contents with those of the named object.
     CopyOf(String),
 }
 
-/// What becomes of a request, decided when it is made.
+/// The fault, if any, that is chosen for a request when it is sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Fate {
     Answered,
@@ -130,12 +128,12 @@ fn asked(chance: &mut Chance) -> Duration {
     Duration::from_secs(chance.between(1, longest))
 }
 
-/// The object store as one process, or the scenario, reaches it.
+/// A client of the simulated store, for a process or the scenario.
 #[derive(Clone)]
 pub struct SimStore {
     sim: Sim,
     host: HostId,
-    /// None: of the host itself, whoever runs there.
+    /// `None` for a client that belongs to the host and outlives its processes.
     world: Option<SimWorld>,
 }
 
@@ -170,7 +168,7 @@ impl SimStore {
         }
     }
 
-    /// Lets the request go its way, which it does whether or not its caller waits.
+    /// Schedules the request, which proceeds even if the caller stops waiting.
     fn send(&self, request: Request, reply: Reply) {
         let sim = &self.sim;
         let there = sim.delay(|delays| delays.store);
@@ -255,8 +253,7 @@ impl SimStore {
         });
     }
 
-    /// The request reaches the store after `there`, so many times in a row, and the last answer, if any
-    /// is to come, the caller.
+    /// Applies the request `times` times after the delay `there`. Sends the last response to `reply`, if given.
     fn arrive(&self, there: Duration, request: Request, times: u32, reply: Option<Reply>) {
         let store = self.clone();
         self.sim.later(there, move |sim| {
@@ -334,9 +331,9 @@ impl Store for SimStore {
     }
 }
 
-/// What the scenario does to the store.
+/// Store controls for scenarios.
 impl Sim {
-    /// The store as seen from a host, for the driver: it lives when processes die.
+    /// A store client on a host, for the driver. It survives the death of the host's processes.
     pub fn store(&self, host: HostId) -> SimStore {
         SimStore {
             sim: self.clone(),
@@ -349,7 +346,7 @@ impl Sim {
         self.shared.store.borrow_mut().faults = faults;
     }
 
-    /// Begins or ends an outage for one host, or with `None` for all. What is on its way arrives.
+    /// Starts or ends an outage for one host, or with `None` for all. Requests already in flight still arrive.
     pub fn set_store_outage(&self, host: Option<HostId>, outage: bool) {
         self.note(format_args!("store outage of {host:?}: {outage}"));
         match host {
@@ -358,7 +355,7 @@ impl Sim {
         }
     }
 
-    /// Begins or ends an outage in which nothing is refused: each request fails when it has waited for so long.
+    /// Starts an outage in which each request hangs for `timeout` and then fails. `None` ends it.
     pub fn set_store_silence(&self, timeout: Option<Duration>) {
         self.note(format_args!("store silence: {timeout:?}"));
         let micros = timeout.map(|it| u64::try_from(it.as_micros()).unwrap_or(u64::MAX));
@@ -392,7 +389,7 @@ impl Sim {
             .collect()
     }
 
-    /// Puts all objects back as they were, under new etags: a bucket restored from a backup.
+    /// Restores all objects with new `ETag`s, like a bucket restored from a backup.
     pub fn restore_objects(&self, saved: &BTreeMap<String, Bytes>) {
         self.note("restores the object store");
         let mut objects = self.shared.store.borrow_mut();
@@ -402,7 +399,7 @@ impl Sim {
         }
     }
 
-    /// Damages an object behind everybody's back: its etag stays. False if there is none.
+    /// Silently corrupts an object and keeps its `ETag`. False if the object does not exist.
     pub fn corrupt(&self, key: &str, how: &Corruption) -> bool {
         self.note(format_args!("corrupts `{key}`"));
         let source = match how {
@@ -430,7 +427,7 @@ impl Sim {
         true
     }
 
-    /// Deletes an object behind everybody's back. False if there is none.
+    /// Deletes an object directly, without a request. False if it does not exist.
     pub fn delete_object(&self, key: &str) -> bool {
         self.note(format_args!("deletes `{key}`"));
         self.shared.store.borrow_mut().entries.remove(key).is_some()

@@ -1,4 +1,4 @@
-//! What the simulated world promises, as tests: each over many seeds, since one shows little.
+//! Tests of the simulation's guarantees. Those that depend on random choices run many seeds.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -18,7 +18,7 @@ use crate::{Address, Buf, DiskErrorKind, ETag, File, OpenMode, Store, StoreError
 
 const LOG: &str = "/cache/log";
 
-/// Runs a scenario and returns its result; a stuck one fails the test.
+/// Runs a scenario and returns its result. Panics if it gets stuck.
 fn simulate<T, F>(seed: u64, scenario: impl FnOnce(Sim) -> F) -> T
 where
     T: 'static,
@@ -47,7 +47,7 @@ fn sectors(sim: &Sim, host: HostId, count: usize) -> Vec<u8> {
     bytes.chunks(512).map(|sector| sector[0]).collect()
 }
 
-/// A bit of everything, with crashes in between.
+/// A mixed disk and store workload with crashes.
 async fn busy(sim: Sim) {
     sim.set_store_faults(StoreFaults {
         lost_request: Odds::one_in(10),
@@ -137,7 +137,7 @@ fn a_write_under_way_in_a_process_crash_lands_wholly_partly_or_not() {
                 sim.start(host, |world| async move {
                     write(&open(&world).await, 0, 2, 4096).await;
                 });
-                // The opening is one operation, the write is the next.
+                // The open is the first operation, and the write is the second.
                 sim.crash_after(host, 1, Crash::Process);
                 sim.until(|| !sim.is_up(host)).await;
                 let sectors = sectors(&sim, host, 8);
@@ -284,8 +284,8 @@ fn after_a_failed_persist_the_next_one_succeeds_and_the_data_is_lost_all_the_sam
     assert!((1..50).contains(&lost), "{lost} of 50 were lost");
 }
 
-/// What the kernel and the device hold of the first sectors, after page 0 was written twice and the
-/// second persist failed, and `then` was done.
+/// Writes page 0 twice, fails the second persist, and runs `then`. Returns the first byte of each sector in the page
+/// cache and on the device, or `None` if the failed persist lost nothing.
 async fn after_a_loss(
     sim: &Sim,
     then: impl AsyncFnOnce(SimFile) + 'static,
@@ -420,7 +420,7 @@ fn port(sim: &Sim, host: HostId) -> Address {
     Address::Tcp(SocketAddr::new(sim.ip(host), 10_809))
 }
 
-/// Listens on the host and sends back whatever comes, until the end.
+/// Starts an echo server on the host.
 fn start_echo(sim: &Sim, host: HostId) {
     let at = port(sim, host);
     sim.start(host, |world| async move {
@@ -668,7 +668,7 @@ fn a_store_that_asks_to_be_left_alone_says_for_how_long_and_does_nothing() {
         assert_eq!(sim.keys(), [""; 0]);
         waits
     });
-    // Such as are repeated where they were made, and such as the caller hears of.
+    // Both short and long `Retry-After` values occur.
     let short = waits.iter().filter(|wait| wait.as_secs() <= 2).count();
     assert!(short == 2 && waits.len() > 10, "{waits:?}");
 }

@@ -1,5 +1,4 @@
-//! What happened, in two forms: a running hash of everything, by which two runs are compared, and
-//! the last lines of it, for the person who looks for the bug.
+//! The trace of a run: a running hash of all events, to compare runs, and the most recent lines, for debugging.
 
 use std::collections::VecDeque;
 use std::fmt::{self, Write};
@@ -31,12 +30,12 @@ impl Trace {
         self.hash
     }
 
-    /// Counts a step that deserves no line.
+    /// Adds a value to the hash without recording a line.
     pub(super) fn fold(&mut self, word: u64) {
         self.hash = (self.hash ^ word).wrapping_mul(FNV_PRIME).rotate_left(29);
     }
 
-    /// Adds a line; the oldest is forgotten when there are too many.
+    /// Adds a line, and drops the oldest if the buffer is full.
     pub(super) fn note(&mut self, at: Instant, who: &str, what: fmt::Arguments<'_>) {
         let mut line = if self.lines.len() >= self.lines_max.max(1) {
             self.lines.pop_front().unwrap_or_default()
@@ -68,7 +67,7 @@ fn fnv(hash: u64, bytes: &[u8]) -> u64 {
     })
 }
 
-/// A short name for some bytes, so that a trace tells different contents apart.
+/// A 32-bit hash that distinguishes contents in the trace.
 pub(super) fn fingerprint(bytes: &[u8]) -> u64 {
     let mut words = bytes.chunks_exact(8);
     let mut hash = FNV_BASIS;

@@ -1,4 +1,4 @@
-//! What a scenario does to whole disks, and what crashes do.
+//! Whole-disk operations: inspection, copying, fault injection and crashes.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -10,7 +10,7 @@ use super::Shared;
 use crate::sim::faults::{DiskFaults, FileState, LongWrites, Pages};
 use crate::sim::{Chance, Crash, HostId, Pid, Sim};
 
-/// All files of a disk, as a copying program saw them.
+/// A copy of all files of a disk, as read through the page cache.
 #[derive(Clone, Default)]
 pub struct DiskImage {
     files: BTreeMap<PathBuf, (Pages, u64)>,
@@ -23,7 +23,7 @@ impl fmt::Debug for DiskImage {
     }
 }
 
-/// What the scenario does to disks.
+/// Disk controls for scenarios.
 impl Sim {
     pub fn disk_faults(&self, host: HostId) -> DiskFaults {
         self.with_host(host, |host| host.disk.faults)
@@ -37,7 +37,7 @@ impl Sim {
         self.with_host(host, |host| host.disk.bytes_max = bytes_max);
     }
 
-    /// To all files of a host, so far.
+    /// Totals over all files of a host.
     pub fn long_writes(&self, host: HostId) -> LongWrites {
         self.with_host(host, |host| {
             let each = host
@@ -62,12 +62,12 @@ impl Sim {
         })
     }
 
-    /// Bytes of a file as its kernel sees them, zeros behind its end.
+    /// Reads a file through the page cache. Bytes past EOF are zeros.
     pub fn read_file(&self, host: HostId, path: &Path, at: u64, out: &mut [u8]) {
         self.file(host, path).borrow().read(at, out);
     }
 
-    /// Flips a bit of a file, at rest.
+    /// Flips a stored bit of a file (bit rot).
     pub fn flip_bit(&self, host: HostId, path: &Path, at: u64, bit: u8) {
         assert!(bit < 8, "a byte has no bit {bit}");
         self.note(format_args!(
@@ -82,7 +82,7 @@ impl Sim {
         file.unwrap_or_else(|| panic!("{} has no file {}", self.host_name(host), path.display()))
     }
 
-    /// All files of a host, as a copying program sees them.
+    /// Copies all files of a host, including unsynced data.
     pub fn save_disk(&self, host: HostId) -> DiskImage {
         let files = self.with_host(host, |host| {
             let files = host.disk.files.iter();
@@ -93,8 +93,8 @@ impl Sim {
         DiskImage { files }
     }
 
-    /// All files of a host as a crash at this very moment would leave them. The host knows nothing of
-    /// it: what the fault model leaves open is drawn from a chance of its own.
+    /// The files that a crash right now would leave. Does not affect the host or the run: the fault model draws from a
+    /// separate generator, seeded with `seed`.
     pub fn disk_after(&self, host: HostId, how: Crash, seed: u64) -> DiskImage {
         let mut chance = Chance::seeded(seed);
         let copies: Vec<(PathBuf, FileState)> = self.with_host(host, |host| {
@@ -119,7 +119,7 @@ impl Sim {
         DiskImage { files }
     }
 
-    /// Replaces all files of a host, on which nothing may be open.
+    /// Replaces all files of a host. None of them may be open.
     pub fn restore_disk(&self, host: HostId, image: &DiskImage) {
         self.trace_line(
             &self.host_name(host),
@@ -140,7 +140,7 @@ impl Sim {
         drop(old);
     }
 
-    /// Puts a copy of one host's disk in place of another's.
+    /// Replaces the disk of `to` with a copy of the disk of `from`.
     pub fn copy_disk(&self, from: HostId, to: HostId) {
         self.restore_disk(to, &self.save_disk(from));
     }

@@ -1,4 +1,4 @@
-//! Connections: what is under way in each direction, and how it arrives.
+//! The data in flight on a simulated connection, and its delivery.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -10,7 +10,7 @@ use super::STREAM_BYTES_MAX;
 use crate::Instant;
 use crate::sim::{Chance, HostId, Pid, Sim, Spread};
 
-/// When the peers of a host without power give up.
+/// How long peers take to notice that a host has lost power.
 const SILENCE: Spread = Spread::micros(1_000, 5_000_000);
 
 pub(super) struct Connection {
@@ -27,15 +27,15 @@ pub(super) struct Side {
     pub(super) open: bool,
 }
 
-/// One direction.
+/// One direction of a connection.
 #[derive(Default)]
 pub(super) struct Way {
     pub(super) flying: VecDeque<Piece>,
     pub(super) flying_bytes: usize,
     pub(super) arrived: VecDeque<u8>,
-    /// Nothing will be read behind what has arrived.
+    /// The EOF or reset that follows the data in `arrived`.
     pub(super) ended: Option<End>,
-    /// The other side is gone: what is written goes nowhere.
+    /// The peer has closed, so written data is discarded.
     pub(super) broken: bool,
     /// Deliveries that a partition holds back.
     pub(super) held: usize,
@@ -60,8 +60,7 @@ impl Way {
         STREAM_BYTES_MAX.saturating_sub(self.flying_bytes + self.arrived.len())
     }
 
-    /// Of what is under way, only a first part arrives. The pieces stay, empty: each has a delivery
-    /// of its own.
+    /// Drops a random suffix of the data in flight. The emptied pieces stay queued, because each has a delivery event.
     fn lose_tail(&mut self, chance: &mut Chance) {
         let kept = chance.index(self.flying.len() + 1);
         for piece in self.flying.iter_mut().skip(kept) {
@@ -86,7 +85,7 @@ impl Way {
 }
 
 impl Sim {
-    /// Sends a piece on its way, behind all that was sent before.
+    /// Schedules the delivery of a piece, after all earlier ones.
     pub(super) fn fly(
         &self,
         connection: &Rc<RefCell<Connection>>,
@@ -143,7 +142,7 @@ impl Sim {
         connection.ways[side].wake_reader();
     }
 
-    /// One side closes both directions; the other hears of it behind what was sent.
+    /// Closes both directions from one side. The peer sees the close after the data already sent.
     pub(super) fn close(&self, connection: &Rc<RefCell<Connection>>, side: usize) {
         let end = {
             let mut connection = connection.borrow_mut();
@@ -165,7 +164,7 @@ impl Sim {
         }
     }
 
-    /// Silences all connections of a host that loses its power.
+    /// Breaks all connections of a host that loses power. Its peers get a reset after a delay.
     pub(in crate::sim) fn net_power_cut(&self, host: HostId) {
         let connections = {
             let net = self.shared.net.borrow();

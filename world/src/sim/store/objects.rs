@@ -1,4 +1,4 @@
-//! The objects themselves, and what a request does to them: pure, and always right.
+//! The contents of the simulated store, and the effect of each request. Latency and faults are in the parent module.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -13,7 +13,7 @@ use crate::sim::trace::fingerprint;
 use crate::store::{Part, WHOLE_BYTES_MAX};
 use crate::{ETag, Listed, Object, StoreError, StoreErrorKind};
 
-/// What the store was asked for.
+/// Request and byte counters.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StoreStats {
     pub gets: u64,
@@ -23,7 +23,7 @@ pub struct StoreStats {
     pub deletes: u64,
     pub bytes_in: u64,
     pub bytes_out: u64,
-    /// For how long it asked to be left alone, the last time that it did.
+    /// The last `Retry-After` that the store sent.
     pub asked_to_wait: Option<Duration>,
 }
 
@@ -33,16 +33,15 @@ pub(super) struct Entry {
     etag: ETag,
 }
 
-/// All objects.
 #[derive(Debug)]
 pub(in crate::sim) struct Objects {
     pub(super) entries: BTreeMap<String, Entry>,
     versions: u64,
     pub(super) faults: StoreFaults,
     pub(super) stats: StoreStats,
-    /// Nobody can reach the store.
+    /// No host can reach the store.
     pub(super) outage: bool,
-    /// The same, and it takes so long to notice.
+    /// An outage in which requests hang for this long before they fail.
     pub(super) silence: Option<Spread>,
 }
 
@@ -195,7 +194,7 @@ impl Request {
         }
     }
 
-    /// What the caller is told where nobody knows whether it took effect.
+    /// The error kind to report when it is unknown whether the request took effect.
     pub(super) fn unclear(&self) -> StoreErrorKind {
         match self.what {
             What::Get(_) | What::List { .. } => StoreErrorKind::Retry,
@@ -203,7 +202,7 @@ impl Request {
         }
     }
 
-    /// Whether the store can say that a condition failed.
+    /// Whether this is a conditional write.
     pub(super) fn has_condition(&self) -> bool {
         matches!(self.what, What::Create(_) | What::Replace(..))
     }
