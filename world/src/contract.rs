@@ -1,8 +1,7 @@
-//! One suite per seam, that every implementation must pass: the Linux half and the simulated one.
+//! Conformance suites, one per interface, that both the Linux and the simulated implementation must pass.
 //!
-//! A suite panics where the contract is broken. Each needs a clean place (a folder, an address, a
-//! store without objects) and no faults: what a fault may do to a seam is the simulator's business.
-//! No suite decides by how long something takes.
+//! A suite panics on a violation. Each needs a clean environment (an empty directory, a free address, an empty store)
+//! and no injected faults. No result depends on how long an operation takes.
 
 mod basics;
 mod disk;

@@ -1,4 +1,4 @@
-//! The contract of every seam, on Linux: real files, sockets and clocks.
+//! Runs the conformance suites on Linux, with real files, sockets and clocks.
 
 use std::future::Future;
 use std::path::{Path, PathBuf};
@@ -7,7 +7,7 @@ use test_requires::requires;
 use world::linux::{LinuxConfig, LinuxStore, LinuxWorld, StoreConfig, run};
 use world::{Address, Buf, DiskErrorKind, File, OpenMode, World, contract};
 
-/// Runs `main` as a shard, with an edge runtime beside it.
+/// Runs `main` on a shard, with a tokio runtime for stores and compute.
 fn shard<T, F>(main: impl FnOnce(LinuxWorld, tokio::runtime::Handle) -> F) -> T
 where
     T: 'static,
@@ -27,7 +27,7 @@ fn folder() -> tempfile::TempDir {
     tempfile::tempdir().expect("a temporary folder")
 }
 
-/// On the disk of the build: the temporary folder of a machine may be a tmpfs.
+/// A temporary directory on the build's disk, because the system's may be a tmpfs.
 fn disk_folder() -> tempfile::TempDir {
     tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a temporary folder")
 }
@@ -62,7 +62,7 @@ fn disk_on_a_tmpfs() {
     shard(|world, _| async move { contract::disk(world, &dir).await });
 }
 
-/// The kernel itself is asked. Once for a page: to ask brings it in.
+/// Asks the kernel whether a page is cached. Call it only once per page, because the probe loads the page.
 fn is_cached(path: &Path, page: u64) -> bool {
     use rustix::fs::{Advice, Mode, OFlags};
     use rustix::io::{ReadWriteFlags, preadv2};
@@ -72,7 +72,7 @@ fn is_cached(path: &Path, page: u64) -> bool {
     rustix::fs::fadvise(&fd, 0, None, Advice::Random).expect("a file");
     let mut byte = [0];
     let into = &mut [std::io::IoSliceMut::new(&mut byte)];
-    // A quick device answers within the call, so it also counts whether one was asked.
+    // A fast device can complete the read within the call, so also check that no device read occurred.
     let from_devices = || {
         let counts = std::fs::read_to_string("/proc/thread-self/io").ok()?;
         let line = counts.lines().find(|it| it.starts_with("read_bytes"));
@@ -127,7 +127,7 @@ fn a_long_cached_write_stays_in_memory_unless_the_device_is_being_read() {
     });
 }
 
-/// The kernel would have the whole shard wait in that write.
+/// Without the asynchronous wait, the kernel would block the whole shard in that write.
 #[test]
 fn on_a_recent_ext4_a_short_write_lets_others_run_behind_a_direct_read_and_meets_no_second() {
     use futures_util::FutureExt as _;
@@ -147,7 +147,7 @@ fn on_a_recent_ext4_a_short_write_lets_others_run_behind_a_direct_read_and_meets
             let write = file.write_lent_at(0, Buf::zeroed(4096), &[]);
             let mut write = Box::pin(maybe_done(write));
             assert!((&mut read).now_or_never().is_none());
-            // On a machine that stood still the detour is over.
+            // If the host stalled for a second, the detour (`linux/direct.rs`) has expired.
             let is_late = world.now().since(began).as_secs() > 0;
             assert!(
                 (&mut write).now_or_never().is_none() == waits || is_late,
@@ -200,7 +200,7 @@ fn what_is_written_behind_reaches_the_device_without_a_persist() {
     shard(|world, _| async move {
         let file = world.open(&path, OpenMode::Create).await.expect("created");
         file.grow(32 * PIECE).await.expect("there is room");
-        // Past the page cache, a read that may not wait is refused for a page that the device does not have yet.
+        // A direct `NOWAIT` read fails while the page is dirty.
         let flags = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::DIRECT;
         let direct = rustix::fs::open(&path, flags, Mode::empty());
         let on_device = |at: u64| {
@@ -219,7 +219,7 @@ fn what_is_written_behind_reaches_the_device_without_a_persist() {
             }
             file.write_behind(at..at + PIECE);
         }
-        // By itself the kernel would begin after 30 s.
+        // The kernel's own writeback would start only after 30 s.
         for look in (0..).take_while(|_| on_device(31 * PIECE) != Some(7)) {
             assert!(look < 1000, "it stays dirty");
             world.sleep(std::time::Duration::from_millis(20)).await;
@@ -230,7 +230,7 @@ fn what_is_written_behind_reaches_the_device_without_a_persist() {
 #[requires("/dev/shm")]
 #[test]
 fn a_full_disk_leaves_the_length_as_it_was() {
-    // A tmpfs refuses at once what it can never hold; a disk would be filled first.
+    // A tmpfs rejects an impossible size at once, whereas a disk would fill up first.
     let folder = tempfile::tempdir_in("/dev/shm").expect("a tmpfs");
     let path = folder.path().join("file");
     shard(|world, _| async move {
@@ -264,7 +264,7 @@ fn a_very_long_part_is_sent_and_received_one_step_in_each_turn() {
             let read = server.read_now_over(&mut room).now_or_never();
             read.map(|it| it.expect("received"))
         };
-        // Several polls of a part are one of the task.
+        // Polling the future several times within one task poll sends only one step.
         (0..3).for_each(|_| assert!(sending.as_mut().now_or_never().is_none()));
         assert_eq!([received(), received()], [Some(Some(step)), None]);
         world.yield_now().await;
@@ -298,7 +298,7 @@ fn a_peer_that_has_closed_its_direction_is_waited_for_without_spinning() {
             pause.as_mut().poll(cx)
         })
         .await;
-        // A machine that is slow, or stands still, makes it fewer.
+        // A slow or stalled host only lowers the poll rate.
         let millis = (world.now() - began).as_millis();
         assert!(polls < millis, "{polls} looks in {millis} ms");
         let reader = std::thread::Builder::new();

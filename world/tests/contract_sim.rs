@@ -1,4 +1,4 @@
-//! The contract of every seam, in simulation: the same suites as on Linux, each under many seeds.
+//! Runs the conformance suites in simulation, each with several seeds.
 
 use std::future::Future;
 use std::net::SocketAddr;
@@ -9,7 +9,7 @@ use world::{Address, contract};
 
 const SEEDS: u64 = 4;
 
-/// Runs a suite as a process of a host, once for each seed, twice for the same trace.
+/// Runs a suite in a simulated process, twice per seed, and checks that both traces match.
 fn each_seed<F>(suite: impl Fn(SimWorld) -> F)
 where
     F: Future<Output = ()> + 'static,

@@ -1,7 +1,6 @@
-//! What the answers of an S3 store mean, through the real client and a real socket: a server that
-//! says what each test tells it to.
+//! Tests how S3 responses are classified, using the real client against a scripted server on a real socket.
 //!
-//! The client library passes statuses on in words only; these tests fail when it changes them.
+//! The client library exposes statuses only in its error text. These tests fail if that text changes.
 
 use std::future::Future;
 use std::io::{ErrorKind, Read, Write};
@@ -13,16 +12,16 @@ use bytes::Bytes;
 use world::linux::{LinuxStore, StoreConfig};
 use world::store::{ETag, Part, Store, StoreError, StoreErrorKind};
 
-/// One answer of the server.
+/// One scripted response.
 #[derive(Clone)]
 enum Answer {
     /// Status, further header lines, body.
     Http(u16, String, String),
-    /// The connection ends in the middle of the body.
+    /// The server closes the connection in the middle of the body.
     CutOff,
-    /// The request is read and never answered: the connection ends.
+    /// The server reads the request and closes the connection without responding.
     HangUp,
-    /// The request is read and the connection stays open, silent, until the client gives up.
+    /// The server reads the request and stays silent until the client times out.
     Silence,
 }
 
@@ -42,13 +41,13 @@ fn edge() -> tokio::runtime::Runtime {
         .expect("a runtime")
 }
 
-/// It was free a moment ago.
+/// Returns a port that was free a moment ago.
 fn port_where_nobody_listens() -> u16 {
     let taken = TcpListener::bind("127.0.0.1:0").expect("bound");
     taken.local_addr().expect("bound").port()
 }
 
-/// Serves `answers`, one request each; returns the heads of the requests.
+/// Serves one request for each of `answers`, and returns the request headers.
 fn serve(listener: &TcpListener, answers: &[Answer]) -> Vec<String> {
     let mut heads = Vec::new();
     for answer in answers {
@@ -102,7 +101,7 @@ fn read_request(client: &mut TcpStream) -> String {
     head
 }
 
-/// Runs `requests` against a server that gives `answers`; returns the result and what was asked.
+/// Runs `requests` against a server that sends `answers`. Returns the result and the request headers.
 fn told<T, F>(answers: Vec<Answer>, requests: impl FnOnce(LinuxStore) -> F) -> (T, Vec<String>)
 where
     F: Future<Output = T>,
@@ -221,7 +220,7 @@ fn a_replace_of_what_is_gone_is_not_found_also_where_the_store_says_precondition
     assert_eq!(told(answers, replace).0, StoreErrorKind::NotFound);
 }
 
-/// The answer to a HEAD has no body, so a gateway's 404 looks like the store's.
+/// A HEAD response has no body, so a gateway's 404 looks like the store's.
 #[test]
 fn a_404_to_a_head_is_no_absence_unless_a_get_says_so() {
     let answers = vec![
@@ -263,7 +262,7 @@ fn a_store_that_compares_bare_etags_is_asked_its_way() {
     );
 }
 
-/// So is one behind a proxy that changes ETags: the condition fails, whatever is made of a bare one.
+/// This also covers a proxy that rewrites `ETag`s: the conflict stands, whatever error the unquoted `ETag` causes.
 #[test]
 fn a_store_that_does_not_understand_a_bare_etag_has_refused_the_condition() {
     let answers = vec![
@@ -298,7 +297,7 @@ fn a_broken_answer_leaves_a_write_unknown_and_a_read_to_be_repeated() {
     }
 }
 
-/// What it means stays what it meant, in kind and words.
+/// `Retry-After` changes neither the error's kind nor the details in its message.
 #[test]
 fn a_wait_that_the_store_asks_for_is_passed_on_with_the_rest_of_its_answer() {
     use StoreErrorKind::{Retry, Unknown};
@@ -344,7 +343,7 @@ fn a_store_that_cannot_be_reached_has_done_nothing() {
     });
 }
 
-/// Who reads the log must see what to put right, not only that something failed.
+/// The message must tell an operator what to fix.
 #[test]
 #[expect(
     clippy::disallowed_methods,
@@ -368,7 +367,7 @@ fn the_words_of_a_failed_connection_say_why() {
     let nameless = words("http://store.invalid".to_owned());
     assert!(nameless.contains("dns"), "{nameless}");
 
-    // A port that speaks, but not TLS.
+    // A server that responds in plain text instead of TLS.
     let plain = TcpListener::bind("127.0.0.1:0").expect("bound");
     let port = plain.local_addr().expect("bound").port();
     let serving = std::thread::spawn(move || {
@@ -401,7 +400,7 @@ fn a_person_must_act_on_credentials_and_configuration() {
     assert_eq!(told(answer, create).0, StoreErrorKind::Unsupported);
 }
 
-/// S3 repeats a token that has expired, and all that was signed.
+/// S3 echoes an expired token and the whole signed request.
 #[test]
 fn an_answer_that_repeats_secrets_is_not_passed_on_whole() {
     let answer = "<?xml version=\"1.0\"?>\n<Error><Code>ExpiredToken</Code><Message>The provided token has expired.</Message>\

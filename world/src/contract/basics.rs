@@ -1,4 +1,4 @@
-//! Time, chance and tasks.
+//! Conformance suites for the clock, randomness and tasks.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -9,14 +9,14 @@ use crate::sync::oneshot;
 
 const MOMENT: Duration = Duration::from_millis(2);
 
-/// The clock goes forward, and sleepers wake at or after their deadline, in its order.
+/// The clock is monotonic, and timers fire in deadline order and never early.
 pub async fn clock<W: World>(world: W) {
     let start = world.now();
     world.sleep(MOMENT).await;
     assert!(world.now().since(start) >= MOMENT, "woken too early");
     assert!(world.now() >= start, "the clock went back");
 
-    // A deadline that has passed needs no waiting.
+    // A deadline in the past returns immediately.
     world.sleep_until(start).await;
 
     let order: Rc<RefCell<Vec<u32>>> = Rc::default();
@@ -36,7 +36,7 @@ pub async fn clock<W: World>(world: W) {
         ended.await.expect("a sleeper wakes");
     }
     assert_eq!(*order.borrow(), [1, 2, 3], "sleepers woke out of order");
-    // For people only, but it must be something.
+    // Wall-clock time is only for display, but it must be set.
     assert!(world.unix_time().0 > 0, "wall time has not begun");
 }
 
@@ -51,7 +51,7 @@ pub async fn chance<W: World>(world: W) {
     assert_ne!(world.random_id(), world.random_id(), "an id repeats");
 }
 
-/// Tasks run, take turns, start others, and get the results of computations.
+/// Tasks run, yield, spawn other tasks and receive the results of `compute`.
 pub async fn tasks<W: World>(world: W) {
     let (end, ended) = oneshot::channel();
     let inner = world.clone();
@@ -62,7 +62,7 @@ pub async fn tasks<W: World>(world: W) {
     });
     assert_eq!(ended.await.expect("the task runs"), Ok(5));
 
-    // One yield lets a task run that was ready before.
+    // One yield lets an already ready task run.
     let ran = Rc::new(Cell::new(false));
     let tell = Rc::clone(&ran);
     world.spawn(async move { tell.set(true) });

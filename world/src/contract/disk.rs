@@ -1,4 +1,4 @@
-//! Files.
+//! Conformance suite for files.
 
 use std::future::Future;
 use std::path::Path;
@@ -9,8 +9,7 @@ use bytes::Bytes;
 use crate::buf::PAGE_BYTES;
 use crate::{Buf, DiskErrorKind, File, Loan, OpenMode, World};
 
-/// Files in `dir`, which must be empty or absent, keep what is written, in full, and belong to one
-/// opener.
+/// Files keep all written data and are locked exclusively. `dir` must be empty or absent.
 pub async fn disk<W: World>(world: W, dir: &Path) {
     opening(&world, dir).await;
     Box::pin(bytes(&world, &dir.join("bytes"))).await;
@@ -29,7 +28,7 @@ async fn create<W: World>(world: &W, path: &Path) -> W::File {
     file.expect("a file can be created")
 }
 
-/// A new file of so many pages.
+/// Creates a file with `pages` preallocated pages.
 async fn reserved<W: World>(world: &W, path: &Path, pages: usize) -> W::File {
     let file = create(world, path).await;
     file.grow(byte(pages)).await.expect("there is space");
@@ -97,7 +96,7 @@ async fn bytes<W: World>(world: &W, path: &Path) {
     write(&file, 4000, b"over the edge of a page, and further").await;
     assert_eq!(&*read(&file, 4000, 13).await, b"over the edge");
     assert_eq!(&*read(&file, 3990, 10).await, &pages[3990..4000]);
-    // What is skipped reads as zeros.
+    // Holes read as zeros.
     write(&file, 100_000, b"far").await;
     assert_eq!(file.size().await, Ok(100_003));
     assert_eq!(&*read(&file, 50_000, 100).await, [0; 100]);
@@ -106,7 +105,7 @@ async fn bytes<W: World>(world: &W, path: &Path) {
     if file.read_now(4000, &mut now) {
         assert_eq!(&now, b"over the edge", "what is read at once is the same");
     }
-    // What is not persisted yet must not go with what is forgotten.
+    // Dropping the page cache must keep unsynced data.
     file.forget_cached().await.expect("forgotten");
     assert_eq!(&*read(&file, 100_000, 3).await, b"far");
     assert_eq!(&*read(&file, 4000, 13).await, b"over the edge");
@@ -118,7 +117,7 @@ async fn bytes<W: World>(world: &W, path: &Path) {
     let cached = read(&file, 4096, 4096).await;
     assert_eq!(&*buf, &*cached, "the device holds what was persisted");
 
-    // In memory or not, whole pages or not.
+    // Cached and uncached ranges, aligned and unaligned.
     let long: Vec<u8> = (0..=250).cycle().take(1 << 20).collect();
     write(&file, 0, &long).await;
     write(&file, 8192, b"newer").await;
@@ -145,7 +144,7 @@ async fn ends<W: World>(world: &W, path: &Path) {
     let (_, outcome) = file.read_once_at(8192, Buf::zeroed(4096)).await;
     assert_eq!(outcome.map_err(|it| it.kind), Err(DiskErrorKind::Short));
     assert_eq!(&*read(&file, 5999, 1).await, [7]);
-    // Nothing is there to be read, and nothing is missing.
+    // An empty read at EOF succeeds.
     assert!(read(&file, 6000, 0).await.is_empty());
 }
 
@@ -157,7 +156,7 @@ async fn growth<W: World>(world: &W, path: &Path) {
     assert_eq!(file.size().await, Ok(to));
     assert_eq!(&*read(&file, 4990, 20).await, [[1; 10], [0; 10]].concat());
     assert_eq!(&*read(&file, to - 4096, 4096).await, [0; 4096]);
-    // Several: a world may wait in place only for a device that it has found quick.
+    // Repeated, because an implementation may sync inline only after it has measured the device as fast.
     for _ in 0..8 {
         write(&file, to - 4096, &[2; 4096]).await;
         file.persist_in_place().await.expect("persisted");
@@ -173,7 +172,7 @@ fn page_of(number: u64) -> [u8; PAGE_BYTES] {
     page
 }
 
-/// Writes and persists in flight together, more than any queue holds at once.
+/// More concurrent writes and persists than any queue holds.
 async fn many<W: World>(world: &W, path: &Path) {
     const WRITES: u64 = 1500;
     let file = create(world, path).await;
@@ -200,8 +199,8 @@ async fn many<W: World>(world: &W, path: &Path) {
     futures_util::future::join_all(reads).await;
 }
 
-/// Long writes may take another way than short ones. Beside each other, over what was read before, and while others
-/// persist, neither loses a byte to the other nor makes it fail.
+/// Long writes may use direct I/O, and short ones the page cache. Neither kind may corrupt or fail the other when they
+/// are adjacent, overwrite cached data and run concurrently with persists.
 async fn neighbours<W: World>(world: &W, path: &Path) {
     const PLACES: u64 = 24;
     const LONG_BYTES: usize = 512 << 10;
@@ -239,8 +238,8 @@ async fn neighbours<W: World>(world: &W, path: &Path) {
     }
 }
 
-/// As a log appends: zeros, short writes into them, a long one that begins inside them, and all the while others read what
-/// is before it, and persist.
+/// The log's append pattern: zero-fill, short writes into the zeros, then a long write that starts inside them.
+/// Meanwhile another task reads the preceding data and persists.
 async fn over_zeros<W: World>(world: &W, path: &Path) {
     const PLACES: u8 = 16;
     const PLACE_PAGES: usize = 192;
@@ -272,7 +271,7 @@ async fn over_zeros<W: World>(world: &W, path: &Path) {
     }
 }
 
-/// As a lone client commits: into zeros that memory holds in one piece, between short writes of the usual kind.
+/// The commit pattern of a lone client: an in-place write between two buffered writes, all in one zero-filled folio.
 async fn in_place<W: World>(world: &W, path: &Path) {
     const PLACES: u8 = 32;
     const PLACE_PAGES: usize = 64;
@@ -280,7 +279,7 @@ async fn in_place<W: World>(world: &W, path: &Path) {
     for place in 0..PLACES {
         let first = usize::from(place) * PLACE_PAGES;
         let [before, commit, behind] = [1, 81, 161].map(|it| [place + it; 2 * PAGE_BYTES]);
-        // The second has nothing to do, so the device counts as quick.
+        // The second persist has nothing to write, so the device counts as fast.
         for _ in 0..2 {
             file.persist().await.expect("persisted");
         }
@@ -302,7 +301,7 @@ async fn in_place<W: World>(world: &W, path: &Path) {
     }
 }
 
-/// What is lent is written in its place: in short writes and long ones, wherever it lies in memory, in however many loans.
+/// Each [`Loan`] replaces its part of the buffer, for any write length, memory alignment and number of loans.
 async fn lent<W: World>(world: &W, path: &Path) {
     const AT: u64 = 3 * PAGE_BYTES as u64;
     let file = create(world, path).await;
@@ -312,7 +311,7 @@ async fn lent<W: World>(world: &W, path: &Path) {
         *byte = number;
     }
     let lender = Bytes::from(numbers);
-    // Pages of the buffer, and the first page and the pages of each loan.
+    // The buffer's length in pages, and each loan's first page and page count.
     let shapes = [
         (5, vec![(1, 2), (4, 1)]),
         (200, vec![(1, 199)]),
@@ -320,7 +319,7 @@ async fn lent<W: World>(world: &W, path: &Path) {
         (1300, (0..600).map(|number| (2 * number + 1, 1)).collect()),
     ];
     for (own, (pages, places)) in (251..=255).zip(shapes) {
-        // Each by itself, and as the end of a long write.
+        // Each shape as a write of its own, aligned and unaligned, and as the tail of a long write.
         for (skip, more_bytes) in [(aligned, 0), (aligned + 1, 0), (aligned, 1 << 20)] {
             let mut wanted = vec![own - u8::from(more_bytes > 0); pages * PAGE_BYTES];
             let (buf, copy) = (Buf::copy_of(&wanted), Buf::copy_of(&wanted));
@@ -351,7 +350,7 @@ async fn lent<W: World>(world: &W, path: &Path) {
     }
 }
 
-/// A read or persist whose future is dropped harms nobody.
+/// Dropping the future of a read or persist is harmless.
 async fn given_up<W: World>(world: &W, path: &Path) {
     let file = create(world, path).await;
     write(&file, 0, &[9; 8192]).await;
@@ -360,7 +359,7 @@ async fn given_up<W: World>(world: &W, path: &Path) {
         let mut persist = Box::pin(file.persist());
         let mut device = Box::pin(file.read_device_at(0, Buf::zeroed(8192)));
         let mut cached = Box::pin(file.read_at(0, Buf::zeroed(8192)));
-        // Started, and dropped wherever they are.
+        // Start the operations, then drop them.
         let _started = persist.as_mut().poll(&mut cx).is_ready();
         let _started = device.as_mut().poll(&mut cx).is_ready();
         let _started = cached.as_mut().poll(&mut cx).is_ready();

@@ -1,4 +1,4 @@
-//! Sockets.
+//! Conformance suite for sockets.
 
 use std::cell::Cell;
 use std::future::poll_fn;
@@ -14,8 +14,7 @@ use crate::{Address, Listener, Peer, Stream, World};
 const FLOOD_BYTES: usize = 64 << 20;
 const PIECE_BYTES: usize = 1 << 20;
 
-/// Connections to `address`, where nobody may listen yet (a TCP port may be 0), carry bytes in
-/// order, in both directions at once, and end when they are told to.
+/// Connections are ordered and full-duplex, and close on request. `address` must be free, and a TCP port may be 0.
 pub async fn net<W: World>(world: W, address: &Address) {
     let listener = world.listen(address).await.expect("the address is free");
     let bound = listener.address();
@@ -45,7 +44,7 @@ pub async fn net<W: World>(world: W, address: &Address) {
     drop(again.expect("the address is free again"));
 }
 
-/// A client and its server end.
+/// Returns the client and server ends of a new connection.
 async fn pair<W: World>(world: &W, listener: &W::Listener) -> (W::Stream, W::Stream) {
     let address = listener.address();
     let both = futures_util::future::join(world.connect(&address), listener.accept()).await;
@@ -66,7 +65,7 @@ async fn receive<S: Stream>(stream: &S, len: usize) -> Vec<u8> {
     got
 }
 
-/// What does not fit stays for the next read, and what is behind the bytes that came is left as it is.
+/// Data that does not fit remains for the next read, and the rest of the buffer is untouched.
 async fn reads_over<W: World>(world: &W, listener: &W::Listener) {
     let (client, server) = pair(world, listener).await;
     send(&client, b"abcde").await;
@@ -77,7 +76,7 @@ async fn reads_over<W: World>(world: &W, listener: &W::Listener) {
     }
 }
 
-/// Parts and room of which a shard moves a step at a time.
+/// Transfers that are large enough for a shard to split them (see [`crate::steps`]).
 async fn long_parts<W: World>(world: &W, listener: &W::Listener) {
     let (client, server) = pair(world, listener).await;
     let bytes: Vec<u8> = (0..=250).cycle().take(5 * PIECE_BYTES).collect();
@@ -91,7 +90,7 @@ async fn long_parts<W: World>(world: &W, listener: &W::Listener) {
     assert!(room == bytes, "other bytes have come");
 }
 
-/// Reads over `room` until so many bytes have come.
+/// Reads into `room` until `len` bytes have arrived.
 async fn fill<S: Stream>(stream: &S, room: &mut [u8], len: usize) {
     let mut filled = 0;
     while filled < len {
@@ -105,7 +104,7 @@ async fn fill<S: Stream>(stream: &S, room: &mut [u8], len: usize) {
     assert_eq!(filled, len);
 }
 
-/// A client that asks and does not read the answers is heard all the same, and either side learns of the other's end.
+/// The server keeps receiving from a client that does not read its responses. Either side detects the other's close.
 async fn answers_unread<W: World>(world: &W, listener: &W::Listener) {
     let asked: Vec<u8> = (0..100).collect();
     for client_leaves in [true, false] {
@@ -128,13 +127,13 @@ async fn answers_unread<W: World>(world: &W, listener: &W::Listener) {
     }
 }
 
-/// To another shard, which is this one here.
+/// Hands a connection over to another shard, which here is the same one.
 async fn goes_over<W: World>(world: &W, listener: &W::Listener) {
     let (client, server) = pair(world, listener).await;
     send(&client, b"before").await;
     assert_eq!(receive(&server, 3).await, b"bef");
     {
-        // A wait that is given up: it must not take the connection with it.
+        // A cancelled wait must not close the connection.
         let waiting = pin!(client.readable());
         let now = pin!(world.yield_now());
         futures_util::future::select(waiting, now).await;
@@ -163,7 +162,7 @@ async fn bytes_and_ends<W: World>(world: &W, listener: &W::Listener) {
         );
         assert!(fits, "{:?} at {:?}", stream.peer(), listener.address());
     }
-    // Parts go out in order, empty ones and many of them too.
+    // Parts are sent in order, including empty parts and more than fit in one system call.
     let parts: Vec<Vec<u8>> = (0..=255)
         .cycle()
         .zip(0..3000)
@@ -177,7 +176,7 @@ async fn bytes_and_ends<W: World>(world: &W, listener: &W::Listener) {
     let all = parts.concat();
     assert_eq!(receive(&server, all.len()).await, all);
 
-    // A read appends, and only into the room that there is.
+    // A read appends, and uses only the spare capacity.
     send(&server, b"abcdef").await;
     let mut got = Vec::with_capacity(16);
     got.extend_from_slice(b"0123456789abc");
@@ -187,7 +186,7 @@ async fn bytes_and_ends<W: World>(world: &W, listener: &W::Listener) {
     assert!(got.starts_with(b"0123456789abca"));
     assert_eq!(receive(&client, 6 - count).await, b"abcdef"[count..]);
 
-    // What was sent before the end arrives before it.
+    // Data sent before a close arrives before EOF.
     send(&client, b"last words").await;
     drop(client);
     assert_eq!(receive(&server, 10).await, b"last words");
@@ -199,7 +198,7 @@ async fn bytes_and_ends<W: World>(world: &W, listener: &W::Listener) {
     assert!(rest.is_empty());
 }
 
-/// Who waits for bytes without room for them hears of them and of the end, and misses nothing.
+/// `readable` reports both data and EOF, and misses neither.
 async fn waits_without_a_buffer<W: World>(world: &W, listener: &W::Listener) {
     let (client, server) = pair(world, listener).await;
     let mut got = Vec::with_capacity(64);
@@ -207,7 +206,7 @@ async fn waits_without_a_buffer<W: World>(world: &W, listener: &W::Listener) {
         let early = server.read_now(&mut got).await.expect("it is open");
         assert_eq!(early, None, "nothing was sent");
         {
-            // One that is given up.
+            // A cancelled wait.
             let mut waiting = pin!(server.readable());
             let look = poll_fn(|cx| Poll::Ready(waiting.as_mut().poll(cx).is_pending()));
             assert!(look.await, "nothing was sent");
@@ -226,7 +225,7 @@ async fn waits_without_a_buffer<W: World>(world: &W, listener: &W::Listener) {
         both.await;
         got.clear();
         while got.len() < 3 {
-            // Bytes that are here are announced again and again.
+            // Readiness is level-triggered.
             server.readable().await.expect("it is open");
             let count = server.read_now(&mut got).await.expect("it is open");
             assert_ne!(count, Some(0), "it is open");
@@ -244,7 +243,7 @@ async fn waits_without_a_buffer<W: World>(world: &W, listener: &W::Listener) {
     assert_eq!(end, 0);
 }
 
-/// Who does not read hears of the end all the same, and what was sent before it is there still.
+/// `left` detects a close without reading, and earlier data remains readable.
 async fn left_behind<W: World>(world: &W, listener: &W::Listener) {
     let (client, server) = pair(world, listener).await;
     send(&client, b"last words").await;
@@ -265,7 +264,7 @@ async fn left_behind<W: World>(world: &W, listener: &W::Listener) {
     assert_eq!(receive(&server, 10).await, b"last words");
 }
 
-/// A writer waits for a reader that takes its time.
+/// A slow reader blocks the writer.
 async fn slow_reader<W: World>(world: &W, listener: &W::Listener) {
     let (client, server) = pair(world, listener).await;
     let sent = Rc::new(Cell::new(0));
@@ -300,7 +299,7 @@ async fn slow_reader<W: World>(world: &W, listener: &W::Listener) {
     );
 }
 
-/// Both ends write more than fits while both read: neither waits for the other.
+/// Both ends write more than the buffers hold while they read, without deadlock.
 async fn both_directions<W: World>(world: &W, listener: &W::Listener) {
     let (client, server) = pair(world, listener).await;
     let mut ends = Vec::new();
@@ -317,7 +316,7 @@ async fn both_directions<W: World>(world: &W, listener: &W::Listener) {
             let read = receive(&*stream, FLOOD_BYTES / 4);
             let ((), got) = futures_util::future::join(write, read).await;
             end.send(got.len()).expect("the suite waits");
-            // Kept until both are done: closing would cut off what the other has not read.
+            // The stream stays open until both its read and write finish, or the peer would lose unread data.
         });
     }
     for ended in ends {
@@ -325,7 +324,7 @@ async fn both_directions<W: World>(world: &W, listener: &W::Listener) {
     }
 }
 
-/// A shutdown ends a read and a write that wait, and all that come.
+/// A shutdown ends pending and later reads and writes.
 async fn shutdown_wakes<W: World>(world: &W, listener: &W::Listener) {
     let (client, server) = pair(world, listener).await;
     let client = Rc::new(client);
@@ -358,14 +357,14 @@ async fn shutdown_wakes<W: World>(world: &W, listener: &W::Listener) {
     assert!(late.is_err(), "a write after the shutdown");
     client.shutdown();
 
-    // The peer sees the end, after whatever was sent.
+    // The peer sees EOF after the data that was sent.
     let mut room = Vec::with_capacity(PIECE_BYTES);
     while let Ok(1..) = server.read(&mut room).await {
         room.clear();
     }
 }
 
-/// Connections do not mix.
+/// Concurrent connections do not receive each other's data.
 async fn many<W: World>(world: &W, listener: &W::Listener) {
     const CONNECTIONS: u8 = 50;
     let mut pairs = Vec::new();

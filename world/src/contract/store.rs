@@ -1,4 +1,4 @@
-//! The object store.
+//! Conformance suite for the object store.
 
 use std::fmt::Debug;
 
@@ -7,19 +7,19 @@ use futures_util::future::join_all;
 
 use crate::store::{ETag, Part, Store, StoreError, StoreErrorKind, WHOLE_BYTES_MAX};
 
-/// Writers that race for one object.
+/// Concurrent writers per key.
 const RACERS: usize = 12;
 
-/// What those hear who lose a race for a key.
+/// The errors that a store returns to writers that lose a race for a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Losers {
-    /// That they have lost, or to try again.
+    /// A conflict or a retryable error.
     Know,
-    /// Or nothing of use (Ceph's gateway answers 500): who is told so reads back.
+    /// Possibly also an unknown outcome (Ceph RGW returns 500), after which the writer must read back.
     MayNotKnow,
 }
 
-/// A store without objects creates once, replaces what was seen, and lists in order.
+/// Checks conditional creates and replaces, ranged reads, deletes and sorted listings. The store must be empty.
 pub async fn store<S: Store>(store: S, losers: Losers) {
     Box::pin(create_once(&store)).await;
     Box::pin(replace_what_was_seen(&store)).await;
@@ -109,7 +109,7 @@ async fn replace_what_was_seen<S: Store>(store: &S) {
     assert_eq!(kind(stale), StoreErrorKind::Conflict);
 }
 
-/// Exactly one of `outcomes` succeeded; its number.
+/// Asserts that exactly one of `outcomes` succeeded, and returns its index.
 fn winner(outcomes: Vec<Result<ETag, StoreError>>, losers: Losers) -> usize {
     let mut winners = Vec::new();
     for (number, outcome) in outcomes.into_iter().enumerate() {
@@ -117,7 +117,7 @@ fn winner(outcomes: Vec<Result<ETag, StoreError>>, losers: Losers) -> usize {
             Ok(_) => winners.push(number),
             Err(error) => {
                 let legal = match error.kind {
-                    // The second: turned away while another was being worked on.
+                    // `Retry`: rejected while another conditional write was in progress.
                     StoreErrorKind::Conflict | StoreErrorKind::Retry => true,
                     StoreErrorKind::Unknown => losers == Losers::MayNotKnow,
                     _ => false,
@@ -171,7 +171,7 @@ async fn parts<S: Store>(store: &S) {
         assert_eq!(object.size, 10, "{part:?}");
         assert_eq!(object.etag, etag, "{part:?}");
     }
-    // "Exactly these bytes": fewer would be taken for all. No repetition helps.
+    // A range past the end must fail, or a short read would pass as complete. Retrying cannot help.
     for range in [8..11, 11..12, 500..501] {
         let beyond = store.get(key, Part::Range(range)).await;
         assert_eq!(kind(beyond), StoreErrorKind::Refused);
@@ -195,7 +195,7 @@ async fn deletes<S: Store>(store: &S) {
 }
 
 async fn lists<S: Store>(store: &S) {
-    // In the order of their bytes, in which `-` and `.` come before `/`, and `0` after it.
+    // In byte order: `-` and `.` sort before `/`, and `0` after it.
     let mut keys = [
         "list/a",
         "list/b-1",
@@ -233,7 +233,7 @@ async fn lists<S: Store>(store: &S) {
     assert!(listed("list/x/y", None, 100).await.is_empty());
     assert!(listed("list/aa", None, 100).await.is_empty());
 
-    // Page by page, wherever a page ends.
+    // Paging, from every possible page boundary.
     assert!(listed("list/", None, 0).await.is_empty());
     for at in 0..8 {
         let page = listed("list/", Some(keys[at]), 2).await;
