@@ -1,24 +1,24 @@
-//! Owned memory, aligned to the 4 KiB pages of the disk, that an operation in flight can own.
+//! Page-aligned buffers that an in-flight I/O operation can own.
 //!
-//! An io_uring operation that its caller has given up still writes into its buffer; so buffers are
-//! moved into the operation and come back with its result.
+//! A cancelled `io_uring` operation may still write to its buffer, so buffers are moved into the operation and returned
+//! with its result.
 
 use std::fmt;
 use std::ops::{Deref, DerefMut};
 
 use bytes::{Buf as _, Bytes, BytesMut};
 
-/// The unit of the disk, of the log and of the index.
+/// The page size of the disk, the log and the index.
 pub const PAGE_BYTES: usize = 4096;
 
-/// Whether there is no other byte than zero. Compared by pages: a loop that may end at each byte is not vectorized, and takes
-/// thirty times as long.
+/// Whether all bytes are zero. Compares whole pages: a per-byte loop with an early exit is not vectorized, and is 30
+/// times slower.
 pub fn is_zero(bytes: &[u8]) -> bool {
     static ZEROS: [u8; PAGE_BYTES] = [0; PAGE_BYTES];
     bytes.chunks(PAGE_BYTES).all(|page| ZEROS.starts_with(page))
 }
 
-/// A page-aligned buffer of a fixed capacity and a length within it.
+/// A page-aligned buffer with a fixed capacity and a variable length.
 #[derive(Default)]
 pub struct Buf {
     /// Whole pages.
@@ -27,8 +27,8 @@ pub struct Buf {
 }
 
 impl Buf {
-    /// A buffer of `len` zero bytes. Of a long one only those pages take memory that are written to: the heap has zeros
-    /// without touching them, but not of a type that is aligned by itself.
+    /// A buffer of `len` zero bytes. Aligns by hand, because the allocator zeroes lazily only for default alignments.
+    /// The pages of a large buffer therefore use no memory until they are written.
     pub fn zeroed(len: usize) -> Self {
         let capacity = len.next_multiple_of(PAGE_BYTES);
         let mut memory = BytesMut::zeroed(capacity + PAGE_BYTES);
@@ -37,20 +37,21 @@ impl Buf {
         Self { memory, len }
     }
 
-    /// The same for long writes: in huge pages, if the kernel has any to give. Dear to make, and takes memory 2 MiB at a time:
-    /// to be kept.
+    /// Like [`Buf::zeroed`], but in huge pages if available, for long writes. Reuse it: it is expensive to create and
+    /// takes memory in 2 MiB units.
     pub fn contiguous(len: usize) -> Self {
         let memory = crate::linux::contiguous(len.next_multiple_of(PAGE_BYTES));
         Self { memory, len }
     }
 
-    /// All its memory as buffers of `len` bytes, which are whole pages. It goes with the last of them.
+    /// Splits the whole capacity into buffers of `len` bytes, a multiple of the page size. The memory is freed with the
+    /// last of them.
     pub fn split(mut self, len: usize) -> impl Iterator<Item = Self> {
         self.len = self.capacity();
         (0..self.capacity() / len).map(move |_| self.split_to(len))
     }
 
-    /// Takes off its first `len` bytes, which are whole pages, without a copy: an operation can own them.
+    /// Splits off the first `len` bytes, a multiple of the page size, without copying.
     pub fn split_to(&mut self, len: usize) -> Self {
         assert!(len.is_multiple_of(PAGE_BYTES), "{len} bytes are no pages");
         self.len -= len;
@@ -58,7 +59,7 @@ impl Buf {
         Self { memory, len }
     }
 
-    /// Undoes that: `next` was behind it.
+    /// Reverses [`Buf::split_to`]. `next` must directly follow this buffer in memory.
     pub fn unsplit(&mut self, next: Self) {
         let is_next = self.as_ptr_range().end == next.as_ptr();
         let is_any_empty = self.capacity() == 0 || next.capacity() == 0;
@@ -67,19 +68,17 @@ impl Buf {
         self.len += next.len;
     }
 
-    /// A buffer holding a copy of `bytes`.
     pub fn copy_of(bytes: &[u8]) -> Self {
         let mut buf = Self::zeroed(bytes.len());
         buf.copy_from_slice(bytes);
         buf
     }
 
-    /// How long the buffer may become.
     pub fn capacity(&self) -> usize {
         self.memory.len()
     }
 
-    /// Changes the length; bytes that come into view are whatever was there before.
+    /// Changes the length. Newly exposed bytes keep their previous contents.
     pub fn set_len(&mut self, len: usize) {
         assert!(
             len <= self.capacity(),
@@ -89,14 +88,14 @@ impl Buf {
         self.len = len;
     }
 
-    /// Copies into it what stands in for parts of it.
+    /// Copies each [`Loan`] into its place in the buffer.
     pub fn settle(&mut self, loans: &[Loan]) {
         for loan in loans {
             self[loan.at..][..loan.bytes.len()].copy_from_slice(&loan.bytes);
         }
     }
 
-    /// What it would hold after [`Buf::settle`], in pieces that are not empty.
+    /// The non-empty slices of a vectored write of this buffer with `loans` substituted.
     pub(crate) fn pieces<'a>(&'a self, loans: &'a [Loan]) -> impl Iterator<Item = &'a [u8]> {
         let ends = loans.iter().map(|loan| loan.at + loan.bytes.len());
         let lent = loans.iter().map(|loan| (loan.at, &loan.bytes[..]));
@@ -107,17 +106,17 @@ impl Buf {
     }
 }
 
-/// Bytes that stand in for a part of a [`Buf`], so that they reach the disk from where they are.
+/// Shared bytes that replace part of a [`Buf`] in a write, so that they reach the disk without a copy.
 #[derive(Clone, Debug)]
 pub struct Loan {
-    /// The first byte of the buffer that they stand in for.
+    /// Offset in the buffer.
     pub at: usize,
     pub bytes: Bytes,
-    /// The length of the write that they are a part of, of which the rest may go by other calls.
+    /// The total length of the write that these bytes belong to, which may span several calls.
     pub whole_bytes: usize,
 }
 
-/// Not byte for byte: other memory has its first page elsewhere.
+/// Not derived, because a plain copy of the memory would not be page-aligned.
 impl Clone for Buf {
     fn clone(&self) -> Self {
         Self::copy_of(self)
@@ -144,7 +143,7 @@ impl fmt::Debug for Buf {
     }
 }
 
-/// Buffers that wait for their next use, as long as there is one now and then.
+/// A pool of reusable buffers that is emptied when idle.
 #[derive(Debug, Default)]
 pub struct Pool {
     bufs: Vec<Buf>,
@@ -152,13 +151,13 @@ pub struct Pool {
 }
 
 impl Pool {
-    /// To take from, and to give back to.
+    /// The free list. Marks the pool as used.
     pub fn bufs(&mut self) -> &mut Vec<Buf> {
         self.is_used = true;
         &mut self.bufs
     }
 
-    /// Lets go of them all, unless it was used since the last call.
+    /// Frees all buffers, unless the pool was used since the last call.
     pub fn trim(&mut self) {
         if !std::mem::take(&mut self.is_used) {
             self.bufs.clear();

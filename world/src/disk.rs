@@ -1,4 +1,4 @@
-//! The disk seam: files that are read and written at offsets, and made durable by one call.
+//! The disk interface: files with positional reads and writes, and an explicit sync.
 
 use std::future::Future;
 use std::ops::Range;
@@ -6,27 +6,28 @@ use std::path::PathBuf;
 
 use crate::{Buf, Loan};
 
-/// Writes of this length bypass the page cache, except in [`File::write_cached_at`]. It exceeds one cached frame with its
-/// header. No adjacent range may be written while such a direct write is in flight (`docs/internals/data-path.md`).
+/// Writes of at least this length bypass the page cache, except in [`File::write_cached_at`]. It exceeds one cached
+/// frame with its header. No adjacent range may be written while such a direct write is in flight
+/// (`docs/internals/data-path.md`).
 pub const LONG_WRITE_BYTES_MIN: usize = 512 << 10;
 
 /// How to open a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OpenMode {
-    /// Must exist.
+    /// The file must exist.
     Existing,
-    /// Is created where absent (with its folders).
+    /// Creates the file and its parent directories if they are missing.
     Create,
 }
 
-/// A file opened read-write with an exclusive lock that ends with the process: a second opener,
-/// also in another process, gets [`DiskErrorKind::Busy`].
+/// A file opened read-write under an exclusive lock, which is released when the process exits. A second open, from any
+/// process, fails with [`DiskErrorKind::Busy`].
 pub trait File: Clone + std::fmt::Debug + 'static {
-    /// Fills the whole of `buf` from `at`. Fewer bytes than that in the file is
-    /// [`DiskErrorKind::Short`]. The buffer comes back either way.
+    /// Fills all of `buf` from offset `at`, or fails with [`DiskErrorKind::Short`] if the file ends first. Returns the
+    /// buffer either way.
     fn read_at(&self, at: u64, buf: Buf) -> impl Future<Output = (Buf, Result<(), DiskError>)>;
 
-    /// The same of bytes that nobody is likely to want again soon: what is not in memory does not come into it.
+    /// Like [`File::read_at`], for data that is unlikely to be read again soon. Does not populate the page cache.
     fn read_once_at(
         &self,
         at: u64,
@@ -35,18 +36,18 @@ pub trait File: Clone + std::fmt::Debug + 'static {
         self.read_at(at, buf)
     }
 
-    /// Fills `into` from `at` if that needs no waiting (the bytes are known to be in the page cache), else
-    /// returns false and leaves `into` in any state. Any error is false too: the caller goes on
-    /// with [`File::read_at`], which says what is wrong.
+    /// Non-blocking read: fills `into` from `at` if the bytes are known to be in the page cache. Otherwise, and on any
+    /// error, returns false and leaves `into` unspecified. The caller then falls back to [`File::read_at`], which
+    /// reports the error.
     fn read_now(&self, at: u64, into: &mut [u8]) -> bool;
 
-    /// Writes the whole of `buf` at `at`. When it returns, the bytes outlive the process (they are
-    /// in the kernel's hands), but not a power cut.
+    /// Writes all of `buf` at `at`. Once this returns, the data survives a process crash, but not power loss.
     fn write_at(&self, at: u64, buf: Buf) -> impl Future<Output = (Buf, Result<(), DiskError>)>;
 
-    /// The same with other bytes in the place of some of `buf`, which holds anything there afterwards. The loans are in
-    /// order, within `buf`, and do not overlap. One that begins at a page of the memory need not be copied.
-    /// For data, of which more is to come: short reads keep out of the way of such writes.
+    /// Like [`File::write_at`], with `loans` replacing parts of `buf`. Those parts are unspecified afterwards. Loans
+    /// must be sorted, within `buf` and disjoint. Page-aligned loans need not be copied.
+    ///
+    /// Meant for a stream of data writes: short reads avoid delaying further writes of this kind.
     fn write_lent_at(
         &self,
         at: u64,
@@ -68,8 +69,9 @@ pub trait File: Clone + std::fmt::Debug + 'static {
         self.write_lent_at(at, buf, loans)
     }
 
-    /// As [`File::write_at`], for who calls [`File::persist_in_place`] next and has written nothing else for that: the shard's own
-    /// thread may take the bytes to a quick device at once. They need not stay in memory.
+    /// Like [`File::write_at`], for a caller that calls [`File::persist_in_place`] next and has no other unsynced
+    /// writes. On a fast device this may be a synchronous direct write on the shard thread, so the data may not be
+    /// cached.
     fn write_in_place_at(
         &self,
         at: u64,
@@ -78,40 +80,39 @@ pub trait File: Clone + std::fmt::Debug + 'static {
         self.write_lent_at(at, buf, &[])
     }
 
-    /// Makes every write that returned before this call survive a power cut (fdatasync).
-    /// An error is final for what was written: it must not be retried (promise 8).
+    /// `fdatasync`: makes every write that returned before this call survive power loss. An error is final for those
+    /// writes, and must not be retried (promise 8).
     fn persist(&self) -> impl Future<Output = Result<(), DiskError>>;
 
-    /// The same for who expects nobody else to need the shard meanwhile: a quick device is waited for by the shard's own
-    /// thread, which spares two threads to wake each other.
+    /// Like [`File::persist`], for a caller that expects the shard to be otherwise idle. On a fast device the shard
+    /// thread blocks in the call, which saves two thread wakeups.
     fn persist_in_place(&self) -> impl Future<Output = Result<(), DiskError>> {
         self.persist()
     }
 
-    /// A persist is about to come: the device may begin with these bytes, which were written. Promises nothing; what goes
-    /// wrong is told by that persist.
+    /// Hints that a persist is imminent, so writeback of this range may start now. That persist reports any error.
     fn expect_persist(&self, _bytes: Range<u64>) {}
 
-    /// These bytes were appended to others, and who persists next is not to wait for them: the device may get them meanwhile.
-    /// Promises nothing either, and never waits.
+    /// Hints that this range was appended and may be written back in the background, so that the next persist has less
+    /// to wait for. Never blocks, and guarantees nothing.
     fn write_behind(&self, _bytes: Range<u64>) {}
 
-    /// These bytes are about to be read for somebody who waits: if they are in memory, others leave it before them.
+    /// Hints that a client is about to read this range. If it is cached, other pages are evicted first.
     fn expect_read(&self, _bytes: Range<u64>) {}
 
-    /// These bytes have been read by all who had to: what is written from here on may have their place in memory.
+    /// Hints that this range is no longer needed, so new writes may displace it from the page cache.
     fn expect_no_read(&self, _bytes: Range<u64>) {}
 
-    /// From here on about so many bytes of it stay in memory at most. Changes how long reads take, and nothing that they
-    /// give: a world without such memory has nothing to do.
+    /// Limits the file's page cache use to about `bytes_max`. This affects only read latency, so an implementation
+    /// without a page cache ignores it.
     fn bound_memory(&self, _bytes_max: u64) {}
 
     /// The length in bytes.
     fn size(&self) -> impl Future<Output = Result<u64, DiskError>>;
 
-    /// Grows the file to `to` bytes with blocks of its own, so that no write in place finds the disk
-    /// full. They read as zeros and may be only reserved: the first persist after a write to one costs the file system a change
-    /// of its own map. A full disk is [`DiskErrorKind::Full`] and leaves the length as it was.
+    /// Grows the file to `to` bytes and allocates the blocks, so that overwrites cannot run out of space. They read as
+    /// zeros and may be unwritten extents: the first persist after writing one also updates filesystem metadata. On a
+    /// full disk, fails with [`DiskErrorKind::Full`] and leaves the length unchanged.
     fn grow(&self, to: u64) -> impl Future<Output = Result<(), DiskError>>;
 
     /// Shortens a file that has no I/O in flight. After a crash it has either length.
@@ -123,14 +124,12 @@ pub trait File: Clone + std::fmt::Debug + 'static {
         }))
     }
 
-    /// Drops what the page cache holds of the file and no write-back is to come for, so that reads
-    /// see what the device holds also where a failed write-back left other bytes in memory (protocol
-    /// rule 8). What was written and not persisted yet stays.
+    /// Drops the file's clean pages from the page cache and keeps the dirty ones. Reads then return the device's
+    /// contents, even if a failed writeback left other data in memory (protocol rule 8).
     fn forget_cached(&self) -> impl Future<Output = Result<(), DiskError>>;
 
-    /// Reads from the device itself, not from memory: what a failed write or fsync left behind
-    /// (protocol rule 8). Same contract as [`File::read_at`]; `at` and the length are multiples of
-    /// 4 KiB.
+    /// Like [`File::read_at`], but bypasses the page cache, to see what a failed write or fsync left on the device
+    /// (protocol rule 8). `at` and the length must be multiples of 4 KiB.
     fn read_device_at(
         &self,
         at: u64,
@@ -138,7 +137,7 @@ pub trait File: Clone + std::fmt::Debug + 'static {
     ) -> impl Future<Output = (Buf, Result<(), DiskError>)>;
 }
 
-/// A disk operation that failed: what, where, why.
+/// A failed disk operation.
 #[derive(Clone, Debug, thiserror::Error, PartialEq, Eq)]
 #[error("{operation} {}: {kind}", path.display())]
 pub struct DiskError {
@@ -147,7 +146,7 @@ pub struct DiskError {
     pub kind: DiskErrorKind,
 }
 
-/// What a caller can act on.
+/// The causes of failure that a caller can act on.
 #[derive(Clone, Copy, Debug, thiserror::Error, PartialEq, Eq)]
 pub enum DiskErrorKind {
     #[error("no such file or directory")]

@@ -1,9 +1,8 @@
-//! A single-thread executor: tasks, a ready queue, nothing else.
+//! A minimal single-threaded executor: tasks and a ready queue.
 //!
-//! Who drives it decides when time passes and what is polled next: a shard thread takes the oldest
-//! ready task ([`Executor::run_next`]), the simulator takes one by its seed
-//! ([`Executor::run_ready`]). Wakers may be used from any thread; a wake from another thread calls
-//! the `unpark` given at creation (an eventfd of the ring).
+//! The caller controls time and scheduling. A shard thread polls the oldest ready task ([`Executor::run_next`]), and
+//! the simulator picks one by its seed ([`Executor::run_ready`]). Wakers work from any thread. A wake from another
+//! thread calls the `unpark` callback, which on Linux signals an eventfd.
 
 use std::cell::RefCell;
 use std::fmt;
@@ -30,7 +29,7 @@ struct Slots {
     free: Vec<usize>,
 }
 
-/// A task is out of its slot while it is polled, so that it may spawn others.
+/// A task is removed from its slot while it is polled, so that it can spawn others.
 struct Slot {
     task: Option<Task>,
     waker: Arc<TaskWaker>,
@@ -44,8 +43,7 @@ struct Ready {
 
 struct TaskWaker {
     slot: usize,
-    /// In the ready queue already: a task is there at most once, so the queue is bounded by the
-    /// number of tasks.
+    /// Whether the task is in the ready queue. It is queued at most once, so the number of tasks bounds the queue.
     queued: AtomicBool,
     ready: Arc<Ready>,
 }
@@ -67,7 +65,7 @@ impl Wake for TaskWaker {
 }
 
 impl Executor {
-    /// `unpark` is called, from the waking thread, after a wake that came from another thread.
+    /// `unpark` runs on the waking thread after each wake from another thread.
     pub fn new(unpark: impl Fn() + Send + Sync + 'static) -> Self {
         let owner = std::thread::current().id();
         let ready = Ready {
@@ -81,7 +79,7 @@ impl Executor {
         }
     }
 
-    /// Adds a task; it is ready at once.
+    /// Adds a task, which is ready immediately.
     pub fn spawn(&self, task: impl Future<Output = ()> + 'static) {
         let mut slots = self.slots.borrow_mut();
         let index = slots.free.pop().unwrap_or(slots.tasks.len());
@@ -103,12 +101,11 @@ impl Executor {
         waker.wake();
     }
 
-    /// How many tasks are in the ready queue.
     pub fn ready_count(&self) -> usize {
         self.ready.queue.len()
     }
 
-    /// How many tasks live.
+    /// The number of live tasks.
     pub fn task_count(&self) -> usize {
         let slots = self.slots.borrow();
         slots.tasks.len() - slots.free.len()
@@ -119,8 +116,7 @@ impl Executor {
         self.run_ready(0)
     }
 
-    /// Polls the ready task behind `skip` others (those move to the end of the queue, in order).
-    /// False if none was ready.
+    /// Rotates the first `skip` ready tasks to the back of the queue, then polls the next. False if none was ready.
     pub fn run_ready(&self, skip: usize) -> bool {
         for _ in 0..skip {
             if let Some(waker) = self.ready.queue.pop() {
@@ -135,7 +131,7 @@ impl Executor {
     }
 
     fn poll(&self, waker: &Arc<TaskWaker>) {
-        // Before the poll: a wake during it must queue the task again.
+        // Cleared before the poll, so that a wake during the poll queues the task again.
         waker.queued.store(false, Ordering::Release);
         let Some(mut task) = self.take(waker) else {
             return;
@@ -149,14 +145,14 @@ impl Executor {
             Poll::Pending => slots.tasks[waker.slot].task = Some(task),
             Poll::Ready(()) => {
                 slots.free.push(waker.slot);
-                // The task's destructors may spawn or wake: not under the borrow.
+                // Release the borrow first: the task's destructors may spawn or wake.
                 drop(slots);
                 drop(task);
             }
         }
     }
 
-    /// The task of a waker; none if it has ended and its slot serves another by now.
+    /// Takes the waker's task out of its slot. `None` if the task has finished, even if the slot was reused.
     fn take(&self, waker: &Arc<TaskWaker>) -> Option<Task> {
         let mut slots = self.slots.borrow_mut();
         let slot = slots.tasks.get_mut(waker.slot)?;
@@ -167,12 +163,12 @@ impl Executor {
         }
     }
 
-    /// Drops every task where it stands, as the end of a process does.
+    /// Drops every task without completing it, as if the process had exited.
     pub fn kill(&self) {
         let slots = std::mem::take(&mut *self.slots.borrow_mut());
         while self.ready.queue.pop().is_some() {}
         drop(slots);
-        // Destructors above may have woken tasks that are gone.
+        // The destructors may have woken tasks that no longer exist.
         while self.ready.queue.pop().is_some() {}
     }
 }
@@ -186,7 +182,7 @@ impl fmt::Debug for Executor {
     }
 }
 
-/// Lets the other ready tasks run once. The body of every [`crate::World::yield_now`].
+/// Lets the other ready tasks run once. Implements [`crate::World::yield_now`] on Linux.
 pub async fn yield_now() {
     let mut yielded = false;
     std::future::poll_fn(|cx| {

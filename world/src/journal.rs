@@ -18,12 +18,14 @@ pub enum Change {
     Remove,
 }
 
-/// Each operation is atomic, and replicated when it returns. One that failed or was dropped may still take effect later.
+/// Each operation is atomic, and replicated when it returns. One that failed or was dropped may still take effect
+/// later.
 pub trait JournalStore: Debug {
     /// Differs between pools, including two with the same name.
     fn identity(&self) -> Pending<String>;
 
-    /// Makes `writer` the object's only writer, creating the object if needed. Fails with `Conflict` if a later epoch has claimed it.
+    /// Makes `writer` the object's only writer, creating the object if needed. Fails with `Conflict` if a later epoch
+    /// has claimed it.
     fn claim(&self, object: &str, epoch: u64, writer: WriterId) -> Pending<()>;
 
     /// Fails unless `writer` made the last claim.

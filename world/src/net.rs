@@ -1,4 +1,4 @@
-//! The socket seam: byte streams, and who is at the other end.
+//! The socket interface: listeners, byte streams and peer identity.
 
 use std::fmt;
 use std::future::Future;
@@ -24,15 +24,15 @@ impl fmt::Display for Address {
     }
 }
 
-/// The other end of a connection, as far as it can be known: the identity of protocol rule 17.
+/// The identity of the other end of a connection, as used by protocol rule 17.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Peer {
-    /// A process on this machine.
+    /// A local process.
     Process { pid: u32, uid: u32 },
-    /// A process on this machine that this one cannot see, as it is in another container. Which of its connections belong together is
-    /// not known, so each is somebody else.
+    /// A local process whose pid is hidden, because it is in another PID namespace. Its connections cannot be grouped,
+    /// so each counts as a separate client.
     Hidden { connection: u64, uid: u32 },
-    /// A host.
+    /// A TCP peer.
     Host(std::net::IpAddr),
 }
 
@@ -52,25 +52,25 @@ pub trait Listener: fmt::Debug + 'static {
 
     fn accept(&self) -> impl Future<Output = io::Result<Self::Stream>>;
 
-    /// The address bound, with the port that the system chose for port 0.
+    /// The bound address, including the port that the system chose for port 0.
     fn address(&self) -> Address;
 }
 
-/// One connection. Reading and writing may go on at the same time from two tasks; of each kind one.
-/// Dropping it closes it.
+/// A connection, closed on drop. One task may read while another writes.
 pub trait Stream: fmt::Debug + 'static {
-    /// A connection that no shard holds.
+    /// A connection that is detached from any shard.
     type Loose: fmt::Debug + 'static;
 
-    /// Lets the shard go of it, for another one ([`crate::World::take_up`]). Nothing that has arrived is lost.
+    /// Detaches the connection so that another shard can adopt it ([`crate::World::take_up`]). No received data is
+    /// lost.
     fn let_go(self) -> io::Result<Self::Loose>;
 
-    /// Appends what has arrived to `into`, at most its spare capacity (which must not be zero).
-    /// Returns how many bytes; 0 means that the peer has closed, none that nothing has arrived, or that it is left to
-    /// gather until [`Stream::readable`] returns.
+    /// Non-blocking read: appends to `into`, up to its spare capacity, which must not be zero. Returns the byte count,
+    /// which is 0 at EOF. `None` means that no data is available, or that reads are being coalesced until
+    /// [`Stream::readable`] returns.
     fn read_now(&self, into: &mut Vec<u8>) -> impl Future<Output = io::Result<Option<usize>>>;
 
-    /// The same over the first bytes of `into`, which must not be empty.
+    /// Like [`Stream::read_now`], but overwrites the start of `into`, which must not be empty.
     async fn read_now_over(&self, into: &mut [u8]) -> io::Result<Option<usize>> {
         let mut arrived = Vec::with_capacity(into.len());
         let count = self.read_now(&mut arrived).await?;
@@ -78,21 +78,20 @@ pub trait Stream: fmt::Debug + 'static {
         Ok(count)
     }
 
-    /// Waits until [`Stream::read_now`] has more to say than that nothing has arrived. It holds no
-    /// memory for what will come, so one that waits for days costs little; given up half-way, it
-    /// loses nothing. It may return too early, so the caller looks and waits again.
+    /// Waits until [`Stream::read_now`] has data, EOF or an error to return. Holds no buffer, so idle connections are
+    /// cheap. Cancellation-safe. It may return spuriously, so call it in a loop.
     fn readable(&self) -> impl Future<Output = io::Result<()>>;
 
-    /// Waits until the peer has closed, whatever of what it sent is still to be read. Given up half-way, it loses nothing. Not to be
-    /// waited for together with [`Stream::readable`].
+    /// Waits until the peer has closed, even if unread data remains. Cancellation-safe. Must not be awaited
+    /// concurrently with [`Stream::readable`].
     fn left(&self) -> impl Future<Output = ()>;
 
-    /// Whether [`Stream::left`] has nothing to wait for, as of this very moment.
+    /// Whether the peer has closed: the non-blocking form of [`Stream::left`].
     fn has_left(&self) -> bool {
         self.left().now_or_never().is_some()
     }
 
-    /// As [`Stream::read_now`], but waits if nothing has arrived.
+    /// Like [`Stream::read_now`], but waits for data.
     async fn read(&self, into: &mut Vec<u8>) -> io::Result<usize> {
         loop {
             if let Some(count) = self.read_now(into).await? {
@@ -105,13 +104,14 @@ pub trait Stream: fmt::Debug + 'static {
     /// Writes all parts, in order.
     fn write_all(&self, parts: &mut [IoSlice<'_>]) -> impl Future<Output = io::Result<()>>;
 
-    /// The same, and it may wait a moment to go with what others write. Given up even then, it may be written: not for who gives up on
-    /// what the peer would act on.
+    /// Like [`Stream::write_all`], but may wait briefly to be batched with writes to other connections. The data may be
+    /// sent even if the future is dropped during that wait, so do not use this where cancellation must keep it from the
+    /// peer.
     fn write_batched(&self, parts: &mut [IoSlice<'_>]) -> impl Future<Output = io::Result<()>> {
         self.write_all(parts)
     }
 
-    /// Ends both directions; pending and later reads return 0 or an error, writes an error.
+    /// Shuts down both directions. Pending and later reads return 0 or an error, and writes fail.
     fn shutdown(&self);
 
     fn peer(&self) -> Peer;

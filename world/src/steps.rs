@@ -1,16 +1,16 @@
-//! Very long copies in steps, between which other tasks run.
+//! Splits very long copies into steps, and yields between them.
 //!
-//! A shard has one thread, and a request may have 32 MiB. In one go that keeps all other exports waiting for a tenth of a second
+//! A shard has one thread, and a request can be 32 MiB. Copying that at once would stall all other exports for 100 ms
 //! (`docs/internals/data-path.md`).
 
 use crate::World;
 
-/// So much goes at once. In steps a stream of such requests would lose a fifth.
+/// Copies up to this size are not split, which would cost them a fifth of their throughput.
 const AT_ONCE_BYTES_MAX: usize = 1 << 20;
-/// Of one step of more. Whole pages.
+/// Step size for larger copies. A multiple of the page size.
 const STEP_BYTES: usize = 256 << 10;
 
-/// How many of so many bytes are to be copied before others run.
+/// How much of a copy of `bytes` to do before yielding.
 pub fn step_bytes(bytes: usize) -> usize {
     match bytes {
         ..=AT_ONCE_BYTES_MAX => bytes,
@@ -18,16 +18,16 @@ pub fn step_bytes(bytes: usize) -> usize {
     }
 }
 
-/// A copy that is made of pieces.
+/// Tracks when to yield during a copy that is made in pieces.
 #[derive(Debug)]
 pub struct Steps {
     step_bytes: usize,
-    /// Since others ran.
+    /// Bytes copied since the last yield.
     done_bytes: usize,
 }
 
 impl Steps {
-    /// Of so many bytes in all.
+    /// `bytes` is the total size of the copy.
     pub fn of(bytes: usize) -> Self {
         Self {
             step_bytes: step_bytes(bytes).max(1),
@@ -35,12 +35,12 @@ impl Steps {
         }
     }
 
-    /// The longest that a piece should be.
+    /// The recommended maximum size of a piece.
     pub fn piece_bytes(&self) -> usize {
         self.step_bytes
     }
 
-    /// To be awaited before so many bytes are copied.
+    /// Await this before copying each piece of `bytes`. Yields if a step is complete.
     pub async fn before(&mut self, world: &impl World, bytes: usize) {
         if self.done_bytes >= self.step_bytes {
             self.done_bytes = 0;
@@ -49,7 +49,7 @@ impl Steps {
         self.done_bytes += bytes;
     }
 
-    /// Fills with zeros. In new memory that takes as long as a copy.
+    /// Zeroes `bytes` in steps. On fresh memory that takes as long as a copy.
     pub async fn zero(&mut self, world: &impl World, bytes: &mut [u8]) {
         for piece in bytes.chunks_mut(self.step_bytes) {
             self.before(world, piece.len()).await;

@@ -1,5 +1,5 @@
-//! The object-store seam. There is no unconditional put: an object is created, or a version that
-//! was seen is replaced, so that a race has one winner and the loser knows (promise 4).
+//! The object store interface. Every put is conditional: it creates an object or replaces a known version. A race
+//! therefore has one winner, and the loser finds out (promise 4).
 
 use std::fmt;
 use std::future::Future;
@@ -8,14 +8,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-/// The longest that a store may ask to be left alone: one that asks for an hour is asked again in a minute, for it may
-/// be well by then, and meanwhile nothing is published.
+/// Cap on a store's `Retry-After`. The store may recover sooner than it says, and nothing is published during the wait.
 pub const RETRY_AFTER_MAX: Duration = Duration::from_secs(60);
 
-/// The longest object that is read whole. Whatever somebody has put at the key of a short one must not take the node's memory.
+/// The largest object that is read whole. An oversized object at a metadata key must not exhaust the node's memory.
 pub const WHOLE_BYTES_MAX: u64 = 8 << 20;
 
-/// The version of an object, as the store names it.
+/// The store's identifier for a version of an object.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ETag(pub String);
 
@@ -25,7 +24,7 @@ impl fmt::Display for ETag {
     }
 }
 
-/// An object, or the part of it that was asked for.
+/// An object, or the requested part of it.
 #[derive(Clone, Debug)]
 pub struct Object {
     pub bytes: Bytes,
@@ -34,14 +33,14 @@ pub struct Object {
     pub size: u64,
 }
 
-/// What of an object to get.
+/// The part of an object to read.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Part {
-    /// Of an object that has more than [`WHOLE_BYTES_MAX`] that is [`StoreErrorKind::Refused`].
+    /// Fails with [`StoreErrorKind::Refused`] if the object exceeds [`WHOLE_BYTES_MAX`].
     All,
-    /// Exactly these bytes; if the object ends before, that is [`StoreErrorKind::Refused`].
+    /// Exactly this range. Fails with [`StoreErrorKind::Refused`] if the object is too short.
     Range(Range<u64>),
-    /// The last so many bytes, or all if it has fewer.
+    /// The last N bytes, or the whole object if it is shorter.
     Suffix(u64),
 }
 
@@ -52,16 +51,16 @@ pub struct Listed {
     pub size: u64,
 }
 
-/// A bucket and a prefix in it. Keys are relative to the prefix, `/`-separated.
-/// Implementations retry nothing by themselves: who calls knows what is safe (protocol rule 13).
+/// A prefix in a bucket. Keys are relative to the prefix and `/`-separated. Implementations never retry, because only
+/// the caller knows when that is safe (protocol rule 13).
 pub trait Store: Clone + fmt::Debug + 'static {
     fn get(&self, key: &str, part: Part) -> impl Future<Output = Result<Object, StoreError>>;
 
-    /// Writes a key that must be absent, else [`StoreErrorKind::Conflict`].
+    /// Creates an object. Fails with [`StoreErrorKind::Conflict`] if the key exists.
     fn create(&self, key: &str, body: Bytes) -> impl Future<Output = Result<ETag, StoreError>>;
 
-    /// Replaces exactly the version `seen`, else [`StoreErrorKind::Conflict`]; an object that is
-    /// gone is [`StoreErrorKind::NotFound`].
+    /// Compare-and-swap: replaces the version `seen`. Fails with [`StoreErrorKind::Conflict`] if the version differs,
+    /// or [`StoreErrorKind::NotFound`] if the object is missing.
     fn replace(
         &self,
         key: &str,
@@ -77,11 +76,11 @@ pub trait Store: Clone + fmt::Debug + 'static {
         count_max: usize,
     ) -> impl Future<Output = Result<Vec<Listed>, StoreError>>;
 
-    /// Deletes a key; one that is absent is no error.
+    /// Deletes a key. Succeeds if the key is missing.
     fn delete(&self, key: &str) -> impl Future<Output = Result<(), StoreError>>;
 
-    /// True once an answer to a write has told that the store keeps what is replaced and deleted, as a
-    /// versioned bucket does.
+    /// True once the response to a write has shown that the bucket is versioned, and so keeps replaced and deleted
+    /// objects.
     fn keeps_versions(&self) -> bool {
         false
     }
@@ -96,39 +95,38 @@ pub trait Store: Clone + fmt::Debug + 'static {
     }
 }
 
-/// A request that failed: which, on what, and what that means for the caller.
+/// A failed store request.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("{operation} of object `{key}`: {kind}: {message}")]
 pub struct StoreError {
     pub operation: &'static str,
     pub key: String,
     pub kind: StoreErrorKind,
-    /// The words of the store or the client, for people.
+    /// The error text of the store or client library, for display.
     pub message: String,
-    /// For how long the store asked to be left alone, at most [`RETRY_AFTER_MAX`]; none if it did not say. Whoever asks again
-    /// waits at least so long.
+    /// The store's `Retry-After`, if any, capped at [`RETRY_AFTER_MAX`]. A retry must wait at least this long.
     pub retry_after: Option<Duration>,
 }
 
-/// Sorted by what the caller must do.
+/// Errors, classified by what the caller must do.
 #[derive(Clone, Copy, Debug, thiserror::Error, PartialEq, Eq)]
 pub enum StoreErrorKind {
-    /// The store said: no such key. Nothing else says so (protocol rule 16).
+    /// The store reported that the key does not exist. No other failure maps to this (protocol rule 16).
     #[error("not found")]
     NotFound,
-    /// The condition did not hold.
+    /// The precondition failed.
     #[error("condition failed")]
     Conflict,
-    /// It certainly had no effect, and may be repeated as it is.
+    /// The request had no effect, and may be retried unchanged.
     #[error("temporary failure")]
     Retry,
-    /// A write that may or may not have taken effect, now or later: read back.
+    /// The write may have taken effect, or may still do so. Read the object back.
     #[error("outcome unknown")]
     Unknown,
-    /// Credentials, permissions, bucket: a person must act.
+    /// An operator must act, for example on credentials, permissions or the bucket.
     #[error("refused")]
     Refused,
-    /// The store cannot do what was asked for.
+    /// The store does not support the operation.
     #[error("not supported by this store")]
     Unsupported,
 }

@@ -1,4 +1,4 @@
-//! Time as a value. Where it comes from is [`crate::World::now`]'s business.
+//! Time values. The current time comes from [`crate::World::now`].
 
 use std::fmt;
 use std::ops::{Add, Sub};
@@ -26,7 +26,7 @@ impl Instant {
 impl Add<Duration> for Instant {
     type Output = Self;
 
-    /// Saturates: a deadline beyond 584 years is never.
+    /// Saturates, so a deadline more than 584 years away never expires.
     fn add(self, duration: Duration) -> Self {
         let nanos = u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);
         Self(self.0.saturating_add(nanos))
@@ -41,7 +41,7 @@ impl Sub<Self> for Instant {
     }
 }
 
-/// Milliseconds since 1970, for people to read.
+/// Milliseconds since the Unix epoch, for display only.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct UnixTime(pub u64);
 
