@@ -1,13 +1,12 @@
-//! What of a log counts at start. The choice of chunks is pure; the replay reads them in order.
+//! Crash recovery: selects the valid chunks from their headers, then replays them in log order.
 //!
-//! 1. The superblock tells the oldest ordinal that counts, durable before an older one is overwritten.
-//! 2. From there on every ordinal whose header was durable once must be there. Where one is missing,
-//!    clean records are dropped, since a newer one of the same page may have been in it (rule 1); who
-//!    may have lost unpublished records is damaged, and told so by name.
-//! 3. Chunks are replayed in order. A chunk without a footer is scanned batch by batch; the first
-//!    hole in the batch numbers is the torn tail, and nothing behind it counts (rules 3, 4), unless
-//!    something proves that it had been durable: then it is damage too.
-//! 4. Chunks before the first unpublished record, and fills, are left to the [`Backlog`]: nothing waits for them.
+//! 1. The superblock gives the oldest live ordinal. It is made durable before an older chunk is overwritten.
+//! 2. Every later chunk whose header was ever durable must exist. If one is missing, clean records are dropped, because
+//!    it may have held newer versions of their pages (rule 1). Volumes that may have lost unpublished records are
+//!    marked damaged and reported by name.
+//! 3. A chunk without a footer is scanned batch by batch. The first gap in the batch numbers (LSNs) is the torn tail,
+//!    and later batches are discarded (rules 3, 4). If the missing batch was provably durable, the gap is damage.
+//! 4. Fills, and chunks before the first unpublished record, go to the [`Backlog`] and are indexed later.
 
 use futures_util::{StreamExt, stream};
 use world::{Instant, World};
@@ -28,33 +27,33 @@ use accept::Accepting;
 pub(crate) use backlog::Backlog;
 use moments::Moments;
 
-/// One chunk as its header tells.
+/// The result of reading one chunk's header.
 #[derive(Clone, Debug)]
 pub(crate) struct ChunkScan {
     pub(crate) no: ChunkNo,
-    /// None: free, torn or unreadable.
+    /// `None` if the chunk is free or doubtful.
     pub(crate) header: Option<ChunkHeader>,
-    /// Torn or unreadable.
+    /// The header is corrupt or unreadable.
     pub(crate) is_doubtful: bool,
 }
 
-/// Which chunks count, in order.
+/// The live chunks, in ordinal order.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Plan {
     pub(crate) writes: Vec<(ChunkNo, ChunkHeader)>,
     pub(crate) fills: Vec<(ChunkNo, ChunkHeader)>,
-    /// Those whose header is torn or unreadable.
+    /// Chunks whose header is corrupt or unreadable.
     pub(crate) doubtful: Vec<ChunkNo>,
-    /// Between this ordinal and...
+    /// The oldest live ordinal.
     pub(crate) live_from: u64,
-    /// ...this one all must be there.
+    /// Every write chunk from `live_from` to this ordinal must exist.
     pub(crate) durable_ordinal: u64,
     pub(crate) newest_ordinal: u64,
     pub(crate) next_fill_ordinal: u64,
     pub(crate) newest_process: Id,
 }
 
-/// Decides from headers, and what the superblock says of chunks that are gone, alone.
+/// Selects the live chunks, using only their headers and the superblock's `oldest_live`.
 pub(crate) fn plan(scans: Vec<ChunkScan>, oldest_live: u64) -> Plan {
     let doubtful = scans.iter().filter(|scan| scan.is_doubtful);
     let doubtful = doubtful.map(|scan| scan.no).collect();
@@ -93,8 +92,9 @@ pub(crate) fn plan(scans: Vec<ChunkScan>, oldest_live: u64) -> Plan {
 }
 
 impl Plan {
-    /// For each chunk of writes the last batch that may count in it. What a later run did not accept stays dead (rule 4), also if
-    /// the disk gives it back after all, or has not made the write that ended it: its numbers are those of other batches by now.
+    /// The last LSN that may be valid in each write chunk. Batches that a later recovery rejected stay invalid
+    /// (rule 4), because their LSNs were reused. This holds even if they become readable again, or the disk lost the
+    /// write that invalidated them.
     fn ends(&self) -> Vec<u64> {
         let mut ends = vec![u64::MAX; self.writes.len()];
         for (at, pair) in self.writes.windows(2).enumerate().rev() {
@@ -110,10 +110,10 @@ impl Plan {
         ends
     }
 
-    /// The highest ordinal that should be there and is not, if all up to `last` were in use.
+    /// The highest missing ordinal, given that all chunks up to `last` were in use.
     fn missing(&self, last: u64) -> Option<u64> {
         let present: Vec<u64> = self.writes.iter().map(|(_, h)| h.ordinal).collect();
-        // No power cut spoils a header. One that nobody vouches for may have been that of the next chunk.
+        // A power failure cannot tear a header, so a corrupt one may have belonged to the chunk after `last`.
         let last = match self.doubtful.is_empty() {
             true => last,
             false => self.live_from.max(last + 1),
@@ -124,37 +124,37 @@ impl Plan {
     }
 }
 
-/// What the superblock knows of the end of the last run.
+/// The superblock's record of how the previous process ended.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Known {
-    /// Batches up to here were answered when the log stopped; 0 if it did not.
+    /// The last acknowledged batch when the log stopped; 0 if it did not stop.
     pub(crate) answered_lsn: u64,
-    /// An earlier start found damage and did not come to note it.
+    /// An earlier recovery found damage but had not yet recorded it for each volume.
     pub(crate) damaged: bool,
 }
 
-/// What the replay found besides the index.
+/// The results of the replay, other than the index.
 #[derive(Debug, Default)]
 pub(crate) struct Outcome {
     pub(crate) accepted_lsn: u64,
-    /// Up to here the device is known to have had everything.
+    /// Batches up to this one are known to have reached the device.
     pub(crate) durable_lsn: u64,
-    /// Chunks that get their footer now.
+    /// Chunks that still need a footer.
     pub(crate) unsealed: Vec<(ChunkNo, FooterBuilder)>,
-    /// The last chunks, without anything that counts: they get a new life before anything else, so
-    /// that what was torn in them stays dead (rule 4).
+    /// Trailing chunks without a valid batch. They get new life IDs first, so that their torn batches stay invalid
+    /// (rule 4).
     pub(crate) unused: Vec<(ChunkNo, u64)>,
-    /// After the last chunk that counts: the ordinals stay dense.
+    /// Follows the last valid chunk, so that ordinals stay consecutive.
     pub(crate) next_ordinal: u64,
-    /// Something that was durable is not there.
+    /// Durable records are missing, and a volume is newly damaged.
     pub(crate) damaged: bool,
-    /// And it may have been all that was known of a volume.
+    /// The loss may include every record of some volume.
     pub(crate) forgot: bool,
     pub(crate) backlog: Backlog,
 }
 
-/// Replays the chunks of a plan into an empty log: first what is known of the volumes, whose newest
-/// record may stand behind the writes that it is about, then the writes.
+/// Replays a plan into an empty log. Loads volume states before writes, because a volume's newest state record may
+/// follow the writes that it describes.
 pub(crate) async fn replay<W: World>(
     log: &mut Log,
     plan: &Plan,
@@ -175,20 +175,20 @@ pub(crate) async fn replay<W: World>(
     let missing = plan.missing(last).max(accepting.headless);
     let lost = Lost {
         tail: accepting.tail.is_damaged() || known.damaged,
-        // With nothing behind it nobody is known to be unharmed.
+        // If no batch follows the lost chunk, no volume is provably intact.
         chunk: missing.map(|ordinal| {
             let is_followed = ordinal < last || accepting.headless == Some(ordinal);
             let behind = accepting.tail.resumed_at.filter(|_lsn| is_followed);
             (ordinal, behind.unwrap_or(u64::MAX))
         }),
     };
-    // A start that found a chunk missing may have died before it had noted whose it was.
+    // An earlier recovery may have found a chunk missing and crashed before recording the affected volumes.
     let is_nameless = accepting.has_nameless(log);
     if missing.is_some() || known.damaged || is_nameless {
         accepting.adopt_nameless(log);
     }
     let durable_lsn = accepting.tail.durable;
-    // Who is harmed by a loss is told from all his records.
+    // After a loss, finding the affected volumes requires all their records.
     if !lost.tail && lost.chunk.is_none() {
         accepting.put_off_published(log);
     }
@@ -201,12 +201,12 @@ pub(crate) async fn replay<W: World>(
     Ok(outcome)
 }
 
-/// Where and when a replayed record stands.
+/// The chunk and batch of a replayed record.
 #[derive(Clone, Copy, Debug)]
 struct Place {
     no: ChunkNo,
     lsn: u64,
-    /// Not where the record was written at first.
+    /// The record was relocated.
     moved: bool,
 }
 
@@ -217,7 +217,7 @@ impl Place {
         }
     }
 
-    /// Without a state record the volume was dropped from the log's knowledge.
+    /// Whether the record is valid. A volume without a state record was dropped from the log.
     fn counts(self, log: &Log, stamp: Stamp) -> bool {
         let volume = log.volumes.get(&stamp.volume);
         volume.is_some_and(|volume| volume.state.counts(self.lsn, stamp.seq))
@@ -229,7 +229,7 @@ impl Place {
         }
         let volume = log.volumes.get_mut(&stamp.volume).expect("it counts");
         volume.apply(what, stamp.seq);
-        // What was appended again does not say that nothing was written in between: it must not vouch for a lost chunk.
+        // A relocated record or copy must not vouch for a lost chunk: it does not prove that no write came in between.
         if !self.moved && stamp.seq != Stamp::COPY {
             volume.last_lsn = volume.last_lsn.max(self.lsn);
         }
@@ -271,7 +271,7 @@ impl Place {
     }
 }
 
-/// What a client's record wrote, whose data lies at `at`. None of any other record.
+/// Describes a write, partial or zero record whose data is at `at`. Returns `None` for other kinds.
 fn written(record: &Record, at: Position) -> Option<(Stamp, Written)> {
     let what = match *record {
         Record::State(_) | Record::Moved(_) | Record::Fill { .. } => return None,
@@ -290,16 +290,16 @@ fn written(record: &Record, at: Position) -> Option<(Stamp, Written)> {
     Some((record.stamp()?, what))
 }
 
-/// What is not there any more although it was durable once.
+/// Data that was durable and is now missing.
 #[derive(Clone, Copy, Debug)]
 struct Lost {
     /// Batches at the end of the log.
     tail: bool,
-    /// A chunk, by its ordinal; and the first batch behind it.
+    /// A lost chunk's ordinal, and the LSN of the first batch after it.
     chunk: Option<(u64, u64)>,
 }
 
-/// Draws the consequences of what is missing. True if a volume is damaged by it.
+/// Marks damaged volumes and drops clean data after a loss. Returns whether a volume is newly damaged.
 fn finish(log: &mut Log, mut moments: Moments, lost: Lost) -> bool {
     let drop_clean = lost.tail || lost.chunk.is_some();
     if drop_clean {
@@ -321,7 +321,7 @@ fn finish(log: &mut Log, mut moments: Moments, lost: Lost) -> bool {
     let mut damaged = false;
     for volume in log.volumes.values_mut() {
         if drop_clean || volume.damage.is_some() {
-            // Without what lies behind a hole: what is left of a damaged volume reads as one cut.
+            // Omit records after a gap, so that a damaged volume reads as a consistent prefix of its writes.
             let kept = volume.kept();
             volume.rebuild_index(kept);
         }
@@ -330,7 +330,7 @@ fn finish(log: &mut Log, mut moments: Moments, lost: Lost) -> bool {
     damaged
 }
 
-/// Why unpublished records of a volume may be missing, beyond a gap between those that are there.
+/// Why a volume may have lost unpublished records. The replay has already detected gaps between surviving records.
 fn damage(volume: &Volume, lost: Lost) -> Option<String> {
     let state = &volume.state;
     if state.damaged {
@@ -344,7 +344,7 @@ fn damage(volume: &Volume, lost: Lost) -> Option<String> {
     if concerned && lost.tail {
         return Some("durable records at the end of the log are missing".to_owned());
     }
-    // A record behind the lost chunk says how many writes there were before it.
+    // A record after the lost chunk shows how many writes preceded it.
     let silent_since = |(_, resumed_at)| volume.last_lsn < resumed_at;
     if concerned && lost.chunk.is_some_and(silent_since) {
         return Some("a part of the log is not readable, and it may have held writes".to_owned());

@@ -1,4 +1,4 @@
-//! Which chunks and batches count, one chunk after the other; then their records, in order.
+//! Validates chunks and batches in log order, then replays their records.
 
 use world::World;
 
@@ -12,17 +12,17 @@ use crate::index::VolumeIndex;
 use crate::log::{ChunkNo, Log, Volume};
 use crate::{CacheError, Id, Seq};
 
-/// A chunk that counts.
+/// A valid chunk.
 struct Accepted {
     no: ChunkNo,
     header: ChunkHeader,
-    /// Of a chunk without a footer, what the scan found; the others are read again.
+    /// The scanned batches of a chunk without a footer. Other chunks have their footer read again.
     scanned: Option<Vec<Batch>>,
-    /// How many there were when the log was judged.
+    /// The number of batches seen during validation.
     batches: usize,
 }
 
-/// What was accepted so far.
+/// The state of the validation pass.
 pub(super) struct Accepting<'a> {
     plan: &'a Plan,
     accepted: Vec<Accepted>,
@@ -30,17 +30,17 @@ pub(super) struct Accepting<'a> {
     pub(super) tail: Tail,
     moved: Moved,
     writers: Writers,
-    /// The ordinal of the last chunk that was offered.
+    /// The ordinal of the previous chunk offered.
     before: u64,
-    /// The last chunk right before whose batches some are lost.
+    /// The ordinal of the last chunk whose valid batches directly follow lost ones.
     pub(super) headless: Option<u64>,
 }
 
-/// What lies before a chunk.
+/// What precedes a chunk in the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Before {
     Chunk,
-    /// A chunk that is lost takes its batches with it: what follows is no torn tail.
+    /// A lost chunk. The resulting gap in LSNs is not a torn tail.
     Gap,
 }
 
@@ -67,7 +67,7 @@ impl<'a> Accepting<'a> {
         self.accepted.last().map_or(0, |chunk| chunk.header.ordinal)
     }
 
-    /// The next write chunk of the plan with the last batch that may count in it, and what its footer says.
+    /// Validates the plan's next write chunk. `end` is the last LSN that may be valid in it.
     pub(super) async fn offer<W: World>(
         &mut self,
         log: &mut Log,
@@ -86,7 +86,7 @@ impl<'a> Accepting<'a> {
         self.before = header.ordinal;
         let footer = footer.filter(|batches| batches.last().is_none_or(|it| it.lsn <= end));
         let (batches, footer) = match footer {
-            // Written only after its records, and all before them, were durable.
+            // A footer is written only after its records and all earlier ones are durable.
             Some(batches) => {
                 let last = batches.last().map_or(0, |batch| batch.lsn);
                 self.tail.durable = self.tail.durable.max(last);
@@ -94,12 +94,12 @@ impl<'a> Accepting<'a> {
             }
             None => {
                 let expected = self.tail.expected.filter(|_lsn| before == Before::Chunk);
-                // A run went on behind what its start accepted, also if some of that is gone by now.
+                // A process continues after its `accepted_lsn`, even if some of those batches are now lost.
                 let expected = expected.map(|lsn| lsn.max(header.accepted_lsn + 1));
                 let scanned = reader.scan(no, header.life, expected, end).await?;
                 self.tail.durable = self.tail.durable.max(scanned.durable_lsn);
                 if scanned.is_headless {
-                    // As if the chunk were two, of which the first is lost.
+                    // Treat the lost batches as a separate, missing chunk.
                     self.headless = Some(header.ordinal);
                     before = Before::Gap;
                 }
@@ -108,8 +108,8 @@ impl<'a> Accepting<'a> {
         };
         self.tail.follows_blank |= footer.is_some() && batches.is_empty();
         if before == Before::Chunk && self.tail.jumps(&batches) {
-            // Its footer or its header tells that those before were durable. Were this the end of the log, each start would
-            // drop what was written behind the hole since, for as long as the hole is in the log.
+            // This chunk's footer or header proves that the missing batches were durable. If the log ended here, every
+            // recovery would drop the writes made after the gap, until the gap is evicted.
             self.headless = Some(header.ordinal);
             before = Before::Gap;
         }
@@ -134,7 +134,7 @@ impl<'a> Accepting<'a> {
         Ok(())
     }
 
-    /// Empty ones that something follows stay in the order, as sealed chunks without records.
+    /// Keeps empty chunks that precede a valid one, as sealed chunks without records.
     fn keep_unused(&mut self) {
         for (empty, ordinal) in std::mem::take(&mut self.outcome.unused) {
             let mut writes = self.plan.writes.iter();
@@ -151,14 +151,14 @@ impl<'a> Accepting<'a> {
         }
     }
 
-    /// Whether a client's writes are here, and no state of their volume. A sound log forgets a volume only behind its last write.
+    /// Whether a volume has client writes but no state record. An intact log drops the state only after the last write.
     pub(super) fn has_nameless(&self, log: &Log) -> bool {
         let mut clients = self.writers.clients();
         clients.any(|id| !log.volumes.contains_key(&id))
     }
 
-    /// Volumes whose writes are here and of which nothing else is known: what was known went with a lost
-    /// chunk. They are kept under their ids, damaged, until somebody accepts the loss.
+    /// Adds the volumes whose writes survived but whose state records were lost. Each is named by its ID and stays
+    /// damaged until an operator accepts the loss.
     pub(super) fn adopt_nameless(&self, log: &mut Log) {
         for (id, epoch) in self.writers.epochs() {
             if log.volumes.contains_key(&id) {
@@ -186,7 +186,7 @@ impl<'a> Accepting<'a> {
         }
     }
 
-    /// Leaves the chunks before the first that has an unpublished record, or no footer, to the backlog.
+    /// Defers chunks to the backlog, up to the first that has an unpublished record or no footer.
     pub(super) fn put_off_published(&mut self, log: &mut Log) {
         let first = self.writers.first_unpublished(log);
         let may_wait = |chunk: &&Accepted| chunk.header.ordinal < first && chunk.scanned.is_none();
@@ -199,14 +199,14 @@ impl<'a> Accepting<'a> {
         }
     }
 
-    /// Puts the records of what was accepted and not put off into the log.
+    /// Replays the accepted chunks that were not deferred.
     pub(super) async fn install<W: World>(
         mut self,
         log: &mut Log,
         reader: &Reader<'_, W>,
         moments: &mut Moments,
     ) -> Result<Outcome, CacheError> {
-        // All chunks before the first record: a moved one counts before its chunk's turn.
+        // Register all chunks first: a relocated record may be replayed before the rest of its chunk.
         for chunk in &self.accepted {
             log.chunks
                 .set(chunk.no, recovered(&chunk.header, chunk.header.ordinal, 1));
@@ -216,7 +216,7 @@ impl<'a> Accepting<'a> {
                 Some(batches) => batches,
                 None => match reader.footer(chunk.no, chunk.header.life).await? {
                     Some(batches) => batches,
-                    // It was readable a moment ago.
+                    // The footer was readable during validation.
                     None => {
                         let scanned = reader.scan(chunk.no, chunk.header.life, None, u64::MAX);
                         scanned.await?.batches
@@ -224,7 +224,7 @@ impl<'a> Accepting<'a> {
                 },
             };
             if batches.len() != chunk.batches {
-                // Who is harmed is decided by now: older pages would show in place of these, and nobody be told.
+                // Damage is already assessed. Continuing would silently serve older versions of these pages.
                 return Err(reader.changed(chunk.no));
             }
             install(
@@ -242,7 +242,7 @@ impl<'a> Accepting<'a> {
     }
 }
 
-/// The newest state record of each volume counts.
+/// Loads state records. Each volume's newest one wins.
 fn learn_states(log: &mut Log, no: ChunkNo, batches: &[Batch]) {
     for batch in batches {
         for (_, record) in batch.placed() {
@@ -263,32 +263,32 @@ fn learn_states(log: &mut Log, no: ChunkNo, batches: &[Batch]) {
     }
 }
 
-/// Follows the batch numbers through the chunks.
+/// Tracks LSNs across chunks to find the end of the log.
 #[derive(Debug, Default)]
 pub(super) struct Tail {
-    /// The next batch number; none before the first batch.
+    /// The next LSN; `None` before the first batch.
     expected: Option<u64>,
-    /// The last batch of the runs before the one that prepared the oldest chunk.
+    /// The `accepted_lsn` in the header of the oldest chunk: the last batch of all earlier processes.
     before_all: u64,
-    /// The highest batch that is known to have been durable once.
+    /// The highest LSN known to have been durable.
     pub(super) durable: u64,
     /// A chunk had neither a footer nor a batch.
     follows_blank: bool,
-    /// The first batch behind the last chunk that is lost.
+    /// The first LSN after the last lost chunk.
     pub(super) resumed_at: Option<u64>,
 }
 
 impl Tail {
-    /// Whether some are missing before the batches of the next chunk.
+    /// Whether batches are missing before those of the next chunk.
     fn jumps(&self, batches: &[Batch]) -> bool {
         batches.first().is_some_and(|first| match self.expected {
             Some(expected) => first.lsn > expected,
-            // Nobody knows what the oldest chunk began with, but one that was passed was not empty.
+            // The log's first LSN is unknown, but an earlier chunk that looked empty must have held durable batches.
             None => self.follows_blank && (2..=self.durable + 1).contains(&first.lsn),
         })
     }
 
-    /// Whether the batches of the next chunk count.
+    /// Whether the next chunk has valid batches. If so, advances past them.
     fn accepts(&mut self, batches: &[Batch], before: Before) -> bool {
         let (Some(first), Some(last)) = (batches.first(), batches.last()) else {
             return false;
@@ -300,13 +300,13 @@ impl Tail {
         true
     }
 
-    /// Something that was durable is not there any more: no torn tail does that.
+    /// Whether a durable batch is missing, which a torn tail cannot explain.
     pub(super) fn is_damaged(&self) -> bool {
         self.expected.unwrap_or(self.before_all + 1) <= self.durable
     }
 }
 
-/// Which pages of a chunk were written, and their checksums.
+/// Records a chunk's written length and page checksums.
 pub(super) fn learn_pages(log: &mut Log, no: ChunkNo, batches: &[Batch]) {
     let chunk = log.chunk_mut(no);
     if let Some(last) = batches.last() {
@@ -317,7 +317,7 @@ pub(super) fn learn_pages(log: &mut Log, no: ChunkNo, batches: &[Batch]) {
     }
 }
 
-/// Puts the records of one chunk into the log, in their order.
+/// Replays one chunk's records in order.
 pub(super) fn install(
     log: &mut Log,
     moments: &mut Moments,

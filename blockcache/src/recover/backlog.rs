@@ -1,12 +1,12 @@
-//! Chunks that a start need not index before it serves, as the store has all that is in them. Pure.
+//! Chunks that recovery may index after it starts serving, because the store has all their data. Pure.
 //!
 //! ```text
 //!  oldest                          first unpublished record          end
 //!    | evicted -->     <-- backlog | replayed before anything is served | new writes -->
 //! ```
 //!
-//! They come newest first, so what is not indexed yet is as if it had been evicted (rule 1), and is read from the store.
-//! Eviction goes on meanwhile; where the two meet, the backlog is done (`docs/internals/cache.md`).
+//! Indexing runs newest first, so an unindexed chunk behaves like an evicted one (rule 1) and reads go to the store.
+//! Eviction continues meanwhile, and the backlog is done where the two meet (`docs/internals/cache.md`).
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -21,20 +21,20 @@ use crate::{Epoch, Id, Seq};
 
 #[derive(Debug, Default)]
 pub(crate) struct Backlog {
-    /// With their lives. Of each kind the newest last.
+    /// Each chunk with its life ID, oldest first within each kind.
     chunks: Vec<(ChunkNo, Id, ChunkKind)>,
-    /// A chunk of writes was left out: older ones would show pages that it has replaced.
+    /// A write chunk was skipped. Indexing older ones could expose pages that it overwrote.
     has_gap: bool,
 }
 
 impl Backlog {
-    /// A chunk that is newer than those of its kind so far. From here on it takes its room in the log.
+    /// Adds a chunk, which must be the newest of its kind so far, and marks its space as used.
     pub(super) fn push(&mut self, log: &mut Log, no: ChunkNo, header: &ChunkHeader) {
         log.chunks.set(no, recovered(header, header.ordinal, 1));
         self.chunks.push((no, header.life, header.kind));
     }
 
-    /// What is left, in the order in which it is to be indexed.
+    /// The remaining chunks, in indexing order.
     pub(crate) fn left(&self) -> impl ExactSizeIterator<Item = (ChunkNo, Id, ChunkKind)> {
         self.chunks.iter().rev().copied()
     }
@@ -74,18 +74,18 @@ fn index(log: &mut Log, no: ChunkNo, batches: &[Batch]) {
     }
 }
 
-/// Whose writes were met, as the log is read in order.
+/// Tracks, for each volume, the chunks that may hold its unpublished records.
 #[derive(Debug, Default)]
 pub(super) struct Writers(BTreeMap<Id, Writer>);
 
 #[derive(Debug)]
 struct Writer {
     epoch: Epoch,
-    /// From the first chunk on that no state record has said to be published.
+    /// Starts at the first chunk that no state record has shown to be published.
     chunks: VecDeque<Newest>,
 }
 
-/// Of the records of one volume in one chunk.
+/// The newest LSN and seq of one volume's records in one chunk.
 #[derive(Clone, Copy, Debug)]
 struct Newest {
     ordinal: u64,
@@ -100,7 +100,7 @@ impl Newest {
 }
 
 impl Writers {
-    /// The next chunk that counts.
+    /// Adds the next valid chunk.
     pub(super) fn learn(&mut self, ordinal: u64, batches: &[Batch]) {
         for Batch { lsn, records, .. } in batches {
             for record in records {
@@ -110,7 +110,7 @@ impl Writers {
     }
 
     fn meet(&mut self, ordinal: u64, lsn: u64, record: &Record) {
-        // Also of copies: of a volume nothing else may be left.
+        // Include relocated records: they may be all that remains of a volume.
         if let Record::Moved(copied) = record {
             self.meet(ordinal, lsn, copied);
         } else if let Record::State(state) = record
@@ -134,19 +134,19 @@ impl Writers {
         }
     }
 
-    /// Those of which more than copies were met that no state has said to be published.
+    /// Volumes with writes that no state record has shown to be published. Copies of published pages do not count.
     pub(super) fn clients(&self) -> impl Iterator<Item = Id> {
         let has_written = |it: &Writer| it.chunks.iter().any(|it| it.seq != Stamp::COPY);
         let all = self.0.iter();
         all.filter_map(move |(id, writer)| has_written(writer).then_some(*id))
     }
 
-    /// Of the last record of each.
+    /// Each volume with the epoch of its last record.
     pub(super) fn epochs(&self) -> impl Iterator<Item = (Id, Epoch)> {
         self.0.iter().map(|(id, writer)| (*id, writer.epoch))
     }
 
-    /// The ordinal before which no chunk has an unpublished record of a volume that the log knows.
+    /// The first ordinal with an unpublished record of a known volume, or `u64::MAX`.
     pub(super) fn first_unpublished(&self, log: &Log) -> u64 {
         let firsts = self.0.iter().filter_map(|(id, writer)| {
             let state = &log.volumes.get(id)?.state;

@@ -1,34 +1,31 @@
-//! The moments of what a start finds (rule 30): in the order in which it was written, as far as the log tells that.
+//! Assigns ordering timestamps ("moments") to recovered records, so that group cuts keep write order (rule 30).
 //!
-//! A mark must not put a write in and leave another one out that was answered before the former was sent. The answered
-//! one was appended before, so moments that grow in the order of the log are right, for records that are where they were
-//! written:
+//! A cut must not include a write and omit another that was acknowledged before it was issued. The acknowledged write
+//! was appended first, so timestamps increase in log order. Three cases need more care:
 //!
-//! - What is found by its copy alone was written before all of these. Only the oldest chunk of writes is moved away, and as
-//!   long as it is there its own records count, not their copies. So it is gone; chunks go in their order; and none that
-//!   is here is older than one that is gone.
-//! - How copies followed each other is not known: a chunk that is moved away holds copies of older records beside its own,
-//!   so what was copied twice lies behind what was written after it and copied once. All copies have the first
-//!   moment: they are in a cut wholly, or not at all.
-//! - Records of one write have one moment: they stand one behind the other, with nothing in between, and their pages follow each
-//!   other. Where the first of them are copies, the rest is the first thing in the oldest chunk that is here.
-//!   Writes that follow each other so are taken for one.
+//! - A record that survives only as a relocated copy is older than every record still in place. Only the oldest write
+//!   chunk is relocated, its originals take precedence while it exists, and chunks are evicted in order.
+//! - The order among relocated copies is unknown: a record relocated twice can follow a newer one relocated once. All
+//!   copies therefore share the first timestamp, and a cut includes all of them or none.
+//! - The records of one write share a timestamp. They are adjacent in the log and cover consecutive pages, so separate
+//!   writes with that pattern are treated as one. If a write's first records were relocated, the rest are at the start
+//!   of the oldest surviving chunk.
 //!
-//! Where anything of the log is lost, the order is not certain: what lay before a hole may be found by its copy behind it.
-//! Then all that was found has one moment.
+//! If part of the log is lost, a record from before the gap may survive as a copy after it. The order is then
+//! uncertain, and all recovered records share one timestamp.
 
 use world::Instant;
 
 use crate::log::{Log, TICK, Volume};
 use crate::{Id, PageRange, Seq};
 
-/// Gives them out, as records are replayed.
+/// Assigns timestamps during the replay.
 #[derive(Debug)]
 pub(super) struct Moments {
-    /// Of all copies, and of all records where the order is not certain.
+    /// The timestamp of all relocated copies, and of all records if the order is uncertain.
     first: Instant,
     newest: Instant,
-    /// Whose record was the last that is unpublished, and where it was written.
+    /// The volume of the last unpublished record that was replayed in place.
     last: Option<Id>,
     is_certain: bool,
 }
@@ -43,15 +40,15 @@ impl Moments {
         }
     }
 
-    /// Of the next record of a volume, which is found by its copy alone.
+    /// The timestamp for a volume's next record, which survives only as a relocated copy.
     pub(super) fn of_copy(&mut self, volume: &Volume) -> Instant {
         let before = volume.dirty.back();
-        // Never so in a log that is whole; believed, it would take a later write for an older one.
+        // In an intact log, no copy follows an in-place record. The first timestamp would misorder such a copy.
         self.is_certain &= before.is_none_or(|record| record.moved);
         self.first
     }
 
-    /// Of the next record of a volume, which is where it was written.
+    /// The timestamp for a volume's next record, which is in its original place.
     pub(super) fn of_record(&mut self, volume: &Volume, seq: Seq, pages: PageRange) -> Instant {
         let id = volume.state.id;
         let is_next = self.last.is_none_or(|last| last == id);
@@ -62,12 +59,12 @@ impl Moments {
         self.newest
     }
 
-    /// Something of the log is not there.
+    /// Records that part of the log is lost.
     pub(super) fn not_certain(&mut self) {
         self.is_certain = false;
     }
 
-    /// To be called once all is replayed.
+    /// Starts the log's clock after the replay. If the order is uncertain, gives all records the first timestamp.
     pub(super) fn settle(self, log: &mut Log) {
         if self.is_certain {
             log.begin_at(self.newest);
@@ -80,8 +77,8 @@ impl Moments {
     }
 }
 
-/// Whether it may be of one write with the last unpublished record of its volume. Not behind the cut of a fork: that
-/// must be the end of a moment, or nothing of it could be published before all of it, which is not published before the fork.
+/// Whether the record may belong to the same write as its volume's last unpublished record. A fork's cut always ends a
+/// timestamp. Otherwise the records up to the cut could only be published with later ones, which wait for the fork.
 fn goes_on(volume: &Volume, seq: Seq, pages: PageRange) -> bool {
     let Some(before) = volume.dirty.back() else {
         return false;

@@ -1,4 +1,4 @@
-//! Moved records at a start: back to their places in the order of their volumes.
+//! Replays relocated records in their volume's seq order instead of log order.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,7 @@ use crate::format::record::{Record, Stamp};
 use crate::log::{ChunkNo, Log};
 use crate::{Id, Seq};
 
-/// Records that were moved, by their place in the order of their volumes.
+/// Relocated records, by volume and seq.
 #[derive(Debug, Default)]
 pub(super) struct Moved(BTreeMap<(Id, Seq), (Place, u32, Record)>);
 
@@ -25,7 +25,7 @@ impl Moved {
                     moved: true,
                 };
                 if let Some(stamp) = record.stamp() {
-                    // Moved twice: the later copy outlives the other.
+                    // If a record was relocated twice, keep the later copy, which is evicted last.
                     let known = (place, page, Record::clone(record));
                     self.0.insert((stamp.volume, stamp.seq), known);
                 }
@@ -33,7 +33,7 @@ impl Moved {
         }
     }
 
-    /// Those of the volume that come before this record, which is still where it was itself.
+    /// Replays the volume's relocated records that precede `next`. Drops any copy of `next`, whose original survives.
     pub(super) fn replay_before(&mut self, log: &mut Log, moments: &mut Moments, next: Stamp) {
         let range = (next.volume, Seq(0))..(next.volume, next.seq);
         while let Some((&key, _)) = self.0.range(range.clone()).next() {
@@ -49,7 +49,7 @@ impl Moved {
     }
 }
 
-/// Counts only while it is unpublished: what is newer may lie before it.
+/// Skips a published record, because newer writes to its pages may precede it in the log.
 fn replay_moved(
     log: &mut Log,
     moments: &mut Moments,

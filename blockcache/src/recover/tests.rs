@@ -1,4 +1,4 @@
-//! Logs on paper, as writes, moved chunks and kills leave them: replayed, and cut at every bound (rule 30).
+//! Replays model logs shaped by writes, relocation and crashes, and checks a group cut at every size limit (rule 30).
 
 use std::collections::VecDeque;
 
@@ -14,9 +14,9 @@ use crate::log::{Chunk, Run};
 use crate::{Epoch, PageNo, Seq};
 
 const VOLUMES: [Id; 3] = [Id([1; 16]), Id([2; 16]), Id([3; 16])];
-/// So few that a write lies in several chunks now and then.
+/// Small enough that some writes span chunks.
 const CHUNK_RECORDS: usize = 4;
-/// Between the pages of two writes: none seems to go on with another one.
+/// Page distance between writes, so that no write looks like the continuation of another.
 const APART: u64 = 16;
 
 /// A record that is not published.
@@ -25,9 +25,9 @@ struct Unpublished {
     of: usize,
     seq: Seq,
     record: Record,
-    /// Which of all writes it is a part of.
+    /// The index of the write that contains this record.
     write: usize,
-    /// Where it was written, and where its newest copy is: numbers of chunks.
+    /// The chunk of the original record, and (`at`) of its newest copy.
     origin: usize,
     at: usize,
 }
@@ -35,7 +35,7 @@ struct Unpublished {
 #[derive(Debug, Default)]
 struct Paper {
     chunks: VecDeque<Vec<(u64, Record)>>,
-    /// Chunks that are gone: the oldest that is there has this number.
+    /// The number of evicted chunks, which is also the number of the oldest remaining one.
     gone: usize,
     lsn: u64,
     writes: usize,
@@ -101,7 +101,7 @@ impl Paper {
         self.writes += 1;
     }
 
-    /// Some of what is unpublished in the oldest chunk, by volume, as the log does it.
+    /// Relocates up to `count` unpublished records from the oldest chunk, in volume order like the real log.
     fn move_away(&mut self, count: usize) {
         if self.chunks.len() < 2 {
             return;
@@ -148,7 +148,7 @@ impl Paper {
         }
     }
 
-    /// What a start makes of it, without one of the chunks.
+    /// Recovers the log, optionally with one chunk lost.
     fn replayed(&self, lost: Option<usize>) -> Log {
         let mut log = Log::new(64, Run::default(), self.lsn + 1);
         log.chunks.resize(self.chunks.len());
@@ -182,8 +182,8 @@ impl Paper {
         log
     }
 
-    /// What belongs together: writes of which something is found by its copy alone, and each other one by itself. Of each
-    /// record its volume and seq.
+    /// The expected timestamp groups, as (volume, seq): one for all writes with a record that survives only as a copy,
+    /// and one for each other write.
     fn moments(&self) -> Vec<Vec<(usize, Seq)>> {
         let mut moments: Vec<Vec<(usize, Seq)>> = Vec::new();
         let mut before = None;
@@ -295,7 +295,7 @@ proptest! {
     }
 }
 
-/// The writes of one volume, each to the page behind the one before, and of another one in between.
+/// Sequential writes of one volume, interrupted by a write of another.
 fn in_a_row(forks: Vec<PendingFork>) -> Log {
     let write = |of: usize, seq, page| {
         let stamp = Stamp {
@@ -329,8 +329,7 @@ fn in_a_row(forks: Vec<PendingFork>) -> Log {
     log
 }
 
-/// They may be the pieces of one write, which is in one cut or none. But where a client waited for another member, a cut may
-/// end.
+/// Adjacent records may belong to one write, which a cut must not split. A cut may end where another member wrote.
 #[test]
 fn writes_that_follow_each_other_without_anything_in_between_are_taken_for_one() {
     let log = in_a_row(Vec::new());
@@ -340,7 +339,7 @@ fn writes_that_follow_each_other_without_anything_in_between_are_taken_for_one()
     assert_eq!(ends(5), Some(vec![Seq(4), Seq(1), Seq(0)]));
 }
 
-/// Else the volume would never be published up to there, and so the fork would not be, for which it waits.
+/// Otherwise the volume could never publish up to the fork's cut, and the fork that it waits for would never finish.
 #[test]
 fn a_cut_may_end_where_a_fork_begins() {
     let log = in_a_row(vec![PendingFork {
@@ -352,7 +351,7 @@ fn a_cut_may_end_where_a_fork_begins() {
     assert_eq!(ends, Some(vec![Seq(2), Seq(0), Seq(0)]));
 }
 
-/// Not to be met in a log that is whole. Should it be, nothing is cut in two.
+/// This cannot occur in an intact log. If it does, a cut must not split the recovered records.
 #[test]
 fn a_copy_of_a_later_write_makes_all_of_it_one_moment() {
     let mut paper = Paper::default();
