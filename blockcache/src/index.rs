@@ -1,10 +1,9 @@
-//! Where the newest bytes of each page of a volume are. Pure.
+//! Maps each page of a volume to its newest data in the log. Pure.
 //!
-//! Three layers, newest rule first: sectors written since (`partials`) over a page in the log
-//! (`regions`) over unpublished zeros (`zeros`); what none of them knows, the store's map knows.
-//! A flat table per 2 MiB region costs 4 bytes a page and one look-up; a tree of pages was measured
-//! at many times the memory and fifty times the time. A region of which little is here is a short list
-//! instead: with tables alone, pages scattered over a large volume cost 2 KiB each.
+//! There are three layers, in order of precedence: sector overlays (`partials`), whole pages (`regions`) and
+//! unpublished zeros (`zeros`). Any other page is looked up in the store's map. A flat table per 2 MiB region costs 4
+//! bytes per page and one lookup; a tree of pages takes many times the memory and fifty times as long. A sparse region
+//! uses a short list instead, because scattered pages would otherwise cost 2 KiB each.
 
 pub(crate) mod fills;
 mod image;
@@ -20,14 +19,14 @@ use crate::{PageNo, PageRange, Seq};
 
 const REGION_PAGES: u64 = 512;
 const REGION_SLOTS: usize = 512;
-/// Pages of a region up to which it is a list, and down to which it becomes one again: not the same, or one page
-/// that comes and goes would build a table each time. A list of more has the memory of a table.
+/// Page counts at which a region's list becomes a table, and a list again. The hysteresis stops one page from causing
+/// repeated conversions. A longer list would use as much memory as a table.
 const LIST_PAGES_MAX: usize = 128;
 const LIST_PAGES_AGAIN: u16 = 64;
 /// All sectors of a page.
 pub(crate) const FULL_MASK: u8 = 0xff;
 
-/// Pages of the longest log: the index has 32 bits for each position, as there are more of them than of anything else.
+/// Maximum log size in pages. Positions dominate the index's memory, so they are stored in 32 bits.
 pub(crate) const LOG_PAGES_MAX: u64 = 1 << 32;
 
 /// Where a page is: its number in the log file, below [`LOG_PAGES_MAX`].
@@ -41,12 +40,12 @@ pub(crate) struct Overlay {
     pub(crate) mask: u8,
 }
 
-/// What lies under the overlays of a page.
+/// The data beneath a page's overlays.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Base {
     Log(Position),
     Zero,
-    /// The store's map knows.
+    /// Must be looked up in the store's map.
     Absent,
 }
 
@@ -64,7 +63,7 @@ pub(crate) enum Found {
     },
 }
 
-/// Runs in order of address. Most reads find one, which needs no memory of its own.
+/// Runs in address order. Most reads find one, which needs no allocation.
 pub(crate) type Runs = SmallVec<[(PageRange, Found); 1]>;
 
 #[derive(Clone, Copy, Debug)]
@@ -77,7 +76,7 @@ struct Region {
 
 /// Positions of pages in the log file; 0 is none (the superblock is there).
 enum Slots {
-    /// By the page's number in the region, in order; none of them 0.
+    /// Sorted by page number in the region. No position is 0.
     List(Vec<(u16, u32)>),
     Table(Box<[u32; REGION_SLOTS]>),
 }
@@ -106,7 +105,7 @@ impl Region {
         }
     }
 
-    /// The first slot from `from` on, and before `end`, that holds something; else `end`.
+    /// The first used slot in `from..end`, or else `end`.
     fn next_used(&self, from: usize, end: usize) -> usize {
         let found = match &self.slots {
             Slots::List(list) => {
@@ -154,7 +153,7 @@ impl Region {
         }
     }
 
-    /// Pages that follow each other here and in the log.
+    /// Maps consecutive slots to consecutive log positions from `first`.
     fn fill(&mut self, slots: Range<usize>, first: u64) {
         if slots.len() > LIST_PAGES_MAX
             && let Slots::List(list) = &self.slots
@@ -172,7 +171,7 @@ impl Region {
         }
     }
 
-    /// Forgets positions.
+    /// Clears the slots that point into `gone`.
     fn forget(&mut self, gone: &Range<u64>) {
         let is_gone = |at: u32| gone.contains(&at.into());
         match &mut self.slots {
@@ -188,7 +187,7 @@ impl Region {
         };
     }
 
-    /// Of memory, with its place in the tree.
+    /// Memory used, including the region's entry in the tree.
     fn bytes(&self) -> u64 {
         let held = match &self.slots {
             Slots::List(list) => list.capacity() * size_of::<(u16, u32)>(),
@@ -211,7 +210,7 @@ fn tabled(list: &[(u16, u32)]) -> Box<[u32; REGION_SLOTS]> {
     table
 }
 
-/// Of all regions: whoever asks for a volume's figures must not go through all of them.
+/// Running totals over all regions, so that statistics need no scan.
 #[derive(Clone, Copy, Debug, Default)]
 struct Totals {
     memory_bytes: u64,
@@ -237,12 +236,12 @@ pub(crate) struct VolumeIndex {
     totals: Totals,
     partials: BTreeMap<u64, Vec<Overlay>>,
     zeros: ExtentMap<ZeroedAt>,
-    /// While older records are still to come ([`older`]): what was zeroed since them, published or not.
+    /// While older records are still being added ([`older`]): the ranges zeroed after them, published or not.
     hidden: Option<ExtentMap<ZeroedAt>>,
 }
 
 impl VolumeIndex {
-    /// Whole pages were written; they lie one after the other from `at`.
+    /// Records a write of whole pages, stored contiguously from `at`.
     pub(crate) fn write(&mut self, pages: PageRange, at: Position) {
         for (key, part) in by_region(pages) {
             let first = at.0 + (part.start.0 - pages.start.0);
@@ -251,7 +250,7 @@ impl VolumeIndex {
         self.clear_partials(pages);
     }
 
-    /// Adds pages to a region, which is made if there is none.
+    /// Adds pages to a region, creating it if needed.
     fn add_to(&mut self, key: u64, add: impl FnOnce(&mut Region)) {
         let region = self.regions.entry(key).or_insert_with(|| {
             self.totals.add(&Region::EMPTY);
@@ -262,15 +261,14 @@ impl VolumeIndex {
         self.totals.add(region);
     }
 
-    /// Some sectors of a page were written. Older overlays that are wholly covered go, so a page
-    /// never has more than eight.
+    /// Records a write of some sectors of a page. Drops fully covered overlays, so a page has at most eight.
     pub(crate) fn write_partial(&mut self, page: PageNo, overlay: Overlay) {
         let overlays = self.partials.entry(page.0).or_default();
         overlays.push(overlay);
         prune(overlays);
     }
 
-    /// The pages are zeros since `seq`.
+    /// Records that write `seq` zeroed the pages.
     pub(crate) fn zero(&mut self, pages: PageRange, seq: Seq) {
         self.clear(pages);
         self.zeros.insert(pages, ZeroedAt(seq));
@@ -279,13 +277,13 @@ impl VolumeIndex {
         }
     }
 
-    /// Pages of which the log has the bytes, whole ones.
+    /// The number of whole pages in the log.
     pub(crate) fn pages(&self) -> u64 {
         self.totals.pages
     }
 
-    /// Runs in order that cover `pages`. Zeros at or below `published` are the store's business by
-    /// now: the map says so, or something newer.
+    /// The runs that cover `pages`, in order. Zeros at or below `published` are reported as absent, because the store's
+    /// map has them or newer data.
     pub(crate) fn lookup(&self, pages: PageRange, published: Seq) -> Runs {
         let mut runs = Runs::new();
         let mut partials = self.partials.range(pages.start.0..pages.end.0);
@@ -310,7 +308,7 @@ impl VolumeIndex {
         }
     }
 
-    /// The pages from `start` on, as far as a look-up of them meets so many regions; to [`u64::MAX`] if there are no more.
+    /// The range from `start` that spans `regions` populated regions. Ends at [`u64::MAX`] if no more follow.
     pub(crate) fn stretch(&self, start: PageNo, regions: usize) -> PageRange {
         let behind = self.regions.range(start.0 / REGION_PAGES..).nth(regions);
         PageRange::new(
@@ -407,12 +405,12 @@ impl VolumeIndex {
         }
     }
 
-    /// A chunk goes: pages that still point to `at..` are forgotten.
+    /// Removes the pages that still point to `at..`, whose chunk is being evicted.
     pub(crate) fn evict(&mut self, pages: PageRange, at: Position) {
         self.replace(pages, at, |_position| 0);
     }
 
-    /// A chunk goes: an overlay that still points to it is forgotten.
+    /// Removes an overlay that still points to `at`, whose chunk is being evicted.
     pub(crate) fn evict_partial(&mut self, page: PageNo, at: Position) {
         if let Some(overlays) = self.partials.get_mut(&page.0) {
             overlays.retain(|overlay| overlay.at != at);
@@ -422,8 +420,8 @@ impl VolumeIndex {
         }
     }
 
-    /// The sectors of this overlay are in the store. Whatever lies below it here is older than that, and
-    /// would show through: the whole page is the store's from now on, but for newer overlays.
+    /// Removes a published overlay, along with the older overlays and base page that would otherwise show through.
+    /// Reads then use the store's page plus any newer overlays.
     pub(crate) fn uncover_partial(&mut self, page: PageNo, at: Position) {
         let Some(overlays) = self.partials.get_mut(&page.0) else {
             return;
@@ -438,8 +436,7 @@ impl VolumeIndex {
         self.unset(page.0);
     }
 
-    /// A chunk goes of which it is not known what it holds: whatever points into it is forgotten.
-    /// Goes through the whole index.
+    /// Removes all entries that point into `gone`, to evict a chunk with unknown contents. Scans the whole index.
     pub(crate) fn evict_positions(&mut self, gone: &Range<u64>) {
         self.regions.retain(|_key, region| {
             self.totals.remove(region);
@@ -456,12 +453,12 @@ impl VolumeIndex {
         });
     }
 
-    /// Whole pages lie elsewhere now: those that still point to `from..` point to `to..`.
+    /// Redirects the pages that still point to `from..` to `to..`.
     pub(crate) fn repoint(&mut self, pages: PageRange, from: Position, to: Position) {
         self.replace(pages, from, |position| position - from.0 + to.0);
     }
 
-    /// Some sectors of a page lie elsewhere now.
+    /// Redirects an overlay from `from` to `to`.
     pub(crate) fn repoint_partial(&mut self, page: PageNo, from: Position, to: Position) {
         let overlays = self.partials.get_mut(&page.0).into_iter().flatten();
         overlays
@@ -469,12 +466,12 @@ impl VolumeIndex {
             .for_each(|overlay| overlay.at = to);
     }
 
-    /// Zeros that are published need no memory any more.
+    /// Drops zeroed ranges that are published.
     pub(crate) fn sweep_zeros(&mut self, published: Seq) {
         self.zeros.retain(|zero| zero.0 > published);
     }
 
-    /// Forgets a range altogether: cost grows with what is held in it, not with its length.
+    /// Removes a range. The cost depends on the entries in it, not on its length.
     fn clear(&mut self, pages: PageRange) {
         let (first, last) = (
             pages.start.0 / REGION_PAGES,
@@ -516,7 +513,7 @@ impl VolumeIndex {
         self.change(page / REGION_PAGES, |region| region.set(slot_of(page), 0));
     }
 
-    /// Of pages that lie one after the other from `from`: those that still do lie where `to` says.
+    /// Replaces the position of each page that still points to `from..` with the result of `to`.
     fn replace(&mut self, pages: PageRange, from: Position, to: impl Fn(u64) -> u64) {
         for (key, part) in by_region(pages) {
             let first = from.0 + (part.start.0 - pages.start.0);
@@ -544,13 +541,13 @@ impl VolumeIndex {
         }
     }
 
-    /// Bytes of memory that the index takes, about.
+    /// Approximate memory use.
     pub(crate) fn memory_bytes(&self) -> u64 {
         self.totals.memory_bytes + self.partials.len() as u64 * 96 + self.zeros.len() as u64 * 64
     }
 }
 
-/// The parts of a range that lie in one region each, with its number.
+/// Splits a range at region boundaries. Yields each part with its region number.
 fn by_region(pages: PageRange) -> impl Iterator<Item = (u64, PageRange)> {
     let keys = pages.start.0 / REGION_PAGES..pages.end.0.div_ceil(REGION_PAGES);
     keys.filter_map(move |key| {
@@ -559,7 +556,7 @@ fn by_region(pages: PageRange) -> impl Iterator<Item = (u64, PageRange)> {
     })
 }
 
-/// Of a range in one region.
+/// The slots of a range that lies in one region.
 fn slots_of(part: PageRange) -> Range<usize> {
     let first = slot_of(part.start.0);
     first..first + usize::try_from(part.pages()).expect("at most 512")
@@ -569,7 +566,7 @@ fn slot_of(page: u64) -> usize {
     usize::try_from(page % REGION_PAGES).expect("below 512")
 }
 
-/// Adds a run, joined with the one before where they are of one kind and follow each other.
+/// Adds a run, merging it with the previous one if they are contiguous and of the same kind.
 fn push(runs: &mut Runs, pages: PageRange, found: Found) {
     if let Some((before, kind)) = runs.last_mut()
         && before.end == pages.start
@@ -587,7 +584,7 @@ fn push(runs: &mut Runs, pages: PageRange, found: Found) {
     runs.push((pages, found));
 }
 
-/// Drops overlays of which newer ones cover every sector.
+/// Drops overlays that newer ones cover completely.
 pub(crate) fn prune(overlays: &mut Vec<Overlay>) {
     let mut covered = 0_u8;
     let mut keep: Vec<Overlay> = Vec::with_capacity(overlays.len());

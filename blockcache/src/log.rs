@@ -1,14 +1,14 @@
-//! The log in memory: chunks, the batch being built, what is staged for the disk. No I/O here;
-//! `cache.rs` performs what this file decides, in order.
+//! The log's in-memory state: chunks, the open batch, and buffers staged for the disk. Does no I/O; `cache.rs` performs
+//! it in the order decided here.
 //!
 //! ```text
 //! a chunk:  Free -> Preparing -> Ready -> Open -> Sealing -> Sealed -> Evicting -> Free
 //!            header written+durable^      ^records   ^footer written, records durable
 //! ```
 //!
-//! All exports of a shard share one log, and its write chunks are evicted in their order: then "older
-//! never outlives newer" (rule 1) needs no bookkeeping per volume, and one number in a chunk header
-//! (`oldest_live`) tells a start which chunks count.
+//! All exports of a shard share one log, and its write chunks are evicted in order. An old record thus never outlives a
+//! newer one (rule 1) without per-volume bookkeeping, and `oldest_live` in a chunk header tells recovery which chunks
+//! are valid.
 
 mod append;
 mod chunks;
@@ -40,23 +40,23 @@ pub(crate) use dirty::{Dirty, Written};
 pub(crate) use staging::Staged;
 use staging::{Building, OpenBatch};
 
-/// Dirty records for which a volume keeps room.
+/// Minimum capacity of a volume's dirty list.
 const DIRTY_KEPT_MIN: usize = 8;
-/// Bytes appended and not yet handed to the kernel, at which writers wait.
+/// Writers wait once this many appended pages have not yet reached the kernel.
 pub(crate) const STAGED_PAGES_MAX: u32 = 16 * 1024;
 
-/// Between the moments of two writes at least (rule 30).
+/// Minimum difference between the timestamps of two writes (rule 30).
 pub(crate) const TICK: Duration = Duration::from_nanos(1);
 
-/// Ready chunks that an append leaves to others. Who makes room must never wait for room: freeing a
-/// chunk takes appends, so does publishing, and writers come last.
+/// The reserve of ready chunks that an append must leave. Evicting a chunk and publishing both need appends, and must
+/// never wait for the space that they free. Client writes therefore have the lowest priority.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Spare {
-    /// By the reclaimer.
+    /// The reclaimer leaves no reserve.
     None,
-    /// By state records: a chunk for the reclaimer.
+    /// State records leave one chunk for the reclaimer.
     Reclaim,
-    /// By writers: a chunk for state records, without which nothing is published, and that one.
+    /// Client writes also leave one chunk for state records, which every publish needs.
     States,
 }
 
@@ -75,31 +75,31 @@ pub(crate) struct Volume {
     pub(crate) state: VolumeState,
     pub(crate) last: Seq,
     pub(crate) index: VolumeIndex,
-    /// By seq, dense; those at or below `state.published` are about to be swept.
+    /// In consecutive seq order. Records at or below `state.published` await the sweep.
     pub(crate) dirty: VecDeque<Dirty>,
     pub(crate) dirty_bytes: u64,
-    /// The batch of the newest record, and of the newest state record.
+    /// The LSN of the newest record, and (`state_lsn`) of the newest state record.
     pub(crate) last_lsn: u64,
     pub(crate) state_lsn: u64,
     pub(crate) state_chunk: ChunkNo,
-    /// The published seq in the newest state record: what a start will know.
+    /// The published seq in the newest state record, which is the value that recovery will see.
     pub(crate) noted: Seq,
-    /// Why nothing may be written: records that should be there are not (rule 8).
+    /// If records are missing, the reason why writes are refused (rule 8).
     pub(crate) damage: Option<String>,
-    /// Damaged, and of a group: what is left of it is what was published (rule 30).
+    /// The volume is a damaged group member, and keeps only its published cut (rule 30).
     pub(crate) rolls_back: bool,
-    /// Another epoch exists: writers must not wait for room that no publish will make.
+    /// Another epoch exists. Writers must not wait for space, because no publish will free any.
     pub(crate) fenced: bool,
-    /// To who waits for the first unpublished write.
+    /// Signals the first unpublished write.
     pub(crate) dirtied: Rc<Notify>,
     pub(crate) turns: Rc<WriteOrder>,
-    /// Worth nothing once the kernel has `last_lsn`.
+    /// Stale once `last_lsn` has reached the kernel.
     pub(crate) lead: Lead,
     pub(crate) counts: VolumeCounts,
 }
 
 impl Volume {
-    /// Nobody has it open, or waits for anything of it, and the file says so.
+    /// Whether the volume is detached and clean, has nothing pending, and its state record shows that.
     pub(crate) fn is_idle(&self) -> bool {
         let state = &self.state;
         let waits = !state.intents.is_empty() || !state.forks.is_empty() || state.base.is_some();
@@ -145,7 +145,7 @@ pub(crate) struct Sealing {
     pub(crate) last_lsn: u64,
 }
 
-/// This run of the server: what every chunk header repeats.
+/// Identifies this server process. Every chunk header repeats it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Run {
     pub(crate) process: Id,
@@ -153,7 +153,6 @@ pub(crate) struct Run {
     pub(crate) accepted_lsn: u64,
 }
 
-/// The state of the log.
 pub(crate) struct Log {
     pub(crate) chunk_pages: u32,
     pub(crate) run: Run,
@@ -169,31 +168,30 @@ pub(crate) struct Log {
     pub(crate) next_age: u64,
     pub(crate) next_lsn: u64,
     pub(crate) durable_lsn: u64,
-    /// The newest state or moved record: must be durable before a chunk is reused.
+    /// The LSN of the newest state or relocated record. It must be durable before a chunk is reused.
     pub(crate) last_kept_lsn: u64,
     pub(crate) dirty_bytes: u64,
-    /// Of the newest write, or of the start.
+    /// The timestamp of the newest write, or of recovery.
     last_moment: Instant,
     pub(crate) flush_predictor: FlushPredictor,
     pub(crate) contention: Contention,
-    /// Chunks whose unpublished records were moved since anybody got room or anything was published:
-    /// once around the log wins all that there is to win.
+    /// Chunks relocated since an append last got space or a publish completed. More than one pass gains nothing.
     pub(crate) relocated: usize,
     /// Rule 2 is broken on purpose.
     #[cfg(feature = "planted")]
     pub(crate) superseded_is_free: bool,
-    /// As [`Staged::needed_lsn`], of all that was placed.
+    /// Like [`Staged::needed_lsn`], over all appended records.
     needed_lsn: u64,
     batch: Option<OpenBatch>,
     building: Option<Building>,
     staged: VecDeque<Staged>,
     staged_pages: u32,
     spare: Vec<Buf>,
-    /// Where each record is encoded.
+    /// Scratch buffer for encoding a record.
     descriptor: Vec<u8>,
 }
 
-/// What an append did.
+/// The seq and batch of an appended record.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Appended {
     pub(crate) seq: Seq,
@@ -239,7 +237,7 @@ impl Log {
         &self.chunks[no]
     }
 
-    /// Not for what the orders of [`Chunks`] follow from.
+    /// Must not be used to change the fields that [`Chunks`] indexes.
     pub(crate) fn chunk_mut(&mut self, no: ChunkNo) -> &mut Chunk {
         &mut self.chunks[no]
     }
@@ -248,7 +246,7 @@ impl Log {
         u64::from(self.chunk_pages) * PAGE as u64
     }
 
-    /// Where a page of a chunk is in the file.
+    /// The file offset of a page of a chunk.
     pub(crate) fn byte_of(&self, chunk: ChunkNo, page: u32) -> u64 {
         SUPERBLOCK_BYTES + u64::from(chunk) * self.chunk_bytes() + u64::from(page) * PAGE as u64
     }
@@ -270,8 +268,7 @@ impl Log {
         )
     }
 
-    /// Takes a free chunk into a new life; the header is to be written and made durable before
-    /// [`Log::prepared`].
+    /// Gives a free chunk a new life ID. The caller must make the returned header durable before [`Log::prepared`].
     pub(crate) fn prepare(&mut self, no: ChunkNo, kind: ChunkKind, life: Id) -> ChunkHeader {
         let (oldest_live, durable_ordinal) = (self.oldest_live(), self.durable_ordinal());
         let counter = match kind {
@@ -323,15 +320,15 @@ impl Log {
         durable.map_or(0, |(_, it)| it.ordinal)
     }
 
-    /// The lowest ordinal of a write chunk that still counts.
+    /// The lowest ordinal of a live write chunk.
     pub(crate) fn oldest_live(&self) -> u64 {
         let mut writes = self.chunks.writes_from(0);
         let live = writes.find(|(_, it)| it.state != ChunkState::Evicting);
         live.map_or(self.next_ordinal, |(_, it)| it.ordinal)
     }
 
-    /// Forgets dirty records at or below the published seq, at most `count_max` of them; true if
-    /// there are more. `spent` is told of each full chunk that is all published by that.
+    /// Removes up to `count_max` published records from the dirty list. Returns true if more may remain. Calls `spent`
+    /// for each full chunk that becomes clean.
     pub(crate) fn sweep_published(
         &mut self,
         id: Id,
@@ -346,8 +343,8 @@ impl Log {
                 Some(record) if record.seq <= volume.state.published => {}
                 _ => {
                     volume.index.sweep_zeros(volume.state.published);
-                    // Many that are busy in turns must not each hold what it needed at its worst. What this
-                    // copies is in proportion to what was swept since, so they pay little for it.
+                    // Shrink the list, so that volumes that are busy at different times do not each keep their peak
+                    // capacity. The copying is proportional to the records swept, so it is cheap.
                     let kept = (volume.dirty.len() / 8 * 9).max(DIRTY_KEPT_MIN);
                     if volume.dirty.capacity() > kept / 4 * 5 + DIRTY_KEPT_MIN {
                         volume.dirty.shrink_to(kept);
@@ -356,8 +353,8 @@ impl Log {
                 }
             }
             let record = volume.dirty.pop_front().expect("just seen");
-            // The chunk of a newer write of the same page may go before the one that this record was
-            // moved to, and then an old page would be read (rule 1). The store has it now.
+            // A newer write of this page may be evicted before the relocated record, exposing stale data (rule 1). The
+            // store has the page now.
             if record.moved {
                 volume.unpoint(record.what());
             }
@@ -373,8 +370,8 @@ impl Log {
         true
     }
 
-    /// Goes on from the unbroken run of a damaged volume; what lies behind it never counts again. The
-    /// state record that is to follow makes it so for later starts.
+    /// Truncates a damaged volume to its gap-free prefix of writes. The caller must append a state record, so that the
+    /// later records also stay invalid after a restart.
     pub(crate) fn accept_loss(&mut self, id: Id) {
         let lsn = self.next_lsn;
         let Some(volume) = self.volumes.get_mut(&id) else {
@@ -383,14 +380,13 @@ impl Log {
         let kept = volume.kept();
         volume.rebuild_index(kept);
         volume.state.losses.push(Loss { lsn, kept });
-        // Publishes of what is lost may be on their way to the store, with seqs that are given out again.
-        // So the epoch is over: the next opening changes the root first, and none of them can land.
-        // Of a fork that is not in the store none can be.
+        // Publishes of the lost writes may be in flight, and their seqs will be reused. End the epoch, so that the next
+        // open changes the root first and those publishes fail. A fork that is not in the store has none in flight.
         volume.state.attached = volume.state.base.is_some();
         volume.damage = None;
         volume.rolls_back = false;
         volume.last = kept;
-        // What they are made of is lost, and must not be published as if it were not.
+        // Forks that include lost writes must not be published.
         volume.state.forks.retain(|fork| fork.cut <= kept);
         while let Some(record) = volume.dirty.pop_back_if(|record| record.seq > kept) {
             volume.dirty_bytes -= record.log_bytes();
@@ -400,8 +396,8 @@ impl Log {
         self.relocated = 0;
     }
 
-    /// For one volume more, at `count_max` by forgetting those that nobody has used for the longest time. What the file says of
-    /// them stays there, and a start learns it again. Many at a time, as it takes a look at all.
+    /// Makes room for one more volume. At `count_max`, drops the least recently used idle volumes from memory, many at
+    /// once because that scans them all. Their records stay in the file, and recovery loads them again.
     pub(crate) fn room_for_volume(&mut self, count_max: usize) -> Result<(), CacheError> {
         if self.volumes.len() < count_max {
             return Ok(());
@@ -419,7 +415,7 @@ impl Log {
         Ok(())
     }
 
-    /// Drops all that the log knows of a volume's pages.
+    /// Drops all of a volume's pages, clean and dirty.
     pub(crate) fn forget(&mut self, id: Id) {
         let valid_lsn = self.next_lsn;
         let Some(volume) = self.volumes.get_mut(&id) else {
@@ -428,7 +424,7 @@ impl Log {
         volume.index = VolumeIndex::default();
         volume.state.valid_lsn = valid_lsn;
         volume.state.losses.clear();
-        // What they are made of goes.
+        // Pending forks depend on the dropped records.
         volume.state.forks.clear();
         volume.damage = None;
         volume.rolls_back = false;
@@ -438,7 +434,7 @@ impl Log {
         for record in volume.dirty.drain(..) {
             self.chunks.cleaned(record.chunk);
         }
-        // Nothing is unpublished any more: the list of dirty records starts after `published`.
+        // The dirty list is empty, and must resume right after `published`.
         volume.last = volume.state.published;
     }
 }

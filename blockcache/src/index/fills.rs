@@ -1,7 +1,7 @@
-//! Where kept frames lie. Pure.
+//! Maps cached frames to their positions in the log. Pure.
 //!
-//! A volume that was written at random has a frame for each page, so what one takes here counts as a page does in the index of a
-//! volume. Frames of an object with neighbouring numbers share their key: 8 bytes are left for each.
+//! A randomly written volume has one frame per page, so entries must be as compact as those of the page index. Frames
+//! of one object with nearby numbers share a key, which leaves 8 bytes per frame.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -11,19 +11,19 @@ use smallvec::SmallVec;
 use super::{Position, short};
 use crate::{FillKey, Id};
 
-/// The number of a part: this bit, the number of its frame, its first page, its last.
+/// Marks a partial frame's number. The lower bits hold the frame number, the first page and the last page.
 const PART: u32 = 1 << 31;
 const PAGE_BITS: u32 = 5;
 const PAGES_MAX: u32 = 1 << PAGE_BITS;
-/// Numbers that differ in these bits alone are in one group: so are all parts of a frame.
+/// Frame numbers that differ only in these bits share a group, as do all parts of one frame.
 const LOW_BITS: u32 = 2 * PAGE_BITS;
-/// Frames of one object whose parts can be kept.
+/// Only frames with a lower number can be cached in part.
 const PARTED_FRAMES_MAX: u32 = PART >> LOW_BITS;
 
 const _: () = assert!(PAGES_MAX as u64 <= crate::format::record::RECORD_PAGES_MAX);
 
 impl FillKey {
-    /// The key of some pages of the frame. None: they are none, or too many, or the number of the frame is too large.
+    /// The key for some pages of the frame. `None` if the range is empty or too long, or the frame number is too large.
     pub fn part(self, pages: &Range<u32>) -> Option<Self> {
         let is_part = pages.start < pages.end && pages.end <= PAGES_MAX;
         (is_part && self.frame < PARTED_FRAMES_MAX).then(|| {
@@ -35,7 +35,7 @@ impl FillKey {
         })
     }
 
-    /// Of the key of a part: its pages.
+    /// The pages that a partial frame's key encodes.
     fn pages(self) -> Range<u32> {
         let low = PAGES_MAX - 1;
         (self.frame >> PAGE_BITS & low)..(self.frame & low) + 1
@@ -52,16 +52,16 @@ impl FillKey {
     }
 }
 
-/// A kept frame.
+/// The location of a cached frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct FillAt {
     pub(crate) at: Position,
     pub(crate) pages: u16,
 }
 
-/// The object, as numbers that are compared at once, and the high bits of the frames' numbers.
+/// A group's key: the object ID, as integers for fast comparison, and the high bits of the frame number.
 type Name = (u64, u64, u32);
-/// In order of their numbers, and never empty.
+/// Sorted by frame number, and never empty.
 type Group = SmallVec<[Entry; 2]>;
 
 #[derive(Clone, Copy, Debug)]
@@ -91,7 +91,7 @@ impl Entry {
 pub(crate) struct FillIndex {
     groups: BTreeMap<Name, Group>,
     len: usize,
-    /// Of groups that have memory of their own.
+    /// Memory of the groups that spilled to the heap.
     heap_bytes: usize,
 }
 
@@ -100,7 +100,7 @@ impl FillIndex {
         self.len
     }
 
-    /// About: the nodes of a tree are two thirds full.
+    /// An estimate that assumes B-tree nodes are two thirds full.
     pub(crate) fn memory_bytes(&self) -> u64 {
         (self.groups.len() * size_of::<(Name, Group)>() * 3 / 2 + self.heap_bytes) as u64
     }
@@ -110,7 +110,7 @@ impl FillIndex {
         Some(group[place(group, key).ok()?].fill())
     }
 
-    /// Where some pages of a frame lie, and under which key: that of the frame, or of a part that has them all.
+    /// The position of some pages of a frame, and the key of the whole or partial frame that contains them.
     pub(crate) fn find(&self, key: FillKey, pages: &Range<u32>) -> Option<(FillKey, Position)> {
         let at = |fill: FillAt, skip: u32| Position(fill.at.0 + u64::from(skip));
         if let Some(fill) = self.get(key).filter(|it| pages.end <= it.pages.into()) {
@@ -124,20 +124,20 @@ impl FillIndex {
         })
     }
 
-    /// In order of their keys.
+    /// In key order.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (FillKey, FillAt)> {
         let groups = self.groups.iter();
         groups.flat_map(|(name, group)| group.iter().map(|it| (it.key(*name), it.fill())))
     }
 
-    /// A frame that is known stays where it is.
+    /// Keeps the existing entry if the frame is already cached.
     pub(crate) fn insert(&mut self, key: FillKey, FillAt { at, pages }: FillAt) {
         self.change(key.group(), |group| {
             let Err(place) = place(group, key) else {
                 return;
             };
             if group.len() == group.capacity() {
-                // Not by doubling: a quarter of the index would be air.
+                // Doubling would leave a quarter of the index unused.
                 group.reserve_exact(group.len() / 8 + 4);
             }
             let (at, low) = (short(at.0), key.low());
@@ -244,7 +244,7 @@ mod tests {
         }
     }
 
-    /// `docs/reference/performance.md` says so.
+    /// `docs/reference/performance.md` quotes this size.
     #[test]
     fn a_frame_among_its_neighbours_takes_nine_bytes() {
         let mut index = FillIndex::default();

@@ -1,4 +1,4 @@
-//! The index as bytes and back: a part of the log's image (`docs/format/index.md`). Pure.
+//! Serializes a volume's index for a checkpoint ("image", `docs/format/index.md`). Pure.
 
 use super::{Overlay, Position, REGION_SLOTS, Region, Slots, VolumeIndex, ZeroedAt, short};
 use crate::format::codec::{Put, Take};
@@ -8,7 +8,7 @@ const LIST: u8 = 0;
 const TABLE: u8 = 1;
 
 impl VolumeIndex {
-    /// What [`VolumeIndex::put`] takes, about.
+    /// Approximate size of the output of [`VolumeIndex::put`].
     pub(crate) fn image_bytes(&self) -> usize {
         let regions = usize::try_from(self.totals.memory_bytes).unwrap_or(usize::MAX);
         regions + 64 * self.partials.len() + 24 * self.zeros.len() + 16
@@ -51,7 +51,7 @@ impl VolumeIndex {
         }
     }
 
-    /// None if the bytes are not one, or lead behind the end of the log.
+    /// Decodes an index. Returns `None` if it is malformed or points past the end of the log.
     pub(crate) fn take(take: &mut Take<'_>, end: Position) -> Option<Self> {
         let mut index = Self::default();
         let is_within = |at: u32| Position(at.into()) < end;

@@ -1,7 +1,7 @@
-//! Published records that go under all that an index has, the newest first. Pure.
+//! Adds older published records beneath an index's entries, newest first. Pure.
 //!
-//! After each of them the index is what it would be if all older ones had been evicted (rule 1). That holds as long as
-//! none that is newer was evicted, which is the caller's to see to.
+//! After each record, the index looks as if all older ones had been evicted (rule 1). The caller must ensure that no
+//! newer record was evicted.
 
 use super::{Overlay, Position, Region, VolumeIndex, ZeroedAt, by_region, prune, slots_of};
 use crate::extents::ExtentMap;
@@ -9,7 +9,7 @@ use crate::log::Written;
 use crate::{PageNo, PageRange, Seq};
 
 impl VolumeIndex {
-    /// An empty one that takes older records. No other does: who begins a new index has given up what was before it.
+    /// An empty index that accepts older records. Any other index ignores them, because a reset discards earlier data.
     pub(crate) fn awaiting_older() -> Self {
         Self {
             hidden: Some(ExtentMap::default()),
@@ -17,7 +17,7 @@ impl VolumeIndex {
         }
     }
 
-    /// No more of them come.
+    /// Stops accepting older records.
     pub(crate) fn has_all(&mut self) {
         self.hidden = None;
     }
@@ -80,7 +80,7 @@ mod tests {
 
     use super::*;
 
-    /// Close to each other, and across the border of two regions.
+    /// Records that are close together and cross a region boundary.
     fn records() -> impl Strategy<Value = Vec<(Written, Seq)>> {
         let drawn = prop::collection::vec((0..5, 490_u64..530, 1_u64..40, 1_u8..=255), 0..60);
         drawn.prop_map(|drawn| {

@@ -171,7 +171,7 @@ fn pages_that_are_scattered_cost_little_each_and_dense_ones_a_table() {
     assert_eq!(index.lookup(all, Seq(0))[..], [(all, Found::Absent)]);
 }
 
-/// As of a database that is larger than its cache.
+/// The access pattern of a database that is larger than its cache.
 #[test]
 fn a_page_costs_little_however_many_of_its_region_are_here() {
     let mut index = VolumeIndex::default();
@@ -183,14 +183,14 @@ fn a_page_costs_little_however_many_of_its_region_are_here() {
     }
 }
 
-/// Slots, of which this share gets a position and the others lose theirs.
+/// Slot changes. The fraction `share` sets a position, and the rest clear one.
 fn changes(share: f64) -> impl Strategy<Value = Vec<(usize, Option<u64>)>> {
     let position = prop::option::weighted(share, 1_u64..1000);
     prop::collection::vec((0_usize..REGION_SLOTS, position), 0..600)
 }
 
 proptest! {
-    /// A region is a list or a table, and nobody sees which.
+    /// A region behaves the same as a list and as a table.
     #[test]
     fn a_region_holds_what_a_table_holds(
         (growing, shrinking) in (changes(0.9), changes(0.1)),

@@ -1,4 +1,4 @@
-//! Appending: clients' writes as records, what is known of volumes, records that are moved, and copies.
+//! Appends client writes, volume states, relocated records and copies of published pages.
 
 use bytes::Bytes;
 use world::Instant;
@@ -10,8 +10,8 @@ use crate::index::{Overlay, Position};
 use crate::{Id, PageNo, PageRange};
 
 impl Log {
-    /// Appends a client's write of whole sectors, as records for its partial pages and its runs of
-    /// whole ones. The caller has checked that there is room.
+    /// Appends a sector-aligned write, as one record per partial page or run of whole pages. The caller has checked for
+    /// space.
     pub(crate) fn append_write(
         &mut self,
         volume: Id,
@@ -36,7 +36,7 @@ impl Log {
                 from = to;
             } else {
                 let to = end / PAGE as u64 * PAGE as u64;
-                // As many whole pages as one record takes here.
+                // As many whole pages as fit in one record.
                 let stamp = self.stamp(volume);
                 let (pages, at, log_pages) =
                     self.place_pages(stamp, page, slice(from, to), Some(data));
@@ -47,8 +47,8 @@ impl Log {
         appended.expect("a write is not empty")
     }
 
-    /// Appends published pages again, which must be the newest of their addresses; returns where they are, of which the index
-    /// is not told. The caller has checked that there is room.
+    /// Appends a copy of published pages, which must be their newest versions. Returns the new positions without
+    /// updating the index. The caller has checked for space.
     pub(crate) fn append_copy(
         &mut self,
         id: Id,
@@ -69,7 +69,7 @@ impl Log {
         placed
     }
 
-    /// Places one record of the first pages of `data`; returns which, where, and the log pages that it cost.
+    /// Appends one record with the leading pages of `data`. Returns their range and position, and the log pages used.
     fn place_pages(
         &mut self,
         stamp: Stamp,
@@ -117,17 +117,17 @@ impl Log {
         self.note(stamp, written, log_pages, now)
     }
 
-    /// Appends "these whole pages are zero".
+    /// Appends a record that zeroes whole pages.
     pub(crate) fn append_zeros(&mut self, id: Id, pages: PageRange, now: Instant) -> Appended {
         self.make_room(49, 0, 0);
         let stamp = self.stamp(id);
         self.place(&Record::Zero { stamp, pages }, &[]);
-        // Counted as a page, though it takes a fraction of one in the log: it takes memory until it
-        // is published, and a client that trims page by page must meet the dirty bound as well.
+        // Charged as a full page although the record is smaller. It uses memory until it is published, so a client that
+        // trims page by page must also reach the dirty limit.
         self.note(stamp, Written::Zeros { pages }, 1, now)
     }
 
-    /// Appends what is known of a volume; returns the batch.
+    /// Appends the volume's state record and returns its LSN.
     pub(crate) fn append_state(&mut self, id: Id) -> u64 {
         let volume = self.volumes.get_mut(&id).expect("the caller knows it");
         volume.state.last = volume.last;
@@ -152,8 +152,7 @@ impl Log {
         !self.ready.is_empty() || self.chunk_fits(1 + record.encoded_len(), pages)
     }
 
-    /// Appends an unpublished record again that lies in a chunk which must go. The caller has
-    /// checked that it fits.
+    /// Relocates an unpublished record from a chunk that must be evicted. The caller has checked that it fits.
     pub(crate) fn append_moved(&mut self, moved: &Dirty, record: Record, data: &[u8]) {
         let stamp = match &record {
             Record::Write { stamp, .. }

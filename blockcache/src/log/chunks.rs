@@ -1,6 +1,6 @@
-//! What memory knows of each chunk, and the orders in which they are used and go. Pure.
+//! Per-chunk state, and the indexes that order allocation and eviction. Pure.
 //!
-//! A terabyte has 131,072 chunks, and a busy log uses one again every few milliseconds: no step of that looks at all of them.
+//! A terabyte has 131,072 chunks and a busy log reuses one every few milliseconds, so reuse never scans them all.
 
 use std::collections::BTreeSet;
 use std::ops::{Index, IndexMut};
@@ -22,26 +22,26 @@ pub(crate) enum ChunkState {
     Evicting,
 }
 
-/// What memory knows of a chunk.
+/// A chunk's in-memory state.
 #[derive(Clone, Debug)]
 pub(crate) struct Chunk {
     pub(crate) state: ChunkState,
     pub(crate) kind: ChunkKind,
     pub(crate) life: Id,
     pub(crate) ordinal: u64,
-    /// When it was opened, in chunks: the lower, the older.
+    /// Logical time at which the chunk was opened, counted in chunks. Lower is older.
     pub(crate) age: u64,
-    /// When a frame of it was read last, in the same way; 0: not in this run of the server.
+    /// Logical time of the last frame read, comparable to `age`; 0 if this process has read none.
     pub(crate) read_age: u64,
-    /// Pages from the start of the chunk that are in the kernel's hands.
+    /// The number of leading pages that have reached the kernel.
     pub(crate) written: u32,
-    /// Unpublished records in it: it must not go (promise 6).
+    /// Unpublished records in the chunk. They prevent eviction (promise 6).
     pub(crate) dirty: u32,
-    /// Reads in flight: its space must not be reused.
+    /// Reads in flight. They prevent reuse of the space.
     pub(crate) pins: u32,
-    /// Cuts that will read from it: the same, but for long, so nobody waits for them.
+    /// Cuts that will read the chunk. They also prevent reuse, but last long, so eviction does not wait for them.
     pub(crate) cuts: u32,
-    /// A client has read from it in this life, and this run of the server.
+    /// A client has read from the chunk since it was last reused or the server started.
     pub(crate) is_read: bool,
     /// The CRC of each data page, by page of the chunk.
     pub(crate) crcs: Vec<u32>,
@@ -72,7 +72,7 @@ impl Chunk {
     pub(crate) fn set_crcs(&mut self, first_page: u32, crcs: &[u32]) {
         let first = usize::try_from(first_page).expect("a page number fits");
         if self.crcs.len() < first + crcs.len() {
-            // Never more than a chunk has pages: by itself the list may grow to nearly twice that.
+            // Default `Vec` growth could reach nearly twice the chunk's page count.
             self.crcs
                 .reserve_exact((first + crcs.len()).next_power_of_two() - self.crcs.len());
             self.crcs.resize(first + crcs.len(), 0);
@@ -88,16 +88,16 @@ pub(crate) struct Chunks {
     orders: Orders,
 }
 
-/// Follows from the state, kind, ordinal and age of each, and from whether it is dirty.
+/// Indexes derived from each chunk's state, kind, ordinal, age and dirty count.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Orders {
     free: BTreeSet<ChunkNo>,
-    /// Those for writes that are not free, by ordinal.
+    /// Write chunks in use, by ordinal.
     writes: BTreeSet<(u64, ChunkNo)>,
-    /// Sealed ones of frames, by age.
+    /// Sealed fill chunks, by age.
     fills: BTreeSet<(u64, ChunkNo)>,
     sealed_writes: usize,
-    /// Those of them without unpublished records.
+    /// Sealed write chunks without unpublished records.
     clean_writes: usize,
 }
 
@@ -106,19 +106,19 @@ impl Chunks {
         self.all.len()
     }
 
-    /// All of them: not for each chunk that is used.
+    /// Visits every chunk, so it is too slow to call for each allocation.
     pub(crate) fn iter(&self) -> impl Iterator<Item = &Chunk> {
         self.all.iter()
     }
 
-    /// One more, behind all others.
+    /// Adds a chunk at the end of the file.
     pub(crate) fn push(&mut self, chunk: Chunk) {
         let no = ChunkNo::try_from(self.len()).expect("chunk numbers fit");
         self.orders.add(no, &chunk);
         self.all.push(chunk);
     }
 
-    /// Free ones are added, or the last ones go, until there are so many.
+    /// Adds free chunks or removes the last ones, leaving `count`.
     pub(crate) fn resize(&mut self, count: usize) {
         while self.len() > count {
             let last = self.all.pop().expect("there are more");
@@ -128,7 +128,7 @@ impl Chunks {
         (self.len()..count).for_each(|_| self.push(Chunk::free()));
     }
 
-    /// The only way to change the state, kind, ordinal or age of one.
+    /// The only way to change a chunk's state, kind, ordinal or age.
     pub(crate) fn change(&mut self, no: ChunkNo, change: impl FnOnce(&mut Chunk)) {
         let chunk = &mut self.all[no as usize];
         self.orders.remove(no, chunk);
@@ -144,28 +144,28 @@ impl Chunks {
         self.change(no, |it| it.state = state);
     }
 
-    /// It has one more unpublished record.
+    /// Counts one more unpublished record in the chunk.
     pub(crate) fn dirtied(&mut self, no: ChunkNo) {
         let chunk = &mut self.all[no as usize];
         self.orders.clean_writes -= usize::from(chunk.is_clean_writes());
         chunk.dirty += 1;
     }
 
-    /// It has one less.
+    /// Counts one fewer unpublished record in the chunk.
     pub(crate) fn cleaned(&mut self, no: ChunkNo) {
         let chunk = &mut self.all[no as usize];
         chunk.dirty -= 1;
         self.orders.clean_writes += usize::from(chunk.is_clean_writes());
     }
 
-    /// Whether nobody has passed these by. Goes through all: for `debug_assert!`.
+    /// Whether the indexes match the chunks. Scans every chunk, so it is meant for `debug_assert!`.
     pub(crate) fn are_in_order(&self) -> bool {
         let mut orders = Orders::default();
         (0..).zip(&self.all).for_each(|(no, it)| orders.add(no, it));
         orders == self.orders
     }
 
-    /// Those that are not free.
+    /// The number of chunks that are not free.
     pub(crate) fn used_count(&self) -> usize {
         self.len() - self.orders.free.len()
     }
@@ -174,17 +174,17 @@ impl Chunks {
         self.orders.sealed_writes
     }
 
-    /// Sealed ones of either kind without unpublished records.
+    /// The number of sealed chunks of either kind without unpublished records.
     pub(crate) fn clean_count(&self) -> usize {
         self.orders.clean_writes + self.orders.fills.len()
     }
 
-    /// The first in the file first.
+    /// Free chunks, in file order.
     pub(crate) fn free(&self) -> impl Iterator<Item = (ChunkNo, &Chunk)> {
         self.orders.free.iter().map(|&no| (no, &self[no]))
     }
 
-    /// Those for writes that are not free, from this ordinal on and in its order.
+    /// Write chunks in use, in ordinal order from `ordinal`.
     pub(crate) fn writes_from(
         &self,
         ordinal: u64,
@@ -193,14 +193,14 @@ impl Chunks {
         writes.map(|&(_, no)| (no, &self[no]))
     }
 
-    /// The oldest that writes are in: no later one may go before it (rule 1).
+    /// The oldest write chunk that has been opened. It must be evicted before any later one (rule 1).
     pub(crate) fn oldest_writes(&self) -> Option<(ChunkNo, &Chunk)> {
         let empty = [ChunkState::Preparing, ChunkState::Ready];
         self.writes_from(0)
             .find(|(_, it)| !empty.contains(&it.state))
     }
 
-    /// Sealed ones of frames, the oldest first.
+    /// Sealed fill chunks, oldest first.
     pub(crate) fn fills(&self) -> impl Iterator<Item = (ChunkNo, &Chunk)> {
         self.orders.fills.iter().map(|&(_, no)| (no, &self[no]))
     }
@@ -214,7 +214,7 @@ impl Index<ChunkNo> for Chunks {
     }
 }
 
-/// For all but what [`Chunks::change`], [`Chunks::dirtied`] and [`Chunks::cleaned`] are for.
+/// Not for the fields that [`Chunks::change`], [`Chunks::dirtied`] and [`Chunks::cleaned`] maintain.
 impl IndexMut<ChunkNo> for Chunks {
     fn index_mut(&mut self, no: ChunkNo) -> &mut Chunk {
         &mut self.all[no as usize]

@@ -1,4 +1,4 @@
-//! What memory knows of each record that is not published. A busy volume has a million, so they are small.
+//! In-memory entries for unpublished records. They are compact because a busy volume has a million.
 
 use world::Instant;
 
@@ -13,13 +13,13 @@ pub(crate) struct Dirty {
     pub(crate) packed: Packed,
     pub(crate) chunk: ChunkNo,
     pub(crate) log_pages: u16,
-    /// Of its write, and of no other: see [`super::Log::moment`]. Of what a start found, several may have one together.
+    /// The write's unique timestamp ([`super::Log::moment`]). Recovered writes may share one.
     pub(crate) since: Instant,
-    /// Taken along from a chunk that had to go: what was written after it may lie before it.
+    /// The record was relocated, so newer writes may precede it in the log.
     pub(crate) moved: bool,
 }
 
-// `docs/reference/performance.md` says so.
+// `docs/reference/performance.md` quotes this size.
 const _: () = assert!(size_of::<Dirty>() == 40);
 
 /// What a record wrote, and where the bytes are.
@@ -30,7 +30,7 @@ pub(crate) enum Written {
     Zeros { pages: PageRange },
 }
 
-/// The same in half the memory: bytes need no padding.
+/// [`Written`] in half the memory: byte arrays need no padding.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Packed {
     Pages {
@@ -70,14 +70,13 @@ impl Dirty {
         }
     }
 
-    /// What it counts for at the dirty bound.
+    /// The bytes charged against the dirty limit.
     pub(crate) fn log_bytes(&self) -> u64 {
         u64::from(self.log_pages) * PAGE_BYTES
     }
 }
 
 impl Written {
-    /// The pages that it touched.
     pub(crate) fn pages(&self) -> PageRange {
         match *self {
             Self::Pages { pages, .. } | Self::Zeros { pages } => pages,
@@ -85,7 +84,7 @@ impl Written {
         }
     }
 
-    /// Puts it over what an index has.
+    /// Applies the record to an index as its newest write.
     pub(crate) fn apply(self, index: &mut VolumeIndex, seq: Seq) {
         match self {
             Self::Pages { pages, at } => index.write(pages, at),

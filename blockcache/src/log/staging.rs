@@ -1,4 +1,4 @@
-//! Staging: records become batches in buffers, as far as the open chunk has room, and the buffers go to the disk in order.
+//! Packs records into batches in staging buffers, within the open chunk, and queues the buffers for the disk in order.
 
 use bytes::Bytes;
 use world::disk::LONG_WRITE_BYTES_MIN;
@@ -14,13 +14,13 @@ use crate::scheduling::fairness::SHORT_PAGES_MAX;
 const STAGE_PAGES: u32 = 512;
 /// Staging buffers kept for reuse.
 const SPARE_BUFS_MAX: usize = 6;
-/// A client's write of so much goes to the disk from where it is. Less is copied: its memory serves the next request at once.
+/// Writes of at least this size go to disk without a copy. Smaller ones are copied, freeing their buffer at once.
 const LENT_BYTES_MIN: usize = 64 << 10;
 
 #[derive(Debug)]
 pub(super) struct OpenBatch {
     pub(super) lsn: u64,
-    /// Page of the chunk, and byte in the staging buffer, of the header.
+    /// The header's page in the chunk, and (`at`) its byte offset in the staging buffer.
     page: u32,
     at: usize,
     used: usize,
@@ -41,26 +41,26 @@ pub(super) struct Building {
 #[derive(Debug)]
 pub(crate) struct Staged {
     pub(crate) buf: Buf,
-    /// Data that is not in `buf`, which has its place.
+    /// Data borrowed from clients. `buf` leaves a gap for each loan.
     pub(crate) loans: Vec<Loan>,
     pub(crate) at: u64,
     pub(crate) chunk: ChunkNo,
     pub(crate) first_page: u32,
     pub(crate) end_page: u32,
     pub(crate) last_lsn: u64,
-    /// The last batch up to here that has more than copies, which nobody would miss; 0: none of this run.
+    /// The last batch so far with a record other than a copy, whose loss is harmless; 0 if this process wrote none.
     pub(crate) needed_lsn: u64,
 }
 
 impl Log {
-    /// Whether a write of so many pages fits without waiting, beside what is spared.
+    /// Whether a write of `pages` pages fits now, without using the reserve.
     pub(crate) fn has_room(&self, pages: u64, spare: Spare) -> bool {
         self.staged_pages < STAGED_PAGES_MAX && self.would_fit(pages, spare)
     }
 
-    /// The same once all that is on its way to the disk is there.
+    /// Like [`Self::has_room`], but ignores the limit on staged pages.
     pub(crate) fn would_fit(&self, pages: u64, spare: Spare) -> bool {
-        // With fewer ready ones than are spared, the open one was one of these: it is for whom it was opened.
+        // If the reserve is short, the open chunk came from it and belongs to the higher-priority appends.
         let open = self.open.as_ref();
         let open = open.filter(|_| self.ready.len() >= spare.chunks());
         let open = open.map_or(0, |open| {
@@ -78,24 +78,24 @@ impl Log {
         need <= open + ready * usable
     }
 
-    /// How many ready chunks a write of so many pages may need.
+    /// How many ready chunks a write of `pages` pages may need.
     pub(crate) fn chunks_for(&self, pages: u64) -> usize {
         let usable = u64::from(self.chunk_pages) * 15 / 16 - 4;
         usize::try_from((pages + pages / 32 + 4).div_ceil(usable)).unwrap_or(usize::MAX)
     }
 
-    /// Ends a buffer of short writes before it becomes a long write. All its writers would wait for every step of that.
+    /// Stages a buffer of short writes before it becomes a long disk write, which would delay all their writers.
     pub(super) fn keep_short(&mut self, pages: u64) {
         let long = (LONG_WRITE_BYTES_MIN / PAGE) as u64;
         let built = self.building.as_ref().map_or(0, |it| u64::from(it.pages));
-        // With the header of one more batch.
+        // One extra page for a batch header.
         if pages <= SHORT_PAGES_MAX && built < long && built + pages + 1 >= long {
             self.stage();
         }
     }
 
-    /// Makes a batch current that takes a descriptor of `fixed + each * pages` bytes and `pages`
-    /// data pages, or fewer pages but at least one; says how many.
+    /// Opens a batch, if needed, with space for `pages` data pages and a descriptor of `fixed + each * pages` bytes.
+    /// Returns how many pages fit, which may be fewer but is at least one if any were requested.
     pub(super) fn make_room(&mut self, fixed: usize, each: usize, pages: u64) -> u64 {
         loop {
             if let Some(fit) = self.fit(fixed, each, pages) {
@@ -109,7 +109,7 @@ impl Log {
         }
     }
 
-    /// Pages that fit the current batch; none if not even one (or the bare descriptor) does.
+    /// How many pages fit in the current batch; `None` if not even one page, or the bare descriptor, fits.
     pub(super) fn fit(&self, fixed: usize, each: usize, pages: u64) -> Option<u64> {
         let (batch, open) = (self.batch.as_ref()?, self.open.as_ref()?);
         let building = self.building.as_ref()?;
@@ -132,7 +132,7 @@ impl Log {
         }
     }
 
-    /// Whether the open chunk takes a new batch with such a record.
+    /// Whether the open chunk has space for a new batch with such a record.
     pub(super) fn chunk_fits(&self, descriptor: usize, pages: u64) -> bool {
         let begun = self.batch.as_ref();
         let begun = begun.map_or(0, |batch| footer_cost(batch.used));
@@ -144,7 +144,7 @@ impl Log {
         })
     }
 
-    /// Begins a batch in the open chunk, which has room for it and for a record of so many pages.
+    /// Begins a batch in the open chunk, which must have space for it and a record of `pages` pages.
     pub(super) fn begin_batch(&mut self, pages: u64) {
         if self
             .building
@@ -186,7 +186,7 @@ impl Log {
         self.place_lent(record, data, None)
     }
 
-    /// The same; `owner` holds `data`, and may lend it.
+    /// Like [`Self::place`]. If `owner`, which contains `data`, is large enough, borrows from it instead of copying.
     pub(super) fn place_lent(
         &mut self,
         record: &Record,
@@ -250,7 +250,7 @@ impl Log {
         seal_batch(page, batch.used, head, life);
     }
 
-    /// Moves what was built to the disk's queue.
+    /// Queues the current buffer for the disk.
     fn stage(&mut self) {
         self.close_batch();
         let Some(mut building) = self.building.take() else {
@@ -269,7 +269,7 @@ impl Log {
         });
     }
 
-    /// Goes on in the next ready chunk.
+    /// Queues the open chunk for sealing and opens the next ready one.
     pub(super) fn roll(&mut self) {
         self.stage();
         if let Some(open) = self.open.take() {
@@ -298,7 +298,7 @@ impl Log {
         });
     }
 
-    /// Whether there is anything that the kernel does not have.
+    /// Whether any appended data has not yet reached the kernel.
     pub(crate) fn is_building(&self) -> bool {
         self.batch.is_some() || self.building.is_some() || self.staged_pages > 0
     }
@@ -311,7 +311,7 @@ impl Log {
         self.staged.pop_front()
     }
 
-    /// The bytes of [`Log::take_staged`] are in the kernel's hands.
+    /// Records that a buffer from [`Log::take_staged`] has reached the kernel.
     pub(crate) fn written(&mut self, chunk: ChunkNo, end_page: u32, mut buf: Buf) {
         self.staged_pages -= u32::try_from(buf.len() / PAGE).expect("a staging buffer");
         self.chunk_mut(chunk).written = end_page;
@@ -321,8 +321,8 @@ impl Log {
         }
     }
 
-    /// Lets go of the staging buffers that wait, also if they are used all the time: each holds what its fullest moment touched,
-    /// and a new one takes memory only as far as it is filled.
+    /// Frees the pooled staging buffers, even under load. Each keeps its peak resident memory, while a new one uses
+    /// only the pages that it fills.
     pub(crate) fn drop_spares(&mut self) {
         self.spare.clear();
     }

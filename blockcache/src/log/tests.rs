@@ -1,4 +1,4 @@
-//! The log in memory: where appends go, and that room which was granted is there.
+//! Tests where appends are placed, and that granted space is available.
 
 use super::*;
 use crate::PageRange;
@@ -8,7 +8,7 @@ use crate::{ForkBase, PendingFork};
 
 const VOLUME: Id = Id([7; 16]);
 
-/// A log of so many ready chunks that knows one volume.
+/// A log with `chunks` ready chunks and one volume.
 fn log(chunks: ChunkNo) -> Log {
     let mut log = Log::new(256, Run::default(), 1);
     for no in 0..chunks {
@@ -45,7 +45,7 @@ fn appends_go_on_in_the_open_chunk_after_all_was_handed_out() {
 #[test]
 fn a_staging_buffer_is_used_again_until_spares_are_dropped() {
     let mut log = log(2);
-    // What is behind the end of a short batch tells whether a longer one was in its buffer.
+    // The byte after a short batch shows whether its buffer held a longer one before.
     let is_used = |log: &mut Log, pages: usize| {
         log.append_write(VOLUME, 0, &vec![1; pages * PAGE].into(), Instant::default());
         let mut staged = log.take_staged().expect("a batch");
@@ -75,7 +75,7 @@ fn short_writes_never_add_up_to_a_long_one() {
     }
 }
 
-/// Appending what `has_room` granted never runs out of chunks, whatever is handed out in between.
+/// An append that `has_room` allowed never runs out of chunks, whichever buffers are written in between.
 #[test]
 fn room_that_was_granted_is_there() {
     let mut log = log(6);
@@ -97,14 +97,14 @@ fn room_that_was_granted_is_there() {
     );
 }
 
-/// It makes room for all, and would run out of it in the middle.
+/// The reclaimer frees space for all writers, and must not run out of space itself.
 #[test]
 fn a_chunk_that_the_reclaimer_has_opened_is_not_filled_by_writers() {
     let mut log = log(3);
     assert!(log.has_room(1, Spare::States));
     log.append_write(VOLUME, 0, &vec![1; PAGE].into(), Instant::default());
     assert!(log.has_room(1, Spare::States), "it is theirs");
-    // With the last records of the reclaimer the next one is opened.
+    // The reclaimer's records open the next chunk.
     log.roll();
     assert!(log.has_room(1, Spare::None));
     assert!(log.has_room(0, Spare::Reclaim));
@@ -114,8 +114,8 @@ fn a_chunk_that_the_reclaimer_has_opened_is_not_filled_by_writers() {
     assert!(!log.has_room(0, Spare::Reclaim));
 }
 
-/// A moved record that is published no longer serves as a copy: in its new chunk it may outlive newer
-/// writes of its pages, which lie before it, and in its old one an older page lies under it.
+/// Once published, a relocated record must leave the index. In its new chunk it could outlive newer writes of its
+/// pages, and dropping only its overlay would expose an older page.
 #[test]
 fn a_moved_record_is_forgotten_once_it_is_published() {
     let mut log = log(4);
@@ -144,7 +144,7 @@ fn a_moved_record_is_forgotten_once_it_is_published() {
     assert_eq!(second, Found::Absent);
 }
 
-/// A thousand idle volumes must not hold what each of them once needed.
+/// A thousand idle volumes must not each keep their peak capacity.
 #[test]
 fn a_volume_that_is_clean_again_keeps_no_room_for_what_was_dirty() {
     let mut log = log(20);
@@ -160,7 +160,7 @@ fn a_volume_that_is_clean_again_keeps_no_room_for_what_was_dirty() {
             hand_out(&mut log);
         }
         assert!(log.volumes[&VOLUME].dirty.capacity() >= 80);
-        // Some were written while the others were published: there is room for little more than those.
+        // Ten records are still unpublished, and the capacity shrinks to little more than that.
         publish(&mut log, before + 70);
         let dirty = &log.volumes[&VOLUME].dirty;
         assert_eq!(dirty.len(), 10);
@@ -175,8 +175,8 @@ fn a_volume_that_is_clean_again_keeps_no_room_for_what_was_dirty() {
     }
 }
 
-/// A fork of what is lost must not be published as if that were there; one of what is kept goes on. A fork that is not
-/// in the store itself goes on as well: nothing of it can be on its way there.
+/// A fork that includes lost writes is dropped, and a fork of surviving writes continues. A volume that is itself an
+/// unpublished fork stays attached, because none of its publishes can be in flight.
 #[test]
 fn a_loss_that_is_accepted_ends_the_forks_that_are_made_of_it() {
     let mut log = log(4);
@@ -253,7 +253,7 @@ fn move_all(log: &mut Log) {
     hand_out(log);
 }
 
-/// A fleet of short-lived volumes: what is known of them must not keep the next from being opened.
+/// The states of many short-lived volumes must not prevent opening another.
 #[test]
 fn volumes_that_nobody_uses_make_room_for_others() {
     let mut log = log(1);

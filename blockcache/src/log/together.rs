@@ -1,12 +1,12 @@
-//! Volumes of one group in the log (rule 30): where a cut of them may end, and who they are. Decided here, without a wait.
+//! Consistency groups in the log (rule 30): finds a group's members and where its cut may end. Does no I/O.
 //!
-//! A *mark* is a moment of the log between two writes. Each write has a moment of its own, and they only grow, whatever the
-//! clock says. Of two writes of which one was answered before the other was sent, that one has the earlier moment. So a
-//! cut that ends all volumes at one mark has with each write all that its client may have waited for.
-//! Marks cost nothing: they are in the records that are not published.
+//! Each write gets a unique timestamp ("moment") that increases even if the clock does not. If one write was
+//! acknowledged before another was issued, it has the earlier timestamp. A *mark* is a point in time between two
+//! writes, so a cut that ends all volumes at one mark includes every write that an included write may depend on. Marks
+//! need no storage of their own: the timestamps are in the dirty records.
 //!
-//! What a start finds gets moments in the order of the log. What was moved has one together, for how that followed each
-//! other is not known any more: it is in a cut wholly, or not at all (`recover/moments.rs`).
+//! Recovery assigns timestamps in log order. Relocated records share one, because their order is unknown, so a cut
+//! includes all of them or none (`recover/moments.rs`).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,25 +16,25 @@ use super::{Log, TICK, Volume};
 use crate::{Id, Seq};
 
 impl Log {
-    /// The moment of the next write, in all its records.
+    /// Allocates the timestamp for all records of the next write.
     pub(crate) fn moment(&mut self, now: Instant) -> Instant {
         self.last_moment = now.max(self.last_moment + TICK);
         self.last_moment
     }
 
-    /// Of the newest write.
+    /// The timestamp of the newest write.
     pub(crate) fn newest_moment(&self) -> Instant {
         self.last_moment
     }
 
-    /// The newest moment of what was replayed. All writes from here on have later ones.
+    /// Sets the newest timestamp after recovery. All further writes get later ones.
     pub(crate) fn begin_at(&mut self, newest: Instant) {
         self.last_moment = newest;
     }
 
-    /// The last writes of several volumes at the newest mark up to which they have at most so many unpublished records
-    /// together; at the first one behind the oldest of those, if that has more, as a long write may, and what a start found
-    /// moved. Not behind a fork's cut that is not published. None if a volume is not known.
+    /// Each volume's last seq at the newest mark that covers at most `records_max` unpublished records in total. Always
+    /// covers the oldest timestamp, even if a long write or relocated records exceed the limit. Never passes an
+    /// unpublished fork's cut. Returns `None` if a volume is unknown.
     pub(crate) fn ends_at_mark(&self, ids: &[Id], records_max: u64) -> Option<Vec<Seq>> {
         let known = ids.iter().map(|id| self.volumes.get(id));
         let volumes: Vec<&Volume> = known.collect::<Option<_>>()?;
@@ -44,8 +44,8 @@ impl Log {
         Some(volumes.iter().map(|volume| volume.end_at(mark)).collect())
     }
 
-    /// The volumes that are committed together with this one, and itself. Only they have nonces in common: of a publish that
-    /// was, or is intended. Whatever is made of a group by one swap is intended in all members before.
+    /// The members of this volume's group, itself included. Only members share a nonce, from a completed or intended
+    /// publish. Every member records the intent before the group's CAS.
     pub(crate) fn together_with(&self, id: Id) -> Vec<Id> {
         let mut found = vec![id];
         let mut nonces = BTreeSet::new();
@@ -69,8 +69,8 @@ impl Log {
         }
     }
 
-    /// Where writes of one volume are missing, those of its group that were written behind them must not be kept: all
-    /// go back to what is published, once an operator has accepted that.
+    /// Extends a volume's damage to its group, because the other members must not keep writes that followed the lost
+    /// ones. All roll back to the published cut once an operator accepts the loss.
     pub(crate) fn spread_damage(&mut self) {
         let damaged = self.volumes.values().filter(|it| it.damage.is_some());
         let mut damaged: BTreeSet<Id> = damaged.map(|it| it.state.id).collect();
@@ -90,7 +90,7 @@ impl Log {
                 let Some(volume) = self.volumes.get_mut(&member) else {
                     continue;
                 };
-                // Of one that is drained and given up nothing can be lost.
+                // A drained and detached volume has nothing to lose.
                 let is_concerned = volume.state.attached || volume.last > volume.state.published;
                 if volume.damage.is_none() && is_concerned {
                     volume.damage = Some(format!("writes of group member `{name}` are missing"));
@@ -100,8 +100,8 @@ impl Log {
         }
     }
 
-    /// Those that several volumes have. After a loss all of ten thousand may be damaged, and few of them are in groups:
-    /// looking for the others of each would keep the start for minutes.
+    /// Nonces that several volumes share. A loss may damage ten thousand volumes, few of them in groups. Searching for
+    /// each one's members would delay startup by minutes.
     fn shared_nonces(&self) -> BTreeSet<Id> {
         let mut first: BTreeMap<Id, Id> = BTreeMap::new();
         let mut shared = BTreeSet::new();
@@ -117,7 +117,7 @@ impl Log {
 }
 
 impl Volume {
-    /// Its last write at a mark; none of those that are published is behind one.
+    /// The volume's last seq at a mark, but at least its published seq.
     fn end_at(&self, mark: Instant) -> Seq {
         let count = self.dirty.partition_point(|record| record.since <= mark);
         let last = count.checked_sub(1).and_then(|at| self.dirty.get(at));
@@ -125,7 +125,7 @@ impl Volume {
         last.map_or(published, |record| record.seq.max(published))
     }
 
-    /// The mark just before its first write behind the cut of a fork that bounds what may be published.
+    /// The mark just before the first write after a pending fork's cut, which limits publishing.
     fn mark_of_fork(&self) -> Option<Instant> {
         let cut = self.fork_cut()?;
         let behind = self.dirty.partition_point(|record| record.seq <= cut);
@@ -133,14 +133,14 @@ impl Volume {
         Some(Instant::from_nanos(next.since.as_nanos().saturating_sub(1)))
     }
 
-    /// The moment of its oldest write that is not published.
+    /// The timestamp of the oldest unpublished write.
     fn oldest_moment(&self) -> Option<Instant> {
         let published = self.state.published;
         let behind = self.dirty.partition_point(|record| record.seq <= published);
         self.dirty.get(behind).map(|record| record.since)
     }
 
-    /// By which a start knows what is its own. One that is known by its id alone has none.
+    /// The nonces by which this log recognizes its own roots. A volume whose state record was lost has none.
     fn nonces(&self) -> impl Iterator<Item = Id> + '_ {
         let intended = self.state.intents.iter().map(|intent| intent.nonce);
         let all = intended.chain([self.state.nonce]);
@@ -148,8 +148,8 @@ impl Volume {
     }
 }
 
-/// The newest mark at or before `newest` up to which so many records are unpublished; the one right behind the oldest
-/// write, if that alone has more: less would be no progress.
+/// The newest mark at or before `newest` that covers at most `records_max` unpublished records. Always covers the
+/// oldest write, to guarantee progress.
 fn mark(volumes: &[&Volume], newest: Instant, records_max: u64) -> Instant {
     let records = |mark: Instant| -> u64 {
         let count = |volume: &&Volume| volume.end_at(mark).0 - volume.state.published.0;

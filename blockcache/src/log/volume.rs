@@ -1,11 +1,11 @@
-//! What the records of one volume come to: which is the newest for each page, and up to where they count.
+//! Per-volume bookkeeping: the dirty list, index updates, and the last valid write.
 
 use super::{DIRTY_KEPT_MIN, Dirty, Log, Volume, Written};
 use crate::Seq;
 use crate::index::{Overlay, Position, VolumeIndex};
 
 impl Log {
-    /// Unpublished bytes of volumes that this node may not publish, or cannot.
+    /// Unpublished bytes of fenced, damaged and detached volumes, which this node cannot publish.
     pub(crate) fn stranded_bytes(&self) -> u64 {
         let stranded = self
             .volumes
@@ -16,7 +16,8 @@ impl Log {
 }
 
 impl Volume {
-    /// Adds the newest unpublished record. The list grows by a quarter: a ring touches all the memory that it has.
+    /// Adds the newest unpublished record. The list grows by only a quarter, because a ring buffer touches all its
+    /// memory.
     pub(crate) fn push_dirty(&mut self, record: Dirty) {
         if self.dirty.len() == self.dirty.capacity() {
             self.dirty
@@ -25,13 +26,13 @@ impl Volume {
         self.dirty.push_back(record);
     }
 
-    /// An unpublished record; none if it is not in the list (any more).
+    /// The unpublished record with this seq, if it is still listed.
     pub(crate) fn dirty_at(&mut self, seq: Seq) -> Option<&mut Dirty> {
         let index = self.dirty.binary_search_by_key(&seq, |record| record.seq);
         self.dirty.get_mut(index.ok()?)
     }
 
-    /// The bytes of a record lie elsewhere now: its new self.
+    /// Points the index at a record's new position, and returns the updated description.
     pub(super) fn repoint(&mut self, what: Written, to: Position) -> Written {
         match what {
             Written::Pages { pages, at } => {
@@ -47,7 +48,7 @@ impl Volume {
         }
     }
 
-    /// The index forgets a record that is published, where it still points to it.
+    /// Removes a published record from the index, where the index still points to it.
     pub(super) fn unpoint(&mut self, what: Written) {
         match what {
             Written::Pages { pages, at } => self.index.evict(pages, at),
@@ -56,15 +57,14 @@ impl Volume {
         }
     }
 
-    /// Nothing behind it may be published yet: a fork begins there, and no snapshot holds that cut so far.
+    /// The oldest fork cut that no snapshot holds yet. No later write may be published.
     pub(crate) fn fork_cut(&self) -> Option<Seq> {
         let open = self.state.forks.iter().filter(|fork| !fork.is_carried);
         let cuts = open.map(|fork| fork.cut);
         cuts.filter(|cut| *cut >= self.state.published).min()
     }
 
-    /// The last write of the unbroken run of those that are there. Of a volume without damage, the last; of one whose
-    /// group is damaged, the last that is published.
+    /// The last write of the gap-free prefix. For a damaged group member, the last published write.
     pub(crate) fn kept(&self) -> Seq {
         if self.damage.is_none() {
             return self.last;
@@ -92,7 +92,7 @@ impl Volume {
             .for_each(|(what, seq)| self.apply(what, seq));
     }
 
-    /// The newest record wins.
+    /// Applies a record to the index as its newest write.
     pub(crate) fn apply(&mut self, what: Written, seq: Seq) {
         what.apply(&mut self.index, seq);
     }

@@ -1,4 +1,4 @@
-//! Several volumes in one log: a cut of them is a beginning of all that was written to them, whatever bounds it.
+//! Tests that a group's cut is a prefix of all writes to its members, under any size limit.
 
 use proptest::prelude::*;
 
@@ -23,7 +23,7 @@ fn log(chunks: ChunkNo) -> Log {
     log
 }
 
-/// A write of so many bytes from the middle of a page on, so that it has several records. Its last one is returned.
+/// Writes `bytes` bytes from the middle of a page, so that the write has several records. Returns the last seq.
 fn write(log: &mut Log, volume: Id, bytes: usize, clock: u64) -> Seq {
     let moment = log.moment(Instant::from_nanos(clock));
     let appended = log.append_write(volume, 2048, &vec![1; bytes].into(), moment);
@@ -42,7 +42,7 @@ fn published(log: &Log) -> Vec<Seq> {
     each.collect()
 }
 
-/// How many of all writes, in their order, are in a cut that is to be a beginning of them.
+/// Asserts that the cut is a prefix of `order`, and returns the prefix's length.
 fn beginning(order: &[(usize, Seq)], ends: &[Seq]) -> usize {
     let is_in = |(of, last): &(usize, Seq)| *last <= ends[*of];
     let count = order.iter().take_while(|&it| is_in(it)).count();
@@ -58,7 +58,7 @@ fn beginning(order: &[(usize, Seq)], ends: &[Seq]) -> usize {
 
 #[derive(Clone, Debug)]
 enum Step {
-    /// What the clock says goes back as well.
+    /// The clock may also go backwards.
     Write {
         of: usize,
         bytes: usize,
@@ -104,7 +104,7 @@ proptest! {
                     done = count;
                     for (id, end) in VOLUMES.into_iter().zip(ends) {
                         volume(&mut log, id).state.published = end;
-                        // Some are forgotten later.
+                        // The sweep may lag.
                         log.sweep_published(id, 3, drop);
                     }
                 }
@@ -121,7 +121,7 @@ fn what_has_one_moment_is_in_a_cut_wholly_and_what_came_since_is_not() {
             write(&mut log, id, 512, round);
         }
     }
-    // As a start has it that does not know the order, and whose clock may stand still.
+    // As after a recovery that could not determine the order, with a clock that may stand still.
     let start = Instant::from_nanos(7);
     log.begin_at(start);
     let records = log.volumes.values_mut().flat_map(|it| it.dirty.iter_mut());
@@ -145,7 +145,7 @@ fn a_cut_of_a_fork_that_is_not_published_bounds_all_members_at_one_mark() {
         is_carried: false,
     });
     write(&mut log, VOLUMES[0], 512, 0);
-    // Nothing is behind the cut so far.
+    // No write follows the fork's cut yet.
     let ends = log.ends_at_mark(&VOLUMES, u64::MAX);
     assert_eq!(ends, Some(vec![Seq(2), Seq(1), Seq(1)]));
     write(&mut log, VOLUMES[1], 512, 0);
@@ -159,7 +159,7 @@ fn members_are_known_by_the_nonces_that_they_share() {
     let mut log = log(2);
     let [first, second, third] = VOLUMES;
     assert_eq!(log.together_with(first), [first, second, third]);
-    // The first has noted that it is published; of the second only the intent is known; the third left before.
+    // The first recorded the publish, the second only its intent, and the third left the group earlier.
     volume(&mut log, first).state.nonce = Id([4; 16]);
     volume(&mut log, second).state.intents.push(Intent {
         nonce: Id([4; 16]),
@@ -169,7 +169,7 @@ fn members_are_known_by_the_nonces_that_they_share() {
     volume(&mut log, third).state.nonce = Id([5; 16]);
     assert_eq!(log.together_with(first), [first, second]);
     assert_eq!(log.together_with(third), [third]);
-    // None that is known by its id alone is taken for another's.
+    // Volumes whose state records were lost do not form a group.
     for id in VOLUMES {
         volume(&mut log, id).state.nonce = Id::default();
         volume(&mut log, id).state.intents.clear();
@@ -195,7 +195,7 @@ fn damage_of_one_is_that_of_all_members_and_of_nobody_else() {
     let why = log.volumes[&second].damage.clone().unwrap_or_default();
     assert!(why.contains("`vm-1`"), "{why}");
     assert_eq!(log.volumes[&third].damage, None);
-    // Accepted of one before a crash: the other is damaged as before, and goes back as far.
+    // A crash after one member's loss was accepted: the other stays damaged and rolls back equally far.
     log.accept_loss(first);
     volume(&mut log, second).damage = Some("an earlier start found it".into());
     log.spread_damage();
@@ -204,7 +204,7 @@ fn damage_of_one_is_that_of_all_members_and_of_nobody_else() {
     assert_eq!(log.volumes[&second].kept(), Seq(1));
 }
 
-/// A loss at the end of the log damages all that are held; who belongs together goes back together, and nobody else.
+/// A loss at the end of the log damages all attached volumes, but only group members roll back.
 #[test]
 fn where_all_are_damaged_only_those_of_a_group_go_back_to_what_is_published() {
     let mut log = log(4);
@@ -221,7 +221,7 @@ fn where_all_are_damaged_only_those_of_a_group_go_back_to_what_is_published() {
     assert_eq!(rolls_back, [true, true, false]);
 }
 
-/// A volume that is in no group keeps its unbroken run, as before.
+/// A volume outside any group keeps its gap-free prefix.
 #[test]
 fn damage_of_a_volume_alone_keeps_what_is_whole() {
     let mut log = log(4);
