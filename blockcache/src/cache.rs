@@ -1,10 +1,9 @@
-//! The cache as its users see it: effects in an order that keeps the promises.
+//! The cache's public API, and the I/O ordering behind its guarantees.
 //!
-//! A write is appended in memory, handed to the kernel by the committer together with all others of
-//! that moment, and answered when it and everything before it is there (promise 2). A flush waits for
-//! one fdatasync that was submitted after those writes (promise 1). A cut becomes durable, together
-//! with the intent to publish it, before the store hears of it (rules 5, 11). Background tasks
-//! (`tasks.rs`) write, persist, seal and evict.
+//! A write is appended in memory, passed to the kernel in a group commit, and acknowledged once the kernel has it and
+//! all earlier writes (promise 2). A flush waits for an fdatasync submitted after those writes (promise 1). A cut and
+//! the intent to publish it are durable before the store is contacted (rules 5, 11). Background tasks (`tasks.rs`)
+//! write, persist, seal and evict.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -47,50 +46,50 @@ pub use together::{CutPart, NewIntent};
 
 /// The largest single write; a client's request is at most this long.
 pub const WRITE_BYTES_MAX: u64 = 32 * 1024 * 1024;
-/// Volumes that one log can know.
+/// Maximum volumes per log.
 const VOLUMES_MAX: usize = 65_536;
 
-/// How large, where, how much may be dirty.
+/// The cache's location, size and limits.
 #[derive(Clone, Debug)]
 pub struct CacheConfig {
-    /// The folder; holds one file `log` per shard.
+    /// The directory of this shard's `log` file.
     pub dir: PathBuf,
-    /// The log file never grows beyond this.
+    /// The log's size limit. The file exceeds it by a few chunks only if nothing could be published otherwise.
     pub size_bytes_max: u64,
-    /// Unpublished log bytes of all volumes together, at which writers wait.
+    /// Writers wait once all volumes together have this many unpublished log bytes.
     pub dirty_bytes_max: u64,
-    /// The same for one volume.
+    /// The dirty limit for one volume.
     pub volume_dirty_bytes_max: u64,
-    /// About so much of the log stays in memory at most.
+    /// Approximate limit on the log's use of the page cache.
     pub memory_bytes_max: u64,
-    /// So long a start indexes published pages before it serves: until then each would cost a request to the store.
+    /// How long recovery indexes published pages before serving. Reading an unindexed page costs a store request.
     pub index_wait: Duration,
-    /// The size of a chunk in a log that does not exist yet; none: chosen by the size.
+    /// The chunk size of a new log. `None` derives it from the cache size.
     pub chunk_bytes: Option<u32>,
     /// A rule broken on purpose, for the simulation to find.
     #[cfg(feature = "planted")]
     pub planted: Option<Planted>,
 }
 
-/// Which rule of the log a build for tests breaks.
+/// An injected bug: the protocol rule that a test build breaks.
 #[cfg(feature = "planted")]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Planted {
-    /// Rule 1: the newest clean chunk goes first.
+    /// Rule 1: the newest clean chunk is evicted first.
     EvictionOrder,
-    /// Rule 2: a superseded record no longer keeps its chunk, though its replacement may be lost.
+    /// Rule 2: an overwritten record stops pinning its chunk, although its replacement may be lost.
     SupersededIsFree,
-    /// Rule 3: a flush joins any fdatasync that is under way, also one that began before its writes.
+    /// Rule 3: a flush joins any running fdatasync, even one that began before its writes.
     FlushJoinsAny,
-    /// Rule 4: a recycled chunk goes on with the life that it had.
+    /// Rule 4: a reused chunk keeps its life ID.
     LifeStays,
-    /// Rule 22: a volume with a fork that nobody has published goes on publishing behind the fork's cut.
+    /// Rule 22: a volume publishes past the cut of an unpublished fork.
     ForkCutPassed,
-    /// Rule 2: a fork reads what its parent is now, and not its cut.
+    /// Rule 2: a fork reads its parent's current data instead of its cut.
     ForkReadsIndex,
-    /// Rule 30: volumes that are cut together are cut one after the other, and written in between.
+    /// Rule 30: group members are cut one after another, with writes in between.
     CutsApart,
-    /// Rule 30: the bound of a cut counts for each volume by itself.
+    /// Rule 30: a group cut's size limit applies to each volume separately.
     BoundsApart,
 }
 
@@ -111,50 +110,50 @@ impl CacheConfig {
     }
 }
 
-/// A publish that was decided and is durable here before the store hears of it (rule 11).
+/// A planned publish, made durable in the log before it is sent to the store (rule 11).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Intent {
     /// The nonce that the new root will carry.
     pub nonce: Id,
     /// The cut that it publishes.
     pub cut: Seq,
-    /// The version of the root that it replaces; empty: none.
+    /// The `ETag` of the root that it replaces; empty if there is none.
     pub replaces: ETag,
 }
 
-/// What the log holds of a volume, found at open or kept since.
+/// A volume's state in the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LocalVolume {
     pub id: Id,
     pub name: String,
     pub size_bytes: u64,
     pub epoch: Epoch,
-    /// The nonce of the last root that this log knows to be published or opened by itself.
+    /// The nonce of the last root that this log is known to have published or opened.
     pub nonce: Id,
     /// Everything up to here is in the store.
     pub published: Seq,
     /// The last write.
     pub last: Seq,
-    /// Attached and not detached since: this log may hold the epoch still (rule 14).
+    /// The volume was not detached, so this log may still own the epoch (rule 14).
     pub attached: bool,
     /// Publishes whose outcome is not known, oldest first.
     pub intents: Vec<Intent>,
     /// Unpublished bytes in the log.
     pub dirty_bytes: u64,
-    /// How long the oldest of them has waited: since it was written, or since this start found it.
+    /// Time since the oldest unpublished write was made or recovered.
     pub dirty_age: Duration,
-    /// Unpublished records that should be in the log are not readable: nothing may be written
-    /// until [`Cache::accept_loss`] or [`Cache::forget`] accepts that.
+    /// Set if unpublished records are missing or unreadable. Writes are refused until [`Cache::accept_loss`] or
+    /// [`Cache::forget`].
     pub damage: Option<String>,
-    /// The last write of the unbroken run that is there: what reads of a damaged volume show.
+    /// The last write of the gap-free prefix, which is what reads of a damaged volume return.
     pub kept: Seq,
-    /// Forks of it that are not done in the store, oldest first.
+    /// Forks of this volume that are not yet complete in the store, oldest first.
     pub forks: Vec<PendingFork>,
-    /// Set: it is a fork that is not in the store, and nothing of it may be published before.
+    /// Set if the volume is a fork that is not yet in the store. Until it is, none of its writes may be published.
     pub base: Option<ForkBase>,
 }
 
-/// What [`Cache::attach`] needs to know of the root.
+/// The fields of the root that [`Cache::attach`] needs.
 #[derive(Clone, Debug)]
 pub struct Opened {
     pub id: Id,
@@ -172,8 +171,7 @@ pub struct FillKey {
     pub frame: u32,
 }
 
-/// Pages that the cache does not hold. The reader puts the store's bytes there, then the patches on
-/// top, in order.
+/// Pages that the cache does not hold. The caller fetches them from the store, then applies the patches in order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Missing {
     pub pages: PageRange,
@@ -188,57 +186,56 @@ pub struct Patch {
     pub bytes: Bytes,
 }
 
-/// What the cache knows of a run of pages.
+/// The cached status of a run of pages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Known {
     Data,
     Zero,
-    /// Ask the store's map.
+    /// Must be looked up in the store's map.
     Absent,
 }
 
-/// What a start would find in a cache folder.
+/// What [`Cache::open`] would find in a cache directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Looked {
-    /// Nothing that counts: it would begin a new cache.
+    /// No log: opening would create a new cache.
     Empty,
-    /// The log of this cache.
+    /// An existing log with this cache ID.
     Kept(Id),
 }
 
-/// What happened to one volume since the start.
+/// A volume's counters since startup.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct VolumeCounts {
-    /// Writes that were delayed or had to wait because of the dirty bound or a full log, and for how
-    /// long in all.
+    /// Writes delayed or blocked by the dirty limit or a full log, and their total wait.
     pub throttled: u64,
     pub throttled_for: Duration,
-    /// Pages of it that were evicted, those that newer ones had replaced too.
+    /// Evicted pages, including overwritten ones.
     pub evicted_pages: u64,
-    /// Reads of clean pages that were damaged on the disk, and came from the store instead.
+    /// Reads of clean pages that were corrupt on disk and fell back to the store.
     pub decayed_reads: u64,
 }
 
-/// How full the cache is.
+/// Cache usage and counters.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CacheStats {
     pub size_bytes: u64,
-    /// Bytes in chunks that hold something.
+    /// Bytes in chunks that are not free.
     pub used_bytes: u64,
     pub dirty_bytes: u64,
     pub index_bytes: u64,
     pub volumes: u64,
     pub fills: u64,
-    /// fdatasync calls and chunks evicted since the start.
+    /// fdatasync calls and evicted chunks since startup.
     pub persists: u64,
     pub evictions: u64,
-    /// Published pages that were appended again since the start, so that they stay.
+    /// Published pages copied forward since startup to save them from eviction.
     pub copied_pages: u64,
     /// Writes that had to wait or were delayed because of the dirty bound or a full log.
     pub throttled: u64,
-    /// The last process left its index at its end, and the start did not have to read the log.
+    /// Startup loaded the previous process's checkpoint instead of replaying the log.
     pub is_remembered: bool,
-    /// The start has yet to index some of what the store holds too.
+    /// Recovery is still indexing published data.
     pub is_indexing: bool,
     /// Writes that wait now.
     pub writers_waiting: u32,
@@ -259,7 +256,7 @@ pub struct CacheVolume<W: World> {
     id: Id,
 }
 
-/// What the tasks of a cache share. One thread, one owner of the log.
+/// State shared by a cache's tasks, which all run on one thread.
 struct Shared<W: World> {
     world: W,
     file: W::File,
@@ -269,70 +266,70 @@ struct Shared<W: World> {
     failed: RefCell<Option<DiskError>>,
     counters: RefCell<Counters>,
     committed: Watermark,
-    /// The last of those batches that somebody would miss.
+    /// The last committed batch that holds a record other than a copy.
     answered_lsn: std::cell::Cell<u64>,
     durable: Watermark,
-    /// The flusher's rounds: a waiter needs one that starts after it came.
+    /// Counts fdatasync rounds. A waiter needs a round that starts after its request.
     persists_started: std::cell::Cell<u64>,
     persists_wanted: std::cell::Cell<u64>,
     persists_done: Watermark,
-    /// The last batch that the round under way makes durable, or the last round did.
+    /// The last batch that the current or latest round covers.
     persisting: std::cell::Cell<u64>,
     commit_wanted: Notify,
     persist_wanted: Notify,
     seal_wanted: Notify,
-    /// Somebody needs full chunks sealed.
+    /// A waiter needs the full chunks sealed now.
     must_seal: std::cell::Cell<bool>,
     space_wanted: Notify,
     /// Ready chunks that a waiting writer needs.
     chunks_wanted: std::cell::Cell<usize>,
-    /// To who holds a cut that he can take again: it is in the way of room that somebody waits for.
+    /// Asks holders of cuts that can be retaken to drop them, because they block space that a writer needs.
     cuts_wanted: Notify,
     space_freed: Notify,
     dirty_freed: Notify,
     dirty_grown: Notify,
     unpinned: Notify,
-    /// To the copier: chunks have begun a new life, so others are nearer to their end.
+    /// Wakes the copier when chunks are reused, which brings others closer to eviction.
     turned: Notify,
     /// [`Cache::close`] was called, and no client has written since.
     is_closed: std::cell::Cell<bool>,
-    /// The reclaimer is at work: chunks may begin a new life at any moment.
+    /// The reclaimer is running, so a chunk may be reused at any time.
     is_reclaiming: std::cell::Cell<bool>,
     /// Writers that wait now.
     writers_waiting: std::cell::Cell<u32>,
-    /// Those of them that are at a dirty bound.
+    /// The waiting writers that are blocked by a dirty limit.
     writers_at_bound: std::cell::Cell<u32>,
-    /// The reclaimer found nothing to make room of: all that is left to go is unpublished.
+    /// The reclaimer found nothing to evict, because the remaining candidates are unpublished.
     is_full: std::cell::Cell<bool>,
     /// Chunks that are kept ready for writers.
     chunks_ahead: std::cell::Cell<usize>,
-    /// Unpublished bytes that nobody may publish, and until when that is taken for true.
+    /// The expiry time and cached value of [`Log::stranded_bytes`].
     stranded: std::cell::Cell<(Instant, u64)>,
     prezero: RefCell<Prezero>,
     filling: read::fills::Filling,
-    /// In which the last fill was written.
+    /// A reusable buffer for writing fills.
     spare_fill: std::cell::Cell<world::Buf>,
-    /// For reads from the disk.
+    /// Buffers for disk reads.
     spares: RefCell<read::pages::Spares>,
-    /// State records that wait for room: without them nothing is published, and no room is made.
+    /// State records waiting for space. Publishing, and thus eviction, depends on them.
     states_waiting: std::cell::Cell<u32>,
-    /// The file may grow to here: the configured size, what a full disk left, or a little more where
-    /// nothing could be published otherwise.
+    /// The current file size limit: the configured size, less on a full disk, or slightly more if nothing could be
+    /// published otherwise.
     size_limit: std::cell::Cell<u64>,
-    /// When the disk last refused a chunk, if it has given none since.
+    /// When the file last failed to grow. Cleared once it grows again.
     full_at: std::cell::Cell<Option<Instant>>,
     /// The fill chunk in use, and those that wait for their footer.
     open_fills: RefCell<Option<Open>>,
     sealing_fills: RefCell<VecDeque<Open>>,
     is_remembered: std::cell::Cell<bool>,
-    /// Nothing is left of the backlog of the start.
+    /// The recovery backlog is fully indexed.
     is_indexed: std::cell::Cell<bool>,
     indexed: Notify,
-    /// Chunks of the last run that hold nothing: prepared first.
+    /// The previous process's empty chunks, which are prepared first.
     unused: RefCell<Vec<u32>>,
-    /// Volumes that were opened or given up since the start, where that had forgotten something: what is known of them now is all.
+    /// Volumes opened or discarded since a recovery that lost state records. Their current state is authoritative.
     settled: RefCell<BTreeSet<Id>>,
-    /// What was forgotten is known again.
+    /// All volumes whose state records were lost have been accounted for.
     remembers: std::cell::Cell<bool>,
 }
 
@@ -376,7 +373,7 @@ impl<W: World> fmt::Debug for CacheVolume<W> {
 }
 
 impl<W: World> Cache<W> {
-    /// The random id of this cache folder: the owner in a root (rule 18).
+    /// This cache's random ID, which a root stores as its owner (rule 18).
     pub fn id(&self) -> Id {
         self.shared.superblock.borrow().cache
     }
@@ -391,12 +388,12 @@ impl<W: World> Cache<W> {
         volumes
     }
 
-    /// Whether a write waits for room now: who can do without should not take any.
+    /// Whether a write is waiting for space. Optional work should then use none.
     pub fn has_waiting_writers(&self) -> bool {
         self.shared.writers_waiting.get() > 0
     }
 
-    /// Bytes that are free or may be evicted. What is dirty must stay, and a full disk has no more than the file.
+    /// Bytes that are free or evictable. On a full disk, only the file's current size counts.
     pub fn clean_room_bytes(&self) -> u64 {
         let log = self.shared.log.borrow();
         let size = match self.shared.full_at.get() {
@@ -411,13 +408,13 @@ impl<W: World> Cache<W> {
         self.shared.failed.borrow().is_some()
     }
 
-    /// Gives back memory that was kept for a load which is over. To be called every few seconds, or never.
+    /// Frees pooled buffers left from earlier load. Optional; call it every few seconds.
     pub fn trim_memory(&self) {
         self.shared.log.borrow_mut().drop_spares();
         self.shared.spares.borrow_mut().trim();
     }
 
-    /// Goes through all chunks: not for each request.
+    /// Scans all chunks, so it is too slow to call per request.
     pub fn stats(&self) -> CacheStats {
         let log = self.shared.log.borrow();
         let counters = *self.shared.counters.borrow();
@@ -455,8 +452,8 @@ impl<W: World> Cache<W> {
         }
     }
 
-    /// Makes an intent to open (create, take) a volume durable, before the store hears of it: should
-    /// the process die between that and [`Cache::attach`], the next start knows the nonce.
+    /// Durably records an intent to create or take over a volume, before the store is contacted. If the process dies
+    /// before [`Cache::attach`], recovery still knows the nonce.
     pub async fn intend_open(&self, opened: &Opened) -> Result<(), CacheError> {
         let intent = Intent {
             nonce: opened.nonce,
@@ -465,7 +462,7 @@ impl<W: World> Cache<W> {
         };
         let epoch = opened.epoch;
         self.change_state(opened, |state| {
-            // Of one that was forgotten: a later epoch in the store is none that somebody has accepted the loss of.
+            // `forget` resets the epoch to 0. Left at 0, a later loss would look like an operator's discard.
             state.epoch = state.epoch.max(epoch);
             if state.intents.len() == INTENTS_MAX {
                 state.intents.remove(0);
@@ -475,14 +472,13 @@ impl<W: World> Cache<W> {
         .await
     }
 
-    /// Begins (or resumes) writing a volume under `epoch`. Durable when it returns. The next write
-    /// gets `max(last local, published) + 1`; whatever is at or below `published` is clean from now
-    /// on. If the root is ahead of the log all the same, the log's records of it are dropped
-    /// (rule 5).
+    /// Begins or resumes writing a volume under `epoch`. Durable when it returns. The next write gets seq
+    /// `max(last local, published) + 1`, and writes up to `published` become clean. If the root is ahead of the log,
+    /// the volume's records are dropped (rule 5).
     pub async fn attach(&self, opened: Opened) -> Result<CacheVolume<W>, CacheError> {
         let behind = {
             let log = self.shared.log.borrow();
-            // Damaged: what is missing may be unpublished all the same, and an operator decides.
+            // A damaged volume's missing writes may be unpublished, so an operator must decide.
             log.volumes
                 .get(&opened.id)
                 .is_some_and(|volume| volume.last < opened.published && volume.damage.is_none())
@@ -499,7 +495,7 @@ impl<W: World> Cache<W> {
             state.published = state.published.max(changed.published);
             state.attached = true;
             state.intents.clear();
-            // Whoever attaches it has seen its root.
+            // The caller has read the volume's root, so any fork is now in the store.
             state.base = None;
         })
         .await?;
@@ -510,21 +506,21 @@ impl<W: World> Cache<W> {
         })
     }
 
-    /// Whether a start found a part of the log gone with all that it said, and nobody has asked the store since what that was about
-    /// ([`Cache::remembered`]). Until then a volume that this cache owns and does not know has lost what was unpublished of it.
+    /// Whether recovery may have lost entire volumes, and the store has not been checked since ([`Cache::remembered`]).
+    /// Until then, a volume that this cache owns but does not know has lost its unpublished writes.
     pub fn has_forgotten(&self) -> bool {
         self.shared.superblock.borrow().forgot && !self.shared.remembers.get()
     }
 
-    /// Every volume that this cache owns is known to it again, or presumed lost. Noted with the next chunk: until then another
-    /// start asks once more.
+    /// Reports that every volume this cache owns is known again or presumed lost. Persisted when the next chunk is
+    /// prepared; a restart before that repeats the check.
     pub fn remembered(&self) {
         self.shared.remembers.set(true);
     }
 
-    /// Takes a volume for damaged of whose last epoch nothing is known here: what was written behind the published cut is lost.
-    /// Durable when it returns. Nothing changes where the log has writes of it that are not published, or knows of the damage, or
-    /// it was opened or forgotten since the start.
+    /// Marks a volume as damaged because the log has no record of its last epoch, so writes after the published cut are
+    /// lost. Durable when it returns. Does nothing if the volume has unpublished writes, is already damaged, or was
+    /// opened or forgotten since startup.
     pub async fn presume_lost(&self, opened: &Opened) -> Result<(), CacheError> {
         self.shared.room_for_state().await?;
         let lsn = {
@@ -538,7 +534,7 @@ impl<W: World> Cache<W> {
             if known.is_none() {
                 log.room_for_volume(VOLUMES_MAX)?;
             }
-            // Older than what is published.
+            // Any remaining records are older than the published cut.
             log.forget(opened.id);
             let mut volume = Volume::new(VolumeState {
                 published: opened.published,
@@ -549,21 +545,21 @@ impl<W: World> Cache<W> {
             let what = "part of the cache log is lost, including all records of the volume";
             volume.damage = Some(what.to_owned());
             log.volumes.insert(opened.id, volume);
-            // A start that finds it damaged does the same.
+            // Damage extends to the group, as in recovery.
             log.spread_damage();
             log.append_state(opened.id)
         };
         self.shared.flush_to(lsn).await
     }
 
-    /// Whoever changes what is known of a volume has looked at its root before.
+    /// Exempts a volume from [`Self::presume_lost`]: callers that change its state have already read its root.
     fn note_settled(&self, volume: Id) {
         if self.has_forgotten() {
             self.shared.settled.borrow_mut().insert(volume);
         }
     }
 
-    /// Changes the durable knowledge of a volume, which is added where it is new.
+    /// Durably changes a volume's state, adding the volume if it is new.
     async fn change_state(
         &self,
         opened: &Opened,
@@ -578,9 +574,8 @@ impl<W: World> Cache<W> {
         let lsn = {
             let mut log = self.shared.log.borrow_mut();
             let known = log.volumes.contains_key(&opened.id);
-            // Of a volume that is new here nothing before counts. There may be something: a chunk that
-            // was evicted with the last that was known of the volume, and is not overwritten yet,
-            // comes back at a start, with pages that somebody else has replaced since.
+            // Invalidate all earlier records of a new volume. An evicted chunk that is not yet overwritten can reappear
+            // in recovery, with pages that another node has since replaced.
             let valid_lsn = log.next_lsn;
             if !known {
                 log.room_for_volume(VOLUMES_MAX)?;
@@ -603,8 +598,8 @@ impl<W: World> Cache<W> {
         self.shared.flush_to(lsn).await
     }
 
-    /// Drops all LBA-keyed records of a volume (rule 11: somebody else published since). Durable
-    /// when it returns. Fills stay. Dirty records go too: whoever calls has decided that.
+    /// Drops all LBA-keyed records of a volume, including dirty ones (rule 11: another node has published since). Fills
+    /// stay. Durable when it returns.
     pub async fn forget(&self, volume: Id) -> Result<(), CacheError> {
         self.shared.room_for_state().await?;
         self.note_settled(volume);
@@ -618,8 +613,7 @@ impl<W: World> Cache<W> {
             forgotten.state.attached = false;
             forgotten.state.intents.clear();
             forgotten.state.base = None;
-            // Nor is it known any more what the store once held: an operator may accept a root that
-            // went back behind it.
+            // Also forget the published cut, so that an operator can accept a root that was rolled back.
             (forgotten.state.published, forgotten.state.epoch) = (Seq(0), Epoch(0));
             forgotten.last = Seq(0);
             log.append_state(volume)
@@ -629,8 +623,7 @@ impl<W: World> Cache<W> {
         self.shared.flush_to(lsn).await
     }
 
-    /// A handle to a volume that the log knows, also one that is not attached (to read what it
-    /// holds).
+    /// A handle to a known volume. A detached volume can be read through it too.
     pub fn volume(&self, id: Id) -> Option<CacheVolume<W>> {
         let known = self.shared.log.borrow().volumes.contains_key(&id);
         known.then(|| CacheVolume {
@@ -644,13 +637,13 @@ impl<W: World> Cache<W> {
         self.shared.check()
     }
 
-    /// Whether a volume that is new here could be attached.
+    /// Checks that the log can take another volume.
     pub fn check_room_for_volume(&self) -> Result<(), CacheError> {
         self.check()?;
         self.shared.log.borrow_mut().room_for_volume(VOLUMES_MAX)
     }
 
-    /// One fdatasync for all who wait: every write that returned before this call is durable after.
+    /// Makes all writes that returned before this call durable. Concurrent flushes share one fdatasync.
     pub async fn flush(&self) -> Result<(), CacheError> {
         let lsn = self.shared.log.borrow().next_lsn - 1;
         self.shared.flush_to(lsn).await
@@ -702,7 +695,7 @@ fn local(volume: &Volume, now: Instant) -> LocalVolume {
 /// How long the oldest unpublished write has waited.
 fn dirty_age(volume: &Volume, now: Instant) -> Duration {
     let published = volume.state.published;
-    // Not one by one: a million may wait for the sweep.
+    // Binary search, because a million published records may await the sweep.
     let first = volume.dirty.partition_point(|it| it.seq <= published);
     let first = volume.dirty.get(first);
     first.map_or(Duration::ZERO, |record| now.since(record.since))

@@ -1,8 +1,7 @@
-//! The end of a cache that is not a crash: the next start finds the index in a file beside the log, and takes it
-//! instead of reading the whole log again.
+//! Clean shutdown: saves the index in a checkpoint ("image") beside the log, so that the next startup skips the replay.
 //!
-//! The image is of one moment, and worth nothing once the log goes on. So who takes it crosses it out first, durably; and
-//! it is taken only if the log ends where it says (`image.rs`).
+//! Any later append makes a checkpoint stale. Startup therefore durably invalidates the file before using it, and uses
+//! it only if the log ends where the checkpoint says (`format/checkpoint.rs`).
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -17,10 +16,10 @@ use crate::format::record::PAGE;
 use crate::log::Log;
 use crate::recover::Plan;
 
-/// How often, and how long apart, it is looked whether the log is at rest. A chunk that is being prepared takes a flush.
+/// Attempts, and the pause between them, to find the log idle. Preparing a chunk takes a disk flush.
 const LOOKS_MAX: u32 = 20;
 const LOOK_EVERY: Duration = Duration::from_millis(5);
-/// Of the image, at a time: short enough for the page cache, as it is read again at once.
+/// Checkpoint I/O size. Small enough to go through the page cache, because the file is reread at once.
 const PIECE_BYTES: usize = 128 * 1024;
 
 fn file_in(dir: &Path) -> PathBuf {
@@ -28,13 +27,13 @@ fn file_in(dir: &Path) -> PathBuf {
 }
 
 impl<W: World> Cache<W> {
-    /// Makes everything durable, and the next start quick if nothing is written from here on. The handle stays usable.
-    /// Fails if the log has stopped.
+    /// Makes everything durable and saves a checkpoint, which speeds up the next startup unless more writes follow. The
+    /// handle stays usable. Fails if the log has stopped.
     pub async fn close(&self) -> Result<(), CacheError> {
         self.shared.is_closed.set(true);
         self.flush().await?;
         for _ in 0..LOOKS_MAX {
-            // What an image lacks the next start would never look for.
+            // The next startup would never index data that the checkpoint omits.
             if !self.shared.is_indexed.get() || !self.shared.log.borrow().may_have_image() {
                 return Ok(());
             }
@@ -56,12 +55,12 @@ impl<W: World> Cache<W> {
         Ok(())
     }
 
-    /// The head comes last: without it there is no image.
+    /// Writes the checkpoint. The header goes last, because it makes the file valid.
     async fn leave(&self, image: &[u8]) -> Result<(), CacheError> {
         let shared = &self.shared;
-        // Of the moment of the image: chunks may be reused from the first wait on.
+        // Capture the superblock generation now: chunks may be reused after the first await.
         let head = CheckpointHeader::new(&shared.superblock.borrow(), image).encode();
-        // Footers that it believes in.
+        // The checkpoint relies on the footers being durable.
         shared.persist_once().await?;
         let path = file_in(&shared.config.dir);
         let file = shared.world.open(&path, OpenMode::Create).await?;
@@ -80,8 +79,8 @@ impl<W: World> Cache<W> {
     }
 }
 
-/// What the last process left, if it is of this log as it is now. From here on no other start takes it. Nobody needs it, so what is
-/// wrong with the file is only told.
+/// Loads the checkpoint if it matches the log, and invalidates the file. Errors are only logged, because the log can be
+/// replayed instead.
 pub(super) async fn remember<W: World>(
     world: &W,
     config: &CacheConfig,
@@ -105,7 +104,7 @@ pub(super) async fn remember<W: World>(
     Some(remembered)
 }
 
-/// The body, crossed out.
+/// Reads the checkpoint's body, and durably invalidates the file.
 async fn taken<W: World>(
     world: &W,
     config: &CacheConfig,
@@ -129,7 +128,7 @@ async fn taken<W: World>(
     Ok(body.filter(|body| head.covers(body)))
 }
 
-/// None where it cannot be read.
+/// Returns `None` on a read error.
 async fn body<F: File>(file: &F, bytes: usize) -> Option<Vec<u8>> {
     let mut body = Vec::with_capacity(bytes);
     let mut piece = Buf::zeroed(PIECE_BYTES.min(bytes));

@@ -1,6 +1,6 @@
-//! A cut: a position in a volume's write order, and an immutable list of where everything up to it
-//! is. A sync reads those positions, never the index, so that what is written meanwhile does not
-//! leak into it (rule 2). The one exception is [`Cut::read_completed`].
+//! A cut: a position in a volume's write order, with an immutable index of the data up to it. A sync reads that index
+//! instead of the live one, so that later writes do not leak in (rule 2). [`Cut::read_completed`] is the only
+//! exception.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -19,25 +19,24 @@ use crate::log::{Chunk, Dirty, Log};
 use crate::reach::Reach;
 use crate::{CacheError, Id, PAGE_BYTES, PageNo, PageRange, Seq};
 
-/// Dirty records that a cut goes through between two yields.
+/// Dirty records processed between yields.
 const STEP: usize = 1024;
-/// Regions of its index whose extents are listed between two.
+/// Index regions processed between yields.
 const STEP_REGIONS: usize = 16;
 
-/// The immutable content of a cut: what changed since the last published one. It may outlive its publish: what it
-/// holds stays as it is. But chunks go in their order, so as long as it lives nothing behind the oldest chunk that it
-/// holds comes free: to be dropped as soon as the store has it.
+/// An immutable view of the changes since the last published cut. It stays valid after its publish, but blocks the
+/// reuse of its oldest chunk and all later ones, so drop it as soon as the store has its data.
 pub struct Cut<W: World> {
     pub seq: Seq,
     /// In order of address, disjoint.
     pub extents: Vec<CutExtent>,
-    /// Of its records alone.
+    /// Covers only the cut's records.
     index: VolumeIndex,
     pub(super) volume: CacheVolume<W>,
-    /// What was written since: [`Cut::read_all`] goes by it.
+    /// Pages written after the cut, for [`Cut::read_all`].
     pub(super) newer: RefCell<Newer>,
-    /// Whatever becomes of the volume meanwhile, the space is not reused under the reader: the bytes
-    /// of another life would have sound checksums too.
+    /// Prevents reuse of the chunks, whatever happens to the volume. A reused chunk's data would also pass its
+    /// checksums.
     _held: Held<W>,
 }
 
@@ -69,7 +68,7 @@ pub struct CutExtent {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CutContent {
     Data,
-    /// Data, to be completed from the volume's published map below: [`Cut::read`] returns patches.
+    /// Some sectors, to be merged with the published page: [`Cut::read`] returns patches.
     Partial,
     Zero,
 }
@@ -99,13 +98,13 @@ impl<W: World> fmt::Debug for Cut<W> {
 }
 
 impl<W: World> CacheVolume<W> {
-    /// Takes a cut after making it, and the intent to publish it, durable (rules 5, 11). It holds the
-    /// oldest writes: all, or as many as fit `extents_max`, which bounds its memory, and the rest of
-    /// the write that was the last to fit. None if nothing is dirty, or nothing of it may be published before a fork
-    /// that begins at the published cut (rule 22).
+    /// Takes a cut after making it, and the intent to publish it, durable (rules 5, 11). It holds the oldest writes
+    /// that fit in `extents_max`, which bounds its memory, and never splits a write. Returns `None` if nothing is
+    /// dirty, or a pending fork at the published cut blocks publishing (rule 22).
     ///
-    /// Only who publishes takes cuts, one at a time, so nothing is published meanwhile. A fork's cut is taken beside it:
-    /// [`CacheVolume::cut_for_fork`]. What is committed together is cut together: [`Cache::cut_together`](super::Cache::cut_together).
+    /// Only the publisher takes cuts, one at a time, so nothing is published meanwhile. Forks use
+    /// [`CacheVolume::cut_for_fork`], which may run concurrently, and groups use
+    /// [`Cache::cut_together`](super::Cache::cut_together).
     ///
     /// `nonce` and `unsent` as in [`NewIntent`].
     pub async fn cut(
@@ -126,7 +125,7 @@ impl<W: World> CacheVolume<W> {
         Ok(only.and_then(|part| part.cut))
     }
 
-    /// Where its next cut ends. None if there is nothing to cut, or nothing that may be published.
+    /// Where the next cut ends, or `None` if nothing can be published.
     pub(super) async fn cut_end(&self, extents_max: usize) -> Result<Option<End>, CacheError> {
         let Some(state) = self.state().filter(|state| state.last > state.published) else {
             return Ok(None);
@@ -141,8 +140,7 @@ impl<W: World> CacheVolume<W> {
         if end.0 - state.published.0 <= extents_max as u64 {
             return Ok(Some(End::Last));
         }
-        // Looked for without holding what it reads: an intent waits for room in the log, and
-        // what is held cannot make room.
+        // Search without pinning chunks: the intent may wait for log space, and pinned chunks cannot be freed.
         let add =
             |reach: &mut Reach, record: &Dirty, _: &mut Chunk| reach.add(record.seq, record.what());
         let reach = self
@@ -151,27 +149,25 @@ impl<W: World> CacheVolume<W> {
         Ok(reach.end().map(End::At))
     }
 
-    /// The cut at `seq` once more, with the extents that it had. For one that was dropped because it
-    /// could not be uploaded: the chunks that a cut holds can neither go nor be moved, and all chunks
-    /// behind them wait.
+    /// Rebuilds the cut at `seq` with the same extents. A cut that cannot be uploaded should be dropped and rebuilt
+    /// later, because its chunks cannot be evicted or relocated and block all later ones.
     ///
     /// `seq` is that of a cut of this volume that is not published.
     pub async fn cut_again(&self, seq: Seq) -> Result<Cut<W>, CacheError> {
         self.pieces(seq).await
     }
 
-    /// Pages that were written or trimmed behind the write `after`, up to `until`, in order of address. Of a cut at
-    /// `after` these hold something else in a cut at `until`, and all others the same. Both are unpublished: `after` is
-    /// at or above the last published cut.
+    /// The pages written or trimmed after seq `after`, up to `until`, in address order: the difference between those
+    /// two cuts. `after` must be at or above the last published cut.
     pub async fn rewritten(&self, after: Seq, until: Seq) -> Result<Vec<PageRange>, CacheError> {
         let (index, _) = self.replay(Some(after), until).await?;
         let extents = self.extents(&index).await;
         Ok(extents.iter().map(|extent| extent.pages).collect())
     }
 
-    /// Makes an intent to publish everything written so far durable, or everything up to where a fork begins that no
-    /// snapshot holds, and returns that cut. For a publish that only changes other fields of the root, or when nothing is
-    /// dirty. `nonce` and `unsent` as in [`NewIntent`].
+    /// Durably records an intent to publish all writes so far, or those up to a pending fork's cut, and returns that
+    /// cut. For a publish that changes only other fields of the root, or when nothing is dirty. `nonce` and `unsent` as
+    /// in [`NewIntent`].
     pub async fn intend(
         &self,
         nonce: Id,
@@ -190,7 +186,7 @@ impl<W: World> CacheVolume<W> {
             .ok_or(CacheError::UnknownVolume(self.id))
     }
 
-    /// Where its cut ends that was to end there: a fork may have been noted since that was thought of.
+    /// Resolves `end` to a seq, limited by any fork recorded since `end` was chosen.
     pub(super) fn end_now(&self, end: End) -> Result<Seq, CacheError> {
         #[cfg(feature = "planted")]
         let passes = self.passes_forks();
@@ -207,7 +203,7 @@ impl<W: World> CacheVolume<W> {
         Ok(fork_cut.map_or(cut, |fork_cut| cut.min(fork_cut)))
     }
 
-    /// Where the oldest fork begins that no snapshot holds.
+    /// The oldest fork cut that no snapshot holds yet.
     fn fork_cut(&self) -> Option<Seq> {
         #[cfg(feature = "planted")]
         if self.passes_forks() {
@@ -225,7 +221,7 @@ impl<W: World> CacheVolume<W> {
     pub(super) async fn pieces(&self, seq: Seq) -> Result<Cut<W>, CacheError> {
         let shared = &self.cache.shared;
         let (index, held) = self.replay(None, seq).await?;
-        // Records that were moved just before may be on their way to the kernel still.
+        // Recently relocated records may not have reached the kernel yet.
         shared.all_committed().await?;
         let valid_lsn = {
             let log = shared.log.borrow();
@@ -243,7 +239,7 @@ impl<W: World> CacheVolume<W> {
         })
     }
 
-    /// What an index holds. Neighbours are one extent, wherever they lie in the log.
+    /// Lists an index's extents. Adjacent pages merge, wherever they are in the log.
     async fn extents(&self, index: &VolumeIndex) -> Vec<CutExtent> {
         let mut extents: Vec<CutExtent> = Vec::new();
         let mut stretch = index.stretch(PageNo(0), STEP_REGIONS);
@@ -270,7 +266,7 @@ impl<W: World> CacheVolume<W> {
         }
     }
 
-    /// What the dirty records up to `until` come to, all or those behind `after`, and the chunks that they lie in.
+    /// Indexes the dirty records up to `until`, optionally only those after `after`, and pins their chunks.
     async fn replay(
         &self,
         after: Option<Seq>,
@@ -293,7 +289,7 @@ impl<W: World> CacheVolume<W> {
         replayed.await
     }
 
-    /// Goes through the same records in small steps, each with its chunk, until `add` has enough.
+    /// Folds over the same records and their chunks in small steps, until `add` breaks.
     async fn fold<T>(
         &self,
         after: Option<Seq>,
@@ -306,8 +302,8 @@ impl<W: World> CacheVolume<W> {
         let mut from = published();
         let (mut sum, mut next) = (begin(), first(from));
         while next <= until {
-            // A fork's cut is taken while others are published. What it has so far may be older than what the store
-            // has now, so it begins anew; there is less to go through each time.
+            // A publish can complete while a fork's cut is built. The partial result may then be older than the store's
+            // data, so restart. Each restart has fewer records to visit.
             if published() != from {
                 from = published();
                 (sum, next) = (begin(), first(from));
@@ -322,7 +318,7 @@ impl<W: World> CacheVolume<W> {
         Ok(sum)
     }
 
-    /// Shows some of the dirty records `first..=until`; goes on with the first that is left.
+    /// Visits up to `STEP` of the dirty records `first..=until`, and returns the seq to continue from.
     fn fold_step(
         &self,
         first: Seq,
@@ -340,7 +336,7 @@ impl<W: World> CacheVolume<W> {
             .dirty
             .front()
             .map_or(until.next(), |record| record.seq);
-        // Dense seqs make the list an array.
+        // Seqs are consecutive, so they can index the list.
         let skip = usize::try_from(first.0.saturating_sub(oldest.0)).unwrap_or(usize::MAX);
         let some = volume.dirty.iter().skip(skip).take(STEP);
         let mut next = first;
@@ -352,7 +348,7 @@ impl<W: World> CacheVolume<W> {
             next = next.next();
         }
         if next == first {
-            // Its records were dropped meanwhile.
+            // The volume's records were dropped meanwhile.
             return Err(CacheError::UnknownVolume(self.id));
         }
         Ok(ControlFlow::Continue(next))
@@ -377,8 +373,9 @@ impl<W: World> Cut<W> {
         self.read_runs(pages, &runs, out, Reading::ForSync).await
     }
 
-    /// Reads a page of a `Partial` extent with what was published of it before, if the log still has that and nobody has written the page
-    /// since the cut. False: `out` holds anything, and the store is to be asked, for a whole frame.
+    /// Reads a page of a `Partial` extent, completed from the log's published copy. Returns false if that is gone or
+    /// the page was written after the cut. `out` is then undefined, and the caller must fetch a whole frame from the
+    /// store.
     pub async fn read_completed(&self, page: PageRange, out: &mut [u8]) -> bool {
         let newest = |runs: &Runs| match &runs[..] {
             [(_, Found::Overlaid { overlays, .. })] => overlays.last().map(|it| it.at),
@@ -386,7 +383,7 @@ impl<W: World> Cut<W> {
         };
         let (shared, own) = (self.shared(), newest(&self.index.lookup(page, Seq(0))));
         let (now, _pins, is_staged) = shared.look_up_as(Reading::ForSync, self.volume.id, page);
-        // The cut holds its chunks, so no other record has that position. Any later write would lie over it, or in its place.
+        // The cut pins its chunks, so the position is unique. Any later write would cover or replace this overlay.
         if own.is_none() || newest(&now) != own || is_staged {
             return false;
         }
@@ -395,7 +392,7 @@ impl<W: World> Cut<W> {
         CutContent::of(found) == Some(CutContent::Data) && matches!(read.await, Ok(None))
     }
 
-    /// As [`Cut::read`] for a client of a fork, and what the cut does not hold is missing too.
+    /// Like [`Cut::read`] for a fork's client, but also reports pages outside the cut as missing.
     pub(super) async fn read_or_miss(
         &self,
         pages: PageRange,
@@ -431,7 +428,7 @@ impl<W: World> Cut<W> {
     }
 }
 
-/// The part of `out`, which holds `pages`, that holds `run`.
+/// The slice of `out` for `run`, where `out` spans `pages`.
 pub(super) fn part(pages: PageRange, run: PageRange, out: &mut [u8]) -> &mut [u8] {
     let from = usize::try_from((run.start.0 - pages.start.0) * PAGE_BYTES).expect("in out");
     let len = usize::try_from(run.bytes()).expect("in out");

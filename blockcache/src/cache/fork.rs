@@ -1,15 +1,15 @@
-//! Forks that begin here, before the store has heard of them (rules 2, 20, 22).
+//! Live forks, which exist in the log before they exist in the store (rules 2, 20, 22).
 //!
-//! One step chooses the cut and notes the fork: in the parent's state, so that nothing behind the cut is published
-//! before a snapshot holds it; in a state of the child's own, so that it is there after a crash. Until the child is in
-//! the store it is read as a [`Cut`] of its parent, whatever is written to that meanwhile.
+//! One atomic step chooses the cut and appends two state records. The parent's prevents publishing past the cut until a
+//! snapshot holds it, and the child's lets the fork survive a crash. Until the child is in the store, it reads from a
+//! [`Cut`] of its parent, unaffected by the parent's later writes.
 //!
 //! ```text
 //! parent:  noted ── published at exactly the cut, with a snapshot ─► carried ── the snapshot is dropped ─► forgotten
 //! child:   has a base ── its root is in the store, and it is attached ─► has none
 //! ```
 //!
-//! Absent: what a snapshot is, and how the child comes into the store.
+//! Snapshots, and creating the child in the store, are handled outside this crate.
 
 use world::World;
 use world::steps::Steps;
@@ -23,42 +23,42 @@ use crate::index::Found;
 use crate::log::{Log, Volume};
 use crate::{CacheError, Epoch, Id, PageNo, PageRange, Seq};
 
-/// A fork of a volume that is not done in the store.
+/// A fork that is not yet complete in the store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PendingFork {
-    /// Its volume.
+    /// The fork's volume ID.
     pub child: Id,
-    /// The parent's write up to which it holds everything.
+    /// The parent's last write that the fork includes.
     pub cut: Seq,
-    /// The parent's root has a snapshot of that cut for it.
+    /// The parent's root has a snapshot of the cut.
     pub is_carried: bool,
 }
 
-/// What a volume is made of that is not in the store.
+/// The origin of a fork that is not yet in the store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ForkBase {
     pub parent: Id,
-    /// Of the parent.
+    /// The parent's name.
     pub name: String,
     pub cut: Seq,
 }
 
-/// A fork to be noted.
+/// A request to fork a volume.
 #[derive(Clone, Debug)]
 pub struct NewFork {
-    /// Its volume, which must be new to the log.
+    /// The fork's volume ID, which must be new to the log.
     pub child: Id,
     pub name: String,
-    /// That the first root of it will have.
+    /// The nonce of the fork's first root.
     pub nonce: Id,
 }
 
-/// What was written to a volume behind a cut.
+/// The pages written to a volume after a cut.
 #[derive(Debug)]
 pub(super) struct Newer {
-    /// Up to here it is known.
+    /// The last write included in `pages`.
     seq: Seq,
-    /// Since when the volume's records count. Once it is forgotten, its seqs may stand for other writes.
+    /// The volume's `valid_lsn` at the cut. It changes if the volume is forgotten, after which seqs may be reused.
     valid_lsn: Option<u64>,
     pages: ExtentMap<Written>,
 }
@@ -77,8 +77,8 @@ impl Newer {
 }
 
 impl<W: World> CacheVolume<W> {
-    /// Notes a fork that begins with everything written so far, durably, with all of that: from here on it may be
-    /// read and written. Returns the cut. Noted again, it is the same one.
+    /// Forks the volume at its last write, makes the fork and those writes durable, and returns the cut. The fork can
+    /// then be read and written. Idempotent.
     pub async fn fork(&self, new: NewFork) -> Result<Seq, CacheError> {
         assert!(
             new.name.len() <= TEXT_BYTES_MAX,
@@ -91,9 +91,8 @@ impl<W: World> CacheVolume<W> {
         Ok(cut)
     }
 
-    /// The cut of a fork that is noted here, to be read by [`Cut::read_all`]. May be taken while older cuts are
-    /// published, and in the middle of writes. It is to be given back when others need the room
-    /// ([`CacheVolume::wants_cuts`]), and may be taken again.
+    /// The cut of a pending fork, for [`Cut::read_all`]. Safe to take during publishes of older cuts and during writes.
+    /// Drop it when writers need its space ([`CacheVolume::wants_cuts`]); it can be taken again.
     pub async fn cut_for_fork(&self, cut: Seq) -> Result<Cut<W>, CacheError> {
         if let Some(state) = self.state()
             && let Some(what) = state.damage
@@ -103,14 +102,14 @@ impl<W: World> CacheVolume<W> {
         }
         let noted = self.noted_at(cut)?;
         let taken = self.pieces(cut).await?;
-        // Forgotten and attached again meanwhile, its seqs stand for other writes.
+        // If the volume was forgotten and reattached meanwhile, its seqs refer to different writes.
         if self.noted_at(cut)? != noted {
             return Err(CacheError::UnknownVolume(self.id()));
         }
         Ok(taken)
     }
 
-    /// Since when the records count that a fork's cut is made of. An error if none is to be published at that cut.
+    /// The volume's `valid_lsn`. Fails unless a fork at this cut is waiting for its snapshot.
     fn noted_at(&self, cut: Seq) -> Result<u64, CacheError> {
         let log = self.shared().log.borrow();
         let volume = log.volumes.get(&self.id());
@@ -122,8 +121,7 @@ impl<W: World> CacheVolume<W> {
         valid_lsn.ok_or(CacheError::UnknownVolume(self.id()))
     }
 
-    /// Whether a fork of it is noted whose cut no snapshot holds: then that cut is here, and nothing behind it is
-    /// published.
+    /// Whether this fork is still waiting for its snapshot. If so, the log has its cut and nothing later is published.
     pub fn holds_cut_of(&self, child: Id) -> bool {
         let log = self.shared().log.borrow();
         let volume = log.volumes.get(&self.id());
@@ -133,8 +131,8 @@ impl<W: World> CacheVolume<W> {
         })
     }
 
-    /// Somebody waits for room in the log, and a cut is all that keeps the oldest chunk: whoever can take his cut again
-    /// later gives it back. Chunks go in their order, so one that is held stops the writers of all volumes.
+    /// Whether a writer needs space and only cuts pin the oldest chunk. Cuts that can be retaken should then be
+    /// dropped: eviction is in order, so one pinned chunk blocks the writers of all volumes.
     pub fn wants_cuts(&self) -> bool {
         let shared = self.shared();
         let log = shared.log.borrow();
@@ -144,7 +142,7 @@ impl<W: World> CacheVolume<W> {
     /// Returns once [`CacheVolume::wants_cuts`].
     pub async fn cuts_wanted(&self) {
         loop {
-            // Made before the look: a writer that comes in between wakes it.
+            // Register before checking, so that a writer that arrives in between is not missed.
             let next = self.shared().cuts_wanted.notified();
             if self.wants_cuts() {
                 return;
@@ -153,8 +151,8 @@ impl<W: World> CacheVolume<W> {
         }
     }
 
-    /// What a publish did for forks: of some the snapshot is in the root now, others need none any more. To be called
-    /// just before [`CacheVolume::published`], which writes it down.
+    /// Records a publish's effect on forks: `carried` now have a snapshot in the root, and `ended` no longer need one.
+    /// Call this just before [`CacheVolume::published`], which writes the state record.
     pub fn forks_published(&self, carried: &[Id], ended: &[Id]) {
         let mut log = self.shared().log.borrow_mut();
         let Some(volume) = log.volumes.get_mut(&self.id()) else {
@@ -169,7 +167,7 @@ impl<W: World> CacheVolume<W> {
 }
 
 impl<W: World> Cache<W> {
-    /// Whether the volume is a fork that is to come into the store still.
+    /// Whether the volume is a fork that has yet to be created in the store.
     pub fn is_pending_fork(&self, child: Id) -> bool {
         let log = self.shared.log.borrow();
         let state = log.volumes.get(&child).map(|volume| &volume.state);
@@ -177,11 +175,11 @@ impl<W: World> Cache<W> {
     }
 }
 
-/// Both notes, in one step with the choice of the cut. The parent's first: a child that is known after a crash has a
-/// parent that knows it.
+/// Chooses the cut and appends both state records without yielding. The parent's goes first, so that after a crash
+/// every known child is also known to its parent.
 fn noted(log: &mut Log, parent: Id, new: NewFork) -> Result<(Seq, u64), CacheError> {
     let valid_lsn = log.next_lsn;
-    // Its parent is open, so it is none of those that go.
+    // The parent is open, so this cannot drop it.
     log.room_for_volume(VOLUMES_MAX)?;
     let is_known = log.volumes.contains_key(&new.child);
     let volume = log.volumes.get_mut(&parent);
@@ -198,8 +196,8 @@ fn noted(log: &mut Log, parent: Id, new: NewFork) -> Result<(Seq, u64), CacheErr
     if let (Some(cut), true) = (noted, is_known) {
         return Ok((cut, log.next_lsn - 1));
     }
-    // Half of it was lost in a crash: its snapshot may be on its way to the store, or there, and shows an older cut than
-    // this one would have.
+    // A crash lost one of the two records. The fork's snapshot may already be in flight or in the store, with an older
+    // cut than this call would choose.
     if is_known || noted.is_some() {
         return Err(CacheError::KnownVolume(new.child));
     }
@@ -237,16 +235,16 @@ fn noted(log: &mut Log, parent: Id, new: NewFork) -> Result<(Seq, u64), CacheErr
     Ok((cut, log.append_state(new.child)))
 }
 
-/// Where pages of a cut are looked for.
+/// The source for a run of a cut's pages.
 enum Piece {
-    /// Nobody wrote to them since: what the index has of them is that of the cut, clean pages too.
+    /// Not written since the cut, so the live index is valid for them, including clean pages.
     Index(PageRange, Found),
     Cut(PageRange),
 }
 
 impl<W: World> Cut<W> {
-    /// Reads pages as the whole volume was at the cut, as far as they are here; the rest is returned, in order of
-    /// address, and is to be taken from what the volume had published at the cut or since, up to the cut.
+    /// Reads pages of the whole volume as of the cut, and returns the missing ranges in address order. The caller reads
+    /// those from a published state of the volume that is no older than when the cut was taken, and not past the cut.
     pub async fn read_all(
         &self,
         pages: PageRange,
@@ -274,7 +272,7 @@ impl<W: World> Cut<W> {
         Ok(missing)
     }
 
-    /// In one step: a write after it changes neither what was found, nor the bytes there.
+    /// Locates and pins the pages without yielding, so that later writes change neither the result nor its data.
     fn look(&self, pages: PageRange, pins: &mut Vec<super::shared::Pins<W>>) -> (Vec<Piece>, bool) {
         let mut found = Vec::new();
         let mut staged = false;
@@ -291,7 +289,7 @@ impl<W: World> Cut<W> {
         (found, staged)
     }
 
-    /// The pages as runs, and whether somebody wrote to them behind the cut.
+    /// Splits `pages` into runs, each flagged if it was written after the cut.
     fn apart(&self, pages: PageRange) -> Vec<(PageRange, bool)> {
         let mut newer = self.newer.borrow_mut();
         if !self.catch_up(&mut newer) {
@@ -313,7 +311,8 @@ impl<W: World> Cut<W> {
         runs
     }
 
-    /// Takes in what was written since. False if that is not known any more: it was published, or the volume is gone.
+    /// Adds recent writes to `newer`. Returns false if they are no longer known: they were published, or the volume is
+    /// gone.
     fn catch_up(&self, newer: &mut Newer) -> bool {
         let shared = self.volume.shared();
         let log = shared.log.borrow();

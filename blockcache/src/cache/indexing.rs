@@ -1,4 +1,4 @@
-//! Works off the [`Backlog`] of a start: for a moment before anything is served, and the rest beside the clients.
+//! Indexes the recovery [`Backlog`]: briefly before serving, then in the background.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -10,7 +10,7 @@ use super::read::scan::Reader;
 use super::{CacheVolume, Shared};
 use crate::recover::Backlog;
 
-/// Footers that are read at a time. They are parsed in one turn of the shard, and each may name 2,000 records.
+/// Footers read concurrently. Each may list 2,000 records, and the shard parses them without yielding.
 const FOOTERS_MAX: usize = 8;
 
 impl<W: World> Shared<W> {
@@ -44,7 +44,7 @@ impl<W: World> Shared<W> {
                 join_all(next.map(|(no, life, kind)| reader.batches(no, life, kind))).await;
             for footer in footers {
                 self.world.yield_now().await;
-                // What cannot be read is in the store.
+                // An unreadable footer loses nothing, because the store has the data.
                 backlog.index_next(&mut self.log.borrow_mut(), footer.as_deref());
             }
         }
@@ -55,7 +55,7 @@ impl<W: World> Shared<W> {
         self.indexed.notify_waiters();
     }
 
-    /// Of the running log, with new patience.
+    /// A reader for the running log, with a fresh retry deadline.
     pub(super) fn reader(&self) -> Reader<'_, W> {
         Reader {
             world: &self.world,
@@ -68,7 +68,7 @@ impl<W: World> Shared<W> {
 }
 
 impl<W: World> CacheVolume<W> {
-    /// False for the first seconds of a large cache after a crash: published pages that a read misses may turn up yet.
+    /// False for a few seconds after a large cache recovers from a crash. Until then, a miss may still be in the cache.
     pub fn is_indexed(&self) -> bool {
         self.shared().is_indexed.get()
     }

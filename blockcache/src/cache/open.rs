@@ -1,5 +1,5 @@
-//! Opening a cache folder: superblock, headers and footers to an index, torn tails retired, the start
-//! record durable before anything is served (rules 3, 4, 8). `recover.rs` decides what counts.
+//! Opens a cache directory: rebuilds the index, invalidates torn tails, and makes the start record in the chunk headers
+//! durable before serving (rules 3, 4, 8). `recover.rs` decides which records are valid.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -24,26 +24,25 @@ use crate::recover::{Backlog, Known, Outcome, Plan, plan, replay};
 use crate::watermark::Watermark;
 use crate::{CacheError, Id};
 
-/// Chunks of a log that is large enough.
+/// The chunk size of a large log.
 const CHUNK_BYTES_MAX: u64 = 8 * 1024 * 1024;
 const CHUNK_BYTES_MIN: u64 = 1024 * 1024;
-/// A log has at least so many chunks, so that evicting one of them is a small loss.
+/// A log has at least this many chunks, so that evicting one loses little.
 const CHUNKS_MIN: u64 = 64;
-/// Fewer chunks than this are no cache: two spared, one to write, one to read, and room to turn.
+/// The smallest workable log: two reserve chunks, one to write, one to read, and slack for reuse.
 const CHUNKS_LEAST: u64 = 8;
-/// The largest [`CacheConfig::size_bytes_max`] that is used: the longest log, but for what it may grow beyond that.
+/// The cap on [`CacheConfig::size_bytes_max`]: the largest addressable log, less headroom for growth past the limit.
 pub const CACHE_BYTES_MAX: u64 = LOG_PAGES_MAX * PAGE as u64 - (16 << 30);
-/// Well above what is written between two flushes of the disk: such pages cannot be dropped yet, and would stay for good.
+/// Well above the data written between two disk flushes. Dirty pages cannot be dropped, and would then stay cached.
 const MEMORY_BYTES_MIN: u64 = 16 * CHUNK_BYTES_MAX;
-/// The code of an input/output error.
 const EIO: i32 = 5;
-/// How often, and how long apart, a folder that is in use is tried again.
+/// Attempts, and the pause between them, to open a directory that is in use.
 const BUSY_ATTEMPTS_MAX: u32 = 100;
 const BUSY_PAUSE: Duration = Duration::from_millis(50);
 
 impl<W: World> Cache<W> {
-    /// Opens or creates the cache folder, recovers the index, retires torn tails, writes the start
-    /// record durably. Fails if another process holds it, or its format is foreign or newer.
+    /// Opens or creates the cache, recovers the index, invalidates torn tails and durably writes the start record.
+    /// Fails if another process holds the directory, or the format is unknown or newer.
     pub async fn open(world: W, mut config: CacheConfig) -> Result<Self, CacheError> {
         config.size_bytes_max = config.size_bytes_max.min(CACHE_BYTES_MAX);
         let path = config.dir.join("log");
@@ -55,7 +54,7 @@ impl<W: World> Cache<W> {
         if cache.empty_if_oversized().await? {
             (cache, backlog) = Box::pin(Self::recovered(world, &file, config)).await?;
         }
-        // Not before: a start compares what memory holds with what the device has (rule 8).
+        // Only after recovery, which compares the page cache with the device (rule 8).
         file.bound_memory(cache.shared.config.memory_bytes_max.max(MEMORY_BYTES_MIN));
         Box::pin(cache.shared.begin_indexing(backlog)).await;
         cache.start_log();
@@ -82,8 +81,8 @@ impl<W: World> Cache<W> {
         let count = chunks_in(file_bytes, chunk_bytes)?;
         check_size(&config, chunk_bytes, count)?;
         if superblock.stopped {
-            // What is recovered is what the device has. Reads after the start must see the same: a page
-            // whose write-back failed is other bytes in memory, and passes for clean there.
+            // Recovery reads the device, and later reads must see the same data. A page whose writeback failed differs
+            // in the page cache, where it is marked clean.
             file.forget_cached().await?;
         }
         let clock = world.clone();
@@ -111,9 +110,8 @@ impl<W: World> Cache<W> {
         Ok((cache, backlog))
     }
 
-    /// Looks at the cache folder as [`Cache::open`] would, and changes nothing in it: nothing is
-    /// created, recovered or written. Fails where an open would fail before its recovery; a folder
-    /// that is in use is not waited for. It holds the lock of the log for the moment of the look.
+    /// Inspects the cache directory without changing it, briefly holding the log's lock. Fails where [`Cache::open`]
+    /// would fail before recovery, but does not wait for a directory that is in use.
     pub async fn look(world: &W, config: &CacheConfig) -> Result<Looked, CacheError> {
         let file = match world
             .open(&config.dir.join("log"), OpenMode::Existing)
@@ -135,7 +133,7 @@ impl<W: World> Cache<W> {
         Ok(Looked::Kept(superblock.cache))
     }
 
-    /// Takes what the last process remembered, or replays what counts, and seals chunks that have no footer.
+    /// Loads the checkpoint or replays the log, then seals chunks that have no footer.
     async fn recover(
         &self,
         reader: &Reader<'_, W>,
@@ -171,21 +169,21 @@ impl<W: World> Cache<W> {
         shared.durable.advance(outcome.accepted_lsn);
         let backlog = std::mem::take(&mut outcome.backlog);
         for no in &plan.doubtful {
-            // A disk that is back by now is not to cost what it holds.
+            // If the disk has recovered meanwhile, fail instead of discarding the chunk.
             if reader.scan_head(*no).await?.header.is_some() {
                 return Err(reader.changed(*no));
             }
         }
         let settled = Box::pin(self.settle(reader, outcome, &plan.doubtful)).await;
         if let Err(CacheError::Disk(error)) = &settled {
-            // The kernel tells of a failed write-back once. The next start must not take what is in memory for what the
-            // device has (rule 8).
+            // The kernel reports a writeback error only once, so the next recovery must not trust the page cache
+            // (rule 8).
             shared.stop(error.clone()).await;
         }
         settled.map(|()| backlog)
     }
 
-    /// Makes what was found durable, and seals chunks without a footer.
+    /// Makes the recovered state durable, and seals chunks without a footer.
     async fn settle(
         &self,
         reader: &Reader<'_, W>,
@@ -195,15 +193,15 @@ impl<W: World> Cache<W> {
         let shared = &self.shared;
         let before = *shared.superblock.borrow();
         if outcome.damaged && !before.damaged || outcome.forgot && !before.forgot {
-            // What follows destroys the evidence, so a start after a crash in it must be told.
+            // The next steps destroy the evidence, so record the damage first in case of a crash.
             let superblock = shared.next_superblock(|superblock| {
                 superblock.damaged |= outcome.damaged;
                 superblock.forgot |= outcome.forgot;
             });
             write_superblock(&shared.file, &superblock).await?;
         }
-        // The numbers of their batches are given out again: one that the disk gave at a later start would stand in place of
-        // what was flushed since.
+        // Zero corrupt headers. Their chunks' LSNs will be reused, so a chunk that became readable again would displace
+        // writes flushed since.
         for no in doubtful {
             let zeros = Buf::zeroed(PAGE);
             let (_, written) = shared.file.write_at(reader.start(*no), zeros).await;
@@ -231,8 +229,8 @@ impl<W: World> Cache<W> {
         Ok(())
     }
 
-    /// Fails if the device lacks some of what was found in memory. An fdatasync that succeeds does not tell: one that failed
-    /// may have been answered to the process before, which was killed before it could leave a mark.
+    /// Fails if the device lacks records that were found in the page cache. A successful fdatasync proves nothing: the
+    /// previous process may have received the error and been killed before recording it.
     async fn check_tail(
         &self,
         reader: &Reader<'_, W>,
@@ -281,17 +279,17 @@ impl<W: World> Cache<W> {
         Ok((log, outcome))
     }
 
-    /// Chunks for the first writes, with the start record in their headers.
+    /// Prepares chunks for the first writes, with the start record in their headers.
     async fn first_chunks(&self) -> Result<(), CacheError> {
         let shared = &self.shared;
         let unused = std::mem::take(&mut *shared.unused.borrow_mut());
         if !unused.is_empty() {
-            // All of them, in order: each gets its old ordinal, and a new life.
+            // Prepare all of them in order, so that each keeps its ordinal and gets a new life ID.
             shared.prepare(&unused, ChunkKind::Writes).await?;
         }
         self.ready_chunks().await?;
         self.note_damage().await?;
-        // Only now: everything of the stopped run that was not on the device is known to be gone.
+        // Clear the flags only now, when the stopped process's unpersisted data is known to be gone.
         let superblock = *shared.superblock.borrow();
         if superblock.stopped || superblock.damaged {
             let clear = |superblock: &mut Superblock| {
@@ -303,8 +301,8 @@ impl<W: World> Cache<W> {
         Ok(())
     }
 
-    /// Waits until writers can go on, or it is clear that they cannot yet. With everything full of
-    /// unpublished records a start must not wait for what only comes after it.
+    /// Prepares chunks until writers can proceed or no progress is possible. If the log is full of unpublished records,
+    /// startup must not wait for a publish, which can only follow it.
     async fn ready_chunks(&self) -> Result<(), CacheError> {
         let shared = &self.shared;
         let wanted = Spare::States.chunks() + 1;
@@ -313,9 +311,8 @@ impl<W: World> Cache<W> {
             if shared.reclaim_once().await? {
                 continue;
             }
-            // All others hold what is not published. What state records need is enough to publish,
-            // which frees some; without it the cache would never get out of this, as each crash
-            // ends a chunk.
+            // All other chunks are dirty. Space for state records is enough to publish, which frees chunks. Without it
+            // the cache would stay stuck, because each crash uses up a chunk.
             let publishes = shared.log.borrow().ready.len() > Spare::Reclaim.chunks();
             if publishes || !shared.overgrow() {
                 break;
@@ -338,7 +335,7 @@ impl<W: World> Cache<W> {
         Ok(())
     }
 
-    /// Writes down which volumes are damaged: the next start will not find out by itself.
+    /// Records which volumes are damaged, because the next recovery could not detect it again.
     async fn note_damage(&self) -> Result<(), CacheError> {
         let shared = &self.shared;
         let damaged: Vec<Id> = {
@@ -349,7 +346,7 @@ impl<W: World> Cache<W> {
         };
         let mut lsn = 0;
         for id in damaged {
-            // Nobody makes room before the start has ended.
+            // The reclaimer is not running yet, so waiting for space would hang.
             if !shared.log.borrow().has_room(0, Spare::None) {
                 let have = shared.size_limit.get();
                 let need = have + shared.log.borrow().chunk_bytes();
@@ -433,10 +430,9 @@ impl<W: World> Shared<W> {
     }
 }
 
-/// Opens the log, and waits a while for whoever holds it; none if he stays. The kernel releases the
-/// file of a process that was killed only once the writes that it had in flight have ended, and that
-/// is after its parent was told of its death: who restarts it at once must wait for those writes,
-/// not fail, and by no means go on beside them.
+/// Opens the log, retrying while it is locked. Returns `None` if it stays locked. The kernel releases a killed
+/// process's lock only after its in-flight writes end, which may be after its parent learns of the exit. An immediate
+/// restart must wait for those writes, neither failing nor racing with them.
 async fn open_once_free<W: World>(world: &W, path: &Path) -> Result<Option<W::File>, DiskError> {
     for _ in 0..BUSY_ATTEMPTS_MAX {
         match world.open(path, OpenMode::Create).await {
@@ -447,7 +443,7 @@ async fn open_once_free<W: World>(world: &W, path: &Path) -> Result<Option<W::Fi
     Ok(None)
 }
 
-/// The newer of the two copies; none in a file that was never used.
+/// The newer of the two superblock copies, or `None` for an unused file.
 async fn read_superblock<F: File>(
     file: &F,
     config: &CacheConfig,
@@ -483,8 +479,8 @@ async fn read_superblock<F: File>(
     }
     match (newest, unreadable) {
         (Some(superblock), _) if sound == SUPERBLOCK_AT.len() => Ok(Some(superblock)),
-        // The other may have been the mark of a log that stopped. And a start that takes the mark away writes that copy anew: else the
-        // whole log would depend on this one, for as long as nothing is evicted.
+        // The bad copy may have had `stopped` set. Clearing that flag also rewrites the bad copy; otherwise the log
+        // would depend on one copy until the next eviction.
         (Some(superblock), _) => Ok(Some(Superblock {
             stopped: true,
             answered_lsn: match superblock.stopped {
@@ -494,8 +490,8 @@ async fn read_superblock<F: File>(
             ..superblock
         })),
         (None, Some(error)) => Err(error.into()),
-        // A creation that a power cut interrupted: chunks are added only behind a durable superblock,
-        // so nothing was served from it.
+        // A power failure interrupted the creation. Chunks are added only after the superblock is durable, so nothing
+        // was served.
         (None, None) if unborn => Ok(None),
         (None, None) => Err(foreign(
             "this is not a glidefs cache log, or both copies of its superblock are damaged; point \
@@ -537,7 +533,7 @@ async fn create<W: World>(
     if file.size().await? < SUPERBLOCK_BYTES {
         file.grow(SUPERBLOCK_BYTES).await?;
     }
-    // Both copies: the next change may be months away.
+    // Write both copies, because the next change may be months away.
     let other = Superblock {
         generation: 0,
         ..superblock
@@ -548,7 +544,7 @@ async fn create<W: World>(
     Ok(superblock)
 }
 
-/// Durably, where no flusher runs.
+/// Writes and persists the superblock directly, for use while the flusher is not running.
 pub(super) async fn write_superblock<F: File>(
     file: &F,
     superblock: &Superblock,
@@ -567,7 +563,7 @@ pub(super) async fn put_superblock<F: File>(
     Ok(written?)
 }
 
-/// Whole chunks of a log file.
+/// The number of whole chunks in a log file.
 fn chunks_in(file_bytes: u64, chunk_bytes: u64) -> Result<u64, CacheError> {
     let chunks_bytes = file_bytes.checked_sub(SUPERBLOCK_BYTES);
     let chunks_bytes = chunks_bytes.ok_or(CacheError::Damaged {

@@ -1,4 +1,4 @@
-//! What the tasks of a cache do together: room, flushes, the stop and look-ups.
+//! Operations that the cache's tasks share: waiting for space, flushing, stopping and lookups.
 
 use std::ops::Range;
 use std::rc::Rc;
@@ -15,10 +15,10 @@ use crate::log::{ChunkNo, ChunkState, Spare};
 use crate::watermark::Watermark;
 use crate::{CacheError, Id, PageRange};
 
-/// How long the sum of what is stranded is taken for true: it is one over all volumes, and asked for by each write.
+/// How long the total of stranded bytes is cached. Every write needs it, and computing it visits all volumes.
 const STRANDED_LOOK_EVERY: Duration = Duration::from_millis(10);
 
-/// How new an answer must be.
+/// Whether a cached total is acceptable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Look {
     Now,
@@ -54,7 +54,7 @@ impl<W: World> Drop for Pins<W> {
     }
 }
 
-/// Counts itself, also if what it waits for is given up.
+/// Counts a waiter until it is dropped, which also covers cancellation.
 pub(super) struct Waiting<'a>(&'a std::cell::Cell<u32>);
 
 impl<'a> Waiting<'a> {
@@ -79,7 +79,7 @@ impl<W: World> Shared<W> {
         }
     }
 
-    /// Whether what nobody would miss is to stay out of the log: that has stopped, or it would spoil the image of the index.
+    /// Whether to skip fills and copies, because the log has stopped or they would invalidate the checkpoint.
     pub(super) fn is_over(&self) -> bool {
         self.is_closed.get() || self.failed.borrow().is_some()
     }
@@ -88,16 +88,14 @@ impl<W: World> Shared<W> {
         mark.reached(target).await.or_else(|_broken| self.check())
     }
 
-    /// As configured, as far as the log can hold it: it needs room to turn, and on a full disk it is
-    /// smaller than it was meant to be.
+    /// The configured dirty limit, capped so that the log can still reuse chunks, even if a full disk keeps it small.
     pub(super) fn dirty_bytes_max(&self) -> u64 {
         let holds = self.size_limit.get() / 8 * 5;
         self.config.dirty_bytes_max.min(holds)
     }
 
-    /// Unpublished bytes of which a publish is to be expected, and how many of them there may be. What a node may not publish any
-    /// more, or cannot, stays until a person decides: those who wait for it would wait as long. With all that is
-    /// unpublished a quarter of the log has to stay free, or nothing can be moved out of the way.
+    /// The dirty bytes that can be published, and their limit. Excludes stranded bytes, which stay until an operator
+    /// acts and would block writers that long. Including them, a quarter of the log must stay free for relocation.
     pub(super) fn publishable(&self, look: Look) -> (u64, u64) {
         let (log, now) = (self.log.borrow(), self.world.now());
         let (until, mut kept) = self.stranded.get();
@@ -109,7 +107,7 @@ impl<W: World> Shared<W> {
         let room = (self.size_limit.get() / 4 * 3).saturating_sub(kept);
         match kept {
             0 => (log.dirty_bytes, max),
-            // Some of it may have been dropped since the last look.
+            // Stranded data may have been dropped since the total was cached.
             _ => (log.dirty_bytes.saturating_sub(kept), max.min(room)),
         }
     }
@@ -120,13 +118,13 @@ impl<W: World> Shared<W> {
         freed.await;
     }
 
-    /// Whether a writer waits for what only a publish gives. Not one that waits for the disk.
+    /// Whether a writer is waiting for a publish, as opposed to the disk.
     pub(super) fn awaits_publish(&self) -> bool {
         self.writers_at_bound.get() > 0 || self.is_full.get() && self.writers_waiting.get() > 0
     }
 
-    /// A writer found no room: more chunks are kept ready from now on, so that the next does. Each time
-    /// some are prepared the disk is flushed, and what a busy writer sends meanwhile needs room as well.
+    /// Raises the target of ready chunks after a writer found no space. Preparing chunks takes a disk flush, and the
+    /// ready ones must absorb a busy writer's data meanwhile.
     pub(super) fn prepare_more(&self) {
         let holds = self.size_limit.get() / self.log.borrow().chunk_bytes();
         let most = usize::try_from(holds / READY_SHARE).unwrap_or(usize::MAX);
@@ -136,8 +134,7 @@ impl<W: World> Shared<W> {
         self.chunks_ahead.set(self.chunks_ahead.get().max(more));
     }
 
-    /// Whether it is time to prepare chunks: as many as are kept, at once, as each time costs a flush of
-    /// the disk.
+    /// Whether to prepare chunks. They are refilled in bulk, because each refill costs a disk flush.
     pub(super) fn is_low(&self) -> bool {
         self.is_low_for_writes() || self.log.borrow().ready_fills.is_none()
     }
@@ -152,18 +149,18 @@ impl<W: World> Shared<W> {
         log.ready.len() < enough.max(self.chunks_wanted.get())
     }
 
-    /// Waits until a state record fits. It may use a chunk that writers leave.
+    /// Waits until a state record fits. It may use a chunk from the reserve.
     pub(super) async fn room_for_state(&self) -> Result<(), CacheError> {
         self.room(Spare::Reclaim).await
     }
 
-    /// Waits until a state record fits beside what is spared for others.
+    /// Waits until a state record fits without using the given reserve.
     pub(super) async fn room(&self, spare: Spare) -> Result<(), CacheError> {
         let _waiting = Waiting::new(&self.states_waiting);
         loop {
             self.check()?;
             if self.log.borrow().has_room(0, spare) {
-                // What the reclaimer appends is no reason to go around once more.
+                // The reclaimer's own appends do not justify another relocation pass.
                 if spare != Spare::None {
                     self.log.borrow_mut().relocated = 0;
                 }
@@ -198,7 +195,7 @@ impl<W: World> Shared<W> {
             }
         }
         while self.durable.value() < lsn {
-            // One that is under way is enough if the kernel had these batches before it began (rule 3).
+            // A running fdatasync suffices if the kernel had these batches before it began (rule 3).
             if self.persisting.get() >= lsn {
                 self.reached(&self.durable, lsn).await?;
             } else {
@@ -215,7 +212,7 @@ impl<W: World> Shared<W> {
         let is_idle =
             self.persists_done.value() == started && self.persists_wanted.get() <= started;
         if !log.is_building() && log.flush_predictor.take_due() && is_idle {
-            // Before the answer: a client on the same core takes it from us as soon as it has that.
+            // Start before acknowledging: a client on the same core preempts this thread once it is acknowledged.
             self.file.expect_persist(written);
             self.persists_wanted.set(started + 1);
             self.persist_wanted.notify_one();
@@ -233,7 +230,7 @@ impl<W: World> Shared<W> {
         self.reached(&self.persists_done, wanted).await
     }
 
-    /// A write or an fsync failed: nothing more is accepted, ever (promise 8).
+    /// Stops the log permanently after a failed write or fsync (promise 8).
     pub(super) fn fail(&self, error: DiskError) {
         if self.failed.borrow().is_some() {
             return;
@@ -249,13 +246,13 @@ impl<W: World> Shared<W> {
         }
     }
 
-    /// Looks pages up, pins the chunks, and says whether some of them are not written yet.
+    /// Looks up pages and pins their chunks. The flag is true if some pages have not yet reached the kernel.
     pub(super) fn look_up(self: &Rc<Self>, id: Id, pages: PageRange) -> (Runs, Pins<W>, bool) {
         self.log.borrow_mut().flush_predictor.read();
         self.look_up_as(Reading::ForClient, id, pages)
     }
 
-    /// The same for anybody. Only what a client reads counts as in use.
+    /// Like [`Self::look_up`], for any kind of read. Only client reads mark data as in use.
     pub(super) fn look_up_as(
         self: &Rc<Self>,
         reading: Reading,
@@ -271,7 +268,7 @@ impl<W: World> Shared<W> {
         let mut staged = false;
         for (run, found) in &runs {
             let mut touch = |at: Position, count: u64| {
-                // A run lies in one chunk: the footer of that and the header of the next are between two.
+                // A run never spans chunks, because a footer and a header separate their data.
                 let (chunk, page) = log.place_of(at);
                 staged |= u64::from(page) + count > u64::from(log.chunk(chunk).written);
                 chunks.push(chunk);
@@ -306,7 +303,7 @@ impl<W: World> Shared<W> {
         )
     }
 
-    /// Forgets published dirty records in small steps, so that no request waits behind a long list.
+    /// Removes published records from the dirty list in small steps, so that a long list does not delay requests.
     pub(super) fn sweep(self: &Rc<Self>, id: Id) {
         const STEP: usize = 1024;
         let shared = Rc::clone(self);

@@ -1,12 +1,11 @@
-//! The background of a cache: five tasks, each with one duty.
+//! The cache's five background tasks.
 //!
-//! - *committer*: hands staged bytes to the kernel, in order;
-//! - *flusher*: one fdatasync at a time, for everybody who asked before it was submitted. Nobody else
-//!   asks for one while the log runs: the kernel tells of an error once, so of two at a time one may
-//!   succeed although the other has lost its data;
+//! - *committer*: passes staged bytes to the kernel, in order;
+//! - *flusher*: runs one fdatasync at a time, for all earlier requests. No other task may run one while the log is
+//!   live: the kernel reports an error only once, so a concurrent call could succeed although its data was lost;
 //! - *sealer*: writes the footer of a full chunk once its records are durable (rule 4);
-//! - *reclaimer*: keeps chunks ready: free ones, new ones while the file may grow, evicted ones;
-//! - *copier*: appends published pages that are in use again, ahead of the reclaimer (`second_chance.rs`).
+//! - *reclaimer*: keeps chunks ready by using free ones, growing the file, or evicting;
+//! - *copier*: copies hot published pages forward before the reclaimer evicts them (`second_chance.rs`).
 //!
 //! All end when the log stops (promise 8).
 
@@ -27,26 +26,25 @@ use crate::index::Position;
 use crate::log::{Chunk, ChunkNo, ChunkState, Log, Sealing, Staged};
 use crate::{CacheError, Id, PageRange};
 
-/// Ready write chunks that the reclaimer keeps ahead of the writers, at first and at most. A start reads them wholly.
+/// Initial and maximum number of write chunks that the reclaimer keeps ready. Recovery reads each in full.
 pub(super) const READY_CHUNKS_MIN: usize = 3;
 pub(super) const READY_CHUNKS_MAX: usize = 16;
-/// Of a log of so many chunks one more may be kept ready: what is ready holds nothing.
+/// The ready target grows to at most `1 / READY_SHARE` of the log, because ready chunks cache nothing.
 pub(super) const READY_SHARE: u64 = 48;
-/// Chunks that the file grows by at once, at least.
+/// Minimum chunks by which the file grows at once.
 const GROW_CHUNKS_MIN: usize = 4;
-/// Chunks that the file may have beyond its configured size, where nothing could be published without
-/// them. Each start ends a chunk, so this is also about how many crashes a log bears that is full and
-/// whose store is down. At the bound it waits for a larger `cache.disk_size_gb`.
+/// Chunks that the file may have beyond its configured size if nothing could be published otherwise. Each restart uses
+/// up a chunk, so a full log survives about this many crashes in a store outage. After that it needs a larger
+/// `cache.disk_size_gb`.
 pub(super) const OVERGROWN_CHUNKS_MAX: u64 = 64;
-/// Full chunks that wait for a flush of the disk, which somebody asks for anyway, before one is made for them:
-/// each holds up the writes behind it. And each is read wholly by a start after a crash, and makes a
-/// client's flush longer.
+/// Full chunks that may wait for a client's flush before the sealer forces one, which would stall writes. Each unsealed
+/// chunk lengthens a client's flush and must be read in full after a crash.
 const UNSEALED_CHUNKS_MAX: usize = 4;
-/// Of a log of so many chunks one may wait.
+/// At most `1 / UNSEALED_SHARE` of the log may be unsealed.
 const UNSEALED_SHARE: usize = 8;
 /// Chunks whose headers share one fdatasync.
 const PREPARE_CHUNKS_MAX: usize = 16;
-/// Between two tries to grow on a disk that was full.
+/// Delay between attempts to grow the file on a full disk.
 const FULL_DISK_WAIT: Duration = Duration::from_secs(10);
 
 impl<W: World> Cache<W> {
@@ -57,7 +55,7 @@ impl<W: World> Cache<W> {
         world.spawn(sealer(Rc::clone(&self.shared)));
     }
 
-    /// Last: until then the opener reclaims by itself.
+    /// Must be called last: until then, `open` reclaims space itself.
     pub(super) fn start_reclaimer(&self) {
         let reclaimer = reclaimer(Rc::clone(&self.shared));
         self.shared.world.spawn(reclaimer);
@@ -108,7 +106,7 @@ async fn flusher<W: World>(shared: Rc<Shared<W>>) {
             if shared.failed.borrow().is_some() {
                 return;
             }
-            // What is with the kernel now is covered by a persist submitted from here on (rule 3).
+            // An fdatasync submitted from now on covers everything that the kernel already has (rule 3).
             let covered = shared.committed.value();
             let round = shared.persists_started.get() + 1;
             shared.persists_started.set(round);
@@ -146,7 +144,7 @@ async fn sealer<W: World>(shared: Rc<Shared<W>>) {
             let Some(full) = shared.sealing_fills.borrow_mut().pop_front() else {
                 break;
             };
-            // No wait for the data: what a power cut takes fails its checksum and is fetched again.
+            // Fills need no flush first: pages lost in a power failure fail their checksums and are fetched again.
             let sealing = Sealing {
                 chunk: full.chunk,
                 footer: full.footer,
@@ -168,7 +166,7 @@ async fn reclaimer<W: World>(shared: Rc<Shared<W>>) {
             shared.chunks_wanted.set(0);
             continue;
         }
-        // Not until all are ready: beside a busy writer that is never, and each chunk would have a flush of its own.
+        // Stop above the low-water mark: a busy writer never lets all be ready, and each chunk would cost a flush.
         while shared.is_low() {
             shared.is_reclaiming.set(true);
             let reclaimed = shared.reclaim_once().await;
@@ -179,7 +177,7 @@ async fn reclaimer<W: World>(shared: Rc<Shared<W>>) {
                 Err(CacheError::Stopped(_)) => return,
                 Err(CacheError::Disk(error)) => return shared.stop(error).await,
                 Err(error) => {
-                    // Once, not for each writer that waits for room.
+                    // Log once, not for each waiting writer.
                     if !std::mem::replace(&mut is_failing, true) {
                         tracing::error!(%error, "the cache cannot reclaim space; replace the disk of `cache.dir` (docs/runbooks/fsync-failed.md)");
                     }
@@ -187,8 +185,8 @@ async fn reclaimer<W: World>(shared: Rc<Shared<W>>) {
                 }
             }
         }
-        // Kept where it could not be met: what frees chunks later wakes this task and not the
-        // writer, who would wait for ever behind a target that was forgotten.
+        // Keep an unmet target. Freeing chunks later wakes this task, not the writer, which would wait forever if the
+        // target were cleared.
         let is_enough = shared.log.borrow().ready.len() >= shared.chunks_wanted.get();
         let is_sealed = shared.log.borrow().sealing.is_empty();
         shared.is_full.set(!is_enough && is_sealed);
@@ -201,13 +199,13 @@ async fn reclaimer<W: World>(shared: Rc<Shared<W>>) {
 }
 
 impl<W: World> Shared<W> {
-    /// Stops the log, and leaves a mark for the next start, which must not trust the page cache
-    /// (rule 8). The mark may fail as well; then the next start finds out by checksums.
+    /// Stops the log and sets `stopped` in the superblock, so that recovery bypasses the page cache (rule 8). If that
+    /// write fails too, recovery detects the loss by checksums.
     pub(super) async fn stop(&self, error: DiskError) {
         self.fail(error);
         let page = self.next_superblock(|superblock| {
             superblock.stopped = true;
-            // What was answered, flushed or not, is what the next start must account for.
+            // Recovery must account for all acknowledged writes, flushed or not.
             superblock.answered_lsn = self.answered_lsn.get().max(self.durable.value());
         });
         if write_superblock(&self.file, &page).await.is_ok() {
@@ -215,7 +213,7 @@ impl<W: World> Shared<W> {
         }
     }
 
-    /// The superblock with a change, to be written.
+    /// Applies a change to the in-memory superblock and returns the new generation for writing.
     pub(super) fn next_superblock(&self, change: impl FnOnce(&mut Superblock)) -> Superblock {
         let mut superblock = self.superblock.borrow_mut();
         change(&mut superblock);
@@ -223,7 +221,7 @@ impl<W: World> Shared<W> {
         *superblock
     }
 
-    /// Writes the superblock with a change, durably. Of a running log: the flusher persists it.
+    /// Durably changes the superblock of a running log, using the flusher.
     pub(super) async fn change_superblock(
         &self,
         change: impl FnOnce(&mut Superblock),
@@ -233,16 +231,17 @@ impl<W: World> Shared<W> {
         self.persist_once().await
     }
 
-    /// As [`Shared::stop`], for a task that cannot go on. A footer that fails is a write that fails:
-    /// without a sealer no chunk would ever be evicted, and writers would wait for ever.
+    /// Calls [`Shared::stop`] after a disk error. A failed footer write must stop the log: without the sealer no chunk
+    /// could be evicted, and writers would wait forever.
     async fn stop_for(&self, error: CacheError) {
         if let CacheError::Disk(error) = error {
             self.stop(error).await;
         }
     }
 
-    /// Writes zeros where these bytes and the next ones go, if that pays. Only the committer may, and before it writes
-    /// them: then nothing lies there yet, and the chunk's footer waits for them. `kept` holds nothing but zeros.
+    /// Pre-zeroes the space for `next` and later appends, if worthwhile. Only the committer may call this, before
+    /// writing `next`: the space is then still unused, and the footer is not yet written. `kept` is a reusable buffer
+    /// of zeros.
     async fn pave(&self, next: &Staged, kept: &mut Buf) -> Result<(), DiskError> {
         let (pages, chunk_pages) = (
             next.first_page..next.end_page,
@@ -266,13 +265,13 @@ impl<W: World> Shared<W> {
         written
     }
 
-    /// Whether the next append is all that a flush will find, which is about to come and to be waited for in place.
+    /// Whether the next append will be the only data in a predicted flush that the shard waits for synchronously.
     fn is_lone_commit(&self) -> bool {
         self.log.borrow().flush_predictor.is_alone()
             && self.durable.value() == self.committed.value()
     }
 
-    /// The next full chunk that is to have its footer.
+    /// The next full chunk that is due for its footer.
     fn take_sealing(&self) -> Option<Sealing> {
         let mut log = self.log.borrow_mut();
         let Some(first) = log.sealing.front() else {
@@ -286,7 +285,7 @@ impl<W: World> Shared<W> {
         is_due.then(|| log.sealing.pop_front()).flatten()
     }
 
-    /// Has all full chunks sealed, as only then they can go; false if there are none.
+    /// Forces the sealing of all full chunks, which eviction requires. Returns false if there are none.
     fn seal_now(&self) -> bool {
         if self.log.borrow().sealing.is_empty() {
             return false;
@@ -296,8 +295,8 @@ impl<W: World> Shared<W> {
         true
     }
 
-    /// The footer goes out after the records are durable, so that it never vouches for what a power
-    /// cut can still take (rule 4).
+    /// Writes the footer after the records are durable, so that it never vouches for data that a power failure could
+    /// still lose (rule 4).
     pub(super) async fn seal(&self, sealing: Sealing) -> Result<(), CacheError> {
         self.flush_to(sealing.last_lsn).await?;
         let (at, footer) = {
@@ -316,8 +315,8 @@ impl<W: World> Shared<W> {
         Ok(())
     }
 
-    /// Waits for a reason to reclaim. Nobody tells when a full disk has room again, and where nothing can be published or
-    /// moved without that, nothing else happens either.
+    /// Waits for a reason to reclaim. Polls while the disk is full: no event signals free space, and if publishing and
+    /// relocation both need that space, nothing else would wake this task.
     async fn reclaim_wanted(&self) {
         let wanted = self.space_wanted.notified();
         match self.full_at.get() {
@@ -328,7 +327,7 @@ impl<W: World> Shared<W> {
         }
     }
 
-    /// One step towards enough ready chunks; false if nothing is wanted or nothing can be done.
+    /// Takes one step towards the target of ready chunks. Returns false if it is met or no progress is possible.
     pub(super) async fn reclaim_once(self: &Rc<Self>) -> Result<bool, CacheError> {
         self.check()?;
         let (wanted, fills_wanted) = {
@@ -347,7 +346,7 @@ impl<W: World> Shared<W> {
         }
         let free = self.free_chunks(wanted.clamp(1, PREPARE_CHUNKS_MAX));
         if !free.is_empty() {
-            // Writers first: fills are a convenience.
+            // Writes take priority, because fills are optional.
             let kind = if wanted > 0 {
                 ChunkKind::Writes
             } else {
@@ -368,7 +367,7 @@ impl<W: World> Shared<W> {
             Some(first) => self.evict_from(first, wanted).await.map(|()| true),
             // The sealer wakes the reclaimer.
             None if self.chunks_wanted.get() > 0 && self.seal_now() => Ok(false),
-            // Somebody waits, and nothing may go: perhaps because of a few old records at the end.
+            // A writer waits and nothing is evictable, perhaps because of a few old unpublished records.
             None if wanted > 0 && self.chunks_wanted.get() > 0 => {
                 if is_held_by_cuts(&self.log.borrow()) {
                     self.cuts_wanted.notify_waiters();
@@ -387,7 +386,7 @@ impl<W: World> Shared<W> {
         victim(&self.log.borrow())
     }
 
-    /// Evicts a chunk, and more that may go, up to `count`: their new lives share the flushes that one would cost.
+    /// Evicts `first` and further chunks, up to `count`, so that preparing them shares the same flushes.
     async fn evict_from(self: &Rc<Self>, first: ChunkNo, count: usize) -> Result<(), CacheError> {
         self.evict(first).await?;
         for _ in 1..count.min(PREPARE_CHUNKS_MAX) {
@@ -406,9 +405,8 @@ impl<W: World> Shared<W> {
         free.map(|(no, _)| no).take(count).collect()
     }
 
-    /// Gives free chunks a new life: header first, durable, before any record of that life (rule 4).
-    /// Before that, durable knowledge of what was published, as the old life may hold records that
-    /// only this knowledge makes superfluous; then of the end of the old life.
+    /// Prepares free chunks for reuse. Each header is durable before any record with its life ID (rule 4). Two things
+    /// are made durable first: the state and relocated records that supersede the old contents, then `oldest_live`.
     pub(super) async fn prepare(
         &self,
         free: &[ChunkNo],
@@ -448,8 +446,8 @@ impl<W: World> Shared<W> {
         Ok(())
     }
 
-    /// Adds chunks to the file while it may grow; false if it may not, or the disk is full (which
-    /// is then the size that the cache has, rule 10, until it gives a chunk again).
+    /// Adds chunks to the file. Returns false at the size limit or on a full disk, which caps the cache size until the
+    /// file can grow again (rule 10).
     async fn grow(&self) -> Result<bool, CacheError> {
         let (count, chunk_bytes) = {
             let log = self.log.borrow();
@@ -460,7 +458,7 @@ impl<W: World> Shared<W> {
         };
         let start = crate::format::chunk::SUPERBLOCK_BYTES + u64::from(count) * chunk_bytes;
         let room = match self.full_at.get() {
-            // The one that was refused.
+            // Retry with a single chunk.
             Some(at) => u64::from(self.world.now() - at >= FULL_DISK_WAIT),
             None => self.size_limit.get().saturating_sub(start) / chunk_bytes,
         };
@@ -476,7 +474,7 @@ impl<W: World> Shared<W> {
                 .as_ref()
                 .is_err_and(|error| error.kind == DiskErrorKind::Full)
         {
-            // What is left of the disk may do for one.
+            // The disk may still have space for one chunk.
             more = 1;
             grown = grow(more).await;
         }
@@ -506,7 +504,7 @@ impl<W: World> Shared<W> {
         }
     }
 
-    /// Room for a record of the reclaimer, who must not wait for what only he makes.
+    /// Finds space for a record of the reclaimer, which must not wait for space that only it can free.
     async fn room_of_its_own(&self) -> Result<(), CacheError> {
         while !self.log.borrow().has_room(0, Spare::None) {
             if self.free_chunks(1).is_empty() && !self.grow().await? && self.overgrow() {
@@ -526,16 +524,15 @@ impl<W: World> Shared<W> {
         self.room(Spare::None).await
     }
 
-    /// A state record waits, and what is ready is spared for the reclaimer, who has nothing to
-    /// reclaim before something is published; or he has, and needs more for it than was spared.
+    /// Whether reclaiming is deadlocked: a state record waits while only the reclaimer's reserve is ready and eviction
+    /// needs a publish, or relocation needs more space than the reserve has.
     fn is_stuck(&self) -> bool {
         let log = self.log.borrow();
         let are_spared = log.ready.len() <= Spare::Reclaim.chunks();
         self.states_waiting.get() > 0 && are_spared || lacks_room(&log)
     }
 
-    /// Lets the file grow by one chunk beyond its configured size; false at the bound, and on a full
-    /// disk.
+    /// Lets the file grow one chunk beyond its configured size. Returns false at the limit or on a full disk.
     pub(super) fn overgrow(&self) -> bool {
         let log = self.log.borrow();
         let chunks = log.chunks.len() as u64 + 1;
@@ -559,8 +556,8 @@ impl<W: World> Shared<W> {
             (log.chunk(victim).kind, log.chunk(victim).life)
         };
         let batches = self.read_footer(victim, life).await;
-        // Fills know nothing of volumes. And the backlog of a start may have freed one of theirs meanwhile: to carry
-        // states may prepare that very chunk for writes, which would be freed below with them.
+        // Fill chunks hold no volume states. Also, backlog indexing may have freed this one meanwhile, and
+        // `carry_states` could then prepare it for writes, which would be freed below.
         if kind == ChunkKind::Writes {
             self.carry_states(victim).await?;
         }
@@ -575,8 +572,8 @@ impl<W: World> Shared<W> {
                 }),
                 // Expected of a fill chunk that was open at a crash.
                 Err(_) if kind == ChunkKind::Fills => forget_chunk(&mut log, victim),
-                // Everything in it is in the store: it may go without being read. If it stayed, so
-                // would all after it, and writers would wait for ever.
+                // The store has all its data, so evict it unread. Keeping it would block all later chunks, and writers
+                // would wait forever.
                 Err(error) => {
                     tracing::warn!(%error, chunk = victim, "evicting a chunk whose footer is not readable");
                     forget_chunk(&mut log, victim);
@@ -584,7 +581,7 @@ impl<W: World> Shared<W> {
             }
             log.chunks.set_state(victim, ChunkState::Evicting);
         }
-        // Who looked a page up before this line may still wait for the disk.
+        // Reads that looked up a page earlier may still be waiting for the disk.
         while self.log.borrow().chunk(victim).pins > 0 {
             self.unpinned.notified().await;
         }
@@ -626,9 +623,8 @@ impl<W: World> Shared<W> {
         open_footer(&footer, life).ok_or_else(damaged)
     }
 
-    /// Writes again what a chunk that goes is the last to know of volumes, and what was published since
-    /// a volume's state was last written: of records that a start does not find it must know that
-    /// the store has them. Volumes of which nothing is left are dropped instead.
+    /// Rewrites the state records that are in the victim or have a stale published seq, so that recovery knows that the
+    /// store has the evicted records. Drops volumes with nothing left instead.
     async fn carry_states(&self, victim: ChunkNo) -> Result<(), CacheError> {
         let concerned: Vec<Id> = {
             let log = self.log.borrow();
@@ -643,7 +639,7 @@ impl<W: World> Shared<W> {
             let Some(volume) = log.volumes.get(&id) else {
                 continue;
             };
-            // Before its publish is noted, moved records of it may lie behind its state: a start would take them for damage.
+            // Keep a volume until its publish is recorded, or recovery would take its relocated records for damage.
             let idle = volume.state_chunk == victim
                 && volume.noted >= volume.state.published
                 && !volume.state.attached
@@ -671,8 +667,8 @@ fn newest_clean(log: &Log) -> Option<ChunkNo> {
     newest.map(|(no, _)| no)
 }
 
-/// The next chunk to go: the oldest write chunk if it may go (no later one may before it, rule 1),
-/// or the oldest fill chunk if that is older or the write chunk must stay.
+/// The next chunk to evict: the oldest write chunk if it is evictable (no later one may precede it, rule 1), or the
+/// next fill chunk if that is older or the write chunk must stay.
 fn victim(log: &Log) -> Option<ChunkNo> {
     let write = log
         .chunks
@@ -684,7 +680,7 @@ fn victim(log: &Log) -> Option<ChunkNo> {
     write.into_iter().chain(fill).min().map(|(_, no)| no)
 }
 
-/// The same for a chunk whose records are not known.
+/// Like [`forget_record`], for a whole chunk whose records are unknown.
 fn forget_chunk(log: &mut Log, victim: ChunkNo) {
     let first = log.position(victim, 0);
     let gone = first.0..first.0 + u64::from(log.chunk_pages);
@@ -694,7 +690,7 @@ fn forget_chunk(log: &mut Log, victim: ChunkNo) {
     log.fills.evict_positions(&gone);
 }
 
-/// The index forgets a record, where it still points to it.
+/// Removes a record from the index, where the index still points to it.
 fn forget_record(log: &mut Log, record: &Record, at: Position) {
     match record {
         Record::Moved(record) => forget_record(log, record, at),

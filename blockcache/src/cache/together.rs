@@ -1,8 +1,7 @@
-//! Volumes that are committed by one root: their cuts, their intents, and losses of them that are accepted (rule 30).
+//! Cuts, publish intents and accepted losses for consistency groups, whose volumes share one root (rule 30).
 //!
-//! A volume alone is the case of one. What several have in common is decided in `log/together.rs`.
-//!
-//! Absent: what a group is in the store. The log knows one by the nonces that its members have in common.
+//! A single volume is a group of one. The log recognizes members by their shared nonces (`log/together.rs`), and knows
+//! nothing of groups in the store.
 
 #[cfg(feature = "planted")]
 use std::time::Duration;
@@ -13,56 +12,56 @@ use super::{Cache, CacheVolume, Cut, Intent};
 use crate::format::record::{INTENTS_MAX, LOSSES_MAX, TEXT_BYTES_MAX};
 use crate::{CacheError, Id, Seq};
 
-/// Of the planted bug: long enough for some writes.
+/// The injected bug's delay between cuts, long enough for some writes.
 #[cfg(feature = "planted")]
 const CUTS_APART_BY: Duration = Duration::from_millis(20);
 
-/// An intent to be made.
+/// A publish intent to record.
 #[derive(Clone, Debug)]
 pub struct NewIntent {
-    /// That the new root will carry. New each time: in a copy of this log an earlier one stands for an earlier cut
+    /// The new root's nonce. It must be fresh, because in a copy of this log an old nonce identifies an older cut
     /// (rule 11).
     pub nonce: Id,
-    /// The version of the root that is replaced.
+    /// The `ETag` of the root to replace.
     pub replaces: ETag,
-    /// The nonce of an earlier intent of which the store never heard: it is forgotten.
+    /// The nonce of an earlier intent that was never sent to the store. That intent is removed.
     pub unsent: Option<Id>,
 }
 
-/// What a cut of several volumes has of one.
+/// One volume's part of a group cut.
 #[derive(Debug)]
 pub struct CutPart<W: World> {
-    /// Where it ends.
+    /// The last write included.
     pub seq: Seq,
-    /// None: all of it is published.
+    /// `None` if the volume has nothing new to publish.
     pub cut: Option<Cut<W>>,
 }
 
 /// Where a cut of one volume ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum End {
-    /// With the last write before the intent is noted.
+    /// At the last write before the intent is recorded.
     Last,
     At(Seq),
 }
 
-/// Where a cut ends.
+/// The rule that chooses a cut's end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Bound {
-    /// Of one volume.
+    /// For a single volume.
     One(End),
-    /// At the newest mark with so many records of all; with all that was written.
+    /// For a group: at the newest mark that covers at most this many records in total.
     Mark(u64),
 }
 
 impl<W: World> Cache<W> {
-    /// Takes a cut of volumes that are committed together, after making it, and an intent to publish it for each of them,
-    /// durable: one nonce, one flush (rules 5, 11). In the order of `volumes`. None as for [`CacheVolume::cut`]: nothing of any is to be
-    /// cut.
+    /// Takes a group's cut after making it and each member's intent durable, with one nonce and one flush (rules 5,
+    /// 11). The parts are in the order of `volumes`. Returns `None` if no member has anything to cut, as for
+    /// [`CacheVolume::cut`].
     ///
-    /// Of two writes to them of which one was answered before the other was sent, the cut has that one if it has the other
-    /// (rule 30). A cut of several that is bounded holds at most `extents_max` records of all together, and ends at
-    /// a mark. One write is in one piece, and so is what a start found moved: a cut of nothing else may have more.
+    /// If the cut includes a write, it includes every write acknowledged before that one was issued (rule 30). A cut of
+    /// several volumes ends at a mark and holds at most `extents_max` records in total. It exceeds that only to avoid
+    /// splitting one write, or the relocated records that recovery found.
     pub async fn cut_together(
         &self,
         volumes: &[CacheVolume<W>],
@@ -85,7 +84,7 @@ impl<W: World> Cache<W> {
         Ok(Some(parts))
     }
 
-    /// As [`CacheVolume::intend`], for volumes that are committed together: of all the same moment.
+    /// Like [`CacheVolume::intend`] for a group, with all members cut at the same point.
     pub async fn intend_together(
         &self,
         volumes: &[CacheVolume<W>],
@@ -98,17 +97,17 @@ impl<W: World> Cache<W> {
         self.note_intents(volumes, intent, bound).await
     }
 
-    /// The volumes that this log knows as committed together with one, itself first. For a start that cannot ask the store.
+    /// The members of this volume's group according to the log, itself first. For startup during a store outage.
     pub fn together_with(&self, id: Id) -> Vec<Id> {
         self.shared.log.borrow().together_with(id)
     }
 
-    /// Accepts that all writes of a damaged volume after `kept` are lost, and keeps those up to there
-    /// (rule 8). Durable when it returns; the volume may be attached then. Refused if the volume is
-    /// not damaged, or its unbroken run ends elsewhere: who accepts a loss must have seen which.
+    /// Accepts the loss of a damaged volume's writes after `kept`, and keeps the earlier ones (rule 8). Durable when it
+    /// returns; the volume can then be attached. Fails if the volume is not damaged or its gap-free prefix does not end
+    /// at `kept`, so that the caller cannot accept a loss that it has not seen.
     ///
-    /// Of a volume that is committed together with others the loss is theirs too: all go back to their last published cut,
-    /// for nothing of one may be kept that was written behind what is lost of another (rule 30).
+    /// In a group, all members roll back to the last published cut, because none may keep a write that followed another
+    /// member's lost write (rule 30).
     pub async fn accept_loss(&self, volume: Id, kept: Seq) -> Result<(), CacheError> {
         self.shared.room_for_state().await?;
         let lost = self.may_accept(volume, kept)?;
@@ -117,8 +116,8 @@ impl<W: World> Cache<W> {
             if number > 0 {
                 self.shared.room_for_state().await?;
             }
-            // Each is noted as damaged since the start that found it. So whatever dies here, some are damaged still, and
-            // the others with them: it is accepted once more.
+            // Recovery recorded each member's damage. After a crash here, the remaining members are still damaged, and
+            // the loss is accepted again.
             lsn = self.accept(id).unwrap_or(lsn);
         }
         self.shared.dirty_freed.notify_waiters();
@@ -126,7 +125,7 @@ impl<W: World> Cache<W> {
         self.shared.flush_to(lsn).await
     }
 
-    /// In the step in which there is room for its state. Returns the batch of that; none if it is not damaged any more.
+    /// The caller has just checked for space. Returns the state record's LSN, or `None` if no longer damaged.
     fn accept(&self, lost: Id) -> Option<u64> {
         let mut log = self.shared.log.borrow_mut();
         log.volumes.get(&lost)?.damage.as_ref()?;
@@ -134,7 +133,7 @@ impl<W: World> Cache<W> {
         Some(log.append_state(lost))
     }
 
-    /// Whose losses are accepted with that of one volume.
+    /// Validates the request, and returns all volumes whose losses it accepts.
     fn may_accept(&self, volume: Id, kept: Seq) -> Result<Vec<Id>, CacheError> {
         let log = self.shared.log.borrow();
         let damaged = log.volumes.get(&volume);
@@ -166,7 +165,7 @@ impl<W: World> Cache<W> {
         Ok(lost)
     }
 
-    /// None: there is nothing to cut, or nothing that may be published.
+    /// Returns `None` if nothing can be published.
     async fn bound(
         &self,
         volumes: &[CacheVolume<W>],
@@ -176,7 +175,7 @@ impl<W: World> Cache<W> {
             let end = only.cut_end(extents_max).await?;
             return Ok(end.map(Bound::One));
         }
-        // Before anything is noted: whoever finds nothing to cut looks again soon.
+        // Check before recording any intent, because a caller that finds nothing to cut retries soon.
         let bound = Bound::Mark(extents_max as u64);
         let ends = self.ends(volumes, bound)?;
         let mut all = volumes.iter().zip(ends);
@@ -187,8 +186,8 @@ impl<W: World> Cache<W> {
         Ok(has_news.then_some(bound))
     }
 
-    /// Notes the intents of all, and makes them durable. The cuts are chosen in one step, as the first of them is noted;
-    /// what is written while the others wait for room is behind all of them.
+    /// Durably records all members' intents. All cuts are chosen at once with the first intent, so they exclude writes
+    /// made while the others wait for space.
     async fn note_intents(
         &self,
         volumes: &[CacheVolume<W>],
@@ -220,7 +219,7 @@ impl<W: World> Cache<W> {
         Ok(ends)
     }
 
-    /// Where the cuts end now, at one moment of all.
+    /// Each volume's last seq in a cut taken now.
     fn ends(&self, volumes: &[CacheVolume<W>], bound: Bound) -> Result<Vec<Seq>, CacheError> {
         let records_max = match (bound, volumes) {
             (Bound::One(end), [only]) => return Ok(vec![only.end_now(end)?]),
@@ -254,7 +253,7 @@ impl<W: World> Cache<W> {
 }
 
 impl<W: World> CacheVolume<W> {
-    /// In the step in which there is room for it. Returns its batch.
+    /// The caller has just checked for space. Returns the state record's LSN.
     fn note_intent(&self, intent: &NewIntent, cut: Seq) -> Result<u64, CacheError> {
         let mut log = self.cache.shared.log.borrow_mut();
         let volume = log.volumes.get_mut(&self.id);
@@ -266,8 +265,7 @@ impl<W: World> CacheVolume<W> {
         } = intent.clone();
         let intents = &mut volume.state.intents;
         intents.retain(|known| Some(known.nonce) != unsent);
-        // A longer list means that the outcome of so many publishes is unknown: the oldest are
-        // those whose requests have long ended.
+        // The list is full of publishes with unknown outcome. Drop the oldest, whose request ended long ago.
         if intents.len() == INTENTS_MAX {
             intents.remove(0);
         }

@@ -1,4 +1,4 @@
-//! One volume of the cache: writes, reads, its state.
+//! Writes, reads and state changes of one cached volume.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -30,8 +30,8 @@ impl<W: World> CacheVolume<W> {
         &self.cache.shared
     }
 
-    /// Appends a write and returns its seq once it, and all before it, outlive the process.
-    /// Waits while the dirty bound is reached (rule 10); never fails because the store is slow.
+    /// Appends a write and returns its seq once it and all earlier writes would survive a process crash. Waits at the
+    /// dirty limit (rule 10); never fails because the store is slow.
     pub async fn write(&self, at: u64, data: Bytes) -> Result<Seq, CacheError> {
         self.write_observed(at, data, |_, _| ()).await
     }
@@ -51,7 +51,7 @@ impl<W: World> CacheVolume<W> {
         );
         let pages = PageRange::touched_by(at, len).pages();
         let turn = self.admit(pages).await?;
-        // No await from here to the end of the append: all pieces of a write are in one cut or none.
+        // No await until the append ends, so that a cut includes all records of a write or none.
         let appended = {
             let mut log = self.shared().log.borrow_mut();
             let now = log.moment(self.shared().world.now());
@@ -62,7 +62,7 @@ impl<W: World> CacheVolume<W> {
         self.commit(appended).await
     }
 
-    /// Appends "these bytes are zero": O(1) in the length. For TRIM and WRITE_ZEROES.
+    /// Zeroes a byte range in O(1), for `TRIM` and `WRITE_ZEROES`.
     pub async fn zero(&self, at: u64, len: u64) -> Result<Seq, CacheError> {
         self.zero_observed(at, len, |_| ()).await
     }
@@ -88,7 +88,7 @@ impl<W: World> CacheVolume<W> {
             if first > last || first >= end {
                 sectors(&mut log, at, end)
             } else {
-                // In order of address, as a cut expects it of the pieces of one write.
+                // Append in address order, which is how a cut recognizes the records of one write.
                 let mut appended = (at < first).then(|| sectors(&mut log, at, first));
                 if first < last {
                     let pages = PageRange::new(first / PAGE_BYTES, last / PAGE_BYTES);
@@ -115,10 +115,10 @@ impl<W: World> CacheVolume<W> {
         self.shared().flush_to(lsn).await
     }
 
-    /// Waits for those who came before, for the dirty budget, for room in the log, and in company for its own volume. When it
-    /// returns, an append of so many pages succeeds without waiting, if nothing is awaited before
-    /// it. The turn is kept until after the append: writes take effect in the order in which they
-    /// were first polled, so that a stalled one never lands on top of its own repetition.
+    /// Admission control: waits for earlier writes, the dirty budget, log space and the fairness limit. An append of
+    /// `pages` pages then succeeds at once, provided that the caller does not await first. The caller holds the permit
+    /// until after the append, so that writes apply in the order first polled and a stalled write never overwrites its
+    /// own retry.
     async fn admit(&self, pages: u64) -> Result<WritePermit, CacheError> {
         let shared = self.shared();
         shared.is_closed.set(false);
@@ -145,7 +145,7 @@ impl<W: World> CacheVolume<W> {
                     continue;
                 }
                 _ if turn.waits().await => {
-                    // Delays overlap. One that began only now would be added to those of all before it.
+                    // Queueing counts as the delay. A delay that began only now would add to those of earlier writers.
                     delayed = true;
                     continue;
                 }
@@ -197,7 +197,7 @@ impl<W: World> CacheVolume<W> {
         Ok(volume.turns.take())
     }
 
-    /// Counts a write that is appended next, or says which batch the kernel must have first.
+    /// Counts the next write against the fairness limit, or returns the LSN that must reach the kernel first.
     fn take_lead(&self, pages: u64) -> Result<(), u64> {
         let shared = self.shared();
         let log = &mut *shared.log.borrow_mut();
@@ -232,7 +232,7 @@ impl<W: World> CacheVolume<W> {
             Verdict::After(_) | Verdict::Wait => {
                 let (dirty, max) = shared.publishable(Look::Recent);
                 match dirty_budget::admit_among(dirty, own, bytes, max) {
-                    // Nobody would wake one who waits for nothing.
+                    // Recheck with a fresh total: nothing would wake a writer that was blocked by a stale one.
                     Verdict::Wait => {
                         let (dirty, max) = shared.publishable(Look::Now);
                         dirty_budget::admit_among(dirty, own, bytes, max)
@@ -261,15 +261,15 @@ impl<W: World> CacheVolume<W> {
         Ok(appended.seq)
     }
 
-    /// What happened to it since the start.
+    /// The volume's counters since startup.
     pub fn counts(&self) -> VolumeCounts {
         let log = self.shared().log.borrow();
         let volume = log.volumes.get(&self.id);
         volume.map(|volume| volume.counts).unwrap_or_default()
     }
 
-    /// Reads whole pages into `out` (`pages.bytes()` long) as far as they are here; the rest is
-    /// returned, in order of address. Nothing is read from the store.
+    /// Reads cached pages into `out` (`pages.bytes()` long) and returns the missing ranges in address order. Never
+    /// reads from the store.
     pub async fn read(&self, pages: PageRange, out: &mut [u8]) -> Result<Vec<Missing>, CacheError> {
         assert_eq!(
             out.len() as u64,
@@ -282,7 +282,7 @@ impl<W: World> CacheVolume<W> {
         self.shared().read_runs(pages, &runs, out, read).await
     }
 
-    /// The same for a long read: the disk fills `out` itself, which is lost if the read is given up.
+    /// Like [`Self::read`], but the disk fills `out` directly, for long reads. Cancelling the read loses the buffer.
     pub async fn read_in_place(
         &self,
         pages: PageRange,
@@ -302,8 +302,9 @@ impl<W: World> CacheVolume<W> {
         (out, missing)
     }
 
-    /// Of some stretches within `whole`, in order, fills the parts of `out` for those whose newest bytes are here and published, and returns
-    /// them. Which they are is decided before it first waits. Best effort: not those that lie near a record that is not published.
+    /// Reads those of the sorted `wanted` ranges that are cached and published into `out`, which spans `whole`, and
+    /// returns them. They are selected before the first await. Best effort: skips pages in chunks with unpublished
+    /// records.
     pub async fn read_published(
         &self,
         mut wanted: Vec<PageRange>,
@@ -332,13 +333,13 @@ impl<W: World> CacheVolume<W> {
         read.map(|_| wanted).unwrap_or_default()
     }
 
-    /// Where these pages can be read, as long as the second is kept.
+    /// Locates the pages. The positions stay valid while the returned guard lives.
     async fn find(&self, pages: PageRange) -> Result<(Runs, impl Sized), CacheError> {
         let shared = self.shared();
         shared.log.borrow_mut().contention.asked(self.id);
         let (runs, pins, staged) = shared.look_up(self.id, pages);
         if staged {
-            // No second look: beside a writer of these pages each would find newer ones on their way.
+            // Do not repeat the lookup: with a concurrent writer, it could find newer staged pages every time.
             shared.all_committed().await?;
         }
         Ok((runs, pins))
@@ -360,7 +361,7 @@ impl<W: World> CacheVolume<W> {
         }
     }
 
-    /// Page by page: of those that are published the store has what the disk has lost, also where one beside them is not.
+    /// Reads page by page, so that corrupt published pages can come from the store even if a neighbour is unpublished.
     async fn read_apart(
         &self,
         run: PageRange,
@@ -378,8 +379,8 @@ impl<W: World> CacheVolume<W> {
         Ok(missing)
     }
 
-    /// What is missing after a read of the log. Of pages that are published the store holds the same bytes: decay of the SSD
-    /// costs a fetch, not data.
+    /// Converts a read result to the pages still missing. Corrupt published pages count as missing, because the store
+    /// has the same data.
     fn or_of_the_store(
         &self,
         pages: PageRange,
@@ -395,8 +396,7 @@ impl<W: World> CacheVolume<W> {
         Ok(patches.map(|patches| Missing { pages, patches }))
     }
 
-    /// Says the first, second, fourth, eighth time that pages are damaged: a disk that decays is read
-    /// again and again.
+    /// Counts a corrupt read. Warns only at powers of two, because a failing disk is read repeatedly.
     fn say_decay(&self, pages: PageRange) {
         let mut log = self.shared().log.borrow_mut();
         let Some(volume) = log.volumes.get_mut(&self.id) else {
@@ -423,7 +423,7 @@ impl<W: World> CacheVolume<W> {
             && !unpublished.any(|record| record.what().pages().overlap(pages).is_some())
     }
 
-    /// What is known of the range, as runs in order that cover it.
+    /// The status of `pages`, as runs in address order.
     pub fn known(&self, pages: PageRange) -> Vec<(PageRange, Known)> {
         let log = self.shared().log.borrow();
         let Some(volume) = log.volumes.get(&self.id) else {
@@ -440,8 +440,8 @@ impl<W: World> CacheVolume<W> {
             .collect()
     }
 
-    /// The root with this cut is published and its map is installed: all up to it is clean now.
-    /// To be called in the same step that installs the map (no await between).
+    /// Marks all writes up to `cut` as clean after its root was published. Call this right after installing the root's
+    /// map, with no await in between.
     pub fn published(&self, cut: Seq, nonce: Id) {
         {
             let mut log = self.shared().log.borrow_mut();
@@ -456,7 +456,7 @@ impl<W: World> CacheVolume<W> {
             let state = &mut volume.state;
             state.published = state.published.max(cut);
             state.nonce = nonce;
-            // What was sent behind it may land still, from a process that was killed since.
+            // Keep later intents: a publish from a process that has since been killed may still land.
             let until = state.intents.iter().position(|it| it.nonce == nonce);
             let over = until.map_or(state.intents.len(), |at| at + 1);
             state.intents.drain(..over);
@@ -465,7 +465,7 @@ impl<W: World> CacheVolume<W> {
         self.shared().sweep(self.id);
     }
 
-    /// Bytes of it that the log holds, published or not. Frames that were fetched belong to no volume.
+    /// The volume's bytes in the log, published or not. Excludes fills, which belong to no volume.
     pub fn cached_bytes(&self) -> u64 {
         let log = self.shared().log.borrow();
         let volume = log.volumes.get(&self.id);
@@ -478,7 +478,7 @@ impl<W: World> CacheVolume<W> {
         log.volumes.get(&self.id)?.index.next_region(from)
     }
 
-    /// The page that an unpublished record has at a byte of the log, as [`CacheError::Damaged`] names it.
+    /// The volume page that an unpublished record stores at this log offset, as reported by [`CacheError::Damaged`].
     pub fn unpublished_at(&self, byte: u64) -> Option<PageNo> {
         let at = byte / PAGE_BYTES;
         let log = self.shared().log.borrow();
@@ -493,9 +493,9 @@ impl<W: World> CacheVolume<W> {
         })
     }
 
-    /// Somebody else has had the volume since, and this log has nothing of it that is not published: its epoch is over,
-    /// and no publish of it can land any more. Durable when it returns. Nothing is done where the log has more of it by now
-    /// than the caller saw: a client may have had it in between.
+    /// Ends the local epoch after another node has owned the volume, so that none of this log's publishes can still
+    /// land. Durable when it returns. Does nothing if the epoch is no longer `seen` or writes are unpublished: a client
+    /// may have opened the volume meanwhile.
     pub async fn passed_on(&self, seen: Epoch) -> Result<(), CacheError> {
         {
             let mut log = self.shared().log.borrow_mut();
@@ -509,7 +509,7 @@ impl<W: World> CacheVolume<W> {
         self.detached().await
     }
 
-    /// Ownership was given up: a later start does not resume this epoch by itself (rule 14).
+    /// Records that ownership was released, so that a restart does not resume this epoch (rule 14).
     pub async fn detached(&self) -> Result<(), CacheError> {
         let shared = self.shared();
         shared.room_for_state().await?;
@@ -521,7 +521,7 @@ impl<W: World> CacheVolume<W> {
             volume.state.attached = false;
             log.append_state(self.id)
         };
-        // What it has unpublished does not count for the others any more.
+        // The volume's unpublished bytes no longer throttle other volumes.
         shared.dirty_freed.notify_waiters();
         shared.flush_to(lsn).await
     }
@@ -534,8 +534,7 @@ impl<W: World> CacheVolume<W> {
         self.keep_state();
     }
 
-    /// Writes the state down soon. Losing it costs nothing but a question to the store: the intent
-    /// is durable already.
+    /// Appends a state record in the background. Losing it costs only a store request, because the intent is durable.
     fn keep_state(&self) {
         let (shared, id) = (Rc::clone(&self.cache.shared), self.id);
         self.shared().world.spawn(async move {
@@ -566,7 +565,7 @@ impl<W: World> CacheVolume<W> {
         })
     }
 
-    /// Returns once something is unpublished.
+    /// Waits until the volume has an unpublished write.
     pub async fn wait_dirty(&self) {
         let dirtied = {
             let log = self.shared().log.borrow();
@@ -577,7 +576,7 @@ impl<W: World> CacheVolume<W> {
             return std::future::pending().await;
         };
         loop {
-            // Made before the look: a write between the two wakes it.
+            // Register before checking, so that a write in between is not missed.
             let next = dirtied.notified();
             let state = self.state();
             if state.is_some_and(|state| state.last > state.published) {
@@ -598,19 +597,19 @@ impl<W: World> CacheVolume<W> {
         }
     }
 
-    /// Another epoch of the volume exists: writes that wait for room, and all later ones, fail with
-    /// [`CacheError::Fenced`] until the next attach, for nothing will be published that could make
-    /// room for them.
+    /// Records that another epoch exists. Waiting and later writes fail with [`CacheError::Fenced`] until the next
+    /// attach, because no publish will free space for them.
     pub fn fence(&self) {
         if let Some(volume) = self.shared().log.borrow_mut().volumes.get_mut(&self.id) {
             volume.fenced = true;
         }
         self.shared().dirty_freed.notify_waiters();
         self.shared().space_freed.notify_waiters();
-        // Those who wait for their turn follow one by one, as each before them gives up.
+        // Queued writers wake one by one, as each predecessor fails.
     }
 
-    /// The epoch that was given up for lost is held still: its root was gone for a moment alone. Writes are taken again.
+    /// Accepts writes again after [`Self::fence`]: this node still owns the epoch, and its root was only briefly
+    /// missing.
     pub fn unfence(&self) {
         if let Some(volume) = self.shared().log.borrow_mut().volumes.get_mut(&self.id) {
             volume.fenced = false;
@@ -622,9 +621,8 @@ impl<W: World> CacheVolume<W> {
         log.volumes.get(&self.id).is_none_or(|volume| volume.fenced)
     }
 
-    /// True once the dirty bytes are at half of a bound or more, or a writer waits for what only a publish
-    /// gives: sync now. One that waits for the disk alone is no reason: the sync would take the processor from
-    /// the very writes that it is to help.
+    /// Whether to sync now: dirty bytes exceed half of a limit, or a writer is waiting for a publish. A writer that
+    /// waits only for the disk does not count, because a sync would take CPU time from it.
     pub fn pressed(&self) -> bool {
         let shared = self.shared();
         let log = shared.log.borrow();
@@ -642,7 +640,7 @@ impl<W: World> CacheVolume<W> {
     }
 }
 
-/// The device gives other bytes than were written, or none.
+/// Whether the device returned corrupt data or an I/O error.
 fn is_decay(error: &CacheError) -> bool {
     matches!(error, CacheError::Damaged { .. }) || is_unreadable(error)
 }
