@@ -1,4 +1,4 @@
-//! What can go wrong in the cache, by what the caller must do.
+//! Cache errors, distinguished by what the caller must do.
 
 use std::path::PathBuf;
 
@@ -7,24 +7,24 @@ use world::DiskError;
 /// An error of the cache.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum CacheError {
-    /// A write or fsync failed before: nothing more is accepted (promise 8). Reads go on.
+    /// An earlier write or fsync failed. Writes are refused (promise 8), but reads continue.
     #[error(
         "the cache log stopped after a failed write or fsync ({0}); replace the disk or free space, then restart"
     )]
     Stopped(DiskError),
-    /// The disk said no.
+    /// A disk operation failed.
     #[error(transparent)]
     Disk(#[from] DiskError),
-    /// Another process has this folder open.
+    /// Another process has the cache directory open.
     #[error("cache directory {} is in use by another process; give each server its own `cache.dir`", .0.display())]
     InUse(PathBuf),
-    /// The file is not ours, or of a later version.
+    /// The file is not a cache log, or has a newer format.
     #[error("{}: {what}", path.display())]
     Foreign { path: PathBuf, what: String },
-    /// Bytes on the SSD are not what was written there.
+    /// Data on the SSD is corrupt.
     #[error("cache log damaged at byte {at}: {what}")]
     Damaged { at: u64, what: &'static str },
-    /// The log knows too many volumes.
+    /// The log has reached its limit of volumes.
     #[error(
         "this node is at its limit of {0} volumes that are open or have unpublished writes: open this volume on another node"
     )]
@@ -32,23 +32,23 @@ pub enum CacheError {
     /// The volume is not in the log.
     #[error("volume {0} is not in the cache log")]
     UnknownVolume(crate::Id),
-    /// The log notes so many forks of one volume that are not done in the store.
+    /// The volume has reached its limit of pending forks.
     #[error(
         "{0} forks of the volume are already waiting to be published; try again when some finish"
     )]
     TooManyForks(usize),
-    /// A new volume cannot have the id of one that is there.
+    /// A volume with this ID already exists.
     #[error("volume {0} is already in the cache log")]
     KnownVolume(crate::Id),
     /// See [`crate::CacheVolume::fence`].
     #[error("the volume is fenced: another epoch of it exists")]
     Fenced,
-    /// Unpublished records are gone: nothing is written until the loss is accepted.
+    /// Unpublished records are lost. Writes are refused until the loss is accepted.
     #[error(
         "volume `{name}`: {what}; its unpublished writes in the cache log are damaged, and it stays closed until the loss is accepted (docs/runbooks/fsync-failed.md)"
     )]
     VolumeDamaged { name: String, what: String },
-    /// A loss that nobody has seen is not accepted.
+    /// The request to accept a loss does not match the damage, or exceeds the limit of accepted losses.
     #[error("cannot accept the loss of volume `{name}`: {why}")]
     LossRefused { name: String, why: String },
     /// The cache is too small for what it must hold.

@@ -20,7 +20,7 @@ impl<V> Default for ExtentMap<V> {
 }
 
 impl<V: Copy> ExtentMap<V> {
-    /// Puts `value` over `range`; whatever was there before is cut away.
+    /// Maps `range` to `value`, replacing any overlap.
     pub(crate) fn insert(&mut self, range: PageRange, value: V) {
         if range.is_empty() {
             return;
@@ -50,7 +50,7 @@ impl<V: Copy> ExtentMap<V> {
         }
     }
 
-    /// The extents that meet `range`, cut to it, in order.
+    /// The extents that overlap `range`, clipped to it, in order.
     pub(crate) fn overlapping(
         &self,
         range: PageRange,
@@ -76,7 +76,6 @@ impl<V: Copy> ExtentMap<V> {
             .map(|(_, value)| value)
     }
 
-    /// Keeps the extents for which `keep` says so.
     pub(crate) fn retain(&mut self, keep: impl Fn(&V) -> bool) {
         self.extents.retain(|_, (_, value)| keep(value));
     }

@@ -8,6 +8,9 @@
 //! Reading order: `types`, `format` (on-disk layout), `log` (in-memory state), `cache` (I/O ordering) with
 //! `cache/volume` and `cache/tasks` (background work), `recover` (startup).
 //!
+//! Terms beyond `docs/glossary.md`: a *seq* numbers the records of one volume, an *LSN* the batches of the log, and an
+//! *ordinal* its chunks. A *life ID* identifies one use of a chunk. A *fill* is a frame cached from the store.
+//!
 //! By design there is no separate journal (the log is the metadata), no check against volume sizes (the front end
 //! checks ranges), and no knowledge of object stores beyond an opaque tag.
 

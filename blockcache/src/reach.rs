@@ -1,8 +1,8 @@
-//! How far a cut may reach whose extents are bounded. Pure.
+//! Finds the furthest end for a cut with a limited number of extents. Pure.
 //!
-//! More writes do not always make more extents: those that fill the gaps between others make fewer. A cut that ended where
-//! it first met its bound would send a busy region to the store again and again, page by page. So the search goes on a
-//! while beyond the bound, and the cut ends with the last write that began within it.
+//! Writes that fill gaps reduce the extent count. A cut that ended on first reaching the limit would upload a busy
+//! region repeatedly, page by page. The search therefore continues past the limit for a while, and the cut ends with
+//! the last write that began within it.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -10,11 +10,12 @@ use std::ops::ControlFlow;
 use crate::log::Written;
 use crate::{PageNo, PageRange, Seq};
 
-/// The search ends at so many times the bound. It takes some 30 bytes for an extent, a tenth of what a cut does.
+/// The search stops at this multiple of the limit. It uses about 30 bytes per extent, a tenth of what a cut uses.
 const SEARCHED_TIMES: usize = 4;
-/// And so many times the bound of records behind the last that fitted, or each cut of a backlog would go through all of it.
+/// The search also stops this multiple of the limit in records after the last fit, so that it never scans a whole
+/// backlog.
 const SEARCHED_RECORDS_TIMES: usize = 16;
-/// Extents are counted within lines of so many pages, as the store has them: the largest frame (rule 27).
+/// Extents are counted per aligned block ("line") of this many pages, as in the store: the largest frame (rule 27).
 const LINE_PAGES: u64 = u32::BITS as u64;
 
 /// The search for the end of one cut.
@@ -22,18 +23,18 @@ const LINE_PAGES: u64 = u32::BITS as u64;
 pub(crate) struct Reach {
     extents_max: usize,
     extents: usize,
-    /// Extents that the zeros so far have room for, each of which would split them once more.
+    /// Upper bound on how often later writes can split the zeroed ranges.
     splits_max: usize,
     records_beyond: usize,
     lines: BTreeMap<u64, Line>,
-    /// Where the newest record ended in the volume.
+    /// The page after the newest record.
     next_page: Option<PageNo>,
-    /// The write of the newest record began within the bound.
+    /// The newest record's write began within the limit.
     is_within: bool,
     end: Option<Seq>,
 }
 
-/// A bit for each page.
+/// Bitmaps of the fully and partly written pages in one block.
 #[derive(Clone, Copy, Debug, Default)]
 struct Line {
     whole: u32,
@@ -61,11 +62,11 @@ impl Reach {
         }
     }
 
-    /// Takes in the next record; breaks where it is no use to look on.
+    /// Adds the next record. Breaks when searching further is pointless.
     pub(crate) fn add(&mut self, seq: Seq, what: Written) -> ControlFlow<()> {
         let pages = what.pages();
-        // A write is in one cut or none. Its records follow one another in the volume, and those that a start found do not
-        // tell more: so small requests one behind the other are taken for one as well.
+        // A cut must not split a write. A write's records cover consecutive pages, and recovered records carry no other
+        // clue, so sequential small writes are also treated as one.
         if self
             .next_page
             .replace(pages.end)
@@ -95,7 +96,7 @@ impl Reach {
         ControlFlow::Continue(())
     }
 
-    /// The last record of the cut; none if there was none.
+    /// The cut's last record, or `None` if no record was added.
     pub(crate) fn end(&self) -> Option<Seq> {
         self.end
     }
@@ -109,7 +110,7 @@ impl Reach {
         }
     }
 
-    /// Zeros may be of any length, so they have no bits: each record counts as an extent.
+    /// Zeroed ranges can have any length, so they use no bitmap. Each record counts as one extent.
     fn zero(&mut self, pages: PageRange) {
         let splits = usize::try_from(pages.pages() / 2).unwrap_or(usize::MAX);
         self.splits_max = self.splits_max.saturating_add(splits);
@@ -130,7 +131,7 @@ fn lines(pages: PageRange) -> std::ops::Range<u64> {
     pages.start.0 / LINE_PAGES..pages.end.0.div_ceil(LINE_PAGES)
 }
 
-/// The bits of those of the pages that lie in a line.
+/// The bitmap of `pages` within one block.
 fn mask(line: u64, pages: PageRange) -> u32 {
     let below =
         |page: PageNo| (1_u64 << page.0.saturating_sub(line * LINE_PAGES).min(LINE_PAGES)) - 1;
@@ -149,7 +150,7 @@ mod tests {
         }
     }
 
-    /// Every second page from one on.
+    /// Writes to every second page, starting at `from`.
     fn scattered(from: u64, count: u64) -> impl Iterator<Item = Written> {
         (0..count).map(move |n| data(from + 2 * n, from + 2 * n + 1))
     }

@@ -1,4 +1,4 @@
-//! The units of the cache and of the store. Two `u64` in a row is a bug waiting.
+//! Unit types for the cache and the store, so that `u64` arguments cannot be swapped.
 
 use std::fmt;
 
@@ -7,14 +7,14 @@ pub const PAGE_BYTES: u64 = 4096;
 /// The unit of a client: a write covers whole sectors.
 pub const SECTOR_BYTES: u64 = 512;
 
-/// 128 random bits that name a volume, a segment, a cache, a life. Names never repeat (rule 12).
+/// A random 128-bit ID of a volume, segment, cache or chunk life. IDs are never reused (rule 12).
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Id(pub [u8; 16]);
 
 impl fmt::Display for Id {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         const DIGITS: &[u8; 16] = b"0123456789abcdef";
-        // In one piece: keys of objects and documents are made of them all the time.
+        // One `write_str` call, because IDs are formatted constantly for object keys and JSON.
         let mut text = [0; 32];
         for (two, byte) in text.chunks_exact_mut(2).zip(self.0) {
             two[0] = DIGITS[usize::from(byte >> 4)];
@@ -56,7 +56,7 @@ number!(
     Seq
 );
 number!(
-    /// The number of the current right to write a volume.
+    /// A volume's ownership counter. It increases when a node takes ownership.
     Epoch
 );
 number!(
@@ -79,7 +79,7 @@ pub struct PageRange {
 }
 
 impl PageRange {
-    /// `start` must not lie behind `end`.
+    /// `start` must not exceed `end`.
     pub fn new(start: u64, end: u64) -> Self {
         assert!(start <= end, "page range {start}..{end} runs backwards");
         Self {
@@ -105,7 +105,7 @@ impl PageRange {
         self.start == self.end
     }
 
-    /// The pages in both; none if they do not meet.
+    /// The intersection; `None` if it is empty.
     pub fn overlap(self, other: Self) -> Option<Self> {
         let (start, end) = (self.start.max(other.start), self.end.min(other.end));
         (start < end).then_some(Self { start, end })

@@ -1,11 +1,11 @@
-//! A number that only grows, and tasks that wait for it to reach theirs.
+//! A monotonic counter on which tasks can wait for a target value.
 
 use std::cell::RefCell;
 use std::fmt;
 use std::future::poll_fn;
 use std::task::{Poll, Waker};
 
-/// One thread's watermark. Waiters are woken in order of what they wait for.
+/// A single-threaded watermark. Advancing it wakes the waiters whose target is reached.
 #[derive(Default)]
 pub(crate) struct Watermark {
     state: RefCell<State>,
@@ -14,7 +14,7 @@ pub(crate) struct Watermark {
 #[derive(Default)]
 struct State {
     value: u64,
-    /// Nothing will advance any more.
+    /// The value will never advance again.
     broken: bool,
     waiters: Vec<(u64, Waker)>,
 }
@@ -28,8 +28,8 @@ impl Watermark {
         self.state.borrow().value
     }
 
-    /// Raises the mark and wakes who waits for it or less; not after the break: what was noted then as
-    /// the last that was answered stays the last.
+    /// Raises the value and wakes the waiters that it satisfies. Does nothing after [`Self::break_off`], so that the
+    /// last acknowledged batch recorded at a stop stays the last.
     pub(crate) fn advance(&self, to: u64) {
         let mut state = self.state.borrow_mut();
         if state.broken {
@@ -37,12 +37,12 @@ impl Watermark {
         }
         let value = state.value.max(to);
         state.value = value;
-        // Under the borrow: a wake only queues its task.
+        // Safe while borrowed: waking only schedules the task.
         let due = state.waiters.extract_if(.., |(target, _)| *target <= value);
         due.for_each(|(_, waker)| waker.wake());
     }
 
-    /// Wakes everybody, for good.
+    /// Freezes the value permanently and wakes all waiters.
     pub(crate) fn break_off(&self) {
         let waiters = {
             let mut state = self.state.borrow_mut();
@@ -52,7 +52,7 @@ impl Watermark {
         waiters.into_iter().for_each(|(_, waker)| waker.wake());
     }
 
-    /// Returns once the mark is at `target` or beyond.
+    /// Waits until the value is at least `target`.
     pub(crate) async fn reached(&self, target: u64) -> Result<(), Broken> {
         poll_fn(|cx| {
             let mut state = self.state.borrow_mut();
@@ -79,8 +79,8 @@ impl fmt::Debug for Watermark {
 mod tests {
     use super::*;
 
-    /// A write that reaches the kernel after the log has stopped is not in what the stop noted as
-    /// answered: were it answered all the same, its loss would look like a torn tail.
+    /// A write that reaches the kernel after the log stopped is not recorded as acknowledged. If it were acknowledged
+    /// anyway, its loss would look like a torn tail.
     #[test]
     fn nothing_is_reached_after_the_break() {
         let mark = Watermark::default();

@@ -318,7 +318,7 @@ impl FooterBuilder {
     }
 }
 
-/// The end of a footer: how long the rest is.
+/// The fixed end of a footer, which gives the footer's length.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Trailer {
     pub(crate) body_bytes: usize,

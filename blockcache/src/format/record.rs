@@ -20,7 +20,7 @@ pub(crate) const BATCH_HEAD_BYTES: usize = 32;
 pub(crate) const DESCRIPTORS_BYTES_MAX: usize = PAGE - BATCH_HEAD_BYTES;
 /// Data pages of one record: its checksums must fit a header with room for others.
 pub(crate) const RECORD_PAGES_MAX: u64 = 256;
-/// Maximum publishes with unknown outcome per volume. Further publishes wait until one is resolved.
+/// Maximum publishes with unknown outcome per volume. A further intent replaces the oldest.
 pub(crate) const INTENTS_MAX: usize = 8;
 /// Maximum accepted losses per volume. Each marks a branch of history that replay must skip. Dropping the volume from
 /// the log resets the count.
@@ -31,7 +31,7 @@ pub const FORKS_MAX: usize = 16;
 pub(crate) const TEXT_BYTES_MAX: usize = 255;
 
 /// A state record without its name and lists: kind, id, length of the name, size, epoch, nonce, published,
-/// last, valid_lsn, attached, damaged, number of intents, of losses, of forks, of bases.
+/// last, `valid_lsn`, attached, damaged, and the counts of intents, losses, forks and bases.
 const STATE_FIXED_BYTES: usize = 1 + 16 + 2 + 8 + 8 + 16 + 8 + 8 + 8 + 1 + 1 + 1 + 1 + 1 + 1;
 const FORK_BYTES: usize = 16 + 8 + 1;
 /// A base without its name.
@@ -447,7 +447,7 @@ pub(crate) struct BatchHead {
     pub(crate) data_pages: u32,
 }
 
-/// Completes a header page whose descriptors stand at `BATCH_HEAD_BYTES..used`.
+/// Completes a header page whose descriptors are at `BATCH_HEAD_BYTES..used`.
 pub(crate) fn seal_batch(page: &mut [u8], used: usize, head: BatchHead, life: Id) {
     let mut fixed = &mut page[..BATCH_HEAD_BYTES];
     fixed.put_u32(BATCH_MAGIC);
