@@ -1,4 +1,4 @@
-//! All tests of this folder as one program, so that the cache in a simulated world is compiled once and not for each file.
+//! Builds all integration tests as one binary, so that the simulated cache is compiled only once.
 
 mod company;
 mod crash;

@@ -1,4 +1,4 @@
-//! A busy volume beside a neighbour: who waits for whom, and what is there afterwards.
+//! Tests fairness and write order when a busy volume shares the log with a quiet one.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -17,7 +17,7 @@ async fn open(world: &SimWorld) -> Cache<SimWorld> {
     Cache::open(world.clone(), config).await.expect("opens")
 }
 
-/// The flood's volume, and the neighbour's.
+/// The busy volume and the quiet one.
 async fn volumes(world: &SimWorld) -> [CacheVolume<SimWorld>; 2] {
     volumes_of(&open(world).await).await
 }

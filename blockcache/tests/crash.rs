@@ -1,10 +1,9 @@
-//! The cache against a model, through process crashes and power cuts, by seed.
+//! Seeded tests of the cache against a model, across process crashes and power failures.
 //!
-//! One volume on one host: random writes of whole sectors, zeros, flushes, cuts that are "published"
-//! into an image (the store as this test knows it), evictions and copies forced by a small log, then a crash at
-//! a random operation, or an end in order, which a start must remember as it was, again and again. A second volume is written once and never published, so its
-//! records are taken along whenever their chunk has to go. After each start the recovered seq must cover everything that
-//! was promised, and the content must be exactly the model at that seq: a prefix, never a mix.
+//! One volume gets random writes, zeroing, flushes and cuts, which are "published" to an in-memory image. A small log
+//! forces evictions and copies. Each round ends in a crash at a random operation, or in a clean shutdown with a
+//! checkpoint. A second volume is written once and never published, so its records are relocated repeatedly. After each
+//! restart, the recovered seq must cover every guaranteed write, and the content must equal the model at that seq.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -33,24 +32,24 @@ fn blank() -> Image {
     vec![0; usize::try_from(PAGES).expect("small") * PAGE]
 }
 
-/// What the test knows of the volume.
+/// The expected state of the volume.
 #[derive(Clone)]
 struct Model {
-    /// The store: what the last publish made current.
+    /// The store's content after the last publish.
     store: Image,
     store_cut: Seq,
     store_nonce: Id,
-    /// Every later write by the first of its seqs.
+    /// All later writes, keyed by their first seq.
     writes: BTreeMap<u64, (usize, Vec<u8>)>,
-    /// Highest seq answered, and highest covered by an answered flush.
+    /// The highest acknowledged seq, and the highest covered by an acknowledged flush.
     answered: Seq,
     flushed: Seq,
     publishes: u32,
     evictions: u64,
     copied_pages: u64,
-    /// Starts that found the index of the process before.
+    /// Restarts that used a checkpoint.
     remembered: u32,
-    /// Flushes are rare, and chunks so large that they cost few: then the log writes zeros ahead of itself.
+    /// Use rare flushes and large chunks, so that the log pre-zeroes its space.
     is_lazy: bool,
 }
 
@@ -89,7 +88,7 @@ fn config(is_lazy: bool) -> CacheConfig {
     }
 }
 
-/// Opens the cache and attaches the volume as an opener would that has read the root.
+/// Opens the cache and attaches the volume with the values from its root.
 async fn open(
     world: SimWorld,
     model: &Rc<RefCell<Model>>,
@@ -115,7 +114,7 @@ async fn open(
     Ok((cache, volume))
 }
 
-/// Attaches the volume that never publishes; writes it at first, and finds it as it was later.
+/// Attaches the volume that never publishes. Writes it the first time, and verifies it every time.
 async fn still(cache: &Cache<SimWorld>, written: &Cell<bool>) -> Result<(), CacheError> {
     for local in cache.volumes().iter().filter(|local| local.id == STILL) {
         assert_eq!(local.damage, None);
@@ -134,7 +133,7 @@ async fn still(cache: &Cache<SimWorld>, written: &Cell<bool>) -> Result<(), Cach
     expected.extend(stamped(78, PAGE));
     expected[5 * PAGE + SECTOR..5 * PAGE + 2 * SECTOR].copy_from_slice(&stamped(79, SECTOR));
     if !written.get() {
-        // Everything twice, so that an older record that outlives a newer one shows.
+        // Write everything twice, to detect an older record that outlives a newer one.
         volume.write(0, Bytes::from(stamped(1, 8 * PAGE))).await?;
         volume
             .write(0, Bytes::from(expected[..4 * PAGE].to_vec()))
@@ -207,7 +206,7 @@ async fn step(
             let len = (chance.between(1, max) * unit).min(sectors - at);
             let zero = chance.one_in(6);
             let bytes = usize::try_from(len).expect("small") * SECTOR;
-            // The next seq is known: one writer. It is the stamp of the data.
+            // With one writer the next seq is known, and is used to stamp the data.
             let first = volume.state().expect("attached").last.0 + 1;
             let data = if zero {
                 vec![0; bytes]
@@ -236,7 +235,7 @@ async fn step(
             same(&seen, &expected, "read while running");
         }
     }
-    // A server does so by the clock, whatever is under way.
+    // The server trims on a timer, regardless of requests in flight.
     if chance.one_in(8) {
         cache.trim_memory();
     }
@@ -254,8 +253,7 @@ fn stamped(stamp: u64, bytes: usize) -> Vec<u8> {
     data
 }
 
-/// Takes a cut, carries it to the store image, and makes it current: before the cache hears of it,
-/// as a lost answer would.
+/// Takes a cut and publishes it to the store image before telling the cache, as if the response were lost.
 async fn publish(
     world: &SimWorld,
     volume: &CacheVolume<SimWorld>,
@@ -324,7 +322,7 @@ async fn publisher(world: SimWorld, volume: CacheVolume<SimWorld>, model: Rc<Ref
     }
 }
 
-/// What the seeds met in all.
+/// Coverage counters, summed over all seeds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Met {
     publishes: u32,
@@ -333,7 +331,7 @@ struct Met {
     remembered: u32,
 }
 
-/// Until the host crashes, or ends in order: then it says so, and does nothing more.
+/// Runs until the host crashes, or closes the cache and sets `closed`.
 async fn work(
     world: &SimWorld,
     (cache, volume): (&Cache<SimWorld>, &CacheVolume<SimWorld>),
@@ -348,7 +346,7 @@ async fn work(
             continue;
         }
         cache.close().await?;
-        // Now and then somebody writes behind it all the same, or the background does.
+        // Sometimes keep writing after the close. Background tasks may write too.
         if dice[1] % 4 > 0 {
             closed.set(true);
             return Ok(());
@@ -379,7 +377,7 @@ async fn scenario(sim: Sim) -> Met {
             work(&world, (&cache, &volume), &inside, &is_closed)
                 .await
                 .expect("the disk is sound");
-            // The others of this process go on until it ends.
+            // The process's other tasks run until it is killed.
             std::future::pending::<()>().await;
         });
         while sim.is_up(host) {
@@ -392,7 +390,7 @@ async fn scenario(sim: Sim) -> Met {
         evictions += model.borrow().evictions;
         let mut model = model.borrow_mut();
         if power {
-            // What was not flushed may be gone; the start finds out how much.
+            // Unflushed writes may be lost; recovery determines how many.
             model.answered = model.flushed;
         }
         model.evictions = 0;
@@ -407,7 +405,7 @@ async fn scenario(sim: Sim) -> Met {
     }
 }
 
-/// The recovered volume is the model at its last seq, which covers what was promised.
+/// Checks that the volume equals the model at its last seq, and that this seq covers all guaranteed writes.
 async fn check_recovered(volume: &CacheVolume<SimWorld>, model: &Rc<RefCell<Model>>) {
     let last = volume.state().expect("attached").last;
     let (answered, store) = (model.borrow().answered, model.borrow().store.clone());
@@ -423,7 +421,7 @@ async fn check_recovered(volume: &CacheVolume<SimWorld>, model: &Rc<RefCell<Mode
         .range(..=last.0)
         .next_back()
         .map(|(first, w)| (*first, w.clone()));
-    // The last write may be there in part: it was not answered.
+    // The last write was not acknowledged, so it may be partial.
     let expected = match torn {
         Some((_, (at, data))) if last > model.borrow().answered => {
             let mut expected = expected;
@@ -437,8 +435,8 @@ async fn check_recovered(volume: &CacheVolume<SimWorld>, model: &Rc<RefCell<Mode
     };
     same(&seen, &expected, "after a start");
     let mut model = model.borrow_mut();
-    // What was lost is as if it had never been, and of the last write counts what is there. The rest
-    // stays a list: a cut may end at any of them.
+    // Drop lost writes from the model, and keep the surviving part of the last one. The others stay separate, because a
+    // cut may end at any of them.
     model.writes.split_off(&last.next().0);
     if let Some(mut last) = model.writes.last_entry() {
         let (at, data) = last.get_mut();

@@ -1,11 +1,12 @@
-//! The cache against a model, through crashes and a disk that spoils what it holds, by seed.
+//! Seeded tests of the cache against a model, across crashes and disk corruption.
 //!
-//! Three volumes write and flush; one publishes often, one seldom, one never. Between two runs the disk may spoil one stretch of
-//! the log ([`Fault`]), and may give it back some runs later. Whatever it did, a start shows each volume as it was after one of its
-//! writes, and that is behind the last flush, or the loss is told (promise 8). Losses are accepted, and the volumes go on.
+//! Three volumes write and flush; one publishes often, one seldom, one never. Between runs the disk may corrupt a range
+//! of the log ([`Fault`]), and may restore it some runs later. Recovery must show each volume as it was after one of
+//! its writes, and either include the last flush or report a loss (promise 8). Losses are accepted, and the test
+//! continues.
 //!
-//! One loss may be silent: that of the last batches, of which nothing in the log says that they were durable
-//! (`docs/format/log.md`). What is shown then is still the volume as it once was.
+//! Only the last batches may be lost silently, if nothing in the log proves that they were durable
+//! (`docs/format/log.md`). The volume must still show one of its earlier states.
 //!
 //! `DECAY_SEEDS=1000..9000` runs other seeds.
 
@@ -32,7 +33,7 @@ const LOG: &str = "/cache/log";
 const PAGES: usize = 12;
 const ROUNDS: u32 = 12;
 const SEEDS: Range<u64> = 0..150;
-/// These have found what the others did not.
+/// Regression seeds for bugs that the default range misses.
 const SEEDS_OF_BUGS: [u64; 3] = [424, 678, 1174];
 
 /// For each sector of a page the stamp of its write; 0 for zeros.
@@ -48,7 +49,7 @@ fn number_at(bytes: &[u8], at: usize) -> u64 {
     u64::from_le_bytes(bytes[at..at + 8].try_into().expect("8 bytes"))
 }
 
-/// What a read gave, completed by the store.
+/// The result of a read, with missing pages taken from the store.
 fn completed(mut bytes: Vec<u8>, missing: Vec<Missing>, stored: &Page) -> Page {
     for hole in missing {
         bytes = bytes_of(stored);
@@ -74,19 +75,19 @@ struct Write {
     stamp: u64,
 }
 
-/// What the test knows of a volume.
+/// The expected state of a volume.
 struct Model {
     id: Id,
-    /// The store: what the last publish made current.
+    /// The store's content after the last publish.
     store: Image,
     store_cut: Seq,
     store_nonce: Id,
     /// Every later write.
     writes: BTreeMap<Seq, Write>,
-    /// What the next start must have, or tell of: answered while the kernel lives, else flushed.
+    /// Recovery must find or report these writes: all acknowledged ones, or only flushed ones after a power failure.
     answered: Seq,
     flushed: Seq,
-    /// Milliseconds between two writes, and between two publishes, at most.
+    /// Maximum milliseconds between writes, and between publishes.
     write_ms: u64,
     publish_ms: Option<u64>,
 }
@@ -125,21 +126,21 @@ impl Model {
         }
     }
 
-    /// Writes behind this one may be lost.
+    /// Allows writes after `kept` to be lost.
     fn excuse(&mut self, kept: Seq) {
         (self.answered, self.flushed) = (self.answered.min(kept), self.flushed.min(kept));
     }
 }
 
-/// What the seeds met.
+/// Coverage counters, summed over all seeds.
 #[derive(Clone, Copy, Debug, Default)]
 struct Met {
     faults: u64,
-    /// Those that may be silent.
+    /// Faults that may go undetected.
     at_the_end: u64,
     given_back: u64,
     losses_told: u64,
-    /// Volumes that lost nothing, behind a fault.
+    /// Volumes that lost nothing after a fault.
     unharmed: u64,
     decayed_pages: u64,
     evictions: u64,
@@ -151,9 +152,9 @@ struct Run {
     world: SimWorld,
     sim: Sim,
     met: Rc<RefCell<Met>>,
-    /// The disk has spoiled something, at any time so far.
+    /// The disk has corrupted data in this or an earlier run.
     is_spoiled: bool,
-    /// It has changed something since the last start that read the log and came to tell what it had found.
+    /// The disk has changed data since the last recovery that read the log and reported its findings.
     is_changed: Rc<Cell<bool>>,
 }
 
@@ -169,7 +170,7 @@ impl Run {
         self.world.sleep(pause).await;
     }
 
-    /// As `glidefs/src/export/open.rs` does, with an operator who accepts each loss.
+    /// Opens a volume like `glidefs/src/export/open.rs`, and accepts every loss.
     async fn open(&self, cache: &Cache<SimWorld>, model: &Shared) -> CacheVolume<SimWorld> {
         let root = model.borrow().root();
         let local = || cache.volume(root.id).and_then(|it| it.state());
@@ -193,14 +194,14 @@ impl Run {
             model.writes.split_off(&last.next());
             (model.answered, model.flushed) = (last, last);
         }
-        // Else nothing behind them is ever published.
+        // Overwrite corrupt pages, which would otherwise block all later publishes.
         for page in decayed {
             self.write(&volume, model, page, 0..8).await;
         }
         volume
     }
 
-    /// Accepts what is lost, and drops what does not lead to the root.
+    /// Accepts any loss, and drops local records that do not continue from the root.
     async fn settle(&self, cache: &Cache<SimWorld>, local: &LocalVolume, model: &Shared) {
         let root = model.borrow().root();
         let is_ours =
@@ -228,7 +229,7 @@ impl Run {
         }
     }
 
-    /// The volume is what it was after write `seq`, but for the pages that are returned: reads of those fail.
+    /// Checks that the volume matches its state after write `seq`. Returns the pages whose reads fail.
     async fn check(&self, volume: &CacheVolume<SimWorld>, model: &Shared, seq: Seq) -> Vec<usize> {
         let mut decayed = Vec::new();
         for page in 0..PAGES {
@@ -303,7 +304,7 @@ impl Run {
         }
     }
 
-    /// The store has it before the cache hears of that, as with a lost answer.
+    /// Updates the store before telling the cache, as if the response were lost.
     async fn publish(
         &self,
         volume: &CacheVolume<SimWorld>,
@@ -339,7 +340,7 @@ impl Run {
         Ok(())
     }
 
-    /// `is_open` is set once all volumes are checked. Returns when it has ended in order.
+    /// Sets `is_open` once all volumes are checked. Returns after a clean shutdown.
     async fn serve(self, models: Vec<Shared>, is_open: Rc<Cell<bool>>) {
         let config = CacheConfig {
             chunk_bytes: Some(u32::try_from(CHUNK).expect("small")),
@@ -370,14 +371,14 @@ impl Run {
     }
 }
 
-/// Bytes of the log that the disk has replaced by others.
+/// A corrupted range of the log.
 struct Fault {
     at: usize,
     was: Vec<u8>,
     is: Vec<u8>,
 }
 
-/// A batch, as its header page tells (`docs/format/log.md`).
+/// A batch, parsed from its header page (`docs/format/log.md`).
 struct Batch {
     bytes: Range<usize>,
     lsn: u64,
@@ -397,7 +398,7 @@ fn crc(bytes: &[u8]) -> [u8; 4] {
     u32::try_from(crc).expect("32 bits").to_le_bytes()
 }
 
-/// The writes of a volume that the header page of a batch names, by their stamps: volume, epoch, seq.
+/// The seqs of a volume's writes in a batch header, found by their stamps (volume, epoch, seq).
 fn seqs_in(header: &[u8], volume: Id) -> impl Iterator<Item = Seq> {
     let is_stamp = move |it: &&[u8]| it[..16] == volume.0 && number_at(it, 16) == 1;
     let seqs = header.windows(32).filter(is_stamp);
@@ -422,7 +423,7 @@ fn batches(log: &[u8]) -> Vec<Batch> {
 }
 
 impl Fault {
-    /// More often where a start looks: the end of the log, and what describes the rest.
+    /// Picks a random fault, biased towards the data that recovery reads: the end of the log and the metadata.
     fn draw(chance: &mut Chance, log: &[u8], earlier: &[u8]) -> Self {
         let mut batches = batches(log);
         batches.sort_by_key(|batch| std::cmp::Reverse(batch.lsn));
@@ -439,7 +440,7 @@ impl Fault {
             _ => chance.index(log.len() / PAGE) * PAGE,
         };
         let pages = [1, 1, 1, 3, 15, 16, 16, 50][chance.index(8)];
-        // With both copies of the superblock the log is refused.
+        // Spare the second superblock copy: a log without both does not open.
         let len = if at == 0 { PAGE } else { pages * PAGE };
         let was = log[at..log.len().min(at + len)].to_vec();
         let mut is = was.clone();
@@ -447,12 +448,12 @@ impl Fault {
             0 => is[chance.index(SECTOR)] ^= 1 << chance.below(8),
             1 => is.fill(0),
             2 => chance.fill(&mut is),
-            // Writes that it has never made.
+            // Lost writes.
             3 => {
                 let old = earlier.iter().skip(at).chain(std::iter::repeat(&0));
                 is.iter_mut().zip(old).for_each(|(byte, old)| *byte = *old);
             }
-            // One that it has made in the wrong place.
+            // A misdirected write.
             _ => {
                 let from = chance.index(log.len() / PAGE) * PAGE;
                 is[..PAGE].copy_from_slice(&log[from..from + PAGE]);
@@ -467,8 +468,8 @@ impl Fault {
             .any(|at| self.was[at] != self.is[at])
     }
 
-    /// The header pages of the batches that may go in silence: the first that it takes of those of which nothing that is left says
-    /// that they were durable, and all behind that one.
+    /// The headers of the batches that may be lost silently: the first corrupted batch that no surviving data proves
+    /// durable, and all later ones.
     fn silent<'a>(&self, log: &'a [u8]) -> Vec<&'a [u8]> {
         let page = |at: usize| self.spoils(at..at + PAGE);
         let batches = batches(log);
@@ -478,7 +479,7 @@ impl Fault {
         let chunks = chunks.filter(|at| is_of_writes(log, *at) && !page(*at));
         let by_starts = chunks.map(|at| number_at(log, at + 80));
         let durable = by_batches.chain(by_starts).max().unwrap_or(0);
-        // A header that is garbled tells of itself; zeros, and one that is sound, do not.
+        // A garbled header is detectable. Zeros and another valid header are not.
         let hides = |chunk: usize| {
             let is = || &self.is[chunk - self.at..][..PAGE];
             page(chunk) && (is() == [0; PAGE] || is()[508..512] == crc(&is()[..508]))
@@ -491,7 +492,7 @@ impl Fault {
         silent.map(|it| &log[it.bytes.start..][..PAGE]).collect()
     }
 
-    /// Of pages that nobody has written since. Zeros may be the log's own.
+    /// Restores the corrupted pages that were not rewritten since. Skips zeros, which the log may have written.
     fn given_back(&self, log: &[u8]) -> Vec<u8> {
         let now = log[self.at..].chunks(PAGE);
         let pages = now.zip(self.is.chunks(PAGE).zip(self.was.chunks(PAGE)));
@@ -509,7 +510,7 @@ fn log_of(sim: &Sim, host: HostId) -> Vec<u8> {
     log
 }
 
-/// With nothing running.
+/// Overwrites bytes of the log while no server runs.
 fn overwrite(sim: &Sim, host: HostId, at: usize, bytes: Vec<u8>) {
     sim.note(format_args!("the disk changes {at}+{}", bytes.len()));
     sim.start(host, move |world| async move {
@@ -523,7 +524,7 @@ fn overwrite(sim: &Sim, host: HostId, at: usize, bytes: Vec<u8>) {
     sim.crash(host, Crash::Process);
 }
 
-/// The disk, between two runs.
+/// Injects disk faults between runs.
 #[derive(Default)]
 struct Disk {
     faults: Vec<Fault>,
@@ -599,7 +600,7 @@ fn scenario(seed: u64, met: &Rc<RefCell<Met>>) {
             sim.run_for(Duration::from_millis(1)).expect("it goes on");
         }
         sim.crash(host, how);
-        // One fault from one start that has told what it found to the next.
+        // Inject a fault only after a recovery has reported the previous one.
         if is_open.get() {
             disk.decay(&sim, host, &models, &mut met.borrow_mut());
         }

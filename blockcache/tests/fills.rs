@@ -1,4 +1,4 @@
-//! Frames that are kept together: each is found under its own key, and none with other bytes, whatever ends the server.
+//! Tests that frames cached in bulk are found under their own keys and never return wrong data, even after a crash.
 
 use std::path::Path;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use world::sim::{Crash, Odds, Sim, SimConfig, SimWorld, Spread};
 
 const PAGE: usize = 4096;
 const CHUNK_BYTES: u32 = 4 << 20;
-/// Of 1 to 32 pages: several buffers, and several chunks.
+/// Frames of 1 to 32 pages, enough to span several buffers and chunks.
 const FRAMES: u32 = 200;
 
 async fn open(world: &SimWorld) -> Cache<SimWorld> {
@@ -40,7 +40,7 @@ fn frame(number: u32) -> (FillKey, Bytes) {
     (key, (0..pages(number)).flat_map(page).collect())
 }
 
-/// All together, and meanwhile every tenth by itself.
+/// Caches all frames in bulk, and concurrently every tenth on its own.
 async fn keep(cache: Cache<SimWorld>) {
     let frames: Vec<_> = (0..FRAMES).map(frame).collect();
     let patience = Duration::from_secs(10);
@@ -111,7 +111,7 @@ fn a_crash_amid_them_loses_some_and_changes_none() {
     assert!(counts.iter().any(is_some), "{counts:?}");
 }
 
-/// As in an upgrade, where fetches go on until the process ends. Every few frames take a chunk, and the next one is made.
+/// During an upgrade, fetches continue until the process exits. Every few frames fill a chunk and prepare another.
 #[test]
 fn frames_that_come_around_the_close_do_not_make_the_next_start_slow() {
     const SMALL_CHUNK_BYTES: u32 = 256 << 10;
@@ -145,7 +145,7 @@ fn frames_that_come_around_the_close_do_not_make_the_next_start_slow() {
     }
 }
 
-/// So many frames of one page, as a volume has them that was written at random.
+/// Single-page frames, as in a randomly written volume.
 fn short_frames(count: u32) -> Vec<(FillKey, Bytes)> {
     (0..count).map(|number| frame(number * 32)).collect()
 }
@@ -173,7 +173,7 @@ fn short_frames_share_their_headers_and_are_found_behind_a_crash() {
     sim.end();
 }
 
-/// The first page of each, into one buffer from its end. Returns which are lacking.
+/// Reads each frame's first page into one buffer, in reverse order. Returns the indices of the misses.
 async fn read_all(cache: &Cache<SimWorld>, frames: &[(FillKey, Bytes)]) -> Vec<usize> {
     let mut out = vec![0; frames.len() * PAGE];
     let places = (0..frames.len()).rev().zip(frames);
@@ -221,10 +221,10 @@ fn neighbours_come_from_the_disk_at_once_and_a_damaged_one_costs_no_other() {
     run.expect("no deadlock");
 }
 
-/// Others come for three turns of the log, and between them so many long frames are read. How many of those are left.
+/// Rereads `count` hot frames while other frames wrap the log three times. Returns how many hot frames remain.
 fn left_of_hot(count: u32) -> usize {
     let run = Sim::simulate(1, SimConfig::default(), move |sim| async move {
-        // One frame in each.
+        // One frame per chunk.
         let cache = open_with(&sim.process(sim.host("node")), 256 << 10).await;
         let frames: Vec<_> = (0..100).map(|number| frame(number * 32 + 9)).collect();
         let (hot, mut patience) = (&frames[..count as usize], Duration::from_secs(10));

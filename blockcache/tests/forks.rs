@@ -1,5 +1,5 @@
-//! Forks that begin in the log: the note of one survives a crash, its cut stays as it was, and its parent publishes
-//! nothing behind the cut before a snapshot holds it.
+//! Tests forks that exist only in the log: they survive a crash, their cut stays unchanged, and the parent publishes
+//! nothing after the cut until a snapshot holds it.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -88,7 +88,7 @@ async fn fork(volume: &CacheVolume<SimWorld>, child: Id) -> Result<Seq, CacheErr
     volume.fork(new).await
 }
 
-/// Publishes the next cut of so many extents; none if nothing may be.
+/// Publishes the next cut of at most `extents_max` extents. Returns `None` if nothing may be published.
 async fn publish(
     world: &SimWorld,
     volume: &CacheVolume<SimWorld>,
@@ -117,7 +117,7 @@ fn a_cut_of_a_fork_stays_while_its_parent_writes_and_publishes() {
         let (cache, vm) = attached(world.clone()).await;
         write(&vm, 0..50, 0).await;
         assert_eq!(publish(&world, &vm, usize::MAX).await, Some(Seq(50)));
-        // None goes on from the one before: they are not taken together.
+        // Write in reverse, so that the writes are not treated as one sequential write.
         for n in (50..100).rev() {
             write(&vm, n..n + 1, 0).await;
         }
@@ -126,7 +126,7 @@ fn a_cut_of_a_fork_stays_while_its_parent_writes_and_publishes() {
         let cut = vm.cut_for_fork(cut_seq).await.expect("taken");
         expect_cut(&cut, 0..100).await;
         write(&vm, 40..60, 1000).await;
-        // What was clean and is overwritten now is for the store to say.
+        // Pages that were clean at the cut and are now overwritten must come from the store.
         expect_cut(&cut, 0..40).await;
         expect_cut(&cut, 50..100).await;
         let mut out = vec![0; 20 * PAGE];
@@ -136,7 +136,7 @@ fn a_cut_of_a_fork_stays_while_its_parent_writes_and_publishes() {
             patches: vec![],
         };
         assert_eq!(missing.expect("readable"), vec![gone]);
-        // It goes on in steps up to the cut, and not behind it.
+        // Publishing advances up to the fork's cut, and no further.
         let first = publish(&world, &vm, 2).await.expect("dirty");
         assert!(first < cut_seq, "{first}");
         expect_cut(&cut, 50..100).await;
@@ -170,7 +170,7 @@ fn a_cut_of_a_fork_keeps_its_chunks_until_it_is_dropped() {
         let cut = vm.cut_for_fork(cut_seq).await.expect("taken");
         publish(&world, &vm, usize::MAX).await.expect("dirty");
         vm.forks_published(&[CHILD], &[]);
-        // Half of the log: what is clean would go.
+        // Write half the log's size, which would evict clean pages.
         for round in 0..3 {
             write(&vm, 100..200, round).await;
             publish(&world, &vm, usize::MAX).await.expect("dirty");
@@ -183,7 +183,7 @@ fn a_cut_of_a_fork_keeps_its_chunks_until_it_is_dropped() {
             assert_eq!(out[at..at + PAGE], page(n), "page {n}");
         }
         drop(cut);
-        // All of it, several times over: nothing holds the oldest chunks any more.
+        // Wrap the log several times, now that no cut holds the oldest chunks.
         for round in 0..20 {
             write(&vm, 100..300, round).await;
             publish(&world, &vm, usize::MAX).await.expect("dirty");
@@ -203,7 +203,7 @@ fn opened(id: Id, name: &str, epoch: u64, published: u64) -> Opened {
     }
 }
 
-/// The numbers of writes come again, and stand for others.
+/// The seqs are reused for different writes.
 #[test]
 fn a_cut_of_a_fork_shows_nothing_of_a_volume_that_was_forgotten_and_attached_again() {
     let (sim, host) = sim(5);
@@ -234,8 +234,8 @@ fn a_cut_of_a_fork_shows_nothing_of_a_volume_that_was_forgotten_and_attached_aga
     sim.end();
 }
 
-/// Its parent does not publish, and another volume goes around the log: only what is unpublished of the parent has to
-/// stay, and that can be moved.
+/// The parent does not publish while another volume wraps the log. Only the parent's unpublished records must stay, and
+/// they can be relocated.
 #[test]
 fn a_cut_of_a_fork_is_asked_back_when_a_writer_needs_the_room() {
     let (sim, host) = sim(6);
@@ -309,7 +309,7 @@ fn a_noted_fork_and_what_was_flushed_to_it_survive_a_power_cut() {
         expect_cut(&cut, 0..10).await;
         drop(cut);
         assert_eq!(publish(&world, &vm, usize::MAX).await, Some(Seq(10)));
-        // It is in the store, and seen there.
+        // The fork's root is now in the store.
         let opened = Opened {
             id: CHILD,
             name: "child".into(),

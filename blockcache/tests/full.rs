@@ -1,4 +1,4 @@
-//! A log without room: nobody waits for ever, and nobody is failed (promise 6).
+//! Tests that a full log neither blocks writers forever nor fails their writes (promise 6).
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ fn config() -> CacheConfig {
     }
 }
 
-/// A config whose bounds on what is dirty never slow anybody: only the log does.
+/// A config without dirty limits, so that only a full log throttles writers.
 fn unbounded() -> CacheConfig {
     CacheConfig {
         dirty_bytes_max: u64::MAX,
@@ -55,7 +55,7 @@ fn page(stamp: u64) -> Bytes {
     Bytes::from(stamp.to_le_bytes().repeat(PAGE / 8))
 }
 
-/// Publishes all that is dirty; the content goes nowhere.
+/// Publishes all dirty data and discards the content.
 async fn publish(world: &SimWorld, volume: &CacheVolume<SimWorld>) {
     let nonce = Id(world.random_id());
     let cut = volume
@@ -92,7 +92,7 @@ async fn expect_page(volume: &CacheVolume<SimWorld>, number: u64, stamp: u64) {
     assert_eq!(out, page(stamp), "page {number}");
 }
 
-/// One volume is fenced with unpublished records; another writes many times the log around it.
+/// One volume is fenced with unpublished records while another wraps the log many times.
 #[test]
 fn a_volume_that_publishes_nothing_does_not_stop_the_others() {
     for seed in 0..10 {
@@ -147,8 +147,8 @@ fn a_volume_that_publishes_nothing_does_not_stop_the_others() {
     }
 }
 
-/// A cut that cannot be uploaded is dropped and taken again later: while it is not held, its chunks are
-/// moved out of the way, and it is the same cut all the same.
+/// A cut that cannot be uploaded is dropped and taken again later. Its records are relocated meanwhile, but its content
+/// stays the same.
 #[test]
 fn a_cut_that_is_taken_again_is_the_same_and_holds_nobody_up_meanwhile() {
     let sim = Sim::new(3, limits());
@@ -186,8 +186,8 @@ fn a_cut_that_is_taken_again_is_the_same_and_holds_nobody_up_meanwhile() {
     sim.end();
 }
 
-/// Everything is unpublished and writers wait; the process dies. A start must not wait for room
-/// that only a publish after it makes, however often it is repeated.
+/// The process dies with the log full of unpublished writes. However often that repeats, startup must not wait for
+/// space that only a later publish can free.
 #[test]
 fn a_full_log_starts_again_and_publishes() {
     for seed in 0..10 {
@@ -234,7 +234,7 @@ fn a_full_log_starts_again_and_publishes() {
     }
 }
 
-/// A large write waits for several chunks; what frees them comes after the reclaimer gave up.
+/// A large write waits for several chunks, which are freed only after the reclaimer has gone idle.
 #[test]
 fn a_write_that_waits_for_many_chunks_is_woken() {
     for seed in 0..20 {
@@ -285,9 +285,9 @@ fn long_records_that_nobody_publishes_are_moved_again_and_again_and_stop_nobody(
             let written = futures_util::future::join_all(writes).await;
             assert!(written.iter().all(Result::is_ok), "{written:?}");
         }
-        // Another node has it: these can never be published.
+        // Another node owns the volume, so these writes can never be published.
         silent.fence();
-        // Records of a few bytes among those that are moved: then the last of each chunk does not fit where it was any more.
+        // Mix small records into the relocated ones, so that each chunk's last record no longer fits.
         let noted = cache.attach(opened(3, Seq(0))).await.expect("attached");
         let clock = world.clone();
         world.spawn(async move {
@@ -324,7 +324,7 @@ async fn first<A, B>(a: impl Future<Output = A>, b: impl Future<Output = B>) -> 
     .await
 }
 
-/// Two volumes were taken by another node, with all that may be unpublished. That stays until a person decides.
+/// Another node took over two volumes that fill the dirty limit. Their data stays until an operator discards it.
 #[test]
 fn what_nobody_may_publish_holds_up_no_other_volume() {
     let bounds = || CacheConfig {
@@ -351,7 +351,7 @@ fn what_nobody_may_publish_holds_up_no_other_volume() {
             written.expect("room");
         }
         expect_page(&busy, 3, 983).await;
-        // A person drops what was kept, under load.
+        // An operator discards the salvage, under load.
         for id in [1, 2] {
             cache.forget(Id([id; 16])).await.expect("sound");
             for n in 0..60_u64 {
@@ -364,7 +364,7 @@ fn what_nobody_may_publish_holds_up_no_other_volume() {
     sim.end();
 }
 
-/// A disk that fails now and then, while the log is full and what a fenced volume has in it must be moved.
+/// Reads fail intermittently while the log is full and a fenced volume's records must be relocated.
 #[test]
 fn what_a_disk_gives_at_the_second_look_is_moved_whole() {
     let sim = Sim::new(2, limits());
@@ -404,13 +404,13 @@ fn what_a_disk_gives_at_the_second_look_is_moved_whole() {
     sim.end();
 }
 
-/// Each start ends a chunk, and the disk gives no other: nothing can be published until somebody makes room on it.
+/// Each restart uses up a chunk, and the disk is full. Nothing can be published until an operator frees disk space.
 #[test]
 fn a_full_log_on_a_full_disk_goes_on_when_the_disk_has_room_again() {
     let sim = Sim::new(7, limits());
     let host = sim.host("node");
     sim.set_disk_bytes_max(host, 4 * LOG);
-    // So many chunks, and writes so long, that most of the file is data: moving what is unpublished wins no room.
+    // With this many chunks and long writes, most of the file is dirty data, so relocation frees no space.
     let config = || CacheConfig {
         size_bytes_max: 8 * LOG,
         ..unbounded()

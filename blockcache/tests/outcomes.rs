@@ -1,4 +1,4 @@
-//! What can go wrong with the SSD and its folder, and the one clear outcome that each has.
+//! Tests the outcome of each failure of the SSD and the cache directory.
 
 use std::path::Path;
 use std::time::Duration;
@@ -88,7 +88,7 @@ async fn publish(world: &SimWorld, volume: &CacheVolume<SimWorld>) {
     volume.published(seq, nonce);
 }
 
-/// The bytes of the log that follow a seed: where pages of content lie.
+/// The offset of the first log page that starts with `content`.
 fn find(sim: &Sim, host: HostId, content: &[u8]) -> u64 {
     let (_, len) = sim.files(host).remove(0);
     let mut at = SUPERBLOCK;
@@ -103,7 +103,7 @@ fn find(sim: &Sim, host: HostId, content: &[u8]) -> u64 {
     panic!("the log does not hold these bytes");
 }
 
-/// The newest chunk header's place with this ordinal.
+/// The offset of the write chunk with this ordinal.
 fn header_of(sim: &Sim, host: HostId, ordinal: u64) -> u64 {
     let (_, len) = sim.files(host).remove(0);
     let found = (0..(len - SUPERBLOCK) / CHUNK).map(|no| SUPERBLOCK + no * CHUNK);
@@ -115,7 +115,7 @@ fn header_of(sim: &Sim, host: HostId, ordinal: u64) -> u64 {
     found.next().expect("the chunk is there")
 }
 
-/// Overwrites bytes of the log with nothing running.
+/// Overwrites bytes of the log while no server runs.
 fn scribble(sim: &Sim, host: HostId, at: u64, bytes: Vec<u8>) {
     on(sim, host, move |world| async move {
         let file = world.open(Path::new(LOG), OpenMode::Existing).await;
@@ -190,7 +190,7 @@ fn a_disk_that_gives_no_space_for_a_write_stops_the_log() {
         matches!(&error, CacheError::Stopped(e) if e.kind == DiskErrorKind::Full),
         "{error}"
     );
-    // What was answered before is all there.
+    // All writes acknowledged earlier survive.
     sim.crash(host, Crash::Process);
     on(&sim, host, |world| async move {
         let cache = open(world).await.expect("opens");
@@ -200,7 +200,7 @@ fn a_disk_that_gives_no_space_for_a_write_stops_the_log() {
     sim.end();
 }
 
-/// Promise 8: what an fsync may have lost is reported, and nobody writes on as if nothing was.
+/// Promise 8: writes that a failed fsync may have lost are reported, and further writes are refused.
 #[test]
 fn writes_lost_by_a_failed_fsync_are_damage_until_somebody_accepts_it() {
     let mut lost = 0;
@@ -222,10 +222,10 @@ fn writes_lost_by_a_failed_fsync_are_damage_until_somebody_accepts_it() {
             volume.flush().await.expect_err("and it is final");
             inside.set_disk_faults(host, DiskFaults::default());
         });
-        // Long enough for the mark of the stop to be written.
+        // Long enough to write the `stopped` flag.
         sim.run_for(Duration::from_secs(1)).expect("runs");
         sim.crash(host, Crash::Process);
-        // Twice: a start that finds damage must not be the last that knows of it.
+        // Restart twice: the damage that one recovery finds must persist for the next.
         for _ in 0..2 {
             let damaged = on(&sim, host, |world| async move {
                 let cache = open(world).await.expect("opens");
@@ -253,7 +253,7 @@ fn writes_lost_by_a_failed_fsync_are_damage_until_somebody_accepts_it() {
     assert!(lost > 10, "{lost} starts found a loss");
 }
 
-/// The kernel tells of a write-back that failed once: here to a start, or to a process that is killed right then.
+/// The kernel reports a writeback error once: here to a recovery, or to a process that is then killed.
 #[test]
 fn a_failed_fsync_that_nobody_noted_is_known_to_the_next_start() {
     for told in ["a start", "a process that dies"] {
@@ -284,7 +284,7 @@ fn a_failed_fsync_that_nobody_noted_is_known_to_the_next_start() {
             });
             sim.set_disk_faults(host, DiskFaults::default());
             sim.crash(host, Crash::Process);
-            // What a start shows and flushes is there after a power cut.
+            // Data that is served and flushed after recovery survives a power failure.
             let mut shown = None;
             for _ in 0..3 {
                 let found = on(&sim, host, |world| async move {
@@ -328,8 +328,8 @@ async fn expect_stamp(volume: &CacheVolume<SimWorld>, number: u64, stamp: u64) {
     assert_eq!(out, page(stamp), "page {number}");
 }
 
-/// What survived a loss is kept, whoever accepts it must have seen where it ends, and the records
-/// behind the hole never come back beside what is written in their place, loss after loss.
+/// Accepting a loss requires the last surviving seq and keeps the writes up to it. Records after the gap never reappear
+/// among their replacements, even after repeated losses.
 #[test]
 fn an_accepted_loss_keeps_the_unbroken_run_and_nothing_else_ever() {
     let mut accepted = 0;
@@ -342,7 +342,7 @@ fn an_accepted_loss_keeps_the_unbroken_run_and_nothing_else_ever() {
             volume.flush().await.expect("sound");
         });
         sim.crash(host, Crash::Process);
-        // Pages 0..10 are flushed; each round loses some of what comes behind, and writes it anew.
+        // Pages 0..10 are flushed. Each round loses some later pages and rewrites them.
         let (mut expected, mut round): (Vec<u64>, u64) = ((0..10).collect(), 0);
         while round < 3 {
             round += 1;
@@ -377,8 +377,7 @@ fn an_accepted_loss_keeps_the_unbroken_run_and_nothing_else_ever() {
                 assert_eq!(missing.len(), 1, "nothing behind the hole is shown");
                 let kept = cache.accept_loss(local.id, local.kept).await;
                 kept.expect("accepted");
-                // A publish of what is lost may still be on its way: the epoch must end before its
-                // seqs are given out again.
+                // A publish of the lost writes may be in flight, so the epoch must end before seqs are reused.
                 assert!(!cache.volumes().remove(0).attached);
                 (local.kept, true)
             });
@@ -395,7 +394,7 @@ fn an_accepted_loss_keeps_the_unbroken_run_and_nothing_else_ever() {
                 for (number, stamp) in (0..).zip(&content) {
                     expect_stamp(&volume, number, *stamp).await;
                 }
-                // Replaces what was lost, and must be what a later start finds.
+                // These replace the lost writes, and a later recovery must find them.
                 write_stamped(&volume, kept.0..kept.0 + 3, 500_000).await;
                 volume.flush().await.expect("sound");
             });
@@ -449,7 +448,7 @@ fn written(sim: &Sim, host: HostId, published: u64) {
 
 #[test]
 fn an_unreadable_chunk_with_unpublished_writes_is_damage() {
-    // At the beginning, in the middle, and the last that holds anything.
+    // The first, a middle and the last used chunk.
     for ordinal in [1, 4, 10] {
         let (sim, host) = sim(ordinal);
         written(&sim, host, 0);
@@ -468,7 +467,7 @@ fn an_unreadable_chunk_with_unpublished_writes_is_damage() {
                 let other = Opened {
                     id: Id([2; 16]),
                     name: "other".into(),
-                    // One that it shared would make them a group.
+                    // A shared nonce would make the volumes a group.
                     nonce: Id([2; 16]),
                     ..opened(Seq(0))
                 };
@@ -483,8 +482,7 @@ fn an_unreadable_chunk_with_unpublished_writes_is_damage() {
     }
 }
 
-/// The last write of a volume is in a chunk that is lost. Behind it stands something of that volume all the same: an older
-/// write, which was moved or copied there.
+/// A volume's last write is in a lost chunk. A later chunk holds only an older write of it, relocated or copied.
 #[test]
 fn what_was_appended_again_does_not_vouch_for_a_chunk_that_is_lost() {
     for is_published in [false, true] {
@@ -509,7 +507,7 @@ fn what_was_appended_again_does_not_vouch_for_a_chunk_that_is_lost() {
                 publish(&world, &busy).await;
                 world.sleep(Duration::from_millis(50)).await;
                 match round {
-                    // So that what is known of it is not in the first chunk, and is not written again when that goes.
+                    // Write a state record outside the first chunk, so that evicting that chunk does not rewrite it.
                     10 => still.resized(2 << 30),
                     15 => write(&still, 78..79).await,
                     _ if cache.stats().evictions > 2 => break,
@@ -532,7 +530,7 @@ fn what_was_appended_again_does_not_vouch_for_a_chunk_that_is_lost() {
     }
 }
 
-/// A young log has one chunk, and no footer that would say what was in it.
+/// A new log has one chunk, and no footer that lists its contents.
 #[test]
 fn a_first_batch_that_is_lost_is_damage_and_no_empty_log() {
     let (sim, host) = sim(11);
@@ -560,7 +558,7 @@ fn a_first_batch_that_is_lost_is_damage_and_no_empty_log() {
     sim.end();
 }
 
-/// The same bytes are a torn tail where nothing tells that they were ever durable.
+/// The same loss is a torn tail if nothing proves that the batch was durable.
 #[test]
 fn a_first_batch_that_a_power_cut_took_is_none() {
     for seed in 0..50 {
@@ -582,7 +580,7 @@ fn a_first_batch_that_a_power_cut_took_is_none() {
     }
 }
 
-/// Of two publishes of a process that was killed the first is found, and the second lands later.
+/// A killed process sent two publishes. The first is found in the store, and the second lands later.
 #[test]
 fn an_intent_behind_the_one_that_landed_is_kept() {
     let (sim, host) = sim(12);
@@ -640,13 +638,13 @@ fn a_disk_that_is_back_after_some_seconds_costs_nothing() {
     }
 }
 
-/// The stretch stays in the log until it is evicted, and each start until then meets it.
+/// The corrupt range stays in the log until it is evicted, and every recovery until then encounters it.
 #[test]
 fn a_stretch_that_was_lost_once_takes_no_later_write_with_it() {
     let pages = CHUNK / PAGE as u64;
     for (ordinal, from) in (1..=12).flat_map(|it| [1, 3, 8, pages - 1].map(|from| (it, from))) {
         let (sim, host) = sim(ordinal);
-        // Two runs, so that some stretch is the end of one.
+        // Two runs, so that one of the ranges is at the end of a run.
         written(&sim, host, 0);
         on(&sim, host, |world| async move {
             let cache = open(world).await.expect("opens");
@@ -679,12 +677,12 @@ fn a_stretch_that_was_lost_once_takes_no_later_write_with_it() {
     }
 }
 
-/// The numbers of its batches were given out again meanwhile.
+/// Its LSNs have been reused meanwhile.
 #[test]
 fn a_chunk_that_counted_as_lost_does_not_come_back() {
     let (sim, host) = sim(1);
     written(&sim, host, 40);
-    // The first ones, so that there is room without the last.
+    // Also corrupt the first chunks, so that there is space without reusing the last.
     let mut places: Vec<u64> = (1..=4).map(|it| header_of(&sim, host, it)).collect();
     let last = find(&sim, host, &page(59)) / CHUNK * CHUNK;
     places.push(last);
@@ -707,7 +705,7 @@ fn a_chunk_that_counted_as_lost_does_not_come_back() {
         volume.flush().await.expect("sound");
     });
     sim.crash(host, Crash::Power);
-    // As a disk that gives it again.
+    // Simulate a disk that returns the header again.
     if header(&sim) == [0xff; PAGE] {
         scribble(&sim, host, last, sound);
     }
@@ -738,7 +736,7 @@ fn an_oldest_chunk_that_has_only_its_header_left_is_damage() {
     sim.end();
 }
 
-/// Nobody can be told by name, so every volume is asked about.
+/// No affected volume can be named, so every volume must be checked against the store.
 #[test]
 fn a_log_of_which_no_batch_is_left_has_forgotten() {
     for has_headers in [false, true] {
@@ -770,7 +768,7 @@ fn a_log_of_which_no_batch_is_left_has_forgotten() {
     }
 }
 
-/// Eviction carries it to the end of the log, where its loss looks like a torn tail.
+/// Eviction rewrites the state record at the end of the log, where its loss looks like a torn tail.
 #[test]
 fn writes_whose_only_state_has_decayed_are_damage() {
     let (sim, host) = sim(1);
@@ -818,7 +816,7 @@ fn writes_whose_only_state_has_decayed_are_damage() {
     sim.end();
 }
 
-/// A start reads a footer twice: to judge the log, and for its records.
+/// Recovery reads each footer twice: to validate the log, and to replay its records.
 #[test]
 fn a_disk_that_is_gone_for_long_amid_a_start_loses_nothing_silently() {
     let mut refused = 0;
@@ -883,7 +881,7 @@ fn an_unreadable_chunk_of_published_writes_costs_a_fetch() {
     sim.end();
 }
 
-/// The same where the device says so instead of giving other bytes.
+/// The device returns read errors instead of corrupt data.
 #[test]
 fn a_device_that_cannot_read_is_no_crash_and_no_data() {
     let (sim, host) = sim(6);
@@ -944,7 +942,7 @@ fn a_flipped_bit_is_an_error_while_unpublished_and_a_fetch_after() {
             matches!(read, Err(CacheError::Damaged { .. })),
             "never published as data"
         );
-        // Written again, it is sound again.
+        // Rewriting the page repairs it.
         drop(cut);
         write(&volume, 50..51).await;
         expect(&volume, 31..60).await;
@@ -978,14 +976,13 @@ fn newer_sectors_on_a_page_that_decays_are_a_fetch_once_they_are_published() {
     sim.end();
 }
 
-/// A page that the disk has lost before it was published is moved as any other, and what others write and flush behind it is
-/// there after a crash.
+/// A corrupt unpublished page is relocated like any other, and later flushed writes of other volumes survive a crash.
 #[test]
 fn a_decayed_page_that_is_moved_ends_no_log() {
     for seed in 0..100 {
         let (sim, host) = sim(seed);
         let inside = sim.clone();
-        // In some of them the page has just been moved, into a chunk without a footer.
+        // For some seeds, the page has just been relocated into a chunk without a footer.
         let writes = 280 + 3 * seed;
         on(&sim, host, move |world| async move {
             let cache = open(world.clone()).await.expect("opens");
@@ -1083,7 +1080,7 @@ fn a_newer_format_is_refused_with_its_number() {
     sim.crash(host, Crash::Process);
     let mut page = vec![0; PAGE];
     sim.read_file(host, Path::new(LOG), 4096, &mut page);
-    // With the checksum that it had, it is a copy that has decayed.
+    // With its original checksum, this counts as a corrupt copy.
     page[8] = 7;
     scribble(&sim, host, 4096, page.clone());
     on(&sim, host, |world| async move {
@@ -1136,8 +1133,8 @@ fn a_folder_in_use_is_said_to_be() {
     sim.end();
 }
 
-/// Rule 11: a copy knows the same volumes at the same epoch as its original; what it tells its user is
-/// which roots its own log has made. Once the original publishes, that is not the root's any more.
+/// Rule 11: a copied cache has the same volumes and epochs as the original, but knows only the nonces in its own log.
+/// Once the original publishes, the root's nonce is unknown to the copy.
 #[test]
 fn a_copied_folder_does_not_know_what_its_original_published_since() {
     let (sim, host) = sim(13);
@@ -1156,7 +1153,7 @@ fn a_copied_folder_does_not_know_what_its_original_published_since() {
         assert_eq!((local.published, local.last), (Seq(30), Seq(60)));
         let knows = local.nonce == nonce || local.intents.iter().any(|i| i.nonce == nonce);
         assert!(!knows, "the copy takes the root for its own");
-        // Its user then drops what it has, and a start after that does not bring it back.
+        // The caller then drops the copy's records, and a restart does not bring them back.
         cache.forget(local.id).await.expect("dropped");
     });
     sim.crash(other, Crash::Power);
@@ -1169,7 +1166,7 @@ fn a_copied_folder_does_not_know_what_its_original_published_since() {
     sim.end();
 }
 
-/// A cut with a bound holds the oldest writes, each wholly; what it leaves goes with the next ones.
+/// A size-limited cut holds the oldest writes, each complete. Later cuts take the rest.
 #[test]
 fn a_bounded_cut_ends_between_two_writes() {
     const EXTENTS: usize = 4;
@@ -1177,8 +1174,8 @@ fn a_bounded_cut_ends_between_two_writes() {
     on(&sim, host, |world| async move {
         let cache = open(world.clone()).await.expect("opens");
         let volume = cache.attach(opened(Seq(0))).await.expect("attaches");
-        // Three pages apart from one another, then a write of sectors, 60 pages (several records), and
-        // sectors: the bound is met in the middle of it.
+        // Three separate pages, then one write of a sector, 60 pages (several records) and another sector. The limit is
+        // reached in the middle of that write.
         for n in [10, 20, 30] {
             write(&volume, n..n + 1).await;
         }
@@ -1208,7 +1205,7 @@ fn a_bounded_cut_ends_between_two_writes() {
     });
 }
 
-/// Small commits have zeros written ahead of them, in the chunk that they are in.
+/// The log pre-zeroes the open chunk ahead of small commits.
 #[test]
 fn zeros_ahead_of_commits_take_none_that_was_flushed() {
     for commits in 17..80 {
@@ -1233,7 +1230,7 @@ fn zeros_ahead_of_commits_take_none_that_was_flushed() {
     }
 }
 
-/// So have short appends that nobody flushes.
+/// The log also pre-zeroes ahead of short unflushed appends.
 #[test]
 fn zeros_ahead_of_short_appends_take_none_that_was_answered() {
     // Each new chunk costs a flush, so in small ones there would be no zeros.

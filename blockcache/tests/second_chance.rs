@@ -1,4 +1,4 @@
-//! Published pages that are in use stay while the log turns, and what they cost has its bounds.
+//! Tests that published pages in use survive log wraparound, at a bounded cost.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -66,7 +66,7 @@ impl Guest {
         }
     }
 
-    /// And publishes them.
+    /// Writes and publishes the pages.
     async fn write(&self, pages: Range<u64>) {
         for start in pages.clone().step_by(32) {
             let data = Bytes::from(content(start..pages.end.min(start + 32)));
@@ -83,7 +83,7 @@ impl Guest {
         self.volume.published(seq, nonce);
     }
 
-    /// How many of them are not here. The others are what was written.
+    /// Counts the pages that miss the cache, and verifies the others.
     async fn misses(&self, pages: Range<u64>) -> u64 {
         let expected = content(pages.clone());
         let mut out = expected.clone();
@@ -95,7 +95,7 @@ impl Guest {
         missing.iter().map(|it| it.pages.pages()).sum()
     }
 
-    /// Overwrites the hot pages until the log has turned three times, and reads these beside it.
+    /// Overwrites the hot pages until the log has wrapped three times, reading `read` meanwhile.
     async fn churn(&self, read: Range<u64>) {
         while self.cache.stats().evictions < 3 * CHUNKS {
             for _ in 0..16 {
@@ -135,7 +135,7 @@ fn what_nobody_reads_goes_and_costs_no_write() {
         let guest = Guest::open(world).await;
         guest.write(COLD).await;
         guest.churn(HOT).await;
-        // But for the last ones, which share their chunk with pages that are read.
+        // The last cold pages are the exception: they share a chunk with pages that are read.
         assert!(guest.cache.stats().copied_pages < 4 * CHUNK_PAGES);
         assert!(guest.misses(COLD).await > COLD.end - CHUNK_PAGES);
     });
@@ -169,7 +169,7 @@ fn a_reader_alone_wears_no_disk_out() {
     });
 }
 
-/// A copy of the page below them would outlive the sectors, and be read in their place (rule 1).
+/// A copy of the base page would outlive the newer sectors and be read in their place (rule 1).
 #[test]
 fn a_page_with_newer_sectors_is_not_copied() {
     once(|world| async move {
@@ -205,7 +205,7 @@ fn a_page_that_has_decayed_is_not_copied() {
     sim.end();
 }
 
-/// The disk fails while all that clients wrote is flushed, and copies alone are on their way.
+/// The disk fails when all client writes are flushed and only copies are in flight.
 #[test]
 fn a_disk_that_fails_under_copies_loses_nothing() {
     let (write_fails, persist_fails) = (

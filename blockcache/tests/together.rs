@@ -1,4 +1,4 @@
-//! Volumes that are cut together: one nonce, one moment, one loss (rule 30).
+//! Tests consistency groups, whose members share a nonce, a cut point and any loss (rule 30).
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -15,7 +15,7 @@ use world::{ETag, World};
 const PAGE: usize = 4096;
 const CHUNK: u64 = 64 * 1024;
 const MEMBERS: u8 = 3;
-/// All members have it before the first cut, as whoever took the group gave it to them.
+/// The nonce that all members get when the group is acquired, before the first cut.
 const TAKEN: Id = Id([0x77; 16]);
 
 fn config() -> CacheConfig {
@@ -155,7 +155,7 @@ fn nothing_is_cut_where_nothing_was_written_and_an_intent_takes_all_the_same() {
         let ends = cache.intend_together(&members, &intent(Id([6; 16]))).await;
         assert_eq!(ends.expect("sound"), [Seq(0); 3]);
         assert!((1..=MEMBERS).all(|number| knows(&member(&cache, number), Id([6; 16]))));
-        // The store never heard of it: the next takes its place.
+        // The intent was never sent to the store, so the next one replaces it.
         let next = NewIntent {
             unsent: Some(Id([6; 16])),
             ..intent(Id([7; 16]))
@@ -172,7 +172,7 @@ fn ends_of(cut: Result<Option<Vec<CutPart<SimWorld>>>, CacheError>) -> Vec<Seq> 
     ends(&cut.expect("sound").expect("dirty"))
 }
 
-/// Clients that wait for an answer of one member before they write to the next, beside cuts of every bound.
+/// Clients wait for one member's acknowledgement before writing to the next, while cuts of various sizes are taken.
 #[test]
 fn a_cut_has_with_each_write_all_that_were_answered_before_it_was_sent() {
     let mut bounded = 0;
@@ -182,7 +182,7 @@ fn a_cut_has_with_each_write_all_that_were_answered_before_it_was_sent() {
         let counted = Rc::clone(&cuts);
         on(&sim, host, move |world| async move {
             let (cache, members) = attached(&world).await;
-            // Of each answered write its place, and what was answered when it was sent.
+            // For each acknowledged write: its member, its seq, and the seqs acknowledged before it was issued.
             let known = Rc::new(RefCell::new(Vec::new()));
             for _client in 0..3 {
                 let (members, known) = (members.clone(), Rc::clone(&known));
@@ -234,7 +234,7 @@ fn last(volume: &CacheVolume<SimWorld>) -> Seq {
     volume.state().expect("attached").last
 }
 
-/// The last answered write of each member.
+/// The last acknowledged write of each member.
 fn answered(known: &[(usize, Seq, [Seq; 3])]) -> [Seq; 3] {
     let mut all = [Seq(0); 3];
     for (at, seq, _) in known {
@@ -243,8 +243,8 @@ fn answered(known: &[(usize, Seq, [Seq; 3])]) -> [Seq; 3] {
     all
 }
 
-/// Whatever step the power fails at: a cut that was returned is known to all members, one that was not is none that
-/// any of them needs, and the next goes on from all that is there.
+/// After a power failure at any step, a returned cut is known to all members and no member depends on an unreturned
+/// one. The next cut continues from the surviving writes.
 #[test]
 fn a_power_cut_at_any_step_of_a_cut_leaves_all_members_sound() {
     let mut returned = 0;
@@ -283,7 +283,7 @@ async fn cut_short(sim: Sim, fuse: u64) -> bool {
         let all: Vec<LocalVolume> = all.collect();
         let intended = all.iter().filter(|it| knows(it, Id([5; 16]))).count();
         assert!(!was_returned || intended == all.len(), "{all:?}");
-        // The root has the nonce of before: it is everybody's still.
+        // The root still has the previous nonce, which all members must recognize.
         let is_sound = |it: &LocalVolume| it.damage.is_none() && knows(it, TAKEN);
         assert!(all.iter().all(is_sound), "{all:?}");
         let ids: Vec<Id> = all.iter().map(|it| it.id).collect();
@@ -307,8 +307,8 @@ async fn cut_short(sim: Sim, fuse: u64) -> bool {
     was_returned
 }
 
-/// A log that goes around several times: what is not published is moved out of the way, and kills come in between. What a
-/// start finds is cut in pieces, and each of them is a beginning of all that was written.
+/// The log wraps several times, with relocation and process crashes. Recovered writes are published in several cuts,
+/// each a prefix of all writes.
 #[test]
 fn what_a_start_finds_is_cut_in_pieces_each_of_them_a_beginning_of_all() {
     let (mut bounded, mut evictions) = (0, 0);
@@ -330,10 +330,10 @@ fn what_a_start_finds_is_cut_in_pieces_each_of_them_a_beginning_of_all() {
     assert!(evictions > 200, "{evictions} evictions");
 }
 
-/// Every write, by its member and its seq. Each was sent when all before it were answered.
+/// Every write, as member and seq. Each was issued after all earlier ones were acknowledged.
 type Order = RefCell<Vec<(usize, Seq)>>;
 
-/// Cuts what was found, publishes some of that, and writes. Returns how many cuts left something, and the evictions.
+/// Cuts the recovered writes, publishes some, and writes more. Returns the numbers of partial cuts and evictions.
 async fn life(world: &SimWorld, sim: &Sim, order: &Order) -> (u32, u64) {
     let small = CacheConfig {
         size_bytes_max: 65_536 + 22 * CHUNK,
@@ -344,7 +344,7 @@ async fn life(world: &SimWorld, sim: &Sim, order: &Order) -> (u32, u64) {
     for member in 1..=MEMBERS {
         members.push(cache.attach(opened(member)).await.expect("attached"));
     }
-    // Of no group, and published all the time: by its writes the log goes around.
+    // This volume is outside the group and publishes constantly. Its writes wrap the log.
     let other = Opened {
         nonce: Id([9; 16]),
         ..opened(9)
@@ -397,15 +397,15 @@ fn expect_beginning(order: &[(usize, Seq)], ends: &[Seq]) {
     assert!(!behind.iter().any(is_in), "a hole: {ends:?} of {order:?}");
 }
 
-/// Promise 8 for a group: what is lost of one member takes what was written behind it to the others along, back to what
-/// is published of all; and whatever dies while that is accepted, no member keeps more.
+/// Promise 8 for a group: one member's loss rolls all members back to the published cut. No member keeps more, even
+/// after a crash while the loss is being accepted.
 #[test]
 fn a_loss_of_one_member_is_accepted_for_all_back_to_the_published_cut() {
     let mut accepted = 0;
     for seed in 0..60 {
         let (sim, host) = sim(seed);
         lose(&sim, host);
-        // Now and then it dies on the way.
+        // Some attempts crash midway.
         for fuse in [3 + seed, 20 + seed] {
             let inside = sim.clone();
             let begun = sim.block_on(host, move |world| async move {
@@ -429,7 +429,7 @@ fn a_loss_of_one_member_is_accepted_for_all_back_to_the_published_cut() {
             let all = (1..=MEMBERS).map(|number| member(&cache, number));
             let all: Vec<LocalVolume> = all.collect();
             assert!(all.iter().all(|it| it.damage.is_none()), "{all:?}");
-            // Either nothing was lost, or all went back to what is published.
+            // Either nothing was lost, or all members rolled back to the published cut.
             let is_back = all.iter().all(|it| it.last == Seq(1) && !it.attached);
             let is_whole = all.iter().all(|it| it.last == Seq(11) && it.attached);
             assert!(is_back || is_whole, "seed {seed}: {all:?}");
@@ -445,7 +445,7 @@ fn a_loss_of_one_member_is_accepted_for_all_back_to_the_published_cut() {
     assert!(accepted > 10, "{accepted} losses");
 }
 
-/// Publishes one write of each member, and loses some of what they write behind that.
+/// Publishes one write per member, then loses some of their later writes.
 fn lose(sim: &Sim, host: HostId) {
     let inside = sim.clone();
     on(sim, host, move |world| async move {
@@ -459,7 +459,7 @@ fn lose(sim: &Sim, host: HostId) {
             .await;
         assert_eq!(ends_of(cut), [Seq(1); 3]);
         members.iter().for_each(|it| it.published(Seq(1), nonce));
-        // That they are published is noted in the background.
+        // The publish is recorded in the background.
         world.sleep(Duration::from_secs(1)).await;
         cache.flush().await.expect("sound");
         for number in 1..=10 {
@@ -479,7 +479,7 @@ fn lose(sim: &Sim, host: HostId) {
     sim.crash(host, Crash::Process);
 }
 
-/// The first damaged member; if there is one, all are that may have lost anything.
+/// The first damaged member. Asserts that every member that may have lost writes is damaged too.
 fn damaged(cache: &Cache<SimWorld>) -> Option<LocalVolume> {
     let all = (1..=MEMBERS).map(|number| member(cache, number));
     let all: Vec<LocalVolume> = all.collect();
