@@ -1,5 +1,5 @@
-//! Copies raw and qcow2 files into exports and back, for `glidefs import`, `glidefs dump` and Blixard's images. Every function
-//! blocks.
+//! Copies raw and qcow2 files into exports and back, for `glidefs import`, `glidefs dump` and Blixard's images. Every
+//! function blocks.
 
 mod inspect;
 mod qemu_img;

@@ -1,13 +1,14 @@
-//! An export as an NBD device of this machine (`/dev/nbd0`), for kernels without ublk.
+//! Attaches an export as a kernel NBD device (`/dev/nbd0`), for kernels without ublk.
 //!
 //! ```text
-//! this: greets the server ── the connection ──► kernel ◄── NBD ──► the server
-//!   ▲                                             │
-//!   └───────────── "it has died" ◄────────────────┘   and another one takes its place
+//! this process (handshake) ── socket ──► kernel ◄── NBD ──► server
+//!   ▲                                      │
+//!   └──────────── link dead ◄──────────────┘
 //! ```
 //!
-//! The kernel speaks NBD itself. It holds requests while it has no connection, and sends again what had no answer: up to 30 s after the
-//! server is back, when it next looks after them. Debian's `nbd-client` (3.24) neither asks it to nor connects again.
+//! This process replaces each dead socket. The kernel holds requests meanwhile, and resends those in flight at its next
+//! timeout check, up to 30 s after the server returns. Debian's `nbd-client` (3.24) neither enables this nor
+//! reconnects.
 
 mod multicast;
 mod netlink;
@@ -26,17 +27,17 @@ use crate::link;
 use crate::{ServeError, Source};
 use netlink::{Device, Family};
 
-/// A server that is away for so long is given up, and what waits for it fails. The kernel counts in a number of 32 bits.
+/// How long requests wait for a reconnect before they fail. The kernel's counter has 32 bits.
 const DEAD_SECONDS: u64 = 30 * 24 * 60 * 60;
-/// Longer than any of the kernel's messages that are read here.
+/// Larger than any netlink message read here.
 const MESSAGE_BYTES: usize = 8192;
-/// Between two looks whether somebody has disconnected the device.
+/// Interval between checks for a disconnected device.
 const LOOK_EVERY: Timespec = Timespec {
     tv_sec: 0,
     tv_nsec: 500_000_000,
 };
 
-/// A device that is connected.
+/// A connected NBD device.
 #[derive(Debug)]
 pub struct KernelDevice {
     source: Source,
@@ -46,7 +47,7 @@ pub struct KernelDevice {
     is_stopping: Arc<AtomicBool>,
 }
 
-/// Ends it, from wherever that is known.
+/// A handle that detaches the device from any thread.
 #[derive(Clone, Debug)]
 pub struct Detacher(Arc<AtomicBool>);
 
@@ -57,8 +58,8 @@ impl Detacher {
 }
 
 impl KernelDevice {
-    /// Connects `/dev/nbd…` to an export. A request that has no answer for `request_seconds` is sent again by another connection; 0: only if
-    /// its own died, which is right unless a test is in a hurry.
+    /// Connects `/dev/nbd…` to an export. A request that times out after `request_seconds` is resent on a new
+    /// connection. With 0, it is resent only if its connection dies; only tests need another value.
     pub fn attach(source: Source, path: &Path, request_seconds: u64) -> Result<Self, ServeError> {
         let failed = |error: io::Error| ServeError::Start(format!("{}: {error}", path.display()));
         let number = path.to_str().and_then(|it| it.strip_prefix("/dev/nbd"));
@@ -98,7 +99,7 @@ impl KernelDevice {
         Detacher(Arc::clone(&self.is_stopping))
     }
 
-    /// Keeps it connected until it is detached, by us or by somebody else.
+    /// Keeps the device connected until any process detaches it.
     pub fn wait(self) -> Result<(), ServeError> {
         let failed = |error: io::Error| ServeError::Start(format!("cannot read netlink: {error}"));
         loop {
@@ -119,7 +120,7 @@ impl KernelDevice {
         }
     }
 
-    /// The kernel says whose it is for as long as it is anybody's.
+    /// The sysfs `pid` file exists only while the device is connected.
     fn is_connected(&self) -> bool {
         let pid = format!("/sys/block/nbd{}/pid", self.device.index);
         Path::new(&pid).exists()
@@ -136,7 +137,7 @@ impl KernelDevice {
                     |family, socket| netlink::reconnect(family, index, socket),
                     stream,
                 );
-                // It may have been disconnected meanwhile, which the next look shows; or this one died as well.
+                // On failure, the device was disconnected, which the next check detects, or the new socket died too.
                 match told {
                     Ok(()) => tracing::info!(export = self.source.export, "server reconnected"),
                     Err(error) => {
@@ -156,7 +157,7 @@ impl KernelDevice {
     }
 }
 
-/// What is said to the kernel, and what it says by itself.
+/// Netlink sockets for commands (`orders`) and kernel notifications (`events`).
 #[derive(Debug)]
 struct Kernel {
     family: Family,
@@ -171,19 +172,19 @@ impl Kernel {
         Ok(Self {
             family,
             orders,
-            // Before there is a device, so that no death is missed.
+            // Subscribe before the device exists, so that no dead link is missed.
             events: multicast::join(socket()?, family.group)?,
         })
     }
 
-    /// The kernel takes a reference of its own: what is closed here stays open there.
+    /// Passes `stream` to the kernel, which takes its own reference, so closing it here is safe.
     fn tell(
         &self,
         message: impl FnOnce(Family, u32) -> Vec<u8>,
         stream: std::os::unix::net::UnixStream,
     ) -> io::Result<()> {
         let socket = u32::try_from(stream.as_raw_fd()).map_err(io::Error::other)?;
-        // Of its own: to make a device the kernel answers twice.
+        // Use a temporary netlink socket, because the kernel replies twice when it creates a device.
         let orders = self::socket()?;
         netlink::acknowledged(self.family, &ask(&orders, &message(self.family, socket))?)
     }
@@ -193,7 +194,7 @@ impl Kernel {
         netlink::acknowledged(self.family, &answer)
     }
 
-    /// The device whose connection died. None: none has for a while.
+    /// Returns the index of a device whose connection died, or `None` on timeout.
     fn hear(&self) -> io::Result<Option<u32>> {
         let mut events = [PollFd::new(&self.events, PollFlags::IN)];
         match poll(&mut events, Some(&LOOK_EVERY)) {
@@ -223,7 +224,7 @@ fn ask(kernel: &OwnedFd, message: &[u8]) -> io::Result<Vec<u8>> {
 fn receive(kernel: &OwnedFd) -> io::Result<Vec<u8>> {
     let mut buffer = vec![0; MESSAGE_BYTES];
     let (_, whole) = rustix::net::recv(kernel, buffer.as_mut_slice(), RecvFlags::TRUNC)?;
-    // A longer one is cut, and found to be senseless.
+    // An oversized message is truncated and fails to parse.
     buffer.truncate(whole);
     Ok(buffer)
 }

@@ -1,20 +1,21 @@
-//! More front doors: an export as a disk for who speaks no NBD.
+//! Front ends that present an export as a disk to clients other than NBD clients.
 //!
-//! | door | for whom |
+//! | Module | Client |
 //! |---|---|
-//! | [`vhost_user`] | virtual machine monitors: QEMU, Cloud Hypervisor, crosvm, Firecracker |
-//! | [`ublk`] | this machine's own kernel, Linux 6.5 or newer |
-//! | [`kernel`] | the same, with any other: its NBD client, kept connected |
+//! | [`vhost_user`] | VMMs: QEMU, Cloud Hypervisor, crosvm, Firecracker |
+//! | [`ublk`] | The host kernel, Linux 6.5 or newer |
+//! | [`kernel`] | Any host kernel, through its NBD driver, with reconnection |
 //!
 //! ```text
-//! guest, kernel ── its own queues ──► door ──► link ── NBD over a unix socket ──► the server
+//! guest or kernel ── queues ──► front end ──► link ── NBD over a Unix socket ──► server
 //! ```
 //!
-//! A process of its own for each disk, which to the server is one client like any other. So nothing below knows of it, and a server
-//! that is killed, restarted or replaced costs who uses the disk a pause: what had no answer is sent again to the next one.
+//! Each disk has its own process, which the server sees as an ordinary client. If the server is killed, restarted or
+//! replaced, I/O only pauses: in-flight requests are resent to the next server.
 //!
-//! Promises: a request is answered once, when the server has answered it; a flush is a flush; while the server is away requests wait,
-//! and none fails. The disk ends instead of going on where that would mix two times: when another node has the volume.
+//! Guarantees: a request completes once, after the server has replied. Flushes reach the server. While the server is
+//! down, requests wait instead of failing. If another node takes the volume, the disk shuts down, because its user
+//! would otherwise mix old and new data.
 #![expect(
     clippy::disallowed_types,
     reason = "processes of their own, on the real machine: their queues belong to several threads"
@@ -32,16 +33,16 @@ use std::path::PathBuf;
 
 pub use wire::OpenError;
 
-/// What a disk is made of.
+/// The export that backs a disk.
 #[derive(Clone, Debug)]
 pub struct Source {
     /// An export, or `EXPORT@SNAPSHOT`.
     pub export: String,
-    /// Where the server listens for NBD.
+    /// The server's NBD socket.
     pub server: PathBuf,
 }
 
-/// Why there is no disk.
+/// Why a disk failed to start or shut down.
 #[derive(Debug, thiserror::Error)]
 pub enum ServeError {
     #[error("`{}` at {}: {why}", of.export, of.server.display())]

@@ -1,11 +1,11 @@
-//! The connection to the server, and all that has no answer yet.
+//! A reconnecting NBD client that tracks its in-flight requests.
 //!
-//! When the connection is lost a new one is made, for as long as it takes, and what was on its way is sent again, in its order.
-//! No request is on one connection twice: the second one could take effect behind a newer write of the same place.
+//! When the connection is lost, the link reconnects indefinitely and resends those requests in order. It never sends a
+//! request twice on one connection: the duplicate could overwrite a newer write.
 //!
 //! ```text
-//! a door's threads ─ submit ─► in flight ─► out ──► server
-//! who asked ◄── answers ◄── in flight ◄── reading thread ◄──┘ (makes the next connection)
+//! front end threads ─ submit ─► in flight ─► out ──────► server
+//! front end ◄── replies ◄── in flight ◄── reader thread ◄──┘ (also reconnects)
 //! ```
 
 use std::collections::BTreeMap;
@@ -23,38 +23,38 @@ use rustix::event::{PollFd, PollFlags, Timespec};
 use crate::wire::{self, Command, Found, OpenError, Request, SHUTDOWN};
 use crate::{ServeError, Source};
 
-/// Between two attempts to reach a server that is away.
+/// Delay between connection attempts.
 const CONNECT_PAUSE: Duration = Duration::from_millis(100);
-/// For the first bytes of a server.
+/// Timeout for the server's greeting.
 const GREETING_WAIT_MAX: Timespec = Timespec {
     tv_sec: 5,
     tv_nsec: 0,
 };
-/// Every so many attempts the log says why there is none.
+/// Failed connection attempts per log message.
 const TOLD_EVERY: u32 = 100;
-/// Requests are written in pieces of about so much.
+/// Approximate bytes per socket write.
 const PIECE_BYTES: usize = 1 << 20;
-/// Who stops a queue waits for what is on its way. If the server is away for so many seconds meanwhile, the disk ends:
-/// to go on without those answers would let them take effect behind the back of who uses it.
+/// Stopping a queue waits for its in-flight requests. If the server is down this long meanwhile, the disk shuts down:
+/// otherwise those requests could take effect without the client's knowledge.
 pub(crate) const STOP_SECONDS_MAX: u32 = 30;
 
-/// The server could not do it.
+/// The request failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Failed;
 
-/// Who put a request, and is to be told what came of it.
+/// The front end's handle for one request: supplies its payload and completes it.
 pub(crate) trait Asker: Send + 'static {
-    /// Appends what is to be written, `len` bytes. May be asked again: what was on its way when a connection was lost is sent again.
+    /// Appends the `len` bytes to write. Called again if the request is resent.
     fn payload(&self, len: u32, into: &mut Vec<u8>) -> io::Result<()>;
 
-    /// Called once, with what was read.
+    /// Completes the request, with the data of a read. Called once.
     fn answer(&self, done: Result<&[u8], Failed>);
 }
 
-/// A request, until it is answered.
+/// A pending request.
 #[derive(Debug)]
 pub(crate) struct Order<A> {
-    /// The queue that it came by.
+    /// The front end queue that submitted it.
     pub(crate) queue: u16,
     pub(crate) request: Request,
     pub(crate) asker: A,
@@ -62,38 +62,38 @@ pub(crate) struct Order<A> {
 
 struct InFlight<A> {
     order: Order<A>,
-    /// The connection that it was sent on; 0: none so far.
+    /// The number of the connection it was sent on, or 0 if unsent.
     sent_on: u64,
-    /// What it writes could not be read any more, and the server got nothing of it.
+    /// The payload could not be read, so the write was not sent and must fail.
     is_spoiled: bool,
 }
 
 struct Orders<A> {
     by_cookie: BTreeMap<u64, InFlight<A>>,
-    /// How many there are of each queue that has had one.
+    /// In-flight requests per queue.
     counts: BTreeMap<u16, usize>,
     next: u64,
-    /// Nobody waits for a server any more.
+    /// The link has shut down and fails all requests.
     is_over: bool,
 }
 
-/// Where requests go out. None while there is no server.
+/// The sending half of the connection. `stream` is `None` while disconnected.
 #[derive(Default)]
 struct Out {
     stream: Option<UnixStream>,
     connection: u64,
 }
 
-/// One export, on whatever connection.
+/// A client of one export, across reconnects.
 pub(crate) struct Link<A> {
     source: Source,
     pub(crate) found: Found,
-    /// Taken before `orders`, where both are.
+    /// Lock order: `out` before `orders`.
     out: Mutex<Out>,
     orders: Mutex<Orders<A>>,
     answered: Condvar,
     is_away: AtomicBool,
-    /// Ends the disk, with the reason.
+    /// Shuts down the disk, with the reason.
     ended: Box<dyn Fn(String) + Send + Sync>,
 }
 
@@ -104,8 +104,7 @@ impl<A> fmt::Debug for Link<A> {
 }
 
 impl<A: Asker> Link<A> {
-    /// Connects, and from then on stays connected,
-    /// until it calls `ended`: the disk is lost for good then.
+    /// Connects, and keeps reconnecting. Calls `ended` if the disk is permanently lost.
     pub(crate) fn open(
         source: Source,
         ended: impl Fn(String) + Send + Sync + 'static,
@@ -133,7 +132,7 @@ impl<A: Asker> Link<A> {
         &self.source.export
     }
 
-    /// From here on they are waited for. To be sent next.
+    /// Registers requests as in flight and returns their cookies for [`Self::submit`].
     pub(crate) fn note(&self, orders: Vec<Order<A>>) -> Vec<u64> {
         let mut all = lock(&self.orders);
         if all.is_over {
@@ -146,7 +145,7 @@ impl<A: Asker> Link<A> {
         numbered.collect()
     }
 
-    /// Fails all that has no answer, and all that is still to come: for who must end, and cannot while somebody waits.
+    /// Fails all pending and future requests, so that they cannot block a shutdown.
     pub(crate) fn refuse(&self) {
         let mut all = lock(&self.orders);
         all.is_over = true;
@@ -162,17 +161,17 @@ impl<A: Asker> Link<A> {
         self.is_away.load(Ordering::Relaxed)
     }
 
-    /// Sends what was noted, now or when there is a server.
+    /// Sends registered requests, now or after the reconnect.
     pub(crate) fn submit(&self, cookies: &[u64]) {
         self.send(&lock(&self.out), cookies);
     }
 
-    /// Requests of a queue that have no answer.
+    /// The number of a queue's in-flight requests.
     pub(crate) fn count(&self, queue: u16) -> usize {
         lock(&self.orders).count(queue)
     }
 
-    /// Writes those that are not on this connection yet. Who reads finds out when it is lost, and they are sent again.
+    /// Writes the requests not yet sent on this connection. The reader thread detects errors and resends.
     fn send(&self, out: &Out, cookies: &[u64]) {
         let Some(mut stream) = out.stream.as_ref() else {
             return;
@@ -195,14 +194,14 @@ impl<A: Asker> Link<A> {
         stream.write_all(&bytes).ok();
     }
 
-    /// Reads answers, connection after connection.
+    /// The reader thread: reads replies and reconnects.
     fn run(self: &Arc<Self>, mut stream: UnixStream) {
         loop {
             let (lost, sender) = self.serve(&stream);
             self.is_away.store(true, Ordering::Relaxed);
-            // First: somebody may be in the middle of a write, with the lock.
+            // Shut down first: a writer may be blocked while holding the lock.
             stream.shutdown(Shutdown::Both).ok();
-            // Or it could put this connection in the place of the next one.
+            // Join the sender, or it could replace the next connection with this one.
             drop(sender.map(JoinHandle::join));
             lock(&self.out).stream = None;
             tracing::warn!(export = self.export(), why = %lost, "server unavailable; requests are queued");
@@ -215,13 +214,13 @@ impl<A: Asker> Link<A> {
         }
     }
 
-    /// Until the connection is lost.
+    /// Resends pending requests and reads replies until the connection is lost.
     fn serve(self: &Arc<Self>, stream: &UnixStream) -> (io::Error, Option<JoinHandle<()>>) {
         let (out, input) = match (stream.try_clone(), stream.try_clone()) {
             (Ok(out), Ok(input)) => (out, input),
             (Err(error), _) | (_, Err(error)) => return (error, None),
         };
-        // By another thread: the server reads on only if somebody reads its answers.
+        // Resend from another thread: the server stops reading unless its replies are read.
         let ours = Arc::clone(self);
         let sender = start("nbd-again", move || {
             let mut to = lock(&ours.out);
@@ -242,7 +241,7 @@ impl<A: Asker> Link<A> {
     fn take_answer(&self, input: &mut BufReader<UnixStream>, data: &mut Vec<u8>) -> io::Result<()> {
         let (cookie, error) = wire::reply(input)?;
         if error == SHUTDOWN {
-            // Not an answer: there will be another server, or another owner.
+            // The request stays pending: the server will be replaced, or the volume has a new owner.
             return Err(io::Error::other("it is shutting down"));
         }
         let len = {
@@ -252,7 +251,7 @@ impl<A: Asker> Link<A> {
         };
         data.resize(if error == 0 { len } else { 0 }, 0);
         input.read_exact(data)?;
-        // Answered with the lock: who waits for a queue to be empty must find that everybody was told.
+        // Complete under the lock, so that `settle` sees an empty queue only after all completions.
         let mut orders = lock(&self.orders);
         if let Some(one) = orders.remove(cookie) {
             one.order.asker.answer(match error {
@@ -265,7 +264,7 @@ impl<A: Asker> Link<A> {
         Ok(())
     }
 
-    /// None: the disk has ended.
+    /// Returns `None` if the disk has shut down.
     fn connect_again(&self) -> Option<UnixStream> {
         let is_over = || lock(&self.orders).is_over;
         let next = connect_again((&self.source, self.found), is_over);
@@ -275,7 +274,7 @@ impl<A: Asker> Link<A> {
         })
     }
 
-    /// Returns once nothing of a queue is on its way. Fails, and ends the disk, if the server is away for long.
+    /// Waits for a queue's in-flight requests. Fails, and shuts down the disk, if the server stays down.
     pub(crate) fn settle(&self, queue: u16) -> io::Result<()> {
         let mut seconds_away = 0;
         let mut orders = lock(&self.orders);
@@ -334,7 +333,7 @@ impl<A> Orders<A> {
 }
 
 impl<A: Asker> Order<A> {
-    /// False: it cannot be sent as it was asked for.
+    /// Returns false if a write's payload cannot be read.
     fn encode(&self, cookie: u64, into: &mut Vec<u8>) -> bool {
         let Request { command, len, .. } = self.request;
         let start = into.len();
@@ -342,7 +341,7 @@ impl<A: Asker> Order<A> {
         if command == Command::Write
             && let Err(error) = self.asker.payload(len, into)
         {
-            // Something must be asked under its cookie, and its answer is the failure.
+            // Send a flush under this cookie instead. Its reply fails the write.
             tracing::warn!(%error, "cannot reread the data of an in-flight write");
             into.truncate(start);
             into.extend_from_slice(&wire::header(wire::NOTHING, cookie));
@@ -351,7 +350,7 @@ impl<A: Asker> Order<A> {
         true
     }
 
-    /// How many bytes follow an answer without an error.
+    /// Payload bytes of a successful reply.
     fn answer_bytes(&self) -> usize {
         match self.request.command {
             Command::Read => usize::try_from(self.request.len).expect("32 MiB at most"),
@@ -362,7 +361,7 @@ impl<A: Asker> Order<A> {
 
 pub(crate) fn connect(to: &Source) -> Result<(UnixStream, Found), OpenError> {
     let stream = UnixStream::connect(&to.server)?;
-    // A server that starts lets clients in before it serves them, and who is to stop must not wait for that.
+    // A starting server accepts connections before it serves them, which must not block a shutdown.
     let mut greeting = [PollFd::new(&stream, PollFlags::IN)];
     if rustix::event::poll(&mut greeting, Some(&GREETING_WAIT_MAX)).map_err(io::Error::from)? == 0 {
         let text =
@@ -373,7 +372,7 @@ pub(crate) fn connect(to: &Source) -> Result<(UnixStream, Found), OpenError> {
     Ok((stream, found))
 }
 
-/// Connects to what was lost, as often as it takes. None: nobody wants it any more. Fails where it is not what it was, for good.
+/// Retries until connected, or returns `None` once `is_over`. Fails if the disk cannot safely resume.
 pub(crate) fn connect_again(
     (source, known): (&Source, Found),
     is_over: impl Fn() -> bool,
@@ -403,13 +402,13 @@ pub(crate) fn connect_again(
     unreachable!("nobody tries so often")
 }
 
-/// None: what who uses the disk has in its memory is not what the volume is any more.
+/// Returns `None` if the volume may no longer match the data that the client has cached.
 fn connect_to_same(source: &Source, known: Found) -> Result<Option<UnixStream>, OpenError> {
     let (stream, found) = connect(source)?;
     if found.size_bytes < known.size_bytes {
         return Err(OpenError::Refused("the export has shrunk".to_owned()));
     }
-    // A snapshot is the same for ever. What is read of another node's volume is of the moment of the connection.
+    // A snapshot never changes, but each connection to another node's volume may see a different cut.
     let is_ours = match known.is_read_only {
         true => source.export.contains('@'),
         false => !found.is_read_only,
@@ -417,7 +416,7 @@ fn connect_to_same(source: &Source, known: Found) -> Result<Option<UnixStream>, 
     Ok(is_ours.then_some(stream))
 }
 
-/// Nobody panics with a lock; and if somebody did, the others had better go on.
+/// Ignores poisoning: lock holders do not panic, and if one did, other threads should continue.
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,4 +1,4 @@
-//! An export as a place for one long run of bytes, as a machine's memory: written from its beginning, and read again.
+//! Streams bytes, such as a VM's memory, to and from an export, starting at offset 0.
 
 use std::io::{self, BufReader, Read, Write};
 use std::os::unix::net::UnixStream;
@@ -6,12 +6,12 @@ use std::os::unix::net::UnixStream;
 use crate::wire::{self, Command, Request};
 use crate::{ServeError, Source};
 
-/// Each request carries so much: a round trip costs little beside it.
+/// Bytes per request, enough to amortize the round trip.
 const PIECE_BYTES: u32 = 1 << 20;
-/// The last one is filled up with zeros to a multiple of this: disks have no smaller parts.
+/// The last write is padded with zeros to a multiple of this.
 const SECTOR_BYTES: usize = 4096;
 
-/// Writes all that comes, and flushes it. Returns how many bytes there were.
+/// Copies `from` to the export and flushes. Returns the byte count.
 pub fn write(to: &Source, mut from: impl Read) -> Result<u64, ServeError> {
     let mut line = Line::open(to)?;
     let mut piece = Vec::new();
@@ -34,7 +34,7 @@ pub fn write(to: &Source, mut from: impl Read) -> Result<u64, ServeError> {
     written.map(|()| total).map_err(failed(to))
 }
 
-/// Reads so many bytes. Returns early, and well, where who listens has heard enough.
+/// Copies `bytes` bytes from the export. Returns `Ok` early if `into` stops accepting data.
 pub fn read(from: &Source, bytes: u64, mut into: impl Write) -> Result<(), ServeError> {
     let mut line = Line::open(from)?;
     let mut at = 0;
@@ -49,7 +49,7 @@ pub fn read(from: &Source, bytes: u64, mut into: impl Write) -> Result<(), Serve
     Ok(())
 }
 
-/// One request at a time.
+/// An NBD connection with one request at a time.
 struct Line {
     stream: BufReader<UnixStream>,
     answer: Vec<u8>,

@@ -1,16 +1,16 @@
-//! An export as a block device of this machine (`/dev/ublkb0`), by the kernel's ublk driver.
+//! Attaches an export as a host block device (`/dev/ublkb0`) through the ublk driver.
 //!
 //! ```text
-//! kernel ── requests ──► queue (a thread) ──► link ── NBD ──► the server
+//! kernel ── requests ──► queue thread ──────► link ── NBD ──► server
 //!                          ▲                   │
-//!                          └── bell, results ◄─┘
+//!                          └─ eventfd, results ┘
 //! ```
 //!
-//! What is read and written is copied through the driver's own file (`UBLK_F_USER_COPY`, Linux 6.5), so no memory is shared with the
-//! kernel but its table of requests. Between this and the kernel's NBD client: no connection that the kernel could lose, hence no
-//! requests that it fails when a server dies.
+//! Data is copied through the driver's character device (`UBLK_F_USER_COPY`, Linux 6.5), so only the request table is
+//! shared with the kernel. Unlike with its NBD client, the kernel has no connection to lose, so it fails no requests
+//! when a server dies.
 //!
-//! Absent: going on with a device whose process was killed. Who uses it sees errors then, as of a disk that was pulled out.
+//! Not supported: recovery after this process is killed. The device then fails I/O like an unplugged disk.
 
 mod driver;
 mod queue;
@@ -27,12 +27,12 @@ use crate::{ServeError, Source};
 use driver::Number;
 use queue::{Asked, Queue};
 
-/// The kernel spreads its processors over them.
+/// The kernel maps its CPUs onto these queues.
 const QUEUES_MAX: usize = 4;
-/// `pause` of the link, ten times.
+/// Calls of `link::pause` per second.
 const LOOKS_A_SECOND: u32 = 10;
 
-/// A block device that is there.
+/// A running ublk device.
 #[derive(Debug)]
 pub struct BlockDevice {
     source: Source,
@@ -41,21 +41,20 @@ pub struct BlockDevice {
     queues: Vec<JoinHandle<io::Result<()>>>,
 }
 
-/// Takes a block device away, from wherever that is known.
+/// A handle that stops the device from any thread.
 #[derive(Clone, Debug)]
 pub struct Stopper {
     number: Number,
     link: Arc<Link<Asked>>,
-    /// Which has this in turn.
+    /// Weak, because `End` holds a `Stopper`.
     end: Weak<End>,
     is_stopping: Arc<AtomicBool>,
 }
 
 impl BlockDevice {
-    /// Makes one of an export.
     pub fn open(source: Source) -> Result<Self, ServeError> {
-        // What the kernel writes back to this device to have memory again must not wait for memory itself. Before there are threads: they
-        // have it from this one.
+        // Writeback to this device frees memory, so it must not wait for memory reclaim. Set the flag before starting
+        // threads, which inherit it.
         if let Err(error) = rustix::process::configure_io_flusher_behavior(true) {
             tracing::warn!(%error, "cannot set PR_SET_IO_FLUSHER: writes to the device may deadlock under memory pressure");
         }
@@ -74,7 +73,7 @@ impl BlockDevice {
         let processors = std::thread::available_parallelism().map_or(1, usize::from);
         let count = u16::try_from(processors.min(QUEUES_MAX)).expect("a few");
         let number = driver::add(count)?;
-        // From here on it is taken away again, whatever happens.
+        // From here on, any failure drops `device`, which deletes it.
         let mut device = Self {
             source,
             stopper: Stopper {
@@ -98,7 +97,6 @@ impl BlockDevice {
         Ok(device)
     }
 
-    /// Where it is.
     pub fn path(&self) -> PathBuf {
         self.stopper.number.block_device()
     }
@@ -107,7 +105,7 @@ impl BlockDevice {
         self.stopper.clone()
     }
 
-    /// Serves it until it is taken away.
+    /// Blocks until the device is stopped.
     pub fn wait(mut self) -> Result<(), ServeError> {
         for queue in self.queues.drain(..) {
             let ended = queue.join().expect("a queue does not panic");
@@ -136,8 +134,8 @@ impl Drop for BlockDevice {
 }
 
 impl Stopper {
-    /// Returns when nobody can use the device any more. What is written back to it at that is waited for; but if there is no server for
-    /// [`STOP_SECONDS_MAX`] seconds, it fails.
+    /// Stops the device and waits for its final writeback, which fails if the server is down for [`STOP_SECONDS_MAX`]
+    /// seconds.
     pub fn stop(&self) {
         if self.is_stopping.swap(true, Ordering::Relaxed) {
             return;
@@ -151,7 +149,7 @@ impl Stopper {
                 false => 0,
             };
             if looks_away > STOP_SECONDS_MAX * LOOKS_A_SECOND {
-                // Its last writes are lost, and that is told.
+                // The last writes are lost, so report an error.
                 let why = "it was stopped while the server holding its last writes was unavailable";
                 if let Some(end) = self.end.upgrade() {
                     end.why.set(why.to_owned()).ok();
@@ -166,7 +164,7 @@ impl Stopper {
     }
 }
 
-/// The volume is lost, and the device is to go.
+/// Shuts down the device when the volume is lost.
 #[derive(Debug, Default)]
 struct End {
     why: OnceLock<String>,
@@ -176,12 +174,12 @@ struct End {
 
 impl End {
     fn come(&self, why: String) {
-        // The first reason is the one.
+        // Keep the first reason.
         self.why.set(why).ok();
         self.tell();
     }
 
-    /// From here on, also while the device starts: its partitions are read then, and that must not wait for ever.
+    /// Registers the link before the device starts, so that the partition scan cannot hang.
     fn refuses_on(&self, link: Arc<Link<Asked>>) {
         self.link.set(link).ok();
         self.tell();
@@ -189,7 +187,7 @@ impl End {
 
     fn is_told_to(&self, device: Stopper) {
         self.device.set(device).ok();
-        // It may have come before there was a device.
+        // The volume may already be lost.
         self.tell();
     }
 
@@ -197,7 +195,7 @@ impl End {
         if self.why.get().is_none() {
             return;
         }
-        // The kernel waits for its requests before it lets the device go.
+        // The kernel cannot stop a device with requests in flight.
         if let Some(link) = self.link.get() {
             link.refuse();
         }

@@ -1,13 +1,14 @@
-//! An export as a disk of a virtual machine whose monitor speaks vhost-user (QEMU, Cloud Hypervisor, crosvm, Firecracker).
+//! Serves an export as a vhost-user-blk disk to a VMM (QEMU, Cloud Hypervisor, crosvm, Firecracker).
 //!
 //! ```text
-//! guest ── virtqueue ──► device ──► link ── NBD over a unix socket ──► the server
+//! guest ── virtqueue ──► device ──► link ── NBD over a Unix socket ──► server
 //!                          ▲          │
-//!                          └─ answers ┘
+//!                          └─ replies ┘
 //! ```
 //!
-//! It ends, too, when the machine begins anew while the server that has its last writes stays away. Absent: what a monitor would need to
-//! go on when this process ends (the guest has lost its disk then, as if the monitor itself had ended), live migration, TCP.
+//! The disk also shuts down if the VM resets while the server with its last writes stays down.
+//!
+//! Not supported: live migration, TCP, and VMM reconnection. If this process exits, the guest loses its disk.
 
 mod device;
 mod request;
@@ -23,11 +24,9 @@ use crate::link::Link;
 use crate::{ServeError, Source};
 use device::Device;
 
-/// Serves a disk to one monitor at a socket, until that leaves. `ready` is called once it may connect. A socket that was left there by a
-/// process that has ended is replaced.
+/// Serves a disk to one VMM until it disconnects. Calls `ready` once `socket` is listening. Replaces a stale socket.
 ///
-/// For the next machine there is to be another process: the server lets nobody else in while writes of this one are
-/// under way.
+/// The next VM needs a new process, so that the server keeps it out while this one has writes in flight.
 pub fn serve(source: Source, socket: PathBuf, ready: impl FnOnce(&Path)) -> Result<(), ServeError> {
     let end = Arc::new(End::default());
     let ours = Arc::clone(&end);
@@ -47,7 +46,7 @@ pub fn serve(source: Source, socket: PathBuf, ready: impl FnOnce(&Path)) -> Resu
     connected.map_err(|why| ServeError::Start(why.to_string()))?;
     tracing::info!(export, "VM connected");
     end.is_told_to(daemon.shutdown_handle());
-    // However it went: what it says of a monitor that was killed is no news.
+    // An error here is expected when the VMM is killed.
     let why = daemon.wait().err().map(|why| why.to_string());
     tracing::info!(export, why, "VM disconnected");
     match end.why() {
@@ -56,7 +55,7 @@ pub fn serve(source: Source, socket: PathBuf, ready: impl FnOnce(&Path)) -> Resu
     }
 }
 
-/// The disk is no more, and the monitor is to know.
+/// Disconnects the VMM when the disk is lost.
 #[derive(Default)]
 struct End {
     why: OnceLock<String>,
@@ -65,7 +64,7 @@ struct End {
 
 impl End {
     fn come(&self, why: String) {
-        // The first reason is the one.
+        // Keep the first reason.
         self.why.set(why).ok();
         self.tell();
     }
@@ -74,7 +73,7 @@ impl End {
         if let Some(monitor) = monitor {
             self.monitor.set(monitor).ok();
         }
-        // It may have come before anybody was there to be told.
+        // The disk may already be lost.
         self.tell();
     }
 

@@ -1,4 +1,4 @@
-//! The client's side of NBD, as far as a disk needs it: fixed newstyle, GO, simple replies.
+//! A minimal NBD client: fixed newstyle, GO and simple replies.
 //! <https://github.com/NetworkBlockDevice/nbd/blob/master/doc/proto.md>
 
 use std::io::{self, Read, Write};
@@ -12,12 +12,11 @@ use glidefs_nbd::wire::{
 
 const CLIENT_FLAGS: u32 = (hello::FIXED_NEWSTYLE | hello::NO_ZEROES) as u32;
 const IS_ERROR: u32 = 1 << 31;
-/// Of an answer to an option: a name, or a text for a person.
+/// Largest option reply: a name or an error message.
 const OPTION_BYTES_MAX: u32 = 64 << 10;
-/// The server goes down, or the export has another owner.
+/// The server is stopping, or the export has another owner.
 pub(crate) const SHUTDOWN: u32 = Errno::Shutdown.number();
 
-/// What the server is asked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u16)]
 pub(crate) enum Command {
@@ -29,23 +28,23 @@ pub(crate) enum Command {
 }
 
 impl Command {
-    /// Whether something is other than before behind it.
+    /// Whether the command modifies the disk.
     pub(crate) fn changes(self) -> bool {
         matches!(self, Self::Write | Self::Trim | Self::WriteZeroes)
     }
 }
 
-/// One request, without what it writes.
+/// A request without its payload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Request {
     pub(crate) command: Command,
     pub(crate) at: u64,
     pub(crate) len: u32,
-    /// It is to be durable before it is answered.
+    /// Force unit access (FUA).
     pub(crate) is_durable: bool,
 }
 
-/// What has no effect.
+/// A flush request. It changes no data, so it also serves as a no-op.
 pub(crate) const NOTHING: Request = Request {
     command: Command::Flush,
     at: 0,
@@ -53,26 +52,26 @@ pub(crate) const NOTHING: Request = Request {
     is_durable: false,
 };
 
-/// An export, as the server announces it.
+/// An export's properties from the handshake.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Found {
     pub(crate) size_bytes: u64,
     pub(crate) is_read_only: bool,
 }
 
-/// Why an export cannot be had.
+/// Why an export cannot be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
     #[error("{0}; is the server running, and is this its `servers.nbd.unix_socket`?")]
     Unreachable(#[from] io::Error),
     #[error("not an NBD server")]
     Foreign,
-    /// In the server's own words.
+    /// Holds the reason, usually the server's message.
     #[error("{0}")]
     Refused(String),
 }
 
-/// Greets the server, and opens the export.
+/// Runs the handshake and opens the export.
 pub(crate) fn open(mut stream: impl Read + Write, export: &str) -> Result<Found, OpenError> {
     let greeting = (take_u64(&mut stream)?, take_u64(&mut stream)?);
     if greeting != (GREETING_MAGIC, OPTION_MAGIC) {
@@ -87,7 +86,7 @@ pub(crate) fn open(mut stream: impl Read + Write, export: &str) -> Result<Found,
     ask.extend_from_slice(&(name_len + 6).to_be_bytes());
     ask.extend_from_slice(&name_len.to_be_bytes());
     ask.extend_from_slice(name);
-    // No further information is asked for.
+    // No information requests.
     ask.extend_from_slice(&0_u16.to_be_bytes());
     stream.write_all(&ask)?;
     let mut found = None;
@@ -132,7 +131,7 @@ fn export_info(data: &[u8]) -> Option<Found> {
     })
 }
 
-/// The header of a request; what is written follows.
+/// Encodes a request header. A write's payload follows it.
 pub(crate) fn header(request: Request, cookie: u64) -> [u8; REQUEST_HEADER_BYTES] {
     RequestHeader {
         flags: u16::from(request.is_durable) * flag::FUA,
@@ -144,7 +143,7 @@ pub(crate) fn header(request: Request, cookie: u64) -> [u8; REQUEST_HEADER_BYTES
     .encode()
 }
 
-/// The next answer: its cookie, and an error number or 0. What was read follows.
+/// Reads a reply header and returns its cookie and errno, or 0. A read's data follows it.
 pub(crate) fn reply(stream: &mut impl Read) -> io::Result<(u64, u32)> {
     if take_u32(stream)? != SIMPLE_REPLY_MAGIC {
         return Err(io::ErrorKind::InvalidData.into());
@@ -171,7 +170,7 @@ fn take_u64(stream: &mut impl Read) -> io::Result<u64> {
 mod tests {
     use super::*;
 
-    /// Says what it was told to say, and keeps what it hears.
+    /// A mock server that replays `says` and records its input.
     struct Server {
         says: io::Cursor<Vec<u8>>,
         hears: Vec<u8>,

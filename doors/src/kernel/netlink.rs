@@ -1,6 +1,6 @@
-//! The messages by which a Linux kernel is told of NBD devices (`linux/nbd-netlink.h`). Pure.
+//! Netlink messages that configure kernel NBD devices (`linux/nbd-netlink.h`). Pure.
 //!
-//! Numbers are in the machine's own order, which is little-endian on x86-64 and aarch64.
+//! Integers use host byte order, which is little-endian on x86-64 and aarch64.
 
 use std::io;
 
@@ -12,10 +12,10 @@ const ATTRIBUTE_HEADER_BYTES: usize = 4;
 const ALIGNMENT: usize = 4;
 const FLAG_REQUEST: u16 = 1;
 const FLAG_ACKNOWLEDGE: u16 = 4;
-/// Types of messages besides those of the families.
+/// Fixed message types: `NLMSG_ERROR` and `GENL_ID_CTRL`.
 const KIND_ERROR: u16 = 2;
 const KIND_CONTROL: u16 = 0x10;
-/// The bits of an attribute's type that say how it is coded.
+/// Strips the encoding flags from an attribute's type.
 const ATTRIBUTE_TYPE_MASK: u16 = 0x3fff;
 
 const CONTROL_GET_FAMILY: u8 = 3;
@@ -40,13 +40,13 @@ const NBD_SOCKETS: u16 = 7;
 const NBD_DEAD_CONNECTION_SECONDS: u16 = 8;
 const SOCKET_ITEM: u16 = 1;
 const SOCKET_FD: u16 = 1;
-/// What the kernel may send, and that the flags say so at all: flush, FUA, trim.
+/// Transmission flags: `HAS_FLAGS`, `SEND_FLUSH`, `SEND_FUA` and `SEND_TRIM`.
 const SERVER_DOES: u64 = 0b10_1101;
 const SERVER_IS_READ_ONLY: u64 = 0b10;
-/// As machines see the same disk: a table of partitions is written in blocks.
+/// Must match the block size that VMs see, because partition tables count in blocks.
 const BLOCK_BYTES: u64 = 512;
 
-/// How this kernel numbers its NBD messages.
+/// The ids of this kernel's NBD netlink family.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Family {
     id: u16,
@@ -54,18 +54,18 @@ pub(super) struct Family {
     pub(super) group: u32,
 }
 
-/// What a device is made of, beside its connection.
+/// A device's settings.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Device {
     pub(super) index: u32,
     pub(super) found: Found,
-    /// For so long requests wait for a connection that died, before they fail.
+    /// How long requests wait for a reconnect before they fail.
     pub(super) dead_seconds: u64,
-    /// A request that has no answer for so long is sent again, by another connection. 0: only if this one died.
+    /// Timeout after which a request is resent on a new connection. 0: only if its connection dies.
     pub(super) request_seconds: u64,
 }
 
-/// Asks for the family; [`family`] reads the answer.
+/// Builds the family lookup request. [`family`] parses the reply.
 pub(super) fn ask_family() -> Vec<u8> {
     let name = [NBD_FAMILY.as_bytes(), &[0]].concat();
     let body = attribute(CONTROL_FAMILY_NAME, &name);
@@ -91,7 +91,7 @@ pub(super) fn family(answer: &[u8]) -> io::Result<Family> {
     })
 }
 
-/// Makes a device of a connection that has greeted its server: a file descriptor of the process that sends this.
+/// Creates a device from `socket`, a descriptor of the sending process that has completed the handshake.
 pub(super) fn connect(family: Family, device: Device, socket: u32) -> Vec<u8> {
     let read_only = match device.found.is_read_only {
         true => SERVER_IS_READ_ONLY,
@@ -112,7 +112,7 @@ pub(super) fn connect(family: Family, device: Device, socket: u32) -> Vec<u8> {
     message(family.id, NBD_CONNECT, NBD_VERSION, &body)
 }
 
-/// Gives a device a connection in the place of one that died.
+/// Replaces a device's dead connection.
 pub(super) fn reconnect(family: Family, index: u32, socket: u32) -> Vec<u8> {
     let mut body = attribute(NBD_INDEX, &index.to_le_bytes());
     body.extend_from_slice(&socket_list(socket));
@@ -129,7 +129,7 @@ fn socket_list(socket: u32) -> Vec<u8> {
     attribute(NBD_SOCKETS, &item)
 }
 
-/// Whether the kernel did what it was told. A device that it made it also names.
+/// Checks the reply to a command. Success is an ACK, or a message that names a new device.
 pub(super) fn acknowledged(family: Family, answer: &[u8]) -> io::Result<()> {
     let (kind, body) = open(answer)?;
     match kind {
@@ -142,7 +142,7 @@ pub(super) fn acknowledged(family: Family, answer: &[u8]) -> io::Result<()> {
     }
 }
 
-/// The device whose connection died, if that is what the message says.
+/// The device index, if the message is `NBD_CMD_LINK_DEAD`.
 pub(super) fn dead_link(family: Family, heard: &[u8]) -> io::Result<Option<u32>> {
     let (kind, body) = open(heard)?;
     if kind != family.id || body.first() != Some(&NBD_LINK_DEAD) {
@@ -158,7 +158,7 @@ fn message(kind: u16, command: u8, version: u8, body: &[u8]) -> Vec<u8> {
     let mut message = length.to_le_bytes().to_vec();
     message.extend_from_slice(&kind.to_le_bytes());
     message.extend_from_slice(&(FLAG_REQUEST | FLAG_ACKNOWLEDGE).to_le_bytes());
-    // Sequence number and sender: one question at a time on a socket of its own needs neither.
+    // Sequence number and port id: unused, because a socket has one request at a time.
     message.extend_from_slice(&[0; 8]);
     message.extend_from_slice(&[command, version, 0, 0]);
     message.extend_from_slice(body);

@@ -1,8 +1,8 @@
-//! The kernel's ublk driver: devices that come and go, and the requests of one queue.
+//! Bindings to the ublk driver: device control, and the requests of one queue.
 //! <https://docs.kernel.org/block/ublk.html>, `include/uapi/linux/ublk_cmd.h`
 //!
-//! Devices are told over `/dev/ublk-control`, requests come by `/dev/ublkc0`, both as commands of an io_uring. Numbers are in the
-//! machine's own order of bytes, which is little-endian wherever this is built.
+//! Control goes through `/dev/ublk-control` and I/O through `/dev/ublkc0`, both as `io_uring` commands. Integers use
+//! host byte order, which is little-endian on all supported targets.
 #![expect(
     unsafe_code,
     reason = "the kernel reads and writes what a command points to"
@@ -25,20 +25,20 @@ use crate::wire::{Command, Found, Request};
 const _: () = assert!(cfg!(target_endian = "little"));
 
 const CONTROL: &str = "/dev/ublk-control";
-/// Requests that the kernel has under way in one queue.
+/// Requests in flight per queue.
 pub(super) const DEPTH: u16 = 128;
-/// Of one read or write.
+/// Largest read or write.
 const REQUEST_BYTES_MAX: u32 = 1 << 20;
 const SECTOR_BYTES: u32 = 512;
 const SECTOR_LOG: u8 = 9;
 const PAGE_LOG: u8 = 12;
 const OPTIMAL_LOG: u8 = 17;
-/// Of one discard: what a request to the server can say, with some room.
+/// Largest discard. Fits NBD's 32-bit length with a margin.
 const DISCARD_SECTORS_MAX: u32 = 1 << 22;
 
-/// Data is copied by reads and writes of the device's file.
+/// `UBLK_F_USER_COPY`: data is copied through the character device.
 const USER_COPY: u64 = 1 << 7;
-/// Commands are numbered as those of `ioctl` are.
+/// `UBLK_F_CMD_IOCTL_ENCODE`
 const NUMBERED_AS_IOCTL: u64 = 1 << 6;
 const READ_ONLY: u32 = 1;
 const VOLATILE_CACHE: u32 = 1 << 2;
@@ -48,7 +48,7 @@ const HAS_DISCARD: u32 = 1 << 1;
 /// `_IOWR('u', number, 32 or 16 bytes)`
 const ADD: u32 = 0xc020_7504;
 const DELETE: u32 = 0xc020_7505;
-/// `_IOR`, since Linux 6.9.
+/// `UBLK_U_CMD_DEL_DEV_ASYNC`, an `_IOR`. Needs Linux 6.9.
 const DELETE_SOON: u32 = 0x8020_7514;
 const START: u32 = 0xc020_7506;
 const STOP: u32 = 0xc020_7507;
@@ -62,17 +62,17 @@ const INFO_BYTES: usize = 64;
 const DESCRIPTION_BYTES: usize = 24;
 /// The kernel spaces the queues' tables by the size of the deepest possible one, rounded up to whole pages.
 const TABLE_BYTES_MAX: usize = 4096 * DESCRIPTION_BYTES;
-/// Where the data of requests begins in the device's file: then come the queue, the tag, and the byte.
+/// Base offset of request data in the character device. Queue, tag and byte offset are added.
 const DATA_AT: u64 = 0x8000_0000;
 const TAG_SHIFT: u32 = 25;
 const QUEUE_SHIFT: u32 = TAG_SHIFT + 16;
 
-/// At a device that is being deleted: 5 s.
+/// Polls while waiting for a deletion: 5 s in total.
 const LOOKS_MAX: u32 = 50;
-/// What the completion of a wait for the bell carries, instead of a tag.
+/// The `user_data` of the eventfd poll, in place of a tag.
 const BELL: u64 = u64::MAX;
 
-/// Which device.
+/// A ublk device id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Number(u32);
 
@@ -86,7 +86,7 @@ impl Number {
     }
 }
 
-/// Makes a device that nobody can use yet.
+/// Creates a device without starting it.
 pub(super) fn add(queues: u16) -> io::Result<Number> {
     let mut info = [0; INFO_BYTES];
     let mut put = |at: usize, bytes: &[u8]| info[at..at + bytes.len()].copy_from_slice(bytes);
@@ -100,7 +100,7 @@ pub(super) fn add(queues: u16) -> io::Result<Number> {
     tell(ADD, u32::MAX, &mut info, 0)?;
     let number = u32::from_le_bytes(*info[12..].first_chunk().expect("within it"));
     let flags = u64::from_le_bytes(*info[24..].first_chunk().expect("within it"));
-    // An older driver strikes out what it does not know.
+    // An older driver clears unknown flags.
     if flags & USER_COPY == 0 {
         delete(Number(number))?;
         return Err(io::Error::other("Linux 6.5 or newer is needed"));
@@ -108,13 +108,13 @@ pub(super) fn add(queues: u16) -> io::Result<Number> {
     Ok(Number(number))
 }
 
-/// `struct ublk_params`, as far as it is needed.
+/// Sets the needed part of `struct ublk_params`.
 pub(super) fn describe(device: Number, found: Found) -> io::Result<()> {
     let mut parameters = Vec::with_capacity(60);
     let mut put = |bytes: &[u8]| parameters.extend_from_slice(bytes);
     put(&60_u32.to_le_bytes());
     put(&(HAS_BASIC | HAS_DISCARD).to_le_bytes());
-    // Without FUA of its own, the kernel flushes behind a write that asks for it.
+    // FUA is not advertised, so the kernel emulates it with a flush after the write.
     let read_only = if found.is_read_only { READ_ONLY } else { 0 };
     put(&(VOLATILE_CACHE | read_only).to_le_bytes());
     put(&[SECTOR_LOG, PAGE_LOG, OPTIMAL_LOG, PAGE_LOG]);
@@ -122,7 +122,7 @@ pub(super) fn describe(device: Number, found: Found) -> io::Result<()> {
     put(&0_u32.to_le_bytes());
     put(&(found.size_bytes / u64::from(SECTOR_BYTES)).to_le_bytes());
     put(&0_u64.to_le_bytes());
-    // Discards: alignment, granularity, bounds of them and of zeroes, ranges in one.
+    // Discard: alignment, granularity, discard and write-zeroes limits, segments per request.
     put(&0_u32.to_le_bytes());
     put(&(1_u32 << PAGE_LOG).to_le_bytes());
     put(&DISCARD_SECTORS_MAX.to_le_bytes());
@@ -131,23 +131,23 @@ pub(super) fn describe(device: Number, found: Found) -> io::Result<()> {
     tell(SET_PARAMETERS, device.0, &mut parameters, 0)
 }
 
-/// Shows the device to everybody, once all its queues fetch requests.
+/// Exposes the block device, once all its queues fetch requests.
 pub(super) fn start(device: Number) -> io::Result<()> {
     tell(START, device.0, &mut [], u64::from(std::process::id()))
 }
 
-/// Takes it from everybody, once nothing is under way; its queues end.
+/// Removes the block device once no request is in flight, which ends its queues.
 pub(super) fn stop(device: Number) -> io::Result<()> {
     tell(STOP, device.0, &mut [], 0)
 }
 
-/// Whoever has it open keeps what is left of it, and the driver its number, until that is closed: this does not wait for it.
+/// Deletes the device without waiting for processes that have it open. Its id stays in use until they close it.
 pub(super) fn delete(device: Number) -> io::Result<()> {
     let soon = tell(DELETE_SOON, device.0, &mut [], 0);
     if soon.is_ok() {
         return soon;
     }
-    // An older driver waits. It goes on when this process has ended.
+    // An older driver blocks until then. The deletion continues after this process exits.
     let deleting = crate::link::start("ublk-delete", move || tell(DELETE, device.0, &mut [], 0));
     for _ in 0..LOOKS_MAX {
         if deleting.is_finished() {
@@ -158,7 +158,7 @@ pub(super) fn delete(device: Number) -> io::Result<()> {
     Ok(())
 }
 
-/// One command, to its end. The kernel may write into the buffer.
+/// Runs one control command to completion. The kernel may write to `buffer`.
 fn tell(command: u32, device: u32, buffer: &mut [u8], number: u64) -> io::Result<()> {
     let opened = File::options().read(true).write(true).open(CONTROL);
     let control = opened.map_err(no_driver)?;
@@ -168,7 +168,7 @@ fn tell(command: u32, device: u32, buffer: &mut [u8], number: u64) -> io::Result
     let mut cmd = [0; 80];
     let mut put = |at: usize, bytes: &[u8]| cmd[at..at + bytes.len()].copy_from_slice(bytes);
     put(0, &device.to_le_bytes());
-    // Of no queue.
+    // No queue id.
     put(4, &u16::MAX.to_le_bytes());
     put(6, &len.to_le_bytes());
     put(8, &address.to_le_bytes());
@@ -176,7 +176,7 @@ fn tell(command: u32, device: u32, buffer: &mut [u8], number: u64) -> io::Result
     let mut uring: IoUring<Entry128, cqueue::Entry> = IoUring::builder().build(1)?;
     let file = types::Fd(control.as_raw_fd());
     let entry = opcode::UringCmd80::new(file, command).cmd(cmd).build();
-    // SAFETY: the buffer is borrowed until this function returns, and it does not before the command has ended.
+    // SAFETY: the buffer is borrowed until this function returns, which is after the command completes.
     unsafe { push(&mut uring, &entry) };
     loop {
         wait(&uring)?;
@@ -200,21 +200,21 @@ fn no_driver(error: io::Error) -> io::Error {
 }
 
 /// # Safety
-/// What the entry points to must stay valid until its completion was seen.
+/// The memory that `entry` points to must stay valid until its completion is reaped.
 unsafe fn push<E: EntryMarker>(uring: &mut IoUring<E, cqueue::Entry>, entry: &E) {
     loop {
-        // SAFETY: as the caller promises.
+        // SAFETY: the caller upholds this function's contract.
         if unsafe { uring.submission().push(entry) }.is_ok() {
             return;
         }
-        // Full: make room. An error leaves it full, and it is tried again.
+        // The submission queue is full. If submitting fails, the loop retries.
         uring.submit().ok();
     }
 }
 
 fn wait<E: EntryMarker>(uring: &IoUring<E, cqueue::Entry>) -> io::Result<()> {
     match uring.submit_and_wait(1).map_err(|error| error.kind()) {
-        // Memory is short. An error would end the device, and this passes.
+        // A temporary memory shortage must not shut down the device.
         Err(io::ErrorKind::WouldBlock | io::ErrorKind::ResourceBusy) => crate::link::pause(),
         Err(io::ErrorKind::Interrupted) | Ok(_) => {}
         Err(kind) => return Err(kind.into()),
@@ -222,17 +222,17 @@ fn wait<E: EntryMarker>(uring: &IoUring<E, cqueue::Entry>) -> io::Result<()> {
     Ok(())
 }
 
-/// What came of waiting.
+/// An `io_uring` completion. `Bell` is the eventfd.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Event {
-    /// A request waits in the table.
+    /// This tag has a request in the table.
     Request(u16),
-    /// There will be none of this tag any more.
+    /// This tag gets no more requests.
     Gone(u16),
     Bell,
 }
 
-/// The requests of one queue. To be used by one thread from the first fetch on.
+/// The requests of one queue. After the first fetch, only that thread may use it.
 pub(super) struct Requests {
     uring: IoUring,
     queue: u16,
@@ -268,12 +268,12 @@ impl Requests {
         })
     }
 
-    /// Asks for the first request of a tag.
+    /// Fetches the first request of a tag.
     pub(super) fn fetch(&mut self, tag: u16) {
         self.command(FETCH, tag, 0);
     }
 
-    /// Ends the request of a tag, with so many bytes or the negative of an error, and asks for the next one.
+    /// Completes a tag's request with a byte count or negative errno, and fetches the next.
     pub(super) fn commit(&mut self, tag: u16, result: i32) {
         self.command(COMMIT_AND_FETCH, tag, result);
     }
@@ -289,7 +289,7 @@ impl Requests {
         self.push(&entry.user_data(u64::from(tag)));
     }
 
-    /// From the next [`Self::wait`] on, until it rang once.
+    /// Arms a one-shot poll of the eventfd, which the next [`Self::wait`] submits.
     pub(super) fn listen(&mut self, bell: BorrowedFd<'_>) {
         let bell = types::Fd(bell.as_raw_fd());
         let flags = u32::try_from(libc::POLLIN).expect("a bit");
@@ -297,11 +297,11 @@ impl Requests {
     }
 
     fn push(&mut self, entry: &squeue::Entry) {
-        // SAFETY: neither of the two that come here points to any memory.
+        // SAFETY: neither I/O commands nor the eventfd poll point to memory.
         unsafe { push(&mut self.uring, entry) };
     }
 
-    /// Waits until something has happened, and adds all that has.
+    /// Waits for a completion, and appends all that are ready.
     pub(super) fn wait(&mut self, events: &mut Vec<Event>) -> io::Result<()> {
         wait(&self.uring)?;
         events.extend(self.uring.completion().map(|done| match done.user_data() {
@@ -317,7 +317,7 @@ impl Requests {
         Ok(())
     }
 
-    /// The request that waits in the table. None: what no disk can do.
+    /// Reads a tag's request from the table. `None` if it is unsupported or invalid.
     pub(super) fn request(&self, tag: u16) -> Option<Request> {
         let mut description = [0_u8; DESCRIPTION_BYTES];
         let at = usize::from(tag) * DESCRIPTION_BYTES;
@@ -342,12 +342,12 @@ fn request(description: &[u8; DESCRIPTION_BYTES]) -> Option<Request> {
         command,
         at: sector.checked_mul(u64::from(SECTOR_BYTES))?,
         len: u32_at(4).checked_mul(SECTOR_BYTES)?,
-        // The kernel flushes for it.
+        // The kernel emulates FUA with a flush.
         is_durable: false,
     })
 }
 
-/// Where the data of a request is in the device's file.
+/// The offset of a request's data in the character device.
 pub(super) fn data_at(queue: u16, tag: u16) -> u64 {
     DATA_AT + ((u64::from(queue) << QUEUE_SHIFT) | (u64::from(tag) << TAG_SHIFT))
 }
@@ -360,7 +360,7 @@ mod tests {
     fn a_request_is_read_as_the_driver_describes_it() {
         let mut description = [0; DESCRIPTION_BYTES];
         description[0] = 1;
-        // FUA and other hints are above the operation.
+        // Flags such as FUA are in the bits above the opcode.
         description[1] = 0x20;
         description[4] = 8;
         description[8] = 16;

@@ -1,4 +1,4 @@
-//! One queue of a block device: takes its requests from the driver, and brings back what came of them.
+//! One ublk queue: fetches requests from the driver and commits their results.
 
 use std::fs::File;
 use std::io;
@@ -12,11 +12,11 @@ use super::driver::{self, DEPTH, Event, Requests};
 use crate::link::{Asker, Failed, Link, Order, lock};
 use crate::wire::{Command, Request};
 
-/// How the driver is told that a request failed, or cannot be.
+/// `-EIO` and `-EOPNOTSUPP`.
 const IO_ERROR: i32 = -5;
 const NOT_SUPPORTED: i32 = -95;
 
-/// A thread's work.
+/// The state of one queue thread.
 #[derive(Debug)]
 pub(super) struct Queue {
     number: u16,
@@ -26,14 +26,14 @@ pub(super) struct Queue {
     link: Arc<Link<Asked>>,
 }
 
-/// Requests that were answered, for the thread that may tell the driver.
+/// Results for the queue thread, which alone may commit them. The eventfd `bell` wakes it.
 #[derive(Debug)]
 struct Done {
     results: Mutex<Vec<(u16, i32)>>,
     bell: OwnedFd,
 }
 
-/// A request of the kernel, where it is answered.
+/// An in-flight kernel request.
 #[derive(Debug)]
 pub(super) struct Asked {
     tag: u16,
@@ -58,7 +58,7 @@ impl Queue {
         })
     }
 
-    /// Until the device is stopped.
+    /// Runs until the device is stopped.
     pub(super) fn run(mut self) -> io::Result<()> {
         (0..DEPTH).for_each(|tag| self.requests.fetch(tag));
         self.requests.listen(self.done.bell.as_fd());
@@ -71,7 +71,7 @@ impl Queue {
                     Event::Request(tag) => orders.extend(self.order(tag)),
                     Event::Gone(_) => tags -= 1,
                     Event::Bell => {
-                        // Silenced first: what is answered from here on rings it again.
+                        // Reset the eventfd before taking results, so that later ones signal it again.
                         rustix::io::read(&self.done.bell, &mut [0; 8])?;
                         self.requests.listen(self.done.bell.as_fd());
                     }
@@ -131,7 +131,7 @@ impl Asker for Asked {
     fn answer(&self, done: Result<&[u8], Failed>) {
         let result = self.result(done);
         lock(&self.done.results).push((self.tag, result));
-        // It cannot be full: each ring adds one.
+        // The counter cannot overflow: each write adds one.
         rustix::io::write(&self.done.bell, &1_u64.to_le_bytes()).ok();
     }
 }

@@ -1,4 +1,4 @@
-//! The disk as a monitor sees it: what it can do, its configuration, and its queues.
+//! The virtio-blk device: features, configuration space and virtqueues.
 
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -17,19 +17,19 @@ use super::request::{self, Chain, SECTOR_BYTES, Status, Wanted};
 use crate::link::{Asker, Failed, Link, Order, lock};
 use crate::wire::Request;
 
-/// QEMU asks for one per vCPU. The backend library cannot offer more: it assigns queues to threads by a 64-bit mask.
+/// QEMU wants one per vCPU. The backend library cannot offer more: it assigns queues to threads by a 64-bit mask.
 const QUEUES: u16 = 64;
 const QUEUE_SIZE_MAX: usize = 1024;
-/// Descriptors of one request.
+/// `seg_max`: the limit on data descriptors per request.
 const SEGMENTS_MAX: u32 = 126;
-/// Of one discard: what a request to the server can say, with some room.
+/// Largest discard. Fits NBD's 32-bit length with a margin.
 const DISCARD_SECTORS_MAX: u32 = 1 << 22;
-/// What is written in whole pages costs the server the least.
+/// Whole-page writes are cheapest for the server.
 const PAGE_SECTORS_LOG: u8 = 3;
 const PAGE_SECTORS: u16 = 1 << PAGE_SECTORS_LOG;
 const OPTIMAL_SECTORS: u32 = 256;
 
-/// Bits of virtio 1.2, 5.2.3 and 6.
+/// Feature bits from virtio 1.2, sections 5.2.3 and 6.
 mod feature {
     pub(super) const SEGMENTS: u64 = 1 << 2;
     pub(super) const READ_ONLY: u64 = 1 << 5;
@@ -44,7 +44,7 @@ mod feature {
     pub(super) const VERSION_1: u64 = 1 << 32;
 }
 
-/// A request of a guest, where it is answered.
+/// An in-flight guest request.
 pub(super) struct Asked {
     vring: VringMutex,
     chain: Chain,
@@ -83,14 +83,13 @@ impl Asker for Asked {
     }
 }
 
-/// What the monitor has of the disk.
 pub(super) struct Device {
     link: Arc<Link<Asked>>,
     memory: GuestMemoryAtomic<GuestMemoryMmap>,
     has_event_index: AtomicBool,
-    /// The guest flushes when it wants to. One that does not know how takes what is answered for durable.
+    /// The driver negotiated flushes. Otherwise it assumes write-through, so writes need FUA.
     has_flush: AtomicBool,
-    /// Held from where requests leave a queue to where they are noted, so that who stops the queue misses none.
+    /// Held from dequeuing requests until the link has registered them, so that `stop_vring` misses none.
     taking: Mutex<()>,
 }
 
@@ -115,7 +114,7 @@ impl Device {
                 return Ok(());
             }
             let is_full = self.take(queue, vring)?;
-            // What came in between rings nobody's bell.
+            // Requests that arrived while notifications were off sent no kick.
             let mut has_more = false;
             told(vring, |state| {
                 has_more = state.enable_notification()?;
@@ -127,11 +126,11 @@ impl Device {
         }
     }
 
-    /// Takes all that the guest has put into a queue. True if that is more than a queue can hold, which no driver does: the rest
-    /// stays where it is.
+    /// Submits a queue's available requests. Returns true, and leaves the rest, if there are more than a queue can
+    /// hold. No correct driver causes that.
     fn take(&self, queue: u16, vring: &VringMutex) -> Result<bool, QueueError> {
         let taking = lock(&self.taking);
-        // One that was answered a moment ago may be counted still, and its place taken by the next.
+        // A just-completed request may still be counted while the guest reuses its slot.
         let room = (2 * QUEUE_SIZE_MAX + 1).saturating_sub(self.link.count(queue));
         let memory = self.memory.memory().into_inner();
         let chains: Vec<_> = {
@@ -173,7 +172,7 @@ impl Device {
         Ok(is_full)
     }
 
-    /// `struct virtio_blk_config`, up to what was negotiated last.
+    /// `struct virtio_blk_config`, up to the write-zeroes fields.
     fn config(&self) -> [u8; 60] {
         let mut config = [0; 60];
         let mut put = |at: usize, bytes: &[u8]| config[at..at + bytes.len()].copy_from_slice(bytes);
@@ -189,22 +188,22 @@ impl Device {
         put(34, &QUEUES.to_le_bytes());
         for at in [36, 48] {
             put(at, &DISCARD_SECTORS_MAX.to_le_bytes());
-            // Ranges of one request.
+            // Segments per request.
             put(at + 4, &1_u32.to_le_bytes());
         }
         put(44, &u32::from(PAGE_SECTORS).to_le_bytes());
-        // What is zeroed takes no space.
+        // `write_zeroes_may_unmap`
         put(56, &[1]);
         config
     }
 }
 
-/// Writes into the queue's memory, if it is the queue's still. False: it was stopped, and the guest may have other things there.
+/// Runs `tell` on the vring. Returns false instead if the queue is stopped: the guest may have reused its memory.
 fn told(
     vring: &VringMutex,
     tell: impl FnOnce(&mut VringState) -> Result<(), QueueError>,
 ) -> Result<bool, QueueError> {
-    // Whoever stops it needs the same lock for that.
+    // Stopping the queue takes the same lock.
     let mut state = vring.get_mut();
     let is_ready = state.get_queue().ready();
     if is_ready {
@@ -263,14 +262,14 @@ impl VhostUserBackend for Device {
 
     fn get_config(&self, offset: u32, size: u32) -> Vec<u8> {
         let config = self.config();
-        // A monitor may know fields that came later: they are zero.
+        // Newer fields that the VMM requests read as zero.
         let byte = |at: u32| config.get(at as usize).copied().unwrap_or(0);
         let fields = (0..size).map(|field| offset.saturating_add(field));
         fields.map(byte).collect()
     }
 
     fn update_memory(&self, _memory: GuestMemoryAtomic<GuestMemoryMmap>) -> io::Result<()> {
-        // It is the one that we have.
+        // `self.memory` is a handle to the same mapping.
         Ok(())
     }
 
@@ -291,12 +290,12 @@ impl VhostUserBackend for Device {
         vrings: &[VringMutex],
         _thread: usize,
     ) -> io::Result<()> {
-        // An error would end the thread that serves all queues, and a guest may cause one as it likes.
+        // Never return an error: it would end the thread that serves all queues, and a guest can cause one at will.
         let Some(vring) = vrings.get(usize::from(queue)) else {
             return Ok(());
         };
         match self.serve(queue, vring) {
-            // Stopped meanwhile: what is in it is taken when it begins again.
+            // A stopped queue's requests are served when it restarts.
             Ok(()) | Err(QueueError::QueueNotReady) => {}
             Err(error) => tracing::warn!(queue, %error, "cannot read the guest's virtqueue"),
         }

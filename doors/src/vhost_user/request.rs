@@ -1,8 +1,8 @@
-//! Requests of a guest's driver: what stands in a chain of descriptors, and what is put there.
+//! Parses virtio-blk requests from descriptor chains, and writes the responses.
 //! <https://docs.oasis-open.org/virtio/virtio/v1.2/virtio-v1.2.html>, 5.2
 //!
-//! The guest's memory is its own: it may change while we look. So what was decided is kept, and what is read again (a write that is
-//! sent a second time) is data alone.
+//! The guest can change its memory at any time, so each request is parsed once. Resending a write rereads only its
+//! data.
 
 use std::io::{self, Read as _, Write as _};
 use std::sync::Arc;
@@ -13,12 +13,12 @@ use vm_memory::GuestMemoryMmap;
 use crate::wire::{self, Command, Request};
 
 pub(super) const SECTOR_BYTES: u64 = 512;
-/// What the server takes at once.
+/// The server's largest read or write.
 const REQUEST_BYTES_MAX: u64 = 32 << 20;
 const HEADER_BYTES: usize = 16;
-/// Of a range that is discarded or zeroed.
+/// Size of a discard or write-zeroes segment.
 const SEGMENT_BYTES: usize = 16;
-/// What a driver may ask for the name of.
+/// Length of the device id string.
 const ID_BYTES: usize = 20;
 
 const IN: u32 = 0;
@@ -30,7 +30,7 @@ const WRITE_ZEROES: u32 = 13;
 
 pub(super) type Chain = DescriptorChain<Arc<GuestMemoryMmap>>;
 
-/// How a request ended, as the driver is told.
+/// The virtio-blk status byte.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub(super) enum Status {
@@ -39,17 +39,17 @@ pub(super) enum Status {
     Unsupported = 2,
 }
 
-/// What is to be done with a chain.
+/// How to handle a chain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Wanted {
     Server(Request),
-    /// Its name.
+    /// Return the device id.
     Id,
-    /// Nothing but to say so.
+    /// Complete immediately with this status.
     Answer(Status),
 }
 
-/// What the driver wants. Without room for an answer there is nothing to be done.
+/// Parses a request. Fails if the chain has no room for the status byte.
 pub(super) fn read(chain: &Chain, memory: &Arc<GuestMemoryMmap>) -> io::Result<Wanted> {
     let mut reader = chain.clone().reader(memory).map_err(io::Error::other)?;
     let writer = chain.clone().writer(memory).map_err(io::Error::other)?;
@@ -85,7 +85,7 @@ fn on_server(command: Command, sector: u64, bytes: u64) -> Wanted {
     }
 }
 
-/// Whether the range is within the disk is the server's to judge.
+/// The server checks that the range is within the disk.
 fn ranged(command: Command, sector: u64, bytes: u64) -> Wanted {
     match (sector.checked_mul(SECTOR_BYTES), u32::try_from(bytes)) {
         (_, Ok(0)) => Wanted::Answer(Status::Done),
@@ -99,7 +99,7 @@ fn ranged(command: Command, sector: u64, bytes: u64) -> Wanted {
     }
 }
 
-/// Appends what the guest writes.
+/// Appends a write's data.
 pub(super) fn payload(
     chain: &Chain,
     memory: &Arc<GuestMemoryMmap>,
@@ -114,7 +114,7 @@ pub(super) fn payload(
     reader.read_exact(&mut into[from..])
 }
 
-/// Puts an answer into the guest's memory; returns how many bytes that are.
+/// Writes a response to guest memory and returns its length.
 pub(super) fn answer(
     chain: &Chain,
     memory: &Arc<GuestMemoryMmap>,
@@ -130,7 +130,7 @@ pub(super) fn answer(
     u32::try_from(data.len() + 1).map_err(io::Error::other)
 }
 
-/// The name of a disk, as drivers show it.
+/// The device id, which guests show as the serial number.
 pub(super) fn id(export: &str) -> [u8; ID_BYTES] {
     let mut id = [0; ID_BYTES];
     let len = export.len().min(ID_BYTES);

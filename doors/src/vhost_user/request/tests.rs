@@ -15,14 +15,14 @@ fn memory() -> Arc<GuestMemoryMmap> {
     Arc::new(GuestMemoryMmap::from_ranges(&ranges).expect("memory"))
 }
 
-/// Who writes a part of a request.
+/// The side that writes a descriptor's buffer.
 #[derive(Clone, Copy)]
 enum By {
     Driver,
     Device,
 }
 
-/// A request as a driver puts it: its header, data, and a byte for the status.
+/// Builds a request chain: header, data and status byte.
 fn chain(memory: &Arc<GuestMemoryMmap>, kind: u32, sector: u64, data: &[(By, u32)]) -> Chain {
     let header = [u64::from(kind).to_le_bytes(), sector.to_le_bytes()].concat();
     memory
@@ -123,7 +123,7 @@ fn an_answer_lies_where_the_driver_left_room() {
         .read_slice(&mut found, GuestAddress(DATA_AT))
         .expect("within the memory");
     assert_eq!(found, [7; 512]);
-    // An error has no data, and its status is where the driver looks all the same.
+    // An error has no data, but its status is still in the last byte.
     answer(&chain, &memory, (Status::Failed, &[])).expect("there is room");
     let mut status = [9];
     memory
