@@ -1,5 +1,4 @@
-//! What the scenes of all models have in common: they are explored, with and without a rule broken, and it is said
-//! what was seen.
+//! Runs the model checker on a scene, with or without a mistake, and reports the result.
 
 use std::fmt::Debug;
 use std::hash::Hash;
@@ -7,7 +6,7 @@ use std::hash::Hash;
 use clap::ValueEnum;
 use stateright::{Checker, Expectation, Model};
 
-/// A part of a model, small enough to be explored to its end.
+/// A configuration of a model that is small enough to explore exhaustively.
 pub trait Scene:
     Model<
         State: Clone + Debug + Hash + PartialEq + Send + Sync,
@@ -17,29 +16,29 @@ pub trait Scene:
     + Sync
     + 'static
 {
-    /// Rules that are broken on purpose.
+    /// Deliberate protocol bugs.
     type Mistake: ValueEnum + Copy + Debug + PartialEq + 'static;
     /// The name of the model.
     const MODEL: &'static str;
 
-    /// All scenes of the model, as they should be.
+    /// All scenes of the model, without mistakes.
     fn all() -> Vec<Self>;
     fn name(&self) -> &'static str;
-    /// The mistakes that must show here.
+    /// The mistakes that this scene must detect.
     fn finds(&self) -> &'static [Self::Mistake];
     fn mistake(&self) -> Option<Self::Mistake>;
-    /// The scene with a rule broken.
+    /// Injects a mistake.
     #[must_use]
     fn with(self, mistake: Self::Mistake) -> Self;
 
-    /// The rule that is broken, as it is called on the command line.
+    /// The mistake's command-line name.
     fn broken_rule(&self) -> Option<String> {
         let value = self.mistake()?.to_possible_value()?;
         Some(value.get_name().to_owned())
     }
 }
 
-/// [`Scene`] for the `Scene` of a model with these fields, which lists them by a function `scenes`.
+/// Implements [`Scene`] for a model's `Scene` struct, using its `scenes` function.
 macro_rules! scene {
     ($model:literal) => {
         impl $crate::check::Scene for Scene {
@@ -71,22 +70,22 @@ macro_rules! scene {
 }
 pub(crate) use scene;
 
-/// How far exploring goes.
+/// Resource limits of the checker.
 #[derive(Clone, Copy, Debug)]
 pub struct Bounds {
     pub threads: usize,
-    /// States at most: a few hundred bytes of memory each.
+    /// Each state takes a few hundred bytes of memory.
     pub states_max: usize,
 }
 
-/// What exploring one scene showed.
+/// The result of checking one scene.
 #[derive(Debug)]
 pub struct Seen {
     pub model: &'static str,
     pub scene: &'static str,
-    /// The rule that was broken on purpose.
+    /// The injected mistake.
     pub mistake: Option<String>,
-    /// Different states; the longest way to one; whether all were seen.
+    /// Distinct states visited.
     pub states: usize,
     pub depth: usize,
     pub is_complete: bool,
@@ -97,17 +96,17 @@ pub struct Seen {
 pub struct Outcome {
     pub property: &'static str,
     pub holds: bool,
-    /// The steps that break it, if it must always hold.
+    /// The counterexample, if an invariant was violated.
     pub steps: Vec<String>,
 }
 
 impl Seen {
-    /// All properties hold, and every state was seen.
+    /// All properties hold, and the search was exhaustive.
     pub fn is_clean(&self) -> bool {
         self.is_complete && self.properties.iter().all(|it| it.holds)
     }
 
-    /// Clean as it is; and found, if a rule was broken on purpose.
+    /// The result is as expected: clean without a mistake, or a counterexample with one.
     pub fn is_as_it_must(&self) -> bool {
         match self.mistake {
             None => self.is_clean(),
@@ -115,14 +114,13 @@ impl Seen {
         }
     }
 
-    /// What was broken by the mistake: with the shortest way there.
+    /// A violated property, with its shortest counterexample.
     pub fn found(&self) -> Option<&Outcome> {
         self.properties.iter().find(|it| !it.steps.is_empty())
     }
 }
 
-/// Explores every state that a scene can reach, the nearest first. Ends early once a property is broken, if a
-/// rule was broken on purpose.
+/// Explores a scene breadth-first. With a mistake, stops at the first violation.
 pub fn explore<S: Scene>(what: S, bounds: &Bounds) -> Seen {
     let (scene, mistake) = (what.name(), what.broken_rule());
     let properties = what.properties();

@@ -1,10 +1,11 @@
-//! Volumes that are cut together and committed by one root (rule 30): whether what anybody sees of a group is
-//! one moment of all its members, and whether that is kept. Two members, whose writes depend on each other in
-//! the order in which they were answered. Owners die, lose power, are taken over from and do not know it;
-//! publishes land unheard or late; forks, snapshots, readers, collectors and sweeps of each member run beside.
+//! Models consistency groups (rule 30), whose volumes are cut together and committed by one root. Checks that every
+//! observer sees all members at one instant, and that this data is retained.
 //!
-//! What holds for one volume is in `owners` and `space`; how a volume comes into a group, and out of it, in
-//! `joins`. `docs/internals/volumes.md`.
+//! There are two members, and each write depends on those acknowledged before it. Owners crash, lose power and are
+//! fenced unknowingly. Publishes are delayed or lose their responses. Forks, snapshots, readers, collectors and sweeps
+//! run concurrently.
+//!
+//! `owners` and `space` cover single volumes, and `joins` covers membership changes. See `docs/internals/volumes.md`.
 
 mod collector;
 mod forker;
@@ -31,27 +32,27 @@ pub use sweeper::SweeperStep;
 use crate::check;
 use state::{Content, MEMBERS, union};
 
-/// Who takes part, and what may happen. Owners that write and publish always do.
+/// Optional behaviours of a scene. An owner that writes and publishes is always present.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Actor {
-    /// Another node takes the group with force, so that the first is a zombie.
+    /// Another node forces a takeover, which makes the first a zombie.
     Takeover,
-    /// An owner gives the group up, and whoever opens it next has it.
+    /// The owner releases the group, and any node may open it.
     Moves,
-    /// A node that died goes on with its log (rule 14).
+    /// A crashed node resumes from its log (rule 14).
     Resume,
-    /// A node loses power, and with it what was not flushed.
+    /// A node loses power, and with it unflushed writes.
     Power,
-    /// A cut has a bound: the oldest writes alone.
+    /// A cut may be limited to the oldest writes.
     BoundedCuts,
-    /// What is published lies in segments, which are uploaded, replaced and deleted.
+    /// Published data lives in segments, which are uploaded, replaced and deleted.
     Space,
     Collector,
     Sweeper,
     Snapshots,
     Restore,
     Reader,
-    /// Somebody forks the group; others clean up after him, also while he lives.
+    /// A process forks the group, and cleanup may run even while it is alive.
     Forker,
 }
 
@@ -97,19 +98,19 @@ pub enum Mistake {
     SweepsPrepared,
 }
 
-/// A part of the whole, small enough to be explored to its end.
+/// A configuration that is small enough to explore exhaustively.
 #[derive(Clone, Debug)]
 pub struct Scene {
     pub name: &'static str,
     pub actors: &'static [Actor],
     pub nodes: usize,
-    /// Bounds: writes, segments of each member, epochs, crashes, answers that are lost or late.
+    /// Bounds on writes, segments per member, epochs, crashes, and lost or delayed requests.
     pub writes: u8,
     pub segments: u8,
     pub epochs: u8,
     pub crashes: u8,
     pub lates: u8,
-    /// The mistakes that must show here.
+    /// The mistakes that this scene must detect.
     pub finds: &'static [Mistake],
     pub mistake: Option<Mistake>,
 }
@@ -185,7 +186,7 @@ impl Model for Scene {
 }
 
 impl Scene {
-    /// What must happen somewhere, or the scene shows less than it says.
+    /// States that must be reachable, or the scene would pass vacuously.
     fn witnesses(&self) -> Vec<Property<Self>> {
         let mut properties = Vec::new();
         if self.has(Actor::Takeover) || self.has(Actor::Moves) {
@@ -245,7 +246,7 @@ impl Scene {
     }
 }
 
-/// Every state of the group that somebody can see: who opens it, reads it, forks it, restores it.
+/// Every view of the group that an open, restore, reader or fork can observe.
 fn seen(state: &State) -> Vec<[Content; MEMBERS]> {
     let mut seen = vec![state.root.now()];
     seen.extend(state.root.snapshot());

@@ -1,15 +1,16 @@
-//! Whose word counts: a volume's own root, or that of its group. Volumes that are in use come into a group and out
-//! of it by a few swaps of several objects, and any process may stop between two of them, or be slow. So each object
-//! says which other one to ask, and none is believed that another one has overruled. What a volume is spans two objects
-//! then, and a swap covers one: it goes by what was read, which may be over in a way that the one object does not show.
+//! Models joining and leaving a group, and which root is authoritative meanwhile: the volume's or the group's.
+//!
+//! A membership change takes several CAS requests, and any process may crash or stall between them. Each object
+//! therefore says which other one to read, and a superseded object is never trusted. A volume's state spans two objects
+//! but a CAS covers one, so it can succeed even though the other has changed.
 //!
 //! ```text
 //! a member's root    plain ──────────────► names the group ──────────────► plain
 //!                                     │                        ▲
-//! the group's root           forming ─┴─► formed ──► dissolved ┘   (or at once: given up)
+//! the group's root           forming ─┴─► formed ──► dissolved ┘   (or aborted while forming)
 //! ```
 //!
-//! What a group does while it is one is in `groups`. `docs/internals/volumes.md`.
+//! `groups` covers a formed group. See `docs/internals/volumes.md`.
 
 mod former;
 mod node;
@@ -55,22 +56,21 @@ pub enum Mistake {
     CreatesAlike,
 }
 
-/// A part of the whole, small enough to be explored to its end.
+/// A configuration that is small enough to explore exhaustively.
 #[derive(Clone, Debug)]
 pub struct Scene {
     pub name: &'static str,
-    /// Somebody may take by force what another node owns.
+    /// Allows forced takeovers.
     pub force: bool,
-    /// Somebody reads who does not open.
+    /// Adds a reader that does not take ownership.
     pub reads: bool,
-    /// Bounds: nodes, calls of one request to form a group, groups that are formed, epochs of a member up to which it is
-    /// opened, cuts that are published of it.
+    /// Bounds on nodes, attempts of one request to form a group, groups, and each member's epochs and cuts.
     pub nodes: usize,
     pub calls: usize,
     pub groups: usize,
     pub epochs: u8,
     pub cuts: u8,
-    /// The mistakes that must show here.
+    /// The mistakes that this scene must detect.
     pub finds: &'static [Mistake],
     pub mistake: Option<Mistake>,
 }
@@ -81,7 +81,6 @@ impl Scene {
     }
 }
 
-/// All scenes.
 pub fn scenes() -> Vec<Scene> {
     vec![
         Scene {

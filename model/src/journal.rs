@@ -1,7 +1,7 @@
 //! The replicated journal (rule 32): an acknowledged flush survives the loss of its node.
 //!
-//! Each process has its own epoch and may stall forever at any step, which covers both a lost and a frozen node. A write is
-//! one bit, so volume contents are bit sets.
+//! Each process has its own epoch and may stall forever at any step, which covers both a lost and a frozen node. A
+//! write is one bit, so volume contents are bit sets.
 
 use stateright::{Model, Property};
 

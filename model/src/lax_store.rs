@@ -1,7 +1,7 @@
 //! The `joins` model on a store whose `If-Match` creates a missing key, as MinIO 2025-01 does.
 //!
-//! Such a store behaves differently only for an object that is both replaced and deleted. Roots become tombstones and the
-//! keyring stays, so the other models apply unchanged. That leaves the objects of groups.
+//! Such a store behaves differently only for an object that is both replaced and deleted. Roots become tombstones and
+//! the keyring stays, so the other models apply unchanged. That leaves the objects of groups.
 
 use stateright::{Model, Property};
 
@@ -49,7 +49,7 @@ pub enum Step {
     Joins(joins::Step),
     /// A replace of the formed group passes its existence check, and then stalls.
     Delay,
-    /// It arrives with a stale ETag.
+    /// The stalled replace arrives with a stale ETag.
     Arrive,
 }
 

@@ -1,10 +1,12 @@
-//! The protocol between the nodes that share a volume in the object store, as a model that is explored to its
-//! end: every order of steps, every crash, every request that lands late, within stated bounds.
+//! An exhaustively checked model of the protocol between nodes that share a volume in the object store. Within stated
+//! bounds, it covers every interleaving, crash and delayed request.
 //!
-//! `owners` asks whose writes count, `space` what may be deleted, `groups` what is seen of volumes that are cut
-//! together, `joins` which object says what a volume is. Each has scenes, which bound what happens, and mistakes:
-//! rules of the protocol broken on purpose, which must be found. `check` explores. `segments` is what `space` and
-//! `groups` share. `docs/internals/model.md` says which name here is which code.
+//! `owners` checks ownership, `space` garbage collection, `groups` consistency groups, and `joins` group membership
+//! changes. Each has *scenes* (bounded configurations) and *mistakes* (deliberate protocol bugs that the checker must
+//! find). `docs/internals/model.md` maps the names here to the implementation.
+//!
+//! A `*_may` function lists the enabled steps, and a `*_does` function applies one. A *zombie* is a former owner that
+//! does not yet know that it is fenced.
 
 pub mod check;
 pub mod groups;

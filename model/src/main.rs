@@ -67,7 +67,7 @@ fn explored(arguments: &Arguments) -> Result<Vec<Seen>> {
     Ok(seen)
 }
 
-/// Whether scenes are explored as they should be, or with each of the mistakes that must show in them.
+/// Whether to check each scene without mistakes, or with each mistake that it must detect.
 #[derive(Clone, Copy)]
 enum Rules {
     Kept,

@@ -1,6 +1,5 @@
-//! Whose writes count: opening, publishing, draining, detaching, promoting with and without force, placements
-//! of an orchestrator, by nodes that die, come back, and do not learn what became of a request. Rules 11-15
-//! and 19.
+//! Models ownership (rules 11-15 and 19): open, publish, drain, detach, forced and unforced promote, and orchestrator
+//! placements. Nodes crash, restart and lose responses.
 
 pub mod state;
 mod steps;
@@ -40,24 +39,23 @@ pub enum Mistake {
     EpochReuse,
 }
 
-/// A part of the whole, small enough to be explored to its end.
+/// A configuration that is small enough to explore exhaustively.
 #[derive(Clone, Debug)]
 pub struct Scene {
     pub name: &'static str,
-    /// Somebody may promote with force.
+    /// Allows forced promotes.
     pub force: bool,
-    /// Bounds: writes, epochs, crashes, answers that are lost or late, placements.
+    /// Bounds on writes, epochs, crashes, lost or delayed requests, and placements.
     pub writes: u8,
     pub epochs: u8,
     pub crashes: u8,
     pub lates: u8,
     pub generations: u8,
-    /// The mistakes that must show here.
+    /// The mistakes that this scene must detect.
     pub finds: &'static [Mistake],
     pub mistake: Option<Mistake>,
 }
 
-/// All scenes.
 pub fn scenes() -> Vec<Scene> {
     vec![
         Scene {

@@ -1,13 +1,12 @@
-//! What a collector and a sweep may delete, for one volume (`space`) as for each member of a group (`groups`): sets of
-//! segments, and the two rules that decide. Pure: values in, values out.
+//! Segment sets, and the deletion rules of the collector and the sweep, shared by `space` and `groups`. Pure.
 
 use std::cmp::Ordering;
 use std::fmt;
 
-/// That a set has room for.
+/// The capacity of a `Set`.
 const SET_MAX: usize = 8;
 
-/// Segments, by number; or writes.
+/// A bit set of segment or write numbers.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Set(u8);
 
@@ -45,7 +44,7 @@ impl Set {
         kept.fold(Self::default(), |set, segment| set.with(Self::of(segment)))
     }
 
-    /// All that can be left out of it.
+    /// All subsets.
     pub fn parts(self) -> impl Iterator<Item = Self> {
         (0..=self.0)
             .map(Self)
@@ -59,14 +58,14 @@ impl fmt::Debug for Set {
     }
 }
 
-/// The cuts at which the current content named a segment, both included.
+/// The inclusive range of cuts that referenced a segment.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Span {
     pub birth: u8,
     pub last: u8,
 }
 
-/// What a round of the collector may delete of `garbage`: what no held cut (`held`, as bits) lies in the span of.
+/// The garbage that the collector may delete: segments whose span contains no cut in the bit set `held`.
 pub(crate) fn doomed(garbage: Set, spans: &[Span], held: u16) -> Set {
     garbage.filter(|segment| {
         let span = spans[segment];
@@ -74,13 +73,13 @@ pub(crate) fn doomed(garbage: Set, spans: &[Span], held: u16) -> Set {
     })
 }
 
-/// What a sweep may delete of what it found, and the root does not name that it read after the listing. `epoch` is
-/// that root's; `is_own` says that the sweeping node holds it and has proved it.
+/// The segments that a sweep may delete. `unnamed` were listed, but the root read after the listing does not reference
+/// them. `epoch` is that root's, and `is_own` means that the sweeping node has proved that it owns it.
 pub(crate) fn orphans(unnamed: Set, in_flight: Set, epochs: &[u8], epoch: u8, is_own: bool) -> Set {
     unnamed.filter(|segment| match epochs[segment].cmp(&epoch) {
         Ordering::Less => true,
         Ordering::Equal => is_own && !in_flight.has(segment),
-        // Of an owner that came after the root was read.
+        // Uploaded by an owner newer than the root that was read.
         Ordering::Greater => false,
     })
 }

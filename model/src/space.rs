@@ -1,5 +1,5 @@
-//! Whose segments are whose: fork, snapshot, restore, collect, sweep, delete, by owners that die, come back,
-//! lose their epoch without knowing, and send requests that land late. Rules 12-14 and 20-22.
+//! Models segment lifetime (rules 12-14 and 20-22): fork, snapshot, restore, collect, sweep and delete. Owners crash,
+//! restart and are fenced unknowingly, and their requests may be delayed.
 
 mod collector;
 mod forker;
@@ -25,21 +25,21 @@ pub use sweeper::SweeperStep;
 use crate::check;
 use state::{Child, Life, Root};
 
-/// Who takes part. Owners that write always do.
+/// Optional behaviours of a scene. A writing owner is always present.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Actor {
-    /// Another node takes the volume with force, so that the first is a zombie.
+    /// Another node forces a takeover, which makes the first a zombie.
     Takeover,
-    /// A node that died goes on with its log (rule 14).
+    /// A crashed node resumes from its log (rule 14).
     Resume,
     Collector,
     Sweeper,
     Snapshots,
     Restore,
     Delete,
-    /// Rewriting segments that are mostly dead: other names at the same cut.
+    /// Rewrites mostly dead segments, so the same cut references new ones.
     Repack,
-    /// Whoever makes a fork may die, and others clean up after him, also while he lives.
+    /// A forking process may crash, and cleanup may run even while it is alive.
     DyingForkers,
     Flatten,
     DeleteForks,
@@ -82,20 +82,20 @@ pub enum Mistake {
     RestoreKeepsGarbage,
 }
 
-/// A part of the whole, small enough to be explored to its end.
+/// A configuration that is small enough to explore exhaustively.
 #[derive(Clone, Debug)]
 pub struct Scene {
     pub name: &'static str,
     pub actors: &'static [Actor],
     pub nodes: usize,
-    /// Of what each fork may be made.
+    /// The possible sources of each fork.
     pub forks: &'static [&'static [Source]],
-    /// Bounds: segments that are made, cuts, epochs, crashes.
+    /// Bounds on created segments, cuts, epochs and crashes.
     pub segments: usize,
     pub cuts: u8,
     pub epochs: u8,
     pub crashes: u8,
-    /// The mistakes that must show here.
+    /// The mistakes that this scene must detect.
     pub finds: &'static [Mistake],
     pub mistake: Option<Mistake>,
 }
@@ -175,7 +175,7 @@ fn named_is_there(state: &State) -> bool {
     life == Life::Deleted || named.is_within(state.segments)
 }
 
-/// Segments that were there once.
+/// The number of deleted segments.
 fn gone(state: &State) -> usize {
     let on_their_way = |it: &usize| state.late.contains(&state::Late::Upload(*it));
     let made = (0..state.made).filter(|it| !on_their_way(it));

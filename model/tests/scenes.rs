@@ -1,4 +1,4 @@
-//! Every mistake is found, and every scene that takes seconds is explored to its end. `cargo model` does all.
+//! Checks that every mistake is found, and explores the fast scenes exhaustively. `cargo model` runs all scenes.
 
 use clap::ValueEnum;
 use glidefs_model::check::{Bounds, Scene, explore};
@@ -8,7 +8,7 @@ const BOUNDS: Bounds = Bounds {
     threads: 2,
     states_max: 20_000_000,
 };
-/// States from which on a scene is left to `cargo model`.
+/// Scenes that only `cargo model` runs.
 const SLOW: [&str; 0] = [];
 
 fn holds<S: Scene>() {

@@ -1,5 +1,5 @@
-//! The owner deletes what no content, snapshot, fork or reader of a member needs any more: each member for itself,
-//! by its part of the group's root and the pins in its folder.
+//! The collector: the owner deletes segments that no current cut, snapshot, fork or reader needs. It runs per member,
+//! using that member's pins and its entry in the group's root.
 
 use super::forker::MemberRoot;
 use super::state::{MEMBERS, Set, State};
@@ -8,9 +8,9 @@ use crate::segments::doomed;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum CollectorStep {
-    /// Those in the folder of a member.
+    /// Lists a member's pins.
     ListPins(usize),
-    /// The root of the fork's member that a pin names.
+    /// Reads the root of the fork member that a pin names.
     ReadChild,
     Decide,
     /// A segment is deleted.
@@ -24,9 +24,9 @@ pub enum Collector {
     Idle,
     Listed {
         member: usize,
-        /// Garbage of the root that was published before.
+        /// Garbage of the root published before the listing.
         garbage: Set,
-        /// Cuts of the member that are held, as bits.
+        /// The member's protected cuts, as a bit set.
         held: u16,
         to_read: bool,
         is_blocked: bool,
@@ -45,7 +45,7 @@ impl Scene {
                 let held = (0..MEMBERS).filter(|member| node.holds[*member]);
                 let begins = held.filter(|member| {
                     let garbage = self.garbage(state, number, *member);
-                    // What is gone is not looked for again.
+                    // Skip garbage that is already deleted.
                     !garbage.filter(|it| state.segments.has(it)).is_empty()
                 });
                 begins.map(CollectorStep::ListPins).collect()
@@ -98,7 +98,7 @@ impl Scene {
                     *to_read = false;
                     match (member_roots[*member], child.content()) {
                         (MemberRoot::There, Some(content)) => *held |= 1 << content[*member].cut,
-                        // Nobody knows what it will need, or whether another pin came since.
+                        // The fork's cut is unknown, or a new pin may have appeared.
                         _ => *is_blocked = true,
                     }
                 }

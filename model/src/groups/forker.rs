@@ -1,9 +1,8 @@
-//! A fork of the group: another group, of which each member is a fork of one of this. Made by a process that may be
-//! slow or dead, cleaned up after by others.
+//! Forks a group into a new group, member by member. The forking process may be slow or dead, and others clean up.
 //!
 //! ```text
-//! a pin in each member's folder -> read the group -> begin the fork's own root -> a root for each member of it
-//!                                                       (forming)                 -> the fork's own root: formed
+//! pin each member -> read the group -> create the fork's group root (forming)
+//!                 -> create each member's root -> mark the group root as formed
 //! ```
 
 use super::state::{Content, MEMBERS, State};
@@ -11,37 +10,37 @@ use super::{Mistake, Scene};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum ForkStep {
-    /// A pin in the folder of the next member.
+    /// Pins the next member.
     Pin,
-    /// The group, once for all members.
+    /// Reads the group once for all members.
     Read,
-    /// Only where a rule is broken: the group again, for the next member.
+    /// Only for `ForksApart`: reads the group for the next member.
     ReadOne,
-    /// The fork's own root: it says that the fork is forming.
+    /// Creates the fork's group root, as forming.
     Begin,
-    /// The root of the fork's next member, which must not be there.
+    /// Creates the next member's root if it is absent.
     Create,
-    /// The fork's own root says what its members are.
+    /// Marks the fork's group root as formed.
     Commit,
-    /// Somebody cleans up after it: the fork's own root says that it is over.
+    /// Cleanup marks the fork's group root as dissolved.
     Dissolve,
-    /// A tombstone for a member of the fork: in the place of its root, or where none is yet.
+    /// Writes a tombstone for a fork member, whether or not its root exists.
     Burn(usize),
-    /// The pin of one that is a tombstone.
+    /// Removes the pin of a tombstoned member.
     Unpin(usize),
 }
 
-/// How far the process that makes the fork has come.
+/// The progress of the forking process.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Forker {
     #[default]
     Idle,
-    /// So many pins.
+    /// The number of pins written.
     Pinned(usize),
-    /// It knows the first member, and asks again for the second.
+    /// Only the first member has been read.
     Half(Content),
     Read([Content; MEMBERS]),
-    /// So many roots of members.
+    /// The number of member roots created.
     Begun(usize),
     Ended,
 }
@@ -51,25 +50,25 @@ pub enum Forker {
 pub enum MemberRoot {
     #[default]
     Absent,
-    /// It names the group, which says what it is.
+    /// The root references the fork's group, which holds its state.
     There,
     Tombstone,
 }
 
-/// The fork's own root.
+/// The fork's group root.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Child {
     #[default]
     Absent,
-    /// Nobody can open it. The contents are what the roots of its members say meanwhile.
+    /// The fork cannot be opened yet. Its members' roots hold these contents meanwhile.
     Forming([Content; MEMBERS]),
     Formed([Content; MEMBERS]),
-    /// It will never be formed.
+    /// The fork will never be formed.
     Dissolved([Content; MEMBERS]),
 }
 
 impl Child {
-    /// What the fork's members need of the group.
+    /// The source group's contents that the fork depends on.
     pub fn content(&self) -> Option<[Content; MEMBERS]> {
         match self {
             Self::Absent => None,
@@ -97,7 +96,7 @@ impl Scene {
             Forker::Begun(_) => vec![ForkStep::Commit],
             Forker::Ended => Vec::new(),
         };
-        // Whoever cleans up cannot know whether the forker is dead.
+        // Cleanup cannot know whether the forking process is dead.
         let is_forming = matches!(state.child, Child::Forming(_));
         let is_over = matches!(state.child, Child::Dissolved(_));
         if is_forming {

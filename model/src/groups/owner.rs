@@ -1,29 +1,28 @@
-//! Who has the group, or believes so: answers writes, cuts all members, uploads, publishes, keeps moments, gives it
-//! up, and takes it from another.
+//! Steps of an owner or zombie: write, cut, upload, publish, snapshot, restore, detach and takeover.
 
 use super::state::{Attempt, Content, How, MEMBERS, Member, Node, Part, Root, Set, State, union};
 use super::{Actor, Mistake, Scene};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum OwnerStep {
-    /// A client's write to a member is answered.
+    /// Acknowledges a write to a member.
     Write(usize),
-    /// A cut is taken, and is durable here.
+    /// Takes a cut and makes it durable locally.
     Cut(Cut),
-    /// The segment of a member.
+    /// Uploads a member's segment.
     Upload(usize),
     Ask(Change, Outcome),
-    /// An unclear answer, or a swap that failed: it reads the root.
+    /// Rereads the root after an ambiguous or failed CAS.
     ReadBack,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Cut {
-    /// Of all members at one moment: everything that was answered.
+    /// All acknowledged writes of all members, atomically.
     All,
-    /// The oldest write that is not published, in the order of all members; where a rule is broken, of each member.
+    /// The group's oldest unpublished write or, with `BoundsApart`, each member's.
     Oldest,
-    /// Only where a rule is broken: of one member, now.
+    /// Only for `CutsApart`: the writes of one member.
     Of(usize),
 }
 
@@ -34,7 +33,7 @@ pub enum Change {
     Snapshot(Part),
     DropSnapshot,
     Restore(Part),
-    /// Everything is published, and nobody owns the group then.
+    /// Releases a drained group.
     Detach,
     Open(Part),
 }
@@ -42,9 +41,9 @@ pub enum Change {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Outcome {
     Answered,
-    /// It took effect, and the answer was lost.
+    /// The request took effect, but its response was lost.
     Lost,
-    /// It is on its way, and nobody knows.
+    /// The request is delayed, with an unknown outcome.
     Stuck,
 }
 
@@ -56,7 +55,7 @@ impl Scene {
             self.opener_may(state, &mut steps);
             return steps;
         };
-        // One that is a zombie is told by its next publish; until then it does what it likes.
+        // A zombie keeps running until its next publish fails.
         if !node.is_current || node.is_unclear {
             steps.push(OwnerStep::ReadBack);
         }
@@ -113,7 +112,7 @@ impl Scene {
         }
     }
 
-    /// A root must not name what is not there.
+    /// A root must not reference a missing segment.
     fn must_upload(&self, node: &Node, view: &Root, member: usize) -> bool {
         let Attempt { cut, uploaded } = node.attempt;
         let writes = view.members[member].now.writes;
@@ -121,7 +120,7 @@ impl Scene {
         self.has(Actor::Space) && brings && uploaded[member].is_none()
     }
 
-    /// What may be published of the cut, if it is taken and uploaded.
+    /// The parts of the cut that can be published, once it is taken and uploaded.
     pub(super) fn publish_may(&self, node: &Node) -> Vec<Part> {
         let Some(view) = node.view else {
             return Vec::new();
@@ -231,12 +230,12 @@ impl Scene {
             let writes = next.of_member(taken, member);
             next.nodes[number].attempt.cut[member] = Some(writes);
         }
-        // Rule 5: one flush of the one log.
+        // Rule 5: one flush covers the shared log.
         next.nodes[number].durable = log;
         Some(())
     }
 
-    /// The root that the cut asks for.
+    /// The root that publishes the pending cut.
     pub(super) fn published(&self, node: &Node, number: usize, part: Part) -> Option<Root> {
         let mut root = node.view?;
         for member in part.members().filter(|member| node.holds[*member]) {
@@ -293,7 +292,7 @@ impl Scene {
                     root.turn_to(member, Content { cut, ..kept });
                 }
                 root.members.iter_mut().for_each(|it| it.epoch += 1);
-                // No log takes its records of before for those of the restored state.
+                // A restore invalidates the log's earlier records.
                 let log = union(&root.now());
                 let node = &mut next.nodes[number];
                 (node.log, node.durable) = (log, log);
@@ -313,7 +312,7 @@ impl Scene {
         Some(())
     }
 
-    /// By force, or because nobody has it. All members by one swap, whichever was asked for.
+    /// Opens the group, by force or while it is unowned. One CAS takes all members.
     fn opens(&self, next: &mut State, number: usize, part: Part) -> Option<()> {
         let mut root = next.root;
         let mut holds = [false; MEMBERS];
@@ -336,13 +335,13 @@ impl Scene {
         Some(())
     }
 
-    /// Rule 13: a root that it intended is its own; any other is somebody else's.
+    /// Rule 13: a root that matches an intent is the node's own. Any other root fences it.
     fn reads_back(&self, next: &mut State, number: usize) {
         let root = next.root;
         let node = &mut next.nodes[number];
         if node.intents.contains(&root) {
             let attempt = node.attempt;
-            // Not proved by that: the next publish, on top of it, does.
+            // This does not prove ownership. The next publish does.
             node.knows(root);
             if self.is(Mistake::KeepsOlderCut) {
                 node.attempt = attempt;
@@ -351,7 +350,7 @@ impl Scene {
         }
         node.is_unclear = false;
         if node.is_current {
-            // Nothing happened yet. It asks again.
+            // The CAS has not taken effect yet, so the node retries.
             return;
         }
         if self.is(Mistake::TakesOne) {
@@ -386,8 +385,7 @@ fn writes(next: &mut State, number: usize, member: usize) -> Option<()> {
     Some(())
 }
 
-/// What its client may have waited for: all that its owner shows, and, of a member that another node owns, what
-/// that one shows.
+/// The writes that a new write may depend on: this node's log and, for a member owned elsewhere, that owner's.
 fn answered_before(state: &State, number: usize) -> Set {
     let node = &state.nodes[number];
     let elsewhere = (0..MEMBERS).filter(|member| !node.holds[*member]);
@@ -399,7 +397,7 @@ fn answered_before(state: &State, number: usize) -> Set {
     })
 }
 
-/// The first write, or the first of each member.
+/// The oldest write overall or, with `each`, per member.
 fn oldest(state: &State, left: Set, each: bool) -> Set {
     let first = |writes: Set| writes.iter().next().map_or(Set::default(), Set::of);
     match each {

@@ -1,15 +1,15 @@
-//! Nodes die with a publish on its way, or lose power, and start again with their logs.
+//! Nodes crash with a publish in flight, or lose power, and restart from their logs.
 
 use super::state::{How, MEMBERS, Node, Part, Set, State};
 use super::{Actor, Mistake, Scene};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum ProcessStep {
-    /// It dies; what it was publishing may land later.
+    /// The process crashes. Its publish may take effect later.
     Crash(Option<Part>),
-    /// It loses power. This is left of its log.
+    /// The node loses power, and these writes survive.
     LosePower(Set),
-    /// Starts again with its log, and goes on without asking the store.
+    /// The node restarts from its log, without contacting the store.
     Resume,
 }
 
@@ -28,14 +28,15 @@ impl Scene {
                 steps.extend(left.map(ProcessStep::LosePower));
             }
         }
-        // One that knows that it is fenced has forgotten its view.
+        // A node that knows that it is fenced has no view, and cannot resume.
         if self.has(Actor::Resume) && node.view.is_some() && !node.is_owner() {
             steps.push(ProcessStep::Resume);
         }
         steps
     }
 
-    /// What was flushed, and then any part that has no hole: one log tears at one place.
+    /// The possible logs after a power loss: the flushed writes plus any prefix of the rest, because a log tears at one
+    /// point.
     fn left_after_power(&self, state: &State, node: &Node) -> Vec<Set> {
         let whole = node.log;
         let ends = |writes: Set| -> Vec<Set> {
@@ -83,7 +84,7 @@ impl Scene {
                     node.holds[member] = view.members[member].owner == Some(owner);
                 }
                 node.is_unproved = true;
-                // A start flushes what it found.
+                // Recovery flushes the log.
                 node.durable = node.log;
             }
         }
@@ -105,7 +106,7 @@ fn dies(next: &mut State, number: usize) {
 }
 
 impl State {
-    /// A publish of somebody who heard nothing takes effect.
+    /// Applies a delayed publish.
     pub(super) fn lands(&mut self) -> Option<()> {
         let root = self.late.pop_first()?;
         self.replace(None, root, How::Published);

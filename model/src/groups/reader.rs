@@ -1,19 +1,19 @@
-//! A node that reads the group while another owns it: it shows one moment of all members, and holds that.
+//! A read-only node, which pins and serves one cut of all members while another node owns the group.
 
 use super::state::{Content, MEMBERS, State};
 use super::{Actor, Mistake, Scene};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum ReaderStep {
-    /// The group, once for all members.
+    /// Reads the group once for all members.
     Read,
-    /// Only where a rule is broken: the group again, for the next member.
+    /// Only for `ReadsApart`: reads the group for the next member.
     ReadOne,
-    /// A pin in the folder of the next member.
+    /// Pins the next member.
     Pin,
-    /// The group again: does it still name what was read?
+    /// Rereads the group, to confirm that it still references the pinned cut.
     Look,
-    /// It shows it to nobody any more.
+    /// Stops serving and removes the pins.
     Close,
 }
 
@@ -21,7 +21,7 @@ pub enum ReaderStep {
 pub enum Reader {
     #[default]
     Idle,
-    /// It knows the first member, and asks again for the second.
+    /// Only the first member has been read.
     Half(Content),
     Read {
         content: [Content; MEMBERS],
@@ -32,7 +32,7 @@ pub enum Reader {
 }
 
 impl Reader {
-    /// What it shows.
+    /// The contents that the reader serves.
     pub fn content(&self) -> Option<[Content; MEMBERS]> {
         match self {
             Self::Shows(content) => Some(*content),
@@ -45,7 +45,7 @@ impl Scene {
     pub(super) fn reader_may(&self, state: &State) -> Vec<ReaderStep> {
         match state.reader {
             Reader::Idle if self.is(Mistake::ReadsApart) => vec![ReaderStep::ReadOne],
-            // It would show what the root shows at that moment.
+            // Without a collector, the reader would only repeat the root's contents.
             Reader::Idle if !self.has(Actor::Collector) => Vec::new(),
             Reader::Idle => vec![ReaderStep::Read],
             Reader::Half(_) => vec![ReaderStep::ReadOne],
@@ -86,7 +86,7 @@ impl Scene {
         Some(())
     }
 
-    /// Where nothing is deleted, nothing has to be held.
+    /// Pins are needed only if a collector runs.
     fn read(&self, content: [Content; MEMBERS]) -> Reader {
         match self.has(Actor::Collector) {
             true => Reader::Read { content, pins: 0 },

@@ -1,8 +1,7 @@
-//! Parts of the whole that are small enough to be explored to their end.
+//! The scenes of the `groups` model.
 
 use super::{Actor, Mistake, Scene};
 
-/// All of them.
 pub fn scenes() -> Vec<Scene> {
     vec![
         cuts(),
@@ -15,7 +14,7 @@ pub fn scenes() -> Vec<Scene> {
     ]
 }
 
-/// Cuts and commits of two nodes, of which one may be a zombie, and somebody who reads.
+/// Cuts and commits of two nodes, one of which may be a zombie, and a reader.
 fn cuts() -> Scene {
     Scene {
         name: "group-cuts",
@@ -44,7 +43,7 @@ fn cuts() -> Scene {
     }
 }
 
-/// Logs that a power cut shortens.
+/// Power losses that truncate the log.
 fn power() -> Scene {
     Scene {
         name: "group-power",
@@ -60,7 +59,7 @@ fn power() -> Scene {
     }
 }
 
-/// From node to node, with all that was answered.
+/// Moves between nodes, which must keep all acknowledged writes.
 fn moves() -> Scene {
     Scene {
         name: "group-moves",
@@ -76,7 +75,7 @@ fn moves() -> Scene {
     }
 }
 
-/// Moments that are kept and restored, beside a collector.
+/// Snapshots and restores, concurrent with a collector.
 fn snapshots() -> Scene {
     Scene {
         name: "group-snapshots",
@@ -101,7 +100,7 @@ fn snapshots() -> Scene {
     }
 }
 
-/// A reader beside a collector.
+/// A reader, concurrent with a collector.
 fn readers() -> Scene {
     Scene {
         name: "group-readers",
@@ -122,7 +121,7 @@ fn readers() -> Scene {
     }
 }
 
-/// A fork of the group beside a collector.
+/// A group fork, concurrent with a collector.
 fn forks() -> Scene {
     Scene {
         name: "group-forks",
@@ -142,7 +141,7 @@ fn forks() -> Scene {
     }
 }
 
-/// Orphans of owners that die and of zombies.
+/// Orphaned uploads of crashed owners and zombies.
 fn sweep() -> Scene {
     Scene {
         name: "group-sweep",

@@ -1,4 +1,4 @@
-//! What there is: the group's root, the members' segments and pins, the nodes with their logs, requests on their way.
+//! The model's state: the group's root, the members' segments and pins, the nodes and in-flight requests.
 
 use std::collections::BTreeSet;
 
@@ -10,42 +10,41 @@ pub use crate::segments::{Set, Span};
 
 pub const MEMBERS: usize = 2;
 pub const NODES: usize = 2;
-/// Of all members together, in one history at most.
+/// Segments created per execution, across all members.
 pub const SEGMENTS_MAX: usize = 8;
 pub const WRITES_MAX: usize = 5;
 
-/// Of one member, at one cut.
+/// One member's contents at one cut.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Content {
-    /// The member's own number of the cut: it stays where a cut brings the member nothing.
+    /// The member's cut number, which advances only if it has new writes.
     pub cut: u8,
-    /// The member's writes up to there.
+    /// The member's writes up to that cut.
     pub writes: Set,
-    /// Where they lie. Each write is over the same page, so what came before is garbage.
+    /// The segment with the data. All writes go to one page, so earlier segments are garbage.
     pub segment: Option<u8>,
 }
 
-/// Of all of them, as one set.
+/// The writes of all members.
 pub fn union(contents: &[Content; MEMBERS]) -> Set {
     contents
         .iter()
         .fold(Set::default(), |all, it| all.with(it.writes))
 }
 
-/// What the group's root says of one member: what the root of a volume says that is in no group.
+/// A member's entry in the group's root, equivalent to a standalone volume's root.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Member {
     pub epoch: u8,
-    /// None: detached. The same for all members, unless a rule is broken.
+    /// `None` if detached. The same for all members, unless a mistake is injected.
     pub owner: Option<u8>,
     pub now: Content,
     pub snapshot: Option<Content>,
-    /// Named by an earlier content.
+    /// Segments of earlier cuts.
     pub garbage: Set,
 }
 
-/// The group's root: the one object that says what all members are. As in the other models no ETag is needed:
-/// [`Node::is_current`] says whose would match.
+/// The group's root, which holds the state of all members. [`Node::is_current`] replaces the ETag.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Root {
     pub members: [Member; MEMBERS],
@@ -69,7 +68,7 @@ impl Root {
         self.members.map(|member| member.now)
     }
 
-    /// One that can be restored: of all members.
+    /// The snapshot, if every member has one.
     pub fn snapshot(&self) -> Option<[Content; MEMBERS]> {
         match self.members.map(|member| member.snapshot) {
             [Some(first), Some(second)] => Some([first, second]),
@@ -77,7 +76,7 @@ impl Root {
         }
     }
 
-    /// All that the root knows of a member's segments.
+    /// All of a member's segments that the root references, including garbage.
     pub fn named(&self, member: usize) -> Set {
         let Member {
             now,
@@ -90,7 +89,7 @@ impl Root {
         live.fold(garbage, |all, it| all.with(Set::of(usize::from(it))))
     }
 
-    /// The member's content becomes `next`; what that does not name any more is garbage.
+    /// Makes `next` current for the member. A segment that it drops becomes garbage.
     pub fn turn_to(&mut self, member: usize, next: Content) {
         let known = self.named(member);
         let Member { now, garbage, .. } = &mut self.members[member];
@@ -108,11 +107,11 @@ impl Root {
     }
 }
 
-/// Which members a step is about.
+/// The members that a step affects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Part {
     All,
-    /// Only where a rule is broken.
+    /// Only with a mistake.
     One(usize),
 }
 
@@ -122,32 +121,32 @@ impl Part {
     }
 }
 
-/// A cut on its way into the root.
+/// A cut that is not yet published.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Attempt {
-    /// The writes of each member that it takes.
+    /// Each member's writes in the cut.
     pub cut: [Option<Set>; MEMBERS],
     pub uploaded: [Option<u8>; MEMBERS],
 }
 
-/// A process with its memory, and its log on the SSD: one for all members.
+/// A process's memory and its log on the SSD, which all members share.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Node {
-    /// The root that it knows. Survives a crash, in the log.
+    /// The last known root. The log preserves it across a crash.
     pub view: Option<Root>,
-    /// The root is still the one that it knows.
+    /// The node's ETag matches the root.
     pub is_current: bool,
-    /// It asked something of the store and does not know what became of it.
+    /// The outcome of the node's last store request is unknown.
     pub is_unclear: bool,
-    /// It runs, and believes to be the owner of these.
+    /// The members that the running node believes it owns.
     pub holds: [bool; MEMBERS],
-    /// It went on after a crash without asking the store, and has not published since (rule 14).
+    /// The node resumed without contacting the store, and has not published since (rule 14).
     pub is_unproved: bool,
-    /// Writes that it answered, and those of before that it shows. Of all members: numbers tell the order.
+    /// The writes that the node serves, for all members. Their numbers give the order.
     pub log: Set,
-    /// Those that survive a power cut.
+    /// The writes that survive a power loss.
     pub durable: Set,
-    /// Roots that it may have published: written down before the request (rule 11).
+    /// Roots that the node may have published, persisted before each request (rule 11).
     pub intents: BTreeSet<Root>,
     pub attempt: Attempt,
     pub collector: Collector,
@@ -159,8 +158,8 @@ impl Node {
         self.holds != [false; MEMBERS]
     }
 
-    /// It knows the root to be its own work. A cut on its way ends if it brings nothing more: that root may be a
-    /// later one, of before a crash.
+    /// Adopts a root that this node wrote. Drops a pending cut that adds nothing, because the root may hold a later cut
+    /// from before a crash.
     pub fn knows(&mut self, root: Root) {
         self.view = Some(root);
         self.is_current = true;
@@ -177,7 +176,7 @@ impl Node {
     }
 }
 
-/// How a root came about.
+/// The operation that wrote a root.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum How {
     Published,
@@ -188,31 +187,31 @@ pub enum How {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct State {
     pub root: Root,
-    /// Objects that are there. Even numbers are the first member's.
+    /// The segments that exist in the store. Even numbers are the first member's.
     pub segments: Set,
-    /// So many were made of each member.
+    /// Segments allocated so far, per member.
     pub made: [u8; MEMBERS],
-    /// In their keys.
+    /// The epoch in each segment's key.
     pub epochs: [u8; SEGMENTS_MAX],
     pub writes: u8,
-    /// Those of the second member.
+    /// The writes that went to the second member.
     pub of_second: Set,
-    /// For each write: what was answered before it, to who may have waited for that.
+    /// Each write's dependencies: the writes acknowledged before it.
     pub before: [Set; WRITES_MAX],
     pub nodes: [Node; NODES],
-    /// Publishes whose sender heard nothing.
+    /// Delayed publishes.
     pub late: BTreeSet<Root>,
     pub crashes: u8,
     pub lates: u8,
     pub reader: Reader,
     pub read_pins: [Option<u8>; MEMBERS],
     pub forker: Forker,
-    /// The fork's, in the folder of each member.
+    /// The fork's pin on each member.
     pub pins: [bool; MEMBERS],
-    /// The roots of the fork's members, and that of the fork as a group.
+    /// The roots of the fork's members. `child` is its group root.
     pub member_roots: [MemberRoot; MEMBERS],
     pub child: Child,
-    /// What must never happen has happened.
+    /// The violated invariant, if any.
     pub broken: Option<&'static str>,
 }
 
@@ -248,24 +247,24 @@ impl State {
         usize::from(self.of_second.has(write))
     }
 
-    /// A member's part of some writes.
+    /// The subset of `writes` that went to `member`.
     pub fn of_member(&self, writes: Set, member: usize) -> Set {
         writes.filter(|write| self.member_of(write) == member)
     }
 
-    /// Whoever sees a write sees what was answered before it.
+    /// Whether `writes` includes the dependencies of each of its writes.
     pub fn is_closed(&self, writes: Set) -> bool {
         writes
             .iter()
             .all(|write| self.before[write].is_within(writes))
     }
 
-    /// Numbers of a member's segments that were made.
+    /// The segments allocated for a member.
     pub fn made_of(&self, member: usize) -> impl Iterator<Item = usize> {
         (0..usize::from(self.made[member])).map(move |it| it * MEMBERS + member)
     }
 
-    /// What the fork shows, to who finds any of its members.
+    /// The fork's contents, if any of its members can be opened.
     pub fn forked(&self) -> Option<[Content; MEMBERS]> {
         match self.child {
             Child::Formed(content) if self.member_roots.contains(&MemberRoot::There) => {
@@ -275,7 +274,7 @@ impl State {
         }
     }
 
-    /// The root changes: whoever swaps against the version before has lost, also what is on its way.
+    /// Replaces the root. Every CAS against the old version fails, including those in flight.
     pub fn replace(&mut self, by: Option<usize>, root: Root, how: How) {
         for (old, new) in self.root.members.iter().zip(&root.members) {
             let gives_up = new.owner.is_none();

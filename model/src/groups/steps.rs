@@ -1,4 +1,4 @@
-//! Every step that may come next, and what it does: put together from those who act.
+//! The enabled steps of all actors, and their effects.
 
 use super::collector::CollectorStep;
 use super::forker::ForkStep;
@@ -9,7 +9,7 @@ use super::state::State;
 use super::sweeper::SweeperStep;
 use super::{Actor, Scene};
 
-/// One step. A node is meant by number.
+/// One step. The `usize` is a node index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Step {
     Owner(usize, OwnerStep),
@@ -18,7 +18,7 @@ pub enum Step {
     Sweeper(usize, SweeperStep),
     Reader(ReaderStep),
     Fork(ForkStep),
-    /// A publish of somebody who heard nothing takes effect.
+    /// A delayed publish takes effect.
     Lands,
 }
 
@@ -52,7 +52,7 @@ impl Scene {
         }
     }
 
-    /// The state after the step; none if the step turns out to do nothing.
+    /// The next state, or `None` if the step changes nothing.
     pub(super) fn does(&self, state: &State, step: Step) -> Option<State> {
         let mut next = state.clone();
         match step {

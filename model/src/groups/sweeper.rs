@@ -1,4 +1,4 @@
-//! Any node deletes what no root will ever name: left behind by uploads of the dead. Each member for itself.
+//! The sweep, per member: any node deletes orphaned uploads, which no root will ever reference.
 
 use super::state::{MEMBERS, Set, State};
 use super::{Mistake, Scene};
@@ -6,7 +6,7 @@ use crate::segments::orphans;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum SweeperStep {
-    /// Segments of a member.
+    /// Lists a member's segments.
     List(usize),
     ReadRoot,
     /// A segment is deleted.
@@ -21,7 +21,7 @@ pub enum Sweeper {
     Listed {
         member: usize,
         found: Set,
-        /// What the node itself had uploaded for a cut on its way, after the listing.
+        /// The node's own upload for a pending cut, captured after the listing.
         in_flight: Set,
     },
     Doomed(Set),
@@ -75,7 +75,7 @@ impl Scene {
             return Set::default();
         };
         let epoch = state.root.members[member].epoch;
-        // An epoch has one owner, so whoever has it need not ask whom the root names.
+        // An epoch has one owner, so matching epochs suffice without checking the root's owner.
         let is_same = node
             .view
             .is_some_and(|it| it.members[member].epoch == epoch);

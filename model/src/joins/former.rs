@@ -1,18 +1,18 @@
-//! Whoever forms a group: one of several calls of one request, which all mean the same group as long as its members have
-//! not changed. Each may be slow between any two steps, until the group is over and deleted.
+//! Forms a group. All attempts of one request derive the same group id while the members are unchanged. Each may stall
+//! between any two steps, even until the group is dissolved and deleted.
 
 use super::state::{Former, Group, Home, MEMBERS, Root, Seen, State, Volume};
 use super::{Mistake, Scene};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum FormerStep {
-    /// The members are read.
+    /// Reads the members.
     Look,
-    /// The group is created, forming, if it is not there.
+    /// Creates the group, as forming, if it is absent.
     Create,
-    /// A member is read again.
+    /// Rereads a member.
     Read(usize),
-    /// Its root names the group from now on.
+    /// Points a member's root at the group.
     Tell(usize),
     Commit,
     GiveUp,
@@ -30,7 +30,7 @@ impl Scene {
             left.position(|it| it.is_some() == is)
         };
         match state.formers[group][call] {
-            // One begins behind the other, to tell them apart.
+            // Attempts start in order, which breaks their symmetry.
             Former::Idle if group > 0 && state.ids[group - 1].is_none() => None,
             Former::Idle if call > 0 && state.formers[group][call - 1] == Former::Idle => None,
             Former::Idle => Some(FormerStep::Look),
@@ -108,7 +108,7 @@ impl Scene {
                     }
                 }
             }
-            // Once more: it had not landed when it was sent, or a store that says nothing has it twice.
+            // The commit arrives again: it was delayed, or was resent after a lost response.
             (FormerStep::Commit, Former::Sent { created, members }) => {
                 commits(next, group, created, members);
                 former
@@ -124,8 +124,8 @@ impl Scene {
         Some(())
     }
 
-    /// The id follows from the request and from what was read here. If that is another one, it is another group. None:
-    /// it cannot be formed.
+    /// Derives the group id from the members' epochs. Different epochs mean a different group. Returns `None` if the
+    /// group cannot be formed.
     fn looks(&self, next: &mut State, group: usize) -> Option<Former> {
         let mut id = [0; MEMBERS];
         let mut is_named = false;
@@ -133,7 +133,7 @@ impl Scene {
             let seen = self.ask(next, member, next.roots[member])?;
             *epoch = match seen.home {
                 Home::Own if seen.now.owner.is_none() => seen.now.epoch,
-                // By an earlier call, which has raised the epoch.
+                // An earlier attempt added this member and raised its epoch.
                 Home::Forming(named) if named == group => {
                     is_named = true;
                     seen.now.epoch - 1
@@ -147,7 +147,7 @@ impl Scene {
                 Group::Forming(created) => Some(tells(created, [None; MEMBERS])),
                 _ => None,
             },
-            // A member that was not told has changed.
+            // A member changed before it was added.
             (false, true) => Some(Former::GivesUp),
             (false, false) => None,
         }
@@ -164,13 +164,13 @@ impl Scene {
         }
     }
 
-    /// What was read is swapped in a later step, which fails if it is over. So reading is one step here.
+    /// One step suffices for this read, because the later CAS fails if it is stale.
     fn reads(&self, state: &State, group: usize, member: usize) -> Reads {
         let before = state.ids[group].map(|epochs| epochs[member]);
         let Some(seen) = self.ask(state, member, state.roots[member]) else {
             return Reads::Changed;
         };
-        // It may have been in this very group, which is over.
+        // The member may have joined and left this same group meanwhile.
         let is_same = before == Some(seen.now.epoch) || self.is(Mistake::TellsWhatIsOver);
         match seen.home {
             Home::Forming(named) if named == group => Reads::Named(seen.now),
@@ -180,9 +180,9 @@ impl Scene {
     }
 }
 
-/// How a member is when it is to be told.
+/// A member's state just before it is added.
 enum Reads {
-    /// It names the group by an earlier call, and says this.
+    /// An earlier attempt added the member, with this state.
     Named(Volume),
     Free(Seen),
     Changed,
@@ -202,7 +202,7 @@ fn tells(created: usize, told: [Option<Volume>; MEMBERS]) -> Former {
     }
 }
 
-/// What its root says from now on; none if somebody has changed it. Another call may have said the same.
+/// Adds the member by CAS and returns its new state. `None` on a conflict, unless another attempt added it.
 fn told_by_swap(next: &mut State, group: usize, member: usize, base: Seen) -> Option<Volume> {
     if next.roots[member] == base.own {
         return Some(next.tell(member, group, base.now));
@@ -214,7 +214,7 @@ fn told_by_swap(next: &mut State, group: usize, member: usize, base: Seen) -> Op
     (next.group_of(member) == Some(group)).then_some(own)
 }
 
-/// Both, where nobody owns them.
+/// Both volumes, if they are standalone and unowned.
 fn plain(state: &State) -> Option<[Volume; MEMBERS]> {
     match state.roots {
         [Root::Plain(one), Root::Plain(two)] => {

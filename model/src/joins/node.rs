@@ -1,19 +1,19 @@
-//! Whoever opens volumes, publishes them and gives them up; and sweeps by what it has read.
+//! A node that opens, publishes and detaches volumes, and sweeps based on its view.
 
 use super::state::{Group, Home, MEMBERS, Root, Seen, Session, State, Volume};
 use super::{Mistake, Scene};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum NodeStep {
-    /// The volume's root is read.
+    /// Reads the volume's root.
     Look(usize),
-    /// And that of the group which it names.
+    /// Reads the root of the group that it references.
     Ask,
-    /// The group was forming, and is given up.
+    /// Aborts a forming group.
     GiveUp,
-    /// The volume is opened for writing, as it was seen: by itself, or with its group.
+    /// Opens the volume or its group for writing, by a CAS against the node's view.
     Open,
-    /// What it has seen is up to date, or not: then it is read again. What the root does not name is deleted.
+    /// Deletes unreferenced objects if the view is current. A stale view is reread.
     Sweep,
     Publish,
     Detach,
@@ -66,7 +66,7 @@ impl Scene {
         Some(())
     }
 
-    /// Who may not take it has no use for it.
+    /// Resolves the node's view, and discards it if the node may not take the volume.
     fn saw(&self, state: &State, member: usize, own: Root) -> Session {
         let is_free = |it: &Volume| self.force || it.owner.is_none();
         let may_take = |it: &Volume| is_free(it) && it.epoch < self.epochs;
@@ -83,7 +83,7 @@ impl Scene {
         }
     }
 
-    /// What was seen counts if the group was never formed, and else is over.
+    /// Aborts a forming group. The node's view stays valid only if the group was never formed.
     fn gives_up(&self, next: &mut State, member: usize, seen: Seen) -> Session {
         let Home::Forming(group) = seen.home else {
             return Session::Idle;
@@ -113,7 +113,7 @@ impl Scene {
                 next.roots[member] == seen.own && !is_formed
             }
         };
-        // A root that names a group stays as it is while that is formed and dissolved, and says something else then.
+        // A member's root is unchanged while its group forms and dissolves, although the volume's state changes.
         let is_same = seen.now == now || self.is(Mistake::SweepsWhatWasForming);
         if is_version && is_same && seen.now.cut < now.cut {
             next.broken = Some("a sweep deleted what the root names");
@@ -129,7 +129,7 @@ fn opened(next: &mut State, number: usize, member: usize, seen: Seen) -> Session
         ..it
     };
     match seen.home {
-        // Its own root becomes a plain one, of the next epoch.
+        // The volume's root becomes a plain root with the next epoch.
         Home::Own if next.roots[member] == seen.own => {
             let now = taken(seen.now);
             next.roots[member] = Root::Plain(now);
@@ -144,7 +144,7 @@ fn opened(next: &mut State, number: usize, member: usize, seen: Seen) -> Session
     }
 }
 
-/// A change by who believes to be the owner. Who is not finds out.
+/// Applies an owner's change by CAS. A fenced owner becomes idle.
 fn changed(next: &mut State, session: Session, change: impl Fn(&mut Volume)) -> Session {
     match session {
         Session::HoldsVolume { member, mut now } if next.roots[member] == Root::Plain(now) => {

@@ -1,14 +1,13 @@
-//! What there is: the roots of two volumes, those of the groups that they are in one after the other, and who knows
-//! what of them.
+//! The model's state: the roots of two volumes and of their successive groups, and each process's view of them.
 
 pub const MEMBERS: usize = 2;
 pub const NODES: usize = 2;
 pub const GROUPS: usize = 2;
-/// Of one request: repeated ones, of which each may be slow.
+/// Attempts of one request. Each may stall.
 pub const CALLS: usize = 2;
 
-/// What is said of one volume. It never says the same again: the epoch grows with each owner, the cut with each
-/// publish. So a whole root stands for its ETag.
+/// One volume's state. It never repeats, because the epoch grows with each owner and the cut with each publish.
+/// Comparing roots therefore replaces comparing ETags.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Volume {
     pub epoch: u8,
@@ -21,7 +20,7 @@ pub struct Volume {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Root {
     Plain(Volume),
-    /// It names a group, and what it said itself before.
+    /// The root references a group, and keeps the volume's state at the time of joining.
     Member {
         group: usize,
         own: Volume,
@@ -32,26 +31,25 @@ pub enum Root {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Group {
     Absent,
-    /// Of these names; the roots of its members say what they are. The number stands for the ETag: that of the call
-    /// that created it.
+    /// The members' own roots are still authoritative. The index of the creating attempt stands for the ETag.
     Forming(usize),
     Formed([Volume; MEMBERS]),
-    /// What its members were at the end; none if it was given up while it was forming.
+    /// The members' final states, or `None` if the group was aborted while forming.
     Dissolved(Option<[Volume; MEMBERS]>),
-    /// Deleted, once nobody asks for it.
+    /// Deleted, once no root references it.
     Gone,
 }
 
-/// Where that lies what counts, and is replaced.
+/// The location of a volume's authoritative state, which a CAS must target.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Home {
     Own,
-    /// In the volume's own root too, once this group is given up.
+    /// The volume's own root, once this group is aborted.
     Forming(usize),
     Group(usize, [Volume; MEMBERS]),
 }
 
-/// What somebody has read of a volume. It may be long ago.
+/// A process's possibly stale view of a volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Seen {
     pub own: Root,
@@ -59,12 +57,12 @@ pub struct Seen {
     pub now: Volume,
 }
 
-/// What a node is at, or believes to own.
+/// A node's progress in opening a volume, or what it believes it owns.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Session {
     #[default]
     Idle,
-    /// It has read a root that names a group, and has not asked that.
+    /// The node has read a root that references a group, but not yet the group.
     Looks {
         member: usize,
         own: Root,
@@ -83,38 +81,38 @@ pub enum Session {
     },
 }
 
-/// Who forms a group: one call of a request.
+/// One attempt to form a group.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Former {
     #[default]
     Idle,
-    /// It has read the members, and is to create the group.
+    /// The attempt has read the members, and creates the group next.
     Looked,
-    /// What the roots that name the group said before; and what it has read of the next one.
+    /// The attempt is adding members. `told` holds those added, and `base` its view of the next.
     Tells {
         created: usize,
         told: [Option<Volume>; MEMBERS],
         base: Option<Seen>,
     },
     GivesUp,
-    /// It has sent what the group is to be formed of, which may land at any later time.
+    /// The commit was sent, and may take effect at any later time.
     Sent {
         created: usize,
         members: [Volume; MEMBERS],
     },
-    /// Only where a rule is broken: the group is formed, and these are to name it.
+    /// Only for `CommitsFirst`: the group is formed, but these members do not reference it yet.
     Late([Option<Volume>; MEMBERS]),
     Ended,
 }
 
-/// Who reads a volume, once.
+/// A process that reads a volume once.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Reader {
     #[default]
     Idle,
     Looked {
         root: Root,
-        /// The volume's cut when it began: it must not be shown an older one.
+        /// The volume's cut when the read began. The reader must not see an older one.
         floor: u8,
     },
     Ended,
@@ -126,12 +124,12 @@ pub struct State {
     pub groups: [Group; GROUPS],
     pub nodes: [Session; NODES],
     pub formers: [[Former; CALLS]; GROUPS],
-    /// The members' epochs of before, which the id of the group is made of. None: nobody has looked.
+    /// The members' epochs before joining, from which the group id is derived. `None` until first read.
     pub ids: [Option<[u8; MEMBERS]>; GROUPS],
-    /// Somebody has found that no root names the group, and deletes it, at any later time.
+    /// A process has found the group unreferenced, and may delete it at any later time.
     pub deletes: [bool; GROUPS],
     pub reader: Reader,
-    /// What must never happen has happened.
+    /// The violated invariant, if any.
     pub broken: Option<&'static str>,
 }
 
@@ -154,7 +152,7 @@ impl State {
         }
     }
 
-    /// The group that its root names.
+    /// The group that the member's root references.
     pub fn group_of(&self, member: usize) -> Option<usize> {
         match self.roots[member] {
             Root::Plain(_) => None,
@@ -162,14 +160,14 @@ impl State {
         }
     }
 
-    /// The volume comes into a group, as far as its own root can say that.
+    /// Points the volume's root at a group, and raises its epoch.
     pub fn tell(&mut self, member: usize, group: usize, mut own: Volume) -> Volume {
         own.epoch += 1;
         self.roots[member] = Root::Member { group, own };
         own
     }
 
-    /// What the volume is. None: nobody can tell, for what its root names is not there.
+    /// The volume's authoritative state. `None` if its root references a missing group.
     pub fn volume(&self, member: usize) -> Option<Volume> {
         match self.roots[member] {
             Root::Plain(volume) => Some(volume),
@@ -177,7 +175,7 @@ impl State {
         }
     }
 
-    /// Of a version that is over no swap lands, and none comes again. So who believes in one is as good as idle.
+    /// Resets nodes with a stale view to idle. Versions never repeat, so their CAS could never succeed.
     pub fn forget(&mut self) {
         for number in 0..NODES {
             let may_land = match self.nodes[number] {
@@ -197,7 +195,7 @@ impl State {
         }
     }
 
-    /// A step was taken: nothing of before is lost.
+    /// Checks the invariants after a step from `before`.
     pub fn check(&mut self, before: &Self) {
         for member in 0..MEMBERS {
             match (before.volume(member), self.volume(member)) {
@@ -220,7 +218,7 @@ impl State {
             }
         }
         for (old, new) in before.nodes.iter().zip(self.nodes) {
-            // Who was just told that it published, or took, is the owner, and others see that.
+            // After a successful publish or open, other nodes must see the owner's state.
             let is_seen = match new {
                 _ if *old == new => true,
                 Session::HoldsVolume { member, now } => self.volume(member) == Some(now),
@@ -242,7 +240,7 @@ fn moved(old: Volume, new: Volume) -> bool {
 }
 
 impl Group {
-    /// What one is of which the root names the group.
+    /// The state of a member whose root references this group.
     pub fn member(&self, member: usize, own: Volume) -> Option<Volume> {
         match self {
             Self::Absent | Self::Gone => None,

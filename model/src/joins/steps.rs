@@ -1,30 +1,30 @@
-//! Every step that may come next, and what it does: of who reads, ends a group, and deletes it. A volume is read in two
-//! steps, for its own root may name a group, and changed in a third; what was read may be long ago by then.
+//! The enabled steps and their effects, including reading, dissolving and deleting a group. Reading a member takes two
+//! steps (its root, then its group's) and changing it a third, by which time the view may be stale.
 
 use super::state::{CALLS, GROUPS, Group, Home, MEMBERS, NODES, Reader, Root, Seen, State};
 use super::{FormerStep, Mistake, NodeStep, Scene};
 
-/// One step. A node is meant by number, and who forms a group by that group's and its own.
+/// One step. `Node` has a node index, and `Former` a group and an attempt index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Step {
     Node(usize, NodeStep),
     Former(usize, usize, FormerStep),
     Reader(ReaderStep),
-    /// A group that nobody owns is dissolved.
+    /// Dissolves an unowned group.
     Dissolve(usize),
-    /// A member of a group that is over is put back into its own root.
+    /// Moves a dissolved group's member back into its own root.
     LetOut(usize, usize),
-    /// Somebody finds that no root names the group any more.
+    /// A process finds that no root references the group.
     Decide(usize),
-    /// The root of a group is deleted, by who found that.
+    /// That process deletes the group's root.
     Delete(usize),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum ReaderStep {
-    /// The volume's root.
+    /// Reads the volume's root.
     Look,
-    /// That of the group which it names.
+    /// Reads the root of the group that it references.
     Ask,
 }
 
@@ -74,8 +74,8 @@ impl Scene {
         }
     }
 
-    /// Nobody may come that asks for it: each member has named it, and does no more. One that was given up may be
-    /// named yet, by who formed it and is slow.
+    /// Whether the group can be deleted: every member has joined and left. An aborted group must stay, because a slow
+    /// attempt may still point a member at it.
     fn is_over(&self, group: Group, named: usize) -> bool {
         match group {
             Group::Dissolved(Some(_)) => named == 0 || named == 1 && self.is(Mistake::DeletesEarly),
@@ -84,7 +84,7 @@ impl Scene {
         }
     }
 
-    /// The state after the step; none if the step turns out to do nothing.
+    /// The next state, or `None` if the step changes nothing.
     pub(super) fn does(&self, state: &State, step: Step) -> Option<State> {
         let mut next = state.clone();
         match step {
@@ -109,7 +109,7 @@ impl Scene {
         (next != *state).then_some(next)
     }
 
-    /// What the volume is of which `own` was read. None: that is over by now, and is read again.
+    /// Resolves the volume's state from its root `own`. `None` if `own` is stale and must be reread.
     pub(super) fn ask(&self, state: &State, member: usize, own: Root) -> Option<Seen> {
         let (group, said) = match own {
             Root::Plain(now) => {
@@ -118,8 +118,8 @@ impl Scene {
             }
             Root::Member { group, own } => (group, own),
         };
-        // The same id may come again, by who is slow to create it. So where the volume's own root is to count, it still
-        // names the group after that was read.
+        // A slow attempt may recreate the group id. So before trusting the volume's own root, check that it is
+        // unchanged after reading the group.
         let is_same = state.roots[member] == own || self.is(Mistake::LooksOnce);
         let (home, now) = match state.groups[group] {
             Group::Absent | Group::Gone if self.is(Mistake::GoneIsForming) => (Home::Own, said),
@@ -134,7 +134,7 @@ impl Scene {
         Some(Seen { own, home, now })
     }
 
-    /// It reads the first volume. The other is no different.
+    /// The reader reads only the first volume, because the two are symmetric.
     fn reader_does(&self, next: &mut State, step: ReaderStep) -> Option<()> {
         next.reader = match (step, next.reader) {
             (ReaderStep::Look, _) => {
@@ -143,7 +143,7 @@ impl Scene {
             }
             (ReaderStep::Ask, Reader::Looked { root, floor }) => match self.ask(next, 0, root) {
                 Some(seen) => shown(next, seen.now.cut, floor),
-                // The root names the group no more.
+                // The root no longer references the group.
                 None => looked(next, floor),
             },
             (ReaderStep::Ask, _) => return None,

@@ -1,13 +1,13 @@
-//! What there is: the root, the nodes with their logs, requests still on their way.
+//! The model's state: the root, the nodes with their logs, and in-flight requests.
 
 use std::collections::BTreeSet;
 
 pub const NODES: usize = 2;
 
-/// Writes of clients, in order. Every write has its own number, so a list of them says whose it is.
+/// Client writes in order, each with a unique number.
 pub type Writes = Vec<u8>;
 
-/// The volume's root. As in the other half, no ETag is needed: [`Node::is_current`] says whose would match.
+/// The volume's root. [`Node::is_current`] replaces the ETag.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Root {
     pub epoch: u8,
@@ -17,45 +17,44 @@ pub struct Root {
     pub content: Writes,
 }
 
-/// What a node's SSD holds of the volume.
+/// The volume's state on a node's SSD.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Log {
-    /// Of the last open; none: it never owned it.
+    /// The epoch of the last open. `None` if the node never owned the volume.
     pub epoch: Option<u8>,
-    /// A restart may go on with that epoch. Not once it was given up, or is known to be over.
+    /// A restart may resume the epoch. False after a detach or a detected fence.
     pub is_attached: bool,
-    /// What a reader sees who reads through it.
+    /// The contents that a client of this node reads.
     pub content: Writes,
-    /// Unpublished records that an open found to be no part of the volume any more.
+    /// Unpublished writes that an open found to have diverged from the root.
     pub salvage: BTreeSet<u8>,
-    /// Roots that it may have written: written down before the request (rule 11).
+    /// Roots that the node may have written, persisted before each request (rule 11).
     pub intents: BTreeSet<Root>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Role {
-    /// It serves nobody who writes.
+    /// The node serves no writer.
     #[default]
     Idle,
-    /// It answers writes.
+    /// The node acknowledges writes.
     Owner,
-    /// It knows that it lost its epoch.
+    /// The node knows that it lost its epoch.
     Fenced,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Node {
     pub role: Role,
-    /// It has asked to detach, and answers no write any more.
+    /// The node has requested a detach and acknowledges no more writes.
     pub is_detaching: bool,
     pub log: Log,
-    /// It is dead.
     pub is_down: bool,
-    /// The root is still the one that it saw last.
+    /// The node's ETag matches the root.
     pub is_current: bool,
-    /// It asked something of the store and does not know what became of it.
+    /// The outcome of the node's last store request is unknown.
     pub is_unclear: bool,
-    /// The orchestrator's order to open, with its generation.
+    /// The generation of the node's placement, or 0.
     pub placed: u8,
 }
 
@@ -63,15 +62,15 @@ pub struct Node {
 pub struct State {
     pub root: Root,
     pub nodes: [Node; NODES],
-    /// Swaps of the root that are on their way. All are against the root as it is.
+    /// In-flight CAS requests, all against the current root.
     pub late: BTreeSet<Root>,
     pub writes: u8,
     pub crashes: u8,
     pub lates: u8,
     pub generations: u8,
-    /// Somebody took the volume from an owner by force.
+    /// A forced takeover has happened.
     pub was_forced: bool,
-    /// What must never happen has happened.
+    /// The violated invariant, if any.
     pub broken: Option<&'static str>,
 }
 
@@ -101,7 +100,7 @@ impl State {
         }
     }
 
-    /// The root changes; `by` knows at once, if it is told.
+    /// Replaces the root. `by` is the writer, if it receives the response.
     pub fn replace(&mut self, by: Option<usize>, root: Root) {
         if !root.content.starts_with(&self.root.content) {
             self.broken = Some("a publish took away what was in the store");

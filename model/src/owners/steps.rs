@@ -1,30 +1,30 @@
-//! Every step that may come next, and what it does.
+//! The enabled steps and their effects.
 
 use super::state::{NODES, Node, Role, Root, State, Writes};
 use super::{Mistake, Scene};
 
-/// One step; a node is meant by number.
+/// One step. The `usize` is a node index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Step {
-    /// A client's write is answered.
+    /// The node acknowledges a write.
     Write(usize),
     Ask(usize, Ask, Outcome),
-    /// An unclear answer, or a swap that failed: it reads the root.
+    /// The node rereads the root after an ambiguous or failed CAS.
     ReadBack(usize),
     Crash(usize),
     Restart(usize),
-    /// The orchestrator places the volume there, with the next generation.
+    /// The orchestrator places the volume on the node, with the next generation.
     Place(usize),
-    /// A swap whose sender heard nothing lands.
+    /// A delayed CAS takes effect.
     Lands,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Ask {
     Publish,
-    /// Everything is published, and nobody owns it then.
+    /// Releases a drained volume.
     Detach,
-    /// Promote, or a connect to a free volume.
+    /// A promote, or a connection to an unowned volume.
     Open {
         force: bool,
     },
@@ -33,9 +33,9 @@ pub enum Ask {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Outcome {
     Answered,
-    /// It took effect, and the answer was lost.
+    /// The request took effect, but its response was lost.
     Lost,
-    /// It is on its way, and nobody knows.
+    /// The request is delayed, with an unknown outcome.
     Stuck,
 }
 
@@ -56,8 +56,7 @@ impl Scene {
             if node.role == Role::Owner {
                 self.owner_may(state, number, steps);
             }
-            // An owner that gave a detach up opens anew: that raises the epoch, so that the detach
-            // cannot land any more.
+            // An owner aborts a detach by reopening. That raises the epoch, so the detach can no longer succeed.
             let gave_up = node.is_detaching;
             if (node.role != Role::Owner || gave_up) && !node.is_unclear {
                 self.opener_may(state, number, steps);
@@ -149,7 +148,7 @@ impl Scene {
             Step::Restart(number) => {
                 let node = &mut next.nodes[number];
                 node.is_down = false;
-                // Rule 14: it goes on without asking the store, unless it has asked to detach.
+                // Rule 14: resume without contacting the store, unless a detach was requested.
                 node.role = if node.log.is_attached {
                     Role::Owner
                 } else {
@@ -189,12 +188,12 @@ impl Scene {
         let opens = matches!(ask, Ask::Open { .. });
         let node = &mut next.nodes[number];
         if !opens && !node.is_current {
-            // The swap fails: somebody wrote the root, and that may be itself.
+            // The CAS fails: the root was changed, possibly by this node.
             node.is_unclear = true;
             return;
         }
         if opens {
-            // Whatever it was before is closed: it reads the root, and acts on that.
+            // An open discards the previous role and starts from the root.
             node.role = Role::Idle;
             node.is_detaching = false;
         }
@@ -233,7 +232,7 @@ impl Scene {
             return;
         }
         if node.is_current {
-            // Nothing happened yet. It asks again.
+            // The CAS has not taken effect yet, so the node retries.
             return;
         }
         let same_epoch = node.log.epoch == Some(root.epoch);
@@ -258,7 +257,7 @@ impl Scene {
         node.log.is_attached = false;
     }
 
-    /// The node knows the root to be its own work, and acts on it.
+    /// Updates a node that has learned that it wrote the current root.
     fn knows(&self, next: &mut State, number: usize) {
         let root = next.root.clone();
         let node = &mut next.nodes[number];
@@ -273,7 +272,7 @@ impl Scene {
         }
     }
 
-    /// Rule 11: which local records count after an open.
+    /// Rule 11: decides which local records stay valid after an open.
     fn opens(&self, node: &mut Node, root: &Root) {
         let continues = node.log.content.starts_with(&root.content);
         let keeps = self.mistake == Some(Mistake::KeepsRecords);

@@ -1,4 +1,4 @@
-//! The owner deletes what no content, snapshot or fork needs any more.
+//! The collector: the owner deletes segments that no current cut, snapshot or fork needs.
 
 use super::plan;
 use super::state::{Child, Collector, Set, Span, State};
@@ -8,12 +8,12 @@ use crate::segments::doomed;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum CollectorStep {
     ListPins,
-    /// The root of the child that a pin names.
+    /// Reads the root of a pin's child.
     ReadChild(usize),
     Decide,
     /// A segment is deleted.
     Collect(usize),
-    /// A root without the garbage that is gone.
+    /// Publishes a root without the deleted garbage.
     Forget,
 }
 
@@ -124,8 +124,8 @@ impl Scene {
                 from,
                 is_flat: false,
             } => *held |= 1 << from.cut,
-            // It held something when the pins were listed, and a fork of it may have been made since, with
-            // a pin that is not in the list. The next round will see.
+            // The child may have been forked since the listing, with a pin that the list lacks. Wait for the next
+            // round.
             Child::Live { .. } | Child::Tombstone => {
                 *is_blocked |= self.mistake != Some(Mistake::GoneChildFrees);
             }
@@ -148,7 +148,7 @@ impl Scene {
         };
         let garbage = match self.mistake {
             Some(Mistake::ListBeforePublish) => view.garbage,
-            // What was named again meanwhile is none any more.
+            // A segment that is referenced again is no longer garbage.
             _ => garbage.filter(|it| view.garbage.has(it)),
         };
         let left = doomed(garbage, &view.spans, held);

@@ -1,26 +1,25 @@
-//! Forks: made by processes that may die, cleaned up after by others, flattened, deleted.
+//! Creating, flattening and deleting forks, and cleanup after a crashed forking process.
 
 use super::state::{Child, Content, Forker, Late, Life, Pin, Source, State};
 use super::{Actor, Mistake, Scene};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum ForkStep {
-    /// Pins; of a fork, looks at its root first, to know what to pin.
+    /// Writes the pin. A fork of a fork first reads its source's root, to learn the cut to pin.
     Begin(Source),
     Pin,
-    /// Reads that of which it is made.
+    /// Reads the source's root.
     Read,
-    /// Creates the child's root, which must not be there.
+    /// Creates the child's root if it is absent.
     Create,
-    /// The process dies; what it was about to ask may land later.
+    /// The process crashes. With `lands`, its next request may take effect later.
     Die {
         lands: bool,
     },
-    /// Somebody cleans up after it: a tombstone, if there is no root yet.
+    /// Cleanup writes a tombstone if the child has no root yet.
     Burn,
-    /// The pin of a child that is a tombstone, or flat.
+    /// Removes the pin of a deleted or flattened child.
     Unpin,
-    /// The fork holds everything by itself from now on.
     Flatten,
     Delete,
 }
@@ -47,7 +46,7 @@ impl Scene {
         }
         let pinned = state.pins[fork].is_some();
         match state.children[fork] {
-            // Whoever cleans up cannot know whether the forker is dead.
+            // Cleanup cannot know whether the forking process is dead.
             Child::Absent if pinned && self.has(Actor::DyingForkers) => steps.push(ForkStep::Burn),
             Child::Tombstone if pinned => steps.push(ForkStep::Unpin),
             Child::Absent | Child::Tombstone => (),
@@ -116,7 +115,7 @@ impl Scene {
             (Source::Fork, Some(Mistake::PinOnlyChild)) => read(content, of, true),
             (Source::Fork, _) => match content {
                 Some(from) => Forker::Looked { from },
-                // Nothing of the volume is named, or there is nothing to fork.
+                // The source is missing or references no segment of the volume.
                 None => Forker::Ended,
             },
             (_, Some(Mistake::PinAfterRoot)) => read(content, of, false),
@@ -155,7 +154,7 @@ fn read(content: Option<Content>, of: Source, is_pinned: bool) -> Forker {
     }
 }
 
-/// What a fork of this would begin with now.
+/// The contents that a fork of `of` would start with now.
 fn source(state: &State, of: Source) -> Option<Content> {
     let root = &state.root;
     let content = match of {

@@ -1,27 +1,26 @@
-//! Who has the volume, or believes so: uploads, publishes, snapshots, and takes it from another.
+//! Steps of an owner or zombie: upload, publish, snapshot and takeover.
 
 use super::state::{Content, Life, Node, Root, SNAPSHOTS_MAX, Set, State};
 use super::{Actor, Mistake, Scene};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum OwnerStep {
-    /// A new segment.
     Upload,
-    /// What it uploaded; the content names `live` then. A repack changes no data, so the cut stays.
+    /// Publishes a cut that references `live`. A repack changes no data, so it keeps the cut number.
     Publish {
         live: Set,
         repack: bool,
     },
     Snapshot,
-    /// A snapshot as an object of its own: the root is read, and then it is put.
+    /// Only for `SnapshotApart`: reads the root, before `PutSnapshot` writes a separate object.
     ReadForSnapshot,
     PutSnapshot,
     DropSnapshot(usize),
     Restore(usize),
     Delete,
-    /// A publish that failed, or may have landed: it reads the root back.
+    /// Rereads the root after a failed or ambiguous publish.
     ReadBack,
-    /// Opens with force: the next epoch.
+    /// A forced open, which raises the epoch.
     TakeOver,
 }
 
@@ -35,7 +34,7 @@ impl Scene {
         let (true, Some(view)) = (node.holds, node.view) else {
             return steps;
         };
-        // One that is a zombie is told by its next publish; until then it does what it likes.
+        // A zombie keeps running until its next publish fails.
         if !node.is_current {
             steps.push(OwnerStep::ReadBack);
         }
@@ -97,7 +96,7 @@ impl Scene {
         }
     }
 
-    /// It takes an epoch that looks like its own for its own.
+    /// Only for `EpochReuse`: the node treats an equal epoch as proof of ownership.
     fn believes(&self, state: &State, node: &Node) -> bool {
         let same = node.view.is_some_and(|view| view.epoch == state.root.epoch);
         self.mistake == Some(Mistake::EpochReuse) && same && !node.is_unproved
@@ -144,7 +143,7 @@ impl Scene {
         Some(())
     }
 
-    /// The root that the step asks for.
+    /// The root that the step writes.
     fn changed(&self, mut root: Root, step: OwnerStep) -> Option<Root> {
         match step {
             OwnerStep::Publish { live, repack } => {
@@ -184,7 +183,7 @@ impl Scene {
     }
 }
 
-/// What the next content may name: everything new, and any part of what there was.
+/// The possible live sets of the next cut: all new uploads, plus any subset of the old segments.
 pub(super) fn contents(view: &Root, uploaded: Set) -> impl Iterator<Item = Set> {
     let old = view.now.live;
     let parts = old

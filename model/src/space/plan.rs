@@ -1,15 +1,15 @@
-//! What is decided, from values alone: the rules that the code repeats.
+//! Decision rules without side effects, which the implementation mirrors.
 
 use super::state::{Collector, FORKS, Node, Pin, Root};
 
-/// Their cuts, as bits.
+/// The snapshots' cuts, as a bit set.
 pub(super) fn snapshots(root: &Root) -> u16 {
     let snapshots = root.snapshots.iter().flatten();
     snapshots.fold(0, |held, snapshot| held | 1 << snapshot.cut)
 }
 
-/// What a listing of the pins says before any child is read. `root` was published before: its garbage may go,
-/// and its snapshots hold, also one that is dropped before the round is over, for somebody may have forked it.
+/// The collector's state after listing pins. `root` was published before the listing, so its garbage is eligible. Its
+/// snapshots protect their cuts even if deleted during the round, because they may have been forked.
 pub(super) fn listed(root: &Root, pins: &[Option<Pin>; FORKS]) -> Collector {
     let garbage = root.garbage;
     let mut held = snapshots(root);

@@ -1,4 +1,4 @@
-//! Nodes die with requests on their way, and start again with their logs.
+//! Nodes crash with requests in flight, and restart from their logs.
 
 use super::Scene;
 use super::owner::contents;
@@ -6,7 +6,7 @@ use super::state::{
     Child, Collector, Content, Late, Life, Node, SEGMENTS_MAX, Set, State, Sweeper,
 };
 
-/// What a node was asking of the store when it died.
+/// The store request in flight at a crash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Pending {
     Nothing,
@@ -39,7 +39,7 @@ impl Scene {
 }
 
 impl State {
-    /// One that knows that it is fenced has forgotten its view.
+    /// A node that knows that it is fenced has no view, and cannot resume.
     pub(super) fn may_resume(&self, number: usize) -> bool {
         let node = &self.nodes[number];
         node.view.is_some() && !node.holds
@@ -80,12 +80,12 @@ impl State {
         Some(())
     }
 
-    /// Rule 13: a root that it intended is its own; any other is somebody else's.
+    /// Rule 13: a root that matches an intent is the node's own. Any other root fences it.
     pub(super) fn read_back(&mut self, number: usize) {
         let root = self.root;
         let node = &mut self.nodes[number];
         if node.intents.contains(&root) {
-            // Not proved by that: the next publish, on top of it, does.
+            // This does not prove ownership. The next publish does.
             node.view = Some(root);
             node.is_current = true;
         } else {
@@ -106,7 +106,7 @@ impl State {
         }
     }
 
-    /// A name for a segment, which carries the epoch.
+    /// Allocates a segment, whose key includes the epoch.
     pub(super) fn make(&mut self, number: usize) -> Option<usize> {
         let segment = self.made;
         *self.epochs.get_mut(segment)? = self.nodes[number].view?.epoch;

@@ -1,13 +1,12 @@
-//! Parts of the whole that are small enough to be explored to their end.
+//! The scenes of the `space` model.
 
 use super::{Actor, Mistake, Scene, Source};
 
-/// All of them.
 pub fn scenes() -> Vec<Scene> {
     vec![forks(), grandchildren(), sweep(), snapshots(), zombies()]
 }
 
-/// Forks of the volume and of a snapshot that comes and goes.
+/// Forks of the volume, and of a snapshot that is created and deleted.
 fn forks() -> Scene {
     Scene {
         name: "forks",
@@ -36,7 +35,7 @@ fn forks() -> Scene {
     }
 }
 
-/// Forks of a fork that is flattened or deleted meanwhile, of a volume that is deleted.
+/// Forks of a fork, which is concurrently flattened or deleted, while the volume is deleted.
 fn grandchildren() -> Scene {
     Scene {
         name: "grandchildren",
@@ -63,7 +62,7 @@ fn grandchildren() -> Scene {
     }
 }
 
-/// Orphans of owners that die and of zombies.
+/// Orphaned uploads of crashed owners and zombies.
 fn sweep() -> Scene {
     Scene {
         name: "sweep",
@@ -84,7 +83,7 @@ fn sweep() -> Scene {
     }
 }
 
-/// Snapshots and restores, beside a collector that may be a zombie's.
+/// Snapshots and restores, concurrent with a collector that may run on a zombie.
 fn snapshots() -> Scene {
     Scene {
         name: "snapshots",
@@ -106,7 +105,7 @@ fn snapshots() -> Scene {
     }
 }
 
-/// A fork between two owners that collect and sweep.
+/// A fork, concurrent with two owners that collect and sweep.
 fn zombies() -> Scene {
     Scene {
         name: "zombies",

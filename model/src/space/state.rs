@@ -1,20 +1,20 @@
-//! What there is: the volume's root and objects, its forks, the nodes, requests still on their way.
+//! The model's state: the volume's root and objects, its forks, the nodes and in-flight requests.
 
 use std::collections::BTreeSet;
 
 pub use crate::segments::{Set, Span};
 
-/// So many segments are made in one history at most.
+/// Segments created per execution.
 pub const SEGMENTS_MAX: usize = 4;
 pub const NODES: usize = 2;
 pub const FORKS: usize = 2;
 pub const SNAPSHOTS_MAX: usize = 2;
 
-/// What a volume holds at one cut.
+/// A volume's contents at one cut.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Content {
     pub cut: u8,
-    /// The segments that its map names.
+    /// The segments that its map references.
     pub live: Set,
 }
 
@@ -24,15 +24,14 @@ pub enum Life {
     Deleted,
 }
 
-/// The volume's root. The model needs no ETag: a compare-and-swap on an old version is one by somebody whose
-/// view [`Node::is_current`] denies.
+/// The volume's root. [`Node::is_current`] replaces the ETag.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Root {
     pub epoch: u8,
     pub owner: u8,
     pub life: Life,
     pub now: Content,
-    /// Named by an earlier content, and not known to be gone.
+    /// Segments of earlier cuts that may still exist.
     pub garbage: Set,
     pub spans: [Span; SEGMENTS_MAX],
     pub snapshots: [Option<Content>; SNAPSHOTS_MAX],
@@ -56,13 +55,13 @@ impl Root {
         snapshots.fold(Set::default(), |all, it| all.with(it.live))
     }
 
-    /// Everything of which the volume knows.
+    /// All segments that the root references, including garbage.
     pub fn named(&self) -> Set {
         let now = self.now.live.with(self.garbage);
         now.with(self.in_snapshots())
     }
 
-    /// Its content becomes `next`; what that does not name any more is garbage.
+    /// Makes `next` current. Segments that it drops become garbage.
     pub fn turn_to(&mut self, next: Content) {
         let dropped = self.now.live.without(next.live);
         for segment in dropped.iter() {
@@ -80,12 +79,12 @@ impl Root {
     }
 }
 
-/// `pins/{child}` in the volume's folder.
+/// The volume's `pins/{child}` object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Pin {
-    /// Holds the cut that the child's root names; everything, while there is no such root.
+    /// Protects the cut in the child's root, or everything while that root is missing.
     ByChild,
-    /// Holds a cut by itself: of a fork of a fork, which knows the cut before it pins.
+    /// Protects a given cut. Used by a fork of a fork, which knows the cut before it pins.
     Cut(u8),
 }
 
@@ -95,16 +94,16 @@ pub enum Child {
     #[default]
     Absent,
     Live {
-        /// The volume's content that it began with.
+        /// The parent's contents at the fork.
         from: Content,
-        /// It holds all of that by itself by now, and names nothing of the volume.
+        /// The fork is flattened and references no segment of the parent.
         is_flat: bool,
     },
-    /// Deleted, or burned by whoever cleaned up before it was there. Nobody can create it any more.
+    /// Deleted, or written by cleanup ("burned") before the fork existed. Blocks a later create.
     Tombstone,
 }
 
-/// Of what a fork is made.
+/// The source of a fork.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Source {
     Now,
@@ -113,12 +112,12 @@ pub enum Source {
     Fork,
 }
 
-/// How far a process that makes a fork has come.
+/// The progress of a forking process.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Forker {
     #[default]
     Idle,
-    /// Of a fork: it has read the fork's root, and knows what that names.
+    /// For a fork of a fork: the process has read the source fork's root.
     Looked {
         from: Content,
     },
@@ -126,7 +125,7 @@ pub enum Forker {
         of: Source,
         from: Option<Content>,
     },
-    /// It knows with what the child begins, and creates it.
+    /// The process knows the child's contents and creates it next.
     Read {
         of: Source,
         from: Content,
@@ -140,16 +139,16 @@ pub enum Forker {
 pub enum Collector {
     #[default]
     Idle,
-    /// It has listed the pins, and reads the roots of those children whose pins do not say a cut.
+    /// The pins are listed. Next, the collector reads the child's root for each pin without a cut.
     Listed {
-        /// Garbage of the root that was published before.
+        /// Garbage of the root published before the listing.
         garbage: Set,
         to_read: [bool; FORKS],
-        /// Cuts that are held, as bits.
+        /// Protected cuts, as a bit set.
         held: u16,
         is_blocked: bool,
     },
-    /// `left` may go, `gone` went.
+    /// `left` may be deleted, and `gone` already is.
     Doomed { left: Set, gone: Set },
 }
 
@@ -160,34 +159,34 @@ pub enum Sweeper {
     Idle,
     Listed {
         found: Set,
-        /// What the node itself was uploading after the listing.
+        /// The node's own unpublished uploads, captured after the listing.
         in_flight: Set,
     },
     Doomed(Set),
 }
 
-/// A process with its memory, and its log on the SSD.
+/// A process's memory and its log on the SSD.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Node {
-    /// The root that it knows. Survives a crash, in the log.
+    /// The last known root. The log preserves it across a crash.
     pub view: Option<Root>,
-    /// The root is still the one that it knows: its ETag would match.
+    /// The node's ETag matches the root.
     pub is_current: bool,
-    /// It runs, and believes to be the owner.
+    /// The node is running and believes that it is the owner.
     pub holds: bool,
-    /// It went on after a crash without asking the store, and has not published since (rule 14).
+    /// The node resumed without contacting the store, and has not published since (rule 14).
     pub is_unproved: bool,
-    /// Roots that it may have published: written down before the request (rule 11).
+    /// Roots that the node may have published, persisted before each request (rule 11).
     pub intents: BTreeSet<Root>,
-    /// Uploaded by it, in no root that it knows.
+    /// The node's unpublished uploads.
     pub uploaded: Set,
     pub collector: Collector,
     pub sweeper: Sweeper,
-    /// Only where a snapshot is an object of its own: what it read of the root.
+    /// Only for `SnapshotApart`: the contents read for the snapshot.
     pub snapping: Option<Content>,
 }
 
-/// A request whose sender died. It takes effect at any later moment, or never.
+/// A crashed process's request, which may take effect at any later time, or never.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Late {
     Publish(Root),
@@ -200,11 +199,11 @@ pub enum Late {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct State {
     pub root: Root,
-    /// Objects of the volume that are there.
+    /// The segments that exist in the store.
     pub segments: Set,
-    /// So many were made, uploaded or not.
+    /// Segments allocated so far, uploaded or not.
     pub made: usize,
-    /// In their keys.
+    /// The epoch in each segment's key.
     pub epochs: [u8; SEGMENTS_MAX],
     pub pins: [Option<Pin>; FORKS],
     pub children: [Child; FORKS],
@@ -212,7 +211,7 @@ pub struct State {
     pub nodes: [Node; NODES],
     pub late: BTreeSet<Late>,
     pub crashes: u8,
-    /// Only where a snapshot is an object of its own, which is a planted mistake.
+    /// Only for `SnapshotApart`: the snapshot stored outside the root.
     pub apart: Option<Content>,
 }
 
@@ -237,7 +236,7 @@ impl State {
         }
     }
 
-    /// The root changes: whoever swaps against the version before has lost, also what is on its way.
+    /// Replaces the root. Every CAS against the old version fails, including those in flight.
     pub fn replace(&mut self, by: Option<usize>, root: Root) {
         self.root = root;
         self.late.retain(|late| !matches!(late, Late::Publish(_)));

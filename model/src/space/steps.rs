@@ -1,4 +1,4 @@
-//! Every step that may come next, and what it does: put together from those who act.
+//! The enabled steps of all actors, and their effects.
 
 use super::collector::CollectorStep;
 use super::forker::ForkStep;
@@ -8,7 +8,7 @@ use super::state::{Late, State};
 use super::sweeper::SweeperStep;
 use super::{Actor, Scene};
 
-/// One step. A node or a fork is meant by number.
+/// One step. The `usize` is a node or fork index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Step {
     Owner(usize, OwnerStep),
@@ -16,9 +16,9 @@ pub enum Step {
     Sweeper(usize, SweeperStep),
     Fork(usize, ForkStep),
     Crash(usize, Pending),
-    /// Starts again with its log, and goes on without asking the store.
+    /// The node restarts from its log, without contacting the store.
     Resume(usize),
-    /// A request of somebody dead takes effect.
+    /// A crashed process's request takes effect.
     Lands(Late),
 }
 
@@ -48,7 +48,7 @@ impl Scene {
         steps.extend(state.late.iter().copied().map(Step::Lands));
     }
 
-    /// The state after the step; none if the step turns out to do nothing.
+    /// The next state, or `None` if the step changes nothing.
     pub(super) fn does(&self, state: &State, step: Step) -> Option<State> {
         let mut next = state.clone();
         match step {

@@ -1,4 +1,4 @@
-//! Any node deletes what no root will ever name: left behind by uploads of the dead.
+//! The sweep: any node deletes orphaned uploads, which no root will ever reference.
 
 use super::plan;
 use super::state::{Set, State, Sweeper};
@@ -60,7 +60,7 @@ impl Scene {
         let unnamed = found.without(root.named());
         let in_flight = match self.mistake {
             Some(Mistake::SweepByAge) => return unnamed,
-            // Asked for each one, right before it is deleted.
+            // This mistake instead checks each segment just before deleting it.
             Some(Mistake::InFlightTooLate) => Set::default(),
             _ => in_flight,
         };
