@@ -99,7 +99,7 @@ fn kind_of(why: &ConnectError) -> &'static str {
     }
 }
 
-/// What a connection needs from its server.
+/// Server state that all connections share.
 #[derive(Debug)]
 pub(crate) struct Server<W, E> {
     pub(crate) world: W,
@@ -107,7 +107,7 @@ pub(crate) struct Server<W, E> {
     pub(crate) limits: Limits,
     pub(crate) stop: watch::Receiver<bool>,
     pub(crate) repeats: LogThrottle,
-    /// Receive buffers, of all connections.
+    /// The pool of receive buffers.
     pub(crate) spares: RefCell<Spares>,
     pub(crate) pool: Rc<MemoryBudget>,
     /// The number of this shard.

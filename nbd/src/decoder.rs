@@ -26,7 +26,7 @@ const LARGE_BUFFER_BYTES: usize = 256 << 10;
 const SPARES_MAX: usize = 8;
 /// Largest incomplete request that an idle connection copies out in order to release its buffer.
 const REST_BYTES_MAX: usize = 8 << 10;
-/// A payload up to this is copied out of the receive buffer.
+/// Largest payload that is copied out of the receive buffer.
 const COPIED_PAYLOAD_BYTES_MAX: usize = 64 << 10;
 /// Read-ahead limit while a request waits for admission. Covers a socket buffer, so that EOF is reached.
 const AHEAD_BYTES_MAX: usize = 1 << 20;
@@ -72,7 +72,7 @@ enum Sender {
     Parted,
 }
 
-/// Receive buffers that no connection needs now.
+/// The pool of idle receive buffers.
 #[derive(Debug, Default)]
 pub(crate) struct Spares {
     small: Vec<Vec<u8>>,
@@ -116,7 +116,7 @@ enum Lent {
     Payload,
 }
 
-/// What the next request needs.
+/// The reason that the next request is blocked. `Room` means admission.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Waits {
     #[default]
@@ -423,8 +423,8 @@ impl Size {
     }
 }
 
-/// The payload bytes that a request keeps in memory until it is answered, in either direction.
-/// A read or write that is too long will be refused and keeps none.
+/// The payload bytes that a request holds in either direction until it completes. An oversized read or write is
+/// rejected and holds none.
 pub(crate) fn occupied_bytes(header: &RequestHeader) -> u64 {
     let length = u64::from(header.length);
     match header.command {

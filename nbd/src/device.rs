@@ -37,7 +37,7 @@ pub trait BlockDevice: 'static {
     /// connections. A client resends a stalled write after reconnecting, and the old write must not be applied last.
     fn write(&self, at: u64, data: Bytes, fua: Fua) -> impl Future<Output = Result<(), IoError>>;
 
-    /// The range reads as zeros from now on, in O(1).
+    /// Zeroes the range in O(1).
     fn zero(&self, at: u64, len: u64, fua: Fua) -> impl Future<Output = Result<(), IoError>>;
 
     /// Makes every write acknowledged before this call, on any connection, survive a power loss.
@@ -46,7 +46,7 @@ pub trait BlockDevice: 'static {
     /// Brings the range into the cache; best effort.
     fn prefetch(&self, at: u64, len: u64) -> impl Future<Output = Result<(), IoError>>;
 
-    /// Runs in order that cover the range (at least its beginning), at most `runs_max` of them.
+    /// Returns up to `runs_max` consecutive extents from `at`. They may cover only the start of the range.
     fn status(
         &self,
         at: u64,
@@ -115,7 +115,7 @@ pub enum Fua {
     Yes,
 }
 
-/// A run of bytes of one kind.
+/// An extent of data or a hole.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Run {
     pub len: u64,
@@ -136,7 +136,7 @@ pub enum IoError {
     ReadOnly,
     #[error("no space")]
     NoSpace,
-    /// Fenced, shut down: this server will not serve the export any more.
+    /// The export is fenced or shut down, and this server no longer serves it.
     #[error("the export is shut down")]
     Shutdown,
     /// The server is exiting. The client gets no reply and resends the request to the next server.
@@ -149,10 +149,10 @@ pub enum IoError {
 /// Why a client cannot connect to an export. The text is shown to the client's user.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ConnectError {
-    /// No such export, and none is created by connecting.
+    /// The export does not exist, and connecting does not create it.
     #[error("{0}")]
     Unknown(String),
-    /// The name or the request breaks a rule.
+    /// The name or the request is invalid.
     #[error("{0}")]
     Invalid(String),
     /// Another client, another node or the operator blocks access.

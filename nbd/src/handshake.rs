@@ -13,13 +13,13 @@ use serde::{Deserialize, Serialize};
 use super::wire::{self, Cursor, Violation, allocation, export, hello, info, option, reply};
 use crate::device::{Access, ConnectError, Look};
 
-/// Options that a client may send; one more ends the connection.
+/// Options per handshake. Exceeding this closes the connection.
 pub(crate) const OPTIONS_MAX: u32 = 256;
 /// Largest option payload that is parsed. Larger payloads get ERR_TOO_BIG.
 pub(crate) const OPTION_DATA_MAX: u32 = 64 << 10;
 /// Largest rejected option payload that is read and discarded. A larger payload closes the connection.
 pub(crate) const OPTION_SKIP_MAX: u32 = 4 << 20;
-/// Names in the answer to LIST; the rest are left out.
+/// Names in a LIST reply. The rest are omitted.
 pub(crate) const NAMES_LISTED_MAX: usize = 16 << 10;
 
 /// What a client has negotiated so far.
@@ -28,14 +28,14 @@ pub(crate) struct Handshake {
     fixed: bool,
     no_zeroes: bool,
     structured: bool,
-    /// The export for which `base:allocation` was asked.
+    /// The export for which the client selected `base:allocation`.
     allocation_for: Option<String>,
     options: u32,
     /// Set for a TLS client.
     pub(crate) allowed: Option<crate::tls::AllowedExports>,
 }
 
-/// What the two sides agreed on for the transmission.
+/// The features negotiated for the transmission phase.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Features {
     pub(crate) structured: bool,
@@ -53,7 +53,7 @@ impl Action {
     }
 }
 
-/// What to do about an option.
+/// The caller's next step after an option.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Action {
     /// Send this reply and continue.
@@ -88,7 +88,7 @@ impl Handshake {
         bytes
     }
 
-    /// Begins with the flags that the client answered the greeting with.
+    /// Starts from the client's handshake flags.
     pub(crate) fn begin(client_flags: [u8; 4]) -> Result<Self, Violation> {
         let flags = u32::from_be_bytes(client_flags);
         let (fixed, no_zeroes) = (
@@ -108,7 +108,7 @@ impl Handshake {
         })
     }
 
-    /// Decides about one option. `data` is none if it was longer than [`OPTION_DATA_MAX`].
+    /// Handles one option. `data` is `None` if it exceeded [`OPTION_DATA_MAX`].
     pub(crate) fn option(&mut self, kind: u32, data: Option<&[u8]>) -> Result<Action, Violation> {
         let action = self.parse_option(kind, data)?;
         let text =
@@ -192,7 +192,7 @@ impl Handshake {
         Action::Reply(bytes)
     }
 
-    /// The answer to LIST.
+    /// The reply to LIST.
     pub(crate) fn listed(names: &[String]) -> Vec<u8> {
         let mut bytes = Vec::new();
         for name in names.iter().take(NAMES_LISTED_MAX) {
@@ -251,7 +251,7 @@ impl Handshake {
         )
     }
 
-    /// The answer to EXPORT_NAME.
+    /// The reply to `EXPORT_NAME`.
     pub(crate) fn old_answer(&self, look: Look) -> Vec<u8> {
         let mut bytes = look.size_bytes.to_be_bytes().to_vec();
         bytes.extend_from_slice(&self.export_flags(look.access).to_be_bytes());
@@ -265,7 +265,7 @@ impl Handshake {
     pub(crate) fn features(&self, name: &str) -> Features {
         Features {
             structured: self.structured,
-            // A context that was set for another export is not set for this one.
+            // A metadata context applies only to the export that it was set for.
             allocation: self.structured && self.allocation_for.as_deref() == Some(name),
         }
     }
@@ -342,7 +342,7 @@ fn parse_queries(data: &[u8], is_set: bool) -> Option<(&str, bool)> {
     let count = cursor.u32()?;
     // An empty query list selects all contexts for LIST and none for SET.
     let mut wanted = count == 0 && !is_set;
-    // Each round takes at least four bytes of the data or ends the loop.
+    // Each iteration consumes at least four bytes or ends the loop.
     for _ in 0..count {
         let query = cursor.string()?;
         wanted |= query == allocation::CONTEXT || (!is_set && query == "base:");

@@ -40,10 +40,9 @@ use std::time::Duration;
 pub use connection::Handed;
 pub use listener::{Server, Visitor};
 
-/// Connections at once; one more is closed as soon as it is accepted.
+/// Concurrent connections. Further ones are closed as soon as they are accepted.
 pub const CONNECTIONS_MAX: usize = 4096;
-/// Requests of one connection that are read and not yet answered. At the bound no more are started
-/// until one is answered.
+/// In-flight requests per connection. At the limit, no request starts until one completes.
 pub const REQUESTS_IN_FLIGHT_MAX: usize = 256;
 /// In-flight read and write bytes per connection, including stalled writes (protocol rule 10). At the limit no further
 /// request starts. A single request always fits.
@@ -63,7 +62,7 @@ pub const LINGER_TIMEOUT: Duration = Duration::from_secs(10);
 /// client counts as connected, so the next client sees each write entirely or not at all, and no late write.
 pub const ORPHAN_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The bounds of a server; the default is the constants of this module.
+/// A server's limits. The defaults are this module's constants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
     pub connections_max: usize,

@@ -17,7 +17,7 @@ use crate::connection::{self, End, Handed, Negotiated, Paused};
 use crate::device::Exports;
 use crate::memory_budget::MemoryBudget;
 
-/// How long to wait after the system refused to accept (out of files or memory, mostly).
+/// Delay after a failed `accept`, usually caused by a lack of file descriptors or memory.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// Serves the same exports on any number of listeners, under one connection limit. Cheap to clone.
@@ -88,7 +88,7 @@ struct Open {
     count: watch::Sender<usize>,
     /// Pending handshakes per user or host, except root.
     greeted: RefCell<BTreeMap<Who, usize>>,
-    /// The bound was reached and has been logged.
+    /// The connection limit was reached, and that has been logged.
     is_full: Cell<bool>,
     /// `accept` is failing, and the error has been logged.
     is_deaf: Cell<bool>,
@@ -145,7 +145,7 @@ impl Drop for Greeted {
 }
 
 impl<W: World, E: Exports> Server<W, E> {
-    /// `stop` turning true, or its sender going away, stops the server.
+    /// The server stops when `stop` becomes true or its sender is dropped.
     pub fn new(world: W, exports: Rc<E>, limits: Limits, stop: watch::Receiver<bool>) -> Self {
         Self {
             conn: Rc::new(connection::Server {

@@ -11,14 +11,14 @@ use super::wire::{
 use crate::decoder::Request;
 use crate::device::{Access, BlockDevice, Fua, IoError, Run, RunKind};
 
-/// Runs in one answer to BLOCK_STATUS; a client asks again from where they end.
+/// Extents per `BLOCK_STATUS` reply. The client requests the rest separately.
 pub(crate) const STATUS_RUNS_MAX: usize = 2048;
 /// Largest BLOCK_STATUS reply body: the context ID, plus the length and flags of each run.
 pub(crate) const STATUS_BYTES_MAX: u64 = 4 + 8 * STATUS_RUNS_MAX as u64;
 
 const HEAD_BYTES_MAX: usize = CHUNK_HEADER_BYTES + 8;
 
-/// A reply as it goes to the socket: a head, and a body that is not copied.
+/// An encoded reply: a header, and a body that is not copied.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Reply {
     head: [u8; HEAD_BYTES_MAX],
@@ -229,7 +229,7 @@ fn done(outcome: Result<(), IoError>) -> Result<Answer, IoError> {
     outcome.map(|()| Answer::Done)
 }
 
-/// Reads the blocks that hold the range, and cuts the range out of them.
+/// Reads the enclosing aligned blocks and returns the requested slice.
 async fn read<D: BlockDevice>(device: &D, at: u64, len: u64) -> Result<Bytes, IoError> {
     let block = u64::from(wire::BLOCK_BYTES_MIN);
     let start = at - at % block;
@@ -286,7 +286,7 @@ fn simple_reply(header: &RequestHeader, answer: Answer) -> Reply {
     Reply::new(&wire::simple_reply(header.cookie, 0), body)
 }
 
-/// One chunk at most, whatever the answer: DF is always honoured.
+/// Every reply has at most one chunk, so DF is always honoured.
 fn structured_reply(header: &RequestHeader, answer: Answer) -> Reply {
     match answer {
         Answer::Data(data) if !data.is_empty() => {

@@ -1,10 +1,10 @@
 //! The NBD wire format: constants, fixed headers and a reader for untrusted input. Pure, and total: no input causes a
 //! panic.
 //!
-//! All integers are big-endian. See `docs/format/nbd.md` for the tables. Unsupported: oldstyle negotiation, TLS and
-//! extended (64-bit) headers.
+//! All integers are big-endian. See `docs/format/nbd.md` for the tables. Unsupported: oldstyle negotiation and extended
+//! (64-bit) headers.
 
-/// "NBDMAGIC", the first bytes of a server.
+/// "NBDMAGIC", the start of the server's greeting.
 pub const GREETING_MAGIC: u64 = 0x4e42_444d_4147_4943;
 /// "IHAVEOPT", before every option and second in the greeting.
 pub const OPTION_MAGIC: u64 = 0x4948_4156_454f_5054;
@@ -19,12 +19,12 @@ pub const OPTION_REPLY_HEADER_BYTES: usize = 20;
 pub const REQUEST_HEADER_BYTES: usize = 28;
 pub const SIMPLE_REPLY_BYTES: usize = 16;
 pub const CHUNK_HEADER_BYTES: usize = 20;
-/// Zeros after an old EXPORT_NAME answer, unless the client declined them.
+/// Zero padding after an `EXPORT_NAME` reply, unless the client declined it.
 pub const EXPORT_NAME_PADDING_BYTES: usize = 124;
 
-/// Payload of one READ or WRITE.
+/// Largest READ or WRITE payload.
 pub const REQUEST_BYTES_MAX: u32 = 32 << 20;
-/// Offsets and lengths of requests are multiples of this (reads may be anything).
+/// Required alignment of offsets and lengths, except for reads.
 pub const BLOCK_BYTES_MIN: u32 = 512;
 pub const BLOCK_BYTES_PREFERRED: u32 = 4096;
 /// The protocol's limit on string length.
@@ -70,7 +70,7 @@ pub mod reply {
     }
 }
 
-/// Kinds of information in answers to INFO and GO.
+/// Information types in replies to INFO and GO.
 pub mod info {
     pub const EXPORT: u16 = 0;
     pub const NAME: u16 = 1;
@@ -91,7 +91,7 @@ pub mod export {
     pub const SEND_FAST_ZERO: u16 = 1 << 11;
 }
 
-/// Kinds of requests.
+/// Request types.
 pub mod command {
     pub const READ: u16 = 0;
     pub const WRITE: u16 = 1;
@@ -103,7 +103,7 @@ pub mod command {
     pub const BLOCK_STATUS: u16 = 7;
 }
 
-/// Flags of requests.
+/// Command flags.
 pub mod flag {
     pub const FUA: u16 = 1;
     pub const NO_HOLE: u16 = 1 << 1;
@@ -112,7 +112,7 @@ pub mod flag {
     pub const FAST_ZERO: u16 = 1 << 4;
 }
 
-/// Kinds of chunks in structured replies.
+/// Chunk types of structured replies.
 pub mod chunk {
     /// Flag of the last chunk of a reply.
     pub const DONE: u16 = 1;
@@ -133,7 +133,7 @@ pub mod allocation {
     pub const ZERO: u32 = 2;
 }
 
-/// Errors of requests, by their numbers on the wire.
+/// Request error codes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Errno {
     NotPermitted,
@@ -250,7 +250,7 @@ impl RequestHeader {
     }
 }
 
-/// The head of a simple reply; the data of a read follows. Error 0 is success.
+/// Encodes a simple reply header, which a read's data follows. Error 0 is success.
 pub fn simple_reply(cookie: u64, error: u32) -> [u8; SIMPLE_REPLY_BYTES] {
     let mut bytes = [0; SIMPLE_REPLY_BYTES];
     bytes[..4].copy_from_slice(&SIMPLE_REPLY_MAGIC.to_be_bytes());
@@ -259,7 +259,7 @@ pub fn simple_reply(cookie: u64, error: u32) -> [u8; SIMPLE_REPLY_BYTES] {
     bytes
 }
 
-/// The head of one chunk of a structured reply; `length` bytes follow.
+/// The header of a structured reply chunk. `length` bytes follow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ChunkHeader {
     pub flags: u16,
@@ -361,7 +361,7 @@ fn be_u64(bytes: &[u8], at: usize) -> u64 {
     u64::from_be_bytes(array(bytes, at))
 }
 
-/// The callers above have made sure that the bytes are there.
+/// Callers have already checked the length.
 fn array<const N: usize>(bytes: &[u8], at: usize) -> [u8; N] {
     let mut out = [0; N];
     out.copy_from_slice(&bytes[at..at + N]);

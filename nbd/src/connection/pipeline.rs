@@ -416,7 +416,7 @@ fn only_looks(header: &RequestHeader) -> bool {
     )
 }
 
-/// How many replies go in one write: at least one, if there is any.
+/// The number of replies for the next write: at least one, if any is queued.
 fn gathered(replies: &VecDeque<Reply>) -> usize {
     let mut bytes = 0;
     let some = replies.iter().take(GATHERED_REPLIES_MAX);
