@@ -6,11 +6,11 @@
  * @typedef {Record<string, string>} Labels
  * @typedef {{name: string, role: "leads" | "votes" | "listens", resources: Resources, taken: Resources,
  *   cpu_overcommit: number, vms: number, labels: Labels, is_lost: boolean, is_draining: boolean,
- *   is_in_maintenance: boolean}} ClusterNode
+ *   is_in_maintenance: boolean, conditions?: Record<string, string>}} ClusterNode
  * @typedef {Resources & {labels?: Labels, disks: {name: string, size_gb: number}[]}} VmSpec
  * @typedef {{name: string, namespace?: string, phase: string, wanted: string, why: ?string, node: ?string,
  *   moving_to: ?string, migrated_bytes?: number, address: ?string, health: ?string, placement_reason?: string,
- *   spec: VmSpec}} Vm
+ *   salvage?: string[], spec: VmSpec}} Vm
  * @typedef {{name: string, generation: number, busy_ms: number, written_bytes: number}} Activity
  * @typedef {{name: string, node: ?string, cached_percent: Record<string, number>}} Warmth
  * @typedef {{wanted: number, free: number}} Shortage

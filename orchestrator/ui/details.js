@@ -75,6 +75,7 @@ export function vmPage(signal, name) {
 function vmFacts(vm) {
   return facts({
     State: vmState(vm),
+    Salvage: vm.salvage?.length ? el("div", {}, ...vm.salvage.map((line) => box("bad", line))) : null,
     Node: vm.node,
     "Why this node": vm.placement_reason,
     Migration: vm.moving_to && `to ${vm.moving_to}, ${bytes(vm.migrated_bytes ?? 0)} sent`,

@@ -57,8 +57,10 @@ export function form(submit, ...children) {
 }
 
 /** @param {string} state */
-export function badge(state) {
-  const tone = Object.entries(TONES).find(([, states]) => states.includes(state))?.[0] ?? "";
+const toneOf = (state) => Object.entries(TONES).find(([, states]) => states.includes(state))?.[0] ?? "";
+
+/** @param {string} state */
+export function badge(state, tone = toneOf(state)) {
   return el("span", { className: `badge ${tone}` }, state.replaceAll("_", " "));
 }
 

@@ -32,7 +32,7 @@ const RAFT_ROLES = { leads: "leader", votes: "voter", listens: "learner" };
 /** @type {Columns<ClusterNode>} */
 const NODE_COLUMNS = {
   Node: (node) => el("strong", {}, node.name),
-  State: (node) => badge(nodeState(node)),
+  State: (node) => nodeState(node),
   Role: (node) => RAFT_ROLES[node.role],
   VMs: (node) => node.vms,
   "VM vCPUs": (node) => usageBar(node.taken.cpus, node.resources.cpus * node.cpu_overcommit, number),
@@ -171,9 +171,12 @@ export function vmState(vm) {
 
 /** @param {ClusterNode} node */
 function nodeState(node) {
-  if (node.is_lost) return "lost";
-  if (node.is_in_maintenance) return "maintenance";
-  return node.is_draining ? "draining" : "ready";
+  if (node.is_lost) return badge("lost");
+  const activity = node.is_in_maintenance ? "maintenance" : node.is_draining && "draining";
+  const conditions = Object.entries(node.conditions ?? {});
+  if (conditions.length === 0) return badge(activity || "ready");
+  const faults = conditions.flatMap(([condition, why]) => [badge(condition, "bad"), note(why)]);
+  return el("div", {}, activity && badge(activity), ...faults);
 }
 
 /**

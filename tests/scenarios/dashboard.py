@@ -36,6 +36,7 @@ def main() -> None:
             overview,
             themes,
             lists,
+            faults,
             markup_in_fields,
             outage,
             paging,
@@ -191,6 +192,27 @@ def lists(page: Page) -> None:
     expect(page).to_have_title("Page not found · Blixard")
     page.goto(f"{PROXY_ORIGIN}/ui/#/vms/absent")
     expect(card(page, "Status").get_by_role("alert")).to_contain_text("absent")
+
+
+def faults(page: Page) -> None:
+    """The cluster is healthy, so a condition and salvage are added to its responses."""
+
+    node = json.loads(blixard("--json", "nodes"))[0]
+    node["conditions"] = {"data_disk_full": MARKUP}
+    node_list = re.compile(r"/v1/nodes(\?|$)")
+    page.route(node_list, lambda route: route.fulfill(json=[node]))
+    visit(page, "Nodes")
+    expect(page.get_by_role("table")).to_contain_text("data disk full")
+    expect(page.get_by_role("table")).to_contain_text(MARKUP)
+    expect(page.get_by_role("table")).not_to_contain_text("ready")
+    page.unroute(node_list)
+
+    vm = show_vm("web") | {"salvage": [MARKUP]}
+    vm_path = re.compile(r"/v1/vms/web(\?|$)")
+    page.route(vm_path, lambda route: route.fulfill(json=vm))
+    visit(page, "VMs", "web")
+    expect(card(page, "Status")).to_contain_text(f"Salvage{MARKUP}")
+    page.unroute(vm_path)
 
 
 def markup_in_fields(page: Page) -> None:
