@@ -74,6 +74,53 @@ tests:
               summary: "Node n2 is lost. Start it, or run `blixard cluster remove`."
               runbook: docs/guides/cluster.md
 
+  - name: BlixardNodeBroken
+    interval: 1m
+    input_series:
+      - { series: 'blixard_node_condition{job="blixard",instance="n1",node="n2",condition="cache_failed"}', values: 0x30 1x40 }
+      - { series: 'blixard_node_condition{job="blixard",instance="n1",node="n2",condition="data_disk_full"}', values: 0x71 }
+      - { series: 'blixard_node_condition{job="blixard",instance="n1",node="n2",condition="glidefs_down"}', values: 1x71 }
+      - { series: 'blixard_raft_quorum{job="blixard",instance="n1"}', values: 1x71 }
+    alert_rule_test:
+      - { alertname: BlixardNodeBroken, eval_time: 32m, exp_alerts: [] }
+      - alertname: BlixardNodeBroken
+        eval_time: 70m
+        exp_alerts:
+          - exp_labels: { job: blixard, severity: page, node: n2, condition: cache_failed }
+            exp_annotations:
+              summary: "Node n2 reports cache_failed. See `blixard doctor`."
+              runbook: docs/runbooks/node-condition.md
+
+  - name: BlixardFailoverWaiting
+    interval: 1m
+    input_series:
+      - { series: 'blixard_failovers_waiting{job="blixard",instance="n1"}', values: 0x30 2x40 }
+      - { series: 'blixard_raft_quorum{job="blixard",instance="n1"}', values: 1x71 }
+    alert_rule_test:
+      - { alertname: BlixardFailoverWaiting, eval_time: 32m, exp_alerts: [] }
+      - alertname: BlixardFailoverWaiting
+        eval_time: 70m
+        exp_alerts:
+          - exp_labels: { job: blixard, severity: page }
+            exp_annotations:
+              summary: "VMs are down and wait for a failed node. Bring it back, or run `blixard vm failover`."
+              runbook: docs/guides/cluster.md
+
+  - name: BlixardSalvagePending
+    interval: 1m
+    input_series:
+      - { series: 'blixard_salvage_items{job="blixard",instance="n1"}', values: 0x30 1x40 }
+      - { series: 'blixard_raft_quorum{job="blixard",instance="n1"}', values: 1x71 }
+    alert_rule_test:
+      - { alertname: BlixardSalvagePending, eval_time: 40m, exp_alerts: [] }
+      - alertname: BlixardSalvagePending
+        eval_time: 70m
+        exp_alerts:
+          - exp_labels: { job: blixard, severity: ticket }
+            exp_annotations:
+              summary: "A failover may have left writes behind. See `blixard salvage list`."
+              runbook: docs/runbooks/export-fenced.md
+
   - name: BlixardNodeMemoryFull
     interval: 1m
     input_series:

@@ -45,6 +45,33 @@ groups:
           summary: "Node {{ $labels.node }} is lost. Start it, or run `blixard cluster remove`."
           runbook: docs/guides/cluster.md
 
+      # BlixardGlidefsDown covers the remaining condition.
+      - alert: BlixardNodeBroken
+        expr: >-
+          max by (job, node, condition) (blixard_node_condition{condition!="glidefs_down"}
+          and on (job, instance) blixard_raft_quorum == 1) == 1
+        for: 2m
+        labels: { severity: page }
+        annotations:
+          summary: "Node {{ $labels.node }} reports {{ $labels.condition }}. See `blixard doctor`."
+          runbook: docs/runbooks/node-condition.md
+
+      - alert: BlixardFailoverWaiting
+        expr: max by (job) (blixard_failovers_waiting and on (job, instance) blixard_raft_quorum == 1) > 0
+        for: 2m
+        labels: { severity: page }
+        annotations:
+          summary: "VMs are down and wait for a failed node. Bring it back, or run `blixard vm failover`."
+          runbook: docs/guides/cluster.md
+
+      - alert: BlixardSalvagePending
+        expr: max by (job) (blixard_salvage_items and on (job, instance) blixard_raft_quorum == 1) > 0
+        for: 10m
+        labels: { severity: ticket }
+        annotations:
+          summary: "A failover may have left writes behind. See `blixard salvage list`."
+          runbook: docs/runbooks/export-fenced.md
+
       - alert: BlixardNodeMemoryFull
         expr: >-
           max by (job, node) (blixard_node_reserved_memory_bytes / blixard_node_memory_bytes
