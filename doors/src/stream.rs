@@ -49,6 +49,24 @@ pub fn read(from: &Source, bytes: u64, mut into: impl Write) -> Result<(), Serve
     Ok(())
 }
 
+/// Writes each `(offset, length, data)` in turn, and flushes. Without data, the range is zeroed.
+pub fn patch(
+    to: &Source,
+    writes: impl IntoIterator<Item = (u64, u32, Option<Vec<u8>>)>,
+) -> Result<(), ServeError> {
+    let mut line = Line::open(to)?;
+    for (at, len, data) in writes {
+        let command = data
+            .as_ref()
+            .map_or(Command::WriteZeroes, |_| Command::Write);
+        line.ask(command, (at, len), &data.unwrap_or_default())
+            .map_err(failed(to))?;
+    }
+    line.ask(Command::Flush, (0, 0), &[])
+        .map(drop)
+        .map_err(failed(to))
+}
+
 /// An NBD connection with one request at a time.
 struct Line {
     stream: BufReader<UnixStream>,

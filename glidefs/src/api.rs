@@ -39,8 +39,8 @@ use crate::config::Secret;
 use crate::control::{
     AcceptLossDocument, Begin, Control, ControlError, ControlErrorKind, DataKeyDocument,
     DeleteQuery, ExportDocument, ForkDocument, ForkedDocument, GcDocument, IoDocument,
-    MetersDocument, OperationDocument, PruneQuery, PutDocument, Request, SalvageDocument,
-    SalvageRanges, ServerDocument, SnapshotDocument,
+    MetersDocument, OperationDocument, PlacementRequest, PruneQuery, PutDocument, Request,
+    SalvageDocument, SalvageRanges, ServerDocument, SnapshotDocument,
 };
 use crate::metrics;
 
@@ -285,14 +285,30 @@ async fn delete_one(
     Ok(Json(answer).into_response())
 }
 
-async fn accept_loss(State(api): State<Api>, name: Name, body: Body) -> Answer<ExportDocument> {
-    let Path(name) = name?;
+#[derive(Debug, Deserialize, ToSchema)]
+struct JournalQuery {
+    /// Continue if the export's Ceph journal cannot be read.
+    #[serde(default)]
+    without_journal: bool,
+}
+
+type Journal = Result<Query<JournalQuery>, QueryRejection>;
+
+async fn accept_loss(
+    State(api): State<Api>,
+    name: Name,
+    query: Journal,
+    body: Body,
+) -> Answer<ExportDocument> {
+    let (Path(name), Query(query)) = (name?, query?);
     let wanted: AcceptLossDocument = parse(&body?, "{\"kept_seq\": 1041}")?;
-    let answer = api
-        .control
-        .ask(|reply| Request::AcceptLoss(name, wanted, reply))
-        .await?;
-    Ok(Json(answer))
+    let answer = api.control.ask(|reply| match query.without_journal {
+        true => Request::Placement(PlacementRequest::AcceptLossWithoutJournal(
+            name, wanted, reply,
+        )),
+        false => Request::AcceptLoss(name, wanted, reply),
+    });
+    Ok(Json(answer.await?))
 }
 
 /// What may stand behind the `?` of a change that takes as long as a drain does.
@@ -348,14 +364,19 @@ async fn warm(State(api): State<Api>, name: Name, body: Body) -> Answer<ExportDo
     Ok(Json(api.control.ask(request).await?))
 }
 
-async fn promote(State(api): State<Api>, name: Name, body: Body) -> Answer<ExportDocument> {
-    let Path(name) = name?;
+async fn promote(
+    State(api): State<Api>,
+    name: Name,
+    query: Journal,
+    body: Body,
+) -> Answer<ExportDocument> {
+    let (Path(name), Query(query)) = (name?, query?);
     let wanted = parse_or_default(&body?, "{\"force\": true, \"expected_epoch\": 7}")?;
-    let answer = api
-        .control
-        .ask(|reply| Request::Promote(name, wanted, reply))
-        .await?;
-    Ok(Json(answer))
+    let answer = api.control.ask(|reply| match query.without_journal {
+        true => Request::Placement(PlacementRequest::PromoteWithoutJournal(name, wanted, reply)),
+        false => Request::Promote(name, wanted, reply),
+    });
+    Ok(Json(answer.await?))
 }
 
 async fn list_snapshots(State(api): State<Api>, name: Name) -> Answer<Vec<SnapshotDocument>> {

@@ -230,6 +230,9 @@ enum Command {
         config: ConfigArgument,
         /// A store URL that the same credentials can write, or another configuration file
         target: String,
+        /// Also copy this directory of the store, which another program writes. Repeatable
+        #[arg(long, value_name = "DIRECTORY")]
+        include: Vec<String>,
         /// Print JSON
         #[arg(long)]
         json: bool,
@@ -455,8 +458,9 @@ fn dispatch(
         Command::Backup {
             config,
             target,
+            include,
             json,
-        } => back_up(&config, &target, json, environment),
+        } => back_up(&config, &target, &include, json, environment),
         Command::Key { command } => key::run(command, environment),
         Command::Verify {
             config,
@@ -484,6 +488,7 @@ fn dispatch(
 fn back_up(
     config: &ConfigArgument,
     target: &str,
+    include: &[String],
     json: bool,
     environment: &Environment,
 ) -> Result<ExitCode, Failure> {
@@ -496,7 +501,10 @@ fn back_up(
         }
         false => copy = config_file::load(Some(target.as_ref()), environment)?,
     }
-    crate::daemon::back_up(&source, &copy, json)
+    let prefixes = include
+        .iter()
+        .map(|it| format!("{}/", it.trim_matches('/')));
+    crate::daemon::back_up(&source, &copy, prefixes.collect(), json)
 }
 
 #[cfg(test)]

@@ -4,8 +4,8 @@ use serde_json::{Value, json};
 use utoipa::{PartialSchema, ToSchema};
 
 use super::{
-    DataQuery, DrainQuery, ErrorDocument, ForksQuery, HealthDocument, ListQuery, MetricsDocument,
-    RangesQuery, UpgradeDocument, WaitQuery,
+    DataQuery, DrainQuery, ErrorDocument, ForksQuery, HealthDocument, JournalQuery, ListQuery,
+    MetricsDocument, RangesQuery, UpgradeDocument, WaitQuery,
 };
 use crate::control::*;
 
@@ -38,10 +38,10 @@ const ROUTES: &[(&str, &str, Schema, Schema, Schema)] = &[
     ("post /api/exports/{name}/drain", "Publish all writes", of::<DrainQuery>, NONE, EITHER),
     ("post /api/exports/{name}/prepare", "Prepare for a promote", NONE, of::<PrepareDocument>, EXPORT),
     ("post /api/exports/{name}/warm", "Fill the cache", NONE, of::<WarmUpDocument>, EXPORT),
-    ("post /api/exports/{name}/promote", "Take ownership", NONE, of::<PromoteDocument>, EXPORT),
+    ("post /api/exports/{name}/promote", "Take ownership", of::<JournalQuery>, of::<PromoteDocument>, EXPORT),
     ("post /api/exports/{name}/detach", "Drain and release", NONE, NONE, EXPORT),
     ("post /api/exports/{name}/confirm", "Confirm ownership", NONE, of::<ConfirmDocument>, of::<ConfirmDocument>),
-    ("post /api/exports/{name}/accept-loss", "Accept missing writes", NONE, of::<AcceptLossDocument>, EXPORT),
+    ("post /api/exports/{name}/accept-loss", "Accept missing writes", of::<JournalQuery>, of::<AcceptLossDocument>, EXPORT),
     ("get /api/exports/{name}/metrics", "Get an export's metrics", NONE, NONE, of::<MetricsDocument>),
     ("get /api/exports/{name}/cache", "Measure cached data", NONE, NONE, of::<CachedDocument>),
     ("get /api/exports/{name}/durability", "Show the durability", NONE, NONE, of::<DurabilityDocument>),

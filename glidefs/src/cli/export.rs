@@ -6,6 +6,7 @@ use std::time::Duration;
 use hyper::{Method, StatusCode};
 use serde::Serialize;
 
+use super::cached::run as run_cached;
 use super::client::{Client, Said, block_on, escaped, export_path, owner_text, stored_path};
 use super::{ExportCommand, Named, Remote, gc, operation};
 use crate::control::{
@@ -24,9 +25,7 @@ pub(super) fn run(command: ExportCommand) -> Result<ExitCode, Failure> {
         ExportCommand::Get(named) => get(&named)?,
         ExportCommand::Durability { named, mode } => super::durability::run(&named, mode)?,
         ExportCommand::Detach(named) => change(&named, Method::POST, "/detach", String::new())?,
-        ExportCommand::Cached { remote, name, json } => {
-            super::cached::run(&remote, name.as_deref(), json)?;
-        }
+        ExportCommand::Cached { remote, name, json } => run_cached(&remote, name.as_deref(), json)?,
         ExportCommand::Forks { of, json } => return super::fork::tree(&of, json),
         ExportCommand::Drain(named) => change(&named, Method::POST, "/drain", String::new())?,
         ExportCommand::Delete {
@@ -46,10 +45,11 @@ pub(super) fn run(command: ExportCommand) -> Result<ExitCode, Failure> {
             };
             return delete(&named, &how, !no_wait);
         }
-        ExportCommand::AcceptLoss { named, kept_seq } => {
-            let wanted = AcceptLossDocument { kept_seq };
-            change(&named, Method::POST, "/accept-loss", json(&wanted))?;
-        }
+        ExportCommand::AcceptLoss {
+            named,
+            kept_seq,
+            without_journal,
+        } => accept_loss(&named, kept_seq, without_journal)?,
         ExportCommand::Prepare { named, warm_bytes } => prepare(&named, warm_bytes)?,
         ExportCommand::Promote {
             named,
@@ -58,6 +58,7 @@ pub(super) fn run(command: ExportCommand) -> Result<ExitCode, Failure> {
             generation,
             min_epoch,
             min_seq,
+            without_journal,
         } => {
             let wanted = PromoteDocument {
                 force,
@@ -66,7 +67,8 @@ pub(super) fn run(command: ExportCommand) -> Result<ExitCode, Failure> {
                 min_epoch,
                 min_seq,
             };
-            change(&named, Method::POST, "/promote", json(&wanted))?;
+            let path = format!("/promote{}", journal_query(without_journal));
+            change(&named, Method::POST, &path, json(&wanted))?;
         }
         ExportCommand::Grow { named, size_gb } => grow(&named, size_gb)?,
         ExportCommand::Create { named, size_gb } => create(&named, size_gb)?,
@@ -86,6 +88,24 @@ pub(super) fn run(command: ExportCommand) -> Result<ExitCode, Failure> {
         }
     }
     Ok(ExitCode::SUCCESS)
+}
+
+fn accept_loss(named: &Named, kept_seq: u64, without_journal: bool) -> Result<(), Failure> {
+    let path = format!("/accept-loss{}", journal_query(without_journal));
+    change(
+        named,
+        Method::POST,
+        &path,
+        json(&AcceptLossDocument { kept_seq }),
+    )
+}
+
+fn journal_query(without_journal: bool) -> &'static str {
+    if without_journal {
+        "?without_journal=true"
+    } else {
+        ""
+    }
 }
 
 fn print_list(exports: &[ExportDocument], json: bool) {

@@ -3,7 +3,9 @@
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::{DurabilityDocument, DurabilityMode, ExportDocument, Reply};
+use super::{
+    AcceptLossDocument, DurabilityDocument, DurabilityMode, ExportDocument, PromoteDocument, Reply,
+};
 
 #[derive(Debug)]
 #[non_exhaustive]
@@ -20,6 +22,10 @@ pub enum PlacementRequest {
     Durability(String, Option<DurabilityMode>, Reply<DurabilityDocument>),
     /// Lists the open exports that have `ceph` durability.
     ListJournals(Reply<Vec<DurabilityDocument>>),
+    /// A promote that continues if the volume's Ceph journal cannot be read.
+    PromoteWithoutJournal(String, PromoteDocument, Reply<ExportDocument>),
+    /// Accepts a loss even if the volume's Ceph journal cannot be read.
+    AcceptLossWithoutJournal(String, AcceptLossDocument, Reply<ExportDocument>),
 }
 
 impl PlacementRequest {
@@ -30,6 +36,8 @@ impl PlacementRequest {
             Self::Cached(name, _)
             | Self::Detach(name, _)
             | Self::Confirm(name, ..)
+            | Self::PromoteWithoutJournal(name, ..)
+            | Self::AcceptLossWithoutJournal(name, ..)
             | Self::Durability(name, ..) => name.split('@').next(),
         }
     }

@@ -19,6 +19,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 pub(crate) fn back_up(
     source: &FullConfig,
     target: &FullConfig,
+    prefixes: Vec<String>,
     json: bool,
 ) -> Result<ExitCode, Failure> {
     let runtime = edge()?;
@@ -45,7 +46,7 @@ pub(crate) fn back_up(
                     output::notice(format!("{} copied", bytes_text(report.copied_bytes)));
                 }
             };
-            Box::pin(bucket.back_up(&target, &progress)).await
+            Box::pin(bucket.back_up_with(&target, &prefixes, &progress)).await
         })
     };
     let outcome = world::linux::run(linux(runtime.handle().clone()), copy);

@@ -31,6 +31,7 @@ use world::sync::Notify;
 use super::Export;
 use super::context::ShardContext;
 use crate::control::{DurabilityDocument, DurabilityMode};
+pub(crate) use takeover::check_journal;
 pub(super) use takeover::{check_access, recover};
 
 /// Each replay holds one journal in memory. Further takeovers wait.

@@ -455,7 +455,12 @@ impl<W: World> ShardContext<W> {
         records: &[Records],
         options: OpenOptions,
     ) -> Result<Attempted<W>, ConnectError> {
-        Box::pin(journal::check_access(self, members)).await?;
+        let recovery = Box::pin(journal::check_access(
+            self,
+            members,
+            options.if_journal_lost,
+        ))
+        .await?;
         // One for all: by that the log knows who belongs together.
         let nonce = journal::nonce(&self.world, self.journal.mode_of(members.volumes()));
         for (volume, records) in members.volumes().iter().zip(records) {
@@ -468,7 +473,9 @@ impl<W: World> ShardContext<W> {
         let taken = Box::pin(taken).await;
         let roots = match taken {
             Ok(_) => {
-                Box::pin(journal::recover(self, members)).await?;
+                if let Some(if_lost) = recovery {
+                    Box::pin(journal::recover(self, members, if_lost)).await?;
+                }
                 members.volumes().iter().map(Volume::root).collect()
             }
             Err(

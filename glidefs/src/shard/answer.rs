@@ -20,7 +20,7 @@ use crate::export::document::{of_export, of_parts, owner_text, to_limits};
 use crate::export::group::{self, Door};
 use crate::export::open::confirm::confirm;
 use crate::export::open::decide::Seen;
-use crate::export::open::options::{OpenOptions, Purpose};
+use crate::export::open::options::{IfJournalLost::Refuse, OpenOptions, Purpose};
 use crate::export::prefetch::boot;
 use crate::export::read::frames::is_temporary;
 use crate::export::registry::{Registry, check_name};
@@ -114,7 +114,7 @@ async fn perform<W: World>(registry: &Rc<Registry<W>>, request: Request) {
         Request::Delete(name, how, reply) => send(reply, delete::run(registry, &name, &how).await),
         Request::Purge(name, how, reply) => send(reply, purge::run(registry, &name, &how).await),
         Request::AcceptLoss(name, wanted, reply) => {
-            send(reply, accept_loss(registry, &name, &wanted).await);
+            send(reply, accept_loss(registry, &name, &wanted, Refuse).await);
         }
         Request::Drain(name, reply) => send(reply, drain_with_boot(registry, &name).await),
         Request::DrainOnly(name, reply) => send(reply, explicit_drain(registry, &name).await),
@@ -126,7 +126,7 @@ async fn perform<W: World>(registry: &Rc<Registry<W>>, request: Request) {
         }
         Request::Begin(wanted, reply) => send(reply, background::run(registry, wanted)),
         Request::Promote(name, how, reply) => {
-            send(reply, promote::run(registry, &name, &how).await);
+            send(reply, promote::run(registry, &name, &how, Refuse).await);
         }
         Request::Placement(request) => Box::pin(placement::perform(registry, request)).await,
         Request::Snapshots(name, reply) => send(reply, snapshots::list(registry, &name).await),

@@ -1,5 +1,7 @@
 //! Forks, as an operator asks for them.
 
+use std::rc::Rc;
+
 use blockcache::{CacheError, Epoch, FORKS_MAX, Id, LocalVolume, NewFork};
 use glidefs_nbd::device::ConnectError;
 use glidefs_volume::{Fork, ForkView, RootView, VolumeError};
@@ -10,8 +12,10 @@ use super::answer::{
 };
 use super::loss::has_newest;
 use crate::control::{
-    ControlError, ControlErrorKind, ForkDocument, ForkWait, ForkedDocument, MakeForkDocument,
+    ControlError, ControlErrorKind, DurabilityMode, ForkDocument, ForkWait, ForkedDocument,
+    MakeForkDocument,
 };
+use crate::export::journal::Journal;
 use crate::export::open::options::OpenOptions;
 use crate::export::registry::{Registry, check_name};
 use crate::export::{Export, Role};
@@ -258,7 +262,9 @@ async fn fork_live<W: World>(
 /// finds of one may have to be cut at once, where the order of its writes is not known any more, and a fork that begins in
 /// the middle of that would bound each cut of the group for ever.
 fn may_be_live<W: World>(registry: &Registry<W>, parent: &Export<W>) -> bool {
-    if parent.has_fellows() {
+    // The flushes of a journaled fork would wait for its root anyway.
+    let is_journaled = |it: &(Rc<Journal<W>>, u8)| it.0.mode() == DurabilityMode::Ceph;
+    if parent.has_fellows() || parent.journal.get().is_some_and(is_journaled) {
         return false;
     }
     let Some(state) = parent.local_state() else {

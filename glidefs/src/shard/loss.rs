@@ -3,25 +3,27 @@
 
 use world::World;
 
-use blockcache::LocalVolume;
+use blockcache::{CacheError, LocalVolume};
 use glidefs_volume::{RootView, VolumeState};
 
 use super::answer::Answer;
 use crate::control::{AcceptLossDocument, ControlError, ControlErrorKind, ExportDocument};
 use crate::export::Role;
 use crate::export::document::{of_export, of_parts};
+use crate::export::journal::check_journal;
 use crate::export::open::decide::{Plan, Refusal, Seen};
-use crate::export::open::options::OpenOptions;
+use crate::export::open::options::{IfJournalLost, OpenOptions};
 use crate::export::open::refusals::refused;
 use crate::export::registry::{Registry, check_name};
 
 /// Accepts that the writes of a damaged volume after `kept_seq` are lost, and opens it with those
 /// before (rule 8). Refused if something else is left than who asks has seen. Of a group it is accepted for all members,
-/// which go back to what was published last (rule 30).
+/// which go back to what was published last (rule 30). A Ceph journal has every flushed write, so it replaces the log.
 pub(super) async fn accept_loss<W: World>(
     registry: &Registry<W>,
     name: &str,
     wanted: &AcceptLossDocument,
+    if_journal_lost: IfJournalLost,
 ) -> Answer<ExportDocument> {
     check_name(name).map_err(super::answer::refusal)?;
     let asked = registry.ask_behind_doors(name).await;
@@ -61,12 +63,20 @@ pub(super) async fn accept_loss<W: World>(
             local.kept, wanted.kept_seq
         )));
     }
-    let accepted = context.cache.accept_loss(local.id, local.kept).await;
+    let has_journal = match asked.volume.is_some() && !is_fork {
+        true => Box::pin(has_journal(registry, name, if_journal_lost)).await?,
+        false => false,
+    };
+    let accepted = match has_journal {
+        true => discard_log(registry, door.together(), &local).await,
+        false => context.cache.accept_loss(local.id, local.kept).await,
+    };
     accepted.map_err(|error| conflict(error.to_string()))?;
     tracing::warn!(
         export = name,
         kept_seq = local.kept.0,
-        "the operator accepted the loss of writes after `kept_seq`; publishing the earlier writes"
+        has_journal,
+        "the operator accepted the loss of writes after `kept_seq`; publishing the earlier writes, or those in the journal"
     );
     // Who looked at it while it was damaged connects again. So do those of the others of its group: the loss is theirs too.
     for name in door.together() {
@@ -80,6 +90,40 @@ pub(super) async fn accept_loss<W: World>(
     let opened = opened.inspect_err(|_| context.lineage.want(name));
     let export = opened.map_err(super::answer::refusal)?;
     Ok(of_export(&export))
+}
+
+/// Whether a readable journal can replace the log.
+async fn has_journal<W: World>(
+    registry: &Registry<W>,
+    name: &str,
+    if_lost: IfJournalLost,
+) -> Answer<bool> {
+    let context = registry.context();
+    let members = async { context.lazy_bucket.bucket().await?.open_members(name).await };
+    let members = Box::pin(members)
+        .await
+        .map_err(|error| ControlError::new(ControlErrorKind::Unavailable, error.to_string()))?;
+    match Box::pin(check_journal(context, &members)).await {
+        Err(_) if if_lost == IfJournalLost::Continue => Ok(false),
+        checked => checked.map_err(super::answer::refusal),
+    }
+}
+
+/// Makes the next open replay the journal. The damaged volume goes last, so that the operator can retry after a crash.
+async fn discard_log<W: World>(
+    registry: &Registry<W>,
+    members: &[String],
+    damaged: &LocalVolume,
+) -> Result<(), CacheError> {
+    let context = registry.context();
+    let others = members
+        .iter()
+        .filter_map(|name| context.local_volume(name, None))
+        .filter(|it| it.id != damaged.id);
+    for local in others.chain([damaged.clone()]) {
+        context.cache.forget(local.id).await?;
+    }
+    Ok(())
 }
 
 /// Writes were answered here that the store does not have: they are in the log, or missing from it.

@@ -16,7 +16,7 @@ use crate::control::{
 };
 use crate::export::Role;
 use crate::export::document::{of_export, owner_text};
-use crate::export::open::options::OpenOptions;
+use crate::export::open::options::{IfJournalLost, OpenOptions};
 use crate::export::prefetch::residency;
 use crate::export::registry::{Registry, check_name};
 
@@ -40,6 +40,14 @@ pub(super) async fn perform<W: World>(registry: &Rc<Registry<W>>, request: Place
         }
         PlacementRequest::ListJournals(reply) => send(reply, Ok(super::durability::list(registry))),
         PlacementRequest::Detach(name, reply) => send(reply, detach(registry, &name).await),
+        PlacementRequest::PromoteWithoutJournal(name, how, reply) => {
+            let promoted = super::promote::run(registry, &name, &how, IfJournalLost::Continue);
+            send(reply, Box::pin(promoted).await);
+        }
+        PlacementRequest::AcceptLossWithoutJournal(name, how, reply) => {
+            let accepted = super::loss::accept_loss(registry, &name, &how, IfJournalLost::Continue);
+            send(reply, Box::pin(accepted).await);
+        }
         PlacementRequest::Confirm(name, claim, reply) => {
             send(reply, confirm(registry, &name, claim).await);
         }

@@ -11,7 +11,7 @@ use super::answer::{Answer, conflict, open, refusal, unavailable, wait_for};
 use crate::control::{ControlError, ControlErrorKind, ExportDocument, PromoteDocument};
 use crate::export::context::ShardContext;
 use crate::export::document::{cut_text, of_export, owner_text};
-use crate::export::open::options::{Floor, OpenOptions, Purpose, outdated};
+use crate::export::open::options::{Floor, IfJournalLost, OpenOptions, Purpose, outdated};
 use crate::export::registry::Registry;
 use crate::export::{Export, Role};
 
@@ -23,6 +23,7 @@ pub(super) async fn run<W: World>(
     registry: &Registry<W>,
     name: &str,
     how: &PromoteDocument,
+    if_journal_lost: IfJournalLost,
 ) -> Answer<ExportDocument> {
     if how.force && how.expected_epoch.is_none() {
         let text = "`force` needs `expected_epoch`: the current owner's epoch, as shown by `glidefs export get`";
@@ -36,6 +37,7 @@ pub(super) async fn run<W: World>(
             seq: Seq(how.min_seq.unwrap_or(0)),
         },
         purpose: Purpose::Promote,
+        if_journal_lost,
         ..OpenOptions::default()
     };
     let mut export = attempt(registry, name, options).await?;

@@ -24,6 +24,7 @@ use crate::format::pin::Pin;
 use crate::format::root::{
     Content, NamedVolume, Parent, Root, RootOwner, State, Stored, VOLUMES_MAX,
 };
+use crate::journal::Durability;
 use crate::store::bucket::{Bucket, exists, vanished};
 use crate::store::retry;
 use crate::{Owner, RootView, VolumeError};
@@ -491,6 +492,9 @@ impl<W: World> Bucket<W> {
         let boot = parent.boot.as_ref();
         let is_named = |id| root.volumes.iter().any(|named| named.volume == id);
         root.boot = boot.filter(|it| is_named(it.object.volume)).copied();
+        // A fork is never less durable than its source.
+        let durability = parent.durability.filter(|it| *it != Durability::Local);
+        root.durability = durability.map(Durability::without_session);
         root.state = State::Detached;
         if let Some(owner) = &fork.owner {
             root.owner = Some(RootOwner::new(owner));

@@ -44,8 +44,8 @@ pub struct BackupReport {
 struct Backup<'a, W: World, T> {
     source: &'a Bucket<W>,
     target: &'a T,
-    /// The target's objects, and whether this run saw them in the source.
-    present: BTreeMap<String, bool>,
+    /// The size of each object in the target, and whether this run saw it in the source.
+    present: BTreeMap<String, (u64, bool)>,
     /// The target's keyring and roots.
     mutable: BTreeMap<String, Object>,
     report: BackupReport,
@@ -60,6 +60,27 @@ impl<W: World> Bucket<W> {
         target: &impl Store,
         progress: &dyn Fn(&BackupReport),
     ) -> Result<BackupReport, VolumeError> {
+        Box::pin(self.back_up_with(target, &[], progress)).await
+    }
+
+    /// Like [`Self::back_up`], and also copies the objects of other programs below `prefixes`. Such an object is copied
+    /// again if its size changes, and is never deleted from the copy.
+    pub async fn back_up_with(
+        &self,
+        target: &impl Store,
+        prefixes: &[String],
+        progress: &dyn Fn(&BackupReport),
+    ) -> Result<BackupReport, VolumeError> {
+        let is_ours = |it: &&String| {
+            [VOLUMES, GROUPS, KEYRING, MARKER]
+                .iter()
+                .any(|ours| ours.starts_with(*it) || it.starts_with(ours))
+        };
+        if let Some(prefix) = prefixes.iter().find(is_ours) {
+            return Err(VolumeError::Invalid(format!(
+                "the prefix `{prefix}` overlaps GlideFS's own objects; name another directory"
+            )));
+        }
         let mut backup = Backup {
             source: self,
             target,
@@ -68,18 +89,10 @@ impl<W: World> Bucket<W> {
             report: BackupReport::default(),
             progress,
         };
-        let keyring = retry::get(self.world(), self.store(), KEYRING, Part::All)
-            .await?
-            .bytes;
-        let (Keyring::Plain { prefix } | Keyring::Password { prefix, .. }) =
-            Keyring::decode(&keyring)?;
-        let inherited = match retry::get(self.world(), self.store(), MARKER, Part::All).await {
-            Err(error) if error.kind == StoreErrorKind::NotFound => Bytes::new(),
-            found => found?.bytes,
-        };
-        let line = format!("GlideFS backup of store {}\n", Id(prefix));
-        Box::pin(backup.inspect_target([&inherited, line.as_bytes()].concat().into())).await?;
-        backup.put(KEYRING, keyring).await?;
+        Box::pin(backup.begin()).await?;
+        for prefix in prefixes {
+            Box::pin(backup.copy_objects(prefix)).await?;
+        }
         // The bulk goes first, so that the volumes are listed and copied close together in time.
         Box::pin(backup.copy_objects(VOLUMES)).await?;
         let mut volumes = BTreeMap::new();
@@ -122,6 +135,21 @@ impl<W: World> Bucket<W> {
 }
 
 impl<W: World, T: Store> Backup<'_, W, T> {
+    /// Claims the target, and copies the keyring.
+    async fn begin(&mut self) -> Result<(), VolumeError> {
+        let (world, source) = (self.source.world(), self.source.store());
+        let keyring = retry::get(world, source, KEYRING, Part::All).await?.bytes;
+        let (Keyring::Plain { prefix } | Keyring::Password { prefix, .. }) =
+            Keyring::decode(&keyring)?;
+        let inherited = match retry::get(world, source, MARKER, Part::All).await {
+            Err(error) if error.kind == StoreErrorKind::NotFound => Bytes::new(),
+            found => found?.bytes,
+        };
+        let line = format!("GlideFS backup of store {}\n", Id(prefix));
+        Box::pin(self.inspect_target([&inherited, line.as_bytes()].concat().into())).await?;
+        self.put(KEYRING, keyring).await
+    }
+
     async fn inspect_target(&mut self, marker: Bytes) -> Result<(), VolumeError> {
         let (world, mac) = (self.source.world(), self.source.root_mac());
         let refuse = |why: String| {
@@ -129,16 +157,12 @@ impl<W: World, T: Store> Backup<'_, W, T> {
                 "cannot back up to this store: {why}; choose an empty prefix"
             ))
         };
-        let keys: Vec<String> = list(world, self.target, "")
-            .await?
-            .into_iter()
-            .map(|it| it.key)
-            .collect();
-        match keys.first() {
+        let listed = list(world, self.target, "").await?;
+        match listed.first().map(|it| &it.key) {
             None => {
                 retry::create(world, self.target, MARKER, marker).await?;
             }
-            Some(key) if !keys.iter().any(|it| it == MARKER) => {
+            Some(key) if !listed.iter().any(|it| it.key == MARKER) => {
                 return Err(refuse(format!("it has other data, such as `{key}`")));
             }
             Some(_) => {
@@ -151,14 +175,14 @@ impl<W: World, T: Store> Backup<'_, W, T> {
                 }
             }
         }
-        for key in keys {
+        for Listed { key, size } in listed {
             let (name, group) = (
                 root_name(&key),
                 key.strip_prefix(GROUPS)
                     .and_then(|it| u128::from_str_radix(it, 16).ok()),
             );
             if name.is_none() && group.is_none() && key != KEYRING {
-                self.present.insert(key, false);
+                self.present.insert(key, (size, false));
                 continue;
             }
             let object = retry::get(world, self.target, &key, Part::All).await?;
@@ -228,12 +252,22 @@ impl<W: World, T: Store> Backup<'_, W, T> {
     async fn copy_objects(&mut self, prefix: &str) -> Result<(), VolumeError> {
         let (world, source, target) = (self.source.world(), self.source.store(), self.target);
         let mut missing = list(world, source, prefix).await?;
+        for it in missing.iter().filter(|_| !prefix.starts_with(VOLUMES)) {
+            if self
+                .present
+                .get(&it.key)
+                .is_some_and(|copy| copy.0 != it.size)
+            {
+                retry::delete(world, target, &it.key).await?;
+                self.present.remove(&it.key);
+            }
+        }
         missing.retain(|it| {
             root_name(&it.key).is_none()
                 && self
                     .present
                     .get_mut(&it.key)
-                    .map(|seen| *seen = true)
+                    .map(|(_, seen)| *seen = true)
                     .is_none()
         });
         let copy = async |it: Listed| match retry::get(
@@ -260,7 +294,7 @@ impl<W: World, T: Store> Backup<'_, W, T> {
             let Some(Listed { key, size }) = copied? else {
                 continue;
             };
-            self.present.insert(key, true);
+            self.present.insert(key, (size, true));
             self.report.copied_objects += 1;
             self.report.copied_bytes += size;
             (self.progress)(&self.report);
@@ -299,7 +333,7 @@ impl<W: World, T: Store> Backup<'_, W, T> {
         for (key, _) in self
             .present
             .iter()
-            .filter(|(key, seen)| !**seen && key.starts_with(VOLUMES))
+            .filter(|(key, (_, seen))| !seen && key.starts_with(VOLUMES))
         {
             retry::delete(self.source.world(), self.target, key).await?;
             self.report.deleted_objects += 1;

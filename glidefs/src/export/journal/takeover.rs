@@ -11,6 +11,7 @@ use super::{nonce, object_names, pool_id, store};
 use crate::control::DurabilityMode;
 use crate::export::context::ShardContext;
 use crate::export::open::decide::Records;
+use crate::export::open::options::IfJournalLost;
 
 pub(super) fn session<W: World>(volumes: &[Volume<W>]) -> Option<Session> {
     volumes
@@ -18,32 +19,66 @@ pub(super) fn session<W: World>(volumes: &[Volume<W>]) -> Option<Session> {
         .find_map(|volume| volume.durability()?.session())
 }
 
-/// Refuses a volume whose journal this node cannot use, before its owner is fenced for nothing.
+/// Refuses a volume whose journal this node cannot use, before its owner is fenced for nothing. Returns the argument for
+/// [`recover`], or `None` if the journal is lost and the takeover may continue without it.
 pub(in crate::export) async fn check_access<W: World>(
     context: &ShardContext<W>,
     members: &Members<W>,
-) -> Result<(), ConnectError> {
+    if_lost: IfJournalLost,
+) -> Result<Option<IfJournalLost>, ConnectError> {
     if context.journal.mode_of(members.volumes()) == DurabilityMode::Local {
-        return Ok(());
+        return Ok(Some(if_lost));
     }
     let name = members.asked().root().name;
-    let journal = store(context).map_err(|why| {
-        ConnectError::Refused(format!("`{name}` has `ceph` durability, but {why}"))
-    })?;
-    let Some(session) = session(members.volumes()).filter(|_| !context.is_ahead(members)) else {
-        return Ok(());
+    let checked = match (store(context), session(members.volumes())) {
+        (Err(why), _) => Err(ConnectError::Refused(format!(
+            "`{name}` has `ceph` durability, but {why}"
+        ))),
+        (Ok(_), Some(session)) if !context.is_ahead(members) => {
+            check_objects(context, members, session).await
+        }
+        (Ok(_), _) => Ok(()),
     };
-    if pool_id(context)
-        .await
-        .map_err(|why| unavailable(members, why))?
-        != session.pool
-    {
+    match checked {
+        Ok(()) => Ok(Some(if_lost)),
+        Err(error) => accept(error, if_lost).map(|()| None),
+    }
+}
+
+/// Returns whether the root names a journal, for its owner. Fails if that journal could not be replayed.
+pub(crate) async fn check_journal<W: World>(
+    context: &ShardContext<W>,
+    members: &Members<W>,
+) -> Result<bool, ConnectError> {
+    let lead = members.volumes().iter().min_by_key(|it| it.root().volume);
+    let Some((session, lead)) = session(members.volumes()).zip(lead) else {
+        return Ok(false);
+    };
+    check_objects(context, members, session).await?;
+    let _permit = context.replaying.acquire().await;
+    let entries = read(context, lead, session).await;
+    entries
+        .map(|_| true)
+        .map_err(|why| unavailable(members, why))
+}
+
+async fn check_objects<W: World>(
+    context: &ShardContext<W>,
+    members: &Members<W>,
+    session: Session,
+) -> Result<(), ConnectError> {
+    let failed = |why: String| unavailable(members, why);
+    if pool_id(context).await.map_err(failed)? != session.pool {
         return Err(ConnectError::Refused(format!(
-            "the journal of `{name}` is in another Ceph cluster or pool; use the previous owner's [ceph] settings (docs/runbooks/ceph.md)"
+            "the journal of `{}` is in another Ceph cluster or pool; use the previous owner's [ceph] settings (docs/runbooks/ceph.md)",
+            members.asked().root().name
         )));
     }
     // A session has all of its objects. The takeover's claim would create a lost one, which would replay as empty.
-    let _permit = context.replaying.acquire().await;
+    let (_permit, journal) = (
+        context.replaying.acquire().await,
+        store(context).map_err(failed)?,
+    );
     let lead = members.volumes().iter().map(|it| it.root().volume).min();
     for object in lead.into_iter().flat_map(object_names) {
         journal
@@ -54,10 +89,19 @@ pub(in crate::export) async fn check_access<W: World>(
     Ok(())
 }
 
+fn accept(error: ConnectError, if_lost: IfJournalLost) -> Result<(), ConnectError> {
+    if if_lost == IfJournalLost::Refuse {
+        return Err(error);
+    }
+    tracing::warn!(%error, "continuing without the Ceph journal, at the operator's request");
+    Ok(())
+}
+
 /// Publishes what the journal has beyond the cut. The caller has taken the volumes.
 pub(in crate::export) async fn recover<W: World>(
     context: &ShardContext<W>,
     members: &Members<W>,
+    if_lost: IfJournalLost,
 ) -> Result<(), ConnectError> {
     // A log with valid unpublished records belongs to the last writer, and has everything that it flushed.
     let Some(session) = session(members.volumes()).filter(|_| !context.is_ahead(members)) else {
@@ -66,9 +110,10 @@ pub(in crate::export) async fn recover<W: World>(
     let _permit = context.replaying.acquire().await;
     let mut sorted = members.volumes().to_vec();
     sorted.sort_by_key(|volume| volume.root().volume);
-    let mut entries = fence_and_read(context, &sorted[0], session)
-        .await
-        .map_err(|why| unavailable(members, why))?;
+    let mut entries = match fence_and_read(context, &sorted[0], session).await {
+        Ok(entries) => entries,
+        Err(why) => return accept(unavailable(members, why), if_lost),
+    };
     let roots: Vec<_> = sorted.iter().map(Volume::root).collect();
     entries.retain(|entry| {
         roots
@@ -126,8 +171,16 @@ async fn fence_and_read<W: World>(
     try_join_all(fenced.map(|name| store.claim(name, root.epoch.0, writer)))
         .await
         .map_err(|error| error.to_string())?;
-    let (codec, mut entries) = (lead.journal_codec(session), Vec::new());
-    for name in &names {
+    read(context, lead, session).await
+}
+
+async fn read<W: World>(
+    context: &ShardContext<W>,
+    lead: &Volume<W>,
+    session: Session,
+) -> Result<Vec<Entry>, String> {
+    let (store, codec, mut entries) = (store(context)?, lead.journal_codec(session), Vec::new());
+    for name in &object_names(lead.root().volume) {
         let object = store.read(name).await.map_err(|error| error.to_string())?;
         entries.extend(
             codec
@@ -141,6 +194,6 @@ async fn fence_and_read<W: World>(
 fn unavailable<W: World>(members: &Members<W>, why: impl std::fmt::Display) -> ConnectError {
     let name = members.asked().root().name;
     ConnectError::Unavailable(format!(
-        "`{name}` cannot be opened until its Ceph journal is replayed: {why} (docs/runbooks/ceph.md)"
+        "`{name}` cannot be opened until its Ceph journal is replayed: {why}; if the journal is lost for good, add --without-journal (docs/runbooks/ceph.md)"
     ))
 }

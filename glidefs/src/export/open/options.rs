@@ -17,6 +17,16 @@ pub(crate) struct OpenOptions {
     pub(crate) purpose: Purpose,
     /// Advertise the export as writable even if another node owns the volume, because it is prepared.
     pub(crate) prepared: bool,
+    pub(crate) if_journal_lost: IfJournalLost,
+}
+
+/// What to do with a volume whose Ceph journal cannot be read.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum IfJournalLost {
+    #[default]
+    Refuse,
+    /// The operator accepts the loss of the writes that only the journal had.
+    Continue,
 }
 
 /// Why the volume is being opened.
