@@ -69,6 +69,9 @@ pub struct VmSettings {
     /// Environment variables whose values are these secrets.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub secrets: BTreeMap<String, Name>,
+    /// When the VM may restart elsewhere after its node has failed. The default is `auto`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub failover: Option<crate::failover::Failover>,
 }
 
 /// A directory that the guest mounts over virtiofs.

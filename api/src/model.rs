@@ -62,6 +62,17 @@ impl Name {
         let hash = blake3::hash(self.0.as_bytes()).to_hex();
         Self(format!("{}.memory", &hash[..32]))
     }
+
+    /// An export name for this disk, for when its own name is taken. It cannot collide with a valid disk name.
+    #[must_use]
+    pub fn numbered(&self, number: u64) -> Self {
+        let name = format!("{self}.{number}");
+        if name.len() <= NAME_CHARS_MAX {
+            return Self(name);
+        }
+        let hash = blake3::hash(self.0.as_bytes()).to_hex();
+        Self(format!("{}.{number}", &hash[..32]))
+    }
 }
 
 impl FromStr for Name {
@@ -434,6 +445,7 @@ pub(crate) struct WrittenVm {
     storage_class: Option<crate::storage::Class>,
     #[serde(default)]
     secrets: BTreeMap<String, Name>,
+    failover: Option<crate::failover::Failover>,
 }
 
 impl WrittenVm {
@@ -569,6 +581,7 @@ impl TryFrom<WrittenVm> for VmDefinition {
             shares: written.shares,
             storage_class: written.storage_class,
             secrets: written.secrets,
+            failover: written.failover,
         });
         spec.check()?;
         settings

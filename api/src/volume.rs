@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::model::Name;
+use crate::model::{Invalid, Name};
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct VolumeStatus {
@@ -52,5 +52,53 @@ impl SnapshotAction {
             }
             _ => Ok(()),
         }
+    }
+}
+
+/// The name of an export or of an internal volume, which unlike a [`Name`] may contain dots.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(try_from = "String")]
+pub struct ExportName(Name);
+
+impl TryFrom<String> for ExportName {
+    type Error = Invalid;
+
+    fn try_from(text: String) -> Result<Self, Invalid> {
+        let is_plain = |it: char| it.is_ascii_alphanumeric() || "._-".contains(it);
+        match !text.is_empty() && text.chars().all(is_plain) {
+            true => Ok(Self(Name(text))),
+            false => Err(Invalid::new(
+                format_args!("invalid export name `{text}`"),
+                "use letters, digits, `.`, `_` and `-`",
+            )),
+        }
+    }
+}
+
+impl std::str::FromStr for ExportName {
+    type Err = Invalid;
+
+    fn from_str(text: &str) -> Result<Self, Invalid> {
+        text.to_owned().try_into()
+    }
+}
+
+impl From<Name> for ExportName {
+    fn from(name: Name) -> Self {
+        Self(name)
+    }
+}
+
+impl std::ops::Deref for ExportName {
+    type Target = Name;
+
+    fn deref(&self) -> &Name {
+        &self.0
+    }
+}
+
+impl std::borrow::Borrow<Name> for ExportName {
+    fn borrow(&self) -> &Name {
+        &self.0
     }
 }

@@ -3,14 +3,14 @@
 use std::collections::BTreeMap;
 
 use blixard_api::model::Name;
-use blixard_api::operations::{BackupStatus, Restored};
-use clap::Subcommand;
+use blixard_api::recovery::{ClusterRestored, PolicyStatus, Source};
+use clap::{Args, Subcommand};
 use hyper::Method;
 use serde_json::json;
 
 use crate::resource::{Kind, text, time};
 use crate::wait::{Step, with_progress};
-use crate::{Context, Ended, Failure, input, output};
+use crate::{Context, Ended, Failure, input, output, recovery};
 
 static BACKUP: Kind = Kind {
     name: "backup",
@@ -58,6 +58,17 @@ pub(crate) enum Command {
         #[arg(long, value_name = "DURATION", default_value = "1d", value_parser = input::seconds)]
         timeout: u64,
     },
+    /// List the backups of VMs and volumes, also of deleted ones
+    #[command(after_help = "Example:\n  blixard backup show db")]
+    Show {
+        /// Show only this VM or volume
+        name: Option<Name>,
+    },
+    /// Restore a VM with its definition, or a volume, from a backup
+    #[command(
+        after_help = "Example:\n  blixard backup restore db --at '2026-12-31 03:00' --as db-old"
+    )]
+    Restore(recovery::Restore),
     /// Delete a policy; its snapshots and copies stay
     #[command(
         visible_alias = "rm",
@@ -81,63 +92,100 @@ impl Command {
                 BACKUP.put(context, json!({"name": name, "schedule": schedule, "keep": keep, "selector": BTreeMap::from_iter(selector), "copy_to": copy_to})).await?;
                 BACKUP.report(context, &name, "scheduled").await
             }
-            Self::Run { name, timeout } => {
-                BACKUP.post(context, &name, "run").await?;
-                let step = |it: &BackupStatus| {
-                    if it
-                        .last
-                        .as_ref()
-                        .is_some_and(|run| run.handled >= it.requested)
-                    {
-                        Step::Done
-                    } else {
-                        Step::Waiting("backing up".to_owned())
-                    }
-                };
-                let run = BACKUP
-                    .wait(context, &name, timeout, step)
-                    .await?
-                    .last
-                    .expect("the wait ends after a run");
-                context.print(
-                    &run,
-                    &format!(
-                        "{name}: took {} snapshots, copied {}",
-                        run.snapshots,
-                        indicatif::HumanBytes(run.copied_bytes)
-                    ),
-                )?;
-                run.error.map_or(Ok(()), |error| {
-                    Err(Failure::refused(format!(
-                        "the backup is incomplete: {error}"
-                    )))
-                })
-            }
+            Self::Run { name, timeout } => run_now(context, &name, timeout).await,
+            Self::Show { name } => recovery::list(context, Source::Backup, name.as_ref()).await,
+            Self::Restore(arguments) => Box::pin(arguments.run(context, Source::Backup)).await,
         }
     }
 }
 
-pub(crate) async fn restore(context: &Context, cluster: Option<Name>) -> Ended {
-    let restored: Restored = with_progress(
-        "restoring",
-        context.ask(
-            Method::POST,
-            "/v1/restore",
-            Some(&json!({"cluster": cluster})),
+async fn run_now(context: &Context, name: &Name, timeout: u64) -> Ended {
+    BACKUP.post(context, name, "run").await?;
+    let step = |PolicyStatus { status, .. }: &PolicyStatus| match status
+        .last
+        .as_ref()
+        .is_some_and(|run| run.handled >= status.requested)
+    {
+        true => Step::Done,
+        false => Step::Waiting("backing up".to_owned()),
+    };
+    let policy = BACKUP.wait(context, name, timeout, step).await?;
+    let run = policy.status.last.expect("the wait ends after a run");
+    let mut report = json!(run);
+    report["left_out"] = json!(policy.left_out);
+    context.print(
+        &report,
+        &format!(
+            "{name}: took {} snapshots, copied {}",
+            run.snapshots,
+            indicatif::HumanBytes(run.copied_bytes)
         ),
-    )
-    .await?;
-    if !restored.lost_secrets.is_empty() {
+    )?;
+    if !policy.left_out.is_empty() {
         output::notice(&format!(
-            "The store has no password, so it held no keys. Set these again: {}",
-            restored.lost_secrets.join(", ")
+            "Not in the second store: {}",
+            policy.left_out.join(", ")
         ));
     }
-    context.print(
-        &restored,
-        &format!(
-            "Restored {} VMs and {} functions from {}. Cluster {} is fenced in this store.",
-            restored.vms, restored.functions, restored.taken_at, restored.cluster
-        ),
-    )
+    run.error.map_or(Ok(()), |error| {
+        Err(Failure::refused(format!(
+            "the backup is incomplete: {error}"
+        )))
+    })
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct RestoreCluster {
+    /// Which cluster to restore, if the store has the state of several
+    #[arg(long, value_name = "ID")]
+    cluster: Option<Name>,
+    /// Restore even if the old cluster is alive; that stops its VMs for good
+    #[arg(long)]
+    force: bool,
+    /// Rehearse: restore stopped VMs from forks of the disks, and leave the old cluster alone
+    #[arg(long, conflicts_with = "force")]
+    drill: bool,
+}
+
+impl RestoreCluster {
+    pub(crate) async fn run(self, context: &Context) -> Ended {
+        let mut request = json!({"cluster": self.cluster});
+        // An older node rejects these keys.
+        for (key, _) in [("force", self.force), ("drill", self.drill)]
+            .iter()
+            .filter(|it| it.1)
+        {
+            request[key] = true.into();
+        }
+        let status = match self.force || self.drill {
+            true => "restoring",
+            false => "checking that the old cluster is down, then restoring",
+        };
+        let report: ClusterRestored = with_progress(
+            status,
+            context.ask(Method::POST, "/v1/restore", Some(&request)),
+        )
+        .await?;
+        let restored = &report.restored;
+        if !restored.lost_secrets.is_empty() {
+            output::notice(&format!(
+                "The store has no password, so it held no keys. Set these again: {}",
+                restored.lost_secrets.join(", ")
+            ));
+        }
+        for it in &report.left_out {
+            output::notice(&format!("Left out: {it}"));
+        }
+        let outcome = match self.drill {
+            true => "is not affected. The VMs here are stopped and use forks of its disks",
+            false => "is fenced in this store",
+        };
+        context.print(
+            &report,
+            &format!(
+                "Restored {} VMs and {} functions from {}. Cluster {} {outcome}.",
+                restored.vms, restored.functions, restored.taken_at, restored.cluster
+            ),
+        )
+    }
 }

@@ -1,9 +1,11 @@
 //! Nodes that begin, come and go.
 
+mod settings;
 mod upgrade;
 
 use std::path::PathBuf;
 
+use blixard_api::failover::NodeStatus;
 use blixard_api::model::Name;
 use blixard_api::resources::Done;
 use blixard_api::resources::Invitation;
@@ -61,11 +63,10 @@ pub(crate) enum Command {
     Upgrade(upgrade::Upgrade),
     /// Load a lost cluster's state from the store into this new, empty cluster, and fence the old one
     #[command(after_help = "Example:\n  blixard cluster restore")]
-    Restore {
-        /// Which cluster to restore, if the store has the state of several
-        #[arg(long, value_name = "ID")]
-        cluster: Option<Name>,
-    },
+    Restore(crate::backup::RestoreCluster),
+    /// Show or change the node timeout, the wait after a cold start and the time in the trash
+    #[command(after_help = "Example:\n  blixard cluster settings --node-timeout 30s --trash 7d")]
+    Settings(settings::Arguments),
     /// Replace the CA that nodes use to authenticate each other
     #[command(after_help = "Example:\n  blixard cluster rotate-ca")]
     RotateCa,
@@ -98,7 +99,8 @@ pub(crate) async fn run(context: &Context, command: Command) -> Ended {
             ready.say(context);
         }
         Command::Upgrade(arguments) => arguments.run(context).await?,
-        Command::Restore { cluster } => crate::backup::restore(context, cluster).await?,
+        Command::Restore(arguments) => arguments.run(context).await?,
+        Command::Settings(arguments) => arguments.run(context).await?,
         Command::RotateCa => {
             let done: Done = context
                 .change(Method::POST, "/v1/rotate-ca", serde_json::json!({}))
@@ -246,11 +248,16 @@ async fn empty(context: &Context, node: &str) -> Ended {
 }
 
 pub(crate) async fn nodes(context: &Context, watch: bool) -> Ended {
-    let get = async || read::get(context, "/v1/nodes", |known| Some(known.nodes)).await;
+    let get = async || {
+        read::get(context, "/v1/nodes", |known| {
+            Some(known.nodes.into_iter().map(NodeStatus::from).collect())
+        })
+        .await
+    };
     read::show(watch, get, |nodes| print(context, nodes)).await
 }
 
-fn print(context: &Context, nodes: &Reading<Vec<NodeDocument>>) {
+fn print(context: &Context, nodes: &Reading<Vec<NodeStatus>>) {
     if context.json {
         return nodes.print_json();
     }
@@ -272,6 +279,11 @@ fn print(context: &Context, nodes: &Reading<Vec<NodeDocument>>) {
                 _ if nodes.unreachable.contains(&node.id) => "unreachable".to_owned(),
                 _ if node.is_in_maintenance => "maintenance".to_owned(),
                 (true, _) => "lost".to_owned(),
+                _ if !node.conditions.is_empty() => {
+                    let conditions = node.conditions.keys().map(ToString::to_string);
+                    let draining = node.is_draining.then(|| "draining".to_owned());
+                    Vec::from_iter(conditions.chain(draining)).join(", ")
+                }
                 (false, true) => "draining".to_owned(),
                 (false, false) => "ready".to_owned(),
             },

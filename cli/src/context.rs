@@ -48,9 +48,10 @@ impl Context {
         body: Value,
     ) -> Result<T, ClientError> {
         let id = uuid::Builder::from_unix_timestamp_millis(now_ms(), &random()).into_uuid();
+        let separator = if path.contains('?') { '&' } else { '?' };
         self.ask(
             method,
-            &format!("{path}?request_id={id}&replace_settings=true"),
+            &format!("{path}{separator}request_id={id}&replace_settings=true"),
             Some(&body),
         )
         .await

@@ -130,6 +130,11 @@ pub(crate) fn health_check(text: &str) -> Result<Value, &'static str> {
     Ok(json!({"port": port, "path": path}))
 }
 
+pub(crate) fn failover(text: &str) -> Result<blixard_api::failover::Failover, &'static str> {
+    serde_json::from_value(text.to_lowercase().into())
+        .map_err(|_unknown| "write auto, lossless or manual")
+}
+
 pub(crate) fn firmware(text: &str) -> Result<blixard_api::definition::Firmware, &'static str> {
     serde_json::from_value(text.to_lowercase().into()).map_err(|_unknown| "write bios or uefi")
 }

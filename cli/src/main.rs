@@ -24,6 +24,7 @@ mod network;
 mod nix;
 mod output;
 mod read;
+mod recovery;
 mod resource;
 mod secret;
 mod snapshot;
@@ -172,6 +173,12 @@ enum Command {
         after_help = "Example:\n  blixard backup create nightly"
     )]
     Backup(backup::Command),
+    /// List, restore and purge deleted VMs and volumes
+    #[command(subcommand, after_help = "Example:\n  blixard trash restore web")]
+    Trash(recovery::Trash),
+    /// Restore or dismiss the writes that a failover left on a node
+    #[command(subcommand, after_help = "Example:\n  blixard salvage list")]
+    Salvage(recovery::Salvage),
     /// Connect to a remote cluster; reads the token from standard input
     #[command(
         after_help = "Example:\n  blixard login https://node-1:8443 --ca api.crt < token.txt"
@@ -429,6 +436,8 @@ async fn answer(context: &Context, command: Command) -> Ended {
         }
         Command::Gitops(command) => Box::pin(command.run(context)).await,
         Command::Backup(command) => Box::pin(command.run(context)).await,
+        Command::Trash(command) => Box::pin(command.run(context)).await,
+        Command::Salvage(command) => Box::pin(command.run(context)).await,
         Command::Login(arguments) => arguments.run(context).await,
         Command::Context(command) => command.run(context),
         Command::Token(command) => command.run(context).await,

@@ -118,6 +118,25 @@ pub(crate) fn time(ms: u64) -> String {
     format!("{year}-{month:02}-{day:02} {hour:02}:{minute:02}:{second:02}")
 }
 
+/// Such as `1d 2h` or `1m 30s`, without the smaller units.
+pub(crate) fn duration(seconds: u64) -> String {
+    let parts = [
+        (seconds / 86_400, "d"),
+        (seconds / 3600 % 24, "h"),
+        (seconds / 60 % 60, "m"),
+        (seconds % 60, "s"),
+    ];
+    let largest = parts
+        .iter()
+        .skip_while(|it| it.0 == 0)
+        .take(2)
+        .filter(|it| it.0 > 0);
+    match seconds {
+        0 => "0s".to_owned(),
+        _ => Vec::from_iter(largest.map(|(count, unit)| format!("{count}{unit}"))).join(" "),
+    }
+}
+
 /// Days since 1970 as a date. Howard Hinnant, `civil_from_days`: <https://howardhinnant.github.io/date_algorithms.html>
 fn date(days: u64) -> (u64, u64, u64) {
     let days = days + 719_468;

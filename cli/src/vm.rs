@@ -6,6 +6,7 @@ use std::io::IsTerminal as _;
 
 use blixard_api::client::ClientError;
 use blixard_api::definition::Health;
+use blixard_api::failover::VmStatus;
 use blixard_api::model::Name;
 use blixard_api::requests::LogCursor;
 use blixard_api::resources::Plan;
@@ -75,6 +76,9 @@ pub(crate) enum Command {
         #[arg(long, conflicts_with = "to")]
         cancel: bool,
     },
+    /// Restart a VM elsewhere now, if its node is lost or broken
+    #[command(after_help = "Example:\n  blixard vm failover db --accept-loss")]
+    Failover(Failover),
     /// Create a VM from copy-on-write forks of another VM's disks
     #[command(visible_aliases = ["copy", "clone"], after_help = "Example:\n  blixard vm fork web web-2 --snapshot v1")]
     Fork(Fork),
@@ -84,7 +88,7 @@ pub(crate) enum Command {
         after_help = "Example:\n  blixard vm snapshot create web v1"
     )]
     Snapshot(snapshot::Command),
-    /// Delete a VM and the disks that it created
+    /// Delete a VM, and move the disks that it created to the trash
     #[command(
         visible_alias = "rm",
         after_help = "Example:\n  blixard vm delete web --keep-disks"
@@ -129,6 +133,15 @@ pub(crate) struct Fork {
 }
 
 #[derive(Debug, Args)]
+pub(crate) struct Failover {
+    #[command(flatten)]
+    named: Named,
+    /// Continue without flushed writes that exist only on that node; see `blixard salvage`
+    #[arg(long)]
+    accept_loss: bool,
+}
+
+#[derive(Debug, Args)]
 pub(crate) struct Log {
     name: Name,
     /// Keep printing new output, also after a reboot or migration
@@ -159,6 +172,9 @@ pub(crate) struct Delete {
     /// Shut the guest down and leave all of its disks in the store
     #[arg(long)]
     keep_disks: bool,
+    /// Delete the disks permanently, without the trash; backups stay
+    #[arg(long, conflicts_with = "keep_disks")]
+    purge: bool,
     /// Do not ask for confirmation on a terminal
     #[arg(short, long, alias = "force", short_alias = 'f')]
     yes: bool,
@@ -212,22 +228,45 @@ pub(crate) async fn run(context: &Context, command: Command) -> Ended {
             downtime_max,
             ..
         } => {
-            let before = look(context, &named.name, None).await?;
-            post(
+            Box::pin(migrate(
                 context,
-                &named.name,
-                "migrate",
+                named,
                 json!({"to": to, "downtime_max_ms": downtime_max}),
-            )
-            .await?;
-            (named, Goal::Migrated(before.generation))
+            ))
+            .await?
         }
+        Command::Failover(arguments) => Box::pin(fail_over(context, arguments)).await?,
         Command::Fork(arguments) => (
             Box::pin(fork(context, arguments)).await?,
             Goal::State(Wanted::Running),
         ),
     };
     wait::report(context, &named.name, goal, named.wait).await
+}
+
+async fn migrate(
+    context: &Context,
+    named: Named,
+    request: Value,
+) -> Result<(Named, Goal), ClientError> {
+    let before = look(context, &named.name, None).await?;
+    post(context, &named.name, "migrate", request).await?;
+    Ok((named, Goal::Migrated(before.generation)))
+}
+
+async fn fail_over(
+    context: &Context,
+    Failover { named, accept_loss }: Failover,
+) -> Result<(Named, Goal), ClientError> {
+    post(
+        context,
+        &named.name,
+        "failover",
+        json!({"accept_loss": accept_loss}),
+    )
+    .await?;
+    let wanted = look(context, &named.name, None).await?.wanted;
+    Ok((named, Goal::State(wanted)))
 }
 
 async fn cancel_migration(context: &Context, named: Named) -> Result<Named, ClientError> {
@@ -375,8 +414,8 @@ pub(crate) async fn delete(context: &Context, arguments: &Delete) -> Ended {
         let disks = match purged.is_empty() {
             true => String::new(),
             false => format!(
-                " and permanently delete these disks with their snapshots: {}",
-                joined(purged)
+                " and {}",
+                crate::recovery::fate(context, arguments.purge, &joined(purged)).await
             ),
         };
         if !output::confirm(&format!("Delete VM `{name}`{disks}?")) {
@@ -386,7 +425,11 @@ pub(crate) async fn delete(context: &Context, arguments: &Delete) -> Ended {
     post(
         context,
         name,
-        "want",
+        if arguments.purge {
+            "want?purge=true"
+        } else {
+            "want"
+        },
         json!({"wanted": Wanted::Deleted, "keep_disks": arguments.keep_disks}),
     )
     .await?;
@@ -465,7 +508,12 @@ fn print_plan(context: &Context, plan: &Plan) {
 pub(crate) async fn list(context: &Context, name: Option<&Name>, watch: bool) -> Ended {
     let get = async || match name {
         Some(name) => Ok(get(context, name).await?.map(|vm| vec![vm.clone()])),
-        None => read::get(context, "/v1/vms", |known| Some(known.vms)).await,
+        None => {
+            read::get(context, "/v1/vms", |known| {
+                Some(known.vms.into_iter().map(VmStatus::from).collect())
+            })
+            .await
+        }
     };
     read::show(watch, get, |vms| print(context, vms)).await
 }
@@ -484,14 +532,18 @@ pub(crate) async fn describe(context: &Context, name: &Name) -> Ended {
     vm.finish()
 }
 
-async fn get(context: &Context, name: &Name) -> Result<Reading<VmDocument>, Failure> {
+async fn get(context: &Context, name: &Name) -> Result<Reading<VmStatus>, Failure> {
     read::get(context, &format!("/v1/vms/{name}"), |known| {
-        known.vms.into_iter().find(|it| it.name == *name)
+        known
+            .vms
+            .into_iter()
+            .find(|it| it.name == *name)
+            .map(VmStatus::from)
     })
     .await
 }
 
-fn print(context: &Context, vms: &Reading<Vec<VmDocument>>) {
+fn print(context: &Context, vms: &Reading<Vec<VmStatus>>) {
     if context.json {
         return vms.print_json();
     }
@@ -518,7 +570,7 @@ fn print(context: &Context, vms: &Reading<Vec<VmDocument>>) {
                 (Some(why), _) => why,
                 (None, Some(Health::Starting)) => "its health check has not passed yet",
                 (None, Some(Health::Unhealthy)) => "its health check fails",
-                (None, _) => "",
+                (None, _) => vm.salvage.last().map_or("", String::as_str),
             }
             .to_owned(),
         ]);

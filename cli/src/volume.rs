@@ -82,7 +82,7 @@ pub(crate) enum Command {
     /// Roll a volume back while its VM is stopped; its current content becomes another snapshot
     #[command(after_help = "Example:\n  blixard volume restore data v1")]
     Restore { name: Name, snapshot: String },
-    /// Permanently delete a detached volume and its snapshots
+    /// Move a detached volume and its snapshots to the trash
     #[command(
         visible_alias = "rm",
         after_help = "Example:\n  blixard volume delete data"
@@ -122,6 +122,9 @@ pub(crate) struct Change {
 #[derive(Debug, Args)]
 pub(crate) struct Delete {
     name: Name,
+    /// Delete it permanently, without the trash; backups stay
+    #[arg(long)]
+    purge: bool,
     /// Do not ask for confirmation on a terminal
     #[arg(short, long)]
     yes: bool,
@@ -203,15 +206,17 @@ impl Command {
 impl Delete {
     pub(crate) async fn run(self, context: &Context) -> Ended {
         let asks = !self.yes && std::io::stdin().is_terminal() && std::io::stderr().is_terminal();
-        if asks
-            && !output::confirm(&format!(
-                "Permanently delete volume `{}` and its snapshots?",
-                self.name
-            ))
-        {
-            return Err(Failure::refused("cancelled; nothing was deleted"));
+        if asks {
+            let fate = crate::recovery::fate(context, self.purge, self.name.as_str()).await;
+            if !output::confirm(&format!("Delete volume `{}` and {fate}?", self.name)) {
+                return Err(Failure::refused("cancelled; nothing was deleted"));
+            }
         }
-        VOLUME.delete(context, &self.name).await
+        let path = format!("{}/{}?purge={}", VOLUME.path, self.name, self.purge);
+        context
+            .change::<Done>(Method::DELETE, &path, json!({}))
+            .await?;
+        VOLUME.report(context, &self.name, "deleted").await
     }
 }
 

@@ -4,15 +4,19 @@
 //! process may end at any of them; what it knew then is found again by looking. Steps of different machines go on side by side.
 
 pub(crate) mod cache_report;
+pub(crate) mod conditions;
 mod devices;
 mod disks;
 pub mod guard;
+pub(crate) mod holds;
 pub mod idle;
 mod images;
 pub(crate) mod migration;
 pub mod plan;
 mod rbd_fencing;
 mod suspend;
+mod sweep;
+mod takeover;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -25,7 +29,9 @@ use tokio::time::Instant;
 
 use crate::cluster::raft::{AskError, Cluster};
 use crate::hypervisor::{Hypervisor, HypervisorError, Status, VmInstance};
-use crate::state::{Command, Found, Phase, Refused, State, Vm, Wanted};
+use crate::state::{
+    Cause, Change, Command, FailoverChange, Found, Phase, Refused, State, Vm, Wanted,
+};
 use crate::storage::{DiskError, Storage};
 use plan::{Here, Leg, Step};
 
@@ -41,8 +47,11 @@ pub struct Agent<H, D> {
     pub cluster: Cluster,
     pub hypervisor: H,
     pub disks: D,
-    /// Receives unpublished writes that a failover left on this node.
+    /// Receives unpublished writes that a failover left on this node, if no fork can take them.
     pub(crate) salvage_dir: std::path::PathBuf,
+    /// One task saves salvage at a time.
+    pub(crate) salvaging: tokio::sync::Semaphore,
+    pub(crate) holds: holds::Holds,
     /// Holds this node's copies of the images' kernels and initrds.
     pub(crate) images_dir: std::path::PathBuf,
     /// One download into `images_dir` at a time.
@@ -81,6 +90,9 @@ pub(crate) enum StepError {
     /// Another node may have it.
     #[error("this node cannot open {0}")]
     Lacks(String),
+    /// The hypervisor did not start, and another node is to try.
+    #[error(transparent)]
+    Launch(HypervisorError),
 }
 
 impl StepError {
@@ -88,7 +100,7 @@ impl StepError {
     fn is_unfit(&self) -> bool {
         match self {
             Self::Disk(error) => error.is_final,
-            Self::Lacks(_) => true,
+            Self::Lacks(_) | Self::Launch(_) => true,
             Self::Vmm(_) | Self::Cluster(_) => false,
         }
     }
@@ -120,7 +132,7 @@ impl Steps<'_> {
 impl<H: Hypervisor, D: Storage> Agent<H, D> {
     /// For as long as the process runs.
     pub async fn run(&self) {
-        let mut changes = self.cluster.known().changes();
+        let (mut changes, mut holds) = (self.cluster.known().changes(), self.holds.changes());
         let mut memories: BTreeMap<Name, Memory> = BTreeMap::new();
         let mut steps = Steps::default();
         let mut busy: BTreeSet<Name> = BTreeSet::new();
@@ -130,17 +142,16 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
             match steps.beside(self.hypervisor.list()).await {
                 Ok(machines) => {
                     // Its machines are taken from it, if they are not yet: nothing goes on here before the leader has heard it again.
-                    let me = self.cluster.me;
-                    let is_lost = |state: &State| state.nodes.get(&me).is_some_and(|it| it.is_lost);
                     let cut_off_for = self.cluster.cut_off_for();
-                    let held_for = match self.cluster.known().look(is_lost) {
-                        true => Duration::MAX,
-                        false => cut_off_for,
+                    let held_for = if self.is_lost() {
+                        Duration::MAX
+                    } else {
+                        cut_off_for
                     };
                     for (vm, actual) in self.seen(&machines) {
                         let name = vm.spec.name.clone();
                         let memory = memories.entry(name.clone()).or_default();
-                        if busy.contains(&name) {
+                        if busy.contains(&name) || self.holds.contains(&name) {
                             continue;
                         }
                         let waits = actual.is_some_and(|it| {
@@ -177,6 +188,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
             if steps.ended.is_empty() {
                 tokio::select! {
                     _ = changes.changed() => {}
+                    _ = holds.changed() => {}
                     Some(ended) = steps.running.next() => steps.ended.push(ended),
                     () = tokio::time::sleep(LOOK_EVERY) => {}
                 }
@@ -189,6 +201,16 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
                 steps.beside(remembered).await;
             }
         }
+    }
+
+    fn is_lost(&self) -> bool {
+        let is_lost = |state: &State| {
+            state
+                .nodes
+                .get(&self.cluster.me)
+                .is_some_and(|it| it.is_lost)
+        };
+        self.cluster.known().look(is_lost)
     }
 
     /// The planned step, except that a halted guest is reported as failed instead of running.
@@ -290,7 +312,24 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
     ) -> (Name, Step, Result<(), StepError>) {
         let name = vm.spec.name.clone();
         tracing::debug!(machine = %name, ?step, "next");
-        let done = match self.try_to(&vm, actual.as_ref(), &step).await {
+        let is_broken = |state: &State| state.condition_against(self.cluster.me, &vm).is_some();
+        let done = match Box::pin(self.try_to(&vm, actual.as_ref(), &step)).await {
+            Err(StepError::Disk(error))
+                if step == Step::Start
+                    && vm.memory.is_none()
+                    && self.cluster.known().look(is_broken)
+                    && !self.has_instance(&name).await =>
+            {
+                self.before_it_leaves(
+                    &vm,
+                    DiskError {
+                        is_final: true,
+                        ..error
+                    }
+                    .into(),
+                )
+                .await
+            }
             Err(error) if error.is_unfit() && matches!(step, Step::Start | Step::Release) => {
                 self.before_it_leaves(&vm, error).await
             }
@@ -302,11 +341,37 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
     /// Another node is to do what this one cannot, and takes the disks by force: what only this one has of them would be lost, with
     /// nobody told. So all of it is in the store before that is said.
     async fn before_it_leaves(&self, vm: &Vm, why: StepError) -> Result<(), StepError> {
-        match self.drain(vm).await {
-            Err(StepError::Disk(error)) if !error.is_final => Err(error.into()),
+        let started = vm
+            .placement
+            .map(|it| it.generation)
+            .filter(|it| vm.guest.started == Some(*it));
+        let mut must_drain = started.is_some();
+        for disk in &vm.spec.disks {
+            must_drain = must_drain || self.disks.has_unpublished(&disk.name).await;
+        }
+        if !must_drain {
+            return Err(why);
+        }
+        match (self.drain(vm).await, started) {
+            (Err(StepError::Disk(error)), _) if !error.is_final => Err(error.into()),
+            // The guest wrote here, and this cache can no longer publish that. So the failover policy decides.
+            (Err(_), Some(generation)) if vm.memory.is_none() => {
+                let (vm, cause) = (vm.spec.name.clone(), Cause::CacheReplaced);
+                self.commit(FailoverChange::Evacuate {
+                    vm,
+                    generation,
+                    cause,
+                })
+                .await
+            }
             // Or it is not this node's to bring there.
             _ => Err(why),
         }
+    }
+
+    async fn has_instance(&self, name: &Name) -> bool {
+        let instances = self.hypervisor.list().await;
+        instances.map_or(true, |all| all.iter().any(|it| it.name == *name))
     }
 
     async fn try_to(
@@ -321,7 +386,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         }
         let generation = vm.placement.map_or(Generation(0), |it| it.generation);
         if matches!(step, Step::Settle | Step::Release | Step::Delete) {
-            self.fence(vm, generation).await?;
+            Box::pin(self.fence(vm, generation)).await?;
         }
         let told = async |found| self.report(&vm.spec.name, generation, found).await;
         match step {
@@ -375,10 +440,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
                 }
                 told(self.release_memory(vm, generation).await?).await
             }
-            Step::Delete => {
-                self.delete(vm, generation).await?;
-                told(Found::Gone).await
-            }
+            Step::Delete => Box::pin(self.delete(vm, generation)).await,
             // The start may have been interrupted before it recorded them.
             Step::Tell(Found::Running) => {
                 Box::pin(self.record_clients(vm, generation)).await?;
@@ -397,6 +459,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
                 (now.wanted, now.placement, now.moving) == (vm.wanted, vm.placement, vm.moving)
                     && (&now.memory, &now.created) == (&vm.memory, &vm.created)
                     && now.guest.hardware == vm.guest.hardware
+                    && now.guest.is_purged == vm.guest.is_purged
             })
         }))
     }
@@ -422,7 +485,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         let started = Instant::now();
         self.able(vm).await?;
         self.devices(vm, generation, None).await?;
-        self.fence(vm, generation).await?;
+        Box::pin(self.fence(vm, generation)).await?;
         let opened = self.open_disks(vm, generation).await?;
         let goes_on = match &vm.memory {
             Some(memory) => self.recall(vm, (memory, generation), &opened).await?,
@@ -459,7 +522,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
             };
             let ago_ms = lost_ms.saturating_sub(published_ms);
             let what = format!(
-                "disk `{name}` continues from its last publish, {}.{} s before the failover. Any later writes exist only on the lost node: see `glidefs salvage list` there",
+                "disk `{name}` continues from its last publish, {}.{} s before the failover. Any later writes are only on the old node: see `blixard salvage list`",
                 ago_ms / 1000,
                 ago_ms % 1000 / 100
             );
@@ -522,6 +585,14 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         match self.cluster.ask(None, report).await {
             // Somebody else's by now: the next look shows it.
             Ok(_) | Err(AskError::Refused(Refused::Stale(_) | Refused::NoVm(_))) => Ok(()),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Like [`Self::report`], this treats a change that another has overtaken as done.
+    async fn commit(&self, change: impl Into<Change>) -> Result<(), StepError> {
+        match self.cluster.submit(None, change).await {
+            Ok(_) | Err(AskError::Refused(_)) => Ok(()),
             Err(error) => Err(error.into()),
         }
     }

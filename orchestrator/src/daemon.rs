@@ -23,7 +23,7 @@ use tokio::sync::{oneshot, watch};
 
 use crate::agent::guard::process::Guard;
 use crate::agent::guard::{self, lease};
-use crate::agent::{Agent, cache_report, idle};
+use crate::agent::{Agent, cache_report, conditions, idle};
 use crate::cluster::identity::{Identity, IdentityError, TlsConfigs};
 use crate::cluster::invitation::JoinError;
 use crate::cluster::keyring::NodeKey;
@@ -241,17 +241,6 @@ async fn settle_in(
             })?),
             None => None,
         };
-    let agent = Agent {
-        cluster: cluster.clone(),
-        hypervisor: node.hypervisor.clone(),
-        disks: node.disks.clone(),
-        salvage_dir: data.join("salvage"),
-        images_dir: node.images_dir.clone(),
-        fetching: tokio::sync::Semaphore::new(1),
-        overlay: node.overlay.clone(),
-        uefi_firmware: config.uefi_firmware.clone(),
-        nix: node.nix.clone(),
-    };
     let work = async {
         join(config, node, has_lease).await?;
         let functions = functions::start(&config.functions, data, node).await?;
@@ -259,19 +248,20 @@ async fn settle_in(
         node.is_ready.send_replace(true);
         ready(&socket);
         tokio::select! {
+            () = Box::pin(run_agent(config, data, node)) => {}
             () = ports::serve(node, node.ports_on) => {}
             () = idle::watch_except(cluster, &node.hypervisor, || node.guests.in_use()) => {}
             () = node.overlay.run(cluster, &config.network) => {}
             () = node.guests.run(cluster, &node.hypervisor, &node.overlay) => {}
             () = server::tailscale::serve(node, config.tailscale.as_ref()) => {}
-            () = cache_report::run(cluster, &node.disks) => {}
             () = lease::end_late_maintenance(cluster) => {}
             () = functions => {}
             () = node.keep_advertising() => {}
             () = Box::pin(node.run_gitops()) => {}
             () = Box::pin(node.run_backups()) => {}
             () = Box::pin(node.keep_state_backed_up()) => {}
-            () = agent.run() => {}
+            () = Box::pin(node.run_trash()) => {}
+            () = Box::pin(node.answer_restores()) => {}
             () = lead(cluster) => {}
         }
         Ok(())
@@ -284,6 +274,58 @@ async fn settle_in(
     Ok(())
 }
 
+/// Runs this node's VMs, and looks after its disks. Never returns.
+async fn run_agent(config: &Config, data: &Path, node: &Node) {
+    let agent = Agent {
+        cluster: node.cluster.clone(),
+        hypervisor: node.hypervisor.clone(),
+        disks: node.disks.clone(),
+        salvage_dir: data.join("salvage"),
+        salvaging: tokio::sync::Semaphore::new(1),
+        holds: node.holds.clone(),
+        images_dir: node.images_dir.clone(),
+        fetching: tokio::sync::Semaphore::new(1),
+        overlay: node.overlay.clone(),
+        uefi_firmware: config.uefi_firmware.clone(),
+        nix: node.nix.clone(),
+    };
+    let managed = config.glidefs.api.is_none().then_some(&*node.disks);
+    tokio::join!(
+        Box::pin(agent.keep_sweeping(data, managed)),
+        Box::pin(agent.run()),
+        Box::pin(agent.keep_salvaging()),
+        Box::pin(cache_report::run(&node.cluster, &node.disks)),
+        Box::pin(conditions::run(&node.cluster, &node.disks, data)),
+    );
+}
+
+/// Waits for a leader. The others cannot lead a node whose address has changed, so this also tells them the address.
+async fn find_leader(cluster: &Cluster, place: Option<&Place>) -> Result<(), NodeError> {
+    let mut has_waited = false;
+    loop {
+        let has_moved = |it: &&Place| cluster.addresses().get(&it.node) != Some(&it.address);
+        let failures = match place.filter(|it| has_waited || has_moved(it)) {
+            Some(place) => Box::pin(cluster.announce(place)).await?,
+            None => Vec::new(),
+        };
+        if has_waited && !failures.is_empty() {
+            tracing::warn!(
+                peers = failures.join("; "),
+                "no other node accepts this one. If they have new addresses too, give a majority of them their old ones until this node has rejoined. If they refuse its certificate, its data directory is older than a CA rotation: run `blixard cluster remove` for it on another node, and join again with an empty directory"
+            );
+        }
+        match (cluster.wait_for_a_leader().await, cluster.ended()) {
+            (Ok(()), _) => return Ok(()),
+            (_, Some(why)) => return Err(OpenError::Raft(why).into()),
+            (Err(error @ OpenError::NoLeader), _) => {
+                tracing::warn!(%error, "still waiting for a leader");
+            }
+            (Err(error), _) => return Err(error.into()),
+        }
+        has_waited = true;
+    }
+}
+
 /// Waits for a quorum, and registers this node with its current resources and labels.
 async fn join(
     config: &Config,
@@ -291,23 +333,14 @@ async fn join(
     mut has_lease: watch::Receiver<bool>,
 ) -> Result<(), NodeError> {
     let cluster = &node.cluster;
-    while let Err(error) = cluster.wait_for_a_leader().await {
-        // It may come with the other nodes.
-        if let Some(why) = cluster.ended() {
-            return Err(OpenError::Raft(why).into());
-        }
-        match error {
-            OpenError::NoLeader => tracing::warn!(%error, "still waiting for a leader"),
-            error => return Err(error.into()),
-        }
-    }
-    if let Some(address) = &node.address {
+    let place = node.address.clone().map(|address| Place {
+        node: cluster.me,
+        address,
+    });
+    Box::pin(find_leader(cluster, place.as_ref())).await?;
+    if let Some(place) = &place {
         // It may have moved.
-        let place = Place {
-            node: cluster.me,
-            address: address.clone(),
-        };
-        cluster.admit(&place).await?;
+        cluster.admit(place).await?;
     }
     // Joining ends the maintenance window, so the guard must have given up its long lease first.
     if cluster

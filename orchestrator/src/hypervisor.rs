@@ -93,6 +93,14 @@ pub struct Devices {
     pub(crate) shares: Vec<shares::Share>,
     /// QEMU's options for each disk that GlideFS does not serve.
     pub(crate) blockdevs: std::collections::BTreeMap<Name, serde_json::Value>,
+    /// The export of each disk, where it has another name.
+    pub(crate) exports: std::collections::BTreeMap<Name, Name>,
+}
+
+impl Devices {
+    pub(crate) fn export<'a>(&'a self, disk: &'a Name) -> &'a str {
+        self.exports.get(disk).unwrap_or(disk).as_str()
+    }
 }
 
 /// A network card on an existing tap device.
@@ -167,6 +175,11 @@ pub trait Hypervisor {
     async fn activity(&self, machine: &VmInstance) -> Result<Activity, HypervisorError>;
 
     async fn resume(&self, machine: &VmInstance) -> Result<(), HypervisorError>;
+
+    /// The VMs that have files on this node, such as a console log or a cloud-init drive.
+    fn remembered(&self) -> std::collections::BTreeSet<Name> {
+        [].into()
+    }
 
     /// The hardware of a VM that boots on this node and asks for nothing else.
     fn default_hardware(&self) -> Hardware {

@@ -18,10 +18,11 @@ pub(crate) mod warmth;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
+use blixard_api::failover::Condition;
 use blixard_api::model::{DiskSpec, NodeId, Resources};
 pub use blixard_api::resources::{Plan, Verdict, WhyNot};
 
-use crate::state::{Node, State, Vm, Wanted, includes};
+use crate::state::{Cause, Node, Phase, State, Vm, Wanted, includes};
 use warmth::{Cached, Warmth};
 
 /// How much a node's extra load counts against its cache. Below 1, so the warmest node wins as long as it has room.
@@ -92,7 +93,7 @@ pub(crate) fn choose_with(
 
 /// What each node has cached. Until reports arrive, the node that last had the disks is assumed to be the warmest.
 fn cached(state: &State, warmth: &Warmth, vm: &Vm) -> BTreeMap<NodeId, Cached> {
-    let mut cached = warmth.of(vm);
+    let mut cached = warmth.of(state, vm);
     if let Some(last) =
         last_user(state, vm).filter(|it| cached.is_empty() || !warmth.has_report(*it))
     {
@@ -118,6 +119,7 @@ fn preferred(state: &State, vm: &Vm, cached: &BTreeMap<NodeId, Cached>) -> Vec<N
     let cleanup = last_user(state, vm).filter(|_| vm.wanted != Wanted::Running);
     if let Some(node) = vm
         .evicted
+        .filter(|_| vm.guest.takeover.is_none())
         .map(|it| it.node)
         .into_iter()
         .chain(cleanup)
@@ -230,6 +232,21 @@ pub(crate) fn leaving(vm: &Vm) -> Vm {
     vm
 }
 
+/// Why the VM has to be evicted from its broken node, if it has to.
+pub(crate) fn evacuation_cause(state: &State, node: NodeId, vm: &Vm) -> Option<Cause> {
+    state.condition_against(node, vm)?;
+    if state.has_condition(node, Condition::CacheFailed) && state.uses_glidefs(vm) {
+        return Some(Cause::CacheFailed);
+    }
+    let is_new = vm.made.is_empty() && vm.guest.started.is_none();
+    let has_failed_to_leave = match vm.wanted {
+        Wanted::Running => state.nodes[&node].is_draining && vm.why.is_some(),
+        _ => vm.phase == Phase::Failed,
+    };
+    let is_stuck = is_new || has_failed_to_leave && state.disks_at_risk(vm).next().is_none();
+    (is_stuck && elsewhere(state, vm).is_some()).then_some(Cause::Requested)
+}
+
 /// Why no other node can take the VM, or `None` if one can.
 pub(crate) fn stuck(state: &State, vm: &Vm) -> Option<String> {
     if let Some(why) = vm.guest.settings.migration_obstacle()
@@ -272,6 +289,12 @@ pub(crate) fn why_not(state: &State, vm: &Vm, node: NodeId) -> Option<WhyNot> {
     }
     if let Some(why) = vm.unfit.get(&node) {
         return Some(WhyNot::Unfit(why.clone()));
+    }
+    if let Some(why) = state.failover_obstacle(vm) {
+        return Some(WhyNot::Unfit(why));
+    }
+    if let Some(condition) = state.condition_against(node, vm) {
+        return Some(WhyNot::Unfit(condition.to_string()));
     }
     if vm.wanted != Wanted::Running {
         // The VM only needs cleanup, which reserves no resources.

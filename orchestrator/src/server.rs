@@ -15,6 +15,7 @@ pub(crate) mod lambda;
 mod openapi;
 pub(crate) mod peers;
 pub(crate) mod ports;
+mod recovery;
 pub(crate) mod remote;
 mod resources;
 pub(crate) mod tailscale;

@@ -11,8 +11,10 @@ mod ceph;
 mod console_lock;
 mod deployments;
 mod doctor;
+mod drill;
 mod dry_run;
 mod error;
+mod failover;
 mod functions;
 mod gitops;
 mod guests;
@@ -23,9 +25,11 @@ mod nodes;
 mod placement;
 mod platform;
 mod recovery;
+mod recovery_points;
 mod routes;
 mod snapshots;
 mod tenancy;
+mod trash;
 mod views;
 mod vms;
 mod volumes;
@@ -45,6 +49,7 @@ use crate::cluster::raft::Cluster;
 use crate::hypervisor::drivers::Drivers;
 use crate::state::{Command, Done, Kind, Refused, ResourceError, State, Vm};
 pub(crate) use authorization::Caller;
+pub(crate) use backups::VmBackup;
 pub(crate) use balancer::{Balancer, Endpoint};
 pub(crate) use console_lock::Consoles;
 pub(crate) use error::ApiError;
@@ -90,6 +95,7 @@ pub struct Node<H = Drivers, S = Volumes> {
     pub(crate) nix: crate::storage::nix::NixCache,
     pub(crate) functions: FunctionService,
     pub(crate) overlay: crate::network::Overlay,
+    pub(crate) holds: crate::agent::holds::Holds,
     pub(crate) guests: crate::guest::Guests,
     /// Uploads are spooled on this directory's filesystem.
     pub(crate) images_dir: std::path::PathBuf,

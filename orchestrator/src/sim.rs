@@ -9,6 +9,8 @@
     reason = "it is in nobody's hands, and all in its own"
 )]
 
+mod absence;
+mod failover;
 mod functions;
 mod host;
 #[path = "../../tests/src/linear.rs"]
@@ -102,6 +104,8 @@ struct Play {
     /// The first three, and one that comes and goes.
     nodes: BTreeMap<NodeId, Node>,
     next: u64,
+    /// The VMs are numbered from 0.
+    machines: u64,
     chance: Chance,
 }
 
@@ -119,6 +123,7 @@ impl Play {
             planted,
             nodes: nodes.collect(),
             next: NODES + 1,
+            machines: MACHINES,
             chance,
         }
     }
@@ -131,6 +136,7 @@ impl Play {
         node.starts += 1;
         self.stage.note(format!("node {id} starts"));
         self.stage.silence(id);
+        self.stage.power_on(id);
         let dialer = Arc::new(Wires {
             net: self.net.clone(),
             from: id,
@@ -151,7 +157,10 @@ impl Play {
         node.cluster = Some(cluster.clone());
         let is_guarded = node.guard.as_ref().is_some_and(|it| !it.is_finished());
         // Guards hide what a volume does wrong.
-        let has_guard = !matches!(self.planted, Planted::NoGuard | Planted::NoFence);
+        let has_guard = !matches!(
+            self.planted,
+            Planted::NoGuard | Planted::NoFence | Planted::NoBlocklist
+        );
         if has_guard && !is_guarded {
             let clock_percent = match self.planted {
                 Planted::SlowClock => 33,
@@ -210,10 +219,10 @@ impl Play {
     /// Lets time pass in which these nodes may be declared lost.
     async fn wait(&self, seconds: u64, absent: &[NodeId]) {
         for _ in 0..seconds {
-            absent.iter().for_each(|id| self.stage.excuse(*id));
+            absent.iter().for_each(|id| self.stage.silence(*id));
             sleep(Duration::from_secs(1)).await;
         }
-        absent.iter().for_each(|id| self.stage.excuse(*id));
+        absent.iter().for_each(|id| self.stage.silence(*id));
     }
 
     /// A node loses the cluster or its daemon. It may also lose the store, then or later.
@@ -283,7 +292,7 @@ impl Play {
     /// Whoever can, asks. Returns whether it is done.
     async fn ask(&mut self, command: Command) -> bool {
         let cluster = self.able();
-        for number in 0..MACHINES {
+        for number in 0..self.machines {
             let vm = format!("vm-{number}").parse().expect("a name");
             if mentions(&command, &vm) {
                 self.stage.wanted(&vm);
@@ -310,12 +319,10 @@ impl Play {
             guard.abort();
         }
         self.stage.lose(id);
-        sleep(Duration::from_millis(self.chance.below(15_000))).await;
-        Box::pin(self.start(id)).await;
     }
 
     async fn step(&mut self) {
-        let vm: Name = format!("vm-{}", self.chance.below(MACHINES))
+        let vm: Name = format!("vm-{}", self.chance.below(self.machines))
             .parse()
             .expect("a name");
         let id = NodeId(1 + self.chance.below(NODES));
@@ -359,10 +366,6 @@ impl Play {
                 // Mostly it is started again before anybody misses it.
                 let ms_max = self.chance.one_of(&[1500, 1500, 15_000]);
                 let downtime = Duration::from_millis(self.chance.below(ms_max));
-                // Its guests write until a failover fences them, which loses the writes since the last publish (rule 33).
-                if downtime > crate::agent::plan::LEASE {
-                    self.stage.excuse(id);
-                }
                 sleep(downtime).await;
                 Box::pin(self.start(id)).await;
             }
@@ -370,7 +373,11 @@ impl Play {
             12 => self.stage.crash(&vm),
             15 => self.stage.power_off(&vm),
             13 => Box::pin(self.come_or_go()).await,
-            10 => Box::pin(self.cut_power(id)).await,
+            10 => {
+                Box::pin(self.cut_power(id)).await;
+                sleep(Duration::from_millis(self.chance.below(15_000))).await;
+                Box::pin(self.start(id)).await;
+            }
             _ => {
                 // Mostly in the middle of something.
                 let wanted = Wanted::Running;
@@ -412,6 +419,10 @@ impl Play {
         for _ in 0..STEPS {
             Box::pin(self.step()).await;
         }
+        Box::pin(self.heal()).await;
+    }
+
+    async fn heal(&mut self) {
         for id in self.nodes.keys().copied().collect::<Vec<_>>() {
             Box::pin(self.start(id)).await;
             self.ask(Command::Drain {
@@ -448,7 +459,9 @@ impl Play {
                 return Some(format!("{vm:?} runs on {runs:?}; {plan:?}"));
             }
         }
-        None
+        self.stage
+            .unsaved()
+            .map(|it| format!("the writes to {it} are not saved"))
     }
 }
 
@@ -547,6 +560,8 @@ async fn work(cluster: &Cluster, here: Here) {
         hypervisor: here.clone(),
         disks: here,
         salvage_dir: "unused".into(),
+        salvaging: tokio::sync::Semaphore::new(1),
+        holds: Default::default(),
         images_dir: "unused".into(),
         fetching: tokio::sync::Semaphore::new(1),
         overlay: crate::network::Overlay::default(),
@@ -555,6 +570,7 @@ async fn work(cluster: &Cluster, here: Here) {
     };
     tokio::join!(
         Box::pin(agent.run()),
+        Box::pin(agent.keep_salvaging()),
         Box::pin(lead(cluster)),
         Box::pin(lease::end_late_maintenance(cluster))
     );
@@ -610,10 +626,11 @@ fn play_script(
     let local = LocalSet::new();
     local.block_on(&runtime.expect("a runtime"), async {
         let mut play = Play::new(seed, planted);
-        let stage = play.stage.clone();
+        let (stage, net) = (play.stage.clone(), play.net.clone());
         let writing = tokio::task::spawn_local(async move {
             for tick in 0_u64.. {
                 stage.tick();
+                stage.absences(|all| net.absent().into_iter().for_each(|it| all.observe(it)));
                 if tick % 10 == 0 {
                     stage.publish();
                 }

@@ -12,15 +12,20 @@
 //! A command that is repeated with its id has the answer that it had (protocol rule 38). Time is in the request: the same log makes
 //! the same state for ever.
 
+mod archive;
 mod ceph;
+mod change;
 mod command;
 mod deployments;
 mod disks;
+mod drill;
 mod events;
+mod failover;
 mod footprint;
 mod functions;
 mod grants;
 mod guests;
+mod health;
 mod images;
 mod index;
 mod keys;
@@ -32,6 +37,7 @@ mod operations;
 mod quotas;
 mod refusal;
 mod request_ids;
+mod rewind;
 mod schema;
 mod services;
 mod vms;
@@ -45,18 +51,22 @@ use std::ops::Bound;
 pub use blixard_api::resources::{Done, Event, Phase, Wanted};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
+pub(crate) use archive::{ArchiveChange, Retention, Salvage, SalvageStage, archived_disk};
 use blixard_api::model::{Generation, Labels, Name, NodeId, Resources, VmSpec};
 use blixard_api::network::{IngressSpec, ServiceSpec};
 pub(crate) use ceph::Assignment;
 pub use ceph::{CephAccess, CephChange};
+pub(crate) use change::{Change, Entry};
 pub use command::Define;
 pub use command::{Command, Found, Moving, Request};
 pub use deployments::{DeploymentChange, RolloutStep};
+pub(crate) use failover::{Cause, FailoverChange};
 pub(crate) use footprint::Footprint;
 pub use functions::FunctionChange;
 pub(crate) use functions::{Function, Tick};
 pub use grants::{FunctionHost, GrantChange};
 pub use guests::{Guest, GuestReport};
+pub(crate) use health::HealthChange;
 pub use images::ImageChange;
 use index::Index;
 pub use keys::{KeyChange, RotationPhase};
@@ -69,7 +79,7 @@ pub use services::RouteChange;
 pub use volumes::{Access, VolumeChange, VolumeOutcome};
 
 /// Of the rules below. A log is applied by those that it was written under, and new ones count once all nodes know them.
-pub const SCHEMA: u32 = 9;
+pub const SCHEMA: u32 = 10;
 /// So many answers are known by the ids of their requests, the newest.
 const ANSWERS_MAX: usize = 1024;
 /// What happened, for people; the oldest go first.
@@ -134,6 +144,13 @@ pub struct State {
     pub(crate) deployments: BTreeMap<Name, deployments::Deployment>,
     #[serde(default, skip_serializing_if = "is_default")]
     forgotten: request_ids::Forgotten,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) health: Box<health::Health>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) archive: Box<archive::Archive>,
+    /// The latest timestamp of any request since the clock last went back.
+    #[serde(default, skip_serializing_if = "is_default")]
+    latest_ms: u64,
     #[serde(skip)]
     index: Index,
 }
@@ -372,51 +389,92 @@ impl Default for State {
             operations: Box::default(),
             deployments: BTreeMap::new(),
             forgotten: request_ids::Forgotten::default(),
+            health: Box::default(),
+            archive: Box::default(),
+            latest_ms: 0,
             index: Index::default(),
         }
     }
 }
 
 impl State {
-    /// The only way in which the state changes.
+    /// Applies a request. The state changes only here and in `apply_entry`.
     pub fn apply(&mut self, request: &Request) -> Outcome {
-        if let Some(outcome) = request.id.as_deref().and_then(|id| self.answered(id)) {
+        self.once(request.id.as_ref(), request.at_ms, |state| {
+            state.run(&request.command, request.at_ms)
+        })
+    }
+
+    pub(crate) fn apply_entry(&mut self, entry: &Entry) -> Outcome {
+        self.once(entry.id.as_ref(), entry.at_ms, |state| {
+            match &entry.command {
+                Change::Command(command) => state.run(command, entry.at_ms),
+                Change::Added(added) => state.run_added(added, entry.at_ms),
+            }
+        })
+    }
+
+    /// Makes a change, unless its ID already has an outcome.
+    fn once(
+        &mut self,
+        id: Option<&String>,
+        at_ms: u64,
+        change: impl FnOnce(&mut Self) -> Result<(), Refused>,
+    ) -> Outcome {
+        if let Some(outcome) = id.and_then(|id| self.answered(id)) {
             return outcome;
         }
         self.revision += 1;
-        let (vm, node) = request.command.about();
-        if let Some(vm) = vm.and_then(|it| self.vms.get(it)) {
-            self.index.leave(&self.nodes, vm);
+        if self.schema >= 10 {
+            self.latest_ms = self.latest_ms.max(at_ms);
         }
-        if let Some(node) = node {
-            self.index.leave_node(&self.nodes, node);
-        }
-        let outcome = self.change(request);
-        if let Some(node) = node {
-            self.index.enter_node(&self.nodes, node);
-        }
-        if let Some(vm) = vm.and_then(|it| self.vms.get(it)) {
-            self.index.enter(&self.nodes, vm);
-        }
-        let outcome = outcome.map(|()| Done {
+        let outcome = change(self).map(|()| Done {
             revision: self.revision,
         });
-        if let Some(id) = &request.id {
+        if let Some(id) = id {
             self.answers.push_back((id.clone(), outcome.clone()));
             if self.answers.len() > ANSWERS_MAX
                 && let Some((id, _)) = self.answers.pop_front()
                 && self.schema >= 9
             {
-                self.forgotten.insert(&id, request.at_ms);
+                self.forgotten.insert(&id, at_ms);
             }
         }
         outcome
     }
 
+    fn run(&mut self, command: &Command, at_ms: u64) -> Result<(), Refused> {
+        let (vm, node) = command.about();
+        if let Some(vm) = vm {
+            return self.reindexing(vm, |state| state.change(command, at_ms));
+        }
+        if let Some(node) = node {
+            self.index.leave_node(&self.nodes, node);
+        }
+        let outcome = self.change(command, at_ms);
+        if let Some(node) = node {
+            self.index.enter_node(&self.nodes, node);
+            self.take_back(node, at_ms);
+        }
+        outcome
+    }
+
+    /// Runs a change that may create, alter or remove this VM. The index omits the VM meanwhile.
+    fn reindexing<T>(&mut self, name: &Name, change: impl FnOnce(&mut Self) -> T) -> T {
+        if let Some(vm) = self.vms.get(name) {
+            self.index.leave(&self.nodes, vm);
+        }
+        let outcome = change(self);
+        if let Some(vm) = self.vms.get(name) {
+            self.index.enter(&self.nodes, vm);
+        }
+        outcome
+    }
+
     #[expect(clippy::too_many_lines, reason = "one arm per command")]
-    fn change(&mut self, request: &Request) -> Result<(), Refused> {
-        self.check_fence(&request.command)?;
-        match &request.command {
+    fn change(&mut self, command: &Command, at_ms: u64) -> Result<(), Refused> {
+        self.check_fence(command)?;
+        match command {
             Command::Join {
                 node,
                 name,
@@ -440,16 +498,16 @@ impl State {
                 );
                 Ok(())
             }
-            Command::Maintain { node, window_s } => self.maintain(*node, *window_s, request.at_ms),
+            Command::Maintain { node, window_s } => self.maintain(*node, *window_s, at_ms),
             Command::ClaimDisk {
                 vm,
                 generation,
                 disk,
                 is_claimed,
             } => self.claim_disk(vm, *generation, disk, *is_claimed),
-            Command::Image(change) => self.change_image(change, request.at_ms),
+            Command::Image(change) => self.change_image(change, at_ms),
             Command::Network(change) => Ok(self.change_network(change)?),
-            Command::Function(change) => self.change_function(change, request.at_ms),
+            Command::Function(change) => self.change_function(change, at_ms),
             Command::Advertise { node, platform } => {
                 self.nodes.get(node).ok_or(Refused::NoNode(*node))?;
                 self.platforms.insert(*node, platform.clone());
@@ -461,90 +519,86 @@ impl State {
             }
             Command::Ceph(change) => self.change_ceph(change),
             Command::Keys(change) => Ok(self.change_keys(change)?),
-            Command::Tenancy(change) => Ok(self.change_tenancy(change, request.at_ms)?),
+            Command::Tenancy(change) => Ok(self.change_tenancy(change, at_ms)?),
             Command::Operations(OperationsChange::Place { vm, node, reason }) => {
-                self.place(vm, *node, Some(reason), request.at_ms)
+                self.place(vm, *node, Some(reason), at_ms)
             }
-            Command::Operations(change) => Ok(self.change_operations(change, request.at_ms)?),
-            Command::Deployment(change) => self.change_deployment(change, request.at_ms),
+            Command::Operations(change) => Ok(self.change_operations(change, at_ms)?),
+            Command::Deployment(change) => self.change_deployment(change, at_ms),
             Command::Grant(change) => self.change_grant(change),
             Command::ForkMemory {
                 vm,
                 source,
                 changed,
                 memory,
-            } => self.fork_memory(vm, (source, *changed), memory, request.at_ms),
+            } => self.fork_memory(vm, (source, *changed), memory, at_ms),
             Command::Route(change) => self.change_route(change),
-            Command::Volume(change) => self.change_volume(change, request.at_ms),
+            Command::Volume(change) => self.change_volume(change, at_ms),
             Command::Guest {
                 vm,
                 generation,
                 report,
-            } => self.report_guest(vm, *generation, report, request.at_ms),
+            } => self.report_guest(vm, *generation, report, at_ms),
             Command::Define { vm, how } => match how {
-                Define::Create => self.create(vm, request.at_ms),
-                Define::Fork => self.create_fork(vm, request.at_ms),
-                Define::Change => self.change_spec(vm, request.at_ms),
+                Define::Create => self.create(vm, at_ms),
+                Define::Fork => self.create_fork(vm, at_ms),
+                Define::Change => self.change_spec(vm, at_ms),
                 Define::Restart { at_once } => {
-                    self.restart(&vm.spec.name, (*at_once, Some(vm)), request.at_ms)
+                    self.restart(&vm.spec.name, (*at_once, Some(vm)), at_ms)
                 }
             },
-            Command::CreateFork { spec } => self.create_fork(&spec.clone().into(), request.at_ms),
-            Command::DeleteKeepingDisks { vm } => self.delete_keeping_disks(vm, request.at_ms),
+            Command::CreateFork { spec } => self.create_fork(&spec.clone().into(), at_ms),
+            Command::DeleteKeepingDisks { vm } => self.delete_keeping_disks(vm, at_ms),
             Command::Warn { vm, what } => {
-                self.event_verbatim(
-                    vm,
-                    request.at_ms,
-                    what.chars().take(NOTE_CHARS_MAX).collect(),
-                );
+                self.event_verbatim(vm, at_ms, what.chars().take(NOTE_CHARS_MAX).collect());
                 Ok(())
             }
-            Command::Invite { hash, until_ms } => self.invite(hash, *until_ms, request.at_ms),
-            Command::Admit { hash, node } => self.admit(hash, *node, request.at_ms),
-            Command::Leave { node } => self.leave(*node, request.at_ms),
-            Command::Drain { node, is_draining } => self.drain(*node, *is_draining, request.at_ms),
-            Command::Hear { node, is_lost } => self.hear(*node, *is_lost, request.at_ms),
-            Command::Create { spec } => self.create(&spec.clone().into(), request.at_ms),
-            Command::Change { spec } => self.change_spec(&spec.clone().into(), request.at_ms),
+            Command::Invite { hash, until_ms } => self.invite(hash, *until_ms, at_ms),
+            Command::Admit { hash, node } => self.admit(hash, *node, at_ms),
+            Command::Leave { node } => self.leave(*node, at_ms),
+            Command::Drain { node, is_draining } => self.drain(*node, *is_draining, at_ms),
+            Command::Hear { node, is_lost } => self.hear(*node, *is_lost, at_ms),
+            Command::Create { spec } => self.create(&spec.clone().into(), at_ms),
+            Command::Change { spec } => self.change_spec(&spec.clone().into(), at_ms),
             Command::Want {
                 vm,
                 wanted,
                 at_once,
-            } => self.want(vm, (*wanted, *at_once), request.at_ms),
+            } => self.want(vm, (*wanted, *at_once), at_ms),
             Command::Restart { vm, at_once, next } => {
                 let next = next.as_deref().cloned().map(Into::into);
-                self.restart(vm, (*at_once, next.as_ref()), request.at_ms)
+                self.restart(vm, (*at_once, next.as_ref()), at_ms)
             }
-            Command::Rest { vm, generation } => self.rest(vm, *generation, request.at_ms),
-            Command::Wake { vm } => self.wake(vm, request.at_ms),
+            Command::Rest { vm, generation } => self.rest(vm, *generation, at_ms),
+            Command::Wake { vm } => self.wake(vm, at_ms),
             Command::Keep {
                 vm,
                 generation,
                 memory,
             } => self.keep(vm, *generation, memory),
             Command::Recall { vm, generation } => self.recall(vm, *generation),
-            Command::Place { vm, node } => self.place(vm, *node, None, request.at_ms),
+            Command::Place { vm, node } => self.place(vm, *node, None, at_ms),
             Command::Migrate {
                 vm,
                 node,
                 downtime_max_ms,
-            } => self.migrate(vm, (*node, *downtime_max_ms), request.at_ms),
+            } => self.migrate(vm, (*node, *downtime_max_ms), at_ms),
             Command::Moving {
                 vm,
                 generation,
                 step,
-            } => self.moving(vm, (*generation, step), request.at_ms),
-            Command::Evict { vm, node } => self.evict(vm, *node, request.at_ms),
+            } => self.moving(vm, (*generation, step), at_ms),
+            Command::Evict { vm, node } => self.evict(vm, *node, at_ms),
             Command::Report {
                 vm,
                 generation,
                 found,
-            } => self.report(vm, (*generation, found), request.at_ms),
+            } => self.report(vm, (*generation, found), at_ms),
             Command::Note {
                 vm,
                 generation,
                 what,
-            } => self.note(vm, (*generation, what), request.at_ms),
+            } => self.note(vm, (*generation, what), at_ms),
         }
     }
 
@@ -577,6 +631,17 @@ impl State {
         let order = names.range::<Name, _>((from, Bound::Unbounded));
         let order = order.chain(rest.into_iter().flatten());
         order.filter_map(|name| self.vms.get(name))
+    }
+
+    /// VMs that were taken from a node whose disks no other node has fenced yet.
+    pub(crate) fn failing_over(&self) -> impl Iterator<Item = &Vm> {
+        let names = self.index.failing_over.iter();
+        names.filter_map(|name| self.vms.get(name))
+    }
+
+    /// The VMs that were deleted last, each with a generation that is at least its last one.
+    pub(crate) fn tombstones(&self) -> &BTreeMap<Name, Generation> {
+        &self.deleted
     }
 
     pub(crate) fn moving_ones(&self) -> impl Iterator<Item = &Vm> {
@@ -665,6 +730,8 @@ pub(crate) fn includes(labels: &Labels, wanted: &Labels) -> bool {
 
 #[cfg(test)]
 pub(crate) mod golden;
+#[cfg(test)]
+mod recovery_tests;
 #[cfg(test)]
 mod resource_tests;
 #[cfg(test)]

@@ -1,6 +1,7 @@
 //! The storage driver interface: creates, opens and releases VM disks.
 
 mod glidefs;
+mod health;
 pub(crate) mod images;
 mod managed;
 pub(crate) mod nix;
@@ -10,10 +11,12 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use blixard_api::client::ClientError;
+use blixard_api::recovery::policy_of;
 use blixard_api::resources::Snapshot;
 pub use glidefs::GlideFs;
 pub(crate) use glidefs::RELOAD;
 pub(crate) use glidefs::confirm_owner;
+pub(crate) use health::LocalExport;
 pub use managed::{ManagedError, ManagedGlideFs};
 use tokio::io::{AsyncRead, AsyncWrite};
 
@@ -152,6 +155,59 @@ pub trait Storage {
         _directory: &Path,
     ) -> Result<Option<PathBuf>, DiskError> {
         Ok(None)
+    }
+
+    /// Like [`Self::open`], but continues without the flushed writes in a journal that cannot be read.
+    async fn open_without_journal(
+        &self,
+        disk: &Name,
+        generation: Generation,
+    ) -> Result<Option<u64>, DiskError> {
+        self.open(disk, generation).await
+    }
+
+    /// Succeeds only if the store responds now.
+    async fn check_store(&self) -> Result<(), DiskError> {
+        Ok(())
+    }
+
+    /// Whether this node may have writes to the disk that the store lacks. This does not need the store.
+    async fn has_unpublished(&self, _disk: &Name) -> bool {
+        true
+    }
+
+    /// Publishes this node's writes to an export if it still can. Otherwise returns their size.
+    async fn stranded_bytes(&self, _export: &Name) -> Result<u64, DiskError> {
+        Ok(0)
+    }
+
+    /// Applies an export's stranded writes to another disk, and publishes that one.
+    async fn copy_stranded(&self, _export: &Name, _target: &Name) -> Result<(), DiskError> {
+        Ok(())
+    }
+
+    /// Discards an export's stranded writes.
+    async fn drop_stranded(&self, _export: &Name) -> Result<(), DiskError> {
+        Ok(())
+    }
+}
+
+/// Whether the disk exists and has snapshots that a backup policy took.
+pub(crate) async fn has_backups(disks: &impl Storage, disk: &Name) -> Result<bool, DiskError> {
+    if disks.find(disk).await?.is_none() {
+        return Ok(false);
+    }
+    match disks.list_snapshots(disk).await {
+        Ok(all) => Ok(all.iter().any(|it| policy_of(&it.name).is_some())),
+        Err(ClientError::Refused {
+            status: hyper::StatusCode::NOT_IMPLEMENTED,
+            ..
+        }) => Ok(false),
+        Err(error) => Err(DiskError {
+            disk: disk.clone(),
+            why: error.to_string(),
+            is_final: false,
+        }),
     }
 }
 

@@ -75,6 +75,9 @@ pub(crate) struct Create {
     /// `replicated` makes flushed writes survive the loss of the node, and needs Ceph [default: glidefs]
     #[arg(long, value_name = "CLASS")]
     storage_class: Option<blixard_api::storage::Class>,
+    /// After its node fails: `auto` restarts it elsewhere, `lossless` only if no flushed write can be lost, and `manual` waits [default: auto]
+    #[arg(long, value_name = "POLICY", value_parser = input::failover)]
+    failover: Option<blixard_api::failover::Failover>,
     /// Check the VM's health with a TCP connection or an HTTP request
     #[arg(long, value_name = "PORT[/PATH]", value_parser = input::health_check)]
     health: Option<Value>,
@@ -188,6 +191,7 @@ impl Create {
             "hostname": self.hostname,
             "secrets": BTreeMap::from_iter(self.secrets.clone()),
             "storage_class": self.storage_class,
+            "failover": self.failover,
             "env": BTreeMap::from_iter(self.env.clone()),
             "health": self.health.clone().or(health_command),
             "firmware": self.firmware,

@@ -64,7 +64,12 @@ pub(crate) async fn run(cluster: &Cluster, glidefs: &GlideFs) {
 
 /// The volumes that GlideFS cannot keep track of by itself: those that other nodes may change, and the images of local forks.
 fn versions(state: &State, me: NodeId, volumes: &[CachedVolume]) -> BTreeMap<String, Version> {
-    let owner = |name: &str| state.owner(&name.parse().ok()?);
+    let owner = |export: &str| {
+        let disk = export.split('.').next()?.parse().ok()?;
+        state
+            .owner(&disk)
+            .filter(|_| state.export(&disk).as_str() == export)
+    };
     let version = |name: &str| match owner(name) {
         None => Some(Version::Unused),
         Some(vm) if vm.disks_are_on() == Some(me) => None,
@@ -83,7 +88,7 @@ fn versions(state: &State, me: NodeId, volumes: &[CachedVolume]) -> BTreeMap<Str
         .flat_map(Vm::resolved_disks);
     let names = cached
         .map(str::to_owned)
-        .chain(disks.filter_map(|it| it.from));
+        .chain(disks.filter_map(|it| state.as_export(&it).from));
     names
         .filter_map(|name| version(&name).map(|it| (name, it)))
         .collect()

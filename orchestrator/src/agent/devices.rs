@@ -9,9 +9,11 @@ use super::{Agent, StepError};
 use crate::cluster::raft::AskError;
 use crate::guest::cloud_init;
 use crate::hypervisor::{Devices, Hypervisor, HypervisorError};
-use crate::state::{Command, GuestReport, Vm};
+use crate::state::{Command, GuestReport, State, Vm};
 use crate::storage::Storage;
 
+/// A VM that fails to launch on this many further nodes stays on the last one, which keeps retrying.
+const OTHER_NODES_MAX: usize = 2;
 /// Where Debian, Arch and Fedora install OVMF.
 const UEFI_FIRMWARE: [&str; 3] = [
     "/usr/share/ovmf/OVMF.fd",
@@ -55,8 +57,18 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         self.still_ours()?;
         self.hypervisor
             .start_with(&vm.spec, generation, &devices)
-            .await?;
+            .await
+            .map_err(|error| self.launch_error(vm, error))?;
         Box::pin(self.record_clients(vm, generation)).await
+    }
+
+    /// The cause may be the node or the VM, so a few other nodes get a try.
+    fn launch_error(&self, vm: &Vm, error: HypervisorError) -> StepError {
+        let has_other = |state: &State| crate::scheduler::elsewhere(state, vm).is_some();
+        match vm.unfit.len() < OTHER_NODES_MAX && self.cluster.known().look(has_other) {
+            true => StepError::Launch(error),
+            false => error.into(),
+        }
     }
 
     /// Starts an instance that waits for the VM's memory.
@@ -127,6 +139,12 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         let mut devices = Devices {
             vmm: vm.guest.settings.vmm(),
             runner: vm.guest.settings.runner.clone(),
+            exports: self.cluster.known().look(|state| {
+                let disks = vm.spec.disks.iter();
+                disks
+                    .map(|it| (it.name.clone(), state.export(&it.name)))
+                    .collect()
+            }),
             ..Devices::default()
         };
         for share in &vm.guest.settings.shares {

@@ -1,14 +1,13 @@
-//! Creates, opens, fences and deletes the disks of a VM.
+//! Creates, opens and deletes the disks of a VM.
 
 use blixard_api::model::{DiskSpec, Generation, Name};
 
-use super::guard::FENCE_WAIT;
 use super::suspend::Cuts;
 use super::{Agent, StepError};
 use crate::cluster::raft::AskError;
 use crate::hypervisor::Hypervisor;
-use crate::state::{Command, Kind, Vm};
-use crate::storage::{DiskError, Storage};
+use crate::state::{ArchiveChange, Command, Found, Kind, Vm};
+use crate::storage::{DiskError, Storage, has_backups};
 
 impl<H: Hypervisor, D: Storage> Agent<H, D> {
     pub(super) async fn open_disks(
@@ -55,11 +54,13 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
                 Err(error) => Err(error),
             }
         };
-        // An RBD image is a copy, which does not record its source.
-        let knows_parent = self
-            .cluster
-            .known()
-            .look(|state| state.backing(name).class.is_glidefs());
+        // An RBD image is a copy, which does not record its source. And a source's name may have another export by now.
+        let source = self.cluster.known().look(|state| {
+            let parent = disk.parent()?.0;
+            let export = state.source_export(parent);
+            let is_known = export == parent || !vm.created.contains(name);
+            Some(export).filter(|_| is_known && state.backing(name).class.is_glidefs())
+        });
         match (self.disks.find(name).await?, disk.parent()) {
             // The source may have been deleted, and its name reused, since the VM was defined.
             (None, Some((parent, _))) if self.is_foreign(vm, parent) => {
@@ -71,7 +72,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
                 .into());
             }
             (Some(existing), Some((parent, _)))
-                if knows_parent && existing.parent.as_deref() != Some(parent) =>
+                if source.is_some() && existing.parent != source =>
             {
                 if vm.created.contains(name) {
                     claim(false).await?;
@@ -111,7 +112,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         Ok(made?)
     }
 
-    async fn open_disk(
+    pub(super) async fn open_disk(
         &self,
         vm: &Vm,
         disk: &Name,
@@ -122,13 +123,16 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
     }
 
     /// GlideFS refuses a disk while the node holds salvage of it. This moves the salvage aside and tries again.
-    async fn despite_salvage<T>(
+    pub(super) async fn despite_salvage<T>(
         &self,
         vm: &Vm,
         disk: &Name,
         attempt: impl AsyncFn() -> Result<T, DiskError>,
     ) -> Result<T, StepError> {
         match Box::pin(attempt()).await {
+            Err(error) if error.is_final && Box::pin(self.save_salvage_of(disk)).await? => {
+                Ok(Box::pin(attempt()).await?)
+            }
             Err(mut error) if error.is_final => match self.set_salvage_aside(vm, disk).await {
                 Ok(true) => Ok(Box::pin(attempt()).await?),
                 Ok(false) => Err(error.into()),
@@ -146,7 +150,9 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
     pub(super) async fn prepare_disk(&self, vm: &Vm, disk: &Name) -> Result<(), StepError> {
         // The first prepare also lets GlideFS notice that it was fenced.
         let prepared = self.disks.prepare(disk).await;
-        match self.set_salvage_aside(vm, disk).await? {
+        match Box::pin(self.save_salvage_of(disk)).await?
+            || self.set_salvage_aside(vm, disk).await?
+        {
             true => Ok(self.disks.prepare(disk).await?),
             false => Ok(prepared?),
         }
@@ -165,46 +171,67 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         Ok(true)
     }
 
-    /// Takes the disks from an instance that may still run on a lost node, then waits until its lease has expired (rule 33).
-    pub(super) async fn fence(&self, vm: &Vm, generation: Generation) -> Result<(), StepError> {
-        Box::pin(self.evict_clients(vm)).await?;
-        if !vm.must_fence {
-            return Ok(());
-        }
-        // The old instance needs all of its disks confirmed, so taking one is enough.
-        let (mut is_fenced, mut failure) = (false, None);
-        for disk in vm.spec.disks.iter().map(|it| &it.name) {
-            let has_epoch = self
-                .cluster
-                .known()
-                .look(|state| state.backing(disk).class.is_glidefs());
-            if has_epoch
-                && vm.made.contains(disk)
-                && !matches!(self.disks.find(disk).await, Ok(None))
-            {
-                match self.open_disk(vm, disk, generation).await {
-                    Ok(_) => is_fenced = true,
-                    Err(error) => failure = Some(error),
-                }
-            }
-        }
-        if let Some(error) = failure.filter(|_| !is_fenced) {
-            return Err(error);
-        }
-        tokio::time::sleep(FENCE_WAIT).await;
-        Ok(())
-    }
-
-    /// Purges the disks that the VM created, and releases the others.
+    /// Releases the disks that outlive the VM or go to the trash, purges the others, and removes the VM.
     pub(super) async fn delete(&self, vm: &Vm, generation: Generation) -> Result<(), StepError> {
+        let (can_retire, has_trash) = self
+            .cluster
+            .known()
+            .look(|state| (state.schema >= 10, state.has_trash()));
         for disk in vm.kept_disks().filter(|it| vm.made.contains(it)) {
             self.disks.release(disk).await?;
         }
-        for disk in vm.created.iter().chain([&vm.spec.name.of_memory()]) {
-            self.despite_salvage(vm, disk, async || self.disks.delete(disk, generation).await)
-                .await?;
+        let mut disks = std::collections::BTreeSet::new();
+        for disk in &vm.created {
+            let is_retired = match has_trash && !vm.guest.is_purged {
+                true => self.disks.find(disk).await?.is_some(),
+                false => can_retire && has_backups(&self.disks, disk).await?,
+            };
+            disks.extend(is_retired.then(|| disk.clone()));
+            let remove = async || match is_retired {
+                true => self.disks.release(disk).await,
+                false => self.disks.delete(disk, generation).await,
+            };
+            self.despite_salvage(vm, disk, remove).await?;
         }
-        Ok(self.hypervisor.forget(&vm.spec.name).await?)
+        self.discard_memory(vm, generation).await?;
+        let name = &vm.spec.name;
+        self.hypervisor.forget(name).await?;
+        match can_retire {
+            true => {
+                self.commit(ArchiveChange::RetireVm {
+                    vm: name.clone(),
+                    generation,
+                    disks,
+                })
+                .await
+            }
+            false => self.report(name, generation, Found::Gone).await,
+        }
+    }
+
+    /// Purges the VM's memory image, unless it is a part of a backup.
+    pub(super) async fn discard_memory(
+        &self,
+        vm: &Vm,
+        generation: Generation,
+    ) -> Result<(), StepError> {
+        let memory = vm.spec.name.of_memory();
+        let export = self.cluster.known().look(|state| state.export(&memory));
+        if self
+            .cluster
+            .known()
+            .look(|state| state.archive.has_backups())
+            && has_backups(&self.disks, &memory).await?
+        {
+            self.disks.release(&memory).await?;
+            let retire = ArchiveChange::RetireMemory {
+                vm: vm.spec.name.clone(),
+                export: export.into(),
+            };
+            return Ok(self.cluster.submit(None, retire).await.map(drop)?);
+        }
+        let purge = async || self.disks.delete(&memory, generation).await;
+        self.despite_salvage(vm, &memory, purge).await
     }
 
     fn is_foreign(&self, vm: &Vm, volume: &str) -> bool {

@@ -15,6 +15,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use blixard_api::model::{Generation, Name};
+use blixard_api::volume::ExportName;
 use futures_util::StreamExt as _;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
@@ -135,7 +136,7 @@ impl StoreLease {
 async fn confirm(
     host: &impl Host,
     instance: Instance,
-    disks: Vec<Name>,
+    disks: Vec<ExportName>,
 ) -> (Instance, Duration, Ownership) {
     let sent_at = host.now();
     let requests = disks

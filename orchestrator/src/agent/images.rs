@@ -48,7 +48,6 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         // VMs that start together wait for one download.
         let _permit = self.fetching.acquire().await;
         if !path.exists() {
-            self.remove_files_of_deleted_images();
             let mut data = Vec::new();
             images::read(&self.disks, &image.id, part, content, &mut data).await?;
             data.truncate(usize::try_from(content.size_bytes).unwrap_or(usize::MAX));
@@ -67,24 +66,6 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
                 })?;
         }
         Ok(Some(path))
-    }
-
-    fn remove_files_of_deleted_images(&self) {
-        for path in std::fs::read_dir(&self.images_dir)
-            .into_iter()
-            .flatten()
-            .flatten()
-            .map(|it| it.path())
-        {
-            let id = path.file_stem().and_then(|it| it.to_str()?.parse().ok());
-            if id.is_some_and(|id| {
-                self.cluster
-                    .known()
-                    .look(|state| state.image(&id).is_none())
-            }) {
-                std::fs::remove_file(path).ok();
-            }
-        }
     }
 }
 

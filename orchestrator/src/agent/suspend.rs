@@ -100,7 +100,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
     ) -> Result<Memory, StepError> {
         let name = vm.spec.name.of_memory();
         // Delete any volume left by an earlier suspend.
-        self.disks.delete(&name, generation).await?;
+        Box::pin(self.discard_memory(vm, generation)).await?;
         let size_mb = vm.spec.memory_mb.saturating_add(MORE_MB);
         let volume = DiskSpec {
             name: name.clone(),
@@ -263,7 +263,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
             return;
         }
         let name = vm.spec.name.of_memory();
-        if let Err(error) = self.disks.delete(&name, generation).await {
+        if let Err(error) = Box::pin(self.discard_memory(vm, generation)).await {
             tracing::warn!(volume = %name, %error, "cannot delete an obsolete memory volume; it is deleted before the next suspend or with the VM. To delete it now, run `glidefs export delete VOLUME --purge`");
         }
     }

@@ -93,6 +93,7 @@ impl Ceph {
                 taken_at: text(&info["created_at"]).replace(' ', "T") + "Z",
             });
         }
+        snapshots.sort_by(|a, b| a.taken_at.cmp(&b.taken_at));
         Ok(snapshots)
     }
 

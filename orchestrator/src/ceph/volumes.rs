@@ -1,4 +1,6 @@
 //! The storage driver of a node: sends each request to GlideFS, RBD or CephFS, by the volume's class.
+//!
+//! Callers name disks, and this driver maps each name to its export.
 
 mod journal;
 mod transfer;
@@ -18,7 +20,7 @@ use tokio::sync::Semaphore;
 
 use super::{Ceph, Image};
 use crate::cluster::raft::Cluster;
-use crate::state::ResourceError;
+use crate::state::{ArchiveChange, ResourceError};
 use crate::storage::{DiskError, ExistingDisk, GlideFs, Storage};
 
 #[derive(Debug, Clone)]
@@ -72,6 +74,53 @@ impl Volumes {
         self.cluster.known().look(|state| state.backing(disk))
     }
 
+    fn export(&self, disk: &Name) -> Name {
+        self.cluster.known().look(|state| state.export(disk))
+    }
+
+    fn as_export(&self, disk: &DiskSpec) -> DiskSpec {
+        self.cluster.known().look(|state| state.as_export(disk))
+    }
+
+    /// GlideFS refuses the name of a purged volume for as long as forks need its data. Returns whether the disk has
+    /// another export now.
+    async fn renumber(&self, disk: &Name) -> bool {
+        let export = self.export(disk);
+        let is_purged = self.glidefs.is_purged(&export).await;
+        let change = ArchiveChange::Renumber {
+            disk: disk.clone().into(),
+            export: export.into(),
+        };
+        is_purged && self.cluster.submit(None, change).await.is_ok()
+    }
+
+    async fn make_export(&self, disk: &DiskSpec) -> Result<(), DiskError> {
+        match self.glidefs.make(&self.as_export(disk)).await {
+            Err(error) if error.is_final && Box::pin(self.renumber(&disk.name)).await => {
+                self.glidefs.make(&self.as_export(disk)).await
+            }
+            made => made,
+        }
+    }
+
+    /// Forks or clones a snapshot in its own backing, for a disk that the state does not have yet.
+    pub(crate) async fn clone_in(
+        &self,
+        disk: &DiskSpec,
+        backing: &Backing,
+        request_id: &str,
+    ) -> Result<(), ClientError> {
+        match self.locate_in(&disk.name, backing).await.map_err(refused)? {
+            Location::GlideFs => self.fork_disk(disk, request_id).await,
+            Location::Rbd(ceph, image) => Box::pin(self.make_image(&ceph, &image, disk))
+                .await
+                .map_err(refused),
+            Location::CephFs(_) => Err(refused(
+                "a cephfs volume cannot be cloned; copy files from its .snap directory in a VM",
+            )),
+        }
+    }
+
     fn is_glidefs(&self, disk: &Name) -> bool {
         self.backing(disk).class.is_glidefs()
     }
@@ -90,7 +139,7 @@ impl Volumes {
                 ceph,
                 Image {
                     pool,
-                    name: disk.clone(),
+                    name: self.export(disk),
                 },
             ),
             None => Location::CephFs(ceph),
@@ -103,9 +152,12 @@ impl Volumes {
         backing: &Backing,
     ) -> Result<Option<ExistingDisk>, DiskError> {
         match self.locate_in(disk, backing).await? {
-            Location::GlideFs => self.glidefs.find(disk).await,
+            Location::GlideFs => self.glidefs.find(&self.export(disk)).await,
             Location::Rbd(ceph, image) => ceph.find_image(&image).await.map_err(failed(disk)),
-            Location::CephFs(ceph) => ceph.find_share(disk).await.map_err(failed(disk)),
+            Location::CephFs(ceph) => ceph
+                .find_share(&self.export(disk))
+                .await
+                .map_err(failed(disk)),
         }
     }
 
@@ -118,10 +170,13 @@ impl Volumes {
         match self.locate_in(disk, backing).await? {
             Location::GlideFs => {
                 self.configure_journal(disk).await?;
-                self.glidefs.delete(disk, generation).await
+                self.glidefs.delete(&self.export(disk), generation).await
             }
             Location::Rbd(ceph, image) => ceph.delete_image(&image).await.map_err(failed(disk)),
-            Location::CephFs(ceph) => ceph.delete_share(disk).await.map_err(failed(disk)),
+            Location::CephFs(ceph) => ceph
+                .delete_share(&self.export(disk))
+                .await
+                .map_err(failed(disk)),
         }
     }
 }
@@ -133,12 +188,12 @@ impl Storage for Volumes {
             return Ok(Some(0));
         }
         self.configure_journal(disk).await?;
-        self.glidefs.open(disk, generation).await
+        self.glidefs.open(&self.export(disk), generation).await
     }
 
     async fn cut(&self, disk: &Name) -> Result<Option<u64>, DiskError> {
         if self.is_glidefs(disk) {
-            self.glidefs.cut(disk).await
+            self.glidefs.cut(&self.export(disk)).await
         } else {
             Ok(Some(0))
         }
@@ -146,10 +201,13 @@ impl Storage for Volumes {
 
     async fn make(&self, disk: &DiskSpec) -> Result<(), DiskError> {
         let made = match self.locate(&disk.name).await? {
-            Location::GlideFs => return self.glidefs.make(disk).await,
+            Location::GlideFs => return Box::pin(self.make_export(disk)).await,
             _ if self.find(&disk.name).await?.is_some() => Ok(()),
             Location::Rbd(ceph, image) => Box::pin(self.make_image(&ceph, &image, disk)).await,
-            Location::CephFs(ceph) => ceph.create_share(&disk.name, disk.size_gb).await,
+            Location::CephFs(ceph) => {
+                ceph.create_share(&self.export(&disk.name), disk.size_gb)
+                    .await
+            }
         };
         made.map_err(failed(&disk.name))
     }
@@ -157,13 +215,16 @@ impl Storage for Volumes {
     async fn fit(&self, disk: &DiskSpec) -> Result<(), DiskError> {
         let fitted = match self.locate(&disk.name).await? {
             Location::GlideFs => {
-                self.glidefs.fit(disk).await?;
+                self.glidefs.fit(&self.as_export(disk)).await?;
                 Box::pin(self.set_durability(&disk.name))
                     .await
                     .map_err(io::Error::other)
             }
             Location::Rbd(ceph, image) => ceph.grow_image(&image, disk.size_gb).await,
-            Location::CephFs(ceph) => ceph.grow_share(&disk.name, disk.size_gb).await,
+            Location::CephFs(ceph) => {
+                ceph.grow_share(&self.export(&disk.name), disk.size_gb)
+                    .await
+            }
         };
         fitted.map_err(failed(&disk.name))
     }
@@ -171,7 +232,7 @@ impl Storage for Volumes {
     /// Only the `glidefs` class loses flushed writes with its node.
     async fn published_ms(&self, disk: &Name) -> Result<Option<u64>, DiskError> {
         if self.backing(disk).class == Class::Glidefs {
-            self.glidefs.published_ms(disk).await
+            self.glidefs.published_ms(&self.export(disk)).await
         } else {
             Ok(None)
         }
@@ -182,16 +243,16 @@ impl Storage for Volumes {
             return Ok(());
         }
         self.configure_journal(disk).await?;
-        self.glidefs.prepare(disk).await
+        self.glidefs.prepare(&self.export(disk)).await
     }
 
     async fn cancel_prepare(&self, disk: &Name) -> Result<(), DiskError> {
-        self.glidefs.cancel_prepare(disk).await
+        self.glidefs.cancel_prepare(&self.export(disk)).await
     }
 
     async fn drain(&self, disk: &Name) -> Result<u64, DiskError> {
         if self.is_glidefs(disk) {
-            self.glidefs.drain(disk).await
+            self.glidefs.drain(&self.export(disk)).await
         } else {
             Ok(0)
         }
@@ -199,7 +260,7 @@ impl Storage for Volumes {
 
     async fn release(&self, disk: &Name) -> Result<(), DiskError> {
         if self.is_glidefs(disk) {
-            self.glidefs.release(disk).await
+            self.glidefs.release(&self.export(disk)).await
         } else {
             Ok(())
         }
@@ -209,7 +270,7 @@ impl Storage for Volumes {
         let leftover = self
             .cluster
             .known()
-            .look(|state| state.ceph.volumes.get(disk)?.leftover.clone());
+            .look(|state| state.assignment(disk)?.leftover.clone());
         for backing in leftover.into_iter().chain([self.backing(disk)]) {
             Box::pin(self.delete_in(disk, &backing, generation)).await?;
         }
@@ -221,7 +282,7 @@ impl Storage for Volumes {
         disk: &Name,
         from: impl AsyncRead + Unpin + Send,
     ) -> Result<u64, DiskError> {
-        self.glidefs.write(disk, from).await
+        self.glidefs.write(&self.export(disk), from).await
     }
 
     async fn read(
@@ -230,7 +291,7 @@ impl Storage for Volumes {
         bytes: u64,
         into: impl AsyncWrite + Unpin + Send,
     ) -> Result<(), DiskError> {
-        self.glidefs.read(disk, bytes, into).await
+        self.glidefs.read(&self.export(disk), bytes, into).await
     }
 
     fn socket(&self) -> &Path {
@@ -239,16 +300,21 @@ impl Storage for Volumes {
 
     async fn take_snapshot(&self, disk: &Name, name: &str) -> Result<(), ClientError> {
         match self.locate(disk).await.map_err(refused)? {
-            Location::GlideFs => self.glidefs.take_snapshot(disk, name).await,
+            Location::GlideFs => self.glidefs.take_snapshot(&self.export(disk), name).await,
             Location::Rbd(ceph, image) => ceph
                 .image_snapshot("create", &image, name)
                 .await
                 .map_err(refused),
-            Location::CephFs(ceph) if ceph.share_snapshot("info", disk, name).await.is_ok() => {
+            Location::CephFs(ceph)
+                if ceph
+                    .share_snapshot("info", &self.export(disk), name)
+                    .await
+                    .is_ok() =>
+            {
                 Err(refused(format!("`{disk}` already has a snapshot `{name}`")))
             }
             Location::CephFs(ceph) => ceph
-                .share_snapshot("create", disk, name)
+                .share_snapshot("create", &self.export(disk), name)
                 .await
                 .map(drop)
                 .map_err(refused),
@@ -257,21 +323,24 @@ impl Storage for Volumes {
 
     async fn list_snapshots(&self, disk: &Name) -> Result<Vec<Snapshot>, ClientError> {
         match self.locate(disk).await.map_err(refused)? {
-            Location::GlideFs => self.glidefs.list_snapshots(disk).await,
+            Location::GlideFs => self.glidefs.list_snapshots(&self.export(disk)).await,
             Location::Rbd(ceph, image) => ceph.image_snapshots(&image).await.map_err(refused),
-            Location::CephFs(ceph) => ceph.share_snapshots(disk).await.map_err(refused),
+            Location::CephFs(ceph) => ceph
+                .share_snapshots(&self.export(disk))
+                .await
+                .map_err(refused),
         }
     }
 
     async fn remove_snapshot(&self, disk: &Name, name: &str) -> Result<(), ClientError> {
         match self.locate(disk).await.map_err(refused)? {
-            Location::GlideFs => self.glidefs.remove_snapshot(disk, name).await,
+            Location::GlideFs => self.glidefs.remove_snapshot(&self.export(disk), name).await,
             Location::Rbd(ceph, image) => ceph
                 .image_snapshot("rm", &image, name)
                 .await
                 .map_err(refused),
             Location::CephFs(ceph) => ceph
-                .share_snapshot("rm", disk, name)
+                .share_snapshot("rm", &self.export(disk), name)
                 .await
                 .map(drop)
                 .map_err(refused),
@@ -280,7 +349,11 @@ impl Storage for Volumes {
 
     async fn restore_snapshot(&self, disk: &Name, name: &str) -> Result<(), ClientError> {
         match self.locate(disk).await.map_err(refused)? {
-            Location::GlideFs => self.glidefs.restore_snapshot(disk, name).await,
+            Location::GlideFs => {
+                self.glidefs
+                    .restore_snapshot(&self.export(disk), name)
+                    .await
+            }
             Location::Rbd(ceph, image) => {
                 if ceph
                     .image_snapshots(&image)
@@ -313,18 +386,29 @@ impl Storage for Volumes {
     async fn fork_disk(&self, disk: &DiskSpec, request_id: &str) -> Result<(), ClientError> {
         match disk
             .parent()
-            .and_then(|it| it.0.parse().ok())
+            .and_then(|it| it.0.parse::<Name>().ok())
             .filter(|it| !self.is_glidefs(it))
         {
             Some(source) => Err(refused(format!(
                 "a VM with an rbd volume cannot be forked; clone the volume with `blixard volume create NAME --from {source}`"
             ))),
-            None => self.glidefs.fork_disk(disk, request_id).await,
+            None => match self
+                .glidefs
+                .fork_disk(&self.as_export(disk), request_id)
+                .await
+            {
+                Err(error) if error.is_conflict() && Box::pin(self.renumber(&disk.name)).await => {
+                    self.glidefs
+                        .fork_disk(&self.as_export(disk), request_id)
+                        .await
+                }
+                forked => forked,
+            },
         }
     }
 
     async fn discard_fork(&self, disk: &Name) -> Result<(), ClientError> {
-        self.glidefs.discard_fork(disk).await
+        self.glidefs.discard_fork(&self.export(disk)).await
     }
 
     async fn find(&self, disk: &Name) -> Result<Option<ExistingDisk>, DiskError> {
@@ -337,10 +421,48 @@ impl Storage for Volumes {
         directory: &Path,
     ) -> Result<Option<PathBuf>, DiskError> {
         if self.is_glidefs(disk) {
-            self.glidefs.set_salvage_aside(disk, directory).await
+            self.glidefs
+                .set_salvage_aside(&self.export(disk), directory)
+                .await
         } else {
             Ok(None)
         }
+    }
+
+    async fn open_without_journal(
+        &self,
+        disk: &Name,
+        generation: Generation,
+    ) -> Result<Option<u64>, DiskError> {
+        if !self.is_glidefs(disk) {
+            return Ok(Some(0));
+        }
+        drop(self.configure_journal(disk).await);
+        self.glidefs
+            .open_without_journal(&self.export(disk), generation)
+            .await
+    }
+
+    async fn check_store(&self) -> Result<(), DiskError> {
+        self.glidefs.check_store().await
+    }
+
+    async fn has_unpublished(&self, disk: &Name) -> bool {
+        self.is_glidefs(disk) && self.glidefs.has_unpublished(&self.export(disk)).await
+    }
+
+    async fn stranded_bytes(&self, export: &Name) -> Result<u64, DiskError> {
+        self.glidefs.stranded_bytes(export).await
+    }
+
+    async fn copy_stranded(&self, export: &Name, target: &Name) -> Result<(), DiskError> {
+        self.glidefs
+            .copy_stranded(export, &self.export(target))
+            .await
+    }
+
+    async fn drop_stranded(&self, export: &Name) -> Result<(), DiskError> {
+        self.glidefs.drop_stranded(export).await
     }
 
     async fn blockdev(&self, disk: &Name) -> Result<Option<serde_json::Value>, DiskError> {
@@ -354,7 +476,7 @@ impl Storage for Volumes {
         let Location::CephFs(ceph) = self.locate(volume).await? else {
             return Ok(None);
         };
-        ceph.share_conf(volume)
+        ceph.share_conf(&self.export(volume))
             .await
             .map(Some)
             .map_err(failed(volume))

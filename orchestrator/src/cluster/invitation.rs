@@ -28,15 +28,20 @@ pub enum JoinError {
 
 /// Exchanges the invitation for an identity. The same node may retry.
 pub(crate) async fn accept(invitation: &Invitation, me: NodeId) -> Result<Identity, JoinError> {
-    let (_, stranger) = watch::channel(identity::stranger(&invitation.cluster)?);
-    let client = Client {
-        address: Address::Node {
-            address: invitation.address.clone(),
-            node: invitation.node,
-            dialer: Arc::new(Tls(stranger)),
-        },
-        token: None,
-    };
+    let client = stranger(&invitation.cluster, invitation.node, &invitation.address)?;
     let body = json!({"secret": invitation.secret, "node": me});
     Ok(client.ask(Method::POST, "/join", Some(&body)).await?)
+}
+
+/// A client without a certificate, for a node of the cluster with this CA.
+pub(crate) fn stranger(ca: &str, node: NodeId, address: &str) -> Result<Client, IdentityError> {
+    let (_, config) = watch::channel(identity::stranger(ca)?);
+    Ok(Client {
+        address: Address::Node {
+            address: address.to_owned(),
+            node,
+            dialer: Arc::new(Tls(config)),
+        },
+        token: None,
+    })
 }

@@ -27,7 +27,7 @@ use openraft::{BasicNode, Config, Raft};
 use tokio::time::Instant;
 
 use crate::clock::now_ms;
-use crate::state::{Command, Done, Outcome, Refused, Request};
+use crate::state::{Change, Command, Done, Entry, Outcome, Refused};
 use batch::{Batch, Batches};
 use cache_reports::CacheReports;
 pub(crate) use cache_reports::{CacheReport, REPORT_AGE_MAX};
@@ -213,10 +213,24 @@ impl Cluster {
 
     /// Replicates a command and returns its outcome.
     pub async fn ask(&self, id: Option<String>, command: Command) -> Result<Done, AskError> {
+        self.replicate(id, command.into()).await
+    }
+
+    /// Like [`Self::ask`], for any change. When it returns, the local state includes the change.
+    pub(crate) async fn submit(
+        &self,
+        id: Option<String>,
+        change: impl Into<Change>,
+    ) -> Result<Done, AskError> {
+        let done = Box::pin(self.replicate(id, change.into())).await?;
+        Box::pin(self.current()).await.map(|_| done)
+    }
+
+    async fn replicate(&self, id: Option<String>, command: Change) -> Result<Done, AskError> {
         if command.schema() > self.replica.look(|state| state.schema) {
             return Err(AskError::TooNew);
         }
-        let request = Request {
+        let request = Entry {
             id,
             at_ms: now_ms(),
             command,
@@ -231,8 +245,8 @@ impl Cluster {
 
     /// Commits a leader decision without forwarding. A partitioned leader considers all other nodes lost, and its
     /// decisions must not reach the new leader.
-    pub(crate) async fn decide(&self, command: Command) -> Result<Done, AskError> {
-        let request = Request {
+    pub(crate) async fn decide(&self, command: Change) -> Result<Done, AskError> {
+        let request = Entry {
             id: None,
             at_ms: now_ms(),
             command,
@@ -244,7 +258,13 @@ impl Cluster {
         }
     }
 
-    pub(crate) async fn propose(&self, request: Request) -> Result<Outcome, AskError> {
+    /// Proposes an entry that another node forwarded.
+    pub(crate) async fn propose_for_peer(&self, mut request: Entry) -> Result<Outcome, AskError> {
+        request.restamp(now_ms());
+        self.propose(request).await
+    }
+
+    pub(crate) async fn propose(&self, request: Entry) -> Result<Outcome, AskError> {
         let began = Instant::now();
         loop {
             let to = match self.batches.write(request.clone()).await {
@@ -372,7 +392,7 @@ impl Cluster {
             {
                 if let openraft::EntryPayload::Normal(Batch(requests)) = entry.payload {
                     for request in &requests {
-                        drop(state.apply(request));
+                        drop(state.apply_entry(request));
                     }
                 }
             }
@@ -415,6 +435,12 @@ impl Cluster {
         self.raft.metrics().borrow().current_leader == Some(self.me)
     }
 
+    /// See [`State::steward`]. As with leaders, two nodes may briefly both believe it.
+    pub(crate) fn is_steward(&self) -> bool {
+        let leader = self.raft.metrics().borrow().current_leader;
+        leader.is_some_and(|it| self.known().look(|state| state.steward(it)) == self.me)
+    }
+
     /// Time since this node last knew itself to be part of a quorum, as leader or follower.
     pub fn cut_off_for(&self) -> Duration {
         if self.ended().is_some() {
@@ -448,6 +474,13 @@ impl Cluster {
     /// For how long a node has not answered, while this one leads.
     pub(crate) fn silent_for(&self, node: NodeId) -> Option<Duration> {
         self.peers.heard(node).map(|at| at.elapsed())
+    }
+
+    /// The time since this node's cold start or long loss of quorum ended, unless it has heard from `node` since.
+    pub(crate) fn unheard_since_outage(&self, node: NodeId) -> Option<Duration> {
+        let regained = self.led.regained();
+        let is_heard = self.peers.heard(node).is_some_and(|at| at >= regained);
+        (!is_heard).then(|| regained.elapsed())
     }
 
     fn leader(&self, to: &ForwardToLeader<NodeId, BasicNode>) -> Result<Client, AskError> {

@@ -2,17 +2,15 @@
 
 use std::time::Duration;
 
-use blixard_api::model::NodeId;
+use blixard_api::model::{Name, NodeId};
 use tokio::time::Instant;
 
 use super::reconcile;
 use crate::agent::guard::with_drift;
 use crate::agent::plan::LEASE;
 use crate::cluster::raft::{AskError, Cluster};
-use crate::state::{Command, Refused, State};
+use crate::state::{Change, Command, HealthChange, Refused, State};
 
-/// A node that is silent for this long is lost. By then it has paused its VMs.
-const LOST_AFTER: Duration = Duration::from_secs(LEASE.as_secs() + 2);
 /// A learner that has not finished joining is removed after this much silence. It may join again.
 const COMING_MAX: Duration = Duration::from_secs(10 * 60);
 const LOOK_EVERY: Duration = Duration::from_millis(500);
@@ -35,24 +33,12 @@ async fn decide(cluster: &Cluster) {
         }
         if cluster.is_leader() {
             let since = *leads_since.get_or_insert_with(Instant::now);
-            let look = |state: &State| {
-                cluster.cache_reports().with(|warmth| {
-                    Vec::from_iter(
-                        reconcile::next_commands(state, warmth, &mut last)
-                            .into_iter()
-                            .map(|it| reconcile::with_reason(state, warmth, it)),
-                    )
-                })
-            };
-            let mut missing = cluster.known().look(look);
-            missing.extend(
-                cluster
-                    .known()
-                    .look(|state| state.rollout_commands(crate::clock::now_ms())),
-            );
-            for command in heard(cluster, since).into_iter().chain(missing) {
+            for command in heard(cluster, since)
+                .into_iter()
+                .chain(missing(cluster, &mut last))
+            {
                 // Recheck: earlier commands may have waited long for a quorum, and the node may be back.
-                if let Command::Evict { node, .. } = command
+                if let Change::Command(Command::Evict { node, .. }) = command
                     && !cluster
                         .known()
                         .look(|state| is_silent(cluster, state, node, since))
@@ -76,6 +62,25 @@ async fn decide(cluster: &Cluster) {
             () = tokio::time::sleep(LOOK_EVERY) => {}
         }
     }
+}
+
+fn missing(cluster: &Cluster, last: &mut Option<Name>) -> Vec<Change> {
+    let now_ms = crate::clock::now_ms();
+    cluster.known().look(|state| {
+        let mut commands = cluster.cache_reports().with(|warmth| {
+            let commands = reconcile::next_commands(state, warmth, last).into_iter();
+            Vec::from_iter(commands.map(|it| reconcile::with_reason(state, warmth, it)))
+        });
+        commands.extend(state.rollout_commands(now_ms));
+        let rewind = state.is_ahead_of(now_ms).then_some(Change::REWIND);
+        let evacuations = reconcile::evacuations(state).map(Change::from);
+        let commands = commands.into_iter().map(Change::from);
+        rewind
+            .into_iter()
+            .chain(evacuations)
+            .chain(commands)
+            .collect()
+    })
 }
 
 /// Completes node removals and fills voter vacancies, because the node handling the request may have crashed.
@@ -107,28 +112,45 @@ async fn preside(cluster: &Cluster) {
 
 /// Commands that mark nodes lost or recovered. A new leader first waits a full lease (protocol rule 33). A leader
 /// without a quorum cannot judge other nodes.
-fn heard(cluster: &Cluster, leads_since: Instant) -> Vec<Command> {
+fn heard(cluster: &Cluster, leads_since: Instant) -> Vec<Change> {
     if cluster.cut_off_for() > LEASE {
         return Vec::new();
     }
     cluster.known().look(|state| {
-        let others = state.nodes.iter().filter(|(id, _)| **id != cluster.me);
-        let changed = others.filter_map(|(id, node)| {
-            let is_lost = match node.is_lost {
+        let wait = Duration::from_secs(state.health.settings.cold_start_wait_s.into());
+        let mut changes = Vec::new();
+        for (&node, known) in &state.nodes {
+            let is_lost = match known.is_lost {
+                _ if node == cluster.me => false,
                 // A lost node is back only once it responds, not because the leader is new.
-                true => cluster.silent_for(*id).is_none_or(|it| it > LOST_AFTER),
-                false => is_silent(cluster, state, *id, leads_since),
+                true => cluster
+                    .silent_for(node)
+                    .is_none_or(|it| it > lost_after(state)),
+                false => is_silent(cluster, state, node, leads_since),
             };
-            (is_lost != node.is_lost).then_some(Command::Hear { node: *id, is_lost })
-        });
-        // The leader itself is never lost.
-        let me = state.nodes.get(&cluster.me).filter(|it| it.is_lost);
-        let back = me.map(|_| Command::Hear {
-            node: cluster.me,
-            is_lost: false,
-        });
-        changed.chain(back).collect()
+            // The wait begins before the node counts as lost, and never for one that was lost before the outage.
+            let was_awaited = state.health.awaited.contains(&node);
+            let is_awaited = is_lost
+                && state.schema >= 10
+                && (was_awaited || !known.is_lost)
+                && cluster
+                    .unheard_since_outage(node)
+                    .is_some_and(|it| it < wait);
+            let hear = (is_lost != known.is_lost).then_some(Command::Hear { node, is_lost });
+            // One at a time, so that neither a failed `Await` nor a returned node's end of the wait starts a failover.
+            changes.extend(match hear {
+                Some(hear) if !is_lost || is_awaited == was_awaited => Some(hear.into()),
+                _ => (is_awaited != was_awaited)
+                    .then(|| HealthChange::Await { node, is_awaited }.into()),
+            });
+        }
+        changes
     })
+}
+
+/// A node that is silent for this long is lost. By then it has paused its VMs.
+fn lost_after(state: &State) -> Duration {
+    Duration::from_secs(state.health.settings.node_timeout_s.into())
 }
 
 fn is_silent(cluster: &Cluster, state: &State, node: NodeId, leads_since: Instant) -> bool {
@@ -136,10 +158,13 @@ fn is_silent(cluster: &Cluster, state: &State, node: NodeId, leads_since: Instan
     let silent_for = cluster.silent_for(node);
     let window_s = state.nodes.get(&node).and_then(|it| it.maintenance_s);
     let window = with_drift(Duration::from_secs(window_s.unwrap_or(0).into()));
-    silent_for.map_or(leads_for, |it| it.min(leads_for)) > LOST_AFTER + window
+    silent_for.map_or(leads_for, |it| it.min(leads_for)) > lost_after(state) + window
 }
 
-fn log_failover(command: &Command) {
+fn log_failover(change: &Change) {
+    let Change::Command(command) = change else {
+        return;
+    };
     match command {
         Command::Hear {
             node,

@@ -7,7 +7,7 @@ use blixard_api::model::{Name, NodeId};
 
 use crate::scheduler;
 use crate::scheduler::warmth::Warmth;
-use crate::state::{Command, Moving, Phase, State, Wanted, downtime_max_ms};
+use crate::state::{Command, FailoverChange, Moving, Phase, State, Wanted, downtime_max_ms};
 
 /// Commands per pass. Limited because each is computed without the effects of the others.
 const COMMANDS_MAX: usize = 64;
@@ -36,10 +36,12 @@ pub(crate) fn next_commands(
 ) -> Vec<Command> {
     let lost = state.left().filter(|(_, it)| it.is_lost);
     let evicted = lost.flat_map(|(node, _)| evicted(state, node));
-    let draining = state
-        .left()
-        .filter(|(_, it)| it.is_draining && it.maintenance_s.is_none());
-    let drained = draining.flat_map(|(node, _)| leaving(state, warmth, node));
+    let broken = state.health.conditions.keys().copied();
+    let vacating: BTreeSet<NodeId> = state.left().map(|it| it.0).chain(broken).collect();
+    let drained = vacating
+        .into_iter()
+        .filter(|it| state.is_vacating(*it) && state.nodes[it].maintenance_s.is_none())
+        .flat_map(|node| leaving(state, warmth, node));
     let urgent = evicted.chain(stranded(state)).chain(drained);
     let mut commands: Vec<Command> = urgent.take(COMMANDS_MAX).collect();
     let behind = last.clone();
@@ -81,6 +83,22 @@ fn evicted(state: &State, node: NodeId) -> impl Iterator<Item = Command> {
         let vm = vm.spec.name.clone();
         Command::Evict { vm, node }
     })
+}
+
+/// Evicts the VMs that a broken node can neither run nor hand over by itself.
+pub(crate) fn evacuations(state: &State) -> impl Iterator<Item = FailoverChange> {
+    let broken = state.health.conditions.keys();
+    let reachable =
+        broken.filter(|it| !state.nodes[it].is_lost && state.nodes[it].maintenance_s.is_none());
+    let vms = reachable.flat_map(|node| state.on(*node).map(|vm| (*node, vm)));
+    let evacuations = vms.filter_map(|(node, vm)| {
+        Some(FailoverChange::Evacuate {
+            generation: vm.placement.filter(|it| it.node == node)?.generation,
+            cause: scheduler::evacuation_cause(state, node, vm)?,
+            vm: vm.spec.name.clone(),
+        })
+    });
+    evacuations.take(COMMANDS_MAX)
 }
 
 /// Fails migrations whose target is lost or in maintenance.

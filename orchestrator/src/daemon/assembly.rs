@@ -60,6 +60,7 @@ impl NodeParts {
                 .or(config.listen.map(|it| it.ip()))
                 .unwrap_or(Ipv4Addr::LOCALHOST.into()),
             consoles: crate::service::Consoles::default(),
+            holds: crate::agent::holds::Holds::default(),
             overlay: crate::network::Overlay::default(),
             guests: crate::guest::Guests::default(),
             is_ready: watch::Sender::new(false),

@@ -150,6 +150,17 @@ impl Hypervisor for Drivers {
         }
     }
 
+    /// Both drivers keep their console logs in one directory.
+    fn remembered(&self) -> std::collections::BTreeSet<Name> {
+        let runners = super::qemu::folders(&self.runner.layout.machines)
+            .into_iter()
+            .flatten();
+        runners
+            .map(|it| it.0)
+            .chain(self.qemu.remembered())
+            .collect()
+    }
+
     async fn forget(&self, name: &Name) -> Result {
         self.runner.remove_exited(name).await?;
         self.qemu.forget(name).await

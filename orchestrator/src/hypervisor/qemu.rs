@@ -372,6 +372,21 @@ impl Hypervisor for Qemu {
         Ok(())
     }
 
+    fn remembered(&self) -> std::collections::BTreeSet<Name> {
+        let logs = std::fs::read_dir(&self.logs)
+            .into_iter()
+            .flatten()
+            .flatten();
+        let logs =
+            logs.filter_map(|it| it.file_name().to_str()?.split_once(".log")?.0.parse().ok());
+        self.folders()
+            .into_iter()
+            .flatten()
+            .map(|it| it.0)
+            .chain(logs)
+            .collect()
+    }
+
     async fn forget(&self, name: &Name) -> Result<(), HypervisorError> {
         // Remove the directories of instances that exited on their own.
         let leftovers = self.folders().map_err(failed(&self.machines))?;

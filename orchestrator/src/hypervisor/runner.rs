@@ -115,7 +115,7 @@ impl Runner {
             .iter()
             .map(|it| match devices.blockdevs.get(&it.name) {
                 Some(options) => disks::Disk::Blockdev(options.clone()),
-                None => disks::Disk::Export(it.name.to_string()),
+                None => disks::Disk::Export(devices.export(&it.name).to_owned()),
             })
             .collect();
         command_line::fill(&mut launch, spec, devices, start)?;

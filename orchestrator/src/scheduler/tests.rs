@@ -127,7 +127,7 @@ fn a_report_overrules_the_last_node() {
     let mut volumes = vec![CachedVolume::default(); REPORT_VOLUMES_MAX];
     volumes.extend(report("web", 100, 100));
     warmth.replace(NodeId(2), volumes);
-    assert!(!warmth.of(&web).contains_key(&NodeId(2)));
+    assert!(!warmth.of(&state, &web).contains_key(&NodeId(2)));
 }
 
 #[test]

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use blixard_api::model::{DiskSpec, NodeId};
 use serde::{Deserialize, Serialize};
 
-use crate::state::Vm;
+use crate::state::{State, Vm};
 
 /// Volumes in one node's report. The least cached ones are left out.
 pub(crate) const REPORT_VOLUMES_MAX: usize = 2048;
@@ -68,16 +68,16 @@ impl Warmth {
     }
 
     /// Totals over the VM's disks and suspended memory, for each node that reports any of them.
-    pub(super) fn of(&self, vm: &Vm) -> BTreeMap<NodeId, Cached> {
+    pub(super) fn of(&self, state: &State, vm: &Vm) -> BTreeMap<NodeId, Cached> {
         let memory = vm
             .memory
             .as_ref()
-            .map(|_| self.reports([vm.spec.name.of_memory().as_str()]));
+            .map(|_| self.reports([state.export(&vm.spec.name.of_memory()).as_str()]));
         let mut totals = BTreeMap::<NodeId, Cached>::new();
         let mut data_bytes = 0_u64;
         for reports in vm
             .resolved_disks()
-            .map(|it| self.of_disk(&it))
+            .map(|it| self.of_disk(&state.as_export(&it)))
             .chain(memory)
         {
             let size = reports.values().map(|it| it.data_bytes).max();

@@ -8,8 +8,8 @@ use blixard_api::definition::VmDefinition;
 use blixard_api::image::Image;
 use blixard_api::model::Name;
 use blixard_api::{
-    access::*, deployment::*, function::*, network::*, operations::*, requests::*, resources::*,
-    storage::*, volume::*,
+    access::*, deployment::*, failover::*, function::*, network::*, operations::*, recovery::*,
+    requests::*, resources::*, storage::*, volume::*,
 };
 use serde_json::{Value, from_slice};
 
@@ -137,14 +137,15 @@ const ANY: Schema = of::<Value>;
 
 #[rustfmt::skip]
 pub(super) static OPERATIONS: &[Operation] = &[
-    op("GET /v1/vms", Viewer, Paged(Kind::Vm), "List VMs").lists::<VmDocument>(),
+    op("GET /v1/vms", Viewer, Paged(Kind::Vm), "List VMs").lists::<VmStatus>(),
     op("POST /v1/vms", Operator, Anywhere, "Create a VM").takes(of::<VmDefinition>).names(resource!(Vm)),
-    op("GET /v1/vms/{name}", Viewer, VM, "Show a VM, or wait for its next change").returns(of::<VmDocument>),
+    op("GET /v1/vms/{name}", Viewer, VM, "Show a VM, or wait for its next change").returns(of::<VmStatus>),
     op("PUT /v1/vms/{name}", Operator, VM, "Change a stopped VM").takes(of::<VmDefinition>).names(resource!(Vm)),
     op("POST /v1/vms/{name}/want", Operator, VM, "Start, stop, sleep, suspend or delete a VM").takes(of::<SetState>),
     op("POST /v1/vms/{name}/restart", Operator, VM, "Restart a VM").takes(of::<Restart>).names(restart),
     op("POST /v1/vms/{name}/migrate", Operator, VM, "Migrate a VM").takes(of::<Migrate>),
     op("DELETE /v1/vms/{name}/migrate", Operator, VM, "Cancel a migration"),
+    op("POST /v1/vms/{name}/failover", Operator, VM, "Move a VM off a lost or broken node").takes(of::<FailOver>),
     op("POST /v1/vms/{name}/fork", Operator, VM, "Fork a VM").takes(of::<Fork>).names(fork),
     op("GET /v1/vms/{name}/snapshots", Viewer, VM, "List a VM's snapshots").lists::<Snapshot>(),
     op("POST /v1/vms/{name}/snapshots", Operator, VM, "Snapshot a VM").takes(of::<TakeSnapshot>).returns(of::<TakeSnapshot>),
@@ -220,14 +221,16 @@ pub(super) static OPERATIONS: &[Operation] = &[
     op("PUT /v1/secrets/{name}", Operator, Anywhere, "Set a secret").takes(of::<String>).names(|_, name, _| Ok(own(Kind::Secret, name))),
     op("DELETE /v1/secrets/{name}", Operator, Object(Kind::Secret), "Delete a secret"),
 
-    op("GET /v1/nodes", Viewer, Anywhere, "List nodes").lists::<NodeDocument>(),
+    op("GET /v1/nodes", Viewer, Anywhere, "List nodes").lists::<NodeStatus>(),
     op("GET /v1/nodes/{name}/vms", Viewer, List(Kind::Vm), "List a node's VMs").lists::<VmDocument>(),
     op("POST /v1/nodes/{name}/drain", Admin, Cluster, "Start or end a drain").takes(of::<Drain>),
     op("DELETE /v1/nodes/{name}", Admin, Cluster, "Remove a node").returns(ANY),
     op("POST /v1/leave", Admin, Cluster, "Remove this node").returns(ANY),
     op("POST /v1/invitations", Admin, Cluster, "Invite a node").takes(of::<Invite>).returns(of::<Invitation>),
     op("POST /v1/rotate-ca", Admin, Cluster, "Replace the cluster's CA"),
-    op("POST /v1/restore", Admin, Cluster, "Restore the state from the store").takes(of::<RestoreRequest>).returns(of::<Restored>),
+    op("POST /v1/restore", Admin, Cluster, "Restore the state from the store").takes(of::<RestoreCluster>).returns(of::<ClusterRestored>),
+    op("GET /v1/settings", Viewer, Anywhere, "Show the cluster's settings").returns(of::<ClusterSettings>),
+    op("PUT /v1/settings", Admin, Cluster, "Replace the cluster's settings").takes(of::<ClusterSettings>),
     op("GET /v1/last-known", Viewer, Diagnostics, "Read this node's last known state").returns(of::<LastKnown>),
     op("GET /v1/doctor", Viewer, Diagnostics, "Check the cluster and its nodes").lists::<Diagnosis>(),
     op("GET /metrics", Viewer, Diagnostics, "Get OpenMetrics text").sends(Output::Bytes),
@@ -245,10 +248,14 @@ pub(super) static OPERATIONS: &[Operation] = &[
     op("PUT /v1/gitops", Admin, Cluster, "Follow a git branch").takes(of::<GitSource>),
     op("POST /v1/gitops/{name}/sync", Operator, Cluster, "Apply the branch now"),
     op("DELETE /v1/gitops/{name}", Admin, Cluster, "Stop following a branch"),
-    op("GET /v1/backups", Viewer, Cluster, "List backup policies").lists::<BackupStatus>(),
+    op("GET /v1/backups", Viewer, Cluster, "List backup policies").lists::<PolicyStatus>(),
     op("PUT /v1/backups", Admin, Cluster, "Set a backup policy").takes(of::<BackupPolicy>),
     op("POST /v1/backups/{name}/run", Admin, Cluster, "Run a backup now"),
     op("DELETE /v1/backups/{name}", Admin, Cluster, "Delete a backup policy"),
+    // Their handlers check the namespace of the recovery point.
+    op("GET /v1/recovery-points", Viewer, Anywhere, "List the trash, backups and salvage").lists::<RecoveryPoint>(),
+    op("POST /v1/recovery-points/{id}/restore", Operator, Anywhere, "Restore a VM or volume").takes(of::<RestorePoint>).returns(of::<PointRestored>),
+    op("DELETE /v1/recovery-points/{id}", Operator, Anywhere, "Purge an item of the trash, or dismiss salvage"),
 ];
 
 fn own(kind: Kind, name: Option<&Name>) -> Footprint {
@@ -308,6 +315,7 @@ mod tests {
             include_str!("functions.rs"),
             include_str!("images.rs"),
             include_str!("lambda.rs"),
+            include_str!("recovery.rs"),
             include_str!("resources.rs"),
             include_str!("team.rs"),
         ];

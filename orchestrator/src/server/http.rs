@@ -7,12 +7,14 @@ use axum::response::{IntoResponse as _, Response};
 use axum::routing::{delete, get, post};
 use axum::{Extension, Json, Router};
 use blixard_api::definition::VmDefinition;
+use blixard_api::failover::{NodeStatus, VmStatus};
 use blixard_api::model::Name;
+use blixard_api::recovery::Purge;
 use blixard_api::requests::{
     Drain, Fork, Invite, LogCursor, Migrate, Options, Resource, Restart, SetState, TakeSnapshot,
 };
 use blixard_api::resources::{
-    Done, Event, Invitation, LastKnown, NodeDocument, Plan, Snapshot, VmActivity, VmDocument,
+    Done, Event, Invitation, LastKnown, Plan, Snapshot, VmActivity, VmDocument, Wanted,
 };
 use tokio::io::AsyncWriteExt as _;
 
@@ -66,6 +68,7 @@ pub(super) fn routes(node: &Node) -> Router {
         )
         .merge(super::ceph::routes())
         .merge(super::images::routes())
+        .merge(super::recovery::routes())
         .merge(super::team::routes())
         .merge(super::resources::routes())
         .merge(super::functions::routes())
@@ -104,7 +107,7 @@ async fn list_vms(
     node: State<Node>,
     caller: Extension<Caller>,
     list: Query<ListOptions>,
-) -> Reply<Vec<VmDocument>> {
+) -> Reply<Vec<VmStatus>> {
     node.list_vms(&caller, &list).await.map(Json)
 }
 
@@ -134,7 +137,7 @@ async fn console_input(
     Ok(Json(()))
 }
 
-async fn get_vm(node: State<Node>, name: Path<Name>, options: Query<Options>) -> Reply<VmDocument> {
+async fn get_vm(node: State<Node>, name: Path<Name>, options: Query<Options>) -> Reply<VmStatus> {
     node.get_vm(&name, options.after).await.map(Json)
 }
 
@@ -159,8 +162,12 @@ async fn set_state(
     node: State<Node>,
     name: Path<Name>,
     options: Query<Options>,
+    how: Query<Purge>,
     body: Json<SetState>,
 ) -> Reply<Done> {
+    if how.purge && body.wanted == Wanted::Deleted && !body.keep_disks {
+        return node.purge_vm(name.0, &options).await.map(Json);
+    }
     node.set_state(name.0, body.0, &options).await.map(Json)
 }
 
@@ -203,8 +210,10 @@ async fn take_snapshot(
     node: State<Node>,
     name: Path<Name>,
     options: Query<Options>,
+    caller: Extension<Caller>,
     body: Json<TakeSnapshot>,
 ) -> Reply<TakeSnapshot> {
+    caller.may_change_snapshot(&body.name)?;
     node.take_snapshot(&name, body.0, &options).await.map(Json)
 }
 
@@ -212,7 +221,9 @@ async fn delete_snapshot(
     node: State<Node>,
     Path((name, snapshot)): Path<(Name, String)>,
     options: Query<Options>,
+    caller: Extension<Caller>,
 ) -> Reply<()> {
+    caller.may_change_snapshot(&snapshot)?;
     node.delete_snapshot(&name, &snapshot, &options)
         .await
         .map(Json)
@@ -308,7 +319,7 @@ async fn console(
     ))
 }
 
-async fn list_nodes(node: State<Node>) -> Reply<Vec<NodeDocument>> {
+async fn list_nodes(node: State<Node>) -> Reply<Vec<NodeStatus>> {
     node.list_nodes().await.map(Json)
 }
 

@@ -76,6 +76,13 @@ fn parameters(operation: &Operation, method: &str, components: &mut Components) 
             json!({"request_id": {"type": "string", "maxLength": super::gateway::REQUEST_ID_BYTES_MAX}, "replace_settings": {"type": "boolean"}})
         }
     };
+    match (method, path) {
+        ("POST", "/v1/vms/{name}/want") | ("DELETE", "/v1/volumes/{name}") => {
+            query["purge"] = json!({"type": "boolean"});
+        }
+        ("DELETE", "/v1/recovery-points/{id}") => query["backups"] = json!({"type": "boolean"}),
+        _ => {}
+    }
     query["namespace"] = name.clone();
     let in_path = path
         .split('/')
@@ -83,6 +90,8 @@ fn parameters(operation: &Operation, method: &str, components: &mut Components) 
         .map(|it| {
             let schema = if it == "name" && path.starts_with("/v1") {
                 name.clone()
+            } else if it == "id" {
+                json!({"type": "integer", "minimum": 0})
             } else {
                 json!({"type": "string"})
             };

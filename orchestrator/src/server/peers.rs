@@ -15,8 +15,8 @@ use super::{Reply, upgrade};
 use crate::cluster::identity::Identity;
 use crate::cluster::peer_listener::Routes;
 use crate::cluster::raft::{Cluster, Place};
-use crate::service::{ApiError, Node};
-use crate::state::{Outcome, Request};
+use crate::service::{ApiError, Node, VmBackup};
+use crate::state::{Entry, Outcome};
 
 /// Body limit for clients without a certificate.
 const STRANGER_BYTES_MAX: usize = 4096;
@@ -40,8 +40,9 @@ pub(crate) fn routes(node: &Node) -> Routes {
         )
         .route(
             "/cluster/doctor",
-            post(async |node: State<Node>| Json(node.diagnose_node().await)),
+            post(async |node: State<Node>, Json(now_ms)| Json(node.diagnose_node(now_ms).await)),
         )
+        .route("/cluster/backup", post(back_up))
         .route(
             "/cluster/function-usage",
             post(async |node: State<Node>| Json(node.functions.runner.usage())),
@@ -75,6 +76,7 @@ pub(crate) fn raft_routes(cluster: &Cluster) -> Router {
         .route("/cluster/cache", post(cache_report))
         .route("/cluster/plan", post(plan))
         .route("/cluster/members", post(admit))
+        .route("/cluster/address", post(readdress))
         .route("/cluster/voters", post(seat))
         .route("/cluster/dismiss", post(dismiss))
         .merge(raft.layer(DefaultBodyLimit::max(MESSAGE_BYTES_MAX)))
@@ -91,8 +93,8 @@ async fn raft(
     answer.ok_or_else(senseless)
 }
 
-async fn propose(State(cluster): State<Cluster>, Json(request): Json<Request>) -> Reply<Outcome> {
-    Ok(Json(cluster.propose(request).await?))
+async fn propose(State(cluster): State<Cluster>, Json(request): Json<Entry>) -> Reply<Outcome> {
+    Ok(Json(cluster.propose_for_peer(request).await?))
 }
 
 async fn cache_report(
@@ -116,6 +118,20 @@ async fn index(State(cluster): State<Cluster>) -> Reply<Option<u64>> {
 
 async fn admit(State(cluster): State<Cluster>, Json(place): Json<Place>) -> Reply<()> {
     Ok(Json(cluster.admit(&place).await?))
+}
+
+async fn readdress(State(cluster): State<Cluster>, Json(place): Json<Place>) -> Reply<()> {
+    match cluster.readdress(&place).await? {
+        None => Ok(Json(())),
+        Some(old) => Err(ApiError::conflict(format!(
+            "a node with this identity is running at {old}, so this data directory is a copy; join with an empty one"
+        ))),
+    }
+}
+
+async fn back_up(node: State<Node>, Json(request): Json<VmBackup>) -> Reply<u64> {
+    super::resources::to_completion(async move { Box::pin(node.back_up_local_vm(&request)).await })
+        .await
 }
 
 async fn seat(State(cluster): State<Cluster>, Json(who): Json<NodeId>) -> Reply<()> {

@@ -3,7 +3,7 @@
 use axum::extract::{Path, Query, State};
 use axum::http::Method;
 use axum::routing::{delete, get};
-use axum::{Json, Router};
+use axum::{Extension, Json, Router};
 use blixard_api::model::Name;
 use blixard_api::network::{IngressSpec, NetworkSpec, NetworkStatus, ServiceSpec, ServiceStatus};
 use blixard_api::requests::Options;
@@ -11,7 +11,7 @@ use blixard_api::resources::{Done, Snapshot};
 use blixard_api::volume::{SnapshotAction, VolumeStatus, VolumeUpdate};
 
 use super::Reply;
-use crate::service::{ApiError, IfExists, Node};
+use crate::service::{ApiError, Caller, IfExists, Node};
 
 pub(super) fn routes() -> Router<Node> {
     Router::new()
@@ -133,7 +133,7 @@ async fn delete_ingress(
 
 async fn list_volumes(
     node: State<Node>,
-    caller: axum::Extension<crate::service::Caller>,
+    caller: Extension<Caller>,
     list: Query<crate::service::ListOptions>,
 ) -> Reply<Vec<VolumeStatus>> {
     node.list_volumes(&caller, &list).await.map(Json)
@@ -165,24 +165,31 @@ async fn delete_volume(
     node: State<Node>,
     name: Path<Name>,
     options: Query<Options>,
+    how: Query<blixard_api::recovery::Purge>,
 ) -> Reply<Done> {
-    to_completion(async move { Box::pin(node.delete_volume(name.0, &options)).await }).await
+    to_completion(async move { Box::pin(node.delete_volume(name.0, how.purge, &options)).await })
+        .await
 }
 
 async fn list_snapshots(
     node: State<Node>,
     name: Path<Name>,
     options: Query<Options>,
+    caller: Extension<Caller>,
 ) -> Reply<Vec<Snapshot>> {
-    snapshots(node, name, options, Json(SnapshotAction::List)).await
+    snapshots(node, name, options, caller, Json(SnapshotAction::List)).await
 }
 
 async fn snapshots(
     node: State<Node>,
     name: Path<Name>,
     options: Query<Options>,
+    caller: Extension<Caller>,
     action: Json<SnapshotAction>,
 ) -> Reply<Vec<Snapshot>> {
+    if let SnapshotAction::Create(snapshot) | SnapshotAction::Delete(snapshot) = &*action {
+        caller.may_change_snapshot(snapshot)?;
+    }
     to_completion(async move { Box::pin(node.volume_snapshots(&name, &action, &options)).await })
         .await
 }

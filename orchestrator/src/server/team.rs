@@ -6,7 +6,8 @@ use axum::routing::{MethodRouter, delete, get, post};
 use axum::{Extension, Json, Router};
 use blixard_api::access::NamespaceSpec;
 use blixard_api::model::Name;
-use blixard_api::operations::{RestoreRequest, Restored, VmWarmth};
+use blixard_api::operations::VmWarmth;
+use blixard_api::recovery::{ClusterRestored, RestoreCluster};
 use blixard_api::requests::Options;
 use blixard_api::resources::Done;
 
@@ -125,13 +126,11 @@ fn automation_routes() -> Router<Node> {
         .route("/v1/gitops/{name}/sync", trigger(Kind::Gitops))
         .route(
             "/v1/backups",
-            get(async |node: State<Node>| {
-                node.read(|state| Json(Vec::from_iter(state.operations.backups.values().cloned())))
-                    .await
-            })
-            .put(async |node: State<Node>, Query(options), Json(policy)| {
-                node.put_backup_policy(policy, &options).await.map(Json)
-            }),
+            get(async |node: State<Node>| node.list_backup_policies().await.map(Json)).put(
+                async |node: State<Node>, Query(options), Json(policy)| {
+                    node.put_backup_policy(policy, &options).await.map(Json)
+                },
+            ),
         )
         .route("/v1/backups/{name}", remove(Kind::Backup))
         .route("/v1/backups/{name}/run", trigger(Kind::Backup))
@@ -178,7 +177,9 @@ async fn change_deployment(
     change: DeploymentChange,
     options: Query<Options>,
 ) -> Reply<Done> {
-    node.change_deployment(change, &options).await.map(Json)
+    Box::pin(node.change_deployment(change, &options))
+        .await
+        .map(Json)
 }
 
 async fn put_namespace(
@@ -207,16 +208,16 @@ async fn warmth(
         )
         .await?;
     node.warmth(
-        vms.into_iter().map(|it| it.name).collect::<Vec<Name>>(),
+        vms.into_iter().map(|it| it.vm.name).collect::<Vec<Name>>(),
         &Options::default(),
     )
     .await
     .map(Json)
 }
 
-async fn restore(node: State<Node>, request: Json<RestoreRequest>) -> Reply<Restored> {
+async fn restore(node: State<Node>, request: Json<RestoreCluster>) -> Reply<ClusterRestored> {
     to_completion(Box::pin(async move {
-        Box::pin(node.restore_cluster(request.0.cluster)).await
+        Box::pin(node.restore_cluster(request.0)).await
     }))
     .await
 }

@@ -3,6 +3,7 @@
 use blixard_api::access::{AccessRole, AuditRecord, Token, default_namespace};
 use blixard_api::image::BUILT_IN;
 use blixard_api::model::Name;
+use blixard_api::recovery::policy_of;
 use blixard_api::requests::Resource;
 use blixard_api::storage::{Backing, Class};
 use hyper::StatusCode;
@@ -62,6 +63,18 @@ impl Caller {
 
     pub(crate) fn is_admin(&self) -> bool {
         self.token.role == AccessRole::Admin
+    }
+
+    pub(crate) fn require_admin(&self, action: &str) -> Result<()> {
+        let refused = || ApiError::forbidden(format!("only an admin may {action}"));
+        self.is_admin().then_some(()).ok_or_else(refused)
+    }
+
+    /// A snapshot with a backup's name counts toward the policy's retention, so creating one could displace a backup.
+    pub(crate) fn may_change_snapshot(&self, snapshot: &str) -> Result<()> {
+        policy_of(snapshot).map_or(Ok(()), |_| {
+            self.require_admin("create or delete a backup's snapshot")
+        })
     }
 
     pub(crate) fn sees(&self, state: &State, kind: Kind, name: &Name) -> bool {

@@ -1,22 +1,37 @@
-//! Runs backup policies on the leader: snapshots with retention, then a copy to the second store.
+//! Runs backup policies on the steward: snapshots with retention, then a copy to the second store.
 
+mod snapshots;
+
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use blixard_api::function::CronTrigger;
 use blixard_api::model::Name;
 use blixard_api::operations::{BackupPolicy, BackupRun, BackupStatus};
+use blixard_api::recovery::{PolicyStatus, backup_snapshot};
 use blixard_api::requests::Options;
-use blixard_api::volume::SnapshotAction;
 use tokio::process::Command;
 
 use super::{ApiError, Node, Result};
 use crate::clock::now_ms;
 use crate::functions::triggers::cron;
 use crate::program;
-use crate::state::{Done, OperationsChange, State, Wanted, includes};
+use crate::state::{ArchiveChange, Done, OperationsChange, State, Wanted, includes};
+pub(crate) use snapshots::VmBackup;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const COPY_WAIT_MAX: Duration = Duration::from_secs(24 * 60 * 60);
+/// A run names at most this many things that it left out.
+const LEFT_OUT_MAX: usize = 1000;
+/// A run may take this long before its policy counts as overdue.
+const OVERDUE_MS: u64 = 10 * 60 * 1000;
+
+/// What a policy backs up as one.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Subject {
+    Vm(Name),
+    Volume(Name),
+}
 
 impl Node {
     pub(crate) async fn put_backup_policy(
@@ -49,6 +64,23 @@ impl Node {
             .await
     }
 
+    pub(crate) async fn list_backup_policies(&self) -> Result<Vec<PolicyStatus>> {
+        self.read(|state| {
+            let policies = state.operations.backups.values().map(|it| {
+                let mut status = PolicyStatus::from(it.clone());
+                status.left_out = state
+                    .archive
+                    .left_out
+                    .get(&it.name)
+                    .cloned()
+                    .unwrap_or_default();
+                status
+            });
+            policies.collect()
+        })
+        .await
+    }
+
     /// Runs that were missed are made up once.
     pub(crate) async fn run_backups(&self) {
         loop {
@@ -62,7 +94,7 @@ impl Node {
                     .min_by_key(|it| it.last.as_ref().map(|it| it.started_ms))
                     .cloned()
             });
-            if let Some(status) = due.filter(|_| self.cluster.is_leader()) {
+            if let Some(status) = due.filter(|_| self.cluster.is_steward()) {
                 let run = Box::pin(self.run_backup(&status)).await;
                 self.change_operations(
                     OperationsChange::BackupRan(status.name, run),
@@ -70,6 +102,8 @@ impl Node {
                 )
                 .await
                 .ok();
+                // A follower would otherwise find the run still due.
+                self.cluster.current().await.ok();
             }
         }
     }
@@ -89,15 +123,52 @@ impl Node {
         if Box::pin(self.notice_fence()).await.unwrap_or(false) {
             return run;
         }
-        for volume in self.cluster.known().look(|state| selected(state, policy)) {
-            match Box::pin(self.snapshot_and_prune(&volume, policy, run.started_ms)).await {
-                Ok(()) => run.snapshots += 1,
+        let (subjects, snapshot) = self.cluster.known().look(|state| {
+            (
+                selected(state, policy),
+                snapshot_name(state, policy, run.started_ms),
+            )
+        });
+        for subject in &subjects {
+            let (kind, name, taken) = match subject {
+                Subject::Vm(name) => (
+                    "VM",
+                    name,
+                    Box::pin(self.back_up_vm(name, policy, &snapshot)).await,
+                ),
+                Subject::Volume(name) => (
+                    "volume",
+                    name,
+                    Box::pin(self.back_up_volume(name, policy, &snapshot)).await,
+                ),
+            };
+            match taken {
+                Ok(count) => run.snapshots += count,
                 Err(error) => {
-                    run.error = run
-                        .error
-                        .or(Some(format!("volume `{volume}`: {}", error.1)));
+                    run.error
+                        .get_or_insert(format!("{kind} `{name}`: {}", error.1));
                 }
             }
+        }
+        let copies_all =
+            policy.copy_to.is_some() && (policy.selector.is_empty() || policy.keep == 0);
+        if subjects.is_empty() && !copies_all {
+            run.error.get_or_insert(
+                "the policy covers no volume; compare its selector with the VMs' labels".to_owned(),
+            );
+        }
+        let ended = ArchiveChange::RunEnded {
+            policy: policy.name.clone(),
+            is_complete: run.error.is_none() && policy.keep > 0,
+            left_out: self.left_out(policy),
+        };
+        if self.cluster.submit(None, ended).await.is_ok()
+            && let Err(error) = Box::pin(self.prune_deleted(policy)).await
+        {
+            run.error.get_or_insert(format!(
+                "cannot prune the backups of deleted data: {}",
+                error.1
+            ));
         }
         if let Some(target) = &policy.copy_to {
             match Box::pin(self.copy_store(target)).await {
@@ -108,36 +179,41 @@ impl Node {
         run
     }
 
-    async fn snapshot_and_prune(
-        &self,
-        volume: &Name,
-        policy: &BackupPolicy,
-        at_ms: u64,
-    ) -> Result<()> {
-        let time =
-            jiff::Timestamp::from_millisecond(at_ms.cast_signed()).map_err(ApiError::internal)?;
-        let (prefix, options) = (format!("backup.{}.", policy.name), Options::default());
-        let create = SnapshotAction::Create(format!("{prefix}{}", time.strftime("%Y%m%d-%H%M%S")));
-        let all = Box::pin(self.volume_snapshots(volume, &create, &options)).await?;
-        let mut ours: Vec<String> = all
-            .into_iter()
-            .map(|it| it.name)
-            .filter(|it| it.starts_with(&prefix))
-            .collect();
-        ours.sort();
-        for name in ours.into_iter().rev().skip(policy.keep.into()) {
-            Box::pin(self.volume_snapshots(volume, &SnapshotAction::Delete(name), &options))
-                .await?;
-        }
-        Ok(())
+    /// The data that is not in the first store, and so not in its copy.
+    fn left_out(&self, policy: &BackupPolicy) -> Vec<String> {
+        self.cluster.known().look(|state| {
+            let volumes = state
+                .ceph
+                .volumes
+                .iter()
+                .filter(|it| !it.1.backing.class.is_glidefs());
+            let volumes = volumes.map(|(name, it)| format!("{} volume {name}", it.backing.class));
+            let buckets = state.ceph.buckets.keys().map(|it| format!("bucket {it}"));
+            let cache = self
+                .config
+                .nix
+                .cache
+                .iter()
+                .map(|_| "the Nix cache at `nix.cache`".to_owned());
+            let all = cache.chain(volumes).chain(buckets);
+            all.filter(|_| policy.copy_to.is_some())
+                .take(LEFT_OUT_MAX)
+                .collect()
+        })
     }
 
     async fn copy_store(&self, target: &str) -> Result<u64> {
         Box::pin(self.back_up_state()).await?;
         let mut copy = Command::new(&self.config.glidefs.program);
-        copy.args(["backup", "--json", "--config"])
-            .arg(self.config.data_dir.join("glidefs.toml"))
-            .args(["--", target]);
+        copy.args([
+            "backup",
+            "--json",
+            "--include",
+            crate::storage::nix::DIRECTORY,
+            "--config",
+        ])
+        .arg(self.config.data_dir.join("glidefs.toml"))
+        .args(["--", target]);
         let report = Box::pin(program::run(&mut copy, "", COPY_WAIT_MAX))
             .await
             .map_err(ApiError::internal)?;
@@ -145,21 +221,49 @@ impl Node {
     }
 }
 
-fn selected(state: &State, policy: &BackupPolicy) -> Vec<Name> {
-    let is_selected = |name: &Name| match state.owner(name) {
-        Some(vm) => {
-            vm.wanted != Wanted::Deleted
-                && (vm.made.contains(name) || state.volumes.contains_key(name))
-                && includes(&vm.spec.labels, &policy.selector)
+fn selected(state: &State, policy: &BackupPolicy) -> BTreeSet<Subject> {
+    let subject = |name: Name| match state.owner(&name) {
+        Some(vm)
+            if vm.wanted == Wanted::Deleted || !includes(&vm.spec.labels, &policy.selector) =>
+        {
+            None
         }
-        None => policy.selector.is_empty(),
+        // An older node can snapshot only one volume at a time.
+        Some(vm) if vm.made.contains(&name) && state.schema >= 10 => {
+            Some(Subject::Vm(vm.spec.name.clone()))
+        }
+        Some(vm) if !vm.made.contains(&name) && !state.volumes.contains_key(&name) => None,
+        Some(_) => Some(Subject::Volume(name)),
+        None => policy.selector.is_empty().then_some(Subject::Volume(name)),
     };
-    state
-        .all_volumes()
-        .into_iter()
-        .map(|it| it.name)
-        .filter(|it| policy.keep > 0 && is_selected(it))
-        .collect()
+    let volumes = state.all_volumes().into_iter().filter(|_| policy.keep > 0);
+    volumes.filter_map(|it| subject(it.name)).collect()
+}
+
+/// Two runs can have the same time, for example after the clock was set back.
+fn snapshot_name(state: &State, policy: &BackupPolicy, at_ms: u64) -> String {
+    let times = ((at_ms / 1000).cast_signed()..)
+        .map(|it| jiff::Timestamp::from_second(it).unwrap_or_default());
+    let mut names =
+        times.map(|it| backup_snapshot(&policy.name, &it.strftime("%Y%m%d-%H%M%S").to_string()));
+    names
+        .find(|it| !state.archive.has_backup(it))
+        .expect("the times do not end")
+}
+
+/// What is wrong with a policy: its last run failed, or two of its times have passed without a success.
+pub(super) fn problem(status: &BackupStatus, now_ms: u64) -> Option<String> {
+    let name = &status.name;
+    if let Some(error) = status.last.as_ref().and_then(|it| it.error.as_ref()) {
+        return Some(format!("`{name}` failed: {error}"));
+    }
+    let first_ms = next_ms(
+        &status.policy,
+        status.last_success_ms.unwrap_or(0).max(status.created_ms),
+    )
+    .ok()?;
+    (next_ms(&status.policy, first_ms).ok()? + OVERDUE_MS < now_ms)
+        .then(|| format!("`{name}` has no recent success"))
 }
 
 fn is_due(status: &BackupStatus) -> bool {
@@ -178,4 +282,24 @@ fn next_ms(policy: &BackupPolicy, after_ms: u64) -> Result<u64, String> {
         },
         after_ms,
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_policy_is_overdue_after_two_times_without_a_success() {
+        const HOUR_MS: u64 = 3_600_000;
+        let policy = json!({"name": "hourly", "schedule": "0 * * * *", "keep": 1});
+        let status = json!({"name": "hourly", "policy": policy, "created_ms": 0, "requested": 0, "last_success_ms": 5 * HOUR_MS});
+        let status: BackupStatus = serde_json::from_value(status).unwrap();
+        assert_eq!(problem(&status, 7 * HOUR_MS), None);
+        assert_eq!(
+            problem(&status, 8 * HOUR_MS).unwrap(),
+            "`hourly` has no recent success"
+        );
+    }
 }

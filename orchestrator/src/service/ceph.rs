@@ -217,13 +217,13 @@ impl Node {
                 "only rbd volumes can be mirrored; run `blixard volume move {name} --class rbd`"
             ))
         })?;
-        let (ceph, image) = (
-            self.ceph().await?,
-            Image {
-                pool,
-                name: name.clone(),
-            },
-        );
+        let export = self.read(|state| state.export(name)).await?;
+        if export != *name && matches!(action, MirrorAction::Enable { .. }) {
+            return Err(ApiError::conflict(format!(
+                "the other site finds a mirror by its name, but the image of volume `{name}` is named `{export}`; clone the volume under a name that is not in the trash"
+            )));
+        }
+        let (ceph, image) = (self.ceph().await?, Image { pool, name: export });
         let change = Box::pin(async {
             ceph.mirror(&image, action)
                 .await
@@ -237,7 +237,14 @@ impl Node {
                 .map(drop)?,
             _ => change.await.map(drop)?,
         }
-        ceph.mirror_status(&image).await.map_err(ApiError::conflict)
+        match ceph.mirror_status(&image).await {
+            // A resync starts by deleting the image.
+            Err(_) if matches!(action, MirrorAction::Resync) => Ok(MirrorStatus {
+                is_enabled: true,
+                ..MirrorStatus::default()
+            }),
+            status => status.map_err(ApiError::conflict),
+        }
     }
 
     pub(crate) async fn move_volume(
@@ -388,7 +395,7 @@ pub(super) fn choose_backing(state: &State, spec: &VolumeSpec) -> Result<Option<
         };
     }
     let source = parent
-        .and_then(|it| it.0.parse().ok())
+        .and_then(|it| it.0.parse::<blixard_api::volume::ExportName>().ok())
         .map(|it| state.backing(&it))
         .unwrap_or_default();
     let class = spec
@@ -415,10 +422,10 @@ pub(super) fn choose_backing(state: &State, spec: &VolumeSpec) -> Result<Option<
                 state,
                 Backing {
                     class,
-                    pool: spec.pool.clone().or(source.pool),
+                    pool: spec.pool.clone().or(source.pool.clone()),
                 },
             )?)
-            .filter(|it| *it != Backing::default()));
+            .filter(|it| *it != Backing::default() || source != Backing::default()));
         }
     };
     Err(ApiError::invalid(why))

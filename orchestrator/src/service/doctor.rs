@@ -5,15 +5,18 @@ use std::time::Duration;
 use blixard_api::operations::{Diagnosis, Severity};
 use blixard_api::paths::find_program;
 use blixard_api::platform::Feature;
-use serde_json::Value;
 
 use super::Node;
 use crate::agent::plan::LEASE;
+use crate::clock::now_ms;
 use crate::metrics::METRICS;
 use crate::state::{ResourceError, SCHEMA, State};
 
 const GLIDEFS_WAIT_MAX: Duration = Duration::from_secs(2);
 const FREE_BYTES_MIN: u64 = 2 << 30;
+/// VMs that one check names.
+const NAMED_MAX: usize = 10;
+const CLOCK_SKEW_MS_MAX: u64 = 30_000;
 
 struct Report {
     node: String,
@@ -38,9 +41,9 @@ impl Report {
 
 impl Node {
     pub(crate) async fn diagnose(&self) -> Vec<Diagnosis> {
-        let mut nodes = self.diagnose_node().await;
+        let mut nodes = self.diagnose_node(None).await;
         nodes.extend(
-            self.ask_peers::<Vec<Diagnosis>>("/cluster/doctor", &Value::Null)
+            self.ask_peers::<Vec<Diagnosis>>("/cluster/doctor", &now_ms().into())
                 .await
                 .concat(),
         );
@@ -64,13 +67,21 @@ impl Node {
             report.check("version", state.schema == SCHEMA, Severity::Warning, "some nodes run an older blixardd; run `blixard cluster upgrade`");
             report.check("fence", !state.operations.is_fenced, Severity::Failed, ResourceError::Fenced);
             report.check("CA", !state.keys.is_rotating(), Severity::Warning, super::nodes::pending_rotation(state).unwrap_or_default());
-            report.check("backups", state.operations.backups.values().flat_map(|it| &it.last).all(|it| it.error.is_none()), Severity::Warning, "a backup failed; see `blixard backup list`");
+            let problems = state.operations.backups.values().filter_map(|it| super::backups::problem(it, now_ms()));
+            let problems = Vec::from_iter(problems).join("; ");
+            report.check("backups", problems.is_empty(), Severity::Warning, format!("{problems}; see `blixard backup list`"));
+            let salvage = Vec::from_iter(state.salvage_notes().take(NAMED_MAX).map(|(vm, note)| format!("VM `{vm}`: {note}"))).join(". ");
+            report.check("salvage", salvage.is_empty(), Severity::Warning, salvage);
+            let waiting = state.failing_over().filter_map(|vm| Some(format!("VM `{}` is {}", vm.spec.name, state.failover_obstacle(vm)?)));
+            let waiting = Vec::from_iter(waiting.take(NAMED_MAX)).join(". ");
+            report.check("failover", waiting.is_empty(), Severity::Warning, waiting);
             report.check("gitops", state.operations.git.values().all(|it| it.sync.error.is_none()), Severity::Warning, "a sync failed; see `blixard gitops list`");
         });
         [report.all, nodes].concat()
     }
 
-    pub(crate) async fn diagnose_node(&self) -> Vec<Diagnosis> {
+    /// `peer_ms` is the time on the node that asks.
+    pub(crate) async fn diagnose_node(&self, peer_ms: Option<u64>) -> Vec<Diagnosis> {
         let (mut report, glidefs) = (
             Report {
                 node: self.cluster.node_name(),
@@ -79,6 +90,7 @@ impl Node {
             &self.config.glidefs,
         );
         report.check("quorum", self.cluster.cut_off_for() < LEASE, Severity::Failed, "it cannot reach a majority; check the other nodes and the firewall for their `listen` ports");
+        self.check_conditions(&mut report, peer_ms);
         let health = tokio::time::timeout(GLIDEFS_WAIT_MAX, self.disks.api.bytes("/healthz")).await;
         report.check(
             "GlideFS",
@@ -109,6 +121,36 @@ impl Node {
         );
         self.check_installation(&mut report);
         report.all
+    }
+
+    fn check_conditions(&self, report: &mut Report, peer_ms: Option<u64>) {
+        let conditions = self
+            .cluster
+            .known()
+            .look(|state| state.health.conditions.get(&self.cluster.me).cloned());
+        let conditions = conditions
+            .into_iter()
+            .flatten()
+            .map(|(it, why)| format!("{it} ({why}); {}", it.advice()));
+        let conditions = Vec::from_iter(conditions).join(". ");
+        report.check(
+            "conditions",
+            conditions.is_empty(),
+            Severity::Failed,
+            conditions,
+        );
+        if let Some(skew_ms) = peer_ms.map(|it| it.abs_diff(now_ms())) {
+            let advice = format!(
+                "it differs by {} s from that of the node that you asked; check NTP on both",
+                skew_ms / 1000
+            );
+            report.check(
+                "clock",
+                skew_ms <= CLOCK_SKEW_MS_MAX,
+                Severity::Warning,
+                advice,
+            );
+        }
     }
 
     fn check_installation(&self, report: &mut Report) {

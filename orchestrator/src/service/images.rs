@@ -202,7 +202,11 @@ impl<H, S: Storage> Node<H, S> {
     async fn purge_image(&self, id: &Name) -> Result<()> {
         self.change_image(ImageChange::Retire { id: id.clone() })
             .await?;
-        for part in [Part::Disk, Part::Kernel, Part::Initrd] {
+        let is_shared = self.read(|state| state.is_shared(id)).await?;
+        for part in [Part::Disk, Part::Kernel, Part::Initrd]
+            .into_iter()
+            .filter(|_| !is_shared)
+        {
             // A later attempt has a higher generation, so it can take over from a node that failed.
             let deleted = self
                 .disks

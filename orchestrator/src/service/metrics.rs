@@ -4,6 +4,7 @@ use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use blixard_api::deployment::Rollout;
+use blixard_api::failover::Condition;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
@@ -74,6 +75,7 @@ impl Node {
         self.cluster.known().look(|state| {
             node_metrics(&mut scrape, state);
             workload_metrics(&mut scrape, state);
+            recovery_metrics(&mut scrape, state);
         });
         self.function_metrics(&mut scrape);
         Box::pin(self.storage_metrics(&mut scrape)).await;
@@ -242,6 +244,37 @@ fn node_metrics(scrape: &mut Scrape, state: &State) {
         "ca_rotating",
         "1 while an old CA is still accepted",
         state.keys.is_rotating(),
+    );
+}
+
+fn recovery_metrics(scrape: &mut Scrape, state: &State) {
+    let conditions = state.nodes.iter().flat_map(|(id, node)| {
+        Condition::ALL.iter().map(|it| {
+            let name = serde_json::json!(it)
+                .as_str()
+                .unwrap_or_default()
+                .to_owned();
+            let labels = vec![("node", node.name.to_string()), ("condition", name)];
+            (labels, state.has_condition(*id, *it).into())
+        })
+    });
+    scrape.gauges(
+        "node_condition",
+        "1 while the node reports this fault",
+        conditions,
+    );
+    let waiting = state
+        .failing_over()
+        .filter(|it| state.failover_obstacle(it).is_some());
+    scrape.gauge(
+        "failovers_waiting",
+        "VMs that wait for a failed node instead of failing over",
+        waiting.count() as u64,
+    );
+    scrape.gauge(
+        "salvage_items",
+        "Failovers that may have left writes behind",
+        state.salvage_notes().count() as u64,
     );
 }
 

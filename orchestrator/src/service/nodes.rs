@@ -1,7 +1,8 @@
 //! Cluster membership and status.
 
+use blixard_api::failover::NodeStatus;
 use blixard_api::model::{Name, NodeId};
-use blixard_api::resources::{Invitation, LastKnown, NodeDocument, Role, VmDocument};
+use blixard_api::resources::{Invitation, LastKnown, Role, VmDocument};
 use hyper::Method;
 
 use super::{ApiError, Node, Result, random_token, views};
@@ -14,7 +15,7 @@ use crate::state::{Command, Done, Event, Phase, Refused};
 const ROTATION_WAIT_MAX: std::time::Duration = std::time::Duration::from_secs(15);
 
 impl<H, S> Node<H, S> {
-    pub(crate) async fn list_nodes(&self) -> Result<Vec<NodeDocument>> {
+    pub(crate) async fn list_nodes(&self) -> Result<Vec<NodeStatus>> {
         let replica = self.cluster.current().await?;
         let (voters, leader) = self.cluster.voters();
         let role = |id: NodeId| match voters.contains(&id) {
@@ -22,7 +23,21 @@ impl<H, S> Node<H, S> {
             true => Role::Votes,
             false => Role::Listens,
         };
-        Ok(replica.look(|state| views::nodes(state, self.cluster.me, role)))
+        Ok(replica.look(|state| {
+            let nodes = views::nodes(state, self.cluster.me, role)
+                .into_iter()
+                .map(|node| {
+                    let mut status = NodeStatus::from(node);
+                    status.conditions = state
+                        .health
+                        .conditions
+                        .get(&status.id)
+                        .cloned()
+                        .unwrap_or_default();
+                    status
+                });
+            nodes.collect()
+        }))
     }
 
     pub(crate) async fn events(&self) -> Result<Vec<Event>> {
@@ -64,6 +79,9 @@ impl<H, S> Node<H, S> {
                 if vm.moving.is_none() && vm.phase == Phase::Running {
                     view.why = view.why.or_else(|| scheduler::stuck(state, vm));
                 }
+                // The leader is about to evict it, and the drain has to wait for that.
+                view.why
+                    .take_if(|_| scheduler::evacuation_cause(state, id, vm).is_some());
                 view
             });
             remaining.collect()
@@ -107,7 +125,7 @@ impl<H, S> Node<H, S> {
     }
 
     /// `self.identity` is the one from startup, which a rotation replaces.
-    fn current_identity(&self) -> Result<Option<Identity>> {
+    pub(super) fn current_identity(&self) -> Result<Option<Identity>> {
         Identity::read(&self.config.data_dir).map_err(ApiError::internal)
     }
 

@@ -2,11 +2,14 @@
 //!
 //! The state is written to the volume `cluster.ID` and snapshotted, so it is encrypted and copied like any other data, and a
 //! reader never sees half a write. A restore creates `cluster.ID.fenced`, which stops the old cluster.
+//! Before that it creates `cluster.ID.ping`, which a live cluster purges.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use blixard_api::model::{DiskSpec, Generation, Name};
+use blixard_api::model::{DiskSpec, Generation, Name, NodeId};
 use blixard_api::operations::{Restored, state_volume};
+use blixard_api::recovery::{ClusterRestored, RestoreCluster};
 use blixard_api::requests::Options;
 use hyper::Method;
 use serde::{Deserialize, Serialize};
@@ -16,9 +19,9 @@ use tokio::time::{Instant, sleep};
 
 use super::{ApiError, Node, Result, random_token};
 use crate::cluster::keyring::Keyring;
-use crate::cluster::keys;
+use crate::cluster::{invitation, keys};
 use crate::metrics::METRICS;
-use crate::state::{Command, OperationsChange, SCHEMA, State};
+use crate::state::{Command, OperationsChange, Phase, SCHEMA, State};
 use crate::storage::Storage as _;
 
 const INTERVAL: Duration = Duration::from_secs(10);
@@ -29,6 +32,10 @@ const SNAPSHOTS_KEPT: usize = 3;
 const VOLUME_GB: f64 = 4.0;
 const SECTOR_BYTES: u64 = 512;
 const FENCED: &str = ".fenced";
+const PING: &str = ".ping";
+/// Long enough for a leader to look twice, with an election in between.
+const PING_WAIT: Duration = Duration::from_secs(25);
+const CONNECT_WAIT_MAX: Duration = Duration::from_secs(3);
 
 static WRITING: Semaphore = Semaphore::const_new(1);
 
@@ -38,6 +45,9 @@ struct Backup<S> {
     /// Empty unless the store is encrypted.
     keyring: Keyring,
     state: S,
+    /// The cluster's CA certificate and its nodes' addresses, by which a restore recognizes nodes that still run.
+    #[serde(default)]
+    members: Option<(String, BTreeMap<NodeId, String>)>,
 }
 
 impl Node {
@@ -52,13 +62,14 @@ impl Node {
                     it.revision,
                     it.schema >= 9
                         && !it.operations.is_fenced
+                        && !it.is_drill()
                         && (it.has_resources() || it.operations.cluster_id.is_some()),
                 )
             });
             let outcome: Result<()> = Box::pin(async {
                 if is_shared
                     && is_needed
-                    && self.cluster.is_leader()
+                    && self.cluster.is_steward()
                     && !self.notice_fence().await?
                     && revision != saved
                     && Instant::now() >= due
@@ -78,6 +89,29 @@ impl Node {
                     error = error.1,
                     "cannot back up the cluster state; retrying"
                 );
+            }
+        }
+    }
+
+    /// Shows a restore that this cluster is alive. Never returns.
+    pub(crate) async fn answer_restores(&self) {
+        loop {
+            sleep(INTERVAL).await;
+            let id = self.cluster.known().look(|it| {
+                it.operations
+                    .cluster_id
+                    .clone()
+                    .filter(|_| !it.operations.is_fenced)
+            });
+            let Some(ping) = id
+                .filter(|_| self.cluster.is_steward())
+                .map(|it| state_volume(&it, PING))
+            else {
+                continue;
+            };
+            if let Ok(Some(_)) = Box::pin(self.disks.find(&ping)).await {
+                tracing::warn!("another cluster is trying to restore this one's state");
+                self.disks.take_back(&ping).await.ok();
             }
         }
     }
@@ -134,28 +168,20 @@ impl Node {
         };
         let state = self.read(|state| Box::new(state.clone())).await?;
         let revision = state.revision;
-        let json = tokio::task::spawn_blocking(|| serde_json::to_vec(&Backup { keyring, state }))
-            .await
-            .map_err(ApiError::internal)?
-            .map_err(ApiError::internal)?;
-        self.create_state_volume(&name).await?;
-        if self
-            .disks
-            .open(&name, Generation(revision))
-            .await
-            .is_err_and(|it| it.is_final)
-        {
-            // An earlier term as leader may have left half a backup in this node's cache.
-            self.disks
-                .api
-                .ask::<Value>(
-                    Method::DELETE,
-                    &format!("/api/exports/{name}?accept_loss=true"),
-                    None,
-                )
-                .await?;
-            self.disks.open(&name, Generation(revision)).await?;
-        }
+        let members = self
+            .current_identity()?
+            .map(|it| (it.cluster, self.cluster.addresses()));
+        let json = tokio::task::spawn_blocking(|| {
+            serde_json::to_vec(&Backup {
+                keyring,
+                state,
+                members,
+            })
+        })
+        .await
+        .map_err(ApiError::internal)?
+        .map_err(ApiError::internal)?;
+        Box::pin(self.open_state_volume(&name, Generation(revision))).await?;
         let (snapshot, mut older) = (
             format!("r{revision:020}"),
             self.disks.snapshots(&name).await?,
@@ -179,10 +205,25 @@ impl Node {
         Ok(revision)
     }
 
+    async fn open_state_volume(&self, name: &Name, generation: Generation) -> Result<()> {
+        self.create_state_volume(name).await?;
+        if self
+            .disks
+            .open(name, generation)
+            .await
+            .is_err_and(|it| it.is_final)
+        {
+            // An earlier term as leader may have left half a backup in this node's cache.
+            self.disks.drop_stranded(name).await?;
+            self.disks.open(name, generation).await?;
+        }
+        Ok(())
+    }
+
     /// The old cluster is fenced only after its backup has proved readable.
-    pub(crate) async fn restore_cluster(&self, cluster: Option<Name>) -> Result<Restored> {
+    pub(crate) async fn restore_cluster(&self, request: RestoreCluster) -> Result<ClusterRestored> {
         self.read(State::may_restore).await??;
-        let cluster = match cluster {
+        let cluster = match request.cluster {
             Some(id) => id,
             None => self.only_backup().await?,
         };
@@ -195,9 +236,15 @@ impl Node {
         let newest = newest.ok_or_else(|| {
             ApiError::not_found(format!("cluster `{cluster}` never completed a backup"))
         })?;
-        let Backup { mut keyring, state } =
-            Box::pin(self.read_backup(&state_volume(&cluster, &format!("@{}", newest.name))))
-                .await?;
+        let Backup {
+            keyring,
+            mut state,
+            members,
+        } = Box::pin(self.read_backup(&state_volume(&cluster, &format!("@{}", newest.name))))
+            .await?;
+        if !request.force && !request.drill {
+            Box::pin(self.check_is_dead(&cluster, &state, members)).await?;
+        }
         let lost_secrets = state
             .secret_values()
             .filter(|it| keyring.open(it.2).is_none())
@@ -207,36 +254,132 @@ impl Node {
                     .then(|| "the Ceph connection".to_owned()),
             )
             .collect();
-        let ours = self
-            .cluster
-            .with_keyring(|it| Some(it.clone()).filter(|it| !it.keys.is_empty()))
-            .await?;
-        keyring = Keyring {
-            keys: [keyring.keys, ours.keys].concat(),
-            ..ours
-        };
-        self.cluster
-            .ask(
-                None,
-                Command::Keys(
-                    self.read(|state| keys::share(state, &keyring, false))
-                        .await?,
-                ),
-            )
-            .await?;
-        self.create_state_volume(&state_volume(&cluster, FENCED))
-            .await?;
-        let restored = Restored {
+        let has_ceph = !keyring.keys.is_empty();
+        self.adopt_keys(keyring).await?;
+        let mut left_out = Vec::new();
+        if request.drill {
+            left_out = Box::pin(self.fork_for_drill(&mut state, has_ceph)).await?;
+        } else {
+            Box::pin(self.drop_stale_memory(&mut state)).await;
+            self.create_state_volume(&state_volume(&cluster, FENCED))
+                .await?;
+        }
+        let mut restored = ClusterRestored::from(Restored {
             cluster,
             taken_at: newest.taken_at,
             vms: state.vms.len(),
             functions: state.functions.all.len(),
             lost_secrets,
-        };
+        });
+        restored.left_out = left_out;
         self.change_operations(OperationsChange::Restore(state), &Options::default())
             .await?;
         Box::pin(self.cluster.compact()).await;
         Ok(restored)
+    }
+
+    async fn adopt_keys(&self, theirs: Keyring) -> Result<()> {
+        let ours = self
+            .cluster
+            .with_keyring(|it| Some(it.clone()).filter(|it| !it.keys.is_empty()))
+            .await?;
+        let keyring = Keyring {
+            keys: [theirs.keys, ours.keys].concat(),
+            ..ours
+        };
+        let share = self
+            .read(|state| keys::share(state, &keyring, false))
+            .await?;
+        Ok(self
+            .cluster
+            .ask(None, Command::Keys(share))
+            .await
+            .map(drop)?)
+    }
+
+    /// Tries the cluster's nodes, which also works from a copy of its store, and then the store, which also works from
+    /// another network.
+    async fn check_is_dead(
+        &self,
+        cluster: &Name,
+        state: &State,
+        members: Option<(String, BTreeMap<NodeId, String>)>,
+    ) -> Result<()> {
+        let alive = |evidence: String| {
+            ApiError::conflict(format!(
+                "cluster {cluster} is alive: {evidence}. A restore would stop its VMs for good. Rehearse with --drill, or stop its nodes first, or add --force"
+            ))
+        };
+        if self
+            .disks
+            .find(&state_volume(cluster, FENCED))
+            .await?
+            .is_some()
+        {
+            return Ok(());
+        }
+        let (ca, addresses) = members.unwrap_or_default();
+        let probes = addresses.iter().map(|(node, address)| {
+            let client = invitation::stranger(&ca, *node, address);
+            async move {
+                tokio::time::timeout(CONNECT_WAIT_MAX, client.ok()?.connect())
+                    .await
+                    .ok()?
+                    .ok()
+                    .map(|_| address)
+            }
+        });
+        if let Some(address) = futures_util::future::join_all(probes)
+            .await
+            .into_iter()
+            .flatten()
+            .next()
+        {
+            return Err(alive(format!("its node at {address} responds")));
+        }
+        if state.schema < 10 {
+            return Ok(());
+        }
+        let (ping, deadline) = (state_volume(cluster, PING), Instant::now() + PING_WAIT);
+        self.create_state_volume(&ping).await?;
+        self.disks.release(&ping).await?;
+        while Instant::now() < deadline {
+            sleep(INTERVAL / 10).await;
+            if self.disks.find(&ping).await?.is_none() {
+                return Err(alive("its leader responds through the store".to_owned()));
+            }
+        }
+        Ok(self.disks.take_back(&ping).await?)
+    }
+
+    /// A memory image fits its disks only if the VM has not been placed since the state was saved, which a later generation
+    /// on the image would show. An RBD image may have changed unnoticed.
+    async fn drop_stale_memory(&self, state: &mut State) {
+        let suspended = state
+            .vms
+            .values()
+            .filter(|it| it.memory.is_some())
+            .map(|vm| {
+                let mut disks = vm.spec.disks.iter();
+                let is_settled = vm.phase == Phase::Suspended
+                    && disks.all(|it| state.backing(&it.name).class.is_glidefs());
+                (
+                    vm.spec.name.clone(),
+                    is_settled.then(|| state.export(&vm.spec.name.of_memory())),
+                )
+            });
+        for (name, export) in Vec::from_iter(suspended) {
+            let generation = futures_util::future::OptionFuture::from(
+                export.as_ref().map(|it| self.disks.generation(it)),
+            )
+            .await;
+            if generation
+                .flatten()
+                .is_none_or(|it| it > state.newest_generation())
+            {
+                state.vms.entry(name).and_modify(|vm| vm.memory = None);
+            }
+        }
     }
 
     async fn only_backup(&self) -> Result<Name> {

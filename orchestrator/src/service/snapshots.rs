@@ -1,6 +1,6 @@
 //! Snapshots and forks of VMs. Both run on the node that has the VM's disks.
-//!
-//! Disks are handled one at a time. A VM with several disks must therefore be stopped, or they would be inconsistent.
+
+use std::time::Duration;
 
 use blixard_api::client::{Client, ClientError};
 use blixard_api::definition::VmDefinition;
@@ -11,10 +11,14 @@ use hyper::Method;
 use serde_json::json;
 
 use super::{ApiError, Node, Result, random_token};
-use crate::state::{Command, Define, Done, Memory, Phase, Refused, Vm, Wanted};
+use crate::hypervisor::{Hypervisor, Status, VmInstance};
+use crate::state::{ArchiveChange, Command, Define, Done, Memory, Phase, Refused, Vm, Wanted};
 use crate::storage::Storage;
 
-impl<H, S: Storage> Node<H, S> {
+/// The longest that a snapshot keeps a VM paused.
+const PAUSE_MAX: Duration = Duration::from_secs(15);
+
+impl<H: Hypervisor, S: Storage> Node<H, S> {
     /// Returns once the snapshot is in the store.
     pub(crate) async fn take_snapshot(
         &self,
@@ -23,12 +27,7 @@ impl<H, S: Storage> Node<H, S> {
         options: &Options,
     ) -> Result<TakeSnapshot> {
         let (vm, other) = self.locate_disks(name, options).await?;
-        let (disks, snapshot) = (vm.spec.disks.len(), &request.name);
-        if disks > 1 && !matches!(vm.phase, Phase::Stopped | Phase::Asleep) {
-            return Err(ApiError::conflict(format!(
-                "VM `{name}` has {disks} disks and is not stopped, so the snapshot would be inconsistent; run `blixard vm stop {name}` first"
-            )));
-        }
+        let snapshot = &request.name;
         if let Some(other) = other {
             let path = format!("/v1/vms/{name}/snapshots?passed_on=true");
             let taken = other.ask(Method::POST, &path, Some(&json!(request))).await;
@@ -49,31 +48,110 @@ impl<H, S: Storage> Node<H, S> {
                 )));
             }
         }
-        let frozen = Box::pin(self.freeze(&vm)).await;
-        let mut taken = Vec::new();
-        let outcome = async {
-            for disk in &vm.spec.disks {
-                self.disks.take_snapshot(&disk.name, snapshot).await?;
-                taken.push(&disk.name);
+        let disks = Vec::from_iter(vm.spec.disks.iter().map(|it| it.name.clone()));
+        Box::pin(self.snapshot_together(&vm, &disks, snapshot)).await?;
+        Ok(request)
+    }
+
+    /// Snapshots all of the disks at one instant, or none of them.
+    pub(super) async fn snapshot_together(
+        &self,
+        vm: &Vm,
+        disks: &[Name],
+        snapshot: &str,
+    ) -> Result<()> {
+        let frozen = Box::pin(self.freeze(vm)).await;
+        let outcome = match disks {
+            [disk] => self
+                .disks
+                .take_snapshot(disk, snapshot)
+                .await
+                .map_err(Into::into),
+            _ => Box::pin(self.snapshot_paused(vm, disks, snapshot)).await,
+        };
+        self.thaw(vm, frozen).await;
+        for disk in disks.iter().filter(|_| outcome.is_err() && disks.len() > 1) {
+            if let Err(error) = self.disks.remove_snapshot(disk, snapshot).await
+                && !error.is_absent()
+            {
+                tracing::warn!(%disk, snapshot, %error, "cannot clean up an incomplete snapshot; delete it manually");
             }
-            let (now, _) = self.locate_disks(name, options).await?;
-            if disks > 1 && now.changed != vm.changed {
-                return Err(ApiError::conflict(format!(
-                    "VM `{name}` was started during the snapshot; stop it and try again"
-                )));
-            }
-            Ok(())
         }
-        .await;
-        self.thaw(&vm, frozen).await;
-        if outcome.is_err() {
-            for disk in taken {
-                if let Err(error) = self.disks.remove_snapshot(disk, snapshot).await {
-                    tracing::warn!(%disk, snapshot, %error, "cannot clean up an incomplete snapshot; delete it manually");
-                }
-            }
+        outcome
+    }
+
+    /// A freeze is not enough, because it needs the agent and does not stop writes to a raw device.
+    async fn snapshot_paused(&self, vm: &Vm, disks: &[Name], snapshot: &str) -> Result<()> {
+        let name = &vm.spec.name;
+        let changed = || {
+            ApiError::conflict(format!(
+                "VM `{name}` is starting, stopping or moving; try again"
+            ))
+        };
+        if vm.moving.is_some() || vm.placement.is_some_and(|it| it.node != self.cluster.me) {
+            return Err(changed());
         }
-        outcome.map(|()| request)
+        // This shortens the pause, and avoids it if the store is down.
+        for disk in disks.iter().filter(|_| vm.placement.is_some()) {
+            self.disks.drain(disk).await?;
+        }
+        // The agent resumes the VM when the hold ends, if the VM is still this node's by then.
+        let _hold = self.holds.acquire(name).await;
+        let mut instance = self.instance(name).await?;
+        if let Some(instance) = &mut instance {
+            if !matches!(instance.status, Status::Runs | Status::Paused)
+                || vm.wanted != Wanted::Running
+            {
+                return Err(changed());
+            }
+            self.hypervisor
+                .pause(instance)
+                .await
+                .map_err(ApiError::internal)?;
+            instance.status = Status::Paused;
+        }
+        let taken = futures_util::future::join_all(
+            disks
+                .iter()
+                .map(|it| self.disks.take_snapshot(it, snapshot)),
+        );
+        let limit = instance.as_ref().map_or(Duration::MAX, |_| PAUSE_MAX);
+        let taken = tokio::time::timeout(limit, taken).await;
+        let taken = taken.map_err(|_late| {
+            ApiError::unavailable("the store did not take the snapshots within 15 s")
+        })?;
+        taken.into_iter().collect::<Result<(), _>>()?;
+        let now = self.find_vm(name).await?;
+        let is_steady = match instance {
+            Some(_) => (now.placement, now.moving) == (vm.placement, None),
+            None => now.changed == vm.changed,
+        };
+        (is_steady && self.instance(name).await? == instance)
+            .then_some(())
+            .ok_or_else(changed)
+    }
+
+    async fn instance(&self, name: &Name) -> Result<Option<VmInstance>> {
+        let all = self.hypervisor.list().await.map_err(ApiError::internal)?;
+        Ok(all.into_iter().find(|it| it.name == *name))
+    }
+
+    /// Deletes a snapshot, after any backup that needs it has left the catalog.
+    pub(super) async fn remove_snapshot(&self, disk: &Name, snapshot: &str) -> Result<()> {
+        let export = self.read(|state| {
+            state
+                .archive
+                .has_backup(snapshot)
+                .then(|| state.export(disk))
+        });
+        if let Some(export) = export.await? {
+            let forget = ArchiveChange::ForgetBackup {
+                snapshot: snapshot.to_owned(),
+                export: export.into(),
+            };
+            self.cluster.submit(None, forget).await?;
+        }
+        Ok(self.disks.remove_snapshot(disk, snapshot).await?)
     }
 
     /// The snapshots that all of the VM's disks have.
@@ -113,15 +191,15 @@ impl<H, S: Storage> Node<H, S> {
         }
         let (mut missing, mut has_deleted) = (None, false);
         for disk in &vm.spec.disks {
-            match self.disks.remove_snapshot(&disk.name, snapshot).await {
+            match self.remove_snapshot(&disk.name, snapshot).await {
                 Ok(()) => has_deleted = true,
                 // An interrupted attempt may have deleted it from some disks.
-                Err(error) if error.is_absent() => missing = Some(error),
-                Err(error) => return Err(error.into()),
+                Err(error) if error.0 == hyper::StatusCode::NOT_FOUND => missing = Some(error),
+                Err(error) => return Err(error),
             }
         }
         match missing {
-            Some(error) if !has_deleted => Err(error.into()),
+            Some(error) if !has_deleted => Err(error),
             _ => Ok(()),
         }
     }
@@ -272,7 +350,7 @@ impl<H, S: Storage> Node<H, S> {
                 .known()
                 .look(|state| state.nodes.get(&id).is_none_or(|it| it.is_lost))
         };
-        if node.is_some_and(is_lost) {
+        if node.is_some_and(is_lost) || vm.guest.takeover.is_some() {
             return Err(ApiError::conflict(format!(
                 "the node with the disks of VM `{name}` is lost; run `blixard vm start {name}` to open them on another node"
             )));

@@ -1,10 +1,13 @@
 //! Builds API responses from the cluster state.
 
+use std::collections::BTreeMap;
+
+use blixard_api::failover::VmStatus;
 use blixard_api::model::NodeId;
 use blixard_api::resources::{NodeDocument, Role, VmDocument};
 
 use crate::scheduler::CPU_OVERCOMMIT;
-use crate::state::{State, Vm};
+use crate::state::{Phase, State, Vm};
 
 pub(crate) fn vm(state: &State, vm: &Vm) -> VmDocument {
     let name = |id: NodeId| state.nodes.get(&id).map(|it| it.name.clone());
@@ -13,7 +16,11 @@ pub(crate) fn vm(state: &State, vm: &Vm) -> VmDocument {
         name: vm.spec.name.clone(),
         phase: vm.phase,
         wanted: vm.wanted,
-        why: vm.why.clone().or_else(|| obstacle(state, vm)),
+        why: state
+            .failover_obstacle(vm)
+            .filter(|_| vm.needs_a_node())
+            .or_else(|| vm.why.clone())
+            .or_else(|| obstacle(state, vm)),
         created_disks: match state.schema {
             6.. => vm.created.clone(),
             // A node that is not upgraded yet deletes every disk.
@@ -35,6 +42,22 @@ pub(crate) fn vm(state: &State, vm: &Vm) -> VmDocument {
     }
 }
 
+pub(super) fn vm_statuses<'a>(
+    state: &State,
+    vms: impl IntoIterator<Item = &'a Vm>,
+) -> Vec<VmStatus> {
+    let mut notes = BTreeMap::<_, Vec<String>>::new();
+    for (name, note) in state.salvage_notes() {
+        notes.entry(name).or_default().push(note);
+    }
+    let status = |it: &Vm| {
+        let mut status = VmStatus::from(vm(state, it));
+        status.salvage = notes.remove(&it.spec.name).unwrap_or_default();
+        status
+    };
+    vms.into_iter().map(status).collect()
+}
+
 /// What keeps the cluster from acting on a VM.
 fn obstacle(state: &State, vm: &Vm) -> Option<String> {
     let Some(placement) = vm.placement else {
@@ -53,8 +76,20 @@ fn obstacle(state: &State, vm: &Vm) -> Option<String> {
             node.name
         ));
     }
-    vm.must_fence
-        .then(|| "waiting for the lease of the instance on the lost node to expire".to_owned())
+    if let Some(condition) = state
+        .condition_against(placement.node, vm)
+        .filter(|_| vm.phase != Phase::Running)
+    {
+        return Some(format!(
+            "{}: {condition}; to move the VM anyway, see `blixard vm failover --help`",
+            node.name
+        ));
+    }
+    let why = match vm.guest.takeover {
+        Some(_) => "taking its disks over, which needs the store",
+        None => "waiting for the lease of the instance on the lost node to expire",
+    };
+    vm.must_fence.then(|| why.to_owned())
 }
 
 pub(crate) fn nodes(state: &State, me: NodeId, role: impl Fn(NodeId) -> Role) -> Vec<NodeDocument> {

@@ -4,15 +4,15 @@ use std::ops::Bound;
 use std::time::Duration;
 
 use blixard_api::definition::{VmDefinition, is_public_key};
+use blixard_api::failover::VmStatus;
 use blixard_api::model::Name;
 use blixard_api::requests::{Options, Restart, SetState};
-use blixard_api::resources::VmDocument;
 use tokio::net::TcpListener;
 use tokio::time::Instant;
 
 use super::{ApiError, Caller, Node, Result, admission, views};
 use crate::hypervisor::Hypervisor;
-use crate::state::{Command, Define, Done, Kind, Refused, Wanted};
+use crate::state::{ArchiveChange, Change, Command, Define, Done, Kind, Refused, Wanted};
 
 /// A long poll returns the unchanged VM after this time.
 const CHANGE_WAIT_MAX: Duration = Duration::from_secs(20);
@@ -38,7 +38,7 @@ impl<H: Hypervisor, S> Node<H, S> {
         &self,
         caller: &Caller,
         list: &ListOptions,
-    ) -> Result<Vec<VmDocument>> {
+    ) -> Result<Vec<VmStatus>> {
         let after: Option<Name> = list
             .cursor
             .as_deref()
@@ -57,10 +57,12 @@ impl<H: Hypervisor, S> Node<H, S> {
                         .as_ref()
                         .is_none_or(|it| name.as_str().contains(it))
             });
-            matching
-                .take(list.limit.unwrap_or(usize::MAX))
-                .map(|(_, vm)| views::vm(state, vm))
-                .collect()
+            views::vm_statuses(
+                state,
+                matching
+                    .take(list.limit.unwrap_or(usize::MAX))
+                    .map(|it| it.1),
+            )
         })
         .await
     }
@@ -83,12 +85,12 @@ impl<H: Hypervisor, S> Node<H, S> {
     }
 
     /// With `after`, waits for a change after that revision.
-    pub(crate) async fn get_vm(&self, name: &Name, after: Option<u64>) -> Result<VmDocument> {
+    pub(crate) async fn get_vm(&self, name: &Name, after: Option<u64>) -> Result<VmStatus> {
         let replica = self.cluster.current().await?;
         let mut changes = replica.changes();
         let deadline = Instant::now() + CHANGE_WAIT_MAX;
         loop {
-            let vm = replica.look(|state| Some(views::vm(state, state.vms.get(name)?)));
+            let vm = replica.look(|state| views::vm_statuses(state, state.vms.get(name)).pop());
             let vm = vm.ok_or_else(|| Refused::NoVm(name.clone()))?;
             if after.is_none_or(|after| vm.changed > after) || Instant::now() >= deadline {
                 return Ok(vm);
@@ -140,6 +142,23 @@ impl<H: Hypervisor, S> Node<H, S> {
             },
         };
         self.propose(command, options).await
+    }
+
+    /// Deletes a VM, and skips the trash.
+    pub(crate) async fn purge_vm(&self, vm: Name, options: &Options) -> Result<Done> {
+        let change: Change = match self.read(|state| state.schema).await? {
+            10.. => ArchiveChange::PurgeVm(vm).into(),
+            _ => Command::Want {
+                vm,
+                wanted: Wanted::Deleted,
+                at_once: false,
+            }
+            .into(),
+        };
+        Ok(self
+            .cluster
+            .submit(options.request_id.clone(), change)
+            .await?)
     }
 
     pub(crate) async fn restart(

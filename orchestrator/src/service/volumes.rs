@@ -14,9 +14,10 @@ use serde_json::json;
 
 use super::{ApiError, IfExists, Node, Result, random_token};
 use crate::state::{
-    Access, Command, Done, Kind, Refused, ResourceError, State, Vm, VolumeChange, VolumeOutcome,
+    Access, ArchiveChange, Change, Command, Done, Kind, Refused, ResourceError, State, Vm,
+    VolumeChange, VolumeOutcome,
 };
-use crate::storage::Storage;
+use crate::storage::{Storage, has_backups};
 
 impl Node {
     /// The cursor is the last name of the previous page.
@@ -42,12 +43,18 @@ impl Node {
     /// Adopts an export of this name, which may be left from an interrupted attempt.
     pub(crate) async fn put_volume(
         &self,
-        request: VolumeSpec,
+        mut request: VolumeSpec,
         if_exists: IfExists,
         options: &Options,
     ) -> Result<Done> {
         if let Some(done) = self.earlier_result(options.request_id.as_deref()).await? {
             return Ok(done);
+        }
+        if let Some(from) = self
+            .read(|state| deleted_source(state, &request.disk))
+            .await?
+        {
+            request.disk.from = Some(from);
         }
         let (spec, backing) = (
             &request.disk,
@@ -120,8 +127,11 @@ impl Node {
             if let Some(backing) = &backing {
                 self.assign(&spec.name, generation, backing, None).await?;
             }
-            match (self.disks.find(&spec.name).await?, spec.parent()) {
-                (Some(found), Some((parent, _))) if found.parent.as_deref() != Some(parent) => {
+            let parent = spec
+                .parent()
+                .map(|it| self.cluster.known().look(|state| state.source_export(it.0)));
+            match (self.disks.find(&spec.name).await?, &parent) {
+                (Some(found), Some(_)) if found.parent != parent => {
                     Err(ApiError::conflict(format!(
                         "an export `{}` already exists and has another source; choose another name",
                         spec.name
@@ -235,7 +245,12 @@ impl Node {
         })
     }
 
-    pub(crate) async fn delete_volume(&self, name: Name, options: &Options) -> Result<Done> {
+    pub(crate) async fn delete_volume(
+        &self,
+        name: Name,
+        purge: bool,
+        options: &Options,
+    ) -> Result<Done> {
         if let Some(done) = self.earlier_result(options.request_id.as_deref()).await? {
             return Ok(done);
         }
@@ -244,11 +259,21 @@ impl Node {
             if let Some(vm) = self.read(|state| state.mounted_by(name).cloned()).await? {
                 return Err(ResourceError::InUse(Kind::Volume, name.clone(), Kind::Vm, vm).into());
             }
-            Ok(self
-                .disks
-                .delete(name, generation)
-                .await
-                .map(|()| VolumeOutcome::Deleted)?)
+            let (can_retire, has_trash) = self
+                .read(|state| (state.schema >= 10, state.has_trash()))
+                .await?;
+            if has_trash && !purge || can_retire && Box::pin(has_backups(&self.disks, name)).await?
+            {
+                let retire = ArchiveChange::RetireVolume {
+                    name: name.clone(),
+                    generation,
+                    purge,
+                };
+                self.cluster.submit(None, retire).await?;
+            } else {
+                self.disks.delete(name, generation).await?;
+            }
+            Ok(VolumeOutcome::Deleted)
         };
         self.locked(name, Access::Detached, options, delete).await
     }
@@ -274,12 +299,12 @@ impl Node {
         let act = || async move {
             match action {
                 SnapshotAction::List => Ok(()),
-                SnapshotAction::Create(snapshot) => self.disks.take_snapshot(name, snapshot).await,
-                SnapshotAction::Delete(snapshot) => {
-                    self.disks.remove_snapshot(name, snapshot).await
+                SnapshotAction::Create(snapshot) => {
+                    Ok(self.disks.take_snapshot(name, snapshot).await?)
                 }
+                SnapshotAction::Delete(snapshot) => self.remove_snapshot(name, snapshot).await,
                 SnapshotAction::Restore(snapshot) => {
-                    self.disks.restore_snapshot(name, snapshot).await
+                    Ok(self.disks.restore_snapshot(name, snapshot).await?)
                 }
             }
         };
@@ -299,7 +324,7 @@ impl Node {
                     self.disks.open(name, generation).await?;
                     let outcome = act().await;
                     self.disks.release(name).await?;
-                    Ok(outcome.map(|()| VolumeOutcome::Unchanged)?)
+                    outcome.map(|()| VolumeOutcome::Unchanged)
                 };
                 self.locked(name, Access::Offline, &Options::default(), offline)
                     .await?;
@@ -332,16 +357,31 @@ impl Node {
         options: &Options,
         work: impl FnOnce(Generation) -> F,
     ) -> Result<Done> {
+        let (node, volume) = (self.cluster.me, name.clone());
+        let lock = |token| {
+            Command::Volume(VolumeChange::Lock {
+                name: volume,
+                node,
+                token,
+                access,
+            })
+            .into()
+        };
+        self.with_lock(name, lock, options, work).await
+    }
+
+    /// `lock` makes the change that locks `name` with a token.
+    pub(super) async fn with_lock<F: Future<Output = Result<VolumeOutcome>>>(
+        &self,
+        name: &Name,
+        lock: impl FnOnce(String) -> Change,
+        options: &Options,
+        work: impl FnOnce(Generation) -> F,
+    ) -> Result<Done> {
         let token = random_token()?;
         let outcome = Box::pin(async {
-            let lock = VolumeChange::Lock {
-                name: name.clone(),
-                node: self.cluster.me,
-                token: token.clone(),
-                access,
-            };
             self.cluster
-                .ask(Some(token.clone()), Command::Volume(lock))
+                .submit(Some(token.clone()), lock(token.clone()))
                 .await?;
             let held = self
                 .read(|state| {
@@ -391,4 +431,14 @@ pub(super) fn resolve_source(state: &State, mut spec: DiskSpec) -> Result<DiskSp
         );
     }
     Ok(spec)
+}
+
+/// The source, renamed for the storage driver, if it is a snapshot of a deleted volume. Only admins can name such a source.
+fn deleted_source(state: &State, spec: &DiskSpec) -> Option<String> {
+    let (volume, snapshot) = spec.parent()?;
+    let volume = volume
+        .parse()
+        .ok()
+        .filter(|it| !state.exists(Kind::Volume, it) && !state.exists(Kind::Volume, &spec.name))?;
+    Some(format!("{}@{}", state.deleted_disk(&volume)?, snapshot?))
 }

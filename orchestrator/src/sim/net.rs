@@ -31,12 +31,14 @@ struct Links {
     up: BTreeMap<NodeId, (Router, watch::Sender<()>)>,
     /// These hear each other, and the others hear each other.
     cut: BTreeSet<NodeId>,
+    known: BTreeSet<NodeId>,
 }
 
 impl Net {
     /// From here on it answers.
     pub(super) fn connect(&self, node: NodeId, answers: Router) {
         let alive = watch::Sender::new(());
+        self.lock().known.insert(node);
         self.lock().up.insert(node, (answers, alive));
     }
 
@@ -51,6 +53,13 @@ impl Net {
 
     pub(super) fn is_cut_off(&self, node: NodeId) -> bool {
         self.lock().cut.contains(&node)
+    }
+
+    /// The nodes that have ever run, and are now down or cut off.
+    pub(super) fn absent(&self) -> Vec<NodeId> {
+        let links = self.lock();
+        let is_absent = |it: &NodeId| !links.up.contains_key(it) || links.cut.contains(it);
+        links.known.iter().copied().filter(is_absent).collect()
     }
 
     fn is_cut(&self, one: NodeId, other: NodeId) -> bool {

@@ -2,7 +2,7 @@
 
 use super::*;
 
-const ALL: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
+pub(super) const ALL: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
 
 /// Each running instance: its VM, its node, and a number that changes when it reboots.
 fn instances(play: &Play) -> Vec<(Name, NodeId, Option<usize>)> {
@@ -150,7 +150,7 @@ async fn lose_the_store_as_the_failover_begins(play: &mut Play) {
     play.net.cut(&[node]);
     let cluster = play.able();
     while !cluster.known().look(|state| state.nodes[&node].is_lost) {
-        play.stage.excuse(node);
+        play.stage.silence(node);
         sleep(Duration::from_millis(1)).await;
     }
     assert_eq!(play.stage.runs(&vm), [node]);

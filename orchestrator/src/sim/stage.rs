@@ -4,31 +4,32 @@
 //! A machine writes a number that grows, and remembers it. So whether it reads what it wrote is one comparison, and so is whether a
 //! memory fits its disk.
 
-use std::collections::BTreeMap;
-use std::path::Path;
+mod storage;
+
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use blixard_api::model::{DiskSpec, Generation, Name, NodeId, VmSpec};
+use blixard_api::model::{Generation, Name, NodeId, VmSpec};
+use blixard_api::platform::Vmm;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::time::Instant;
 
 use super::Chance;
+use super::absence::Absences;
 use super::linear::History;
 use crate::agent::guard::{Instance, Ownership};
-use crate::hypervisor::{Activity, Capabilities, Hypervisor, HypervisorError, Status, VmInstance};
-use crate::storage::{DiskError, ExistingDisk, Storage};
+use crate::hypervisor::{
+    Activity, Capabilities, Devices, Hypervisor, HypervisorError, Status, VmInstance,
+};
+use storage::Volume;
 
-/// What a node that was in trouble had not published may be gone, for so long behind that.
-const TROUBLE: Duration = Duration::from_secs(40);
 /// One that others hear again is not lost any more behind that.
 const SILENCE: Duration = Duration::from_secs(15);
 const SHUTDOWN_MS_MAX: u64 = 3000;
 /// Now and then a store or a disk takes longer than a whole failover, so an old decision takes effect late.
 const SLOW_ONE_IN: u64 = 12;
 const SLOW_MS_MAX: u64 = 18_000;
-/// Whoever drains tries again.
-const DRAIN_FAILS_ONE_IN: u64 = 8;
 
 /// Bugs that must be found.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,6 +47,12 @@ pub(super) enum Planted {
     SlowClock,
     /// The store confirms a generation that has been fenced (protocol rule 33).
     StaleRoot,
+    /// There is no guard, and Ceph ignores its blocklist.
+    NoBlocklist,
+    /// The cluster waits for no node after a cold start (protocol rule 42).
+    NoColdStartWait,
+    /// A `lossless` VM fails over like any other (protocol rule 42).
+    IgnoredPolicy,
 }
 
 /// All clones are the same one.
@@ -57,10 +64,13 @@ struct Things {
     planted: Planted,
     volumes: BTreeMap<Name, Volume>,
     machines: BTreeMap<(Name, NodeId), Machine>,
-    trouble: BTreeMap<NodeId, Instant>,
+    absences: Absences,
+    /// The disks of the VMs whose policy allows no loss.
+    lossless: BTreeSet<Name>,
+    without_power: BTreeSet<NodeId>,
     /// When each was last not heard.
     silent: BTreeMap<NodeId, Instant>,
-    /// Nodes whose guards cannot reach the store.
+    /// Nodes that cannot reach the store.
     without_store: Vec<NodeId>,
     /// The duration of each operation, if a script has fixed it.
     latency_ms: Option<u64>,
@@ -72,25 +82,8 @@ struct Things {
     trace: Vec<String>,
 }
 
-#[derive(Clone, Debug, Default)]
-struct Volume {
-    generation: Generation,
-    owner: Option<NodeId>,
-    /// What the store has.
-    published: u64,
-    /// What its owner has.
-    newest: u64,
-    /// Of one that holds a memory.
-    memory: Vec<u8>,
-}
-
-impl Volume {
-    fn cut(&self) -> Option<u64> {
-        (self.published == self.newest).then_some(self.published)
-    }
-}
-
 #[derive(Debug)]
+#[expect(clippy::struct_excessive_bools, reason = "independent facts")]
 struct Machine {
     /// Of all that ever were.
     number: usize,
@@ -103,6 +96,9 @@ struct Machine {
     /// It was told to stop while it waited for its memory: it does not go on by itself, as QEMU.
     is_held: bool,
     is_paused_by_guard: bool,
+    /// It runs under a supervisor, and the guard stops it with a signal.
+    is_runner: bool,
+    is_blocklisted: bool,
     /// To who gets its memory.
     line: Option<Line>,
 }
@@ -137,7 +133,7 @@ impl Things {
         machine.wrote = wrote;
         let disk = machine.disk.clone();
         let volume = self.volumes.get(&disk).cloned().unwrap_or_default();
-        if volume.owner == Some(node) && volume.newest != wrote {
+        if (volume.owner == Some(node) || volume.is_rbd) && volume.newest != wrote {
             let found = volume.newest;
             self.blame(format!(
                 "{name} remembers {wrote}, and its disk holds {found}"
@@ -149,13 +145,24 @@ impl Things {
     fn tick(&mut self) {
         let now = Instant::now();
         let mut running: BTreeMap<Name, Vec<NodeId>> = BTreeMap::new();
+        let mut stale = Vec::new();
         for ((name, node), machine) in &mut self.machines {
             if machine.status != Status::Runs {
                 continue;
             }
             running.entry(name.clone()).or_default().push(*node);
             let volume = self.volumes.get_mut(&machine.disk);
-            if let Some(volume) = volume.filter(|it| it.owner == Some(*node)) {
+            let reaches_ceph = !machine.is_blocklisted && !self.without_store.contains(node);
+            if let Some(volume) =
+                volume.filter(|it| it.owner == Some(*node) || it.is_rbd && reaches_ceph)
+            {
+                if volume.is_rbd {
+                    stale.extend(
+                        (machine.wrote != volume.newest)
+                            .then(|| format!("{name} on {node} overwrites its successor")),
+                    );
+                    volume.published = machine.wrote + 1;
+                }
                 machine.wrote += 1;
                 volume.newest = machine.wrote;
             }
@@ -163,33 +170,12 @@ impl Things {
                 machine.status = Status::Off;
             }
         }
+        stale.into_iter().for_each(|it| self.blame(it));
         for (name, nodes) in running {
             if nodes.len() > 1 {
                 self.blame(format!("{name} runs on {nodes:?}"));
             }
         }
-    }
-
-    /// Somebody else has a volume from here on.
-    fn take(&mut self, disk: &Name, node: NodeId) -> Option<u64> {
-        let volume = self.volumes.entry(disk.clone()).or_default();
-        if volume.owner == Some(node) {
-            return volume.cut();
-        }
-        let before = volume.owner.replace(node);
-        let lost = volume.newest - volume.published;
-        volume.newest = volume.published;
-        if let Some(before) = before.filter(|_| lost > 0) {
-            let trouble = self.trouble.get(&before);
-            let excused = trouble.is_some_and(|at| at.elapsed() < TROUBLE);
-            let text =
-                format!("{disk} loses {lost} writes of {before}, which {node} takes it from");
-            match excused {
-                true => self.note(text),
-                false => self.blame(text),
-            }
-        }
-        self.volumes.get(disk)?.cut()
     }
 }
 
@@ -199,7 +185,9 @@ impl Stage {
             planted,
             volumes: BTreeMap::new(),
             machines: BTreeMap::new(),
-            trouble: BTreeMap::new(),
+            absences: Absences::default(),
+            lossless: BTreeSet::new(),
+            without_power: BTreeSet::new(),
             silent: BTreeMap::new(),
             without_store: Vec::new(),
             latency_ms: None,
@@ -223,7 +211,7 @@ impl Stage {
     pub(super) fn meddle(&self, disk: &Name) {
         let mut things = self.lock();
         let resting = things.volumes.get_mut(disk);
-        if let Some(volume) = resting.filter(|it| it.owner.is_none()) {
+        if let Some(volume) = resting.filter(|it| it.owner.is_none() && !it.is_rbd) {
             volume.newest += 1000;
             volume.published = volume.newest;
             things.note(format!("somebody writes to {disk}"));
@@ -262,15 +250,47 @@ impl Stage {
 
     /// What owners have goes to the store.
     pub(super) fn publish(&self) {
-        for volume in self.lock().volumes.values_mut() {
+        let things = &mut *self.lock();
+        let is_able =
+            |node| !things.without_store.contains(&node) && !things.without_power.contains(&node);
+        for volume in things
+            .volumes
+            .values_mut()
+            .filter(|it| it.owner.is_some_and(is_able))
+        {
             volume.published = volume.newest;
         }
     }
 
-    /// It may lose what it did not publish.
-    pub(super) fn excuse(&self, node: NodeId) {
-        self.lock().trouble.insert(node, Instant::now());
-        self.silence(node);
+    pub(super) fn absences(&self, change: impl FnOnce(&mut Absences)) {
+        change(&mut self.lock().absences);
+    }
+
+    pub(super) fn forbid_loss(&self, disk: &Name) {
+        self.lock().lossless.insert(disk.clone());
+    }
+
+    pub(super) fn add_rbd(&self, disk: &Name) {
+        self.lock().volumes.entry(disk.clone()).or_default().is_rbd = true;
+    }
+
+    /// A disk whose old owner has power, but has not saved the writes that a failover left there.
+    pub(super) fn unsaved(&self) -> Option<Name> {
+        let things = self.lock();
+        let is_unsaved = |it: &Volume| {
+            it.stranded
+                .keys()
+                .any(|it| !things.without_power.contains(it))
+        };
+        things
+            .volumes
+            .iter()
+            .find(|it| is_unsaved(it.1))
+            .map(|it| it.0.clone())
+    }
+
+    pub(super) fn power_on(&self, node: NodeId) {
+        self.lock().without_power.remove(&node);
     }
 
     pub(super) fn cut_store(&self, nodes: &[NodeId]) {
@@ -296,7 +316,7 @@ impl Stage {
     /// Its power is cut.
     pub(super) fn lose(&self, node: NodeId) {
         let mut things = self.lock();
-        things.trouble.insert(node, Instant::now());
+        things.without_power.insert(node);
         things.machines.retain(|(_, on), _| *on != node);
         things.off.retain(|_, on| *on != node);
     }
@@ -314,7 +334,7 @@ impl Stage {
         let runs = things
             .machines
             .iter()
-            .filter(|(_, it)| it.status == Status::Runs);
+            .filter(|(_, it)| it.status == Status::Runs && !it.is_blocklisted);
         let runs = runs.filter(|((it, _), _)| it == name);
         runs.map(|((_, node), _)| *node).collect()
     }
@@ -423,7 +443,7 @@ impl Here {
         let mut things = self.stage.lock();
         let disk = spec.disks[0].name.clone();
         let volume = things.volumes.get(&disk).cloned().unwrap_or_default();
-        if status == Status::Runs && volume.owner != Some(self.node) {
+        if status == Status::Runs && volume.owner != Some(self.node) && !volume.is_rbd {
             return Err(HypervisorError(format!("{disk} is not open here")));
         }
         let machine = Machine {
@@ -435,6 +455,8 @@ impl Here {
             off_at: None,
             is_held: false,
             is_paused_by_guard: false,
+            is_runner: false,
+            is_blocklisted: false,
             line: None,
         };
         let at = (spec.name.clone(), self.node);
@@ -509,14 +531,6 @@ impl Here {
         tokio::time::sleep(Duration::from_millis(delay_ms)).await;
         ownership
     }
-
-    fn failed(disk: &Name, why: &str) -> DiskError {
-        DiskError {
-            disk: disk.clone(),
-            why: why.to_owned(),
-            is_final: true,
-        }
-    }
 }
 
 impl Hypervisor for Here {
@@ -552,7 +566,29 @@ impl Hypervisor for Here {
         self.begin(spec, generation, Status::Runs)
     }
 
+    async fn start_with(
+        &self,
+        spec: &VmSpec,
+        generation: Generation,
+        devices: &Devices,
+    ) -> Result<(), HypervisorError> {
+        self.start(spec, generation).await?;
+        let instance = VmInstance {
+            name: spec.name.clone(),
+            generation,
+            status: Status::Runs,
+        };
+        self.change(&instance, |it| it.is_runner = devices.vmm != Vmm::Qemu)
+    }
+
     async fn power_down(&self, machine: &VmInstance) -> Result<(), HypervisorError> {
+        let mut is_frozen = false;
+        self.change(machine, |it| {
+            is_frozen = it.is_runner && it.is_paused_by_guard;
+        })?;
+        if is_frozen {
+            return Err(HypervisorError("its process is stopped".to_owned()));
+        }
         let ms = self.stage.lock().chance.below(SHUTDOWN_MS_MAX);
         let at = Instant::now() + Duration::from_millis(ms);
         self.change(machine, |it| it.off_at = it.off_at.or(Some(at)))
@@ -636,137 +672,5 @@ impl Hypervisor for Here {
             it.is_paused_by_guard = false;
             it.status = Status::Runs;
         })
-    }
-}
-
-impl Storage for Here {
-    async fn open(&self, disk: &Name, generation: Generation) -> Result<Option<u64>, DiskError> {
-        self.stage.take_time().await;
-        let mut things = self.stage.lock();
-        let is_fenced = things.planted != Planted::NoFence;
-        let volume = things.volumes.get_mut(disk);
-        let volume = volume.ok_or_else(|| Self::failed(disk, "there is none"))?;
-        if is_fenced && volume.generation > generation {
-            return Err(Self::failed(disk, "a later placement has it"));
-        }
-        volume.generation = generation;
-        Ok(things.take(disk, self.node))
-    }
-
-    async fn cut(&self, disk: &Name) -> Result<Option<u64>, DiskError> {
-        let things = self.stage.lock();
-        let volume = things.volumes.get(disk);
-        let volume = volume.ok_or_else(|| Self::failed(disk, "there is none"))?;
-        Ok(volume.cut())
-    }
-
-    async fn make(&self, disk: &DiskSpec) -> Result<(), DiskError> {
-        let mut things = self.stage.lock();
-        things.volumes.entry(disk.name.clone()).or_default();
-        Ok(())
-    }
-
-    async fn find(&self, disk: &Name) -> Result<Option<ExistingDisk>, DiskError> {
-        Ok(self
-            .stage
-            .lock()
-            .volumes
-            .get(disk)
-            .map(|_| ExistingDisk::default()))
-    }
-
-    async fn fit(&self, _disk: &DiskSpec) -> Result<(), DiskError> {
-        Ok(())
-    }
-
-    async fn published_ms(&self, _disk: &Name) -> Result<Option<u64>, DiskError> {
-        Ok(None)
-    }
-
-    async fn prepare(&self, _disk: &Name) -> Result<(), DiskError> {
-        self.stage.take_time().await;
-        Ok(())
-    }
-
-    async fn drain(&self, disk: &Name) -> Result<u64, DiskError> {
-        self.stage.take_time().await;
-        let mut things = self.stage.lock();
-        if things.chance.below(DRAIN_FAILS_ONE_IN) == 0 {
-            let why = "the store does not take it now".to_owned();
-            return Err(DiskError {
-                disk: disk.clone(),
-                why,
-                is_final: false,
-            });
-        }
-        match things.volumes.get_mut(disk) {
-            Some(volume) if volume.owner == Some(self.node) => volume.published = volume.newest,
-            Some(_) => return Err(Self::failed(disk, "another node has it")),
-            None => {}
-        }
-        Ok(0)
-    }
-
-    async fn release(&self, disk: &Name) -> Result<(), DiskError> {
-        self.stage.take_time().await;
-        let mut things = self.stage.lock();
-        if let Some(volume) = things.volumes.get_mut(disk)
-            && volume.owner == Some(self.node)
-        {
-            volume.published = volume.newest;
-            volume.owner = None;
-        }
-        Ok(())
-    }
-
-    async fn delete(&self, disk: &Name, generation: Generation) -> Result<(), DiskError> {
-        self.stage.take_time().await;
-        let mut things = self.stage.lock();
-        let newer = things
-            .volumes
-            .get(disk)
-            .filter(|it| it.generation > generation);
-        if newer.is_some() {
-            return Err(Self::failed(disk, "a later placement has it"));
-        }
-        things.volumes.remove(disk);
-        Ok(())
-    }
-
-    async fn write(
-        &self,
-        disk: &Name,
-        mut from: impl AsyncRead + Unpin + Send,
-    ) -> Result<u64, DiskError> {
-        let mut memory = Vec::new();
-        from.read_to_end(&mut memory).await.ok();
-        let bytes = memory.len() as u64;
-        let mut things = self.stage.lock();
-        let volume = things.volumes.get_mut(disk);
-        volume
-            .ok_or_else(|| Self::failed(disk, "there is none"))?
-            .memory = memory;
-        Ok(bytes)
-    }
-
-    async fn read(
-        &self,
-        disk: &Name,
-        bytes: u64,
-        mut into: impl AsyncWrite + Unpin + Send,
-    ) -> Result<(), DiskError> {
-        let memory = {
-            let things = self.stage.lock();
-            let volume = things.volumes.get(disk);
-            volume.map(|it| it.memory.clone()).unwrap_or_default()
-        };
-        let bytes = usize::try_from(bytes).unwrap_or(0).min(memory.len());
-        into.write_all(&memory[..bytes]).await.ok();
-        into.shutdown().await.ok();
-        Ok(())
-    }
-
-    fn socket(&self) -> &Path {
-        Path::new("/dev/null")
     }
 }

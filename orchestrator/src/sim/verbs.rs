@@ -94,6 +94,7 @@ async fn outcome(node: &Service, spec: &VmSpec, phase: &str, verb: &str) -> Stri
     assert_eq!(
         before
             .moving_to
+            .as_ref()
             .map_or(name_of(before.phase), |_| "migrating".to_owned()),
         phase
     );
@@ -139,6 +140,7 @@ async fn service(cluster: Cluster, here: Here, directory: &std::path::Path) -> S
         ports_on: std::net::Ipv4Addr::LOCALHOST.into(),
         consoles: service::Consoles::default(),
         overlay: Default::default(),
+        holds: Default::default(),
         guests: Default::default(),
         is_ready: tokio::sync::watch::Sender::new(true),
     }

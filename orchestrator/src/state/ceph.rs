@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use blixard_api::definition::VmDefinition;
 use blixard_api::function::SecretValue;
-use blixard_api::model::{Generation, Name};
+use blixard_api::model::{Generation, Name, VmSpec};
 use blixard_api::storage::{Backing, BucketSpec, CephConnection, Class, PoolSpec};
 use serde::{Deserialize, Serialize};
 
@@ -61,6 +61,15 @@ pub(crate) struct Assignment {
     pub(crate) clients: BTreeSet<String>,
 }
 
+impl From<Backing> for Assignment {
+    fn from(backing: Backing) -> Self {
+        Self {
+            backing,
+            ..Self::default()
+        }
+    }
+}
+
 /// Includes the settings of a pending restart.
 fn all_settings(vm: &super::Vm) -> impl Iterator<Item = &blixard_api::definition::VmSettings> {
     std::iter::once::<&blixard_api::definition::VmSettings>(&vm.guest.settings)
@@ -70,12 +79,41 @@ fn all_settings(vm: &super::Vm) -> impl Iterator<Item = &blixard_api::definition
 impl State {
     /// The backing that was chosen for this volume or its VM, if any.
     pub(crate) fn chosen_backing(&self, name: &Name) -> Option<Backing> {
-        match self.ceph.volumes.get(name) {
+        match self.assignment(name) {
             Some(assignment) => Some(assignment.backing.clone()),
             None => Some(Backing {
                 class: self.owner(name)?.guest.settings.storage_class?,
                 pool: None,
             }),
+        }
+    }
+
+    pub(crate) fn assignment(&self, name: &Name) -> Option<&Assignment> {
+        let archived = || self.archive.disk(name)?.assignment.as_ref();
+        self.ceph.volumes.get(name).or_else(archived)
+    }
+
+    /// Like [`Self::backing`], but also right while the VM is out of the index.
+    pub(crate) fn backing_in(&self, vm: &super::Vm, disk: &Name) -> Backing {
+        let of_vm = || Backing {
+            class: vm.guest.settings.storage_class.unwrap_or_default(),
+            pool: None,
+        };
+        self.assignment(disk)
+            .map_or_else(of_vm, |it| it.backing.clone())
+    }
+
+    /// A new fork of a replicated volume is replicated too.
+    pub(super) fn inherit_classes(&mut self, spec: &VmSpec) {
+        let made = self.vms.get(&spec.name).map(|it| &it.made);
+        for disk in spec.disks.iter().filter(|_| self.schema >= 10) {
+            let is_new = !self.volumes.contains_key(&disk.name)
+                && made.is_none_or(|it| !it.contains(&disk.name));
+            let source = disk.parent().and_then(|it| it.0.parse().ok());
+            let backing = source.map(|it| self.backing(&it)).unwrap_or_default();
+            if is_new && backing.class == Class::Replicated {
+                self.ceph.volumes.insert(disk.name.clone(), backing.into());
+            }
         }
     }
 

@@ -87,6 +87,11 @@ impl DeploymentChange {
 }
 
 impl Deployment {
+    pub(super) fn times(&mut self) -> impl Iterator<Item = &mut u64> {
+        let members = self.members.values_mut().map(|it| &mut it.created_ms);
+        members.chain([&mut self.progress_ms])
+    }
+
     fn is_updating(&self) -> bool {
         self.history
             .last()
@@ -286,11 +291,7 @@ impl State {
 
     /// The replica is on a draining node and cannot migrate, so it has to be replaced.
     pub(crate) fn is_stranded(&self, vm: &Vm) -> bool {
-        let is_draining = vm
-            .placement
-            .and_then(|it| self.nodes.get(&it.node))
-            .is_some_and(|it| it.is_draining);
-        is_draining
+        vm.placement.is_some_and(|it| self.is_vacating(it.node))
             && vm.guest.deployment.is_some()
             && (vm.why.is_some() || vm.guest.settings.migration_obstacle().is_some())
     }
@@ -418,6 +419,8 @@ impl State {
             .filter(|it| self.next_step(it, now_ms).as_ref() == Some(step))
             .ok_or_else(|| Refused::Stale(name.clone()))?;
         let (revision, keeps_disks) = (it.active.number, it.deleting == Some(true));
+        // Routine replacements would crowd real mistakes out of the trash.
+        let skips_trash = it.deleting.is_none() && self.schema >= 10;
         match step {
             RolloutStep::Add(vm) => {
                 let (definition, namespace) = (
@@ -441,7 +444,10 @@ impl State {
             }
             RolloutStep::Retire(vm) => self.vm(vm)?.guest.retired_ms = Some(now_ms),
             RolloutStep::Remove(vm) if keeps_disks => self.delete_keeping_disks(vm, now_ms)?,
-            RolloutStep::Remove(vm) => self.want(vm, (Wanted::Deleted, false), now_ms)?,
+            RolloutStep::Remove(vm) => {
+                self.vm(vm)?.guest.is_purged |= skips_trash;
+                self.want(vm, (Wanted::Deleted, false), now_ms)?;
+            }
             RolloutStep::Complete => {
                 let it = self.deployment(name)?;
                 it.history = it

@@ -18,12 +18,12 @@ macro_rules! logs {
 }
 
 /// The log and the resulting state, from schema 1 on.
-pub(crate) const LOGS: [(&str, &str); SCHEMA as usize] = logs!(1 2 3 4 5 6 7 8 9);
+pub(crate) const LOGS: [(&str, &str); SCHEMA as usize] = logs!(1 2 3 4 5 6 7 8 9 10);
 
 /// Earlier logs include commands that were refused.
 const FIRST_WITHOUT_REFUSALS: u32 = 7;
 
-fn requests(log: &str) -> impl Iterator<Item = Request> {
+fn requests(log: &str) -> impl Iterator<Item = Entry> {
     log.lines()
         .map(|line| serde_json::from_str(line).expect(line))
 }
@@ -33,7 +33,7 @@ fn every_log_produces_its_recorded_state() {
     for (schema, (log, recorded)) in (1..).zip(LOGS) {
         let mut state = State::default();
         for request in requests(log) {
-            let outcome = state.apply(&request);
+            let outcome = state.apply_entry(&request);
             assert!(
                 outcome.is_ok() || schema < FIRST_WITHOUT_REFUSALS,
                 "{request:?}: {outcome:?}"
@@ -53,7 +53,7 @@ fn every_log_produces_its_recorded_state() {
 #[test]
 fn each_command_needs_at_most_the_schema_of_its_log() {
     for (schema, (log, _)) in (1..).zip(LOGS) {
-        for Request { command, .. } in requests(log) {
+        for Entry { command, .. } in requests(log) {
             assert!(command.schema() <= schema, "{command:?}");
         }
     }
@@ -97,6 +97,10 @@ fn every_command_occurs_in_a_log() {
     }
     let enums = [
         ("", variants::<Command>()),
+        ("", variants::<change::Added>()),
+        ("archive", variants::<ArchiveChange>()),
+        ("failover", variants::<FailoverChange>()),
+        ("health", variants::<HealthChange>()),
         ("ceph", variants::<CephChange>()),
         ("deployment", variants::<DeploymentChange>()),
         ("function", variants::<FunctionChange>()),

@@ -89,6 +89,8 @@ impl State {
         let host = self.functions.hosts.get(&id).ok_or("it is starting")?;
         if node.is_draining {
             Err("it is draining")
+        } else if self.is_vacating(id) {
+            Err("its data disk is full or has failed")
         } else if host.offer.platform != version.platform
             && host.offer.other_platform.as_ref() != Some(&version.platform)
         {

@@ -36,6 +36,14 @@ pub struct Guest {
     /// Why the scheduler chose the VM's node.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) placement_reason: Option<Box<str>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) takeover: Option<super::failover::Takeover>,
+    /// The last placement under which the guest is known to have run.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) started: Option<Generation>,
+    /// Its deletion skips the trash.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_purged: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

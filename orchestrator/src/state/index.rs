@@ -27,6 +27,7 @@ pub(super) struct Index {
     /// Machines that a node is to be found for.
     pub(super) waiting: BTreeSet<Name>,
     pub(super) moving: BTreeSet<Name>,
+    pub(super) failing_over: BTreeSet<Name>,
 }
 
 type Nodes = BTreeMap<NodeId, Node>;
@@ -62,6 +63,7 @@ impl Index {
         }
         self.waiting.remove(name);
         self.moving.remove(name);
+        self.failing_over.remove(name);
         let VmSpec {
             disks,
             ports,
@@ -102,6 +104,9 @@ impl Index {
         }
         if vm.moving.is_some() {
             self.moving.insert(name.clone());
+        }
+        if vm.guest.takeover.is_some() {
+            self.failing_over.insert(name.clone());
         }
         for disk in &vm.spec.disks {
             self.disks.insert(disk.name.clone(), name.clone());

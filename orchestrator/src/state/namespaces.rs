@@ -53,6 +53,13 @@ pub(crate) struct Tenancy {
     pub(crate) audit: VecDeque<AuditRecord>,
 }
 
+impl Tenancy {
+    pub(super) fn times(&mut self) -> impl Iterator<Item = &mut u64> {
+        let claims = self.claims.values_mut().flat_map(BTreeMap::values_mut);
+        claims.map(|it| &mut it.1)
+    }
+}
+
 impl State {
     pub(crate) fn namespace_of(&self, kind: Kind, name: &Name) -> &Name {
         self.claim_of(kind, name).map_or(&DEFAULT, |it| &it.0)
@@ -222,6 +229,7 @@ impl State {
             ));
         }
         self.tenancy.namespaces.remove(namespace);
+        self.archive.disown(namespace);
         self.tenancy
             .claims
             .values_mut()

@@ -76,7 +76,11 @@ impl State {
         if self.left_on(node).next().is_some() {
             return Err(Refused::HasMachines(name));
         }
+        self.check_not_awaited(node)?;
+        self.give_up_salvage(node, at_ms)?;
         self.nodes.remove(&node);
+        self.health.conditions.remove(&node);
+        self.health.awaited.remove(&node);
         self.platforms.remove(&node);
         self.revoke_keys(node);
         self.assign_node_addresses();

@@ -62,6 +62,7 @@ impl State {
             self.tenancy.namespaces.len(),
             self.operations.git.len(),
             self.operations.backups.len(),
+            self.archive.held.len(),
         ];
         counts.iter().any(|it| *it > 0)
     }
@@ -87,6 +88,25 @@ impl State {
         (is_harmless || !self.operations.is_fenced)
             .then_some(())
             .ok_or(ResourceError::Fenced)
+    }
+
+    fn record_backup_run(
+        &mut self,
+        name: Name,
+        mut run: BackupRun,
+        now_ms: u64,
+    ) -> Result<(), ResourceError> {
+        if self.schema >= 10 {
+            // The clock may have been corrected during the run.
+            run.started_ms = run.started_ms.min(now_ms);
+        }
+        let policy = self.operations.backups.get_mut(&name);
+        let policy = policy.ok_or(ResourceError::NotFound(Kind::Backup, name))?;
+        if run.error.is_none() {
+            policy.last_success_ms = Some(run.started_ms);
+        }
+        policy.last = Some(run);
+        Ok(())
     }
 
     pub(super) fn change_operations(
@@ -138,15 +158,7 @@ impl State {
                     last_success_ms: None,
                 },
             )),
-            OperationsChange::BackupRan(name, run) => {
-                let it = backups.get_mut(&name).ok_or(missing(Kind::Backup, name))?;
-                it.last_success_ms = run
-                    .error
-                    .is_none()
-                    .then_some(run.started_ms)
-                    .or(it.last_success_ms);
-                it.last = Some(run);
-            }
+            OperationsChange::BackupRan(name, run) => self.record_backup_run(name, run, now_ms)?,
             OperationsChange::Trigger(kind @ Kind::Gitops, name) => {
                 git.get_mut(&name).ok_or(missing(kind, name))?.requested = requested;
             }
@@ -157,6 +169,7 @@ impl State {
                 drop(git.remove(&name).ok_or(missing(kind, name))?);
             }
             OperationsChange::Delete(kind, name) => {
+                self.archive.left_out.remove(&name);
                 drop(backups.remove(&name).ok_or(missing(kind, name))?);
             }
             OperationsChange::Identify(id) => _ = operations.cluster_id.get_or_insert(id),
@@ -183,14 +196,20 @@ impl State {
         self.tenancy.tokens.extend(ours.tenancy.tokens);
         self.revision = self.revision.max(ours.revision) + 1;
         self.generation = Generation((self.generation.0 + GENERATION_LEAD).max(now_ms));
+        (self.health.conditions, self.health.awaited) =
+            (ours.health.conditions, ours.health.awaited);
+        self.archive.abandon_salvage(|_| true);
+        let keeps_memory = self.schema >= 10;
         for vm in self.vms.values_mut() {
             vm.must_fence |= vm.placement.take().is_some() && !vm.made.is_empty();
-            // The memory image may belong to another moment than the disks.
-            (vm.moving, vm.evicted, vm.last_node, vm.memory, vm.why) =
-                (None, None, None, None, None);
+            // Since schema 10, the proposer has dropped each memory image that may belong to another moment than the disks.
+            vm.memory.take_if(|_| !keeps_memory);
+            (vm.moving, vm.evicted, vm.last_node, vm.why) = (None, None, None, None);
             vm.unfit.clear();
             vm.guest.earlier_nodes.clear();
+            vm.guest.takeover = None;
             (vm.wanted, vm.phase) = match vm.wanted {
+                Wanted::Suspended if vm.memory.is_some() => (Wanted::Suspended, Phase::Suspended),
                 Wanted::Asleep | Wanted::Suspended if !vm.must_fence => {
                     (Wanted::Asleep, Phase::Asleep)
                 }
@@ -218,6 +237,7 @@ impl State {
                 vm.memory,
                 vm.must_fence,
             ) = (None, None, None, None, false);
+            vm.guest.takeover = None;
             (vm.wanted, vm.phase, vm.why) = (
                 Wanted::Stopped,
                 Phase::Stopped,

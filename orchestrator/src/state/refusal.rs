@@ -111,4 +111,26 @@ pub enum ResourceError {
         "this cluster is fenced, because its state was restored on another cluster; join its nodes to that one with empty data directories"
     )]
     Fenced,
+    #[error(
+        "VM `{0}` is not on a lost or broken node; move it with `blixard vm migrate` or `blixard vm restart`"
+    )]
+    NoFailover(Name),
+    #[error(
+        "flushed writes to disk `{1}` may exist only on the VM's node; bring that node back, or run `blixard vm failover {0} --accept-loss`"
+    )]
+    WouldLoseWrites(Name, Name),
+    #[error("VM `{0}` is waiting for this node; run `blixard vm failover {0} --accept-loss` first")]
+    NodeAwaited(Name),
+    #[error(
+        "the node has not yet saved the writes of VM `{0}` that a failover left there; try again shortly, or run `blixard salvage dismiss {0}`"
+    )]
+    Salvaging(Name),
+    #[error(
+        "recovery point {0} not found; see `blixard trash list`, `blixard salvage list` or `blixard backup show`"
+    )]
+    NoRecoveryPoint(u64),
+    #[error("`{0}` cannot be restored: {1}")]
+    NotRestorable(Name, String),
+    #[error("a {0} named `{1}` exists; delete it first, or restore under another name with --as")]
+    RestoreNameTaken(Kind, Name),
 }

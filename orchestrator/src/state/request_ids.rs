@@ -16,6 +16,11 @@ pub(super) struct Forgotten {
 }
 
 impl Forgotten {
+    pub(super) fn times(&mut self) -> impl Iterator<Item = &mut u64> {
+        let recent = self.recent.iter_mut().map(|it| &mut it.1);
+        recent.chain([&mut self.horizon_ms])
+    }
+
     pub(super) fn insert(&mut self, id: &str, now_ms: u64) {
         // A client with a fast clock must not lock out the others.
         self.recent

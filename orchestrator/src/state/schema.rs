@@ -8,14 +8,36 @@
 use blixard_api::definition::VmSettings;
 use blixard_api::model::{Labels, VmSpec, is_plain_label};
 
+use super::change::Added;
 use super::{
-    CephChange, Command, Define, DeploymentChange, Found, FunctionChange, GrantChange, GuestReport,
-    ImageChange, KeyChange, Moving, NetworkChange, OperationsChange, RolloutStep, RouteChange,
-    TenancyChange, VolumeChange,
+    ArchiveChange, CephChange, Change, Command, Define, DeploymentChange, FailoverChange, Found,
+    FunctionChange, GrantChange, GuestReport, HealthChange, ImageChange, KeyChange, Moving,
+    NetworkChange, OperationsChange, RolloutStep, RouteChange, TenancyChange, VolumeChange,
 };
 
 /// No cluster has this schema.
 const UNSUPPORTED: u32 = u32::MAX;
+
+impl Change {
+    pub(crate) fn schema(&self) -> u32 {
+        match self {
+            Self::Command(command) => command.schema(),
+            Self::Added(Added::Rewind) => 10,
+            Self::Added(Added::Health(
+                HealthChange::Configure(_)
+                | HealthChange::Report { .. }
+                | HealthChange::Await { .. },
+            )) => 10,
+            Self::Added(Added::Failover(
+                FailoverChange::Evacuate { .. }
+                | FailoverChange::Request { .. }
+                | FailoverChange::Begin { .. }
+                | FailoverChange::Fenced { .. },
+            )) => 10,
+            Self::Added(Added::Archive(change)) => of_archive(change),
+        }
+    }
+}
 
 impl Command {
     pub(crate) fn schema(&self) -> u32 {
@@ -125,6 +147,7 @@ fn of_settings(settings: &VmSettings) -> u32 {
         "shares" if shares_volume => 9,
         "hypervisor" | "architecture" | "runner" | "shares" => 8,
         "storage_class" | "secrets" => 9,
+        "failover" => 10,
         _ => UNSUPPORTED,
     })
     .fold(7, u32::max)
@@ -233,6 +256,27 @@ fn of_deployment(change: &DeploymentChange) -> u32 {
     }
 }
 
+fn of_archive(change: &ArchiveChange) -> u32 {
+    match change {
+        ArchiveChange::PurgeVm(_)
+        | ArchiveChange::RetireVm { .. }
+        | ArchiveChange::RetireVolume { .. }
+        | ArchiveChange::RetireMemory { .. }
+        | ArchiveChange::Renumber { .. }
+        | ArchiveChange::Age { .. }
+        | ArchiveChange::Expire { .. }
+        | ArchiveChange::Claim(_)
+        | ArchiveChange::Purged { .. }
+        | ArchiveChange::Restore { .. }
+        | ArchiveChange::LockVm { .. }
+        | ArchiveChange::BackedUp { .. }
+        | ArchiveChange::ForgetBackup { .. }
+        | ArchiveChange::RunEnded { .. }
+        | ArchiveChange::Salvaged { .. }
+        | ArchiveChange::SalvageDropped(_) => 10,
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use serde_json::json;
@@ -261,6 +305,7 @@ mod tests {
             ("shares", share("volume:a"), 9),
             ("storage_class", json!("replicated"), 9),
             ("secrets", json!({"A": "a"}), 9),
+            ("failover", json!("manual"), 10),
         ];
         for (key, value, schema) in &settings {
             let one = serde_json::from_value(json!({*key: value})).expect(key);

@@ -16,6 +16,7 @@ impl State {
         let spec = &definition.spec;
         let mut vm = Vm::new(spec.clone(), self.revision);
         vm.images = self.resolve_images(spec);
+        self.inherit_classes(spec);
         self.vms.insert(spec.name.clone(), vm);
         self.configure_guest(&spec.name, &definition.settings);
         self.event(&spec.name, at_ms, "created".to_owned());
@@ -76,6 +77,7 @@ impl State {
         });
         let (looks, starts_afresh) = (self.schema >= 3, self.schema >= 6);
         let images = self.resolve_images(&spec);
+        self.inherit_classes(&spec);
         let vm = self.vm(name)?;
         // A disk that is removed and added again before the next start keeps its version.
         vm.images.retain(|disk, _| vm.made.contains(disk));
@@ -228,7 +230,7 @@ impl State {
     }
 
     /// One that was stopped for that, and has left its node.
-    fn run_again(&mut self, name: &Name, at_ms: u64) -> Result<(), Refused> {
+    pub(super) fn run_again(&mut self, name: &Name, at_ms: u64) -> Result<(), Refused> {
         let waits_for_cleanup = self.schema >= 6;
         let vm = self.vm(name)?;
         let is_stopping = vm.placement.is_some() || waits_for_cleanup && vm.needs_a_node();
@@ -367,7 +369,8 @@ impl State {
         let reclaimed = vm.evicted.filter(|it| it.node == node);
         let generation = reclaimed.map_or_else(|| self.next_generation(at_ms), |it| it.generation);
         let vm = self.vm(name)?;
-        vm.evicted = None;
+        // The old node can still take the VM back, until the takeover begins.
+        vm.evicted.take_if(|_| vm.guest.takeover.is_none());
         vm.lost_ms.take_if(|_| reclaimed.is_some());
         vm.guest.health = Health::Starting;
         vm.guest.earlier_nodes.clear();
@@ -388,11 +391,14 @@ impl State {
     pub(super) fn evict(&mut self, name: &Name, node: NodeId, at_ms: u64) -> Result<(), Refused> {
         let is_lost = self.nodes.get(&node).is_none_or(|it| it.is_lost);
         let keeps_time = self.schema >= 2;
-        let has_store_witness = self.schema >= 6;
+        let (has_store_witness, keeps_writes) = (self.schema >= 6, self.schema >= 10);
         let vm = self.vm(name)?;
         // It is heard again, or has been elsewhere for long.
         if !is_lost || vm.placement.is_none_or(|it| it.node != node) {
             return Err(Refused::Stale(name.clone()));
+        }
+        if keeps_writes {
+            return self.evacuate(name, super::Cause::NodeLost, at_ms);
         }
         if has_store_witness {
             vm.evicted = vm.placement.filter(|it| !it.to_let_go);
@@ -423,11 +429,13 @@ impl State {
     }
 
     /// Removes a VM, and leaves a tombstone for nodes that still hold its files.
-    fn remove_vm(&mut self, name: &Name) {
+    pub(super) fn remove_vm(&mut self, name: &Name) {
         self.release_address(name);
         self.keep_as_volumes(name, |vm, disk| !vm.created.contains(disk));
         self.forget_replica(name);
-        self.vms.remove(name);
+        if let Some(vm) = self.vms.remove(name) {
+            self.forget_vm_exports(&vm);
+        }
         self.forget_deleted_classes();
         if self.schema >= 5 {
             // At least the generation of every node that runs it or expects it.
@@ -446,7 +454,7 @@ impl State {
         (generation, found): (Generation, &Found),
         at_ms: u64,
     ) -> Result<(), Refused> {
-        let ends_moves = self.schema >= 3;
+        let (ends_moves, schema) = (self.schema >= 3, self.schema);
         let vm = self.vm(name)?;
         // Said by a node that had it before, or twice.
         let current = vm.placement.filter(|it| it.generation == generation);
@@ -492,10 +500,7 @@ impl State {
             vm.must_fence = false;
         }
         if *found == Found::Running {
-            vm.lost_ms = None;
-            vm.must_fence = false;
-            vm.made = vm.spec.disks.iter().map(|it| it.name.clone()).collect();
-            vm.images.retain(|disk, _| vm.made.contains(disk));
+            vm.record_start(generation, schema);
         }
         vm.phase = phase;
         vm.why.clone_from(&why);
@@ -563,6 +568,17 @@ impl Vm {
         }
     }
 
+    fn record_start(&mut self, generation: Generation, schema: u32) {
+        (self.lost_ms, self.must_fence) = (None, false);
+        self.made = self.spec.disks.iter().map(|it| it.name.clone()).collect();
+        self.images.retain(|disk, _| self.made.contains(disk));
+        if schema >= 10 {
+            self.guest.started = Some(generation);
+            // Those nodes may have recovered by the time of a drain or failover.
+            self.unfit.clear();
+        }
+    }
+
     /// So long its guest has to shut down.
     pub(crate) fn stop_wait(&self) -> Duration {
         match self.at_once {
@@ -573,7 +589,8 @@ impl Vm {
 
     /// The placement on a lost node that the VM can still get back.
     pub(crate) fn reclaimable(&self) -> Option<Placement> {
-        self.evicted.filter(|_| self.needs_a_node())
+        self.evicted
+            .filter(|_| self.needs_a_node() || self.guest.takeover.is_some())
     }
 
     /// Whose cache has its disks.

@@ -120,19 +120,10 @@ impl State {
                 access,
             } => {
                 self.may_lock(&name, access)?;
-                self.nodes
-                    .get(&node)
-                    .filter(|it| !it.is_lost)
-                    .ok_or(Refused::NoNode(node))?;
-                let generation = self.next_generation(at_ms);
-                self.volume_locks.insert(
-                    name,
-                    Lock {
-                        node,
-                        token,
-                        generation,
-                    },
-                );
+                if let Some(vm) = self.owner(&name).filter(|it| it.memory.is_some()) {
+                    return Err(Refused::Suspended(vm.spec.name.clone()));
+                }
+                self.lock_volume(name, node, token, at_ms)?;
             }
             VolumeChange::Unlock {
                 name,
@@ -148,23 +139,51 @@ impl State {
                 }
                 self.volume_locks.remove(&name);
                 match outcome {
-                    VolumeOutcome::Unchanged => None,
-                    VolumeOutcome::Exists { size_gb } => self.volumes.insert(name, size_gb),
+                    VolumeOutcome::Unchanged => {}
+                    VolumeOutcome::Exists { size_gb } => _ = self.volumes.insert(name, size_gb),
                     VolumeOutcome::Deleted => {
-                        // A VM that gets a disk of this name again must create it.
-                        for vm in self.vms.values_mut() {
-                            vm.made.remove(&name);
-                        }
-                        self.volumes.remove(&name)
+                        self.remove_volume(&name);
+                        self.forget_export(&name);
                     }
-                };
+                }
                 self.forget_deleted_classes();
             }
         }
         Ok(())
     }
 
-    fn may_lock(&self, name: &Name, access: Access) -> Result<(), Refused> {
+    pub(super) fn lock_volume(
+        &mut self,
+        name: Name,
+        node: NodeId,
+        token: String,
+        at_ms: u64,
+    ) -> Result<(), Refused> {
+        self.nodes
+            .get(&node)
+            .filter(|it| !it.is_lost)
+            .ok_or(Refused::NoNode(node))?;
+        let generation = self.next_generation(at_ms);
+        self.volume_locks.insert(
+            name,
+            Lock {
+                node,
+                token,
+                generation,
+            },
+        );
+        Ok(())
+    }
+
+    pub(super) fn remove_volume(&mut self, name: &Name) {
+        // A VM that gets a disk of this name again must create it.
+        for vm in self.vms.values_mut() {
+            vm.made.remove(name);
+        }
+        self.volumes.remove(name);
+    }
+
+    pub(super) fn may_lock(&self, name: &Name, access: Access) -> Result<(), Refused> {
         match self.owner(name) {
             _ if self.volume_locks.contains_key(name) => {
                 Err(ResourceError::Locked(name.clone()).into())
@@ -175,7 +194,6 @@ impl State {
             Some(vm) if vm.placement.is_some() || vm.must_fence || vm.reclaimable().is_some() => {
                 Err(Refused::Runs(vm.spec.name.clone()))
             }
-            Some(vm) if vm.memory.is_some() => Err(Refused::Suspended(vm.spec.name.clone())),
             _ => Ok(()),
         }
     }

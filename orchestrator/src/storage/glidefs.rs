@@ -35,14 +35,14 @@ pub struct GlideFs {
 }
 
 impl GlideFs {
-    fn source(&self, disk: &Name) -> Source {
+    pub(super) fn source(&self, disk: &Name) -> Source {
         Source {
             export: disk.to_string(),
             server: self.socket.clone(),
         }
     }
 
-    async fn ask(
+    pub(super) async fn ask(
         &self,
         method: Method,
         path: &str,
@@ -138,6 +138,35 @@ impl GlideFs {
 }
 
 impl GlideFs {
+    /// Whether a purged volume has this name.
+    pub(crate) async fn is_purged(&self, export: &Name) -> bool {
+        let found = self.ask(Method::GET, export.as_str(), None).await;
+        found.is_ok_and(|it| it["role"] == "deleted")
+    }
+
+    /// Drops what the cache has of an export, if the store says that it is purged. Returns whether it did.
+    pub(crate) async fn drop_if_purged(&self, export: &Name) -> bool {
+        let found = self.ask(Method::GET, export.as_str(), None).await;
+        let Some(purged) = found.ok().filter(|it| it["role"] == "deleted") else {
+            return false;
+        };
+        // The volume ID guards against reuse of the name.
+        let path = format!(
+            "{export}?accept_loss=true&volume={}",
+            purged["volume"].as_str().unwrap_or_default()
+        );
+        done(export, self.ask(Method::DELETE, &path, None).await).is_ok()
+    }
+
+    /// The generation that last opened the export.
+    pub(crate) async fn generation(&self, export: &Name) -> Option<Generation> {
+        let found = self.ask(Method::GET, export.as_str(), None).await.ok()?;
+        found["generation"]
+            .as_u64()
+            .filter(|_| found["role"] != "deleted")
+            .map(Generation)
+    }
+
     /// Purges an unused disk that this node created.
     pub async fn take_back(&self, disk: &Name) -> Result<(), ClientError> {
         let export = self.ask(Method::GET, disk.as_str(), None).await?;
@@ -154,6 +183,59 @@ impl Storage for GlideFs {
         // Not `done`, which ignores a missing disk: a VM must not start without all its disks.
         let opened = self.ask(Method::POST, &path, Some(order)).await;
         cut(disk, opened)
+    }
+
+    async fn open_without_journal(
+        &self,
+        disk: &Name,
+        generation: Generation,
+    ) -> Result<Option<u64>, DiskError> {
+        let (path, order) = (
+            format!("{disk}/promote?without_journal=true"),
+            json!({"generation": generation}),
+        );
+        cut(disk, self.ask(Method::POST, &path, Some(order)).await)
+    }
+
+    async fn check_store(&self) -> Result<(), DiskError> {
+        self.probe_store().await
+    }
+
+    async fn has_unpublished(&self, disk: &Name) -> bool {
+        let Ok(all) = self.local_exports().await else {
+            return true;
+        };
+        all.iter()
+            .any(|it| *it.name == *disk && it.has_unpublished())
+    }
+
+    async fn stranded_bytes(&self, export: &Name) -> Result<u64, DiskError> {
+        if !self.has_unpublished(export).await {
+            return Ok(0);
+        }
+        // The drain also makes GlideFS notice that it was fenced.
+        let Err(error) = self.drain(export).await else {
+            return Ok(0);
+        };
+        match salvage::find(self, export)
+            .await
+            .map_err(|error| broken(export, &error))?
+        {
+            Some(salvage) => Ok(salvage.dirty_bytes.max(1)),
+            None if error.is_final => Ok(0),
+            None => Err(error),
+        }
+    }
+
+    async fn copy_stranded(&self, export: &Name, target: &Name) -> Result<(), DiskError> {
+        let copied = salvage::apply(self, export, target).await;
+        copied.map_err(|error| broken(export, &error))?;
+        self.drain(target).await.map(drop)
+    }
+
+    async fn drop_stranded(&self, export: &Name) -> Result<(), DiskError> {
+        let path = format!("{export}?accept_loss=true");
+        done(export, self.ask(Method::DELETE, &path, None).await)
     }
 
     async fn cut(&self, disk: &Name) -> Result<Option<u64>, DiskError> {
@@ -298,7 +380,7 @@ impl Storage for GlideFs {
 
     async fn delete(&self, disk: &Name, generation: Generation) -> Result<(), DiskError> {
         // Promote first, so that a stale request deletes nothing and a disk whose owner is lost can still be deleted.
-        let path = format!("{disk}/promote");
+        let path = format!("{disk}/promote?without_journal=true");
         let order = json!({"generation": generation});
         let ours = match self.ask(Method::POST, &path, Some(order)).await {
             Ok(ours) => ours,
@@ -399,7 +481,7 @@ fn streamed<T>(
     done.map_err(|error| broken(disk, &error))
 }
 
-fn broken(disk: &Name, why: &dyn std::fmt::Display) -> DiskError {
+pub(super) fn broken(disk: &Name, why: &dyn std::fmt::Display) -> DiskError {
     DiskError {
         disk: disk.clone(),
         why: why.to_string(),

@@ -12,6 +12,8 @@ use tokio::process::Command;
 
 use crate::program;
 
+/// The cache's default place in the store.
+pub(crate) const DIRECTORY: &str = "nix-cache";
 const COPY_WAIT_MAX: Duration = Duration::from_secs(3600);
 
 #[derive(Clone, Debug, Default)]
@@ -145,7 +147,10 @@ async fn nix(arguments: &[&str], input: &str) -> io::Result<String> {
 }
 
 fn default_url(store: &str, endpoint: Option<String>, region: Option<String>) -> Option<String> {
-    let mut url = format!("{}/nix-cache?compression=zstd", store.trim_end_matches('/'));
+    let mut url = format!(
+        "{}/{DIRECTORY}?compression=zstd",
+        store.trim_end_matches('/')
+    );
     if !store.starts_with("s3://") {
         return store.starts_with("file://").then_some(url);
     }

@@ -1,5 +1,5 @@
-//! Saves a fenced disk's unpublished writes to a file, in the format of `glidefs salvage export`: a sparse image, and a
-//! JSON list of the ranges that were written.
+//! Saves a fenced disk's unpublished writes: to a fork of the disk, or else to a file in the format of
+//! `glidefs salvage export`, which is a sparse image and a JSON list of the ranges that were written.
 
 use std::fs::File;
 use std::io::{self, Write as _};
@@ -13,15 +13,18 @@ use hyper::Method;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
+use super::GlideFs;
+
 /// The most that GlideFS returns for one request.
-const PIECE_BYTES: u64 = 1 << 20;
+const PIECE_BYTES: u32 = 1 << 20;
 
 #[derive(Debug, Serialize, Deserialize)]
-struct Salvage {
+pub(super) struct Salvage {
     id: String,
     export: String,
     epoch: u64,
     size_bytes: u64,
+    pub(super) dirty_bytes: u64,
     #[serde(flatten)]
     other: Map<String, Value>,
 }
@@ -38,6 +41,65 @@ struct Range {
     at: u64,
     len: u64,
     kind: String,
+}
+
+impl Range {
+    /// The offset and length of each request.
+    fn pieces(&self) -> impl Iterator<Item = (u64, u32)> {
+        let end = self.at + self.len;
+        let len = move |at| u32::try_from(end - at).map_or(PIECE_BYTES, |it| it.min(PIECE_BYTES));
+        (self.at..end)
+            .step_by(PIECE_BYTES as usize)
+            .map(move |at| (at, len(at)))
+    }
+}
+
+/// The salvage of the volume that has this name now.
+pub(super) async fn find(glidefs: &GlideFs, export: &Name) -> io::Result<Option<Salvage>> {
+    let current = glidefs.ask(Method::GET, export.as_str(), None).await;
+    let current = current.map_err(io::Error::other)?;
+    let all = glidefs
+        .request::<Vec<Salvage>>(Method::GET, "/api/salvage", None)
+        .await;
+    Ok(all
+        .map_err(io::Error::other)?
+        .into_iter()
+        .find(|it| current["volume"] == it.id))
+}
+
+/// Writes the salvage to `target`, at its original offsets.
+pub(super) async fn apply(glidefs: &GlideFs, export: &Name, target: &Name) -> io::Result<()> {
+    let salvage = find(glidefs, export)
+        .await?
+        .ok_or(io::ErrorKind::NotFound)?;
+    let listing = list(&glidefs.api, salvage).await?;
+    let (target, (pieces, mut queue)) = (glidefs.source(target), tokio::sync::mpsc::channel(1));
+    let written = tokio::task::spawn_blocking(move || {
+        glidefs_doors::stream::patch(&target, std::iter::from_fn(|| queue.blocking_recv()))
+    });
+    'ranges: for range in &listing.ranges {
+        for (at, len) in range.pieces() {
+            let data = match range.kind.as_str() {
+                "data" => Some(read(&glidefs.api, &listing.salvage, at, len).await?),
+                _ => None,
+            };
+            if pieces.send((at, len, data)).await.is_err() {
+                // The writer reports the cause.
+                break 'ranges;
+            }
+        }
+    }
+    drop(pieces);
+    written.await?.map_err(io::Error::other)
+}
+
+async fn read(glidefs: &Client, salvage: &Salvage, at: u64, len: u32) -> io::Result<Vec<u8>> {
+    let route = format!("/api/salvage/{}/data?at={at}&len={len}", salvage.id);
+    glidefs
+        .bytes(&route)
+        .await
+        .map(Vec::from)
+        .map_err(io::Error::other)
 }
 
 /// The files are durable before GlideFS drops its copy. After a crash in between, the same files are written again.
@@ -93,14 +155,12 @@ async fn save(glidefs: &Client, listing: Listing, path: PathBuf) -> io::Result<(
     let image = Arc::new(File::create(&path)?);
     image.set_len(listing.salvage.size_bytes)?;
     for range in listing.ranges.iter().filter(|it| it.kind == "data") {
-        let (mut at, end) = (range.at, range.at + range.len);
-        while at < end {
-            let len = PIECE_BYTES.min(end - at);
-            let route = format!("/api/salvage/{}/data?at={at}&len={len}", listing.salvage.id);
-            let data = glidefs.bytes(&route).await.map_err(io::Error::other)?;
-            let image = Arc::clone(&image);
+        for (at, len) in range.pieces() {
+            let (image, data) = (
+                Arc::clone(&image),
+                read(glidefs, &listing.salvage, at, len).await?,
+            );
             tokio::task::spawn_blocking(move || image.write_all_at(&data, at)).await??;
-            at += len;
         }
     }
     let finish = move || {

@@ -3,7 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use blixard_api::model::{Generation, Name, NodeId};
+use blixard_api::model::{Generation, NodeId};
+use blixard_api::volume::ExportName;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -56,8 +57,8 @@ pub(crate) struct Roster {
     newest: Generation,
     /// The quorum lease covers these.
     placed: BTreeSet<Generation>,
-    /// The disks that a failover would fence.
-    disks: BTreeMap<Generation, Vec<Name>>,
+    /// The exports that a failover would fence.
+    disks: BTreeMap<Generation, Vec<ExportName>>,
 }
 
 impl Roster {
@@ -68,7 +69,11 @@ impl Roster {
             ..Self::default()
         };
         let is_lost = state.nodes.get(&me).is_some_and(|it| it.is_lost);
-        for vm in state.on(me).chain(state.waiting(None)) {
+        for vm in state
+            .on(me)
+            .chain(state.waiting(None))
+            .chain(state.failing_over())
+        {
             let placements = [vm.placement, vm.moving.map(|it| it.to), vm.reclaimable()];
             for placement in placements.into_iter().flatten().filter(|it| it.node == me) {
                 let disks = vm.spec.disks.iter().map(|it| it.name.clone());
@@ -76,6 +81,7 @@ impl Roster {
                     placement.generation,
                     disks
                         .filter(|it| vm.made.contains(it) && state.backing(it).class.is_glidefs())
+                        .map(|it| state.export(&it).into())
                         .collect(),
                 );
                 if vm.is_on(me) && !is_lost {
@@ -90,7 +96,7 @@ impl Roster {
         generation > self.newest || self.placed.contains(&generation)
     }
 
-    pub(super) fn disks(&self, generation: Generation) -> &[Name] {
+    pub(super) fn disks(&self, generation: Generation) -> &[ExportName] {
         self.disks.get(&generation).map_or(&[], Vec::as_slice)
     }
 }

@@ -27,7 +27,7 @@ const LOCK: &str = "guard.lock";
 const LOG: &str = "guard.log";
 const ORDERS: &str = "guard.json";
 /// The content of the lock file. The daemon replaces a guard of another version.
-const VERSION: &str = "3";
+const VERSION: &str = "4";
 const MESSAGE_BYTES_MAX: usize = 64;
 const FOREVER: &str = "for ever";
 const MAINTENANCE: &str = "maintenance ";
@@ -50,6 +50,8 @@ pub(crate) struct Guard {
     /// Set if this daemon started the guard.
     child: Option<Child>,
     written: Option<Orders>,
+    /// The last write failed, and that was logged.
+    is_failing: bool,
 }
 
 impl Guard {
@@ -64,6 +66,7 @@ impl Guard {
             socket,
             child: None,
             written: None,
+            is_failing: false,
         })
     }
 
@@ -76,10 +79,12 @@ impl Guard {
         };
         if self.written.as_ref() != Some(&orders) {
             if let Err(error) = write_orders(&self.directory, &orders) {
-                tracing::error!(%error, "cannot write {ORDERS}, so the VMs' lease is not renewed; check the disk of the data directory");
+                if !std::mem::replace(&mut self.is_failing, true) {
+                    tracing::error!(%error, "cannot write {ORDERS}, so the VMs' lease is not renewed; check the disk of the data directory");
+                }
                 return false;
             }
-            self.written = Some(orders);
+            (self.written, self.is_failing) = (Some(orders), false);
         }
         self.send(&match grant.lease.by_clock(clock()) {
             Lease::Forever => FOREVER.to_owned(),

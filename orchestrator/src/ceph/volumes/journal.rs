@@ -110,7 +110,7 @@ impl Volumes {
             return Ok(());
         };
         let (path, wanted) = (
-            format!("/api/exports/{disk}/durability"),
+            format!("/api/exports/{}/durability", self.export(disk)),
             if backing.class == Class::Replicated {
                 "ceph"
             } else {

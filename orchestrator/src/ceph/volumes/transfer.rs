@@ -4,6 +4,7 @@ use std::io;
 
 use blixard_api::model::{DiskSpec, Generation, Name};
 use blixard_api::storage::Backing;
+use blixard_api::volume::ExportName;
 use serde_json::{Value, json};
 use tokio::process::Command;
 
@@ -23,9 +24,10 @@ impl Volumes {
         let Some(((parent, snapshot), from)) = disk.parent().zip(disk.from.as_deref()) else {
             return ceph.create_image(image, disk.size_gb).await;
         };
-        if let Ok(name) = parent.parse()
+        if let Ok(name) = parent.parse::<ExportName>()
             && let Some(pool) = self.backing(&name).pool
         {
+            let name = self.export(&name);
             return ceph
                 .clone_image(&Image { pool, name }, snapshot, image)
                 .await;
@@ -57,22 +59,21 @@ impl Volumes {
             }
             (Location::Rbd(ceph, source), Location::GlideFs) => {
                 let size_gb = self.find(disk).await?.unwrap_or_default().size_gb;
-                self.glidefs
-                    .make(&DiskSpec {
-                        name: disk.clone(),
-                        size_gb,
-                        from: None,
-                        limits: None,
-                    })
-                    .await?;
-                self.glidefs.open(disk, generation).await?;
+                self.make_export(&DiskSpec {
+                    name: disk.clone(),
+                    size_gb,
+                    from: None,
+                    limits: None,
+                })
+                .await?;
+                self.glidefs.open(&self.export(disk), generation).await?;
                 convert(
                     &ceph.blockdev(&source).await.map_err(failed(disk))?,
-                    &self.export(disk.as_str()),
+                    &self.nbd_blockdev(disk.as_str()),
                 )
                 .await
                 .map_err(failed(disk))?;
-                return self.glidefs.drain(disk).await.map(drop);
+                return self.glidefs.drain(&self.export(disk)).await.map(drop);
             }
             _ => Err(io::Error::other(
                 "only disks can be moved, not cephfs volumes",
@@ -82,7 +83,7 @@ impl Volumes {
     }
 
     async fn import(&self, ceph: &Ceph, export: &str, image: &Image) -> io::Result<()> {
-        let source = self.export(export);
+        let source = self.nbd_blockdev(export);
         let info = Box::pin(program::run(
             Command::new("qemu-img").args(["info", "--output=json", &raw(&source)]),
             "",
@@ -100,7 +101,8 @@ impl Volumes {
         convert(&source, &ceph.blockdev(image).await?).await
     }
 
-    fn export(&self, name: &str) -> Value {
+    fn nbd_blockdev(&self, name: &str) -> Value {
+        let name = self.cluster.known().look(|state| state.source_export(name));
         json!({"driver": "nbd", "export": name, "server": {"type": "unix", "path": self.glidefs.socket}})
     }
 }

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
 use super::Types;
-use crate::state::{Outcome, Request};
+use crate::state::{Entry, Outcome};
 
 /// Commands of one entry.
 const BATCH_MAX: usize = 256;
@@ -26,7 +26,7 @@ const WRITE_WAIT_MAX: Duration = Duration::from_secs(20);
 /// The commands of one entry. Older logs have a single command per entry.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(try_from = "serde_json::Value")]
-pub(crate) struct Batch(pub(super) Vec<Request>);
+pub(crate) struct Batch(pub(super) Vec<Entry>);
 
 /// Not an untagged enum, which cannot read maps with numbers as keys.
 impl TryFrom<serde_json::Value> for Batch {
@@ -45,7 +45,7 @@ type Answer = oneshot::Sender<Result<Outcome, Refusal>>;
 
 /// The queue of commands to append.
 #[derive(Clone)]
-pub(super) struct Batches(mpsc::Sender<(Request, Answer)>);
+pub(super) struct Batches(mpsc::Sender<(Entry, Answer)>);
 
 impl Batches {
     /// Spawns the writer task, which runs until the last clone is dropped.
@@ -56,14 +56,14 @@ impl Batches {
     }
 
     /// Returns the command's outcome, or `None` if it is unknown because Raft stopped or the write timed out.
-    pub(super) async fn write(&self, request: Request) -> Option<Result<Outcome, Refusal>> {
+    pub(super) async fn write(&self, request: Entry) -> Option<Result<Outcome, Refusal>> {
         let (answer, answered) = oneshot::channel();
         self.0.send((request, answer)).await.ok()?;
         answered.await.ok()
     }
 }
 
-async fn write(raft: Raft<Types>, mut waiting: mpsc::Receiver<(Request, Answer)>) {
+async fn write(raft: Raft<Types>, mut waiting: mpsc::Receiver<(Entry, Answer)>) {
     let room = Arc::new(Semaphore::new(ENTRIES_MAX));
     loop {
         let place = Arc::clone(&room).acquire_owned().await;
@@ -104,7 +104,7 @@ mod tests {
     fn every_golden_command_can_be_read_back_from_an_entry() {
         for (log, _) in crate::state::golden::LOGS {
             for line in log.lines() {
-                let requests: Vec<Request> = vec![serde_json::from_str(line).unwrap()];
+                let requests: Vec<Entry> = vec![serde_json::from_str(line).unwrap()];
                 let entry = serde_json::to_string(&Batch(requests.clone())).unwrap();
                 assert_eq!(
                     serde_json::from_str::<Batch>(&entry).expect(line).0,

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use blixard_api::model::NodeId;
 use openraft::error::{ClientWriteError, Fatal, ForwardToLeader, RaftError};
-use openraft::raft::AppendEntriesResponse;
+use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
 use openraft::{BasicNode, ChangeMembers, Membership, Snapshot, SnapshotMeta, Vote};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
@@ -13,12 +13,13 @@ use tokio::time::Instant;
 use super::batch::Refusal;
 use super::log::encode;
 use super::network::{APPEND, SNAPSHOT, VOTE, unpack};
-use super::{AskError, Cluster, OpenError};
+use super::{AskError, Cluster, OpenError, Types};
 use crate::state::State;
 
 /// Further nodes stay learners: a larger quorum is slower and no safer in practice.
 const VOTERS_MAX: usize = 5;
 const PROBE_WAIT_MAX: Duration = Duration::from_secs(1);
+const ANNOUNCE_WAIT_MAX: Duration = Duration::from_secs(5);
 
 /// Timeout for a removal to commit, including an election if the removed node was the leader.
 const FAREWELL_WAIT_MAX: Duration = Duration::from_secs(20);
@@ -217,10 +218,9 @@ impl Cluster {
                 let (majority_ms, rpc) = unpack::<Option<u64>>(body).ok()?;
                 // Take the time before appending, so that a slow local disk cannot make the quorum contact seem newer.
                 let heard = Instant::now();
-                let said = self
-                    .raft
-                    .append_entries(serde_json::from_slice(rpc).ok()?)
-                    .await;
+                let rpc: AppendEntriesRequest<Types> = serde_json::from_slice(rpc).ok()?;
+                let leader = rpc.vote.leader_id().voted_for();
+                let said = self.raft.append_entries(rpc).await;
                 // A rejected append does not count as contact with a leader.
                 let is_led = matches!(
                     said,
@@ -231,6 +231,7 @@ impl Cluster {
                     && is_led
                 {
                     self.led.note(at);
+                    leader.into_iter().for_each(|it| self.peers.note(it));
                 }
                 Some(encode(&said))
             }
@@ -267,22 +268,55 @@ impl Cluster {
 
     /// Members that do not accept a connection now, with their addresses. Needs no quorum.
     pub(crate) async fn unreachable(&self) -> BTreeMap<NodeId, String> {
-        let mut others: Vec<(NodeId, String)> = self.members(|it| {
-            it.nodes()
-                .map(|(id, node)| (*id, node.addr.clone()))
-                .collect()
-        });
-        others.retain(|(id, _)| *id != self.me);
+        let mut others = self.addresses();
+        others.remove(&self.me);
         let probes = others.into_iter().map(|(id, address)| async move {
-            let connect = async { self.at(id, &address).ok()?.connect().await.ok() };
-            let connected = tokio::time::timeout(PROBE_WAIT_MAX, connect).await;
-            (!matches!(connected, Ok(Some(_)))).then_some((id, address))
+            (!self.responds(id, &address).await).then_some((id, address))
         });
         futures_util::future::join_all(probes)
             .await
             .into_iter()
             .flatten()
             .collect()
+    }
+
+    async fn responds(&self, node: NodeId, address: &str) -> bool {
+        let connect = async { self.at(node, address).ok()?.connect().await.ok() };
+        matches!(
+            tokio::time::timeout(PROBE_WAIT_MAX, connect).await,
+            Ok(Some(_))
+        )
+    }
+
+    /// Tells the other members this node's address, which they cannot learn through Raft if it has changed. Returns why
+    /// each of them did not take it, and fails if one refuses this node.
+    pub(crate) async fn announce(&self, place: &Place) -> Result<Vec<String>, OpenError> {
+        let (body, mut failures) = (serde_json::json!(place), Vec::new());
+        for (node, address) in self.addresses().into_iter().filter(|it| it.0 != self.me) {
+            let Ok(peer) = self.at(node, &address) else {
+                continue;
+            };
+            let sent = peer.ask::<()>(hyper::Method::POST, "/cluster/address", Some(&body));
+            match tokio::time::timeout(ANNOUNCE_WAIT_MAX, sent).await {
+                Ok(Ok(())) => return Ok(Vec::new()),
+                Ok(Err(error)) if error.is_forbidden() || error.is_conflict() => {
+                    return Err(OpenError::Raft(error.to_string()));
+                }
+                Ok(Err(error)) => failures.push(error.to_string()),
+                Err(_late) => failures.push(format!("{address}: timed out")),
+            }
+        }
+        Ok(failures)
+    }
+
+    /// Records a member's new address. Returns the old one instead if the member still responds there.
+    pub(crate) async fn readdress(&self, place: &Place) -> Result<Option<String>, AskError> {
+        let known = self.addresses().remove(&place.node);
+        match known.filter(|it| *it != place.address) {
+            Some(old) if self.responds(place.node, &old).await => Ok(Some(old)),
+            Some(_) => self.admit(place).await.map(|()| None),
+            None => Ok(None),
+        }
     }
 
     /// A client for a member.

@@ -99,12 +99,12 @@ impl Peers {
         })
     }
 
-    /// When `node` last responded to this node as leader.
+    /// When `node` last responded to this node, or led it.
     pub(crate) fn heard(&self, node: NodeId) -> Option<Instant> {
         self.lock().get(&node).copied()
     }
 
-    fn note(&self, node: NodeId) {
+    pub(super) fn note(&self, node: NodeId) {
         self.lock().insert(node, Instant::now());
     }
 

@@ -8,12 +8,17 @@ use tokio::time::Instant;
 
 use super::network::Metrics;
 
+/// A longer gap is an outage of the cluster, and not only an election.
+const OUTAGE_MIN: Duration = Duration::from_secs(20);
+
 /// Clones share the same state.
 #[derive(Clone, Debug)]
 pub(super) struct QuorumContact {
     /// The start time, which does not count as contact.
     began: Instant,
     at: watch::Sender<Instant>,
+    /// The first contact after the start or the last outage.
+    regained: watch::Sender<Instant>,
 }
 
 impl QuorumContact {
@@ -22,12 +27,16 @@ impl QuorumContact {
         Self {
             began,
             at: watch::Sender::new(began),
+            regained: watch::Sender::new(began),
         }
     }
 
     pub(super) fn note(&self, at: Instant) {
         self.at.send_if_modified(|known| {
             let is_later = at > *known;
+            if is_later && (*known == self.began || at - *known > OUTAGE_MIN) {
+                self.regained.send_replace(at);
+            }
             *known = at.max(*known);
             is_later
         });
@@ -37,6 +46,10 @@ impl QuorumContact {
     pub(super) fn last(&self) -> Option<Instant> {
         let at = *self.at.borrow();
         (at > self.began).then_some(at)
+    }
+
+    pub(super) fn regained(&self) -> Instant {
+        *self.regained.borrow()
     }
 
     pub(super) fn elapsed(&self) -> Duration {

@@ -138,8 +138,9 @@ impl RaftStateMachine<Types> for StateMachine {
             self.applied = Some(entry.log_id);
             outcomes.push(match entry.payload {
                 EntryPayload::Normal(Batch(requests)) => {
-                    let all =
-                        |state: &mut State| requests.iter().map(|it| state.apply(it)).collect();
+                    let all = |state: &mut State| {
+                        requests.iter().map(|it| state.apply_entry(it)).collect()
+                    };
                     self.replica.change(all)
                 }
                 EntryPayload::Membership(membership) => {

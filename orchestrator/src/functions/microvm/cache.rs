@@ -170,7 +170,7 @@ impl MicroVms {
                 Ok(trash) => drop(tokio::task::spawn_blocking(|| drop(trash)).await),
                 Err(error) => tracing::warn!(%error, "cannot delete cached function snapshots"),
             }
-            for id in garbage.into_iter().filter(|_| cluster.is_leader()) {
+            for id in garbage.into_iter().filter(|_| cluster.is_steward()) {
                 if let Err(error) = Box::pin(self.purge(cluster, id)).await {
                     tracing::warn!(%error, "cannot delete a function version from the store; retrying");
                 }
@@ -179,7 +179,8 @@ impl MicroVms {
     }
 
     async fn purge(&self, cluster: &Cluster, id: Name) -> io::Result<()> {
-        for part in PARTS {
+        let is_shared = cluster.known().look(|state| state.is_shared(&id));
+        for part in PARTS.into_iter().filter(|_| !is_shared) {
             // A later attempt has a higher generation, so it can take over from a node that failed.
             self.disks
                 .delete(&volume(&id, part), Generation(now_ms()))

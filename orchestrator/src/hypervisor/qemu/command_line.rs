@@ -214,9 +214,10 @@ impl Machine<'_> {
     }
 
     /// Passes the guest's flushes and discards through to the export.
-    fn blockdev(&self, number: usize, export: &Name) -> String {
-        let other = self.devices.blockdevs.get(export).cloned();
-        let mut document = other.unwrap_or_else(|| nbd_blockdev(self.disks, export.as_str()));
+    fn blockdev(&self, number: usize, disk: &Name) -> String {
+        let other = self.devices.blockdevs.get(disk).cloned();
+        let mut document =
+            other.unwrap_or_else(|| nbd_blockdev(self.disks, self.devices.export(disk)));
         document["node-name"] = format!("disk{number}").into();
         document.to_string()
     }

@@ -1,0 +1,55 @@
+//! `blixard cluster settings`.
+
+use blixard_api::failover::ClusterSettings;
+use blixard_api::resources::Done;
+use clap::Args;
+use hyper::Method;
+use serde_json::json;
+
+use crate::output::{self, Table};
+use crate::{Context, Ended, input};
+
+const PATH: &str = "/v1/settings";
+
+#[derive(Debug, Args)]
+pub(crate) struct Arguments {
+    /// A node that is silent for this long is lost, and its VMs fail over (6s to 1h; initially 6s)
+    #[arg(long, value_name = "DURATION", value_parser = input::seconds)]
+    node_timeout: Option<u64>,
+    /// After a cold start or a long loss of quorum, VMs that could lose writes wait this long for their nodes (initially 5m)
+    #[arg(long, value_name = "DURATION", value_parser = input::seconds)]
+    cold_start_wait: Option<u64>,
+    /// Deleted disks can be restored for this long; 0 turns the trash off and empties it (initially 24h)
+    #[arg(long, value_name = "DURATION", value_parser = input::seconds)]
+    trash: Option<u64>,
+}
+
+impl Arguments {
+    pub(super) async fn run(self, context: &Context) -> Ended {
+        let before: ClusterSettings = context.ask(Method::GET, PATH, None).await?;
+        let (mut settings, mut table) = (before, Table::new(&["SETTING", "VALUE"]));
+        for (name, wanted, value) in [
+            (
+                "node-timeout",
+                self.node_timeout,
+                &mut settings.node_timeout_s,
+            ),
+            (
+                "cold-start-wait",
+                self.cold_start_wait,
+                &mut settings.cold_start_wait_s,
+            ),
+            ("trash", self.trash, &mut settings.trash_s),
+        ] {
+            // The cluster refuses a value that is too large, and names the limit.
+            *value = wanted.map_or(*value, |it| it.try_into().unwrap_or(u32::MAX));
+            table.row([name.to_owned(), output::duration((*value).into())]);
+        }
+        if settings != before {
+            context
+                .change::<Done>(Method::PUT, PATH, json!(settings))
+                .await?;
+        }
+        context.print_table(&settings, &table)
+    }
+}

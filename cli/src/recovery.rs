@@ -1,0 +1,353 @@
+//! `blixard trash`, `blixard salvage`, and the parts of `blixard backup` that list and restore.
+
+use std::io::IsTerminal as _;
+
+use blixard_api::failover::ClusterSettings;
+use blixard_api::model::Name;
+use blixard_api::recovery::{PointRestored, RecoveryPoint, Source};
+use blixard_api::resources::{Done, Wanted};
+use clap::{Args, Subcommand};
+use hyper::Method;
+use serde_json::json;
+
+use crate::output::{self, Table};
+use crate::wait::{self, Goal, Step, Wait};
+use crate::{Context, Ended, Failure};
+
+const PATH: &str = "/v1/recovery-points";
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Trash {
+    /// List deleted VMs and volumes, oldest first
+    #[command(visible_alias = "ls", after_help = "Example:\n  blixard trash list")]
+    List,
+    /// Bring a deleted VM or volume back
+    #[command(
+        visible_alias = "undelete",
+        after_help = "Example:\n  blixard trash restore web"
+    )]
+    Restore(Restore),
+    /// Delete items of the trash permanently
+    #[command(after_help = "Example:\n  blixard trash purge web")]
+    Purge {
+        #[command(flatten)]
+        items: Items,
+        /// Delete their backups too; needs the role admin
+        #[arg(long)]
+        backups: bool,
+    },
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Salvage {
+    /// List the failovers that may have left writes behind
+    #[command(visible_alias = "ls", after_help = "Example:\n  blixard salvage list")]
+    List,
+    /// Create volumes with a VM's disks as its old node last had them
+    #[command(after_help = "Example:\n  blixard salvage restore db --as db-salvage --boot")]
+    Restore {
+        #[command(flatten)]
+        point: Point,
+        /// Create a VM with these disks, and start it
+        #[arg(long)]
+        boot: bool,
+    },
+    /// Discard those writes permanently
+    #[command(after_help = "Example:\n  blixard salvage dismiss db")]
+    Dismiss(Items),
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Restore {
+    #[command(flatten)]
+    point: Point,
+    /// Restore a VM's disks as volumes, without the VM
+    #[arg(long)]
+    disks_only: bool,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Point {
+    /// The VM or volume
+    name: Name,
+    /// The one with this ID [default: the newest]
+    #[arg(long)]
+    id: Option<u64>,
+    /// The newest at or before this time, in UTC, such as 2026-12-31 or '2026-12-31 03:00'
+    #[arg(long, value_name = "TIME", conflicts_with = "id", value_parser = time)]
+    at: Option<String>,
+    /// Restore under another name [default: the same, or NAME-salvage for salvage]
+    #[arg(long = "as", value_name = "NAME")]
+    new_name: Option<Name>,
+    #[command(flatten)]
+    wait: Wait,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Items {
+    /// Every item of this VM or volume
+    #[arg(required_unless_present_any = ["all", "id"])]
+    name: Option<Name>,
+    /// Only the item with this ID
+    #[arg(long)]
+    id: Option<u64>,
+    /// Every item
+    #[arg(long, conflicts_with_all = ["name", "id"])]
+    all: bool,
+    /// Do not ask for confirmation on a terminal
+    #[arg(short, long)]
+    yes: bool,
+    #[command(flatten)]
+    wait: Wait,
+}
+
+impl Trash {
+    pub(crate) async fn run(self, context: &Context) -> Ended {
+        match self {
+            Self::List => list(context, Source::Trash, None).await,
+            Self::Restore(arguments) => arguments.run(context, Source::Trash).await,
+            Self::Purge { items, backups } => items.purge(context, Source::Trash, backups).await,
+        }
+    }
+}
+
+impl Salvage {
+    pub(crate) async fn run(self, context: &Context) -> Ended {
+        match self {
+            Self::List => list(context, Source::Salvage, None).await,
+            Self::Restore { mut point, boot } => {
+                point.new_name = point
+                    .new_name
+                    .or(format!("{}-salvage", point.name).parse().ok());
+                Restore {
+                    point,
+                    disks_only: !boot,
+                }
+                .run(context, Source::Salvage)
+                .await
+            }
+            Self::Dismiss(items) => items.purge(context, Source::Salvage, false).await,
+        }
+    }
+}
+
+impl Restore {
+    pub(crate) async fn run(self, context: &Context, source: Source) -> Ended {
+        let Point {
+            name,
+            id,
+            at,
+            new_name,
+            wait,
+        } = self.point;
+        let mut points = get(context, source, Some(&name)).await?;
+        // Times in this form sort as text, and a shorter one includes its whole day or minute.
+        let is_in_time = |it: &RecoveryPoint| {
+            at.as_ref()
+                .is_none_or(|at| output::time(it.at_ms)[..at.len()] <= **at)
+        };
+        points.retain(|it| id.is_none_or(|id| id == it.id) && is_in_time(it));
+        // Salvage that is not saved yet is still the newest, and an older one must not silently take its place.
+        let is_left =
+            |it: &&RecoveryPoint| it.is_restorable || source == Source::Salvage && !it.is_purging;
+        let point = points
+            .iter()
+            .rfind(is_left)
+            .or(points.last())
+            .ok_or_else(|| not_found(source, name.as_str()))?;
+        let (path, request) = (
+            format!("{PATH}/{}/restore", point.id),
+            json!({"name": new_name, "disks_only": self.disks_only}),
+        );
+        let restored: PointRestored =
+            wait::with_progress("restoring", context.change(Method::POST, &path, request)).await?;
+        if let Some(vm) = restored.vm.as_ref().filter(|_| !wait.no_wait) {
+            wait::until(context, vm, Goal::State(Wanted::Running), wait).await?;
+        }
+        let what = match &restored.vm {
+            Some(vm) => format!("VM {vm}"),
+            None => format!(
+                "volume {}",
+                Vec::from_iter(restored.volumes.iter().map(Name::as_str)).join(", ")
+            ),
+        };
+        context.print(
+            &restored,
+            &format!("{what}: restored as of {} UTC", output::time(point.at_ms)),
+        )
+    }
+}
+
+impl Items {
+    async fn purge(self, context: &Context, source: Source, backups: bool) -> Ended {
+        let mut points = get(context, source, self.name.as_ref()).await?;
+        points.retain(|it| self.id.is_none_or(|id| id == it.id));
+        if points.is_empty() && !self.all {
+            let wanted = self
+                .name
+                .map_or_else(|| self.id.unwrap_or(0).to_string(), String::from);
+            return Err(not_found(source, &wanted));
+        }
+        let asks = !self.yes && std::io::stdin().is_terminal() && std::io::stderr().is_terminal();
+        let also = if backups { " and their backups" } else { "" };
+        if asks
+            && !points.is_empty()
+            && !output::confirm(&format!("Permanently delete {} items{also}?", points.len()))
+        {
+            return Err(Failure::refused("cancelled; nothing was deleted"));
+        }
+        for point in &points {
+            match context
+                .change::<Done>(
+                    Method::DELETE,
+                    &format!("{PATH}/{}?backups={backups}", point.id),
+                    json!({}),
+                )
+                .await
+            {
+                Err(error) if !error.is_absent() => return Err(error.into()),
+                _ => {}
+            }
+        }
+        let check = async || {
+            let mut left = get(context, source, None).await?;
+            left.retain(|it| points.iter().any(|point| point.id == it.id));
+            Ok(
+                match left
+                    .iter()
+                    .filter(|it| it.is_purging && !self.wait.no_wait)
+                    .count()
+                {
+                    0 => (Step::Done, left),
+                    count => (Step::Waiting(format!("{count} items left")), left),
+                },
+            )
+        };
+        let left = wait::repeat(
+            &"purge".parse().expect("a valid name"),
+            self.wait.timeout,
+            check,
+        )
+        .await?;
+        for it in left.iter().filter(|it| !it.is_purging) {
+            output::notice(&format!(
+                "The backups of `{}` stay until their retention ends. An admin can add --backups.",
+                it.name
+            ));
+        }
+        let ids = Vec::from_iter(points.iter().map(|it| it.id));
+        context.print(
+            &json!({"purged": ids}),
+            &format!("purged {} items", ids.len()),
+        )
+    }
+}
+
+pub(crate) async fn list(context: &Context, source: Source, name: Option<&Name>) -> Ended {
+    let points = get(context, source, name).await?;
+    let detail = if source == Source::Backup {
+        "POLICY"
+    } else {
+        "EXPIRES IN"
+    };
+    let mut table = Table::new(&["NAME", "KIND", "TIME (UTC)", "ID", "DISKS", detail, "NOTE"]);
+    for it in &points {
+        let kind = match (it.is_vm, it.has_memory) {
+            (true, true) => "VM with memory",
+            (true, false) => "VM",
+            (false, _) => "volume",
+        };
+        let detail = it
+            .policy
+            .as_ref()
+            .map(ToString::to_string)
+            .or(it.expires_in_s.map(output::duration));
+        table.row([
+            it.name.to_string(),
+            kind.to_owned(),
+            output::time(it.at_ms),
+            it.id.to_string(),
+            Vec::from_iter(it.disks.iter().map(Name::as_str)).join(","),
+            detail.unwrap_or("-".to_owned()),
+            it.note.clone(),
+        ]);
+    }
+    context.print_table(&points, &table)
+}
+
+/// What a delete does to these disks, for a confirmation.
+pub(crate) async fn fate(context: &Context, purge: bool, disks: &str) -> String {
+    let settings = context
+        .ask::<ClusterSettings>(Method::GET, "/v1/settings", None)
+        .await;
+    match settings.map_or(0, |it| it.trash_s) {
+        seconds @ 1.. if !purge => format!(
+            "keep these disks in the trash for {}: {disks}",
+            output::duration(seconds.into())
+        ),
+        _ => format!("permanently delete these disks with their snapshots: {disks}"),
+    }
+}
+
+/// Oldest first.
+async fn get(
+    context: &Context,
+    source: Source,
+    name: Option<&Name>,
+) -> Result<Vec<RecoveryPoint>, Failure> {
+    let search = name.map_or_else(String::new, |it| format!("?search={it}"));
+    let mut all: Vec<RecoveryPoint> = context
+        .ask(Method::GET, &format!("{PATH}{search}"), None)
+        .await?;
+    all.retain(|it| it.source == source && name.is_none_or(|name| *name == it.name));
+    Ok(all)
+}
+
+fn not_found(source: Source, name: &str) -> Failure {
+    let command = match source {
+        Source::Trash => "trash list",
+        Source::Salvage => "salvage list",
+        _ => "backup show",
+    };
+    Failure::refused(format!(
+        "found nothing for `{name}` that matches; see `blixard {command}`"
+    ))
+}
+
+/// Returns a prefix of `YYYY-MM-DD HH:MM:SS`.
+fn time(text: &str) -> Result<String, &'static str> {
+    let time = text
+        .trim()
+        .trim_end_matches("UTC")
+        .trim_end_matches(['Z', 'z', ' '])
+        .replace(['T', 't'], " ");
+    let fits = |(it, form): (char, char)| {
+        if form == '0' {
+            it.is_ascii_digit()
+        } else {
+            it == form
+        }
+    };
+    let is_valid = [10, 16, 19].contains(&time.len())
+        && time.chars().zip("0000-00-00 00:00:00".chars()).all(fits);
+    is_valid
+        .then_some(time)
+        .ok_or("write a time in UTC, as 2026-12-31, '2026-12-31 03:00' or 2026-12-31T03:00:00Z")
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_time_is_accepted_as_lists_and_other_tools_print_it() {
+        for text in [
+            "2026-12-31 03:00:00",
+            "2026-12-31T03:00:00Z",
+            "2026-12-31 03:00:00 UTC",
+        ] {
+            assert_eq!(super::time(text).unwrap(), "2026-12-31 03:00:00");
+        }
+        for text in ["yesterday", "2026-12-31T03:00:00+02:00", "31.12.2026"] {
+            assert!(super::time(text).is_err(), "{text}");
+        }
+    }
+}

@@ -1,0 +1,166 @@
+//! Lists, restores and deletes recovery points: the trash, backups and salvage.
+
+use blixard_api::model::{DiskSpec, Generation, Name};
+use blixard_api::recovery::{PointRestored, Purge, RecoveryPoint, RestorePoint};
+use blixard_api::requests::Options;
+use blixard_api::storage::Backing;
+
+use super::{ApiError, Caller, Node, Result, random_token};
+use crate::clock::now_ms;
+use crate::state::{ArchiveChange, Done, Memory, ResourceError, State};
+use crate::storage::Storage as _;
+
+impl Node {
+    pub(crate) async fn list_recovery_points(&self, caller: &Caller) -> Result<Vec<RecoveryPoint>> {
+        let mut all = self.read(State::recovery_points).await?;
+        all.retain(|it| may_see(caller, it.namespace.as_ref()));
+        Ok(all)
+    }
+
+    /// The caller must not cancel this, or forks stay behind.
+    pub(crate) async fn restore_point(
+        &self,
+        caller: &Caller,
+        id: u64,
+        how: RestorePoint,
+        options: &Options,
+    ) -> Result<PointRestored> {
+        let mut restored = PointRestored::default();
+        if self
+            .earlier_result(options.request_id.as_deref())
+            .await?
+            .is_some()
+        {
+            return Ok(restored);
+        }
+        let snapshot = self.read(|state| find(state, caller, id)).await??;
+        let plan = Box::new(
+            self.read(|state| state.plan_restore(id, &how, now_ms()))
+                .await??,
+        );
+        restored.vm = plan.vm.as_ref().map(|it| it.spec.name.clone());
+        restored.volumes = plan.disks.iter().map(|it| it.0.clone()).collect();
+        let memory = restored.vm.as_ref().zip(plan.memory.as_ref());
+        let sources = plan.disks.iter().map(|(name, disk)| (name.clone(), disk));
+        let sources = sources.chain(memory.map(|(vm, it)| (vm.of_memory(), &it.0)));
+        // The trash and salvage hand their exports over, and a backup is forked.
+        let forks: Vec<(DiskSpec, Backing)> = self.cluster.known().look(|state| {
+            let forks = sources.filter_map(|(name, disk)| {
+                let from = Some(format!(
+                    "{}@{}",
+                    state.disk_with(&disk.export),
+                    snapshot.as_ref()?
+                ));
+                let backing = disk.assignment.clone().unwrap_or_default().backing;
+                Some((
+                    DiskSpec {
+                        name,
+                        size_gb: disk.size_gb,
+                        from,
+                        limits: None,
+                    },
+                    backing,
+                ))
+            });
+            forks.collect()
+        });
+        let (token, mut forked) = (random_token()?, 0);
+        let outcome: Result<Done> = Box::pin(async {
+            for (disk, backing) in &forks {
+                Box::pin(self.disks.clone_in(disk, backing, &token)).await?;
+                forked += 1;
+            }
+            let memory = match memory {
+                Some((_, (_, saved))) => Some(self.restored_memory(saved.bytes, &forks).await?),
+                None => None,
+            };
+            let restore = ArchiveChange::Restore { id, how, memory };
+            Ok(self
+                .cluster
+                .submit(options.request_id.clone(), restore)
+                .await?)
+        })
+        .await;
+        if outcome.as_ref().is_err_and(|it| !it.is_indeterminate()) {
+            Box::pin(self.discard_forks(&forks[..forked])).await;
+        }
+        outcome.map(|_| restored)
+    }
+
+    /// The last fork is the memory image, which fits the others as they are now.
+    async fn restored_memory(&self, bytes: u64, forks: &[(DiskSpec, Backing)]) -> Result<Memory> {
+        let mut memory = Memory {
+            bytes,
+            cuts: [].into(),
+        };
+        for (disk, backing) in forks.iter().rev().skip(1) {
+            let cut = match backing.class.is_glidefs() {
+                true => self.disks.cut(&disk.name).await?,
+                false => Some(0),
+            };
+            memory.cuts.extend(cut.map(|it| (disk.name.clone(), it)));
+        }
+        Ok(memory)
+    }
+
+    async fn discard_forks(&self, forks: &[(DiskSpec, Backing)]) {
+        for (DiskSpec { name, .. }, backing) in forks {
+            let discarded = match backing.class.is_glidefs() {
+                true => self.disks.discard_fork(name).await.map_err(ApiError::from),
+                false => Box::pin(self.disks.delete_in(name, backing, Generation(0)))
+                    .await
+                    .map_err(ApiError::from),
+            };
+            if let Err(error) = discarded {
+                tracing::warn!(disk = %name, error = error.1, "cannot clean up the disk of a failed restore; delete it manually");
+            }
+        }
+    }
+
+    /// Returns before the store is cleaned up. The point is listed until then.
+    pub(crate) async fn delete_point(
+        &self,
+        caller: &Caller,
+        id: u64,
+        how: Purge,
+        options: &Options,
+    ) -> Result<Done> {
+        if let Some(done) = self.earlier_result(options.request_id.as_deref()).await? {
+            return Ok(done);
+        }
+        if let Some(snapshot) = self.read(|state| find(state, caller, id)).await?? {
+            return Err(ApiError::conflict(format!(
+                "this is a backup; an admin can delete it with `blixard vm snapshot delete NAME {snapshot}`, or with `blixard trash purge NAME --backups` if its VM is deleted"
+            )));
+        }
+        if how.backups {
+            caller.require_admin("delete backups")?;
+        }
+        let expire = ArchiveChange::Expire {
+            id,
+            with_backups: how.backups,
+        };
+        Ok(self
+            .cluster
+            .submit(options.request_id.clone(), expire)
+            .await?)
+    }
+}
+
+/// Returns a backup's snapshot. Another namespace's point looks like one that does not exist.
+fn find(state: &State, caller: &Caller, id: u64) -> Result<Option<String>, ResourceError> {
+    let found = state
+        .saved(id)
+        .filter(|it| may_see(caller, it.0.namespace.as_ref()));
+    Ok(found
+        .ok_or(ResourceError::NoRecoveryPoint(id))?
+        .1
+        .map(str::to_owned))
+}
+
+fn may_see(caller: &Caller, namespace: Option<&Name>) -> bool {
+    match &caller.namespace {
+        Some(own) => namespace == Some(own),
+        None => namespace.is_some() || caller.is_admin(),
+    }
+}

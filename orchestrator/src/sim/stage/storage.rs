@@ -1,0 +1,298 @@
+//! The simulated GlideFS and RBD volumes.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+use std::sync::MutexGuard;
+
+use blixard_api::model::{DiskSpec, Generation, Name, NodeId};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
+
+use super::{Here, Planted, Things};
+use crate::storage::{DiskError, ExistingDisk, Storage};
+
+/// Whoever drains tries again.
+const DRAIN_FAILS_ONE_IN: u64 = 8;
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct Volume {
+    pub(super) generation: Generation,
+    pub(super) owner: Option<NodeId>,
+    /// What the store has.
+    pub(super) published: u64,
+    /// What its owner has.
+    pub(super) newest: u64,
+    /// The writes that fenced owners still have.
+    pub(super) stranded: BTreeMap<NodeId, u64>,
+    /// It has no owner and no cache. Only the blocklist keeps a client from writing.
+    pub(super) is_rbd: bool,
+    /// Of one that holds a memory.
+    memory: Vec<u8>,
+}
+
+impl Volume {
+    fn cut(&self) -> Option<u64> {
+        (self.published == self.newest).then_some(self.published)
+    }
+}
+
+impl Things {
+    /// Makes `node` the owner. Only the writes of an `overdue` node may be left behind.
+    fn take(&mut self, disk: &Name, node: NodeId, overdue: &BTreeSet<NodeId>) -> Option<u64> {
+        let volume = self.volumes.entry(disk.clone()).or_default();
+        if volume.owner == Some(node) || volume.is_rbd {
+            return volume.cut();
+        }
+        let lost = volume.newest - volume.published;
+        let newest = std::mem::replace(&mut volume.newest, volume.published);
+        if let Some(before) = volume.owner.replace(node).filter(|_| lost > 0) {
+            volume.stranded.insert(before, newest);
+            let text =
+                format!("{disk} loses {lost} writes of {before}, which {node} takes it from");
+            match overdue.contains(&before) && !self.lossless.contains(disk) {
+                true => self.note(text),
+                false => self.blame(text),
+            }
+        }
+        self.volumes.get(disk)?.cut()
+    }
+}
+
+impl Here {
+    fn failed(disk: &Name, why: &str) -> DiskError {
+        DiskError {
+            disk: disk.clone(),
+            why: why.to_owned(),
+            is_final: true,
+        }
+    }
+
+    fn store(&self, disk: &Name) -> Result<MutexGuard<'_, Things>, DiskError> {
+        let things = self.stage.lock();
+        match things.without_store.contains(&self.node) {
+            true => Err(DiskError {
+                is_final: false,
+                ..Self::failed(disk, "the store is unreachable")
+            }),
+            false => Ok(things),
+        }
+    }
+}
+
+impl Storage for Here {
+    async fn open(&self, disk: &Name, generation: Generation) -> Result<Option<u64>, DiskError> {
+        let mut overdue = self.stage.lock().absences.overdue();
+        self.stage.take_time().await;
+        let mut things = self.store(disk)?;
+        overdue.extend(things.absences.overdue());
+        let is_fenced = things.planted != Planted::NoFence;
+        let volume = things.volumes.get_mut(disk);
+        let volume = volume.ok_or_else(|| Self::failed(disk, "there is none"))?;
+        if is_fenced && volume.generation > generation {
+            return Err(Self::failed(disk, "a later placement has it"));
+        }
+        if volume.stranded.contains_key(&self.node) {
+            return Err(Self::failed(disk, "this node has unpublished writes of it"));
+        }
+        volume.generation = generation;
+        Ok(things.take(disk, self.node, &overdue))
+    }
+
+    async fn cut(&self, disk: &Name) -> Result<Option<u64>, DiskError> {
+        let things = self.stage.lock();
+        let volume = things.volumes.get(disk);
+        let volume = volume.ok_or_else(|| Self::failed(disk, "there is none"))?;
+        Ok(volume.cut())
+    }
+
+    async fn make(&self, disk: &DiskSpec) -> Result<(), DiskError> {
+        let mut things = self.store(&disk.name)?;
+        let source = disk
+            .parent()
+            .and_then(|it| things.volumes.get(&it.0.parse::<Name>().ok()?));
+        let published = source.map_or(0, |it| it.published);
+        let new = Volume {
+            published,
+            newest: published,
+            ..Volume::default()
+        };
+        things.volumes.entry(disk.name.clone()).or_insert(new);
+        Ok(())
+    }
+
+    async fn find(&self, disk: &Name) -> Result<Option<ExistingDisk>, DiskError> {
+        Ok(self
+            .store(disk)?
+            .volumes
+            .get(disk)
+            .map(|_| ExistingDisk::default()))
+    }
+
+    async fn fit(&self, _disk: &DiskSpec) -> Result<(), DiskError> {
+        Ok(())
+    }
+
+    async fn published_ms(&self, _disk: &Name) -> Result<Option<u64>, DiskError> {
+        Ok(None)
+    }
+
+    async fn prepare(&self, disk: &Name) -> Result<(), DiskError> {
+        self.stage.take_time().await;
+        self.store(disk).map(drop)
+    }
+
+    async fn drain(&self, disk: &Name) -> Result<u64, DiskError> {
+        self.stage.take_time().await;
+        let mut things = self.store(disk)?;
+        if things.chance.below(DRAIN_FAILS_ONE_IN) == 0 {
+            let why = "the store does not take it now".to_owned();
+            return Err(DiskError {
+                disk: disk.clone(),
+                why,
+                is_final: false,
+            });
+        }
+        match things.volumes.get_mut(disk) {
+            Some(volume) if volume.owner == Some(self.node) => volume.published = volume.newest,
+            Some(volume) if !volume.is_rbd => {
+                return Err(Self::failed(disk, "another node has it"));
+            }
+            _ => {}
+        }
+        Ok(0)
+    }
+
+    async fn release(&self, disk: &Name) -> Result<(), DiskError> {
+        self.stage.take_time().await;
+        let mut things = self.store(disk)?;
+        if let Some(volume) = things.volumes.get_mut(disk)
+            && volume.owner == Some(self.node)
+        {
+            volume.published = volume.newest;
+            volume.owner = None;
+        }
+        Ok(())
+    }
+
+    async fn delete(&self, disk: &Name, generation: Generation) -> Result<(), DiskError> {
+        self.stage.take_time().await;
+        let mut things = self.store(disk)?;
+        let newer = things
+            .volumes
+            .get(disk)
+            .filter(|it| it.generation > generation);
+        if newer.is_some() {
+            return Err(Self::failed(disk, "a later placement has it"));
+        }
+        things.volumes.remove(disk);
+        Ok(())
+    }
+
+    async fn write(
+        &self,
+        disk: &Name,
+        mut from: impl AsyncRead + Unpin + Send,
+    ) -> Result<u64, DiskError> {
+        let mut memory = Vec::new();
+        from.read_to_end(&mut memory).await.ok();
+        let bytes = memory.len() as u64;
+        let mut things = self.stage.lock();
+        let volume = things.volumes.get_mut(disk);
+        volume
+            .ok_or_else(|| Self::failed(disk, "there is none"))?
+            .memory = memory;
+        Ok(bytes)
+    }
+
+    async fn read(
+        &self,
+        disk: &Name,
+        bytes: u64,
+        mut into: impl AsyncWrite + Unpin + Send,
+    ) -> Result<(), DiskError> {
+        let memory = {
+            let things = self.stage.lock();
+            let volume = things.volumes.get(disk);
+            volume.map(|it| it.memory.clone()).unwrap_or_default()
+        };
+        let bytes = usize::try_from(bytes).unwrap_or(0).min(memory.len());
+        into.write_all(&memory[..bytes]).await.ok();
+        into.shutdown().await.ok();
+        Ok(())
+    }
+
+    fn socket(&self) -> &Path {
+        Path::new("/dev/null")
+    }
+
+    /// Ceph forgets the clients that it does not hear.
+    async fn clients(&self, disk: &Name) -> Result<BTreeSet<String>, DiskError> {
+        if !self
+            .stage
+            .lock()
+            .volumes
+            .get(disk)
+            .is_some_and(|it| it.is_rbd)
+        {
+            return Ok(BTreeSet::new());
+        }
+        let things = self.store(disk)?;
+        let clients = things.machines.iter().filter(|((_, node), it)| {
+            it.disk == *disk && !it.is_blocklisted && !things.without_store.contains(node)
+        });
+        Ok(clients.map(|it| it.1.number.to_string()).collect())
+    }
+
+    async fn evict(&self, disk: &Name, clients: &BTreeSet<String>) -> Result<(), DiskError> {
+        self.stage.take_time().await;
+        let mut things = self.store(disk)?;
+        let is_effective = things.planted != Planted::NoBlocklist;
+        for machine in things.machines.values_mut() {
+            machine.is_blocklisted |= is_effective && clients.contains(&machine.number.to_string());
+        }
+        Ok(())
+    }
+
+    async fn check_store(&self) -> Result<(), DiskError> {
+        self.store(&"probe".parse().expect("a name")).map(drop)
+    }
+
+    async fn has_unpublished(&self, disk: &Name) -> bool {
+        let things = self.stage.lock();
+        let volume = things.volumes.get(disk);
+        volume.is_some_and(|it| it.owner == Some(self.node) && it.cut().is_none())
+    }
+
+    async fn stranded_bytes(&self, export: &Name) -> Result<u64, DiskError> {
+        let mut things = self.store(export)?;
+        let Some(volume) = things.volumes.get_mut(export) else {
+            return Ok(0);
+        };
+        if volume.owner == Some(self.node) {
+            volume.published = volume.newest;
+        }
+        Ok(volume.stranded.contains_key(&self.node).into())
+    }
+
+    async fn copy_stranded(&self, export: &Name, target: &Name) -> Result<(), DiskError> {
+        let mut things = self.store(export)?;
+        let writes = things.volumes[export].stranded[&self.node];
+        let fork = things.volumes.get_mut(target).expect("the agent found it");
+        (fork.published, fork.newest) = (writes, writes);
+        Ok(())
+    }
+
+    async fn drop_stranded(&self, export: &Name) -> Result<(), DiskError> {
+        let mut things = self.store(export)?;
+        let volume = things.volumes.get_mut(export);
+        let writes = volume.and_then(|it| it.stranded.remove(&self.node));
+        let mut forks = things.volumes.iter().filter(|it| it.0 != export);
+        match forks.any(|it| Some(it.1.published) == writes) {
+            true => things.note(format!("the writes to {export} on {} are saved", self.node)),
+            false => things.blame(format!(
+                "the writes to {export} on {} are dropped unsaved",
+                self.node
+            )),
+        }
+        Ok(())
+    }
+}

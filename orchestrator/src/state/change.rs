@@ -1,0 +1,101 @@
+//! Everything that the Raft log can hold. Pure.
+//!
+//! [`Command`] is released and cannot gain variants, so later commands are in [`Added`]. Both have the same stored form.
+
+use serde::{Deserialize, Serialize};
+
+use super::{ArchiveChange, Command, FailoverChange, HealthChange, Refused, ResourceError, State};
+
+/// Like [`super::Request`], for any change.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Entry {
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) id: Option<String>,
+    pub(crate) at_ms: u64,
+    pub(crate) command: Change,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(untagged, try_from = "serde_json::Value")]
+#[expect(clippy::large_enum_variant, reason = "most changes are commands")]
+pub(crate) enum Change {
+    Command(Command),
+    Added(Added),
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Added {
+    Health(HealthChange),
+    Failover(FailoverChange),
+    Archive(ArchiveChange),
+    /// The leader's clock is behind timestamps in the state, so one of them was wrong.
+    Rewind,
+}
+
+/// A derived implementation could not read maps with numbers as keys.
+impl TryFrom<serde_json::Value> for Change {
+    type Error = serde_json::Error;
+
+    fn try_from(json: serde_json::Value) -> Result<Self, Self::Error> {
+        match Command::deserialize(&json) {
+            Ok(command) => Ok(Self::Command(command)),
+            Err(error) => Added::deserialize(&json).map(Self::Added).or(Err(error)),
+        }
+    }
+}
+
+impl Change {
+    pub(crate) const REWIND: Self = Self::Added(Added::Rewind);
+}
+
+impl From<Command> for Change {
+    fn from(command: Command) -> Self {
+        Self::Command(command)
+    }
+}
+
+impl From<HealthChange> for Change {
+    fn from(change: HealthChange) -> Self {
+        Self::Added(Added::Health(change))
+    }
+}
+
+impl From<FailoverChange> for Change {
+    fn from(change: FailoverChange) -> Self {
+        Self::Added(Added::Failover(change))
+    }
+}
+
+impl From<ArchiveChange> for Change {
+    fn from(change: ArchiveChange) -> Self {
+        Self::Added(Added::Archive(change))
+    }
+}
+
+impl Entry {
+    /// Converts the entry from its proposer's clock to the leader's, so that only one clock decides.
+    pub(crate) fn restamp(&mut self, now_ms: u64) {
+        if let Change::Command(Command::Invite { until_ms, .. }) = &mut self.command {
+            *until_ms = until_ms.saturating_sub(self.at_ms).saturating_add(now_ms);
+        }
+        self.at_ms = now_ms;
+    }
+}
+
+impl State {
+    pub(super) fn run_added(&mut self, added: &Added, at_ms: u64) -> Result<(), Refused> {
+        match added {
+            Added::Health(change) => self.change_health(change, at_ms),
+            Added::Rewind => {
+                self.rewind(at_ms);
+                Ok(())
+            }
+            _ if self.operations.is_fenced => Err(ResourceError::Fenced.into()),
+            Added::Failover(change) => {
+                self.reindexing(change.vm(), |state| state.change_failover(change, at_ms))
+            }
+            Added::Archive(change) => self.change_archive(change, at_ms),
+        }
+    }
+}
