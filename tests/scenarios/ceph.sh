@@ -100,23 +100,6 @@ glidefs_on() { GLIDEFS_API="http://127.0.0.1:$((8080 + $1))" glidefs "${@:2}"; }
 # is_journaling N EXPORT
 is_journaling() { glidefs_on "$1" export durability "$2" --json | jq -e .journaling; }
 
-# json_matches FILTER COMMAND...: a jq filter must be true for the command's output.
-json_matches() {
-    local output
-    output=$("${@:2}") || fail "${*:2} failed: $output"
-    [[ $(jq "$1" <<<"$output") == true ]] || fail "$1 is not true for ${*:2}: $output"
-}
-
-# run_steps NAME...: runs each function check_NAME. $STEPS replaces the list.
-run_steps() {
-    local check
-    for check in ${STEPS:-$*}; do
-        step "$check"
-        "check_$check"
-    done
-    step passed
-}
-
 # ceph_matches FILTER ARGUMENT...: succeeds if a jq filter is true for the output of `ceph ARGUMENT...`.
 ceph_matches() { [[ $(ceph_admin timeout 20 ceph --format json "${@:2}" | jq "$1") == true ]]; }
 

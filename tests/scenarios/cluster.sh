@@ -25,6 +25,7 @@ finish() {
     # This PID namespace holds only the scenario's own processes.
     for pid in /proc/[0-9]*; do [[ $pid == /proc/1 ]] || kill -KILL "${pid#/proc/}"; done 2>/dev/null
     wait 2>/dev/null
+    findmnt -ln -o TARGET | grep -F "$WORK/" | sort -r | xargs -r umount -l
     rm -rf "$WORK"
     exit "$status"
 }
@@ -59,7 +60,7 @@ name = "n$1"
 data_dir = "$WORK/n$1"
 listen = "192.0.2.$1:7443"
 labels = { id = "n$1", "example.com/zone" = "A" }
-glidefs.store = "file://$WORK/store"
+glidefs.store = "${STORE_URL:-file://$WORK/store}"
 qemu.accelerator = "tcg"
 network.dns_servers = ["192.0.2.254"]
 ${NODE_CONFIG:-}
@@ -69,15 +70,18 @@ END
 # start_node N: starts the first node, or starts any node again.
 start_node() { on "$1" blixard cluster init -c "n$1.toml" >/dev/null; }
 
+# join_node N: adds a new node.
+join_node() {
+    add_host "$1"
+    blixard cluster invite >invitation
+    on "$1" blixard cluster join invitation -c "n$1.toml" >/dev/null
+}
+
 start_cluster() {
     local node
     add_host 1
     start_node 1
-    for ((node = 2; node <= $1; node++)); do
-        add_host "$node"
-        blixard cluster invite >invitation
-        on "$node" blixard cluster join invitation -c "n$node.toml" >/dev/null
-    done
+    for ((node = 2; node <= $1; node++)); do join_node "$node"; done
 }
 
 # kill_node N: kills every process of node N, like a power cut.
@@ -118,4 +122,21 @@ eventually() {
         ((SECONDS < deadline)) || fail "timed out: $*: $(cat eventually.log)"
         sleep 0.3
     done
+}
+
+# json_matches FILTER COMMAND...: a jq filter must be true for the command's output.
+json_matches() {
+    local output
+    output=$("${@:2}") || fail "${*:2} failed: $output"
+    [[ $(jq "$1" <<<"$output") == true ]] || fail "$1 is not true for ${*:2}: $output"
+}
+
+# run_steps NAME...: runs each function check_NAME. $STEPS replaces the list.
+run_steps() {
+    local check
+    for check in ${STEPS:-$*}; do
+        step "$check"
+        "check_$check"
+    done
+    step passed
 }

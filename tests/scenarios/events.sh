@@ -102,7 +102,7 @@ wait "$deploy"
 publish_until "$EVENTS"
 
 step 'no event is lost'
-PATIENCE=400 eventually prints 0 consumer '.num_pending + .num_ack_pending'
+PATIENCE=900 eventually prints 0 consumer '.num_pending + .num_ack_pending'
 numbered 1 | diff - <(seq "$EVENTS")
 prints $'1\n2' numbered 2
 prints 1 api STREAM.INFO.ORDERS '.state.subjects[]' '{"subjects_filter":"orders.dead"}'

@@ -85,6 +85,46 @@ check_fencing() {
     glidefs_on 2 export detach fenced
 }
 
+check_fork() {
+    start_glidefs 5 "$STORE" "${JOURNALED/durability = \'ceph\'/}"
+    glidefs_on 5 export create source 1
+    glidefs_on 5 export durability source ceph
+    glidefs_on 5 fork source copy
+    nbd 5 copy 'h.flush()'
+    eventually is_journaling 5 copy
+    nbd 5 copy 'h.pwrite(page, 0); h.flush()'
+    destroy 5
+    take_over 2 copy
+    nbd 2 copy 'assert h.pread(4096, 0) == page'
+    glidefs_on 2 export detach copy
+}
+
+check_lost_journal() {
+    local object
+    create 1 orphan
+    nbd 1 orphan 'h.pwrite(page, 0); h.flush()'
+    destroy 1
+    for object in $(rados -p journal ls); do rados -p journal rm "$object"; done
+    refuses --without-journal take_over 2 orphan
+    take_over 2 orphan --without-journal
+    glidefs_on 2 export delete orphan --purge
+    start_glidefs 1 "$STORE" "$JOURNALED"
+}
+
+check_damaged_log() {
+    local file offset
+    create 1 damaged
+    nbd 1 damaged 'h.pwrite(page, 0); h.flush(); h.pwrite(b"spoiled " * 512, 4096); h.flush(); h.pwrite(page, 8192); h.flush()'
+    kill -KILL "$(<g1/pid)"
+    eventually test ! -e "/proc/$(<g1/pid)"
+    IFS=: read -r file offset _ < <(grep -rabom 1 'spoiled ' g1/cache)
+    printf 'rotten' | dd of="$file" bs=1 seek=$((offset + 64)) conv=notrunc status=none
+    start_glidefs 1 "$STORE" "$JOURNALED"
+    glidefs_on 1 export accept-loss damaged --kept-seq "$(glidefs_on 1 export get damaged --json | jq -e .damage.kept_seq)"
+    nbd 1 damaged 'assert h.pread(12288, 0) == page + b"spoiled " * 512 + page'
+    glidefs_on 1 export detach damaged
+}
+
 check_full() {
     create 1 full
     nbd 1 full 'h.pwrite(page, 4096); h.flush()'
@@ -130,9 +170,9 @@ destroy() {
     rm -r "g$1/cache"
 }
 
-take_over() { glidefs_on "$1" export promote "$2" --force --expected-epoch "$(glidefs_on "$1" export get "$2" --json | jq .epoch)"; }
+take_over() { glidefs_on "$1" export promote "${@:2}" --force --expected-epoch "$(glidefs_on "$1" export get "$2" --json | jq .epoch)"; }
 nbd() { timeout 60 /usr/bin/python3 -m nbd -u "nbd+unix:///$2?socket=g$1/socket" -c 'page = b"guest plaintext " * 256' -c "$3"; }
 metric() { curl -fsS "http://127.0.0.1:$((8080 + $1))/metrics" | awk -v name="glidefs_export_journal_$3{export=\"$2\"}" '$1 == name { print $2 + 0 }'; }
 
 setup
-run_steps contract configuration store takeover fencing full outage
+run_steps contract configuration store takeover fencing fork lost_journal damaged_log full outage

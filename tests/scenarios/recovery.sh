@@ -122,7 +122,8 @@ refuses 'cannot back up to this store' blixard backup run nightly
 step 'a restore fences a cluster that still runs'
 [[ -n $(hypervisors 4 5 6) ]]
 start_remote_cluster 7
-blixard cluster restore
+refuses --force blixard cluster restore
+blixard cluster restore --force
 eventually prints '' hypervisors 4 5 6
 refuses restored blixard --context n4 vm start db
 refuses restored blixard --context n4 vm delete idle --yes

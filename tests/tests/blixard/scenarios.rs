@@ -188,6 +188,42 @@ fn long_a_cluster_is_restored_from_a_second_store() -> Result<()> {
     run("recovery", &[])
 }
 
+#[requires(cluster)]
+#[test]
+fn a_failover_follows_the_policy_and_keeps_the_writes_it_leaves() -> Result<()> {
+    run("failover", &["short"])
+}
+
+#[requires(cluster)]
+#[test]
+fn long_vms_keep_their_writes_through_power_cuts_and_store_outages() -> Result<()> {
+    run("failover", &[])
+}
+
+#[requires(cluster, loop_device, "xfs_io")]
+#[test]
+fn a_broken_node_hands_over_its_vms_and_rejoins() -> Result<()> {
+    run("broken-nodes", &["short"])
+}
+
+#[requires(cluster, loop_device, "xfs_io", "faketime")]
+#[test]
+fn long_nodes_recover_from_full_disks_and_wrong_clocks() -> Result<()> {
+    run("broken-nodes", &[])
+}
+
+#[requires(cluster)]
+#[test]
+fn deleted_vms_return_from_the_trash_and_from_backups() -> Result<()> {
+    run("undo", &[])
+}
+
+#[requires(cluster, loop_device)]
+#[test]
+fn long_no_record_is_lost_in_twenty_minutes_of_faults() -> Result<()> {
+    run("soak", &[])
+}
+
 #[requires(cluster, "target/newer-qemu")]
 #[test]
 fn vms_keep_running_through_a_rolling_upgrade() -> Result<()> {
