@@ -97,15 +97,17 @@ check_changed_node() {
     sed -i s/192.0.2.3:/192.0.2.33:/ n3.toml
     power_on 3
     eventually shows v3 on 3 blixard volume list
-    eventually shows 192.0.2.33 blixard --json nodes
+    eventually is_healthy
     blixard cluster drain n3 --undo
     pgrep -f "blixardd --data $WORK/n1 "
 }
 
 check_leftovers() {
     echo a-secret-value | blixard secret set token
-    blixard vm create gone --image base --memory 128 --on id=n3 --secret TOKEN=token
+    blixard vm create gone --image base --memory 128 --secret TOKEN=token
+    [[ $(home gone) == 3 ]] || blixard vm migrate gone --to n3 --downtime-max 60000
     eventually write_records gone 1 5
+    grep -rl a-secret-value n3
     power_off 3
     blixard vm delete gone --purge
     power_on 3

@@ -61,6 +61,7 @@ ask() { BLIXARD_SOCKET="$WORK/n$1/blixard.sock"; }
 others() { seq 3 | grep -vx "$1"; }
 # home VM: prints the number of the VM's node.
 home() { field "$1" node | tr -d n; }
+is_healthy() { json_matches 'all((.is_lost | not) and .conditions == {})' blixard --json nodes; }
 boot_id() { guest "$1" 'cat /proc/sys/kernel/random/boot_id'; }
 # write_records VM FIRST LAST: flushes each record.
 write_records() { guest "$1" "for i in \$(seq $2 $3); do echo \$i >>/records; sync; done"; }

@@ -115,8 +115,6 @@ verify() {
     [[ -z $lost ]] || fail "neither $vm nor its salvage has the records $lost"
 }
 
-is_healthy() { json_matches 'all((.is_lost | not) and .conditions == {})' blixard --json nodes; }
-
 blixard backup create manual --schedule '0 0 29 2 *' --keep 2
 for vm in "${VMS[@]}"; do
     blixard vm create "$vm" --image base --memory 128 --failover "$vm"

@@ -32,7 +32,7 @@ impl Play {
             .await;
         configured.expect("all nodes run");
         for node in ALL {
-            let platform = json!({"architecture": "x86_64", "hypervisors": ["qemu", "crosvm"], "features": ["kvm", "runner", "user-network"]});
+            let platform = json!({"architecture": "x86_64", "hypervisors": ["qemu", "crosvm"], "features": ["kvm", "runner", "user-network", "vsock"]});
             self.ask_json(json!({"advertise": {"node": node, "platform": platform}}))
                 .await;
         }
