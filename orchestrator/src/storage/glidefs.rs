@@ -152,7 +152,7 @@ impl GlideFs {
         };
         // The volume ID guards against reuse of the name.
         let path = format!(
-            "{export}?accept_loss=true&volume={}",
+            "{export}?purge=true&accept_loss=true&volume={}",
             purged["volume"].as_str().unwrap_or_default()
         );
         done(export, self.ask(Method::DELETE, &path, None).await).is_ok()
