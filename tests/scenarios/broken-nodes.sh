@@ -117,9 +117,4 @@ check_leftovers() {
     glidefs_of 3 status
 }
 
-# glidefs_of N ARGUMENT...
-glidefs_of() {
-    GLIDEFS_API="http://$(jq -r .address "n$1/guard.json")" GLIDEFS_API_TOKEN=$(jq -r .token "n$1/guard.json") on "$1" glidefs "${@:2}"
-}
-
 run_steps "${CHECKS[@]}"

@@ -73,3 +73,8 @@ shows() {
     output=$(trap - ERR && "${@:2}" 2>&1) || true
     [[ $output == *"$1"* ]] || fail "${*:2} printed '$output', which lacks '$1'"
 }
+
+# glidefs_of N ARGUMENT...
+glidefs_of() {
+    GLIDEFS_API="http://$(jq -r .address "n$1/guard.json")" GLIDEFS_API_TOKEN=$(jq -r .token "n$1/guard.json") on "$1" glidefs "${@:2}"
+}

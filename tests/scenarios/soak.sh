@@ -12,9 +12,10 @@ use_s3
 for node in 1 2 3; do own_disk "n$node" 2G; done
 start_cluster 3
 
-# A purged volume leaves only its tombstone, which keeps a node that returns from publishing it again.
+# A purged volume leaves only its root, as a tombstone. The backup of the cluster's own state stays too.
 leftovers() {
-    find s3 -type f -path '*/vms/*' | grep -vE '/vms/(roots|blixard)/' | sort
+    find s3 -type f -path '*/vms/*' | grep -vE '/root$|/nbd/cluster\.' | sort
+    glidefs_of 1 export list --all --json | jq -r '.[] | select(.role != "deleted").name | select(startswith("cluster.") | not)'
     for node in 1 2 3; do
         ip netns pids "n$node" | xargs ps -o comm= | sort
         ip -n "n$node" -brief link | cut -d ' ' -f 1
