@@ -1,6 +1,7 @@
-//! What the operator's side (HTTP API, signals, status) asks of the shard, as messages.
+//! Messages from the control plane (HTTP API, signals, status) to a shard.
 //!
-//! The API runs on the edge thread, exports live on the shard; nothing but these values crosses.
+//! The API runs on the tokio runtime (the "edge") and exports live on shard threads. Only these values pass between
+//! them.
 
 mod durability;
 mod placement;
@@ -21,75 +22,74 @@ pub use sender::{CONTROL_QUEUE_MAX, Control};
 use world::meter::Latency;
 use world::meter::store::{StoreRequests, StoreUse};
 
-/// What may be asked. Each carries the way back for its answer.
+/// A request to a shard. Each carries its reply channel.
 #[derive(Debug)]
 pub enum Request {
     List(Reply<Vec<ExportDocument>>),
-    /// A page of all volumes, those that are only in the store too: of the names behind this one. With what other shards
-    /// have open.
+    /// Lists a page of all volumes after the given name, including those that exist only in the store. Also carries the
+    /// exports that other shards have open.
     ListStored(String, Vec<ExportDocument>, Reply<Vec<ExportDocument>>),
     Get(String, Reply<ExportDocument>),
-    /// Create, grow to this size, bound its clients.
+    /// Creates or grows an export, or sets its rate limits.
     Put(String, PutDocument, Reply<ExportDocument>),
-    /// Drain, detach and forget; refused while clients are connected, and where something would be
-    /// lost that nobody has accepted to lose.
+    /// Drains and detaches an export, and drops it from the cache. Rejected while clients are connected, or if it would
+    /// lose data and the loss has not been accepted.
     Delete(String, DeleteQuery, Reply<ExportDocument>),
-    /// The same, and then the volume itself.
+    /// Like `Delete`, then deletes the volume from the store.
     Purge(String, DeleteQuery, Reply<OperationDocument>),
-    /// Go on without the writes that are missing.
+    /// Accepts the loss of a damaged export's missing writes.
     AcceptLoss(String, AcceptLossDocument, Reply<ExportDocument>),
-    /// Returns once everything answered before the call is in the store, and what the guest read first is laid out.
+    /// Returns once all writes acknowledged before the call are published and the boot object is built.
     Drain(String, Reply<ExportDocument>),
-    /// The first of the two alone: for a guest that stands still meanwhile.
+    /// Like `Drain` without the boot object, for a guest that is paused meanwhile.
     DrainOnly(String, Reply<ExportDocument>),
-    /// A change that takes as long as a drain does. Returns at once.
+    /// Starts a long-running change as an operation. Returns at once.
     Begin(Begin, Reply<OperationDocument>),
-    /// Opens a volume for a promotion to come, or shows its newest cut to who waits for that.
+    /// Opens a volume for a later promote, or advances an already prepared export to the newest cut.
     Prepare(String, PrepareDocument, Reply<ExportDocument>),
-    /// Brings what an export holds into the cache. Returns at once.
+    /// Loads an export's data into the cache. Returns at once.
     Warm(String, WarmUpDocument, Reply<ExportDocument>),
     /// Read-only to read-write.
     Promote(String, PromoteDocument, Reply<ExportDocument>),
     /// All snapshots of a volume, oldest first.
     Snapshots(String, Reply<Vec<SnapshotDocument>>),
     Snapshot(String, String, Reply<SnapshotDocument>),
-    /// Returns once the store lists it.
+    /// Returns once the snapshot is published.
     TakeSnapshot(String, TakeSnapshotDocument, Reply<SnapshotDocument>),
-    /// Returns once the store does not list it any more.
+    /// Returns once the deletion is published.
     DeleteSnapshot(String, String, Reply<SnapshotDocument>),
     /// Returns once the root in the store lists a new data key of the volume.
     RenewData(String, RenewDataDocument, Reply<DataKeyDocument>),
-    /// Deletes the snapshots that are too many or too old, and says which.
+    /// Deletes snapshots by count or age, and returns the deleted ones.
     PruneSnapshots(String, PruneQuery, Reply<Vec<SnapshotDocument>>),
-    /// Makes the volume what it was; refused while clients are connected.
+    /// Restores a snapshot. Rejected while clients are connected.
     Restore(String, RestoreDocument, Reply<ExportDocument>),
-    /// A page of the forks that were made of a volume: of the ids behind this one.
+    /// Lists a page of a volume's forks after the given id.
     Forks(String, String, Reply<Vec<ForkedDocument>>),
-    /// A new volume that begins as this one, or as a snapshot of it.
+    /// Forks a volume or one of its snapshots.
     Fork(String, MakeForkDocument, Reply<ForkDocument>),
-    /// Exports whose order among each other is kept.
     Group(GroupRequest),
-    /// What the log holds that nobody will publish.
+    /// Lists the writes in the log that can no longer be published.
     Salvage(Reply<Vec<SalvageDocument>>),
-    /// Which bytes there are, from an offset on.
+    /// Lists the salvaged ranges, starting at an offset.
     SalvageRanges(String, u64, Reply<SalvageRanges>),
-    /// Some of them: offset and length.
+    /// Reads salvaged data, given its offset and length.
     SalvageData(String, u64, u64, Reply<Bytes>),
-    /// Give space back, or show how much that would be. Returns at once.
+    /// Starts garbage collection or a dry run of it. Returns at once.
     Gc(GcDocument, Reply<OperationDocument>),
     Operations(Reply<Vec<OperationDocument>>),
     Operation(String, Reply<OperationDocument>),
-    /// Drain everything and detach nothing: the first half of what SIGTERM does.
+    /// Drains all exports without detaching them: the first half of what SIGTERM does.
     DrainAll(Reply<Vec<ExportDocument>>),
-    /// Numbers of the whole server.
+    /// Server-wide status.
     Server(Reply<ServerDocument>),
-    /// Everything that is counted, at one moment.
+    /// A consistent sample of all metrics.
     Meters(Reply<MetersDocument>),
     /// Cache reports, detach and confirmation of ownership.
     Placement(PlacementRequest),
 }
 
-/// Changes that an operator need not wait for. Each carries the name of its export.
+/// Changes that can run as background operations. Each carries the name of its export.
 #[derive(Debug)]
 pub enum Begin {
     Drain(String),
@@ -98,29 +98,29 @@ pub enum Begin {
     Restore(String, RestoreDocument),
 }
 
-/// What may be asked about groups. Each is named by its id, or by its name.
+/// A request about groups, which are identified by id or name.
 #[derive(Debug)]
 pub enum GroupRequest {
-    /// A page of all groups of the prefix: of the ids behind this one.
+    /// Lists a page of the prefix's groups after the given id.
     List(String, Reply<Vec<GroupDocument>>),
     Get(String, Reply<GroupDocument>),
-    /// Gives the members up, and makes a group of them. Returns at once.
+    /// Releases the members and forms a group of them. Returns at once.
     Form(FormGroupDocument, Reply<OperationDocument>),
-    /// Gives the members up, and makes exports of them that are in no group. Returns at once.
+    /// Releases the members and dissolves the group. Returns at once.
     End(String, EndGroupQuery, Reply<OperationDocument>),
-    /// A new group that begins as this one, or as a snapshot of it.
+    /// Forks a group or one of its snapshots.
     Fork(String, ForkGroupDocument, Reply<GroupDocument>),
-    /// Those that all members have, oldest first.
+    /// Lists the snapshots that all members have, oldest first.
     Snapshots(String, Reply<Vec<GroupSnapshotDocument>>),
-    /// Returns once the store lists it.
+    /// Returns once the snapshot is published.
     TakeSnapshot(String, TakeSnapshotDocument, Reply<GroupSnapshotDocument>),
-    /// Gives the members up, and makes them what they were. Returns at once.
+    /// Releases the members and restores a snapshot of the group. Returns at once.
     Restore(String, RestoreDocument, Reply<OperationDocument>),
 }
 
 pub type Reply<T> = oneshot::Sender<Result<T, ControlError>>;
 
-/// What is said for a shard that has ended.
+/// The error message when the shard has stopped.
 const STOPPING: &str = "the server is shutting down";
 
 /// One export, for people and programs. Sizes in bytes; times in RFC 3339.
@@ -288,16 +288,16 @@ pub struct IoDocument {
     pub boot_bytes: u64,
 }
 
-/// Everything that is counted, at one moment: what `/metrics` and `glidefs top` show.
+/// A consistent sample of all metrics, as shown by `/metrics` and `glidefs top`.
 #[derive(Clone, Debug, Serialize, Deserialize, PartialEq)]
 pub struct MetersDocument {
-    /// Of a clock that never jumps: only the distance of two samples means something.
+    /// Monotonic time. Only the difference between two samples is meaningful.
     pub at_ms: u64,
     pub server: ServerDocument,
     pub cache: CacheDocument,
     pub store: StoreUse,
     pub exports: Vec<ExportMeters>,
-    /// Exports beyond the bound of one document, which are not in it.
+    /// Exports omitted because of the limit per sample.
     pub exports_left_out: u64,
 }
 
@@ -324,30 +324,30 @@ pub struct CacheDocument {
     pub indexing: bool,
 }
 
-/// One export with all that is counted of it.
+/// One export and its metrics.
 #[derive(Clone, Debug, Serialize, Deserialize, PartialEq)]
 pub struct ExportMeters {
     #[serde(flatten)]
     pub export: ExportDocument,
-    /// When the store's cut was published; 0 where that is not known.
+    /// When the current cut was published, or 0 if unknown.
     pub published_unix_ms: u64,
     /// By how much the oldest unpublished write has waited longer than `sync_delay_ms`.
     pub sync_lag_ms: u64,
-    /// Writes that were delayed because too much was dirty or the log was full, and how long in all.
+    /// Writes delayed by the dirty limit or a full log, and their total delay.
     pub throttled_writes: u64,
     pub throttled_ms: u64,
-    /// Pages of 4 KiB that the cache let go to make room.
+    /// Pages of 4 KiB evicted from the cache.
     pub evicted_pages: u64,
-    /// Reads that found damaged pages in the cache which the store holds as well.
+    /// Reads that found corrupt pages in the cache of which the store has a copy.
     pub decayed_reads: u64,
-    /// What the log holds of it that nobody will publish: `glidefs salvage list`.
+    /// Bytes in the log that can no longer be published: see `glidefs salvage list`.
     #[serde(default)]
     pub salvage_bytes: u64,
     pub store: Vec<StoreRequests>,
     pub latency: LatenciesDocument,
 }
 
-/// From a request to its answer, by what was asked; of those that succeeded.
+/// Latencies of successful requests, by kind.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, PartialEq, Eq)]
 pub struct LatenciesDocument {
     pub read: Latency,
@@ -762,7 +762,7 @@ impl ControlError {
         Self::new(ControlErrorKind::Unavailable, STOPPING)
     }
 
-    /// Whoever was asked has ended.
+    /// Whether the request failed because the shard has stopped.
     pub(crate) fn is_stopping(&self) -> bool {
         self.message == STOPPING
     }

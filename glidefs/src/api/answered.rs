@@ -1,8 +1,8 @@
-//! Changes that are asked for with an id (`?request_id=7f3e`): asked again, the answer is the one that was given, and
-//! nothing is done twice. Who got no answer may so repeat any request, whatever has happened since.
+//! Makes requests idempotent by id (`?request_id=7f3e`). A retry gets the original response and has no further effect,
+//! so a client that lost a response can retry safely, whatever has happened since.
 //!
-//! In memory, the last [`ANSWERS_MAX`]. What makes something in the store (a snapshot, a fork, a group, a key) carries its
-//! id in the body instead, and is known by it at any time and at any node.
+//! The last [`ANSWERS_MAX`] responses are kept in memory. Requests that create something in the store (a snapshot,
+//! fork, group or key) carry their id in the body instead, which any node can recognize at any time.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -18,9 +18,9 @@ use world::sync::Semaphore;
 use super::Api;
 use super::error::ApiError;
 
-/// Answers that are remembered.
+/// Responses kept. One more evicts the oldest.
 const ANSWERS_MAX: usize = 256;
-/// A longer one is given, and not remembered.
+/// A larger response is sent but not kept.
 const ANSWER_BYTES_MAX: usize = 64 << 10;
 const PARAMETER: &str = "request_id=";
 
@@ -32,14 +32,14 @@ type Key = blake3::Hash;
 )]
 type Table = std::sync::Mutex<VecDeque<Known>>;
 
-/// What was asked for with an id, the oldest first.
+/// Recent requests that had an id, oldest first.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Answered(Arc<Table>);
 
 #[derive(Debug)]
 struct Known {
     key: Key,
-    /// Who asks while the same request is under way waits for its answer.
+    /// Makes a duplicate of a request in progress wait for its response.
     turn: Arc<Semaphore>,
     answer: Option<Bytes>,
 }
@@ -76,11 +76,11 @@ impl Answered {
     }
 }
 
-/// Lets a request through that has no id, or one that was not answered well before.
+/// Middleware that replays the response of a request that has already succeeded, and runs all other requests.
 pub(super) async fn once(State(api): State<Api>, request: Request, next: Next) -> Response {
     let query = request.uri().query().unwrap_or_default();
     let id = query.split('&').find_map(|it| it.strip_prefix(PARAMETER));
-    // A purge has a memory of its own, which knows how it ended.
+    // Purges track their own request ids, together with the final outcome.
     let is_purge = query.split('&').any(|it| it == "purge=true");
     let Some(id) = id.filter(|_| !is_purge).map(str::to_owned) else {
         return next.run(request).await;
@@ -90,7 +90,7 @@ pub(super) async fn once(State(api): State<Api>, request: Request, next: Next) -
         return ApiError::invalid(text).into_response();
     }
     let (mut parts, body) = request.into_parts();
-    // Whoever asks for these again wants what is true by then: that what was written since is in the store too.
+    // A retry of these runs again, because it must also cover the writes made since the first attempt.
     let is_of_now = ["/drain", "/prepare"];
     if is_of_now.iter().any(|it| parts.uri.path().ends_with(it)) {
         parts.uri = without_id(&parts.uri);
@@ -110,7 +110,7 @@ pub(super) async fn once(State(api): State<Api>, request: Request, next: Next) -
     }
     parts.uri = without_id(&parts.uri);
     let response = next.run(Request::from_parts(parts, Body::from(body))).await;
-    // Of one that was refused, or failed, nothing was done: whoever asks again wants it tried again.
+    // A rejected or failed request had no effect, so its retry must run again.
     if response.status() != StatusCode::OK {
         return response;
     }
@@ -134,7 +134,7 @@ fn json(answer: Bytes) -> Response {
     ([(header::CONTENT_TYPE, "application/json")], answer).into_response()
 }
 
-/// What the request means does not depend on it.
+/// Removes `request_id`, which the handlers do not need.
 fn without_id(uri: &Uri) -> Uri {
     let query = uri.query().unwrap_or_default().split('&');
     let rest: Vec<&str> = query.filter(|it| !it.starts_with(PARAMETER)).collect();

@@ -9,7 +9,7 @@ use utoipa::ToSchema;
 
 use crate::control::{ControlError, ControlErrorKind, ExportDocument};
 
-/// What a client gets instead of what it asked for.
+/// An error response.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ApiError {
     status: StatusCode,

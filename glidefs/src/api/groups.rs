@@ -1,4 +1,4 @@
-//! `/api/groups`: exports whose order among each other is kept. Each group is named by its id, or by its name.
+//! `/api/groups`: exports that preserve write order across each other. A path identifies a group by id or name.
 
 use axum::Json;
 use axum::extract::rejection::QueryRejection;

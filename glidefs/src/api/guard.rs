@@ -1,4 +1,4 @@
-//! Who may ask, and how many at once.
+//! Authorizes API requests and limits their concurrency.
 
 use std::sync::Arc;
 
@@ -11,14 +11,13 @@ use world::sync::{OwnedSemaphorePermit, Semaphore};
 use super::Api;
 use super::error::ApiError;
 
-/// Requests that change something and are in progress (a drain can last long). One more is
-/// answered `busy`. Fewer than the shard answers at a time, so that drains that hang leave it room
-/// for those who only look.
+/// Concurrent mutating requests. Any more get `busy`. This is below the shard's own limit, so that stalled drains leave
+/// it capacity for read-only requests.
 pub(super) const CHANGES_MAX: usize = 16;
-/// Requests that only look.
+/// Concurrent read-only requests.
 pub(super) const LOOKS_MAX: usize = 32;
 
-/// Room for requests in progress.
+/// Permits for requests in progress.
 #[derive(Clone, Debug)]
 pub(super) struct Slots {
     changes: Arc<Semaphore>,
@@ -48,7 +47,7 @@ enum Kind {
     Change,
 }
 
-/// Lets a request through that is allowed and has room.
+/// Middleware that runs a request if it is authorized and a slot is free.
 pub(super) async fn admit(State(api): State<Api>, request: Request, next: Next) -> Response {
     let kind = match *request.method() {
         Method::GET | Method::HEAD => Kind::Look,
@@ -81,8 +80,8 @@ pub(super) async fn admit(State(api): State<Api>, request: Request, next: Next) 
     }
 }
 
-/// Who asked may hang up: what he began goes on all the same, keeps its place, and its answer is remembered for when he
-/// asks again (`answered.rs`).
+/// Runs a mutating request to completion even if the client disconnects. The request keeps its slot, and its response
+/// is kept for a retry (`answered.rs`).
 async fn finish(answer: impl Future<Output = Response> + Send + 'static) -> Response {
     #[expect(
         clippy::disallowed_methods,
@@ -96,7 +95,7 @@ async fn finish(answer: impl Future<Output = Response> + Send + 'static) -> Resp
 }
 
 fn refusal(api: &Api, headers: &HeaderMap, kind: Kind) -> Option<Response> {
-    // Else any web page in a browser on this machine could delete exports.
+    // Otherwise any web page in a browser on this host could delete exports.
     if kind == Kind::Change && headers.contains_key(header::ORIGIN) {
         let error = ApiError::new(
             StatusCode::FORBIDDEN,

@@ -1,4 +1,4 @@
-//! The sockets under the API: binds, accepts, bounds how many.
+//! The API's listener, which accepts a bounded number of connections.
 
 use std::io::ErrorKind;
 use std::net::SocketAddr;
@@ -15,14 +15,14 @@ use world::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::program::tls::Acceptor;
 
-/// Connections at once. One more waits in the kernel until another ends.
+/// Concurrent connections. Further ones wait in the kernel's backlog.
 pub const API_CONNECTIONS_MAX: usize = 128;
-/// A connection that sends no request for so long is closed.
+/// A connection that sends no request for this long is closed.
 const IDLE_MAX: Duration = Duration::from_secs(60);
-/// After a failed accept (no file descriptors): do not spin.
+/// Avoids a busy loop when `accept` fails, for example for lack of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// The address cannot be had. The text names the key to change.
+/// The address cannot be bound. The message names the setting to change.
 #[derive(Debug, thiserror::Error)]
 pub enum BindError {
     #[error(
@@ -65,7 +65,7 @@ pub(crate) async fn serve_with(listener: TcpListener, router: Router, tls: Optio
                 spawn(stream, router.clone(), tls.clone(), slot);
             }
             Err(error) => {
-                // Once, not for every attempt.
+                // Log only the first of consecutive failures.
                 if !std::mem::replace(&mut is_deaf, true) {
                     tracing::warn!(%error, "the API cannot accept a connection; retrying");
                 }
@@ -76,7 +76,7 @@ pub(crate) async fn serve_with(listener: TcpListener, router: Router, tls: Optio
 }
 
 fn spawn(stream: TcpStream, router: Router, tls: Option<Acceptor>, slot: OwnedSemaphorePermit) {
-    // One whose host has died in the middle of a request would keep its place for ever. It is served without that too.
+    // Without keepalive, a client whose host dies mid-request would hold its slot forever. Best effort.
     let _kept = sockopt::set_socket_keepalive(&stream, true)
         .and_then(|()| sockopt::set_tcp_keepidle(&stream, IDLE_MAX))
         .and_then(|()| sockopt::set_tcp_keepintvl(&stream, IDLE_MAX / 3));
@@ -87,7 +87,7 @@ fn spawn(stream: TcpStream, router: Router, tls: Option<Acceptor>, slot: OwnedSe
             .timer(TokioTimer::new())
             .header_read_timeout(IDLE_MAX);
         let service = TowerToHyperService::new(router);
-        // A client that leaves in the middle is its own affair.
+        // A client that disconnects mid-request is not a server error.
         let _ended = match tls {
             None => {
                 builder

@@ -1,4 +1,4 @@
-//! The router against a control loop that answers from a list.
+//! Tests the router against a fake shard with canned responses.
 
 use std::collections::BTreeMap;
 
@@ -47,7 +47,7 @@ fn export(name: &str) -> ExportDocument {
     }
 }
 
-/// It warms up if it is said how much.
+/// Reports a warm-up if the request sets `warm_bytes`.
 fn prepared(name: &str, wanted: &PrepareDocument) -> ExportDocument {
     ExportDocument {
         role: "prepared".into(),
@@ -81,7 +81,7 @@ async fn answer(mut requests: Receiver<Request>, stopped: Option<&'static str>) 
     exports.insert("vm-a".into(), export("vm-a"));
     let missing = || ControlError::new(ControlErrorKind::NotFound, "no export of this name");
     while let Some(request) = requests.recv().await {
-        // A reply nobody waits for any more is no error.
+        // The requester may have stopped waiting, which is not an error.
         let _sent = match request {
             Request::List(reply) => reply.send(Ok(exports.values().cloned().collect())).is_ok(),
             Request::ListStored(after, _, reply) => {
@@ -148,7 +148,7 @@ async fn answer(mut requests: Receiver<Request>, stopped: Option<&'static str>) 
     }
 }
 
-/// An operation that runs when it is asked for, and is done when it is looked at.
+/// An operation that is running in the response that starts it, and done when polled.
 fn operation(wanted: Option<&GcDocument>) -> OperationDocument {
     let running = wanted.is_some();
     let dry_run = wanted.is_some_and(|it| it.dry_run);
@@ -198,7 +198,7 @@ fn salvaged() -> SalvageDocument {
     }
 }
 
-/// Forks of an export, by the ids behind one. The last cannot be read.
+/// The forks of an export with ids after `after`. The last one is unreadable.
 fn forked(of: &str, after: &str) -> Vec<ForkedDocument> {
     let fork = |name: &str, id: &str, direct: bool| ForkedDocument {
         name: name.to_owned(),
@@ -219,7 +219,7 @@ fn forked(of: &str, after: &str) -> Vec<ForkedDocument> {
     forks
 }
 
-/// Snapshots and forks: of every export there is one, `s1`.
+/// Handles snapshot and fork requests. Every export has one snapshot, `s1`.
 fn answer_copies(request: Request) -> bool {
     let missing = || ControlError::new(ControlErrorKind::NotFound, "no snapshot of this name");
     match request {
@@ -327,7 +327,7 @@ fn group(name: &str, members: &[&str]) -> GroupDocument {
     }
 }
 
-/// One is there, `db`. What is asked for is shown in the answer.
+/// Handles group requests. One group exists, `db`. Responses echo the request's parameters.
 fn answer_groups(request: GroupRequest) -> bool {
     let missing = || ControlError::new(ControlErrorKind::NotFound, "no group of this name");
     let begun = |kind: &str, at: String| OperationDocument {
@@ -378,7 +378,7 @@ fn answer_groups(request: GroupRequest) -> bool {
     }
 }
 
-/// Its id is what was asked for.
+/// The key's id echoes the request's parameters.
 fn data_key(name: String, wanted: RenewDataDocument) -> DataKeyDocument {
     let asked = [wanted.request_id, wanted.volume];
     DataKeyDocument {
@@ -577,7 +577,7 @@ async fn snapshots_are_taken_listed_and_deleted_by_name() {
 #[tokio::test]
 async fn what_is_asked_again_with_the_same_id_is_not_done_again() {
     let (control, mut requests) = Control::new();
-    // Each is told from the one before.
+    // Number the responses, so that a replayed one is recognizable.
     spawn(async move {
         let mut asked = 0;
         while let Some(request) = requests.recv().await {
@@ -609,13 +609,13 @@ async fn what_is_asked_again_with_the_same_id_is_not_done_again() {
     assert_eq!(last_seq("a/warm?request_id=r", " ").await, (200, 3));
     assert_eq!(last_seq("b/warm?request_id=r", "").await, (200, 4));
     assert_eq!(last_seq("a/warm", "").await, (200, 5));
-    // What was refused may be possible by now.
+    // Errors are not replayed, because a retry may succeed.
     for _ in 0..2 {
         assert_eq!(last_seq("none/warm?request_id=r", "").await, (404, 0));
     }
     assert_eq!(last_seq("a/warm", "").await, (200, 8));
     assert_eq!(last_seq("a/warm?request_id=", "").await, (400, 0));
-    // What was written since is to be drained too.
+    // A repeated drain must also cover the writes made since.
     assert_eq!(last_seq("a/drain?request_id=r", "").await, (200, 9));
     assert_eq!(last_seq("a/drain?request_id=r", "").await, (200, 10));
     let large = "x".repeat(BODY_BYTES_MAX + 1);
@@ -933,7 +933,7 @@ async fn groups_are_made_shown_copied_and_ended_by_name() {
     let body = "{\"snapshot\": \"s1\"}";
     let (_, begun) = api.json("POST", "/api/groups/db/restore", body).await;
     assert_eq!(begun["at"], "db@s1");
-    // The numbers of all members, where a refusal rests on them.
+    // A rejection includes the status of all members.
     let (status, refused) = api.json("DELETE", "/api/groups/db?request_id=r", "").await;
     assert_eq!(status, StatusCode::CONFLICT);
     assert_eq!(refused["error"]["members"][0]["name"], "log");

@@ -1,4 +1,4 @@
-//! The process is replaced by the program that is installed now, and clients stay connected.
+//! Live upgrade: replaces the process with the installed binary while clients stay connected.
 
 use axum::Json;
 use axum::extract::State;
@@ -9,7 +9,7 @@ use world::sync::{Sender, oneshot};
 use super::{Answer, Api};
 use crate::control::{ControlError, ControlErrorKind, Reply};
 
-/// The way to whoever can replace this process. It answers before it does.
+/// Sends upgrade requests to the daemon, which replies before it replaces the process.
 pub type Upgrades = Sender<Reply<UpgradeDocument>>;
 
 /// The answer of `POST /api/upgrade`.
@@ -31,7 +31,7 @@ pub(super) async fn upgrade(State(api): State<Api>) -> Answer<UpgradeDocument> {
     }
     let (reply, answer) = oneshot::channel();
     if let Some(upgrades) = &api.upgrades {
-        // A server that is ending drops it, which is an answer too.
+        // If the server is shutting down, the reply channel is dropped, which is reported below.
         drop(upgrades.send(reply).await);
     } else {
         drop(reply);

@@ -1,4 +1,4 @@
-//! The edge's end of the line to the shard.
+//! The sending end of a shard's control queue.
 
 use std::sync::Arc;
 
@@ -8,10 +8,10 @@ use super::{ControlError, ControlErrorKind, ExportDocument, PrepareDocument, Rep
 
 /// Requests that wait for the shard. A full queue makes the API wait.
 pub const CONTROL_QUEUE_MAX: usize = 64;
-/// Exports that are made ready for a promotion at a time; for one more somebody has to ask again.
+/// Concurrent prepare requests. Any more are rejected and must be retried.
 const PREPARATIONS_MAX: usize = 1024;
 
-/// The sending end, for the edge.
+/// Sends control requests to a shard.
 #[derive(Clone, Debug)]
 pub struct Control {
     sender: Sender<Request>,
@@ -19,7 +19,7 @@ pub struct Control {
 }
 
 impl Control {
-    /// The pair of ends: this one for the edge, the other for the shard.
+    /// Returns the sender, and the receiver for the shard.
     pub fn new() -> (Self, Receiver<Request>) {
         let (sender, receiver) = channel(CONTROL_QUEUE_MAX);
         let preparations = Arc::new(Semaphore::new(PREPARATIONS_MAX));
@@ -30,8 +30,8 @@ impl Control {
         (control, receiver)
     }
 
-    /// Asks for an export to be prepared for a promotion. Refused while the process is about to be replaced: the next one would
-    /// know nothing of it, and its guest would find a disk that it cannot write to.
+    /// Prepares an export for a promote. Rejected during an upgrade, because the next process would not know that the
+    /// export is prepared, and the guest would find its disk read-only.
     pub async fn prepare(
         &self,
         name: String,
@@ -48,7 +48,7 @@ impl Control {
             .await
     }
 
-    /// From here on nothing is prepared, until what is returned is dropped. None while something is.
+    /// Blocks prepare requests until the permit is dropped. Returns `None` while one is in progress.
     pub(crate) fn no_preparations(&self) -> Option<OwnedSemaphorePermit> {
         let all = u32::try_from(PREPARATIONS_MAX).expect("few");
         Arc::clone(&self.preparations)
@@ -56,7 +56,7 @@ impl Control {
             .ok()
     }
 
-    /// Asks and waits: `control.ask(|reply| Request::Get(name, reply)).await`.
+    /// Sends a request and awaits the reply: `control.ask(|reply| Request::Get(name, reply)).await`.
     pub async fn ask<T>(
         &self,
         request: impl FnOnce(Reply<T>) -> Request,
@@ -71,7 +71,7 @@ impl Control {
 }
 
 impl Control {
-    /// Hands on a request that carries its own way back. A shard that has ended lets it fall, which is an answer too.
+    /// Forwards a request with its own reply channel. If the shard has stopped, the requester sees that channel close.
     pub(crate) async fn pass(&self, request: Request) {
         drop(self.sender.send(request).await);
     }

@@ -1,11 +1,11 @@
-//! Documents for the tests of those who show them.
+//! Sample API responses for tests of the code that displays them.
 
 use world::meter::BOUNDS_NS;
 use world::meter::store::StoreLatency;
 
 use super::*;
 
-/// `count` answers within 200 µs.
+/// A histogram of `count` requests that took up to 200 µs.
 pub(crate) fn latency(count: u64) -> Latency {
     let mut counts = vec![0; BOUNDS_NS.len() + 1];
     counts[3] = count;
@@ -31,7 +31,7 @@ fn store_latency(kind: &str, outcome: &str, count: u64) -> StoreLatency {
     }
 }
 
-/// An export of which everything there is was counted.
+/// An export with sample values for its metrics.
 pub(crate) fn export(name: &str) -> ExportMeters {
     ExportMeters {
         export: ExportDocument {
