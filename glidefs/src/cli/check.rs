@@ -1,6 +1,6 @@
-//! `glidefs check`: would this configuration serve now? Looks at the machine, the cache, the
-//! addresses and the object store as a start would, and begins nothing: no cache, no keyring. What the
-//! running server of this very configuration holds is as it should be.
+//! `glidefs check`: tests whether the server could start with this configuration. Checks the host, the cache, the
+//! addresses and the store, without creating a cache or a keyring. Resources held by a server that is running with this
+//! configuration count as available.
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -17,21 +17,21 @@ use crate::daemon::{Finding, Why};
 use crate::program::text::{bytes_text, table};
 use crate::program::{Failure, output};
 
-/// Protocol rule 9: no memory tail exists in this version.
+/// Protocol rule 9: this version has no in-memory log tail.
 const ANSWER_MODE: &str =
     "writes are acknowledged once in the kernel page cache, and flushes once on the SSD";
-/// Less free space than this is no cache.
+/// The least free space that a cache needs.
 const FREE_BYTES_MIN: u64 = 256 << 20;
-/// For a server that may be there to say so.
+/// Timeout of the health request that detects a running server.
 const HEALTH_WAIT_MAX: Duration = Duration::from_secs(2);
 const TMPFS_MAGIC: FsWord = 0x0102_1994;
 
-/// How one check ended.
+/// The result of one check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
 enum Verdict {
     Ok,
-    /// It serves, but somebody should know.
+    /// The server would start, but the operator should know about this.
     Warning,
     Failed,
 }
@@ -41,7 +41,7 @@ struct Row {
     check: &'static str,
     verdict: Verdict,
     detail: String,
-    /// It failed, and no start will do better before somebody changes something.
+    /// The failure is permanent: every start fails until the operator fixes it.
     lasts: bool,
 }
 
@@ -95,7 +95,7 @@ pub(super) fn run(config: &crate::config::FullConfig, as_json: bool) -> ExitCode
     ExitCode::from(u8::from(!report.ok))
 }
 
-/// For who reads no more than the document: a configuration with which nothing can be looked at.
+/// Prints a failed JSON report for a configuration that cannot be loaded, for callers that read only the JSON.
 pub(super) fn refuse(why: &Failure) {
     let detail = why.to_string();
     output::json(&Report {
@@ -111,7 +111,7 @@ fn is_in_use(finding: &Finding) -> bool {
     matches!(&finding.outcome, Err(wrong) if wrong.why == Why::InUse)
 }
 
-/// Whether a server is at the address of the API.
+/// Whether a server responds at the API address.
 fn answers(config: &crate::config::FullConfig) -> bool {
     let remote = Remote::local(config);
     let asked = block_on(async {
@@ -179,7 +179,7 @@ fn cache_rows(config: &Config) -> Vec<Row> {
     rows
 }
 
-/// Whether the folder can be written, or made.
+/// Checks that the directory is writable or can be created.
 fn folder_row(check: &'static str, key: &str, dir: &Path) -> Row {
     let existing = nearest_existing(dir);
     if !existing.is_dir() {
@@ -240,7 +240,7 @@ fn space_row(wanted: u64, kept: u64, space: &StatVfs) -> Row {
     )
 }
 
-/// Bytes of the files that are in the cache folder already, and in those of further shards.
+/// Total size of the files already in the cache directory, including those of additional shards.
 fn kept_bytes(dir: &Path) -> u64 {
     let others = (1..).map(|number| dir.join(format!("shard-{number}")));
     let others = others.take_while(|folder| folder.is_dir());
@@ -258,7 +258,7 @@ fn file_bytes(dir: &Path) -> u64 {
         .sum()
 }
 
-/// The link to nowhere that keeps `path` from being made, if there is one.
+/// The dangling symlink that prevents creating `path`, if any.
 fn dangling(path: &Path) -> Option<&Path> {
     let link = path.ancestors().take_while(|it| !it.exists()).last()?;
     link.is_symlink().then_some(link)
@@ -268,7 +268,7 @@ fn nearest_existing(path: &Path) -> PathBuf {
     let found = path.ancestors().find(|it| it.exists());
     match found {
         Some(found) if !found.as_os_str().is_empty() => found.to_owned(),
-        // A relative path of which nothing exists: the working directory does.
+        // No component of this relative path exists, so use the working directory.
         _ => PathBuf::from("."),
     }
 }

@@ -14,14 +14,14 @@ use crate::api::ErrorDocument;
 use crate::control::ExportDocument;
 use crate::program::Failure;
 
-/// A server that does not take the connection for so long is not there.
+/// Connection timeout.
 const CONNECT_WAIT_MAX: Duration = Duration::from_secs(5);
-/// A look that takes longer is given up. Changes (a drain) may last.
+/// Timeout for GET requests. Mutating requests have none, because a drain can take long.
 const LOOK_WAIT_MAX: Duration = Duration::from_secs(30);
-/// 10,000 exports need a tenth of this.
+/// Response size limit. A list of 10,000 exports needs a tenth of it.
 const ANSWER_BYTES_MAX: usize = 64 << 20;
 
-/// A server's API, by address.
+/// A client for one server.
 #[derive(Debug)]
 pub(super) struct Client<'a> {
     url: &'a str,
@@ -30,20 +30,20 @@ pub(super) struct Client<'a> {
     token: Option<&'a str>,
 }
 
-/// What the server said: a document, or a refusal.
+/// The server's response: the parsed JSON, or an error.
 #[derive(Debug)]
 pub(super) enum Said<T> {
     Yes(T),
     No(Refusal),
 }
 
-/// An error document, with its status.
+/// An error response.
 #[derive(Debug)]
 pub(super) struct Refusal {
     pub(super) status: StatusCode,
     pub(super) message: String,
     pub(super) export: Option<Box<ExportDocument>>,
-    /// Of a member of a group: all members.
+    /// All members, if the error concerns a member of a group.
     pub(super) members: Vec<ExportDocument>,
 }
 
@@ -78,12 +78,12 @@ impl<'a> Client<'a> {
         })
     }
 
-    /// Gets a document.
+    /// GETs a JSON response.
     pub(super) async fn look<T: DeserializeOwned>(&self, path: &str) -> Result<Said<T>, Failure> {
         self.look_within(LOOK_WAIT_MAX, path).await
     }
 
-    /// Gets bytes that are no document.
+    /// GETs a binary response.
     pub(super) async fn bytes(&self, path: &str) -> Result<Bytes, Failure> {
         let exchange = self.exchange(Method::GET, path, String::new());
         let answer = within(LOOK_WAIT_MAX, exchange).await;
@@ -94,7 +94,7 @@ impl<'a> Client<'a> {
         Err(refusal(status, &bytes).into_failure())
     }
 
-    /// The same for who asks again and again, and must not wait long for one answer.
+    /// Like [`Self::look`] with a custom timeout, for polling.
     pub(super) async fn look_within<T: DeserializeOwned>(
         &self,
         wait_max: Duration,
@@ -106,7 +106,7 @@ impl<'a> Client<'a> {
             .unwrap_or_else(|| Err(self.unreachable("no response")))
     }
 
-    /// Changes something, and waits as long as it takes.
+    /// Sends a mutating request and waits without a timeout.
     pub(super) async fn change<T: DeserializeOwned>(
         &self,
         method: Method,
@@ -171,8 +171,8 @@ impl<'a> Client<'a> {
                 .map_err(|error| broken(&error))?;
             Ok((status, body.to_bytes()))
         };
-        // The connection must be driven while the answer is awaited; its own error shows there. It
-        // ends once the answer is in, because that drops `sender`.
+        // Drive the connection while awaiting the response, which also reports connection errors. The connection ends
+        // once the response is complete, because that drops `sender`.
         let (answer, _closed) = tokio::join!(answer, connection);
         answer
     }
@@ -186,7 +186,7 @@ impl<'a> Client<'a> {
     }
 }
 
-/// What stands in an answer that is no success.
+/// Parses an error response.
 fn refusal(status: StatusCode, bytes: &[u8]) -> Refusal {
     match serde_json::from_slice::<ErrorDocument>(bytes) {
         Ok(document) => Refusal {
@@ -205,7 +205,7 @@ fn refusal(status: StatusCode, bytes: &[u8]) -> Refusal {
 }
 
 impl<T> Said<T> {
-    /// The document, or a refusal as the end of the command.
+    /// Converts an error response into a command failure.
     pub(super) fn or_refused(self) -> Result<T, Failure> {
         match self {
             Self::Yes(document) => Ok(document),
@@ -233,7 +233,7 @@ impl Refusal {
     }
 }
 
-/// The store was not asked who owns one that is closed here.
+/// The owner is empty for a closed export, whose root was not read.
 pub(super) fn owner_text(export: &ExportDocument) -> &str {
     match export.owner.as_str() {
         "" => "unknown",
@@ -241,7 +241,7 @@ pub(super) fn owner_text(export: &ExportDocument) -> &str {
     }
 }
 
-/// Of an export that another node owns, a 0 would be read as the owner's.
+/// Avoids printing 0 for an export that another node owns, which would suggest that the owner has no dirty data.
 fn dirty_text(export: &ExportDocument) -> String {
     if export.role == "read-only" && export.dirty_bytes == 0 {
         return "dirty data on the owner unknown".to_owned();
@@ -253,27 +253,24 @@ fn dirty_text(export: &ExportDocument) -> String {
     )
 }
 
-/// The path of an export, whatever is in its name.
+/// The URL path of an export, with the name percent-encoded.
 pub(super) fn export_path(name: &str, verb: &str) -> String {
     format!("/api/exports/{}{verb}", escaped(name))
 }
 
-/// The path of a snapshot, whatever is in the names.
 pub(super) fn snapshot_path(export: &str, name: &str) -> String {
     export_path(export, &format!("/snapshots/{}", escaped(name)))
 }
 
-/// The path of salvaged writes.
 pub(super) fn salvage_path(id: &str, verb: &str) -> String {
     format!("/api/salvage/{}{verb}", escaped(id))
 }
 
-/// The path of an operation.
 pub(super) fn operation_path(id: &str) -> String {
     format!("/api/operations/{}", escaped(id))
 }
 
-/// The path of a page of all exports: the first, or the one behind a name.
+/// The URL path of a page of all stored exports: the first page, or the one after the name `after`.
 pub(super) fn stored_path(after: Option<&str>) -> String {
     let after = after.map(|name| format!("&after={}", escaped(name)));
     format!("/api/exports?stored=true{}", after.unwrap_or_default())
@@ -291,7 +288,7 @@ pub(super) fn escaped(name: &str) -> String {
     text
 }
 
-/// Runs one command's asking to its end.
+/// Runs a command's requests on a new single-threaded runtime.
 pub(super) fn block_on<T>(asking: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
     tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -300,7 +297,7 @@ pub(super) fn block_on<T>(asking: impl Future<Output = Result<T, Failure>>) -> R
         .block_on(asking)
 }
 
-/// None if it took longer.
+/// Returns `None` on timeout.
 pub(super) async fn within<T>(limit: Duration, work: impl Future<Output = T>) -> Option<T> {
     #[expect(
         clippy::disallowed_methods,

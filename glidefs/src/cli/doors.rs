@@ -1,5 +1,5 @@
-//! `glidefs vhost-user`, `glidefs ublk` and `glidefs attach`: an export as a disk of who speaks no NBD, or does not stay connected, by a
-//! process of its own.
+//! `glidefs vhost-user`, `glidefs ublk` and `glidefs attach`: helper processes that serve an export to clients that do
+//! not speak NBD or do not reconnect.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -132,7 +132,7 @@ fn ended(served: Result<(), ServeError>) -> Result<ExitCode, Failure> {
     })
 }
 
-/// The device would stay behind if the signal ended the process.
+/// Calls `stop` on SIGTERM or SIGINT. The default action would end the process and leave the device behind.
 fn at_a_signal(stop: impl FnOnce() + Send + 'static) -> Result<(), Failure> {
     let no_handler = |error| Failure::unusable(format!("cannot install signal handlers: {error}"));
     let mut runtime = tokio::runtime::Builder::new_current_thread();

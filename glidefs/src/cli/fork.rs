@@ -1,4 +1,4 @@
-//! `glidefs fork`: the API from a shell, with no logic of its own.
+//! `glidefs fork`: a thin wrapper around the API.
 
 use std::collections::BTreeMap;
 use std::process::ExitCode;
@@ -12,7 +12,7 @@ use crate::control::{ForkDocument, ForkWait, ForkedDocument, MakeForkDocument};
 use crate::program::text::{bytes_text, table};
 use crate::program::{Failure, output};
 
-/// Exports in one tree.
+/// Maximum exports in a fork tree.
 const TREE_MAX: usize = 10_000;
 
 pub(super) fn run(arguments: ForkArguments) -> Result<ExitCode, Failure> {
@@ -46,7 +46,7 @@ pub(super) fn run(arguments: ForkArguments) -> Result<ExitCode, Failure> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// The tree of forks below an export, as far as the store knows them.
+/// Prints the tree of an export's published forks.
 pub(super) fn tree(of: &Of, json: bool) -> Result<ExitCode, Failure> {
     let client = Client::new(&of.remote)?;
     let tree = block_on(grown(&client, &of.export))?;
@@ -58,12 +58,12 @@ pub(super) fn tree(of: &Of, json: bool) -> Result<ExitCode, Failure> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// An export with the forks that were made of it.
+/// An export and its forks.
 #[derive(Debug, Default, Serialize)]
 struct Tree {
-    /// Empty of a fork that cannot be read.
+    /// Empty for an unreadable fork.
     name: String,
-    /// Of such a fork: its id, and why.
+    /// Set for an unreadable fork, as is `error`.
     #[serde(skip_serializing_if = "Option::is_none")]
     id: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -75,11 +75,11 @@ struct Tree {
 #[derive(Debug, Default)]
 struct Forks {
     names: Vec<String>,
-    /// Direct or not: that is not known.
+    /// These may be direct or indirect forks.
     unreadable: Vec<ForkedDocument>,
 }
 
-/// Asks for the direct forks of each, one after another.
+/// Builds the tree by requesting the direct forks of each export in turn.
 async fn grown(client: &Client<'_>, root: &str) -> Result<Tree, Failure> {
     let mut children: BTreeMap<String, Forks> = BTreeMap::new();
     let mut left = vec![root.to_owned()];
@@ -133,7 +133,7 @@ async fn direct_forks(client: &Client<'_>, name: &str) -> Result<Said<Forks>, Fa
     }
 }
 
-/// Each export stands in it once.
+/// Builds the subtree at `name`. Consumes the entries of `children`, so that each export is expanded only once.
 fn plant(name: &str, children: &mut BTreeMap<String, Forks>) -> Tree {
     let Forks { names, unreadable } = children.remove(name).unwrap_or_default();
     let mut forks: Vec<Tree> = names.iter().map(|fork| plant(fork, children)).collect();

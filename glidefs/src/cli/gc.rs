@@ -1,4 +1,4 @@
-//! `glidefs gc …`: giving space in the store back, from a shell. What is worth it happens by itself.
+//! `glidefs gc …`: reclaims space in the store on demand. The server also does so automatically when it pays off.
 
 use std::process::ExitCode;
 

@@ -1,4 +1,4 @@
-//! `glidefs group …`: the API from a shell, with no logic of its own.
+//! `glidefs group …`: a thin wrapper around the API.
 
 use std::collections::BTreeMap;
 use std::process::ExitCode;
@@ -16,7 +16,7 @@ use crate::control::{
 use crate::program::text::{bytes_text, table};
 use crate::program::{Failure, output};
 
-/// Pages of a list of groups.
+/// Maximum pages to fetch when listing groups.
 const PAGES_MAX: u32 = 1000;
 
 pub(super) fn run(command: GroupCommand) -> Result<ExitCode, Failure> {
@@ -83,7 +83,7 @@ pub(super) fn run(command: GroupCommand) -> Result<ExitCode, Failure> {
     }
 }
 
-/// The path of a group, whatever is in its name.
+/// The URL path of a group, with the name percent-encoded.
 fn path(group: &str, verb: &str) -> String {
     format!("/api/groups/{}{verb}", escaped(group))
 }
@@ -92,7 +92,7 @@ fn body(wanted: &impl Serialize) -> String {
     serde_json::to_string(wanted).expect("our documents are JSON")
 }
 
-/// As JSON, or as a person reads it.
+/// Prints JSON or human-readable text.
 fn tell<T: Serialize>(json: bool, document: &T, text: impl FnOnce(&T) -> String) {
     if json {
         output::json(document);
@@ -101,7 +101,7 @@ fn tell<T: Serialize>(json: bool, document: &T, text: impl FnOnce(&T) -> String)
     }
 }
 
-/// Asks for an operation, and says how it ended.
+/// Starts an operation and prints its outcome.
 fn finish(
     group: &OfGroup,
     path: (Method, &str),
@@ -145,7 +145,7 @@ fn make(
         return gc::show(&operation, group.json);
     }
     or_failed(&operation)?;
-    // By its id: there may be another one of the name.
+    // Look the group up by id, because names need not be unique.
     let said: Said<ExportDocument> = block_on(client.look(&export_path(&first, "")))?;
     let id = said.or_refused()?.group.map(|it| it.id);
     let which = id.unwrap_or_else(|| group.group.clone());
@@ -154,7 +154,6 @@ fn make(
     Ok(ExitCode::SUCCESS)
 }
 
-/// Page by page, until one is empty.
 fn list(remote: &Remote, json: bool) -> Result<ExitCode, Failure> {
     let client = Client::new(remote)?;
     let groups = block_on(list_all(&client))?;
@@ -170,7 +169,7 @@ async fn list_all(client: &Client<'_>) -> Result<Vec<GroupDocument>, Failure> {
         let said: Said<Vec<GroupDocument>> = client.look(&path).await?;
         let page = said.or_refused()?;
         if page.is_empty() {
-            // What was given up is of no use to anybody.
+            // Hide groups whose creation was aborted.
             groups.retain(|group| group.state != "given-up");
             groups.sort_by(|a, b| a.name.cmp(&b.name));
             return Ok(groups);
@@ -219,7 +218,7 @@ fn fork(
     Ok(ExitCode::SUCCESS)
 }
 
-/// The name for the fork of each member.
+/// Parses `MEMBER=FORK` arguments.
 fn forks_of(members: &[String]) -> Result<BTreeMap<String, String>, Failure> {
     let mut forks = BTreeMap::new();
     for member in members {

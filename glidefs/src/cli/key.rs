@@ -1,10 +1,10 @@
-//! `glidefs key`: the passwords of a prefix, by the configuration, with or without a running server.
+//! `glidefs key`: manages the passwords of the configured prefix, with or without a running server.
 //!
-//! To change a password: `rotate`, roll the new one out node by node, `rotate --finish`. Until then
-//! both open the prefix. Running servers hold the prefix key and notice neither. Passwords that `add`
-//! added are none of a rotation's business: they stay.
+//! To change a password, run `rotate`, roll the new password out node by node, then run `rotate --finish`. Until then
+//! both passwords unlock the prefix. Running servers hold the prefix key and are unaffected. A rotation does not remove
+//! passwords that were added with `add`.
 //!
-//! A data key of an export that is open is its owner's to change: then the server of the configuration is asked.
+//! Only the owner can rotate the data key of an open export, so that request goes to the configured server.
 
 use std::pin::pin;
 use std::process::ExitCode;
@@ -27,9 +27,9 @@ const ROTATED: &str = "Both passwords now unlock this prefix. Running servers ar
   2. then, with the new password in this configuration: glidefs key rotate --finish";
 const ACCEPTED: &str = "Accepted this keyring as current. Passwords removed since it was created can unlock the prefix again:
 change them with `glidefs key rotate`, and remove their slots.";
-/// Between two words to whoever waits for a server.
+/// Interval between progress notices while waiting for the server.
 const WORD_EVERY: Duration = Duration::from_secs(2);
-/// Digits of a slot's id where another column has the whole of it.
+/// Length of an abbreviated slot id. Another column shows the full id.
 const SLOT_ID_SHOWN: usize = 16;
 
 #[derive(Debug, Serialize)]
@@ -37,18 +37,18 @@ struct Document {
     encrypted: bool,
     added: Option<String>,
     removed: Vec<String>,
-    /// False: the keyring that this one replaced could not be noted as such.
+    /// False if the rollback marker for the replaced keyring could not be written.
     old_keyring_noted: bool,
-    /// Afterwards: what stays.
+    /// The slots after the change.
     slots: Vec<SlotDocument>,
 }
 
 #[derive(Debug, Serialize)]
 struct SlotDocument {
     id: String,
-    /// The same for slots that rotations replace one by another: of these `rotate --finish` leaves the newest.
+    /// Identifies the slot's rotation chain. `rotate --finish` keeps only the newest slot of the chain.
     line: String,
-    /// None: the id does not tell.
+    /// `None` if the id contains no timestamp.
     added_unix_ms: Option<u64>,
     in_use: bool,
     argon2id_memory_kib: u32,
@@ -83,7 +83,7 @@ pub(super) fn run(command: KeyCommand, environment: &Environment) -> Result<Exit
         KeyCommand::AcceptOlder { id, config, json } => {
             let wish = KeyWish::AcceptOlder { version: id };
             let changed = daemon::keys(&load(&config, environment)?, Some(wish))?;
-            // No slot is another one by it, and it is not for nothing all the same.
+            // Skip the "nothing changed" message: no slot changes, but the command does have an effect.
             let was_change = false;
             let accepted = KeyChanged {
                 was_change,
@@ -118,7 +118,7 @@ pub(super) fn run(command: KeyCommand, environment: &Environment) -> Result<Exit
     }
 }
 
-/// Nobody who has the export open is asked to give it up: its owner does it then.
+/// Rotates the data key directly in the store. If the export is open, its owner does so instead and keeps it open.
 fn renew_data(
     config: &FullConfig,
     name: &str,
@@ -133,7 +133,7 @@ fn renew_data(
     }
 }
 
-/// Asks the server of this configuration, which is the owner or says who is.
+/// Sends the request to the configured server, which either owns the export or names the owner.
 fn ask_owner(
     config: &FullConfig,
     name: &str,
@@ -193,7 +193,7 @@ fn with_password(
     show(&changed, new.json, next)
 }
 
-/// What stays, so that nobody takes the rotation for the end of all other passwords.
+/// Reports the remaining passwords, so that the user does not assume that the rotation removed them all.
 fn finished_text(changed: &KeyChanged) -> String {
     let others = changed.slots.iter().map(|slot| slot.id);
     let others = others.filter(|id| Some(*id) != changed.in_use).count();
@@ -256,7 +256,7 @@ fn slots_text(changed: &KeyChanged) -> String {
     table(["SLOT", "ADDED", "UNLOCKED", "TO BE REPLACED BY"], &rows)
 }
 
-/// The beginning of the id of the slot for which `rotate --finish` will remove this one; empty: for none.
+/// The abbreviated id of the slot that replaces this one at `rotate --finish`, or an empty string.
 fn replaced_by(changed: &KeyChanged, slot: &SlotView) -> String {
     let of_line = |other: &&SlotView| other.line == slot.line;
     let newest = changed.slots.iter().rfind(of_line);

@@ -1,4 +1,4 @@
-//! Waiting for what takes the server long, and showing how far it is.
+//! Waits for long-running server operations and shows their progress.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -11,12 +11,12 @@ use crate::control::{ExportDocument, OperationDocument, OperationState};
 use crate::program::text::bytes_text;
 use crate::program::{Failure, output};
 
-/// Between two looks at an operation.
+/// Poll interval.
 const LOOK_EVERY: Duration = Duration::from_millis(200);
-/// What is done before that shows nothing.
+/// Requests that finish sooner show no progress.
 const SHOW_AFTER: Duration = Duration::from_millis(700);
 
-/// Asks for an operation, and waits until it has ended, unless nobody wants that.
+/// Starts an operation and, if `waits` is set, polls it until it ends.
 pub(super) async fn run(
     client: &Client<'_>,
     (method, path): (Method, &str),
@@ -32,7 +32,7 @@ pub(super) async fn run(
     while operation.state == OperationState::Running {
         bar.set_position(operation.done);
         bar.set_message(operation.at.clone());
-        // Nothing else runs meanwhile: it waits for time alone.
+        // Sleep.
         within(LOOK_EVERY, std::future::pending::<()>()).await;
         let said: Said<OperationDocument> = client.look(&operation_path(&operation.id)).await?;
         operation = said.or_refused()?;
@@ -41,7 +41,7 @@ pub(super) async fn run(
     Ok(operation)
 }
 
-/// Waits for a change of an export, and shows meanwhile what of it the store lacks, once that takes a moment.
+/// Waits for a request that changes an export. If that takes a while, shows the export's dirty bytes meanwhile.
 pub(super) async fn watched<T>(
     client: &Client<'_>,
     name: &str,
@@ -62,7 +62,7 @@ async fn show_dirty(client: &Client<'_>, name: &str) -> Infallible {
     loop {
         let looked: Result<Said<ExportDocument>, Failure> =
             client.look(&export_path(name, "")).await;
-        // What is wrong the answer to the change says.
+        // Ignore errors: the response to `change` reports them.
         if let Ok(Said::Yes(export)) = looked {
             let left = bytes_text(export.dirty_bytes);
             bar.set_message(format!("{name}: {left} not in the store yet"));
@@ -71,7 +71,7 @@ async fn show_dirty(client: &Client<'_>, name: &str) -> Infallible {
     }
 }
 
-/// For what has no number, where a person watches.
+/// A spinner for work without measurable progress.
 pub(super) fn waiting(message: String) -> ProgressBar {
     let style = ProgressStyle::with_template("{spinner} {elapsed}: {msg}");
     let bar = ProgressBar::with_draw_target(None, ProgressDrawTarget::stderr())
@@ -82,7 +82,7 @@ pub(super) fn waiting(message: String) -> ProgressBar {
     bar
 }
 
-/// Of so many exports; or, if that is 0, of objects of which nobody knows how many there are.
+/// Counts progress out of `exports`. If that is 0, counts deleted objects, whose total is unknown.
 fn progress(exports: u64) -> ProgressBar {
     let target = if output::is_watched() {
         ProgressDrawTarget::stderr()

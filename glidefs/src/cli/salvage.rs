@@ -1,4 +1,4 @@
-//! `glidefs salvage …`: what a server's log still holds of volumes that are not its own any more.
+//! `glidefs salvage …`: lists and extracts unpublished writes to volumes that the server no longer owns.
 #![expect(
     clippy::disallowed_types,
     reason = "edge: a command writes the file that it was told to write"
@@ -17,7 +17,7 @@ use crate::control::{SalvageDocument, SalvageKind, SalvageRange, SalvageRanges};
 use crate::program::text::{bytes_text, table};
 use crate::program::{Failure, output};
 
-/// Bytes that are asked for at a time: what the API gives.
+/// Bytes per request, the API's maximum.
 const PIECE_BYTES: u64 = 1 << 20;
 
 pub(super) fn run(command: SalvageCommand) -> Result<ExitCode, Failure> {
@@ -63,7 +63,7 @@ pub(super) fn run(command: SalvageCommand) -> Result<ExitCode, Failure> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Page by page.
+/// Fetches all pages of the range list.
 async fn all_ranges(client: &Client<'_>, id: &str) -> Result<SalvageRanges, Failure> {
     let mut from = 0;
     let mut ranges = Vec::new();
@@ -73,7 +73,7 @@ async fn all_ranges(client: &Client<'_>, id: &str) -> Result<SalvageRanges, Fail
         let page = said.or_refused()?;
         ranges.extend(page.ranges);
         match page.next {
-            // Forward only, whatever a server says.
+            // Stop if the server does not advance, so that the loop ends.
             Some(next) if next > from => from = next,
             Some(_) | None => {
                 let (salvage, next) = (page.salvage, None);
@@ -87,8 +87,7 @@ async fn all_ranges(client: &Client<'_>, id: &str) -> Result<SalvageRanges, Fail
     }
 }
 
-/// Writes an image of the volume that has the salvaged bytes in their places and nothing else, and beside it
-/// which those are.
+/// Writes a sparse image with the salvaged bytes at their offsets, and next to it a JSON list of their ranges.
 async fn export(client: &Client<'_>, id: &str, to: &Path) -> Result<SalvageRanges, Failure> {
     let all = all_ranges(client, id).await?;
     let image = create(to)?;
@@ -134,7 +133,7 @@ fn pieces(range: &SalvageRange) -> impl Iterator<Item = SalvageRange> {
     })
 }
 
-/// Never over something that is there.
+/// Fails if the file exists.
 fn create(path: &Path) -> Result<File, Failure> {
     let mut how = OpenOptions::new();
     let made = how.write(true).create_new(true).open(path);

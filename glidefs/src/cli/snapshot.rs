@@ -1,4 +1,4 @@
-//! `glidefs snapshot …`: the API from a shell, with no logic of its own.
+//! `glidefs snapshot …`: a thin wrapper around the API.
 
 use std::process::ExitCode;
 
@@ -107,7 +107,7 @@ fn ask<T: DeserializeOwned>(
     block_on(client.change(method, path, body))?.or_refused()
 }
 
-/// As JSON, or as a person reads it.
+/// Prints JSON or human-readable text.
 fn tell<T: Serialize>(json: bool, document: &T, text: impl FnOnce(&T) -> String) {
     if json {
         output::json(document);

@@ -1,4 +1,4 @@
-//! "Is it safe to stop?": by text, by JSON, by exit code.
+//! `glidefs status`: reports whether it is safe to stop the server, as text or JSON and in the exit code.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -11,21 +11,21 @@ use crate::control::{ExportDocument, ServerDocument};
 use crate::program::text::{bytes_text, duration_text, table};
 use crate::program::{Failure, output};
 
-/// The answer.
+/// The status report.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 struct Answer {
-    /// The store holds everything that was answered to clients.
+    /// All acknowledged writes are in the store.
     safe: bool,
     dirty_bytes: u64,
     oldest_dirty_age_ms: u64,
     /// Why the log stopped, if it did.
     stopped: Option<String>,
     exports: usize,
-    /// Those that hold what the store does not have.
+    /// Exports with unpublished data.
     dirty_exports: Vec<Dirty>,
-    /// Those of which writes are missing, and nobody has accepted that.
+    /// Exports that lost writes, where the loss has not been accepted.
     damaged_exports: Vec<String>,
-    /// There may be more of those, which the store has yet to tell.
+    /// Part of the log is lost, so more exports may prove damaged once the store has been checked.
     forgotten: bool,
 }
 
@@ -38,7 +38,7 @@ struct Dirty {
     clients: u32,
 }
 
-/// What programs read when there is no answer.
+/// The JSON output when the status cannot be fetched.
 #[derive(Debug, Serialize)]
 struct NoAnswer<'a> {
     safe: Option<bool>,
@@ -50,7 +50,7 @@ pub(super) fn run(remote: &Remote, as_json: bool) -> Result<ExitCode, Failure> {
     let answer = match asked {
         Ok(answer) => answer,
         Err(failure) => {
-            // An unsafe "no" must mean data; not being told anything is 2, whatever the reason.
+            // Exit code 1 must mean that data is at risk, so any failure to get the status exits with 2.
             let failure = Failure::unusable(failure.message);
             if as_json {
                 output::json(&NoAnswer {
@@ -79,8 +79,8 @@ async fn ask(client: &Client<'_>) -> Result<Answer, Failure> {
     Ok(judge(&server.or_refused()?, exports.or_refused()?))
 }
 
-/// Safe means: no export holds anything that the store does not, and neither does the log as a
-/// whole (which counts what is kept of exports that are closed or were lost to another owner).
+/// Stopping is safe if neither an export nor the log as a whole holds unpublished data. The log's total includes
+/// exports that are closed or were taken over.
 fn judge(server: &ServerDocument, exports: Vec<ExportDocument>) -> Answer {
     let count = exports.len();
     let damaged = exports.iter().filter(|export| export.damage.is_some());

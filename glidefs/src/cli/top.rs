@@ -1,7 +1,7 @@
-//! `glidefs top`: what the exports of a running server do now. `model` decides what is shown, `view`
-//! draws it; here are the terminal, the clock and the server.
+//! `glidefs top`: live activity of a server's exports. `model` computes the rows and `view` draws them. This module
+//! handles the terminal, the timer and the requests.
 //!
-//! A server that does not answer is said so on the screen and asked again; the numbers stay.
+//! If the server does not respond, the screen shows the error and keeps the last numbers while polling continues.
 
 mod model;
 #[cfg(test)]
@@ -22,13 +22,13 @@ use crate::program::{Failure, output};
 use model::{Choice, Key, Then, View};
 
 const METERS: &str = "/api/metrics";
-/// Between two looks, at the least and at the most.
+/// Bounds of the refresh interval.
 const EVERY_MIN_MS: u64 = 100;
 const EVERY_MAX_MS: u64 = 3_600_000;
-/// No key is heard while the server is asked, so it is not asked for longer.
+/// Request timeout. It is short because key presses are not handled during a request.
 const LOOK_WAIT_MAX: Duration = Duration::from_secs(2);
 
-/// How it is shown.
+/// The output mode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Shown {
     Live,
@@ -66,7 +66,7 @@ fn once(client: &Client<'_>, every: Duration) -> Result<View, Failure> {
     Ok(model::view(Some(&before), &look(client)?))
 }
 
-/// For scripts and mails: all columns, sorted by name.
+/// A plain table for scripts and reports: all columns, sorted by name.
 fn table(view: &View) -> String {
     let lines = view::head_lines(&view.totals, view.interval_ms).join("\n");
     let head: [&str; view::COLUMNS.len() + 1] = std::array::from_fn(|index| match index {
@@ -96,7 +96,7 @@ fn live(client: &Client<'_>, every: Duration) -> Result<(), Failure> {
     shown.map_err(broken)
 }
 
-/// What was seen last.
+/// The latest sample, and the error if the last poll failed.
 #[derive(Debug, Default)]
 struct Seen {
     last: Option<MetersDocument>,
@@ -136,7 +136,7 @@ fn watch(terminal: &mut DefaultTerminal, client: &Client<'_>, every: Duration) -
             if !event::poll(left)? {
                 break;
             }
-            // Another size of the terminal is an event without a key: it is drawn again.
+            // Other events, such as a resize, only cause a redraw.
             if let Event::Key(pressed) = event::read()?
                 && let Some(key) = key_of(pressed)
                 && choice.press(key) == Then::Quit

@@ -1,4 +1,4 @@
-//! `glidefs upgrade`: the server becomes the program that is installed now, and its clients stay.
+//! `glidefs upgrade`: replaces the server with the installed binary while its clients stay connected.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -12,9 +12,9 @@ use super::operation::waiting;
 use crate::api::{HealthDocument, UpgradeDocument};
 use crate::program::{Failure, output};
 
-/// Between two looks at the server, while one program ends and the next begins.
+/// Poll interval while waiting for the new process.
 const LOOK_EVERY: Duration = Duration::from_millis(50);
-/// A cache of 64 GB is read in a few seconds.
+/// Generous: reading a 64 GB cache takes a few seconds.
 const WAIT_MAX: Duration = Duration::from_secs(120);
 const LOOKS_MAX: u128 = WAIT_MAX.as_millis() / LOOK_EVERY.as_millis();
 
@@ -43,14 +43,14 @@ async fn upgrade(client: &Client<'_>) -> Result<Upgraded, Failure> {
     let before = before.or_refused()?;
     let path = "/api/upgrade";
     let said = client.change::<UpgradeDocument>(Method::POST, path, String::new());
-    // On a busy machine the process may be another one before its answer is on its way. What came of it can be seen.
+    // On a busy host the process may be replaced before it sends its response. `/healthz` then shows the outcome.
     let (wanted, lost) = match said.await {
         Ok(said) => (said.or_refused()?.upgrades, None),
         Err(lost) => (before.upgrades + 1, Some(lost)),
     };
     let bar = waiting("waiting for the new server".to_owned());
     for _look in 0..LOOKS_MAX {
-        // Nobody answers for a moment.
+        // The API is briefly unreachable, so ignore errors.
         let now = client.look_within::<HealthDocument>(LOOK_EVERY, "/healthz");
         if let Ok(Said::Yes(now)) = now.await {
             if now.upgrades >= wanted {

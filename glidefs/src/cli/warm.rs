@@ -1,4 +1,4 @@
-//! `glidefs warm`: asks the server to bring an export into its cache, and shows how far it is.
+//! `glidefs warm`: has the server load an export into its cache, and shows the progress.
 
 use std::ops::Range;
 use std::process::ExitCode;
@@ -13,7 +13,7 @@ use crate::control::{ExportDocument, WarmDocument, WarmState, WarmUpDocument};
 use crate::program::text::bytes_text;
 use crate::program::{Failure, output};
 
-/// Between two looks at the export.
+/// Poll interval.
 const LOOK_EVERY: Duration = Duration::from_millis(200);
 
 pub(super) fn run(arguments: &WarmArguments) -> Result<ExitCode, Failure> {
@@ -37,7 +37,7 @@ pub(super) fn run(arguments: &WarmArguments) -> Result<ExitCode, Failure> {
     })
 }
 
-/// Waits until nothing more comes.
+/// Starts the warm-up and polls until it ends.
 async fn warmed(client: &Client<'_>, name: &str, body: String) -> Result<WarmDocument, Failure> {
     let path = export_path(name, "/warm");
     let mut said: Said<ExportDocument> = client.change(Method::POST, &path, body).await?;
@@ -54,7 +54,7 @@ async fn warmed(client: &Client<'_>, name: &str, body: String) -> Result<WarmDoc
         }
         bar.set_length(warm.bytes_max);
         bar.set_position(warm.bytes);
-        // Nothing else runs meanwhile: it waits for time alone.
+        // Sleep.
         within(LOOK_EVERY, std::future::pending::<()>()).await;
         said = client.look(&export_path(name, "")).await?;
     }
@@ -74,7 +74,7 @@ fn progress() -> ProgressBar {
 
 fn text(name: &str, warm: &WarmDocument) -> String {
     let text = match (warm.state, warm.bytes) {
-        // What is not published is in the cache anyway, and not counted.
+        // Unpublished data is already in the cache and is not counted.
         (WarmState::Done, 0) => format!("{name}: no data to fetch from the store"),
         (_, bytes) => format!("{name}: {} are in the cache", bytes_text(bytes)),
     };

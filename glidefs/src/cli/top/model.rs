@@ -1,5 +1,5 @@
-//! What `glidefs top` shows: two looks at the counters in, rows and totals out, sorted and filtered as
-//! the keys say. Pure.
+//! Computes the rows and totals of `glidefs top` from two samples of the counters, and sorts and filters the rows.
+//! Pure.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -11,58 +11,58 @@ use world::meter::store::{ANSWERED, StoreRequests};
 
 use crate::control::{ExportMeters, MetersDocument};
 
-/// The document counts pages of so many bytes.
+/// The unit of the API's page counters.
 const PAGE_BYTES: u64 = 4096;
 const READ_WRITE: &str = "read-write";
 const CLOSED: &str = "closed";
-/// Of a read-write export whose log has stopped: nothing is taken any more, and nothing published.
+/// The state of a read-write export whose log has stopped. It accepts no writes and publishes nothing.
 pub(super) const HALTED: &str = "halted";
 
-/// What happened between two looks.
+/// The activity between two samples.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub(super) struct View {
-    /// Between the two; 0 if there was only one, so that nothing is known of rates.
+    /// Time between the samples. 0 if there is only one, in which case rates are unknown.
     pub(super) interval_ms: u64,
     pub(super) totals: Totals,
     pub(super) exports: Vec<Row>,
 }
 
-/// Of one export.
+/// The activity of one export.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub(super) struct Row {
     pub(super) name: String,
     pub(super) role: String,
-    /// The role, or that the export is halted, which the role does not tell.
+    /// The role, or [`HALTED`], which the role does not reflect.
     pub(super) state: String,
     pub(super) clients: u32,
     /// Reads, writes, flushes, trims.
     pub(super) operations_per_second: u64,
     pub(super) read_bytes_per_second: u64,
     pub(super) written_bytes_per_second: u64,
-    /// Of reads, writes and trims.
+    /// Latency of reads, writes and trims.
     pub(super) p50_us: Option<u64>,
     pub(super) p99_us: Option<u64>,
     pub(super) flush_p99_us: Option<u64>,
-    /// Of 100 pages read, those that the cache held.
+    /// Percentage of page reads served from the cache.
     pub(super) hit_percent: Option<u64>,
     pub(super) dirty_bytes: u64,
     pub(super) dirty_age_ms: u64,
     pub(super) sync_lag_ms: u64,
     pub(super) store_requests_per_minute: u64,
     pub(super) errors: Errors,
-    /// Time that writes were held back, of all of them together.
+    /// Total throttling delay of all writes.
     pub(super) throttled_ms_per_second: u64,
     pub(super) evicted_bytes_per_second: u64,
 }
 
-/// They are rare, and one would be gone from a rate with the next look: so all since the server started, and those
-/// of them that came between the two looks.
+/// Error counts since the server started, and (`new_*`) between the two samples. Errors are rare, and a rate would hide
+/// one at the next refresh.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub(super) struct Errors {
-    /// Requests of clients that were answered with an error.
+    /// Failed client requests.
     pub(super) io: u64,
     pub(super) new_io: u64,
-    /// Attempts to sync that failed.
+    /// Failed sync attempts.
     pub(super) sync: u64,
     pub(super) new_sync: u64,
 }
@@ -77,13 +77,13 @@ impl Errors {
         }
     }
 
-    /// Those that clients felt first.
+    /// The sort key: new errors before old ones, and client errors before sync errors.
     fn weight(self) -> (u64, u64, u64, u64) {
         (self.new_io, self.new_sync, self.io, self.sync)
     }
 }
 
-/// Of the cache and the store.
+/// Server-wide figures for the cache and the store.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub(super) struct Totals {
     pub(super) version: String,
@@ -95,16 +95,16 @@ pub(super) struct Totals {
     pub(super) cache_used_bytes: u64,
     pub(super) dirty_bytes: u64,
     pub(super) writers_waiting: u64,
-    /// How many exports are in which state; not those that are as they should be.
+    /// Number of exports in each state, except for the normal states `read-write` and `closed`.
     pub(super) states: BTreeMap<String, u64>,
     pub(super) errors: Errors,
     pub(super) throttled_ms_per_second: u64,
     pub(super) throttled_writes_per_second: u64,
     pub(super) evicted_bytes_per_second: u64,
     pub(super) store_requests_per_minute: u64,
-    /// Those that the store failed: `retry`, `unknown`, `refused`.
+    /// Store requests with the outcome `retry`, `unknown` or `refused`.
     pub(super) store_failures_per_minute: u64,
-    /// Of requests that the store answered.
+    /// Excludes failed requests.
     pub(super) store_p99_us: Option<u64>,
     pub(super) sent_bytes_per_second: u64,
     pub(super) received_bytes_per_second: u64,
@@ -112,7 +112,7 @@ pub(super) struct Totals {
     pub(super) stopped: Option<String>,
 }
 
-/// By what rows are sorted.
+/// The sort column.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Sort {
     Name,
@@ -127,19 +127,19 @@ pub(super) enum Sort {
     Throttled,
 }
 
-/// What a person has chosen.
+/// The user's sort order, filter and scroll position.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Choice {
     pub(super) sort: Sort,
     pub(super) is_reversed: bool,
     pub(super) filter: String,
-    /// Keys go into the filter.
+    /// Key presses edit the filter.
     pub(super) is_typing: bool,
     /// Rows that are scrolled past.
     pub(super) skipped: usize,
 }
 
-/// A key, whatever terminal it came from.
+/// A key press, independent of the terminal library.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Key {
     Char(char),
@@ -151,7 +151,7 @@ pub(super) enum Key {
     Interrupt,
 }
 
-/// What a key asks for.
+/// What to do after a key press.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Then {
     GoOn,
@@ -201,12 +201,12 @@ impl Choice {
             }
             (Key::Backspace, false) => {}
         }
-        // Another order or another filter: begin at the top.
+        // Scroll to the top when the order or filter changes.
         self.skipped = 0;
         Then::GoOn
     }
 
-    /// The rows that are shown, in order; at least the last one stays in sight.
+    /// The visible rows, in order. Scrolling stops at the last row.
     pub(super) fn of<'a>(&mut self, rows: &'a [Row]) -> Vec<&'a Row> {
         let filter = self.filter.as_str();
         let mut chosen: Vec<&Row> = rows
@@ -227,7 +227,7 @@ impl Choice {
     }
 }
 
-/// The key, the order, and its name.
+/// Each sort order with its hotkey and name.
 pub(super) const SORTS: [(char, Sort, &str); 10] = [
     ('n', Sort::Name, "name"),
     ('i', Sort::Operations, "iops"),
@@ -247,7 +247,7 @@ impl Sort {
         found.map_or("", |(_, _, name)| name)
     }
 
-    /// What needs a look first: the most, but the fewest hits.
+    /// Puts the rows that need attention first: the highest values, except for the hit rate.
     fn compare(self, a: &Row, b: &Row) -> Ordering {
         match self {
             Self::Name => a.name.cmp(&b.name),
@@ -276,7 +276,7 @@ impl Row {
     }
 }
 
-/// What happened from `before` to `now`. What is counted anew since (a restart) counts as nothing.
+/// Computes the activity from `before` to `now`. A counter that was reset by a restart counts as zero.
 pub(super) fn view(before: Option<&MetersDocument>, now: &MetersDocument) -> View {
     let interval_ms = before.map_or(0, |before| now.at_ms.saturating_sub(before.at_ms));
     let exports: Vec<Row> = now
@@ -392,7 +392,7 @@ fn states(exports: &[Row]) -> BTreeMap<String, u64> {
     states
 }
 
-/// How long the store took for what it answered. What failed says nothing of that, whether it was quick or not.
+/// Store latency between the samples. Failed requests are excluded, because fast or slow failures would distort it.
 fn answered(before: Option<&MetersDocument>, now: &MetersDocument) -> Latency {
     let earlier = before.map_or(&now.store, |before| &before.store);
     let mut latency = Latency::default();
@@ -400,7 +400,7 @@ fn answered(before: Option<&MetersDocument>, now: &MetersDocument) -> Latency {
     for row in rows.filter(|row| row.outcome == ANSWERED) {
         let mut rows = earlier.latency.iter();
         let then = rows.find(|it| it.kind == row.kind && it.outcome == row.outcome);
-        // None was counted until then.
+        // The earlier sample has no row if it had counted no such request.
         let nothing = Latency::default();
         let then = then.map_or(&nothing, |then| &then.latency);
         latency = latency.and(&difference(&row.latency, then));
@@ -408,7 +408,7 @@ fn answered(before: Option<&MetersDocument>, now: &MetersDocument) -> Latency {
     latency
 }
 
-/// Rounded to the nearest; 0 where there is no time between.
+/// The counter's rate per `unit_ms`, rounded to the nearest integer. 0 if the interval is 0.
 fn per(unit_ms: u64, now: u64, before: u64, interval_ms: u64) -> u64 {
     let more = u128::from(now.saturating_sub(before)) * u128::from(unit_ms);
     let rounded = (more + u128::from(interval_ms / 2)).checked_div(u128::from(interval_ms));

@@ -5,7 +5,7 @@ use ratatui::style::Color;
 use super::*;
 use crate::control::testing;
 
-/// Two looks with a second between: vm-a is busy, vm-b idle, vm-c was opened between them.
+/// Two samples one second apart: vm-a is busy, vm-b is idle, and vm-c was opened between them.
 fn looks() -> (MetersDocument, MetersDocument) {
     let before = testing::meters(1000, vec![testing::export("vm-a"), testing::export("vm-b")]);
     let mut busy = testing::export("vm-a");
@@ -78,7 +78,7 @@ fn rates_are_what_happened_between_two_looks() {
     assert!(totals.states.is_empty(), "all are as they should be");
 }
 
-/// A storm of quick failures is no fast store.
+/// Many fast failures must not lower the reported store latency.
 #[test]
 fn the_store_is_as_fast_as_what_it_answers() {
     let (before, mut now) = looks();
@@ -101,12 +101,12 @@ fn a_first_look_and_a_restarted_server_invent_no_rates() {
     assert_eq!(first.exports[0].p99_us, None);
     assert_eq!(first.exports[0].errors.new_io, 0);
     assert_eq!(first.exports[0].errors.io, 2, "since the server started");
-    // Counters begin anew: less than before.
+    // A restart resets the counters.
     let restarted = model::view(Some(&now), &before);
     assert_eq!(restarted.totals.operations_per_second, 0);
     assert_eq!(restarted.totals.store_requests_per_minute, 0);
     assert_eq!(restarted.totals.errors, model::Errors::default());
-    // Nothing at all.
+    // No exports.
     let empty = testing::meters(1, Vec::new());
     assert_eq!(model::view(Some(&empty), &empty).exports, []);
 }
@@ -162,7 +162,7 @@ fn keys_sort_filter_scroll_and_quit() {
     }
 }
 
-/// The screen as lines, without what is empty at their ends.
+/// The screen's lines, without trailing spaces.
 fn screen(width: u16, height: u16, seen: &Seen, choice: &mut Choice) -> Vec<String> {
     let mut terminal = Terminal::new(TestBackend::new(width, height)).expect("no real terminal");
     terminal
@@ -211,7 +211,7 @@ fn a_narrow_screen_gives_up_what_matters_least() {
     let lines = screen(19, 7, &seen(), &mut Choice::default());
     assert_eq!(lines[4], "vm-a     read-write", "the state goes last");
     for (width, height) in [(8, 4), (1, 1), (0, 0), (300, 2)] {
-        // No panic, whatever the room.
+        // Drawing must not panic at any size.
         screen(width, height, &seen(), &mut Choice::default());
     }
 }
@@ -237,7 +237,7 @@ fn a_server_that_is_away_is_said_and_the_numbers_stay() {
     );
 }
 
-/// Exports in these roles, by name in this order, and whether the log has stopped.
+/// One export per role, named so that they sort in this order. `stopped` is the reason why the log stopped, if it did.
 fn in_roles(roles: &[&str], stopped: Option<&str>) -> Seen {
     let exports = roles.iter().enumerate().map(|(number, role)| {
         let mut export = testing::export(&format!("vm-{number}"));
@@ -294,7 +294,7 @@ fn a_state_is_said_in_words_and_in_a_colour_on_any_screen() {
     let expected = [Color::Reset, Color::Magenta, Color::Cyan, Color::Red];
     assert_eq!(colors(9, &seen)[4..8], expected);
 
-    // The role goes on being what it was; the log takes nothing more.
+    // A stopped log does not change the role, but the export shows as halted.
     let seen = in_roles(&roles, Some("fsync failed"));
     let lines = screen(160, 9, &seen, &mut Choice::default());
     assert!(lines[4].contains("halted"), "{lines:?}");

@@ -1,5 +1,5 @@
-//! Draws what `glidefs top` knows into whatever room there is. What a colour says, a text says too: some
-//! terminals have none, and `NO_COLOR` switches it off.
+//! Draws `glidefs top` at any terminal size. Everything that colour conveys is also shown as text, because some
+//! terminals have no colour and `NO_COLOR` disables it.
 
 use std::time::Duration;
 
@@ -14,21 +14,20 @@ use crate::program::text::{bytes_text, duration_text};
 
 const NAME_WIDTH_MIN: u16 = 8;
 const NAME_WIDTH_MAX: u16 = 28;
-/// Between two columns.
+/// Spacing between columns.
 const GAP: u16 = 1;
 
-/// A column: its title, its width, its text. Name comes first and is not among them.
+/// A table column. The name column always comes first and is handled separately.
 pub(super) struct Column {
     pub(super) title: &'static str,
     width: u16,
     pub(super) text: fn(&Row) -> String,
 }
 
-/// The server, the store, what is not as it should be.
+/// One line each for the server, the store and problems.
 const HEAD_LINES: u16 = 3;
 
-/// In the order in which they are given up, the last first, where there is no room. The state goes last: it is
-/// what a person looks for.
+/// Most important first. A narrow terminal drops columns from the end.
 pub(super) const COLUMNS: [Column; 15] = [
     column("STATE", 10, |row| row.state.clone()),
     column("IOPS", 7, |row| row.operations_per_second.to_string()),
@@ -60,7 +59,7 @@ const fn column(title: &'static str, width: u16, text: fn(&Row) -> String) -> Co
     Column { title, width, text }
 }
 
-/// How many columns there is room for beside the name.
+/// The columns that fit next to the name.
 fn columns_in(width: u16) -> &'static [Column] {
     let mut left = width.saturating_sub(NAME_WIDTH_MIN);
     let mut count = 0;
@@ -74,7 +73,7 @@ fn columns_in(width: u16) -> &'static [Column] {
     &COLUMNS[..count]
 }
 
-/// The whole screen. `trouble` says why the numbers are old, if they are.
+/// Draws the whole screen. `trouble` is set if the numbers are stale, and gives the reason.
 pub(super) fn draw(
     frame: &mut Frame<'_>,
     view: Option<&View>,
@@ -126,7 +125,7 @@ fn rows(frame: &mut Frame<'_>, area: Rect, view: &View, choice: &mut Choice) {
     frame.render_widget(table, area);
 }
 
-/// Red: a person must act. Yellow: the store is behind. Magenta and cyan: it is not ours to write, or not yet.
+/// Red: needs an operator. Yellow: syncs lag or writes are throttled. Magenta: read-only. Cyan: prepared.
 fn style_of(row: &Row) -> Style {
     let is_behind = row.sync_lag_ms > 0 || row.errors.new_sync > 0;
     let color = match row.state.as_str() {
@@ -173,7 +172,7 @@ pub(super) fn head_lines(totals: &Totals, interval_ms: u64) -> [String; 3] {
     ]
 }
 
-/// The states first: they are what a narrow screen must show.
+/// The states come first, so that they stay visible on a narrow screen.
 fn trouble_line(totals: &Totals) -> String {
     let states = totals.states.iter();
     let states: Vec<String> = states
@@ -194,7 +193,7 @@ fn trouble_line(totals: &Totals) -> String {
     )
 }
 
-/// All, and those of them that are new.
+/// The total, followed by the new errors if there are any.
 fn errors_text(all: u64, new: u64) -> String {
     match new {
         0 => all.to_string(),
