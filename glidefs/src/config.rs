@@ -1,10 +1,11 @@
-//! The configuration: raw text in, a [`Config`] in which every value is legal out.
+//! Parses and validates the configuration file into a [`Config`].
 //!
-//! Checked once, with all defaults in this file. Sizes in the file end in `_gb` and mean GiB
-//! (2^30 bytes), here they are bytes. No file system and no environment is touched: the command line
-//! hands both in. Deliberately absent: settings that change while the server runs, and those that only a
-//! benchmark would change. What may be read again is named here and read elsewhere: keys of the store in
-//! files of their own (`KeyFiles`). What a restart would change can be told (`changes.rs`).
+//! Values are checked once, and all defaults are in this file. Size keys end in `_gb` and mean GiB (2^30 bytes);
+//! `Config` holds bytes. This module reads neither files nor the environment: the caller passes both in.
+//!
+//! There are deliberately no settings that change at run time, and none that only a benchmark would change. Store
+//! credential files (`KeyFiles`) are only named here and are reloaded elsewhere. `changes.rs` reports what a restart
+//! would change.
 
 mod changes;
 mod cloud;
@@ -41,21 +42,21 @@ pub(crate) use tls::TlsSettings;
 pub const TEMPLATE: &str = include_str!("config/template.toml");
 /// The file that `glidefs run` looks for in the working directory when none is named.
 pub const FILE_NAME: &str = "glidefs.toml";
-/// The folder of the embedded default, in the working directory.
+/// The data directory of the built-in default configuration, relative to the working directory.
 pub const EMBEDDED_DIR: &str = "glidefs-data";
 
 const GIB: f64 = 1_073_741_824.0;
 /// The largest volume: 8 PiB, which is 2^53 bytes.
 const SIZE_GB_MAX: f64 = 8_388_608.0;
-/// The smallest size that is meant in earnest: 1 MiB.
+/// The smallest size: 1 MiB.
 const SIZE_GB_MIN: f64 = 1.0 / 1024.0;
 /// Sizes are rounded up to whole MiB, so that every size is a multiple of every block size.
 const SIZE_STEP_BYTES: u64 = 1 << 20;
-/// Of the kernel: longer paths cannot be bound.
+/// The kernel cannot bind longer paths.
 const UNIX_SOCKET_PATH_BYTES_MAX: usize = 107;
 
 const CACHE_GB_DEFAULT: f64 = 10.0;
-/// Of the cache: dirty data may fill half by default, and never so much that clean-up stalls.
+/// The share of the cache that dirty data may fill. The maximum keeps eviction from stalling.
 const DIRTY_SHARE_DEFAULT: f64 = 0.5;
 const DIRTY_SHARE_MAX: f64 = 0.75;
 const BLOCKS_PER_BATCH_DEFAULT: u64 = 25;
@@ -66,7 +67,7 @@ const GRACE_S_DEFAULT: u64 = 30;
 const GRACE_S_MAX: u64 = 86_400;
 const READ_WAIT_S_DEFAULT: u64 = 900;
 const SPIN_US_DEFAULT: u64 = 50;
-/// Behind it there is room for all of them.
+/// Leaves room for the whole range of VM uids.
 const GUEST_USERS_FROM_MAX: u64 = u32::MAX as u64 - GUESTS_MAX as u64;
 const SPIN_US_MAX: u64 = 1000;
 const READ_WAIT_S_MAX: u64 = 86_400;
@@ -76,7 +77,7 @@ const AUTO_CREATE_GB_EMBEDDED: f64 = 10.0;
 const NBD_ADDRESS_DEFAULT: &str = "127.0.0.1:10809";
 const API_ADDRESS_DEFAULT: &str = "127.0.0.1:8080";
 const REGION_DEFAULT: &str = "us-east-1";
-/// Of zstd: the level at which it keeps up with a network.
+/// The zstd level that keeps up with the network.
 const ZSTD_LEVEL: i32 = 1;
 
 /// All settings of one server.
@@ -87,9 +88,9 @@ pub struct Config {
     pub nbd: NbdSettings,
     pub api: ApiSettings,
     pub log: LogSettings,
-    /// Where this came from, for people: a file's name or "the embedded default".
+    /// The source for messages: a file name or "the embedded default".
     pub origin: String,
-    /// What was noticed while reading and deserves a thought.
+    /// Warnings collected while parsing.
     pub notes: Vec<String>,
 }
 
@@ -97,9 +98,9 @@ pub struct Config {
 pub struct CacheSettings {
     pub dir: PathBuf,
     pub size_bytes: u64,
-    /// Unpublished bytes of all exports together, at which writers wait.
+    /// Writes wait once all exports together have this many unpublished bytes.
     pub dirty_bytes_max: u64,
-    /// Of the cache, in the page cache of the kernel.
+    /// How much of the cache to keep in the kernel's page cache.
     pub memory_bytes_max: u64,
     /// Threads that serve exports, each with its part of the cache.
     pub shards: usize,
@@ -113,8 +114,8 @@ pub struct StorageSettings {
     pub access: StoreAccess,
 }
 
-/// How to reach an S3 store, from the file or the environment. What is not set here (and all of
-/// GCS and Azure) the store's client finds out by its cloud's own rules: roles, metadata services.
+/// S3 connection settings, from the file or the environment. For anything unset, and for GCS and Azure, the store
+/// client uses the cloud's default discovery, such as roles and metadata services.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StoreAccess {
     pub endpoint: Option<String>,
@@ -122,12 +123,12 @@ pub struct StoreAccess {
     pub access_key_id: Option<String>,
     pub secret_access_key: Option<Secret>,
     pub session_token: Option<Secret>,
-    /// Those of the three that stand in files of their own.
+    /// The credentials above that were read from separate files.
     pub files: KeyFiles,
     pub allow_http: bool,
 }
 
-/// Files that keys were read from, and in which they may be renewed while the server runs.
+/// Credential files, which may be rotated while the server runs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct KeyFiles {
     pub access_key_id: Option<PathBuf>,
@@ -145,22 +146,22 @@ impl KeyFiles {
 pub struct NbdSettings {
     pub unix_socket: Option<PathBuf>,
     pub address: Option<SocketAddr>,
-    /// Size of an export that is created by connecting; none: connecting creates nothing.
+    /// Size of an export that is created on first connect. `None` disables automatic creation.
     pub auto_create_bytes: Option<u64>,
     /// Blocks of 128 KiB in one segment.
     pub blocks_per_batch: u32,
     pub sync_delay: Duration,
     /// Clients of different identity may write one export at the same time (protocol rule 17).
     pub shared: bool,
-    /// How long after the last client has left an export drains and detaches (protocol rule 15).
+    /// Delay between the last client's disconnect and the export's drain and detach (protocol rule 15).
     pub grace: Duration,
-    /// How long a read that needs a store which is down waits for it before it fails.
+    /// How long a read waits for an unavailable store before it fails.
     pub read_wait: Duration,
-    /// How long the server looks out for the next request before it sleeps, at most.
+    /// Maximum time to busy-poll for the next request before sleeping.
     pub spin: Duration,
-    /// Users from here on are machines of an orchestrator, each with the disks of one placement.
+    /// The first uid of an orchestrator's VMs. Each such uid may access only the disks of one placement.
     pub guest_users_from: Option<u32>,
-    /// Of the clients of each export.
+    /// Rate limits for each export.
     pub limits: Limits,
 }
 
@@ -197,11 +198,11 @@ impl Config {
         Some(PathBuf::from(dir)).filter(|dir| dir.starts_with("~"))
     }
 
-    /// What runs where there is no file: a `file://` store and a cache in the working directory.
+    /// The configuration used without a file: a `file://` store and a cache in the working directory.
     pub fn embedded(working_dir: &Path, environment: &Environment) -> Self {
         let data = working_dir.join(EMBEDDED_DIR);
         let socket = data.join("glidefs.sock");
-        // A deep folder makes the absolute path too long to bind; the relative one never is.
+        // In a deep directory the absolute path is too long to bind. The relative path never is.
         let socket = if socket.as_os_str().len() <= UNIX_SOCKET_PATH_BYTES_MAX {
             socket
         } else {
@@ -252,7 +253,7 @@ impl Config {
         }
     }
 
-    /// What works but deserves a thought: one sentence each.
+    /// Warnings about settings that are valid but questionable.
     pub fn warnings(&self) -> Vec<String> {
         let mut warnings = self.notes.clone();
         if let Some(address) = self.nbd.address.filter(|it| !it.ip().is_loopback()) {
@@ -293,7 +294,7 @@ impl Config {
     }
 }
 
-/// Bytes of so many GiB, rounded up to whole MiB. Out-of-range values are held at the nearest end.
+/// Converts GiB to bytes, rounded up to whole MiB. Clamps out-of-range values.
 pub fn bytes_from_gib(gib: f64) -> u64 {
     let bytes = gib.clamp(SIZE_GB_MIN, SIZE_GB_MAX) * GIB;
     #[expect(
@@ -305,7 +306,7 @@ pub fn bytes_from_gib(gib: f64) -> u64 {
     bytes.next_multiple_of(SIZE_STEP_BYTES)
 }
 
-/// None only where a problem was noted.
+/// Returns `None` only after reporting a problem to `source`.
 fn read(source: &mut Source<'_>, file: &str, environment: &Environment) -> Option<Config> {
     let cache = read_cache(source);
     let storage = read_storage(source, environment);
@@ -326,11 +327,11 @@ fn read(source: &mut Source<'_>, file: &str, environment: &Environment) -> Optio
 /// The largest part of the cache that one shard uses.
 pub(crate) const SHARD_CACHE_BYTES_MAX: u64 = 16_368 << 30;
 
-/// More than that many threads that never wait are of no use on any machine.
+/// No host benefits from more shard threads, since they never block.
 const SHARDS_MAX: u64 = 64;
 
-/// All that may be unpublished, or a sync that is behind would have to read from the disk too. A small cache stays in
-/// memory wholly.
+/// Large enough for all dirty data, so that a lagging sync need not read from disk. A small cache fits in memory
+/// entirely.
 fn memory_gb_default(dirty_max_gb: f64) -> f64 {
     dirty_max_gb.max(1.0)
 }
@@ -464,8 +465,8 @@ fn read_access(source: &mut Source<'_>, environment: &Environment) -> StoreAcces
     }
 }
 
-/// The pair of keys is taken from the file and the files that it names, or from the environment; a session token from
-/// where its pair is, for it belongs to no other.
+/// Takes the key pair from the configuration and the files it names, or else from the environment. The session token
+/// comes from the same source, because it is valid only for its own pair.
 fn read_keys(source: &mut Source<'_>, environment: &Environment) -> StoreAccess {
     const ID: &str = "aws.access_key_id";
     const SECRET: &str = "aws.secret_access_key";
@@ -504,7 +505,7 @@ fn read_keys(source: &mut Source<'_>, environment: &Environment) -> StoreAccess 
             },
             ..StoreAccess::default()
         },
-        // What is wrong with them has been noted.
+        // The problem has already been reported.
         _ if has_id || has_secret => StoreAccess::default(),
         _ => StoreAccess {
             access_key_id: variable("AWS_ACCESS_KEY_ID"),
@@ -619,7 +620,7 @@ fn read_log(source: &mut Source<'_>, environment: &Environment) -> LogSettings {
         }
     };
     let level = source.string("log.level").unwrap_or_else(|| "info".into());
-    // The filter takes any other word for the name of a module, and without a level says nothing of all others.
+    // `EnvFilter` treats any other word as a module name, and without a default level it silences all other modules.
     let is_level = |part: &str| part.trim().parse::<LevelFilter>().is_ok();
     let has_level = level
         .split(',')
@@ -637,7 +638,7 @@ fn read_log(source: &mut Source<'_>, environment: &Environment) -> LogSettings {
     }
 }
 
-/// `RUST_LOG` wins: who sets it is looking for something now.
+/// `RUST_LOG` overrides the file, because it is set for ad hoc debugging.
 fn log_filter(level: &str, environment: &Environment) -> String {
     environment.get("RUST_LOG").unwrap_or(level).to_owned()
 }

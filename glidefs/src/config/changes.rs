@@ -1,19 +1,19 @@
-//! Which settings differ between two configurations. Pure.
+//! Finds the settings that differ between two configurations. Pure.
 //!
-//! Compared is what is in effect: a default that is written out is no difference, and what follows from a setting differs
-//! with it. Values are never told: they may be secrets.
+//! Compares effective values: spelling out a default is not a change, and a derived setting changes with its source.
+//! Reports only keys, because values may be secrets.
 
 use super::{
     ApiSettings, CacheSettings, Config, KeyFiles, LogSettings, NbdSettings, StorageSettings,
     StoreAccess,
 };
 
-/// A key, and whether both configurations mean the same by it.
+/// A key, and whether its value is the same in both configurations.
 type Compared = (&'static str, bool);
 
 impl Config {
-    /// The keys under which `other` says something else. Not among them is what is renewed while the server
-    /// runs: the content of files that hold keys of the store.
+    /// The keys whose values differ in `other`. Ignores the contents of store credential files, which are reloaded
+    /// while the server runs.
     pub fn changed_keys(&self, other: &Self) -> Vec<&'static str> {
         let Self {
             cache,
@@ -64,7 +64,7 @@ fn in_storage(ours: &StorageSettings, theirs: &StorageSettings) -> [Compared; 3]
         url,
         password,
         compression,
-        // Compared by itself.
+        // Compared in `in_access`.
         access: _,
     } = ours;
     [
@@ -152,7 +152,7 @@ fn in_access(ours: &StoreAccess, theirs: &StoreAccess) -> [Compared; 9] {
         secret_access_key: secret_file,
         session_token: token_file,
     } = files;
-    // What stands in a file of its own is looked at again by itself, and may be another by now.
+    // Credential files are reloaded automatically, so their contents may have changed since startup.
     let same_id = id_file.is_some()
         || theirs.files.access_key_id.is_some()
         || *access_key_id == theirs.access_key_id;

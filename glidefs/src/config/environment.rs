@@ -1,4 +1,4 @@
-//! The environment of the process as a value: `main` reads it once, nothing below does.
+//! The process environment as a value. Only `main` reads the real environment.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -6,16 +6,16 @@ use std::path::Path;
 
 use super::secret::Secret;
 
-/// What a file that holds a secret is, to whoever reads the configuration.
+/// A secret read from a file.
 #[derive(Debug)]
 pub struct SecretFile {
-    /// Without the line end that editors and `echo` put behind it.
+    /// Without the trailing newline that editors and `echo` add.
     pub secret: Secret,
-    /// Everybody on this machine can read it.
+    /// The file is world-readable.
     pub is_public: bool,
 }
 
-/// Reads a file that holds a secret; or says what is wrong and what to do.
+/// Reads a secret file. The error holds the problem and its remedy.
 pub type ReadSecret = fn(&Path) -> Result<SecretFile, (String, String)>;
 
 /// Names and values. Values may be secrets, so `Debug` shows none.
@@ -23,7 +23,7 @@ pub type ReadSecret = fn(&Path) -> Result<SecretFile, (String, String)>;
 pub struct Environment(BTreeMap<String, String>, Option<ReadSecret>);
 
 impl Environment {
-    /// With a way to read files that hold secrets. Without one there are none.
+    /// Sets the function that reads secret files. Without one, [`Self::secret_file`] fails.
     #[must_use]
     pub fn with_files(mut self, read: ReadSecret) -> Self {
         self.1 = Some(read);
@@ -41,7 +41,7 @@ impl Environment {
         }
     }
 
-    /// The value of a variable; an empty one counts as not set, as shells make it hard to tell.
+    /// The value of a variable. An empty value counts as unset, because shells blur the difference.
     pub fn get(&self, name: &str) -> Option<&str> {
         self.0
             .get(name)

@@ -1,8 +1,8 @@
-//! What is wrong with a configuration, said so that a person can put it right.
+//! Configuration errors, each with its location and remedy.
 
 use std::fmt;
 
-/// Every problem found in one reading: nobody wants to meet them one by one.
+/// All problems found in the file, so that the user can fix them in one pass.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub struct ConfigError {
     pub problems: Vec<Problem>,
@@ -13,7 +13,7 @@ pub struct ConfigError {
 pub struct Problem {
     /// The file as the user named it.
     pub file: String,
-    /// Counted from 1; none for what is missing.
+    /// Starts at 1. `None` for a missing key.
     pub line: Option<usize>,
     /// Dotted, as in `servers.nbd.unix_socket`; empty for the file as a whole.
     pub key: String,

@@ -9,9 +9,8 @@ pub(super) struct ExpandError {
     pub(super) remedy: String,
 }
 
-/// Replaces each `${NAME}` by the variable and each `$$` by `$`. A lone `$` is refused: whoever
-/// wrote `$HOME` meant something, and a folder of that name is not it. What a variable holds is
-/// taken as it is, without a second round.
+/// Replaces each `${NAME}` with the variable's value and each `$$` with `$`. Rejects a lone `$`, because `$HOME` is
+/// hardly meant as a literal directory name. Values are not expanded recursively.
 pub(super) fn expand(text: &str, environment: &Environment) -> Result<String, ExpandError> {
     let mut expanded = String::with_capacity(text.len());
     let mut rest = text;

@@ -1,10 +1,10 @@
-//! Values that must not be seen: passwords, keys, tokens.
+//! Secret values: passwords, keys and tokens.
 
 use std::fmt;
 
 use zeroize::Zeroizing;
 
-/// Text that no log, no error and no `Debug` shows, and that is wiped when dropped.
+/// A string that is hidden from logs, errors and `Debug` output, and zeroed on drop.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Secret(Zeroizing<String>);
 
@@ -18,7 +18,7 @@ impl Secret {
         &self.0
     }
 
-    /// Whether `offered` is this text, in a time that tells only the length of what was offered.
+    /// Compares with `offered` in a time that depends only on the lengths, not on the contents.
     pub fn matches(&self, offered: &str) -> bool {
         let (ours, theirs) = (
             blake3::hash(self.0.as_bytes()),

@@ -1,7 +1,7 @@
-//! A TOML text that is asked for its keys, and afterwards says which keys nobody asked for.
+//! A TOML document that tracks which keys were read, and reports the rest as unknown.
 //!
-//! The keys that exist are exactly those that the reader asks for, so that the list of known keys,
-//! the defaults and the suggestions cannot drift apart.
+//! A key is valid exactly if the parser reads it, so the known keys, the defaults and the typo suggestions cannot drift
+//! apart.
 
 use std::collections::BTreeSet;
 use std::ops::{Range, RangeInclusive};
@@ -32,7 +32,7 @@ const ALIASES: [(&str, &str); 7] = [
     ),
 ];
 
-/// The text, what was asked of it, and what was wrong.
+/// The document, the keys read so far, and the problems found.
 #[derive(Debug)]
 pub(super) struct Source<'a> {
     file: &'a str,
@@ -142,7 +142,7 @@ impl<'a> Source<'a> {
         Some(FoundSecret { secret, ..found })
     }
 
-    /// A string that nobody may see; an empty one is a mistake.
+    /// A secret string, which must not be empty.
     pub(super) fn secret(&mut self, key: &str) -> Option<Secret> {
         let text = self.string(key)?;
         if text.is_empty() {
@@ -156,12 +156,12 @@ impl<'a> Source<'a> {
         Some(Secret::new(text))
     }
 
-    /// A secret in the text, or in a file that the text names under `file_key`; never both.
+    /// A secret given inline under `key`, or in the file named by `file_key`. Setting both is an error.
     pub(super) fn secret_or_file(&mut self, key: &str, file_key: &str) -> Option<Secret> {
         Some(self.found_secret(key, file_key)?.secret)
     }
 
-    /// The same, with the file.
+    /// Like [`Self::secret_or_file`], but also returns the file's path.
     pub(super) fn found_secret(&mut self, key: &str, file_key: &str) -> Option<FoundSecret> {
         let found = self.secret_in_file(file_key);
         if self.has(key) && self.has(file_key) {
@@ -169,7 +169,7 @@ impl<'a> Source<'a> {
             self.problem(file_key, format!("conflicts with `{key}`"), remedy);
         }
         if self.has(file_key) {
-            // Asked for, so that it is known.
+            // Read the key so that it is not reported as unknown.
             let _ignored = self.value(key);
             return found;
         }
@@ -200,7 +200,7 @@ impl<'a> Source<'a> {
         }
     }
 
-    /// What works but deserves a thought.
+    /// Takes the warnings collected so far.
     pub(super) fn take_notes(&mut self) -> Vec<String> {
         std::mem::take(&mut self.notes)
     }
@@ -261,7 +261,7 @@ impl<'a> Source<'a> {
             self.mistyped(key, span, wanted, "write it as \"512MiB\" or \"20GiB\"");
             return None;
         };
-        // Not a number is in no range.
+        // This also rejects NaN.
         if !range.contains(&number) {
             self.out_of_range(key, range.start(), range.end());
             return None;
@@ -333,7 +333,7 @@ impl<'a> Source<'a> {
         self.lookup(key).is_some()
     }
 
-    /// Every key that was asked for.
+    /// Every key that was read, without aliases.
     #[cfg(test)]
     pub(super) fn asked(&self) -> Vec<String> {
         self.asked
@@ -343,7 +343,7 @@ impl<'a> Source<'a> {
             .collect()
     }
 
-    /// All problems, with the keys that nobody asked for among them; none means that all is well.
+    /// Fails with all problems found, including the keys that were never read.
     pub(super) fn finish(mut self) -> Result<(), ConfigError> {
         let mut unknown = Vec::new();
         collect_unknown(&self.table, "", &self.asked, &mut unknown);

@@ -1,4 +1,4 @@
-//! Where volumes live: the URL of a store, parsed once.
+//! The parsed URL of the object store.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -9,7 +9,7 @@ pub struct StoreUrl {
     kind: StoreKind,
     /// Bucket or container; empty for `file` and `memory`.
     bucket: String,
-    /// Inside the bucket, without slashes around it; for `file` the folder.
+    /// The prefix, without leading or trailing slashes. For `file`, the directory.
     path: String,
     is_rados: bool,
 }
@@ -45,7 +45,7 @@ impl StoreUrl {
                 );
             }
         };
-        // A `?` or `@` here is mostly a password or an option that would end up in a bucket's name.
+        // A `?` or `@` usually belongs to a password or an option, which would otherwise end up in the bucket name.
         if kind != StoreKind::File && rest.contains(['?', '#', '@', ' ']) {
             return Err("must not contain `?`, `#`, `@` or a space".into());
         }
@@ -64,7 +64,7 @@ impl StoreUrl {
         }
     }
 
-    /// The store in a folder of this machine.
+    /// A store in a local directory.
     pub fn of_folder(folder: &Path) -> Self {
         Self {
             kind: StoreKind::File,
@@ -97,18 +97,18 @@ impl StoreUrl {
         }
     }
 
-    /// The folder of a `file://` store.
+    /// The directory of a `file://` store.
     pub fn folder(&self) -> Option<PathBuf> {
         (self.kind == StoreKind::File).then(|| PathBuf::from(&self.path))
     }
 
-    /// Data leaves this machine.
+    /// Whether data leaves this host.
     pub fn is_remote(&self) -> bool {
         matches!(self.kind, StoreKind::S3 | StoreKind::Gcs | StoreKind::Azure)
     }
 
     fn parse_file(rest: &str) -> Result<Self, String> {
-        // `file://folder` would name a host: take the two forms that mean one thing.
+        // `file://dir` would name a host, so accept only absolute and explicitly relative paths.
         let relative = rest.starts_with("./") || rest.starts_with("../");
         if !rest.starts_with('/') && !relative {
             return Err("is a file URL without an absolute path (three slashes)".into());

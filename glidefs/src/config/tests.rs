@@ -1,4 +1,4 @@
-//! Every key, every mistake.
+//! Tests every configuration key and error.
 
 use std::collections::BTreeMap;
 
@@ -6,7 +6,7 @@ use super::*;
 
 const MANUAL: &str = include_str!("../../../docs/reference/configuration.md");
 
-/// The product description's sample, letter by letter.
+/// The sample from the product description, verbatim.
 const SAMPLE: &str = r#"# glidefs.toml
 [cache]
 dir = "/var/cache/glidefs"
@@ -41,7 +41,7 @@ fn parse_alone(text: &str) -> Result<Config, ConfigError> {
     Config::parse("glidefs.toml", text, &Environment::default())
 }
 
-/// Asserts that `SMALL` with `text` appended has exactly one problem, and that it says all this.
+/// Asserts that `SMALL` with `text` appended has exactly one problem, whose message contains all of `says`.
 fn refused(text: &str, says: &[&str]) {
     let error = parse_alone(&format!("{SMALL}{text}")).expect_err(text);
     let said = error.to_string();
@@ -201,7 +201,7 @@ fn every_bad_value_is_an_error_that_names_key_and_cure() {
 
     refused("[log]\nformat = \"xml\"\n", &["`log.format`", "\"json\""]);
     refused("[log]\nlevel = \"glidefs=loud\"\n", &["`log.level`"]);
-    // A filter takes it for a module, and says nothing of all others.
+    // `EnvFilter` would treat this as a module name and silence all other modules.
     refused("[log]\nlevel = \"warning\"\n", &["`log.level`"]);
     refused("[servers.api]\naddress = \"8080\"\n", &["127.0.0.1:8080"]);
     refused("[servers.api]\ntoken = \"\"\n", &["is empty"]);
@@ -253,7 +253,7 @@ fn secrets_are_in_no_message_and_no_debug_text() {
     }
 }
 
-/// `/run/s/public` can be read by everybody, `/run/s/none` by nobody.
+/// `/run/s/public` is world-readable, and `/run/s/none` is unreadable.
 fn secret_file(path: &Path) -> Result<SecretFile, (String, String)> {
     match path.to_str() {
         Some("/run/s/none") => Err(("cannot be read".into(), "give another".into())),
@@ -386,7 +386,7 @@ fn keys_of_a_role_are_in_files_and_belong_together() {
 /// A configuration by section and key.
 type Table = BTreeMap<&'static str, BTreeMap<&'static str, &'static str>>;
 
-/// With some keys of the store, each of this value.
+/// A base configuration with each of the `[aws]` `keys` set to `value`.
 fn table(keys: &[&'static str], value: &'static str) -> Table {
     let dir = [
         ("dir", "\"/c\""),
@@ -414,7 +414,7 @@ fn parse_table(table: &Table) -> Config {
     Config::parse("t", &text, &environment).expect(&text)
 }
 
-/// Each key that exists, changed alone.
+/// A changed value for every key.
 const CHANGES: [(&str, &str, &str); 36] = [
     ("cache", "dir", "\"/d\""),
     ("cache", "disk_size_gb", "11.0"),
@@ -464,7 +464,7 @@ fn every_setting_that_differs_is_named_and_no_other() {
         assert!(tried.contains(&key), "{key} is not compared");
     }
     for (section, key, value) in CHANGES {
-        // A half of a pair is changed, and never stands alone.
+        // Credentials are valid only in pairs, so start with both set.
         let before = match (section, key.ends_with("_file")) {
             ("aws", true) => {
                 let files = ["access_key_id_file", "secret_access_key_file"];
@@ -478,7 +478,7 @@ fn every_setting_that_differs_is_named_and_no_other() {
         let (running, found) = (parse_table(&before), parse_table(&after));
         assert_eq!(running.changed_keys(&running), [""; 0]);
         let named = format!("{section}.{key}");
-        // A secret is the same one wherever it stands.
+        // A secret is reported under the same key, whether it is inline or in a file.
         let named = match named.strip_suffix("_file") {
             Some(secret) if section != "aws" => secret.to_owned(),
             _ => named,
@@ -502,7 +502,7 @@ fn keys_of_the_store_that_were_renewed_in_their_files_are_no_difference() {
     access.secret_access_key = Some(Secret::new("renewed".to_owned()));
     access.session_token = Some(Secret::new("renewed".to_owned()));
     assert_eq!(running.changed_keys(&found), [""; 0]);
-    // Without files they are what only a restart would use.
+    // Inline credentials change only with a restart.
     for config in [&mut running, &mut found] {
         config.storage.access.files = KeyFiles::default();
     }
@@ -561,7 +561,7 @@ fn the_defaults_that_the_template_shows_are_the_defaults() {
         .map(|line| format!("{line}\n"))
         .collect();
     let mut with_examples = Config::parse("t", &shown, &Environment::default()).expect("legal");
-    // The examples among them.
+    // Reset the values that are examples rather than defaults.
     with_examples.nbd.address = None;
     with_examples.nbd.guest_users_from = None;
     with_examples.nbd.limits.iops_max = 0;
