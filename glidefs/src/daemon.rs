@@ -5,19 +5,19 @@
 //!   bind the API ── start ───────────────────────────────────────► listen; open store, cache
 //!   print how to connect, READY ◄──────────────────────── ready ──┤ serve NBD and control
 //!   first signal: STOPPING ───────────────────────────── stop ───► drain, close clients, drain,
-//!   show progress …                                                │ give up what is clean
-//!   exit 0 (1 if something had to stay behind) ◄───────── ended ──┘
+//!   show progress …                                                │ release clean volumes
+//!   exit 0 (1 if data remains unpublished) ◄───────────── ended ──┘
 //!   second signal at any time: exit 130 or 143 at once
 //!
-//!   upgrade: RELOADING ─────────────────────────────── handing ──► answer what was begun, let clients go
-//!   exec the program that is installed now ◄───────────── ended ──┘
+//!   upgrade: RELOADING ─────────────────────────────── handing ──► finish requests, hand over clients
+//!   exec the installed binary ◄────────────────────────── ended ──┘
 //! ```
 //!
-//! Promises: a second signal loses nothing that was answered, because an answered write is in the
-//! kernel's hands (promise 2) and the next start goes on from the log. While the store is down the
-//! drain keeps trying and says so. SIGHUP changes nothing and says what a restart would (`reload.rs`); it
-//! ends no server, not even one that has only just begun (`program/process.rs`).
-//! Deliberately absent: becoming a background process (systemd does that).
+//! A second signal loses no acknowledged write, because the kernel already has it (promise 2) and the next start
+//! resumes from the log. While the store is down, the drain keeps retrying and reports that. SIGHUP only logs what a
+//! restart would change (`reload.rs`), and never kills the server, even during startup (`program/process.rs`).
+//!
+//! The server does not daemonize: systemd runs it in the background.
 
 mod backup;
 mod banner;
@@ -61,23 +61,23 @@ use shard_thread::{Ended, Orders, ShardThreads};
 use upgrade::Successor;
 pub(crate) use verify::verify;
 
-/// Calls each handshake that fails an error, once a request. The store's error says the same, and ours is
-/// said once, with what to do.
+/// Silences dependencies, which would log an error for every failed TLS handshake. The store error has the same
+/// information and is logged once, with a remedy.
 const QUIET: &str = "rustls_platform_verifier=off,aws_=off";
-/// Threads that wait for HTTP and the object store. Computing has threads of its own.
+/// Threads for HTTP and object store I/O. CPU-bound work has its own threads.
 const EDGE_THREADS: usize = 2;
-/// How long requests of the API in flight are given at the end.
+/// How long API requests in flight may take to finish at exit.
 const EDGE_END_WAIT_MAX: Duration = Duration::from_millis(500);
-/// About as often as a sync comes, which leaves some MB free on the heap.
+/// Roughly the sync interval, since each sync leaves a few MB of free heap.
 const HEAP_TRIM_EVERY: Duration = Duration::from_secs(10);
 
-/// Upgrades that are asked for at a time; the first that is carried out ends the process.
+/// Queued upgrade requests. The first to succeed replaces the process.
 const UPGRADES_ASKED_MAX: usize = 4;
 
-/// What comes after serving.
+/// What the process does after it stops serving.
 enum After {
     Exit(ExitCode),
-    /// Another program takes the place of this one, and goes on with this.
+    /// Execute the new binary and pass it this state.
     Replaced(Baton),
 }
 
@@ -101,9 +101,9 @@ pub(crate) fn run(
     let serving = serve(config, reload, hangups, (&supervisor, &successor));
     match runtime.block_on(Box::pin(serving)) {
         Ok(After::Replaced(baton)) => {
-            // Clients wait.
+            // Do not wait for the runtime, because clients are stalled until the new process serves.
             runtime.shutdown_background();
-            // A start has the whole time of the watchdog.
+            // Reset the watchdog, so that the new process has the full timeout to start.
             supervisor.alive();
             Err(successor.start(baton))
         }
@@ -117,7 +117,7 @@ pub(crate) fn run(
     }
 }
 
-/// Never ends.
+/// Periodically returns free heap pages to the kernel. Never returns.
 #[expect(clippy::disallowed_methods, reason = "edge: real time")]
 async fn keep_heap_small() {
     loop {
@@ -133,11 +133,11 @@ async fn serve(
     (supervisor, successor): (&Supervisor, &Successor),
 ) -> Result<After, Failure> {
     let mut signals = Signals::new()?;
-    // Heard since the process began; what came before the server is ready is answered then.
+    // The handler was installed at process start. Signals received during startup are handled once the server is ready.
     let hangups = hangups
         .into_signal()
         .map_or_else(|| listen(SignalKind::hangup()), Ok)?;
-    // Before the shard: a port that is taken must not cost a recovery of the cache.
+    // Bind before starting the shards, so that a port conflict fails before the slow cache recovery.
     let (tls_addresses, tls_clients) = nbd_tls::listen(&config).await?;
     let (control, requests) = Control::new();
     let (stop, stopping) = watch::channel(false);
@@ -188,7 +188,7 @@ async fn serve(
             hand_over.send_replace(true);
             let ended = tokio::select! {
                 ended = shard.ended() => ended,
-                // The next process would not know of it.
+                // Exit now, because the next process would not see the signal.
                 signal = signals.next() => stop_at_once(signal),
             };
             return match ended {
@@ -229,7 +229,7 @@ fn announce_drain(signal: Received) {
     ));
 }
 
-/// Waits until the shards have brought everything to the store, and says how far they are.
+/// Waits for the shards to drain, and shows their progress.
 async fn drained(
     config: &Config,
     control: &Control,
@@ -261,7 +261,7 @@ fn died(ended: Ended) -> Failure {
     }
 }
 
-/// Nothing is closed or flushed, as in a crash: that is the promise being used.
+/// Exits without closing or flushing anything. This is safe for the same reason that a crash is.
 #[expect(
     clippy::exit,
     reason = "a second signal means now; all threads end with the process"
@@ -337,7 +337,7 @@ pub(crate) fn start_logging(settings: &LogSettings) {
         output::notice(format!("cannot set up logging: {error}"));
         return;
     }
-    // In the format that was asked for, or whoever collects the log misses it.
+    // Log panics in the configured format, or a log collector would miss them.
     std::panic::set_hook(Box::new(|panic| {
         tracing::error!(%panic, "this is a bug in glidefs: restart the server and report this line; no acknowledged writes are lost");
     }));

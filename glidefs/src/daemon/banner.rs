@@ -46,7 +46,7 @@ pub(super) fn text(
     text
 }
 
-/// As a URI, and as the command of the kernel's client.
+/// The NBD URI and the `nbd-client` command for an address.
 fn ways(address: &Address) -> (String, String) {
     match address {
         Address::Unix(path) => {

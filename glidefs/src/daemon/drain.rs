@@ -1,4 +1,4 @@
-//! What a person sees between the signal and the end.
+//! Progress output and the final message of the drain at shutdown.
 
 use std::path::{Path, PathBuf};
 use std::pin::pin;
@@ -12,13 +12,13 @@ use crate::control::{Control, ExportDocument, Request};
 use crate::program::output;
 use crate::program::text::bytes_text;
 
-/// Between two looks at what is left.
+/// Poll interval.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
-/// Looks between two lines where no person watches (a journal).
+/// Polls per progress line when the output is not a terminal, such as the systemd journal.
 const LOOKS_PER_LINE: u32 = 10;
-/// Exports that the last words name; of more than these, the number.
+/// The final message names this many exports and only counts the rest.
 const OWNED_LISTED_MAX: usize = 20;
-/// Looks without any byte going out, after which the store is named as the reason.
+/// Polls without progress after which uploads are reported as stalled.
 const LOOKS_UNTIL_STUCK: u32 = 20;
 
 /// Shows how much is left until `ended` says that the data path has stopped.
@@ -37,7 +37,7 @@ pub(super) async fn watch(
             }
             _ = clock.tick() => {}
         }
-        // In a second step, so that a shard that is slow to answer cannot hide its own end.
+        // Keep watching `ended` during the request, so that a slow reply cannot hide the shard's exit.
         tokio::select! {
             outcome = &mut ended => {
                 progress.finish();
@@ -52,7 +52,7 @@ pub(super) async fn watch(
     }
 }
 
-/// The last words, and the exit code: 0 if the store holds everything.
+/// The final message and the exit code, which is 0 if all data is in the store.
 pub(super) fn farewell(left: &Left, cache_dir: &Path) -> (String, ExitCode) {
     let kept: Vec<_> = left
         .exports
@@ -110,7 +110,7 @@ pub(super) fn farewell(left: &Left, cache_dir: &Path) -> (String, ExitCode) {
     (text, ExitCode::from(1))
 }
 
-/// What other nodes cannot have without force, and what to do about it.
+/// Lists the volumes that this node still owns, and how to release them or take them over.
 fn owned_text(owned: &[String]) -> String {
     if owned.is_empty() {
         return String::new();
@@ -125,12 +125,12 @@ fn owned_text(owned: &[String]) -> String {
     )
 }
 
-/// A bar for a person, lines for a journal.
+/// A progress bar on a terminal, and log lines otherwise.
 #[derive(Debug)]
 pub(super) struct Progress {
     bar: Option<ProgressBar>,
     cache_dir: PathBuf,
-    /// The most that was left at any look: with what was written meanwhile, the whole.
+    /// The most dirty bytes seen at any poll. This is the bar's total, which can grow while clients write.
     most: u64,
     last: Option<u64>,
     looks: u32,
@@ -182,7 +182,7 @@ impl Progress {
         }
     }
 
-    /// Counts one look; a line if it is time for one.
+    /// Records one poll, and returns a progress line if one is due.
     fn step(&mut self, exports: &[ExportDocument]) -> Option<String> {
         let dirty = exports.iter().filter(|export| export.dirty_bytes > 0);
         let left: u64 = dirty.clone().map(|export| export.dirty_bytes).sum();

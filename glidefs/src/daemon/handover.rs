@@ -1,12 +1,12 @@
-//! What a process gives to the one that takes its place: its doors, and its clients with what each of them needs.
+//! Passes the listening sockets and the client connections, with their state, to the next process in a live upgrade.
 //!
 //! ```text
-//! old: stop reading, answer what was begun ─► note and descriptors into a socket ─► exec
-//! new: descriptors from standard input ─► open the cache, as after a crash ─► go on with the clients
+//! old: stop reading, finish requests ─► write state and descriptors to a socket ─► exec
+//! new: receive descriptors on standard input ─► open the cache, as after a crash ─► resume the clients
 //! ```
 //!
-//! The socket is the next one's standard input, as that is the one descriptor that a program has without being told its number.
-//! `docs/format/handover.md` draws the note.
+//! The socket becomes the new process's standard input, so that its descriptor number need not be passed.
+//! `docs/format/handover.md` specifies the serialized state (the "note").
 
 use std::collections::BTreeMap;
 use std::io::{self, IoSlice, IoSliceMut, Read, Seek, Write};
@@ -26,20 +26,20 @@ use world::linux::{LinuxWorld, LooseStream};
 use crate::export::clients::departed::Departed;
 
 const FORMAT: u16 = 1;
-/// Descriptors of one message; the kernel takes 253.
+/// Descriptors per message. The kernel's limit is 253.
 const DESCRIPTORS_MAX: usize = 200;
 
-/// What goes from one process to the next.
+/// The state that one process hands to the next.
 #[derive(Debug, Default)]
 pub(super) struct Baton {
     /// Listening sockets.
     pub(super) doors: Vec<OwnedFd>,
     pub(super) clients: Vec<Visitor<LinuxWorld>>,
-    /// By the number of their shard.
+    /// Keyed by shard number.
     pub(super) departed: BTreeMap<usize, Vec<Departed>>,
 }
 
-/// The order of the fields is the format.
+/// The serialized state. Field order is part of the format.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Note {
     doors: u32,
@@ -48,7 +48,7 @@ struct Note {
 }
 
 impl Baton {
-    /// Puts everything into a socket, and returns the end from which it is received.
+    /// Writes the state and descriptors to a socket pair, and returns the receiving end.
     pub(super) fn send(self) -> io::Result<OwnedFd> {
         let (streams, clients): (Vec<LooseStream>, _) = {
             let clients = self.clients.into_iter().filter_map(Visitor::into_parts);
@@ -107,12 +107,13 @@ impl Baton {
         let note = descriptors.next().ok_or(io::ErrorKind::UnexpectedEof)?;
         let note = Note::decode(&read(note)?).ok_or(io::ErrorKind::InvalidData)?;
         let doors = usize::try_from(note.doors).unwrap_or(0);
-        // The kernel leaves out what exceeds the limit of open files: then clients would get each other's exports.
+        // The kernel drops descriptors beyond the open file limit. Clients would then be matched with the wrong
+        // exports.
         if descriptors.len() != doors + note.clients.len() {
             return Err(io::Error::other("some sockets are missing"));
         }
         let doors = descriptors.by_ref().take(doors).collect();
-        // One that has left meanwhile has no other end any more.
+        // Skip clients that have disconnected meanwhile.
         let clients = descriptors.zip(note.clients).filter_map(|(fd, handed)| {
             let stream = LooseStream::new(fd).ok()?;
             Some(Visitor::new(stream, handed))
@@ -132,16 +133,17 @@ impl Note {
         bytes
     }
 
-    /// None if it is of a format that this version does not know.
+    /// Returns `None` for a malformed note or an unknown format version.
     fn decode(bytes: &[u8]) -> Option<Self> {
         let (format, body) = bytes.split_first_chunk::<2>()?;
         let is_known = u16::from_le_bytes(*format) == FORMAT;
-        // An earlier program ends behind the clients: this makes an empty list there, and is left over else.
+        // Older versions do not write `departed`. The extra zero byte then decodes as an empty map, and is otherwise
+        // ignored.
         is_known.then(|| postcard::from_bytes(&[body, &[0]].concat()).ok())?
     }
 }
 
-/// Memory with a descriptor: a note may be longer than a socket takes.
+/// Copies `bytes` to a memfd, because a note may exceed the socket's buffer.
 #[expect(clippy::disallowed_types, reason = "no file of a disk")]
 fn written(bytes: &[u8]) -> io::Result<OwnedFd> {
     let fd = rustix::fs::memfd_create("glidefs-handover", MemfdFlags::CLOEXEC)?;
@@ -165,13 +167,13 @@ mod tests {
     use super::*;
 
     fn handed(number: u8) -> Handed {
-        // As the format says: name, volume, epoch, structured replies, block status, what has arrived.
+        // Fields in format order: name, volume, epoch, structured replies, block status, buffered input.
         let name = [2, b'v', b'0' + number];
         let bytes = [&name[..], &[5; 16], &[9], &[1, 0], &[3, 7, 8, number]].concat();
         postcard::from_bytes(&bytes).expect("a client")
     }
 
-    /// As the format says: process, user, volume, epoch, last write, whether the store has that.
+    /// Fields in format order: pid, uid, volume, epoch, last write, whether that write is published.
     const DEPARTED: [u8; 21] = [
         7, 3, 5, 5, 5, 5, 5, 5, 5, 5, 5, 5, 5, 5, 5, 5, 5, 5, 9, 4, 1,
     ];

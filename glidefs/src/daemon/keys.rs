@@ -1,5 +1,5 @@
-//! The password slots of a prefix, and the data key of an export that nobody has open, from the configuration alone: no
-//! cache, no address, no server.
+//! Manages a prefix's password slots, and rotates the data key of an export that is not open. Works directly on the
+//! store, and needs no cache, listener or server.
 
 use std::pin::Pin;
 use std::time::Duration;
@@ -18,10 +18,10 @@ use crate::program::{Failure, output};
 use crate::shard::renew;
 pub(crate) use glidefs_volume::SlotView;
 
-/// Between two words to whoever waits.
+/// Interval between progress notices.
 const WORD_EVERY: Duration = Duration::from_secs(2);
 
-/// What an operator wants of the slots.
+/// A requested change to the password slots.
 #[derive(Debug)]
 pub(crate) enum KeyWish {
     Add { password: Secret },
@@ -31,36 +31,36 @@ pub(crate) enum KeyWish {
     AcceptOlder { version: String },
 }
 
-/// How far a new data key came without its export's owner.
+/// The result of trying to rotate a data key without the export's owner.
 #[derive(Debug)]
 pub(crate) enum Renewed {
-    /// Nobody had the export open.
+    /// The export was not open, and the key was rotated.
     Done(DataKeyDocument),
-    /// It is open: its owner alone can do it.
+    /// The export is open, so only its owner can rotate the key.
     Open {
         /// Its volume's id.
         volume: Option<String>,
-        /// Who has it, for people.
+        /// A message that names the owner.
         why: String,
     },
 }
 
-/// The slots, and what became of them.
+/// The result of listing or changing the slots.
 #[derive(Debug)]
 pub(crate) struct KeyChanged {
-    /// Something was wished for, not only looked at.
+    /// A change was requested, not just a listing.
     pub(crate) was_change: bool,
     pub(crate) added: Option<SlotView>,
     pub(crate) removed: Vec<SlotView>,
-    /// Afterwards, oldest first.
+    /// The slots after the change, oldest first.
     pub(crate) slots: Vec<SlotView>,
-    /// The one that the configuration's password opens.
+    /// The slot that the configured password unlocks.
     pub(crate) in_use: Option<Id>,
-    /// False: the keyring that this one replaced could not be noted as such.
+    /// False if the rollback marker for the replaced keyring could not be written.
     pub(crate) is_guarded: bool,
 }
 
-/// Looks at the slots, or changes them.
+/// Applies `wish` to the slots, or only lists them if it is `None`.
 pub(crate) fn keys(config: &FullConfig, wish: Option<KeyWish>) -> Result<KeyChanged, Failure> {
     let password = config.storage.password.as_ref();
     if wish.is_some() && password.is_none() {
@@ -75,7 +75,7 @@ pub(crate) fn keys(config: &FullConfig, wish: Option<KeyWish>) -> Result<KeyChan
     })
 }
 
-/// Gives an export that nobody has open a new data key.
+/// Rotates the data key of an export that is not open.
 pub(crate) fn renew_data_key(
     config: &FullConfig,
     export: String,
@@ -90,7 +90,7 @@ pub(crate) fn renew_data_key(
         Box::pin(async move {
             let request = request.unwrap_or_else(|| Id(world.random_id()));
             let renewing = async {
-                // Opening begins a prefix where none is: not for a mistyped URL.
+                // Read the keyring first, because opening the bucket would initialize a new prefix at a mistyped URL.
                 Keyslots::read(&world, &store, None).await?;
                 let store = Metered::new(world.clone(), store);
                 let bucket = Bucket::open(world, store, bucket).await?;
@@ -110,7 +110,7 @@ pub(crate) fn renew_data_key(
 
 type Work<T> = Pin<Box<dyn Future<Output = Result<T, Failure>>>>;
 
-/// Opens the store, on a thread of its own kind, and says that it is still at work now and then.
+/// Opens the store and runs `work` in a new `LinuxWorld`, with periodic progress notices.
 fn with_store<T: Send + 'static>(
     config: &FullConfig,
     work: impl FnOnce(LinuxWorld, LinuxStore) -> Work<T> + Send + 'static,
@@ -130,7 +130,7 @@ fn with_store<T: Send + 'static>(
             let store = config.open(handle).map_err(Failure::unusable)?;
             let waiting = world.clone();
             world.spawn(async move {
-                // Ends with the process: all retries are bounded.
+                // Runs until the process exits, which it will because all retries are bounded.
                 loop {
                     waiting.sleep(WORD_EVERY).await;
                     output::notice("Still working on the keys …");

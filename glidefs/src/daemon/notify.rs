@@ -1,7 +1,6 @@
-//! Tells a service manager (systemd, `Type=notify`) how far the server is.
+//! Reports the server's state to a service manager with the `sd_notify` protocol (systemd, `Type=notify`).
 //!
-//! One datagram of text to the socket that it names. A manager that cannot be told is no reason to
-//! stop serving: it is logged.
+//! Each notification is one datagram to `NOTIFY_SOCKET`. A failure is logged, and the server keeps running.
 
 use std::io;
 use std::os::linux::net::SocketAddrExt;
@@ -10,18 +9,18 @@ use std::time::Duration;
 
 use crate::config::Environment;
 
-/// Whoever started us and wants to know; often nobody.
+/// The service manager. Without one, notifications do nothing.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Supervisor {
     socket: Option<String>,
-    /// It restarts a server that gives no sign of life for so long.
+    /// The manager restarts the server after this long without a watchdog ping.
     pub(super) watchdog: Option<Duration>,
 }
 
 impl Supervisor {
     pub(super) fn from(environment: &Environment) -> Self {
         let socket = environment.get("NOTIFY_SOCKET").map(str::to_owned);
-        // Set for another process, if whoever started us was started by the manager.
+        // The watchdog variables may be inherited from a parent process that the manager started.
         let own = std::process::id().to_string();
         let is_ours = environment.get("WATCHDOG_PID").is_none_or(|it| it == own);
         let micros = environment.get("WATCHDOG_USEC").filter(|_| is_ours);
@@ -36,16 +35,16 @@ impl Supervisor {
         self.tell("READY=1\nSTATUS=serving exports\n");
     }
 
-    /// Until `ready` is told again.
+    /// The state lasts until the next `ready`.
     pub(super) fn reloading(&self) {
-        // So that a manager that sent the signal itself (`Type=notify-reload`) knows this from an earlier one.
+        // With `Type=notify-reload`, the manager uses the timestamp to tell this reload from an earlier one.
         let now = monotonic_micros();
         self.tell(&format!(
             "RELOADING=1\nMONOTONIC_USEC={now}\nSTATUS=checking the configuration\n"
         ));
     }
 
-    /// Exports are served still.
+    /// Pings the watchdog.
     pub(super) fn alive(&self) {
         self.tell("WATCHDOG=1\n");
     }
@@ -64,7 +63,7 @@ impl Supervisor {
     }
 }
 
-/// By the clock that the manager compares with.
+/// Uses the same clock as the manager.
 fn monotonic_micros() -> u64 {
     let time = rustix::time::clock_gettime(rustix::time::ClockId::Monotonic);
     let seconds = u64::try_from(time.tv_sec).unwrap_or(0);
@@ -80,7 +79,7 @@ fn send(socket: &str, text: &str) -> io::Result<()> {
         None => SocketAddr::from_pathname(socket)?,
     };
     let datagram = UnixDatagram::unbound()?;
-    // It must never hold up a start: a full queue is an error here.
+    // Fail on a full queue instead of blocking startup.
     datagram.set_nonblocking(true)?;
     datagram.send_to_addr(text.as_bytes(), &address)?;
     Ok(())

@@ -1,8 +1,7 @@
-//! What a start would find, without starting: the cache folder, the addresses, the store.
+//! Checks the cache directory, the addresses and the store as a start would, without starting.
 //!
-//! It changes nothing that a start would build on: no cache and no keyring is begun. What it leaves
-//! for a moment and takes away again is a listening socket at each address, and the keys by which
-//! the store is tried.
+//! Creates no cache and no keyring. Its only side effects are temporary: a listening socket at each address, and probe
+//! objects in the store.
 
 use std::io::ErrorKind;
 use std::path::Path;
@@ -19,7 +18,7 @@ use super::{EDGE_END_WAIT_MAX, edge, settings};
 use crate::api;
 use crate::config::FullConfig;
 
-/// One thing that was looked at: what it is, or why a start would fail on it.
+/// The result of one check: a description, or the reason why a start would fail.
 #[derive(Debug)]
 pub(crate) struct Finding {
     pub(crate) check: &'static str,
@@ -35,9 +34,9 @@ pub(crate) struct Wrong {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Why {
-    /// Another process has it, perhaps the server that this is about.
+    /// Another process holds the resource, possibly the server with this configuration.
     InUse,
-    /// It will be so the next time too, whatever passes meanwhile.
+    /// The failure is permanent, so a retry will not help.
     Lasts,
     Other,
 }
@@ -49,19 +48,19 @@ impl Wrong {
     }
 }
 
-/// Everything that the shard looks at.
+/// The inputs of the checks.
 struct Plan {
     cache: blockcache::CacheConfig,
     doors: Vec<(&'static str, Address)>,
     store: settings::StoreSettings,
     password: Option<String>,
     url: String,
-    /// Of the URL, inside of the bucket.
+    /// The URL's prefix within the bucket.
     place: String,
     edge: Handle,
 }
 
-/// Looks at everything that a start needs, each by itself: one that fails does not hide the others.
+/// Runs every check independently, so that one failure does not hide another.
 pub(crate) fn probe(config: &FullConfig) -> Vec<Finding> {
     let runtime = match edge() {
         Ok(runtime) => runtime,
@@ -129,7 +128,7 @@ async fn look(world: LinuxWorld, plan: Plan) -> Vec<Finding> {
     findings
 }
 
-/// Whether the address can be had. A folder that a start makes is not made here.
+/// Checks that the address can be bound. Does not create a missing socket directory, although a start would.
 async fn door(world: &LinuxWorld, key: &str, address: &Address) -> Result<String, Wrong> {
     if let Address::Unix(path) = address
         && path.parent().is_some_and(|folder| !exists(folder))
@@ -157,7 +156,7 @@ async fn store(world: &LinuxWorld, plan: Plan) -> Result<String, Wrong> {
     let found = Box::pin(Bucket::look(world, &store, plan.password)).await;
     let found = found.map_err(|error| match &error {
         VolumeError::Store(_) => Wrong::new(&error, Why::Other),
-        // As a password that does not fit.
+        // For example, a wrong password.
         _ => Wrong::new(&error, Why::Lasts),
     })?;
     let url = plan.url;

@@ -1,11 +1,11 @@
-//! SIGHUP, with which service managers and people ask for a reload. Nothing is taken over while the server runs: it looks
-//! at the configuration as a start would find it now, says which settings a start would change, and goes on.
+//! Handles SIGHUP by rereading the configuration and logging which settings a restart would change. It applies none.
 //!
-//! Promises: it never ends the server, however early it comes (the handler is older than the configuration), and changes
-//! nothing. Signals that come during a look are one more look.
-//! Deliberately absent: settings that change under way. A restart serves on from the same cache and costs clients a
-//! reconnect, so the machinery for two kinds of settings would buy little. What must not wait for one, keys of the store
-//! in files, is read again by itself.
+//! SIGHUP never kills the server, because the handler is installed before the configuration is read. Signals that
+//! arrive during a check are coalesced into one more check.
+//!
+//! Live reloading is deliberately absent. A restart keeps the cache and costs clients only a reconnect, so supporting
+//! two kinds of settings would gain little. Store credential files cannot wait for a restart and are reloaded
+//! automatically.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -19,14 +19,14 @@ use crate::config::{Environment, FullConfig};
 use crate::program::Failure;
 use crate::program::config_file::load_quietly;
 
-/// How long a look may take: files may be on a mount that hangs.
+/// Timeout for rereading the configuration, whose files may be on a hung mount.
 const LOOK_MAX: Duration = Duration::from_secs(10);
-/// What a reload does here, in every line about one.
+/// The explanation appended to SIGHUP log messages.
 const NOTHING_IS_RELOADED: &str = "a running server reloads only store credential files, and does so automatically; `glidefs upgrade` \
      applies changes to [log] and [servers.nbd], except addresses, while clients stay connected; every \
      other setting needs a restart, which drains to the store, keeps the cache, and lets clients reconnect";
 
-/// What the server runs with, and where that came from.
+/// The running configuration and its source.
 #[derive(Debug)]
 pub(super) struct Reload {
     running: FullConfig,
@@ -34,18 +34,18 @@ pub(super) struct Reload {
     environment: Environment,
 }
 
-/// What a look found.
+/// The result of comparing the running configuration with the file.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Found {
     Same,
-    /// The keys that a start would take other values for.
+    /// The keys that a restart would change.
     Changed(Vec<&'static str>),
-    /// No start would succeed: why.
+    /// A restart would fail for this reason.
     Unusable(String),
 }
 
 impl Reload {
-    /// `named`: the file that was named at the start, if one was.
+    /// `named` is the configuration file given at startup, if any.
     pub(super) fn new(
         running: FullConfig,
         named: Option<PathBuf>,
@@ -58,7 +58,7 @@ impl Reload {
         }
     }
 
-    /// Answers signals for as long as the process lives. To be begun once `supervisor` knows that it is ready.
+    /// Handles SIGHUP until the process exits. Call this after `supervisor` has been notified of readiness.
     pub(super) async fn answer(
         self,
         mut hangups: Signal,
@@ -67,7 +67,7 @@ impl Reload {
     ) {
         let reload = Arc::new(self);
         while hangups.recv().await.is_some() {
-            // Whoever waits for the end must not hear that it is ready again.
+            // After `STOPPING`, the service manager must not get another `READY`.
             if !*stopping.borrow() {
                 supervisor.reloading();
             }
@@ -125,7 +125,7 @@ fn found(running: &FullConfig, now: Result<FullConfig, Failure>) -> Found {
             changed if changed.is_empty() => Found::Same,
             changed => Found::Changed(changed),
         },
-        // One line, as everything in a log.
+        // Keep the log entry on one line.
         Err(failure) => Found::Unusable(failure.to_string().replace('\n', "; ")),
     }
 }
@@ -146,7 +146,7 @@ mod tests {
         let mut other = running.clone();
         other.base.nbd.shared = true;
         other.base.cache.dir = "/elsewhere".into();
-        // Where it came from, and what was noticed, are no settings.
+        // The origin and the warnings are not settings.
         other.base.origin = "glidefs.toml".to_owned();
         other.base.notes = vec!["a thought".to_owned()];
         let keys = vec!["cache.dir", "servers.nbd.shared"];

@@ -1,4 +1,4 @@
-//! From the configuration of a person to those of the parts.
+//! Converts the user's configuration into the settings of each component.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use crate::export::context::SyncConfig;
 use crate::program::read_secret;
 use crate::shard::ShardConfig;
 
-// A configuration promises what a cache uses.
+// The configuration's limit must match the cache's.
 const _: () = assert!(SHARD_CACHE_BYTES_MAX == CACHE_BYTES_MAX);
 
 /// Google limits one object to about one change a second; others do not.
@@ -26,7 +26,7 @@ const PUBLISH_INTERVAL: Duration = Duration::from_millis(100);
 /// A request to the store fails after this long without progress.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Where the first shard listens, with the key that says so. TLS listeners run on the edge.
+/// The first shard's listen addresses, each with its configuration key. TLS listeners run on the tokio runtime instead.
 pub(super) fn doors(config: &FullConfig) -> Vec<(&'static str, Address)> {
     let unix = config.nbd.unix_socket.iter().map(|path| {
         let address = Address::Unix(path.clone());
@@ -94,7 +94,7 @@ fn revealed(secret: Option<&Secret>) -> Option<String> {
     secret.map(|secret| secret.reveal().to_owned())
 }
 
-/// Reads again the keys that stand in files; none if none does.
+/// A callback that reloads the store credentials, or `None` if none of them comes from a file.
 fn read_keys(access: &StoreAccess) -> Option<ReadKeys> {
     if access.files.is_empty() {
         return None;
@@ -103,7 +103,7 @@ fn read_keys(access: &StoreAccess) -> Option<ReadKeys> {
     Some(Arc::new(move || keys_now(&access)))
 }
 
-/// Those in files as they are now, the others as they were at the start.
+/// Rereads the credential files. Other credentials keep their startup values.
 fn keys_now(access: &StoreAccess) -> Result<StoreKeys, String> {
     let files = &access.files;
     let now = |file: Option<&Path>, first: Option<String>| match file {
@@ -139,8 +139,8 @@ pub(super) fn bucket(config: &Config) -> BucketConfig {
     }
 }
 
-/// The cache folders of the shards: the first is the one that was named, the others lie in it. Those that are there from a start
-/// with more shards are among them, for they may hold writes that are nowhere else.
+/// The shards' cache directories: the configured one for the first shard, and subdirectories for the others. Includes
+/// those left by a run with more shards, because they may hold unpublished writes.
 pub(super) fn cache_folders(config: &Config) -> Vec<PathBuf> {
     let dir = &config.cache.dir;
     let others = (1_usize..).map(|number| dir.join(format!("shard-{number}")));
@@ -151,13 +151,13 @@ pub(super) fn cache_folders(config: &Config) -> Vec<PathBuf> {
     folders
 }
 
-/// Of one of `of` shards.
+/// The settings of one shard, out of `of` shards that split the cache equally.
 pub(super) fn shard(config: &Config, folder: &Path, of: usize) -> ShardConfig {
     let part = |bytes: u64| bytes / u64::try_from(of).expect("few");
     let mut cache = CacheConfig::new(folder, part(config.cache.size_bytes));
     cache.dirty_bytes_max = part(config.cache.dirty_bytes_max);
     cache.memory_bytes_max = part(config.cache.memory_bytes_max);
-    // One export may use most of the room for dirty data; the rest is for the others.
+    // One export may use most of the dirty limit, but must leave some for the others.
     cache.volume_dirty_bytes_max = cache.dirty_bytes_max / 4 * 3;
     let uploads = SyncConfig::default();
     let uname = rustix::system::uname();
@@ -183,7 +183,7 @@ pub(super) fn shard(config: &Config, folder: &Path, of: usize) -> ShardConfig {
                     PUBLISH_INTERVAL
                 }
             },
-            // Bounded in all.
+            // Split the server-wide upload limits among the shards.
             uploads_total_min: uploads.uploads_total_min.div_ceil(of),
             uploads_total_max: uploads.uploads_total_max.div_ceil(of),
             ..uploads
@@ -243,7 +243,7 @@ mod tests {
             session_token: Some("second token".to_owned()),
         };
         assert_eq!(read(), Ok(renewed));
-        // Half of a file is none, if it is empty; and what is said names it, and nothing that it holds.
+        // A file caught empty during a rewrite is an error. The message names the file but reveals no credential.
         write("", "second token");
         let said = read().expect_err("no secret");
         assert!(

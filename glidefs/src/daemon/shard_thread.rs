@@ -1,7 +1,7 @@
-//! The threads that move data: on each one ring, one cache, its exports.
+//! The data path threads. Each runs one shard, with its own `io_uring`, cache and exports.
 //!
-//! The first one has the front doors. A client that asks it for an export of another one is sent there in the middle of its
-//! handshake ([`glidefs_nbd::Visitor`]), so that afterwards no thread stands between.
+//! The first shard owns the listeners. If a client requests another shard's export, its connection moves there during
+//! the handshake ([`glidefs_nbd::Visitor`]), so that requests never cross threads.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -34,17 +34,16 @@ use crate::program::Failure;
 use crate::shard::{Drain, Shard, ShardConfig, ShardError};
 use crate::switchboard::Switchboard;
 
-/// How long a process that is replaced waits for requests that were begun. Clients of those that take longer are disconnected,
-/// and send them again.
+/// How long an upgrade waits for requests in flight. Clients with slower requests are disconnected and resend them.
 const HAND_OVER_WAIT_MAX: Duration = Duration::from_secs(5);
-/// How long the process that takes over keeps exports for clients that it was handed, whatever their grace time.
+/// How long the new process keeps exports open for handed-over clients, regardless of the grace time.
 const CLIENTS_COME_WAIT: Duration = Duration::from_secs(10);
-/// Clients on their way to one shard; who sends another one waits.
+/// Connections queued for transfer to one shard. Senders wait when the queue is full.
 const VISITORS_MAX: usize = 64;
-/// How often, and how long apart, a start tries to listen before it reads the log. After that it tries once more.
+/// Retries for binding the listeners before the log is read. One more attempt follows afterwards.
 const EARLY_ATTEMPTS_MAX: u32 = 20;
 const EARLY_PAUSE: Duration = Duration::from_millis(10);
-/// Buffers that nobody has used for so long go back to the kernel, after twice that at most.
+/// Idle buffers are returned to the kernel after one to two such intervals.
 const TRIM_EVERY: Duration = Duration::from_secs(5);
 /// How soon an evicted copy of a map is written again.
 const MAP_CHECK_INTERVAL: Duration = Duration::from_secs(30);
@@ -57,49 +56,49 @@ pub(super) struct ShardThreads {
     left: Left,
 }
 
-/// How it ended.
+/// How the shard threads ended.
 #[derive(Debug)]
 pub(super) enum Ended {
-    /// After it was told to stop, and drained.
+    /// They stopped on request.
     Stopped(Left),
-    /// Why it did not start or could not go on.
+    /// A shard failed to start or to keep running.
     Failed(Failure),
 }
 
-/// What was there at the end.
+/// The shards' final state.
 #[derive(Debug, Default)]
 pub(super) struct Left {
-    /// Those that were open.
+    /// The exports that were open.
     pub(super) exports: Vec<ExportDocument>,
-    /// Bytes in the log that the store does not hold, of volumes that are not open too.
+    /// Unpublished bytes in the log, including those of closed volumes.
     pub(super) dirty_bytes: u64,
-    /// Volumes of which writes are missing, which only the log knows of.
+    /// Volumes that lost writes. Only the log records the loss.
     pub(super) damaged: Vec<String>,
-    /// A part of the log is lost, and the store has not said yet which volumes that was about.
+    /// Part of the log is lost, and the affected volumes have not yet been identified from the store.
     pub(super) has_forgotten: bool,
-    /// Volumes that were not given up: another node needs force to open them.
+    /// Volumes that were not released. Another node needs a forced promote to open them.
     pub(super) owned: Vec<String>,
-    /// For the process that goes on.
+    /// State for the next process in an upgrade.
     pub(super) baton: Baton,
 }
 
-/// What the threads are told.
+/// Signals and inputs for the shard threads.
 #[derive(Debug)]
 pub(super) struct Orders {
-    /// Turning true, it ends them, after a drain.
+    /// When true, the shards drain and stop.
     pub(super) stopping: watch::Receiver<bool>,
-    /// Turning true, it ends them at once, and clients stay connected for another process.
+    /// When true, the shards stop without draining and hand their clients to the next process.
     pub(super) handing: watch::Receiver<bool>,
-    /// What the process before this one left.
+    /// State from the previous process in an upgrade.
     pub(super) baton: Baton,
     /// Clients that have completed STARTTLS.
     pub(super) tls_clients: Option<Receiver<Visitor<LinuxWorld>>>,
 }
 
-/// Everything that goes over to the thread.
+/// Everything that is moved to a shard's thread.
 #[derive(Debug)]
 struct Plan {
-    /// The number of the shard.
+    /// The shard's number.
     own: usize,
     doors: Vec<(&'static str, Address)>,
     store: StoreSettings,
@@ -110,11 +109,11 @@ struct Plan {
     orders: Orders,
     ready: Option<oneshot::Sender<Vec<Address>>>,
     edge: Handle,
-    /// Of several shards: the number of this one, the ways to all, and who comes to this one.
+    /// Channels for moving connections between shards. `None` if there is only one shard.
     beside: Option<Beside>,
-    /// How many have opened their logs. Before all have, nobody knows where an export is.
+    /// How many shards have opened their logs. An export's shard is unknown until all have.
     opened: Arc<watch::Sender<usize>>,
-    /// So many there are.
+    /// The number of shards.
     count: usize,
 }
 
@@ -133,7 +132,7 @@ impl ShardThreads {
         edge: &Handle,
     ) -> Result<Self, Failure> {
         if let Some(folder) = config.nbd.unix_socket.as_deref().and_then(Path::parent) {
-            // Whatever is wrong with the folder, binding says it better.
+            // Ignore errors: binding the socket reports them more clearly.
             let _made = std::fs::create_dir_all(folder);
         }
         let folders = settings::cache_folders(config);
@@ -178,7 +177,7 @@ impl ShardThreads {
                 orders: Orders {
                     stopping: orders.stopping.clone(),
                     handing: orders.handing.clone(),
-                    // To the first, which sends clients on as it does with new ones.
+                    // The first shard gets all handed-over clients and routes them like new ones.
                     baton: std::mem::take(&mut orders.baton),
                     tls_clients: orders.tls_clients.take(),
                 },
@@ -197,10 +196,10 @@ impl ShardThreads {
         })
     }
 
-    /// Waits until they serve; the addresses that they listen on.
+    /// Waits until the shards are serving, and returns the listen addresses.
     pub(super) async fn ready(&mut self) -> Result<Vec<Address>, Failure> {
         let ready = self.ready.take().expect("asked once");
-        // One that cannot start ends alone, and the first waits for it.
+        // Also watch for failures, because the first shard would wait forever for a shard that failed to start.
         tokio::select! {
             biased;
             Ok(addresses) = ready => Ok(addresses),
@@ -211,7 +210,7 @@ impl ShardThreads {
         }
     }
 
-    /// Waits for the end of all, or of one that fails. To be awaited to completion once.
+    /// Waits until all shards have stopped or one has failed. Must not be called again after it completes.
     pub(super) async fn ended(&mut self) -> Ended {
         while !self.running.is_empty() {
             let (ended, at) = first_ended(&mut self.running).await;
@@ -243,7 +242,7 @@ impl Left {
         }
     }
 
-    /// Nothing is drained: the next process finds it all in the log.
+    /// The state at an upgrade. Nothing is drained, because the next process recovers from the log.
     fn to_the_next(baton: Baton) -> Self {
         Self {
             baton,
@@ -277,7 +276,7 @@ async fn first_ended(
     .await
 }
 
-/// What each shard is asked. With several of them a switchboard stands before them.
+/// Each shard's request queue. With several shards, a switchboard routes the requests to them.
 fn controls(
     requests: Receiver<Request>,
     siblings: &[ShardMap],
@@ -292,7 +291,7 @@ fn controls(
     of_each
 }
 
-/// None where there is one shard.
+/// Creates the channels that move connections between shards. Empty for a single shard.
 fn besides(count: usize) -> VecDeque<Beside> {
     if count == 1 {
         return VecDeque::new();
@@ -316,7 +315,7 @@ fn start(linux: LinuxConfig, plan: Plan) -> Result<oneshot::Receiver<Ended>, Fai
             Ok(Err(why)) => Ended::Failed(why),
             Err(error) => Ended::Failed(Failure::refused(ring_text(&error))),
         };
-        // Nobody listens any more only if the process is ending.
+        // The receiver is gone only if the process is exiting.
         drop(tell_end.send(ended));
     };
     Builder::new()
@@ -339,12 +338,14 @@ pub(super) fn ring_text(error: &io::Error) -> String {
     )
 }
 
-/// The whole life of the shard. The order at the end: first a drain while clients go on being
-/// served, so that they miss little; then they are sent away; then what they wrote meanwhile. An
-/// export is given up behind its last client and its last drain, so that nothing that is answered
-/// can come after the detach.
+/// Runs a shard from start to stop.
+///
+/// Shutdown first drains while still serving clients, to shorten their outage. It then disconnects them and drains what
+/// they wrote meanwhile. An export is released only after its last client and its last drain, so that no write is
+/// acknowledged after the detach.
 async fn serve(world: LinuxWorld, plan: Plan) -> Result<Left, Failure> {
-    // Before the log is read, which takes seconds after a crash: clients that come meanwhile wait, and are not refused.
+    // Listen before reading the log, which takes seconds after a crash, so that new clients wait instead of being
+    // refused.
     let Baton { doors, clients, .. } = plan.orders.baton;
     let early = listen_early(&world, &plan.doors, doors).await;
     let shard = open_shard(&world, &plan.store, plan.edge, plan.shard, plan.journal).await?;
@@ -355,11 +356,11 @@ async fn serve(world: LinuxWorld, plan: Plan) -> Result<Left, Failure> {
     world.spawn(keep_maps_offline(world.clone(), Rc::downgrade(&shard)));
     plan.opened.send_modify(|opened| *opened += 1);
     let mut opened = plan.opened.subscribe();
-    // One that fails ends the process.
+    // This cannot hang: a shard that fails to open ends the process.
     let _all = opened.wait_for(|opened| *opened == plan.count).await;
     let listeners = match early {
         Ok(listeners) => listeners,
-        // Who had the cache until now may have had the doors too; else this says what is wrong.
+        // The cache's previous process may have held the addresses until now. Otherwise this reports the error.
         Err(_) => listen(&world, &plan.doors, Vec::new()).await?,
     };
     let addresses = listeners.iter().map(Listener::address).collect();
@@ -393,7 +394,7 @@ async fn serve(world: LinuxWorld, plan: Plan) -> Result<Left, Failure> {
     }
 
     let (mut stopping, mut handing) = (plan.orders.stopping, plan.orders.handing);
-    // An error means that the edge is gone, and with it the process.
+    // An error means that the main thread's sender is gone and the process is exiting.
     let stopped = pin!(stopping.wait_for(|stop| *stop));
     let handed = pin!(handing.wait_for(|hand| *hand));
     if let Either::Right(_) = select(stopped, handed).await {
@@ -459,7 +460,7 @@ async fn keep_maps_offline(world: LinuxWorld, shard: Weak<Shard<LinuxWorld>>) {
 
 type Front = glidefs_nbd::Server<LinuxWorld, Registry<LinuxWorld>>;
 
-/// What serves the clients, and who is sent to it by other shards.
+/// Creates the NBD server, and returns it with the queue of connections that other shards transfer to it.
 fn front(
     world: &LinuxWorld,
     exports: Rc<Registry<LinuxWorld>>,
@@ -476,7 +477,7 @@ fn front(
     (server, Some(beside.visitors))
 }
 
-/// The same as [`listen`], with some patience: the kernel closes the sockets of a killed process a little after its end.
+/// [`listen`] with retries, because the kernel closes a killed process's sockets shortly after it exits.
 async fn listen_early(
     world: &LinuxWorld,
     wanted: &[(&'static str, Address)],
@@ -493,7 +494,7 @@ async fn listen_early(
     listening
 }
 
-/// At the doors that were kept open, and for the rest at new ones.
+/// Reuses the listeners inherited from the previous process, and binds the remaining addresses.
 async fn listen(
     world: &LinuxWorld,
     wanted: &[(&'static str, Address)],
@@ -502,7 +503,7 @@ async fn listen(
     let kept = kept.into_iter().filter_map(|door| world.adopt(door).ok());
     let (mut listeners, unwanted): (Vec<LinuxListener>, Vec<_>) =
         kept.partition(|it| wanted.iter().any(|(_, address)| it.address() == *address));
-    // First, for they may be in the way of others.
+    // Close these first, because they may conflict with the new addresses.
     drop(unwanted);
     for (key, address) in wanted {
         if listeners.iter().any(|it| it.address() == *address) {
@@ -515,7 +516,7 @@ async fn listen(
     Ok(listeners)
 }
 
-/// With the setting to look at, where the words of the disk alone do not tell.
+/// Adds the relevant setting to disk errors, which do not name it.
 fn start_text(error: &ShardError) -> String {
     match error {
         ShardError::Cache(CacheError::Disk(_)) => format!(

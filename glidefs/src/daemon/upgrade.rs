@@ -1,8 +1,8 @@
-//! Replacing this process by the program that is installed now, while clients stay connected.
+//! Live upgrade: replaces this process with the installed binary while clients stay connected.
 //!
-//! The new one is asked first whether it runs, and whether it takes the configuration: what is wrong with either must
-//! cost nobody a connection. Then it is a crash and a start, but that no client notices more than a pause: what was
-//! answered is in the log, what was begun is answered before, and the sockets stay open (`handover.rs`).
+//! The new binary is first checked to run and to accept the configuration, so that a bad upgrade drops no connection.
+//! The switch then works like a crash and restart, but clients see only a pause: acknowledged writes are in the log,
+//! requests in flight finish first, and the sockets stay open (`handover.rs`).
 
 use std::ffi::OsString;
 use std::os::unix::process::CommandExt;
@@ -21,20 +21,20 @@ use crate::config::{Environment, FullConfig};
 use crate::control::{Control, ControlError, ControlErrorKind, Reply, Request};
 use crate::program::Failure;
 
-/// How often the process was replaced; set for none that was not.
+/// The variable that counts this process's upgrades. Unset before the first.
 const UPGRADES: &str = "GLIDEFS_UPGRADES";
-/// The exit code of a program that finds its configuration wrong.
+/// The exit code for an invalid configuration.
 const WRONG_CONFIGURATION: i32 = 2;
-/// How long it may take to say anything: it asks the store as well.
+/// Timeout for each trial run of the new binary. `check` also contacts the store.
 const ANSWER_WAIT_MAX: Duration = Duration::from_secs(60);
-/// For the answer to get on its way, before nothing of this process can send it.
+/// Time for the API response to be sent before the process is replaced.
 const ANSWER_GRACE: Duration = Duration::from_millis(50);
-/// Settings with which the next process finds the same cache, the same store, and its doors free. What is wrong with any other shows
-/// when it is too late.
+/// Prefixes of the settings that an upgrade may change: with these, the next process still finds the same cache, store
+/// and listeners. A mistake in any other setting would show only after the old process is gone.
 const MAY_CHANGE: [&str; 3] = ["servers.nbd.", "log.", "ceph"];
 const MAY_NOT: [&str; 2] = ["servers.nbd.address", "servers.nbd.unix_socket"];
 
-/// What `glidefs check --json` says, as far as it matters here.
+/// The relevant part of the output of `glidefs check --json`.
 #[derive(Debug, Deserialize)]
 struct Checked {
     checks: Vec<Check>,
@@ -47,8 +47,8 @@ struct Check {
     lasts: bool,
 }
 
-/// Why each start would fail, also later: a password that was changed, or a keyring that is gone. What may pass, as an outage of the
-/// store, is in nobody's way.
+/// The first permanent failure in the report, such as a changed password or a missing keyring. Transient failures, such
+/// as a store outage, do not block an upgrade.
 fn lasting(said: &[u8]) -> Option<String> {
     let said: Checked = serde_json::from_slice(said).ok()?;
     let mut checks = said.checks.into_iter();
@@ -63,13 +63,13 @@ async fn answered() {
     tokio::time::sleep(ANSWER_GRACE).await;
 }
 
-/// The program that would take the place of this one.
+/// The binary that replaces this process in an upgrade.
 #[derive(Clone, Debug)]
 pub(super) struct Successor {
     program: OsString,
-    /// What its configuration comes from, as arguments.
+    /// The arguments that select the configuration file.
     config: Vec<OsString>,
-    /// So often this process was replaced already.
+    /// How many upgrades this process has been through.
     pub(super) upgrades: u32,
     settings: Arc<Reload>,
 }
@@ -83,7 +83,7 @@ impl Successor {
         let settings = Reload::new(running.clone(), named.clone(), environment.clone());
         let upgrades = environment.get(UPGRADES);
         Self {
-            // By the name that it was started by: the file behind it is another one after an installation.
+            // Use `argv[0]`, which resolves to the new binary after an installation.
             program: std::env::args_os()
                 .next()
                 .unwrap_or_else(|| "glidefs".into()),
@@ -93,7 +93,7 @@ impl Successor {
         }
     }
 
-    /// What the process before this one left, if there was one.
+    /// The state handed over by the previous process, if there was one.
     pub(super) fn baton(&self) -> Baton {
         if self.upgrades == 0 {
             return Baton::default();
@@ -104,7 +104,7 @@ impl Successor {
         })
     }
 
-    /// Answers everybody who asks for an upgrade, and says `go` once one may be.
+    /// Handles upgrade requests, and sets `go` once one passes the checks.
     pub(super) async fn answer(
         self,
         mut asked: Receiver<Reply<UpgradeDocument>>,
@@ -120,17 +120,18 @@ impl Successor {
             }
             drop(reply.send(answer));
             if is_good {
-                // Its clients are served meanwhile. Whoever misses the answer all the same sees the count in `/healthz`.
+                // Clients are still served during this wait. A caller that misses the response can see the count in
+                // `/healthz`.
                 answered().await;
                 go.send_replace(true);
-                // This process prepares nothing any more.
+                // Block prepare requests for the rest of this process's life.
                 quiet.into_iter().for_each(OwnedSemaphorePermit::forget);
                 return;
             }
         }
     }
 
-    /// `quiet` keeps exports from being prepared from the moment on in which there is none.
+    /// Checks that an upgrade would succeed. Stores a permit in `quiet` that blocks new prepare requests.
     async fn try_out(
         &self,
         control: &Control,
@@ -149,7 +150,7 @@ impl Successor {
                 said.status
             )));
         }
-        // One that does not know how would leave its clients waiting for ever.
+        // A binary without live upgrade would leave the handed-over clients waiting forever.
         let said = self.ask(&["upgrade".into(), "--help".into()]).await;
         if !said.is_ok_and(|said| said.status.success()) {
             return Err(refused(format!(
@@ -170,7 +171,7 @@ impl Successor {
                 "glidefs {version} would not start, so this server keeps running: {why}"
             )));
         }
-        // Last, as one may have been prepared while the program was asked.
+        // Check this last, because an export may have been prepared during the trial runs.
         *quiet = control.no_preparations();
         if quiet.is_none() {
             let text = "an export is being prepared for promotion, and an upgrade would lose that state: retry after it is promoted";
@@ -189,7 +190,7 @@ impl Successor {
         })
     }
 
-    /// Whether the next process would find what this one has.
+    /// Checks that the configuration is valid and has no changes that need a restart.
     async fn settled(&self) -> Result<(), String> {
         let mut changed = match look(&self.settings).await {
             Found::Same => return Ok(()),
@@ -234,7 +235,7 @@ impl Successor {
         command
     }
 
-    /// Becomes that program. Returns only if the kernel refuses, and then the clients are lost.
+    /// Executes the new binary. Returns only on failure, in which case the clients are disconnected.
     pub(super) fn start(&self, baton: Baton) -> Failure {
         let left = match baton.send() {
             Ok(left) => left,

@@ -1,17 +1,17 @@
-//! Tells the service manager again and again that exports are served, while they are: each shard must have answered.
+//! Pings the service manager's watchdog for as long as every shard responds.
 //!
-//! A shard that hangs is one whose clients hang, and a restart helps them, for it loses nothing that was answered. What
-//! only takes long is not that: the manager says how long it waits, and is told three times in that time.
+//! A hung shard blocks its clients, and a restart frees them without losing acknowledged writes. To tolerate a shard
+//! that is only slow, the server pings three times per watchdog timeout.
 
 use std::time::Duration;
 
 use super::notify::Supervisor;
 use crate::control::{Control, Request};
 
-/// Signs of life within the time after which the manager gives up.
+/// Pings per watchdog timeout.
 const SIGNS: u32 = 3;
 
-/// Never ends. `wait_max` is how long the manager waits.
+/// Never returns. `wait_max` is the watchdog timeout.
 #[expect(clippy::disallowed_methods, reason = "edge: real time")]
 pub(super) async fn keep_telling(supervisor: Supervisor, wait_max: Duration, control: Control) {
     loop {
@@ -21,7 +21,7 @@ pub(super) async fn keep_telling(supervisor: Supervisor, wait_max: Duration, con
                 tracing::debug!(%error, "skipped the service manager watchdog notification");
             }
         }
-        // Not on a beat of its own: a late answer must not be followed by two early signs.
+        // Sleep instead of ticking at a fixed rate, so that a late reply is not followed by a burst of pings.
         tokio::time::sleep(wait_max / SIGNS).await;
     }
 }
