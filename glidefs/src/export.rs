@@ -1,25 +1,24 @@
-//! One open volume as a block device: ranges to cache calls, roles to errors.
+//! An open volume as a block device. Turns byte ranges into cache calls, and rejects what the export's role forbids.
 //!
-//! Promises: what is answered is in the cache log; what is read is the log's bytes over the
-//! published map's; a fenced, vanished or left export answers no write. What only the store has
-//! is waited for within a bound, and an error names its cause once in the log, not per request.
+//! An acknowledged write is in the cache log. A read returns the log's data overlaid on the published map. A fenced,
+//! vanished or released export acknowledges no write. Reads wait a bounded time for the store, and each cause of errors
+//! is logged once, not per request.
 //!
 //! ```text
 //!             fenced by another epoch ──────────────► Fenced ──► (last client leaves) gone
 //!            /            root gone ────────────────► Vanished
-//! ReadWrite ── idle, drained ─► Leaving ─► (detached, or given up) Closed
+//! ReadWrite ── idle, drained ─► Leaving ─► (detached, or detach abandoned) Closed
 //! Damaged   ── (the loss is accepted) Closed
 //! ReadOnly  ── (last client leaves) gone; promoted: replaced by a ReadWrite export
 //! Prepared  ── (prepared again) replaced by a newer one; promoted: replaced by a ReadWrite export
 //! ```
 //!
-//! Those of a group (rule 30) are opened together, and have one role from then on ([`group`]).
+//! The members of a group (rule 30) are opened together and change roles together ([`group`]).
 //!
-//! A role never goes back. An export that is opened again is a new [`Export`]. Read-only connections stay at their cut
-//! until a promote on this node moves them to the new export (rule 23).
+//! An export never returns to an earlier role: reopening creates a new [`Export`]. Read-only connections stay at their
+//! cut until a promote on this node moves them to the new export (rule 23).
 //!
-//! Absent: what a name means, who may connect ([`registry`]); when and how data goes to the store
-//! ([`crate::sync`]).
+//! [`registry`] resolves names and admits clients, and [`crate::sync`] publishes data to the store.
 
 pub(crate) mod causes;
 pub mod clients;
@@ -75,7 +74,7 @@ const READ_BACKOFF: Backoff = Backoff {
     first: Duration::from_millis(100),
     longest: Duration::from_secs(8),
 };
-/// A prefetch brings at most so much, in pieces of so much, so many at a time.
+/// Limits of one prefetch request: total size, piece size and concurrent pieces.
 const PREFETCH_BYTES_MAX: u64 = 64 << 20;
 const PREFETCH_PIECE_BYTES: u64 = 1 << 20;
 const PREFETCH_PIECES_MAX: usize = 4;
@@ -85,21 +84,21 @@ const _: () = assert!(PREFETCH_PIECE_BYTES * PREFETCH_PIECES_MAX as u64 <= PREFE
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
     ReadWrite,
-    /// Somebody else owns the volume; this is its cut at connect.
+    /// Another node owns the volume. The export shows the cut that was current at connect.
     ReadOnly,
-    /// The same, and it is about to be promoted: a live migration's other end. It is announced writable, shows the cut
-    /// at which it was prepared last, and writes wait.
+    /// Another node owns the volume, and this one is the target of a live migration. The export is announced as
+    /// writable and shows the cut of the last prepare. Writes wait for the promote.
     Prepared,
-    /// Nobody is connected, all is published, the detach is on its way.
+    /// No client is connected, all writes are published, and the detach is in progress.
     Leaving,
-    /// Unpublished writes are missing: what is left is shown, nothing is taken and no flush is answered
-    /// well before an operator has accepted the loss.
+    /// Unpublished writes are missing. The remaining data is readable, but writes and flushes fail until an operator
+    /// accepts the loss.
     Damaged,
-    /// Another epoch exists.
+    /// The root has moved on to another epoch.
     Fenced,
     /// The root is gone from the store.
     Vanished,
-    /// Detached, or left to be opened again.
+    /// Detached, or closed in order to be reopened.
     Closed,
 }
 
@@ -110,7 +109,7 @@ pub struct Export<W: World> {
     name: String,
     size_bytes: Cell<u64>,
     role: Cell<Role>,
-    /// At the end of the role `ReadWrite`: everything answered was published (rule 15).
+    /// Whether all acknowledged writes were published when the `ReadWrite` role ended (rule 15).
     ended_clean: Cell<bool>,
     /// None for a read-only export.
     local: Option<CacheVolume<W>>,
@@ -118,30 +117,30 @@ pub struct Export<W: World> {
     ahead: Rc<ReadAhead<W>>,
     meter: Rc<Meter>,
     read_wait: Duration,
-    /// Of this server, for each export.
+    /// The server's rate limits, which apply to each export.
     limits_max: Limits,
     rate_limiter: RateLimiter,
-    /// The server ends: nobody waits for the store, or for a promotion, any more.
+    /// The server is stopping, so requests no longer wait for the store or for a promote.
     stops: Cell<bool>,
     pub(crate) clients: Clients,
-    /// What was opened together with it.
+    /// The members of the export's group.
     pub(crate) fellows: Fellows<W>,
     pub(crate) orders: SyncRequests,
     pub(crate) causes: Causes,
     /// The journal and this export's member number in it. Unset while the durability has always been local.
     pub(crate) journal: OnceCell<(Rc<journal::Journal<W>>, u8)>,
-    /// Of one that is prepared.
+    /// Progress of the cache warm-up.
     pub(crate) warm: Warm,
     working_set: WorkingSet,
-    /// Waits for its turn.
+    /// A maintenance pass is queued.
     pub(crate) is_to_be_tidied: Cell<bool>,
-    /// Of one that was prepared: what took its place.
+    /// The export that replaced this prepared or read-only one.
     successor: OnceCell<Rc<Self>>,
-    /// What it held when this node's right to write it ended.
+    /// The content when this node lost the right to write.
     ended_as: Cell<Option<Content>>,
 }
 
-/// What an export is made of.
+/// The arguments of [`Export::new`].
 #[derive(Debug)]
 pub(crate) struct Parts<W: World> {
     pub(crate) world: W,
@@ -150,13 +149,13 @@ pub(crate) struct Parts<W: World> {
     pub(crate) role: Role,
     pub(crate) name: String,
     pub(crate) size_bytes: u64,
-    /// None: nothing of the log is read.
+    /// `None` if the export does not read from the log.
     pub(crate) local: Option<CacheVolume<W>>,
-    /// None: resumed without the store.
+    /// `None` if the export was resumed without the store.
     pub(crate) volume: Option<Volume<W>>,
-    /// Of a fork that is not in the store.
+    /// Set for an unpublished fork.
     pub(crate) base: Option<Rc<Base<W>>>,
-    /// Of the shard: when it may ask the store.
+    /// The shard's scheduler for store fetches.
     pub(crate) turns: Rc<FetchScheduler>,
     pub(crate) flights: Rc<InFlightFetches>,
     pub(crate) lineage: Rc<Lineage<W>>,
@@ -225,7 +224,7 @@ impl<W: World> Export<W> {
         self.size_bytes.get()
     }
 
-    /// Ends what waits for the store or for a promotion.
+    /// Aborts requests that are waiting for the store or for a promote.
     pub(crate) fn stop(&self) {
         self.stops.set(true);
         self.rate_limiter.look_again();
@@ -236,7 +235,6 @@ impl<W: World> Export<W> {
         self.stops.get()
     }
 
-    /// What is counted of it.
     pub(crate) fn meter(&self) -> &Meter {
         &self.meter
     }
@@ -262,14 +260,14 @@ impl<W: World> Export<W> {
         self.frames.volume().map(|volume| volume.root())
     }
 
-    /// What it holds now; none of one that this node does not write.
+    /// The current content, or `None` if this node does not write the volume.
     pub(crate) fn content(&self) -> Option<Content> {
         if let Some(content) = self.ended_as.get() {
-            // What the log knows by now may be another one's.
+            // The log's current state may belong to a later export.
             return Some(content);
         }
         let local = self.local_state()?;
-        // Of what nobody has written to since it was opened the root says whose it is.
+        // If the root holds the last write, it knows which epoch published it.
         let root = self.root().filter(|root| root.cut == local.last);
         Some(Content {
             volume: local.id,
@@ -279,12 +277,12 @@ impl<W: World> Export<W> {
         })
     }
 
-    /// It is a fork that the store does not have.
+    /// Whether this is an unpublished fork.
     pub(crate) fn is_pending_fork(&self) -> bool {
         self.frames.base().is_some()
     }
 
-    /// Connections that are open keep the size they were told.
+    /// Open connections keep the size that was announced to them.
     pub(crate) fn set_size(&self, size_bytes: u64) {
         assert!(
             size_bytes >= self.size_bytes.get(),
@@ -293,23 +291,23 @@ impl<W: World> Export<W> {
         self.size_bytes.set(size_bytes);
     }
 
-    /// What its clients are held to here.
+    /// The effective rate limits.
     pub(crate) fn limits(&self) -> Limits {
         self.rate_limiter.limits()
     }
 
-    /// Those of the volume changed.
+    /// Applies the volume's new rate limits, capped by the server's.
     pub(crate) fn set_limits(&self, own: Limits) {
         self.rate_limiter
             .set(self.limits_max.and(own), self.world.now());
     }
 
-    /// Nobody waits for his turn any more.
+    /// Removes all rate limits, which releases the queued requests.
     pub(crate) fn lift_limits(&self) {
         self.rate_limiter.set(Limits::default(), self.world.now());
     }
 
-    /// Waits until the limits let a client's request of so many bytes begin.
+    /// Waits until the rate limiter admits a request of `bytes`.
     pub(crate) async fn keep_pace(&self, bytes: u64) {
         let has_ended = || matches!(self.role(), Role::Fenced | Role::Vanished | Role::Closed);
         let is_over = || self.stops() || has_ended();
@@ -328,7 +326,7 @@ impl<W: World> Export<W> {
         self.meter.io.set(io);
     }
 
-    /// Ends the right to write. What waits for room in the cache is woken with an error.
+    /// Ends the right to write. After a fence or a vanished root, writes that wait for cache space fail.
     pub(crate) fn end(&self, role: Role) {
         assert!(
             !matches!(
@@ -357,38 +355,37 @@ impl<W: World> Export<W> {
         self.orders.news.notify_waiters();
     }
 
-    /// Another one takes the place of one that was prepared, and has its clients from here on: what they wait for goes
-    /// on there.
+    /// Replaces this prepared or read-only export with `successor`, which takes over its clients and their pending
+    /// requests.
     pub(crate) fn give_way(&self, successor: &Rc<Self>) {
         match self.role() {
             Role::Prepared => successor.clients.take_over(&self.clients),
             Role::ReadOnly => successor.clients.adopt_readers(&self.clients),
             role => unreachable!("a {role:?} export has no successor"),
         }
-        // The guest goes on.
+        // The guest is already running, so its next reads are not a boot working set.
         successor.working_set.forget();
         let set = self.successor.set(Rc::clone(successor));
         set.expect("it gives way once");
         self.end(Role::Closed);
     }
 
-    /// What took the place of one that was prepared.
+    /// The export that replaced this one, if any.
     pub(crate) fn successor(&self) -> Option<&Rc<Self>> {
         self.successor.get()
     }
 
-    /// The last client is gone for good and all is published: once its right to write has ended, a detach says the
-    /// whole truth.
+    /// Whether the export has no clients and no unpublished writes, so that a detach would leave nothing behind.
     pub(crate) fn may_leave(&self) -> bool {
         let clean = self.local_state().is_some_and(|l| l.last <= l.published);
         let is_held = self.clients.count() > 0 || self.orders.is_forking();
         self.role.get() == Role::ReadWrite && clean && !is_held
     }
 
-    /// Waits until everything answered before this call is in the store. An error once an attempt
-    /// fails; the attempts go on.
+    /// Waits until all writes acknowledged before this call are published. Returns an error as soon as an attempt
+    /// fails, although the sync task keeps retrying.
     pub(crate) async fn drain(&self) -> Result<(), String> {
-        // Also if nothing is left that is not published: what was answered is not in the store.
+        // Fail even if nothing is dirty, because the lost writes were acknowledged and are not in the store.
         if let Some(why) = self.halted().filter(|_| self.role.get() == Role::Damaged) {
             return Err(why);
         }
@@ -416,7 +413,7 @@ impl<W: World> Export<W> {
         }
     }
 
-    /// Why nothing will be published any more, if so.
+    /// The reason why the export can no longer publish, if any.
     pub(crate) fn halted(&self) -> Option<String> {
         match self.role.get() {
             Role::ReadWrite | Role::ReadOnly | Role::Prepared | Role::Leaving => {
@@ -450,14 +447,14 @@ impl<W: World> Export<W> {
         if self.working_set.are_on() {
             self.working_set.touch(pages, self.world.now());
         }
-        // Filled wholly, by the cache and the store, or dropped.
+        // The buffer is either filled completely, from the cache and the store, or dropped.
         let mut out = Payload::take(index(pages.bytes()));
-        // Before the look-up: the index may be complete by the time that the disk has answered.
+        // Check before the lookup, because indexing may finish during the disk read.
         let indexing = self.local.as_ref().filter(|local| !local.is_indexed());
         let missing = match &self.local {
             Some(local) => {
                 let read = match &mut out {
-                    // Boxed, or each request would carry the memory for it.
+                    // Boxed to keep the future small for all other requests.
                     Payload::Long(long) if long.is_contiguous() => {
                         Box::pin(long.lend(|buf| local.read_in_place(pages, buf))).await
                     }
@@ -474,7 +471,7 @@ impl<W: World> Export<W> {
         let end = self.size_bytes.get().div_ceil(PAGE_BYTES);
         self.ahead.follow(pages, end, miss_pages > 0);
         if miss_pages > 0 && !self.read_kept(&missing, pages, out.bytes_mut()) {
-            // Boxed, or each request would carry the memory for it.
+            // Boxed to keep the future small for cache hits.
             match indexing {
                 None => Box::pin(self.read_store(&missing, pages, out.bytes_mut())).await?,
                 Some(local) => {
@@ -501,13 +498,13 @@ impl<W: World> Export<W> {
         let parts = starts.map(|start| PageRange::new(start, (start + piece).min(pages.end.0)));
         let reads = parts.map(|part| Box::pin(self.prefetch_piece(part)));
         let reads = futures_util::stream::iter(reads).buffer_unordered(PREFETCH_PIECES_MAX);
-        // Best effort: the read that needs it will say what is wrong.
+        // Best effort: a later read of the data reports the error.
         reads.all(std::future::ready).await;
         Ok(())
     }
 
     async fn prefetch_piece(&self, part: PageRange) -> bool {
-        // Holes and what is here already are done with without a wait: a request is 64 of these.
+        // Yield, because holes and cached data complete without waiting and a request has up to 64 pieces.
         self.world().yield_now().await;
         let known = self.known(part).into_iter();
         let absent: Vec<PageRange> = known
@@ -527,8 +524,8 @@ impl<W: World> Export<W> {
         }
     }
 
-    /// Reads what a cache misses that is still being indexed: from the store, unless the index is there first. A guest whose
-    /// pages the log holds must not wait for the end of an outage (rule 14).
+    /// Handles a miss while the cache is still being indexed, by racing the store against the indexer. A guest whose
+    /// pages are in the log must not have to wait out a store outage (rule 14).
     async fn read_early(
         &self,
         local: &CacheVolume<W>,
@@ -538,7 +535,7 @@ impl<W: World> Export<W> {
     ) -> Result<(), IoError> {
         let fetch = Box::pin(self.read_store(missing, whole, out));
         match race(fetch, local.indexed()).await {
-            // What the store has lost the log may have.
+            // The log may still have data that the store failed to deliver.
             First::Left(Err(IoError::Io)) | First::Right(()) => local.indexed().await,
             First::Left(outcome) => return outcome,
         }
@@ -550,7 +547,7 @@ impl<W: World> Export<W> {
         }
     }
 
-    /// As [`Self::read_store`], if the read is short and all of it is in memory.
+    /// The fast path of [`Self::read_store`] for short reads that are entirely in memory. Returns whether it applied.
     fn read_kept(&self, missing: &[Missing], whole: PageRange, out: &mut [u8]) -> bool {
         let read = |it: &Missing| {
             self.frames
@@ -563,7 +560,7 @@ impl<W: World> Export<W> {
         is_read
     }
 
-    /// The store's bytes first, then the log's newer parts of the same pages on top, in order.
+    /// Reads the missing pages from the store, with retries, then applies the log's partial-page writes in order.
     async fn read_store(
         &self,
         missing: &[Missing],
@@ -590,7 +587,7 @@ impl<W: World> Export<W> {
             }
             let mut chance = [0; 4];
             self.world.fill_random(&mut chance);
-            // The client is to hear of it when he was promised to, whatever the store asks for.
+            // Do not let `Retry-After` delay the client's error beyond `read_wait`.
             let left = self.read_wait.saturating_sub(now - began);
             let asked = error.retry_after().map(|asked| asked.min(left));
             let wait = READ_BACKOFF.wait(failures, u32::from_le_bytes(chance), asked);
@@ -609,9 +606,11 @@ impl<W: World> Export<W> {
         Ok(())
     }
 
-    /// Ends a read that has no answer: with the failure of another that comes once its time is up, with none if the server ends.
-    /// Before a silent store each fetch keeps its turn for minutes, so the last of a deep queue would not even be tried by then.
-    /// Behind a store that is only slow it waits on.
+    /// Times out a pending read. Returns another fetch's error once one occurs after the read's deadline, or `None` if
+    /// the server stops.
+    ///
+    /// If the store hangs, each fetch holds its permit for minutes, so a read at the end of a deep queue would not even
+    /// start before its deadline. If the store is merely slow, no fetch fails and the read keeps waiting.
     async fn overdue(&self, began: world::Instant) -> Option<read::frames::ReadError> {
         loop {
             self.world.sleep(READ_BACKOFF.longest).await;
@@ -624,7 +623,7 @@ impl<W: World> Export<W> {
         }
     }
 
-    /// In steps: a store that asks for a minute must not keep a server that ends for so long.
+    /// Sleeps in steps, so that a long `Retry-After` does not delay shutdown.
     async fn wait_unless_stopped(&self, wait: Duration) {
         let until = self.world.now() + wait;
         while !self.stops() && self.world.now() < until {
@@ -633,7 +632,7 @@ impl<W: World> Export<W> {
         }
     }
 
-    /// Says why, once, with what a person should do.
+    /// Logs the cause once, with a remedy.
     fn read_failed(&self, error: &read::frames::ReadError, now: world::Instant) -> IoError {
         self.count(|io| io.errors += 1);
         if error.may_pass() {
@@ -661,7 +660,7 @@ impl<W: World> Export<W> {
     fn may_write(&self) -> Result<&CacheVolume<W>, IoError> {
         match (self.role.get(), &self.local) {
             (Role::ReadWrite, Some(local)) => Ok(local),
-            // It waited for a promotion, and the next server may see that: an error would be a broken disk.
+            // The next server process may still be promoted. An I/O error would look like a broken disk to the guest.
             (Role::Prepared, _) if self.stops() => Err(IoError::Stopped),
             (Role::ReadOnly | Role::Prepared | Role::Damaged, _) | (Role::ReadWrite, None) => {
                 Err(IoError::ReadOnly)
@@ -707,7 +706,7 @@ impl<W: World> Export<W> {
     }
 }
 
-/// Puts the log's newer parts of pages on top of what the store has of them, in order (rule 7).
+/// Applies the log's partial-page writes to the pages from the store, in order (rule 7).
 pub(crate) fn apply_patches(missing: &[Missing], whole: PageRange, out: &mut [u8]) {
     for patch in missing.iter().flat_map(|m| &m.patches) {
         let from = index(patch.at - whole.start.byte());

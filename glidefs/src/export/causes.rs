@@ -1,4 +1,4 @@
-//! Troubles that are logged when they begin and when they end, not once per request.
+//! Deduplicates error logging: a problem is logged when it begins and ends, not for every request.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -6,23 +6,23 @@ use std::time::Duration;
 
 use world::Instant;
 
-/// A trouble that ended and comes again is not said again for so long: a store that answers every other request would fill
-/// the log.
+/// A recurring problem is logged at most this often. Otherwise a store that fails every other request would flood the
+/// log.
 const QUIET: Duration = Duration::from_secs(60);
-/// Damaged objects of one export that are said. What is behind them is likely the same.
+/// Damaged objects logged per export. Any further ones probably have the same cause.
 const DAMAGES_MAX: usize = 16;
 
-/// The troubles an export has now, by cause.
+/// An export's current problems, by cause.
 #[derive(Debug, Default)]
 pub(crate) struct Causes {
-    /// And whether it was said.
+    /// The active causes, and whether each was logged.
     raised: RefCell<BTreeMap<&'static str, bool>>,
     said: RefCell<BTreeMap<&'static str, Instant>>,
     damages: RefCell<BTreeSet<String>>,
 }
 
 impl Causes {
-    /// True if it is to be logged now: this cause was not there before, or was not said yet.
+    /// Marks the cause as active. Returns true if the caller should log it now.
     pub(crate) fn raise(&self, cause: &'static str, now: Instant) -> bool {
         let mut raised = self.raised.borrow_mut();
         let is_said = raised.entry(cause).or_insert(false);
@@ -36,7 +36,7 @@ impl Causes {
         true
     }
 
-    /// True if the cause was there, and was said: log that it ended.
+    /// Clears the cause. Returns true if it had been logged, so that the caller logs the recovery.
     pub(crate) fn settle(&self, cause: &'static str) -> bool {
         // The common case on the data path: nothing is wrong.
         if self.raised.borrow().is_empty() {
@@ -45,7 +45,8 @@ impl Causes {
         self.raised.borrow_mut().remove(cause).unwrap_or(false)
     }
 
-    /// True if it is to be logged. What is damaged does not become sound when something else is read.
+    /// Returns true if the caller should log this damage. Damage is never cleared, because reading other data does not
+    /// repair it.
     pub(crate) fn damaged(&self, what: &str) -> bool {
         let mut damages = self.damages.borrow_mut();
         damages.len() < DAMAGES_MAX && damages.insert(what.to_owned())
@@ -82,7 +83,7 @@ mod tests {
             assert_eq!(ended, said.last() == Some(&second));
         }
         assert_eq!(said, [0, 60, 120]);
-        // One that stays is said once the quiet time is over.
+        // A cause that persists is logged once the quiet period ends.
         assert!(!causes.raise("store", at(150)));
         assert!(causes.raise("store", at(180)));
         assert!(causes.settle("store"));

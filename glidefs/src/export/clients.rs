@@ -1,4 +1,4 @@
-//! Who is connected to an export, and who may join them (rule 17).
+//! Tracks an export's connected clients, for admission (rule 17) and for the grace period.
 
 pub mod departed;
 pub(crate) mod rate_limit;
@@ -13,12 +13,12 @@ use world::{Instant, Peer};
 /// A clean disconnect within this time after an explicit drain is a handover (rule 15).
 const HANDOVER_WINDOW: Duration = Duration::from_secs(30);
 
-/// The connections of an export, by the identity at their other end.
+/// The connections of an export, by peer.
 #[derive(Debug)]
 pub(crate) struct Clients {
     connections: RefCell<BTreeMap<Peer, u32>>,
     none_since: Cell<Option<Instant>>,
-    /// Work of the server's own that the export must stay open for.
+    /// Internal jobs that keep the export open.
     holds: Cell<u32>,
     /// Read-only connections that a promote moved here and that have not written yet. They keep the export open, but do not
     /// lock out another client.
@@ -90,7 +90,7 @@ impl Clients {
         connections.get(peer).copied().unwrap_or_default()
     }
 
-    /// Since when nobody needs the export to be open; none while somebody does.
+    /// When the export became idle. `None` while it has a client or a hold.
     pub(crate) fn none_since(&self) -> Option<Instant> {
         self.none_since.get().filter(|_| self.holds.get() == 0)
     }
@@ -106,14 +106,14 @@ impl Clients {
         self.renew(now);
     }
 
-    /// The grace time begins now, unless somebody is connected.
+    /// Restarts the grace period, unless a client is connected.
     pub(crate) fn renew(&self, now: Instant) {
         if self.none_since.get().is_some() {
             self.none_since.set(Some(now));
         }
     }
 
-    /// Those of an export that this one's takes the place of are connected to this one from here on.
+    /// Takes over the connections of the export that this one replaces.
     pub(crate) fn take_over(&self, before: &Self) {
         let mut connections = self.connections.borrow_mut();
         for (peer, count) in std::mem::take(&mut *before.connections.borrow_mut()) {
@@ -124,7 +124,7 @@ impl Clients {
         }
     }
 
-    /// Somebody other than `peer` who is connected already.
+    /// A connected client other than `peer`, if any.
     pub(crate) fn other_than(&self, peer: &Peer) -> Option<Peer> {
         let connections = self.connections.borrow();
         connections.keys().find(|other| *other != peer).cloned()

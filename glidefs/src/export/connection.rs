@@ -1,4 +1,4 @@
-//! One client connection's hold on an export: what it was told when it came stays true for it.
+//! A client connection's handle on an export. It preserves what the handshake announced, even if the export changes.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -12,10 +12,10 @@ use super::clients::Sharing;
 use super::clients::departed::DepartedClients;
 use super::{Export, PREFETCH_BYTES_MAX, Role};
 
-/// Stands for one connection; its end may be the beginning of the export's (rule 15).
+/// One connection. Dropping the last one starts the export's grace period (rule 15).
 #[derive(Debug)]
 pub struct Connection<W: World> {
-    /// Of one that was prepared: until another one takes its place.
+    /// Switches to the successor when the export is replaced.
     export: RefCell<Rc<Export<W>>>,
     peer: Peer,
     /// Starts as announced. A read-only connection becomes writable at its first write after a promote (rule 23).
@@ -26,7 +26,8 @@ pub struct Connection<W: World> {
     /// As announced; it stays the same until the client reconnects.
     size_bytes: u64,
     former: Rc<DepartedClients>,
-    /// Here, by a connection before this one, or where the guest was before it moved: it may have a filesystem in memory.
+    /// The guest may have filesystem state in memory: it wrote on this connection, on an earlier one, or on the node
+    /// that it migrated from.
     has_written: Cell<bool>,
     is_done: Cell<bool>,
 }
@@ -41,7 +42,7 @@ impl<W: World> Connection<W> {
         let known = export.local_state();
         let known = known.and_then(|local| former.known(peer, local.id));
         export.clients.join(peer);
-        // The grace time is over: the sync task must not wake for it.
+        // Wake the sync task so that it cancels the grace timer.
         export.orders.wake.notify_one();
         Self {
             access: Cell::new(Self::access_to(&export)),
@@ -56,7 +57,7 @@ impl<W: World> Connection<W> {
         }
     }
 
-    /// What is announced to whoever connects now.
+    /// The access announced to a new connection.
     pub(crate) fn access_to(export: &Export<W>) -> Access {
         match export.role() {
             Role::ReadWrite | Role::Prepared => Access::ReadWrite,
@@ -69,7 +70,7 @@ impl<W: World> Connection<W> {
         }
     }
 
-    /// What the client is connected to now.
+    /// The current export, following any replacements.
     pub fn export(&self) -> Rc<Export<W>> {
         let mut export = self.export.borrow_mut();
         while let Some(next) = export.successor().cloned() {
@@ -79,19 +80,19 @@ impl<W: World> Connection<W> {
         Rc::clone(&export)
     }
 
-    /// The same once it is not one that waits to be promoted.
+    /// Like [`Self::export`], but waits until a prepared export is promoted.
     async fn promoted(&self) -> Rc<Export<W>> {
         loop {
             let export = self.export();
             if export.role() != Role::Prepared || export.stops() {
                 return export;
             }
-            // No wait in between: nothing is missed.
+            // There is no await since the check, so no notification can be missed.
             export.orders.news.notified().await;
         }
     }
 
-    /// What is asked of an export that gives way to another one meanwhile is asked of that one.
+    /// Runs a request, and retries it on the successor if it fails after the export was replaced.
     async fn asked<T>(
         &self,
         ask: impl AsyncFn(&Rc<Export<W>>) -> Result<T, IoError>,
@@ -105,7 +106,8 @@ impl<W: World> Connection<W> {
         }
     }
 
-    /// Counts how long it took, also if it failed in the end; but a refusal at once says nothing of the disk.
+    /// Records the latency of successes and I/O errors. Immediate rejections say nothing about the disk and are
+    /// skipped.
     fn record<T>(
         export: &Export<W>,
         histogram: &Histogram,

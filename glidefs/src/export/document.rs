@@ -1,4 +1,4 @@
-//! Exports as the operator sees them. Pure but for the look at the state.
+//! Builds the API's representation of an export. Pure, apart from reading the export's state.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use crate::control::{
     DamageDocument, ExportDocument, GroupNameDocument, IoDocument, LimitsDocument,
 };
 
-/// What an open export shows.
+/// Describes an open export.
 pub(crate) fn of_export<W: World>(export: &Export<W>) -> ExportDocument {
     let (local, root) = (export.local_state(), export.root());
     let mut document = of_parts(export.name(), local.as_ref(), root.as_ref());
@@ -31,7 +31,7 @@ pub(crate) fn of_export<W: World>(export: &Export<W>) -> ExportDocument {
     document
 }
 
-/// What is known of a volume that is not open here.
+/// Describes a volume that is not open here.
 pub(crate) fn of_parts(
     name: &str,
     local: Option<&LocalVolume>,
@@ -83,7 +83,7 @@ pub(crate) fn of_parts(
     }
 }
 
-/// None: there are none.
+/// Returns `None` if there are no limits.
 fn of_limits(limits: Limits) -> Option<LimitsDocument> {
     let bound = |number: u64| (number > 0).then_some(number);
     (!limits.is_none()).then_some(LimitsDocument {
@@ -93,7 +93,7 @@ fn of_limits(limits: Limits) -> Option<LimitsDocument> {
     })
 }
 
-/// What an operator asks for; else why that cannot be meant.
+/// Validates the limits in an API request.
 pub(crate) fn to_limits(wanted: LimitsDocument) -> Result<Limits, &'static str> {
     let (iops_max, bytes_per_s_max) = (wanted.iops_max, wanted.bytes_per_s_max);
     if iops_max == Some(0) || bytes_per_s_max == Some(0) {
@@ -117,7 +117,7 @@ pub(crate) fn owner_text(owner: Option<&Owner>) -> String {
     }
 }
 
-/// When the store's cut was published, and how long ago by the clock of this node.
+/// Describes the published cut: its seq, its time, and its age by this node's clock.
 pub(crate) fn cut_text(root: &RootView, now: UnixTime) -> String {
     let age = Duration::from_millis(now.0.saturating_sub(root.cut_time.0));
     format!(

@@ -1,14 +1,14 @@
-//! Exports that are opened together: one of a volume that is in no group, or those of all members of one (rule 30).
+//! Exports that are opened together: all members of a group, or a single standalone volume (rule 30).
 //!
 //! ```text
-//! a name -> its door -> the store says who is published with it -> the doors of all of them -> opened by one take, or
-//!                                                                                              read by one look
+//! lock the name -> get the group's members from the store -> lock all members -> take them with one CAS, or
+//!                                                                                load them with one read
 //! ```
 //!
-//! Promises: whoever opens one opens all, or none; all are given up together, which none is while somebody is connected
-//! to one of them; where another node owns them, all show one moment for as long as somebody reads one of them.
+//! Either all members are opened or none. They are released together, and only when none has a client. If another node
+//! owns the group, all members show the same point in time for as long as any of them has a reader.
 //!
-//! Absent: what a group is in the store (`volume/src/group.rs`), and how it is published (`sync.rs`).
+//! `volume/src/group.rs` defines how a group is stored, and `sync.rs` publishes it.
 
 use std::cell::OnceCell;
 use std::rc::{Rc, Weak};
@@ -23,7 +23,7 @@ use super::Export;
 use super::context::ShardContext;
 use super::open::decide::Seen;
 
-/// The exports that one was opened together with, itself among them; empty of one that is in no group.
+/// All exports of an export's group, including itself. Unset for a standalone volume.
 #[derive(Debug)]
 pub(crate) struct Fellows<W: World>(OnceCell<Rc<[Weak<Export<W>>]>>);
 
@@ -33,7 +33,7 @@ impl<W: World> Default for Fellows<W> {
     }
 }
 
-/// From here on they know each other.
+/// Links the exports of a group to each other.
 pub(super) fn bind<W: World>(exports: &[Rc<Export<W>>]) {
     if exports.len() == 1 {
         return;
@@ -46,7 +46,7 @@ pub(super) fn bind<W: World>(exports: &[Rc<Export<W>>]) {
 }
 
 impl<W: World> Export<W> {
-    /// All that were opened together with it, itself among them.
+    /// All exports of its group including itself, or only itself if it is standalone.
     pub(crate) fn together(self: &Rc<Self>) -> Vec<Rc<Self>> {
         match self.fellows.0.get() {
             Some(all) => all.iter().filter_map(Weak::upgrade).collect(),
@@ -54,12 +54,12 @@ impl<W: World> Export<W> {
         }
     }
 
-    /// Others were opened with it.
+    /// Whether it was opened with other members of a group.
     pub(crate) fn has_fellows(&self) -> bool {
         self.fellows.0.get().is_some()
     }
 
-    /// Somebody is connected to it, or to one that was opened with it.
+    /// Whether it or another member of its group has a client.
     pub(crate) fn is_used(&self) -> bool {
         let is_used = |it: &Weak<Self>| it.upgrade().is_some_and(|it| it.clients.count() > 0);
         match self.fellows.0.get() {
@@ -69,10 +69,10 @@ impl<W: World> Export<W> {
     }
 }
 
-/// Waits until everything that was answered before by any of them is in the store. An error once an attempt fails; the
-/// attempts go on.
+/// Waits until all writes that these exports have acknowledged so far are published. Returns an error as soon as an
+/// attempt fails, although the sync task keeps retrying.
 pub(crate) async fn drain<W: World>(exports: &[Rc<Export<W>>]) -> Result<(), String> {
-    // Of all of them as of now, and not of each as of when its turn comes.
+    // Request all drains up front, so that one cut can cover every member.
     for export in exports {
         if let Some(local) = export.local_state() {
             export.orders.drain(local.last);
@@ -84,12 +84,12 @@ pub(crate) async fn drain<W: World>(exports: &[Rc<Export<W>>]) -> Result<(), Str
     Ok(())
 }
 
-/// The doors of names, all held: nothing that these names stand for changes meanwhile but by whoever has this.
+/// A lock guard for a set of export names. Only its holder can change which exports the names refer to.
 #[derive(Debug, Default)]
 pub(crate) struct Door {
     pub(super) names: Vec<String>,
     pub(super) permits: Vec<OwnedSemaphorePermit>,
-    /// Those of them that are published together, as of the last look.
+    /// The locked names that are published together, as of the last check.
     pub(super) together: Vec<String>,
 }
 
@@ -100,15 +100,15 @@ impl Door {
 }
 
 impl<W: World> ShardContext<W> {
-    /// The names of what is published together with a volume, itself among them, as the log knows it. Only what this node
-    /// may go on with: the others are opened by whoever has them.
+    /// The members of a volume's group, including itself, according to the log. Returns only those that are attached
+    /// here, because this node cannot resume the others.
     pub(super) fn known_together(&self, local: &LocalVolume) -> Vec<LocalVolume> {
         let ids = self.cache.together_with(local.id).into_iter();
         let known = ids.filter_map(|id| self.cache.volume(id)?.state());
         known.filter(|it| it.attached).collect()
     }
 
-    /// The same as names, of what was opened or could not be.
+    /// The names of a group's members: from `members` if the store returned them, or from the log during an outage.
     pub(super) fn names_of(
         &self,
         name: &str,
@@ -134,7 +134,7 @@ impl<W: World> ShardContext<W> {
         }
     }
 
-    /// The same where one of them alone was looked at.
+    /// Like [`Self::names_of`] when only one root was read. Fetches the group's member list if needed.
     pub(super) async fn names_seen(
         &self,
         name: &str,
@@ -142,7 +142,7 @@ impl<W: World> ShardContext<W> {
     ) -> Result<Vec<String>, ConnectError> {
         let group = match seen {
             Seen::Root(root) => root.group.as_ref(),
-            // Whoever drops what is here of it has to know whose writes depend on that.
+            // A caller that drops this volume's local data must know which other volumes' writes depend on it.
             Seen::Absent | Seen::Unreachable(_) | Seen::Unreadable(_) => {
                 return Ok(self.names_in_log(name));
             }

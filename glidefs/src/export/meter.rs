@@ -1,4 +1,4 @@
-//! What is counted of each export, by name: it goes on when the export is closed and opened again.
+//! Metrics of each export. They are kept by name, so they survive a close and reopen.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -8,8 +8,7 @@ use world::meter::Histogram;
 
 use crate::control::{IoDocument, LatenciesDocument};
 
-/// Exports that are remembered. At the bound those that are not open are forgotten: their counts
-/// begin anew when they come back, as after a restart.
+/// Meters kept. At the limit, those of closed exports are dropped, and their counters restart from zero.
 const EXPORTS_MAX: usize = 4096;
 
 /// Counts of one export since the server started.
@@ -20,7 +19,7 @@ pub(crate) struct Meter {
     pub(crate) write: Histogram,
     pub(crate) flush: Histogram,
     pub(crate) zero: Histogram,
-    /// From the beginning of a sync to its publish, waits and repetitions included.
+    /// From the start of a sync to its publish, including waits and retries.
     pub(crate) sync: Histogram,
 }
 
@@ -43,7 +42,7 @@ pub(crate) struct Meters {
 }
 
 impl Meters {
-    /// The meter of a name, the same for as long as somebody holds it.
+    /// Returns or creates the meter for a name. A meter is never dropped while it is referenced.
     pub(crate) fn of(&self, name: &str) -> Rc<Meter> {
         let mut by_name = self.by_name.borrow_mut();
         if let Some(meter) = by_name.get(name) {
@@ -57,7 +56,7 @@ impl Meters {
         meter
     }
 
-    /// What was counted of a name; none if it was never open.
+    /// The meter for a name, if there is one.
     pub(crate) fn known(&self, name: &str) -> Option<Rc<Meter>> {
         self.by_name.borrow().get(name).map(Rc::clone)
     }

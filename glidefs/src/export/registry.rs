@@ -1,7 +1,7 @@
-//! Names to exports: who may connect to what, and what the operator may change.
+//! Maps names to open exports, and admits or rejects clients.
 //!
-//! Every change of what a name stands for happens behind the name's door, one at a time; of a group, behind the doors of
-//! all its members. A connection to an export that is in use passes without asking the store.
+//! Each name has a lock (a "door") that serializes changes to the export it refers to. A change to a group takes the
+//! locks of all its members. Connecting to an export that is in use does not contact the store.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -30,18 +30,19 @@ use super::open::refusals::refused;
 use super::prefetch::warm_up;
 use super::{Export, Role};
 
-/// How often an open finds that a volume is published together with others than a moment ago.
+/// Attempts to open a volume whose group membership keeps changing.
 const GROUPS_MAX: u32 = 8;
-/// For the store to say whether an export that nobody uses is still ours.
+/// Timeout for checking with the store that this node still owns an idle export.
 const LOOK_WAIT_MAX: Duration = Duration::from_secs(10);
 
-/// To one export, by one client: a quarter of all that a server has, or one guest would keep all others out.
+/// Connections from one client to one export: a quarter of the server's limit, so that one guest cannot lock out the
+/// others.
 const CONNECTIONS_OF_ONE_MAX: u32 = 1024;
 
-/// Before a client hears that it was left running.
+/// Delay before rejecting a stale or foreign guest, to throttle its retries.
 const REFUSED_PAUSE: Duration = Duration::from_secs(1);
 
-/// What there was under the name of another member of a group.
+/// Whether `make_way` had to wait for another member's export to close.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Way {
     IsFree,
@@ -104,7 +105,8 @@ impl<W: World> Registry<W> {
         self.open.borrow().values().map(Rc::clone).collect()
     }
 
-    /// Whom the next process has to look out for. Not those who go on with it, though their connections here have ended.
+    /// The departed clients that the next process must check. Omits those that are still connected or whose content is
+    /// unchanged.
     pub fn departed(&self) -> Vec<Departed> {
         let exports = self.exports();
         let owned = exports.iter().filter(|it| it.role() == Role::ReadWrite);
@@ -116,7 +118,7 @@ impl<W: World> Registry<W> {
         })
     }
 
-    /// Frees what has ended and has no client any more, with its part of the map.
+    /// Drops exports that have ended and have no clients, which frees their maps.
     fn let_go(&self) {
         let mut open = self.open.borrow_mut();
         open.retain(|_name, export| !is_over(export));
@@ -130,7 +132,7 @@ impl<W: World> Registry<W> {
         open.get(name).cloned()
     }
 
-    /// One change of a name at a time. Held over the whole change.
+    /// Locks a name. Hold the guard for the whole change.
     pub(crate) async fn door(&self, name: &str) -> Door {
         let permit = self.semaphore(name).acquire_owned().await;
         Door {
@@ -140,7 +142,7 @@ impl<W: World> Registry<W> {
         }
     }
 
-    /// The same of several names, whatever they are to each other.
+    /// Locks several names, which need not form a group.
     pub(crate) async fn doors(&self, names: &[String]) -> Door {
         let mut door = Door::default();
         self.widen(&mut door, names).await;
@@ -148,8 +150,8 @@ impl<W: World> Registry<W> {
         door
     }
 
-    /// The doors of all that are published together, beside those that are held. False if somebody was waited for: then
-    /// whatever was known has to be looked at again.
+    /// Extends `door` to the locks of all members of a group. Returns false if it had to wait, in which case the caller
+    /// must reread any state.
     async fn widen(&self, door: &mut Door, names: &[String]) -> bool {
         door.together = names.to_vec();
         let lacking = names.iter().filter(|name| !door.names.contains(name));
@@ -164,7 +166,7 @@ impl<W: World> Registry<W> {
         }
         let mut all: BTreeSet<String> = std::mem::take(&mut door.names).into_iter().collect();
         all.extend(lacking);
-        // None is held while another one is waited for but those before it, or two might wait for each other.
+        // Release all locks and retake them in name order, to avoid a deadlock.
         door.permits.clear();
         for name in all {
             let permit = self.semaphore(&name).acquire_owned().await;
@@ -185,7 +187,7 @@ impl<W: World> Registry<W> {
         })
     }
 
-    /// What the store says of a name, behind the doors of all that are published with it.
+    /// Reads a volume from the store, and returns it with the locks of all members of its group.
     pub(crate) async fn ask_behind_doors(
         &self,
         name: &str,
@@ -201,8 +203,8 @@ impl<W: World> Registry<W> {
         Err(regrouped(name))
     }
 
-    /// The export behind a name, opened if it is not, with all that are published with it. The caller holds the door,
-    /// which is widened for that, if need be.
+    /// Returns the export with this name, first opening it and its group if needed. The caller holds the name's lock,
+    /// which this extends to the group.
     pub(crate) async fn opened(
         &self,
         door: &mut Door,
@@ -226,8 +228,9 @@ impl<W: World> Registry<W> {
         Err(regrouped(name))
     }
 
-    /// Of several that are opened the one that was asked for is the first.
-    /// `together` are the names of all that are opened with it, as of the last look at it, which `asked` is, if it was just now.
+    /// One attempt to open. The requested export comes first in the result.
+    ///
+    /// `together` lists the group's members as last read. `asked` is the result of that read, if it is still current.
     async fn open(
         &self,
         together: &[String],
@@ -246,8 +249,8 @@ impl<W: World> Registry<W> {
                 Role::Prepared if options.purpose == Purpose::Serve => {
                     !options.prepared || export.is_used() || export.warm.document().is_some()
                 }
-                // A read-only connection sees the cut that is current when it connects. But all members of a group are
-                // shown at one moment for as long as somebody sees one of them: else two would see it torn.
+                // A read-only connection sees the cut that is current when it connects. But a group stays at one cut
+                // while any member has a reader, or readers would see inconsistent members.
                 Role::ReadOnly => {
                     options.purpose == Purpose::Serve && export.has_fellows() && export.is_used()
                 }
@@ -291,7 +294,7 @@ impl<W: World> Registry<W> {
         })
     }
 
-    /// What there is under the name of another member of the group is over, or can be replaced.
+    /// Checks that any existing export of another group member can be replaced, and waits for it if it is detaching.
     async fn make_way(&self, other: &str, options: OpenOptions) -> Result<Way, ConnectError> {
         let Some(export) = self.get(other) else {
             return Ok(Way::IsFree);
@@ -309,7 +312,7 @@ impl<W: World> Registry<W> {
                 ))
             }
             Role::ReadOnly => Ok(Way::IsFree),
-            // It was opened by itself, and what is in its group by now is somebody else's: it finds that out.
+            // It was opened standalone, and another node has since put it in a group. A forced publish makes it notice.
             Role::ReadWrite => {
                 export.orders.carry();
                 Err(ConnectError::Unavailable(format!(
@@ -324,7 +327,8 @@ impl<W: World> Registry<W> {
         }
     }
 
-    /// What was opened stands for its names from here on. The one of them that was asked for, or what was there already.
+    /// Registers newly opened exports under their names. Returns the requested one, or the existing export if that is
+    /// equivalent.
     fn put_in_place(&self, name: &str, exports: Vec<Rc<Export<W>>>) -> Rc<Export<W>> {
         let found = exports.iter().find(|export| export.name() == name);
         let asked = Rc::clone(found.expect("what was asked for is opened"));
@@ -336,10 +340,11 @@ impl<W: World> Registry<W> {
             }
         }
         if asked.role() == Role::ReadOnly && exports.iter().any(|it| self.is_shown(it)) {
-            // For whoever wanted to know the newest of it. Who connects sees what others see.
+            // Give the caller the newest state without registering it, so that new clients see the same cut as current
+            // ones.
             return asked;
         }
-        // Of a fleet whose names never come again, nobody else may ever look at those that have ended.
+        // Clean up here, because if names are never reused, nothing else may look up the ended exports.
         self.let_go();
         for export in exports {
             let before = self.get(export.name());
@@ -356,20 +361,20 @@ impl<W: World> Registry<W> {
         asked
     }
 
-    /// Somebody sees it, with the others of its group, as it was at another moment.
+    /// Whether clients are still reading this export's group at an earlier cut.
     fn is_shown(&self, export: &Export<W>) -> bool {
         let before = self.get(export.name());
         export.has_fellows() && before.is_some_and(|it| it.role() == Role::ReadOnly && it.is_used())
     }
 
-    /// A snapshot as an export, read-only for ever. One that is open is shared.
+    /// Opens a snapshot as a permanently read-only export, or reuses the open one.
     async fn snapshot(&self, volume: &str, snapshot: &str) -> Result<Rc<Export<W>>, ConnectError> {
         let name = format!("{volume}@{snapshot}");
         let _door = self.door(&name).await;
         if self.context.closing.get() {
             return Err(ConnectError::ShuttingDown);
         }
-        // Asked each time: it may have been deleted, or another may have the name now.
+        // Check the store every time: the snapshot may have been deleted, or its name reused.
         let opened = Box::pin(self.context.open_snapshot(volume, snapshot)).await?;
         let position = |root: RootView| (root.volume, root.cut_epoch, root.cut, root.cut_time);
         if let Some(before) = self.get(&name)
@@ -383,7 +388,7 @@ impl<W: World> Registry<W> {
         Ok(export)
     }
 
-    /// Lets an export go whose task has ended, and those that were opened with it.
+    /// Removes an export whose sync task has ended, with the rest of its group.
     pub(crate) fn remove(&self, name: &str) {
         let removed = self.open.borrow_mut().remove(name);
         let Some(removed) = removed else {
@@ -394,7 +399,7 @@ impl<W: World> Registry<W> {
         open.retain(|_name, export| !fellows.iter().any(|it| Rc::ptr_eq(it, export)));
     }
 
-    /// A detach is on its way: it ends, or is given up at its next failure.
+    /// Waits for a detach in progress, which either completes or is abandoned at its next failure.
     pub(crate) async fn wait_left(&self, export: &Export<W>) {
         export.orders.stay();
         loop {
@@ -406,7 +411,7 @@ impl<W: World> Registry<W> {
         }
     }
 
-    /// The machine that a client is, if it is one.
+    /// The client's offset in the VM uid range, if it is a VM.
     fn guest(&self, peer: &Peer) -> Option<u64> {
         let (Peer::Process { uid, .. } | Peer::Hidden { uid, .. }) = peer else {
             return None;
@@ -415,7 +420,7 @@ impl<W: World> Registry<W> {
         uid.checked_sub(first).map(u64::from)
     }
 
-    /// Whether a client is a machine that this export was not opened for. Where nobody can tell, it is not kept from its disk.
+    /// Whether the client is a VM of a different placement than the export's. False if either is unknown.
     fn is_anothers(&self, export: &Export<W>, peer: &Peer) -> bool {
         let published = export.root().map(|root| root.generation);
         let generation = export.orders.generation().max(published);
@@ -423,10 +428,11 @@ impl<W: World> Registry<W> {
         guest.is_some_and(|(guest, generation)| !is_of(guest, generation))
     }
 
-    /// Whether a client goes on with a content that is not there any more. One that has a connection still has seen each write since.
+    /// Whether the volume has changed since this client last saw it. A client that is still connected has seen every
+    /// write.
     fn knows_older(&self, export: &Export<W>, peer: &Peer) -> bool {
         if export.role() == Role::Prepared {
-            // Somebody else writes it until now, and who is meant to go on with it knows nothing yet.
+            // Another node is still writing the volume, and the real migration target has never been connected to it.
             let root = export.root();
             return root.is_some_and(|root| self.former.known(peer, root.volume).is_some());
         }
@@ -438,8 +444,8 @@ impl<W: World> Registry<W> {
         known.is_some_and(|known| !content.is_still(&known))
     }
 
-    /// Both of an export that is not open, before it is taken: or a guest that was left running, or has broken out, and asks again
-    /// and again would keep the volume from those that it belongs to.
+    /// Runs the checks of `is_anothers` and `knows_older` on a closed export, before taking ownership. Otherwise a
+    /// stale or escaped guest could keep the volume from its rightful owner by reconnecting repeatedly.
     async fn would_be_refused(&self, name: &str, peer: &Peer) -> Option<ConnectError> {
         let is_open = self.get(name).is_some_and(|it| it.role() != Role::Closed);
         let is_former =
@@ -448,7 +454,7 @@ impl<W: World> Registry<W> {
         if is_open || !is_former && guest.is_none() {
             return None;
         }
-        // What is resumed unasked is judged when it is open.
+        // A volume that is resumed without the store is checked once it is open.
         self.context.reaches_store_for(name).await.ok()?;
         let seen = Box::pin(self.context.lazy_bucket.ask(name)).await.seen;
         let generation = match &seen {
@@ -463,7 +469,7 @@ impl<W: World> Registry<W> {
     }
 
     fn would_know_older(&self, name: &str, peer: &Peer, seen: Seen) -> bool {
-        // One that another node has is shown, and nobody writes to it here.
+        // A volume that another node owns opens read-only, so a stale client cannot write to it.
         let is_taken = matches!(
             self.context.plan(name, self.create_wish(), &seen),
             Plan::Take { .. }
@@ -480,7 +486,7 @@ impl<W: World> Registry<W> {
         };
         let known = self.former.known(peer, root.volume);
         let is_older = known.is_some_and(|known| !content.is_still(&known));
-        // What this log has beyond that is judged when it is open.
+        // If the log has writes beyond the root, the check happens once the export is open.
         is_taken && is_older && local.is_none_or(|local| local.last <= root.cut)
     }
 
@@ -521,17 +527,18 @@ impl<W: World> Registry<W> {
         )))
     }
 
-    /// An export that nobody uses hears of nothing: another node may have taken it. Who connects now would read what was, and
-    /// be answered writes that nobody will ever publish; also a moment after the last client, for a guest may have moved on, been
-    /// put to sleep there and woken here again. A store that is down says so soon, and one that hangs holds nobody up for longer than that
-    /// (rule 14).
+    /// Confirms ownership before a client connects to an idle export, which would not notice a takeover by itself.
+    /// Otherwise the client could read stale data and get acknowledgements for writes that can never be published.
+    ///
+    /// This applies even just after the last disconnect, because a guest may have migrated away, been put to sleep
+    /// there and been woken here. An unavailable store fails fast, and a hung one is cut off by a timeout (rule 14).
     async fn look_again(&self, name: &str) {
         let idle = self
             .get(name)
             .filter(|export| export.role() == Role::ReadWrite && export.clients.count() == 0);
         if let Some(export) = idle {
             let confirmed = Box::pin(confirm(&self.context, &export));
-            // Unclear is no reason to refuse: it goes on as a restart would.
+            // An inconclusive check does not reject the client: the export continues as it would after a restart.
             race(confirmed, self.context.world.sleep(LOOK_WAIT_MAX)).await;
         }
     }
@@ -557,7 +564,8 @@ impl<W: World> Exports for Registry<W> {
         self.reconnect(name, peer).await
     }
 
-    /// Without another look: the export had its client until a moment ago, and meanwhile a stranger could get in.
+    /// Skips the ownership check: the client was connected until a moment ago, and a delay could let another client in
+    /// first.
     async fn reconnect(&self, name: &str, peer: &Peer) -> Result<Rc<Connection<W>>, ConnectError> {
         check_name(name)?;
         let mut door = self.door(name).await;
@@ -566,12 +574,12 @@ impl<W: World> Exports for Registry<W> {
         }
         if let Some(why) = Box::pin(self.would_be_refused(name, peer)).await {
             drop(door);
-            // It may ask again at once, and each time the store is asked.
+            // Throttle the client, which may retry at once and costs a store request each time.
             self.context.world.sleep(REFUSED_PAUSE).await;
             return Err(why);
         }
         let export = Box::pin(self.opened(&mut door, name, self.create_wish())).await?;
-        // No wait between: the sync task looks at the number of clients before it leaves.
+        // No await between opening and admitting, because the sync task may detach an export that has no clients.
         self.admit(export, peer)
     }
 
@@ -593,7 +601,7 @@ impl<W: World> Exports for Registry<W> {
         }
         let open = self.get(name);
         if let Some(view) = open.filter(|it| it.role() == Role::ReadOnly && it.has_fellows()) {
-            // Whoever connects now sees that.
+            // A new connection would get this export.
             return Ok(Look {
                 size_bytes: view.size_bytes(),
                 access: Access::ReadOnly,
@@ -628,7 +636,7 @@ impl<W: World> Exports for Registry<W> {
     async fn names(&self) -> Vec<String> {
         let mut names: Vec<String> = self.open.borrow().keys().cloned().collect();
         names.extend(self.context.cache.volumes().into_iter().map(|l| l.name));
-        // Best effort: a store that is down must not keep what is here from being listed.
+        // Best effort: local volumes must be listed even if the store is down.
         if let Ok(bucket) = self.context.lazy_bucket.bucket().await
             && let Ok(stored) = Box::pin(bucket.names()).await
         {
@@ -640,7 +648,7 @@ impl<W: World> Exports for Registry<W> {
     }
 }
 
-/// Whether an export was opened for this machine: each is the user that its placement's generation says.
+/// Whether the VM belongs to this placement. A VM's uid is derived from its placement's generation.
 fn is_of(guest: u64, generation: u64) -> bool {
     guest == generation % u64::from(GUESTS_MAX)
 }
@@ -659,7 +667,7 @@ fn left_running(name: &str, peer: &Peer) -> ConnectError {
 
 fn is_over<W: World>(export: &Export<W>) -> bool {
     match export.role() {
-        // One that was prepared is closed by the task that holds its pin.
+        // A prepared export is closed by the task that holds its pin.
         Role::ReadWrite | Role::Leaving | Role::Prepared => false,
         Role::Closed => true,
         Role::ReadOnly | Role::Damaged | Role::Fenced | Role::Vanished => !export.is_used(),
@@ -687,7 +695,7 @@ fn regrouped(name: &str) -> ConnectError {
     ))
 }
 
-/// Rule 16. `@` is kept for snapshots.
+/// Validates a volume name (rule 16). `@` is reserved for snapshots.
 pub(crate) fn check_name(name: &str) -> Result<(), ConnectError> {
     if name.contains('@') {
         let text = format!(
