@@ -1,9 +1,10 @@
-//! One shard: a cache, its exports with their sync tasks, and the answers to the operator.
+//! A shard: one cache, its exports with their sync tasks, and the handlers of control requests.
 //!
-//! Promises: what the log holds unpublished is synced from the start on, client or none; a start
-//! while the store is down serves what the log holds (rule 14); `shutdown` with
-//! [`Drain::Everything`] returns when all that was answered is in the store, and what no client
-//! holds is given up to whoever opens it next. Absent: signals, sockets, HTTP.
+//! Unpublished writes in the log are synced from startup, with or without a client. If the store is down at startup,
+//! the shard serves what the log holds (rule 14). `shutdown` with [`Drain::Everything`] returns once all acknowledged
+//! writes are published and the volumes without clients are released.
+//!
+//! Signals, sockets and HTTP belong to the daemon.
 
 mod answer;
 mod background;
@@ -62,33 +63,33 @@ use crate::operations::Operations;
 use crate::sync::attempt::{PACKING_MAX, TIDYING_MAX};
 use answer::Answers;
 
-/// Between two attempts to bring a volume back while the store does not answer.
+/// Backoff for reopening a cached volume while the store is unavailable.
 const BRING_BACK: Backoff = Backoff {
     first: Duration::from_secs(1),
     longest: Duration::from_secs(30),
 };
 
-/// The second has only what was written during the first.
+/// The second flush covers only the writes made during the first, so it is short.
 const FLUSHES_BEFORE_HANDOVER: u32 = 2;
 
-/// Everything a shard is told.
+/// A shard's settings.
 #[derive(Clone, Debug)]
 pub struct ShardConfig {
     pub cache: CacheConfig,
     pub bucket: BucketConfig,
-    /// The host's name, for people.
+    /// The host name, for display only.
     pub host: String,
     pub exports: ExportConfig,
-    /// Of a server with several shards, this one's view of the others.
+    /// This shard's view of the server's other shards.
     pub siblings: ShardMap,
-    /// For so long after its start no export is given up: clients of the process before are on their way.
+    /// No export detaches for this long after startup, while the previous process's clients are handed over.
     pub clients_come_for: Duration,
-    /// Who lost a disk of this shard in the process before.
+    /// Clients that disconnected uncleanly from this shard in the previous process.
     pub departed: Vec<Departed>,
 }
 
 impl ShardConfig {
-    /// What a config file leaves open.
+    /// Uses defaults for all other settings.
     pub fn new(cache: CacheConfig, bucket: BucketConfig, host: impl Into<String>) -> Self {
         Self {
             cache,
@@ -129,7 +130,7 @@ impl ShardConfig {
 pub enum ShardError {
     #[error(transparent)]
     Cache(#[from] CacheError),
-    /// The store answered, and a person must act.
+    /// The store responded with an error that needs an operator.
     #[error(transparent)]
     Store(VolumeError),
 }
@@ -138,18 +139,18 @@ pub enum ShardError {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Drain {
     Everything,
-    /// What was answered is in the log, nothing is given up, and the next start goes on from there.
+    /// Acknowledged writes stay in the log and no volume is released. The next start resumes from there.
     Nothing,
 }
 
-/// One shard, running.
+/// A running shard.
 #[derive(Debug)]
 pub struct Shard<W: World> {
     registry: Rc<Registry<W>>,
 }
 
 impl<W: World> Shard<W> {
-    /// Opens the cache, reaches for the store, and brings back every volume that the log holds.
+    /// Opens the cache, connects to the store, and reopens the volumes that the log still holds.
     pub async fn open(world: W, store: W::Store, config: ShardConfig) -> Result<Self, ShardError> {
         Self::open_with_journal(world, store, config, JournalConfig::default()).await
     }
@@ -165,7 +166,7 @@ impl<W: World> Shard<W> {
         let lazy_bucket = LazyBucket::new(world.clone(), store, config.bucket);
         config.siblings.introduce(cache.id());
         for local in cache.volumes() {
-            // Of one that was given up, what is left here makes it warm.
+            // Prefer this shard for a released volume too, because its data is still cached here.
             match is_held(&cache, &local) {
                 true => config.siblings.keep(&local.name),
                 false => config.siblings.remember(&local.name),
@@ -179,9 +180,8 @@ impl<W: World> Shard<W> {
             false => Box::pin(lazy_bucket.bucket_soon()).await,
         };
         if let Err(error) = bucket {
-            // Guests that run on what the log holds must not wait for the store. Without any, a
-            // mistake in the config is better said at once; and with a wrong password, or a prefix of
-            // a later version, nothing can be served either way.
+            // Guests that can run from the log must not wait for the store. Without any, report a configuration mistake
+            // at once. With a wrong password or a prefix of a newer format, nothing can be served anyway.
             if !is_of_store(&error) || held.is_empty() && !is_outage(&error) {
                 return Err(ShardError::Store(error));
             }
@@ -227,12 +227,12 @@ impl<W: World> Shard<W> {
         Ok(Self { registry })
     }
 
-    /// What front doors connect to.
+    /// The registry that the NBD server connects clients to.
     pub fn exports(&self) -> Rc<Registry<W>> {
         Rc::clone(&self.registry)
     }
 
-    /// Answers the operator until the sending ends are gone. Slow answers do not hold up others.
+    /// Handles control requests concurrently until all senders are dropped.
     pub async fn serve_control(&self, mut requests: Receiver<Request>) {
         let answers = Answers::new(Rc::clone(&self.registry));
         while let Some(request) = requests.recv().await {
@@ -240,7 +240,7 @@ impl<W: World> Shard<W> {
         }
     }
 
-    /// Gives back the memory that this thread has kept for a load which was over at the last call.
+    /// Frees the buffers of this thread that have been idle since the last call.
     pub fn trim_memory(&self) {
         self.registry.context().cache.trim_memory();
         glidefs_nbd::buffers::trim();
@@ -263,47 +263,49 @@ impl<W: World> Shard<W> {
         exports.iter().map(|export| of_export(export)).collect()
     }
 
-    /// Numbers of the whole server.
+    /// Server-wide status, for this shard's part.
     pub fn server(&self) -> ServerDocument {
         answer::server(&self.registry)
     }
 
-    /// Brings what was answered to the disk while clients are served still: a start has to wait for all that is not there.
+    /// Flushes the log before an upgrade while clients are still served, because the next process would have to wait
+    /// for unflushed data.
     pub async fn prepare_handover(&self) {
         for _round in 0..FLUSHES_BEFORE_HANDOVER {
-            // What is wrong with the disk the next process finds too.
+            // The next process will detect any disk error itself.
             let _flushed = self.registry.context().cache.flush().await;
         }
-        // What waits for its turn was begun, and has to be answered here.
+        // Rate-limited requests have already been received, so this process must complete them.
         let exports = self.registry.exports();
         for export in &exports {
             export.lift_limits();
-            // Its clients are with the next process in a moment: they are not to find it given up.
+            // Prevent a detach, because the clients are about to move to the next process.
             export.clients.hold();
         }
     }
 
-    /// The volumes of which writes are missing, open or not.
+    /// The volumes that lost writes, whether open or not.
     pub fn damaged(&self) -> Vec<String> {
         let locals = self.registry.context().cache.volumes().into_iter();
         let damaged = locals.filter(|local| local.damage.is_some());
         damaged.map(|local| local.name).collect()
     }
 
-    /// The last of all: the next start takes what the cache knows from there, and does not read the whole log again. What is
-    /// written behind it costs that, and nothing else.
+    /// Saves the cache's state so that the next start need not scan the whole log. Call this last: a later write is
+    /// safe, but brings the scan back.
     pub async fn close(&self) {
-        // What is wrong with the disk the next process finds too.
+        // The next process will detect any disk error itself.
         let _closed = self.registry.context().cache.close().await;
     }
 
-    /// Refuses new connections, drains, then gives up every export that has no client. Open
-    /// connections go on being served meanwhile; their exports leave behind them, at the next call.
+    /// Rejects new connections, drains, then releases every export that has no client. Existing connections are still
+    /// served, and a second call releases their exports once they have closed.
+    ///
     /// Returns the volumes that another node cannot open without force.
     pub async fn shutdown(&self, drain: Drain) -> Vec<String> {
         let context = self.registry.context();
         context.closing.set(true);
-        // Who waits for something to be opened learns that nothing is any more.
+        // Wake the tasks that wait for a volume to open, so that they see the shutdown.
         context.lineage.news.notify_waiters();
         context.lineage.wants.notify_one();
         let mut unclear = Vec::new();
@@ -311,9 +313,9 @@ impl<W: World> Shard<W> {
             answer::drain_all(&self.registry).await;
             unclear = Box::pin(leave::leave_all(&self.registry)).await;
         }
-        // Or a guest's read keeps the process until the store is back.
+        // Otherwise a pending read would keep the process alive until the store returns.
         self.registry.exports().iter().for_each(|it| it.stop());
-        // Those of others are open here too: taken from us, or read as their owner publishes them.
+        // Exclude exports that are open here but owned by another node.
         let exports = self.registry.exports();
         let others = exports
             .iter()
@@ -325,9 +327,12 @@ impl<W: World> Shard<W> {
     }
 }
 
-/// With an intent open, a detach may not have got through: until it has, nobody else may open the volume. With writes
-/// that are not published and no epoch, a loss was accepted and the process died before the volume was opened again; or
-/// they are salvage, which is said. With a fork that waits for its cut, nobody else could publish that.
+/// Whether the log still has work to do for a volume, which must then be reopened. Besides being attached, it may have:
+///
+/// - An open intent. A detach may not have reached the store, and until it does no other node can open the volume.
+/// - Unpublished writes but no epoch. Either a loss was accepted and the process died before reopening the volume, or
+///   the writes are salvage, which gets reported.
+/// - A fork that waits for its cut, which no other node can publish.
 fn is_held<W: World>(cache: &Cache<W>, local: &LocalVolume) -> bool {
     let mut forks = local.forks.iter();
     let is_waited_for = forks.any(|fork| !fork.is_carried && cache.is_pending_fork(fork.child));
@@ -335,13 +340,13 @@ fn is_held<W: World>(cache: &Cache<W>, local: &LocalVolume) -> bool {
     local.attached || !local.intents.is_empty() || has_writes || is_waited_for
 }
 
-/// Opens a volume that this log holds, without a client: its unpublished writes go to the store,
-/// and if nobody comes back, it is detached. Tried until the store answers or a client was faster.
+/// Reopens a volume from the log without a client, so that its dirty writes are published and it detaches if no client
+/// returns. Retries until the store responds or a client opens it first.
 fn bring_back<W: World>(registry: &Rc<Registry<W>>, name: String) {
     let (registry, world) = (Rc::clone(registry), registry.context().world.clone());
     world.spawn(async move {
         Box::pin(brought_back(&registry, &name)).await;
-        // A fork that waits for it may ask again.
+        // Let a waiting fork request another attempt.
         registry.context().lineage.settled(&name);
     });
 }
@@ -353,11 +358,11 @@ async fn brought_back<W: World>(registry: &Rc<Registry<W>>, name: &str) {
         let since = Box::pin(since(context, name, purged)).await;
         if let Some(Since::Purged(volume)) = since {
             if purge::go_on(registry, name, volume).await.is_ok() {
-                // Another volume may have the name by now, and writes here that are not published.
+                // The name may now belong to another volume with unpublished writes here.
                 purged = Some(volume);
                 continue;
             }
-            // Too many operations run.
+            // Too many operations are running.
             context.world.sleep(BRING_BACK.longest).await;
             continue;
         }
@@ -369,7 +374,7 @@ async fn brought_back<W: World>(registry: &Rc<Registry<W>>, name: &str) {
             }
             return;
         }
-        // Somebody who deleted it was in the door: it would be taken back from whoever is to have it.
+        // Recheck under the lock: after a concurrent delete, opening would take the volume from its next owner.
         let mut locals = context.cache.volumes().into_iter();
         let is_meant = |it: &LocalVolume| it.name == name && Some(it.id) != purged;
         if !locals.any(|local| is_meant(&local) && is_held(&context.cache, &local)) {
@@ -397,15 +402,15 @@ async fn brought_back<W: World>(registry: &Rc<Registry<W>>, name: &str) {
     }
 }
 
-/// What became of a volume since this log had it, where nobody needs what that has of it.
+/// What has happened to a volume that no longer needs to be reopened here.
 enum Since<W: World> {
-    /// Others have had it since this epoch.
+    /// Another node has owned it since this epoch.
     PassedOn(CacheVolume<W>, Epoch),
-    /// This server ended while it was purged.
+    /// The server stopped in the middle of purging it.
     Purged(Id),
 }
 
-/// Asked in front of the door: in an outage it takes long, and a client that comes back must not wait for it.
+/// Called without the name's lock, because it is slow during an outage and must not block a reconnecting client.
 async fn since<W: World>(
     context: &ShardContext<W>,
     name: &str,
@@ -427,14 +432,14 @@ async fn since<W: World>(
     is_passed_on(&root, &local).then_some(Since::PassedOn(held, local.epoch))
 }
 
-/// Opens parents that forks wait for, until the server ends: such a one was given up because of something that has
-/// passed, as a root that was not there for a moment, and nobody need ever connect to it.
+/// Until shutdown, reopens the parents that forks are waiting for. Such a parent was closed by a transient problem,
+/// such as a briefly missing root, and may never get a client that would reopen it.
 fn bring_back_parents<W: World>(registry: &Rc<Registry<W>>) {
     let (registry, world) = (Rc::clone(registry), registry.context().world.clone());
     world.spawn(async move {
         let context = registry.context();
         loop {
-            // Made before the look: what is wanted in between wakes it.
+            // Register before checking, so that no request is missed.
             let wants = context.lineage.wants.notified();
             if context.closing.get() {
                 return;

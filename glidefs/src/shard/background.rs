@@ -1,4 +1,4 @@
-//! Changes that take as long as a drain does, as operations: for who does not keep a connection open for that.
+//! Runs drains, deletes and restores as background operations, for clients that do not want to wait on a connection.
 
 use std::convert::Infallible;
 use std::rc::Rc;
@@ -14,10 +14,10 @@ use crate::control::{Begin, OperationDocument};
 use crate::export::registry::{Registry, check_name};
 use crate::operations::running;
 
-/// How often an operation is told how far it is.
+/// Interval between progress updates.
 const TELL_EVERY: Duration = Duration::from_millis(200);
 
-/// Begins one. Its steps are the writes that the store lacks now.
+/// Starts an operation. Its progress is measured in the writes that are unpublished now.
 pub(super) fn run<W: World>(
     registry: &Rc<Registry<W>>,
     wanted: Begin,
@@ -39,7 +39,7 @@ pub(super) fn run<W: World>(
     let registry = Rc::clone(registry);
     context.world.clone().spawn(async move {
         let work = Box::pin(perform(&registry, wanted));
-        // What is dropped with the work done is a timer.
+        // Losing the race only cancels the progress timer.
         let ended = match race(work, tell(&registry, &id, &name, from)).await {
             First::Left(ended) => ended,
             First::Right(never) => match never {},
@@ -75,7 +75,7 @@ async fn tell<W: World>(registry: &Registry<W>, id: &str, name: &str, from: u64)
     }
 }
 
-/// Up to which write the store has everything, and which one was the last.
+/// The seqs of the last published write and of the last write.
 fn writes<W: World>(registry: &Registry<W>, name: &str) -> (u64, u64) {
     let local = registry.context().local_volume(name, None);
     local.map_or((0, 0), |local| {

@@ -1,5 +1,5 @@
-//! Closing an export for good here: drained, detached, and dropped from the cache. What the store has stays. A member of
-//! a group is given up with all others, whose pages stay in the cache.
+//! Deletes an export from this node: drains it, detaches it and drops it from the cache. The stored volume remains.
+//! Deleting a member of a group releases all members, but the others stay cached.
 
 use std::rc::Rc;
 
@@ -29,24 +29,24 @@ pub(super) async fn run<W: World>(
     Ok(deleted.before)
 }
 
-/// An export that is closed here.
+/// An export that was deleted from this node.
 pub(super) struct Deleted {
     pub(super) before: ExportDocument,
-    /// The volume that it was. None: only the store knows, and it was not to be asked.
+    /// The volume's id. `None` if only the store knows it and the store was unavailable.
     pub(super) volume: Option<Id>,
-    /// Nobody opens it again as long as this is held.
+    /// Keeps the export from being reopened.
     pub(super) door: Door,
 }
 
-/// Refused while clients are connected, where unpublished writes would go that nobody else has, and where another log
-/// has the volume under the id of this cache.
+/// Fails while clients are connected, if the only copy of unpublished writes would be lost, or if another log owns the
+/// volume under this cache's id.
 pub(super) async fn delete<W: World>(
     registry: &Registry<W>,
     name: &str,
     how: &DeleteQuery,
 ) -> Answer<Deleted> {
     check_name(name).map_err(refusal)?;
-    // Behind the door a store that is silent is waited for, and who connects waits with it.
+    // Check before locking too, because a hung store would block connecting clients while the lock is held.
     check_clients(registry, name)?;
     let (mut door, asked) = registry.ask_behind_doors(name).await.map_err(refusal)?;
     check_clients(registry, name)?;
@@ -57,20 +57,19 @@ pub(super) async fn delete<W: World>(
     let root = root_of(&seen);
     check_asked(context, name, how, &seen)?;
     let locals = context.local_volumes(name, root);
-    // What the store said may be older than what was published here meanwhile: of an export that still
-    // syncs only its own task can say that it is lost.
+    // The root that was read may predate a concurrent publish. While an export syncs, only its sync task can declare it
+    // lost.
     let role = open.as_ref().map(|it| it.role());
     let syncs = matches!(role, Some(Role::ReadWrite | Role::Leaving));
     let is_deleted = plan == Plan::Refuse(Refusal::Deleted);
-    // A fork that is not in the store, or a volume that has lost an object, may wait for something that never comes: who
-    // accepts the loss need not wait with it.
+    // An unpublished fork, or a volume with a missing object, may never drain. Accepting the loss skips the wait.
     let is_given_up =
         how.accept_loss && (context.pending_fork(name).is_some() || is_broken && !syncs);
     let is_over = is_given_up || !syncs && (is_loss(&plan) || is_deleted);
-    // Ours is also one whose detach was given up, its answer lost: the log has noted it, the root has not.
+    // This includes an abandoned detach, which the log has recorded but the root has not.
     let claim = claim(root, &locals, context.owner.cache);
     let drains = syncs || !is_over && claim == Claim::Ours;
-    // Of an earlier volume of the name, which nobody can publish any more.
+    // Writes to an earlier volume with this name can no longer be published.
     let is_of_another = |local: &LocalVolume| root.is_some_and(|root| root.volume != local.id);
     let mut dirty = locals.iter().filter(|local| local.last > local.published);
     let lost = match is_over {
@@ -93,7 +92,7 @@ pub(super) async fn delete<W: World>(
     // The last root that this node published.
     let mut left = None;
     if is_over {
-        // It can never be drained: the operator says that the local copy may go, or there is nothing to lose.
+        // It can never be drained, and either the operator accepted the loss or there is nothing to lose.
         end(open.filter(|_| is_given_up));
         registry.remove(name);
         left = release(context, root.filter(|_| is_broken && claim == Claim::Ours)).await?;
@@ -102,7 +101,7 @@ pub(super) async fn delete<W: World>(
         left = root.filter(|_| drains);
     }
     let locals = context.local_volumes(name, root);
-    // The drain may not have been this node's to make: another has taken the volume meanwhile, or opening it has shown a loss.
+    // The drain may not have happened, because another node took the volume meanwhile or opening it revealed a loss.
     let lost = locals.iter().find(|local| is_ahead(local));
     if let Some(lost) = lost.filter(|_| !is_over && !how.accept_loss) {
         return Err(not_accepted(name, lost, &[]));
@@ -113,7 +112,7 @@ pub(super) async fn delete<W: World>(
     forget_all(registry, name, &left.map_or(seen, Seen::Root), door).await
 }
 
-/// What is left to do once nothing is open: `seen` is the last that is known of the store.
+/// Drops the closed volume from the cache. `seen` is the last known state of the store.
 async fn forget_all<W: World>(
     registry: &Registry<W>,
     name: &str,
@@ -134,7 +133,7 @@ async fn forget_all<W: World>(
     })
 }
 
-/// Whether the request is of what has the name, as far as the store shows it.
+/// Checks that the request may proceed and targets the volume that now has the name, as far as the store shows.
 fn check_asked<W: World>(
     context: &ShardContext<W>,
     name: &str,
@@ -144,20 +143,21 @@ fn check_asked<W: World>(
     let root = root_of(seen);
     check_alone(name, root.filter(|_| how.purge))?;
     let pending = context.pending_fork(name);
-    // The log's volume of the name may be the one that came after the one that is meant.
+    // The log's volume with this name may be a successor of the requested one.
     let is_unsure = how.volume.is_some() && pending.is_none();
-    // Only the root can tell that writes of it are missing, and nobody asks for one that was forgotten on purpose.
+    // After a partial loss of the log, only the root can reveal missing writes, and it is not checked once the volume
+    // is deleted.
     if is_unsure || context.cache.has_forgotten() && !how.accept_loss {
         check_seen(seen)?;
     }
-    // A fork takes the place of a tombstone.
+    // An unpublished fork takes precedence over a tombstone.
     let root = root.filter(|it| pending.is_none() || it.state != VolumeState::Deleted);
     let local = pending.or_else(|| context.local_volume(name, root));
     volume_of(root, local.as_ref()).map_or(Ok(()), |there| check_meant(name, how, there))
 }
 
-/// Of a volume that is ours and cannot be opened: nobody could restore or purge it while its root says that it is open. Not of
-/// a member of a group, whose epoch is that of all.
+/// Releases a volume that this node owns but cannot open, because it cannot be restored or purged while its root is
+/// open. Skips group members, which share their epoch.
 async fn release<W: World>(
     context: &ShardContext<W>,
     root: Option<&RootView>,
@@ -171,7 +171,7 @@ async fn release<W: World>(
     Ok(Some(released))
 }
 
-/// Whatever was open is closed; the root as it is then.
+/// Opens the export if needed, then closes it. Returns the final root.
 async fn closed_behind<W: World>(
     registry: &Registry<W>,
     door: &mut Door,
@@ -190,7 +190,8 @@ fn check_clients<W: World>(registry: &Registry<W>, name: &str) -> Answer<()> {
     }
 }
 
-/// Writes of it go, and the others of its group could be published without them. Those of a group that was fenced never are.
+/// Whether the delete drops writes that the rest of the group could then be published without. A fenced group is never
+/// published.
 fn takes_others(plan: &Plan, locals: &[LocalVolume]) -> bool {
     match plan {
         Plan::Damaged { .. } | Plan::Refuse(Refusal::Damaged(_) | Refusal::RolledBack { .. }) => {
@@ -201,8 +202,8 @@ fn takes_others(plan: &Plan, locals: &[LocalVolume]) -> bool {
     }
 }
 
-/// Nothing is kept of one member of a group that was written behind what is lost of another (rule 30): what is not
-/// published of the others goes as well. First, so that a crash in between leaves this one for the operator to ask again.
+/// Drops the unpublished writes of the other group members, because they may depend on the lost ones (rule 30). This
+/// happens first, so that after a crash the damaged member remains and the operator can retry.
 async fn forget_others<W: World>(registry: &Registry<W>, door: &Door, name: &str) -> Answer<()> {
     for other in door.together().iter().filter(|other| *other != name) {
         let open = registry.get(other);
@@ -219,20 +220,20 @@ async fn forget_others<W: World>(registry: &Registry<W>, door: &Door, name: &str
     Ok(())
 }
 
-/// What goes with such a member, of the others of its group.
+/// The other group members whose writes are dropped along with this one's.
 fn lost_with<W: World>(registry: &Registry<W>, door: &Door, name: &str) -> Vec<LocalVolume> {
     let others = door.together().iter().filter(|other| *other != name);
     let lost = others.filter_map(|other| lost_of(registry, other));
     lost.collect()
 }
 
-/// One that is not held has nothing that could be published.
+/// The volume, if it is attached and dirty or damaged. A detached one has nothing that could be published.
 fn lost_of<W: World>(registry: &Registry<W>, name: &str) -> Option<LocalVolume> {
     let local = registry.context().local_volume(name, None);
     local.filter(|it| it.attached && (it.damage.is_some() || it.last > it.published))
 }
 
-/// Drained and detached, if this node owns it; forgotten by the registry.
+/// Drains and detaches the export if this node owns it, and removes it from the registry.
 async fn close<W: World>(registry: &Registry<W>, export: &Rc<Export<W>>) -> Answer<()> {
     match export.role() {
         Role::ReadWrite => leave(registry, export).await?,
@@ -250,7 +251,7 @@ fn root_of(seen: &Seen) -> Option<&RootView> {
     }
 }
 
-/// A member of a group is not deleted out of it.
+/// A group member cannot be purged.
 fn check_alone(name: &str, root: Option<&RootView>) -> Answer<()> {
     let Some(group) = root.and_then(|root| root.group.as_ref()) else {
         return Ok(());
@@ -262,14 +263,14 @@ fn check_alone(name: &str, root: Option<&RootView>) -> Answer<()> {
     Err(ControlError::new(ControlErrorKind::Conflict, text))
 }
 
-/// Of a fork that is given up: its task does nothing more in its name, whatever it is waiting for.
+/// Closes an abandoned fork, so that its sync task stops whatever it is waiting for.
 fn end<W: World>(export: Option<Rc<Export<W>>>) {
     if let Some(export) = export {
         export.end(Role::Closed);
     }
 }
 
-/// The refusal where only the id of the cache says that the volume is ours.
+/// The error for a root that names this cache as its owner, although this log did not write it.
 fn copied(name: &str, local: Option<&LocalVolume>, root: &RootView) -> ControlError {
     let (owner, epoch) = (owner_text(root.owner.as_ref()), root.epoch);
     ControlError {
@@ -282,12 +283,12 @@ fn copied(name: &str, local: Option<&LocalVolume>, root: &RootView) -> ControlEr
     }
 }
 
-/// Of a fork that the store does not have yet the log alone knows which it is.
+/// For an unpublished fork, only the log knows the id.
 fn volume_of(root: Option<&RootView>, local: Option<&LocalVolume>) -> Option<Id> {
     root.map(|root| root.volume).or(local.map(|it| it.id))
 }
 
-/// Whether who asks means this volume of the name.
+/// Fails if the request names a volume id other than `there`.
 fn check_meant(name: &str, how: &DeleteQuery, there: Id) -> Answer<()> {
     let meant = how.volume.as_ref();
     if meant.is_none_or(|meant| *meant == there.to_string()) {
@@ -308,7 +309,7 @@ async fn forget<W: World>(registry: &Registry<W>, local: &LocalVolume) -> Answer
     registry.context().siblings.forget(&local.name);
     registry.context().residency.remove(&local.name);
     if let Some(base) = &local.base {
-        // What its parent holds for it goes with the next publish.
+        // The parent's next publish drops the snapshot that it kept for this fork.
         registry.context().lineage.left(base);
     }
     Ok(())

@@ -1,6 +1,8 @@
-//! After a start that found a part of the cache log gone: volumes may have been known there alone, with writes that are nowhere else.
-//! Their roots say that they are this cache's. Whoever opens one finds out; this asks for all of them, once, so that the log
-//! can go on as one that knows what it has.
+//! Finds the volumes affected by a partial loss of the cache log.
+//!
+//! The lost part may have held the only record of a volume, and the only copy of its writes. Such a volume's root still
+//! names this cache as its owner. Opening the volume would reveal that, but this module checks every root once, so that
+//! the log can be considered complete again.
 
 use std::rc::Rc;
 
@@ -10,7 +12,7 @@ use super::BRING_BACK;
 use crate::export::Role;
 use crate::export::registry::Registry;
 
-/// Until the store has answered for all volumes, or the server ends.
+/// Checks the roots in the background, retrying until all are checked or the server stops.
 pub(super) fn ask<W: World>(registry: &Rc<Registry<W>>) {
     if !registry.context().cache.has_forgotten() {
         return;
@@ -21,7 +23,7 @@ pub(super) fn ask<W: World>(registry: &Rc<Registry<W>>) {
         let (mut left, mut failures) = (None, 0);
         loop {
             let asked = Box::pin(look(&registry, left.take())).await;
-            // Those behind the end of the server were not asked for.
+            // A shutdown cuts the scan short, so its result would be incomplete.
             if context.closing.get() || context.cache.check().is_err() {
                 return;
             }
@@ -46,14 +48,14 @@ pub(super) fn ask<W: World>(registry: &Rc<Registry<W>>) {
     });
 }
 
-/// Volumes that could not be asked for: each may be one that is missing here.
+/// Volumes whose roots could not be checked. Any of them may be missing from the log.
 struct Unclear {
     names: Vec<String>,
-    /// Of the last.
+    /// The last error.
     why: String,
 }
 
-/// Asks for these, or all that there are. One that cannot be read keeps nobody from asking for the others.
+/// Checks the given volumes, or all of them. An unreadable root does not stop the scan.
 async fn look<W: World>(
     registry: &Registry<W>,
     names: Option<Vec<String>>,
@@ -76,7 +78,7 @@ async fn look<W: World>(
         if context.closing.get() {
             break;
         }
-        // Who opens it meanwhile has noted less than the root says.
+        // Lock out a concurrent open, whose root would be ahead of the log and look like a loss.
         let _door = registry.door(&name).await;
         if registry
             .get(&name)

@@ -1,5 +1,5 @@
-//! Giving space back when somebody asks for it, and showing how much that would be. What is worth it happens by
-//! itself after each sync (`volume/src/gc/maintenance.rs`).
+//! On-demand garbage collection and its dry run. Automatic collection runs after each sync when it pays off
+//! (`volume/src/gc/maintenance.rs`).
 
 use std::rc::Rc;
 
@@ -19,13 +19,13 @@ use crate::export::registry::{Registry, check_name};
 use crate::export::{Export, Role};
 use crate::operations::running;
 
-/// Passes over one export: each but the last one moves as much as a pass may.
+/// Maximum passes over one export. Every pass but the last moves as much data as a pass may.
 const PASSES_MAX: u32 = 1000;
 /// Passes that merge the whole map to find the garbage. A pass that merges does not repack, so later ones merge only at the
 /// usual thresholds. Otherwise a steady writer would keep the run from repacking or ending.
 const MERGING_PASSES: u32 = 3;
 
-/// Begins an operation. Asked again with the same request id, it is the same one.
+/// Starts an operation, or returns the existing one for the same request id.
 pub(super) fn run<W: World>(
     registry: &Rc<Registry<W>>,
     wanted: &GcDocument,
@@ -84,7 +84,7 @@ pub(super) fn run<W: World>(
             context.operations.at(&id, &name);
             match Box::pin(gc(&registry, &name, options)).await {
                 Ok(collected) => context.operations.collected(&id, collected),
-                // The others are not to suffer from it.
+                // Continue with the other exports.
                 Err(error) => failure = Some(format!("`{name}`: {error}")),
             }
         }
@@ -94,7 +94,7 @@ pub(super) fn run<W: World>(
     Ok(operation)
 }
 
-/// What is asked for of each export.
+/// The options for each export.
 #[derive(Clone, Copy, Debug)]
 struct GcWish {
     deletes: Deletes,
@@ -107,7 +107,7 @@ async fn gc<W: World>(
     options: GcWish,
 ) -> Answer<CollectedDocument> {
     let (door, export) = open(registry, name, OpenOptions::default()).await?;
-    // So that it does not detach in the middle, if nobody is connected.
+    // Keep an export without clients from detaching during the collection.
     export.clients.hold();
     drop(door);
     let collected = Box::pin(gc_of(registry, &export, options)).await;
@@ -173,7 +173,7 @@ async fn gc_of<W: World>(
     })
 }
 
-/// Of a look that merges nothing.
+/// The note on a dry run, which does not merge the map.
 const UNSEEN: &str =
     "a dry run does not count data superseded by newer writes and trims; a real run may free more";
 
@@ -197,7 +197,7 @@ fn note(owns: bool, collected: &Collected, swept: &Swept) -> Option<String> {
     })
 }
 
-/// Merges the map, and moves what is left of segments that are mostly dead, until there is nothing to gain.
+/// Merges the map and repacks mostly dead segments until there is nothing left to gain.
 async fn repack<W: World>(
     registry: &Registry<W>,
     export: &Export<W>,
@@ -238,7 +238,7 @@ async fn repack<W: World>(
     Ok(all)
 }
 
-/// Copies what the export shares with others, until it names none of them.
+/// Copies the data that the export shares with its ancestors until it references none of them.
 async fn flatten<W: World>(
     registry: &Registry<W>,
     export: &Export<W>,
@@ -258,12 +258,12 @@ async fn flatten<W: World>(
                 ..pass
             });
         }
-        // Also where it would bring nothing: behind a restart a publish proves that the volume is ours still.
+        // Publish even without changes: after a restart, a publish proves that this node still owns the volume.
         carry(export).await?;
     }
 }
 
-/// Whoever wants to delete, restore or stop must not wait for hours.
+/// Aborts the collection, which can take hours, if a delete, restore or shutdown is waiting.
 fn may_go_on<W: World>(registry: &Registry<W>, export: &Export<W>) -> Answer<()> {
     let goes = export.role() == Role::ReadWrite && !export.orders.is_leaving();
     if goes && !registry.context().closing.get() {

@@ -1,7 +1,7 @@
-//! Groups, as an operator asks for them (`docs/internals/volumes.md`): formed, ended, restored, forked, shown.
+//! Control requests for groups (`docs/internals/volumes.md`): form, dissolve, restore, fork, snapshot and list.
 //!
-//! A group is formed and ended, and restored, while nobody has its members open, so those that this node has are drained
-//! and given up first: that takes as long as a drain does, so it is an operation. What is refused at once is an answer.
+//! Forming, dissolving and restoring need all members detached, so this node first drains and releases those that it
+//! owns. That takes time, so these run as operations. Problems that are known up front fail the request itself.
 
 use std::rc::Rc;
 
@@ -31,14 +31,14 @@ use crate::export::group::Door;
 use crate::export::registry::{Registry, check_name};
 use crate::operations::running;
 
-/// Groups in one answer. Who wants more asks again, from the last id on.
+/// Groups per page. The client continues from the last id.
 const PAGE_MAX: usize = 200;
-/// Pages that are looked through for a name.
+/// Maximum pages to search for a name.
 const PAGES_MAX: usize = 100;
-/// Groups that are looked at before another one is made. Where there are more, a name may be given twice: it is for people,
-/// and nothing holds it; and who makes a group must not wait for all others to be read.
+/// Groups checked for a duplicate name before creating one. With more groups a name may be used twice. That is
+/// acceptable because names are only labels, and creating a group must not require reading all others.
 const NAMESAKES_MAX: usize = 32;
-/// Of operations.
+/// Operation kinds.
 const FORM: &str = "group-form";
 const END: &str = "group-end";
 const RESTORE: &str = "group-restore";
@@ -75,7 +75,7 @@ pub(super) async fn perform<W: World>(registry: &Rc<Registry<W>>, request: Group
     }
 }
 
-/// Groups of the prefix, a page at a time, by id. For people: it costs a LIST and a GET for each.
+/// Lists a page of the prefix's groups by id. Meant for operators: it costs a LIST and one GET per group.
 async fn list<W: World>(registry: &Registry<W>, after: &str) -> Answer<Vec<GroupDocument>> {
     let after = match after {
         "" => None,
@@ -101,7 +101,7 @@ async fn bucket<W: World>(registry: &Registry<W>) -> Answer<Bucket<W>> {
     bucket.map_err(|error| volume_failure(&error))
 }
 
-/// The group of an id, which costs one GET; or that of a name, for which all are looked through.
+/// Finds a group by id, with one GET, or by name, with a scan of all groups.
 async fn find<W: World>(bucket: &Bucket<W>, which: &str) -> Answer<GroupView> {
     check_name(which).map_err(refusal)?;
     if let Some(id) = parsed(which) {
@@ -111,7 +111,7 @@ async fn find<W: World>(bucket: &Bucket<W>, which: &str) -> Answer<GroupView> {
         }
     }
     let mut named = Box::pin(named(bucket, which)).await?;
-    // One whose maker died, or that is over and was not tidied up after: who asks by its name means it, unless there is a better one.
+    // A half-formed or dissolved group matches only if no better group has the name.
     let rank = |it: &GroupView| (it.state == GroupState::Formed, lives(it));
     let best = named.iter().map(rank).max();
     named.retain(|it| Some(rank(it)) == best);
@@ -139,7 +139,7 @@ fn lives(view: &GroupView) -> bool {
     matches!(view.state, GroupState::Forming | GroupState::Formed)
 }
 
-/// Those of a name that were not given up before they were formed.
+/// The groups with this name, except those whose creation was aborted.
 async fn named<W: World>(bucket: &Bucket<W>, name: &str) -> Answer<Vec<GroupView>> {
     let mut found = Vec::new();
     let mut after = None;
@@ -162,8 +162,8 @@ async fn named<W: World>(bucket: &Bucket<W>, name: &str) -> Answer<Vec<GroupView
     ))
 }
 
-/// Whether a name is free, as far as a short look tells: see [`NAMESAKES_MAX`]. `are_meant` are those that may have it. A look
-/// that fails is nothing to wait for.
+/// Best-effort check that a name is free: see [`NAMESAKES_MAX`]. `are_meant` selects the groups that may already have
+/// it. Store errors are ignored.
 async fn check_free<W: World>(
     bucket: &Bucket<W>,
     name: &str,
@@ -198,7 +198,7 @@ fn document<W: World>(registry: &Registry<W>, view: &GroupView) -> GroupDocument
     }
 }
 
-/// As it is open here, or as the group has it.
+/// Describes a member from its open export, or else from the group's root.
 fn member<W: World>(registry: &Registry<W>, view: &MemberView) -> ExportDocument {
     let volume = view.volume.to_string();
     let open = registry.get(&view.name).map(|export| of_export(&export));
@@ -223,13 +223,13 @@ fn invalid(error: &VolumeError) -> ControlError {
     ControlError::new(ControlErrorKind::Invalid, error.to_string())
 }
 
-/// An operation that was asked for, and the id of the request in the store.
+/// A new operation, and the id that identifies its request in the store.
 struct Asked {
     operation: OperationDocument,
     request: Id,
 }
 
-/// Err: it was begun before, and this is how far it is.
+/// The inner `Err` holds the existing operation if the request is a retry.
 fn asked<W: World>(
     registry: &Registry<W>,
     kind: &str,
@@ -245,13 +245,13 @@ fn asked<W: World>(
     if let Some(known) = context.operations.begun(&id) {
         return Ok(Err(known));
     }
-    // And the change itself.
+    // One step per member, and one for the change itself.
     let total = u64::try_from(members).unwrap_or(u64::MAX).saturating_add(1);
     let operation = running(id, kind, total, context.world.unix_time());
     Ok(Ok(Asked { operation, request }))
 }
 
-/// Gives up what this node has of the members, and does with them what is to be done, as an operation.
+/// Starts an operation that releases the members on this node and then runs `change`.
 fn begin<W: World, F>(
     registry: &Rc<Registry<W>>,
     operation: OperationDocument,
@@ -266,7 +266,7 @@ where
     let (registry, id) = (Rc::clone(registry), operation.id.clone());
     context.world.spawn(async move {
         let done = async {
-            // Held to the end: nobody opens one of them in between.
+            // Hold the locks to the end, so that no member is opened meanwhile.
             let _door = Box::pin(give_up(&registry, &id, &members)).await?;
             let bucket = bucket(&registry).await?;
             let changed = Box::pin(change(bucket)).await;
@@ -283,7 +283,7 @@ where
     Ok(operation)
 }
 
-/// Whose members an operation is about.
+/// The volumes that an operation affects.
 struct Members {
     names: Vec<String>,
     /// They must not be in a group.
@@ -316,7 +316,7 @@ async fn give_up<W: World>(
     Ok(door)
 }
 
-/// What keeps a member from being given up is said at once.
+/// Fails early if a member cannot be released.
 fn check_members<W: World>(registry: &Registry<W>, names: &[String]) -> Answer<()> {
     for name in names {
         let Some(export) = registry.get(name) else {
@@ -333,7 +333,7 @@ fn check_members<W: World>(registry: &Registry<W>, names: &[String]) -> Answer<(
     Ok(())
 }
 
-/// Of exports that nobody is connected to.
+/// Forms a group of exports that have no clients.
 async fn form<W: World>(
     registry: &Rc<Registry<W>>,
     wanted: FormGroupDocument,
@@ -358,7 +358,8 @@ async fn form<W: World>(
     let form = Form::new(&name, asked.request, &members).map_err(|error| invalid(&error))?;
     let bucket = bucket(registry).await?;
     if Box::pin(is_formed(&bucket, &name, &members)).await? {
-        // By an earlier request, whose answer was lost, or before a restart. Its members may be in use.
+        // An earlier request formed it, and its response was lost or predates a restart. The members may be in use by
+        // now.
         return done(registry, asked.operation);
     }
     Box::pin(check_free(&bucket, &name, |it| names(it) == members)).await?;
@@ -379,7 +380,7 @@ async fn form<W: World>(
     )
 }
 
-/// Whether they are this very group. An error if one of them is not there, or in another one.
+/// Whether the members already form exactly this group. Fails if one is missing or in another group.
 async fn is_formed<W: World>(bucket: &Bucket<W>, name: &str, members: &[String]) -> Answer<bool> {
     for member in members {
         let there = match Box::pin(bucket.group_of(member)).await {
@@ -406,7 +407,7 @@ async fn is_formed<W: World>(bucket: &Bucket<W>, name: &str, members: &[String])
     Ok(false)
 }
 
-/// It was done before.
+/// Records the operation as already complete.
 fn done<W: World>(
     registry: &Registry<W>,
     operation: OperationDocument,
@@ -422,13 +423,13 @@ fn done<W: World>(
     Ok(done)
 }
 
-/// Plain exports of its members, that begin as they were in it.
+/// Dissolves a group. Its members become standalone exports with the same contents.
 async fn end<W: World>(
     registry: &Rc<Registry<W>>,
     which: &str,
     how: &EndGroupQuery,
 ) -> Answer<OperationDocument> {
-    // Also if it is gone by now.
+    // Check for a retry first, because the group may be gone by now.
     let all = [which];
     let all = (&all[..], how.request_id.as_ref());
     let Asked { operation, .. } = match asked(registry, END, all, 0)? {
@@ -439,7 +440,7 @@ async fn end<W: World>(
     let view = Box::pin(find(&bucket, which)).await?;
     let names = match view.state {
         GroupState::Formed => names(&view),
-        // Nobody has opened it, and whoever opens a member of it ends it.
+        // Such a group is not open, and opening one of its members would end it anyway.
         GroupState::Forming | GroupState::Dissolved | GroupState::GivenUp => Vec::new(),
     };
     check_members(registry, &names)?;
@@ -459,7 +460,7 @@ async fn end<W: World>(
     })
 }
 
-/// All members, to a snapshot of the group. What they were until now is kept as another one.
+/// Restores all members to a group snapshot, and keeps their current state as another snapshot.
 async fn restore<W: World>(
     registry: &Rc<Registry<W>>,
     which: &str,
@@ -470,7 +471,8 @@ async fn restore<W: World>(
     let view = Box::pin(find_formed(&bucket, which)).await?;
     let (names, chosen) = (names(&view), wanted.before.clone().unwrap_or_default());
     let request = wanted.request_id.as_ref();
-    // Not by the id of the group: the same members may be another one when the request comes again, and would lose what they wrote since.
+    // Identify the request by member names, not by group id. By the time of a retry the members may form a new group,
+    // and a second restore would lose their writes.
     let mut all: Vec<&str> = names.iter().map(String::as_str).collect();
     all.sort_unstable();
     all.extend([wanted.snapshot.as_str(), &chosen]);
@@ -505,8 +507,8 @@ async fn restore<W: World>(
     )
 }
 
-/// Before a restart, or at another node: the snapshot that keeps what was replaced has the request's id. Where what is
-/// there cannot be read nobody knows; then it is done again, which does nothing if it was.
+/// Whether this request already ran, before a restart or on another node. If so, the snapshot of the replaced state has
+/// its id. Returns false if the group cannot be read, which is safe because the restore is idempotent.
 async fn is_restored<W: World>(bucket: &Bucket<W>, view: &GroupView, request: Id) -> bool {
     let Some(first) = view.members.first() else {
         return false;
@@ -534,7 +536,8 @@ fn not_formed(view: &GroupView) -> ControlError {
     ControlError::new(ControlErrorKind::Conflict, text)
 }
 
-/// The group as it is at one moment between question and answer, where this node has it; else as it was published last.
+/// Forks a group. If this node owns it, the fork is of a point in time during the request. Otherwise it is of the last
+/// published cut.
 async fn fork<W: World>(
     registry: &Registry<W>,
     which: &str,
@@ -552,7 +555,7 @@ async fn fork<W: World>(
     let failed = |error: VolumeError| volume_failure(&error);
     let made = Box::pin(bucket.group(id)).await.map_err(failed)?;
     if let Some(made) = made.filter(|it| it.state == GroupState::Formed) {
-        // Also if the group that it is of is over by now.
+        // A retry succeeds even if the source group has been dissolved since.
         return Ok(document(registry, &made));
     }
     let view = Box::pin(find_formed(&bucket, which)).await?;
@@ -574,8 +577,8 @@ async fn fork<W: World>(
     Ok(document(registry, &forked))
 }
 
-/// It follows from the names of the members, and not from the group that they are in: that may be over when the request comes
-/// again. No two groups have the same members.
+/// Derives the new group's id from the member names, because the source group may be dissolved before a retry. No two
+/// groups have the same members.
 fn fork_id(wanted: &ForkGroupDocument, request: &str) -> Answer<Id> {
     let snapshot = wanted.snapshot.as_deref().unwrap_or_default();
     let mut all = vec!["group-fork", snapshot, &wanted.name];
@@ -586,7 +589,7 @@ fn fork_id(wanted: &ForkGroupDocument, request: &str) -> Answer<Id> {
     Ok(id)
 }
 
-/// Each member has a name for its fork, which nothing here has.
+/// Checks that every member has a fork name, and that none of those names is in use on this node.
 fn check_fork<W: World>(
     registry: &Registry<W>,
     view: &GroupView,
@@ -602,7 +605,7 @@ fn check_fork<W: World>(
         );
         return Err(ControlError::new(ControlErrorKind::Invalid, text));
     }
-    // What is only here would hide the fork from who connects here.
+    // A volume that exists only here would hide the fork from local clients.
     let known = registry.context().cache.volumes();
     let mut stays = known
         .iter()
@@ -618,7 +621,7 @@ fn check_fork<W: World>(
     Ok(())
 }
 
-/// Where this node has it.
+/// Drains the group if this node owns it.
 async fn drain_here<W: World>(registry: &Registry<W>, view: &GroupView) -> Answer<()> {
     for member in &view.members {
         let (name, root) = (&member.name, member.root.as_ref());
@@ -630,7 +633,7 @@ async fn drain_here<W: World>(registry: &Registry<W>, view: &GroupView) -> Answe
     Ok(())
 }
 
-/// Returns once the root of the group lists it, of all members at one moment between question and answer.
+/// Snapshots all members at one point in time during the request. Returns once the snapshot is published.
 async fn take_snapshot<W: World>(
     registry: &Registry<W>,
     which: &str,
@@ -641,11 +644,11 @@ async fn take_snapshot<W: World>(
     let first = view.members.first().map(|it| it.name.clone());
     let first = first.unwrap_or_default();
     if view.state != GroupState::Formed {
-        // It may have been taken before that, and the answer be lost.
+        // An earlier attempt may have taken it before the group was dissolved.
         let taken = Box::pin(taken_before(registry, &view, &first, &wanted)).await?;
         return taken.ok_or_else(|| not_formed(&view));
     }
-    // Of a member it is one of all.
+    // A snapshot of one member snapshots the whole group.
     let taken = Box::pin(snapshots::take(registry, &first, wanted)).await?;
     let listed = Box::pin(listed_as(registry, &view, &taken.id)).await?;
     listed.ok_or_else(|| {
@@ -657,7 +660,7 @@ async fn take_snapshot<W: World>(
     })
 }
 
-/// What an earlier call of the same request has taken of a group that is over by now.
+/// The snapshot that an earlier attempt of this request took of a group that has since been dissolved.
 async fn taken_before<W: World>(
     registry: &Registry<W>,
     view: &GroupView,
@@ -680,7 +683,7 @@ async fn listed_as<W: World>(
     Ok(listed.into_iter().find(|it| it.id == id))
 }
 
-/// Those that all members have of one moment, oldest first.
+/// The snapshots that all members share, oldest first.
 async fn list_snapshots<W: World>(
     registry: &Registry<W>,
     which: &str,

@@ -1,10 +1,8 @@
-//! The end of a shard that was stopped on purpose: what no client holds and the store has wholly is
-//! given up, so that any other node may open it.
+//! Releases exports at a graceful shutdown, so that other nodes can open them.
 //!
-//! The sync task of each export does it, in its own order ([`crate::sync`]): it looks once more that
-//! nobody is connected and nothing is dirty, ends the right to write, and then detaches. A store that
-//! asks to be left alone is, for a part of the time that there is. What does not get through stays
-//! owned, as after a kill, and the next start of this cache goes on with it.
+//! Each export's sync task does the work ([`crate::sync`]): it rechecks that there are no clients and no dirty data,
+//! stops accepting writes, then detaches. A `Retry-After` from the store is honored for only part of the available
+//! time. An export that fails to detach stays owned, as after a kill, and the next start with this cache resumes it.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -19,20 +17,20 @@ use crate::export::registry::Registry;
 use crate::export::{Export, Role};
 use crate::sync::ENDING_ASKED_MAX;
 
-/// Detaches on their way to the store at a time; the next begins when one has ended.
+/// Concurrent detaches.
 const DETACHES_MAX: usize = 64;
-/// Once no detach has got through for so long, those that are left stay owned.
+/// If no detach succeeds for this long, the remaining exports stay owned.
 const DETACH_WAIT_MAX: Duration = Duration::from_secs(10);
-// A store that asks to be left alone is asked once more within it.
+// A detach that waits for `Retry-After` must get another attempt within the timeout.
 const _: () = assert!(ENDING_ASKED_MAX.as_secs() * 2 <= DETACH_WAIT_MAX.as_secs());
 
-/// Gives up every export that may go. Returns when each has gone or has had its time: the names of
-/// those whose detach is on its way, with an outcome that is not known.
+/// Releases every export that can be released, and waits until each has finished or timed out. Returns the names of
+/// those whose detach has an unknown outcome.
 pub(super) async fn leave_all<W: World>(registry: &Registry<W>) -> Vec<String> {
     let exports = registry.exports();
     let world = &registry.context().world;
     let next = Cell::new(0);
-    // Each success gives the others their time anew: ten thousand exports take longer than ten.
+    // Each success restarts the timeout, so that it scales with the number of exports.
     let give_up_at = Cell::new(world.now() + DETACH_WAIT_MAX);
     let worker = || async {
         while let Some(export) = exports.get(next.replace(next.get() + 1)) {
@@ -47,7 +45,7 @@ pub(super) async fn leave_all<W: World>(registry: &Registry<W>) -> Vec<String> {
     unclear.map(|export| export.name().to_owned()).collect()
 }
 
-/// Waits until the export has left, cannot leave, or the time is up: the role that it has then.
+/// Waits until the export has detached, cannot detach, or times out. Returns its role at that point.
 async fn leave<W: World>(world: &W, export: &Rc<Export<W>>, give_up_at: &Cell<Instant>) -> Role {
     export.orders.leave();
     loop {
@@ -65,11 +63,10 @@ async fn leave<W: World>(world: &W, export: &Rc<Export<W>>, give_up_at: &Cell<In
     }
 }
 
-/// Volumes that no other node can open without force: those that the log holds the epoch of, and
-/// those whose detach may not have got through. Sorted.
+/// The sorted names of the volumes that another node cannot open without force: those still attached, and those whose
+/// detach may not have reached the store.
 pub(super) fn owned(volumes: Vec<LocalVolume>, mut unclear: Vec<String>) -> Vec<String> {
-    // The log notes the end of the epoch before the store hears of it: while an intent is open, the
-    // root may still name this node.
+    // The log records a detach before the store does, so while an intent is open the root may still name this node.
     let held = volumes
         .into_iter()
         .filter(|local| local.attached || !local.intents.is_empty() && !is_note(local));

@@ -1,5 +1,4 @@
-//! Everything that is counted, put together for one look. Nothing waits here, so all of it is of one
-//! moment; the store is not asked.
+//! Samples all of a shard's metrics. Nothing here awaits or contacts the store, so the sample is consistent.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,8 +12,7 @@ use crate::control::{CacheDocument, ExportDocument, ExportMeters, MetersDocument
 use crate::export::document::millis;
 use crate::export::registry::Registry;
 
-/// Exports in one document, the first by name: what one look and one scrape may cost. How many are
-/// left out is said.
+/// Exports per sample, the first by name. Bounds the cost of a scrape. The sample reports how many were omitted.
 const EXPORTS_MAX: usize = 2000;
 
 pub(super) fn meters<W: World>(registry: &Registry<W>) -> MetersDocument {
@@ -22,7 +20,7 @@ pub(super) fn meters<W: World>(registry: &Registry<W>) -> MetersDocument {
     let (listed, usage) = (list(registry), context.cache.stats());
     let left_out = listed.len().saturating_sub(EXPORTS_MAX);
     let exports = listed.into_iter().take(EXPORTS_MAX);
-    // Once for all of them: clients wait meanwhile.
+    // List the log's volumes only once, because this blocks clients.
     let mut locals: Locals = BTreeMap::new();
     for local in context.cache.volumes() {
         locals.entry(local.name.clone()).or_default().push(local);
@@ -49,7 +47,7 @@ pub(super) fn meters<W: World>(registry: &Registry<W>) -> MetersDocument {
     }
 }
 
-/// What the log holds, by the names of the volumes.
+/// The log's volumes, by name.
 type Locals = BTreeMap<String, Vec<LocalVolume>>;
 
 fn of_export<W: World>(
@@ -59,7 +57,7 @@ fn of_export<W: World>(
 ) -> ExportMeters {
     let context = registry.context();
     let open = registry.get(&export.name);
-    // Of the log and not of the handle: they must not fall to nothing and come back whenever it is closed and opened.
+    // Take the counters from the log, not from the export, so that they do not reset when it is closed and reopened.
     let held = locals.get(&export.name).map_or(&[][..], Vec::as_slice);
     let local = held.iter().find(|local| local.attached).or(held.first());
     let local = local.and_then(|local| context.cache.volume(local.id));
@@ -67,7 +65,7 @@ fn of_export<W: World>(
     let root = open.as_ref().and_then(|open| open.root());
     let salvage = held.iter().filter(|local| is_salvage(registry, local));
     let salvage_bytes = salvage.map(|local| local.dirty_bytes).sum();
-    // Nobody will publish that, so it is not late.
+    // Salvage is never published, so it does not count as lag.
     let age = match salvage_bytes {
         0 => Duration::from_millis(export.dirty_age_ms),
         _ => Duration::ZERO,

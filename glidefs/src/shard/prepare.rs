@@ -1,7 +1,7 @@
-//! Preparing an export for a promotion to come: the other end of a live migration. It is announced writable, at the
-//! newest published cut, its writes wait, and what was written last is brought into the cache meanwhile.
+//! Prepares an export on the target of a live migration. The export shows the newest published cut and is announced as
+//! writable, but writes wait for the promote. Meanwhile the most recently written data is loaded into the cache.
 //!
-//! It is not remembered over a restart (`docs/internals/server.md`).
+//! The prepared state does not survive a restart (`docs/internals/server.md`).
 
 use world::World;
 
@@ -13,8 +13,8 @@ use crate::export::open::options::{OpenOptions, Purpose};
 use crate::export::prefetch::warm_up;
 use crate::export::registry::Registry;
 
-/// Returns at once; of a volume that this node owns already nothing has to be prepared, and the store was asked whether
-/// it still does.
+/// Returns without waiting for the warm-up. If this node already owns the volume, this only confirms that with the
+/// store.
 pub(super) async fn run<W: World>(
     registry: &Registry<W>,
     name: &str,
@@ -27,7 +27,7 @@ pub(super) async fn run<W: World>(
     let (_door, export) = open(registry, name, options).await?;
     match export.role() {
         Role::Prepared => {
-            // A migration waits until it is done, also with a small cache.
+            // A migration waits for the warm-up, so it must be able to finish even in a small cache.
             let room = warm_up::half_of_room(&registry.context().cache);
             let wanted = warm_up::Wanted {
                 bytes: wanted
@@ -36,7 +36,7 @@ pub(super) async fn run<W: World>(
                     .min(room),
                 pages: None,
             };
-            // What an operator wants to be warm comes first; a later preparation finds it here.
+            // A warm-up that an operator started takes precedence. A later prepare finds its data cached.
             let (Ok(()) | Err(warm_up::Busy)) = warm_up::start(registry.context(), &export, wanted);
             Ok(of_export(&export))
         }

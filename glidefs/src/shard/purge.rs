@@ -1,11 +1,12 @@
-//! Deleting a volume for good: closed here, a tombstone in the store, and then its objects go, which may take a while.
+//! Permanently deletes a volume: closes it here, replaces its root with a tombstone, then deletes its objects in the
+//! background.
 //!
 //! ```text
-//! drained, given up, forgotten here -> noted in the log -> tombstone -> objects go -> forgotten again
+//! drain, release, drop from the cache -> note in the log -> tombstone -> delete objects -> drop the note
 //! ```
 //!
-//! The note is for a process that dies behind the tombstone: nobody else would ever look for what is left then. The next
-//! start finds the note, and goes on.
+//! The note lets the next start resume the purge if the process dies after writing the tombstone. Nothing else would
+//! find the remaining objects.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -25,12 +26,12 @@ use crate::export::read::frames::is_temporary;
 use crate::export::registry::Registry;
 use crate::operations::{PURGE, running};
 
-/// Between two looks at a volume that others need: a LIST each.
+/// Bounds of the poll interval for a purged volume that is still pinned. Each poll costs a LIST.
 const HELD_WAIT_MIN: Duration = Duration::from_secs(60);
 const HELD_WAIT_MAX: Duration = Duration::from_secs(3600);
 
-/// Returns once the volume is a tombstone, which is for good. Asked again with the same request id, it is the same
-/// operation, also if another volume has the name by then; after a restart only the volume's id tells those apart.
+/// Returns once the tombstone is written, which is irreversible. A retry with the same request id returns the same
+/// operation, even if the name has been reused. After a restart, only the volume id protects the new volume.
 pub(super) async fn run<W: World>(
     registry: &Rc<Registry<W>>,
     name: &str,
@@ -61,7 +62,7 @@ pub(super) async fn run<W: World>(
     }
 }
 
-/// A purge that an earlier process of this cache began, and did not bring to its end. Its tombstone is in the store.
+/// Resumes a purge that an earlier process left unfinished after writing the tombstone.
 pub(super) async fn go_on<W: World>(
     registry: &Rc<Registry<W>>,
     name: &str,
@@ -79,7 +80,7 @@ pub(super) async fn go_on<W: World>(
     Ok(())
 }
 
-/// What the log has of the volume is the note of its purge, and nothing else.
+/// Whether the log's only record of the volume is the note of its purge.
 pub(super) fn is_note(local: &LocalVolume) -> bool {
     local.epoch == Epoch(0) && !local.attached && !local.intents.is_empty()
 }
@@ -88,14 +89,14 @@ fn begin<W: World>(registry: &Registry<W>, id: String, name: &str) -> Answer<Ope
     let context = registry.context();
     let operation = OperationDocument {
         at: name.to_owned(),
-        // Nobody knows before how many objects there are.
+        // The number of objects is not known in advance.
         ..running(id, PURGE, 0, context.world.unix_time())
     };
     context.operations.begin(operation.clone())?;
     Ok(operation)
 }
 
-/// In the background.
+/// Deletes the volume's objects in the background.
 fn bury<W: World>(
     registry: &Rc<Registry<W>>,
     id: String,
@@ -132,10 +133,10 @@ fn bury<W: World>(
         if !is_over || is_held && !let_go(context, &bucket, &name).await {
             return;
         }
-        // Not where somebody has brought the volume back meanwhile, and it is open.
+        // Drop only the note: the volume may have been brought back and opened meanwhile.
         let local = context.cache.volume(volume).and_then(|it| it.state());
         if local.is_some_and(|it| is_note(&it)) {
-            // Or the next start looks for it once more, which does no harm.
+            // A failure is harmless: the next start just checks the volume again.
             if let Err(error) = context.cache.forget(volume).await {
                 tracing::warn!(export = name, %error, "failed to record the purge in the log");
             }
@@ -143,8 +144,8 @@ fn bury<W: World>(
     });
 }
 
-/// Looks again and again whether those are done with it that needed it: a reader says nothing when it leaves, or dies. False if the
-/// server ends first; its next start goes on, by the note.
+/// Polls until no pin holds the volume, because a reader sends no notice when it leaves or dies. Returns false if the
+/// server stops first. The next start then resumes from the note.
 async fn let_go<W: World>(context: &ShardContext<W>, bucket: &Bucket<W>, name: &str) -> bool {
     let mut wait = HELD_WAIT_MIN;
     loop {
@@ -176,13 +177,14 @@ fn is_held_of(all: &[Purged], name: &str) -> bool {
     all.any(|it| it.name == name && it.held_by.is_some())
 }
 
-/// The volume that was purged: it is a tombstone.
+/// Closes the volume and writes its tombstone. Returns its id.
 async fn entombed<W: World>(
     registry: &Registry<W>,
     name: &str,
     how: &DeleteQuery,
 ) -> Answer<(Bucket<W>, Id)> {
-    // The door is held to the end: a guest that came back before there is a tombstone would write to a log that forgets it.
+    // Hold the lock to the end. A guest that reconnected before the tombstone exists would write to a log that then
+    // drops the volume.
     let deleted = Box::pin(delete(registry, name, how)).await?;
     let Deleted {
         volume,
@@ -206,7 +208,7 @@ async fn entombed<W: World>(
     note(registry, name, volume).await?;
     let entombed = Box::pin(bucket.entomb(name, volume)).await;
     if let Err(error) = entombed {
-        // After an unclear answer it may be one all the same, and only the next start would know.
+        // After an ambiguous error the tombstone may exist, so keep the note for the next start.
         let local = context.cache.volume(volume).and_then(|it| it.state());
         if !is_temporary(&error) && local.is_some_and(|it| is_note(&it)) {
             let forgotten = context.cache.forget(volume).await;
@@ -218,8 +220,8 @@ async fn entombed<W: World>(
     Ok((bucket, volume))
 }
 
-/// An intent without an epoch: a start that finds it asks the store what became of the volume. Before the tombstone is
-/// there it is a volume like any other that this log has given up.
+/// Records the purge as an intent without an epoch, which makes the next start check the volume in the store. Until the
+/// tombstone exists, it looks like any other released volume.
 async fn note<W: World>(registry: &Registry<W>, name: &str, volume: Id) -> Answer<()> {
     let context = registry.context();
     let intent = Opened {

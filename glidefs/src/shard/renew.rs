@@ -1,4 +1,4 @@
-//! A new data key for a volume, as an operator asks for it: its owner publishes it, whoever is connected.
+//! Rotates a volume's data key on request. The owner publishes the new key, and clients can stay connected.
 
 use blockcache::Id;
 use glidefs_volume::{DataKeyView, Renewal, VolumeError};
@@ -10,7 +10,7 @@ use crate::control::{ControlError, DataKeyDocument, RenewDataDocument};
 use crate::export::document::of_export;
 use crate::export::registry::Registry;
 
-/// Returns once the root in the store lists the key. What is sealed from there on is sealed under it.
+/// Returns once the published root lists the key. All later data is encrypted with it.
 pub(super) async fn run<W: World>(
     registry: &Registry<W>,
     name: &str,
@@ -39,13 +39,13 @@ pub(super) async fn run<W: World>(
         )));
     }
     if let Err(why) = wait_for(&export, failures, || !export.orders.renews(&key)).await {
-        // Nobody waits for it any more. A publish on its way may carry it all the same, so the answer is "unknown".
+        // Cancel the request. A publish in flight may still include the key, so the outcome is unknown.
         export.orders.renewed(&key);
         return Err(unavailable(format!(
             "the new data key may not have been published: {why}; try again with the same `request_id`"
         )));
     }
-    // Also why not: the list of keys may be full by now.
+    // This also reports why the key is missing, for example because the key list is now full.
     match volume.new_data_key(request).map_err(failed)? {
         Renewal::Done(there) => {
             tracing::info!(export = name, key = %there.id, "data key rotated on request");
@@ -55,7 +55,7 @@ pub(super) async fn run<W: World>(
     }
 }
 
-/// From which the key's id follows, so that the same request finds it.
+/// The id from which the key's id is derived, so that a retry finds the same key.
 pub(crate) fn request_of(name: &str, request: &str) -> Result<Id, ControlError> {
     let [id, _] = ids_of_request(&["renew-data", name], request)?;
     Ok(id)

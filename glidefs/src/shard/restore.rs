@@ -1,4 +1,4 @@
-//! Restoring a snapshot, as an operator asks for it.
+//! Restores a snapshot on request.
 
 use std::rc::Rc;
 
@@ -18,8 +18,8 @@ use crate::export::open::options::OpenOptions;
 use crate::export::registry::{Registry, check_name};
 use crate::export::{Export, Role};
 
-/// Drains the export, gives it up, and makes it what the snapshot is. What it was until now is kept as another
-/// snapshot. Refused while clients are connected: a filesystem must not change under its reader.
+/// Drains and releases the export, then restores the snapshot and keeps the replaced state as another snapshot. Fails
+/// while clients are connected, because a filesystem must not change under its user.
 pub(super) async fn restore<W: World>(
     registry: &Registry<W>,
     name: &str,
@@ -34,8 +34,8 @@ pub(super) async fn restore<W: World>(
     let id = match &wanted.request_id {
         Some(request) => {
             let [id, _] = ids_of_request(&["restore", name, &wanted.snapshot, &asked], request)?;
-            // Before its export is given up, or found to be in use: its guest may be back already, and only the answer was
-            // lost.
+            // Check for a retry before releasing the export or rejecting it as busy. If only the response was lost, the
+            // guest may already be running again.
             let bucket = registry
                 .context()
                 .lazy_bucket
@@ -49,7 +49,7 @@ pub(super) async fn restore<W: World>(
         }
         None => Id(world.random_id()),
     };
-    // Nobody opens it in between.
+    // Keep the export from being opened meanwhile.
     let mut door = registry.door(name).await;
     if let Some(export) = registry.get(name) {
         check_alone(&export)?;
@@ -83,8 +83,8 @@ pub(super) async fn restore<W: World>(
     Ok(of_parts(name, None, Some(&root)))
 }
 
-/// The log lets go of a volume before the store is told so. Where that was interrupted, the intent of it is left: then the
-/// store says whether the volume is ours still.
+/// Whether this node still owns the volume. The log records a detach before the store does, so if an interrupted detach
+/// left an intent, the root decides.
 async fn may_own<W: World>(registry: &Registry<W>, name: &str, local: Option<LocalVolume>) -> bool {
     let Some(local) = local else {
         return false;
@@ -101,7 +101,7 @@ async fn may_own<W: World>(registry: &Registry<W>, name: &str, local: Option<Loc
     claim(Some(&root), &locals, context.owner.cache) == Claim::Ours
 }
 
-/// The name under which is kept what a restore replaces.
+/// The name of the snapshot that keeps the replaced state.
 pub(super) fn before_name<W: World>(world: &W, wanted: Option<String>) -> Answer<String> {
     let before = wanted.unwrap_or_else(|| {
         let moment = dated(&world.unix_time().to_string());
@@ -112,7 +112,7 @@ pub(super) fn before_name<W: World>(world: &W, wanted: Option<String>) -> Answer
     Ok(before)
 }
 
-/// The others of its group would stay at another moment.
+/// Restoring a single member would make its group inconsistent.
 fn check_alone<W: World>(export: &Rc<Export<W>>) -> Answer<()> {
     let Some(group) = export.root().and_then(|root| root.group) else {
         return Ok(());
@@ -124,8 +124,8 @@ fn check_alone<W: World>(export: &Rc<Export<W>>) -> Answer<()> {
     Err(conflict(export, &text))
 }
 
-/// What this node has to give up before the volume can be changed from outside: its export, opened for writing. None if it
-/// has nothing of it. Refused while somebody is connected, and where another node owns it.
+/// The writable export that this node must release before the stored volume can be changed, or `None` if this node does
+/// not hold the volume. Fails if a client is connected or another node owns it.
 pub(super) async fn held<W: World>(
     registry: &Registry<W>,
     door: &mut Door,

@@ -1,5 +1,5 @@
-//! What this node's log still holds of volumes that are not its own any more: answered writes that were never
-//! published and never will be. Shown, and given out as they are; nothing is changed.
+//! Read-only access to salvage: acknowledged writes in this node's log that can never be published, because the node no
+//! longer owns their volume.
 
 use std::rc::Rc;
 
@@ -15,9 +15,9 @@ use crate::export::read::frames::index;
 use crate::export::registry::Registry;
 use crate::export::{Export, Role};
 
-/// Ranges in one answer. Who wants more asks again, from where it ends.
+/// Ranges per page. The client continues from `next`.
 const RANGES_MAX: usize = 4096;
-/// Bytes in one answer.
+/// Bytes per response.
 pub(crate) const SALVAGE_BYTES_MAX: u64 = 1 << 20;
 
 pub(super) fn list<W: World>(registry: &Registry<W>) -> Vec<SalvageDocument> {
@@ -26,7 +26,7 @@ pub(super) fn list<W: World>(registry: &Registry<W>) -> Vec<SalvageDocument> {
     lost.map(|local| document(&local)).collect()
 }
 
-/// Which bytes there are, in order, from `from` on.
+/// Lists the salvaged ranges in order, starting at `from`.
 pub(super) async fn ranges<W: World>(
     registry: &Registry<W>,
     id: &str,
@@ -44,7 +44,7 @@ pub(super) async fn ranges<W: World>(
         match extent.content {
             CutContent::Data => join(&mut ranges, range(extent.pages, SalvageKind::Data)),
             CutContent::Zero => join(&mut ranges, range(extent.pages, SalvageKind::Zero)),
-            // Parts of pages: what else is in them only the store knows.
+            // Partial pages: only the store has the rest of each page.
             CutContent::Partial => {
                 let (_, missing) = read(&cut, extent.pages).await?;
                 let patches = missing.iter().flat_map(|it| &it.patches);
@@ -64,7 +64,7 @@ pub(super) async fn ranges<W: World>(
     })
 }
 
-/// The bytes of a part of the volume as the log has them; zeros where it has none.
+/// Reads a range of the volume from the log, with zeros where the log has no data.
 pub(super) async fn data<W: World>(
     registry: &Registry<W>,
     id: &str,
@@ -102,7 +102,7 @@ async fn opened<W: World>(registry: &Registry<W>, id: &str) -> Answer<(LocalVolu
     Ok((local, cut))
 }
 
-/// Nobody here will ever publish it.
+/// Whether the volume has unpublished writes that this node will never publish.
 pub(super) fn is_salvage<W: World>(registry: &Registry<W>, local: &LocalVolume) -> bool {
     // Another volume may have the name by now.
     let is_it = |it: &Rc<Export<W>>| it.local().is_some_and(|held| held.id() == local.id);
@@ -117,7 +117,7 @@ async fn read<W: World>(cut: &Cut<W>, pages: PageRange) -> Answer<(Vec<u8>, Vec<
     Ok((bytes, missing))
 }
 
-/// What continues the last range belongs to it.
+/// Appends a range, merging it with the previous one if they are adjacent and of the same kind.
 fn join(ranges: &mut Vec<SalvageRange>, next: SalvageRange) {
     match ranges.last_mut() {
         Some(last) if last.kind == next.kind && last.at + last.len == next.at => {

@@ -1,5 +1,5 @@
-//! Snapshots, as an operator asks for them: taken, listed, deleted. Those of a member of a group are taken and deleted in
-//! all members by one publish (rule 30): whoever asks for one member asks for all.
+//! Takes, lists and deletes snapshots on request. A request for one member of a group applies to all members, in a
+//! single publish (rule 30).
 
 use std::rc::Rc;
 
@@ -21,12 +21,12 @@ use crate::export::open::options::OpenOptions;
 use crate::export::registry::{Registry, check_name};
 use crate::export::{Export, Role};
 
-/// In front of the date, where a restore names what it replaces.
+/// Prefix of the default name of the snapshot that a restore takes.
 pub(super) const BEFORE: &str = "before-";
-/// What only the owner can do.
+/// The action named in the error for a node that is not the owner.
 const CHANGES: &str = "change its snapshots";
 
-/// All of a volume, oldest first.
+/// A volume's snapshots, oldest first.
 pub(super) async fn list<W: World>(
     registry: &Registry<W>,
     name: &str,
@@ -47,7 +47,7 @@ pub(super) async fn get<W: World>(
         .ok_or_else(|| absent(name, snapshot))
 }
 
-/// Returns once the root in the store lists it. It is the state at one moment between question and answer.
+/// Takes a snapshot of a point in time during the request. Returns once it is published.
 pub(super) async fn take<W: World>(
     registry: &Registry<W>,
     name: &str,
@@ -80,20 +80,20 @@ pub(super) async fn take<W: World>(
     let after = listed(&export);
     match after.iter().find(|it| it.id == id) {
         Some(found) => Ok(document(name, found)),
-        // Somebody else was faster with the name.
+        // A concurrent request took the name.
         None if after.iter().any(|it| it.name == snapshot) => Err(taken(name, &snapshot)),
         None => Err(given_up()),
     }
 }
 
-/// Of the snapshot that a request takes of an export, and so of its group.
+/// Derives the snapshot's id from the request id. All members of a group use the same id.
 pub(super) fn id_of_request(name: &str, snapshot: Option<&str>, request: &str) -> Answer<Id> {
     let asked = snapshot.unwrap_or_default();
     let [id, _] = ids_of_request(&["take", name, asked], request)?;
     Ok(id)
 }
 
-/// Whether one more of this name can be listed.
+/// Checks that the name is free and the snapshot limit is not reached.
 fn check_room<W: World>(export: &Export<W>, snapshot: &str) -> Answer<()> {
     let (name, before) = (export.name(), listed(export));
     if before.iter().any(|it| it.name == snapshot) {
@@ -110,7 +110,7 @@ fn check_room<W: World>(export: &Export<W>, snapshot: &str) -> Answer<()> {
     Ok(())
 }
 
-/// The root of a group has a bound of its own.
+/// A group's root has its own size limit.
 fn check_room_of_all<W: World>(exports: &[Rc<Export<W>>]) -> Answer<()> {
     let volumes = exports.iter().filter_map(|it| it.frames().volume());
     let members = Members::of(volumes.collect());
@@ -128,7 +128,7 @@ fn check_room_of_all<W: World>(exports: &[Rc<Export<W>>]) -> Answer<()> {
     ))
 }
 
-/// Returns once the root in the store does not list it any more.
+/// Returns once the deletion is published.
 pub(super) async fn delete<W: World>(
     registry: &Registry<W>,
     name: &str,
@@ -149,8 +149,8 @@ pub(super) async fn delete<W: World>(
     Ok(document(name, found))
 }
 
-/// Deletes all but the newest, all but the young, or, with both, what is neither. Who gave a snapshot a name wants to
-/// find it again: those stay, unless they are asked for.
+/// Deletes the snapshots that are neither among the `keep` newest nor younger than `older_than_s`. Explicitly named
+/// snapshots are kept unless `named` is set.
 pub(super) async fn prune<W: World>(
     registry: &Registry<W>,
     name: &str,
@@ -170,7 +170,7 @@ pub(super) async fn prune<W: World>(
     Ok(pruned.iter().map(|it| document(name, it)).collect())
 }
 
-/// Names of snapshots that hold what a fork needs until it is in the store.
+/// Rejects the names reserved for the snapshots of unpublished forks.
 pub(super) fn check_is_free(name: &str) -> Answer<()> {
     if is_of_fork(name) {
         let text = format!(
@@ -191,7 +191,7 @@ fn pruned(all: &[SnapshotView], how: PruneQuery, now: UnixTime) -> Vec<SnapshotV
     pruned.cloned().collect()
 }
 
-/// What the volume lists: of one that is open here for writing as last published, else as the store has it.
+/// A volume's snapshots: as last published if it is open here for writing, otherwise read from the store.
 pub(super) async fn known<W: World>(
     registry: &Registry<W>,
     name: &str,
@@ -214,7 +214,7 @@ pub(super) async fn known<W: World>(
     }
 }
 
-/// The export, opened for writing: only the owner may change the root. `change` is what it alone can do, for people.
+/// Opens the export for writing, because only the owner may change the root. `change` names the action in errors.
 pub(super) async fn writable<W: World>(
     registry: &Registry<W>,
     name: &str,
@@ -254,7 +254,7 @@ pub(super) async fn writable<W: World>(
     })
 }
 
-/// In all that are published together, by one publish.
+/// Applies the changes to all members of a group in one publish.
 async fn carry_out<W: World>(
     exports: &[Rc<Export<W>>],
     changes: Vec<SnapshotChange>,
@@ -264,7 +264,8 @@ async fn carry_out<W: World>(
             export.orders.withdraw(&changes);
         }
     };
-    // In one step: what was answered until now by any of them is in a snapshot of all.
+    // Queue for all members without awaiting, so that the snapshot includes every write that any of them has
+    // acknowledged.
     let orders = exports.iter().map(|export| {
         let target = export.local_state().map(|local| local.last);
         let target = target.unwrap_or_default();
@@ -282,8 +283,8 @@ async fn carry_out<W: World>(
     for (export, failures, _) in orders {
         let waits = || changes.iter().any(|it| export.orders.has_snapshot(it));
         if let Err(why) = wait_for(export, failures, || !waits()).await {
-            // Nobody waits for it any more: hours later it would be a snapshot of those hours under a name of now. A
-            // publish on its way may carry it all the same, so the answer is "unknown".
+            // Cancel the change, or a snapshot could be taken hours later under today's name. A publish in flight may
+            // still include it, so the outcome is unknown.
             withdraw();
             return Err(unavailable(format!(
                 "the change may not have been published: {why}; check the snapshot list, or try again with the same `request_id`"
@@ -303,7 +304,7 @@ async fn carry_out<W: World>(
     Ok(())
 }
 
-/// Two asked for the same, and the first to hear of a failure took the order of both back.
+/// The error when two requests shared a change, and the first to see a failure cancelled it for both.
 pub(super) fn given_up() -> ControlError {
     unavailable(
         "a concurrent request for the same change failed to publish it; try again".to_owned(),
@@ -326,12 +327,12 @@ pub(super) fn document(export: &str, snapshot: &SnapshotView) -> SnapshotDocumen
     }
 }
 
-/// The moment as a name: `2026-11-26t07.49.04.123z`.
+/// Turns a timestamp into a snapshot name: `2026-11-26t07.49.04.123z`.
 pub(super) fn dated(rfc3339: &str) -> String {
     rfc3339.to_ascii_lowercase().replace(':', ".")
 }
 
-/// Nobody gave it a name: it has the date, also of a restore.
+/// Whether the name was generated: a timestamp, with or without the prefix of a restore.
 fn is_dated(name: &str) -> bool {
     const DATED: &[u8] = b"0000-00-00t00.00.00.000z";
     let date = name.strip_prefix(BEFORE).unwrap_or(name).as_bytes();

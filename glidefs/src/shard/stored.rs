@@ -1,5 +1,5 @@
-//! All volumes of the prefix, a page at a time: those that this node holds, and those that are only in
-//! the store. For people: it costs a LIST and a GET for each of the latter.
+//! Lists all volumes of the prefix in pages, including those that exist only in the store. Meant for operators: it
+//! costs a LIST, and one GET per volume that this node does not hold.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -14,13 +14,13 @@ use crate::control::ExportDocument;
 use crate::export::document::of_parts;
 use crate::export::registry::Registry;
 
-/// Volumes in one answer. Who wants more asks again, from the last name on.
+/// Volumes per page. The client continues from the last name.
 const PAGE_MAX: usize = 200;
-/// Roots that are read at a time.
+/// Concurrent root reads.
 const READS_MAX: usize = 16;
 
-/// The volumes behind the name `after`, in the order of their keys; purged ones among them, as `deleted`, so that a
-/// page costs no more where there are many. `here` is what this node holds.
+/// The volumes after the name `after`, in key order. `here` holds this node's volumes. Purged volumes are listed as
+/// `deleted`, because skipping them would make the cost of a page unbounded.
 pub(super) async fn list_stored<W: World>(
     registry: &Registry<W>,
     here: Vec<ExportDocument>,
@@ -46,10 +46,10 @@ pub(super) async fn list_stored<W: World>(
 
 type Row = (String, Option<ExportDocument>);
 
-/// The first names behind `after`, with what is known of them here. Both lists are complete up to
-/// the last name of the page, because each is up to its own.
+/// Merges the local and stored names after `after` into one page. No name is skipped, because each list is complete up
+/// to its own last name.
 fn page(here: Vec<ExportDocument>, stored: Vec<String>, after: &str) -> Vec<Row> {
-    // As keys sort, which are names with a slash behind: `a-b/` before `a/`.
+    // Sort like the store's keys, which end in a slash: `a-b/` comes before `a/`.
     let key = |name: &str| format!("{name}/");
     let mut rows: BTreeMap<String, Row> = BTreeMap::new();
     for name in stored {
@@ -67,7 +67,7 @@ fn page(here: Vec<ExportDocument>, stored: Vec<String>, after: &str) -> Vec<Row>
     rows.map(|(_, row)| row).take(PAGE_MAX).collect()
 }
 
-/// What the roots say, by name. One that cannot be read does not hide the others.
+/// Describes each volume from its root. An unreadable root does not fail the listing.
 async fn read_all<W: World>(
     bucket: &Bucket<W>,
     names: &[String],
@@ -110,7 +110,7 @@ mod tests {
         all.sort_by_key(|name| format!("{name}/"));
         let (mut met, mut after) = (Vec::new(), String::new());
         loop {
-            // What the store says: its first names behind the one asked for.
+            // Simulate the store's listing after the given name.
             let from = format!("{after}/");
             let behind = all
                 .iter()

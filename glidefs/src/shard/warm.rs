@@ -1,4 +1,4 @@
-//! Bringing an export into the cache because an operator asks for it.
+//! Loads an export into the cache on request.
 
 use blockcache::PageRange;
 use world::World;
@@ -12,7 +12,7 @@ use crate::export::open::options::OpenOptions;
 use crate::export::prefetch::warm_up::{self, Busy, Wanted};
 use crate::export::registry::{Registry, check_name};
 
-/// Returns as soon as it is open: `warm` of the export says how far it is.
+/// Returns once the export is open. Its `warm` field reports the progress.
 pub(super) async fn run<W: World>(
     registry: &Registry<W>,
     name: &str,
@@ -21,7 +21,7 @@ pub(super) async fn run<W: World>(
     let export = match registry.get(name).filter(|it| it.role() != Role::Leaving) {
         Some(export) => export,
         None => {
-            // An open takes the volume: not for a request that is refused.
+            // Validate the request first, because opening takes ownership of the volume.
             check_name(name).map_err(refusal)?;
             if let Seen::Root(root) = Box::pin(registry.context().lazy_bucket.ask(name))
                 .await
