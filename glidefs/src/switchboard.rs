@@ -1,7 +1,7 @@
-//! Several shards that answer the operator as one server.
+//! Routes control requests to several shards, so that they appear as one server.
 //!
-//! What is about one export goes to the shard that has it; what is about all is asked of each and put together (`merged`). With one
-//! shard there is no switchboard: it is asked directly.
+//! A request about one export goes to that export's shard. A server-wide request goes to every shard, and `merged`
+//! combines the responses. A server with one shard has no switchboard.
 
 mod merged;
 
@@ -18,10 +18,10 @@ use crate::control::{
 };
 use crate::export::context::shard_map::ShardMap;
 
-/// Requests that are being put together at a time; more wait in the queue. So many as a shard lets wait: who asks whether the server
-/// lives must not stand behind those that ask a store which says nothing.
+/// Concurrent requests. Any more wait in the queue. This matches a shard's own limit, so that health checks do not
+/// queue behind requests that wait for a hung store.
 const ANSWERS_MAX: usize = 1024;
-/// Between the ids of operations that are one to who asked for them.
+/// Joins the ids of per-shard operations into the single id that the client sees.
 const AND: char = '+';
 
 /// The shards of a server.
@@ -34,12 +34,12 @@ pub struct Switchboard {
 type Answer<T> = Result<T, ControlError>;
 
 impl Switchboard {
-    /// `shards` in their order; `siblings` is the view of any of them.
+    /// `shards` must be in shard order. `siblings` may be any shard's view.
     pub fn new(shards: Vec<Control>, siblings: ShardMap) -> Self {
         Self { shards, siblings }
     }
 
-    /// Answers until the sending ends are gone. Slow answers do not hold up others.
+    /// Handles requests concurrently until all senders are dropped.
     pub async fn serve(&self, mut requests: Receiver<Request>) {
         let mut running = FuturesUnordered::new();
         loop {
@@ -118,8 +118,8 @@ impl Switchboard {
         }
     }
 
-    /// Of every shard, in order; the first refusal stands for all. At the end of the server some have ended before others,
-    /// which say what is left.
+    /// Sends a request to every shard, and returns the responses in order or the first error. During shutdown, shards
+    /// that have already stopped are skipped.
     async fn all<T>(&self, ask: impl Fn(Reply<T>) -> Request) -> Answer<Vec<T>> {
         let asked = self.shards.iter().map(|shard| shard.ask(&ask));
         let mut said = join_all(asked).await;
@@ -130,7 +130,7 @@ impl Switchboard {
         said.into_iter().collect()
     }
 
-    /// Of the first shard that knows it.
+    /// Tries each shard in turn until one does not return `NotFound`.
     async fn found<T>(&self, ask: impl Fn(Reply<T>) -> Request) -> Answer<T> {
         let (last, others) = self.shards.split_last().expect("a server has a shard");
         for shard in others {
@@ -158,20 +158,20 @@ impl Switchboard {
         Ok(reports)
     }
 
-    /// One shard asks the store, and is told what the others hold.
+    /// The first shard lists the store, given the exports of all shards.
     async fn stored(&self, after: String) -> Answer<Vec<ExportDocument>> {
         let held = self.exports().await?;
         let ask = |reply| Request::ListStored(after, held, reply);
         self.shards[0].ask(ask).await
     }
 
-    /// An id may stand for one of each shard.
+    /// The id may combine one operation from each shard.
     async fn operation(&self, id: &str) -> Answer<OperationDocument> {
         let mut found = Vec::new();
         let parts: Vec<&str> = id.split(AND).take(self.shards.len()).collect();
         for (number, part) in parts.iter().enumerate() {
             let ask = |reply| Request::Operation((*part).to_owned(), reply);
-            // Of one request each shard has an operation of the same id.
+            // A request id gives the same operation id on every shard, so match the parts by position.
             found.push(match parts.len() == self.shards.len() {
                 true => self.shards[number].ask(ask).await?,
                 false => self.found(ask).await?,
@@ -180,7 +180,7 @@ impl Switchboard {
         Ok(merged::operations_as_one(found))
     }
 
-    /// All members of a group are open on one shard, and it is asked what is about them.
+    /// Routes a group request. All members of a group are open on the same shard.
     async fn group(&self, request: GroupRequest) {
         let home = match &request {
             GroupRequest::List(..) | GroupRequest::Get(..) => None,
@@ -200,9 +200,9 @@ impl Switchboard {
                 let ask = |reply| Request::Group(GroupRequest::Get(which.clone(), reply));
                 match self.shards[0].ask(ask).await {
                     Ok(group) => self.home_of(&group),
-                    // Any shard can say what became of a request that is repeated.
+                    // The group may be gone, but any shard can report the outcome of a retried request.
                     Err(error) if error.kind == ControlErrorKind::NotFound => None,
-                    // One that does not have the group would fork it without what is not published.
+                    // Do not guess: the wrong shard would fork the group without its unpublished writes.
                     Err(error) => return refuse(request, error),
                 }
             }
@@ -231,7 +231,7 @@ impl Switchboard {
         Some(self.siblings.home(&first.name))
     }
 
-    /// Members as they are where they are open.
+    /// Replaces each member's description with that from the shard where it is open.
     async fn with_members(&self, groups: Answer<Vec<GroupDocument>>) -> Answer<Vec<GroupDocument>> {
         let (mut groups, exports) = (groups?, self.exports().await?);
         for member in groups.iter_mut().flat_map(|group| &mut group.members) {
@@ -243,7 +243,7 @@ impl Switchboard {
         Ok(groups)
     }
 
-    /// What is to become a group is given up by the shards that are not to have it.
+    /// Makes the other shards release the members of a new group, and assigns them to `home`.
     async fn gathered(&self, members: &[String], home: usize) -> Answer<()> {
         for member in members {
             let there = self.siblings.home(member);
@@ -318,7 +318,7 @@ fn refuse(request: GroupRequest, error: ControlError) {
 }
 
 fn send<T>(reply: Reply<T>, answer: Answer<T>) {
-    // Who asked may have gone; that changes nothing here.
+    // The requester may have stopped waiting.
     drop(reply.send(answer));
 }
 
@@ -329,7 +329,8 @@ mod tests {
 
     use super::*;
 
-    /// Whether a request goes to the first shard, once that has failed so to find the group; and what is answered at once.
+    /// Routes a group request whose lookup fails with `kind`. Returns whether it reached the first shard, and any
+    /// immediate error.
     fn routed(kind: ControlErrorKind) -> (bool, Option<ControlErrorKind>) {
         let ((first, mut asked), (second, _idle)) = (Control::new(), Control::new());
         let board = Switchboard::new(vec![first, second], ShardMap::new(2).remove(0));

@@ -1,4 +1,4 @@
-//! What several shards say, as if one had said it. Pure.
+//! Merges the responses of several shards into one. Pure.
 
 use std::collections::BTreeMap;
 
@@ -10,8 +10,8 @@ use crate::control::{
     ServerDocument,
 };
 
-/// Each name once, in order: as it is where it is open, or where most is known of it. Another shard may have what its log holds of
-/// it from before.
+/// Lists each name once, in order. Another shard's log may still have old data of an export, so prefer the shard where
+/// it is open, then the one with the newest data.
 pub(super) fn exports(of_each: Vec<Vec<ExportDocument>>) -> Vec<ExportDocument> {
     let mut found: BTreeMap<String, ExportDocument> = BTreeMap::new();
     for export in of_each.into_iter().flatten() {
@@ -98,7 +98,8 @@ pub(super) fn operations(of_each: Vec<Vec<OperationDocument>>) -> Vec<OperationD
     all
 }
 
-/// What one request began on several shards: it runs as long as one of them does, and has failed if one has.
+/// Merges the operations that one request started on several shards. The result is running while any part runs, and
+/// otherwise failed if any part failed.
 pub(super) fn operations_as_one(of_each: Vec<OperationDocument>) -> OperationDocument {
     let mut all = of_each.into_iter();
     let first = all.next().expect("it was begun somewhere");
