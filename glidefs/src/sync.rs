@@ -1,16 +1,16 @@
-//! Brings what was written to the store: one task for each root, the only one that publishes it. That is the root of one
-//! read-write export, or of those of a group (rule 30).
+//! The sync task, which publishes writes to the store. Each root has one such task, its only writer. The root belongs
+//! to one read-write export or to a group (rule 30).
 //!
 //! ```text
-//! (dirty for `delay`, pressed, or asked) -> cut -> plan -> read, complete -> upload -> publish
-//!            ^                                                                            |
-//!            '----- install the map and mark the cut clean, in one step <-----------------'
+//! (dirty for `delay`, cache pressure or request) -> cut -> plan -> read, fill partial pages -> upload -> publish
+//!            ^                                                                                             |
+//!            '----- install the map and mark the cut clean, in one step <----------------------------------'
 //! ```
 //!
-//! Promises: a root is published only after its segments are in the store and its intent is
-//! durable in the log; a store error loses nothing and repeats only what failed; a fenced or
-//! vanished volume is never written again. Absent: any bound on how long a store may be down, for
-//! the cache's dirty bound slows the writers instead.
+//! A root is published only after its segments are in the store and its intent is durable in the log. A store error
+//! loses nothing, and only the failed part is retried. A fenced or vanished volume is never written again.
+//!
+//! Retries have no time limit: during a long outage, the cache's dirty limit throttles the writers instead.
 
 pub(crate) mod attempt;
 mod fork;
@@ -43,15 +43,14 @@ const BACKOFF: Backoff = Backoff {
     longest: Duration::from_secs(30),
 };
 
-/// The longest that a detach leaves the store alone where the server ends: it has a bound for that
-/// (`DETACH_WAIT_MAX` of the shard), and one more try must fit in. What is not detached then can be opened
-/// elsewhere by force alone, which is worse than one request too early.
+/// Caps `Retry-After` for a detach during shutdown, so that another attempt fits within the shard's `DETACH_WAIT_MAX`.
+/// A volume that is not detached by then needs a forced takeover, which is worse than one early request.
 pub(crate) const ENDING_ASKED_MAX: Duration = Duration::from_secs(5);
 
-/// A step of a sync that takes longer is said to. Several times what a slow store takes for the largest.
+/// A sync step that makes no progress for this long is logged. This is several times a slow store's longest request.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
 
-/// Why a sync did not get through.
+/// Why a sync failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum SyncError {
     #[error(transparent)]
@@ -60,13 +59,13 @@ pub(crate) enum SyncError {
     Read(#[from] ReadError),
     #[error(transparent)]
     Cache(#[from] CacheError),
-    /// Not an error but a race: look again, at once.
+    /// A race rather than a failure: start over at once.
     #[error("the volume was written or published concurrently")]
     Overtaken,
 }
 
 impl SyncError {
-    /// For how long the store asked to be left alone, if it did.
+    /// The store's `Retry-After`, if any.
     fn retry_after(&self) -> Option<Duration> {
         match self {
             Self::Volume(error) => error.retry_after(),
@@ -75,8 +74,7 @@ impl SyncError {
         }
     }
 
-    /// What is to be published cannot be read, and no try will change that: here, or in the store, where a page was
-    /// written in part.
+    /// Whether the cut's data is permanently unreadable: in the log, or in the store for a partially written page.
     fn is_of_the_content(&self) -> bool {
         match self {
             Self::Cache(error) | Self::Read(ReadError::Cache(error)) => {
@@ -92,17 +90,17 @@ impl SyncError {
 #[derive(Debug)]
 pub(crate) struct Syncer<W: World> {
     context: Rc<ShardContext<W>>,
-    /// One export, or those of all members of a group; from the moment on when the store was reached in its order.
+    /// One export, or all members of a group. They are in the group's order once the store has been reached.
     members: Vec<Member<W>>,
-    /// Not before this may the root be written again (rule 29).
+    /// The earliest time for the next write of the root (rule 29).
     turn: Cell<Instant>,
-    /// The intent of which the store has not heard, and never will if it is taken back.
+    /// The nonce of an intent that has not been sent to the store, and that the next intent can therefore withdraw.
     unsent: Cell<Option<Id>>,
     /// The last upload succeeded within the minimum interval between publishes.
     uploads_quickly: Cell<bool>,
 }
 
-/// What is to be done next.
+/// The task's next action.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Work {
     Sync,
@@ -110,7 +108,7 @@ enum Work {
     End,
 }
 
-/// Whether the task goes on.
+/// Whether the task continues.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Task {
     GoesOn,
@@ -120,19 +118,19 @@ enum Task {
 /// What an error means for the exports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Verdict {
-    /// Try again later, with everything kept.
+    /// Retry later, keeping all state.
     Again,
     Fenced,
     Vanished,
-    /// The log takes nothing more: there is nothing to publish from.
+    /// The log has stopped, so nothing more can be published.
     Halt,
 }
 
-/// Starts the task of an export, or of those of all members of a group: all `ReadWrite`, all with their volumes, or all
-/// resumed without the store. It ends with that role of all of them, and leaves nothing behind.
+/// Starts the sync task of an export or group. All exports must be `ReadWrite`, and either all have their stored
+/// volumes or all were resumed without the store. The task ends when they leave that role.
 pub(crate) fn start<W: World>(context: &Rc<ShardContext<W>>, exports: &[Rc<Export<W>>]) {
     assert!(!exports.is_empty(), "a task has something to publish");
-    // The open wrote the root a moment ago, or the process before this one may have.
+    // The open, or the previous process, may have just written the root.
     let turn = context.world.now() + context.config.sync.publish_interval_min;
     let mut members = Vec::with_capacity(exports.len());
     for export in exports {
@@ -172,7 +170,7 @@ impl<W: World> Syncer<W> {
             }
             match self.next_work().await {
                 Work::Sync => {}
-                // Whoever connects from now on opens the volumes anew, after this task has ended.
+                // From here on, a connecting client waits for this task to end and then reopens the volumes.
                 Work::Leave if self.begin_leaving() => {}
                 Work::Leave => continue,
                 Work::End => return,
@@ -183,7 +181,7 @@ impl<W: World> Syncer<W> {
         }
     }
 
-    /// The first: what is said once for all is said of it.
+    /// The first member, which holds the state that is kept once per group.
     fn lead(&self) -> &Member<W> {
         self.members.first().expect("one at least")
     }
@@ -200,7 +198,7 @@ impl<W: World> Syncer<W> {
         self.members.iter().map(|it| it.local.clone()).collect()
     }
 
-    /// Of all, for people.
+    /// The members' names, for log messages.
     fn names(&self) -> String {
         let names: Vec<&str> = self.members.iter().map(|it| it.export.name()).collect();
         names.join(", ")
@@ -210,12 +208,12 @@ impl<W: World> Syncer<W> {
         self.members.iter().map(Member::state).collect()
     }
 
-    /// What they are in the store, as one.
+    /// The members' stored volumes, as one unit.
     fn together(&self) -> Result<Members<W>, VolumeError> {
         Members::of(self.members.iter().map(Member::volume).collect())
     }
 
-    /// In the order in which the store has them. Where they are not what is published together, each publish says so.
+    /// Sorts the members into the stored group's order. If they do not form a group, each publish reports that.
     fn put_in_order(&mut self) {
         let Ok(together) = self.together() else {
             return;
@@ -225,7 +223,7 @@ impl<W: World> Syncer<W> {
         self.members.sort_by_key(place);
     }
 
-    /// Looks at the state after every event until there is something to do.
+    /// Waits until there is work, rechecking the state after every event.
     async fn next_work(&self) -> Work {
         loop {
             if !self.members.iter().all(Member::is_writable) {
@@ -262,8 +260,8 @@ impl<W: World> Syncer<W> {
         }
     }
 
-    /// When all are to be given up, if nobody connects before; none while somebody is at one of them. The order to one is
-    /// an order to all: the right to write is theirs together.
+    /// When to detach unless a client connects first, or `None` while any member is in use. A detach request for one
+    /// member applies to all, because they share ownership.
     fn leave_at(&self) -> Option<Instant> {
         let mut members = self.members.iter();
         let is_ordered = members.any(|it| it.export.orders.is_leaving());
@@ -272,7 +270,7 @@ impl<W: World> Syncer<W> {
         each?.into_iter().max()
     }
 
-    /// In one step: from here on nobody writes to any. False if one cannot go yet.
+    /// Stops writes to all members atomically. Returns false if one of them cannot detach yet.
     fn begin_leaving(&self) -> bool {
         let may_leave = self.members.iter().all(|it| it.export.may_leave());
         if may_leave {
@@ -281,7 +279,7 @@ impl<W: World> Syncer<W> {
         may_leave
     }
 
-    /// Ends the right to write of all.
+    /// Ends every member's right to write.
     fn end(&self, role: Role) {
         for member in &self.members {
             member.export.end(role);
@@ -299,7 +297,7 @@ impl<W: World> Syncer<W> {
         race(timer, any(news)).await;
     }
 
-    /// One cut, or one change of the root without one, until it is published or never will be.
+    /// Publishes one cut, or one root change without a cut. Retries until it succeeds or never can.
     async fn sync(&self) -> Task {
         let (mut attempt, mut kept) = (None, Kept::default());
         let mut failures = 0;
@@ -321,7 +319,7 @@ impl<W: World> Syncer<W> {
                 }
                 Err(SyncError::Overtaken) => {
                     if let Some(attempt) = attempt.take() {
-                        // What was uploaded is older than what is published by now.
+                        // The uploads are older than the cut that is now published.
                         self.give_back(&kept.and(&attempt)).await;
                         kept = Kept::default();
                     }
@@ -335,8 +333,8 @@ impl<W: World> Syncer<W> {
                     if self.back_off(failures, error.retry_after()).await == Task::Ends {
                         return Task::Ends;
                     }
-                    // Pages that were written again meanwhile would go to the store twice, with this cut
-                    // and with the next. What is there already is used.
+                    // Switch to a newer cut, so that pages overwritten meanwhile are not uploaded twice. Segments that
+                    // are already uploaded are reused.
                     if let Some(attempt) = attempt.take_if(|it| it.is_replaceable(&kept, &error)) {
                         kept = kept.and(&attempt);
                     }
@@ -345,14 +343,14 @@ impl<W: World> Syncer<W> {
         }
     }
 
-    /// Of uploads that no publish will name any more.
+    /// Discards uploads that no publish will reference.
     async fn give_back(&self, kept: &Kept) {
         for (member, uploaded) in self.members.iter().zip(kept.uploaded()) {
             member.give_back(uploaded).await;
         }
     }
 
-    /// Says it if the store keeps us waiting: one that is silent fails a request only after minutes.
+    /// Runs `step` and logs a warning if it stalls, because a request to a hung store takes minutes to fail.
     async fn watched<T>(&self, step: impl Future<Output = T>) -> T {
         let mut step = Box::pin(step);
         let world = &self.context.world;
@@ -366,7 +364,7 @@ impl<W: World> Syncer<W> {
             if let First::Left(done) = race(&mut step, world.sleep(SILENCE_MAX)).await {
                 return done;
             }
-            // A large cut takes its time.
+            // A large cut is not stalled as long as its segments keep completing.
             if uploaded() == before {
                 break;
             }
@@ -381,8 +379,8 @@ impl<W: World> Syncer<W> {
         self.states().iter().map(|state| state.dirty_bytes).sum()
     }
 
-    /// A page that is to be completed may be gone from the store because another owner has collected it: then this
-    /// one is fenced, and would never find out by publishing.
+    /// Checks the epoch if an object is missing. A new owner may have collected the data needed to complete a partial
+    /// page. This node is then fenced, but would never get as far as the publish that reveals it.
     async fn explained(&self, error: SyncError) -> SyncError {
         let is_missing = match &error {
             SyncError::Volume(error) | SyncError::Read(ReadError::Volume(error)) => {
@@ -390,7 +388,7 @@ impl<W: World> Syncer<W> {
             }
             _ => false,
         };
-        // Whoever takes one of a group has taken all.
+        // Checking one member is enough, because a takeover takes the whole group.
         let volume = self.export().frames().volume();
         match volume.filter(|_| is_missing) {
             Some(volume) => match Box::pin(volume.check_epoch()).await {
@@ -401,7 +399,7 @@ impl<W: World> Syncer<W> {
         }
     }
 
-    /// What a failed step leaves in `attempt` is taken up by the next.
+    /// Begins, uploads and publishes. After a failure, the next call resumes from the progress left in `attempt`.
     async fn step(&self, attempt: &mut Option<Attempt<W>>, kept: &Kept) -> Result<(), SyncError> {
         if attempt.is_none() {
             *attempt = Box::pin(self.begin(kept)).await?;
@@ -441,13 +439,13 @@ impl<W: World> Syncer<W> {
         }
     }
 
-    /// Says it once per outage, to the log and to those who wait for a drain.
+    /// Handles a failed step: logs it once per outage, and notifies the callers that wait for a drain.
     async fn failed(&self, error: &SyncError) -> Task {
         for member in &self.members {
             member.export.count(|io| io.sync_errors += 1);
         }
         let task = self.judge(error).await;
-        // Forks of them wait for what failed.
+        // Pending forks are waiting for this publish too.
         let mut states = self.members.iter().filter_map(|it| it.local.state());
         if states.any(|state| !state.forks.is_empty()) {
             self.context.lineage.news.notify_waiters();
@@ -455,7 +453,7 @@ impl<W: World> Syncer<W> {
         task
     }
 
-    /// For who has to act: which bytes of which volume, where the log can say no more than where it lies in its file.
+    /// The error text for the operator. Translates the log offset of a corrupt page into a volume and an offset.
     fn text_of(&self, error: &SyncError) -> String {
         let SyncError::Cache(CacheError::Damaged { at, .. }) = error else {
             return error.to_string();
@@ -481,7 +479,7 @@ impl<W: World> Syncer<W> {
             }
             Verdict::Fenced => {
                 match self.dirty_bytes() {
-                    // So it is whenever a machine moves.
+                    // This is normal whenever a VM migrates.
                     0 => {
                         tracing::info!(export = %self.names(), %error, "another node took over the volume; all of this node's writes were published");
                     }
@@ -505,7 +503,7 @@ impl<W: World> Syncer<W> {
                 for member in &self.members {
                     member.export.orders.halt(text.clone());
                 }
-                // Who waits for the detach must not wait for a task that has ended.
+                // Release the callers that wait for the detach, because this task is ending.
                 if self.export().role() == Role::Leaving {
                     self.end(Role::Closed);
                 }
@@ -515,7 +513,7 @@ impl<W: World> Syncer<W> {
         Task::Ends
     }
 
-    /// To those who wait for one of them.
+    /// Reports the failure to the waiters of every member.
     fn tell_failure(&self, text: &str) {
         for member in &self.members {
             member.export.orders.failed(text.to_owned());
@@ -528,7 +526,8 @@ impl<W: World> Syncer<W> {
         }
     }
 
-    /// Apart from each other: an outage must not hide that credentials ran out in it.
+    /// Logs temporary and lasting failures separately, so that an outage does not hide credentials that expire during
+    /// it.
     fn say_failure(&self, error: &SyncError) {
         let (names, causes) = (self.names(), &self.export().causes);
         let now = self.context.world.now();
@@ -546,8 +545,8 @@ impl<W: World> Syncer<W> {
         }
     }
 
-    /// Waits before the next attempt. A detach that does not get through is given up as soon as
-    /// somebody wants to open one of the volumes: opening raises the epochs, so it cannot land later.
+    /// Waits before the next attempt. A failing detach is abandoned as soon as a caller wants to open one of the
+    /// volumes. Opening raises the epoch, so the detach cannot take effect later.
     async fn back_off(&self, failures: u32, asked: Option<Duration>) -> Task {
         let world = &self.context.world;
         let mut chance = [0; 4];
@@ -565,7 +564,7 @@ impl<W: World> Syncer<W> {
             let members = self.members.iter();
             let wakes = members.map(|it| it.export.orders.wake.notified());
             let woken = any(wakes.collect());
-            // Looked at again after each order: the server may end in the middle of a minute that was asked for.
+            // Recomputed after each wake-up, because a shutdown may begin during a long `Retry-After`.
             let kept = match asked {
                 Some(asked) if is_leaving && self.context.closing.get() => {
                     Some(asked.min(ENDING_ASKED_MAX))
@@ -579,8 +578,7 @@ impl<W: World> Syncer<W> {
         }
     }
 
-    /// That a detach waits because the store wants it: whoever waits for the volume elsewhere would look in vain for a
-    /// fault.
+    /// Logs that `Retry-After` is delaying a detach, which explains why another node cannot open the volume yet.
     fn say_asked(&self, asked: Option<Duration>, now: Instant) {
         let is_leaving = self.export().role() == Role::Leaving;
         let Some(asked) = asked.filter(|_| is_leaving) else {
@@ -592,13 +590,13 @@ impl<W: World> Syncer<W> {
     }
 }
 
-/// The volumes, by what the log calls them too.
+/// The volumes' ids, which the log uses too.
 fn ids<W: World>(volumes: &[Volume<W>]) -> Vec<Id> {
     let ids = volumes.iter().map(|volume| volume.root().volume);
     ids.collect()
 }
 
-/// What a pass did, for the meters.
+/// Adds a maintenance pass to the export's metrics.
 pub(crate) fn count<W: World>(export: &Export<W>, tidied: &MaintenanceReport) {
     export.count(|io| {
         io.repacked_bytes += tidied.repacked.moved_bytes;
@@ -625,7 +623,7 @@ fn verdict(error: &SyncError) -> Verdict {
     }
 }
 
-/// It passes by itself; otherwise a person should look.
+/// Whether the error is temporary. Otherwise it needs an operator.
 fn is_passing(error: &SyncError) -> bool {
     match error {
         SyncError::Volume(error) => is_temporary(error),

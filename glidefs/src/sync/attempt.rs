@@ -1,7 +1,7 @@
-//! One change of the root on its way: begun, uploaded, published. Each part may fail and be taken
-//! up again; what succeeded is kept.
+//! One update of the root, in three steps: begin, upload and publish. A failed step can be retried without redoing the
+//! work that succeeded.
 //!
-//! The volumes of a group are cut, uploaded and published together, by one change (rule 30); one alone is a group of one.
+//! The volumes of a group are cut, uploaded and published together (rule 30). A standalone volume is a group of one.
 
 use std::cell::{Cell, OnceCell, RefCell};
 
@@ -23,52 +23,54 @@ use crate::export::context::cut_budget::Reservation;
 use crate::export::journal::{self, Journal};
 use crate::export::prefetch::boot;
 
-/// Segments of all exports that are read and sealed at a time.
+/// Segments that are read and sealed concurrently, across all exports.
 pub(crate) const PACKING_MAX: usize = 4;
-/// Exports that are tidied at a time: sixteen at once took half a gigabyte.
+/// Concurrent maintenance passes. Sixteen at once used half a gigabyte.
 pub(crate) const TIDYING_MAX: usize = 1;
-/// How often a newer cut takes the place of one of which something is in the store.
+/// How often a partly uploaded cut may be replaced by a newer one.
 const REPLACEMENTS_MAX: u32 = 4;
 
-/// A change of the root that was decided and is durable in the log as an intent.
+/// A root update whose intent is durable in the log.
 #[derive(Debug)]
 pub(crate) struct Attempt<W: World> {
     pub(super) nonce: Id,
     state: VolumeState,
-    /// Of each member, in their order.
+    /// One per member, in order.
     parts: Vec<Part<W>>,
-    /// The store may have heard of the nonce: it stands for these cuts from now on.
+    /// The nonce may have reached the store, so it is now bound to these cuts.
     is_sent: Cell<bool>,
     _extents: Reservation,
 }
 
-/// What the change is for one member.
+/// One member's part of the update.
 #[derive(Debug)]
 struct Part<W: World> {
-    /// What its root will say. Without a cut: what it says now.
+    /// The seq to publish. Without a cut, the one that is already published.
     seq: Seq,
-    /// Until it was read, or could not be uploaded. The log keeps the records until they are
-    /// published, so it can be taken again.
+    /// Held until the first upload succeeds or fails. The log keeps the records until they are published, so the cut
+    /// can be taken again.
     cut: RefCell<Option<Cut<W>>>,
     segments: Vec<Segment>,
     size_bytes: Option<u64>,
     limits: Option<Limits>,
     generation: Option<u64>,
     snapshots: Vec<SnapshotChange>,
-    /// Made before the store heard of anything: each try of the publish carries the same.
+    /// Generated up front, so that every retry of the publish carries the same key.
     data_key: Option<NewDataKey>,
     forks: ForksDue,
-    /// What the guest read first, as a drain has laid it out.
+    /// The boot object built by a drain.
     drained_boot: Option<BootObject>,
-    /// The same of a detach, which is newer, once that was decided.
+    /// The boot object built for a detach, which takes precedence. Set at most once.
     boot: OnceCell<Option<BootObject>>,
 }
 
 impl<W: World> Attempt<W> {
-    /// True if a newer cut should take its place: the newest is always less to upload
-    /// than this one and then the next. Not for a detach, whose cut is the last one, and not for ever: where
-    /// more is written than a bad store takes, a cut that grows with each try would never be whole. But one of which
-    /// something cannot be read never will be, and in the newest that may have been written again.
+    /// Whether a failed attempt should be replaced by a newer cut, which is always less to upload than this cut plus
+    /// the next.
+    ///
+    /// A detach is never replaced, because its cut is the last. Replacements are limited, because a cut that grows with
+    /// each retry never completes if writes outpace the store. A cut with unreadable data is exempt: it can never
+    /// complete, and a newer one may have overwritten that data.
     pub(super) fn is_replaceable(&self, kept: &Kept, error: &SyncError) -> bool {
         let has_news = self.uploaded_count() > kept.uploaded_count();
         let is_due = !has_news || kept.replacements < REPLACEMENTS_MAX || error.is_of_the_content();
@@ -102,28 +104,28 @@ impl<W: World> Part<W> {
     }
 }
 
-/// What is in the store of cuts that a newer one took the place of, and was not published yet.
+/// The unpublished uploads of replaced cuts, kept for reuse.
 #[derive(Debug, Default)]
 pub(crate) struct Kept {
-    /// Of each member, in their order; empty: nothing.
+    /// One per member, in order. Empty if no cut was replaced.
     parts: Vec<KeptPart>,
-    /// How often something was in the store by then.
+    /// How many of the replaced cuts had uploaded new segments.
     replacements: u32,
 }
 
-/// The same of one member.
+/// One member's kept uploads.
 #[derive(Debug, Default)]
 struct KeptPart {
-    /// Of the last of the cuts.
+    /// The seq of the last replaced cut.
     seq: Seq,
     /// In write order: the later ones win.
     uploaded: Vec<Uploaded>,
-    /// Pages of that cut that are not in the store as they were in it.
+    /// The pages of that cut that were not uploaded.
     lacking: Vec<PageRange>,
 }
 
 impl Kept {
-    /// Of each member, in their order.
+    /// Each member's uploads, in member order.
     pub(super) fn uploaded(&self) -> impl Iterator<Item = &[Uploaded]> {
         self.parts.iter().map(|part| &*part.uploaded)
     }
@@ -132,7 +134,7 @@ impl Kept {
         self.uploaded().map(<[Uploaded]>::len).sum()
     }
 
-    /// With what came of an attempt that began with this.
+    /// Adds the progress of an attempt that started from `self`.
     pub(super) fn and<W: World>(&self, attempt: &Attempt<W>) -> Self {
         let has_news = attempt.uploaded_count() > self.uploaded_count();
         Self {
@@ -142,7 +144,7 @@ impl Kept {
     }
 }
 
-/// A segment of a cut, by the pages that it is to hold; without any, it was of an older one.
+/// A segment of a cut. Its plan is empty if it was uploaded for an earlier cut.
 #[derive(Debug)]
 struct Segment {
     plan: SegmentPlan,
@@ -156,7 +158,8 @@ impl Segment {
 }
 
 impl<W: World> Syncer<W> {
-    /// Takes the cut. None if there is nothing to change. What is `kept` is not uploaded again.
+    /// Takes the cut and plans its segments, reusing the uploads in `kept`. Returns `None` if there is nothing to
+    /// publish.
     pub(super) async fn begin(&self, kept: &Kept) -> Result<Option<Attempt<W>>, SyncError> {
         let nonce = journal::nonce(
             &self.context.world,
@@ -166,7 +169,7 @@ impl<W: World> Syncer<W> {
         if leaving {
             self.reach().await?;
         }
-        // All at one moment, and decided before the store hears of any of it.
+        // Read all members' requests at one instant, before anything is sent to the store.
         let sizes: Vec<Option<u64>> = self.members.iter().map(Member::new_size).collect();
         let is_asked = leaving
             || sizes.iter().any(Option::is_some)
@@ -187,7 +190,7 @@ impl<W: World> Syncer<W> {
             .map(|cut| cut.extents.len());
         let extents = self.context.cuts.reserve(extents.sum());
         if leaving {
-            // Before the store hears of it: after the detach no start may resume this epoch.
+            // Record the detach in the log before the store, so that no restart resumes this epoch afterwards.
             for member in &self.members {
                 member.local.detached().await?;
             }
@@ -217,7 +220,7 @@ impl<W: World> Syncer<W> {
     }
 
     fn extents_max(&self, kept: &Kept, leaving: bool) -> usize {
-        // A detach goes with the last cut. Only what a vanished client had under way can be left for it.
+        // A detach must include all writes. Only those that a vanished client had in flight can remain by then.
         if leaving || self.journal().is_some_and(Journal::has_inherited_session) {
             return usize::MAX;
         }
@@ -240,8 +243,8 @@ impl<W: World> Syncer<W> {
         usize::try_from(writes.sum::<u64>()).expect("each has a record in memory")
     }
 
-    /// The intent is durable with the cut, before the store hears of either (rules 5, 11). None if nothing is to be
-    /// published: nothing was written, or may be published, and nobody has asked.
+    /// Takes the cut and makes it durable with its intent, before contacting the store (rules 5, 11). Returns `None` if
+    /// no writes can be published and no publish was requested.
     async fn cut(
         &self,
         nonce: Id,
@@ -251,7 +254,7 @@ impl<W: World> Syncer<W> {
         let root = self.export().root().expect("the store was reached before");
         let intent = NewIntent {
             nonce,
-            // All members have the same root, or there is one.
+            // All members share one root.
             replaces: root.etag,
             unsent: self.unsent.replace(Some(nonce)),
         };
@@ -264,8 +267,7 @@ impl<W: World> Syncer<W> {
         let mut cuts = Vec::with_capacity(seqs.len());
         for (member, seq) in self.members.iter().zip(seqs) {
             if seq > member.state().published {
-                // Something was written since the look for a cut: then there is one now. The
-                // intent is never sent.
+                // A write arrived since the attempt to cut, so start over. This intent is never sent.
                 return Err(SyncError::Overtaken);
             }
             cuts.push(CutPart { seq, cut: None });
@@ -273,7 +275,7 @@ impl<W: World> Syncer<W> {
         Ok(Some(cuts))
     }
 
-    /// For a publish of these cuts.
+    /// Each member's snapshot changes to publish with these cuts.
     fn snapshots_due(&self, seqs: &[Seq]) -> Vec<Vec<SnapshotChange>> {
         let members = self.members.iter().zip(seqs);
         let due = members.map(|(member, seq)| {
@@ -283,20 +285,19 @@ impl<W: World> Syncer<W> {
         of_all(due.collect())
     }
 
-    /// Asks the store for the root, and looks at nothing but that it answers. What is noted in the log
-    /// before a detach keeps a restart from serving while the store is silent, so a store that is
-    /// known to be silent must not cost that. Whatever the root says, the swap finds out.
+    /// Checks that the store responds. Once the log records a detach, a restart cannot serve the volume during an
+    /// outage, so a detach must not begin while the store is down. The root's contents are left for the CAS to check.
     async fn reach(&self) -> Result<(), SyncError> {
         let bucket = self.context.lazy_bucket.bucket().await?;
         bucket.root(self.export().name()).await?;
         Ok(())
     }
 
-    /// Uploads the segments that are not in the store yet, several at a time; stops at the first
-    /// failure. A root must never name a segment that is not there.
+    /// Uploads the remaining segments concurrently, and stops at the first failure. A root must never reference a
+    /// missing segment.
     pub(super) async fn upload(&self, attempt: &Attempt<W>) -> Result<(), SyncError> {
-        // Not kept over a failure: what a cut holds cannot go, so one volume that cannot be uploaded
-        // would in the end stop the writers of all.
+        // Drop the cuts on failure. A cut pins log space, so one volume that cannot upload would eventually block all
+        // writers.
         let mut cuts = Vec::with_capacity(self.members.len());
         for (member, part) in self.members.iter().zip(&attempt.parts) {
             let cut = part.cut.take();
@@ -313,7 +314,7 @@ impl<W: World> Syncer<W> {
         Ok(())
     }
 
-    /// Once, whatever comes of it: the detach can do without.
+    /// Builds the boot objects for a detach. They are optional, so a failure is not retried.
     async fn lay_out(&self, attempt: &Attempt<W>) {
         let members = self.members.iter().zip(&attempt.parts);
         let undecided = members.filter(|(_, part)| part.boot.get().is_none());
@@ -324,8 +325,8 @@ impl<W: World> Syncer<W> {
         join_all(laid.collect()).await;
     }
 
-    /// An export, or group, stands in the queues with one segment at a time, and behind all others when it comes
-    /// back: so those that sync at once share the turns evenly, and one alone has them all.
+    /// An export or group queues for one upload permit at a time, and rejoins at the back. Concurrent syncs thus share
+    /// the permits evenly, and a lone sync gets them all.
     async fn upload_all(
         &self,
         attempt: &Attempt<W>,
@@ -341,14 +342,14 @@ impl<W: World> Syncer<W> {
         let turns = stream::iter(open)
             .take_while(|_| std::future::ready(failure.borrow().is_none()))
             .then(async |(member, cut, segment)| {
-                // Before the data is read: it bounds the memory that all syncs together take. Few are
-                // packed at a time, so that what waits for a slow store is what is sealed.
+                // Take the permit before reading, to bound the memory of all syncs. Few segments are packed at a time,
+                // so most of those that wait for a slow store are already compressed.
                 let turn = self.context.uploads.turn().await;
                 let packing = self.context.packing.acquire().await.expect("never closed");
                 ((member, cut, segment), turn, packing)
             });
         let uploads = turns.map(async |((member, cut, segment), turn, packing)| {
-            // It may have stood in the queue when another failed.
+            // Another upload may have failed while this one was queued.
             if failure.borrow().is_some() {
                 return;
             }
@@ -365,12 +366,12 @@ impl<W: World> Syncer<W> {
         failure.into_inner().map_or(Ok(()), Err)
     }
 
-    /// Makes it the state of all members.
+    /// Publishes the attempt for all members.
     pub(super) async fn publish(&self, attempt: &Attempt<W>) -> Result<(), SyncError> {
         self.context.world.sleep_until(self.turn.get()).await;
         let together = self.together()?;
-        // Both before and behind: an attempt that fails may have been carried out, and at any moment
-        // between the two. Of one that is unclear the store has seen a write as well.
+        // Restart the interval both before and after, because even a failed or ambiguous attempt may have written the
+        // root at any time in between.
         self.take_turn();
         attempt.is_sent.set(true);
         for (member, part) in self.members.iter().zip(&attempt.parts) {
@@ -388,7 +389,7 @@ impl<W: World> Syncer<W> {
         let published = Box::pin(together.publish(&self.changes(attempt))).await;
         self.take_turn();
         if let Err(VolumeError::Overtaken { .. }) = published {
-            // It was installed in this very step, in all of them.
+            // The newer root has just been installed in all members, with no await since.
             for member in &self.members {
                 let root = member.volume().root();
                 member.local.published(root.cut, root.nonce);
@@ -397,8 +398,8 @@ impl<W: World> Syncer<W> {
             return Err(SyncError::Overtaken);
         }
         let published = published?;
-        // From here to the end of the step nothing waits: a reader finds a page either dirty in the
-        // log or in the installed map, never in neither.
+        // No await until the cuts are marked clean, so that a reader always finds a page in the log or in the installed
+        // map.
         let roots = together.install(published);
         for ((member, part), root) in self.members.iter().zip(&attempt.parts).zip(&roots) {
             member.published(part, root);
@@ -407,7 +408,7 @@ impl<W: World> Syncer<W> {
         Ok(())
     }
 
-    /// The root is written now: the next write of it waits.
+    /// Starts the minimum interval until the next write of the root.
     fn take_turn(&self) {
         let interval = self.context.config.sync.publish_interval_min;
         self.turn.set(self.context.world.now() + interval);
@@ -417,7 +418,7 @@ impl<W: World> Syncer<W> {
         let states = self.members.iter().map(Member::state);
         let intents = states.flat_map(|state| state.intents);
         let mut ours: Vec<Id> = Vec::new();
-        // One of a crash between two members may be known to some of them alone.
+        // Collect from all members, because a crash may have left an intent in only some of them.
         for intent in intents {
             if intent.nonce != attempt.nonce && !ours.contains(&intent.nonce) {
                 ours.push(intent.nonce);
@@ -430,7 +431,7 @@ impl<W: World> Syncer<W> {
 }
 
 impl<W: World> Member<W> {
-    /// Its part of an attempt, but for its snapshots.
+    /// Builds this member's part of an attempt, except for its snapshots.
     async fn part(
         &self,
         cut: CutPart<W>,
@@ -447,7 +448,7 @@ impl<W: World> Member<W> {
             seq,
             cut: RefCell::new(cut),
             segments,
-            // A fork has the size that its parent had.
+            // Defer a resize, because a fork must get the size that its parent had.
             size_bytes: size_bytes.filter(|_| forks.begun.is_empty()),
             limits: self.export.orders.limits(),
             generation: self.export.orders.generation(),
@@ -459,20 +460,21 @@ impl<W: World> Member<W> {
         })
     }
 
-    /// What is in the store already, and behind it what is to be uploaded: all the rest.
-    /// Frees the cut's extent list, which the plan replaces.
+    /// The reused segments, followed by those that remain to be uploaded. Frees the cut's extent list, which the plan
+    /// replaces.
     async fn segments(
         &self,
         cut: &mut Cut<W>,
         kept: Option<&KeptPart>,
     ) -> Result<Vec<Segment>, SyncError> {
-        // A bounded cut may end before one that had fewer extents, or ended elsewhere, when it was taken.
+        // A size-limited cut may end before the cut that it replaces, whose uploads then cannot be reused.
         let kept = kept.filter(|kept| kept.seq <= cut.seq && !kept.uploaded.is_empty());
         let extents = std::mem::take(&mut cut.extents);
         let extents = match kept {
             None => extents,
             Some(kept) => {
-                // Whatever else the cut holds, the one before held, and it is in the store.
+                // Upload only the pages that were rewritten or not yet uploaded. The earlier cut's uploads cover the
+                // rest.
                 let mut wanted = self.local.rewritten(kept.seq, cut.seq).await?;
                 #[cfg(feature = "planted")]
                 if self.context.config.keeps_rewritten {
@@ -496,7 +498,7 @@ impl<W: World> Member<W> {
         Ok(there.chain(rest).collect())
     }
 
-    /// Its part is in the store, and its map is installed, in this very step.
+    /// Updates the log and the requests after a publish. Must follow the map's installation with no await in between.
     fn published(&self, part: &Part<W>, root: &RootView) {
         let orders = &self.export.orders;
         self.forks_published(&self.volume(), &part.forks);
@@ -540,8 +542,8 @@ fn change<W: World>(attempt: &Attempt<W>, part: &Part<W>, ours: &[Id]) -> Publis
     }
 }
 
-/// A snapshot of a group is taken of all members by one publish, or it would show two moments: where the cut of one does
-/// not have what was answered before it was asked for, it waits.
+/// Keeps a group snapshot only if it is due in all members, so that one publish captures a single point in time. It is
+/// deferred while any member's cut lacks a write that was acknowledged before the request.
 fn of_all(mut due: Vec<Vec<SnapshotChange>>) -> Vec<Vec<SnapshotChange>> {
     let is_of_one = |change: &SnapshotChange| match change {
         SnapshotChange::Take { name, .. } => is_of_fork(name),

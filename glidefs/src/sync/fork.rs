@@ -1,13 +1,13 @@
-//! The way of a fork into the store that is open here already (rules 20, 22).
+//! Publishes a live fork, which is already open on this node (rules 20, 22).
 //!
 //! ```text
-//! its parent's task: publish exactly the fork's cut, with a snapshot of it
-//! its own task:      pin, read that snapshot, create the root as its owner -> attach it in the log -> sync
-//! its parent's task: drop the snapshot, beside whatever is published next
+//! parent's task: publish exactly the fork's cut, with a snapshot of it
+//! fork's task:   pin, read that snapshot, create the root as its owner -> attach it in the log -> sync
+//! parent's task: drop the snapshot with its next publish
 //! ```
 //!
-//! Whatever dies in between, the store holds what the fork needs for as long as it needs it: the snapshot goes only
-//! after the log knows that the fork's own root is there, and that has a pin. Each step may be taken again.
+//! The fork's data survives a crash at any point: the snapshot is dropped only after the log records that the fork's
+//! root exists, and that root has a pin. Every step can be repeated.
 
 use std::cell::Cell;
 use std::convert::Infallible;
@@ -27,77 +27,77 @@ use crate::export::open::refusals::refused;
 use crate::export::prefetch::boot;
 use crate::export::read::fork_base::Base;
 
-/// Snapshots that nobody needs any more wait for a publish; so many force one, or no more forks could be noted.
+/// Obsolete fork snapshots normally wait for the next publish. This many force one, to leave room for new forks.
 const ENDED_MAX: usize = FORKS_MAX / 2;
-/// So many answers in a row that its parent's root is not there end a fork, after about a minute. What a gateway does
-/// not find for a moment is there again by then.
+/// Consecutive reads that find the parent's root missing before the fork is declared lost. They span about a minute,
+/// which outlasts a gateway's spurious 404.
 const PARENT_ABSENCES_MAX: u32 = 8;
-/// Between two looks whether somebody waits for the room that a fork holds, once somebody did.
+/// Pause after releasing the fork's cut, before checking again whether writers need the log space.
 const LET_GO_PAUSE: Duration = Duration::from_millis(200);
 
 /// What a publish does for the forks of a volume.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct ForksDue {
-    /// They get a snapshot of the cut.
+    /// Forks that get a snapshot of this cut.
     pub(super) begun: Vec<Id>,
-    /// They need theirs no more.
+    /// Forks whose snapshot is no longer needed.
     pub(super) ended: Vec<Id>,
 }
 
-/// What becomes of a fork whose cut was passed without a snapshot, which must not happen.
+/// What happens to a fork if its parent published past its cut without a snapshot, which must not occur.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Late {
     Lost,
-    /// It gets what is published now: planted.
+    /// Planted bug: the fork gets the cut that is being published.
     #[cfg(feature = "planted")]
     Taken,
 }
 
-/// How far a fork has come.
+/// The result of one attempt to publish a fork.
 #[derive(Debug, PartialEq, Eq)]
 enum Step {
     Done,
-    /// For its parent, which is open here, or has just been changed: what keeps that from publishing is told there.
+    /// Waiting for the parent, which is open here or has just changed. The parent reports its own failures.
     Waits,
-    /// For its parent, which is not open here: why.
+    /// Waiting for a parent that is not open here, with the reason.
     Stuck(Until, String),
-    /// The root of its parent is not there. One answer may be a moment's.
+    /// The parent's root is missing, possibly only briefly.
     Orphan,
-    /// It can never be published: why.
+    /// The fork can never be published, for this reason.
     Lost(String),
 }
 
-/// What a fork waits for whose parent is not open here.
+/// What a fork is waiting for when its parent is not open here.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Until {
-    /// It is opened as soon as that is possible.
+    /// The parent will be opened as soon as possible.
     Opened,
-    /// Somebody has to do something first, and who ends the server does not wait for that.
+    /// An operator must act first. A shutdown does not wait for that.
     Person,
 }
 
-/// A parent that is not open here, as the log and the store have it.
+/// A parent that is not open here, as seen by the log and the store.
 struct Away<'a> {
     of: &'a ForkBase,
-    /// What the log said before the store was asked, and what it says now.
+    /// The log's state before the store was read. `now` is its state afterwards.
     before: &'a LocalVolume,
     now: Option<&'a LocalVolume>,
     /// It was opened here meanwhile.
     is_open: bool,
     seen: &'a Seen,
-    /// The owner that our roots name.
+    /// This shard's cache id, which identifies it as a root's owner.
     cache: Id,
 }
 
-/// The way of one fork so far.
+/// The state that persists between attempts to publish a fork.
 #[derive(Debug, Default)]
 struct Way {
     /// As for [`Bucket::bear`](crate::volume::Bucket).
     begun: Cell<Option<Option<Id>>>,
     failures: u32,
-    /// Answers in a row that the parent's root is not there.
+    /// Consecutive reads that found the parent's root missing.
     absences: u32,
-    /// Failures of the parent that were heard.
+    /// The parent's failure count when it was last checked.
     heard: Option<u64>,
 }
 
@@ -107,7 +107,7 @@ impl ForksDue {
         let mut due = Self::default();
         for fork in forks {
             let is_passed = !fork.is_carried && fork.cut < cut && late == Late::Lost;
-            // One whose cut is not to be had any more is lost, which its own task finds out.
+            // A fork whose cut has been passed is lost. Its own task detects that.
             if !is_pending(fork.child) || is_passed {
                 due.ended.push(fork.child);
             } else if !fork.is_carried && fork.cut <= cut {
@@ -128,7 +128,7 @@ impl ForksDue {
 }
 
 impl<W: World> Member<W> {
-    /// Whether forks of the volume are a reason to publish now, also if nothing was written.
+    /// Whether the volume's forks require a publish now, even without new writes.
     pub(super) fn forks_wait(&self, state: &LocalVolume) -> bool {
         let cache = &self.context.cache;
         let is_pending = |fork: &&PendingFork| cache.is_pending_fork(fork.child);
@@ -137,7 +137,7 @@ impl<W: World> Member<W> {
         pending.contains(&false) || state.forks.len() - pending.len() >= ENDED_MAX
     }
 
-    /// Forks of it are on their way to the store: it is not given up before they are there.
+    /// Whether the volume has unpublished forks, which prevent it from detaching.
     pub(super) fn has_forks(&self, state: &LocalVolume) -> bool {
         let mut forks = state.forks.iter();
         self.export.orders.is_forking()
@@ -158,7 +158,7 @@ impl<W: World> Member<W> {
         })
     }
 
-    /// The publish is installed. In the same step, before the log calls anything clean.
+    /// Call this after the publish is installed and before the log marks the cut clean, with no await in between.
     pub(super) fn forks_published(&self, volume: &Volume<W>, due: &ForksDue) {
         let (carried, left): (Vec<Id>, Vec<Id>) =
             due.begun.iter().partition(|id| volume.has_snapshot(**id));
@@ -172,10 +172,10 @@ impl<W: World> Member<W> {
 }
 
 impl<W: World> Syncer<W> {
-    /// Brings the fork into the store; what it is read from changes on the way. Ends only with that, or where it can
-    /// never be, or is dropped.
+    /// Publishes the fork, switching its read source along the way. Returns once the fork is published, lost or
+    /// deleted.
     pub(super) async fn publish_fork(&self, base: Rc<Base<W>>) -> Task {
-        // The right one never ends, so the left one is never dropped.
+        // `make_room` never returns, so `bring_fork` is never cancelled.
         let way = Box::pin(self.bring_fork(&base));
         match race(way, Box::pin(self.make_room(&base))).await {
             First::Left(task) => task,
@@ -183,7 +183,7 @@ impl<W: World> Syncer<W> {
         }
     }
 
-    /// What the fork holds in the log goes whenever somebody waits for the room.
+    /// Releases the fork's cut whenever writers need the log space.
     async fn make_room(&self, base: &Base<W>) -> Infallible {
         loop {
             self.lead().local.cuts_wanted().await;
@@ -195,13 +195,13 @@ impl<W: World> Syncer<W> {
     async fn bring_fork(&self, base: &Base<W>) -> Task {
         let mut way = Way::default();
         loop {
-            // Made before the look: what comes in between wakes it.
+            // Register before checking, so that no notification is missed.
             let news = self.context.lineage.news.notified();
             if self.export().role() != Role::ReadWrite {
                 return Task::Ends;
             }
             let step = Box::pin(self.fork_step(base, &way.begun)).await;
-            // Dropped by an operator meanwhile: nothing is done in its name any more.
+            // Stop if an operator deleted the fork meanwhile.
             if self.export().role() != Role::ReadWrite {
                 return Task::Ends;
             }
@@ -252,9 +252,9 @@ impl<W: World> Syncer<W> {
         base: &Base<W>,
         begun: &Cell<Option<Option<Id>>>,
     ) -> Result<Step, SyncError> {
-        // Nothing comes of a parent that waits for a log which has stopped.
+        // Do not wait for the parent if the log has stopped.
         self.context.cache.check()?;
-        // Before anything is waited for: it may be dropped from the log meanwhile.
+        // Read this before any await, because the fork may be dropped from the log meanwhile.
         let state = self.lead().state();
         let parent = self.context.cache.volume(base.of.parent);
         let parent = parent.and_then(|parent| parent.state());
@@ -275,7 +275,7 @@ impl<W: World> Syncer<W> {
         }
     }
 
-    /// None: there is nothing to wait for, as the store has the snapshot.
+    /// Returns `None` if the store already has the fork's snapshot.
     async fn wait_for_parent(
         &self,
         base: &Base<W>,
@@ -322,7 +322,7 @@ impl<W: World> Syncer<W> {
         Ok(Some(step))
     }
 
-    /// The root of the fork is there. Before anything of the fork may be published the log must know that.
+    /// Attaches the fork in the log once its root exists. This must precede the fork's first sync.
     async fn own_fork(&self, state: &LocalVolume) -> Result<Step, SyncError> {
         let bucket = self.context.lazy_bucket.bucket().await?;
         let volume = Box::pin(bucket.open_volume(self.export().name())).await?;
@@ -347,7 +347,7 @@ impl<W: World> Syncer<W> {
         }
         self.context.cache.attach(opened).await?;
         if self.export().role() != Role::ReadWrite {
-            // It was dropped from the log in between, which this has undone.
+            // The fork was deleted meanwhile, and attaching brought it back into the log.
             self.context.cache.forget(state.id).await?;
             return Ok(Step::Waits);
         }
@@ -357,7 +357,7 @@ impl<W: World> Syncer<W> {
         Ok(Step::Done)
     }
 
-    /// Those who wait for its parent must not wait for a store that says no.
+    /// Passes a store error on to the parent's waiters, which would otherwise keep waiting for the fork.
     fn tell_parent(&self, base: &Base<W>, error: &str) {
         if let Some(parent) = self.context.lineage.writer(base.of.parent) {
             let name = self.export().name();
@@ -367,7 +367,7 @@ impl<W: World> Syncer<W> {
         }
     }
 
-    /// Says it to those who wait for a drain, and once to the log.
+    /// Reports the reason to the callers that wait for a drain, and logs it once.
     fn tell_stuck(&self, base: &Base<W>, until: Until, why: &str) {
         let (name, parent) = (self.export().name(), &base.of.name);
         let now = self.context.world.now();
@@ -378,7 +378,7 @@ impl<W: World> Syncer<W> {
         self.export().orders.failed(text);
     }
 
-    /// The parent's root was not there: that must not end the fork before it was said for some time.
+    /// Handles a missing parent root. The fork is lost only if the root stays missing for some time.
     async fn orphaned(&self, base: &Base<W>, way: &mut Way) -> Task {
         way.absences += 1;
         let why = gone(&base.of, "its root is missing from the store");
@@ -393,7 +393,7 @@ impl<W: World> Syncer<W> {
         self.back_off(way.absences, None).await
     }
 
-    /// What keeps the parent from publishing keeps the fork from it.
+    /// Passes the parent's sync failures on to the fork's waiters.
     fn hear_parent(&self, base: &Base<W>, seen: &mut Option<u64>) {
         let Some(parent) = self.context.lineage.writer(base.of.parent) else {
             return;
@@ -419,10 +419,10 @@ impl<W: World> Syncer<W> {
 }
 
 impl Away<'_> {
-    /// Pure.
+    /// Decides how the fork proceeds. Pure.
     fn step(&self) -> Step {
         let known = |it: &LocalVolume| (it.nonce, it.published, it.epoch, it.attached);
-        // Opened here while the store was asked, it may have published since: what was asked is no news of it.
+        // The parent was opened here during the read and may have published since, so the root may be stale.
         if self.is_open || self.now.map(known) != Some(known(self.before)) {
             return Step::Waits;
         }
@@ -492,7 +492,7 @@ mod tests {
         }
     }
 
-    /// As this log knows it, or as somebody has published it since.
+    /// The parent's root with the given cut and nonce.
     fn root(cut: u64, nonce: Id) -> RootView {
         RootView {
             volume: PARENT,
@@ -517,7 +517,7 @@ mod tests {
         }
     }
 
-    /// What comes of a look at the store, where the log says `now` behind it.
+    /// The decision for a read of the store, after which the log's state is `now`.
     fn step(seen: Seen, now: Option<&LocalVolume>, is_open: bool) -> Step {
         let of = ForkBase {
             parent: PARENT,
@@ -536,8 +536,8 @@ mod tests {
         away.step()
     }
 
-    /// It was opened while the store was asked, published, and went; or it is open still. Regression: the fork
-    /// took what its own node had published for another node's, and ended.
+    /// During the read of the store, the parent is opened, publishes, and either closes or stays open. Regression: the
+    /// fork mistook its own node's publish for another node's, and gave up.
     #[test]
     fn what_the_parents_own_task_published_meanwhile_ends_no_fork() {
         let moved_on = || Seen::Root(root(8, Id([9; 16])));

@@ -1,6 +1,6 @@
-//! One volume of those that are published together: what is asked of it, and its segments on their way to the store.
+//! One volume of a sync task: its pending requests, segment uploads and maintenance.
 //!
-//! Absent: when and what to publish ([`super::Syncer`], [`super::attempt`]).
+//! [`super::Syncer`] and [`super::attempt`] decide when and what to publish.
 
 use std::pin::pin;
 use std::rc::Rc;
@@ -23,10 +23,10 @@ use crate::export::context::upload_limiter::UploadPermit;
 use crate::export::read::frames::{index, place};
 use crate::export::{Export, Role};
 
-/// Groups of frames of one segment that are read at a time.
+/// Frame groups of one segment that are read concurrently.
 const READS_MAX: usize = 8;
 
-/// So long a detach waits until what it replaced is deleted.
+/// How long a detach waits for the deletion of the boot object that it replaced.
 const DROP_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// An export, and its volume in the log.
@@ -43,7 +43,7 @@ impl<W: World> Member<W> {
         state.expect("a volume is dropped from the log only after its export has ended")
     }
 
-    /// Only where the store was reached.
+    /// Panics if the store has not been reached yet.
     pub(super) fn volume(&self) -> Volume<W> {
         let volume = self.export.frames().volume();
         volume.expect("the store was reached before")
@@ -53,7 +53,7 @@ impl<W: World> Member<W> {
         self.export.role() == Role::ReadWrite
     }
 
-    /// Somebody waits for a publish, also if nothing was written.
+    /// Whether a request is waiting for a publish, even without new writes.
     pub(super) fn is_ordered(&self, state: &LocalVolume) -> bool {
         let orders = &self.export.orders;
         orders.drain_to() > state.published
@@ -74,8 +74,8 @@ impl<W: World> Member<W> {
             || self.forks_wait(&state)
     }
 
-    /// Whether the sync may leave the shard to its clients no longer: somebody waits for it, or the next one is due. Else a
-    /// neighbour who keeps the shard busy would let the store fall behind a quick writer, however much it can take (promise 3).
+    /// Whether the sync must stop yielding to clients, because a request waits for it or it is overdue. Otherwise a
+    /// neighbour that keeps the shard busy could make a fast writer's sync lag, however fast the store is (promise 3).
     fn is_urgent(&self) -> bool {
         self.is_late() || !self.is_writable() || self.is_ordered(&self.state())
     }
@@ -86,14 +86,14 @@ impl<W: World> Member<W> {
     }
 
     fn must_grow(&self) -> bool {
-        // By the same measure as the change that will come of it: an order of which none comes would be given for ever.
+        // Use the same test as the publish, or a request that causes no change would trigger syncs forever.
         match self.export.root() {
             Some(_) => self.new_size().is_some(),
             None => self.export.orders.grow_to().is_some(),
         }
     }
 
-    /// The root says this size: by a publish of now, or by one of before a restart that landed late.
+    /// Adopts the root's size, which comes from this publish or from a delayed one sent before a restart.
     pub(super) fn follow_size(&self, size_bytes: u64) {
         if size_bytes > self.export.size_bytes() {
             self.export.set_size(size_bytes);
@@ -103,18 +103,18 @@ impl<W: World> Member<W> {
         self.export.orders.grows_no_more();
     }
 
-    /// When it may be given up, as far as it is concerned; none while somebody is here.
+    /// When this member may detach, or `None` while it is in use.
     pub(super) fn leave_at(&self, is_ordered: bool) -> Option<Instant> {
         let since = self.export.clients.none_since()?;
         if is_ordered || self.export.clients.is_handed_over() {
             return Some(since);
         }
-        // The grace time is not to end in the middle of a shutdown, which gives the order itself.
+        // The grace period does not expire during a shutdown, which requests the detach itself.
         let end = (since + self.context.config.grace).max(self.context.clients_come_until);
         (!self.context.closing.get() && !self.export.warm.is_running()).then_some(end)
     }
 
-    /// Waits until somebody gives an order; or writes, while all is published; or presses, while it is not.
+    /// Waits for a request, or for a write if the volume is clean, or for cache pressure if it is dirty.
     pub(super) async fn news(&self, is_dirty: bool) {
         let written = async {
             if is_dirty {
@@ -126,24 +126,24 @@ impl<W: World> Member<W> {
         race(self.export.orders.wake.notified(), written).await;
     }
 
-    /// Also if nothing was written.
+    /// Whether a publish is needed even without new writes.
     pub(super) fn is_asked_to_publish(&self) -> bool {
         let orders = &self.export.orders;
-        // Behind the cut of a fork nothing is published before that is.
+        // Nothing after a fork's cut can be published until that cut is.
         let state = self.state();
         let has_cuts = state.forks.iter().any(|fork| !fork.is_carried);
         let has_forks = has_cuts || self.forks_wait(&state);
         orders.has_snapshots() || orders.has_settings() || orders.is_carrying() || has_forks
     }
 
-    /// The size that the next root gets, if that is another.
+    /// The size for the next root, if the volume is to grow.
     pub(super) fn new_size(&self) -> Option<u64> {
         let size_bytes = self.export.root().map(|root| root.size_bytes);
         let wanted = self.export.orders.grow_to();
         wanted.filter(|wanted| size_bytes.is_some_and(|size| *wanted > size))
     }
 
-    /// Snapshots that were asked for up to this write go with the cut.
+    /// Snapshots requested up to the returned seq are published with the cut.
     pub(super) fn snapshots_until(&self, cut: Seq) -> Seq {
         #[cfg(feature = "planted")]
         if self.context.config.snapshots_of_any_cut {
@@ -152,21 +152,21 @@ impl<W: World> Member<W> {
         cut
     }
 
-    /// So that no restart during an outage resumes an epoch that is known to be over.
+    /// Records the end of the epoch, so that a restart during an outage does not resume it.
     pub(super) async fn give_up_epoch(&self) {
         if let Err(error) = self.local.detached().await {
             tracing::error!(export = %self.export.name(), %error, "failed to record the end of the epoch in the log (docs/runbooks/fsync-failed.md)");
         }
     }
 
-    /// Of uploads that no publish will name any more.
+    /// Discards uploads that no publish will reference.
     pub(super) async fn give_back(&self, uploaded: &[Uploaded]) {
         if let Some(volume) = self.export.frames().volume() {
             Box::pin(volume.give_back_uploads(uploaded)).await;
         }
     }
 
-    /// Keeps the map short and gives space back, beside the next syncs, which carry the result.
+    /// Compacts the map and reclaims space in the background. Later syncs publish the result.
     pub(super) fn tidy(&self) {
         let Some(volume) = self.export.frames().volume() else {
             return;
@@ -179,7 +179,7 @@ impl<W: World> Member<W> {
             let sync = &context.config.sync;
             let turn = context.tidying.acquire().await.expect("never closed");
             export.is_to_be_tidied.set(false);
-            // Whoever has the volume now would find what we move as garbage, if at all.
+            // This node can no longer publish, so any data that it moved would be garbage.
             if export.role() != Role::ReadWrite {
                 return;
             }
@@ -189,14 +189,15 @@ impl<W: World> Member<W> {
                 Ok(tidied) => {
                     export.causes.settle("map");
                     count(&export, &tidied);
-                    // What was moved is in the store twice until a publish says so. With as many overwrites as it gets
-                    // behind a pass for each sync, waste would grow until the passes free as much as is overwritten.
+                    // Repacked data is stored twice until it is published, so publish at once if more remains. With
+                    // only one pass per sync, heavy overwriting would grow the waste until each pass frees as much as
+                    // is overwritten.
                     if !tidied.repacked.goes_on {
                         if !tidied.uncovers && tidied.repacked.victims == 0 {
                             return;
                         }
-                        // A busy volume has another sync by then. One that was trimmed, or overwritten, and falls quiet
-                        // would keep what is dead since in the store.
+                        // A busy volume syncs again within this time. One that goes idle after trims or overwrites
+                        // needs a forced publish, or its dead data would stay in the store.
                         export.world().sleep(2 * sync.delay).await;
                         if !volume.has_edits() {
                             return;
@@ -214,8 +215,7 @@ impl<W: World> Member<W> {
         });
     }
 
-    /// Work on the map that was under way is lost with the detach; what it wrote is not left behind, nor is what the
-    /// detach itself has let go of.
+    /// After a detach, deletes the objects of unfinished maintenance and those that the detach left unreferenced.
     pub(super) fn discard(&self) {
         let Some(volume) = self.export.frames().volume() else {
             return;
@@ -224,7 +224,7 @@ impl<W: World> Member<W> {
         self.context.world.spawn(async move {
             let discarded = async {
                 Box::pin(volume.discard_fresh()).await?;
-                // Of an owner before this one; its turn among those that are tidied may not have come.
+                // Sweep an earlier owner's orphans, because the maintenance pass that does so may not have run yet.
                 Box::pin(volume.sweep_leavings()).await
             };
             if let Err(error) = discarded.await {
@@ -236,8 +236,8 @@ impl<W: World> Member<W> {
         });
     }
 
-    /// What was uploaded, and is in no root, goes: nobody looks for it any more. Another node has the volume, and nothing that
-    /// was sent from here can land.
+    /// After a fence, deletes the uploads that no root references. This is safe because no publish from this node can
+    /// succeed any more.
     pub(super) fn discard_uploads(&self) {
         let Some(volume) = self.export.frames().volume() else {
             return;
@@ -251,7 +251,7 @@ impl<W: World> Member<W> {
         });
     }
 
-    /// The boot object that the last publish did not name any more. What is not deleted now costs money and nothing else.
+    /// Deletes the boot object that the last publish replaced. A failure only wastes storage.
     pub(super) async fn drop_boot(&self) {
         let volume = self.volume();
         let Some(left) = volume.take_left_boot() else {
@@ -265,7 +265,7 @@ impl<W: World> Member<W> {
                 tracing::info!(export = %export.name(), %error, "failed to delete the previous boot object; `glidefs gc run` removes it");
             }
         });
-        // The server may end behind a detach. The next sync of one that goes on is not held up.
+        // Wait only after a detach, when the server may exit. Otherwise do not delay the next sync.
         if !self.is_writable() {
             race(deleted, self.context.world.sleep(DROP_WAIT_MAX)).await;
         }
@@ -293,7 +293,7 @@ impl<W: World> Member<W> {
                 return Err(error.into());
             }
         };
-        // A small one is answered sooner, which says nothing about a queue.
+        // Skip small segments, whose low latency says nothing about congestion.
         let blocks = self.context.config.sync.blocks_per_batch;
         let full = SegmentLimits::from_blocks_per_batch(blocks).pages_max * PAGE_BYTES;
         if bytes >= full / 2 {
@@ -307,8 +307,8 @@ impl<W: World> Member<W> {
         Ok(uploaded)
     }
 
-    /// The frames of a segment, and how many bytes they have. Some at a time: pages that have to come
-    /// from the store, or the SSD, are waited for together.
+    /// Reads a segment's frames, and returns them with their total size. Reads are concurrent, so that waits for the
+    /// store or the SSD overlap.
     async fn read(
         &self,
         cut: &Cut<W>,
@@ -316,7 +316,7 @@ impl<W: World> Member<W> {
     ) -> Result<(Vec<PlainFrame>, u64), SyncError> {
         let is_urgent = self.is_urgent();
         let groups = stream::iter(groups(&plan.frames)).then(async |group| {
-            // What the page cache holds is read without waiting: clients are served in between.
+            // Reads from the page cache never wait, so yield to let clients run.
             self.context.world.yield_to_clients(is_urgent).await;
             group
         });
@@ -331,7 +331,7 @@ impl<W: World> Member<W> {
         Ok((frames, bytes))
     }
 
-    /// Frames that lie in one buffer: small ones cost less so.
+    /// Reads several frames into one buffer, which is cheaper for small frames.
     async fn read_group(
         &self,
         cut: &Cut<W>,
@@ -365,7 +365,7 @@ impl<W: World> Member<W> {
         Ok((frames.collect(), bytes))
     }
 
-    /// The bytes of one frame: the cut's, over those of the map that was published before it.
+    /// Reads one frame: the cut's data, overlaid on the previously published map.
     async fn fill(&self, cut: &Cut<W>, frame: &FramePlan, out: &mut [u8]) -> Result<(), SyncError> {
         let missing = cut.read(frame.pages, out).await?;
         if missing.is_empty() {
@@ -391,7 +391,7 @@ impl<W: World> Member<W> {
     }
 }
 
-/// Frames that follow each other, up to the size of the largest single one.
+/// Groups consecutive frames, up to the maximum frame size per group.
 fn groups(frames: &[FramePlan]) -> impl Iterator<Item = &[FramePlan]> {
     let mut rest = frames;
     std::iter::from_fn(move || {
@@ -406,7 +406,7 @@ fn groups(frames: &[FramePlan]) -> impl Iterator<Item = &[FramePlan]> {
     })
 }
 
-/// Of a frame in the segment before compression; zeros have none.
+/// A frame's uncompressed size in the segment. Zero frames take no space.
 fn data_bytes(frame: &FramePlan) -> u64 {
     match frame.kind {
         FrameKind::Zero => 0,

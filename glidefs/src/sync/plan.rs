@@ -1,8 +1,7 @@
-//! From the extents of a cut to the frames of segments. Pure.
+//! Plans the frames and segments for a cut's extents. Pure.
 //!
-//! Frames come in order of address, so that sequential reads stay sequential in the store. No frame
-//! crosses a 128 KiB line of the volume: a region that is written again replaces whole frames of
-//! its old self instead of leaving slivers of them alive.
+//! Frames are in address order, so that sequential reads stay sequential in the store. No data frame crosses a 128 KiB
+//! boundary of the volume, so rewriting a region replaces whole frames instead of leaving slivers of them live.
 
 use blockcache::{CutContent, CutExtent, PageNo, PageRange};
 
@@ -13,7 +12,7 @@ pub const SEGMENT_FRAMES_MAX: usize = 1 << 15;
 
 const _: () = assert!(SEGMENT_FRAMES_MAX <= glidefs_volume::SEGMENT_ENTRIES_MAX);
 
-/// Blocks in one segment at most: its bytes are in memory at a time.
+/// Maximum blocks per segment, which is held in memory as a whole.
 pub const BLOCKS_PER_BATCH_MAX: u32 = 1024;
 
 /// How large a segment becomes.
@@ -80,12 +79,12 @@ pub fn plan(extents: &[CutExtent], limits: &SegmentLimits) -> Vec<SegmentPlan> {
     segments
 }
 
-/// What of the extents of a cut lies in these pages, which may overlap and come in any order.
+/// Clips a cut's extents to the `wanted` ranges, which may overlap and come in any order.
 pub fn within(extents: &[CutExtent], mut wanted: Vec<PageRange>) -> Vec<CutExtent> {
     wanted.sort_unstable_by_key(|range| range.start);
     let mut both: Vec<CutExtent> = Vec::new();
     let mut extents = extents.iter().peekable();
-    // What of the wanted pages lies behind all that were looked at.
+    // The end of the ranges handled so far, so that overlaps are not emitted twice.
     let mut from = PageNo(0);
     for range in wanted {
         from = from.max(range.start);
@@ -134,7 +133,7 @@ fn frames(extents: &[CutExtent]) -> Vec<FramePlan> {
     frames
 }
 
-/// Data is cut at the 128 KiB lines; zeros are not.
+/// Splits data at 128 KiB boundaries. Zeros are not split.
 fn pieces(pages: PageRange, kind: FrameKind) -> impl Iterator<Item = PageRange> {
     let mut at = pages.start;
     std::iter::from_fn(move || {
@@ -152,7 +151,7 @@ fn pieces(pages: PageRange, kind: FrameKind) -> impl Iterator<Item = PageRange> 
     })
 }
 
-/// Both as one frame, if they touch, are of one sort, and lie between the same lines.
+/// Merges two frames if they are adjacent and both zeros, or both data within one 128 KiB block.
 fn joined(left: &FramePlan, right: &FramePlan) -> Option<FramePlan> {
     if left.pages.end != right.pages.start {
         return None;

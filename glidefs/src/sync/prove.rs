@@ -1,5 +1,5 @@
-//! After a start without the store: it is asked until it answers, and the log is believed only if the roots agree
-//! (rule 14).
+//! Verifies volumes that were resumed during a store outage. Reads their roots once the store returns, and trusts the
+//! log only if they agree with it (rule 14).
 
 use blockcache::Epoch;
 use glidefs_volume::{Alone, Members, Volume};
@@ -11,17 +11,18 @@ use crate::export::context::lazy_bucket::{Asked, Trouble};
 use crate::export::open::adopt;
 use crate::export::open::decide::{Ours, Plan, Records, Seen, decide};
 
-/// How often in all the store may answer with an unreadable root, before exports that were resumed
-/// without asking it end: what they serve may be over since long (promise 7).
+/// Total reads that may find the root unreadable before the resumed exports are closed, since their data may be long
+/// outdated (promise 7).
 const UNREADABLE_ANSWERS_MAX: u32 = 3;
 
-/// What the roots say of what was resumed.
+/// The result of comparing the roots with the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Proof {
-    /// They are what this log made of them: the store is read from now on.
+    /// The roots match the log, and the exports can use the store from now on.
     Ours,
     Fenced,
-    /// Other volumes are published together than were resumed together. All are opened anew; the log keeps what they wrote.
+    /// The stored group's members differ from those that were resumed. All are reopened, and the log keeps their
+    /// writes.
     Regrouped,
 }
 
@@ -30,7 +31,7 @@ impl<W: World> Syncer<W> {
         let mut failures = 0;
         let mut unreadable = 0;
         loop {
-            // With all that is published together with what was asked for, as of one moment.
+            // Read the roots of the whole group at one point in time.
             let Asked {
                 seen,
                 volume,
@@ -43,14 +44,14 @@ impl<W: World> Syncer<W> {
             )
             .await;
             let task = match seen {
-                // The password was changed elsewhere while the store was out of reach: guests go on as in the outage, and a
-                // person puts it right.
+                // The password was changed during the outage. Guests keep running from the cache until an operator
+                // fixes it.
                 Seen::Unreadable(why) if trouble == Trouble::Keys => {
                     failures += 1;
                     self.say_unasked(trouble, &why);
                     self.back_off(failures, retry_after).await
                 }
-                // Once may be something on the way that answers in the store's place.
+                // Retry first, because a proxy may have responded instead of the store.
                 Seen::Unreadable(why) => {
                     unreadable += 1;
                     tracing::error!(export = %self.names(), error = %why, "the volume's stored data cannot be read; restore the object named in the error (docs/runbooks/volume-vanished.md)");
@@ -82,7 +83,7 @@ impl<W: World> Syncer<W> {
         }
     }
 
-    /// Once per outage to the log, and to those who wait.
+    /// Logs the failure once per outage, and reports it to waiters.
     fn say_unasked(&self, trouble: Trouble, why: &str) {
         let (names, causes) = (self.names(), &self.export().causes);
         let now = self.context.world.now();
@@ -105,8 +106,8 @@ impl<W: World> Syncer<W> {
         match self.agree(members) {
             Proof::Ours => {
                 self.recovered();
-                // The roots may hold more than the log had noted: nothing may be left to
-                // publish, and so nothing else would tell those who wait for a drain.
+                // Wake the callers that wait for a drain. The roots may be ahead of the log and leave nothing to
+                // publish, in which case nothing else would wake them.
                 for member in &self.members {
                     member.export.orders.news.notify_waiters();
                 }
@@ -120,7 +121,7 @@ impl<W: World> Syncer<W> {
             Proof::Regrouped => {
                 tracing::warn!(export = %self.names(), "the volume's group membership changed in the store; closing it to reopen it with its group");
                 self.end(Role::Closed);
-                // What was written to it in the outage must not wait for somebody who connects.
+                // Reopen without waiting for a client, so that the writes made during the outage get published.
                 for member in &self.members {
                     self.context.lineage.want(member.export.name());
                 }
@@ -129,7 +130,8 @@ impl<W: World> Syncer<W> {
         }
     }
 
-    /// In one step: what counts as clean must be readable from the maps.
+    /// Adopts the roots if they match the log. Does not await, so that data marked clean is always readable from the
+    /// maps.
     fn agree(&self, members: &Members<W>) -> Proof {
         let (plans, epochs): (Vec<Plan>, Vec<Epoch>) = self.plans(members).unzip();
         let count = members.volumes().len();
@@ -142,8 +144,8 @@ impl<W: World> Syncer<W> {
             }
             return Proof::Ours;
         }
-        // What an open would go on with, but for others that come with it, is opened anew. What somebody else has changed
-        // since is over, and no start may go on with that.
+        // If only the membership differs, reopen the volumes. If another node has changed them, they are fenced and no
+        // restart may resume them.
         let may_go_on =
             |plan: &Plan| *plan == Plan::Resume { records } || *plan == Plan::Take { records };
         let is_alone = self.members.len() == 1 && count == 1;
@@ -153,7 +155,7 @@ impl<W: World> Syncer<W> {
         }
     }
 
-    /// Of those that are here, in the store's order: what an open of each alone would mean, and the epoch that the log holds.
+    /// For each resumed member in the stored order: the plan for opening it alone, and its epoch in the log.
     fn plans(&self, members: &Members<W>) -> impl Iterator<Item = (Plan, Epoch)> {
         members.volumes().iter().filter_map(move |volume| {
             let root = volume.root();

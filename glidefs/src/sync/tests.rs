@@ -1,4 +1,4 @@
-//! The task of a group in the simulated world: real log, real volumes, a store that may be away.
+//! Tests a group's sync task in the simulation, with a real log, real volumes and store outages.
 
 use blockcache::{Cache, CacheConfig, Epoch, Opened, Seq};
 use bytes::Bytes;
@@ -108,7 +108,7 @@ async fn context(world: &SimWorld) -> Rc<ShardContext<SimWorld>> {
     })
 }
 
-/// Of nothing, before anything was written.
+/// An empty publish for a volume without writes.
 fn change(nonce: Id) -> Publish {
     Publish {
         nonce,
@@ -125,7 +125,7 @@ fn change(nonce: Id) -> Publish {
     }
 }
 
-/// Volumes that nobody owns, as a group.
+/// Creates detached volumes and forms a group of them.
 async fn form(context: &ShardContext<SimWorld>) {
     let bucket = context.lazy_bucket.bucket().await.expect("a store");
     for name in NAMES {
@@ -180,7 +180,7 @@ fn export(
     })
 }
 
-/// Takes the group, and starts its task. The exports are given in another order than the group has.
+/// Takes ownership of the group and starts its task, with the exports in a different order than the group's.
 async fn open(context: &Rc<ShardContext<SimWorld>>) -> Vec<Rc<Export<SimWorld>>> {
     let members = members(context).await;
     let nonce = Id(context.world.random_id());
@@ -235,7 +235,7 @@ fn members_are_published_by_one_swap_and_given_up_together() {
         write(&exports[0], 0, 1).await;
         write(&exports[2], 0, 2).await;
         write(&exports[2], 9, 3).await;
-        // A drain of one is one of all.
+        // Draining one member drains them all.
         exports[0].drain().await.expect("drained");
         let published = roots(&context).await;
         assert_eq!(cuts(&published), [Seq(1), Seq(0), Seq(2)]);
@@ -246,7 +246,7 @@ fn members_are_published_by_one_swap_and_given_up_together() {
             let state = export.local_state().expect("attached");
             assert_eq!((state.published, state.nonce), (state.last, first.nonce));
         }
-        // Somebody is at one of them: none goes.
+        // A client of one member keeps all of them from detaching.
         let guest = Peer::Process { pid: 7, uid: 0 };
         exports[1].clients.join(&guest);
         exports[0].orders.leave();
@@ -277,7 +277,7 @@ fn what_was_written_in_an_outage_is_published_of_all_members_at_one_moment() {
         }
         inside.set_store_outage(None, true);
         exports[1].drain().await.expect_err("the store is away");
-        // Newer than the cut that could not be uploaded: the next one takes its place.
+        // These writes are newer than the cut that failed to upload, so the next cut replaces it.
         for (round, export) in (10..).zip(&exports) {
             write(export, 0, round).await;
             write(export, 5, round).await;
@@ -309,13 +309,13 @@ fn the_force_of_one_ends_all_members() {
         exports[0].drain().await.expect_err("fenced");
         world.sleep(Duration::from_secs(10)).await;
         assert!(has_ended(&exports, Role::Fenced));
-        // No start during an outage goes on with any of them.
+        // A restart during an outage must not resume any of them.
         assert!(context.cache.volumes().iter().all(|local| !local.attached));
     });
     sim.end();
 }
 
-/// Rule 14: the log knows who belongs together. What was resumed alone all the same publishes nothing alone.
+/// Rule 14: the log records the group's members. A member that is resumed alone anyway never publishes alone.
 #[test]
 fn a_start_in_an_outage_goes_on_with_all_members_and_never_with_one() {
     let (sim, host) = sim(4);
@@ -344,7 +344,7 @@ fn a_start_in_an_outage_goes_on_with_all_members_and_never_with_one() {
         let alone = held(NAMES[0]).expect("in the log");
         let together = context.cache.together_with(alone.id());
         assert_eq!(together.len(), NAMES.len());
-        // As if nobody had asked.
+        // Resume one member as if the group were unknown.
         let one = export(&context, alone, None);
         start(&context, &[Rc::clone(&one)]);
         write(&one, 2, 4).await;
@@ -373,7 +373,7 @@ fn a_start_in_an_outage_goes_on_with_all_members_and_never_with_one() {
     sim.end();
 }
 
-/// Rule 14: what was resumed alone is over once another node has all of its group, and no later start goes on with it.
+/// Rule 14: a member that was resumed alone is fenced if another node owns its group, and no restart resumes it.
 #[test]
 fn what_was_resumed_alone_ends_fenced_where_another_node_has_its_group() {
     let (sim, host) = sim(5);
@@ -414,8 +414,8 @@ fn what_was_resumed_alone_ends_fenced_where_another_node_has_its_group() {
     sim.end();
 }
 
-/// A growth whose answer went to a process that was killed, and which lands when the next one has read the root. Asked for
-/// again, there is nothing left to do, and that must be an answer and not work without end.
+/// A resize from a killed process takes effect after the next process has read the root. Repeating the request must
+/// then succeed instead of syncing forever.
 #[test]
 fn a_growth_that_landed_late_is_followed_and_may_be_asked_for_again() {
     let (sim, host) = sim(6);

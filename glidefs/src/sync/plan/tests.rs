@@ -99,7 +99,7 @@ fn extents() -> impl Strategy<Value = Vec<CutExtent>> {
     })
 }
 
-/// What each page of the plan is, in order.
+/// Each planned page with its frame's kind, in order.
 fn pages_of(frames: &[FramePlan]) -> Vec<(u64, FrameKind)> {
     let pages = |f: &FramePlan| f.pages.start.0..f.pages.end.0;
     let one = |f: &FramePlan| pages(f).map(|p| (p, f.kind)).collect::<Vec<_>>();
