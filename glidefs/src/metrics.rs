@@ -1,9 +1,9 @@
-//! Prometheus metrics, as OpenMetrics text, made anew for each scrape from the same document that the
-//! API shows: there is one count of everything, and it lives on the shard.
+//! Prometheus metrics in the OpenMetrics text format. Each scrape renders the same sample that the JSON API returns, so
+//! every counter exists only once, on the shard.
 //!
-//! Names carry base units; counters end in `_total` (the encoder adds it). The families are in
-//! [`families`], and each stands in `docs/reference/metrics.md`. Labels are bounded: exports by the document, the
-//! others by what the code knows; what never occurred has no row.
+//! Names use base units, and the encoder appends `_total` to counters. [`families`] defines the metrics, and
+//! `docs/reference/metrics.md` documents each one. Label cardinality is bounded: exports by the sample's limit, and
+//! other labels by fixed sets of values. Combinations that never occurred are omitted.
 
 mod families;
 mod journals;
@@ -127,7 +127,7 @@ impl Scrape {
         Ok(())
     }
 
-    /// Those with more labels than the export.
+    /// The per-export request counts and latency histograms.
     fn requests(&self, into: &mut DescriptorEncoder<'_>) -> fmt::Result {
         let (name, help) = families::EXPORT_STORE_REQUESTS;
         let mut family = into.encode_descriptor(name, help, None, MetricType::Counter)?;
@@ -168,7 +168,7 @@ impl Scrape {
     }
 }
 
-/// Nothing at all where nothing was counted: of 1,000 idle exports that is 100,000 rows less.
+/// Omits an empty histogram, which saves 100,000 lines for 1,000 idle exports.
 fn histogram(mut metric: MetricEncoder<'_>, latency: &Latency) -> fmt::Result {
     if latency.count() == 0 {
         return Ok(());
@@ -180,7 +180,7 @@ fn histogram(mut metric: MetricEncoder<'_>, latency: &Latency) -> fmt::Result {
     metric.encode_histogram::<NoLabelSet>(sum, latency.count(), &buckets, None)
 }
 
-/// Exact up to 2^53 (8 PiB); beyond that the nearest number, as every reader of metrics does.
+/// Exact up to 2^53 (8 PiB). Larger values are rounded, as any metrics consumer would do.
 fn float(count: u64) -> f64 {
     #[expect(
         clippy::cast_precision_loss,

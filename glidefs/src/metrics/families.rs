@@ -1,4 +1,4 @@
-//! The families of metrics: names, help, and where the value stands. Pure.
+//! The metric families, each with its name, help text and value accessor. Pure.
 
 use std::time::Duration;
 

@@ -1,9 +1,9 @@
-//! What the process itself costs, as the kernel counts it.
+//! The process's resource usage, from `/proc`.
 
-/// Ticks per second of the times in `/proc`: part of the kernel's interface, not of its config.
+/// Ticks per second of the times in `/proc`. This is fixed by the kernel ABI, whatever `CONFIG_HZ` is.
 const USER_HZ: f64 = 100.0;
 
-/// What the process itself costs; zero where `/proc` does not say.
+/// Resource usage. A value is zero if `/proc` does not provide it.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Process {
     pub resident_bytes: u64,
@@ -13,7 +13,7 @@ pub struct Process {
 }
 
 impl Process {
-    /// Of this process, now.
+    /// Samples the current process.
     pub fn now() -> Self {
         let stat = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
         let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
@@ -32,7 +32,7 @@ impl Process {
                 .and_then(|number| number.parse().ok())
                 .unwrap_or(0)
         };
-        // The second field is the name in parentheses and may hold anything: begin behind it.
+        // The second field is the parenthesized command name, which may contain anything, so parse after it.
         let after_name = stat.rsplit_once(')').map_or("", |(_, rest)| rest);
         let ticks = |index: usize| -> f64 {
             after_name

@@ -90,7 +90,7 @@ fn families_of(text: &str) -> BTreeSet<String> {
     kinds.iter().map(row).collect()
 }
 
-/// Of the first sample of a family that has some; without the bound of a bucket.
+/// The label names of the family's first sample, without the histogram bucket bound.
 fn labels_of(text: &str, name: &str) -> String {
     let samples = text.lines().filter(|line| !line.starts_with('#'));
     let of_family = |line: &&str| {
