@@ -1,4 +1,4 @@
-//! The binary: hands arguments and environment to the library, which reads neither by itself.
+//! The `glidefs` binary. It passes the arguments and the environment to the library, which reads neither itself.
 
 use std::ffi::OsString;
 use std::process::ExitCode;
@@ -8,9 +8,9 @@ use glidefs::config::Environment;
 
 fn main() -> ExitCode {
     let arguments: Vec<OsString> = std::env::args_os().collect();
-    // Before all that takes time: a reload that is asked for during a start must not end the server.
+    // Do this first, so that a SIGHUP during startup does not kill the server.
     let hangups = Hangups::of(&arguments);
-    // A variable that is no text cannot be meant for us.
+    // Ignore variables that are not UTF-8, which cannot be meant for this program.
     let environment: Environment = std::env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
         .collect();

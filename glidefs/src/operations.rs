@@ -1,7 +1,6 @@
-//! Operations: what takes longer than an answer should. Each has an id, by which anybody can ask how far it is.
+//! Tracks long-running operations, whose progress clients poll by id.
 //!
-//! They are remembered in memory: after a restart an id is unknown, and what it had begun may be asked for again,
-//! for all of it can be repeated.
+//! Operations are kept in memory only. After a restart their ids are unknown, but every operation is safe to repeat.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -12,13 +11,13 @@ use crate::control::{
     CollectedDocument, ControlError, ControlErrorKind, OperationDocument, OperationState,
 };
 
-/// The kind of an operation that deletes a volume for good.
+/// The kind of an operation that permanently deletes a volume.
 pub(crate) const PURGE: &str = "purge";
-/// Operations that are remembered, and that run at a time.
+/// Limits on retained and on concurrently running operations.
 const KEPT_MAX: usize = 64;
 const RUNNING_MAX: usize = 4;
 
-/// One that begins now, and has `total` steps before it.
+/// A new operation with `total` steps.
 pub(crate) fn running(id: String, kind: &str, total: u64, now: UnixTime) -> OperationDocument {
     OperationDocument {
         id,
@@ -49,12 +48,12 @@ impl Operations {
         self.0.borrow().iter().cloned().collect()
     }
 
-    /// The one that a request began before. One that failed is not: whoever asks again wants it tried again.
+    /// The operation that an earlier attempt of a request started. Ignores a failed one, so that a retry runs again.
     pub(crate) fn begun(&self, id: &str) -> Option<OperationDocument> {
         self.get(id).filter(|it| it.state != OperationState::Failed)
     }
 
-    /// Begins to remember one, in the place of one of the same id. Refused while too many run.
+    /// Registers an operation, replacing any with the same id. Fails if too many are running.
     pub(crate) fn begin(&self, operation: OperationDocument) -> Result<(), ControlError> {
         let mut all = self.0.borrow_mut();
         let running = all.iter().filter(|it| it.state == OperationState::Running);
@@ -92,17 +91,17 @@ impl Operations {
         });
     }
 
-    /// One more is done, of which there is nothing to tell.
+    /// Counts one step that has no result to report.
     pub(crate) fn passed(&self, id: &str) {
         self.change(id, |it| it.done += 1);
     }
 
-    /// So many of all are done.
+    /// Sets the number of completed steps.
     pub(crate) fn reached(&self, id: &str, done: u64) {
         self.change(id, |it| it.done = done.min(it.total));
     }
 
-    /// Of a purge, of which nobody knows before how much there is.
+    /// Reports the progress of a purge, whose total is not known in advance.
     pub(crate) fn deleted(&self, id: &str, export: &str, objects: u64) {
         self.change(id, |it| {
             it.done = objects;
