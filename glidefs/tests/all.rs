@@ -1,7 +1,7 @@
-//! All tests of this folder as one program: what they have in common, which is most of the product, is compiled and linked once.
-//! nextest gives each test a process of its own all the same.
+//! Builds all tests in this directory as one binary, so that the product is compiled and linked once. nextest still
+//! runs each test in its own process.
 //!
-//! Whole nodes in a simulation are in `tests/tests/nodes.rs`.
+//! Simulation tests of whole nodes are in `tests/tests/nodes.rs`.
 
 mod cli;
 mod run;

@@ -1,4 +1,4 @@
-//! The binary, from outside: what it prints, where, and how it exits.
+//! Black-box tests of the binary's output and exit codes.
 #![expect(
     clippy::disallowed_methods,
     reason = "tests of the command line start the command, and read and write files"
@@ -21,7 +21,7 @@ use serde_json::Value;
 use world::meter::store::StoreUse;
 use world::sync::{Receiver, watch};
 
-/// The binary in a folder of its own, without the surroundings' variables.
+/// Runs the binary in `dir` with an empty environment.
 fn glidefs(dir: &Path, arguments: &[&str]) -> Output {
     Command::new(env!("CARGO_BIN_EXE_glidefs"))
         .args(arguments)
@@ -167,7 +167,7 @@ fn check_without_a_file_checks_the_embedded_default_and_names_the_answer_mode() 
     assert!(stdout(&output).contains("FAILED"));
 }
 
-/// What `check --json` says of a configuration.
+/// The report of `check --json` for a configuration.
 fn checks(dir: &Path, config: &str) -> Value {
     let output = glidefs(dir, &["check", "--json", "-c", config]);
     let report: Value = serde_json::from_str(&stdout(&output)).expect("JSON alone");
@@ -175,7 +175,7 @@ fn checks(dir: &Path, config: &str) -> Value {
     report
 }
 
-/// The rows that failed, but for the addresses: those of a default may be in use on this machine.
+/// The failed rows, except for address checks, because the default addresses may be in use on this host.
 fn failed(report: &Value) -> Vec<&Value> {
     let rows = report["checks"].as_array().expect("rows").iter();
     let failed = rows.filter(|row| row["verdict"] == "failed");
@@ -196,7 +196,7 @@ fn row<'a>(report: &'a Value, check: &str) -> (&'a str, &'a str) {
     (text("verdict"), text("detail"))
 }
 
-/// A configuration that nothing else on the machine is in the way of.
+/// Writes a configuration that conflicts with nothing else on the host.
 fn quiet_config(dir: &Path, more: &str) {
     let text = format!(
         "[cache]\ndir = \"c\"\n[storage]\nurl = \"file://./s\"\n{more}\n\
@@ -228,7 +228,7 @@ fn check_begins_no_cache_and_no_keyring_and_says_what_the_first_start_will_fix()
     }
 }
 
-/// As small images are.
+/// Minimal container images have no CA certificates.
 #[test]
 fn a_system_without_certificates_is_told_what_to_install() {
     let dir = folder();
@@ -327,7 +327,7 @@ fn completions_exist_for_the_usual_shells() {
 #[test]
 fn a_server_that_is_not_there_is_exit_2() {
     let dir = folder();
-    // Bound and dropped again: nobody listens there.
+    // Bind and drop, to get a port with no listener.
     let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a free port");
     let url = format!("http://{}", listener.local_addr().expect("bound"));
     drop(listener);
@@ -722,8 +722,7 @@ fn export(name: &str, dirty_bytes: u64) -> ExportDocument {
     }
 }
 
-/// The real API on a real socket, in front of a list instead of a shard. Ends with the test's
-/// process.
+/// The real API on a real socket, backed by a fake shard. Runs until the test's process exits.
 struct Server {
     url: String,
     _stop: watch::Sender<bool>,
@@ -783,7 +782,7 @@ fn meters_of(export: ExportDocument) -> ExportMeters {
     }
 }
 
-/// An operation that runs when it is asked for, and is done when it is looked at.
+/// An operation that is running in the response that starts it, and done when polled.
 fn operation(wanted: Option<&GcDocument>) -> OperationDocument {
     let running = wanted.is_some();
     let dry_run = wanted.is_some_and(|it| it.dry_run);
@@ -833,7 +832,7 @@ fn salvaged() -> SalvageDocument {
     }
 }
 
-/// Forks of an export, by the ids behind one. The last cannot be read.
+/// The forks of an export with ids after `after`. The last one is unreadable.
 fn forked(of: &str, after: &str) -> Vec<ForkedDocument> {
     let fork = |name: &str, id: &str, direct: bool| ForkedDocument {
         name: name.to_owned(),
@@ -854,7 +853,7 @@ fn forked(of: &str, after: &str) -> Vec<ForkedDocument> {
     forks
 }
 
-/// Snapshots and forks: of every export there is one, `s1`.
+/// Handles snapshot and fork requests. Every export has one snapshot, `s1`.
 fn answer_copies(request: Request) -> bool {
     let missing = || ControlError::new(ControlErrorKind::NotFound, "no snapshot of this name");
     match request {
@@ -938,7 +937,7 @@ fn group(name: &str, members: &[&str]) -> GroupDocument {
     }
 }
 
-/// One is there, `db`, of which no snapshot but `s1` can be restored.
+/// Handles group requests. One group exists, `db`, and only its snapshot `s1` can be restored.
 fn answer_groups(request: GroupRequest) -> bool {
     let taken = |name: &str| GroupSnapshotDocument {
         group: "db".to_owned(),
@@ -1005,7 +1004,7 @@ fn snapshot(export: &str, name: &str) -> SnapshotDocument {
     }
 }
 
-/// As warm as was asked for; else nobody asked.
+/// Reports a warm-up that stopped halfway, if the request sets `warm_bytes`.
 fn prepared(name: &str, wanted: &PrepareDocument) -> ExportDocument {
     ExportDocument {
         role: "prepared".to_owned(),
@@ -1019,7 +1018,7 @@ fn prepared(name: &str, wanted: &PrepareDocument) -> ExportDocument {
     }
 }
 
-/// All of a range; of anything else as much as of one that is prepared.
+/// Reports a complete warm-up for a range, and otherwise the same as `prepared`.
 fn warmed(name: &str, wanted: &WarmUpDocument) -> ExportDocument {
     let warm_bytes = wanted.bytes;
     let mut warmed = prepared(name, &PrepareDocument { warm_bytes });
@@ -1188,7 +1187,7 @@ fn a_password_is_rotated_by_the_configuration_alone() {
         shown[0]["in_use"], false,
         "looking needs no password that fits"
     );
-    // All that a server says, at its most talkative.
+    // Also check the server's log at trace level.
     let log = std::fs::read_to_string(dir.join("begin.log")).expect("written");
     assert!(log.len() > 100, "it says something: {log}");
     for text in said.into_iter().chain([log]) {
@@ -1209,7 +1208,7 @@ fn a_rotation_leaves_an_escrow_and_says_so() {
     let key = |arguments: &[&str]| glidefs(dir, &[&["key"], arguments].concat());
     let rotate = |config, password| key(&["rotate", "-c", config, "--new-password-file", password]);
 
-    // It would change nothing, and must not say that two passwords open now.
+    // Rotating to the same password changes nothing, and must not claim that two passwords work.
     let same = rotate("old.toml", "old");
     assert_eq!(code(&same), 1, "{}", stdout(&same));
     assert!(!stdout(&same).contains("Both passwords"));
@@ -1220,7 +1219,7 @@ fn a_rotation_leaves_an_escrow_and_says_so() {
     );
 
     assert_eq!(code(&rotate("old.toml", "new")), 0);
-    // Younger than the rotation, and none of it.
+    // This slot is newer than the rotation but not part of it.
     let added = ["add", "-c", "old.toml", "--new-password-file", "escrow"];
     assert_eq!(code(&key(&added)), 0);
     let listed = key(&["list", "-c", "old.toml"]);
@@ -1244,7 +1243,7 @@ fn a_rotation_leaves_an_escrow_and_says_so() {
     assert_eq!(document["old_keyring_noted"], true);
 }
 
-/// As if somebody had restored a backup of the store's folder.
+/// Simulates restoring the store's directory from a backup.
 #[test]
 fn an_older_keyring_that_was_put_back_goes_on_by_the_id_that_the_error_names() {
     let dir = folder();
@@ -1282,7 +1281,7 @@ fn an_older_keyring_that_was_put_back_goes_on_by_the_id_that_the_error_names() {
     }
 }
 
-/// A server that starts and stops, so that the prefix is begun.
+/// Starts and stops a server, to initialize the prefix.
 fn begin(dir: &Path, config: &str) {
     let text = std::fs::read_to_string(dir.join(config)).expect("written");
     let socket =
@@ -1308,7 +1307,8 @@ fn begin(dir: &Path, config: &str) {
         std::thread::sleep(std::time::Duration::from_millis(20));
     }
     let limits = std::fs::read_to_string(format!("/proc/{}/limits", server.id())).expect("it runs");
-    // Some kernels pipe dumps into a program whatever the limit: it is not dumpable either.
+    // Some kernels pipe core dumps to a program regardless of the limit, so check that the process is not dumpable
+    // either.
     let pid = rustix::process::Pid::from_child(&server);
     rustix::process::kill_process(pid, rustix::process::Signal::ABORT).expect("ours");
     let ended = server.wait().expect("ours");

@@ -16,7 +16,7 @@ use rustix::io::Errno;
 use rustix::process::{Pid, Signal, kill_process};
 
 const PAGE: usize = 4096;
-/// Starts that are hung up on at different moments of their first millisecond.
+/// Starts that get SIGHUP at varying points in their first millisecond.
 const EARLY_STARTS: u32 = 20;
 
 #[test]
@@ -30,10 +30,10 @@ fn what_was_written_is_drained_by_sigterm_and_there_after_a_restart() {
     assert_eq!(server.status(), 1, "the store does not have it yet");
     assert_eq!(server.stop(&[Signal::TERM]), Some(0));
 
-    // The store alone holds it.
+    // Delete the cache, so that the data must come from the store.
     std::fs::remove_dir_all(dir.path().join("cache")).expect("a cache");
     let server = Server::start(dir.path());
-    // Another cache, and so another owner: the old one gave the volume up when it was stopped.
+    // A new cache is a new owner. The old one released the volume at shutdown.
     let mut client = Nbd::connect(dir.path(), "vm-a");
     assert!(!client.is_read_only, "it is owned here");
     assert_eq!(client.read(8192), [7; PAGE]);
@@ -51,7 +51,7 @@ fn what_sigterm_drained_is_read_and_written_on_another_node_at_once() {
     let node_a = Server::start(a.path());
     let mut client = Nbd::connect(a.path(), "vm-m");
     client.write(4096, &[3; PAGE]);
-    // Neither flushed nor disconnected: the signal sends the client away.
+    // No flush and no disconnect: the shutdown disconnects the client.
     assert_eq!(node_a.stop(&[Signal::TERM]), Some(0));
     let node_b = Server::start(b.path());
     let mut client = Nbd::connect(b.path(), "vm-m");
@@ -60,7 +60,7 @@ fn what_sigterm_drained_is_read_and_written_on_another_node_at_once() {
     client.write(8192, &[4; PAGE]);
     drop(client);
     assert_eq!(node_b.stop(&[Signal::TERM]), Some(0));
-    // And back, where the cache was warm and has become stale.
+    // Move back to the first node, whose cache is now stale.
     let _node_a = Server::start(a.path());
     let mut client = Nbd::connect(a.path(), "vm-m");
     assert!(!client.is_read_only);
@@ -74,7 +74,7 @@ fn a_second_signal_stops_at_once_and_loses_nothing_that_was_answered() {
     let server = Server::start(dir.path());
     let mut client = Nbd::connect(dir.path(), "vm-b");
     client.write(0, &[9; PAGE]);
-    // No store to drain to: without the second signal this would go on for ever.
+    // Without a store the drain never ends, so only the second signal can stop the server.
     let (store, away) = (dir.path().join("store"), dir.path().join("away"));
     std::fs::rename(&store, &away).expect("a store");
     assert_eq!(server.stop(&[Signal::TERM, Signal::TERM]), Some(143));
@@ -160,7 +160,7 @@ fn a_service_manager_is_told_when_exports_are_served() {
     assert!(text[..len].starts_with(b"STOPPING=1\n"));
 }
 
-/// As service managers and terminals that close send it.
+/// Service managers and closing terminals send SIGHUP.
 #[test]
 fn sighup_ends_nothing_and_says_what_a_restart_would_change() {
     let dir = folder(60_000);
@@ -205,8 +205,8 @@ fn sighup_ends_nothing_and_says_what_a_restart_would_change() {
     told(b"STOPPING=1\n");
 }
 
-/// Whoever asks for a reload does not know how far the start is. The configuration is a pipe here: a start waits in it
-/// until the test gives it one, so that no machine is too fast or too slow for what is asked.
+/// A reload request can arrive at any point during startup. The configuration is a FIFO, which blocks the start until
+/// the test writes to it, so the test does not depend on the host's speed.
 #[test]
 fn sighup_ends_no_start_however_early_it_comes() {
     let dir = folder(60_000);
@@ -227,7 +227,7 @@ fn sighup_ends_no_start_however_early_it_comes() {
     let pipe = hang_up_until_it_reads(&mut child, &path);
     let sent = rustix::io::write(&pipe, &config).expect("it reads");
     assert_eq!(sent, config.len());
-    // The answer to what was sent looks again: it must not wait in the pipe.
+    // The SIGHUP handler rereads the configuration, and must not block on the FIFO.
     std::fs::rename(dir.path().join("glidefs.toml"), &path).expect("renamed");
     drop(pipe);
     let mut server = Server::of(dir.path(), child);
@@ -236,7 +236,7 @@ fn sighup_ends_no_start_however_early_it_comes() {
     assert_eq!(server.stop(&[Signal::TERM]), Some(0));
 }
 
-/// From the first moment that the process minds them, and again when it is known to wait for what it reads at `path`.
+/// Sends SIGHUP from the moment that the process handles it, and again once it is blocked reading `path`.
 fn hang_up_until_it_reads(child: &mut Child, path: &Path) -> OwnedFd {
     let pid = Pid::from_child(child);
     let pipe = loop {
@@ -245,7 +245,7 @@ fn hang_up_until_it_reads(child: &mut Child, path: &Path) -> OwnedFd {
         }
         let ended = child.try_wait().expect("a child");
         assert!(ended.is_none(), "it ended before it read: {ended:?}");
-        // No such device: nobody has opened it to read.
+        // The open fails with ENXIO until the FIFO has a reader.
         let flags = OFlags::WRONLY | OFlags::NONBLOCK | OFlags::CLOEXEC;
         match rustix::fs::open(path, flags, Mode::empty()) {
             Ok(pipe) => break pipe,
@@ -259,7 +259,7 @@ fn hang_up_until_it_reads(child: &mut Child, path: &Path) -> OwnedFd {
     pipe
 }
 
-/// Whether SIGHUP is caught or ignored by now, as the kernel tells. Before `main` nobody can have said so.
+/// Whether the process catches or ignores SIGHUP yet, according to `/proc`. It cannot before `main`.
 fn minds_hangups(child: &Child) -> bool {
     let status = std::fs::read_to_string(format!("/proc/{}/status", child.id()));
     let status = status.expect("the kernel knows a child that was not waited for");
@@ -268,7 +268,7 @@ fn minds_hangups(child: &Child) -> bool {
         mask.or_else(|| line.strip_prefix("SigIgn:"))
     });
     let mut masks = masks.map(|mask| u64::from_str_radix(mask.trim(), 16).expect("a mask"));
-    // Signals are counted from 1, and it is the first.
+    // SIGHUP is signal 1, which is bit 0.
     masks.any(|mask| mask & 1 == 1)
 }
 
@@ -279,7 +279,7 @@ fn a_data_key_is_renewed_by_the_server_that_has_the_export_open_or_without_one()
     let server = Server::start(path);
     let mut client = Nbd::connect(path, "vm-k");
     client.write(0, &[1; PAGE]);
-    // The port that it got.
+    // Write a configuration with the port that the server bound.
     let config = std::fs::read_to_string(path.join("glidefs.toml")).expect("a configuration");
     let address = server.api.strip_prefix("http://").expect("a URL");
     let config = config.replace("127.0.0.1:0", address);
@@ -295,7 +295,7 @@ fn a_data_key_is_renewed_by_the_server_that_has_the_export_open_or_without_one()
     assert_eq!(again.expect("there"), opened);
     client.write(8192, &[2; PAGE]);
     assert_eq!(client.read(0), [1; PAGE], "nobody was sent away");
-    // Where no server answers, who has it is named.
+    // If the server is unreachable, the error names the owner.
     let elsewhere = renew_data(path, &["vm-k", "-c", "glidefs.toml"]);
     let (code, said) = elsewhere.expect_err("it is open");
     assert_eq!(code, 1, "{said}");
@@ -316,14 +316,14 @@ fn a_data_key_is_renewed_by_the_server_that_has_the_export_open_or_without_one()
         code == 1 && said.contains("there is no volume `vm-x`"),
         "{said}"
     );
-    // The store alone holds it.
+    // Delete the cache, so that the data must come from the store.
     std::fs::remove_dir_all(path.join("cache")).expect("a cache");
     let _server = Server::start(path);
     let mut client = Nbd::connect(path, "vm-k");
     assert_eq!((client.read(0), client.read(8192)), ([1; PAGE], [2; PAGE]));
 }
 
-/// The document, or the exit code and what was said.
+/// Returns the JSON output, or the exit code and stderr.
 fn renew_data(dir: &Path, arguments: &[&str]) -> Result<serde_json::Value, (i32, String)> {
     let arguments = [&["key", "renew-data", "--json"], arguments].concat();
     let output = command(dir, &arguments).output().expect("it starts");
@@ -334,7 +334,7 @@ fn renew_data(dir: &Path, arguments: &[&str]) -> Result<serde_json::Value, (i32,
     Ok(serde_json::from_slice(&output.stdout).expect("JSON alone"))
 }
 
-/// A folder with a configuration of its own in it.
+/// A temporary directory with its own configuration.
 fn folder(sync_delay_ms: u32) -> tempfile::TempDir {
     let dir = tempfile::tempdir().expect("a folder");
     let text = format!(
@@ -375,12 +375,12 @@ struct Server<'a> {
 }
 
 impl<'a> Server<'a> {
-    /// Returns once it has said how to connect.
+    /// Returns once the server has printed its addresses.
     fn start(dir: &'a Path) -> Self {
         Self::of(dir, spawn(dir, &["run"]))
     }
 
-    /// The same with a process that was started.
+    /// Like `start`, for a process that is already running.
     fn of(dir: &'a Path, mut child: Child) -> Self {
         let stdout = child.stdout.take().expect("piped");
         let address = BufReader::new(stdout).lines().find_map(|line| {
@@ -402,13 +402,13 @@ impl<'a> Server<'a> {
         }
     }
 
-    /// Sends a signal, and waits for the line that answers it.
+    /// Sends a signal, and waits for a log line that contains `words`.
     fn answer(&mut self, signal: Signal, words: &str) -> String {
         kill_process(Pid::from_child(&self.child), signal).expect("it runs");
         self.said(words)
     }
 
-    /// The next line of the log that has the words.
+    /// The next log line that contains `words`.
     fn said(&mut self, words: &str) -> String {
         let mut lines = self.log.by_ref().map(|line| line.expect("text"));
         let found = lines.find(|line| line.contains(words));
@@ -426,7 +426,7 @@ impl<'a> Server<'a> {
         status.code().expect("it exits by itself")
     }
 
-    /// Sends the signals one after another, each once the one before has been heard.
+    /// Sends the signals in turn, waiting for the server to log each one. Returns the exit code.
     fn stop(mut self, signals: &[Signal]) -> Option<i32> {
         let pid = Pid::from_child(&self.child);
         for signal in signals {
@@ -437,7 +437,7 @@ impl<'a> Server<'a> {
             });
             assert!(heard.is_some(), "the signal was not heard");
         }
-        // Read on, so that it never waits for room in the pipe.
+        // Keep reading, so that the server never blocks on a full pipe.
         self.log.by_ref().for_each(drop);
         self.child.wait().expect("a child").code()
     }
@@ -445,13 +445,13 @@ impl<'a> Server<'a> {
 
 impl Drop for Server<'_> {
     fn drop(&mut self) {
-        // Does nothing to one that has ended.
+        // Has no effect if the process has exited.
         let _killed = self.child.kill();
         let _reaped = self.child.wait();
     }
 }
 
-/// As little of NBD as the tests need.
+/// A minimal NBD client.
 struct Nbd {
     stream: UnixStream,
     size: u64,
