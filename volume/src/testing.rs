@@ -502,7 +502,7 @@ impl Store for TestStore {
         Ok(())
     }
 
-    /// Stands for a replace whose check passed long ago.
+    /// Simulates a store that checks the precondition before the write instead of atomically with it.
     fn checks_before_replace(&self) -> bool {
         self.0.borrow().flaw == Some(Flaw::CreatesAbsentAfterCheck)
     }

@@ -250,13 +250,13 @@ impl Keyring {
         }
     }
 
-    /// The keys, if the password opens a slot. Stretches the password: slow on purpose.
+    /// Unlocks the prefix keys with the password. Key derivation is deliberately slow.
     pub(crate) fn unlock(&self, password: Option<&str>) -> Result<Option<PrefixKeys>, VolumeError> {
         let opened = self.open(password)?;
         Ok(opened.map(|opened| PrefixKeys::new(opened.key)))
     }
 
-    /// The slot that the password opens; none where the prefix is plain and no password is given.
+    /// The slot that the password opens, or `None` for an unencrypted prefix without a password.
     pub(crate) fn open(&self, password: Option<&str>) -> Result<Option<Opened>, VolumeError> {
         let refuse = |text: &str| Err(VolumeError::Key(text.to_owned()));
         match (self, password) {

@@ -48,7 +48,7 @@ impl Secret {
         SealingKey(LessSafeKey::new(key))
     }
 
-    /// Wraps another key; `self` must have been derived for just that.
+    /// Wraps another key. `self` must be derived for this one use, because the nonce is fixed.
     pub(crate) fn wrap(&self, inner: &Self, about: &[u8]) -> Wrapped {
         let mut key = Zeroizing::new(*inner.0);
         let tag = self.sealing().seal(0, about, &mut key[..]);

@@ -135,7 +135,7 @@ pub(crate) fn add(root: &mut Root, key: &NewDataKey) {
     let Some(own) = root.volumes.first_mut() else {
         return;
     };
-    // A plain volume stays plain.
+    // An unencrypted volume has no keys and stays unencrypted.
     if is_there || own.keys.is_empty() || own.keys.len() >= KEYS_MAX {
         return;
     }

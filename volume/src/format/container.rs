@@ -156,7 +156,7 @@ pub(crate) struct Frame {
     pub(crate) plain: u32,
 }
 
-/// Where a frame was put.
+/// A frame's location in its object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Placed {
     pub(crate) number: u32,

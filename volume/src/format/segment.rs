@@ -111,7 +111,7 @@ fn place(sealer: &mut Sealer, name: ObjectName, frame: &PlainFrame) -> Extent {
     Extent { pages, spot }
 }
 
-/// Reads a segment's index (its plain bytes).
+/// Parses a segment's decoded index.
 pub(crate) fn parse(name: ObjectName, index: &[u8]) -> Result<Vec<Extent>, &'static str> {
     let (count, rows) = index.split_first_chunk().ok_or("its index is too short")?;
     let (rows, rest) = rows.as_chunks::<ROW_BYTES>();
@@ -133,7 +133,7 @@ pub(crate) fn parse(name: ObjectName, index: &[u8]) -> Result<Vec<Extent>, &'sta
     }
 }
 
-/// The plain length of a data frame of these pages.
+/// The uncompressed length of a data frame with these pages.
 pub(crate) fn plain_len(pages: PageRange) -> u32 {
     u32::try_from(pages.bytes()).expect("at most 128 KiB")
 }

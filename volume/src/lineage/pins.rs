@@ -225,7 +225,7 @@ impl<W: World> Bucket<W> {
     ) -> Result<Pinned, VolumeError> {
         let object = match retry::get(self.world(), self.store(), key, Part::All).await {
             Ok(object) => object,
-            // Removed meanwhile, perhaps after a fork of the child was made: the next list will tell.
+            // The pin was deleted meanwhile, perhaps after its child was forked. The next listing resolves this.
             Err(error) if error.kind == StoreErrorKind::NotFound => return Ok(Pinned::Unclear),
             Err(error) => return Err(error.into()),
         };
@@ -339,13 +339,13 @@ fn may_replace(pin: &Pin, root: &Root) -> bool {
     root.state == State::Deleted && root.volume != pin.child && pin.over == Some(root.nonce)
 }
 
-/// What a child needs of the volume.
+/// The data that a fork needs from this volume.
 enum Needs {
     Cut(u64),
     /// Objects of an earlier volume in this directory. That volume's root must have been lost, because a purge frees
     /// the name only when no fork needs the data.
     Stranger,
-    /// Nothing, and it never will again.
+    /// The fork needs no data, now or later.
     Nothing,
     Unclear,
 }

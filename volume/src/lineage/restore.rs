@@ -83,7 +83,7 @@ impl<W: World> Bucket<W> {
         Ok(root.map(|it| it.view()))
     }
 
-    /// Restores all members of a group to a snapshot of it, by one swap. Refused while it is open anywhere.
+    /// Restores all members to a group snapshot with one compare-and-swap. Fails while the group is open on any node.
     pub async fn restore_group(&self, id: Id, wanted: &Restore) -> Result<GroupView, VolumeError> {
         let base = self.read_group(id).await?.ok_or_else(|| no_group(id))?;
         if base.group.phase != Phase::Formed {

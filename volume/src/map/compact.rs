@@ -235,7 +235,7 @@ impl<W: World> Volume<W> {
 
     fn finished(&self, edit: Edit) {
         let mut state = self.inner.state.borrow_mut();
-        // A publish may have folded the same segments meanwhile: then this is garbage.
+        // If a publish folded the same segments meanwhile, the edit is obsolete and its objects are garbage.
         if state.shape().0.apply(&edit) {
             state.edits.push(edit);
         }

@@ -147,7 +147,7 @@ impl Nodes {
         let whole = reader.stored(Kind::MapPart, reference.name(), 0..end);
         let mut leaves = whole.await?;
         let stored = leaves.split_off(reference.offset.min(end) as usize);
-        // A copy: the store's buffer may be much longer.
+        // Copy, because a slice would keep the store's larger buffer allocated.
         let node = Node::Leaves(Bytes::copy_from_slice(&leaves));
         self.keep(leaves_key(Id(reference.id)), node, leaves.len());
         reader.open(reference.target(Kind::MapPart), stored).await
@@ -295,7 +295,7 @@ impl Nodes {
             match (flight, line) {
                 (Some(flight), _) if !has_waited => {
                     (turn, has_waited) = (None, true);
-                    // It has no permits: this returns when it is closed.
+                    // The semaphore has no permits, so this waits until it is closed.
                     drop(flight.acquire().await);
                 }
                 (_, Some(line)) if turn.is_none() => turn = Some(line.turn().await),
@@ -362,7 +362,7 @@ fn directory_key(part: &Part) -> Key {
     (Id(reference.id), INDEX_FRAME, Some(checked))
 }
 
-/// Without a hash: each leaf is checked when it is opened.
+/// The key has no hash, because each leaf is verified when it is decoded.
 fn leaves_key(object: Id) -> Key {
     (object, INDEX_FRAME, None)
 }

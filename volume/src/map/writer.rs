@@ -81,7 +81,7 @@ impl<W: World> Maker<W> {
         Ok(retry::create(world, store, &key, body).await?)
     }
 
-    /// Uploads an object that is an index only.
+    /// Uploads an object that consists only of an index.
     pub(crate) async fn put_index(
         &self,
         kind: Kind,
@@ -127,7 +127,7 @@ pub(crate) struct RunWriter<W: World> {
 /// An uploaded run.
 #[derive(Debug)]
 pub(crate) struct Written {
-    /// None: nothing was added.
+    /// `None` if no extent or leaf was added.
     pub(crate) run: Option<Rc<Run>>,
     pub(crate) tally: Tally,
 }

@@ -53,7 +53,7 @@ pub(crate) enum SwappedAll {
 /// The outcome of swapping a group's root.
 pub(crate) enum SwappedGroup {
     Landed(Rc<StoredGroup>),
-    /// None: it was deleted.
+    /// Holds the group root found instead, or `None` if it was deleted.
     Lost(Option<Rc<StoredGroup>>),
 }
 

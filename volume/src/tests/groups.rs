@@ -950,7 +950,7 @@ fn a_root_of_a_group_that_is_too_large_keeps_no_more_snapshots() {
     }
     let bytes = large.encode(None).expect("it can be written").len();
     assert!(bytes > group::GROWTH_BYTES_MAX / 2, "{bytes}");
-    // Twice the members.
+    // Double the members.
     let more = large.members.clone();
     large.members.extend(more);
     assert!(!large.has_room() && !large.has_room_for_snapshot());

@@ -210,7 +210,7 @@ fn lost_answers_and_late_writes_are_resolved_by_reading_back() {
     ];
     for fault in faults {
         let (store, ..) = begun();
-        // The three replacements of the probe come first.
+        // Skip the probe's three replace requests.
         let clean = |store: &TestStore| store.fail_after("replace", 3, fault.clone());
         clean(&store);
         let added = change(2, &store, "old", rotate("new"));
@@ -466,7 +466,7 @@ fn going_on_with_an_older_keyring_survives_every_fault_on_the_way() {
 #[test]
 fn a_note_that_the_store_does_not_take_is_said_and_the_change_stands() {
     let (store, ..) = begun();
-    // The creations of the probe come first.
+    // Skip the probe's create requests.
     store.fail_after(
         "create",
         PROBE_CREATES,
@@ -508,7 +508,7 @@ fn is_noticed(store: &TestStore, old: &Bytes) {
 #[test]
 fn a_note_that_is_missing_is_made_up_for_by_whoever_reads_the_keyring_next() {
     let readers: [fn(&TestStore); 4] = [
-        // The same command again, which has nothing to do.
+        // Repeat the command, which changes nothing.
         |store| {
             let again = change(3, store, "old", rotate("new"));
             assert!(again.added.is_none() && again.now.is_guarded);
