@@ -1,4 +1,4 @@
-//! Builds the API's representation of an export. Pure, apart from reading the export's state.
+//! Builds the API's representation of an export.
 
 use std::time::Duration;
 

@@ -69,6 +69,7 @@ pub(super) async fn fork<W: World>(
     let failed = |error: VolumeError| volume_failure(&error);
     let snapshot = wanted.snapshot.clone();
     let fork = Fork::new(name, snapshot, &wanted.name, id, nonce).map_err(failed)?;
+    let fork = fork.inheriting_journal(context.journal.store.is_some());
     if is_taken {
         // By this very fork perhaps, which has an id of its own in the place of one that was purged.
         let bucket = context.lazy_bucket.bucket().await.map_err(failed)?;

@@ -564,6 +564,7 @@ async fn fork<W: World>(
     let snapshot = wanted.snapshot.as_deref();
     let fork = GroupFork::new(view.id, snapshot, &wanted.name, id, &pairs);
     let fork = fork.map_err(|error| invalid(&error))?;
+    let fork = fork.inheriting_journal(registry.context().journal.store.is_some());
     check_fork(registry, &view, wanted)?;
     Box::pin(check_free(&bucket, &wanted.name, |it| it.id == id)).await?;
     if snapshot.is_none() {

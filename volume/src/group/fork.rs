@@ -35,6 +35,15 @@ pub struct GroupFork {
 }
 
 impl GroupFork {
+    /// See [`Fork::inheriting_journal`].
+    #[must_use]
+    pub fn inheriting_journal(mut self, inherits_journal: bool) -> Self {
+        for fork in &mut self.forks {
+            fork.inherits_journal = inherits_journal;
+        }
+        self
+    }
+
     /// `id` identifies the new group: random, or derived from the request so that retries match. `members` holds a
     /// (parent, child) name pair for each member of group `of`.
     pub fn new(

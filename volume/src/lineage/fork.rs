@@ -56,6 +56,7 @@ pub struct Fork {
     request: Id,
     /// The server that already has the fork open. If `None`, the first to open it becomes the owner.
     owner: Option<Owner>,
+    pub(crate) inherits_journal: bool,
 }
 
 /// Outcome of storing a live fork, which is open before its root exists.
@@ -92,7 +93,17 @@ impl Fork {
             over: None,
             request: id,
             owner: None,
+            inherits_journal: true,
         })
+    }
+
+    /// A server without a journal could not open a fork that has its parent's `ceph` durability.
+    #[must_use]
+    pub fn inheriting_journal(self, inherits_journal: bool) -> Self {
+        Self {
+            inherits_journal,
+            ..self
+        }
     }
 
     /// A fork that is already open, based on the snapshot that the parent's owner published for it.
@@ -492,9 +503,13 @@ impl<W: World> Bucket<W> {
         let boot = parent.boot.as_ref();
         let is_named = |id| root.volumes.iter().any(|named| named.volume == id);
         root.boot = boot.filter(|it| is_named(it.object.volume)).copied();
-        // A fork is never less durable than its source.
         let durability = parent.durability.filter(|it| *it != Durability::Local);
-        root.durability = durability.map(Durability::without_session);
+        if durability.is_some() && !fork.inherits_journal {
+            tracing::warn!(fork = %fork.child, "the source has `ceph` durability, but this server has no journal pool, so the fork does not");
+        }
+        root.durability = durability
+            .filter(|_| fork.inherits_journal)
+            .map(Durability::without_session);
         root.state = State::Detached;
         if let Some(owner) = &fork.owner {
             root.owner = Some(RootOwner::new(owner));
