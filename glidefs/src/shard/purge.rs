@@ -116,6 +116,10 @@ fn bury<W: World>(
             }
             operations.deleted(&id, &purged.name, before.get() + purged.deleted_objects);
         };
+        if context.config.guest_users_from.is_some() {
+            // After a failure, the pins still expire.
+            Box::pin(bucket.evict_readers(&name)).await.ok();
+        }
         let buried = Box::pin(bucket.bury(&name, &tell)).await;
         let mut is_held = false;
         let failure = match buried {

@@ -119,6 +119,35 @@ enum Pinned {
 }
 
 impl<W: World> Bucket<W> {
+    /// Deletes the read pins of a purged volume that an orchestrator had placed. Its readers were that orchestrator's VMs and
+    /// migrations, so a pin that remains is a crashed node's, and would hold the data for a week.
+    pub async fn evict_readers(&self, name: &str) -> Result<(), VolumeError> {
+        let name = VolumeName::parse(name)?;
+        let folder = format!("{}pins/", name.prefix());
+        // Listed first, so that no pin belongs to a later volume of this name.
+        let keys = self.pin_keys(&folder).await?;
+        let stored = self.read_root(&name).await?;
+        if !stored.is_some_and(|it| it.root.state == State::Deleted && it.root.generation > 0) {
+            return Ok(());
+        }
+        for key in keys
+            .iter()
+            .filter(|it| !it[folder.len()..].starts_with(MARKER))
+        {
+            let object = match retry::get(self.world(), self.store(), key, Part::All).await {
+                Err(error) if error.kind == StoreErrorKind::NotFound => continue,
+                object => object?,
+            };
+            if Pin::decode(key, &object.bytes, self.root_mac())?
+                .reader
+                .is_some()
+            {
+                retry::delete(self.world(), self.store(), key).await?;
+            }
+        }
+        Ok(())
+    }
+
     /// Lists a volume's pins and resolves the uncached ones, at two requests each.
     pub(crate) async fn held(
         &self,
