@@ -16,6 +16,7 @@ mod connect;
 mod doors;
 mod durability;
 mod export;
+mod files;
 mod fork;
 mod gc;
 mod group;
@@ -237,6 +238,11 @@ enum Command {
         #[arg(long)]
         json: bool,
     },
+    /// List, get, put or delete plain files in a directory of the store
+    ///
+    /// Reads the file names from standard input, one per line. The files are not encrypted.
+    #[command(after_help = "Example:\n  echo notes.txt | glidefs files -c glidefs.toml put shared")]
+    Files(files::Arguments),
     /// Read all published data of a volume from the store, and report damaged ranges
     ///
     /// Does not require a running server. Exits with 1 if it finds damage.
@@ -461,6 +467,7 @@ fn dispatch(
             include,
             json,
         } => back_up(&config, &target, &include, json, environment),
+        Command::Files(arguments) => arguments.run(environment),
         Command::Key { command } => key::run(command, environment),
         Command::Verify {
             config,

@@ -108,6 +108,7 @@ pub use prefetch::recent::{in_place, openings, span_bytes, together};
 pub use store::backup::BackupReport;
 pub use store::bucket::IF_MATCH_HINT;
 pub use store::bucket::{Bucket, BucketConfig, FoundName, Looked, Prefix, versions_hint};
+pub use store::files::Files;
 pub use store::metered::Metered;
 pub use store::publish::Published;
 pub use store::verify::{DamagedRange, VerifyReport};

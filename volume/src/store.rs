@@ -3,6 +3,7 @@
 pub(crate) mod backup;
 pub(crate) mod bucket;
 pub(crate) mod buffer_pool;
+pub(crate) mod files;
 mod foreign;
 pub(crate) mod hedge;
 pub(crate) mod metered;

@@ -71,16 +71,7 @@ impl<W: World> Bucket<W> {
         prefixes: &[String],
         progress: &dyn Fn(&BackupReport),
     ) -> Result<BackupReport, VolumeError> {
-        let is_ours = |it: &&String| {
-            [VOLUMES, GROUPS, KEYRING, MARKER]
-                .iter()
-                .any(|ours| ours.starts_with(*it) || it.starts_with(ours))
-        };
-        if let Some(prefix) = prefixes.iter().find(is_ours) {
-            return Err(VolumeError::Invalid(format!(
-                "the prefix `{prefix}` overlaps GlideFS's own objects; name another directory"
-            )));
-        }
+        prefixes.iter().try_for_each(|it| check_foreign(it))?;
         let mut backup = Backup {
             source: self,
             target,
@@ -365,7 +356,18 @@ fn root_name(key: &str) -> Option<VolumeName> {
     VolumeName::parse(key.strip_prefix(VOLUMES)?.strip_suffix("/root")?).ok()
 }
 
-async fn list(
+/// Fails if keys below `prefix` could be GlideFS's own.
+pub(super) fn check_foreign(prefix: &str) -> Result<(), VolumeError> {
+    let overlaps = |ours: &&str| ours.starts_with(prefix) || prefix.starts_with(ours);
+    match [VOLUMES, GROUPS, KEYRING, MARKER].iter().any(overlaps) {
+        true => Err(VolumeError::Invalid(format!(
+            "the prefix `{prefix}` overlaps GlideFS's own objects; name another directory"
+        ))),
+        false => Ok(()),
+    }
+}
+
+pub(super) async fn list(
     world: &impl World,
     store: &impl Store,
     prefix: &str,
