@@ -1,7 +1,8 @@
 {
   description = "GlideFS and Blixard: block devices in S3, and a cluster that runs VMs on them";
 
-  inputs.nixpkgs.url = "github:NixOS/nixpkgs/nixos-unstable";
+  # nixos-unstable of 2026-08-02. The revision is here because the repository has no flake.lock.
+  inputs.nixpkgs.url = "github:NixOS/nixpkgs/643809054d65fdd466a63e3155b8c498cb483c04";
 
   outputs = { self, nixpkgs }:
     let

@@ -6,6 +6,7 @@ let
     firewallInterface loadCredentials nullable onInterface portsOf required runtimePath socketAddress toTOML withDefault;
   cfg = config.services.blixard;
   inherit (cfg) settings;
+  requirements = import ../packages/requirements.nix pkgs;
   usesTailscale = settings.tailscale.tag != null;
   usesNftables = config.networking.nftables.enable;
 
@@ -81,7 +82,7 @@ in
       taints = nullable (types.listOf types.str) "Taints that a VM must tolerate to run here.";
       reserve_mb = nullable types.ints.unsigned "Memory reserved for the host.";
       maintenance_window_s = nullable (types.ints.between 0 86400) "How long the node keeps its VMs after a clean stop.";
-      uefi_firmware = nullable types.str "OVMF file. UEFI guests need it: use `FV/OVMF.fd` in `pkgs.OVMF.fd`.";
+      uefi_firmware = withDefault (types.nullOr types.str) "${pkgs.OVMF.fd}/FV/OVMF.fd" "OVMF file for UEFI guests.";
       api = {
         listen = nullable socketAddress "IP and port for HTTP, gRPC and the dashboard over TLS.";
         certificate_file = nullable types.str "PEM certificate chain, read at startup. Defaults to a self-signed certificate.";
@@ -153,7 +154,7 @@ in
     environment.etc = { "blixard/glidefs".source = "${cfg.package}/bin/glidefs"; }
       // lib.optionalAttrs cfg.ceph.enable { "blixard/lib".source = "${lib.getLib cfg.ceph.package}/lib"; };
 
-    boot.kernelModules = [ "bridge" "fuse" "loop" "tun" "vxlan" ];
+    boot.kernelModules = requirements.kernelModules;
     networking.dhcpcd.denyInterfaces = [ "bx*" ];
     networking.networkmanager.unmanaged = [ "interface-name:bx*" ];
     networking.firewall = lib.mkMerge [
@@ -171,9 +172,10 @@ in
       wantedBy = [ "multi-user.target" ];
       wants = [ "network-online.target" ];
       after = [ "network-online.target" "glidefs.service" "tailscaled.service" ];
-      # Nix, modprobe and systemd-run must match the host. The package provides the other tools.
-      path = cfg.hypervisors ++ lib.optional config.nix.enable config.nix.package ++ [ pkgs.kmod config.systemd.package ]
-        ++ lib.optionals cfg.ceph.enable [ cfg.ceph.package cfg.ceph.qemu pkgs.curl ];
+      # The package's wrapper appends the other tools, including the shell.
+      path = cfg.hypervisors ++ [ config.systemd.package ]
+        ++ requirements.hostTools { nix = if config.nix.enable then config.nix.package else null; }
+        ++ lib.optionals cfg.ceph.enable ([ cfg.ceph.qemu ] ++ requirements.cephTools { ceph = cfg.ceph.package; });
       # For librados. Set even without Ceph, because the managed server keeps its environment across upgrades.
       environment.LD_LIBRARY_PATH = "/etc/blixard/lib";
       # Restarts after activation instead of stopping before it, which keeps the maintenance window short.

@@ -31,11 +31,21 @@ let
     modules = "${pkgs.aggregateModules [ (kernel.modules or kernel) ]}/lib/modules/${kernel.modDirVersion}";
   };
 
-  # Without the applet links, which would shadow other tools.
-  busybox = pkgs.linkFarm "busybox-static" { "bin/busybox" = "${pkgs.pkgsStatic.busybox}/bin/busybox"; };
-  imageTools = [ busybox ] ++ (with pkgs; [ bash coreutils e2fsprogs findutils glibc.bin gnugrep gnused gnutar xz zstd ]);
-  clientTools = imageTools ++ (with pkgs; [ openssh skopeo umoci util-linux ]);
-  daemonTools = with pkgs; [ gitMinimal iproute2 lz4 nftables openssh qemu_kvm slirp4netns util-linux virtiofsd xz zstd ];
+  requirements = import ./requirements.nix pkgs;
+  inherit (requirements) clientTools daemonTools;
+  # Functions may bring programs that were linked on another distribution.
+  functionLibraries = lib.makeLibraryPath [ pkgs.stdenv.cc.cc pkgs.zlib ];
+
+  # `kernel`, `initrd` and `disk`. A build cannot ask Nix for the closure of the runtime's programs, so it gets a list.
+  buildImage = agent: flavor: programs: pkgs.runCommand "blixard-${flavor}-image"
+    {
+      BLIXARD_IMAGE_CLOSURE = "${pkgs.closureInfo { rootPaths = map lib.getBin programs; }}/store-paths";
+      BLIXARD_IMAGE_LIBRARIES = functionLibraries;
+    } ''
+    export PATH=${lib.makeBinPath (requirements.toolsOf ([ "images" ] ++ lib.optional (flavor != "base") "functions"))}
+    export SSL_CERT_FILE=${pkgs.cacert}/etc/ssl/certs/ca-bundle.crt
+    bash ${../../cli/src/image/base}/build.sh ${guestKernel}/vmlinuz ${guestKernel}/modules ${agent}/bin/blixard-guest $out ${flavor}
+  '';
 in
 rec {
   # Not wrapped: `glidefs upgrade` executes argv[0] again.
@@ -43,22 +53,39 @@ rec {
 
   blixard-guest = buildCrates pkgs.pkgsStatic.rustPlatform [ "blixard-guest" ] { pname = "blixard-guest"; };
 
-  blixard = buildCrates pkgs.rustPlatform [ "blixard" "orchestrator" ] {
-    pname = "blixard";
-    nativeBuildInputs = [ pkgs.makeWrapper ];
-    postInstall = ''
-      mkdir -p $out/share/blixard
-      ln -s ${guestKernel} $out/share/blixard/guest-kernel
-      ln -s ${glidefs}/bin/glidefs ${blixard-guest}/bin/blixard-guest $out/bin/
-      wrapProgram $out/bin/blixard --prefix PATH : ${lib.makeBinPath clientTools}
-      wrapProgram $out/bin/blixardd --suffix PATH : ${lib.makeBinPath ([ glidefs ] ++ daemonTools)}
-    '';
-    passthru = { inherit guestKernel; tools = clientTools ++ daemonTools; };
-  };
+  blixard =
+    let
+      images = pkgs.linkFarm "blixard-images" {
+        base = blixard-base-image;
+        nix = blixard-nix-image;
+        provided = blixard-provided-image;
+        python = blixard-python-image;
+      };
+      # The arguments of wrapProgram. scripts/nixos-like also applies them.
+      wrappers = {
+        blixard = [
+          "--prefix" "PATH" ":" (lib.makeBinPath clientTools)
+          "--set-default" "BLIXARD_IMAGES" "${images}"
+          "--set-default" "BLIXARD_IMAGE_LIBRARIES" functionLibraries
+        ];
+        blixardd = [ "--suffix" "PATH" ":" (lib.makeBinPath ([ glidefs ] ++ daemonTools)) ];
+      };
+    in
+    buildCrates pkgs.rustPlatform [ "blixard" "orchestrator" ] {
+      pname = "blixard";
+      nativeBuildInputs = [ pkgs.makeWrapper ];
+      postInstall = ''
+        mkdir -p $out/share/blixard
+        ln -s ${guestKernel} $out/share/blixard/guest-kernel
+        ln -s ${glidefs}/bin/glidefs ${blixard-guest}/bin/blixard-guest $out/bin/
+        wrapProgram $out/bin/blixard ${lib.escapeShellArgs wrappers.blixard}
+        wrapProgram $out/bin/blixardd ${lib.escapeShellArgs wrappers.blixardd}
+      '';
+      passthru = { inherit guestKernel wrappers; tools = clientTools ++ daemonTools; };
+    };
 
-  # `kernel`, `initrd` and `disk`, for `blixard image import`.
-  blixard-base-image = pkgs.runCommand "blixard-base-image" { } ''
-    PATH=${lib.makeBinPath imageTools} bash ${../../cli/src/image/base}/build.sh \
-      ${guestKernel}/vmlinuz ${guestKernel}/modules ${blixard-guest}/bin/blixard-guest $out
-  '';
+  blixard-base-image = buildImage blixard-guest "base" [ ];
+  blixard-nix-image = buildImage blixard-guest "nix" [ pkgs.nix ];
+  blixard-provided-image = buildImage blixard-guest "provided" [ pkgs.bash pkgs.curl ];
+  blixard-python-image = buildImage blixard-guest "python" [ requirements.python3 ];
 }

@@ -27,6 +27,7 @@ let
   summary = _: { config, ... }: {
     inherit (config.networking) firewall;
     environment = config.environment or { };
+    kernelModules = config.boot.kernelModules or [ ];
     units = config.systemd.services;
     errors = map (it: it.message) (builtins.filter (it: !it.assertion) (config.assertions or [ ]));
   };

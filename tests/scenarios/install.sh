@@ -66,6 +66,7 @@ remove_undeclared_programs() {
     {
         dpkg-query -Wf '${Essential} ${Package}\n' | sed -n 's/^yes //p'
         sed -n 's/^Depends: //p' "$SOURCE"/packaging/deb/*.control | tr , '\n' | grep -v @
+        "$SOURCE/scripts/package" --list required
         echo nix-bin
     } | xargs apt-cache depends --recurse --installed --important | grep '^[a-z0-9]' | sort -u >declared
     dpkg-query -Wf '${Package} ${binary:Package}\n' | awk 'NR == FNR { keep[$1]; next } !($1 in keep) { print $2 }' declared - |

@@ -7,7 +7,7 @@ mod layers;
 use std::fs::{self, File};
 use std::io;
 use std::net::IpAddr;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use blixard_guest::protocol::Process;
@@ -39,6 +39,7 @@ pub(super) fn build(
     show("downloading the OCI image");
     let layout = directory.join("layout");
     run(Command::new("skopeo")
+        .args((!has_signature_policy()).then_some("--insecure-policy"))
         .args([
             "copy",
             "--quiet",
@@ -83,6 +84,23 @@ pub(super) fn build(
     // This process may lack the permission to delete the files of other users.
     as_root(directory, "rm -rf bundle").ok();
     unpacked
+}
+
+/// skopeo fails without a policy file, and NixOS has none by default. The file that Debian ships accepts every image.
+fn has_signature_policy() -> bool {
+    let in_home =
+        |home: std::ffi::OsString| Path::new(&home).join(".config/containers/policy.json");
+    [
+        std::env::var_os("CONTAINERS_POLICY_JSON").map(PathBuf::from),
+        std::env::var_os("XDG_CONFIG_HOME").map(|it| Path::new(&it).join("containers/policy.json")),
+        std::env::var_os("HOME").map(in_home),
+        Some("/etc/containers/policy.json".into()),
+        Some("/usr/share/containers/policy.json".into()),
+    ]
+    .into_iter()
+    .flatten()
+    // An unreadable policy counts, so that skopeo reports it.
+    .any(|it| it.try_exists().unwrap_or(true))
 }
 
 fn unpack(directory: &Path, config: &Value, entries: u64) -> io::Result<()> {

@@ -1,15 +1,27 @@
 //! Generates a microvm.nix flake from a VM.
 
+use std::process::Command;
+
 use blixard_api::definition::VmDefinition;
 use blixard_api::model::Name;
 use serde_json::{Value, json};
 
 use crate::{Context, Ended, input, output};
 
+/// Stands for the `blixard` input's URL, as in the templates.
+const URL_PLACEHOLDER: &str = "BLIXARD_URL";
+
 pub(crate) async fn run(context: &Context, name: &Name) -> Ended {
     let vm = crate::vm::look(context, name, None).await?.definition();
-    let flake =
-        include_str!("flake-template.nix").replacen("\"@VM@\"", &to_nix(&describe(&vm), 6), 1);
+    let url = registered_url();
+    // The URL precedes the VM in the template, so this order never replaces the VM's own text.
+    let flake = include_str!("flake-template.nix")
+        .replacen("\"@VM@\"", &to_nix(&describe(&vm), 6), 1)
+        .replacen(
+            &quote(URL_PLACEHOLDER),
+            &quote(url.as_deref().unwrap_or(URL_PLACEHOLDER)),
+            1,
+        );
     match context.json {
         true => output::json(&json!({"flake": flake})),
         false => output::bytes(flake.as_bytes()),
@@ -17,7 +29,27 @@ pub(crate) async fn run(context: &Context, name: &Name) -> Ended {
     output::notice(
         "The flake has the VM's hardware and settings. It boots NixOS, so add the services of the old image to it.",
     );
+    if url.is_none() {
+        output::notice(
+            "Nix's registry has no `blixard`. Replace BLIXARD_URL in the flake with the flake URL of Blixard's source.",
+        );
+    }
     Ok(())
+}
+
+/// The URL from `nix registry add blixard URL`. Nix 2.26 and later ignore that entry when they lock a flake's inputs.
+fn registered_url() -> Option<String> {
+    let listed = Command::new("nix")
+        .args(["--extra-experimental-features", "nix-command flakes"])
+        // Skips the download of the global registry. Nix 2.8 rejects an empty value.
+        .args(["--option", "flake-registry", "/dev/null"])
+        .args(["registry", "list"])
+        .output()
+        .ok()?;
+    String::from_utf8_lossy(&listed.stdout)
+        .lines()
+        .find_map(|line| line.split_once(" flake:blixard "))
+        .map(|(_, url)| url.to_owned())
 }
 
 fn describe(VmDefinition { spec, settings }: &VmDefinition) -> Value {

@@ -1,8 +1,8 @@
 # A NixOS VM with the settings of a Blixard VM. The original image and the data on its volumes are not included.
 # Start it with `blixard vm create NAME --flake .#NAME`, or without Blixard with `nix run`.
 {
-  # Resolved through `nix registry add blixard URL`. You can also put the URL here.
-  inputs.blixard.url = "flake:blixard";
+  # The flake URL of Blixard's source, such as "git+file:///home/me/blixard".
+  inputs.blixard.url = "BLIXARD_URL";
   inputs.nixpkgs.follows = "blixard/nixpkgs";
   inputs.microvm.url = "github:microvm-nix/microvm.nix";
   inputs.microvm.inputs.nixpkgs.follows = "nixpkgs";

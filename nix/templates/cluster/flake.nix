@@ -2,9 +2,10 @@
 # 2. Run `nixos-rebuild switch --flake .#node-1` on node-1, and likewise on the others.
 # 3. For each other node, run `blixard cluster invite` on node-1 and copy the output to that node's invitation file.
 {
-  # Resolved through `nix registry add blixard URL`. You can also put the URL here.
-  inputs.blixard.url = "flake:blixard";
-  inputs.nixpkgs.follows = "blixard/nixpkgs";
+  # Set this to the flake URL of Blixard's source, such as "git+file:///home/me/blixard".
+  inputs.blixard.url = "BLIXARD_URL";
+  inputs.blixard.inputs.nixpkgs.follows = "nixpkgs";
+  inputs.nixpkgs.url = "github:NixOS/nixpkgs/nixos-unstable";
 
   outputs = { self, blixard, nixpkgs }: {
     nixosConfigurations = builtins.mapAttrs

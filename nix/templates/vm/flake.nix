@@ -1,8 +1,9 @@
 # Start it with `blixard vm create web --flake .#web` or `blixard apply -f blixard.toml`.
 {
-  # Resolved through `nix registry add blixard URL`. You can also put the URL here.
-  inputs.blixard.url = "flake:blixard";
-  inputs.nixpkgs.follows = "blixard/nixpkgs";
+  # Set this to the flake URL of Blixard's source, such as "git+file:///home/me/blixard".
+  inputs.blixard.url = "BLIXARD_URL";
+  inputs.blixard.inputs.nixpkgs.follows = "nixpkgs";
+  inputs.nixpkgs.url = "github:NixOS/nixpkgs/nixos-unstable";
   inputs.microvm.url = "github:microvm-nix/microvm.nix";
   inputs.microvm.inputs.nixpkgs.follows = "nixpkgs";
 

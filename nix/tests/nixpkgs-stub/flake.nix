@@ -9,27 +9,36 @@
         builder = "/bin/false";
         text = builtins.toJSON arguments;
       };
-      tools = builtins.listToAttrs (map (name: { inherit name; value = "/usr"; }) [
-        "bash" "cargo" "clippy" "coreutils" "e2fsprogs" "findutils" "fio" "gnugrep" "gnused" "gnutar" "iproute2"
-        "jq" "libnbd" "makeWrapper" "nftables" "openssh" "rustc" "rustfmt" "shellcheck" "skopeo" "umoci"
-        "util-linux" "xz" "zstd" "busybox" "diffutils" "kmod" "slirp4netns" "virtiofsd" "ceph" "curl" "lz4" "gitMinimal"
-      ]);
-      pkgs = tools // {
-        inherit (self) lib;
-        pkgsStatic = pkgs;
-        stdenv.hostPlatform.system = "x86_64-linux";
-        glibc.bin = "/usr";
-        qemu_kvm = { outPath = "/usr"; override = fake "qemu"; };
-        linuxPackages.kernel = fake "linux" { } // { modDirVersion = "0"; };
-        aggregateModules = fake "modules";
-        linkFarm = fake;
-        mkShell = fake "shell";
-        runCommand = name: _: fake name;
-        rustPlatform.buildRustPackage = package: fake package.pname package // package.passthru or { };
-        testers.runNixOSTest = test: fake test.name test.testScript;
-        writeText = builtins.toFile;
-        writeShellScript = builtins.toFile;
-      };
+      tools = [
+        "bash" "cacert" "cargo" "ceph" "clippy" "coreutils" "curl" "diffutils" "e2fsprogs" "findutils" "fio" "gitMinimal"
+        "gnugrep" "gnused" "gnutar" "iproute2" "jq" "kmod" "libnbd" "lz4" "makeWrapper" "nftables" "nix" "openssh" "rustc"
+        "rustfmt" "shellcheck" "skopeo" "slirp4netns" "systemd" "umoci" "util-linux" "virtiofsd" "xz" "zlib" "zstd"
+      ];
+      # `prefix` maps the attribute path of a package to its directory.
+      withPrefix = prefix:
+        let
+          lib = import ./lib.nix pkgs;
+          pkgs = builtins.listToAttrs (map (name: { inherit name; value = prefix name; }) tools) // {
+            inherit lib;
+            pkgsStatic = pkgs // { busybox = prefix "pkgsStatic.busybox"; };
+            stdenv = { hostPlatform.system = "x86_64-linux"; cc.cc = prefix "stdenv.cc.cc"; };
+            glibc.bin = prefix "glibc.bin";
+            OVMF.fd = prefix "OVMF.fd";
+            python3.withPackages = select: builtins.deepSeq (select { awslambdaric = null; }) (prefix "python3");
+            qemu_kvm = { outPath = prefix "qemu_kvm"; override = fake "qemu"; };
+            linuxPackages.kernel = fake "linux" { } // { modDirVersion = "0"; };
+            aggregateModules = fake "modules";
+            closureInfo = fake "closure-info";
+            linkFarm = name: links: if links ? "bin/busybox" then dirOf (dirOf links."bin/busybox") else fake name links;
+            mkShell = fake "shell";
+            runCommand = name: environment: script: fake name [ environment script ];
+            rustPlatform.buildRustPackage = package: fake package.pname package // package.passthru or { };
+            testers.runNixOSTest = test: fake test.name test.testScript;
+            writeText = builtins.toFile;
+            writeShellScript = builtins.toFile;
+          };
+        in
+        { inherit lib; legacyPackages.x86_64-linux = pkgs; };
     in
-    { lib = import ./lib.nix pkgs; legacyPackages.x86_64-linux = pkgs; };
+    withPrefix (_: "/usr") // { inherit withPrefix; };
 }

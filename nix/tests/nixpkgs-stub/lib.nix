@@ -13,8 +13,8 @@ let
 
   nixosDefaults = {
     networking.nftables = { enable = false; flushRuleset = false; };
-    nix = { enable = true; package = "/usr"; };
-    systemd.package = "/usr";
+    nix = { enable = true; package = pkgs.nix; };
+    systemd.package = pkgs.systemd;
   };
 
   applyOptions = options: values:
@@ -56,17 +56,23 @@ let
     escapeShellArgs = list: toString (map escapeShellArg list);
     fileset = { toSource = set: set.fileset; unions = map baseNameOf; };
     filterAttrs = keep: set: removeAttrs set (filter (key: !keep key set.${key}) (attrNames set));
+    getAttrFromPath = path: set: foldl' (it: key: it.${key}) set path;
+    getBin = package: package.bin or package;
     getLib = package: package.lib or package;
     hasPrefix = prefix: text: substring 0 (stringLength prefix) text == prefix;
     imap0 = function: list: genList (index: function index (elemAt list index)) (length list);
     licenses.agpl3Only = "AGPL-3.0-only";
     makeBinPath = packages: concatStringsSep ":" (map (package: "${package}/bin") packages);
+    makeLibraryPath = packages: concatStringsSep ":" (map (package: "${package}/lib") packages);
     mapAttrsToList = function: set: attrValues (mapAttrs function set);
     optional = condition: value: optionals condition [ value ];
     optionalAttrs = mkIf;
     optionals = condition: list: if condition then list else [ ];
     optionalString = condition: text: if condition then text else "";
     removePrefix = prefix: text: substring (stringLength prefix) (stringLength text) text;
+    splitString = separator: text: filter isString (split "[${separator}]" text);
+    subtractLists = unwanted: filter (it: !elem it unwanted);
+    unique = foldl' (seen: it: seen ++ optional (!elem it seen) it) [ ];
   };
 in
 lib

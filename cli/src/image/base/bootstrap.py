@@ -15,8 +15,8 @@ def main() -> None:
             sys.exit(f"bootstrap: the environment variable {name} is not set")
     sys.dont_write_bytecode = True
     # Imported before the path changes, so that the function cannot shadow it.
-    runtime = import_module("awslambdaric.bootstrap")
-    client = runtime.LambdaRuntimeClient
+    runtime = import_module("awslambdaric.__main__")
+    client = import_module("awslambdaric.lambda_runtime_client").LambdaRuntimeClient
     wait_for_event = client.wait_next_invocation
 
     def wait_for_first_event(self: object) -> object:
@@ -29,7 +29,8 @@ def main() -> None:
     client.wait_next_invocation = wait_for_first_event
     os.chdir(TASK_ROOT)
     sys.path.insert(0, TASK_ROOT)
-    runtime.run(TASK_ROOT, os.environ["_HANDLER"], os.environ["AWS_LAMBDA_RUNTIME_API"])
+    # The command-line entry point, because nixpkgs may have another major version than pip installs.
+    runtime.main([sys.argv[0], os.environ["_HANDLER"]])
 
 
 def reseed() -> None:

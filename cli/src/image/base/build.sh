@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
-# Builds the `base` image from the host's busybox and e2fsprogs: OUT_DIR/{kernel,initrd,disk}. Does not need root.
+# Builds the `base` image from the busybox and e2fsprogs on PATH: OUT_DIR/{kernel,initrd,disk}. Does not need root.
 # The kernel and initrd also boot the root filesystems of OCI images. Flavors other than `base` add a function runtime to the disk.
+# A directory $BLIXARD_IMAGES/FLAVOR, as the Nix package provides it, is copied instead.
 set -euo pipefail
 umask 022
 PATH="$PATH:/usr/sbin:/sbin"
@@ -17,7 +18,7 @@ fail() {
 
 # PROGRAM PACKAGE
 require() {
-    command -v "$1" >/dev/null || fail "$1 was not found: install the Debian package $2"
+    command -v "$1" >/dev/null || fail "$1 is not on PATH: install it (Debian: $2)"
 }
 
 # Copies a program and its shared libraries: PROGRAM ROOT
@@ -87,11 +88,14 @@ make_disk() {
     ln -s /proc/mounts "$ROOT/etc/mtab"
     printf 'root:x:0:0:root:/root:/bin/sh\nnobody:x:65534:65534:nobody:/:/bin/false\n' >"$ROOT/etc/passwd"
     printf 'root:x:0:\ntty:x:5:\nnogroup:x:65534:\n' >"$ROOT/etc/group"
-    add_program mkfs.ext4 "$ROOT"
     if [[ $FLAVOR != base ]]; then
         # shellcheck source=/dev/null # runtime.sh is checked separately.
         source "$SCRIPTS/runtime.sh"
         add_runtime "$FLAVOR"
+    fi
+    # After the runtime, whose store paths may have a symlink where this would create a directory.
+    add_program mkfs.ext4 "$ROOT"
+    if [[ $FLAVOR != base ]]; then
         # Counts 4 KiB blocks, because du reports less on a filesystem that compresses.
         size_mib=$((size_mib + $(find "$ROOT" -printf '%s\n' | busybox awk '{ n += int($1 / 4096) + 1 } END { print int(n / 256) }')))
         inodes=$((size_mib * 128 + $(find "$ROOT" | wc -l)))
@@ -106,11 +110,16 @@ make_disk() {
 [[ $# -eq 4 || $# -eq 5 ]] || fail "usage: build.sh KERNEL_FILE MODULES_DIR AGENT_BINARY OUT_DIR [FLAVOR]"
 KERNEL="$1" MODULES="$2" AGENT="$3" OUT="$4" FLAVOR="${5:-base}" SCRIPTS="$(dirname "$0")"
 [[ $FLAVOR =~ ^(base|provided|python|nix)$ ]] || fail "unknown flavor $FLAVOR: use base, provided, python or nix"
+if [[ -n ${BLIXARD_IMAGES:-} && -d $BLIXARD_IMAGES/$FLAVOR && -z ${BLIXARD_GUEST_KERNEL:-} ]]; then
+    mkdir -p "$OUT"
+    exec cp --sparse=always --no-preserve=mode "$BLIXARD_IMAGES/$FLAVOR"/{kernel,initrd,disk} "$OUT"
+fi
 for file in "$KERNEL" "$AGENT"; do [[ -f $file && -r $file ]] || fail "cannot read the file $file"; done
 for tool in mkfs.ext4 resize2fs debugfs; do require "$tool" e2fsprogs; done
 require busybox busybox-static
+require ldd libc-bin
 BUSYBOX="$(command -v busybox)"
-[[ "$(ldd "$BUSYBOX" 2>&1)" != *'=>'* ]] || fail "$BUSYBOX is dynamically linked: install the Debian package busybox-static"
+[[ "$(ldd "$BUSYBOX" 2>&1)" != *'=>'* ]] || fail "$BUSYBOX is dynamically linked: install a static one (Debian: busybox-static)"
 [[ "$(ldd "$AGENT" 2>&1)" != *'=>'* ]] || fail "$AGENT is dynamically linked: the guest agent must be a static binary"
 
 WORK="$(mktemp -d)"

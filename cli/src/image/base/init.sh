@@ -147,7 +147,8 @@ shut_down() {
 # Waits until only PID 1 is left, for at most this many seconds. Kernel threads and zombies have no `exe`.
 wait_for_processes() {
     local now deadline exe busy
-    while IFS=. read -r now _ </proc/uptime && [ "$now" -lt "${deadline:=$((now + $1))}" ]; do
+    # Not `read`, which hangs in a trap handler of BusyBox 1.38.
+    while now=$(cut -d. -f1 /proc/uptime) && [ "$now" -lt "${deadline:=$((now + $1))}" ]; do
         busy=
         for exe in /proc/[0-9]*/exe; do [ "$exe" != /proc/1/exe ] && [ -e "$exe" ] && busy=yes; done
         [ "$busy" ] || return

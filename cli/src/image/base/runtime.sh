@@ -1,101 +1,152 @@
 # shellcheck shell=bash
-# Sourced by build.sh: adds a function runtime from the build host's files to $ROOT.
+# Sourced by build.sh: adds a function runtime to $ROOT, from the programs on PATH and their closures.
 
 PYTHON_PACKAGES=(awslambdaric==3.1.1 simplejson==4.3.0 snapshot-restore-py==1.0.0)
 CA_BUNDLE=/etc/ssl/certs/ca-certificates.crt
 
 # provided|python|nix
 add_runtime() {
-    mkdir -p "$ROOT/var/task"
-    add_system_libraries
-    add_system_data
-    "add_$1_runtime"
-    # The loader needs a cache to find libraries outside its default directories.
-    find "$ROOT" -path "$ROOT/nix" -prune -o -name 'lib*.so.*' -printf '/%P\n' | sed 's|/[^/]*$||' | sort -u >"$ROOT/etc/ld.so.conf"
-    ldconfig -X -r "$ROOT" || fail "ldconfig could not index the image's libraries"
-}
-
-add_system_libraries() {
-    local libc name
+    local libc
     require ldconfig libc-bin
-    libc="$(ldd "$BASH" | grep -o '/[^ ]*/libc\.so\.6')" || fail "glibc was not found: install the Debian package libc6"
-    add_required_library "${libc%/*}/libgcc_s.so.1" libgcc-s1
-    add_required_library "${libc%/*}/libstdc++.so.6" libstdc++6
-    for name in lib{anl,crypt,mvec,nsl,rt,util,z}.so.1 lib{dl,nss_dns,nss_files,resolv}.so.2 libm.so.6 libpthread.so.0; do
-        if [[ -e ${libc%/*}/$name ]]; then add_binary "${libc%/*}/$name"; fi
-    done
-    printf 'passwd: files\ngroup: files\nhosts: files dns\n' >"$ROOT/etc/nsswitch.conf"
+    libc="$(ldd "$BASH" | grep -o '/[^ ]*/libc\.so\.6')" || fail "$BASH does not use glibc, which the function runtimes need"
+    mkdir -p "$ROOT/var/task"
+    # First, because a store path is copied only if the image has no part of it.
+    "add_$1_runtime"
+    add_system_libraries "${libc%/*}"
+    add_locale "${libc%/*}"
+    add_certificates
+    # The loader needs a cache to find libraries outside its default directories.
+    {
+        find "$ROOT" -path "$ROOT/nix" -prune -o -name 'lib*.so.*' -printf '/%P\n'
+        echo "$libc"
+    } | sed 's|/[^/]*$||' | sort -u >"$ROOT/etc/ld.so.conf"
+    ldconfig -X -r "$ROOT" -f /etc/ld.so.conf -C /etc/ld.so.cache || fail "ldconfig could not index the image's libraries"
 }
 
-# FILE PACKAGE
-add_required_library() {
-    require_file "$1" "$2"
-    add_binary "$1"
+in_store() { [[ $1 == /nix/store/* ]]; }
+
+# Copies a program with its closure, and links it into /usr/bin: REAL_PATH NAME
+add_command() {
+    if in_store "$1"; then add_store_closure "$1"; else add_binary "$1"; fi
+    [[ $1 == "/usr/bin/$2" ]] || ln -s "$1" "$ROOT/usr/bin/$2"
 }
 
-# FILE PACKAGE
-require_file() {
-    [[ -r $1 ]] || fail "$1 was not found: install the Debian package $2"
+# A Nix build cannot query the store, and names a file with the paths in $BLIXARD_IMAGE_CLOSURE.
+add_store_closure() {
+    local path paths
+    if [[ -n ${BLIXARD_IMAGE_CLOSURE:-} ]]; then
+        paths="$(<"$BLIXARD_IMAGE_CLOSURE")"
+    else
+        require nix-store nix-bin
+        paths="$(nix-store --query --requisites "$1")" || fail "nix-store could not list the dependencies of $1"
+    fi
+    # Store directories are read-only, which would prevent the removal of $WORK.
+    for path in $paths; do [[ -e $ROOT$path ]] || echo "${path#/}"; done |
+        tar -C / -c --mode=u+w -T - | tar -C "$ROOT" -x --no-same-owner
 }
 
-# Copies a program or library with its dependencies: FILE [PATH_IN_IMAGE]
+# Copies a program or library with the libraries that it needs: FILE [PATH_IN_IMAGE]
 add_binary() {
-    install -D "$1" "$ROOT${2:-$1}"
+    [[ -e $ROOT${2:-$1} ]] || install -D "$1" "$ROOT${2:-$1}"
     add_libraries "$ROOT" "$1"
 }
 
-add_system_data() {
-    local locale=/usr/lib/locale/C.utf8
-    require_file "$CA_BUNDLE" ca-certificates
-    install -D -m 644 "$CA_BUNDLE" "$ROOT$CA_BUNDLE"
-    mkdir -p "$ROOT"/{etc/pki/tls/certs,usr/lib/locale,usr/lib/ssl}
+# Adds what a function's own binaries expect of any Linux, to the one directory that every loader searches: LIBC_DIRECTORY
+add_system_libraries() {
+    local name directory directories loader
+    IFS=: read -ra directories <<<"$1:${BLIXARD_IMAGE_LIBRARIES:-}"
+    for name in lib{anl,crypt,gcc_s,mvec,nsl,rt,util,z}.so.1 lib{dl,nss_dns,nss_files,resolv}.so.2 lib{m,stdc++}.so.6 libpthread.so.0; do
+        for directory in "${directories[@]}"; do
+            [[ -e $directory/$name ]] || continue
+            add_binary "$directory/$name" "$1/$name"
+            break
+        done
+    done
+    [[ $FLAVOR == nix || -e $ROOT$1/libstdc++.so.6 ]] ||
+        fail "libstdc++.so.6 is not in $1: install it (Debian: libstdc++6), or name its directory in BLIXARD_IMAGE_LIBRARIES"
+    loader=/lib64/ld-linux-x86-64.so.2
+    if [[ -e $1/${loader##*/} && ! -e $ROOT$loader ]]; then add_binary "$1/${loader##*/}" "$loader"; fi
+    printf 'passwd: files\ngroup: files\nhosts: files dns\n' >"$ROOT/etc/nsswitch.conf"
+}
+
+# Copies glibc's C.UTF-8 locale, if it has one: LIBC_DIRECTORY
+add_locale() {
+    local locale parent
+    for locale in "$1"/{.,..}/locale/C.{utf8,UTF-8}; do
+        [[ -d $locale ]] || continue
+        parent="$ROOT$(realpath "${locale%/*}")"
+        mkdir -p "$parent"
+        [[ -e $parent/C.utf8 ]] || cp -rL --no-preserve=mode "$locale" "$parent/C.utf8"
+        # Lambda sets LANG=en_US.UTF-8.
+        ln -sfT C.utf8 "$parent/en_US.utf8"
+        return
+    done
+}
+
+add_certificates() {
+    local bundle
+    for bundle in "${SSL_CERT_FILE:-}" "${NIX_SSL_CERT_FILE:-}" "$CA_BUNDLE" /etc/pki/tls/certs/ca-bundle.crt ''; do
+        [[ -f $bundle ]] && break
+    done
+    [[ -n $bundle ]] || fail "found no CA certificates: install them (Debian: ca-certificates), or set SSL_CERT_FILE"
+    install -D -m 644 "$bundle" "$ROOT$CA_BUNDLE"
+    mkdir -p "$ROOT"/{etc/pki/tls/certs,usr/lib/ssl}
     # OpenSSL's default paths on Debian and on Amazon Linux.
     ln -s "$CA_BUNDLE" "$ROOT/usr/lib/ssl/cert.pem"
     ln -s "$CA_BUNDLE" "$ROOT/etc/pki/tls/cert.pem"
     ln -s "$CA_BUNDLE" "$ROOT/etc/pki/tls/certs/ca-bundle.crt"
-    [[ -d $locale ]] || locale=/usr/lib/locale/C.UTF-8
-    require_file "$locale" libc-bin
-    cp -rL "$locale" "$ROOT/usr/lib/locale/C.utf8"
-    # Lambda sets LANG=en_US.UTF-8.
-    ln -s C.utf8 "$ROOT/usr/lib/locale/en_US.utf8"
 }
 
 # AWS's sample `bootstrap` uses bash and curl.
 add_provided_runtime() {
     local name program
     for name in bash curl; do
-        program="$(PATH="/usr/bin:$PATH" command -v "$name")" || continue
-        add_binary "$program" "/usr/bin/$name"
-        ln -sf "/usr/bin/$name" "$ROOT/bin/$name"
+        program="$(command -v "$name")" || continue
+        add_command "$(realpath "$program")" "$name"
+        [[ -f $ROOT/bin/$name && ! -L $ROOT/bin/$name ]] || ln -sf "/usr/bin/$name" "$ROOT/bin/$name"
     done
 }
 
 add_python_runtime() {
-    local python stdlib extensions
-    PATH="/usr/bin:$PATH" require python3 python3
+    local python extensions
+    require python3 python3
     # python3 may be a version manager's shim or a symlink in a virtual environment.
-    python="$(PATH="/usr/bin:$PATH" python3 -I -c 'import os, sys; print(os.path.realpath(sys.executable))')"
-    stdlib="$("$python" -I -c 'import os; print(os.path.dirname(os.__file__))')"
-    require_file "$stdlib/json" python3
-    add_python_packages "$python"
-    add_binary "$python"
-    [[ $python == /usr/bin/python3 ]] || ln -s "$python" "$ROOT/usr/bin/python3"
+    python="$(python3 -I -c 'import os, sys; print(os.path.realpath(sys.executable))')"
+    add_command "$python" python3
+    mkdir -p "$ROOT/var/runtime"
+    in_store "$python" || add_python_library "$python"
+    if ! in_store "$python" || ! "$python" -I -c 'import awslambdaric' 2>/dev/null; then add_python_packages "$python"; fi
+    mapfile -t extensions < <(find "$ROOT/var/runtime" -name '*.so')
+    add_libraries "$ROOT" "${extensions[@]}"
+    compile_python "$python" /var/runtime
+    install "$SCRIPTS/bootstrap.py" "$ROOT/var/runtime/bootstrap"
+}
+
+# PYTHON
+add_python_library() {
+    local stdlib extensions
+    stdlib="$("$1" -I -c 'import sysconfig; print(sysconfig.get_path("stdlib"))')"
+    [[ -d $stdlib/json ]] || fail "$stdlib is not a complete standard library: install it (Debian: python3)"
     mkdir -p "$ROOT$stdlib"
     tar -C "$stdlib" -ch --exclude={__pycache__,test,tests,'_test*.so','config-3*',site-packages,sitecustomize.py} \
         --exclude={ensurepip,idlelib,tkinter,'_tkinter*',turtledemo} . | tar -C "$ROOT$stdlib" -x --no-same-owner
-    mapfile -t extensions < <(find "$ROOT$stdlib" "$ROOT/var/runtime" -name '*.so')
+    # The originals, because an extension may find its libraries relative to its own path.
+    mapfile -t extensions < <(find "$ROOT$stdlib" -name '*.so' -printf "$stdlib/%P\n")
     add_libraries "$ROOT" "${extensions[@]}"
-    # Python cannot cache bytecode on a read-only root. Unchecked bytecode stays valid when modification times change.
-    "$python" -I -m compileall -q -j 0 --invalidation-mode unchecked-hash -s "$ROOT" -p / "$ROOT$stdlib" "$ROOT/var/runtime" >&2 ||
-        fail "$python could not compile its standard library and awslambdaric"
-    install "$SCRIPTS/bootstrap.py" "$ROOT/var/runtime/bootstrap"
+    compile_python "$1" "$stdlib"
+}
+
+# Python cannot cache bytecode on a read-only root. Unchecked bytecode stays valid when modification times change.
+# PYTHON DIRECTORY_IN_IMAGE
+compile_python() {
+    "$1" -I -m compileall -q -j 0 --invalidation-mode unchecked-hash -s "$ROOT" -p / "$ROOT$2" >&2 || fail "$1 could not compile $2"
 }
 
 # PYTHON
 add_python_packages() {
     local pip=("$1" -m pip) version
     if ! "${pip[@]}" --version &>/dev/null; then
-        pip=("$(command -v pip3 || command -v pip)") || fail "pip was not found: install the Debian package python3-pip"
+        pip=("$(command -v pip3 || command -v pip)") || fail "pip is not on PATH: install it (Debian: python3-pip)"
     fi
     # pip may belong to another version of Python.
     version="$("$1" -I -c 'import platform; print(platform.python_version())')"
@@ -106,17 +157,6 @@ add_python_packages() {
 }
 
 add_nix_runtime() {
-    local nix
     require nix nix-bin
-    nix="$(realpath "$(command -v nix)")"
-    if [[ $nix == /nix/store/* ]]; then
-        # The host's ldd cannot be trusted with a program that has its own loader.
-        "${nix%/*}/nix-store" --query --requisites "$nix" >"$WORK/closure" || fail "nix-store could not list the dependencies of $nix"
-        mkdir -p "$ROOT/nix/store"
-        # Store directories are read-only, which would prevent the removal of $WORK.
-        sed 's|^/||' "$WORK/closure" | tar -C / -c --mode=u+w -T - | tar -C "$ROOT" -x --no-same-owner
-        ln -s "$nix" "$ROOT/usr/bin/nix"
-    else
-        add_binary "$nix" /usr/bin/nix
-    fi
+    add_command "$(realpath "$(command -v nix)")" nix
 }
