@@ -75,7 +75,7 @@ impl fmt::Display for Condition {
 pub type Conditions = BTreeMap<Condition, String>;
 
 /// Settings that apply to the whole cluster.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(default, deny_unknown_fields)]
 #[non_exhaustive]
 pub struct ClusterSettings {
@@ -85,6 +85,8 @@ pub struct ClusterSettings {
     pub cold_start_wait_s: u32,
     /// How long deleted disks can be restored. 0 turns the trash off.
     pub trash_s: u32,
+    /// The QEMU CPU model of VMs that name none. `None` passes the node's CPU through.
+    pub cpu_model: Option<String>,
 }
 
 impl Default for ClusterSettings {
@@ -93,6 +95,7 @@ impl Default for ClusterSettings {
             node_timeout_s: 6,
             cold_start_wait_s: 5 * 60,
             trash_s: 24 * 60 * 60,
+            cpu_model: None,
         }
     }
 }
@@ -106,6 +109,13 @@ impl ClusterSettings {
             Err("the wait after a cold start must be at most 1 day")
         } else if self.trash_s > 365 * 86_400 {
             Err("the time in the trash must be at most 365 days")
+        } else if self.cpu_model.as_ref().is_some_and(|it| {
+            !(1..=64).contains(&it.len())
+                || !it
+                    .chars()
+                    .all(|it| it.is_ascii_alphanumeric() || "-_.".contains(it))
+        }) {
+            Err("the CPU model must be a name from `qemu-system-x86_64 -cpu help`")
         } else {
             Ok(())
         }

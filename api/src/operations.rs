@@ -136,3 +136,6 @@ pub struct VmWarmth {
 pub fn state_volume(cluster: &Name, suffix: &str) -> Name {
     Name(format!("cluster.{cluster}{suffix}"))
 }
+
+/// The check that names the suspended VMs which a hypervisor upgrade may reboot.
+pub const SUSPENDED_CHECK: &str = "suspended VMs";

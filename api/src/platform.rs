@@ -167,7 +167,7 @@ impl Platform {
             .hypervisor
             .filter(|it| vm.runner.is_none() && !self.hypervisors.contains(it))?;
         Some(format!(
-            "`{}` is not on PATH; install it and restart blixardd",
+            "`{}` is not on PATH or is too old; install it and restart blixardd",
             missing.program()
         ))
     }

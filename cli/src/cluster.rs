@@ -64,7 +64,7 @@ pub(crate) enum Command {
     /// Load a lost cluster's state from the store into this new, empty cluster, and fence the old one
     #[command(after_help = "Example:\n  blixard cluster restore")]
     Restore(crate::backup::RestoreCluster),
-    /// Show or change the node timeout, the wait after a cold start and the time in the trash
+    /// Show or change the cluster's timeouts, the time in the trash and the baseline CPU model
     #[command(after_help = "Example:\n  blixard cluster settings --node-timeout 30s --trash 7d")]
     Settings(settings::Arguments),
     /// Replace the CA that nodes use to authenticate each other

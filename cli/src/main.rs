@@ -212,8 +212,12 @@ enum Command {
         limit: usize,
     },
     /// Check the cluster and its nodes, and say how to fix what they lack
-    #[command(after_help = "Example:\n  blixard doctor")]
-    Doctor,
+    #[command(after_help = "Example:\n  blixard doctor --self-test")]
+    Doctor {
+        /// Instead, try a throwaway VM and function on this cluster, and print how long each step takes
+        #[arg(long)]
+        self_test: bool,
+    },
     /// Open the web dashboard
     #[command(after_help = "Example:\n  blixard dashboard --no-open")]
     Dashboard(dashboard::Arguments),
@@ -443,7 +447,7 @@ async fn answer(context: &Context, command: Command) -> Ended {
         Command::Token(command) => command.run(context).await,
         Command::Namespace(command) => command.run(context).await,
         Command::Audit { user, limit } => access::audit(context, user, limit).await,
-        Command::Doctor => doctor::run(context).await,
+        Command::Doctor { self_test } => doctor::run(context, self_test).await,
         Command::Dashboard(arguments) => arguments.run(context).await,
         Command::Get { what, name, watch } => get(context, (what, name.as_ref()), watch).await,
         Command::Describe { name } => vm::describe(context, &vm_name(&name)?).await,

@@ -300,6 +300,18 @@ async fn get(
         .ask(Method::GET, &format!("{PATH}{search}"), None)
         .await?;
     all.retain(|it| it.source == source && name.is_none_or(|name| *name == it.name));
+    if let Some(name) = name.filter(|_| all.is_empty()) {
+        let others: Vec<RecoveryPoint> = context.ask(Method::GET, PATH, None).await?;
+        if let Some(it) = others
+            .iter()
+            .rfind(|it| it.source == source && it.disks.contains(name))
+        {
+            return Err(Failure::refused(format!(
+                "disk `{name}` is saved with VM `{}`; name that VM, and restore it with --disks-only to get volumes",
+                it.name
+            )));
+        }
+    }
     Ok(all)
 }
 

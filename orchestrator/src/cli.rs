@@ -94,6 +94,11 @@ fn run(arguments: Arguments) -> anyhow::Result<()> {
         runtime.shutdown_background();
         return Ok(outcome?);
     }
+    anyhow::ensure!(
+        cfg!(target_arch = "x86_64"),
+        "Blixard nodes need an x86-64 host, and this one is {}; GlideFS and the `blixard` CLI do run here",
+        std::env::consts::ARCH
+    );
     raise_files_max();
     let mut config = match &arguments.config {
         Some(path) => Config::read(path)?,

@@ -261,6 +261,8 @@ async fn settle_in(
             () = Box::pin(node.run_backups()) => {}
             () = Box::pin(node.keep_state_backed_up()) => {}
             () = Box::pin(node.run_trash()) => {}
+            () = Box::pin(node.keep_rebuilding_functions()) => {}
+            () = Box::pin(node.keep_pruning_closures()) => {}
             () = Box::pin(node.answer_restores()) => {}
             () = lead(cluster) => {}
         }

@@ -321,7 +321,9 @@ pub(crate) fn why_not(state: &State, vm: &Vm, node: NodeId) -> Option<WhyNot> {
 
 /// Checks node labels, taints and anti-affinity.
 fn unsuited(state: &State, vm: &Vm, (id, node): (NodeId, &Node)) -> Option<WhyNot> {
-    if let Some(why) = platform_obstacle(state, &vm.guest.settings, id) {
+    if let Some(why) =
+        platform_obstacle(state, &vm.guest.settings, id).or_else(|| state.hardware_obstacle(vm, id))
+    {
         return Some(WhyNot::Unfit(why));
     }
     let place = &vm.spec.place;

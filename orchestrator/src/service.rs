@@ -24,6 +24,7 @@ mod networks;
 mod nodes;
 mod placement;
 mod platform;
+mod rebuilds;
 mod recovery;
 mod recovery_points;
 mod routes;

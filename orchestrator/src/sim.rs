@@ -313,6 +313,12 @@ impl Play {
     }
 
     async fn cut_power(&mut self, id: NodeId) {
+        Box::pin(self.switch_off(id)).await;
+        sleep(Duration::from_millis(self.chance.below(15_000))).await;
+        Box::pin(self.start(id)).await;
+    }
+
+    async fn switch_off(&mut self, id: NodeId) {
         self.stage.note(format!("the power of {id} is cut"));
         Box::pin(self.kill(id)).await;
         if let Some(guard) = self.nodes.get_mut(&id).and_then(|it| it.guard.take()) {
@@ -373,11 +379,7 @@ impl Play {
             12 => self.stage.crash(&vm),
             15 => self.stage.power_off(&vm),
             13 => Box::pin(self.come_or_go()).await,
-            10 => {
-                Box::pin(self.cut_power(id)).await;
-                sleep(Duration::from_millis(self.chance.below(15_000))).await;
-                Box::pin(self.start(id)).await;
-            }
+            10 => Box::pin(self.cut_power(id)).await,
             _ => {
                 // Mostly in the middle of something.
                 let wanted = Wanted::Running;

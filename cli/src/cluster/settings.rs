@@ -22,12 +22,15 @@ pub(crate) struct Arguments {
     /// Deleted disks can be restored for this long; 0 turns the trash off and empties it (initially 24h)
     #[arg(long, value_name = "DURATION", value_parser = input::seconds)]
     trash: Option<u64>,
+    /// A QEMU CPU model for VMs that boot from now on, so that they can move between different CPUs (initially `host`)
+    #[arg(long, value_name = "MODEL")]
+    cpu_model: Option<String>,
 }
 
 impl Arguments {
     pub(super) async fn run(self, context: &Context) -> Ended {
         let before: ClusterSettings = context.ask(Method::GET, PATH, None).await?;
-        let (mut settings, mut table) = (before, Table::new(&["SETTING", "VALUE"]));
+        let (mut settings, mut table) = (before.clone(), Table::new(&["SETTING", "VALUE"]));
         for (name, wanted, value) in [
             (
                 "node-timeout",
@@ -45,6 +48,11 @@ impl Arguments {
             *value = wanted.map_or(*value, |it| it.try_into().unwrap_or(u32::MAX));
             table.row([name.to_owned(), output::duration((*value).into())]);
         }
+        if let Some(model) = self.cpu_model {
+            settings.cpu_model = Some(model).filter(|it| it != "host");
+        }
+        table
+            .row(["cpu-model", settings.cpu_model.as_deref().unwrap_or("host")].map(str::to_owned));
         if settings != before {
             context
                 .change::<Done>(Method::PUT, PATH, json!(settings))

@@ -1,9 +1,11 @@
 //! `blixard cluster upgrade`: takes each node in turn through a drain, the user's upgrade step and its return.
 
+use std::io::IsTerminal as _;
 use std::time::Duration;
 
 use blixard_api::client::ClientError;
 use blixard_api::model::Name;
+use blixard_api::operations::{Diagnosis, SUSPENDED_CHECK};
 use blixard_api::resources::{LastKnown, NodeDocument, Role};
 use clap::Args;
 use hyper::Method;
@@ -46,6 +48,21 @@ impl Upgrade {
             return Err(Failure::refused(format!(
                 "{why}; start or remove it first, so that the upgrade cannot cost the quorum"
             )));
+        }
+        let checks = context
+            .node
+            .ask::<Vec<Diagnosis>>(Method::GET, "/v1/doctor", None)
+            .await;
+        let risk = checks
+            .into_iter()
+            .flatten()
+            .find(|it| it.check == SUSPENDED_CHECK)
+            .and_then(|it| it.advice);
+        if let Some(risk) = risk {
+            output::notice(&format!("Warning: {risk}."));
+            if std::io::stdin().is_terminal() && !output::confirm("Upgrade anyway?") {
+                return Err(Failure::refused("cancelled; nothing was upgraded"));
+            }
         }
         nodes.retain(|it| self.nodes.is_empty() || self.nodes.iter().any(|name| matches(it, name)));
         // The node that we call goes first, because an older release cannot report unreachable peers.

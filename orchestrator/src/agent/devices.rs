@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use blixard_api::definition::{Firmware, Hardware, VmSettings};
-use blixard_api::model::Generation;
+use blixard_api::model::{DiskSpec, Generation};
 
 use super::{Agent, StepError};
 use crate::cluster::raft::AskError;
@@ -24,28 +24,20 @@ const UEFI_FIRMWARE: [&str; 3] = [
 impl<H: Hypervisor, D: Storage> Agent<H, D> {
     /// Records the hardware before the guest runs, so that any node can recreate it for a migration or resume.
     pub(super) async fn boot(&self, vm: &Vm, generation: Generation) -> Result<(), StepError> {
-        let (settings, default) = (&vm.guest.settings, self.hypervisor.default_hardware());
-        let hardware = Hardware {
-            machine_type: settings
-                .machine_type
-                .clone()
-                .unwrap_or(default.machine_type),
-            cpu_model: settings.cpu_model.clone().unwrap_or(default.cpu_model),
-            firmware: settings.firmware.unwrap_or_default(),
-            has_cloud_init_drive: settings.configures_guest()
-                || vm
-                    .spec
-                    .disks
-                    .first()
-                    .is_some_and(|it| vm.images.contains_key(&it.name)),
-        };
+        let (mut hardware, is_same_cpu) = self.cluster.known().look(|state| {
+            let hardware = state.boot_hardware(vm, self.hypervisor.default_hardware());
+            (hardware, state.has_booted_on_cpu_of(vm, self.cluster.me))
+        });
+        let is_from_image = |it: &DiskSpec| vm.images.contains_key(&it.name);
+        hardware.has_cloud_init_drive = vm.guest.settings.configures_guest()
+            || vm.spec.disks.first().is_some_and(is_from_image);
         let command = Command::Guest {
             vm: vm.spec.name.clone(),
             generation,
             report: GuestReport::Booting(hardware.clone()),
         };
         let mut hardware = Some(hardware);
-        if hardware != vm.guest.hardware {
+        if hardware != vm.guest.hardware || !is_same_cpu {
             match self.cluster.ask(None, command).await {
                 // During an upgrade, the VM must be able to migrate to an older node.
                 Err(AskError::TooNew) => hardware = None,
@@ -186,7 +178,11 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
             })?);
         }
         if hardware.as_ref().is_some_and(|it| it.has_cloud_init_drive) {
-            let drive = cloud_init::drive(&vm.spec.name, &*self.guest_settings(vm).await?);
+            let drive = cloud_init::drive(
+                &vm.spec.name,
+                &*self.guest_settings(vm).await?,
+                vm.guest.network_changes,
+            );
             devices.cloud_init = Some(drive.map_err(|error| {
                 HypervisorError(format!("cannot build the cloud-init drive: {error}"))
             })?);

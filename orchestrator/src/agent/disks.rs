@@ -148,11 +148,10 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
 
     /// Salvage does not stop a prepare, but it would stop the promote while the guest is paused.
     pub(super) async fn prepare_disk(&self, vm: &Vm, disk: &Name) -> Result<(), StepError> {
-        // The first prepare also lets GlideFS notice that it was fenced.
+        // Before the prepare, which hides the cache's own writes to the export.
+        Box::pin(self.save_salvage_of(disk)).await?;
         let prepared = self.disks.prepare(disk).await;
-        match Box::pin(self.save_salvage_of(disk)).await?
-            || self.set_salvage_aside(vm, disk).await?
-        {
+        match self.set_salvage_aside(vm, disk).await? {
             true => Ok(self.disks.prepare(disk).await?),
             false => Ok(prepared?),
         }

@@ -156,10 +156,17 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         opened: &Cuts,
     ) -> Result<bool, StepError> {
         let is_same = |(disk, cut): (&Name, &Option<u64>)| cut.as_ref() == memory.cuts.get(disk);
-        if !opened.iter().all(is_same) || opened.len() != memory.cuts.len() {
+        let why = match opened.iter().all(is_same) && opened.len() == memory.cuts.len() {
+            true => self
+                .cluster
+                .known()
+                .look(|state| state.memory_mismatch(vm, self.cluster.me))
+                .map(|why| format!("this node cannot load its memory: {why}")),
+            false => Some("its disks were modified while it was suspended".to_owned()),
+        };
+        if let Some(why) = why {
             self.use_up(vm, generation).await?;
-            let why = "its disks were modified while it was suspended";
-            return Ok(self.must_boot((vm, generation), why).await);
+            return Ok(self.must_boot((vm, generation), &why).await);
         }
         let machine = VmInstance {
             name: vm.spec.name.clone(),

@@ -37,7 +37,9 @@ impl NodeParts {
             identity,
             address,
         } = self;
-        let hypervisor = Drivers::new(hypervisor).map_err(|error| folder_error(data, &error))?;
+        let hypervisor = Box::pin(Drivers::new(hypervisor))
+            .await
+            .map_err(|error| folder_error(data, &error))?;
         Ok(Node {
             nix: crate::storage::nix::NixCache::new(config, data),
             functions: functions::assemble(

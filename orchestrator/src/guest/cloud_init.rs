@@ -13,14 +13,18 @@ use serde_json::json;
 const DRIVE_BYTES: usize = 4 << 20;
 const AGENT_BYTES_MAX: usize = DRIVE_BYTES - (512 << 10);
 
-pub(crate) fn drive(name: &Name, settings: &VmSettings) -> io::Result<Vec<u8>> {
+pub(crate) fn drive(
+    name: &Name,
+    settings: &VmSettings,
+    network_changes: Option<u32>,
+) -> io::Result<Vec<u8>> {
     let mut image = vec![0; DRIVE_BYTES];
     fatfs::format_volume(
         Cursor::new(&mut image[..]),
         fatfs::FormatVolumeOptions::new().volume_label(*b"CIDATA     "),
     )?;
     let filesystem = fatfs::FileSystem::new(Cursor::new(&mut image[..]), fatfs::FsOptions::new())?;
-    for (file, content) in files(name, settings) {
+    for (file, content) in files(name, settings, network_changes) {
         filesystem
             .root_dir()
             .create_file(file)?
@@ -39,7 +43,11 @@ pub(crate) fn drive(name: &Name, settings: &VmSettings) -> io::Result<Vec<u8>> {
     Ok(image)
 }
 
-fn files(name: &Name, settings: &VmSettings) -> [(&'static str, String); 6] {
+fn files(
+    name: &Name,
+    settings: &VmSettings,
+    network_changes: Option<u32>,
+) -> [(&'static str, String); 6] {
     let hostname = settings.hostname.as_ref().unwrap_or(name);
     // Editors on Windows add both, and either hides the `#cloud-config` or `#!` line.
     let user_data = settings
@@ -51,9 +59,14 @@ fn files(name: &Name, settings: &VmSettings) -> [(&'static str, String); 6] {
     let keys: Vec<&str> = settings.ssh_keys.iter().map(|it| it.trim()).collect();
     // cloud-init applies its configuration again when the instance ID changes.
     let digest = blake3::hash(json!([hostname, keys, user_data]).to_string().as_bytes()).to_hex();
-    let meta_data = json!({"instance-id": format!("{name}-{}", &digest[..8]), "local-hostname": hostname, "public-keys": keys});
+    let suffix = network_changes
+        .map(|it| format!("-{it}"))
+        .unwrap_or_default();
+    let meta_data = json!({"instance-id": format!("{name}-{}{suffix}", &digest[..8]), "local-hostname": hostname, "public-keys": keys});
+    // cloud-init binds DHCP to the MAC address, which also changes when a VM is restored under its old name.
+    let config = "disable_root: false\nupdates: {network: {when: [boot-new-instance, boot]}}\n";
     let vendor_data = json!([
-        {"type": "text/cloud-config", "content": "disable_root: false\n"},
+        {"type": "text/cloud-config", "content": config},
         {"type": "text/cloud-boothook", "content": include_str!("install-agent.sh")},
     ]);
     let shares = settings.shares.iter().enumerate().map(|(index, it)| {

@@ -1,12 +1,15 @@
 //! Routes each VM to its driver, and detects what the host can run.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::num::NonZeroU16;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use blixard_api::client::Stream;
 use blixard_api::definition::Hardware;
+use blixard_api::hardware::Abilities;
 use blixard_api::model::{Generation, Name, VmSpec};
 use blixard_api::paths::find_program;
 use blixard_api::platform::{Feature, Platform, Vmm};
@@ -19,6 +22,12 @@ use super::{
     Activity, Capabilities, Devices, Fencing, Hypervisor, HypervisorError, Instance, VmInstance,
     sandbox, shares,
 };
+use crate::program;
+
+/// The oldest versions that the drivers work with.
+const MINIMUM_VERSIONS: [(Vmm, (u32, u32)); 2] =
+    [(Vmm::Qemu, (6, 0)), (Vmm::CloudHypervisor, (52, 0))];
+const VERSION_WAIT_MAX: Duration = Duration::from_secs(10);
 
 type Result<T = ()> = std::result::Result<T, HypervisorError>;
 
@@ -28,6 +37,10 @@ pub struct Drivers {
     qemu: Qemu,
     runner: Runner,
     pub(crate) platform: Platform,
+    /// `None` if QEMU does not run.
+    pub(crate) abilities: Option<Arc<Abilities>>,
+    /// The installed hypervisors that are too old, each with what to do.
+    pub(crate) outdated: Vec<String>,
 }
 
 /// Awaits a method of the driver that has the instance.
@@ -41,7 +54,11 @@ macro_rules! route {
 }
 
 impl Drivers {
-    pub(crate) fn new(qemu: Qemu) -> io::Result<Self> {
+    pub(crate) async fn new(qemu: Qemu) -> io::Result<Self> {
+        let outdated = Box::pin(outdated(&qemu)).await;
+        let abilities = Box::pin(qemu.probe()).await.inspect_err(|error| {
+            tracing::warn!(%error, "cannot ask QEMU for its CPU features, so migrations to this node are not checked");
+        });
         let has = |program: &str| find_program(program).is_some();
         let (has_kvm, has_runner) = (
             qemu.accelerator == Accelerator::Kvm || has_kvm(),
@@ -61,7 +78,10 @@ impl Drivers {
         };
         let platform = Platform {
             architecture: std::env::consts::ARCH.to_owned(),
-            hypervisors: Vmm::ALL.into_iter().filter(can_run).collect(),
+            hypervisors: Vmm::ALL
+                .into_iter()
+                .filter(|it| can_run(it) && !outdated.contains_key(it))
+                .collect(),
             features: features
                 .into_iter()
                 .filter_map(|(it, is_present)| is_present.then_some(it))
@@ -71,8 +91,45 @@ impl Drivers {
             runner: Runner::new(&qemu)?,
             qemu,
             platform,
+            abilities: abilities.ok().map(Arc::new),
+            outdated: outdated.into_values().collect(),
         })
     }
+}
+
+async fn outdated(qemu: &Qemu) -> BTreeMap<Vmm, String> {
+    let mut outdated = BTreeMap::new();
+    for (vmm, minimum) in MINIMUM_VERSIONS {
+        let mut command = tokio::process::Command::new(if vmm == Vmm::Qemu {
+            &qemu.program
+        } else {
+            vmm.program()
+        });
+        let output = Box::pin(program::run(command.arg("--version"), "", VERSION_WAIT_MAX)).await;
+        if let Some((major, minor)) = output
+            .ok()
+            .and_then(|it| version(&it))
+            .filter(|it| *it < minimum)
+        {
+            let advice = format!(
+                "{vmm} {major}.{minor} is too old and is not used; install {}.{} or later",
+                minimum.0, minimum.1
+            );
+            tracing::warn!("{advice}");
+            outdated.insert(vmm, advice);
+        }
+    }
+    outdated
+}
+
+/// Finds the first `MAJOR.MINOR`, as in `cloud-hypervisor v52.0.0`.
+fn version(output: &str) -> Option<(u32, u32)> {
+    output
+        .split(|it: char| !it.is_ascii_digit() && it != '.')
+        .find_map(|word| {
+            let mut numbers = word.split('.').map(str::parse);
+            Some((numbers.next()?.ok()?, numbers.next()?.ok()?))
+        })
 }
 
 /// Some hosts have `/dev/kvm` but no hardware virtualization, and cannot boot a stock kernel on it.

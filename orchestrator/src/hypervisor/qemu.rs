@@ -10,6 +10,7 @@ mod files;
 mod firewall;
 mod migration;
 mod ports;
+mod probe;
 
 use std::num::NonZeroU16;
 use std::path::{Path, PathBuf};

@@ -16,6 +16,9 @@ pub(crate) const GROUP: u32 = 0x7000_0000;
 pub(crate) const USERS: u32 = 0x0fff_0000;
 
 const CGROUPS: &str = "/sys/fs/cgroup";
+/// Where a host with cgroup v1 also mounts v2.
+const HYBRID: &str = "unified";
+const FREEZER: &str = "runner";
 const OURS: &str = "blixard";
 const KINDS: [&str; 3] = ["cpu", "memory", "pids"];
 /// QEMU's memory overhead. Without KVM, translated code needs another 1 GiB.
@@ -140,6 +143,25 @@ pub(super) fn hold(
     Ok(())
 }
 
+/// Creates an empty cgroup below that of this process, whose members the guard can freeze. With `is_scope`, systemd has
+/// given this process a cgroup of its own. Otherwise [`hold`] has.
+pub(super) fn freezer(folder: &Path, is_scope: bool) -> io::Result<PathBuf> {
+    let mut trees = [PathBuf::from(CGROUPS), Path::new(CGROUPS).join(HYBRID)].into_iter();
+    let tree = trees.find(|it| it.join("cgroup.controllers").exists());
+    let tree = tree.ok_or_else(|| io::Error::other("cgroup v2 is not mounted"))?;
+    let cgroups = std::fs::read_to_string("/proc/self/cgroup")?;
+    let ours = match cgroups
+        .lines()
+        .find_map(|it| it.strip_prefix("0::/"))
+        .filter(|_| is_scope)
+    {
+        Some(scope) => tree.join(scope),
+        None => tree.join(OURS).join(name(folder)),
+    };
+    std::fs::create_dir_all(ours.join(FREEZER))?;
+    Ok(ours.join(FREEZER))
+}
+
 fn enter(its: &Path, pid: Pid) -> io::Result<()> {
     let pid = pid.as_raw_nonzero().to_string();
     std::fs::write(its.join("cgroup.procs"), pid)
@@ -148,7 +170,7 @@ fn enter(its: &Path, pid: Pid) -> io::Result<()> {
 /// Removes the cgroups of this node's exited VMs. A cgroup that is still busy is left for the next sweep.
 pub(super) fn sweep(machines: &Path) {
     let trees = KINDS.iter().map(|kind| Path::new(CGROUPS).join(kind));
-    let trees = trees.chain([PathBuf::from(CGROUPS)]);
+    let trees = trees.chain([PathBuf::from(CGROUPS), Path::new(CGROUPS).join(HYBRID)]);
     for tree in trees {
         // Only the v1 or the v2 hierarchy exists, or neither.
         let shares = std::fs::read_dir(tree.join(OURS));
@@ -157,6 +179,7 @@ pub(super) fn sweep(machines: &Path) {
             let called = share.file_name().and_then(|it| it.to_str());
             let machine = called.and_then(|it| it.strip_suffix(&node(machines)));
             if machine.is_some_and(|it| !machines.join(it).exists()) {
+                std::fs::remove_dir(share.join(FREEZER)).ok();
                 std::fs::remove_dir(share).ok();
             }
         }
@@ -177,13 +200,14 @@ fn node(machines: &Path) -> String {
 }
 
 /// The limits of [`hold`] as arguments of `systemd-run`.
-pub(super) fn scope_properties(size: Resources, accelerator: Accelerator) -> [String; 4] {
+pub(super) fn scope_properties(size: Resources, accelerator: Accelerator) -> [String; 5] {
     let [_, weight, memory, tasks] = limits(size, accelerator).map(|it| it.value);
     [
         format!("-pCPUQuota={}%", size.cpus * 100 + 50),
         format!("-pCPUWeight={weight}"),
         format!("-pMemoryMax={memory}"),
         format!("-pTasksMax={tasks}"),
+        "-pDelegate=yes".to_owned(),
     ]
 }
 

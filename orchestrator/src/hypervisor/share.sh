@@ -24,8 +24,7 @@ if "$virtiofsd" --help 2>&1 | grep -q -- --shared-dir; then
 else
     # QEMU's older virtiofsd locks a file below /run that is named after the socket.
     mount -t tmpfs tmpfs /run
-    mkdir /run/share
-    mount --no-canonicalize --bind "$tag" /run/share
+    mount --no-canonicalize --bind -o X-mount.mkdir "$tag" /run/share
     set -- --socket-path="$tag.sock" -o "source=/run/share,cache=$cache" -o modcaps=-mknod:-setfcap --rlimit-nofile=0
 fi
 [ "$cache" = none ] || exec "$virtiofsd" "$@"

@@ -6,7 +6,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 pub(super) use blixard_api::definition::Share;
-use blixard_api::paths::find_program;
+use blixard_api::requirements::Program;
 use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::process::{Child, Command};
 use tokio::time::{Instant, sleep};
@@ -19,14 +19,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 pub(super) struct Servers(Vec<Child>);
 
 pub(super) fn virtiofsd() -> Option<PathBuf> {
-    [
-        "virtiofsd",
-        "/usr/libexec/virtiofsd",
-        "/usr/lib/virtiofsd",
-        "/usr/lib/qemu/virtiofsd",
-    ]
-    .into_iter()
-    .find_map(find_program)
+    Program::named("virtiofsd")?.find()
 }
 
 /// The virtiofs tag of a share. Its socket is `TAG.sock`.
@@ -47,7 +40,7 @@ pub(super) async fn serve(shares: &[Share], directory: &Path) -> io::Result<Serv
         servers.0.push(
             Command::new("unshare")
                 .args((!rustix::process::geteuid().is_root()).then_some("--map-root-user"))
-                .args(["--mount", "sh", "-c", include_str!("share.sh"), "sh"])
+                .args(["--mount", "/bin/sh", "-c", include_str!("share.sh"), "sh"])
                 .arg(program)
                 .args([
                     tag(index).as_str(),

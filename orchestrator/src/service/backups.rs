@@ -129,6 +129,7 @@ impl Node {
                 snapshot_name(state, policy, run.started_ms),
             )
         });
+        let mut errors = Vec::new();
         for subject in &subjects {
             let (kind, name, taken) = match subject {
                 Subject::Vm(name) => (
@@ -144,10 +145,14 @@ impl Node {
             };
             match taken {
                 Ok(count) => run.snapshots += count,
-                Err(error) => {
-                    run.error
-                        .get_or_insert(format!("{kind} `{name}`: {}", error.1));
-                }
+                Err(error) => errors.push(format!("{kind} `{name}`: {}", error.1)),
+            }
+        }
+        run.error = summarize(&errors);
+        if let Some(target) = &policy.copy_to {
+            match Box::pin(self.copy_store(target)).await {
+                Ok(bytes) => run.copied_bytes = bytes,
+                Err(error) => _ = run.error.get_or_insert(error.1),
             }
         }
         let copies_all =
@@ -169,12 +174,6 @@ impl Node {
                 "cannot prune the backups of deleted data: {}",
                 error.1
             ));
-        }
-        if let Some(target) = &policy.copy_to {
-            match Box::pin(self.copy_store(target)).await {
-                Ok(bytes) => run.copied_bytes = bytes,
-                Err(error) => run.error = Some(error.1),
-            }
         }
         run
     }
@@ -219,6 +218,14 @@ impl Node {
             .map_err(ApiError::internal)?;
         Ok(serde_json::from_str::<serde_json::Value>(&report).map_err(ApiError::internal)?["copied_bytes"].as_u64().unwrap_or(0))
     }
+}
+
+fn summarize(errors: &[String]) -> Option<String> {
+    let (first, others) = errors.split_first()?;
+    Some(match others.len() {
+        0 => first.clone(),
+        count => format!("{first} (and {count} more failed)"),
+    })
 }
 
 fn selected(state: &State, policy: &BackupPolicy) -> BTreeSet<Subject> {

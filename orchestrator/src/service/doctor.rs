@@ -1,10 +1,12 @@
 //! Finds what the cluster and each node lack. Works without a quorum.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-use blixard_api::operations::{Diagnosis, Severity};
-use blixard_api::paths::find_program;
-use blixard_api::platform::Feature;
+use blixard_api::operations::{Diagnosis, SUSPENDED_CHECK, Severity};
+use blixard_api::platform::{Feature, Vmm};
+use blixard_api::requirements::{Requirement, Side};
+use blixard_api::storage::Class;
 
 use super::Node;
 use crate::agent::plan::LEASE;
@@ -76,6 +78,7 @@ impl Node {
             let waiting = Vec::from_iter(waiting.take(NAMED_MAX)).join(". ");
             report.check("failover", waiting.is_empty(), Severity::Warning, waiting);
             report.check("gitops", state.operations.git.values().all(|it| it.sync.error.is_none()), Severity::Warning, "a sync failed; see `blixard gitops list`");
+            check_hardware(state, &mut report);
         });
         [report.all, nodes].concat()
     }
@@ -174,10 +177,10 @@ impl Node {
             "install `blixard-guest` beside blixardd",
         );
         let keyring = self.cluster.keyring.borrow().clone();
-        let (has_keys, programs) = self.cluster.known().look(|state| {
+        let (has_keys, used) = self.cluster.known().look(|state| {
             (
                 state.secret_values().all(|it| keyring.open(it.2).is_some()),
-                self.programs(state),
+                features_in_use(state),
             )
         });
         report.check(
@@ -186,39 +189,107 @@ impl Node {
             Severity::Failed,
             "some cannot be decrypted; start a node that has the keys, or set the secrets again",
         );
-        for (program, package, _) in programs.into_iter().filter(|it| it.2) {
-            report.check(
-                program,
-                find_program(program).is_some(),
-                Severity::Failed,
-                format!("`{program}` is not on PATH; install {package}"),
-            );
-        }
+        self.check_programs(report, &used);
+        let outdated = self.hypervisor.outdated.join(". ");
+        report.check(
+            "hypervisor versions",
+            outdated.is_empty(),
+            Severity::Failed,
+            outdated,
+        );
     }
 
-    /// Each program, its Debian package, and whether the cluster needs it.
-    fn programs(&self, state: &State) -> [(&str, &str, bool); 8] {
-        [
-            (&self.config.qemu.program, "qemu-system-x86", true),
-            ("qemu-img", "qemu-utils", true),
-            ("ip", "iproute2", !state.networks.is_empty()),
-            ("nft", "nftables", !state.networks.is_empty()),
-            ("git", "git", !state.operations.git.is_empty()),
-            (
-                "rbd",
-                "ceph-common and qemu-block-extra",
-                state.ceph.access.is_some(),
-            ),
-            (
-                "ceph-fuse",
-                "ceph-fuse",
-                state
-                    .ceph
-                    .volumes
-                    .values()
-                    .any(|it| it.backing.class == blixard_api::storage::Class::Cephfs),
-            ),
-            ("curl", "curl", !state.ceph.buckets.is_empty()),
-        ]
+    /// A feature that is in use gets a check for each of its programs. The others get one warning.
+    fn check_programs(&self, report: &mut Report, used: &[&str]) {
+        let (mut seen, mut unavailable) = (BTreeSet::new(), Vec::new());
+        for feature in Requirement::all()
+            .into_iter()
+            .filter(|it| it.side == Side::Node)
+        {
+            if !used.contains(&feature.name.as_str()) {
+                unavailable.extend(feature.advice());
+                continue;
+            }
+            for mut program in feature
+                .programs
+                .into_iter()
+                .filter(|it| seen.insert(it.name.clone()))
+            {
+                if program.name == Vmm::default().program() {
+                    program.name.clone_from(&self.config.qemu.program);
+                }
+                let advice = format!("it is not on PATH; install {}", program.describe());
+                report.check(
+                    &program.name,
+                    program.find().is_some(),
+                    Severity::Failed,
+                    advice,
+                );
+            }
+        }
+        report.check(
+            "other features",
+            unavailable.is_empty(),
+            Severity::Warning,
+            unavailable.join("; "),
+        );
     }
+}
+
+/// Their names in `requirements.toml`.
+fn features_in_use(state: &State) -> Vec<&'static str> {
+    let settings = || state.vms.values().map(|it| &it.guest.settings);
+    let features = [
+        ("vms", true),
+        ("networks", !state.networks.is_empty()),
+        ("shares", settings().any(|it| !it.shares.is_empty())),
+        ("runners", settings().any(|it| it.runner.is_some())),
+        ("gitops", !state.operations.git.is_empty()),
+        ("ceph", state.ceph.access.is_some()),
+        (
+            "cephfs",
+            state
+                .ceph
+                .volumes
+                .values()
+                .any(|it| it.backing.class == Class::Cephfs),
+        ),
+        ("buckets", !state.ceph.buckets.is_empty()),
+    ];
+    features
+        .into_iter()
+        .filter_map(|(name, is_used)| is_used.then_some(name))
+        .collect()
+}
+
+fn check_hardware(state: &State, report: &mut Report) {
+    let models = state
+        .baseline_models()
+        .filter(|_| state.health.settings.cpu_model.is_none());
+    let advice = format!(
+        "the nodes' CPUs differ, so a VM cannot move between all of them; run `blixard cluster settings --cpu-model MODEL` with one of: {}",
+        models.clone().unwrap_or_default().join(", ")
+    );
+    report.check("CPUs", models.is_none(), Severity::Warning, advice);
+    let risks = state
+        .vms
+        .values()
+        .filter_map(|vm| match state.fits_no_node(vm) {
+            true => Some(format!(
+                "VM `{}` will boot again: no node can load its memory",
+                vm.spec.name
+            )),
+            false => Some(format!(
+                "VM `{}` may boot again after a hypervisor upgrade: {}",
+                vm.spec.name,
+                state.upgrade_risk(vm)?
+            )),
+        });
+    let risks = Vec::from_iter(risks.take(NAMED_MAX)).join(". ");
+    report.check(
+        SUSPENDED_CHECK,
+        risks.is_empty(),
+        Severity::Warning,
+        format!("{risks}. To shut one down cleanly, start it and run `blixard vm sleep`"),
+    );
 }

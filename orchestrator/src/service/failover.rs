@@ -5,7 +5,7 @@ use blixard_api::model::Name;
 use blixard_api::requests::Options;
 
 use super::{ApiError, Node, Result};
-use crate::state::{Done, FailoverChange, HealthChange};
+use crate::state::{Done, FailoverChange, HealthChange, Vm};
 
 impl<H, S> Node<H, S> {
     pub(crate) async fn fail_over(
@@ -24,8 +24,23 @@ impl<H, S> Node<H, S> {
             .await?)
     }
 
+    /// The newest writes of such a VM are on a node that cannot provide them.
+    pub(super) fn check_not_failing_over(&self, vm: &Vm) -> Result<()> {
+        let obstacle = self
+            .cluster
+            .known()
+            .look(|state| state.failover_obstacle(vm));
+        let state = obstacle.unwrap_or("failing over; try again when it has finished".to_owned());
+        vm.guest.takeover.map_or(Ok(()), |_| {
+            Err(ApiError::conflict(format!(
+                "VM `{}` is {state}",
+                vm.spec.name
+            )))
+        })
+    }
+
     pub(crate) async fn settings(&self) -> Result<ClusterSettings> {
-        self.read(|state| state.health.settings).await
+        self.read(|state| state.health.settings.clone()).await
     }
 
     pub(crate) async fn put_settings(
@@ -34,6 +49,19 @@ impl<H, S> Node<H, S> {
         options: &Options,
     ) -> Result<Done> {
         settings.check().map_err(ApiError::invalid)?;
+        if let Some(model) = &settings.cpu_model {
+            let unable = self.read(|state| {
+                let mut nodes = state.health.abilities.iter();
+                nodes.find_map(|(id, it)| {
+                    Some((state.nodes.get(id)?.name.clone(), it.lacks_model(model)?))
+                })
+            });
+            if let Some((node, why)) = unable.await? {
+                return Err(ApiError::conflict(format!(
+                    "node {node}: {why}; see `blixard doctor`"
+                )));
+            }
+        }
         let change = HealthChange::Configure(settings);
         Ok(self
             .cluster

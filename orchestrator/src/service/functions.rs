@@ -99,7 +99,7 @@ impl<H: Hypervisor, S> Node<H, S> {
         outcome
     }
 
-    fn recipe(
+    pub(super) fn recipe(
         &self,
         state: &State,
         spec: Box<FunctionSpec>,
@@ -142,6 +142,7 @@ impl<H: Hypervisor, S> Node<H, S> {
             image,
             secrets,
             code: None,
+            source: None,
         })
     }
 

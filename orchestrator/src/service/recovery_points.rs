@@ -5,7 +5,7 @@ use blixard_api::recovery::{PointRestored, Purge, RecoveryPoint, RestorePoint};
 use blixard_api::requests::Options;
 use blixard_api::storage::Backing;
 
-use super::{ApiError, Caller, Node, Result, random_token};
+use super::{ApiError, Caller, Node, Result};
 use crate::clock::now_ms;
 use crate::state::{ArchiveChange, Done, Memory, ResourceError, State};
 use crate::storage::Storage as _;
@@ -64,7 +64,8 @@ impl Node {
             });
             forks.collect()
         });
-        let (token, mut forked) = (random_token()?, 0);
+        // A repeat of an interrupted restore adopts the forks that it left.
+        let (token, mut forked) = (format!("restore-{id}"), 0);
         let outcome: Result<Done> = Box::pin(async {
             for (disk, backing) in &forks {
                 Box::pin(self.disks.clone_in(disk, backing, &token)).await?;
@@ -104,6 +105,11 @@ impl Node {
     }
 
     async fn discard_forks(&self, forks: &[(DiskSpec, Backing)]) {
+        // A concurrent restore of the same point shares the forks, and may have succeeded.
+        let is_used = self.read(|state| forks.iter().any(|it| state.volume(&it.0.name).is_ok()));
+        if is_used.await.unwrap_or(true) {
+            return;
+        }
         for (DiskSpec { name, .. }, backing) in forks {
             let discarded = match backing.class.is_glidefs() {
                 true => self.disks.discard_fork(name).await.map_err(ApiError::from),

@@ -350,7 +350,8 @@ impl<H: Hypervisor, S: Storage> Node<H, S> {
                 .known()
                 .look(|state| state.nodes.get(&id).is_none_or(|it| it.is_lost))
         };
-        if node.is_some_and(is_lost) || vm.guest.takeover.is_some() {
+        self.check_not_failing_over(&vm)?;
+        if node.is_some_and(is_lost) {
             return Err(ApiError::conflict(format!(
                 "the node with the disks of VM `{name}` is lost; run `blixard vm start {name}` to open them on another node"
             )));

@@ -76,7 +76,7 @@ impl Play {
         }
         self.wait(1, &all).await;
         for id in &all {
-            Box::pin(self.cut_power(*id)).await;
+            Box::pin(self.switch_off(*id)).await;
         }
         self.stage.cut_store(&[]);
         for id in all.into_iter().filter(|it| *it != late) {

@@ -158,6 +158,7 @@ async fn lose_the_store_as_the_failover_begins(play: &mut Play) {
     play.wait(50, &[node]).await;
     assert!(matches!(play.stage.runs(&vm)[..], [now] if now != node));
     play.net.cut(&[]);
+    play.stage.cut_store(&[]);
 }
 
 #[test]

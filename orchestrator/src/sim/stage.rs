@@ -578,7 +578,7 @@ impl Hypervisor for Here {
             generation,
             status: Status::Runs,
         };
-        self.change(&instance, |it| it.is_runner = devices.vmm != Vmm::Qemu)
+        self.change(&instance, |it| it.is_runner = devices.vmm != Vmm::default())
     }
 
     async fn power_down(&self, machine: &VmInstance) -> Result<(), HypervisorError> {

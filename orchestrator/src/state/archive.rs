@@ -10,6 +10,7 @@
 //! Nothing is copied: an item keeps its exports, and their disk names map to new exports ([`exports`]).
 
 mod backups;
+mod closures;
 mod exports;
 mod restore;
 mod salvage;
@@ -106,6 +107,8 @@ pub(crate) struct Archive {
     /// For each policy, the Ceph data that its last copy lacks.
     pub(crate) left_out: BTreeMap<Name, Vec<String>>,
     pub(super) exports: exports::Exports,
+    /// The store paths that were last copied to the binary cache, newest first.
+    closures: Vec<String>,
 }
 
 /// An item that owns its exports.
@@ -158,6 +161,9 @@ struct SavedVm {
     kernel_image: Option<Name>,
     created: BTreeSet<Name>,
     memory: Option<(Memory, Option<Hardware>)>,
+    /// The CPU that the memory has seen.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    cpu: Option<usize>,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -262,6 +268,7 @@ impl State {
                     .filter(|it| it.parts.contains_key(&Part::Kernel))
                     .map(|it| it.name.clone()),
                 created: vm.created.clone(),
+                cpu: vm.guest.cpu.filter(|_| memory.is_some()),
                 memory: memory.map(|it| (it, vm.guest.hardware.clone())),
             })),
             disks: disks.iter().map(save).collect(),

@@ -4,7 +4,9 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{ArchiveChange, Command, FailoverChange, HealthChange, Refused, ResourceError, State};
+use super::{
+    ArchiveChange, Command, FailoverChange, HealthChange, Rebuilt, Refused, ResourceError, State,
+};
 
 /// Like [`super::Request`], for any change.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -29,6 +31,9 @@ pub(crate) enum Added {
     Health(HealthChange),
     Failover(FailoverChange),
     Archive(ArchiveChange),
+    Rebuilt(Rebuilt),
+    /// A node is about to copy this closure to the binary cache.
+    NixPublished(String),
     /// The leader's clock is behind timestamps in the state, so one of them was wrong.
     Rewind,
 }
@@ -47,6 +52,16 @@ impl TryFrom<serde_json::Value> for Change {
 
 impl Change {
     pub(crate) const REWIND: Self = Self::Added(Added::Rewind);
+
+    pub(crate) fn nix_published(path: &str) -> Self {
+        Self::Added(Added::NixPublished(path.to_owned()))
+    }
+}
+
+impl From<Rebuilt> for Change {
+    fn from(rebuilt: Rebuilt) -> Self {
+        Self::Added(Added::Rebuilt(rebuilt))
+    }
 }
 
 impl From<Command> for Change {
@@ -96,6 +111,11 @@ impl State {
                 self.reindexing(change.vm(), |state| state.change_failover(change, at_ms))
             }
             Added::Archive(change) => self.change_archive(change, at_ms),
+            Added::Rebuilt(rebuilt) => self.replace_snapshot(rebuilt, at_ms),
+            Added::NixPublished(path) => {
+                self.archive.record_closure(path);
+                Ok(())
+            }
         }
     }
 }

@@ -92,6 +92,12 @@ impl Deployment {
         members.chain([&mut self.progress_ms])
     }
 
+    /// The Nix runners that its replicas use, or may use after a rollback.
+    pub(super) fn runners(&self) -> impl Iterator<Item = String> {
+        let revisions = self.history.iter().chain([&self.requested, &self.active]);
+        revisions.filter_map(|it| it.template.settings.runner.clone())
+    }
+
     fn is_updating(&self) -> bool {
         self.history
             .last()

@@ -46,14 +46,13 @@ impl State {
         at_ms: u64,
     ) -> Result<(), Refused> {
         let unchanged = self.vms.get(source).filter(|it| it.changed == changed);
-        let hardware = unchanged
+        let guest = &unchanged
             .ok_or_else(|| Refused::Stale(source.clone()))?
-            .guest
-            .hardware
-            .clone();
+            .guest;
+        let (hardware, cpu) = (guest.hardware.clone(), guest.cpu);
         self.create_fork(fork, at_ms)?;
         let vm = self.vm(&fork.spec.name)?;
-        vm.memory = Some(memory.clone());
+        (vm.memory, vm.guest.cpu) = (Some(memory.clone()), cpu);
         (vm.guest.hardware, vm.guest.needs_identity) = (hardware, true);
         Ok(())
     }

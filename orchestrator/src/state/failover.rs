@@ -85,7 +85,8 @@ impl State {
     pub(crate) fn failover_obstacle(&self, vm: &Vm) -> Option<String> {
         let takeover = vm.guest.takeover.filter(|it| !it.is_requested)?;
         let (node, name) = (&self.nodes.get(&takeover.home)?.name, &vm.spec.name);
-        let is_kept = |disk| vm.wanted != Wanted::Deleted || !vm.created.contains(disk);
+        let is_kept =
+            |disk| vm.wanted != Wanted::Deleted || !vm.created.contains(disk) || self.has_trash();
         let can_lose = self.disks_at_risk(vm).any(is_kept);
         let why = match vm.guest.settings.failover.unwrap_or_default() {
             Failover::Manual if can_lose || vm.wanted != Wanted::Deleted => {
@@ -98,8 +99,12 @@ impl State {
             _ => return None,
         };
         let flag = if can_lose { " --accept-loss" } else { "" };
+        let command = match vm.wanted {
+            Wanted::Deleted if vm.kept_disks().next().is_none() => format!("delete {name} --purge"),
+            _ => format!("failover {name}{flag}"),
+        };
         Some(format!(
-            "waiting for {node}, because {why}; to stop waiting, run `blixard vm failover {name}{flag}`"
+            "waiting for {node}, because {why}; to stop waiting, run `blixard vm {command}`"
         ))
     }
 

@@ -77,6 +77,14 @@ pub enum FunctionChange {
     },
 }
 
+/// Gives a version the snapshot of the build `id`, for a hypervisor or CPU that its old one does not fit.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Rebuilt {
+    pub(crate) old: Name,
+    pub(crate) id: Name,
+    pub(crate) platform: String,
+}
+
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Catalog {
     pub(crate) all: BTreeMap<Name, Function>,
@@ -92,6 +100,9 @@ pub(crate) struct Function {
     pub(crate) spec: Box<FunctionSpec>,
     /// Oldest first.
     pub(crate) versions: Vec<Version>,
+    /// The spec that each version before the newest was deployed with. Older releases did not keep these.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    earlier_specs: BTreeMap<u32, Box<FunctionSpec>>,
     pub(crate) aliases: BTreeMap<Name, Weights>,
     /// The versions that had all `live` traffic before, oldest first.
     history: Vec<u32>,
@@ -146,6 +157,16 @@ impl Function {
 
     pub(crate) fn version(&self, number: u32) -> Option<&Version> {
         self.versions.iter().find(|it| it.number == number)
+    }
+
+    /// The spec from which a version can be built again.
+    pub(crate) fn spec_of(&self, number: u32) -> Option<&FunctionSpec> {
+        let newest = self
+            .versions
+            .last()
+            .filter(|it| it.number == number)
+            .map(|_| &self.spec);
+        newest.or(self.earlier_specs.get(&number)).map(|it| &**it)
     }
 
     pub(crate) fn is_live(&self, number: u32) -> bool {
@@ -321,9 +342,12 @@ impl State {
             .get(&version.id)
             .cloned()
             .ok_or_else(|| Refused::Stale(spec.name.clone()))?;
+        let earlier = self.functions.all.get(&name).filter(|_| self.schema >= 10);
+        let earlier = earlier.and_then(|it| Some((it.versions.last()?.number, it.spec.clone())));
         self.configure_function(spec, now_ms)?;
         self.functions.builds.remove(&version.id);
         let (function, number) = (self.functions.get_mut(&name)?, version.number);
+        function.earlier_specs.extend(earlier);
         let weights = match function.main_version() {
             Some(_) if percent == 0 => function.aliases[&live()].clone(),
             Some(main) => [
@@ -363,14 +387,77 @@ impl State {
             .versions
             .extract_if(old, |it| !used.contains(&it.number))
             .collect();
-        function
-            .history
-            .retain(|number| deleted.iter().all(|it| it.number != *number));
+        let is_kept = |number: &u32| deleted.iter().all(|it| it.number != *number);
+        function.history.retain(is_kept);
+        function.earlier_specs.retain(|number, _| is_kept(number));
         self.functions
             .garbage
             .extend(deleted.into_iter().map(|it| it.id));
         self.count_reservations();
         self.event(&name, now_ms, format!("function version {number} deployed"));
+        Ok(())
+    }
+
+    /// The versions that no node can run, for which `node` is the first one that could after a rebuild. Live ones come first.
+    pub(crate) fn to_rebuild(&self, node: NodeId) -> Vec<(&Function, &Version)> {
+        let is_waiting = self.schema < 10
+            || self.operations.is_fenced
+            || self.nodes.values().any(|it| it.maintenance_s.is_some());
+        let functions = self.functions.all.values().filter(|_| !is_waiting);
+        let versions =
+            functions.flat_map(|function| function.versions.iter().map(move |it| (function, it)));
+        let mut stranded = Vec::from_iter(versions.filter(|(function, version)| {
+            let mut hosts = self.functions.hosts.iter();
+            let could_host = |(id, host): &(&NodeId, &Host)| {
+                let platform = host.offer.platform.clone();
+                self.may_host(
+                    function,
+                    &Version {
+                        platform,
+                        ..Version::clone(version)
+                    },
+                    **id,
+                )
+                .is_ok()
+            };
+            hosts
+                .clone()
+                .all(|it| self.may_host(function, version, *it.0).is_err())
+                && function.spec_of(version.number).is_some()
+                && hosts.find(could_host).is_some_and(|it| *it.0 == node)
+        }));
+        stranded.sort_by_key(|(function, version)| !function.is_live(version.number));
+        stranded
+    }
+
+    pub(super) fn replace_snapshot(
+        &mut self,
+        rebuilt: &Rebuilt,
+        now_ms: u64,
+    ) -> Result<(), Refused> {
+        let stale = || Refused::Stale(rebuilt.id.clone());
+        let (name, node) = self
+            .functions
+            .builds
+            .get(&rebuilt.id)
+            .cloned()
+            .ok_or_else(stale)?;
+        let function = self.functions.get_mut(&name)?;
+        let version = function
+            .versions
+            .iter_mut()
+            .find(|it| it.id == rebuilt.old)
+            .ok_or_else(stale)?;
+        (version.id, version.platform) = (rebuilt.id.clone(), rebuilt.platform.clone());
+        let number = version.number;
+        function.cached.insert(node, number);
+        self.functions.builds.remove(&rebuilt.id);
+        self.functions.garbage.insert(rebuilt.old.clone());
+        self.event(
+            &name,
+            now_ms,
+            format!("function version {number} rebuilt for {}", rebuilt.platform),
+        );
         Ok(())
     }
 

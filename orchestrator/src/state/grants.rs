@@ -94,7 +94,9 @@ impl State {
         } else if host.offer.platform != version.platform
             && host.offer.other_platform.as_ref() != Some(&version.platform)
         {
-            Err("its CPU or hypervisor differs from that of the node that deployed the version")
+            Err(
+                "its CPU or hypervisor differs from that of the node that built the version; once no node fits, the version is rebuilt",
+            )
         } else if !includes(&node.labels, &function.spec.on) {
             Err("it lacks a label in `on`")
         } else if !node.taints.is_empty() && function.spec.on.is_empty() {

@@ -41,6 +41,12 @@ pub struct Guest {
     /// The last placement under which the guest is known to have run.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) started: Option<Generation>,
+    /// The CPU that it booted on, as an index into the cluster's list.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) cpu: Option<usize>,
+    /// How often it has changed networks, and so its MAC address, since it first booted.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) network_changes: Option<u32>,
     /// Its deletion skips the trash.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_purged: bool,
@@ -113,6 +119,14 @@ impl State {
             .is_some_and(|it| it.guest.settings.network != settings.network)
         {
             self.release_address(name);
+            let is_counted = self.schema >= 10;
+            if let Some(vm) = self
+                .vms
+                .get_mut(name)
+                .filter(|it| is_counted && it.guest.hardware.is_some())
+            {
+                *vm.guest.network_changes.get_or_insert(0) += 1;
+            }
         }
         if let Some(vm) = self.vms.get_mut(name) {
             let network = settings
@@ -131,12 +145,16 @@ impl State {
         report: &GuestReport,
         at_ms: u64,
     ) -> Result<(), Refused> {
+        let node = self.vm(name)?.placement.map(|it| it.node);
+        let cpu = node.and_then(|it| self.cpu_of(it));
         let vm = self.vm(name)?;
         if vm.placement.is_none_or(|it| it.generation != generation) {
             return Err(Refused::Stale(name.clone()));
         }
         match report {
-            GuestReport::Booting(hardware) => vm.guest.hardware = Some(hardware.clone()),
+            GuestReport::Booting(hardware) => {
+                (vm.guest.hardware, vm.guest.cpu) = (Some(hardware.clone()), cpu);
+            }
             GuestReport::Migrated { bytes } => vm.guest.migrated_bytes = Some(*bytes),
             GuestReport::IdentitySet => vm.guest.needs_identity = false,
             _ if vm.phase != Phase::Running => return Err(Refused::Stale(name.clone())),

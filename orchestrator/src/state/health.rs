@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use blixard_api::failover::{ClusterSettings, Condition, Conditions};
+use blixard_api::hardware::{Abilities, Cpu};
 use blixard_api::model::NodeId;
 use serde::{Deserialize, Serialize};
 
@@ -12,6 +13,10 @@ use super::{NOTE_CHARS_MAX, Refused, State, Vm};
 #[serde(rename_all = "snake_case")]
 pub(crate) enum HealthChange {
     Configure(ClusterSettings),
+    Describe {
+        node: NodeId,
+        abilities: Box<Abilities>,
+    },
     /// Replaces a node's conditions.
     Report {
         node: NodeId,
@@ -31,6 +36,9 @@ pub(crate) struct Health {
     /// Only nodes that have any.
     pub(crate) conditions: BTreeMap<NodeId, Conditions>,
     pub(crate) awaited: BTreeSet<NodeId>,
+    pub(crate) abilities: BTreeMap<NodeId, Abilities>,
+    /// Every kind of CPU that a node has had. VMs refer to them by index.
+    pub(super) cpus: Vec<Cpu>,
 }
 
 impl State {
@@ -79,7 +87,11 @@ impl State {
         at_ms: u64,
     ) -> Result<(), Refused> {
         match change {
-            HealthChange::Configure(settings) => self.health.settings = *settings,
+            HealthChange::Configure(settings) => self.health.settings.clone_from(settings),
+            HealthChange::Describe { node, abilities } => {
+                self.nodes.get(node).ok_or(Refused::NoNode(*node))?;
+                self.describe_node(*node, abilities);
+            }
             HealthChange::Report { node, conditions } => {
                 self.report_conditions(*node, conditions, at_ms)?;
             }

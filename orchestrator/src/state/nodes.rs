@@ -81,6 +81,7 @@ impl State {
         self.nodes.remove(&node);
         self.health.conditions.remove(&node);
         self.health.awaited.remove(&node);
+        self.health.abilities.remove(&node);
         self.platforms.remove(&node);
         self.revoke_keys(node);
         self.assign_node_addresses();

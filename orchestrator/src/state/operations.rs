@@ -198,6 +198,10 @@ impl State {
         self.generation = Generation((self.generation.0 + GENERATION_LEAD).max(now_ms));
         (self.health.conditions, self.health.awaited) =
             (ours.health.conditions, ours.health.awaited);
+        self.health.abilities.clear();
+        for (node, abilities) in &ours.health.abilities {
+            self.describe_node(*node, abilities);
+        }
         self.archive.abandon_salvage(|_| true);
         let keeps_memory = self.schema >= 10;
         for vm in self.vms.values_mut() {

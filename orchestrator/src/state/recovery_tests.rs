@@ -1,5 +1,7 @@
 //! Failover policies, the trash, backups and wrong clocks in the state machine.
 
+mod upgrades;
+
 use blixard_api::recovery::Source;
 use serde_json::{Value, json};
 
@@ -280,5 +282,29 @@ fn a_clock_that_was_ahead_leaves_no_time_in_the_future() {
         !json!(log.state.operations)
             .to_string()
             .contains(&future_ms.to_string())
+    );
+}
+
+#[test]
+fn deleting_and_restoring_a_vm_bypasses_no_policy_and_keeps_its_salvage() {
+    let mut log = Log::new();
+    log.boot("db", "lossless");
+    log.boot("web", "auto");
+    log.hear(true);
+    log.apply(json!({"want": {"vm": "db", "wanted": "deleted"}}));
+    log.reconcile();
+    assert_eq!(log.node("db"), None);
+    log.apply(json!({"archive": {"purge_vm": "db"}}));
+    log.reconcile();
+    assert_eq!(log.node("db"), Some(2));
+
+    log.takeover("begin", "web");
+    log.takeover("fenced", "web");
+    let id = log.delete("web");
+    assert_eq!(log.state.salvage_notes().count(), 0);
+    log.restore(id, Some("back")).unwrap();
+    assert_eq!(
+        Vec::from_iter(log.state.salvage_notes().map(|it| it.0.as_str())),
+        ["back"]
     );
 }

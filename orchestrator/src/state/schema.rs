@@ -22,9 +22,10 @@ impl Change {
     pub(crate) fn schema(&self) -> u32 {
         match self {
             Self::Command(command) => command.schema(),
-            Self::Added(Added::Rewind) => 10,
+            Self::Added(Added::Rewind | Added::Rebuilt(_) | Added::NixPublished(_)) => 10,
             Self::Added(Added::Health(
                 HealthChange::Configure(_)
+                | HealthChange::Describe { .. }
                 | HealthChange::Report { .. }
                 | HealthChange::Await { .. },
             )) => 10,

@@ -37,6 +37,8 @@ pub(crate) struct Recipe {
     pub(crate) image: Image,
     pub(crate) secrets: BTreeMap<String, String>,
     pub(crate) code: Option<Upload>,
+    /// For a rebuild: the earlier build, whose disk has the code.
+    pub(crate) source: Option<Name>,
 }
 
 impl MicroVms {
@@ -125,12 +127,16 @@ impl MicroVms {
             File::options().write(true).open(path)?.set_len(len)?;
         }
         let code_bytes = recipe.code.as_ref().map_or(0, |it| it.content.size_bytes);
-        self.create_volume(
-            &volume(&recipe.version.id, "disk"),
-            bytes(Part::Disk)? + DISK_BYTES_PER_CODE_BYTE * code_bytes,
-            Some(Part::Disk.snapshot(&image.id).to_string()),
-        )
-        .await
+        let (len, from) = match &recipe.source {
+            // A fork is never smaller than its source.
+            Some(id) => (1, format!("{}@{SNAPSHOT}", volume(id, "disk"))),
+            None => (
+                bytes(Part::Disk)? + DISK_BYTES_PER_CODE_BYTE * code_bytes,
+                Part::Disk.snapshot(&image.id).to_string(),
+            ),
+        };
+        self.create_volume(&volume(&recipe.version.id, "disk"), len, Some(from))
+            .await
     }
 
     async fn create_volume(&self, name: &Name, bytes: u64, from: Option<String>) -> Result {

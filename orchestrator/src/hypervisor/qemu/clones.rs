@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use blixard_api::model::{Generation, Name, Resources};
 use serde_json::{Value, json};
-use tokio::io::BufReader;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::UnixStream;
 
 use super::command_line::{escaped, machine, run_as};
@@ -118,9 +118,8 @@ impl Cloner {
                 .await?
             }
         };
-        clone
-            .transfer("migrate-incoming", File::open(snapshot.join("state"))?)
-            .await?;
+        let state = fs::read(snapshot.join("state"))?;
+        clone.transfer("migrate-incoming", &state).await?;
         clone.command("cont", json!({})).await?;
         Ok((clone, agent))
     }
@@ -262,8 +261,7 @@ impl MicroVm {
     /// Writes the template's device state. It must never run again, because that would change `memory`.
     pub(crate) async fn save(mut self, snapshot: &Path) -> io::Result<()> {
         self.command("stop", json!({})).await?;
-        self.transfer("migrate", File::create(snapshot.join("state"))?)
-            .await
+        fs::write(snapshot.join("state"), self.transfer("migrate", &[]).await?)
     }
 
     /// The end of a template's console output.
@@ -289,14 +287,29 @@ impl MicroVm {
             .ok();
     }
 
-    async fn transfer(&mut self, command: &str, state: File) -> io::Result<()> {
+    /// Sends `state` to QEMU, or returns what QEMU sends. It goes through a socket, because QEMU 11 accepts no file as `fd:`.
+    async fn transfer(&mut self, command: &str, state: &[u8]) -> io::Result<Vec<u8>> {
+        let (mut ours, theirs) = UnixStream::pair()?;
         self.command(
             "migrate-set-capabilities",
             json!({"capabilities": [{"capability": "x-ignore-shared", "state": true}]}),
         )
         .await?;
-        qmp::give(&mut self.monitor, "state", state.as_fd()).await?;
+        qmp::give(&mut self.monitor, "state", theirs.as_fd()).await?;
+        drop(theirs);
         self.command(command, json!({"uri": "fd:state"})).await?;
+        let mut received = Vec::new();
+        let copied = match state {
+            [] => ours.read_to_end(&mut received).await.map(drop),
+            // QEMU closes the socket without reading the padding that the store adds.
+            _ => ours.write_all(state).await.or(Ok(())),
+        };
+        drop(ours);
+        self.wait_for_transfer().await.and(copied)?;
+        Ok(received)
+    }
+
+    async fn wait_for_transfer(&mut self) -> io::Result<()> {
         loop {
             let progress = self.command("query-migrate", json!({})).await?;
             match progress["status"].as_str() {
@@ -338,7 +351,7 @@ fn hardware(qemu: &Qemu, Resources { cpus, memory_mb }: Resources) -> String {
         "-nodefaults -no-user-config -display none -no-reboot -sandbox on,obsolete=deny,spawn=deny,resourcecontrol=deny
         -machine {machine},sata=off,smbus=off,smm=off,vmport=off
         -accel {accel} -cpu {cpu} -smp {cpus} -m {memory_mb}
-        -chardev socket,id=monitor,fd=0 -mon monitor,mode=control -serial chardev:console
+        -chardev socket,id=monitor,fd=0 -qmp chardev:monitor -serial chardev:console
         -chardev socket,id=agent,fd=1 -device virtio-serial-pci,max_ports=2 -device virtserialport,chardev=agent,name={port}
         -netdev user,id=network,ipv6=off -device virtio-net-pci,netdev=network,romfile= -device virtio-blk-pci,drive=disk"
     )

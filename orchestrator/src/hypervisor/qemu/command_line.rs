@@ -20,6 +20,8 @@ const RECONNECT_SECONDS: u32 = 3600;
 const RUN_WITH: (u32, u32) = (9, 1);
 /// First QEMU version that supports the pinned machine type.
 const MACHINE_FROM: (u32, u32) = (7, 2);
+/// QEMU removes a machine type six years after its release, so this version needs a newer one.
+const MACHINE_UNTIL: (u32, u32) = (13, 0);
 /// Length of a virtio disk serial, and of the hash that distinguishes names with a common prefix.
 const SERIAL_CHARS: usize = 20;
 const SERIAL_HASH_CHARS: usize = 8;
@@ -264,7 +266,11 @@ pub(super) fn escaped(path: &Path) -> String {
 
 /// Pins the machine type: `q35` changes with each QEMU version and then cannot load memory from older versions.
 pub(super) fn machine(version: (u32, u32)) -> String {
-    match version.min(MACHINE_FROM) {
+    match version.min(if version < MACHINE_UNTIL {
+        MACHINE_FROM
+    } else {
+        MACHINE_UNTIL
+    }) {
         // The version is unknown.
         (0, _) => "q35".to_owned(),
         (major, minor) => format!("pc-q35-{major}.{minor}"),

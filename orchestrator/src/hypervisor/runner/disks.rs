@@ -21,6 +21,9 @@ use crate::program;
 
 /// The kernel creates devices on demand. Low numbers are left to other programs.
 const DEVICE_NUMBERS: std::ops::Range<u32> = 64..8192;
+/// Matches those devices and their partitions.
+const UDEV_RULES: &str = r#"SUBSYSTEM=="block", KERNEL=="nbd6[4-9]*|nbd[7-9][0-9]*|nbd[1-9][0-9][0-9]*", ENV{UDEV_DISABLE_PERSISTENT_STORAGE_RULES_FLAG}="1", ENV{UDISKS_IGNORE}="1", ENV{SYSTEMD_READY}="0", OPTIONS:="nowatch"
+"#;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -49,6 +52,7 @@ pub(super) async fn attach(disk: &Disk, name: &str, launch: &Launch) -> io::Resu
     let server = match disk {
         // alioth takes a disk's size from `stat`, which gives 0 for a block device.
         Disk::Export(export) if launch.vmm != Vmm::Alioth && has_kernel_nbd().await => {
+            Box::pin(hide_from_udev()).await;
             attach_kernel(export, name, launch)?
         }
         Disk::Export(export) => {
@@ -89,6 +93,23 @@ async fn has_kernel_nbd() -> bool {
             .ok();
     }
     kernel::is_available()
+}
+
+/// Keeps udev from probing a guest's disks, which could activate the guest's RAID or LVM volumes on the host.
+async fn hide_from_udev() {
+    let path = Path::new("/run/udev/rules.d/01-blixard.rules");
+    if !Path::new("/run/udev/control").exists()
+        || fs::read_to_string(path).is_ok_and(|it| it == UDEV_RULES)
+    {
+        return;
+    }
+    let written = fs::create_dir_all("/run/udev/rules.d")
+        .and_then(|()| program::write_private(path, UDEV_RULES));
+    let mut reload = Command::new("udevadm");
+    let reloaded = program::run(reload.args(["control", "--reload"]), "", COMMAND_WAIT_MAX).await;
+    if let Err(error) = written.and(reloaded) {
+        tracing::warn!(%error, "cannot keep udev from scanning the VM's disks");
+    }
 }
 
 fn attach_kernel(export: &str, name: &str, launch: &Launch) -> io::Result<Server> {

@@ -23,6 +23,8 @@ use crate::hypervisor::{Activity, Status, log, process, sandbox, shares};
 use crate::program;
 
 const LAUNCH: &str = "launch.json";
+/// A link to the cgroup of the hypervisor's processes.
+pub(super) const FREEZER: &str = "freezer";
 const ERRORS: &str = "supervisor.log";
 const START_WAIT_MAX: Duration = Duration::from_secs(120);
 /// A hypervisor that exits within this time has failed to start.
@@ -305,7 +307,7 @@ impl Supervised {
         Ok(())
     }
 
-    /// Stops the VM for the guard. Unlike an API call, the signal needs no cooperation. Returns whether the VM was running.
+    /// Stops the VM for the guard. Unlike an API call, this needs no cooperation. Returns whether the VM was running.
     pub(crate) fn fence(&self) -> io::Result<bool> {
         if self.directory.join(RUNS_ON).exists() {
             return Ok(false);
@@ -348,6 +350,14 @@ impl Supervised {
     }
 
     pub(super) fn signal(&self, signal: Signal) -> io::Result<bool> {
+        // A runner could undo SIGSTOP from another of its processes, or with a timer. It cannot thaw its cgroup.
+        let freeze =
+            |value| fs::write(self.directory.join(FREEZER).join("cgroup.freeze"), value).ok();
+        match signal {
+            Signal::STOP => freeze("1"),
+            Signal::CONT => freeze("0"),
+            _ => None,
+        };
         process::signal_user(self.launch.user, signal)
     }
 

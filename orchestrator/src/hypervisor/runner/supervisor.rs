@@ -18,7 +18,7 @@ use tokio::process::Command;
 use tokio::time::{sleep, timeout};
 
 use super::disks::{self, Attached};
-use super::instance::{Marker, POLL_INTERVAL, Supervised, is_power_off};
+use super::instance::{FREEZER, Marker, POLL_INTERVAL, Supervised, is_power_off};
 use crate::hypervisor::{process, sandbox, shares};
 use crate::tasks::Task;
 
@@ -52,6 +52,12 @@ pub(crate) async fn run(pid_file: &Path) -> io::Result<()> {
         )
     {
         tracing::warn!(%error, "cgroups are unavailable, so the VM runs without resource limits");
+    }
+    match sandbox::freezer(&vm.directory, vm.launch.has_scope) {
+        Ok(cgroup) => symlink(cgroup, FREEZER)?,
+        Err(error) => {
+            tracing::warn!(%error, "the cgroup freezer is unavailable, so only SIGSTOP can pause the VM");
+        }
     }
     let mut disks = Vec::new();
     let outcome = Box::pin(supervise(&vm, &mut disks)).await;
@@ -95,7 +101,7 @@ async fn supervise(vm: &Supervised, disks: &mut Vec<Attached>) -> io::Result<boo
     let requests = UnixListener::bind(SOCKET)?;
     let mut child = as_user(vm)
         .args(
-            ["sh", "-c", include_str!("user-network.sh"), "sh"]
+            ["/bin/sh", "-c", include_str!("user-network.sh"), "sh"]
                 .iter()
                 .filter(|_| launch.tap.is_none()),
         )
@@ -210,8 +216,13 @@ pub(super) fn clone_device(device: &Path, name: &str, user: u32) -> io::Result<P
 
 /// The daemon's environment may hold the store's credentials. Without the supervisor, the guard would not find the VM.
 fn as_user(vm: &Supervised) -> Command {
-    let mut command = Command::new("setpriv");
+    let mut command = Command::new("/bin/sh");
     command
+        .args([
+            "-ec",
+            r#"[ ! -e "$0" ] || echo $$ >"$0"; exec setpriv "$@""#,
+        ])
+        .arg(vm.directory.join(FREEZER).join("cgroup.procs"))
         .args([
             format!("--reuid={}", vm.launch.user),
             format!("--regid={}", sandbox::GROUP),

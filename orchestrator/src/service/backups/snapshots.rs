@@ -79,6 +79,7 @@ impl Node {
     /// The caller must not cancel this, because it may hold a lock.
     pub(crate) async fn back_up_local_vm(&self, request: &VmBackup) -> Result<u64> {
         let vm = Box::new(self.find_vm(&request.vm).await?);
+        self.check_not_failing_over(&vm)?;
         let disks = vm.spec.disks.iter().map(|it| it.name.clone());
         let disks = Vec::from_iter(disks.filter(|it| vm.made.contains(it)));
         match disks.first().filter(|_| vm.placement.is_none()) {

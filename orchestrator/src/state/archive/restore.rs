@@ -79,7 +79,7 @@ impl State {
         names: &BTreeMap<Name, Name>,
     ) -> Result<(), String> {
         let mut vm = Box::new(saved.definition.clone());
-        if vm.spec.name != *name && self.exists(Kind::Vm, &vm.spec.name) {
+        if vm.spec.name != *name {
             // A copy must not serve old data in the place of the original.
             (vm.spec.ports, vm.spec.labels, vm.settings.hostname) = Default::default();
         }
@@ -150,7 +150,11 @@ impl State {
             None => self.restore_volumes(&plan)?,
         }
         // A backup stays, and the new disks are its forks.
-        let is_moved = self.archive.held.remove(&id).is_some();
+        let item = self.archive.held.remove(&id);
+        let is_moved = item.is_some();
+        if let Some((item, vm)) = item.filter(|it| it.origin.is_none()).zip(plan.vm.as_ref()) {
+            self.archive.undelete_salvage(&item.saved, &vm.spec.name);
+        }
         for (name, disk) in &plan.disks {
             if is_moved {
                 self.link_export(name, &disk.export);
@@ -196,7 +200,7 @@ impl State {
             .collect();
         vm.images.clone_from(&plan.images);
         if let Some((memory, (_, hardware))) = memory.zip(saved.memory) {
-            vm.memory = Some(memory.clone());
+            (vm.memory, vm.guest.cpu) = (Some(memory.clone()), saved.cpu);
             (vm.guest.hardware, vm.guest.needs_identity) = (hardware, true);
         }
         self.event(name, at_ms, format!("restored from recovery point {id}"));

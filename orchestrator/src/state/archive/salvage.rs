@@ -8,7 +8,7 @@ use blixard_api::volume::ExportName;
 use serde::{Deserialize, Serialize};
 
 use super::trash::EXPIRED;
-use super::{Archive, Held, Retention};
+use super::{Archive, Held, Retention, Saved};
 use crate::state::failover::Takeover;
 use crate::state::{ResourceError, State, Vm};
 
@@ -50,6 +50,16 @@ impl Archive {
         }
     }
 
+    /// A VM's salvage goes to the trash with it, and returns with it under its new name.
+    pub(super) fn undelete_salvage(&mut self, vm: &Saved, name: &Name) {
+        for held in self.held.values_mut().filter(|it| it.origin.is_some()) {
+            let is_its = (&held.saved.name, &held.saved.namespace) == (&vm.name, &vm.namespace);
+            if is_its && matches!(held.retention, Retention::Trash { .. }) {
+                (held.retention, held.saved.name) = (Retention::Salvage, name.clone());
+            }
+        }
+    }
+
     /// Whether the item still wants the old node's writes.
     pub(crate) fn wants_salvage(&self, id: u64) -> bool {
         let retention = self.held.get(&id).map(|it| it.retention);
@@ -68,6 +78,9 @@ impl Held {
             format!("blixard salvage dismiss {name}"),
         );
         Some(match node {
+            (node, _) if self.retention != Retention::Salvage => {
+                format!("a failover from {node} left writes behind; see `blixard trash list`")
+            }
             (node, None) => {
                 format!("a failover may have left writes on {node}; see `blixard salvage list`")
             }

@@ -1,0 +1,98 @@
+//! Builds function snapshots again when no node can restore them, as after a hypervisor upgrade.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use blixard_api::function::Version;
+use blixard_api::model::Name;
+use tokio::time::{Instant, sleep};
+
+use super::{ApiError, Node, Result, random_token};
+use crate::state::{Command, FunctionChange, Rebuilt};
+
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// A node that fits the snapshot may only be starting.
+const STRANDED_MIN: Duration = Duration::from_secs(10);
+const RETRY_INTERVAL: Duration = Duration::from_secs(300);
+
+impl Node {
+    /// Never returns.
+    pub(crate) async fn keep_rebuilding_functions(&self) {
+        let mut due = BTreeMap::<Name, Instant>::new();
+        loop {
+            sleep(POLL_INTERVAL).await;
+            let stranded = self.cluster.known().look(|state| {
+                let all = state.to_rebuild(self.cluster.me).into_iter();
+                Vec::from_iter(
+                    all.map(|(function, version)| (function.spec.name.clone(), version.clone())),
+                )
+            });
+            let now = Instant::now();
+            let keep = |it: &(Name, Version)| {
+                (
+                    it.1.id.clone(),
+                    due.get(&it.1.id).copied().unwrap_or(now + STRANDED_MIN),
+                )
+            };
+            due = stranded.iter().map(keep).collect();
+            let Some((name, version)) = stranded.iter().find(|it| due[&it.1.id] <= now) else {
+                continue;
+            };
+            if let Err(error) = Box::pin(self.rebuild(name, version)).await {
+                let what = format!(
+                    "no node can restore function version {}, and its rebuild failed: {}",
+                    version.number, error.1
+                );
+                self.cluster.warn(name, what).await;
+            }
+            due.insert(version.id.clone(), Instant::now() + RETRY_INTERVAL);
+        }
+    }
+
+    async fn rebuild(&self, name: &Name, old: &Version) -> Result<()> {
+        let id: Name = random_token()?[..16].parse().map_err(ApiError::internal)?;
+        let outcome = Box::pin(async {
+            let begin = FunctionChange::Begin {
+                name: name.clone(),
+                id: id.clone(),
+                node: self.cluster.me,
+            };
+            self.cluster
+                .ask(Some(format!("{id}-begin")), Command::Function(begin))
+                .await?;
+            let recipe = self.read(|state| {
+                let spec = state.function(name)?.spec_of(old.number);
+                let spec = spec.ok_or_else(|| ApiError::conflict("the version was deleted"))?;
+                self.recipe(
+                    state,
+                    Box::new(spec.clone()),
+                    id.clone(),
+                    old.digest.clone(),
+                )
+            });
+            let mut recipe = recipe.await??;
+            (recipe.version.number, recipe.source) = (old.number, Some(old.id.clone()));
+            Box::pin(self.functions.microvms.build(&recipe, |_| {}))
+                .await
+                .map_err(ApiError::internal)?;
+            let rebuilt = Rebuilt {
+                old: old.id.clone(),
+                id: id.clone(),
+                platform: recipe.version.platform,
+            };
+            Ok(self
+                .cluster
+                .submit(Some(format!("{id}-rebuilt")), rebuilt)
+                .await
+                .map(drop)?)
+        })
+        .await;
+        if outcome.is_err() {
+            let abort = Command::Function(FunctionChange::Abort { id: id.clone() });
+            self.propose_release(format!("{id}-abort"), abort)
+                .await
+                .ok();
+        }
+        outcome
+    }
+}

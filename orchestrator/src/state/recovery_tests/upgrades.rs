@@ -1,0 +1,86 @@
+//! CPUs, machine types and function snapshots on nodes that differ.
+
+use super::*;
+
+impl Log {
+    fn describe(&mut self, node: u64, has: &[&str], lacks: &[&str], machine_types: &[&str]) {
+        let abilities = json!({
+            "cpu": {"vendor": "AuthenticAMD", "features": has}, "missing_features": lacks, "cpu_models": ["EPYC"],
+            "machine_types": machine_types, "deprecated_machine_types": machine_types[..machine_types.len() - 1],
+        });
+        self.apply(json!({"health": {"describe": {"node": node, "abilities": abilities}}}));
+    }
+
+    /// Returns the machine type and the CPU model.
+    fn boot_with_hardware(&mut self, vm: &str) -> [String; 2] {
+        self.boot(vm, "auto");
+        let default = json!({"machine_type": "pc-q35-7.2", "cpu_model": "host", "firmware": "bios", "has_cloud_init_drive": false});
+        let hardware = self.state.boot_hardware(
+            &self.state.vms[&name(vm)],
+            serde_json::from_value(default).unwrap(),
+        );
+        self.apply(json!({"guest": {"vm": vm, "generation": self.generation(vm), "report": {"booting": hardware}}}));
+        [hardware.machine_type, hardware.cpu_model]
+    }
+
+    /// Fails with the scheduler's reason.
+    fn migrate(&mut self, vm: &str) -> Result<(), String> {
+        let why = crate::scheduler::why_not(&self.state, &self.state.vms[&name(vm)], NodeId(2));
+        let migrated =
+            self.attempt(json!({"migrate": {"vm": vm, "node": 2, "downtime_max_ms": 300}}));
+        migrated.map_err(|_stale| why.unwrap().to_string())
+    }
+}
+
+#[test]
+fn a_vm_migrates_only_to_a_cpu_with_the_features_that_it_has_seen() {
+    let mut log = Log::new();
+    log.describe(1, &["avx2", "avx512f"], &[], &["pc-q35-7.2"]);
+    log.describe(2, &["avx2"], &["avx512f"], &["pc-q35-7.2"]);
+    log.boot_with_hardware("fast");
+    assert!(log.migrate("fast").unwrap_err().contains("avx512f"));
+    assert_eq!(log.state.baseline_models().unwrap(), ["EPYC"]);
+
+    log.apply(json!({"health": {"configure": {"cpu_model": "EPYC"}}}));
+    assert_eq!(log.boot_with_hardware("portable"), ["pc-q35-7.2", "EPYC"]);
+    log.migrate("portable").unwrap();
+}
+
+#[test]
+fn a_deprecated_machine_type_gives_way_to_the_newest_that_all_nodes_have() {
+    let mut log = Log::new();
+    log.describe(
+        1,
+        &[],
+        &[],
+        &["pc-q35-7.2", "pc-q35-9.2", "pc-q35-10.0", "pc-q35-11.1"],
+    );
+    assert_eq!(
+        log.boot_with_hardware("early")[0],
+        "pc-q35-7.2",
+        "node 2 has not reported"
+    );
+    log.describe(2, &[], &[], &["pc-q35-9.2", "pc-q35-10.0"]);
+    assert_eq!(log.boot_with_hardware("late")[0], "pc-q35-10.0");
+    assert!(log.migrate("early").unwrap_err().contains("pc-q35-7.2"));
+    log.migrate("late").unwrap();
+}
+
+#[test]
+fn a_function_that_no_node_can_restore_is_rebuilt_once() {
+    let mut log = Log::new();
+    let advertise = |node, platform| json!({"grant": {"advertise": {"node": node, "host": {"platform": platform, "devices": {}}}}});
+    let version = json!({"id": "v1", "number": 1, "created_ms": 0, "platform": "old", "cpus": 1, "memory_mb": 128, "timeout_s": 5, "digest": "d"});
+    log.apply(json!({"function": {"begin": {"name": "f", "id": "v1", "node": 1}}}));
+    log.apply(json!({"function": {"publish": {"spec": {"name": "f", "runtime": "nix"}, "version": version, "percent": 100}}}));
+    let due = |log: &Log| [1, 2].map(|it| log.state.to_rebuild(NodeId(it)).len());
+    log.apply(advertise(1, "new"));
+    log.apply(advertise(2, "old"));
+    assert_eq!(due(&log), [0, 0]);
+    log.apply(advertise(2, "new"));
+    assert_eq!(due(&log), [1, 0]);
+    log.apply(json!({"function": {"begin": {"name": "f", "id": "v2", "node": 1}}}));
+    log.apply(json!({"rebuilt": {"old": "v1", "id": "v2", "platform": "new"}}));
+    assert_eq!(due(&log), [0, 0]);
+    assert_eq!(log.state.functions.garbage, [name("v1")].into());
+}
