@@ -17,6 +17,7 @@ viewer GET vms vms/_ vms/_/snapshots vms/_/plan vms/_/log vms/_/log-tail vm-coun
 viewer GET warmth activity events deployments volumes volumes/_/snapshots
 viewer GET volumes/_/mirror buckets pools images images/_ networks services ingresses
 viewer GET functions functions/_ secrets nodes nodes/_/vms whoami namespaces
+viewer GET settings recovery-points
 viewer POST plan validate dry-run functions/_/logs
 viewer* GET storage last-known doctor gitops backups /metrics
 operator GET vms/_/console vms/_/agent vms/_/ports/_ images/_/_ image-import
@@ -28,6 +29,8 @@ operator POST buckets networks services ingresses functions/_/rollback
 operator POST /2015-03-31/functions/_/invocations
 operator PUT vms/_ deployments volumes buckets networks services ingresses functions
 operator PUT functions/_/aliases/_ secrets/_
+operator POST vms/_/failover recovery-points/_/restore
+operator DELETE recovery-points/_
 operator PATCH volumes/_
 operator DELETE vms/_/migrate vms/_/snapshots/_ deployments/_ volumes/_ buckets/_
 operator DELETE images/_ networks/_ services/_ ingresses/_ functions/_ secrets/_
@@ -35,7 +38,7 @@ operator* POST gitops/_/sync
 admin GET tokens audit
 admin POST volumes/_/mirror pools/_/peer nix-closures nodes/_/drain leave invitations
 admin POST rotate-ca restore tokens namespaces backups/_/run
-admin PUT storage pools namespaces gitops backups
+admin PUT settings storage pools namespaces gitops backups
 admin DELETE nodes/_ tokens/_ namespaces/_ gitops/_ backups/_
 """
 ROUTES = {

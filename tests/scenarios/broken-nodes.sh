@@ -108,8 +108,13 @@ check_leftovers() {
     [[ $(home gone) == 3 ]] || blixard vm migrate gone --to n3 --downtime-max 60000
     eventually write_records gone 1 5
     grep -rl a-secret-value n3
+    # A node that is killed while it reads a volume leaves a pin on it.
+    glidefs_of 1 export prepare gone
+    power_off 1
+    power_on 1
     power_off 3
     blixard vm delete gone --purge
+    eventually prints store/nbd/gone/root find store/nbd/gone -type f ! -name '.*'
     power_on 3
     eventually prints '' find n3 -name '*gone*'
     eventually refuses '' shows '"gone"' glidefs_of 3 export list --json

@@ -182,6 +182,8 @@ public_addr = 192.0.2.254
 cluster_addr = 192.0.2.254
 pid_file = $directory/run/\$name.pid
 osd_data = $directory/\$name
+# Debian's Ceph 20 looks for its object classes, such as rbd, in a path relative to /.
+chdir = /
 # BlueStore on a sparse file: the lighter MemStore would lose its data in kill_osd.
 bluestore_block_size = 10G
 bluestore_cache_autotune = false

@@ -57,7 +57,7 @@ check_store_outage() {
 }
 
 check_lossless() {
-    local node published=$LAST
+    local node booted published=$LAST
     set_policy lossless
     node=$(home db)
     ask "$(others "$node" | head -n 1)"
@@ -73,7 +73,10 @@ check_lossless() {
     refuses "still on n$node" blixard salvage restore db
 
     step 'the old node returns, and its writes boot as a VM'
+    booted=$(boot_id db)
     power_on "$node"
+    eventually blixard vm migrate db --to "n$node" --downtime-max 60000
+    prints "$booted" boot_id db
     eventually shows 'blixard salvage restore db' blixard vm list
     shows 'blixard salvage restore db' blixard doctor
     eventually blixard salvage restore db --boot

@@ -109,9 +109,9 @@ eventually prints hunter2 guest db 'cat /dev/token'
 prints "$address" field db address
 prints "$kept" snapshots data
 eventually prints '"hunter2"' blixard fn invoke reveal
-prints asleep field idle phase
+prints suspended field idle phase
 eventually prints idle guest idle 'cat /note'
-[[ $(boot_id idle) != "$booted" ]]
+prints "$booted" boot_id idle
 blixard vm sleep idle
 
 step 'a store that is in use is no backup target'

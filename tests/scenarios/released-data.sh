@@ -131,7 +131,6 @@ BLIXARD_SOCKET="$WORK/n2/blixard.sock"
 prints '[3,1,[]]' query '[.vms, .functions, .lost_secrets]' cluster restore
 check_resources 2
 blixard vm start sleeper
-# A restore drops saved memory.
-prints '' blixard vm exec sleeper -- get
+prints 'only in memory' blixard vm exec sleeper -- get
 prints lab-secret variable sleeper KEY
 step passed

@@ -67,7 +67,7 @@ fault_partition() {
 }
 
 fault_store_outage() {
-    cut_store
+    cut_store ''
     sleep 3
     fault_partition "$1" $(($2 / 2))
     sleep 12

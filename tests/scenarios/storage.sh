@@ -53,11 +53,11 @@ check_volumes() {
     rbd_io blixard-rbd/original 'read -P 0 31M 1M'
     blixard volume restore original one
     rbd_io blixard-rbd/original 'read -P 1 0 64k'
-    blixard volume delete original
+    blixard volume delete original --purge
     rbd_io blixard-rbd/old 'read -P 1 0 64k'
     rbd_io blixard-rbd/new 'read -P 2 0 64k'
-    blixard volume delete old
-    blixard volume delete new
+    blixard volume delete old --purge
+    blixard volume delete new --purge
     prints '' ceph_admin rbd trash ls --all blixard-rbd
 }
 
@@ -77,7 +77,7 @@ check_moves() {
     blixard volume move moved --pool bulk
     rbd_io bulk/moved 'read -P 7 3M 2M'
     refuses 'No such file' ceph_admin rbd info blixard-rbd/moved
-    blixard volume delete moved
+    blixard volume delete moved --purge
 }
 
 # The VM's key must reach a deleted parent in another, erasure-coded pool.
@@ -86,7 +86,7 @@ check_image() {
     blixard image import base builtin:base
     blixard volume create golden --from image:base --pool bulk --size 128M
     blixard volume create cloned --from golden --pool blixard-rbd --size 128M
-    blixard volume delete golden
+    blixard volume delete golden --purge
     blixard vm create copy --image base --memory 192 --disk cloned:128M
     guest copy 'mount /dev/vdb /mnt; cmp /bin/busybox /mnt/bin/busybox; echo written | tee /note >/mnt/note'
 
@@ -96,7 +96,7 @@ check_image() {
     blixard vm start copy
     prints $'written\nwritten' guest copy 'mount /dev/vdb /mnt; cat /note /mnt/note'
     remove_vm copy
-    blixard volume delete cloned
+    blixard volume delete cloned --purge
 }
 
 check_boot() {
@@ -118,8 +118,8 @@ check_snapshots() {
     blixard volume snapshot delete data online
     prints online read_rbd earlier
     prints later read_rbd current
-    blixard volume delete earlier
-    blixard volume delete current
+    blixard volume delete earlier --purge
+    blixard volume delete current --purge
     prints '' ceph_admin rbd snap ls --all blixard-rbd/data
     blixard volume grow data 32M --restart
     prints $((32 << 20)) guest db 'blockdev --getsize64 /dev/vdb'
@@ -182,7 +182,7 @@ check_cephfs() {
     remove_vm reader
     eventually refuses '' pgrep -r R,S,D,T 'ceph-fuse|virtiofsd'
     collect_keys
-    blixard volume delete files
+    blixard volume delete files --purge
     ceph_matches '. == []' fs subvolume ls blixard
 }
 
@@ -236,7 +236,7 @@ rbd_io() { qemu-io -f raw "rbd:$1:conf=$WORK/ceph/ceph.conf" -c "$2"; }
 read_rbd() { ceph_admin rbd export --no-progress "blixard-rbd/$1" - | tr -d '\0'; }
 write_disks() { guest db "echo $1 >/note; echo $1 | dd of=/dev/vdb conv=sync oflag=direct status=none; sync"; }
 expect_disks() { prints "$1"$'\n'"$1" guest db 'echo 3 >/proc/sys/vm/drop_caches; cat /note; head -n 1 /dev/vdb'; }
-remove_vm() { blixard vm stop "$1" --now && blixard vm delete "$1"; }
+remove_vm() { blixard vm stop "$1" --now && blixard vm delete "$1" --purge; }
 
 # s3 PATH [OPTION...]: a request with the credentials that the guest received.
 s3() {

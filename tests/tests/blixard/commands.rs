@@ -16,7 +16,7 @@ fn delete_purges_only_the_disks_that_the_vm_created() -> Result<()> {
         0,
         "`golden` already existed",
     );
-    expect(&cluster, "blixard vm delete a", 0, "deleted");
+    expect(&cluster, "blixard vm delete a --purge", 0, "deleted");
     expect(
         &cluster,
         "blixard vm create b --memory 64M --disk kept:1",

@@ -55,7 +55,7 @@ fn without_a_quorum_vms_run_and_reads_are_marked_stale() -> Result<()> {
 
 #[requires(cluster)]
 #[test]
-fn salvage_is_saved_to_a_file_and_does_not_bar_the_vm() -> Result<()> {
+fn salvage_is_saved_before_the_vm_migrates_back() -> Result<()> {
     const MARKER: &str = "never-published";
     let image = cluster::image()?;
     let mut cluster = Cluster::on_hosts(3)?;
@@ -73,12 +73,14 @@ fn salvage_is_saved_to_a_file_and_does_not_bar_the_vm() -> Result<()> {
         &format!("blixard vm migrate web --to {node}"),
         &format!("running on {node}"),
     );
-    expect(&cluster, "blixard events --of web", 0, "/salvage/web-");
     expect(
         &cluster,
-        &format!("grep -l {MARKER} {node}/salvage/*.img"),
+        "blixard salvage restore web --boot",
         0,
-        "web-",
+        "restored",
     );
+    let copy = cluster.ask(0, &["vm", "show", "web-salvage"])?;
+    cluster.wait_for_shell(node_of(&copy["node"])?, "web-salvage", 1)?;
+    assert_eq!(cluster.say(0, "web-salvage", "cat /data/note")?, MARKER);
     Ok(())
 }

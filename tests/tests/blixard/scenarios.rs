@@ -3,20 +3,28 @@
 use super::*;
 
 fn run(name: &str, arguments: &[&str]) -> Result<()> {
+    run_with(&[], name, arguments)
+}
+
+/// Runs a scenario in the Debian sid root.
+fn run_on_current_versions(name: &str, arguments: &[&str]) -> Result<()> {
+    let root = concat!(env!("CARGO_MANIFEST_DIR"), "/../scripts/current-root");
+    run_with(&[root, "run"], name, arguments)
+}
+
+fn run_with(wrapper: &[&str], name: &str, arguments: &[&str]) -> Result<()> {
     let programs = format!(
         "BIN={}",
         server::built("blixard")?.with_file_name("").display()
     );
     let script = format!("{}/scenarios/{name}.sh", env!("CARGO_MANIFEST_DIR"));
-    tool::run(
-        "env",
-        &[
-            &[&programs, "setpriv", "--pdeathsig", "KILL", "bash", &script],
-            arguments,
-        ]
-        .concat(),
-    )
-    .map(drop)
+    let command = [
+        &[&programs, "setpriv", "--pdeathsig", "KILL"],
+        wrapper,
+        &["bash", &script],
+        arguments,
+    ];
+    tool::run("env", &command.concat()).map(drop)
 }
 
 #[requires(cluster)]
@@ -68,6 +76,12 @@ fn long_a_web_tier_and_its_database_migrate_under_load() -> Result<()> {
     run("web-tier", &[])
 }
 
+#[requires(cluster, "target/debian-image")]
+#[test]
+fn long_a_cloud_image_keeps_its_network_when_its_mac_changes() -> Result<()> {
+    run("cloud-init", &[])
+}
+
 #[requires(cluster, "nats-server")]
 #[test]
 fn long_no_event_is_lost_in_a_node_failure_and_a_deploy() -> Result<()> {
@@ -96,6 +110,30 @@ fn the_hypervisors_of_this_host_pass_the_conformance_suite() -> Result<()> {
 #[test]
 fn a_runner_built_by_nix_wakes_on_another_node() -> Result<()> {
     run("nix", &[])
+}
+
+#[requires(cluster, "nix", "slirp4netns")]
+#[test]
+fn long_a_runner_stays_frozen_and_its_closure_is_pruned() -> Result<()> {
+    run("nix", &["long"])
+}
+
+#[requires(cluster, "nix", "patchelf", "umoci", "skopeo")]
+#[test]
+fn vms_and_functions_run_on_a_host_laid_out_like_nixos() -> Result<()> {
+    run("nixos-like", &[])
+}
+
+#[requires(cluster)]
+#[test]
+fn the_self_test_passes_and_leaves_nothing() -> Result<()> {
+    run("self-test", &[])
+}
+
+#[requires(cluster)]
+#[test]
+fn long_functions_are_rebuilt_after_a_hypervisor_change() -> Result<()> {
+    run("self-test", &["rebuild"])
 }
 
 #[requires(cluster)]
@@ -294,4 +332,34 @@ fn the_ceph_journal_of_release_0_2_0_is_replayed() -> Result<()> {
 #[test]
 fn the_quick_start_boots_stops_and_resumes_a_vm() -> Result<()> {
     run("try-blixard", &[])
+}
+
+#[requires(cluster, "target/current-root")]
+#[test]
+fn long_vms_run_and_migrate_on_current_versions() -> Result<()> {
+    run_on_current_versions("hypervisors", &[])
+}
+
+#[requires(cluster, "target/current-root")]
+#[test]
+fn long_functions_answer_on_current_versions() -> Result<()> {
+    run_on_current_versions("functions", &["short"])
+}
+
+#[requires(cluster, "target/current-root")]
+#[test]
+fn long_ceph_storage_works_on_current_versions() -> Result<()> {
+    run_on_current_versions("storage", &["short"])
+}
+
+#[requires(cluster, "target/current-root")]
+#[test]
+fn long_a_flake_vm_wakes_through_s3_on_current_versions() -> Result<()> {
+    run_on_current_versions("nix", &[])
+}
+
+#[requires(cluster, "target/current-root")]
+#[test]
+fn long_the_self_test_passes_on_current_versions() -> Result<()> {
+    run_on_current_versions("self-test", &[])
 }
