@@ -20,6 +20,7 @@ use serde_json::Value;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 
+use crate::error::ErrorCode;
 use crate::model::NodeId;
 
 /// Timeout for a response from another node. Long polls respond within 20 s.
@@ -129,10 +130,24 @@ impl Client {
         path: &str,
         body: Option<&Value>,
     ) -> Result<T, ClientError> {
-        let response = self
-            .send(self.request(method, path, body)?)
+        self.ask_with_code(method, path, body)
             .await
-            .map_err(|error| self.unreachable(&error))?;
+            .map_err(|(error, _)| error)
+    }
+
+    /// Like [`Self::ask_patiently`], and also returns the code of an error.
+    pub async fn ask_with_code<T: DeserializeOwned>(
+        &self,
+        method: Method,
+        path: &str,
+        body: Option<&Value>,
+    ) -> Result<T, (ClientError, ErrorCode)> {
+        let lost =
+            |error: &dyn std::fmt::Display| (self.unreachable(error), ErrorCode::Unavailable);
+        let request = self
+            .request(method, path, body)
+            .map_err(|error| (error, ErrorCode::Invalid))?;
+        let response = self.send(request).await.map_err(|error| lost(&error))?;
         if !response.status().is_success() {
             return Err(self.refused(response).await);
         }
@@ -140,8 +155,8 @@ impl Client {
             .into_body()
             .collect()
             .await
-            .map_err(|error| self.unreachable(&error))?;
-        serde_json::from_slice(&body.to_bytes()).map_err(|error| self.unreachable(&error))
+            .map_err(|error| lost(&error))?;
+        serde_json::from_slice(&body.to_bytes()).map_err(|error| lost(&error))
     }
 
     /// Sends a GET request and returns the raw body.
@@ -160,7 +175,7 @@ impl Client {
         let answer = self.send(Request::from_parts(parts, body));
         let answer = self.in_time(answer).await?;
         if answer.status() != StatusCode::SWITCHING_PROTOCOLS {
-            return Err(self.refused(answer).await);
+            return Err(self.refused(answer).await.0);
         }
         let upgraded = hyper::upgrade::on(answer).await;
         Ok(TokioIo::new(
@@ -177,7 +192,7 @@ impl Client {
         let answer = self.send(self.request(method, path, body)?);
         let answer = self.in_time(answer).await?;
         if !answer.status().is_success() {
-            return Err(self.refused(answer).await);
+            return Err(self.refused(answer).await.0);
         }
         let body = async { answer.into_body().collect().await.map_err(io::Error::other) };
         Ok(self.in_time(body).await?.to_bytes())
@@ -247,7 +262,7 @@ impl Client {
         }
     }
 
-    async fn refused(&self, answer: Response<Incoming>) -> ClientError {
+    async fn refused(&self, answer: Response<Incoming>) -> (ClientError, ErrorCode) {
         let status = answer.status();
         let body = answer.into_body().collect().await;
         let body = body.map(|it| it.to_bytes()).unwrap_or_default();
@@ -256,7 +271,11 @@ impl Client {
             .as_str()
             .or(said["message"].as_str())
             .map_or_else(|| format!("{}: {status}", self.address), str::to_owned);
-        ClientError::Refused { status, message }
+        let code = serde_json::from_value(said["error"]["code"].clone());
+        (
+            ClientError::Refused { status, message },
+            code.unwrap_or(status.into()),
+        )
     }
 
     fn unreachable(&self, why: &dyn std::fmt::Display) -> ClientError {

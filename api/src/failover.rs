@@ -87,6 +87,10 @@ pub struct ClusterSettings {
     pub trash_s: u32,
     /// The QEMU CPU model of VMs that name none. `None` passes the node's CPU through.
     pub cpu_model: Option<String>,
+    /// The ranges in which teams may choose the subnets of their networks, besides 10.208.0.0/12.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schema(value_type = Vec<String>)]
+    pub team_subnets: Vec<ipnet::Ipv4Net>,
 }
 
 impl Default for ClusterSettings {
@@ -96,6 +100,7 @@ impl Default for ClusterSettings {
             cold_start_wait_s: 5 * 60,
             trash_s: 24 * 60 * 60,
             cpu_model: None,
+            team_subnets: Vec::new(),
         }
     }
 }
@@ -107,6 +112,8 @@ impl ClusterSettings {
             Err("the node timeout must be from 6 seconds to 1 hour")
         } else if self.cold_start_wait_s > 86_400 {
             Err("the wait after a cold start must be at most 1 day")
+        } else if self.team_subnets.len() > 64 {
+            Err("grant teams at most 64 ranges")
         } else if self.trash_s > 365 * 86_400 {
             Err("the time in the trash must be at most 365 days")
         } else if self.cpu_model.as_ref().is_some_and(|it| {

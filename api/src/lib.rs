@@ -1,16 +1,20 @@
 //! Blixard's resource types, node configuration and HTTP client, shared by the CLI and the daemon.
 
 pub mod access;
+pub mod apply;
 pub mod client;
 pub mod config;
 pub mod definition;
 pub mod deployment;
+pub mod error;
 pub mod failover;
 pub mod function;
 pub mod guest;
 pub mod hardware;
 pub mod image;
+pub mod kinds;
 pub mod model;
+pub mod namespace;
 pub mod network;
 pub mod operations;
 pub mod paths;
@@ -18,6 +22,7 @@ pub mod platform;
 pub mod recovery;
 pub mod requests;
 pub mod requirements;
+pub mod resource;
 pub mod resources;
 pub mod storage;
 pub mod tailscale;

@@ -42,7 +42,7 @@ impl Invalid {
     }
 }
 
-/// The name of a VM, disk or node.
+/// The name of a resource or node, or a resource's key (`NAMESPACE__NAME`).
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
 #[serde(try_from = "String", into = "String")]
 pub struct Name(pub(crate) String);
@@ -63,6 +63,15 @@ impl Name {
         Self(format!("{}.memory", &hash[..32]))
     }
 
+    /// The default export of this disk. A key can be too long for GlideFS.
+    #[must_use]
+    pub fn as_export(&self) -> Self {
+        match self.0.len() > NAME_CHARS_MAX && self.qualifier().is_some() {
+            true => self.numbered(0),
+            false => self.clone(),
+        }
+    }
+
     /// An export name for this disk, for when its own name is taken. It cannot collide with a valid disk name.
     #[must_use]
     pub fn numbered(&self, number: u64) -> Self {
@@ -80,11 +89,13 @@ impl FromStr for Name {
 
     fn from_str(text: &str) -> Result<Self, Invalid> {
         let is_plain = |it: char| it.is_ascii_lowercase() || it.is_ascii_digit() || it == '-';
-        let is_name = (1..=NAME_CHARS_MAX).contains(&text.len())
-            && text.chars().all(is_plain)
-            && !text.starts_with('-')
-            && !text.ends_with('-');
-        match is_name {
+        let is_name = |text: &str| {
+            (1..=NAME_CHARS_MAX).contains(&text.len())
+                && text.chars().all(is_plain)
+                && !text.starts_with('-')
+                && !text.ends_with('-')
+        };
+        match text.splitn(2, crate::namespace::SEPARATOR).all(is_name) {
             true => Ok(Self(text.to_owned())),
             false => Err(Invalid::new(
                 format_args!("invalid name `{text}`"),
@@ -281,7 +292,9 @@ pub fn labels<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Label
 
 /// Whether a node at schema 5 can read this label.
 pub fn is_plain_label(key: &Name, value: &Name) -> bool {
-    [key, value].iter().all(|it| it.0.parse::<Name>().is_ok())
+    [key, value]
+        .iter()
+        .all(|it| it.qualifier().is_none() && it.0.parse::<Name>().is_ok())
 }
 
 /// A VM's placement constraints.
@@ -513,11 +526,11 @@ impl VmSpec {
         let at = snapshot.map_or_else(String::new, |it| format!("@{it}"));
         let disk = |disk: &DiskSpec| {
             // Forking `web` as `web-2` maps disks `web` and `web-data` to `web-2` and `web-2-data`.
-            let own = disk.name.as_str().strip_prefix(self.name.as_str());
+            let own = disk.name.local().strip_prefix(self.name.local());
             let own = own.filter(|it| it.is_empty() || it.starts_with('-'));
             let called = match own {
                 Some(rest) => format!("{name}{rest}"),
-                None => format!("{name}-{}", disk.name),
+                None => format!("{name}-{}", disk.name.local()),
             };
             let written = WrittenDisk {
                 name: called.parse()?,

@@ -180,7 +180,7 @@ pub struct BucketSpec {
 impl BucketSpec {
     /// The secrets with the bucket's access key ID, secret access key and endpoint. `None` if the name has a bad length.
     pub fn secrets(&self) -> Option<[Name; 3]> {
-        (3..=52).contains(&self.name.0.len()).then(|| {
+        (3..=52).contains(&self.name.local().len()).then(|| {
             ["access-key", "secret-key", "endpoint"].map(|it| Name(format!("{}-{it}", self.name)))
         })
     }

@@ -2,41 +2,28 @@
 
 use blixard_api::access::{Amounts, NamespaceStatus};
 use blixard_api::model::Name;
+use blixard_api::resource::Format::{Text, Time};
+use blixard_api::resource::KindInfo;
 use clap::{Args, Subcommand};
 use hyper::Method;
 use serde_json::{Value, json};
 
 use crate::output::{self, Table};
-use crate::resource::{Kind, text, time};
+use crate::resource::{Kind, NAMESPACE, TOKEN, text};
 use crate::{Context, Ended, input};
 
-static TOKEN: Kind = Kind {
-    name: "token",
-    path: "/v1/tokens",
-    columns: &[
-        ("TOKEN", "name", text),
-        ("ROLE", "role", text),
-        ("NAMESPACE", "namespace", text),
-        ("EXPIRES (UTC)", "expires_ms", time),
+const AUDIT: Kind = Kind(&KindInfo::new(
+    "record",
+    "audit",
+    &[
+        Time.column("TIME (UTC)", "/at_ms"),
+        Text.column("USER", "/user"),
+        Text.column("NODE", "/node"),
+        Text.column("STATUS", "/status"),
+        Text.column("REQUEST", "/request"),
+        Text.column("DETAIL", "/detail"),
     ],
-};
-static NAMESPACE: Kind = Kind {
-    name: "namespace",
-    path: "/v1/namespaces",
-    columns: &[],
-};
-static AUDIT: Kind = Kind {
-    name: "record",
-    path: "/v1/audit",
-    columns: &[
-        ("TIME (UTC)", "at_ms", time),
-        ("USER", "user", text),
-        ("NODE", "node", text),
-        ("STATUS", "status", text),
-        ("REQUEST", "request", text),
-        ("DETAIL", "detail", text),
-    ],
-};
+));
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum TokenCommand {
@@ -70,7 +57,9 @@ impl TokenCommand {
                 let expires_ms = expires
                     .map(|it| crate::context::now_ms().saturating_add(it.saturating_mul(1000)));
                 let mut token = json!({"name": name, "role": role, "namespace": context.node.namespace, "expires_ms": expires_ms});
-                let secret: String = context.ask(Method::POST, TOKEN.path, Some(&token)).await?;
+                let secret: String = context
+                    .ask(Method::POST, &TOKEN.path(), Some(&token))
+                    .await?;
                 token["token"] = secret.clone().into();
                 output::notice("Store this token now. It cannot be shown again.");
                 context.print(&token, &secret)
@@ -124,7 +113,7 @@ pub(crate) struct Quota {
     /// Most memory, such as 32G
     #[arg(long, value_name = "SIZE", value_parser = input::memory_mb)]
     memory: Option<u64>,
-    /// Largest total size of volumes, such as 500G
+    /// Most storage for volumes, snapshots, images and saved memory, such as 500G
     #[arg(long, value_name = "SIZE", value_parser = input::size_gb)]
     storage: Option<f64>,
 }
@@ -170,35 +159,13 @@ impl NamespaceCommand {
                 NAMESPACE.report(context, &quota.name, "changed").await
             }
             Self::Delete { name } => NAMESPACE.delete(context, &name).await,
-            Self::List => {
-                let all: Vec<Value> = context.ask(Method::GET, NAMESPACE.path, None).await?;
-                let mut table = Table::new(&[
-                    "NAMESPACE",
-                    "VMS",
-                    "FUNCTIONS",
-                    "CPUS",
-                    "MEMORY MB",
-                    "STORAGE MB",
-                ]);
-                for it in &all {
-                    let usage =
-                        ["vms", "functions", "cpus", "memory_mb", "storage_mb"].map(|key| {
-                            text(&it["used"][key])
-                                + &it["quota"][key]
-                                    .as_u64()
-                                    .map(|most| format!(" of {most}"))
-                                    .unwrap_or_default()
-                        });
-                    table.row([text(&it["name"])].into_iter().chain(usage));
-                }
-                context.print_table(&all, &table)
-            }
+            Self::List => NAMESPACE.list(context).await,
         }
     }
 }
 
 pub(crate) async fn audit(context: &Context, user: Option<Name>, limit: usize) -> Ended {
-    let all: Vec<Value> = context.ask(Method::GET, AUDIT.path, None).await?;
+    let all: Vec<Value> = context.ask(Method::GET, &AUDIT.path(), None).await?;
     AUDIT.print(
         context,
         &Vec::from_iter(
@@ -207,4 +174,26 @@ pub(crate) async fn audit(context: &Context, user: Option<Name>, limit: usize) -
                 .take(limit),
         ),
     )
+}
+
+pub(crate) fn namespace_table(all: &[Value]) -> Table {
+    let mut table = Table::new(&[
+        "NAMESPACE",
+        "VMS",
+        "FUNCTIONS",
+        "CPUS",
+        "MEMORY MB",
+        "STORAGE MB",
+    ]);
+    for it in all {
+        let usage = ["vms", "functions", "cpus", "memory_mb", "storage_mb"].map(|key| {
+            text(&it["used"][key])
+                + &it["quota"][key]
+                    .as_u64()
+                    .map(|most| format!(" of {most}"))
+                    .unwrap_or_default()
+        });
+        table.row([text(&it["name"])].into_iter().chain(usage));
+    }
+    table
 }

@@ -8,22 +8,9 @@ use clap::{Args, Subcommand};
 use hyper::Method;
 use serde_json::json;
 
-use crate::resource::{Kind, text, time};
+use crate::resource::BACKUP;
 use crate::wait::{Step, with_progress};
 use crate::{Context, Ended, Failure, input, output, recovery};
-
-static BACKUP: Kind = Kind {
-    name: "backup",
-    path: "/v1/backups",
-    columns: &[
-        ("BACKUP", "name", text),
-        ("SCHEDULE", "policy/schedule", text),
-        ("KEEP", "policy/keep", text),
-        ("COPY TO", "policy/copy_to", text),
-        ("LAST SUCCESS (UTC)", "last_success_ms", time),
-        ("ERROR", "last/error", text),
-    ],
-};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {

@@ -94,6 +94,11 @@ impl Api {
 
     /// Makes a `blixard` that the process starts call the same API.
     pub(crate) fn pass_to(&self, process: &mut std::process::Command) {
+        process.envs(
+            self.namespace
+                .iter()
+                .map(|it| ("BLIXARD_NAMESPACE", it.as_str())),
+        );
         match &self.context {
             Some(name) => process
                 .env_remove("BLIXARD_SOCKET")

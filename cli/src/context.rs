@@ -1,8 +1,11 @@
 //! What every command gets: the API, with retries, and the output format.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, UNIX_EPOCH};
 
 use blixard_api::client::ClientError;
+use blixard_api::model::Name;
+use blixard_api::namespace::DEFAULT;
 use hyper::{Method, StatusCode};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -11,18 +14,73 @@ use tokio::time::Instant;
 
 use crate::connection::Api;
 use crate::output::{self, Table};
-use crate::{Ended, LOOK_EVERY};
+use crate::{Ended, Failure, LOOK_EVERY};
 
 /// Long enough for an election.
 const RETRY_TIME_MAX: Duration = Duration::from_secs(20);
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Context {
     pub(crate) node: Api,
     pub(crate) json: bool,
 }
 
+impl blixard_manifest::Cluster for Context {
+    async fn call<T: DeserializeOwned>(
+        &self,
+        method: Method,
+        path: &str,
+        body: Option<&Value>,
+    ) -> Result<T, ClientError> {
+        self.ask(method, path, body).await
+    }
+
+    async fn stream(&self, path: &str) -> Result<blixard_api::client::Stream, ClientError> {
+        Ok(Box::new(self.node.open(path).await?))
+    }
+
+    fn progress(&self) -> impl blixard_manifest::Progress {
+        crate::wait::Progress::new()
+    }
+}
+
 impl Context {
+    /// The same context in this namespace, unless the user has chosen one.
+    pub(crate) fn within(&self, namespace: Option<Name>) -> Self {
+        let mut context = self.clone();
+        context.node.namespace = context.node.namespace.or(namespace);
+        context
+    }
+
+    /// Keeps the items that `name` means, as the API would: those in `default`, or else in the only namespace that has any.
+    pub(crate) fn narrow<T>(
+        &self,
+        items: &mut Vec<T>,
+        name: &Name,
+        identify: impl Fn(&T) -> (&str, Option<&str>),
+    ) -> Ended {
+        items.retain(|it| {
+            identify(it).0 == name.local()
+                && name
+                    .qualifier()
+                    .is_none_or(|wanted| Some(wanted) == identify(it).1)
+        });
+        let own = self.node.namespace.as_ref().map_or(DEFAULT, Name::as_str);
+        let is_own = |it: &T| identify(it).1.is_none_or(|it| it == own);
+        if items.iter().any(is_own) {
+            items.retain(is_own);
+        }
+        match Vec::from_iter(BTreeSet::from_iter(
+            items.iter().filter_map(|it| identify(it).1),
+        )) {
+            all if all.len() > 1 => Err(Failure::refused(format!(
+                "several namespaces have `{name}` ({}); choose one with --namespace",
+                all.join(", ")
+            ))),
+            _ => Ok(()),
+        }
+    }
+
     /// Prints a command's result as JSON or as text.
     pub(crate) fn print(&self, value: &impl Serialize, text: &str) -> Ended {
         match self.json {

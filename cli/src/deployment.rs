@@ -5,23 +5,9 @@ use blixard_api::model::Name;
 use clap::{Args, Subcommand};
 use serde_json::json;
 
-use crate::resource::{Kind, text};
+use crate::resource::DEPLOYMENT;
 use crate::wait::Step;
 use crate::{Context, Ended, Failure, input};
-
-pub(crate) static DEPLOYMENT: Kind = Kind {
-    name: "deployment",
-    path: "/v1/deployments",
-    columns: &[
-        ("DEPLOYMENT", "name", text),
-        ("REPLICAS", "replicas", text),
-        ("READY", "ready", text),
-        ("UPDATED", "updated", text),
-        ("REVISION", "revision", text),
-        ("ROLLOUT", "rollout", text),
-        ("WHY", "why", text),
-    ],
-};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -88,7 +74,7 @@ impl Command {
                 context
                     .change::<serde_json::Value>(
                         hyper::Method::POST,
-                        &format!("{}/{}/scale", DEPLOYMENT.path, target.name),
+                        &format!("{}/{}/scale", DEPLOYMENT.path(), target.name),
                         json!(replicas),
                     )
                     .await?;

@@ -2,13 +2,13 @@
 
 use blixard_api::image::ImageRef;
 use blixard_api::resources::Done;
+use blixard_manifest::image::{base, import};
 use clap::Args;
 use hyper::Method;
 use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::host::TemporaryNode;
-use crate::image::{base, import};
 use crate::{Context, Ended, Failure, guest, input};
 
 const WORKSPACE: &str = "/workspace";

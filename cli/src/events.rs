@@ -1,6 +1,7 @@
 //! `blixard events`.
 
 use blixard_api::model::Name;
+use blixard_api::resource::Namespaced;
 use blixard_api::resources::Event;
 
 use crate::output::{self, Table};
@@ -20,6 +21,13 @@ pub(crate) async fn list(context: &Context, of: Option<&Name>) -> Ended {
                 event.what.clone(),
             ]);
         }
+        table.add_namespaces(
+            context.node.namespace.as_ref(),
+            events
+                .value
+                .iter()
+                .map(|it| it.namespace.as_ref().map(Name::as_str)),
+        );
         table.print();
     }
     events.finish()
@@ -28,7 +36,7 @@ pub(crate) async fn list(context: &Context, of: Option<&Name>) -> Ended {
 /// Prints one event per line until the output is closed.
 pub(crate) async fn follow(context: &Context, of: Option<&Name>) -> Ended {
     let mut shown = 0;
-    let print = |events: &Reading<Vec<Event>>| {
+    let print = |events: &Reading<Vec<Namespaced<Event>>>| {
         // Several events can share a revision.
         let after = shown;
         for event in events.value.iter().filter(|it| it.revision > after) {
@@ -47,10 +55,25 @@ pub(crate) async fn follow(context: &Context, of: Option<&Name>) -> Ended {
     read::show(true, async || get(context, of).await, print).await
 }
 
-async fn get(context: &Context, of: Option<&Name>) -> Result<Reading<Vec<Event>>, Failure> {
-    let mut events = read::get(context, "/v1/events", |known| Some(known.events)).await?;
-    events
-        .value
-        .retain(|event| of.is_none_or(|of| event.about == *of));
+async fn get(
+    context: &Context,
+    of: Option<&Name>,
+) -> Result<Reading<Vec<Namespaced<Event>>>, Failure> {
+    let mut events = read::get(context, "/v1/events", |known| {
+        Some(Vec::from_iter(
+            known.events.into_iter().map(|it| Namespaced::new(None, it)),
+        ))
+    })
+    .await?;
+    if let Some(name) = of {
+        context.narrow(&mut events.value, name, |it| {
+            (
+                it.about.local(),
+                it.about
+                    .qualifier()
+                    .or(it.namespace.as_ref().map(Name::as_str)),
+            )
+        })?;
+    }
     Ok(events)
 }

@@ -1,7 +1,6 @@
 //! `blixard fn`: deploy, invoke, inspect and delete functions.
 
-mod code;
-pub(crate) mod deploy;
+mod deploy;
 mod invoke;
 mod options;
 
@@ -79,10 +78,14 @@ pub(crate) enum Command {
 
 impl Command {
     pub(crate) async fn run(self, context: &Context) -> Ended {
+        let context = &match &self {
+            Self::Update { name, .. } => FUNCTION.locate(context, name).await?,
+            _ => context.clone(),
+        };
         let (method, path, body, name) = match self {
             Self::Deploy(arguments) => return Box::pin(arguments.run(context)).await,
             Self::Invoke(arguments) => return Box::pin(arguments.run(context)).await,
-            Self::List => return list(context).await,
+            Self::List => return FUNCTION.list(context).await,
             Self::Show { name } => return show(context, &name).await,
             Self::Logs { name, follow } => return logs(context, &name, follow).await,
             Self::Delete { name } => return FUNCTION.delete(context, &name).await,
@@ -105,7 +108,7 @@ impl Command {
             Self::Rollback { name } => (Method::POST, format!("/{name}/rollback"), json!({}), name),
         };
         context
-            .change::<Done>(method, &format!("{}{path}", FUNCTION.path), body)
+            .change::<Done>(method, &format!("{}{path}", FUNCTION.path()), body)
             .await?;
         report(context, &name, "updated").await
     }
@@ -116,7 +119,7 @@ pub(crate) async fn get(
     name: &Name,
 ) -> Result<FunctionStatus, blixard_api::client::ClientError> {
     context
-        .ask(Method::GET, &format!("{}/{name}", FUNCTION.path), None)
+        .ask(Method::GET, &format!("{}/{name}", FUNCTION.path()), None)
         .await
 }
 
@@ -128,8 +131,7 @@ async fn report(context: &Context, name: &Name, outcome: &str) -> Ended {
     Ok(())
 }
 
-pub(crate) async fn list(context: &Context) -> Ended {
-    let all: Vec<FunctionStatus> = context.ask(Method::GET, FUNCTION.path, None).await?;
+pub(crate) fn table(all: &[FunctionStatus]) -> Table {
     let mut table = Table::new(&[
         "FUNCTION",
         "VERSIONS",
@@ -143,7 +145,7 @@ pub(crate) async fn list(context: &Context) -> Ended {
         "P50 MS",
         "P99 MS",
     ]);
-    for function in &all {
+    for function in all {
         let it = &function.usage;
         let counts = [
             it.running,
@@ -164,11 +166,7 @@ pub(crate) async fn list(context: &Context) -> Ended {
                 .chain(latencies),
         );
     }
-    match context.json {
-        true => output::json(&all),
-        false => table.print(),
-    }
-    Ok(())
+    table
 }
 
 async fn show(context: &Context, name: &Name) -> Ended {
@@ -202,7 +200,7 @@ async fn logs(context: &Context, name: &Name, follow: bool) -> Ended {
         for it in context
             .ask::<Vec<LogRecord>>(
                 Method::POST,
-                &format!("{}/{name}/logs", FUNCTION.path),
+                &format!("{}/{name}/logs", FUNCTION.path()),
                 Some(&json!(cursors)),
             )
             .await?

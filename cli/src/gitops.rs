@@ -6,22 +6,9 @@ use clap::{Args, Subcommand};
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use crate::resource::{Kind, count, flag, text};
+use crate::resource::GITOPS;
 use crate::wait::{Step, Wait};
 use crate::{Context, Ended, Failure, input};
-
-static SOURCE: Kind = Kind {
-    name: "gitops",
-    path: "/v1/gitops",
-    columns: &[
-        ("SOURCE", "name", text),
-        ("URL", "source/url", text),
-        ("APPLIED", "sync/revision", commit),
-        ("HEAD", "sync/head", commit),
-        ("DRIFT", "sync/drift", count),
-        ("FAILED", "sync/error", flag),
-    ],
-};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -48,6 +35,15 @@ pub(crate) enum Command {
         #[command(flatten)]
         wait: Wait,
     },
+    /// Let the newest commit prune everything, or prune while another source of the namespace cannot be read
+    #[command(after_help = "Example:\n  blixard gitops approve shop 3f2a9c1d")]
+    Approve {
+        name: Name,
+        /// The head that `blixard gitops status` shows
+        commit: String,
+        #[command(flatten)]
+        wait: Wait,
+    },
     /// Stop following a branch; its resources stay
     #[command(visible_aliases = ["delete", "rm"], after_help = "Example:\n  blixard gitops remove shop")]
     Remove { name: Name },
@@ -61,7 +57,7 @@ pub(crate) struct Source {
     /// Branch or tag [default: the repository's default branch]
     #[arg(long)]
     branch: Option<String>,
-    /// Directory or file in the repository [default: its root]
+    /// Directory or file in the repository; `DIR/**` includes subdirectories [default: its root]
     #[arg(long, value_name = "DIR")]
     path: Option<String>,
     /// Secret with USER:PASSWORD for HTTPS
@@ -81,22 +77,32 @@ pub(crate) struct Source {
 impl Command {
     pub(crate) async fn run(self, context: &Context) -> Ended {
         let (name, wait) = match self {
-            Self::List => return SOURCE.list(context).await,
-            Self::Remove { name } => return SOURCE.delete(context, &name).await,
-            Self::Status { name } => return report(context, &SOURCE.get(context, &name).await?),
-            Self::Sync { name, wait } => SOURCE
+            Self::List => return GITOPS.list(context).await,
+            Self::Remove { name } => return GITOPS.delete(context, &name).await,
+            Self::Status { name } => return report(context, &GITOPS.get(context, &name).await?),
+            Self::Sync { name, wait } => GITOPS
                 .post(context, &name, "sync")
                 .await
                 .map(|()| (name, wait))?,
+            Self::Approve { name, commit, wait } => {
+                context
+                    .change::<Value>(
+                        hyper::Method::POST,
+                        &format!("{}/{name}/approve", GITOPS.path()),
+                        commit.into(),
+                    )
+                    .await?;
+                (name, wait)
+            }
             Self::Add { source, wait } => {
                 let mut body = json!(source);
                 body["namespace"] = json!(context.node.namespace);
-                SOURCE.put(context, body).await?;
+                GITOPS.put(context, body).await?;
                 (source.name, wait)
             }
         };
         if wait.no_wait {
-            return SOURCE.report(context, &name, "syncing").await;
+            return GITOPS.report(context, &name, "syncing").await;
         }
         let step = |it: &GitStatus| {
             if it.sync.handled >= it.requested {
@@ -107,7 +113,7 @@ impl Command {
         };
         report(
             context,
-            &SOURCE.wait(context, &name, wait.timeout, step).await?,
+            &GITOPS.wait(context, &name, wait.timeout, step).await?,
         )
     }
 }
@@ -135,5 +141,5 @@ fn report(context: &Context, status: &GitStatus) -> Ended {
 }
 
 fn commit(hash: &Value) -> String {
-    text(hash).chars().take(12).collect()
+    crate::resource::cell(blixard_api::resource::Format::Commit, hash)
 }

@@ -225,7 +225,7 @@ pub(crate) struct TemporaryNode {
 
 impl TemporaryNode {
     pub(crate) async fn start() -> std::io::Result<Self> {
-        let directory = crate::image::base::work_directory()?;
+        let directory = blixard_manifest::image::base::work_directory()?;
         let log = directory.path().join("blixardd.log");
         let daemon = Command::new(program())
             .args(["--temporary", "--data"])

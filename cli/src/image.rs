@@ -1,14 +1,11 @@
 //! `blixard image`: import, list, export and delete images.
 
-pub(crate) mod base;
-pub(crate) mod import;
-pub(crate) mod oci;
-
 use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
 use blixard_api::image::{CHUNK_BYTES_MAX, Image, ImageRef, Part};
+use blixard_manifest::image::import;
 use clap::Subcommand;
 use hyper::Method;
 use indicatif::HumanBytes;
@@ -41,17 +38,23 @@ pub(crate) enum Command {
         visible_alias = "rm",
         after_help = "Example:\n  blixard image delete debian:1"
     )]
-    Delete { image: ImageRef },
+    Delete(Delete),
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Delete {
+    image: ImageRef,
 }
 
 pub(crate) async fn run(context: &Context, command: Command) -> Ended {
     let (image, outcome) = match command {
-        Command::List => return list(context).await,
+        Command::List => return crate::resource::IMAGE.list(context).await,
         Command::Import(arguments) => (
             Box::pin(import::run(context, arguments, None)).await?,
             "imported",
         ),
         Command::Export { image, file, part } => {
+            let context = &crate::resource::IMAGE.locate(context, &image.name).await?;
             let image: Image = context
                 .ask(Method::GET, &format!("/v1/images/{image}"), None)
                 .await?;
@@ -65,7 +68,7 @@ pub(crate) async fn run(context: &Context, command: Command) -> Ended {
             })?;
             (image, "exported")
         }
-        Command::Delete { image } => (
+        Command::Delete(Delete { image }) => (
             context
                 .ask(Method::DELETE, &format!("/v1/images/{image}"), None)
                 .await?,
@@ -79,12 +82,7 @@ pub(crate) async fn run(context: &Context, command: Command) -> Ended {
     Ok(())
 }
 
-pub(crate) async fn list(context: &Context) -> Ended {
-    let images: Vec<Image> = context.ask(Method::GET, "/v1/images", None).await?;
-    if context.json {
-        output::json(&images);
-        return Ok(());
-    }
+pub(crate) fn table(images: Vec<Image>) -> Table {
     let mut table = Table::new(&["IMAGE", "STATUS", "DISK", "BOOT", "CREATED"]);
     for image in images {
         let status = if image.is_ready {
@@ -111,8 +109,7 @@ pub(crate) async fn list(context: &Context) -> Ended {
             output::time(image.created_ms),
         ]);
     }
-    table.print();
-    Ok(())
+    table
 }
 
 /// The file gets its name only once it is complete.

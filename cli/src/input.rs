@@ -4,10 +4,10 @@ use std::num::NonZeroU16;
 use std::path::{Path, PathBuf};
 
 use blixard_api::model::Name;
+use blixard_manifest::{Root, read_text};
 use serde_json::{Value, json};
 
 const MIB_PER_GIB: f64 = 1024.0;
-const TEXT_FILE_BYTES_MAX: u64 = 64 << 10;
 
 /// A size in MiB. `1G`, `1GB`, `1Gi` and `1GiB` all mean 1024. A bare number is a multiple of `default_unit_mib`.
 fn size_mib(text: &str, default_unit_mib: f64) -> Result<f64, String> {
@@ -80,23 +80,7 @@ pub(crate) fn label(text: &str) -> Result<(String, String), String> {
 
 /// A path relative to the working directory, made absolute because the daemon runs elsewhere.
 pub(crate) fn file(text: &str) -> Result<PathBuf, String> {
-    resolve(Path::new("."), Path::new(text))
-}
-
-pub(crate) fn resolve(base: &Path, path: &Path) -> Result<PathBuf, String> {
-    if path.is_absolute() {
-        return crate::confinement::check(path.to_owned());
-    }
-    let path = base.join(blixard_api::paths::expand_home(path)?);
-    let absolute =
-        std::path::absolute(&path).map_err(|error| format!("{}: {error}", path.display()))?;
-    match absolute.to_str() {
-        Some(_) => crate::confinement::check(absolute),
-        None => Err(format!(
-            "{} is not valid UTF-8; move the file",
-            absolute.display()
-        )),
-    }
+    Root::working_directory().resolve(Path::new(text))
 }
 
 pub(crate) fn size_gb(text: &str) -> Result<f64, String> {
@@ -135,48 +119,8 @@ pub(crate) fn failover(text: &str) -> Result<blixard_api::failover::Failover, &'
         .map_err(|_unknown| "write auto, lossless or manual")
 }
 
-pub(crate) fn firmware(text: &str) -> Result<blixard_api::definition::Firmware, &'static str> {
-    serde_json::from_value(text.to_lowercase().into()).map_err(|_unknown| "write bios or uefi")
-}
-
 pub(crate) fn text_file(path: &str) -> Result<String, String> {
     read_text(&file(path)?)
-}
-
-/// Reads a small text file, without its byte order mark.
-pub(crate) fn read_text(path: &Path) -> Result<String, String> {
-    let read = std::fs::File::open(path)
-        .and_then(|it| std::io::read_to_string(std::io::Read::take(it, TEXT_FILE_BYTES_MAX + 1)));
-    match read.map_err(|error| format!("{}: {error}", path.display()))? {
-        text if text.len() as u64 > TEXT_FILE_BYTES_MAX => {
-            Err(format!("{} exceeds the limit of 64 KiB", path.display()))
-        }
-        text => Ok(text.trim_start_matches('\u{feff}').to_owned()),
-    }
-}
-
-/// A public key, or the keys in the file of that name.
-pub(crate) fn ssh_keys(base: &Path, text: &str) -> Result<Vec<String>, String> {
-    let is_key = blixard_api::definition::is_public_key;
-    let content = match text.lines().any(is_key) || text.contains("PRIVATE KEY") {
-        true => text.to_owned(),
-        false => read_text(&resolve(base, Path::new(text))?)?,
-    };
-    let keys: Vec<String> = content
-        .lines()
-        .map(str::trim)
-        .filter(|it| !it.is_empty() && !it.starts_with('#'))
-        .map(str::to_owned)
-        .collect();
-    match keys.is_empty() || !keys.iter().all(|it| is_key(it)) {
-        true if content.contains("PRIVATE KEY") => {
-            Err("that is a private SSH key; give its .pub file".to_owned())
-        }
-        true => Err(format!(
-            "{text} is not an OpenSSH public key; give a file such as ~/.ssh/id_ed25519.pub"
-        )),
-        false => Ok(keys),
-    }
 }
 
 /// `SOURCE:TARGET[:ro]`, as in Docker.
@@ -190,17 +134,10 @@ pub(crate) fn share(text: &str) -> Result<blixard_api::definition::Share, String
         .rsplit_once(':')
         .ok_or("write it as ./src:/mnt/src, or as /srv/data:/mnt/data:ro")?;
     Ok(blixard_api::definition::Share {
-        source: share_source(Path::new("."), source)?,
+        source: Root::working_directory().share_source(source)?,
         target: target.to_owned(),
         read_only,
     })
-}
-
-pub(crate) fn share_source(base: &Path, source: &str) -> Result<String, String> {
-    if source.starts_with(blixard_api::storage::SHARE_PREFIX) {
-        return Ok(source.to_owned());
-    }
-    Ok(resolve(base, source.as_ref())?.display().to_string())
 }
 
 #[cfg(test)]

@@ -95,13 +95,15 @@ impl Saved {
             return Ok(Self::default());
         };
         // The full error would quote a line, which may hold a token.
-        toml::from_str(&input::read_text(&path).map_err(Failure::unusable)?).map_err(|error| {
-            Failure::unusable(format!(
-                "{}: {}; repair or delete the file",
-                path.display(),
-                error.message()
-            ))
-        })
+        toml::from_str(&blixard_manifest::read_text(&path).map_err(Failure::unusable)?).map_err(
+            |error| {
+                Failure::unusable(format!(
+                    "{}: {}; repair or delete the file",
+                    path.display(),
+                    error.message()
+                ))
+            },
+        )
     }
 
     /// Replaces the file atomically. Only its owner can read it.

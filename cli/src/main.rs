@@ -4,7 +4,6 @@ mod access;
 mod apply;
 mod backup;
 mod cluster;
-mod confinement;
 mod connection;
 mod console;
 mod context;
@@ -14,6 +13,7 @@ mod dev;
 mod doctor;
 mod events;
 mod function;
+mod generic;
 mod gitops;
 mod guest;
 mod host;
@@ -21,7 +21,6 @@ mod image;
 mod input;
 mod login;
 mod network;
-mod nix;
 mod output;
 mod read;
 mod recovery;
@@ -40,6 +39,7 @@ use std::time::Duration;
 
 use blixard_api::client::{Address, ClientError};
 use blixard_api::model::Name;
+use blixard_manifest::Root;
 use clap::{CommandFactory as _, Parser, Subcommand, ValueEnum};
 use clap_complete::Shell;
 use context::Context;
@@ -155,11 +155,7 @@ enum Command {
     Apply(apply::Arguments),
     /// Show what `blixard apply` would change; exits with 1 if there is a difference
     #[command(after_help = "Example:\n  blixard diff -f vms.toml")]
-    Diff {
-        /// A file or directory, as for `blixard apply`
-        #[arg(short, long, alias = "filename", value_name = "FILE")]
-        file: PathBuf,
-    },
+    Diff(apply::Files),
     /// Watch, scale, restart and roll back replicated VMs
     #[command(subcommand, aliases = ["deployments", "deploy"], after_help = "Example:\n  blixard deployment status web")]
     Deployment(deployment::Command),
@@ -223,25 +219,17 @@ enum Command {
     Dashboard(dashboard::Arguments),
     /// List resources of one kind
     #[command(visible_aliases = ["list", "ls"], after_help = "Example:\n  blixard get vms -o json")]
-    Get {
-        #[arg(default_value = "vms")]
-        what: Kind,
-        /// Show only this VM, or its events
-        name: Option<Name>,
-        /// Print again after each change
-        #[arg(short, long)]
-        watch: bool,
-    },
-    /// Show a VM's spec, status and events
+    Get(generic::Get),
+    /// Show a resource's spec, status and events
     #[command(after_help = "Example:\n  blixard describe web")]
     Describe {
-        /// The VM, as NAME, `vm NAME` or `vm/NAME`
+        /// `KIND NAME`, `KIND/NAME`, or a VM's name
         #[arg(required = true, num_args = 1..=2)]
         name: Vec<String>,
     },
     /// Delete a resource
     #[command(subcommand, after_help = "Example:\n  blixard delete vm web")]
-    Delete(Deletable),
+    Delete(generic::Delete),
     /// Print a VM's console output
     #[command(after_help = "Example:\n  blixard logs web")]
     Logs(vm::Log),
@@ -288,49 +276,6 @@ enum Command {
     #[command(after_help = "Example:\n  blixard completions bash > blixard.bash")]
     #[command(alias = "completion")]
     Completions { shell: Shell },
-}
-
-#[derive(Debug, Subcommand)]
-enum Deletable {
-    /// Same as `blixard vm delete`
-    #[command(alias = "vms")]
-    Vm(vm::Delete),
-    /// Same as `blixard deployment delete`
-    Deployment { name: Name },
-    /// Same as `blixard network delete`
-    Network { name: Name },
-    /// Same as `blixard service delete`
-    Service { name: Name },
-    /// Same as `blixard ingress delete`
-    Ingress { name: Name },
-    /// Same as `blixard volume delete`
-    Volume(volume::Delete),
-}
-
-#[derive(Clone, Copy, Debug, ValueEnum)]
-enum Kind {
-    #[value(alias = "vm", alias = "machines")]
-    Vms,
-    #[value(alias = "node", alias = "no")]
-    Nodes,
-    #[value(alias = "event", alias = "ev")]
-    Events,
-    #[value(alias = "function", alias = "fn")]
-    Functions,
-    #[value(alias = "image")]
-    Images,
-    #[value(alias = "volume")]
-    Volumes,
-    #[value(alias = "network")]
-    Networks,
-    #[value(alias = "service", alias = "svc")]
-    Services,
-    #[value(alias = "ingress", alias = "ing")]
-    Ingresses,
-    #[value(alias = "deployment", alias = "deploy")]
-    Deployments,
-    #[value(alias = "namespace", alias = "ns")]
-    Namespaces,
 }
 
 /// Why a command failed, and the exit code that says how.
@@ -381,6 +326,16 @@ impl From<ClientError> for Failure {
     }
 }
 
+impl From<blixard_manifest::ManifestError> for Failure {
+    fn from(error: blixard_manifest::ManifestError) -> Self {
+        match error {
+            blixard_manifest::ManifestError::Api(error) => error.into(),
+            blixard_manifest::ManifestError::Input(why) => Self::unusable(why),
+            other => Self::refused(other.to_string()),
+        }
+    }
+}
+
 type Ended = Result<(), Failure>;
 
 fn main() -> ExitCode {
@@ -413,10 +368,24 @@ fn run(arguments: Arguments) -> Ended {
         Command::Login(_) | Command::Context(_) => login::local(None)?,
         _ => login::choose(arguments.context, arguments.socket)?,
     };
+    if arguments.namespace.is_some()
+        && matches!(
+            arguments.command,
+            Command::Cluster(_) | Command::Storage(_) | Command::Doctor { self_test: false }
+        )
+    {
+        output::notice(
+            "This command concerns the whole cluster, and not only the chosen namespace.",
+        );
+    }
     node.namespace = arguments.namespace.or(node.namespace);
+    let mut root = Root::working_directory();
     if let Some(namespace) = arguments.confine {
-        confinement::enter(&mut node, namespace)
-            .map_err(|error| Failure::unusable(error.to_string()))?;
+        root = Root::confined(
+            std::env::current_dir().map_err(|error| Failure::unusable(error.to_string()))?,
+        );
+        node.client.token = Some(format!("{}{namespace}", blixard_api::access::OPERATOR_OF));
+        node.namespace = Some(namespace);
     }
     let context = Context {
         node,
@@ -425,19 +394,17 @@ fn run(arguments: Arguments) -> Ended {
     let mut runtime = tokio::runtime::Builder::new_current_thread();
     let runtime = runtime.enable_all().build();
     let runtime = runtime.map_err(|error| Failure::unusable(error.to_string()))?;
-    runtime.block_on(answer(&context, arguments.command))
+    runtime.block_on(answer(&context, &root, arguments.command))
 }
 
-async fn answer(context: &Context, command: Command) -> Ended {
+async fn answer(context: &Context, root: &Root, command: Command) -> Ended {
     match command {
         Command::Vm(command) => Box::pin(vm::run(context, command)).await,
         Command::Image(command) => Box::pin(image::run(context, command)).await,
-        Command::Apply(arguments) => Box::pin(apply::run(context, &arguments)).await,
-        Command::Diff { file } => Box::pin(apply::diff(context, file)).await,
+        Command::Apply(arguments) => Box::pin(apply::run(context, root, &arguments)).await,
+        Command::Diff(files) => Box::pin(apply::diff(context, root, files)).await,
         Command::Deployment(command) => Box::pin(command.run(context)).await,
-        Command::Delete(Deletable::Deployment { name }) => {
-            deployment::DEPLOYMENT.delete(context, &name).await
-        }
+
         Command::Gitops(command) => Box::pin(command.run(context)).await,
         Command::Backup(command) => Box::pin(command.run(context)).await,
         Command::Trash(command) => Box::pin(command.run(context)).await,
@@ -449,19 +416,9 @@ async fn answer(context: &Context, command: Command) -> Ended {
         Command::Audit { user, limit } => access::audit(context, user, limit).await,
         Command::Doctor { self_test } => doctor::run(context, self_test).await,
         Command::Dashboard(arguments) => arguments.run(context).await,
-        Command::Get { what, name, watch } => get(context, (what, name.as_ref()), watch).await,
-        Command::Describe { name } => vm::describe(context, &vm_name(&name)?).await,
-        Command::Delete(Deletable::Vm(arguments)) => vm::delete(context, &arguments).await,
-        Command::Delete(Deletable::Network { name }) => {
-            resource::NETWORK.delete(context, &name).await
-        }
-        Command::Delete(Deletable::Service { name }) => {
-            resource::SERVICE.delete(context, &name).await
-        }
-        Command::Delete(Deletable::Ingress { name }) => {
-            resource::INGRESS.delete(context, &name).await
-        }
-        Command::Delete(Deletable::Volume(arguments)) => arguments.run(context).await,
+        Command::Get(arguments) => Box::pin(arguments.run(context)).await,
+        Command::Describe { name } => Box::pin(generic::describe(context, &name)).await,
+        Command::Delete(arguments) => Box::pin(arguments.run(context)).await,
         Command::Volume(command) => Box::pin(command.run(context)).await,
         Command::Storage(command) => Box::pin(command.run(context)).await,
         Command::Bucket(command) => Box::pin(command.run(context)).await,
@@ -483,42 +440,4 @@ async fn answer(context: &Context, command: Command) -> Ended {
             unreachable!("answered without a node")
         }
     }
-}
-
-async fn get(context: &Context, (what, name): (Kind, Option<&Name>), watch: bool) -> Ended {
-    match (what, name) {
-        (Kind::Vms, name) => vm::list(context, name, watch).await,
-        (Kind::Nodes, None) => cluster::nodes(context, watch).await,
-        (Kind::Nodes, Some(_)) => Err(Failure::unusable(
-            "`blixard get nodes` does not take a name; omit it to list all nodes",
-        )),
-        (Kind::Events, name) if watch => events::follow(context, name).await,
-        (Kind::Events, name) => events::list(context, name).await,
-        _ if watch || name.is_some() => Err(Failure::unusable(
-            "this kind supports neither a name nor --watch; omit them to list all",
-        )),
-        (Kind::Functions, _) => function::list(context).await,
-        (Kind::Deployments, _) => deployment::DEPLOYMENT.list(context).await,
-        (Kind::Namespaces, _) => access::NamespaceCommand::List.run(context).await,
-        (Kind::Images, _) => image::list(context).await,
-        (Kind::Volumes, _) => resource::VOLUME.list(context).await,
-        (Kind::Networks, _) => resource::NETWORK.list(context).await,
-        (Kind::Services, _) => resource::SERVICE.list(context).await,
-        (Kind::Ingresses, _) => resource::INGRESS.list(context).await,
-    }
-}
-
-fn vm_name(words: &[String]) -> Result<Name, Failure> {
-    let text = words.join("/");
-    let name = match text.split_once('/') {
-        None => &text,
-        Some(("vm" | "vms", name)) => name,
-        Some(_) => {
-            return Err(Failure::unusable(
-                "only VMs can be described; for nodes, see `blixard nodes --json`",
-            ));
-        }
-    };
-    name.parse::<Name>()
-        .map_err(|error| Failure::unusable(error.to_string()))
 }

@@ -4,6 +4,7 @@
 
 use std::io::{IsTerminal as _, Write as _};
 
+use blixard_api::model::Name;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use serde::Serialize;
 
@@ -23,6 +24,24 @@ impl Table {
 
     pub(crate) fn row(&mut self, cells: impl IntoIterator<Item = String>) {
         self.rows.push(cells.into_iter().collect());
+    }
+
+    /// Adds the namespace of each row, if a row is in another one than `chosen` or `default`.
+    pub(crate) fn add_namespaces<'a>(
+        &mut self,
+        chosen: Option<&Name>,
+        namespaces: impl Iterator<Item = Option<&'a str>> + Clone,
+    ) {
+        let usual = chosen.map_or(blixard_api::namespace::DEFAULT, Name::as_str);
+        if namespaces.clone().flatten().any(|it| it != usual) {
+            for (row, cell) in self
+                .rows
+                .iter_mut()
+                .zip([Some("NAMESPACE")].into_iter().chain(namespaces))
+            {
+                row.push(cell.unwrap_or("-").to_owned());
+            }
+        }
     }
 
     /// In colours, where a person looks who has not set `NO_COLOR` (<https://no-color.org>).

@@ -19,20 +19,24 @@ pub(crate) struct Reading<T> {
     pub(crate) unreachable: BTreeSet<NodeId>,
 }
 
+impl<T> From<T> for Reading<T> {
+    fn from(value: T) -> Self {
+        Self {
+            value,
+            warning: None,
+            unreachable: BTreeSet::new(),
+        }
+    }
+}
+
 /// Gets `path`. `pick` finds the same value in the last known state.
 pub(crate) async fn get<T: DeserializeOwned>(
     context: &Context,
     path: &str,
     pick: impl Fn(LastKnown) -> Option<T>,
 ) -> Result<Reading<T>, Failure> {
-    let error = match context.node.ask(Method::GET, path, None).await {
-        Ok(value) => {
-            return Ok(Reading {
-                value,
-                warning: None,
-                unreachable: BTreeSet::new(),
-            });
-        }
+    let error = match context.node.ask::<T>(Method::GET, path, None).await {
+        Ok(value) => return Ok(Reading::<T>::from(value)),
         Err(error) if error.is_unclear() => error,
         Err(error) => return Err(error.into()),
     };

@@ -162,7 +162,13 @@ impl Restore {
         let restored: PointRestored =
             wait::with_progress("restoring", context.change(Method::POST, &path, request)).await?;
         if let Some(vm) = restored.vm.as_ref().filter(|_| !wait.no_wait) {
-            wait::until(context, vm, Goal::State(Wanted::Running), wait).await?;
+            wait::until(
+                &context.within(point.namespace.clone()),
+                vm,
+                Goal::State(Wanted::Running),
+                wait,
+            )
+            .await?;
         }
         let what = match &restored.vm {
             Some(vm) => format!("VM {vm}"),
@@ -272,6 +278,12 @@ pub(crate) async fn list(context: &Context, source: Source, name: Option<&Name>)
             it.note.clone(),
         ]);
     }
+    table.add_namespaces(
+        context.node.namespace.as_ref(),
+        points
+            .iter()
+            .map(|it| it.namespace.as_ref().map(Name::as_str)),
+    );
     context.print_table(&points, &table)
 }
 
@@ -295,11 +307,16 @@ async fn get(
     source: Source,
     name: Option<&Name>,
 ) -> Result<Vec<RecoveryPoint>, Failure> {
-    let search = name.map_or_else(String::new, |it| format!("?search={it}"));
+    let search = name.map_or_else(String::new, |it| format!("?search={}", it.local()));
     let mut all: Vec<RecoveryPoint> = context
         .ask(Method::GET, &format!("{PATH}{search}"), None)
         .await?;
-    all.retain(|it| it.source == source && name.is_none_or(|name| *name == it.name));
+    all.retain(|it| it.source == source);
+    if let Some(name) = name {
+        context.narrow(&mut all, name, |it| {
+            (it.name.as_str(), it.namespace.as_ref().map(Name::as_str))
+        })?;
+    }
     if let Some(name) = name.filter(|_| all.is_empty()) {
         let others: Vec<RecoveryPoint> = context.ask(Method::GET, PATH, None).await?;
         if let Some(it) = others

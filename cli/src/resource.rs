@@ -1,6 +1,8 @@
 //! The create, list and delete commands that most kinds of resources share.
 
+use blixard_api::kinds;
 use blixard_api::model::Name;
+use blixard_api::resource::{Format, KindInfo, ResourceKind as _};
 use blixard_api::resources::Done;
 use hyper::Method;
 use serde::de::DeserializeOwned;
@@ -10,110 +12,103 @@ use crate::output::{self, Table};
 use crate::wait::{self, Step};
 use crate::{Context, Ended, Failure};
 
-#[derive(Debug)]
-pub(crate) struct Kind {
-    pub(crate) name: &'static str,
-    pub(crate) path: &'static str,
-    /// Each column's heading, JSON path and format.
-    pub(crate) columns: &'static [(&'static str, &'static str, Format)],
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Kind(pub(crate) &'static KindInfo);
+
+pub(crate) const BACKUP: Kind = Kind(&kinds::Backup::INFO);
+pub(crate) const BUCKET: Kind = Kind(&kinds::Bucket::INFO);
+pub(crate) const DEPLOYMENT: Kind = Kind(&kinds::Deployment::INFO);
+pub(crate) const FUNCTION: Kind = Kind(&kinds::Function::INFO);
+pub(crate) const GITOPS: Kind = Kind(&kinds::Gitops::INFO);
+pub(crate) const IMAGE: Kind = Kind(&kinds::Image::INFO);
+pub(crate) const INGRESS: Kind = Kind(&kinds::Ingress::INFO);
+pub(crate) const NAMESPACE: Kind = Kind(&kinds::Namespace::INFO);
+pub(crate) const NETWORK: Kind = Kind(&kinds::Network::INFO);
+pub(crate) const SECRET: Kind = Kind(&kinds::Secret::INFO);
+pub(crate) const SERVICE: Kind = Kind(&kinds::Service::INFO);
+pub(crate) const TOKEN: Kind = Kind(&kinds::Token::INFO);
+pub(crate) const VM: Kind = Kind(&kinds::Vm::INFO);
+pub(crate) const VOLUME: Kind = Kind(&kinds::Volume::INFO);
+
+/// Pools are only listed like a kind.
+pub(crate) const POOL: Kind = Kind(&KindInfo::new(
+    "pool",
+    "pools",
+    &[
+        Format::Text.column("POOL", "/name"),
+        Format::Text.column("REPLICAS", "/replicas"),
+        Format::Text.column("ERASURE", "/erasure"),
+        Format::Text.column("DEVICES", "/device_class"),
+        Format::Text.column("FAILURE DOMAIN", "/failure_domain"),
+    ],
+));
+
+impl PartialEq for Kind {
+    fn eq(&self, other: &Self) -> bool {
+        self.0.name == other.0.name
+    }
 }
 
-type Format = fn(&Value) -> String;
+impl std::str::FromStr for Kind {
+    type Err = String;
 
-pub(crate) static NETWORK: Kind = Kind {
-    name: "network",
-    path: "/v1/networks",
-    columns: &[
-        ("NETWORK", "name", text),
-        ("SUBNET", "subnet", text),
-        ("MTU", "mtu", text),
-        ("INTERNAL", "internal", flag),
-        ("VMS", "vms", count),
-    ],
-};
-pub(crate) static SERVICE: Kind = Kind {
-    name: "service",
-    path: "/v1/services",
-    columns: &[
-        ("SERVICE", "name", text),
-        ("SELECTOR", "selector", text),
-        ("PORT", "port", text),
-        ("LISTEN", "listen", text),
-        ("VMS", "vms", count),
-        ("READY", "ready", count),
-    ],
-};
-pub(crate) static INGRESS: Kind = Kind {
-    name: "ingress",
-    path: "/v1/ingresses",
-    columns: &[
-        ("INGRESS", "name", text),
-        ("LISTEN", "listen", text),
-        ("TLS", "tls", flag),
-        ("HOST", "host", text),
-        ("PATH", "path", text),
-        ("SERVICE", "service", text),
-        ("FUNCTION", "function", text),
-    ],
-};
-pub(crate) static VOLUME: Kind = Kind {
-    name: "volume",
-    path: "/v1/volumes",
-    columns: &[
-        ("VOLUME", "name", text),
-        ("SIZE", "size_gb", size),
-        ("VM", "vm", text),
-        ("DELETED WITH VM", "is_deleted_with_vm", flag),
-        ("CLASS", "class", text),
-        ("POOL", "pool", text),
-    ],
-};
-pub(crate) static POOL: Kind = Kind {
-    name: "pool",
-    path: "/v1/pools",
-    columns: &[
-        ("POOL", "name", text),
-        ("REPLICAS", "replicas", text),
-        ("ERASURE", "erasure", text),
-        ("DEVICES", "device_class", text),
-        ("FAILURE DOMAIN", "failure_domain", text),
-    ],
-};
-pub(crate) static BUCKET: Kind = Kind {
-    name: "bucket",
-    path: "/v1/buckets",
-    columns: &[
-        ("BUCKET", "name", text),
-        ("VERSIONING", "versioning", flag),
-        ("EXPIRE DAYS", "expire_days", text),
-        ("EXPIRE VERSIONS DAYS", "expire_versions_days", text),
-    ],
-};
-
-pub(crate) static SECRET: Kind = Kind {
-    name: "secret",
-    path: "/v1/secrets",
-    columns: &[("SECRET", "name", text)],
-};
-/// `blixard fn list` prints its own table.
-pub(crate) static FUNCTION: Kind = Kind {
-    name: "function",
-    path: "/v1/functions",
-    columns: &[],
-};
+    fn from_str(word: &str) -> Result<Self, String> {
+        KindInfo::find(word).map(Self).ok_or_else(|| {
+            format!(
+                "there is no kind `{word}`; use one of {}",
+                Vec::from_iter(kinds::ALL.iter().map(|it| it.name)).join(", ")
+            )
+        })
+    }
+}
 
 impl Kind {
+    pub(crate) fn path(&self) -> String {
+        self.0.path()
+    }
+
+    /// The context in the resource's namespace, so that a command's later requests cannot reach another resource of its name.
+    pub(crate) async fn locate(&self, context: &Context, name: &Name) -> Result<Context, Failure> {
+        if context.node.namespace.is_some() || !self.0.is_namespaced {
+            return Ok(context.clone());
+        }
+        Ok(context.within(
+            self.find(context, name)
+                .await?
+                .and_then(|it| it["namespace"].as_str()?.parse().ok()),
+        ))
+    }
+
+    /// Keeps the items with this name.
+    pub(crate) fn narrow(&self, context: &Context, items: &mut Vec<Value>, name: &Name) -> Ended {
+        context.narrow(items, name, |it| {
+            (
+                it["name"].as_str().unwrap_or_default(),
+                it["namespace"].as_str(),
+            )
+        })
+    }
+
     pub(crate) async fn create(&self, context: &Context, name: &Name, spec: Value) -> Ended {
         context
-            .change::<Done>(Method::POST, self.path, spec)
+            .change::<Done>(Method::POST, &self.path(), spec)
             .await?;
         self.report(context, name, "created").await
     }
 
     pub(crate) async fn delete(&self, context: &Context, name: &Name) -> Ended {
+        let context = &self.locate(context, name).await?;
         context
-            .change::<Done>(Method::DELETE, &format!("{}/{name}", self.path), json!({}))
+            .change::<Done>(
+                Method::DELETE,
+                &format!("{}/{name}", self.path()),
+                json!({}),
+            )
             .await?;
+        if self.0.may_be_global || !self.0.is_namespaced {
+            // A lookup would now find the name in some namespace, or lack its own namespace.
+            return context.print(&Value::Null, &format!("{} {name}: deleted", self.0.name));
+        }
         self.report(context, name, "deleted").await
     }
 
@@ -122,13 +117,19 @@ impl Kind {
         context: &Context,
         name: &Name,
     ) -> Result<Option<Value>, Failure> {
-        let all: Vec<Value> = context.ask(Method::GET, self.path, None).await?;
-        Ok(all.into_iter().find(|it| it["name"] == name.as_str()))
+        let mut all = context
+            .ask(
+                Method::GET,
+                &format!("{}?search={}", self.path(), name.local()),
+                None,
+            )
+            .await?;
+        self.narrow(context, &mut all, name).map(|()| all.pop())
     }
 
     pub(crate) async fn put(&self, context: &Context, spec: Value) -> Ended {
         Ok(context
-            .change::<Done>(Method::PUT, self.path, spec)
+            .change::<Done>(Method::PUT, &self.path(), spec)
             .await
             .map(drop)?)
     }
@@ -137,7 +138,7 @@ impl Kind {
         Ok(context
             .change::<Done>(
                 Method::POST,
-                &format!("{}/{name}/{action}", self.path),
+                &format!("{}/{name}/{action}", self.path()),
                 json!({}),
             )
             .await
@@ -152,14 +153,10 @@ impl Kind {
         let found = self.find(context, name).await?.ok_or_else(|| {
             Failure::refused(format!(
                 "{0} `{name}` does not exist; see `blixard {0} list`",
-                self.name
+                self.0.name
             ))
         })?;
-        serde_json::from_value(found).map_err(|error| {
-            Failure::refused(format!(
-                "cannot read the node's response: {error}; upgrade this CLI"
-            ))
-        })
+        decode(found)
     }
 
     /// Reads a resource until `step` accepts it.
@@ -179,26 +176,65 @@ impl Kind {
     pub(crate) async fn report(&self, context: &Context, name: &Name, outcome: &str) -> Ended {
         match context.json {
             true => output::json(&self.find(context, name).await?),
-            false => output::line(&format!("{} {name}: {outcome}", self.name)),
+            false => output::line(&format!("{} {name}: {outcome}", self.0.name)),
         }
         Ok(())
     }
 
     pub(crate) async fn list(&self, context: &Context) -> Ended {
-        let all: Vec<Value> = context.ask(Method::GET, self.path, None).await?;
+        let all: Vec<Value> = context.ask(Method::GET, &self.path(), None).await?;
         self.print(context, &all)
     }
 
     pub(crate) fn print(&self, context: &Context, all: &[Value]) -> Ended {
-        let mut table = Table::new(&self.columns.iter().map(|it| it.0).collect::<Vec<_>>());
-        for item in all {
-            table.row(
-                self.columns.iter().map(|(_, field, format)| {
-                    format(field.split('/').fold(item, |it, key| &it[key]))
-                }),
+        let mut table = if *self == FUNCTION {
+            crate::function::table(&decode::<Vec<_>>(all.into())?)
+        } else if *self == IMAGE {
+            crate::image::table(decode(all.into())?)
+        } else if *self == NAMESPACE {
+            crate::access::namespace_table(all)
+        } else {
+            self.table(all)
+        };
+        if self.0.is_namespaced {
+            table.add_namespaces(
+                context.node.namespace.as_ref(),
+                all.iter().map(|it| it["namespace"].as_str()),
             );
         }
         context.print_table(&all, &table)
+    }
+
+    fn table(&self, all: &[Value]) -> Table {
+        let mut table = Table::new(&Vec::from_iter(self.0.columns.iter().map(|it| it.heading)));
+        for item in all {
+            table.row(
+                self.0
+                    .columns
+                    .iter()
+                    .map(|it| cell(it.format, item.pointer(it.pointer).unwrap_or(&Value::Null))),
+            );
+        }
+        table
+    }
+}
+
+fn decode<T: DeserializeOwned>(response: Value) -> Result<T, Failure> {
+    serde_json::from_value(response).map_err(|error| {
+        Failure::refused(format!(
+            "cannot read the node's response: {error}; upgrade this CLI"
+        ))
+    })
+}
+
+pub(crate) fn cell(format: Format, value: &Value) -> String {
+    match format {
+        Format::Flag => flag(value),
+        Format::Count => count(value),
+        Format::Gib => size(value),
+        Format::Time => time(value),
+        Format::Commit => text(value).chars().take(12).collect(),
+        _ => text(value),
     }
 }
 

@@ -39,7 +39,7 @@ impl Command {
                 context
                     .change::<Done>(
                         hyper::Method::PUT,
-                        &format!("{}/{name}", SECRET.path),
+                        &format!("{}/{name}", SECRET.path()),
                         value.trim_end_matches(['\r', '\n']).into(),
                     )
                     .await?;

@@ -110,13 +110,16 @@ pub(crate) enum BucketCommand {
         visible_alias = "rm",
         after_help = "Example:\n  blixard bucket delete uploads --yes"
     )]
-    Delete {
-        /// Bucket name
-        name: Name,
-        /// Do not ask for confirmation
-        #[arg(short, long)]
-        yes: bool,
-    },
+    Delete(DeleteBucket),
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct DeleteBucket {
+    /// Bucket name
+    name: Name,
+    /// Do not ask for confirmation
+    #[arg(short, long)]
+    yes: bool,
 }
 
 #[derive(Debug, Args, Serialize)]
@@ -163,7 +166,7 @@ impl Command {
             Self::Pool(PoolCommand::Create(pool)) => {
                 wait::with_progress(
                     "configuring the pool",
-                    context.change::<Done>(Method::PUT, POOL.path, json!(pool)),
+                    context.change::<Done>(Method::PUT, &POOL.path(), json!(pool)),
                 )
                 .await?;
                 POOL.report(context, &pool.name, "ready").await
@@ -194,7 +197,7 @@ impl BucketCommand {
         match self {
             Self::Create(bucket) => BUCKET.create(context, &bucket.name, json!(bucket)).await,
             Self::List => BUCKET.list(context).await,
-            Self::Delete { name, yes }
+            Self::Delete(DeleteBucket { name, yes })
                 if yes
                     || output::confirm(&format!(
                         "Permanently delete bucket `{name}` and its objects?"
@@ -202,7 +205,7 @@ impl BucketCommand {
             {
                 BUCKET.delete(context, &name).await
             }
-            Self::Delete { .. } => Err(Failure::refused(
+            Self::Delete(DeleteBucket { .. }) => Err(Failure::refused(
                 "nothing was deleted; add --yes to confirm",
             )),
         }

@@ -30,7 +30,15 @@ pub(crate) async fn run(context: &Context, watch: bool) -> Ended {
 }
 
 async fn look(context: &Context) -> Result<Vec<VmActivity>, ClientError> {
-    context.node.ask(Method::GET, "/v1/activity", None).await
+    let all: Vec<blixard_api::resource::Namespaced<VmActivity>> =
+        context.node.ask(Method::GET, "/v1/activity", None).await?;
+    let with_key = all.into_iter().map(|it| VmActivity {
+        name: it.namespace.map_or(it.item.name.clone(), |namespace| {
+            it.item.name.qualified(&namespace)
+        }),
+        ..it.item
+    });
+    Ok(with_key.collect())
 }
 
 struct Rate {
@@ -61,7 +69,8 @@ fn print(context: &Context, rates: &[Rate]) {
     if context.json {
         let documents = rates.iter().map(|it| {
             json!({
-                "name": it.of.name, "node": it.of.node, "cpu_percent": it.busy,
+                "name": it.of.name.local(),
+                "namespace": it.of.name.qualifier(), "node": it.of.node, "cpu_percent": it.busy,
                 "written_bytes_per_s": it.written_per_s, "connections": it.of.connections,
             })
         });
@@ -71,13 +80,17 @@ fn print(context: &Context, rates: &[Rate]) {
     let mut table = Table::new(&["VM", "NODE", "CPU %", "WRITES KB/S", "CONNECTIONS"]);
     for rate in rates {
         table.row([
-            rate.of.name.to_string(),
+            rate.of.name.local().to_owned(),
             rate.of.node.to_string(),
             rate.busy.to_string(),
             (rate.written_per_s / 1000).to_string(),
             rate.of.connections.to_string(),
         ]);
     }
+    table.add_namespaces(
+        context.node.namespace.as_ref(),
+        rates.iter().map(|it| it.of.name.qualifier()),
+    );
     table.print();
 }
 

@@ -1,6 +1,9 @@
 //! `blixard vm`: create, control and inspect VMs.
 
 mod create;
+mod export_flake;
+mod settings;
+mod update;
 
 use std::io::IsTerminal as _;
 
@@ -9,6 +12,7 @@ use blixard_api::definition::Health;
 use blixard_api::failover::VmStatus;
 use blixard_api::model::Name;
 use blixard_api::requests::LogCursor;
+use blixard_api::resource::Namespaced;
 use blixard_api::resources::Plan;
 use blixard_api::resources::VmDocument;
 use blixard_api::resources::{Done, Phase, Wanted};
@@ -43,6 +47,12 @@ pub(crate) enum Command {
         after_help = "Example:\n  blixard vm create web --memory 1G --image debian --disk web:10G --port 8080:80"
     )]
     Create(Box<Create>),
+    /// Change a VM with the options of `vm create`; those that are left out keep their values
+    #[command(
+        visible_alias = "set",
+        after_help = "Example:\n  blixard vm update web --memory 2G --unset env.DEBUG --restart"
+    )]
+    Update(Box<update::Update>),
     /// Start a stopped, sleeping or suspended VM on the node with the warmest cache
     #[command(visible_aliases = ["wake", "resume"], after_help = "Example:\n  blixard vm wake web")]
     Start(Named),
@@ -183,9 +193,10 @@ pub(crate) struct Delete {
 pub(crate) async fn run(context: &Context, command: Command) -> Ended {
     let (named, goal) = match command {
         Command::List { watch } => return list(context, None, watch).await,
-        Command::ExportFlake { name } => return crate::nix::export::run(context, &name).await,
+        Command::ExportFlake { name } => return export_flake::run(context, &name).await,
         Command::Show { name } => return describe(context, &name).await,
         Command::Create(arguments) => return Box::pin(arguments.run(context)).await,
+        Command::Update(arguments) => return Box::pin(arguments.run(context)).await,
         Command::Snapshot(command) => return snapshot::run(context, command).await,
         Command::Delete(arguments) => return delete(context, &arguments).await,
         Command::Console { name } => {
@@ -236,10 +247,7 @@ pub(crate) async fn run(context: &Context, command: Command) -> Ended {
             .await?
         }
         Command::Failover(arguments) => Box::pin(fail_over(context, arguments)).await?,
-        Command::Fork(arguments) => (
-            Box::pin(fork(context, arguments)).await?,
-            Goal::State(Wanted::Running),
-        ),
+        Command::Fork(arguments) => return Box::pin(fork(context, arguments)).await,
     };
     wait::report(context, &named.name, goal, named.wait).await
 }
@@ -289,7 +297,8 @@ async fn fork(
         with_memory,
         wait,
     }: Fork,
-) -> Result<Named, Failure> {
+) -> Ended {
+    let context = &locate(context, &name).await?;
     let suspends = with_memory && look(context, &name, None).await?.wanted != Wanted::Suspended;
     if suspends {
         post(context, &name, "want", json!({"wanted": Wanted::Suspended})).await?;
@@ -305,13 +314,22 @@ async fn fork(
             json!({"name": new, "snapshot": snapshot, "with_memory": with_memory}),
         )
         .await?;
-        Ok(Named { name: new, wait })
+        Ended::Ok(())
     }
     .await;
     if suspends {
         post(context, &name, "want", json!({"wanted": Wanted::Running})).await?;
     }
-    forked
+    forked?;
+    wait::report(context, &new, Goal::State(Wanted::Running), wait).await
+}
+
+/// The context in the namespace of the VM.
+async fn locate(context: &Context, name: &Name) -> Result<Context, ClientError> {
+    let vm: Value = context
+        .ask(Method::GET, &format!("/v1/vms/{name}"), None)
+        .await?;
+    Ok(context.within(vm["namespace"].as_str().and_then(|it| it.parse().ok())))
 }
 
 async fn post(
@@ -397,6 +415,7 @@ pub(crate) async fn delete(context: &Context, arguments: &Delete) -> Ended {
     let raw: Value = context
         .ask(Method::GET, &format!("/v1/vms/{name}"), None)
         .await?;
+    let context = &context.within(raw["namespace"].as_str().and_then(|it| it.parse().ok()));
     // Version 0.1.0 of the daemon ignores `keep_disks`, and deletes every disk.
     let deletes_all = raw.get("created_disks").is_none();
     if deletes_all && arguments.keep_disks {
@@ -510,7 +529,13 @@ pub(crate) async fn list(context: &Context, name: Option<&Name>, watch: bool) ->
         Some(name) => Ok(get(context, name).await?.map(|vm| vec![vm.clone()])),
         None => {
             read::get(context, "/v1/vms", |known| {
-                Some(known.vms.into_iter().map(VmStatus::from).collect())
+                Some(
+                    known
+                        .vms
+                        .into_iter()
+                        .map(|it| Namespaced::new(None, VmStatus::from(it)))
+                        .collect(),
+                )
             })
             .await
         }
@@ -532,18 +557,18 @@ pub(crate) async fn describe(context: &Context, name: &Name) -> Ended {
     vm.finish()
 }
 
-async fn get(context: &Context, name: &Name) -> Result<Reading<VmStatus>, Failure> {
+async fn get(context: &Context, name: &Name) -> Result<Reading<Namespaced<VmStatus>>, Failure> {
     read::get(context, &format!("/v1/vms/{name}"), |known| {
         known
             .vms
             .into_iter()
             .find(|it| it.name == *name)
-            .map(VmStatus::from)
+            .map(|it| Namespaced::new(None, VmStatus::from(it)))
     })
     .await
 }
 
-fn print(context: &Context, vms: &Reading<Vec<VmStatus>>) {
+fn print(context: &Context, vms: &Reading<Vec<Namespaced<VmStatus>>>) {
     if context.json {
         return vms.print_json();
     }
@@ -575,6 +600,12 @@ fn print(context: &Context, vms: &Reading<Vec<VmStatus>>) {
             .to_owned(),
         ]);
     }
+    table.add_namespaces(
+        context.node.namespace.as_ref(),
+        vms.value
+            .iter()
+            .map(|it| it.namespace.as_ref().map(Name::as_str)),
+    );
     table.print();
 }
 

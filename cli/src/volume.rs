@@ -205,6 +205,7 @@ impl Command {
 
 impl Delete {
     pub(crate) async fn run(self, context: &Context) -> Ended {
+        let context = &VOLUME.locate(context, &self.name).await?;
         let asks = !self.yes && std::io::stdin().is_terminal() && std::io::stderr().is_terminal();
         if asks {
             let fate = crate::recovery::fate(context, self.purge, self.name.as_str()).await;
@@ -212,7 +213,7 @@ impl Delete {
                 return Err(Failure::refused("cancelled; nothing was deleted"));
             }
         }
-        let path = format!("{}/{}?purge={}", VOLUME.path, self.name, self.purge);
+        let path = format!("{}/{}?purge={}", VOLUME.path(), self.name, self.purge);
         context
             .change::<Done>(Method::DELETE, &path, json!({}))
             .await?;
@@ -222,6 +223,7 @@ impl Delete {
 
 /// Also waits for the reboot that the update may cause.
 async fn update(context: &Context, name: &Name, request: VolumeUpdate, wait: Wait) -> Ended {
+    let context = &VOLUME.locate(context, name).await?;
     let attached_to = VOLUME
         .find(context, name)
         .await?
@@ -238,7 +240,7 @@ async fn update(context: &Context, name: &Name, request: VolumeUpdate, wait: Wai
     context
         .change::<Done>(
             Method::PATCH,
-            &format!("{}/{name}", VOLUME.path),
+            &format!("{}/{name}", VOLUME.path()),
             json!(request),
         )
         .await?;
@@ -266,7 +268,7 @@ async fn snapshots(context: &Context, name: &Name, action: SnapshotAction) -> En
             } else {
                 Method::POST
             },
-            &format!("{}/{name}/snapshots", VOLUME.path),
+            &format!("{}/{name}/snapshots", VOLUME.path()),
             Some(&json!(action)),
         )
         .await?;
@@ -294,7 +296,7 @@ async fn move_to(
     pool: Option<Name>,
 ) -> Ended {
     let (path, target) = (
-        format!("{}/{name}/move", VOLUME.path),
+        format!("{}/{name}/move", VOLUME.path()),
         json!({"class": class.unwrap_or(Class::Rbd), "pool": pool}),
     );
     wait::with_progress(

@@ -254,6 +254,16 @@ impl Progress {
     }
 }
 
+impl blixard_manifest::Progress for Progress {
+    fn show(&mut self, name: &Name, status: String) {
+        self.show(name, status);
+    }
+
+    fn update(&mut self, name: &Name, status: String) {
+        self.update(name, status);
+    }
+}
+
 impl Drop for Progress {
     fn drop(&mut self) {
         self.spinner.iter().for_each(ProgressBar::finish_and_clear);

@@ -44,7 +44,7 @@ let
     } ''
     export PATH=${lib.makeBinPath (requirements.toolsOf ([ "images" ] ++ lib.optional (flavor != "base") "functions"))}
     export SSL_CERT_FILE=${pkgs.cacert}/etc/ssl/certs/ca-bundle.crt
-    bash ${../../cli/src/image/base}/build.sh ${guestKernel}/vmlinuz ${guestKernel}/modules ${agent}/bin/blixard-guest $out ${flavor}
+    bash ${../../manifest/src/image/base}/build.sh ${guestKernel}/vmlinuz ${guestKernel}/modules ${agent}/bin/blixard-guest $out ${flavor}
   '';
 in
 rec {

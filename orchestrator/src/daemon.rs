@@ -2,6 +2,8 @@
 //!
 //! Machines and disks outlive it: a daemon that is killed, stopped or replaced costs nobody anything but answers.
 
+#[cfg(test)]
+mod api_tests;
 pub(crate) mod assembly;
 pub(crate) mod functions;
 

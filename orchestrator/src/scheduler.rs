@@ -214,7 +214,9 @@ fn last_user(state: &State, vm: &Vm) -> Option<NodeId> {
 /// The nodes of the VMs that match this VM's `near` selector.
 fn near(state: &State, vm: &Vm) -> BTreeSet<NodeId> {
     let others = state.labelled(&vm.spec.place.near);
-    let others = others.filter(|it| it.spec.name != vm.spec.name);
+    let others = others.filter(|it| {
+        it.spec.name != vm.spec.name && state.are_neighbors(&vm.spec.name, &it.spec.name)
+    });
     others.filter_map(|it| Some(it.placement?.node)).collect()
 }
 
@@ -337,7 +339,9 @@ fn unsuited(state: &State, vm: &Vm, (id, node): (NodeId, &Node)) -> Option<WhyNo
     }
     let avoids = |one: &Vm, other: &Vm| {
         let apart = &one.spec.place.apart;
-        !apart.is_empty() && includes(&other.spec.labels, apart)
+        !apart.is_empty()
+            && includes(&other.spec.labels, apart)
+            && state.are_neighbors(&one.spec.name, &other.spec.name)
     };
     // Older logs replay with the rule that they were written under.
     let can_be_avoided = state.schema >= 6 && !vm.spec.labels.is_empty();

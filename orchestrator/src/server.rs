@@ -2,25 +2,22 @@
 //!
 //! They decode a request, call [`crate::service`] and encode the result.
 
-mod catalog;
-mod ceph;
+mod actions;
 mod dashboard;
-mod functions;
-mod gateway;
+pub(crate) mod gateway;
 mod grpc;
-mod http;
-mod images;
 mod ingress;
 pub(crate) mod lambda;
 mod openapi;
+mod operation;
 pub(crate) mod peers;
 pub(crate) mod ports;
-mod recovery;
 pub(crate) mod remote;
 mod resources;
 pub(crate) mod tailscale;
-mod team;
 mod upload;
+
+use std::sync::Arc;
 
 use axum::Json;
 use axum::extract::Request;
@@ -31,11 +28,13 @@ use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::UnixListener;
 
-use crate::service::{ApiError, Node};
-use http::routes;
+use crate::service::{ApiError, Node, Page};
 
 /// The header of a list's page that has the cursor of the next one.
 const NEXT_CURSOR: &str = "blixard-next-cursor";
+
+/// The header of a list that has the cluster's revision, from which a client can watch.
+const REVISION: &str = "blixard-revision";
 
 type Reply<T> = Result<Json<T>, ApiError>;
 
@@ -46,49 +45,109 @@ pub async fn serve(listener: UnixListener, node: Node) {
     }
 }
 
-/// The API behind its gateway. The OpenAPI document and the dashboard's files hold no data, and need no token.
-fn public_routes(node: &Node, trust: gateway::Trust) -> axum::Router {
-    static DOCUMENT: std::sync::LazyLock<serde_json::Value> =
-        std::sync::LazyLock::new(openapi::document);
-    let gateway = std::sync::Arc::new(gateway::Gateway::new(node.clone(), trust));
-    let limit = axum::middleware::from_fn_with_state(
-        std::sync::Arc::clone(&gateway),
-        gateway::limit_anonymous,
+/// Every operation behind the gateway, and their description.
+fn api(gateway: &Arc<gateway::Gateway>) -> (axum::Router, utoipa::openapi::OpenApi) {
+    let mut operations = actions::operations();
+    for generic in resources::operations() {
+        // A kind's own route replaces the generic one.
+        if operations
+            .iter()
+            .all(|it| (&it.method, &it.path) != (&generic.method, &generic.path))
+        {
+            operations.push(generic);
+        }
+    }
+    let router = operations.into_iter().fold(
+        utoipa_axum::router::OpenApiRouter::with_openapi(openapi::base()),
+        |router, it| {
+            let (schemas, paths) = openapi::describe(&it);
+            let guard = axum::middleware::from_fn_with_state(
+                (Arc::clone(gateway), it.access),
+                gateway::handle,
+            );
+            router.routes((schemas, paths, it.handler.route_layer(guard)))
+        },
     );
-    let api = routes(node).route_layer(axum::middleware::from_fn_with_state(
-        gateway,
-        gateway::handle,
-    ));
-    let document = axum::routing::get(async || Json(&*DOCUMENT));
+    let (router, document) = router.split_for_parts();
+    let unsupported = async || {
+        ApiError::new(
+            StatusCode::METHOD_NOT_ALLOWED,
+            "this path does not support the method; see /openapi.json",
+        )
+    };
+    (
+        router
+            .method_not_allowed_fallback(unsupported)
+            .with_state(gateway.node.clone()),
+        document,
+    )
+}
+
+/// The OpenAPI document and the dashboard's files hold no data, and need no token.
+pub(crate) fn public_routes(node: &Node, trust: gateway::Trust) -> axum::Router {
+    let gateway = gateway::Gateway::new(node.clone(), trust);
+    let (api, document) = api(&gateway);
+    let document = Arc::new(std::sync::LazyLock::new(move || openapi::render(&document)));
+    let limit = axum::middleware::from_fn_with_state(gateway, gateway::limit_anonymous);
     let missing = async || ApiError::not_found("there is no such route; see /openapi.json");
     api.clone()
         .merge(grpc::routes(api, node.cluster.clone()).layer(limit))
         .merge(dashboard::routes())
-        .route("/openapi.json", document)
+        .route(
+            "/openapi.json",
+            axum::routing::get(move || std::future::ready(Json(&**document).into_response())),
+        )
         .fallback(missing)
 }
 
+/// The response keeps the error, so that the gateway can reword it for the caller's namespace.
 impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
+        let body = serde_json::json!({"error": {"code": self.code, "message": self.message}});
+        (self.status, axum::Extension(self), Json(body)).into_response()
+    }
+}
+
+impl IntoResponse for Page {
+    fn into_response(self) -> Response {
+        let (cursor, revision) = (
+            self.cursor.map(|it| [(NEXT_CURSOR, it)]),
+            self.revision.map(|it| [(REVISION, it)]),
+        );
         (
-            self.0,
-            Json(serde_json::json!({"error": {"message": self.1}})),
+            cursor,
+            revision,
+            [(header::CONTENT_TYPE, "application/json")],
+            self.json,
         )
             .into_response()
     }
 }
 
-/// Upgrades the request's connection and joins it to `stream`, until either side closes.
+/// Finishes the work even if the client disconnects. The gateway does this for audited operations.
+fn to_completion<T: Send + 'static>(
+    work: impl Future<Output = Result<T, ApiError>> + Send + 'static,
+) -> impl Future<Output = Reply<T>> {
+    let task = tokio::spawn(Box::pin(work));
+    async { task.await.map_err(ApiError::internal)?.map(Json) }
+}
+
+/// Upgrades the request's connection and joins it to `stream`, until either side closes or the token ends.
 pub(crate) fn upgrade<S>(request: &mut Request, mut stream: S) -> Response
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
+    let credential = request.extensions_mut().remove::<gateway::Credential>();
     let upgrade = hyper::upgrade::on(request);
     tokio::spawn(async move {
-        if let Ok(client) = upgrade.await {
-            tokio::io::copy_bidirectional(&mut TokioIo::new(client), &mut stream)
-                .await
-                .ok();
+        if let Ok(mut client) = upgrade.await.map(TokioIo::new) {
+            let ended = futures_util::future::OptionFuture::from(
+                credential.map(gateway::Credential::ended),
+            );
+            tokio::select! {
+                _ = tokio::io::copy_bidirectional(&mut client, &mut stream) => {}
+                Some(()) = ended => {}
+            }
         }
     });
     let headers = [(header::CONNECTION, "upgrade"), (header::UPGRADE, BYTES)];

@@ -4,32 +4,32 @@
 mod access;
 mod activity;
 mod admission;
+mod apply;
+mod audit;
 mod authorization;
 mod backups;
 mod balancer;
 mod ceph;
 mod console_lock;
-mod deployments;
 mod doctor;
 mod drill;
-mod dry_run;
 mod error;
 mod failover;
 mod functions;
 mod gitops;
 mod guests;
 mod images;
+mod listing;
 mod metrics;
-mod networks;
 mod nodes;
 mod placement;
 mod platform;
 mod rebuilds;
 mod recovery;
 mod recovery_points;
-mod routes;
+pub(crate) mod resources;
+mod snapshot_usage;
 mod snapshots;
-mod tenancy;
 mod trash;
 mod views;
 mod vms;
@@ -48,35 +48,19 @@ use crate::ceph::Volumes;
 use crate::cluster::identity::Identity;
 use crate::cluster::raft::Cluster;
 use crate::hypervisor::drivers::Drivers;
-use crate::state::{Command, Done, Kind, Refused, ResourceError, State, Vm};
+use crate::state::{Command, Done, Refused, State, Vm};
 pub(crate) use authorization::Caller;
 pub(crate) use backups::VmBackup;
 pub(crate) use balancer::{Balancer, Endpoint};
 pub(crate) use console_lock::Consoles;
 pub(crate) use error::ApiError;
 pub(crate) use functions::FunctionService;
-pub(crate) use routes::certified_key;
-pub(crate) use vms::ListOptions;
+pub(crate) use listing::{ListOptions, Page};
+pub(crate) use resources::ingress::certified_key;
 
 const READY_WAIT_MAX: Duration = Duration::from_secs(3);
 
 type Result<T, E = ApiError> = std::result::Result<T, E>;
-
-/// What a request to store a resource does if the name is taken.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum IfExists {
-    Refuse,
-    Update,
-}
-
-impl IfExists {
-    fn check(self, exists: bool, kind: Kind, name: &Name) -> Result<(), String> {
-        match exists && self == Self::Refuse {
-            true => Err(ResourceError::Exists(kind, name.clone()).to_string()),
-            false => Ok(()),
-        }
-    }
-}
 
 /// The service of one node, over a hypervisor driver `H` and a storage driver `S`.
 #[derive(Clone, Debug)]
@@ -111,7 +95,7 @@ impl<H, S> Node<H, S> {
         let text = "this node is starting and has not reached a quorum of its cluster yet";
         waited
             .map(drop)
-            .map_err(|_late| ApiError(StatusCode::SERVICE_UNAVAILABLE, text.to_owned()))
+            .map_err(|_late| ApiError::new(StatusCode::SERVICE_UNAVAILABLE, text.to_owned()))
     }
 
     /// A linearizable read.
@@ -119,7 +103,7 @@ impl<H, S> Node<H, S> {
         Ok(Box::pin(self.cluster.current()).await?.look(read))
     }
 
-    async fn propose(&self, command: Command, options: &Options) -> Result<Done> {
+    pub(crate) async fn propose(&self, command: Command, options: &Options) -> Result<Done> {
         Ok(self
             .cluster
             .ask(options.request_id.clone(), command)

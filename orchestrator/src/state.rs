@@ -30,23 +30,28 @@ mod health;
 mod images;
 mod index;
 mod keys;
+mod kind;
 mod moves;
+mod names;
 mod namespaces;
 mod networks;
 mod nodes;
 mod operations;
+mod owners;
 mod quotas;
 mod refusal;
 mod request_ids;
 mod rewind;
 mod schema;
 mod services;
+mod shares;
+mod usage;
 mod vms;
 mod volumes;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::num::NonZeroU16;
+
 use std::ops::Bound;
 
 pub use blixard_api::resources::{Done, Event, Phase, Wanted};
@@ -72,16 +77,20 @@ pub(crate) use health::HealthChange;
 pub use images::ImageChange;
 use index::Index;
 pub use keys::{KeyChange, RotationPhase};
+pub use kind::Kind;
 pub use namespaces::TenancyChange;
 pub use networks::{Network, NetworkChange};
 pub use operations::OperationsChange;
-pub use refusal::{Kind, ResourceError};
+pub(crate) use owners::OwnerChange;
+pub(crate) use quotas::mb_from_gb;
+pub use refusal::{Refused, ResourceError};
 pub(crate) use services::Endpoints;
 pub use services::RouteChange;
+pub(crate) use usage::UsageChange;
 pub use volumes::{Access, VolumeChange, VolumeOutcome};
 
 /// Of the rules below. A log is applied by those that it was written under, and new ones count once all nodes know them.
-pub const SCHEMA: u32 = 10;
+pub const SCHEMA: u32 = 11;
 /// So many answers are known by the ids of their requests, the newest.
 const ANSWERS_MAX: usize = 1024;
 /// What happened, for people; the oldest go first.
@@ -153,6 +162,10 @@ pub struct State {
     /// The latest timestamp of any request since the clock last went back.
     #[serde(default, skip_serializing_if = "is_default")]
     latest_ms: u64,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) owners: Box<owners::Owners>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) ledger: Box<usage::Ledger>,
     #[serde(skip)]
     index: Index,
 }
@@ -314,55 +327,6 @@ pub(crate) fn downtime_max_ms() -> u32 {
 /// What came of a command.
 pub type Outcome = Result<Done, Refused>;
 
-/// Why it is not done.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-#[serde(rename_all = "snake_case")]
-pub enum Refused {
-    #[error("VM `{0}` not found; see `blixard vm list`")]
-    NoVm(Name),
-    #[error("VM `{0}` already exists")]
-    Exists(Name),
-    #[error("VM `{0}` is running and cannot be changed; run `blixard vm stop {0}` first")]
-    Runs(Name),
-    #[error("VM `{0}` is not running or is already migrating; see `blixard vm show {0}`")]
-    NotRunning(Name),
-    #[error("port {port} belongs to VM `{vm}`")]
-    PortTaken { port: NonZeroU16, vm: Name },
-    #[error("VM `{0}` is being deleted")]
-    Deleted(Name),
-    #[error("disk `{disk}` belongs to VM `{vm}`")]
-    DiskTaken { disk: Name, vm: Name },
-    #[error("node {0} not found")]
-    NoNode(NodeId),
-    #[error("`{0}` is the only node in the cluster")]
-    Last(Name),
-    #[error(
-        "node `{0}` still has VMs (see `blixard vm list`); stop them or put them to sleep first"
-    )]
-    HasMachines(Name),
-    #[error(
-        "the invitation has expired or was already used; create another with `blixard cluster invite`"
-    )]
-    NotInvited,
-    /// The world has moved on since it was decided.
-    #[error("`{0}` was changed concurrently; try again")]
-    Stale(Name),
-    #[error(
-        "VM `{0}` is suspended, and its memory may hold unsaved data. Run `blixard vm start {0}` and wait until it is running, or discard the memory with `blixard vm stop {0} --now`"
-    )]
-    Suspended(Name),
-    #[error(
-        "image `{0}` not found; see `blixard image list`, or add it with `blixard image import`"
-    )]
-    NoImage(String),
-    #[error("VM `{vm}` uses image `{image}`; delete the VM first")]
-    ImageInUse { image: String, vm: Name },
-    #[error("the cluster already has {0} image versions; remove some with `blixard image delete`")]
-    TooManyImages(usize),
-    #[error(transparent)]
-    Resource(#[from] ResourceError),
-}
-
 impl Default for State {
     fn default() -> Self {
         Self {
@@ -394,6 +358,8 @@ impl Default for State {
             health: Box::default(),
             archive: Box::default(),
             latest_ms: 0,
+            owners: Box::default(),
+            ledger: Box::default(),
             index: Index::default(),
         }
     }
@@ -476,6 +442,7 @@ impl State {
     #[expect(clippy::too_many_lines, reason = "one arm per command")]
     fn change(&mut self, command: &Command, at_ms: u64) -> Result<(), Refused> {
         self.check_fence(command)?;
+        self.check_shares(command)?;
         match command {
             Command::Join {
                 node,
@@ -601,6 +568,33 @@ impl State {
                 generation,
                 what,
             } => self.note(vm, (*generation, what), at_ms),
+        }
+    }
+
+    /// The keys of a kind in order, from a bound on.
+    pub(crate) fn keys<'a>(&'a self, kind: Kind, from: Bound<&Name>) -> kind::Keys<'a> {
+        use kind::{keys_of, merged, sorted};
+        match kind {
+            Kind::Vm => keys_of(&self.vms, from),
+            Kind::Volume => merged(
+                keys_of(&self.volumes, from),
+                keys_of(&self.index.disks, from),
+            ),
+            Kind::Network => keys_of(&self.networks, from),
+            Kind::Service => keys_of(&self.services, from),
+            Kind::Ingress => keys_of(&self.ingresses, from),
+            Kind::Function => keys_of(&self.functions.all, from),
+            Kind::Secret => keys_of(&self.functions.secrets, from),
+            Kind::Bucket => keys_of(&self.ceph.buckets, from),
+            Kind::Image => sorted(self.images().map(|it| &it.name), from),
+            Kind::Deployment => keys_of(&self.deployments, from),
+            Kind::Namespace => merged(
+                keys_of(&self.tenancy.namespaces, from),
+                sorted([&*namespaces::DEFAULT], from),
+            ),
+            Kind::Token => sorted(self.tenancy.tokens.values().map(|it| &it.name), from),
+            Kind::Gitops => keys_of(&self.operations.git, from),
+            Kind::Backup => keys_of(&self.operations.backups, from),
         }
     }
 
@@ -732,6 +726,8 @@ pub(crate) fn includes(labels: &Labels, wanted: &Labels) -> bool {
 
 #[cfg(test)]
 pub(crate) mod golden;
+#[cfg(test)]
+mod quota_tests;
 #[cfg(test)]
 mod recovery_tests;
 #[cfg(test)]

@@ -9,6 +9,6 @@ trap 'rm -rf "$BASE_IMAGE"' EXIT
 export NESTED_SLOWDOWN=${NESTED_SLOWDOWN:-3}
 flavor=base
 [[ $* != functions ]] || flavor=provided
-bash "$repository/cli/src/image/base/build.sh" "$kernel/vmlinuz" "$kernel/modules" "$BIN/blixard-guest" "$BASE_IMAGE" "$flavor"
+bash "$repository/manifest/src/image/base/build.sh" "$kernel/vmlinuz" "$kernel/modules" "$BIN/blixard-guest" "$BASE_IMAGE" "$flavor"
 qemu-img convert -O qcow2 "$BASE_IMAGE/disk" "$BASE_IMAGE/disk.qcow2"
 "$repository/scripts/nested-kvm" bash "$repository/tests/scenarios/hypervisors.sh" "$@"

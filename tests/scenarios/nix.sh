@@ -30,7 +30,7 @@ on() {
 
 # The initrd of the base image boots any ext4 filesystem, even an empty one, and starts DHCP and the agent.
 strip -o agent "$BIN/blixard-guest"
-bash "$SOURCE/cli/src/image/base/build.sh" "$BIN"/../guest-kernel/{vmlinuz,modules} agent flake
+bash "$SOURCE/manifest/src/image/base/build.sh" "$BIN"/../guest-kernel/{vmlinuz,modules} agent flake
 rm flake/disk
 cp "$SOURCE/nix/templates/vm/blixard.toml" flake
 cat >flake/flake.nix <<END

@@ -25,6 +25,9 @@ pub(crate) struct Arguments {
     /// A QEMU CPU model for VMs that boot from now on, so that they can move between different CPUs (initially `host`)
     #[arg(long, value_name = "MODEL")]
     cpu_model: Option<String>,
+    /// Ranges in which teams may choose subnets, besides 10.208.0.0/12; without a value, no others
+    #[arg(long, value_name = "CIDR", value_delimiter = ',', num_args = 0..)]
+    team_subnets: Option<Vec<ipnet::Ipv4Net>>,
 }
 
 impl Arguments {
@@ -53,6 +56,11 @@ impl Arguments {
         }
         table
             .row(["cpu-model", settings.cpu_model.as_deref().unwrap_or("host")].map(str::to_owned));
+        settings.team_subnets = self.team_subnets.unwrap_or(settings.team_subnets);
+        table.row([
+            "team-subnets".to_owned(),
+            Vec::from_iter(settings.team_subnets.iter().map(ToString::to_string)).join(","),
+        ]);
         if settings != before {
             context
                 .change::<Done>(Method::PUT, PATH, json!(settings))

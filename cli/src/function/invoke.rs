@@ -1,9 +1,10 @@
 //! `blixard fn invoke`, on a cluster or on a temporary node.
 
 use std::io::{self, Read as _};
-use std::path::Path;
 
 use base64::Engine as _;
+use blixard_manifest::Root;
+use blixard_manifest::function::Package;
 
 use blixard_api::function::{FunctionRef, FunctionSpec, PAYLOAD_BYTES_MAX};
 use clap::Args;
@@ -12,7 +13,6 @@ use hyper::body::Incoming;
 use hyper::{Response, StatusCode};
 use serde_json::{Value, json};
 
-use super::deploy::Package;
 use super::options::Build;
 use crate::host::TemporaryNode;
 use crate::{Context, Ended, Failure, output};
@@ -65,7 +65,7 @@ impl Invoke {
             Some(self.function.clone()),
         );
         std::mem::take(&mut self.build).apply(&mut spec)?;
-        let package = Package::new(spec, &FunctionSpec::default(), Path::new("."))
+        let package = Package::new(spec, &FunctionSpec::default(), &Root::working_directory())
             .map_err(Failure::unusable)?;
         let work = async {
             let node = TemporaryNode::start().await.map_err(|error| {

@@ -1,110 +1,23 @@
 //! `blixard vm create`.
 
-use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
-
-use blixard_api::definition::VmDefinition;
 use blixard_api::model::Name;
 use blixard_api::resources::{Done, Wanted};
+use blixard_manifest::image::base;
+use blixard_manifest::nix;
 use clap::Args;
 use hyper::Method;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::{print_plan, warn_of_reused_disks};
-use crate::image::base;
 use crate::wait::{self, Goal, Wait};
-use crate::{Context, Ended, Failure, input, nix};
+use crate::{Context, Ended};
 
 #[derive(Debug, Args)]
+#[command(mut_arg("bandwidth", |it| it.requires("network")), mut_arg("initrd", |it| it.requires("kernel")))]
 pub(crate) struct Create {
     name: Name,
-    /// Boot a fork of this image; `base` is built in. The disk gets the VM's name; enlarge it with `--disk NAME:SIZE`
-    #[arg(long, value_name = "IMAGE[:VERSION]")]
-    image: Option<blixard_api::image::ImageRef>,
-    /// Number of vCPUs
-    #[arg(long, alias = "cpu", value_name = "COUNT", default_value_t = 1)]
-    cpus: u32,
-    /// Memory, such as 512M or 2G; a bare number is MiB
-    #[arg(long, visible_alias = "memory-mb", value_name = "SIZE", default_value_t = 512, value_parser = input::memory_mb)]
-    memory: u64,
-    /// Kernel to boot, at the same path on every node [default: boot the first disk]
-    #[arg(long, value_name = "FILE", value_parser = input::file)]
-    kernel: Option<PathBuf>,
-    /// Initial RAM disk for the kernel
-    #[arg(long, value_name = "FILE", requires = "kernel", value_parser = input::file)]
-    initrd: Option<PathBuf>,
-    /// Kernel command line
-    #[arg(long, value_name = "TEXT", default_value = "console=ttyS0")]
-    command_line: String,
-    /// Add a disk. A bare SIZE is GiB. FROM is an export, EXPORT@SNAPSHOT or image:IMAGE to fork. Repeatable
-    #[arg(long = "disk", value_name = "NAME[:SIZE][=FROM]", value_parser = input::disk)]
-    disks: Vec<Value>,
-    /// Forward a TCP port of every node to the guest. Repeatable
-    #[arg(short, long = "port", value_name = "LISTEN:TO", value_parser = input::port)]
-    ports: Vec<Value>,
-    /// Add a label. Repeatable
-    #[arg(short, long = "label", value_name = "KEY=VALUE", value_parser = input::label)]
-    labels: Vec<(String, String)>,
-    /// Suspend the VM after this long without connections, CPU load or writes
-    #[arg(long, value_name = "DURATION", value_parser = input::seconds)]
-    idle_after: Option<u64>,
-    /// Never share a node with another VM that has this label. Repeatable
-    #[arg(long, value_name = "KEY=VALUE", value_parser = input::label)]
-    apart: Vec<(String, String)>,
-    /// Join a named network [default: user-mode networking]
-    #[arg(long)]
-    network: Option<Name>,
-    /// Limit the traffic on that network in each direction, such as 100Mbit
-    #[arg(long, value_name = "RATE", requires = "network", value_parser = input::bandwidth_mbit)]
-    bandwidth: Option<std::num::NonZeroU32>,
-    /// Authorize a public key through cloud-init. Repeatable
-    #[arg(long = "ssh-key", value_name = "FILE")]
-    ssh_keys: Vec<String>,
-    /// User data for cloud-init, or a script for the `base` image
-    #[arg(long, value_name = "FILE", value_parser = input::text_file)]
-    user_data: Option<String>,
-    /// The guest's host name [default: the VM's name]
-    #[arg(long)]
-    hostname: Option<Name>,
-    /// Set an environment variable of the entrypoint. Repeatable
-    #[arg(short, long, value_name = "KEY=VALUE", value_parser = input::label)]
-    env: Vec<(String, String)>,
-    /// Set an environment variable to the value of a secret
-    #[arg(long = "secret", value_name = "KEY=SECRET", value_parser = input::label)]
-    secrets: Vec<(String, String)>,
-    /// `replicated` makes flushed writes survive the loss of the node, and needs Ceph [default: glidefs]
-    #[arg(long, value_name = "CLASS")]
-    storage_class: Option<blixard_api::storage::Class>,
-    /// After its node fails: `auto` restarts it elsewhere, `lossless` only if no flushed write can be lost, and `manual` waits [default: auto]
-    #[arg(long, value_name = "POLICY", value_parser = input::failover)]
-    failover: Option<blixard_api::failover::Failover>,
-    /// Check the VM's health with a TCP connection or an HTTP request
-    #[arg(long, value_name = "PORT[/PATH]", value_parser = input::health_check)]
-    health: Option<Value>,
-    /// Check the VM's health with a shell command in the guest
-    #[arg(long, value_name = "COMMAND", conflicts_with = "health")]
-    health_cmd: Option<String>,
-    /// bios or uefi [default: that of the image]
-    #[arg(long, value_parser = input::firmware)]
-    firmware: Option<blixard_api::definition::Firmware>,
-    /// A QEMU CPU model that all nodes support [default: the host's CPU]
-    #[arg(long, value_name = "MODEL")]
-    cpu_model: Option<String>,
-    /// qemu, firecracker, cloud-hypervisor, crosvm, kvmtool, stratovirt or alioth [default: qemu, or the flake's]
-    #[arg(long)]
-    hypervisor: Option<blixard_api::platform::Vmm>,
-    /// Build and run a microvm.nix configuration, such as .#web
-    #[arg(long, conflicts_with_all = ["image", "kernel", "cpus", "memory", "disks", "shares", "command_line"])]
-    flake: Option<String>,
-    /// Let the flake share directories of the node other than /nix/store
-    #[arg(long, requires = "flake")]
-    allow_host_paths: bool,
-    /// Mount a directory of the node over virtiofs
-    #[arg(long = "share", value_name = "SOURCE:TARGET[:ro]", value_parser = input::share)]
-    shares: Vec<blixard_api::definition::Share>,
-    /// Replace the entrypoint of an OCI image, or give the `base` image one
-    #[arg(last = true)]
-    command: Vec<String>,
+    #[command(flatten)]
+    settings: super::settings::Settings,
     /// Check the VM and show where it would run, without creating it
     #[arg(long)]
     dry_run: bool,
@@ -114,7 +27,7 @@ pub(crate) struct Create {
 
 impl Create {
     pub(super) async fn run(&self, context: &Context) -> Ended {
-        let mut vm = Box::new(self.definition()?);
+        let mut vm = Box::new(self.settings.definition(self.settings.table(&self.name)?)?);
         for disk in &mut vm.spec.disks {
             match disk.image() {
                 Some(image) if !self.dry_run => base::import_if_needed(context, &image).await?,
@@ -155,57 +68,5 @@ impl Create {
             warn_of_reused_disks(context, &self.name).await;
         }
         Ok(())
-    }
-
-    fn definition(&self) -> Result<VmDefinition, Failure> {
-        let keys: Result<Vec<_>, _> = self
-            .ssh_keys
-            .iter()
-            .map(|it| input::ssh_keys(Path::new("."), it))
-            .collect();
-        let health_command = self
-            .health_cmd
-            .as_ref()
-            .map(|it| json!({"command": ["sh", "-c", it]}));
-        let mut table = json!({
-            "hypervisor": self.hypervisor,
-            "flake": self.flake,
-            "allow_host_paths": self.allow_host_paths,
-            "shares": self.shares,
-            "name": self.name,
-            "image": self.image.as_ref().map(ToString::to_string),
-            "cpus": self.cpus,
-            "memory_mb": self.memory,
-            "kernel": self.kernel,
-            "initrd": self.initrd,
-            "command_line": self.command_line,
-            "disks": self.disks,
-            "ports": self.ports,
-            "idle": self.idle_after.map(|it| json!({"after_s": it})),
-            "labels": BTreeMap::from_iter(self.labels.clone()),
-            "place": {"apart": BTreeMap::from_iter(self.apart.clone())},
-            "network": self.network,
-            "bandwidth_mbit": self.bandwidth,
-            "ssh_keys": keys.map_err(Failure::unusable)?.concat(),
-            "user_data": self.user_data,
-            "hostname": self.hostname,
-            "secrets": BTreeMap::from_iter(self.secrets.clone()),
-            "storage_class": self.storage_class,
-            "failover": self.failover,
-            "env": BTreeMap::from_iter(self.env.clone()),
-            "health": self.health.clone().or(health_command),
-            "firmware": self.firmware,
-            "cpu_model": self.cpu_model,
-            "command": self.command,
-        });
-        if let Some(table) = table.as_object_mut().filter(|_| self.flake.is_some()) {
-            table.retain(|key, _| !nix::DECLARED_KEYS.contains(&key.as_str()));
-        }
-        nix::expand_flake(&mut table, Path::new(".")).map_err(Failure::unusable)?;
-        let settings = serde_json::from_value::<blixard_api::definition::VmSettings>(table.clone());
-        if self.idle_after.is_some() && settings.is_ok_and(|it| it.suspend_obstacle().is_some()) {
-            table["idle"]["then"] = "sleep".into();
-        }
-        serde_json::from_value(table).map_err(|error| Failure::refused(error.to_string()))
     }
 }

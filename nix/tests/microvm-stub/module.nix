@@ -1,4 +1,4 @@
-# The microvm.nix options that cli/src/nix/runner.nix reads, and a runner that starts the host's QEMU without KVM.
+# The microvm.nix options that manifest/src/nix/runner.nix reads, and a runner that starts the host's QEMU without KVM.
 # The derivations use the host's tools, so they build only with `sandbox = false`.
 { config, lib, pkgs, ... }:
 let

@@ -236,11 +236,9 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
     fn is_foreign(&self, vm: &Vm, volume: &str) -> bool {
         volume.parse().is_ok_and(|it| {
             self.cluster.known().look(|state| {
-                !state.is_visible(
-                    state.namespace_of(Kind::Vm, &vm.spec.name),
-                    Kind::Volume,
-                    &it,
-                )
+                // The name of an unmanaged export can look like a qualified key.
+                state.exists(Kind::Namespace, &state.home(Kind::Volume, &it))
+                    && !state.is_visible(&state.home(Kind::Vm, &vm.spec.name), Kind::Volume, &it)
             })
         })
     }

@@ -2,13 +2,17 @@
 
 use std::io;
 
+use aws_credential_types::Credentials;
+use aws_sigv4::http_request::{
+    PayloadChecksumKind, SignableBody, SignableRequest, SigningSettings, sign,
+};
+use aws_sigv4::sign::v4::SigningParams;
 use blixard_api::model::Name;
 use blixard_api::storage::BucketSpec;
 use serde_json::Value;
-use tokio::process::Command;
 
 use super::{ABSENT, COMMAND_WAIT_MAX, COPY_WAIT_MAX, Ceph, EXISTS, items, text};
-use crate::program::{self, tolerate};
+use crate::program::tolerate;
 
 impl Ceph {
     /// Returns the access key ID, the secret access key and the endpoint.
@@ -18,11 +22,15 @@ impl Ceph {
                 "buckets need radosgw; run `blixard storage connect` with --s3-endpoint",
             )
         })?;
-        let (name, uid, endpoint) = (&spec.name, user(&spec.name), endpoint.trim_end_matches('/'));
+        let (name, uid, endpoint) = (
+            spec.name.local(),
+            user(&spec.name),
+            endpoint.trim_end_matches('/'),
+        );
         tolerate(
             &[EXISTS],
             self.run(&format!(
-                "radosgw-admin user create --uid {uid} --display-name {uid} --max-buckets 1"
+                "radosgw-admin user create --uid {uid} --display-name {name} --max-buckets 1"
             ))
             .await,
         )?;
@@ -41,7 +49,7 @@ impl Ceph {
         {
             request(&key, "PUT", &url, "").await?;
         }
-        // curl signs a query parameter correctly only with its `=`.
+
         let (versioning, lifecycle) = (format!("{url}?versioning="), format!("{url}?lifecycle="));
         if spec.versioning
             || request(&key, "GET", &versioning, "")
@@ -90,43 +98,62 @@ impl Ceph {
 }
 
 async fn request(key: &Value, method: &str, url: &str, body: &str) -> io::Result<String> {
-    let mut curl = Command::new("curl");
-    curl.args([
-        "--disable",
-        "--silent",
-        "--show-error",
-        "--fail",
-        "--globoff",
-        "--config",
-        "-",
-        "--aws-sigv4",
-        "aws:amz:us-east-1:s3",
-    ]);
-    curl.args([
-        "--header",
-        "x-amz-content-sha256: UNSIGNED-PAYLOAD",
-        "--request",
-        method,
-        url,
-    ]);
-    if !body.is_empty() {
-        curl.args([
-            "--header",
-            "Content-Type: application/xml",
-            "--data-binary",
-            body,
-        ]);
-    }
-    let credentials = format!(
-        "user = \"{}:{}\"\n",
-        text(&key["access_key"]),
-        text(&key["secret_key"])
-    );
-    Box::pin(program::run(&mut curl, &credentials, COMMAND_WAIT_MAX))
+    let sent = async {
+        let identity = Credentials::new(
+            text(&key["access_key"]),
+            text(&key["secret_key"]),
+            None,
+            None,
+            "radosgw",
+        )
+        .into();
+        let mut settings = SigningSettings::default();
+        settings.payload_checksum_kind = PayloadChecksumKind::XAmzSha256;
+        let now = std::time::UNIX_EPOCH + std::time::Duration::from_millis(crate::clock::now_ms());
+        let parameters = SigningParams::builder()
+            .identity(&identity)
+            .region("us-east-1")
+            .name("s3")
+            .time(now)
+            .settings(settings)
+            .build()?
+            .into();
+        let signable = SignableRequest::new(
+            method,
+            url,
+            std::iter::empty(),
+            SignableBody::Bytes(body.as_bytes()),
+        )?;
+        let mut request = hyper::Request::builder()
+            .method(method)
+            .uri(url)
+            .header("content-length", body.len())
+            .body(body.to_owned())?;
+        sign(signable, &parameters)?
+            .into_parts()
+            .0
+            .apply_to_request_http1x(&mut request);
+        let client = reqwest::Client::builder()
+            .timeout(COMMAND_WAIT_MAX)
+            .build()?;
+        Ok::<_, Box<dyn std::error::Error + Send + Sync>>(
+            client
+                .execute(request.try_into()?)
+                .await?
+                .error_for_status()?
+                .text()
+                .await?,
+        )
+    };
+    Box::pin(sent)
         .await
         .map_err(|error| io::Error::other(format!("{method} {url}: {error}")))
 }
 
+/// A namespace is a radosgw tenant, which has its own bucket names. The name of a tenant cannot contain `-`.
 fn user(bucket: &Name) -> String {
-    format!("blixard.{bucket}")
+    let tenant = bucket
+        .qualifier()
+        .map(|it| format!("{}$", it.replace('-', "_")));
+    format!("{}blixard.{}", tenant.unwrap_or_default(), bucket.local())
 }

@@ -227,7 +227,7 @@ impl Cluster {
     }
 
     async fn replicate(&self, id: Option<String>, command: Change) -> Result<Done, AskError> {
-        if command.schema() > self.replica.look(|state| state.schema) {
+        if !command.is_supported(self.replica.look(|state| state.schema)) {
             return Err(AskError::TooNew);
         }
         let request = Entry {

@@ -48,7 +48,7 @@ fn files(
     settings: &VmSettings,
     network_changes: Option<u32>,
 ) -> [(&'static str, String); 6] {
-    let hostname = settings.hostname.as_ref().unwrap_or(name);
+    let hostname = settings.hostname.as_ref().unwrap_or(name).local();
     // Editors on Windows add both, and either hides the `#cloud-config` or `#!` line.
     let user_data = settings
         .user_data

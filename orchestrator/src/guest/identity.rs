@@ -63,7 +63,7 @@ fn command(state: &State, name: &Name) -> Option<Vec<String>> {
         .get(name)
         .filter(|it| it.guest.needs_identity)?
         .guest;
-    let mut command = ["sh", "-ec", SCRIPT, "sh", name.as_str()]
+    let mut command = ["sh", "-ec", SCRIPT, "sh", name.local()]
         .map(str::to_owned)
         .to_vec();
     if let Some((network, address)) = guest

@@ -17,7 +17,7 @@ else
 fi
 [ "$mode" = rw ] || mount -o remount,bind,ro "$PWD/$tag"
 if "$virtiofsd" --help 2>&1 | grep -q -- --shared-dir; then
-    set -- --socket-path="$tag.sock" --shared-dir "$PWD/$tag" --modcaps=-mknod:-setfcap
+    set -- --socket-path="$tag.sock" --shared-dir "$PWD/$tag" --modcaps=-mknod:-setfcap:-fsetid
     [ "$cache" = auto ] || set -- "$@" --cache never
     # crosvm asks the server for the tag.
     if "$virtiofsd" --help | grep -q -- --tag; then set -- "$@" --tag "$tag"; fi
@@ -25,7 +25,7 @@ else
     # QEMU's older virtiofsd locks a file below /run that is named after the socket.
     mount -t tmpfs tmpfs /run
     mount --no-canonicalize --bind -o X-mount.mkdir "$tag" /run/share
-    set -- --socket-path="$tag.sock" -o "source=/run/share,cache=$cache" -o modcaps=-mknod:-setfcap --rlimit-nofile=0
+    set -- --socket-path="$tag.sock" -o "source=/run/share,cache=$cache" -o modcaps=-mknod:-setfcap:-fsetid --rlimit-nofile=0
 fi
 [ "$cache" = none ] || exec "$virtiofsd" "$@"
 "$virtiofsd" "$@"

@@ -112,7 +112,8 @@ fn reply(state: &State, bridge: &Bridge, request: &Message) -> Option<Message> {
                     .hostname
                     .as_ref()
                     .unwrap_or(&vm.spec.name)
-                    .to_string(),
+                    .local()
+                    .to_owned(),
             ),
         ]);
     }

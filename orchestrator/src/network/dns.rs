@@ -22,7 +22,7 @@ use tokio::time::timeout;
 use super::host;
 use super::plan::Bridge;
 use crate::cluster::raft::Cluster;
-use crate::state::{Endpoints, State};
+use crate::state::{Endpoints, Kind, State};
 
 const PORT: u16 = 53;
 const TTL_S: u32 = 1;
@@ -168,7 +168,7 @@ fn lookup(state: &State, bridge: &Bridge, name: &hickory_proto::rr::Name, choice
             .networks
             .get(&bridge.network)
             .and_then(|it| it.vms.get(&reverse.addr()));
-        let target = vm.and_then(|vm| format!("{vm}.{}.", bridge.domain()).parse().ok());
+        let target = vm.and_then(|vm| format!("{}.{}.", vm.local(), bridge.domain()).parse().ok());
         return target.map_or(Lookup::Missing, |it| {
             Lookup::Found(vec![RData::PTR(PTR(it))])
         });
@@ -200,15 +200,18 @@ fn lookup(state: &State, bridge: &Bridge, name: &hickory_proto::rr::Name, choice
 /// A service with members in this network hides a VM of the same name.
 fn addresses(state: &State, network: &Name, name: &Name) -> Option<Vec<Ipv4Addr>> {
     let is_member = |vm: &&crate::state::Vm| vm.guest.settings.network.as_ref() == Some(network);
+    let namespace = state.home(Kind::Network, network);
+    let [service, vm] =
+        [Kind::Service, Kind::Vm].map(|kind| state.key_for(Some(&namespace), kind, name, u64::MAX));
     let mut members = state
         .services
-        .get(name)
+        .get(&service)
         .into_iter()
         .flat_map(|it| state.members(it))
         .filter(is_member)
         .peekable();
     let vms = match (members.peek().is_some(), Endpoints::of(members)) {
-        (false, _) => vec![state.vms.get(name).filter(is_member)?],
+        (false, _) => vec![state.vms.get(&vm).filter(is_member)?],
         (true, Endpoints::Ready(vms)) => vms,
         (true, Endpoints::Starting(vm) | Endpoints::Asleep(vm)) => vec![vm],
         (true, Endpoints::None) => Vec::new(),

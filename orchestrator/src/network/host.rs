@@ -143,3 +143,17 @@ pub(super) fn bind(device: &str, kind: Type, address: SocketAddr) -> io::Result<
     socket.bind(&address.into())?;
     Ok(socket)
 }
+
+/// The addresses that the daemon's user is connected to, such as those of the store and of Ceph.
+pub(crate) fn peers() -> Vec<Ipv4Addr> {
+    const ESTABLISHED: &str = "01";
+    let table = std::fs::read_to_string("/proc/net/tcp").unwrap_or_default();
+    let user = rustix::process::geteuid().as_raw().to_string();
+    let peers = table.lines().filter_map(|line| {
+        let fields = Vec::from_iter(line.split_whitespace());
+        let address = u32::from_str_radix(fields.get(2)?.split_once(':')?.0, 16).ok()?;
+        (*fields.get(3)? == ESTABLISHED && *fields.get(7)? == user)
+            .then(|| u32::from_be(address).into())
+    });
+    peers.collect()
+}

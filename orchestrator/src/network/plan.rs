@@ -88,7 +88,7 @@ impl Bridge {
     }
 
     pub(super) fn domain(&self) -> String {
-        format!("{}.internal", self.network)
+        format!("{}.internal", self.network.local())
     }
 }
 

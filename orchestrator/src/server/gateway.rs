@@ -1,12 +1,12 @@
-//! Authenticates, rate-limits, authorizes and audits every request to the public API, by the rules in the catalog.
+//! Authenticates, rate-limits, authorizes and audits every request to the API, by its operation's rules.
 
-mod lists;
 mod rate_limiter;
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::{Body, Bytes};
-use axum::extract::{FromRequestParts as _, MatchedPath, Query, RawPathParams, Request, State};
+use axum::extract::{FromRequestParts as _, Query, RawPathParams, Request, State};
 use axum::http::request::Parts;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::middleware::Next;
@@ -14,9 +14,10 @@ use axum::response::{IntoResponse as _, Response};
 use blixard_api::function::FunctionRef;
 use blixard_api::image::ImageRef;
 use blixard_api::model::Name;
+use blixard_api::namespace::localize_text;
 use serde::Deserialize;
 
-use super::catalog::{Operation, Output, Scope};
+use super::operation::{Access, Scope};
 use crate::metrics::METRICS;
 use crate::service::{ApiError, Caller, Node};
 use crate::state::{Kind, ResourceError};
@@ -24,21 +25,52 @@ use rate_limiter::RateLimiter;
 
 const BODY_BYTES_MAX: usize = 2 << 20;
 const ANONYMOUS_BYTES_MAX: usize = 16 << 10;
+const ERROR_BYTES_MAX: usize = 64 << 10;
+const REVOCATION_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const BODY_WAIT_MAX: Duration = Duration::from_secs(30);
 pub(super) const REQUEST_ID_BYTES_MAX: usize = 256;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Trust {
+pub(crate) enum Trust {
     /// The file permissions of the node's socket make every client an admin.
     Socket,
     Token,
+    /// Another node, which has run these checks on the request that it forwards.
+    Peer,
 }
 
 #[derive(Clone)]
 pub(super) struct Gateway {
-    node: Node,
+    pub(super) node: Node,
     trust: Trust,
     limiter: RateLimiter,
+}
+
+/// The key of the resource in a request's path.
+#[derive(Clone, Debug)]
+pub(super) struct Key(pub(super) Name);
+
+/// The token of a request, for a session that outlasts its checks.
+#[derive(Clone)]
+pub(super) struct Credential {
+    gateway: Arc<Gateway>,
+    secret: String,
+}
+
+impl Credential {
+    /// Returns once the token is revoked or has expired.
+    pub(super) async fn ended(self) {
+        while self
+            .gateway
+            .node
+            .cluster
+            .known()
+            .look(|state| Caller::with_secret(state, &self.secret))
+            .is_some()
+        {
+            tokio::time::sleep(REVOCATION_CHECK_INTERVAL).await;
+        }
+    }
 }
 
 #[derive(Deserialize)]
@@ -49,11 +81,14 @@ struct Parameters {
 }
 
 pub(super) async fn handle(
-    State(gateway): State<std::sync::Arc<Gateway>>,
+    State((gateway, access)): State<(Arc<Gateway>, Access)>,
     request: Request,
     next: Next,
 ) -> Response {
-    let mut response = Box::pin(gateway.serve(request, next)).await.into_response();
+    let is_public = gateway.trust != Trust::Peer;
+    let mut response = Box::pin(gateway.serve(access, request, next))
+        .await
+        .into_response();
     match response.status() {
         StatusCode::UNAUTHORIZED => drop(
             response
@@ -65,16 +100,18 @@ pub(super) async fn handle(
         }
         _ => {}
     }
-    METRICS
-        .api_requests
-        .get_or_create(&[("code", response.status().as_u16())])
-        .inc();
+    if is_public {
+        METRICS
+            .api_requests
+            .get_or_create(&[("code", response.status().as_u16())])
+            .inc();
+    }
     response
 }
 
 /// gRPC reads a whole message before the gateway sees it. Without a token, allow only enough for health and reflection.
 pub(super) async fn limit_anonymous(
-    State(gateway): State<std::sync::Arc<Gateway>>,
+    State(gateway): State<Arc<Gateway>>,
     mut request: Request,
     next: Next,
 ) -> Response {
@@ -102,32 +139,30 @@ fn bearer(headers: &axum::http::HeaderMap) -> Option<&str> {
 }
 
 impl Gateway {
-    pub(super) fn new(node: Node, trust: Trust) -> Self {
-        Self {
+    pub(super) fn new(node: Node, trust: Trust) -> Arc<Self> {
+        Arc::new(Self {
             node,
             trust,
             limiter: RateLimiter::default(),
-        }
+        })
     }
 
     async fn serve(
-        self: std::sync::Arc<Self>,
+        self: Arc<Self>,
+        access: Access,
         request: Request,
         next: Next,
     ) -> Result<Response, ApiError> {
         let (mut parts, body) = request.into_parts();
-        let operation = parts
-            .extensions
-            .get::<MatchedPath>()
-            .and_then(|it| Operation::find(parts.method.as_str(), it.as_str()));
-        let operation = operation.ok_or_else(|| {
-            ApiError(
-                StatusCode::METHOD_NOT_ALLOWED,
-                "this path does not support the method; see /openapi.json".to_owned(),
-            )
-        })?;
-        let caller = self.identify(&parts, operation).await?;
+        let caller = self.identify(&parts, access.scope).await?;
         parts.extensions.insert(caller.clone());
+        if let Some(secret) = bearer(&parts.headers).filter(|_| self.trust == Trust::Token) {
+            let credential = Credential {
+                gateway: Arc::clone(&self),
+                secret: secret.to_owned(),
+            };
+            parts.extensions.insert(credential);
+        }
         // The request IDs of different namespaces must not collide.
         if let (Some(namespace), Some(query)) = (&caller.token.namespace, parts.uri.query()) {
             let pairs = Vec::from_iter(query.split('&').map(|it| {
@@ -141,44 +176,37 @@ impl Gateway {
                 .parse()
                 .map_err(ApiError::invalid)?;
         }
-        if !operation.is_audited {
-            Box::pin(self.authorize(&mut parts, operation, &caller, &[])).await?;
-            let request = Request::from_parts(parts, body);
-            return match operation.response {
-                Output::Page(_) => {
-                    lists::respond(&self.node, &caller, operation.scope, request, next).await
-                }
-                _ => Ok(next.run(request).await),
-            };
+        if !access.is_audited {
+            Box::pin(self.authorize(&mut parts, access, &caller)).await?;
+            return Ok(reword(next.run(Request::from_parts(parts, body)).await, &caller).await);
         }
         let body = read_body(body).await?;
-        // A client that disconnects must not escape the audit log.
+        // A client that disconnects must neither interrupt a change nor escape the audit log.
         let audited = tokio::spawn(Box::pin(async move {
             let request = format!("{} {}", parts.method, parts.uri.path());
-            let response =
-                match Box::pin(self.authorize(&mut parts, operation, &caller, &body)).await {
-                    Ok(()) => {
+            let (actor, response) =
+                match Box::pin(self.authorize(&mut parts, access, &caller)).await {
+                    Ok(actor) => (
+                        actor,
                         next.run(Request::from_parts(parts, body.clone().into()))
-                            .await
-                    }
-                    Err(error) => error.into_response(),
+                            .await,
+                    ),
+                    Err(error) => (caller.clone(), error.into_response()),
                 };
-            self.node.audit(
-                &caller,
-                request,
-                if operation.route.contains("/secrets/") {
+            if !caller.is_peer {
+                let body: &[u8] = if request.contains("/secrets/") {
                     &[]
                 } else {
                     &body
-                },
-                response.status(),
-            );
-            response
+                };
+                self.node.audit(&actor, request, body, response.status());
+            }
+            reword(response, &caller).await
         }));
         audited.await.map_err(ApiError::internal)
     }
 
-    async fn identify(&self, parts: &Parts, operation: &Operation) -> Result<Caller, ApiError> {
+    async fn identify(&self, parts: &Parts, scope: Scope) -> Result<Caller, ApiError> {
         let mut caller = match self.trust {
             Trust::Socket => match bearer(&parts.headers)
                 .and_then(|it| it.strip_prefix(blixard_api::access::OPERATOR_OF))
@@ -188,7 +216,11 @@ impl Gateway {
                 }
                 None => Caller::local(),
             },
-            Trust::Token => self.authenticate(parts, operation).await?,
+            Trust::Peer => Caller {
+                is_peer: true,
+                ..Caller::local()
+            },
+            Trust::Token => self.authenticate(parts, scope).await?,
         };
         let Query(query) =
             Query::<Parameters>::try_from_uri(&parts.uri).map_err(ApiError::invalid)?;
@@ -208,12 +240,14 @@ impl Gateway {
                     "this token is only for namespace `{own}`"
                 )));
             }
-            (None, Some(namespace))
-                if !matches!(operation.scope, Scope::Cluster | Scope::Diagnostics) =>
-            {
-                self.node
-                    .read(|state| state.require(Kind::Namespace, &namespace))
-                    .await??;
+            (None, Some(namespace)) => {
+                let exists =
+                    |state: &crate::state::State| state.require(Kind::Namespace, &namespace);
+                if !matches!(scope, Scope::Cluster | Scope::Diagnostics)
+                    && self.node.cluster.known().look(exists).is_err()
+                {
+                    self.node.read(exists).await??;
+                }
                 caller.namespace = Some(namespace);
             }
             _ => {}
@@ -222,9 +256,9 @@ impl Gateway {
     }
 
     /// The read is linearizable, so a revocation takes effect on all nodes at once.
-    async fn authenticate(&self, parts: &Parts, operation: &Operation) -> Result<Caller, ApiError> {
+    async fn authenticate(&self, parts: &Parts, scope: Scope) -> Result<Caller, ApiError> {
         let refused = || {
-            ApiError(StatusCode::UNAUTHORIZED, "the token is missing, expired or revoked; get one from `blixard token create`, and run `blixard login`".to_owned())
+            ApiError::new(StatusCode::UNAUTHORIZED, "the token is missing, expired or revoked; get one from `blixard token create`, and run `blixard login`".to_owned())
         };
         let secret = bearer(&parts.headers).ok_or_else(refused)?;
         let known = self
@@ -235,7 +269,7 @@ impl Gateway {
         self.limiter
             .admit(known.as_ref().map(|it| &it.token.name))?;
         match known {
-            Some(caller) if operation.scope == Scope::Diagnostics => Ok(caller),
+            Some(caller) if scope == Scope::Diagnostics => Ok(caller),
             _ => self
                 .node
                 .read(|state| Caller::with_secret(state, secret))
@@ -244,81 +278,52 @@ impl Gateway {
         }
     }
 
+    /// Returns the caller in the namespace of the resource that the path names.
     async fn authorize(
         &self,
         parts: &mut Parts,
-        operation: &Operation,
+        access: Access,
         caller: &Caller,
-        body: &[u8],
-    ) -> Result<(), ApiError> {
-        let (token, known) = (&caller.token, self.node.cluster.known());
-        if token.role < operation.role {
-            return Err(ApiError::forbidden(format!(
-                "this needs the role {}, but token `{}` has the role {}",
-                operation.role, token.name, token.role
-            )));
-        }
-        if matches!(operation.scope, Scope::Cluster | Scope::Diagnostics)
-            && token.namespace.is_some()
-        {
+    ) -> Result<Caller, ApiError> {
+        let known = self.node.cluster.known();
+        caller.require_role(access.role)?;
+        let is_for_cluster = matches!(access.scope, Scope::Cluster | Scope::Diagnostics);
+        if is_for_cluster && caller.token.namespace.is_some() {
             return Err(ApiError::forbidden(
                 "this concerns the whole cluster, and needs a token without a namespace",
             ));
         }
-        if operation.is_audited
-            && operation.scope != Scope::Cluster
-            && known.look(|state| state.operations.is_fenced)
-        {
+        let is_for_workload = !is_for_cluster
+            && !matches!(access.scope, Scope::Object(it) if !it.info().is_namespaced);
+        if access.is_audited && is_for_workload && known.look(|state| state.operations.is_fenced) {
             return Err(ResourceError::Fenced.into());
         }
-        let name = path_name(parts, operation.scope).await?;
-        if let (Scope::Object(kind), Some(_)) = (operation.scope, &caller.namespace) {
-            let name = name
-                .as_ref()
-                .ok_or_else(|| ApiError::invalid("the name in the path is invalid"))?;
-            known
-                .look(|state| caller.sees(state, kind, name))
-                .then_some(())
-                .ok_or_else(|| ResourceError::NotFound(kind, name.clone()))?;
+        if access.scope != Scope::Diagnostics {
+            self.node.wait_until_ready().await?;
         }
-        let Some(inspect) = operation.inspect else {
-            return Ok(());
+        let Scope::Object(kind) = access.scope else {
+            return Ok(caller.clone());
         };
-        self.node.wait_until_ready().await?;
-        let footprint = match self
-            .node
-            .read(|state| inspect(state, name.as_ref(), body))
-            .await?
+        let name = path_name(parts, kind).await?;
+        let key = self.node.locate(caller, kind, &name).await?;
+        // The retry of a delete has to get the result of its first attempt.
+        let may_be_retry = parts
+            .uri
+            .query()
+            .is_some_and(|it| it.contains("request_id="));
+        if caller.namespace.is_some()
+            && !may_be_retry
+            && !known.look(|state| state.exists(kind, &key))
         {
-            Ok(footprint) => footprint,
-            // The handler reports it.
-            Err(_) if self.trust == Trust::Socket && caller.is_admin() => return Ok(()),
-            Err(error) => {
-                return Err(ApiError(
-                    StatusCode::UNPROCESSABLE_ENTITY,
-                    error.to_string(),
-                ));
-            }
-        };
-        if !caller.is_admin() {
-            known.look(|state| caller.check(state, &footprint))?;
-            self.node
-                .check_adoption(
-                    &footprint,
-                    operation
-                        .route
-                        .ends_with("/volumes")
-                        .then(|| self.node.requested_backing(body))
-                        .flatten(),
-                )
-                .await?;
+            return Err(ResourceError::NotFound(kind, name).into());
         }
-        self.node.claim(caller, footprint).await
+        parts.extensions.insert(Key(key.clone()));
+        Ok(known.look(|state| caller.beside(state, kind, &key)))
     }
 }
 
 /// The first path parameter, parsed as the handler parses it.
-async fn path_name(parts: &mut Parts, scope: Scope) -> Result<Option<Name>, ApiError> {
+async fn path_name(parts: &mut Parts, kind: Kind) -> Result<Name, ApiError> {
     let parameters = RawPathParams::from_request_parts(parts, &())
         .await
         .map_err(ApiError::invalid)?;
@@ -332,24 +337,61 @@ async fn path_name(parts: &mut Parts, scope: Scope) -> Result<Option<Name>, ApiE
             "a name in the path has a reserved character",
         ));
     }
-    Ok(parameters.iter().next().and_then(|(_, text)| match scope {
-        Scope::Object(Kind::Image) => Some(text.parse::<ImageRef>().ok()?.name),
-        Scope::Object(Kind::Function) => Some(text.parse::<FunctionRef>().ok()?.name),
-        _ => text.parse().ok(),
-    }))
+    let text = parameters.iter().next().map_or("", |it| it.1);
+    if kind == Kind::Image {
+        text.parse::<ImageRef>()
+            .map(|it| it.name)
+            .map_err(ApiError::invalid)
+    } else if parts.uri.path().ends_with("/invocations") {
+        text.parse::<FunctionRef>()
+            .map(|it| it.name)
+            .map_err(ApiError::not_found)
+    } else {
+        text.parse().map_err(ApiError::invalid)
+    }
 }
 
 async fn read_body(body: Body) -> Result<Bytes, ApiError> {
     match tokio::time::timeout(BODY_WAIT_MAX, axum::body::to_bytes(body, BODY_BYTES_MAX)).await {
         Ok(read) => read.map_err(|error| {
-            ApiError(
+            ApiError::new(
                 StatusCode::PAYLOAD_TOO_LARGE,
                 format!("cannot read a body of at most 2 MiB: {error}"),
             )
         }),
-        Err(_) => Err(ApiError(
+        Err(_) => Err(ApiError::new(
             StatusCode::REQUEST_TIMEOUT,
             "the body did not arrive within 30 s".to_owned(),
         )),
     }
+}
+
+/// Removes the caller's own namespace from the keys in an error.
+async fn reword(response: Response, caller: &Caller) -> Response {
+    match (response.extensions().get::<ApiError>(), &caller.namespace) {
+        (Some(error), Some(namespace)) => ApiError {
+            message: localize_text(&error.message, namespace),
+            ..*error
+        }
+        .into_response(),
+        _ => as_json_error(response).await,
+    }
+}
+
+/// axum rejects a malformed request in plain text. Clients look for the cause in the JSON error.
+async fn as_json_error(response: Response) -> Response {
+    let content_type = response.headers().get(header::CONTENT_TYPE);
+    let is_text = content_type.is_some_and(|it| it.as_bytes().starts_with(b"text/plain"));
+    let status = response.status();
+    if !status.is_client_error() || !is_text {
+        return response;
+    }
+    let body = axum::body::to_bytes(response.into_body(), ERROR_BYTES_MAX)
+        .await
+        .unwrap_or_default();
+    let text = String::from_utf8_lossy(&body);
+    let cause =
+        text.trim_start_matches("Failed to deserialize the JSON body into the target type: ");
+    let cause = cause.split(" at line 1 column ").next().unwrap_or(cause);
+    ApiError::new(status, cause.to_owned()).into_response()
 }

@@ -20,8 +20,8 @@ use axum::Router;
 use blixard_api::function::{FunctionRef, PAYLOAD_BYTES_MAX};
 use blixard_api::model::Name;
 use hyper::Method;
-use serde_json::{Value, json};
-use tonic::{Code, Request, Response, Status};
+use serde_json::Value;
+use tonic::{Request, Response, Status};
 
 use crate::cluster::raft::Cluster;
 use proto::blixard_server::{Blixard, BlixardServer};
@@ -86,22 +86,11 @@ impl Blixard for Adapter {
         let (session, request) = Session::open(&self.api, request)?;
         let (path, body) = (collection(&request.kind)?, parse::<Value>(&request.json)?);
         let name: Name = parse(body["name"].as_str().unwrap_or_default())?;
-        let own = format!("{path}/{name}");
-        let done = match request.kind.as_str() {
-            "secret" => session.json(Method::PUT, &own, &body["value"]).await?,
-            "vm" if session
-                .find("vm", &name)
-                .await
-                .is_err_and(|it| it.code() == Code::NotFound) =>
-            {
-                session.json(Method::POST, &path, &body).await?
-            }
-            "vm" => session.json(Method::PUT, &own, &body).await?,
-            _ => session.json(Method::PUT, &path, &body).await?,
-        };
+        let done = session.json(Method::PUT, &path, &body).await?;
         Ok(Response::new(Resource {
             name: name.into(),
             json: done.to_string(),
+            ..Resource::default()
         }))
     }
 
@@ -124,7 +113,10 @@ impl Blixard for Adapter {
             }
         );
         if !request.page_token.is_empty() {
-            query += &format!("&cursor={}", parse::<Name>(&request.page_token)?);
+            query += &format!(
+                "&cursor={}",
+                parse::<blixard_api::image::ImageRef>(&request.page_token)?
+            );
         }
         session.list(&request.kind, &query).await.map(Response::new)
     }
@@ -136,21 +128,11 @@ impl Blixard for Adapter {
             collection(&request.kind)?,
             parse::<blixard_api::image::ImageRef>(&request.name)?
         );
-        let done = match request.kind.as_str() {
-            "vm" => {
-                session
-                    .json(
-                        Method::POST,
-                        &format!("{path}/want"),
-                        &json!({"wanted": "deleted"}),
-                    )
-                    .await?
-            }
-            _ => session.json(Method::DELETE, &path, &Value::Null).await?,
-        };
+        let done = session.json(Method::DELETE, &path, &Value::Null).await?;
         Ok(Response::new(Resource {
             name: request.name,
             json: done.to_string(),
+            ..Resource::default()
         }))
     }
 
@@ -190,27 +172,16 @@ impl Blixard for Adapter {
 }
 
 fn collection(kind: &str) -> Result<String> {
-    const KINDS: [&str; 12] = [
-        "vm",
-        "deployment",
-        "volume",
-        "network",
-        "service",
-        "ingress",
-        "bucket",
-        "function",
-        "image",
-        "secret",
-        "node",
-        "event",
-    ];
-    match kind {
-        "ingress" => Ok("/v1/ingresses".to_owned()),
-        _ if KINDS.contains(&kind) => Ok(format!("/v1/{kind}s")),
-        _ => Err(Status::invalid_argument(format!(
-            "`kind` must be one of {}",
-            KINDS.join(", ")
-        ))),
+    match blixard_api::resource::KindInfo::find(kind) {
+        Some(info) => Ok(info.path()),
+        None if ["node", "event"].contains(&kind) => Ok(format!("/v1/{kind}s")),
+        None => {
+            let names = Vec::from_iter(blixard_api::kinds::ALL.iter().map(|it| it.name));
+            Err(Status::invalid_argument(format!(
+                "`kind` must be one of {}, node, event",
+                names.join(", ")
+            )))
+        }
     }
 }
 

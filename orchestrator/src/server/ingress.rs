@@ -120,13 +120,16 @@ impl Ingress {
 impl Connection {
     async fn respond(self: Arc<Self>, request: Request<Incoming>) -> Result<Response, Infallible> {
         let started = tokio::time::Instant::now();
-        let response = self
-            .proxy(request)
-            .await
-            .unwrap_or_else(|ApiError(status, why)| {
+        let response = self.proxy(request).await.unwrap_or_else(
+            |ApiError {
+                 status,
+                 message: why,
+                 ..
+             }| {
                 let retry = matches!(status.as_u16(), 429 | 503).then_some([(RETRY_AFTER, "1")]);
                 (status, retry, format!("{why}\n")).into_response()
-            });
+            },
+        );
         crate::metrics::METRICS
             .ingress
             .get_or_create(&[("code", response.status().as_u16())])

@@ -17,16 +17,9 @@ use tokio::net::TcpListener;
 
 use crate::functions::triggers::http;
 use crate::functions::{Event, Head, InvokeError};
-use crate::service::{ApiError, Node};
+use crate::service::{ApiError, Caller, Node};
 
 const BODY_WAIT_MAX: Duration = Duration::from_secs(120);
-
-pub(super) fn routes() -> Router<Node> {
-    Router::new().route(
-        "/2015-03-31/functions/{name}/invocations",
-        axum::routing::post(invoke),
-    )
-}
 
 /// Serves only the Invoke call. The access key ID works as a bearer token, and signatures are not checked.
 pub(crate) async fn serve(listener: TcpListener, node: Node, access_key: Option<SecretValue>) {
@@ -35,7 +28,12 @@ pub(crate) async fn serve(listener: TcpListener, node: Node, access_key: Option<
             "this endpoint supports only Invoke; manage functions with `blixard fn`",
         ))
     };
-    let routes = routes()
+    let routes = Router::new()
+        .route(
+            "/2015-03-31/functions/{name}/invocations",
+            axum::routing::post(invoke),
+        )
+        .layer(axum::Extension(Caller::local()))
         .fallback(unsupported)
         .layer(middleware::from_fn_with_state(access_key, authorize))
         .with_state(node);
@@ -61,20 +59,21 @@ async fn authorize(
         && !request.headers().contains_key("origin")
     {
         true => next.run(request).await,
-        false => error_response(ApiError(
+        false => error_response(ApiError::new(
             StatusCode::FORBIDDEN,
             "use the node's `functions.lambda_access_key` as the access key ID".to_owned(),
         )),
     }
 }
 
-async fn invoke(
+pub(super) async fn invoke(
     node: State<Node>,
+    caller: axum::Extension<Caller>,
     name: Path<String>,
     query: Query<BTreeMap<String, String>>,
-    headers: HeaderMap,
-    body: Body,
+    request: Request,
 ) -> Response {
+    let (parts, body) = request.into_parts();
     // The qualifier must not turn the name into the ARN of another function.
     if query
         .get("Qualifier")
@@ -85,21 +84,23 @@ async fn invoke(
     let name = query
         .get("Qualifier")
         .map_or(name.0.clone(), |it| format!("{}:{it}", name.0));
-    Box::pin(try_invoke(&node, &name, &headers, body))
+    Box::pin(try_invoke(&node, &caller, &name, &parts.headers, body))
         .await
         .unwrap_or_else(error_response)
 }
 
 async fn try_invoke(
     node: &Node,
+    caller: &Caller,
     name: &str,
     headers: &HeaderMap,
     body: Body,
 ) -> Result<Response, ApiError> {
-    let event = Event::new(
-        name.parse().map_err(ApiError::not_found)?,
-        read_body(body).await?,
-    )?;
+    let mut function: FunctionRef = name.parse().map_err(ApiError::not_found)?;
+    function.name = node
+        .locate(caller, crate::state::Kind::Function, &function.name)
+        .await?;
+    let event = Event::new(function, read_body(body).await?)?;
     let (runner, id) = (
         &node.functions.runner,
         [("x-amzn-requestid", event.id.clone())],
@@ -190,7 +191,7 @@ async fn read_body(body: Body) -> Result<Bytes, ApiError> {
     let read = tokio::time::timeout(BODY_WAIT_MAX, reading)
         .await
         .map_err(|_late| {
-            ApiError(
+            ApiError::new(
                 StatusCode::REQUEST_TIMEOUT,
                 "the body did not arrive within 120 s".to_owned(),
             )
@@ -210,7 +211,11 @@ fn details(event: &Event, head: &Head) -> [(&'static str, String); 3] {
 }
 
 /// An error in the form that AWS clients parse.
-fn error_response(ApiError(status, message): ApiError) -> Response {
+fn error_response(
+    ApiError {
+        status, message, ..
+    }: ApiError,
+) -> Response {
     let kind = match status.as_u16() {
         400 => "InvalidRequestContentException",
         403 => "AccessDeniedException",

@@ -1,111 +1,148 @@
-//! Generates the OpenAPI document from the catalog.
+//! Describes operations in OpenAPI.
 
-use std::collections::BTreeMap;
-
-use blixard_api::requests::LogCursor;
+use axum::http::Method;
+use blixard_api::error::ErrorCode;
 use serde_json::{Value, json};
-use utoipa::ToSchema;
+use utoipa::openapi::extensions::Extensions;
+use utoipa::openapi::path::{OperationBuilder, Parameter, ParameterBuilder, ParameterIn};
+use utoipa::openapi::request_body::RequestBodyBuilder;
+use utoipa::openapi::{
+    self, Array, Content, Info, OpenApi, Paths, Ref, RefOr, Required, ResponseBuilder,
+};
+use utoipa::{PartialSchema as _, ToSchema};
 
-use super::catalog::{OPERATIONS, Operation, Output};
-use crate::service::ListOptions;
+use super::operation::{Operation, Output};
 
-const NAME_PATTERN: &str = "^[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?$";
+const NAME_PATTERN: &str =
+    "^[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?(__[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?)?$";
+const JSON: &str = "application/json";
 
-type Components = Vec<(String, utoipa::openapi::RefOr<utoipa::openapi::Schema>)>;
+type Components = Vec<(String, RefOr<openapi::Schema>)>;
+
 /// Returns a schema, and collects those that it refers to.
-pub(super) type Schema = fn(&mut Components) -> Value;
+pub(super) type Schema = fn(&mut Components) -> RefOr<openapi::Schema>;
 
-pub(super) fn of<T: ToSchema>(components: &mut Components) -> Value {
+pub(super) fn of<T: ToSchema>(components: &mut Components) -> RefOr<openapi::Schema> {
     T::schemas(components);
-    json!(T::schema())
+    T::schema()
 }
 
-pub(super) fn list<T: ToSchema>(components: &mut Components) -> Value {
-    json!({"type": "array", "items": of::<T>(components)})
+pub(super) fn list<T: ToSchema>(components: &mut Components) -> RefOr<openapi::Schema> {
+    Array::new(of::<T>(components)).into()
 }
 
-pub(super) fn document() -> Value {
-    let (mut paths, mut components) = (json!({}), Components::new());
-    for operation in OPERATIONS {
-        let (methods, path) = operation.methods_and_path();
-        for method in methods {
-            paths[path][method.to_lowercase()] = describe(operation, method, &mut components);
-        }
-    }
-    let mut schemas = json!(BTreeMap::from_iter(components));
-    schemas["Name"]["pattern"] = NAME_PATTERN.into();
-    let mut document = json!({"openapi": "3.1.0", "info": {"title": "Blixard", "version": env!("CARGO_PKG_VERSION")}, "paths": paths});
-    document["components"] = json!({"schemas": schemas, "securitySchemes": {"token": {"type": "http", "scheme": "bearer"}}});
-    document["security"] = json!([{"token": []}]);
-    allow_more_fields(&mut document);
-    document
+/// The document without any operation.
+pub(super) fn base() -> OpenApi {
+    OpenApi::new(
+        Info::new("Blixard", env!("CARGO_PKG_VERSION")),
+        Paths::new(),
+    )
 }
 
-fn describe(operation: &Operation, method: &str, components: &mut Components) -> Value {
-    let content = |schema: Value| json!({"application/json": {"schema": schema}});
-    let mut responses = match operation.response {
-        Output::Json(schema) | Output::Page(schema) => {
-            json!({"200": {"description": "Success", "content": content(schema(components))}})
-        }
-        Output::Bytes => json!({"2XX": {"description": "Success", "content": {"*/*": {}}}}),
-        Output::Upgrade => {
-            json!({"101": {"description": "A byte stream, after `Upgrade: blixard-bytes`"}})
-        }
+pub(super) fn describe(operation: &Operation) -> (Components, Paths) {
+    let mut components = Components::new();
+    let response = |description| ResponseBuilder::new().description(description);
+    let (status, success) = match operation.response {
+        Output::Json(schema) => (
+            "200",
+            response("Success").content(JSON, Content::new(Some(schema(&mut components)))),
+        ),
+        Output::Bytes => (
+            "2XX",
+            response("Success").content("*/*", Content::default()),
+        ),
+        Output::Upgrade => (
+            "101",
+            response("A byte stream, after `Upgrade: blixard-bytes`"),
+        ),
     };
-    let error = json!({"type": "object", "properties": {"error": {"type": "object", "properties": {"message": {"type": "string"}}}}});
-    responses["default"] = json!({"description": "Error", "content": content(error)});
-    let mut described = json!({"summary": operation.summary, "x-role": operation.role, "parameters": parameters(operation, method, components), "responses": responses});
-    if let Some(schema) = operation.request {
-        described["requestBody"] =
-            json!({"required": true, "content": content(schema(components))});
-    }
-    described
+    let body = operation.request.map(|schema| {
+        RequestBodyBuilder::new()
+            .required(Some(Required::True))
+            .content(JSON, Content::new(Some(schema(&mut components))))
+            .build()
+    });
+    let described = OperationBuilder::new()
+        .summary(Some(&operation.summary))
+        .extensions(Some(Extensions::from_iter([(
+            "x-role",
+            json!(operation.access.role),
+        )])))
+        .parameters(Some(parameters(operation, &mut components)))
+        .request_body(body)
+        .response(status, success)
+        .response(
+            "default",
+            response("Error").content(JSON, Content::new(Some(Ref::from_schema_name("Error")))),
+        );
+    let method = serde_json::from_value(operation.method.as_str().to_lowercase().into())
+        .expect("a standard method");
+    let mut paths = Paths::new();
+    paths.add_path_operation(&operation.path, vec![method], described);
+    (components, paths)
 }
 
-fn parameters(operation: &Operation, method: &str, components: &mut Components) -> Vec<Value> {
-    let (path, name) = (
-        operation.methods_and_path().1,
-        json!({"$ref": "#/components/schemas/Name"}),
-    );
-    let mut query = match (method, path, operation.response) {
-        (_, _, Output::Page(_)) => of::<ListOptions>(components)["properties"].take(),
-        (_, "/v1/vms/{name}/log-tail", _) => of::<LogCursor>(components)["properties"].take(),
-        ("GET", "/v1/vms/{name}", _) => json!({"after": {"type": "integer", "minimum": 0}}),
-        ("GET", ..) => json!({}),
-        _ => {
-            json!({"request_id": {"type": "string", "maxLength": super::gateway::REQUEST_ID_BYTES_MAX}, "replace_settings": {"type": "boolean"}})
-        }
-    };
-    match (method, path) {
-        ("POST", "/v1/vms/{name}/want") | ("DELETE", "/v1/volumes/{name}") => {
-            query["purge"] = json!({"type": "boolean"});
-        }
-        ("DELETE", "/v1/recovery-points/{id}") => query["backups"] = json!({"type": "boolean"}),
-        _ => {}
+fn parameters(operation: &Operation, components: &mut Components) -> Vec<Parameter> {
+    let name = || RefOr::from(Ref::from_schema_name("Name"));
+    let mut query = vec![("namespace".to_owned(), name())];
+    if let Some(RefOr::T(openapi::Schema::Object(fields))) =
+        operation.query.map(|it| it(components))
+    {
+        query.extend(fields.properties);
     }
-    query["namespace"] = name.clone();
-    let in_path = path
+    if operation.method != Method::GET {
+        let id = openapi::ObjectBuilder::new()
+            .schema_type(openapi::Type::String)
+            .max_length(Some(super::gateway::REQUEST_ID_BYTES_MAX));
+        query.extend([
+            ("request_id".to_owned(), id.into()),
+            ("replace_settings".to_owned(), bool::schema()),
+        ]);
+    }
+    let in_path = operation
+        .path
         .split('/')
         .filter_map(|it| it.strip_prefix('{')?.strip_suffix('}'))
         .map(|it| {
-            let schema = if it == "name" && path.starts_with("/v1") {
-                name.clone()
-            } else if it == "id" {
-                json!({"type": "integer", "minimum": 0})
-            } else {
-                json!({"type": "string"})
+            let schema = match it {
+                "name"
+                    if operation.path.starts_with("/v1")
+                        && !operation.path.starts_with("/v1/images") =>
+                {
+                    name()
+                }
+                "id" => u64::schema(),
+                _ => String::schema(),
             };
-            json!({"name": it, "in": "path", "required": true, "schema": schema})
+            ParameterBuilder::new()
+                .name(it)
+                .parameter_in(ParameterIn::Path)
+                .required(Required::True)
+                .schema(Some(schema))
         });
+    let in_query = query.into_iter().map(|(name, schema)| {
+        ParameterBuilder::new()
+            .name(name)
+            .parameter_in(ParameterIn::Query)
+            .schema(Some(schema))
+    });
     in_path
-        .chain(
-            query
-                .as_object()
-                .into_iter()
-                .flatten()
-                .map(|(name, schema)| json!({"name": name, "in": "query", "schema": schema})),
-        )
+        .chain(in_query)
+        .map(ParameterBuilder::build)
         .collect()
+}
+
+pub(super) fn render(document: &OpenApi) -> Value {
+    let mut document = json!(document);
+    let error = json!({"type": "object", "properties": {"code": ErrorCode::schema(), "message": {"type": "string"}}});
+    document["components"]["schemas"]["Error"] =
+        json!({"type": "object", "properties": {"error": error}});
+    document["components"]["schemas"]["Name"]["pattern"] = NAME_PATTERN.into();
+    document["components"]["securitySchemes"] =
+        json!({"token": {"type": "http", "scheme": "bearer"}});
+    document["security"] = json!([{"token": []}]);
+    allow_more_fields(&mut document);
+    document
 }
 
 /// Request types reject unknown fields, but responses embed them beside more fields, and later releases add others.
@@ -117,17 +154,5 @@ fn allow_more_fields(value: &mut Value) {
         }),
         Value::Array(items) => items.iter_mut().for_each(allow_more_fields),
         _ => {}
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    #[test]
-    fn every_reference_resolves() {
-        let document = super::document();
-        for reference in document.to_string().split("\"$ref\":\"#").skip(1) {
-            let pointer = reference.split('"').next().unwrap();
-            assert!(document.pointer(pointer).is_some(), "{pointer}");
-        }
     }
 }

@@ -11,6 +11,7 @@ use blixard_api::model::{Generation, Name, NodeId};
 use bytes::Bytes;
 use serde::Deserialize;
 
+use super::gateway::{Gateway, Trust};
 use super::{Reply, upgrade};
 use crate::cluster::identity::Identity;
 use crate::cluster::peer_listener::Routes;
@@ -52,7 +53,7 @@ pub(crate) fn routes(node: &Node) -> Routes {
         .layer(DefaultBodyLimit::max(STRANGER_BYTES_MAX));
     let members = members
         .with_state(node.clone())
-        .merge(super::routes(node).layer(axum::Extension(crate::service::Caller::local())));
+        .merge(super::api(&Gateway::new(node.clone(), Trust::Peer)).0);
     Routes {
         members: members
             .merge(raft_routes(&node.cluster))
@@ -64,7 +65,7 @@ pub(crate) fn routes(node: &Node) -> Routes {
 
 async fn removed() -> ApiError {
     let text = "this node was removed from the cluster; to rejoin, stop its blixardd, delete its data directory, and start it with a new invitation";
-    ApiError(StatusCode::FORBIDDEN, text.to_owned())
+    ApiError::new(StatusCode::FORBIDDEN, text.to_owned())
 }
 
 /// Routes for Raft messages and cluster coordination.
@@ -89,7 +90,7 @@ async fn raft(
     body: Bytes,
 ) -> Result<Vec<u8>, ApiError> {
     let answer = cluster.hear(&what, &body).await;
-    let senseless = || ApiError(StatusCode::BAD_REQUEST, format!("unknown message: {what}"));
+    let senseless = || ApiError::new(StatusCode::BAD_REQUEST, format!("unknown message: {what}"));
     answer.ok_or_else(senseless)
 }
 
@@ -130,8 +131,7 @@ async fn readdress(State(cluster): State<Cluster>, Json(place): Json<Place>) -> 
 }
 
 async fn back_up(node: State<Node>, Json(request): Json<VmBackup>) -> Reply<u64> {
-    super::resources::to_completion(async move { Box::pin(node.back_up_local_vm(&request)).await })
-        .await
+    super::to_completion(async move { Box::pin(node.back_up_local_vm(&request)).await }).await
 }
 
 async fn seat(State(cluster): State<Cluster>, Json(who): Json<NodeId>) -> Reply<()> {

@@ -227,7 +227,7 @@ async fn forward(
                 node.connect_endpoint(&it).await
             })
             .await
-            .map_err(|error| error.1)?,
+            .map_err(|error| error.message)?,
         Handler::Ingress(ingress) => {
             Box::pin(ingress.serve(client, from)).await;
             return Ok(());

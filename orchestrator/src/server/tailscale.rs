@@ -64,7 +64,7 @@ async fn invite(
     let invitation = node
         .invite(INVITATION_MINUTES)
         .await
-        .map_err(|error| error.1)?;
+        .map_err(|error| error.message)?;
     stream
         .write_all(serde_json::json!(invitation).to_string().as_bytes())
         .await

@@ -16,6 +16,7 @@ use tokio::io::{
 use tokio::sync::watch;
 use tokio::time::timeout;
 
+use crate::service::resources::names::Localizer;
 use crate::service::{ApiError, Caller, Node};
 
 const HEADER_BYTES_MAX: u64 = 64 << 10;
@@ -78,9 +79,19 @@ async fn serve<R: DeserializeOwned, T: Serialize>(
                 header.as_bytes(),
                 outcome
                     .as_ref()
-                    .map_or_else(|it| it.0, |_| hyper::StatusCode::OK),
+                    .map_or_else(|it| it.status, |_| hyper::StatusCode::OK),
             );
-            outcome.map_or_else(|error| ImportStatus::Failed(error.1), ImportStatus::Done)
+            outcome.map_or_else(
+                |mut error| {
+                    Localizer {
+                        namespace: None,
+                        reader: caller.namespace.as_ref(),
+                    }
+                    .text(&mut error.message);
+                    ImportStatus::Failed(error.message)
+                },
+                ImportStatus::Done,
+            )
         }
         Err(error) => ImportStatus::Failed(format!("invalid request: {error}")),
     };

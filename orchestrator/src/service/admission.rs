@@ -3,7 +3,7 @@
 use blixard_api::model::{Name, VmSpec};
 use blixard_api::requests::SetState;
 
-use crate::state::{Command, Phase, Refused, Request, State, Wanted};
+use crate::state::{Change, Command, Entry, Phase, Refused, State, Wanted};
 use blixard_api::definition::VmDefinition;
 
 /// Refuses a change of an existing VM that would be accepted and then have no effect.
@@ -79,19 +79,19 @@ pub(super) fn check_state(state: &State, name: &Name, request: &SetState) -> Res
     }
 }
 
-/// Applies a command to a private copy of the state.
-pub(super) fn simulate(state: &mut State, command: Command) -> Result<(), String> {
-    if command.schema() > state.schema {
-        return Err(crate::cluster::raft::AskError::TooNew.to_string());
-    }
-    state
-        .apply(&Request {
+/// Applies commands to a private copy of the state.
+pub(super) fn simulate(state: &mut State, commands: Vec<Command>) -> super::Result<()> {
+    for command in commands.into_iter().map(Change::from) {
+        if !command.is_supported(state.schema) {
+            return Err(crate::cluster::raft::AskError::TooNew.into());
+        }
+        state.apply_entry(&Entry {
             id: None,
             at_ms: 0,
             command,
-        })
-        .map(drop)
-        .map_err(|error| error.to_string())
+        })?;
+    }
+    Ok(())
 }
 
 /// Refuses a VM that no node could run, however empty the cluster were.

@@ -1,16 +1,14 @@
-//! Decides whether a caller may touch the resources of a request, and records what callers change.
+//! Decides whether a caller may touch the resources of a request.
 
-use blixard_api::access::{AccessRole, AuditRecord, Token, default_namespace};
+use blixard_api::access::{AccessRole, Token, default_namespace};
 use blixard_api::image::BUILT_IN;
 use blixard_api::model::Name;
 use blixard_api::recovery::policy_of;
-use blixard_api::requests::Resource;
-use blixard_api::storage::{Backing, Class};
-use hyper::StatusCode;
+use blixard_api::storage::Backing;
 
 use super::{ApiError, Node, Result};
 use crate::clock::now_ms;
-use crate::state::{Command, Footprint, Kind, State, TenancyChange};
+use crate::state::{Command, Footprint, Kind, ResourceError, State, TenancyChange};
 
 pub(super) const LOCAL_USER: &str = "local";
 
@@ -19,10 +17,12 @@ pub(crate) struct Caller {
     pub(crate) token: Token,
     /// The token's namespace, or else the request's. Without one, the caller sees all.
     pub(crate) namespace: Option<Name>,
+    /// Another node, which has checked the request already. It sends and expects keys instead of names.
+    pub(crate) is_peer: bool,
 }
 
 impl Caller {
-    /// The node's socket, or another node.
+    /// The node's socket.
     pub(crate) fn local() -> Self {
         Self {
             token: Token {
@@ -32,6 +32,7 @@ impl Caller {
                 expires_ms: None,
             },
             namespace: None,
+            is_peer: false,
         }
     }
 
@@ -44,6 +45,7 @@ impl Caller {
         Self {
             token,
             namespace: Some(namespace),
+            is_peer: false,
         }
     }
 
@@ -58,6 +60,7 @@ impl Caller {
             .then(|| Self {
                 token: token.clone(),
                 namespace: token.namespace.clone(),
+                is_peer: false,
             })
     }
 
@@ -83,138 +86,158 @@ impl Caller {
             .is_none_or(|it| state.is_visible(it, kind, name))
     }
 
+    pub(crate) fn require_role(&self, role: AccessRole) -> Result<()> {
+        let Token {
+            name, role: own, ..
+        } = &self.token;
+        let refused = || {
+            ApiError::forbidden(format!(
+                "this needs the role {role}, but token `{name}` has the role {own}"
+            ))
+        };
+        (*own >= role).then_some(()).ok_or_else(refused)
+    }
+
+    /// The same caller, acting in the namespace of an existing resource.
+    pub(crate) fn beside(&self, state: &State, kind: Kind, key: &Name) -> Self {
+        Self {
+            namespace: self
+                .namespace
+                .clone()
+                .or_else(|| state.scope_of(kind, key)?.parse().ok()),
+            ..self.clone()
+        }
+    }
+
+    /// The key of an existing resource. Another namespace's looks like one that does not exist.
+    pub(crate) fn locate(&self, state: &State, kind: Kind, name: &Name) -> Result<Name> {
+        if self.is_peer || !kind.info().is_namespaced {
+            return Ok(name.clone());
+        }
+        let named = name.qualifier().and_then(|it| it.parse().ok());
+        let key = match named.as_ref().or(self.namespace.as_ref()) {
+            Some(namespace) => {
+                Some(state.key_of_reference(Some(namespace), kind, &name.to_local(), now_ms()))
+                    .filter(|it| state.is_visible(namespace, kind, it))
+            }
+            None => Some(state.find_anywhere(kind, name, now_ms())?),
+        };
+        Ok(key
+            .filter(|it| self.sees(state, kind, it))
+            .ok_or_else(|| ResourceError::NotFound(kind, name.clone()))?)
+    }
+
     /// Returns the namespace that the request acts in.
     pub(crate) fn check(&self, state: &State, footprint: &Footprint) -> Result<Name> {
-        if let Some(what) = footprint.privilege.filter(|_| !self.is_admin()) {
-            return Err(ApiError::forbidden(format!(
-                "only an admin may name {what}"
-            )));
+        if let Some(what) = footprint.privilege {
+            self.require_admin(&format!("name {what}"))?;
         }
-        let namespace = match (footprint.defines.first(), &self.namespace) {
-            (Some((Kind::Image, name)), _) if BUILT_IN.contains(&name.as_str()) => {
-                let text = format!(
+        let mut namespace = self.namespace.clone().unwrap_or_else(default_namespace);
+        if let Some((Kind::Image, name)) = footprint.defines.first()
+            && BUILT_IN.contains(&name.as_str())
+        {
+            namespace = default_namespace();
+            if self
+                .token
+                .namespace
+                .as_ref()
+                .is_some_and(|it| *it != namespace)
+            {
+                return Err(ApiError::forbidden(format!(
                     "all namespaces share the image `{name}`; an admin can import it by using it once"
-                );
-                Some(default_namespace())
-                    .filter(|it| self.token.namespace.as_ref().is_none_or(|own| own == it))
-                    .ok_or_else(|| ApiError::forbidden(text))?
+                )));
             }
-            (_, Some(namespace)) => namespace.clone(),
-            (Some((kind, name)), None) if state.exists(*kind, name) => {
-                state.namespace_of(*kind, name).clone()
-            }
-            (_, None) => default_namespace(),
-        };
+        }
         footprint.check(state, &namespace, now_ms())?;
         Ok(namespace)
     }
 }
 
-impl<H, S> Node<H, S> {
-    pub(super) async fn authorize_resource(
+impl Node {
+    /// Like [`Caller::locate`]. An unambiguous name needs no quorum, so that consoles and invocations work without one.
+    pub(crate) async fn locate(&self, caller: &Caller, kind: Kind, name: &Name) -> Result<Name> {
+        let known = self.cluster.known();
+        let is_certain = known.look(|state| {
+            let key = state.key_for(caller.namespace.as_ref(), kind, name, now_ms());
+            caller.is_peer
+                || state.tenancy.namespaces.is_empty()
+                || state.exists(kind, &key)
+                || name.qualifier().is_some() && state.exists(kind, name)
+        });
+        if !is_certain {
+            Box::pin(self.cluster.current()).await.ok();
+        }
+        known.look(|state| caller.locate(state, kind, name))
+    }
+
+    /// Checks the footprint against the state just read, and claims its new unqualified keys.
+    pub(crate) async fn claim(
         &self,
         caller: &Caller,
-        resource: &Resource,
+        footprint: Footprint,
+        backing: &Backing,
     ) -> Result<()> {
-        self.claim(
-            caller,
-            self.read(|state| Footprint::of(state, resource)).await?,
-        )
-        .await
-    }
-
-    /// Checks the footprint against the state just read, and claims its new names.
-    pub(crate) async fn claim(&self, caller: &Caller, footprint: Footprint) -> Result<()> {
         let known = self.cluster.known();
         let namespace = known.look(|state| caller.check(state, &footprint))?;
-        if known.look(|state| {
-            !state.tenancy.namespaces.is_empty()
-                && footprint
-                    .defines
-                    .iter()
-                    .any(|(kind, name)| !state.exists(*kind, name))
-        }) {
-            self.cluster
-                .ask(
-                    None,
-                    Command::Tenancy(TenancyChange::Claim {
-                        namespace,
-                        names: footprint.defines,
-                    }),
-                )
-                .await?;
-        }
-        Ok(())
-    }
-
-    /// Logs the request, and adds it to the replicated audit log if it may have had an effect. Bodies can hold secrets, so
-    /// only a name or a state is taken from them.
-    pub(crate) fn audit(&self, caller: &Caller, request: String, body: &[u8], status: StatusCode) {
-        let body: serde_json::Value = serde_json::from_slice(body).unwrap_or_default();
-        let detail = ["/name", "/spec/name", "/wanted", "/attach_to", "/to"]
-            .iter()
-            .find_map(|it| body.pointer(it)?.as_str())
-            .map(blixard_api::guest::printable);
-        let (user, request) = (
-            caller.token.name.clone(),
-            blixard_api::guest::printable(&request),
-        );
-        tracing::info!(target: "audit", %user, request, detail, status = status.as_u16());
-        // A rotation that is still waiting for a node reports a conflict, but has started.
-        if !status.is_client_error()
-            || status == StatusCode::CONFLICT && request.ends_with("/rotate-ca")
-        {
-            let (cluster, node) = (self.cluster.clone(), self.cluster.node_name());
-            let record = AuditRecord {
-                at_ms: now_ms(),
-                user,
-                node,
-                request,
-                detail,
-                status: status.as_u16(),
-            };
-            tokio::spawn(async move {
-                cluster
-                    .ask(None, Command::Tenancy(TenancyChange::Audit(record)))
-                    .await
-            });
-        }
-    }
-}
-
-impl Node {
-    /// Naming a new volume adopts any data of that name that the cluster does not manage. Only admins may do that.
-    pub(crate) async fn check_adoption(
-        &self,
-        footprint: &Footprint,
-        requested: Option<Backing>,
-    ) -> Result<()> {
-        let backing = requested.unwrap_or(Backing {
-            class: Class::Glidefs,
-            pool: None,
+        let new: Vec<_> = known.look(|state| {
+            footprint
+                .defines
+                .iter()
+                .filter(|it| !state.exists(it.0, &it.1))
+                .collect()
         });
-        for (kind, name) in &footprint.defines {
-            let is_new = *kind == Kind::Volume
-                && !self.cluster.known().look(|state| state.exists(*kind, name));
-            if is_new
-                && Box::pin(self.disks.find_in(name, &backing))
-                    .await?
-                    .is_some()
-            {
+        // Naming a new volume adopts any data of that name that the cluster does not manage.
+        for (_, name) in new
+            .iter()
+            .filter(|it| it.0 == Kind::Volume && !caller.is_admin())
+        {
+            if Box::pin(self.disks.find_in(name, backing)).await?.is_some() {
                 return Err(ApiError::forbidden(format!(
                     "the store has unmanaged data named `{name}`, which only an admin may adopt; choose another name"
                 )));
             }
         }
+        if new.iter().any(|it| it.1.qualifier().is_none())
+            && known.look(|state| !state.tenancy.namespaces.is_empty())
+        {
+            let claim = TenancyChange::Claim {
+                namespace,
+                names: footprint.defines,
+            };
+            self.cluster.submit(None, Command::Tenancy(claim)).await?;
+        }
         Ok(())
     }
 
-    /// The backing of a request that creates a volume.
-    pub(crate) fn requested_backing(&self, body: &[u8]) -> Option<Backing> {
-        let spec = serde_json::from_slice(body).ok()?;
-        self.cluster
-            .known()
-            .look(|state| super::ceph::choose_backing(state, &spec))
-            .ok()?
+    /// Lets an admin adopt exports and mirrored images into a namespace under their own names. Returns whether any exist.
+    pub(crate) async fn adopt(
+        &self,
+        caller: &Caller,
+        footprint: &Footprint,
+        backing: &Backing,
+    ) -> Result<bool> {
+        let mut found = Footprint::default();
+        for (kind, key) in footprint
+            .defines
+            .iter()
+            .filter(|it| it.0 == Kind::Volume && it.1.qualifier().is_some() && caller.is_admin())
+        {
+            let bare = Footprint::defining(*kind, &key.to_local());
+            let is_free = self
+                .cluster
+                .known()
+                .look(|state| !state.exists(*kind, key) && caller.check(state, &bare).is_ok());
+            if is_free
+                && Box::pin(self.disks.find_in(&key.to_local(), backing))
+                    .await?
+                    .is_some()
+            {
+                found.defines.extend(bare.defines);
+            }
+        }
+        if found.defines.is_empty() {
+            return Ok(false);
+        }
+        self.claim(caller, found, backing).await.map(|()| true)
     }
 }

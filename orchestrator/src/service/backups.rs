@@ -8,7 +8,7 @@ use std::time::Duration;
 use blixard_api::function::CronTrigger;
 use blixard_api::model::Name;
 use blixard_api::operations::{BackupPolicy, BackupRun, BackupStatus};
-use blixard_api::recovery::{PolicyStatus, backup_snapshot};
+use blixard_api::recovery::backup_snapshot;
 use blixard_api::requests::Options;
 use tokio::process::Command;
 
@@ -16,7 +16,7 @@ use super::{ApiError, Node, Result};
 use crate::clock::now_ms;
 use crate::functions::triggers::cron;
 use crate::program;
-use crate::state::{ArchiveChange, Done, OperationsChange, State, Wanted, includes};
+use crate::state::{ArchiveChange, OperationsChange, State, Wanted, includes};
 pub(crate) use snapshots::VmBackup;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -34,53 +34,6 @@ enum Subject {
 }
 
 impl Node {
-    pub(crate) async fn put_backup_policy(
-        &self,
-        policy: BackupPolicy,
-        options: &Options,
-    ) -> Result<Done> {
-        next_ms(&policy, now_ms()).map_err(ApiError::invalid)?;
-        if policy.keep > 100
-            || policy.name.as_str().len() > 32
-            || policy.keep == 0 && policy.copy_to.is_none()
-        {
-            return Err(ApiError::invalid(
-                "use a name of at most 32 characters, and keep 1 to 100 snapshots, or 0 with a second store",
-            ));
-        }
-        if policy.copy_to.as_ref().is_some_and(|it| {
-            !it.starts_with('/') && !it.contains("://") || it.contains('@') || it.len() > 1000
-        }) {
-            return Err(ApiError::invalid(
-                "the second store must be a URL without credentials, or the absolute path of a GlideFS configuration on the nodes",
-            ));
-        }
-        if policy.copy_to.is_some() && self.config.glidefs.api.is_some() {
-            return Err(ApiError::conflict(
-                "this node uses an external GlideFS; schedule `glidefs backup` with that server's configuration",
-            ));
-        }
-        self.change_operations(OperationsChange::PutBackup(policy), options)
-            .await
-    }
-
-    pub(crate) async fn list_backup_policies(&self) -> Result<Vec<PolicyStatus>> {
-        self.read(|state| {
-            let policies = state.operations.backups.values().map(|it| {
-                let mut status = PolicyStatus::from(it.clone());
-                status.left_out = state
-                    .archive
-                    .left_out
-                    .get(&it.name)
-                    .cloned()
-                    .unwrap_or_default();
-                status
-            });
-            policies.collect()
-        })
-        .await
-    }
-
     /// Runs that were missed are made up once.
     pub(crate) async fn run_backups(&self) {
         loop {
@@ -145,14 +98,14 @@ impl Node {
             };
             match taken {
                 Ok(count) => run.snapshots += count,
-                Err(error) => errors.push(format!("{kind} `{name}`: {}", error.1)),
+                Err(error) => errors.push(format!("{kind} `{name}`: {}", error.message)),
             }
         }
         run.error = summarize(&errors);
         if let Some(target) = &policy.copy_to {
             match Box::pin(self.copy_store(target)).await {
                 Ok(bytes) => run.copied_bytes = bytes,
-                Err(error) => _ = run.error.get_or_insert(error.1),
+                Err(error) => _ = run.error.get_or_insert(error.message),
             }
         }
         let copies_all =
@@ -172,7 +125,7 @@ impl Node {
         {
             run.error.get_or_insert(format!(
                 "cannot prune the backups of deleted data: {}",
-                error.1
+                error.message
             ));
         }
         run
@@ -243,7 +196,16 @@ fn selected(state: &State, policy: &BackupPolicy) -> BTreeSet<Subject> {
         Some(_) => Some(Subject::Volume(name)),
         None => policy.selector.is_empty().then_some(Subject::Volume(name)),
     };
-    let volumes = state.all_volumes().into_iter().filter(|_| policy.keep > 0);
+    let is_covered = |key: &Name| {
+        policy
+            .name
+            .qualifier()
+            .is_none_or(|it| it == state.namespace_of(crate::state::Kind::Volume, key))
+    };
+    let volumes = state
+        .all_volumes()
+        .into_iter()
+        .filter(|it| policy.keep > 0 && is_covered(&it.name));
     volumes.filter_map(|it| subject(it.name)).collect()
 }
 
@@ -281,7 +243,7 @@ fn is_due(status: &BackupStatus) -> bool {
     status.requested > handled || next_ms(&status.policy, since_ms).is_ok_and(|it| it <= now_ms())
 }
 
-fn next_ms(policy: &BackupPolicy, after_ms: u64) -> Result<u64, String> {
+pub(super) fn next_ms(policy: &BackupPolicy, after_ms: u64) -> Result<u64, String> {
     cron::next_ms(
         &CronTrigger {
             schedule: policy.schedule.clone(),

@@ -94,7 +94,7 @@ impl Balancer {
                             if generation <= self.accepted.load(Ordering::Relaxed)
                                 && started.elapsed() > REFUSED_WAIT_MAX =>
                         {
-                            return Err(ApiError(
+                            return Err(ApiError::new(
                                 StatusCode::BAD_GATEWAY,
                                 format!("cannot connect to service `{service}`: {why}"),
                             ));
@@ -123,7 +123,7 @@ impl Balancer {
                 .await
                 .ok();
         }
-        Err(ApiError(
+        Err(ApiError::new(
             StatusCode::GATEWAY_TIMEOUT,
             format!(
                 "timed out waiting for service `{service}`: {}",

@@ -1,17 +1,17 @@
-//! Connects Ceph, and manages its pools, buckets, mirrors and the storage class of volumes.
+//! Connects Ceph, and manages its pools, mirrors and the storage class of volumes.
 
 use blixard_api::function::SecretValue;
 use blixard_api::model::{DiskSpec, Generation, Name};
 use blixard_api::requests::Options;
 use blixard_api::storage::{
-    Backing, BucketSpec, CephConnection, Class, MirrorAction, MirrorStatus, Peering, PoolSpec,
-    StorageStatus, VolumeSpec,
+    Backing, CephConnection, Class, MirrorAction, MirrorStatus, Peering, PoolSpec, StorageStatus,
+    VolumeSpec,
 };
 
-use super::{ApiError, IfExists, Node, Result};
+use super::{ApiError, Node, Result};
 use crate::ceph::{Ceph, DEFAULT_POOL, Image, JOURNAL_POOL};
 use crate::state::{
-    Access, CephAccess, CephChange, Command, Done, Kind, ResourceError, State, VolumeOutcome,
+    Access, CephAccess, CephChange, Command, Done, ResourceError, State, VolumeOutcome,
 };
 use crate::storage::Storage as _;
 
@@ -154,58 +154,6 @@ impl Node {
             .map_err(ApiError::conflict)
     }
 
-    pub(crate) async fn list_buckets(&self) -> Result<Vec<BucketSpec>> {
-        self.read(|state| state.ceph.buckets.values().cloned().collect())
-            .await
-    }
-
-    pub(crate) async fn put_bucket(
-        &self,
-        spec: BucketSpec,
-        if_exists: IfExists,
-        options: &Options,
-    ) -> Result<Done> {
-        self.admit(options, |state| {
-            if_exists.check(
-                state.ceph.buckets.contains_key(&spec.name),
-                Kind::Bucket,
-                &spec.name,
-            )
-        })
-        .await?;
-        self.read(|state| check_bucket(state, &spec)).await??;
-        let mut secrets = self
-            .ceph()
-            .await?
-            .put_bucket(&spec)
-            .await
-            .map_err(ApiError::conflict)?
-            .map(SecretValue);
-        for secret in &mut secrets {
-            secret.0 = self.cluster.seal(&secret.0).await?;
-        }
-        self.propose(
-            Command::Ceph(CephChange::PutBucket { spec, secrets }),
-            options,
-        )
-        .await
-    }
-
-    pub(crate) async fn delete_bucket(&self, name: Name, options: &Options) -> Result<Done> {
-        if let Some(done) = self.earlier_result(options.request_id.as_deref()).await? {
-            return Ok(done);
-        }
-        self.read(|state| state.check_bucket_unused(&name))
-            .await??;
-        self.ceph()
-            .await?
-            .delete_bucket(&name)
-            .await
-            .map_err(ApiError::conflict)?;
-        self.propose(Command::Ceph(CephChange::DeleteBucket(name)), options)
-            .await
-    }
-
     pub(crate) async fn mirror_volume(
         &self,
         name: &Name,
@@ -261,7 +209,7 @@ impl Node {
         if let (_, Some(other)) = self.locate_volume(name, options).await? {
             let path = format!("/v1/volumes/{name}/move?passed_on=true");
             return Ok(other
-                .ask_patiently(hyper::Method::POST, &path, Some(&serde_json::json!(target)))
+                .ask_with_code(hyper::Method::POST, &path, Some(&serde_json::json!(target)))
                 .await?);
         }
         self.locked(name, Access::Offline, options, |generation| {
@@ -369,16 +317,10 @@ impl Node {
         self.read(|_| done).await
     }
 
-    async fn ceph(&self) -> Result<Box<Ceph>> {
+    pub(super) async fn ceph(&self) -> Result<Box<Ceph>> {
         self.read(|_| ()).await?;
         self.disks.ceph().await.map_err(ApiError::conflict)
     }
-}
-
-pub(super) fn check_bucket(state: &State, spec: &BucketSpec) -> Result<()> {
-    spec.secrets()
-        .ok_or_else(|| ApiError::invalid("a bucket name must have 3 to 52 characters"))?;
-    Ok(state.check_bucket(spec)?)
 }
 
 /// The backing to record for a volume, if it differs from the default.

@@ -3,6 +3,7 @@
 use std::fmt::Display;
 
 use blixard_api::client::ClientError;
+use blixard_api::error::ErrorCode;
 use hyper::StatusCode;
 
 use crate::agent::StepError;
@@ -11,38 +12,55 @@ use crate::functions::InvokeError;
 use crate::state::{Refused, ResourceError};
 use crate::storage::DiskError;
 
-/// A class and a message. The class is an HTTP status, so errors from GlideFS and other nodes pass through unchanged.
-#[derive(Debug)]
-pub(crate) struct ApiError(pub(crate) StatusCode, pub(crate) String);
+/// The status is HTTP's, so errors from GlideFS and other nodes pass through unchanged.
+#[derive(Clone, Debug, thiserror::Error)]
+#[error("{message}")]
+pub(crate) struct ApiError {
+    pub(crate) status: StatusCode,
+    pub(crate) code: ErrorCode,
+    pub(crate) message: String,
+}
 
 impl ApiError {
+    pub(crate) fn new(status: StatusCode, why: impl Display) -> Self {
+        Self {
+            status,
+            code: status.into(),
+            message: why.to_string(),
+        }
+    }
+
+    pub(crate) fn with_code(self, code: ErrorCode) -> Self {
+        Self { code, ..self }
+    }
+
     pub(crate) fn invalid(why: impl Display) -> Self {
-        Self(StatusCode::BAD_REQUEST, why.to_string())
+        Self::new(StatusCode::BAD_REQUEST, why)
     }
 
     pub(crate) fn forbidden(why: impl Display) -> Self {
-        Self(StatusCode::FORBIDDEN, why.to_string())
+        Self::new(StatusCode::FORBIDDEN, why)
     }
 
     pub(crate) fn not_found(why: impl Display) -> Self {
-        Self(StatusCode::NOT_FOUND, why.to_string())
+        Self::new(StatusCode::NOT_FOUND, why)
     }
 
     pub(crate) fn conflict(why: impl Display) -> Self {
-        Self(StatusCode::CONFLICT, why.to_string())
+        Self::new(StatusCode::CONFLICT, why)
     }
 
     pub(crate) fn unavailable(why: impl Display) -> Self {
-        Self(StatusCode::SERVICE_UNAVAILABLE, why.to_string())
+        Self::new(StatusCode::SERVICE_UNAVAILABLE, why)
     }
 
     pub(crate) fn internal(why: impl Display) -> Self {
-        Self(StatusCode::INTERNAL_SERVER_ERROR, why.to_string())
+        Self::new(StatusCode::INTERNAL_SERVER_ERROR, why)
     }
 
     /// Whether the operation may have taken effect despite the error.
     pub(super) fn is_indeterminate(&self) -> bool {
-        self.0 == StatusCode::SERVICE_UNAVAILABLE
+        self.status == StatusCode::SERVICE_UNAVAILABLE
     }
 }
 
@@ -52,7 +70,7 @@ impl From<ClientError> for ApiError {
             ClientError::Refused { status, .. } => *status,
             ClientError::Unreachable { .. } => StatusCode::SERVICE_UNAVAILABLE,
         };
-        Self(status, error.to_string())
+        Self::new(status, error)
     }
 }
 
@@ -64,8 +82,9 @@ impl From<AskError> for ApiError {
                 | Refused::NoImage(_)
                 | Refused::Resource(ResourceError::NotFound(..)),
             ) => Self::not_found(error),
-            AskError::Refused(_) | AskError::TooNew => Self::conflict(error),
-            AskError::Unavailable(_) => Self(StatusCode::SERVICE_UNAVAILABLE, error.to_string()),
+            AskError::Refused(why) => Self::conflict(&why).with_code(code_of(&why)),
+            AskError::TooNew => Self::conflict(error).with_code(ErrorCode::UpgradeRequired),
+            AskError::Unavailable(_) => Self::new(StatusCode::SERVICE_UNAVAILABLE, error),
             AskError::Senseless(_) => Self::invalid(error),
         }
     }
@@ -112,6 +131,46 @@ impl From<InvokeError> for ApiError {
                 StatusCode::SERVICE_UNAVAILABLE
             }
         };
-        Self(status, error.to_string())
+        Self::new(status, error)
+    }
+}
+
+/// The error of a request that was forwarded to another node.
+impl From<(ClientError, ErrorCode)> for ApiError {
+    fn from((error, code): (ClientError, ErrorCode)) -> Self {
+        Self::from(error).with_code(code)
+    }
+}
+
+fn code_of(why: &Refused) -> ErrorCode {
+    use ResourceError as E;
+    match why {
+        Refused::Exists(_)
+        | Refused::Resource(
+            E::Exists(..) | E::TokenExists(_) | E::NameTaken(..) | E::RestoreNameTaken(..),
+        ) => ErrorCode::AlreadyExists,
+        Refused::PortTaken { .. }
+        | Refused::DiskTaken { .. }
+        | Refused::ImageInUse { .. }
+        | Refused::Resource(
+            E::InUse(..)
+            | E::PortTaken(..)
+            | E::RouteTaken(_)
+            | E::HostTaken
+            | E::Overlaps(_)
+            | E::Attached(..),
+        ) => ErrorCode::InUse,
+        Refused::TooManyImages(_)
+        | Refused::Resource(
+            E::TooMany(..) | E::TooManyAliases(_) | E::OverShare(..) | E::NoAddress(_),
+        ) => ErrorCode::LimitReached,
+        Refused::Stale(_) | Refused::Resource(E::Outdated | E::Locked(_) | E::Deploying(_)) => {
+            ErrorCode::ConcurrentChange
+        }
+        Refused::Resource(E::OverQuota(..)) => ErrorCode::QuotaExceeded,
+        Refused::Resource(E::Owned(..)) => ErrorCode::OwnedByOther,
+        Refused::Resource(E::Ambiguous(..)) => ErrorCode::AmbiguousName,
+        Refused::Resource(E::NoRecoveryPoint(_) | E::NoVersion(..)) => ErrorCode::NotFound,
+        _ => ErrorCode::Conflict,
     }
 }

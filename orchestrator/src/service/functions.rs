@@ -1,34 +1,34 @@
-//! Deploys, configures, lists and deletes functions, and stores their secrets.
+//! Deploys functions, and manages their aliases and logs.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use blixard_api::function::{
-    DeployRequest, FunctionSpec, FunctionStatus, LIVE, LogRecord, Runtime, SecretValue, Version,
-    Weights,
+    DeployRequest, FunctionSpec, LIVE, LogRecord, Runtime, Version, Weights,
 };
 use blixard_api::image::Part;
+use blixard_api::kinds;
 use blixard_api::model::Name;
-use blixard_api::requests::{Options, Resource};
+use blixard_api::requests::Options;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tokio::io::AsyncRead;
 use tokio::sync::watch;
 
-use super::{ApiError, Node, Result, admission, random_token};
+use super::resources::{Host, Rules as _};
+use super::{ApiError, Node, Result, random_token};
 use crate::clock::now_ms;
 use crate::functions::microvm::{MicroVms, Recipe};
-use crate::functions::triggers::cron;
 use crate::functions::triggers::jetstream::JetStream;
 use crate::functions::triggers::spool::Spool;
-use crate::functions::{Event, Functions, NodeUsage};
-use crate::hypervisor::Hypervisor;
-use crate::state::{Command, Done, Function, FunctionChange, State};
+use crate::functions::{Event, Functions};
+
+use crate::state::{Command, Done, FunctionChange, State};
 use crate::storage::images::Upload;
 
 /// For one secret, and for all secrets of a function.
-const SECRET_BYTES_MAX: usize = 64 << 10;
+pub(super) const SECRET_BYTES_MAX: usize = 64 << 10;
 /// Logs and counters leave out a node that takes longer.
 const PEER_WAIT_MAX: Duration = Duration::from_secs(3);
 
@@ -41,7 +41,7 @@ pub(crate) struct FunctionService {
     pub(crate) jetstream: Option<Arc<JetStream>>,
 }
 
-impl<H: Hypervisor, S> Node<H, S> {
+impl Node {
     /// Builds and publishes the next version. Dropping the receiver of `progress` cancels the build.
     pub(crate) async fn deploy(
         &self,
@@ -51,11 +51,14 @@ impl<H: Hypervisor, S> Node<H, S> {
         progress: watch::Sender<String>,
     ) -> Result<Version> {
         let DeployRequest {
-            spec,
+            mut spec,
             digest,
             percent,
         } = request;
-        self.check_function(&spec).await?;
+        self.cluster
+            .known()
+            .look(|state| kinds::Function::validate(state, &spec))?;
+        kinds::Function::prepare(self, &mut spec, &mut Host::of(self)?).await?;
         if percent > 100 {
             return Err(ApiError::invalid("`percent` must be 0 to 100"));
         }
@@ -70,7 +73,13 @@ impl<H: Hypervisor, S> Node<H, S> {
             ),
         };
         // After the upload, which can take long enough for a name to change its owner.
-        Box::pin(self.authorize_resource(caller, &Resource::Function(spec.clone()))).await?;
+        let spec = Box::new(
+            self.admit_spec::<kinds::Function>(caller, *spec, None)
+                .await?,
+        );
+        self.cluster
+            .known()
+            .look(|state| state.check_version_quota(&spec))?;
         let (id, name): (Name, _) = (
             random_token()?[..16].parse().map_err(ApiError::internal)?,
             spec.name.clone(),
@@ -137,99 +146,16 @@ impl<H: Hypervisor, S> Node<H, S> {
             )?
             .clone();
         Ok(Recipe {
-            version: self.next_version(state, &spec, id, digest),
+            version: Version {
+                platform: self.functions.microvms.cloner.platform.clone(),
+                ..next_version(state, &spec, id, digest)
+            },
             spec,
             image,
             secrets,
             code: None,
             source: None,
         })
-    }
-
-    fn next_version(&self, state: &State, spec: &FunctionSpec, id: Name, digest: Name) -> Version {
-        let newest = state
-            .function(&spec.name)
-            .ok()
-            .and_then(|it| it.versions.last());
-        Version {
-            id,
-            number: newest.map_or(1, |it| it.number + 1),
-            created_ms: now_ms(),
-            platform: self.functions.microvms.cloner.platform.clone(),
-            cpus: spec.cpus,
-            memory_mb: spec.memory_mb,
-            timeout_s: spec.timeout_s,
-            digest,
-        }
-    }
-
-    /// Adds the function to a private copy of the state, without building it.
-    pub(super) async fn simulate_deploy(
-        &self,
-        state: &mut State,
-        spec: Box<FunctionSpec>,
-    ) -> Result<()> {
-        self.check_function(&spec).await?;
-        let (name, node) = (spec.name.clone(), self.cluster.me);
-        let version = Box::new(self.next_version(state, &spec, name.clone(), name.clone()));
-        let changes = [
-            FunctionChange::Begin {
-                id: name.clone(),
-                name,
-                node,
-            },
-            FunctionChange::Publish {
-                spec,
-                version,
-                percent: 100,
-            },
-        ];
-        changes
-            .into_iter()
-            .try_for_each(|it| admission::simulate(state, Command::Function(it)))
-            .map_err(ApiError::conflict)
-    }
-
-    async fn check_function(&self, spec: &FunctionSpec) -> Result<()> {
-        spec.check().map_err(ApiError::invalid)?;
-        spec.cron
-            .iter()
-            .try_for_each(|it| cron::next_ms(it, now_ms()).map(drop))
-            .map_err(ApiError::invalid)?;
-        if !spec.jetstream.is_empty() && self.functions.jetstream.is_none() {
-            return Err(ApiError::conflict(
-                "a JetStream trigger needs `functions.nats_url` in the nodes' configuration",
-            ));
-        }
-        self.check_ports_free(
-            spec.ingress().iter().map(|it| it.port()).collect(),
-            &format!("function `{}`", spec.name),
-        )
-        .await
-    }
-
-    /// Changes the settings that apply to all versions.
-    pub(crate) async fn configure_function(
-        &self,
-        spec: Box<FunctionSpec>,
-        options: &Options,
-    ) -> Result<Done> {
-        self.check_function(&spec).await?;
-        if self
-            .read(|state| {
-                state
-                    .function(&spec.name)
-                    .map(|it| it.spec.version_settings())
-            })
-            .await??
-            != spec.version_settings()
-        {
-            return Err(ApiError::conflict(
-                "the runtime, resources, timeout and environment belong to a version; change them with `blixard fn deploy`",
-            ));
-        }
-        self.change_function(FunctionChange::Configure(spec), options)
-            .await
     }
 
     pub(crate) async fn set_alias(
@@ -260,39 +186,6 @@ impl<H: Hypervisor, S> Node<H, S> {
         .await
     }
 
-    pub(crate) async fn set_secret(
-        &self,
-        name: Name,
-        mut value: Option<SecretValue>,
-        options: &Options,
-    ) -> Result<Done> {
-        if value
-            .as_ref()
-            .is_some_and(|it| it.0.len() > SECRET_BYTES_MAX || it.0.contains('\0'))
-        {
-            return Err(ApiError::invalid(
-                "a secret must be text of at most 64 KiB; encode binary data as Base64",
-            ));
-        }
-        if let Some(value) = &mut value {
-            value.0 = self.cluster.seal(&value.0).await?;
-        }
-        self.change_function(FunctionChange::Secret { name, value }, options)
-            .await
-    }
-
-    pub(crate) async fn list_secrets(&self) -> Result<Vec<Value>> {
-        self.read(|state| {
-            state
-                .functions
-                .secrets
-                .keys()
-                .map(|name| json!({"name": name}))
-                .collect()
-        })
-        .await
-    }
-
     /// Returns once this node's invocations see the change.
     pub(crate) async fn change_function(
         &self,
@@ -310,38 +203,6 @@ impl<H: Hypervisor, S> Node<H, S> {
             Some(jetstream) => Ok(jetstream.push(event).await?),
             None => Ok(self.functions.spool.push(event).await?),
         }
-    }
-
-    /// All functions, or the one with this name.
-    pub(crate) async fn list_functions(&self, name: Option<&Name>) -> Result<Vec<FunctionStatus>> {
-        let mut usage = self
-            .ask_peers("/cluster/function-usage", &Value::Null)
-            .await;
-        usage.push(self.functions.runner.usage());
-        self.read(|state| {
-            let status = |it: &Function| FunctionStatus {
-                name: it.spec.name.clone(),
-                spec: it.spec.clone(),
-                versions: it.versions.clone(),
-                aliases: it.aliases.clone(),
-                grants: it
-                    .grants
-                    .iter()
-                    .filter_map(|(id, count)| Some((state.nodes.get(id)?.name.clone(), *count)))
-                    .collect(),
-                usage: NodeUsage::total(
-                    &usage
-                        .iter()
-                        .filter_map(|node| node.get(&it.spec.name))
-                        .collect::<Vec<_>>(),
-                ),
-            };
-            match name {
-                Some(name) => Ok(vec![status(state.function(name)?)]),
-                None => Ok(state.functions.all.values().map(status).collect()),
-            }
-        })
-        .await?
     }
 
     /// The records after each node's cursor, oldest first.
@@ -395,5 +256,23 @@ impl<H: Hypervisor, S> Node<H, S> {
             .into_iter()
             .flatten()
             .collect()
+    }
+}
+
+/// The version still lacks its platform.
+pub(super) fn next_version(state: &State, spec: &FunctionSpec, id: Name, digest: Name) -> Version {
+    let newest = state
+        .function(&spec.name)
+        .ok()
+        .and_then(|it| it.versions.last());
+    Version {
+        id,
+        number: newest.map_or(1, |it| it.number + 1),
+        created_ms: now_ms(),
+        platform: String::new(),
+        cpus: spec.cpus,
+        memory_mb: spec.memory_mb,
+        timeout_s: spec.timeout_s,
+        digest,
     }
 }

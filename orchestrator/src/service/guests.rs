@@ -153,5 +153,5 @@ async fn serve_client(link: Link, client: DuplexStream) -> std::io::Result<u64> 
 }
 
 fn too_early(why: &str) -> ApiError {
-    ApiError(StatusCode::TOO_EARLY, why.to_owned())
+    ApiError::new(StatusCode::TOO_EARLY, why.to_owned())
 }

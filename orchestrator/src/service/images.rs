@@ -1,28 +1,25 @@
-//! Imports, lists, exports and deletes images.
+//! Imports, exports and deletes images.
 
 use std::collections::BTreeMap;
+use std::os::unix::fs::MetadataExt as _;
 
 use blixard_api::image::{Content, Image, ImageRef, ImportRequest, Part, SNAPSHOT};
+use blixard_api::kinds;
 use blixard_api::model::{COMMAND_LINE_CHARS_MAX, DiskSpec, Generation, Name};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 
+use super::resources::Rules as _;
 use super::{ApiError, Node, Result, random_token};
 use crate::clock::now_ms;
-use crate::state::{Command, ImageChange, Refused};
-use crate::storage::Storage;
+use crate::state::{Command, ImageChange, Refused, UsageChange};
+use crate::storage::Storage as _;
 use crate::storage::images::{self, Upload};
 
 const MIB: u64 = 1 << 20;
 
-impl<H, S: Storage> Node<H, S> {
-    pub(crate) async fn list_images(&self) -> Result<Vec<Image>> {
-        let mut images: Vec<Image> = self.read(|state| state.images().cloned().collect()).await?;
-        images.sort_by(|a, b| (&a.name, a.version).cmp(&(&b.name, b.version)));
-        Ok(images)
-    }
-
+impl Node {
     pub(crate) async fn get_image(&self, wanted: &ImageRef) -> Result<Image> {
         Ok(self
             .read(|state| state.find_image(wanted).cloned())
@@ -74,11 +71,10 @@ impl<H, S: Storage> Node<H, S> {
             );
         }
         // After the upload, which can take long enough for the name to change its owner.
-        Box::pin(self.authorize_resource(
-            caller,
-            &blixard_api::requests::Resource::Image(request.name.clone()),
-        ))
-        .await?;
+        let key = self
+            .admit_spec::<kinds::Image>(caller, request.name.clone().into(), None)
+            .await?
+            .name;
         let id: Name = random_token()?[..16].parse().map_err(ApiError::internal)?;
         let parts = uploads
             .iter()
@@ -86,7 +82,7 @@ impl<H, S: Storage> Node<H, S> {
             .collect();
         let image = Image {
             id: id.clone(),
-            name: request.name,
+            name: key,
             version: 0,
             is_ready: false,
             created_ms: 0,
@@ -98,12 +94,15 @@ impl<H, S: Storage> Node<H, S> {
         self.change_image(ImageChange::Add(image)).await?;
         if let Err(mut error) = Box::pin(self.store(&id, uploads, progress)).await {
             if Box::pin(self.purge_image(&id)).await.is_err() {
-                error.1 += "; `blixard image list` shows what is left of the import";
+                error.message += "; `blixard image list` shows what is left of the import";
             }
             return Err(error);
         }
         let image = self.read(|state| state.image(&id).cloned()).await?;
-        Ok(image.ok_or_else(|| Refused::NoImage(id.to_string()))?)
+        Ok(Image {
+            name: request.name,
+            ..image.ok_or_else(|| Refused::NoImage(id.to_string()))?
+        })
     }
 
     async fn receive(
@@ -135,6 +134,12 @@ impl<H, S: Storage> Node<H, S> {
         uploads: BTreeMap<Part, Upload>,
         progress: watch::Sender<String>,
     ) -> Result<()> {
+        // The files' sizes are an estimate, which saves converting an image that cannot fit.
+        let blocks = uploads
+            .values()
+            .filter_map(|it| Some(it.file.metadata().ok()?.blocks()));
+        self.charge_image(id, blocks.sum::<u64>() * 512).await?;
+        let mut bytes = 0;
         if !uploads.contains_key(&Part::Disk) {
             // VMs then fork an empty disk.
             self.seal_volume(&self.create_volume(id, Part::Disk, MIB).await?)
@@ -160,9 +165,24 @@ impl<H, S: Storage> Node<H, S> {
                 .map_err(ApiError::invalid)?;
             progress.send_replace(format!("publishing the {part} to the store"));
             self.seal_volume(&volume).await?;
+            if self.cluster.known().look(|state| state.schema >= 11) {
+                bytes += self
+                    .disks
+                    .measure_cached(part.snapshot(id).as_str())
+                    .await?;
+            }
         }
+        self.charge_image(id, bytes).await?;
         self.change_image(ImageChange::Ready { id: id.clone() })
             .await
+    }
+
+    async fn charge_image(&self, id: &Name, bytes: u64) -> Result<()> {
+        self.charge(UsageChange::Image {
+            id: id.clone(),
+            mb: bytes.div_ceil(MIB),
+        })
+        .await
     }
 
     async fn create_volume(&self, id: &Name, part: Part, bytes: u64) -> Result<Name> {
@@ -183,10 +203,10 @@ impl<H, S: Storage> Node<H, S> {
 
     /// Deletes one version, ready or not. The version may be left out only if there is no other.
     pub(crate) async fn delete_image(&self, wanted: &ImageRef) -> Result<Image> {
-        let mut matching = self.list_images().await?;
-        matching.retain(|it| {
-            it.name == wanted.name && wanted.version.is_none_or(|version| version == it.version)
-        });
+        let mut matching = self
+            .read(|state| kinds::Image::statuses(state, &wanted.name))
+            .await?;
+        matching.retain(|it| wanted.version.is_none_or(|version| version == it.version));
         let image = matching
             .pop()
             .ok_or_else(|| Refused::NoImage(wanted.to_string()))?;

@@ -15,7 +15,7 @@ use super::{Node, views};
 use crate::agent::plan::LEASE;
 use crate::functions::NodeUsage;
 use crate::metrics::METRICS;
-use crate::state::State;
+use crate::state::{Kind, State};
 
 /// For GlideFS and Ceph. Prometheus gives up after 10 s by default.
 const SOURCE_WAIT_MAX: Duration = Duration::from_secs(5);
@@ -54,6 +54,25 @@ fn label(key: &'static str, value: impl ToString) -> Labels {
     vec![(key, value.to_string())]
 }
 
+/// The resources of `default` and of the whole cluster have no `namespace` label.
+fn identity(
+    state: &State,
+    name: &'static str,
+    kind: Kind,
+    key: &blixard_api::model::Name,
+) -> Labels {
+    let namespace = state
+        .scope_of(kind, key)
+        .filter(|it| *it != blixard_api::namespace::DEFAULT || kind.info().may_be_global);
+    [
+        label(name, key.local()),
+        namespace
+            .map(|it| label("namespace", it))
+            .unwrap_or_default(),
+    ]
+    .concat()
+}
+
 impl Node {
     pub(crate) async fn metrics(&self) -> String {
         let (mut scrape, [term, stored, applied]) =
@@ -75,6 +94,7 @@ impl Node {
         self.cluster.known().look(|state| {
             node_metrics(&mut scrape, state);
             workload_metrics(&mut scrape, state);
+            automation_metrics(&mut scrape, state);
             recovery_metrics(&mut scrape, state);
         });
         self.function_metrics(&mut scrape);
@@ -91,7 +111,14 @@ impl Node {
             .runner
             .usage()
             .iter()
-            .map(|(name, it)| (label("function", name), NodeUsage::total(&[it])))
+            .map(|(name, it)| {
+                (
+                    self.cluster
+                        .known()
+                        .look(|state| identity(state, "function", Kind::Function, name)),
+                    NodeUsage::total(&[it]),
+                )
+            })
             .collect();
         let with = |labels: &Labels, key, value: &str| [labels.clone(), label(key, value)].concat();
         let starts = usage.iter().flat_map(|(labels, it)| {
@@ -295,7 +322,14 @@ fn workload_metrics(scrape: &mut Scrape, state: &State) {
         .values()
         .map(|it| state.deployment_status(it))
         .collect();
-    let deployments = || all.iter().map(|it| (label("deployment", &it.name), it));
+    let deployments = || {
+        all.iter().map(|it| {
+            (
+                identity(state, "deployment", Kind::Deployment, &it.name),
+                it,
+            )
+        })
+    };
     scrape.gauges(
         "deployment_replicas",
         "Wanted replicas",
@@ -311,12 +345,15 @@ fn workload_metrics(scrape: &mut Scrape, state: &State) {
         "1 if the last update rolled back",
         deployments().map(|(labels, it)| (labels, (it.rollout == Rollout::RolledBack).into())),
     );
+}
+
+fn automation_metrics(scrape: &mut Scrape, state: &State) {
     let sources = || {
         state
             .operations
             .git
             .values()
-            .map(|it| (label("source", &it.name), &it.sync))
+            .map(|it| (identity(state, "source", Kind::Gitops, &it.name), &it.sync))
     };
     scrape.gauges(
         "gitops_failing",
@@ -333,7 +370,7 @@ fn workload_metrics(scrape: &mut Scrape, state: &State) {
             .operations
             .backups
             .values()
-            .map(|it| (label("policy", &it.name), it))
+            .map(|it| (identity(state, "policy", Kind::Backup, &it.name), it))
     };
     scrape.gauges(
         "backup_failing",

@@ -2,10 +2,11 @@
 
 use blixard_api::failover::NodeStatus;
 use blixard_api::model::{Name, NodeId};
-use blixard_api::resources::{Invitation, LastKnown, Role, VmDocument};
+use blixard_api::resource::Namespaced;
+use blixard_api::resources::{Invitation, LastKnown, Role};
 use hyper::Method;
 
-use super::{ApiError, Node, Result, random_token, views};
+use super::{ApiError, Caller, Node, Result, random_token, views};
 use crate::clock::now_ms;
 use crate::cluster::identity::Identity;
 use crate::cluster::invitation;
@@ -40,13 +41,12 @@ impl<H, S> Node<H, S> {
         }))
     }
 
-    pub(crate) async fn events(&self) -> Result<Vec<Event>> {
-        self.read(|state| state.events.iter().cloned().collect())
-            .await
+    pub(crate) async fn events(&self, caller: &Caller) -> Result<Vec<Namespaced<Event>>> {
+        self.read(|state| views::events(state, caller)).await
     }
 
     /// Works without a quorum.
-    pub(crate) async fn last_known(&self) -> LastKnown {
+    pub(crate) async fn last_known(&self, caller: &Caller) -> LastKnown {
         let unreachable = self.cluster.unreachable().await;
         let state = self.cluster.last_known().await;
         let (voters, _) = self.cluster.voters();
@@ -54,10 +54,22 @@ impl<H, S> Node<H, S> {
             true => Role::Votes,
             false => Role::Listens,
         };
+        // These types have no field for a namespace, so without one the caller gets keys.
+        let (mut vms, mut events) = (views::vms(&state), Vec::from(state.events.clone()));
+        if caller.namespace.is_some() {
+            vms = views::present_vms(&state, caller, vms)
+                .into_iter()
+                .map(|it| it.item.vm)
+                .collect();
+            events = views::events(&state, caller)
+                .into_iter()
+                .map(|it| it.item)
+                .collect();
+        }
         LastKnown {
             nodes: views::nodes(&state, self.cluster.me, role),
-            vms: views::vms(&state),
-            events: state.events.into(),
+            vms,
+            events,
             unreachable,
         }
     }
@@ -71,7 +83,11 @@ impl<H, S> Node<H, S> {
     }
 
     /// The VMs that a drain still has to move, each with the reason if it cannot be moved.
-    pub(crate) async fn vms_on(&self, name: &Name) -> Result<Vec<VmDocument>> {
+    pub(crate) async fn vms_on(
+        &self,
+        caller: &Caller,
+        name: &Name,
+    ) -> Result<Vec<Namespaced<blixard_api::failover::VmStatus>>> {
         let id = self.find_node(name).await?;
         Ok(self.cluster.known().look(|state| {
             let remaining = state.left_on(id).map(|vm| {
@@ -84,7 +100,7 @@ impl<H, S> Node<H, S> {
                     .take_if(|_| scheduler::evacuation_cause(state, id, vm).is_some());
                 view
             });
-            remaining.collect()
+            views::present_vms(state, caller, remaining.collect())
         }))
     }
 

@@ -2,10 +2,12 @@
 
 use blixard_api::client::Stream;
 use blixard_api::definition::VmDefinition;
+use blixard_api::kinds;
 use blixard_api::model::{Generation, Name};
 use blixard_api::operations::VmWarmth;
 use blixard_api::requests::{Migrate, Options};
 
+use super::resources::{authorize, resolve};
 use super::{ApiError, Node, Result};
 use crate::agent::migration;
 use crate::hypervisor::Hypervisor;
@@ -22,8 +24,18 @@ impl<H: Hypervisor, S: Storage> Node<H, S> {
     }
 
     /// Ranks the nodes for a VM that does not exist yet.
-    pub(crate) async fn plan_new(&self, definition: VmDefinition) -> Result<Plan> {
-        self.read(|state| state.may_create(&definition)).await??;
+    pub(crate) async fn plan_new(
+        &self,
+        caller: &super::Caller,
+        definition: VmDefinition,
+    ) -> Result<Plan> {
+        let check = |state: &state::State| -> Result<_> {
+            let definition = resolve::<kinds::Vm>(state, caller, definition, None)?;
+            authorize::<kinds::Vm>(state, caller, &definition)?;
+            state.may_create(&definition)?;
+            Ok(definition)
+        };
+        let definition = self.read(check).await??;
         self.check_spec(&definition).await?;
         let mut vm = Vm::new(definition.spec, 0);
         vm.guest.settings = *definition.settings;

@@ -41,7 +41,7 @@ impl Node {
             if let Err(error) = Box::pin(self.rebuild(name, version)).await {
                 let what = format!(
                     "no node can restore function version {}, and its rebuild failed: {}",
-                    version.number, error.1
+                    version.number, error.message
                 );
                 self.cluster.warn(name, what).await;
             }

@@ -86,7 +86,7 @@ impl Node {
                 outcome,
             ) {
                 tracing::warn!(
-                    error = error.1,
+                    error = error.message,
                     "cannot back up the cluster state; retrying"
                 );
             }

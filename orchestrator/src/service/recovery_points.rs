@@ -5,15 +5,28 @@ use blixard_api::recovery::{PointRestored, Purge, RecoveryPoint, RestorePoint};
 use blixard_api::requests::Options;
 use blixard_api::storage::Backing;
 
+use super::resources::names::{Link, Localizer};
 use super::{ApiError, Caller, Node, Result};
 use crate::clock::now_ms;
-use crate::state::{ArchiveChange, Done, Memory, ResourceError, State};
+use crate::state::{ArchiveChange, Done, Footprint, Memory, ResourceError, State};
 use crate::storage::Storage as _;
 
 impl Node {
     pub(crate) async fn list_recovery_points(&self, caller: &Caller) -> Result<Vec<RecoveryPoint>> {
         let mut all = self.read(State::recovery_points).await?;
         all.retain(|it| may_see(caller, it.namespace.as_ref()));
+        for it in &mut all {
+            it.disks
+                .iter_mut()
+                .chain(&mut it.policy)
+                .chain([&mut it.name])
+                .for_each(|key| *key = key.to_local());
+            Localizer {
+                namespace: None,
+                reader: caller.namespace.as_ref(),
+            }
+            .text(&mut it.note);
+        }
         Ok(all)
     }
 
@@ -22,7 +35,7 @@ impl Node {
         &self,
         caller: &Caller,
         id: u64,
-        how: RestorePoint,
+        mut how: RestorePoint,
         options: &Options,
     ) -> Result<PointRestored> {
         let mut restored = PointRestored::default();
@@ -34,13 +47,21 @@ impl Node {
             return Ok(restored);
         }
         let snapshot = self.read(|state| find(state, caller, id)).await??;
+        how.name = self
+            .cluster
+            .known()
+            .look(|state| restored_key(state, caller, id, how.name.as_ref()))?;
         let plan = Box::new(
             self.read(|state| state.plan_restore(id, &how, now_ms()))
                 .await??,
         );
-        restored.vm = plan.vm.as_ref().map(|it| it.spec.name.clone());
-        restored.volumes = plan.disks.iter().map(|it| it.0.clone()).collect();
-        let memory = restored.vm.as_ref().zip(plan.memory.as_ref());
+        restored.vm = plan.vm.as_ref().map(|it| it.spec.name.to_local());
+        restored.volumes = plan.disks.iter().map(|it| it.0.to_local()).collect();
+        let memory = plan
+            .vm
+            .as_ref()
+            .map(|it| &it.spec.name)
+            .zip(plan.memory.as_ref());
         let sources = plan.disks.iter().map(|(name, disk)| (name.clone(), disk));
         let sources = sources.chain(memory.map(|(vm, it)| (vm.of_memory(), &it.0)));
         // The trash and salvage hand their exports over, and a backup is forked.
@@ -118,7 +139,7 @@ impl Node {
                     .map_err(ApiError::from),
             };
             if let Err(error) = discarded {
-                tracing::warn!(disk = %name, error = error.1, "cannot clean up the disk of a failed restore; delete it manually");
+                tracing::warn!(disk = %name, error = error.message, "cannot clean up the disk of a failed restore; delete it manually");
             }
         }
     }
@@ -169,4 +190,26 @@ fn may_see(caller: &Caller, namespace: Option<&Name>) -> bool {
         Some(own) => namespace == Some(own),
         None => namespace.is_some() || caller.is_admin(),
     }
+}
+
+/// The key of what a restore creates, unless it is the saved one. The point of a deleted namespace goes to `default`.
+fn restored_key(
+    state: &State,
+    caller: &Caller,
+    id: u64,
+    name: Option<&Name>,
+) -> Result<Option<Name>> {
+    let (saved, _) = state.saved(id).ok_or(ResourceError::NoRecoveryPoint(id))?;
+    let owner = Caller {
+        namespace: saved.namespace.clone(),
+        ..caller.clone()
+    };
+    let is_usable = owner
+        .check(state, &Footprint::defining(saved.kind(), &saved.name))
+        .is_ok();
+    let name = name
+        .cloned()
+        .or((!is_usable).then(|| saved.name.to_local()));
+    name.map(|it| owner.key(state, Link::Defines, saved.kind(), &it))
+        .transpose()
 }

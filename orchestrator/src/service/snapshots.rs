@@ -10,9 +10,12 @@ use blixard_api::resources::Snapshot;
 use hyper::Method;
 use serde_json::json;
 
+use super::resources::names::Link;
 use super::{ApiError, Node, Result, random_token};
 use crate::hypervisor::{Hypervisor, Status, VmInstance};
-use crate::state::{ArchiveChange, Command, Define, Done, Memory, Phase, Refused, Vm, Wanted};
+use crate::state::{
+    ArchiveChange, Command, Define, Done, Footprint, Kind, Memory, Phase, Refused, Vm, Wanted,
+};
 use crate::storage::Storage;
 
 /// The longest that a snapshot keeps a VM paused.
@@ -30,7 +33,9 @@ impl<H: Hypervisor, S: Storage> Node<H, S> {
         let snapshot = &request.name;
         if let Some(other) = other {
             let path = format!("/v1/vms/{name}/snapshots?passed_on=true");
-            let taken = other.ask(Method::POST, &path, Some(&json!(request))).await;
+            let taken = other
+                .ask_with_code(Method::POST, &path, Some(&json!(request)))
+                .await;
             return taken.map_err(|error| forwarding_error(error, "blixard vm snapshot list"));
         }
         // An older snapshot of one disk would pass for a part of the new one.
@@ -194,7 +199,7 @@ impl<H: Hypervisor, S: Storage> Node<H, S> {
             match self.remove_snapshot(&disk.name, snapshot).await {
                 Ok(()) => has_deleted = true,
                 // An interrupted attempt may have deleted it from some disks.
-                Err(error) if error.0 == hyper::StatusCode::NOT_FOUND => missing = Some(error),
+                Err(error) if error.status == hyper::StatusCode::NOT_FOUND => missing = Some(error),
                 Err(error) => return Err(error),
             }
         }
@@ -228,7 +233,9 @@ impl<H: Hypervisor, S: Storage> Node<H, S> {
         }
         if let Some(other) = other {
             let path = format!("/v1/vms/{name}/fork?passed_on=true");
-            let forked = other.ask(Method::POST, &path, Some(&json!(request))).await;
+            let forked = other
+                .ask_with_code(Method::POST, &path, Some(&json!(request)))
+                .await;
             return forked.map_err(|error| forwarding_error(error, "blixard vm list"));
         }
         let spec = vm
@@ -361,11 +368,42 @@ impl<H: Hypervisor, S: Storage> Node<H, S> {
 }
 
 /// A node that did not respond may have carried the request out. `command` shows whether it did.
-fn forwarding_error(error: ClientError, command: &str) -> ApiError {
-    let is_unreachable = matches!(error, ClientError::Unreachable { .. });
+fn forwarding_error(
+    error: (ClientError, blixard_api::error::ErrorCode),
+    command: &str,
+) -> ApiError {
+    let is_unreachable = matches!(error.0, ClientError::Unreachable { .. });
     let mut error = ApiError::from(error);
     if is_unreachable {
-        error.1 += &format!("; the operation may still have succeeded: check with `{command}`");
+        error.message +=
+            &format!("; the operation may still have succeeded: check with `{command}`");
     }
     error
+}
+
+impl Node {
+    /// Reserves the names of a fork and its disks, and returns the fork's key.
+    pub(crate) async fn admit_fork(
+        &self,
+        caller: &super::Caller,
+        source: &Name,
+        name: &Name,
+    ) -> Result<Name> {
+        let source = self.find_vm(source).await?.spec;
+        let key = self
+            .cluster
+            .known()
+            .look(|state| caller.key(state, Link::Defines, Kind::Vm, name))?;
+        let mut footprint = Footprint::defining(Kind::Vm, &key);
+        footprint.defines.extend(
+            source
+                .fork(&key, None)
+                .into_iter()
+                .flat_map(|it| it.disks)
+                .map(|it| (Kind::Volume, it.name)),
+        );
+        self.claim(caller, footprint, &blixard_api::storage::Backing::default())
+            .await
+            .map(|()| key)
+    }
 }

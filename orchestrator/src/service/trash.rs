@@ -78,7 +78,7 @@ impl Node {
                 if let Err(error) = Box::pin(self.purge_item(*id)).await {
                     tracing::warn!(
                         id,
-                        error = error.1,
+                        error = error.message,
                         "cannot purge an item of the trash; retrying"
                     );
                     failed.insert(*id, Instant::now());

@@ -3,11 +3,16 @@
 use std::collections::BTreeMap;
 
 use blixard_api::failover::VmStatus;
-use blixard_api::model::NodeId;
-use blixard_api::resources::{NodeDocument, Role, VmDocument};
+use blixard_api::kinds;
+use blixard_api::model::{Name, NodeId};
+use blixard_api::resource::Namespaced;
+use blixard_api::resources::{Event, NodeDocument, Role, VmDocument};
 
+use super::Caller;
+use super::resources::Rules as _;
+use super::resources::names::Localizer;
 use crate::scheduler::CPU_OVERCOMMIT;
-use crate::state::{Phase, State, Vm};
+use crate::state::{Kind, Phase, State, Vm};
 
 pub(crate) fn vm(state: &State, vm: &Vm) -> VmDocument {
     let name = |id: NodeId| state.nodes.get(&id).map(|it| it.name.clone());
@@ -42,20 +47,63 @@ pub(crate) fn vm(state: &State, vm: &Vm) -> VmDocument {
     }
 }
 
-pub(super) fn vm_statuses<'a>(
-    state: &State,
-    vms: impl IntoIterator<Item = &'a Vm>,
-) -> Vec<VmStatus> {
+pub(super) fn vm_status(state: &State, it: &Vm) -> VmStatus {
+    let mut status = VmStatus::from(vm(state, it));
+    status.salvage = salvage_notes(state)
+        .remove(&it.spec.name)
+        .unwrap_or_default();
+    status
+}
+
+pub(super) fn salvage_notes(state: &State) -> BTreeMap<Name, Vec<String>> {
     let mut notes = BTreeMap::<_, Vec<String>>::new();
     for (name, note) in state.salvage_notes() {
-        notes.entry(name).or_default().push(note);
+        notes.entry(name.clone()).or_default().push(note);
     }
-    let status = |it: &Vm| {
-        let mut status = VmStatus::from(vm(state, it));
-        status.salvage = notes.remove(&it.spec.name).unwrap_or_default();
-        status
+    notes
+}
+
+/// The VMs that the caller may see, under their names.
+pub(crate) fn present_vms(
+    state: &State,
+    caller: &Caller,
+    vms: Vec<VmDocument>,
+) -> Vec<Namespaced<VmStatus>> {
+    let visible = vms
+        .into_iter()
+        .filter(|it| caller.sees(state, Kind::Vm, &it.name));
+    visible
+        .map(|it| {
+            caller.present(
+                state,
+                (Kind::Vm, &it.name.clone()),
+                it.into(),
+                kinds::Vm::localize,
+            )
+        })
+        .collect()
+}
+
+pub(super) fn events(state: &State, caller: &Caller) -> Vec<Namespaced<Event>> {
+    let present = |event: &Event| {
+        let (namespace, reader) = (
+            state.namespace_of_event(&event.about),
+            caller.namespace.as_ref(),
+        );
+        if reader.is_some_and(|it| Some(it.as_str()) != namespace) {
+            return None;
+        }
+        let (names, mut event) = (Localizer { namespace, reader }, event.clone());
+        names.name(&mut event.about);
+        names.text(&mut event.what);
+        Some(Namespaced::new(
+            namespace
+                .and_then(|it| it.parse().ok())
+                .filter(|_| !state.tenancy.namespaces.is_empty()),
+            event,
+        ))
     };
-    vms.into_iter().map(status).collect()
+    state.events.iter().filter_map(present).collect()
 }
 
 /// What keeps the cluster from acting on a VM.

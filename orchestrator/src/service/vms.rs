@@ -1,6 +1,5 @@
 //! Reads, creates and changes VMs.
 
-use std::ops::Bound;
 use std::time::Duration;
 
 use blixard_api::definition::{VmDefinition, is_public_key};
@@ -18,55 +17,10 @@ use crate::state::{ArchiveChange, Change, Command, Define, Done, Kind, Refused, 
 const CHANGE_WAIT_MAX: Duration = Duration::from_secs(20);
 /// This node may still hold the port of a VM that was deleted a moment ago.
 const PORT_RELEASE_WAIT_MAX: Duration = Duration::from_millis(500);
+const RESUME_WAIT_MAX: Duration = Duration::from_secs(600);
 const PORT_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The query of a list.
-#[derive(Debug, Default, serde::Deserialize, utoipa::ToSchema)]
-pub(crate) struct ListOptions {
-    /// The page size. Without it, the whole list is returned.
-    #[schema(minimum = 1, maximum = 1000)]
-    pub(crate) limit: Option<usize>,
-    /// The `blixard-next-cursor` header of the previous page.
-    pub(crate) cursor: Option<String>,
-    /// Only names that contain this text.
-    pub(crate) search: Option<String>,
-}
-
 impl<H: Hypervisor, S> Node<H, S> {
-    /// The cursor is the last name of the previous page.
-    pub(crate) async fn list_vms(
-        &self,
-        caller: &Caller,
-        list: &ListOptions,
-    ) -> Result<Vec<VmStatus>> {
-        let after: Option<Name> = list
-            .cursor
-            .as_deref()
-            .map(str::parse)
-            .transpose()
-            .map_err(ApiError::invalid)?;
-        self.read(|state| {
-            let vms = state.vms.range((
-                after.map_or(Bound::Unbounded, Bound::Excluded),
-                Bound::Unbounded,
-            ));
-            let matching = vms.filter(|(name, _)| {
-                caller.sees(state, Kind::Vm, name)
-                    && list
-                        .search
-                        .as_ref()
-                        .is_none_or(|it| name.as_str().contains(it))
-            });
-            views::vm_statuses(
-                state,
-                matching
-                    .take(list.limit.unwrap_or(usize::MAX))
-                    .map(|it| it.1),
-            )
-        })
-        .await
-    }
-
     /// The number of VMs in each phase.
     pub(crate) async fn count_vms(
         &self,
@@ -90,7 +44,8 @@ impl<H: Hypervisor, S> Node<H, S> {
         let mut changes = replica.changes();
         let deadline = Instant::now() + CHANGE_WAIT_MAX;
         loop {
-            let vm = replica.look(|state| views::vm_statuses(state, state.vms.get(name)).pop());
+            let vm =
+                replica.look(|state| state.vms.get(name).map(|it| views::vm_status(state, it)));
             let vm = vm.ok_or_else(|| Refused::NoVm(name.clone()))?;
             if after.is_none_or(|after| vm.changed > after) || Instant::now() >= deadline {
                 return Ok(vm);
@@ -180,6 +135,29 @@ impl<H: Hypervisor, S> Node<H, S> {
             },
         };
         self.propose(command, options).await
+    }
+
+    /// A suspended guest has to run, so that it can save its data while it shuts down.
+    pub(super) async fn resume_for_reboot(&self, name: &Name) -> Result<()> {
+        if self.find_vm(name).await?.wanted != Wanted::Suspended {
+            return Ok(());
+        }
+        let start = Command::Want {
+            vm: name.clone(),
+            wanted: Wanted::Running,
+            at_once: false,
+        };
+        let mut after = self.cluster.ask(None, start).await?.revision;
+        let deadline = Instant::now() + RESUME_WAIT_MAX;
+        while Instant::now() < deadline {
+            match self.get_vm(name, Some(after)).await? {
+                vm if vm.phase == crate::state::Phase::Running => return Ok(()),
+                vm => after = vm.changed,
+            }
+        }
+        Err(ApiError::conflict(format!(
+            "VM `{name}` did not resume within 10 minutes, so it was not changed; see `blixard describe {name}`"
+        )))
     }
 
     async fn check_update(

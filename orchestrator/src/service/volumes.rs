@@ -12,44 +12,21 @@ use blixard_api::volume::{SnapshotAction, VolumeStatus, VolumeUpdate};
 use futures_util::future::OptionFuture;
 use serde_json::json;
 
-use super::{ApiError, IfExists, Node, Result, random_token};
+use super::{ApiError, Node, Result, random_token};
 use crate::state::{
-    Access, ArchiveChange, Change, Command, Done, Kind, Refused, ResourceError, State, Vm,
-    VolumeChange, VolumeOutcome,
+    Access, ArchiveChange, Change, Command, Done, Kind, Refused, ResourceError, State, UsageChange,
+    Vm, VolumeChange, VolumeOutcome,
 };
 use crate::storage::{Storage, has_backups};
 
 impl Node {
-    /// The cursor is the last name of the previous page.
-    pub(crate) async fn list_volumes(
-        &self,
-        caller: &super::Caller,
-        list: &super::ListOptions,
-    ) -> Result<Vec<VolumeStatus>> {
-        self.read(|state| {
-            let matches = |name: &Name| {
-                list.cursor.as_deref() < Some(name.as_str())
-                    && caller.sees(state, Kind::Volume, name)
-                    && list
-                        .search
-                        .as_ref()
-                        .is_none_or(|it| name.as_str().contains(it))
-            };
-            state.first_volumes(list.limit.unwrap_or(usize::MAX), matches)
-        })
-        .await
-    }
-
     /// Adopts an export of this name, which may be left from an interrupted attempt.
     pub(crate) async fn put_volume(
         &self,
         mut request: VolumeSpec,
-        if_exists: IfExists,
+
         options: &Options,
     ) -> Result<Done> {
-        if let Some(done) = self.earlier_result(options.request_id.as_deref()).await? {
-            return Ok(done);
-        }
         if let Some(from) = self
             .read(|state| deleted_source(state, &request.disk))
             .await?
@@ -62,9 +39,6 @@ impl Node {
                 .await??,
         );
         if let Ok(volume) = self.read(|state| state.volume(&spec.name)).await? {
-            if_exists
-                .check(true, Kind::Volume, &spec.name)
-                .map_err(ApiError::conflict)?;
             if volume.is_deleted_with_vm {
                 let kept = self
                     .cluster
@@ -112,7 +86,7 @@ impl Node {
         };
         if let Some(other) = other {
             return Ok(other
-                .ask_patiently(
+                .ask_with_code(
                     hyper::Method::PUT,
                     "/v1/volumes?passed_on=true",
                     Some(&json!(request)),
@@ -124,6 +98,7 @@ impl Node {
             .known()
             .look(|state| resolve_source(state, spec))?;
         let create = |generation| async move {
+            self.charge(UsageChange::Reserve(request.disk)).await?;
             if let Some(backing) = &backing {
                 self.assign(&spec.name, generation, backing, None).await?;
             }
@@ -181,11 +156,11 @@ impl Node {
                 )));
             }
             (None, None) => {
-                return self
-                    .locked(name, Access::Detached, options, |generation| {
-                        self.resize(&disk, generation)
-                    })
-                    .await;
+                let grow = |generation| async move {
+                    self.charge(UsageChange::Reserve(disk.clone())).await?;
+                    self.resize(&disk, generation).await
+                };
+                return self.locked(name, Access::Detached, options, grow).await;
             }
         };
         let mut next = Box::new(vm.definition());
@@ -197,6 +172,7 @@ impl Node {
                 )));
             }
             Some(index) if update.detach => drop(next.spec.disks.remove(index)),
+            Some(_) if disk.size_gb == volume.size_gb => {}
             Some(index) => next.spec.disks[index].size_gb = disk.size_gb,
             None => next.spec.disks.push(disk),
         }
@@ -289,7 +265,7 @@ impl Node {
         let (vm, other) = self.locate_volume(name, options).await?;
         if let Some(other) = other {
             return Ok(other
-                .ask_patiently(
+                .ask_with_code(
                     hyper::Method::POST,
                     &format!("/v1/volumes/{name}/snapshots?passed_on=true"),
                     Some(&json!(action)),

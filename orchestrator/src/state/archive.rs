@@ -197,6 +197,14 @@ impl Archive {
 }
 
 impl Saved {
+    pub(crate) fn kind(&self) -> Kind {
+        if self.vm.is_some() {
+            Kind::Vm
+        } else {
+            Kind::Volume
+        }
+    }
+
     fn describe(&self, id: u64, source: Source) -> RecoveryPoint {
         let mut point = RecoveryPoint::new(id, self.name.clone(), source);
         (point.at_ms, point.namespace) = (self.at_ms, self.namespace.clone());
@@ -240,7 +248,7 @@ impl State {
         let name = &vm.spec.name;
         let size_gb = |disk: &Name| {
             let spec = vm.spec.disks.iter().find(|it| it.name == *disk);
-            spec.map_or(0.0, |it| it.size_gb)
+            spec.map_or(0.0, |it| self.disk_gb(vm, it))
         };
         let first = vm.spec.disks.first().filter(|_| vm.spec.kernel.is_none());
         let image = first.and_then(|it| self.image(vm.images.get(&it.name)?));
@@ -259,7 +267,7 @@ impl State {
         };
         Saved {
             name: name.clone(),
-            namespace: Some(self.namespace_of(Kind::Vm, name).clone()),
+            namespace: Some(self.home(Kind::Vm, name)),
             at_ms,
             vm: Some(Box::new(SavedVm {
                 definition: vm.definition(),
@@ -278,7 +286,7 @@ impl State {
     pub(crate) fn save_volume(&self, name: &Name, at_ms: u64) -> Result<Saved, Refused> {
         Ok(Saved {
             name: name.clone(),
-            namespace: Some(self.namespace_of(Kind::Volume, name).clone()),
+            namespace: Some(self.home(Kind::Volume, name)),
             at_ms,
             vm: None,
             disks: vec![self.save_disk(name, self.volume(name)?.size_gb)],

@@ -2,10 +2,12 @@
 //!
 //! [`Command`] is released and cannot gain variants, so later commands are in [`Added`]. Both have the same stored form.
 
+use blixard_api::namespace::SEPARATOR;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    ArchiveChange, Command, FailoverChange, HealthChange, Rebuilt, Refused, ResourceError, State,
+    ArchiveChange, Command, FailoverChange, HealthChange, OwnerChange, Rebuilt, Refused,
+    ResourceError, State, UsageChange,
 };
 
 /// Like [`super::Request`], for any change.
@@ -36,6 +38,8 @@ pub(crate) enum Added {
     NixPublished(String),
     /// The leader's clock is behind timestamps in the state, so one of them was wrong.
     Rewind,
+    Owner(OwnerChange),
+    Usage(UsageChange),
 }
 
 /// A derived implementation could not read maps with numbers as keys.
@@ -51,6 +55,53 @@ impl TryFrom<serde_json::Value> for Change {
 }
 
 impl Change {
+    /// The first schema that supports it; see [`super::schema`].
+    #[deny(clippy::wildcard_enum_match_arm)]
+    pub(crate) fn schema(&self) -> u32 {
+        match self {
+            Self::Command(command) => command.schema(),
+            Self::Added(Added::Rewind | Added::Rebuilt(_) | Added::NixPublished(_)) => 10,
+            Self::Added(Added::Health(HealthChange::Configure(it)))
+                if !it.team_subnets.is_empty() =>
+            {
+                11
+            }
+            Self::Added(Added::Health(
+                HealthChange::Configure(_)
+                | HealthChange::Describe { .. }
+                | HealthChange::Report { .. }
+                | HealthChange::Await { .. },
+            )) => 10,
+            Self::Added(Added::Failover(
+                FailoverChange::Evacuate { .. }
+                | FailoverChange::Request { .. }
+                | FailoverChange::Begin { .. }
+                | FailoverChange::Fenced { .. },
+            )) => 10,
+            Self::Added(Added::Archive(change)) => super::schema::of_archive(change),
+            Self::Added(Added::Owner(
+                OwnerChange::Take { .. }
+                | OwnerChange::Release { .. }
+                | OwnerChange::Approve { .. },
+            )) => 11,
+            Self::Added(Added::Usage(
+                UsageChange::Reserve(_) | UsageChange::Image { .. } | UsageChange::Snapshots { .. },
+            )) => 11,
+        }
+    }
+
+    /// Whether every node of a cluster at this schema can decode it.
+    pub(crate) fn is_supported(&self, schema: u32) -> bool {
+        self.schema() <= schema && (schema >= 11 || !self.has_qualified_key())
+    }
+
+    /// The replacement makes a name invalid, and leaves labels and free text valid.
+    fn has_qualified_key(&self) -> bool {
+        let json = serde_json::json!(self).to_string();
+        json.contains(SEPARATOR)
+            && serde_json::from_str::<Self>(&json.replace(SEPARATOR, "._")).is_err()
+    }
+
     pub(crate) const REWIND: Self = Self::Added(Added::Rewind);
 
     pub(crate) fn nix_published(path: &str) -> Self {
@@ -88,6 +139,18 @@ impl From<ArchiveChange> for Change {
     }
 }
 
+impl From<OwnerChange> for Change {
+    fn from(change: OwnerChange) -> Self {
+        Self::Added(Added::Owner(change))
+    }
+}
+
+impl From<UsageChange> for Change {
+    fn from(change: UsageChange) -> Self {
+        Self::Added(Added::Usage(change))
+    }
+}
+
 impl Entry {
     /// Converts the entry from its proposer's clock to the leader's, so that only one clock decides.
     pub(crate) fn restamp(&mut self, now_ms: u64) {
@@ -110,6 +173,8 @@ impl State {
             Added::Failover(change) => {
                 self.reindexing(change.vm(), |state| state.change_failover(change, at_ms))
             }
+            Added::Owner(change) => Ok(self.change_owners(change)?),
+            Added::Usage(change) => self.change_usage(change),
             Added::Archive(change) => self.change_archive(change, at_ms),
             Added::Rebuilt(rebuilt) => self.replace_snapshot(rebuilt, at_ms),
             Added::NixPublished(path) => {

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Command, Footprint, Kind, Phase, Refused, ResourceError, State, Vm, Wanted};
 
-const DEPLOYMENTS_MAX: usize = 1000;
+pub(super) const DEPLOYMENTS_MAX: usize = 1000;
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -96,6 +96,10 @@ impl Deployment {
     pub(super) fn runners(&self) -> impl Iterator<Item = String> {
         let revisions = self.history.iter().chain([&self.requested, &self.active]);
         revisions.filter_map(|it| it.template.settings.runner.clone())
+    }
+
+    pub(crate) fn is_deleting(&self) -> bool {
+        self.deleting.is_some()
     }
 
     fn is_updating(&self) -> bool {
@@ -303,7 +307,7 @@ impl State {
     }
 
     fn next_replica(&self, it: &Deployment, now_ms: u64) -> Result<VmDefinition, Refused> {
-        let namespace = self.namespace_of(Kind::Deployment, &it.spec.name);
+        let namespace = &self.home(Kind::Deployment, &it.spec.name);
         let candidates = (0..16).filter_map(|attempt| {
             replica(
                 &it.active.template,
@@ -321,7 +325,7 @@ impl State {
             })
             .ok_or(ResourceError::Outdated)?;
         footprint.check(self, namespace, now_ms)?;
-        self.check_vm_quota(namespace, &vm.spec)?;
+        self.check_quota(namespace, &[super::quotas::Demand::Vm(&vm.spec)])?;
         self.check_references(&vm).map(|()| vm)
     }
 
@@ -431,7 +435,7 @@ impl State {
             RolloutStep::Add(vm) => {
                 let (definition, namespace) = (
                     self.next_replica(it, now_ms)?,
-                    self.namespace_of(Kind::Deployment, name).clone(),
+                    self.home(Kind::Deployment, name),
                 );
                 self.claim(
                     &namespace,

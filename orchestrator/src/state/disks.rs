@@ -3,6 +3,7 @@
 use blixard_api::definition::VmDefinition;
 use blixard_api::model::{Generation, Name};
 
+use super::quotas::Demand;
 use super::{Refused, State, Vm, Wanted};
 
 impl State {
@@ -19,6 +20,10 @@ impl State {
         if !is_current || is_claimed && vm.wanted == Wanted::Deleted {
             return Err(Refused::Stale(name.clone()));
         }
+        if is_claimed {
+            self.recheck_fork(name, disk)?;
+        }
+        let vm = self.vm(name)?;
         match is_claimed {
             true => vm.created.insert(disk.clone()),
             false => vm.created.remove(disk),
@@ -50,6 +55,13 @@ impl State {
             .ok_or_else(|| Refused::Stale(source.clone()))?
             .guest;
         let (hardware, cpu) = (guest.hardware.clone(), guest.cpu);
+        if self.schema >= 11 {
+            let saved = Demand::SavedMemory(&fork.spec.name, memory.bytes.div_ceil(1 << 20));
+            self.check_quota(
+                &self.home(super::Kind::Vm, source),
+                &[Demand::Vm(&fork.spec), saved],
+            )?;
+        }
         self.create_fork(fork, at_ms)?;
         let vm = self.vm(&fork.spec.name)?;
         (vm.memory, vm.guest.cpu) = (Some(memory.clone()), cpu);

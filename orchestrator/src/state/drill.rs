@@ -38,7 +38,7 @@ impl State {
             .map(|it| &it.id)
             .chain(versions.map(|it| &it.id));
         let shared = shared.cloned().collect();
-        (*self.archive, *self.operations) = Default::default();
+        (*self.archive, *self.operations, *self.owners) = Default::default();
         self.archive.exports.begin_drill(number, shared);
         self.health.settings.trash_s = 0;
         self.deployments.clear();

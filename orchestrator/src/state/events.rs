@@ -69,7 +69,12 @@ impl State {
             what,
         });
         if self.events.len() > EVENTS_MAX {
-            self.events.pop_front();
+            // A team with half of the events displaces only its own.
+            let is_own = |it: &Event| it.about.qualifier() == about.qualifier();
+            let is_noisy = about.qualifier().is_some()
+                && self.events.iter().filter(|it| is_own(it)).count() > EVENTS_MAX / 2;
+            let oldest = self.events.iter().position(|it| !is_noisy || is_own(it));
+            self.events.remove(oldest.unwrap_or(0));
         }
     }
 }

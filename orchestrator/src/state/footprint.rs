@@ -2,7 +2,6 @@
 
 use blixard_api::definition::VmDefinition;
 use blixard_api::model::{DiskSpec, Name};
-use blixard_api::requests::Resource;
 
 use super::{Kind, ResourceError, State};
 
@@ -23,13 +22,17 @@ impl Footprint {
         }
     }
 
-    fn using<'a>(mut self, kind: Kind, names: impl IntoIterator<Item = &'a Name>) -> Self {
+    pub(crate) fn using<'a>(
+        mut self,
+        kind: Kind,
+        names: impl IntoIterator<Item = &'a Name>,
+    ) -> Self {
         self.uses
             .extend(names.into_iter().map(|it| (kind, it.clone())));
         self
     }
 
-    fn with_disk(mut self, state: &State, disk: &DiskSpec) -> Self {
+    pub(crate) fn with_disk(mut self, state: &State, disk: &DiskSpec) -> Self {
         self.defines.push((Kind::Volume, disk.name.clone()));
         let is_made = state.volumes.contains_key(&disk.name)
             || state
@@ -98,78 +101,6 @@ impl Footprint {
             .using(Kind::Volume, &shares)
     }
 
-    pub(crate) fn of(state: &State, resource: &Resource) -> Self {
-        match resource {
-            Resource::Image(name) => Self::defining(Kind::Image, name),
-            Resource::Network(it) => Self::defining(Kind::Network, &it.name),
-            Resource::Service(it) => Self::defining(Kind::Service, &it.name),
-            Resource::Volume(it) => Self::default().with_disk(state, &it.disk),
-            Resource::Vm(it) => Self::of_vm(
-                state,
-                it,
-                state
-                    .vms
-                    .get(&it.spec.name)
-                    .map(super::Vm::definition)
-                    .as_ref(),
-            ),
-            Resource::Ingress(it) => Self::defining(Kind::Ingress, &it.name)
-                .using(Kind::Service, &it.service)
-                .using(Kind::Function, it.function.as_ref().map(|it| &it.name)),
-            Resource::Bucket(spec) => {
-                let mut it = Self::defining(Kind::Bucket, &spec.name);
-                it.defines.extend(
-                    spec.secrets()
-                        .into_iter()
-                        .flatten()
-                        .map(|it| (Kind::Secret, it)),
-                );
-                it
-            }
-            Resource::Function(spec) => {
-                let mut it = Self::defining(Kind::Function, &spec.name)
-                    .using(Kind::Secret, spec.secrets.values())
-                    .using(Kind::Image, &spec.root_image().map(|it| it.name));
-                it.defines
-                    .extend(spec.ingress().map(|it| (Kind::Ingress, it.name)));
-                let is_approved = |trigger| {
-                    state
-                        .function(&spec.name)
-                        .is_ok_and(|it| it.spec.jetstream.contains(trigger))
-                };
-                Self {
-                    privilege: (!spec.jetstream.iter().all(is_approved))
-                        .then_some("JetStream streams"),
-                    ..it
-                }
-            }
-            Resource::Deployment(spec) => {
-                // A replica's disks are always new, so they are checked under names that no volume can have.
-                let mut replica = (*spec.template).clone();
-                replica
-                    .spec
-                    .disks
-                    .iter_mut()
-                    .for_each(|it| it.name = it.name.of_memory());
-                Self {
-                    defines: vec![(Kind::Deployment, spec.name.clone())],
-                    ..Self::of_vm(
-                        state,
-                        &replica,
-                        state
-                            .deployments
-                            .get(&spec.name)
-                            .map(|it| &*it.spec.template),
-                    )
-                }
-            }
-            _ => Self {
-                privilege: Some("this kind of resource"),
-                ..Self::default()
-            },
-        }
-    }
-
     /// Another namespace's resource looks like one that does not exist.
     pub(crate) fn check(
         &self,
@@ -178,7 +109,8 @@ impl Footprint {
         now_ms: u64,
     ) -> Result<(), ResourceError> {
         match self.uses.iter().find(|(kind, name)| {
-            state.exists(*kind, name) && !state.is_visible(namespace, *kind, name)
+            (name.qualifier().is_some() || state.exists(*kind, name))
+                && !state.is_visible(namespace, *kind, name)
         }) {
             Some((kind, name)) => Err(ResourceError::NotFound(*kind, name.clone())),
             None => state.may_claim(namespace, &self.defines, now_ms),

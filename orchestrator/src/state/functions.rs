@@ -9,9 +9,10 @@ use blixard_api::model::{Name, NodeId};
 use serde::{Deserialize, Serialize};
 
 use super::grants::Host;
+use super::quotas::Demand;
 use super::{Kind, Refused, ResourceError, State};
 
-const FUNCTIONS_MAX: usize = 10_000;
+pub(super) const FUNCTIONS_MAX: usize = 10_000;
 pub(super) const SECRETS_MAX: usize = 1000;
 const ALIASES_MAX: usize = 16;
 /// Older versions are deleted, unless an alias or ingress names them.
@@ -228,7 +229,10 @@ impl State {
 
     /// Whether the cluster can take this spec.
     pub(crate) fn check_function(&self, spec: &FunctionSpec) -> Result<(), Refused> {
-        self.check_function_quota(spec)?;
+        self.check_quota(
+            &self.home(Kind::Function, &spec.name),
+            &[Demand::Function(spec)],
+        )?;
         let existing = self.functions.all.get(&spec.name);
         if existing.is_none() && self.functions.all.len() >= FUNCTIONS_MAX {
             return Err(ResourceError::TooMany(Kind::Function, FUNCTIONS_MAX).into());
@@ -336,6 +340,7 @@ impl State {
         percent: u32,
         now_ms: u64,
     ) -> Result<(), Refused> {
+        self.check_version_quota(&spec)?;
         let (name, node) = self
             .functions
             .builds
@@ -459,6 +464,24 @@ impl State {
             format!("function version {number} rebuilt for {}", rebuilt.platform),
         );
         Ok(())
+    }
+
+    /// Whether the storage quota has room for the snapshot of another version, once the oldest is deleted.
+    pub(crate) fn check_version_quota(&self, spec: &FunctionSpec) -> Result<(), ResourceError> {
+        let versions = self
+            .functions
+            .all
+            .get(&spec.name)
+            .map_or(&[][..], |it| &it.versions);
+        let kept_mb: u64 = versions
+            .iter()
+            .skip((versions.len() >= VERSIONS_KEPT).into())
+            .map(|it| it.memory_mb)
+            .sum();
+        self.check_quota(
+            &self.home(Kind::Function, &spec.name),
+            &[Demand::Versions(&spec.name, kept_mb + spec.memory_mb)],
+        )
     }
 
     fn configure_function(&mut self, spec: Box<FunctionSpec>, now_ms: u64) -> Result<(), Refused> {

@@ -18,7 +18,7 @@ macro_rules! logs {
 }
 
 /// The log and the resulting state, from schema 1 on.
-pub(crate) const LOGS: [(&str, &str); SCHEMA as usize] = logs!(1 2 3 4 5 6 7 8 9 10);
+pub(crate) const LOGS: [(&str, &str); SCHEMA as usize] = logs!(1 2 3 4 5 6 7 8 9 10 11);
 
 /// Earlier logs include commands that were refused.
 const FIRST_WITHOUT_REFUSALS: u32 = 7;
@@ -100,6 +100,8 @@ fn every_command_occurs_in_a_log() {
         ("", variants::<change::Added>()),
         ("archive", variants::<ArchiveChange>()),
         ("failover", variants::<FailoverChange>()),
+        ("owner", variants::<OwnerChange>()),
+        ("usage", variants::<UsageChange>()),
         ("health", variants::<HealthChange>()),
         ("ceph", variants::<CephChange>()),
         ("deployment", variants::<DeploymentChange>()),

@@ -16,7 +16,7 @@ const EARLIER_NODES_MAX: usize = 4;
 pub struct Guest {
     pub(crate) settings: VmSettings,
     /// The settings that go with [`Vm::next`].
-    pub(super) next_settings: Option<Box<VmSettings>>,
+    pub(crate) next_settings: Option<Box<VmSettings>>,
     pub(crate) address: Option<Ipv4Addr>,
     /// `None` for a VM that booted before schema 7, and therefore has no agent port.
     pub(crate) hardware: Option<Hardware>,

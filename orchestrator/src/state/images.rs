@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Refused, State, Vm};
 
-const VERSIONS_MAX: usize = 1000;
+pub(super) const VERSIONS_MAX: usize = 1000;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -98,7 +98,10 @@ impl State {
                 }
                 (entry.image.is_ready, entry.is_retired) = (false, true);
             }
-            ImageChange::Remove { id } => drop(self.images.remove(id)),
+            ImageChange::Remove { id } => {
+                self.images.remove(id);
+                self.ledger.images.remove(id);
+            }
         }
         Ok(())
     }

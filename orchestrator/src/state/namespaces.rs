@@ -1,7 +1,7 @@
-//! Tokens, the audit log, and the namespace of each resource. Pure.
+//! Namespaces, tokens, the audit log, and the claims on unqualified keys. Pure.
 //!
-//! Names are unique across the cluster. A request claims its names for a namespace before it creates anything. A resource
-//! without a claim is in `default`.
+//! A request claims its unqualified keys for a namespace before it creates anything. Such a key without a claim is in
+//! `default`. See [`super::names`] for how a name becomes a key.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::LazyLock;
@@ -22,7 +22,7 @@ const RESERVED_MS: u64 = 10 * 60 * 1000;
 /// Expired claims are removed at about one claim in this many.
 const SWEEP_EVERY: u64 = 61;
 
-static DEFAULT: LazyLock<Name> = LazyLock::new(default_namespace);
+pub(super) static DEFAULT: LazyLock<Name> = LazyLock::new(default_namespace);
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -61,55 +61,6 @@ impl Tenancy {
 }
 
 impl State {
-    pub(crate) fn namespace_of(&self, kind: Kind, name: &Name) -> &Name {
-        self.claim_of(kind, name).map_or(&DEFAULT, |it| &it.0)
-    }
-
-    /// Every namespace may use the images of `default`.
-    pub(crate) fn is_visible(&self, namespace: &Name, kind: Kind, name: &Name) -> bool {
-        let owner = self.namespace_of(kind, name);
-        owner == namespace || kind == Kind::Image && *owner == *DEFAULT
-    }
-
-    /// An event names its subject but not its kind, so every resource of that name must be in the namespace.
-    pub(crate) fn shows_event(&self, namespace: &Name, about: &Name) -> bool {
-        let kinds = [Kind::Vm, Kind::Function, Kind::Deployment].into_iter();
-        let mut known = kinds.filter(|it| self.exists(*it, about)).peekable();
-        known.peek().is_some() && known.all(|it| self.namespace_of(it, about) == namespace)
-    }
-
-    pub(crate) fn exists(&self, kind: Kind, name: &Name) -> bool {
-        match kind {
-            Kind::Vm => self.vms.contains_key(name),
-            Kind::Volume => {
-                self.volumes.contains_key(name)
-                    || self.index.disks.contains_key(name)
-                    || self.volume_locks.contains_key(name)
-            }
-            Kind::Network => self.networks.contains_key(name),
-            Kind::Service => self.services.contains_key(name),
-            Kind::Ingress => self.ingresses.contains_key(name),
-            Kind::Function => {
-                self.functions.all.contains_key(name)
-                    || self.functions.builds.values().any(|it| it.0 == *name)
-            }
-            Kind::Secret => self.functions.secrets.contains_key(name),
-            Kind::Bucket => self.ceph.buckets.contains_key(name),
-            Kind::Image => self.images().any(|it| it.name == *name),
-            Kind::Deployment => self.deployments.contains_key(name),
-            Kind::Namespace => *name == *DEFAULT || self.tenancy.namespaces.contains_key(name),
-            Kind::Token => self.tenancy.tokens.values().any(|it| it.name == *name),
-            Kind::Gitops => self.operations.git.contains_key(name),
-            Kind::Backup => self.operations.backups.contains_key(name),
-        }
-    }
-
-    pub(crate) fn require(&self, kind: Kind, name: &Name) -> Result<(), ResourceError> {
-        self.exists(kind, name)
-            .then_some(())
-            .ok_or_else(|| ResourceError::NotFound(kind, name.clone()))
-    }
-
     /// A service selects only VMs of its own namespace.
     pub(crate) fn members<'a>(&'a self, service: &'a ServiceSpec) -> impl Iterator<Item = &'a Vm> {
         let namespace = self.namespace_of(Kind::Service, &service.name);
@@ -135,12 +86,23 @@ impl State {
         now_ms: u64,
     ) -> Result<(), ResourceError> {
         self.require(Kind::Namespace, namespace)?;
-        match names.iter().find(|(kind, name)| {
-            self.namespace_of(*kind, name) != namespace && self.is_held(*kind, name, now_ms)
-        }) {
-            Some((kind, name)) => Err(ResourceError::NameTaken(*kind, name.clone())),
-            None => Ok(()),
+        for (kind, key) in names {
+            let is_foreign = self.namespace_of(*kind, key) != namespace.as_str();
+            if is_foreign && (key.qualifier().is_some() || self.is_held(*kind, key, now_ms)) {
+                return Err(ResourceError::NameTaken(*kind, key.clone()));
+            }
+            // A derived key, such as that of a fork's disk, must not give the namespace the same name twice.
+            let twin = key
+                .qualifier()
+                .map_or_else(|| key.qualified(namespace), |_| key.to_local());
+            if self.exists(*kind, &twin)
+                && !self.exists(*kind, key)
+                && self.namespace_of(*kind, &twin) == namespace.as_str()
+            {
+                return Err(ResourceError::Exists(*kind, twin));
+            }
         }
+        Ok(())
     }
 
     pub(crate) fn claim(
@@ -160,7 +122,10 @@ impl State {
                 self.tenancy.claims.entry(kind).or_default().remove(&name);
             }
         }
-        for (kind, name) in names.iter().filter(|_| !self.tenancy.namespaces.is_empty()) {
+        for (kind, name) in names
+            .iter()
+            .filter(|it| !self.tenancy.namespaces.is_empty() && it.1.qualifier().is_none())
+        {
             self.tenancy
                 .claims
                 .entry(*kind)
@@ -217,10 +182,14 @@ impl State {
     /// Also revokes its tokens.
     fn delete_namespace(&mut self, namespace: &Name) -> Result<(), ResourceError> {
         self.require(Kind::Namespace, namespace)?;
-        if let Some((kind, name, _)) = self
+        let claimed = self
             .claims()
-            .find(|(kind, name, owner)| *owner == namespace && self.exists(*kind, name))
-        {
+            .find(|(kind, name, owner)| *owner == namespace && self.exists(*kind, name));
+        let scoped = || {
+            self.any_resource_in(namespace)
+                .filter(|_| self.schema >= 11)
+        };
+        if let Some((kind, name)) = claimed.map(|it| (it.0, it.1)).or_else(scoped) {
             return Err(ResourceError::InUse(
                 Kind::Namespace,
                 namespace.clone(),
@@ -230,6 +199,10 @@ impl State {
         }
         self.tenancy.namespaces.remove(namespace);
         self.archive.disown(namespace);
+        // A new namespace of this name must inherit nothing.
+        self.events
+            .retain(|it| it.about.qualifier() != Some(namespace.as_str()));
+        self.forget_stale_owners();
         self.tenancy
             .claims
             .values_mut()
@@ -240,7 +213,7 @@ impl State {
         Ok(())
     }
 
-    fn is_held(&self, kind: Kind, name: &Name, now_ms: u64) -> bool {
+    pub(super) fn is_held(&self, kind: Kind, name: &Name, now_ms: u64) -> bool {
         let is_pending_disk = || {
             kind == Kind::Volume
                 && self
@@ -257,7 +230,7 @@ impl State {
                 .is_some_and(|it| now_ms < it.1 + RESERVED_MS || is_pending_disk())
     }
 
-    fn claim_of(&self, kind: Kind, name: &Name) -> Option<&(Name, u64)> {
+    pub(super) fn claim_of(&self, kind: Kind, name: &Name) -> Option<&(Name, u64)> {
         self.tenancy.claims.get(&kind)?.get(name)
     }
 

@@ -16,6 +16,9 @@ impl State {
         self.unlock_volumes_of(id);
         self.end_function_work(id);
         let known_to_all = self.nodes.values().map(|it| it.schema).min();
+        if self.schema < 11 && known_to_all >= Some(11) {
+            self.migrate_owners();
+        }
         self.schema = self.schema.max(known_to_all.unwrap_or_default());
     }
 

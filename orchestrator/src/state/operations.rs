@@ -166,7 +166,8 @@ impl State {
                 backups.get_mut(&name).ok_or(missing(kind, name))?.requested = requested;
             }
             OperationsChange::Delete(kind @ Kind::Gitops, name) => {
-                drop(git.remove(&name).ok_or(missing(kind, name))?);
+                git.remove(&name).ok_or(missing(kind, name.clone()))?;
+                self.owners.forget_source(&name);
             }
             OperationsChange::Delete(kind, name) => {
                 self.archive.left_out.remove(&name);
@@ -183,6 +184,9 @@ impl State {
     fn restore(&mut self, backup: Self, now_ms: u64) -> Result<(), ResourceError> {
         self.may_restore()?;
         let ours = std::mem::replace(self, backup);
+        if self.schema < 11 && ours.schema >= 11 {
+            self.migrate_owners();
+        }
         for node in std::mem::replace(&mut self.nodes, ours.nodes).into_keys() {
             self.end_function_work(node);
         }

@@ -1,12 +1,15 @@
 //! What each namespace uses, and whether a change fits its quota. Pure.
+//!
+//! Every change that can raise the usage passes its demands to [`State::check_quota`], which compares the resulting
+//! usage with the quota.
 
 use std::collections::BTreeMap;
 
 use blixard_api::access::Amounts;
 use blixard_api::function::FunctionSpec;
-use blixard_api::model::{DiskSpec, Name, VmSpec};
+use blixard_api::model::{DiskSpec, Name, Rest, VmSpec};
 
-use super::{Kind, ResourceError, State};
+use super::{Kind, ResourceError, State, Vm, Wanted};
 
 const UNITS: [&str; 5] = [
     "VMs",
@@ -18,11 +21,29 @@ const UNITS: [&str; 5] = [
 
 /// In the order of [`UNITS`].
 type Cost = [u64; 5];
-type Costs<'a> = BTreeMap<(Kind, &'a Name), Cost>;
+
+/// Something that counts toward a quota. The numbers are MiB, except for a disk's GiB.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Demand<'a> {
+    /// With the disks that it has yet to create.
+    Vm(&'a VmSpec),
+    Function(&'a FunctionSpec),
+    Disk(&'a Name, f64),
+    Snapshots(&'a Name, u64),
+    /// By image ID.
+    Image(&'a Name, u64),
+    SavedMemory(&'a Name, u64),
+    /// The memory snapshots of a function's versions.
+    Versions(&'a Name, u64),
+}
+
+/// An item that is demanded twice, such as a VM with a pending change, counts at the larger amounts.
+#[derive(Default)]
+struct Costs<'a>(BTreeMap<(&'static str, &'a Name), Cost>);
 
 impl State {
     pub(crate) fn usage(&self, namespace: &Name) -> Amounts {
-        let [vms, functions, cpus, memory_mb, storage_mb] = total(&self.costs(namespace)).map(Some);
+        let [vms, functions, cpus, memory_mb, storage_mb] = self.costs(namespace).total().map(Some);
         Amounts {
             vms,
             functions,
@@ -32,32 +53,23 @@ impl State {
         }
     }
 
-    pub(super) fn check_vm_quota(
-        &self,
-        namespace: &Name,
-        spec: &VmSpec,
-    ) -> Result<(), ResourceError> {
-        self.check_quota(namespace, |costs| add_vm(self, costs, spec))
-    }
-
-    pub(super) fn check_function_quota(&self, spec: &FunctionSpec) -> Result<(), ResourceError> {
-        self.check_quota(self.namespace_of(Kind::Function, &spec.name), |costs| {
-            add_function(costs, spec);
-        })
-    }
-
-    pub(crate) fn check_volume_quota(&self, spec: &DiskSpec) -> Result<(), ResourceError> {
-        self.check_quota(self.namespace_of(Kind::Volume, &spec.name), |costs| {
-            add_disk(self, costs, spec);
-        })
+    pub(crate) fn check_volume_quota(&self, disk: &DiskSpec) -> Result<(), ResourceError> {
+        self.check_quota(
+            &self.home(Kind::Volume, &disk.name),
+            &[Demand::Disk(&disk.name, self.new_disk_gb(disk))],
+        )
     }
 
     /// Only growth is refused, so a namespace that is over its quota can still shrink.
-    fn check_quota<'a>(
-        &'a self,
+    pub(super) fn check_quota(
+        &self,
         namespace: &Name,
-        change: impl FnOnce(&mut Costs<'a>),
+        demands: &[Demand<'_>],
     ) -> Result<(), ResourceError> {
+        if self.schema >= 11 {
+            // The namespace may have been deleted since the request was checked.
+            self.require(Kind::Namespace, namespace)?;
+        }
         let Some(quota) = self
             .tenancy
             .namespaces
@@ -67,18 +79,16 @@ impl State {
             return Ok(());
         };
         let mut costs = self.costs(namespace);
-        let before = total(&costs);
-        change(&mut costs);
-        let (after, limits) = (
-            total(&costs),
-            [
-                quota.vms,
-                quota.functions,
-                quota.cpus,
-                quota.memory_mb,
-                quota.storage_mb,
-            ],
-        );
+        let before = costs.total();
+        demands.iter().for_each(|it| costs.add(self, *it));
+        let after = costs.total();
+        let limits = [
+            quota.vms,
+            quota.functions,
+            quota.cpus,
+            quota.memory_mb,
+            quota.storage_mb,
+        ];
         for (at, limit) in limits.into_iter().enumerate() {
             if let Some(limit) = limit.filter(|it| after[at] > before[at].max(*it)) {
                 return Err(ResourceError::OverQuota(
@@ -93,76 +103,123 @@ impl State {
     }
 
     fn costs(&self, namespace: &Name) -> Costs<'_> {
-        let (mut costs, has) = (Costs::new(), |kind, name| {
-            self.namespace_of(kind, name) == namespace
-        });
-        self.vms
-            .values()
-            .filter(|it| has(Kind::Vm, &it.spec.name))
-            .for_each(|it| {
-                add_vm(self, &mut costs, &it.spec);
-                it.next
-                    .iter()
-                    .for_each(|next| add_vm(self, &mut costs, next));
-            });
-        self.functions
+        let has = |kind, key| self.namespace_of(kind, key) == namespace.as_str();
+        let mut costs = Costs::default();
+        for vm in self.vms.values().filter(|it| has(Kind::Vm, &it.spec.name)) {
+            costs.add_existing(self, vm);
+        }
+        for (name, it) in self
+            .functions
             .all
-            .values()
-            .filter(|it| has(Kind::Function, &it.spec.name))
-            .for_each(|it| add_function(&mut costs, &it.spec));
-        self.volumes
             .iter()
+            .filter(|it| has(Kind::Function, it.0))
+        {
+            costs.add(self, Demand::Function(&it.spec));
+            costs.add(
+                self,
+                Demand::Versions(name, it.versions.iter().map(|it| it.memory_mb).sum()),
+            );
+        }
+        let reserved = self
+            .volume_locks
+            .iter()
+            .filter_map(|(name, it)| Some((name, it.reserved_gb.as_ref()?)));
+        for (name, size_gb) in self
+            .volumes
+            .iter()
+            .chain(reserved)
             .filter(|it| has(Kind::Volume, it.0))
-            .for_each(|(name, size_gb)| add_volume(&mut costs, name, *size_gb));
+        {
+            costs.add(self, Demand::Disk(name, *size_gb));
+        }
+        for image in self.images().filter(|it| has(Kind::Image, &it.name)) {
+            costs.add(
+                self,
+                Demand::Image(
+                    &image.id,
+                    self.ledger.images.get(&image.id).copied().unwrap_or(0),
+                ),
+            );
+        }
         costs
     }
 }
 
-/// A VM with a pending change counts at the larger of its two specs.
-fn add_vm<'a>(state: &State, costs: &mut Costs<'a>, spec: &'a VmSpec) {
-    let [vms, _, cpus, memory_mb, _] = costs.entry((Kind::Vm, &spec.name)).or_default();
-    (*vms, *cpus, *memory_mb) = (
-        1,
-        u64::from(spec.cpus).max(*cpus),
-        spec.memory_mb.max(*memory_mb),
-    );
-    spec.disks.iter().for_each(|it| add_disk(state, costs, it));
-}
+impl<'a> Costs<'a> {
+    fn add(&mut self, state: &State, demand: Demand<'a>) {
+        let stored = |mb| [0, 0, 0, 0, if state.schema >= 11 { mb } else { 0 }];
+        match demand {
+            Demand::Vm(spec) => self.add_vm(state, spec, |disk| {
+                match state.schema >= 11 && state.is_made(&spec.name, &disk.name) {
+                    true => disk.size_gb,
+                    false => state.new_disk_gb(disk),
+                }
+            }),
+            Demand::Function(spec) => {
+                let instances = u64::from(spec.max_instances);
+                let cost = [
+                    0,
+                    1,
+                    instances * u64::from(spec.cpus),
+                    instances * spec.memory_mb,
+                    0,
+                ];
+                self.raise("function", &spec.name, cost);
+            }
+            Demand::Disk(name, size_gb) => {
+                self.raise("disk", name, [0, 0, 0, 0, mb_from_gb(size_gb)]);
+                if !state.ledger.snapshots.is_empty() {
+                    self.add(
+                        state,
+                        Demand::Snapshots(name, state.snapshots_mb(&state.export(name))),
+                    );
+                }
+            }
+            Demand::Snapshots(name, mb) => self.raise("snapshots", name, stored(mb)),
+            Demand::Image(id, mb) => self.raise("image", id, stored(mb)),
+            Demand::SavedMemory(name, mb) => self.raise("VM", name, stored(mb)),
+            Demand::Versions(name, mb) => self.raise("function", name, stored(mb)),
+        }
+    }
 
-/// A fork is at least as large as its source.
-fn add_disk<'a>(state: &State, costs: &mut Costs<'a>, disk: &'a DiskSpec) {
-    let source_gb = match disk.image() {
-        Some(image) => state
-            .find_image(&image)
-            .ok()
-            .and_then(|it| {
-                u32::try_from(it.parts.get(&blixard_api::image::Part::Disk)?.size_bytes >> 20).ok()
-            })
-            .map(|mb| f64::from(mb) / 1024.0),
-        None => disk
-            .parent()
-            .and_then(|it| state.volume(&it.0.parse().ok()?).ok())
-            .map(|it| it.size_gb),
-    };
-    add_volume(
-        costs,
-        &disk.name,
-        disk.size_gb.max(source_gb.unwrap_or(0.0)),
-    );
-}
+    fn add_existing(&mut self, state: &State, vm: &'a Vm) {
+        self.add_vm(state, &vm.spec, |disk| match state.schema {
+            11.. => state.disk_gb(vm, disk),
+            _ => state.new_disk_gb(disk),
+        });
+        vm.next
+            .iter()
+            .for_each(|it| self.add(state, Demand::Vm(it)));
+        let saved_mb = vm.memory.as_ref().map(|it| it.bytes.div_ceil(1 << 20));
+        if let Some(mb) = saved_mb.or((vm.wanted == Wanted::Suspended).then_some(vm.spec.memory_mb))
+        {
+            self.add(state, Demand::SavedMemory(&vm.spec.name, mb));
+        }
+    }
 
-fn add_function<'a>(costs: &mut Costs<'a>, spec: &'a FunctionSpec) {
-    let instances = u64::from(spec.max_instances);
-    costs.insert(
-        (Kind::Function, &spec.name),
-        [
-            0,
-            1,
-            instances * u64::from(spec.cpus),
-            instances * spec.memory_mb,
-            0,
-        ],
-    );
+    fn add_vm(&mut self, state: &State, spec: &'a VmSpec, size_gb: impl Fn(&DiskSpec) -> f64) {
+        self.raise(
+            "VM",
+            &spec.name,
+            [1, 0, spec.cpus.into(), spec.memory_mb, 0],
+        );
+        // Reserved, so that a quota never keeps an idle VM running.
+        if spec.idle.is_some_and(|it| it.then == Rest::Suspend) {
+            self.add(state, Demand::SavedMemory(&spec.name, spec.memory_mb));
+        }
+        for disk in &spec.disks {
+            self.add(state, Demand::Disk(&disk.name, size_gb(disk)));
+        }
+    }
+
+    fn raise(&mut self, item: &'static str, name: &'a Name, cost: Cost) {
+        let known = self.0.entry((item, name)).or_default();
+        *known = std::array::from_fn(|at| known[at].max(cost[at]));
+    }
+
+    fn total(&self) -> Cost {
+        std::array::from_fn(|at| self.0.values().map(|it| it[at]).sum())
+    }
 }
 
 #[expect(
@@ -170,11 +227,6 @@ fn add_function<'a>(costs: &mut Costs<'a>, spec: &'a FunctionSpec) {
     clippy::cast_sign_loss,
     reason = "a validated size"
 )]
-fn add_volume<'a>(costs: &mut Costs<'a>, name: &'a Name, size_gb: f64) {
-    let [.., storage_mb] = costs.entry((Kind::Volume, name)).or_default();
-    *storage_mb = (*storage_mb).max((size_gb * 1024.0).ceil() as u64);
-}
-
-fn total(costs: &Costs<'_>) -> Cost {
-    std::array::from_fn(|at| costs.values().map(|it| it[at]).sum())
+pub(crate) fn mb_from_gb(size_gb: f64) -> u64 {
+    (size_gb * 1024.0).ceil() as u64
 }

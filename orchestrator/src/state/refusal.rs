@@ -1,38 +1,59 @@
-//! Why a change to a resource other than a VM is refused. Pure.
+//! Why a change is refused. Pure.
 
-use std::fmt;
 use std::num::NonZeroU16;
 
-use blixard_api::model::Name;
+use blixard_api::model::{Name, NodeId};
 use serde::{Deserialize, Serialize};
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-#[non_exhaustive]
-pub enum Kind {
-    Network,
-    Service,
-    Ingress,
-    Volume,
-    Vm,
-    Function,
-    Secret,
-    Bucket,
-    Image,
-    Deployment,
-    Namespace,
-    Token,
-    Gitops,
-    Backup,
-}
+use super::Kind;
 
-impl fmt::Display for Kind {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Vm => "VM",
-            other => return other.serialize(f),
-        })
-    }
+/// Why it is not done.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[serde(rename_all = "snake_case")]
+pub enum Refused {
+    #[error("VM `{0}` not found; see `blixard vm list`")]
+    NoVm(Name),
+    #[error("VM `{0}` already exists")]
+    Exists(Name),
+    #[error("VM `{0}` is running and cannot be changed; run `blixard vm stop {0}` first")]
+    Runs(Name),
+    #[error("VM `{0}` is not running or is already migrating; see `blixard vm show {0}`")]
+    NotRunning(Name),
+    #[error("port {port} belongs to VM `{vm}`")]
+    PortTaken { port: NonZeroU16, vm: Name },
+    #[error("VM `{0}` is being deleted")]
+    Deleted(Name),
+    #[error("disk `{disk}` belongs to VM `{vm}`")]
+    DiskTaken { disk: Name, vm: Name },
+    #[error("node {0} not found")]
+    NoNode(NodeId),
+    #[error("`{0}` is the only node in the cluster")]
+    Last(Name),
+    #[error(
+        "node `{0}` still has VMs (see `blixard vm list`); stop them or put them to sleep first"
+    )]
+    HasMachines(Name),
+    #[error(
+        "the invitation has expired or was already used; create another with `blixard cluster invite`"
+    )]
+    NotInvited,
+    /// The world has moved on since it was decided.
+    #[error("`{0}` was changed concurrently; try again")]
+    Stale(Name),
+    #[error(
+        "VM `{0}` is suspended, and its memory may hold unsaved data. Run `blixard vm start {0}` and wait until it is running, or discard the memory with `blixard vm stop {0} --now`"
+    )]
+    Suspended(Name),
+    #[error(
+        "image `{0}` not found; see `blixard image list`, or add it with `blixard image import`"
+    )]
+    NoImage(String),
+    #[error("VM `{vm}` uses image `{image}`; delete the VM first")]
+    ImageInUse { image: String, vm: Name },
+    #[error("the cluster already has {0} image versions; remove some with `blixard image delete`")]
+    TooManyImages(usize),
+    #[error(transparent)]
+    Resource(#[from] ResourceError),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
@@ -84,7 +105,7 @@ pub enum ResourceError {
     )]
     NotAShare(Name),
     #[error(
-        "another namespace has a {0} named `{1}`; names are unique across the cluster, so choose another"
+        "another namespace has a {0} named `{1}` from before names were scoped to namespaces; choose another name"
     )]
     NameTaken(Kind, Name),
     #[error(
@@ -133,4 +154,12 @@ pub enum ResourceError {
     NotRestorable(Name, String),
     #[error("a {0} named `{1}` exists; delete it first, or restore under another name with --as")]
     RestoreNameTaken(Kind, Name),
+    #[error("{0} `{1}` belongs to source `{2}`; remove it from one of the two sources")]
+    Owned(Kind, Name, Name),
+    #[error("several namespaces have a {0} named `{1}` ({2}); choose one with --namespace")]
+    Ambiguous(Kind, Name, String),
+    #[error(
+        "namespace `{0}` has its share of the cluster's {1} {2}, which is half of what the others leave; delete some first"
+    )]
+    OverShare(Name, usize, String),
 }

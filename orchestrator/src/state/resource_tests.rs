@@ -7,7 +7,10 @@ use crate::controllers::reconcile::missing;
 
 pub(super) fn apply(state: &mut State, command: Value) -> Result<(), String> {
     let request = serde_json::from_value(json!({"at_ms": 7, "command": command})).unwrap();
-    state.apply(&request).map(drop).map_err(|it| it.to_string())
+    state
+        .apply_entry(&request)
+        .map(drop)
+        .map_err(|it| it.to_string())
 }
 
 fn join(state: &mut State, node: u64) {

@@ -8,37 +8,14 @@
 use blixard_api::definition::VmSettings;
 use blixard_api::model::{Labels, VmSpec, is_plain_label};
 
-use super::change::Added;
 use super::{
-    ArchiveChange, CephChange, Change, Command, Define, DeploymentChange, FailoverChange, Found,
-    FunctionChange, GrantChange, GuestReport, HealthChange, ImageChange, KeyChange, Moving,
-    NetworkChange, OperationsChange, RolloutStep, RouteChange, TenancyChange, VolumeChange,
+    ArchiveChange, CephChange, Command, Define, DeploymentChange, Found, FunctionChange,
+    GrantChange, GuestReport, ImageChange, KeyChange, Moving, NetworkChange, OperationsChange,
+    RolloutStep, RouteChange, TenancyChange, VolumeChange,
 };
 
 /// No cluster has this schema.
 const UNSUPPORTED: u32 = u32::MAX;
-
-impl Change {
-    pub(crate) fn schema(&self) -> u32 {
-        match self {
-            Self::Command(command) => command.schema(),
-            Self::Added(Added::Rewind | Added::Rebuilt(_) | Added::NixPublished(_)) => 10,
-            Self::Added(Added::Health(
-                HealthChange::Configure(_)
-                | HealthChange::Describe { .. }
-                | HealthChange::Report { .. }
-                | HealthChange::Await { .. },
-            )) => 10,
-            Self::Added(Added::Failover(
-                FailoverChange::Evacuate { .. }
-                | FailoverChange::Request { .. }
-                | FailoverChange::Begin { .. }
-                | FailoverChange::Fenced { .. },
-            )) => 10,
-            Self::Added(Added::Archive(change)) => of_archive(change),
-        }
-    }
-}
 
 impl Command {
     pub(crate) fn schema(&self) -> u32 {
@@ -257,7 +234,7 @@ fn of_deployment(change: &DeploymentChange) -> u32 {
     }
 }
 
-fn of_archive(change: &ArchiveChange) -> u32 {
+pub(super) fn of_archive(change: &ArchiveChange) -> u32 {
     match change {
         ArchiveChange::PurgeVm(_)
         | ArchiveChange::RetireVm { .. }

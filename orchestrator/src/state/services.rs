@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::{Kind, Phase, Refused, ResourceError, State, Vm, Wanted};
 
 /// For services, and separately for ingress routes.
-const ROUTES_MAX: usize = 1000;
+pub(super) const ROUTES_MAX: usize = 1000;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -118,6 +118,7 @@ impl State {
         if others.clone().any(|it| self.shares_host(it, new)) {
             return Err(ResourceError::HostTaken.into());
         }
+        self.check_new(Kind::Ingress, &new.name, ROUTES_MAX)?;
         if others.clone().count() >= ROUTES_MAX {
             return Err(ResourceError::TooMany(Kind::Ingress, ROUTES_MAX).into());
         }

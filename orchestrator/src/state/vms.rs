@@ -5,6 +5,7 @@ use std::time::Duration;
 use blixard_api::definition::{Health, VmDefinition};
 use blixard_api::model::{Generation, Name, NodeId, Rest, STOP_WAIT_S, VmSpec};
 
+use super::quotas::Demand;
 use super::{
     DELETED_MAX, Found, Memory, NOTE_CHARS_MAX, Phase, Placement, Refused, State, Vm, Wanted,
 };
@@ -18,6 +19,7 @@ impl State {
         vm.images = self.resolve_images(spec);
         self.inherit_classes(spec);
         self.vms.insert(spec.name.clone(), vm);
+        self.record_disks(spec);
         self.configure_guest(&spec.name, &definition.settings);
         self.event(&spec.name, at_ms, "created".to_owned());
         Ok(())
@@ -52,6 +54,15 @@ impl State {
         let what = self.become_spec(&spec.name, definition.clone())?;
         self.event(&spec.name, at_ms, what.to_owned());
         Ok(())
+    }
+
+    /// Gives a VM the definition that it would have after a reboot. Only for a private copy of the state.
+    pub(crate) fn redefine_for_dry_run(&mut self, definition: VmDefinition) -> Result<(), Refused> {
+        let name = definition.spec.name.clone();
+        self.reindexing(&name, |state| {
+            state.check_shared(&definition)?;
+            state.become_spec(&name, definition).map(drop)
+        })
     }
 
     /// Whether it is to go on with a memory that does not fit this.
@@ -93,8 +104,14 @@ impl State {
         let disks =
             |spec: &VmSpec| -> Vec<Name> { spec.disks.iter().map(|it| it.name.clone()).collect() };
         let are_others = looks && disks(&vm.spec) != disks(&spec);
-        vm.spec = spec;
-        Ok(match vm.memory.take_if(|_| are_others) {
+        let discarded = vm.memory.take_if(|_| are_others);
+        for old in std::mem::replace(&mut vm.spec, spec.clone()).disks {
+            if spec.disks.iter().all(|it| it.name != old.name) {
+                self.ledger.disks.remove(&old.name);
+            }
+        }
+        self.record_disks(&spec);
+        Ok(match discarded {
             Some(_) => {
                 "disks changed or reordered: the saved memory is discarded, so the VM will reboot"
             }
@@ -104,10 +121,11 @@ impl State {
 
     /// A disk has one writer, so it has one machine; and so has a port.
     fn check_shared(&self, definition: &VmDefinition) -> Result<(), Refused> {
-        self.check_vm_quota(
-            self.namespace_of(super::Kind::Vm, &definition.spec.name),
-            &definition.spec,
+        self.check_quota(
+            &self.home(super::Kind::Vm, &definition.spec.name),
+            &[Demand::Vm(&definition.spec)],
         )?;
+        self.check_port_share(&definition.spec)?;
         self.check_references(definition)
     }
 
@@ -139,6 +157,16 @@ impl State {
         (wanted, at_once): (Wanted, bool),
         at_ms: u64,
     ) -> Result<(), Refused> {
+        if let Some(vm) = self
+            .vms
+            .get(name)
+            .filter(|it| wanted == Wanted::Suspended && it.wanted != wanted)
+        {
+            self.check_quota(
+                &self.home(super::Kind::Vm, name),
+                &[Demand::SavedMemory(name, vm.spec.memory_mb)],
+            )?;
+        }
         let forgets_at_once = self.schema >= 3;
         let shows_cleanup = self.schema >= 6;
         let vm = self.vm(name)?;
@@ -435,6 +463,9 @@ impl State {
         self.forget_replica(name);
         if let Some(vm) = self.vms.remove(name) {
             self.forget_vm_exports(&vm);
+            for disk in &vm.spec.disks {
+                self.ledger.disks.remove(&disk.name);
+            }
         }
         self.forget_deleted_classes();
         if self.schema >= 5 {

@@ -45,11 +45,14 @@ pub enum VolumeOutcome {
     Deleted,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Lock {
     node: NodeId,
     pub(crate) token: String,
     pub(crate) generation: Generation,
+    /// The size that the operation will give the volume.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) reserved_gb: Option<f64>,
 }
 
 impl State {
@@ -57,8 +60,9 @@ impl State {
     pub(crate) fn volume(&self, name: &Name) -> Result<VolumeStatus, ResourceError> {
         let vm = self.owner(name);
         let attached = vm.and_then(|vm| vm.spec.disks.iter().find(|it| it.name == *name));
-        let sizes = attached
-            .map(|it| it.size_gb)
+        let sizes = vm
+            .zip(attached)
+            .map(|(vm, disk)| self.disk_gb(vm, disk))
             .into_iter()
             .chain(self.volumes.get(name).copied());
         let backing = self.backing(name);
@@ -75,24 +79,7 @@ impl State {
     }
 
     pub(crate) fn all_volumes(&self) -> Vec<VolumeStatus> {
-        self.first_volumes(usize::MAX, |_| true)
-    }
-
-    pub(crate) fn first_volumes(
-        &self,
-        limit: usize,
-        matches: impl Fn(&Name) -> bool,
-    ) -> Vec<VolumeStatus> {
-        let disks = self.index.disks.keys().filter(|it| matches(it)).take(limit);
-        let names = self
-            .volumes
-            .keys()
-            .filter(|it| matches(it))
-            .take(limit)
-            .chain(disks);
-        std::collections::BTreeSet::from_iter(names)
-            .into_iter()
-            .take(limit)
+        self.keys(Kind::Volume, std::ops::Bound::Unbounded)
             .filter_map(|it| self.volume(it).ok())
             .collect()
     }
@@ -170,6 +157,7 @@ impl State {
                 node,
                 token,
                 generation,
+                reserved_gb: None,
             },
         );
         Ok(())
@@ -181,6 +169,7 @@ impl State {
             vm.made.remove(name);
         }
         self.volumes.remove(name);
+        self.ledger.origins.remove(name);
     }
 
     pub(super) fn may_lock(&self, name: &Name, access: Access) -> Result<(), Refused> {
@@ -214,8 +203,15 @@ impl State {
             .iter()
             .filter(|it| vm.made.contains(&it.name) || vm.created.contains(&it.name));
         for disk in existing.filter(|it| is_left(vm, &it.name)) {
+            let real_gb = self.disk_gb(vm, disk);
             let size_gb = self.volumes.entry(disk.name.clone()).or_default();
-            *size_gb = size_gb.max(disk.size_gb);
+            *size_gb = size_gb.max(real_gb);
+            if let Some(from) = disk.from.clone().filter(|_| self.schema >= 11) {
+                self.ledger.origins.insert(
+                    disk.name.clone(),
+                    (from, vm.images.get(&disk.name).cloned()),
+                );
+            }
         }
     }
 }

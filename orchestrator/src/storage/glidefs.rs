@@ -89,11 +89,12 @@ impl GlideFs {
         self.request(Method::GET, "/api/cache", None).await
     }
 
-    /// Updates the estimate for an export or `EXPORT@SNAPSHOT` from the store.
-    pub(crate) async fn measure_cached(&self, name: &str) -> Result<(), ClientError> {
-        self.ask(Method::GET, &format!("{name}/cache"), None)
-            .await
-            .map(drop)
+    /// Samples an export or `EXPORT@SNAPSHOT` afresh. Returns the size of its data, without holes.
+    pub(crate) async fn measure_cached(&self, name: &str) -> Result<u64, ClientError> {
+        let report = self
+            .ask(Method::GET, &format!("{name}/cache"), None)
+            .await?;
+        Ok(report["data_bytes"].as_u64().unwrap_or(0))
     }
 
     /// Takes a named snapshot of a disk.

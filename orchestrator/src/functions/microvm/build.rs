@@ -219,13 +219,13 @@ fn process(
 ) -> Process {
     let standard = [
         ("_HANDLER", spec.handler.as_deref().unwrap_or_default()),
-        ("AWS_LAMBDA_FUNCTION_NAME", spec.name.as_str()),
+        ("AWS_LAMBDA_FUNCTION_NAME", spec.name.local()),
         ("AWS_LAMBDA_FUNCTION_VERSION", &version.number.to_string()),
         (
             "AWS_LAMBDA_FUNCTION_MEMORY_SIZE",
             &spec.memory_mb.to_string(),
         ),
-        ("AWS_LAMBDA_LOG_GROUP_NAME", spec.name.as_str()),
+        ("AWS_LAMBDA_LOG_GROUP_NAME", spec.name.local()),
         ("AWS_LAMBDA_LOG_STREAM_NAME", version.id.as_str()),
         ("AWS_EC2_METADATA_DISABLED", "true"),
         ("AWS_REGION", "us-east-1"),

@@ -280,7 +280,7 @@ pub(super) fn machine(version: (u32, u32)) -> String {
 /// The disk's serial (`/dev/disk/by-id`): its name, truncated to virtio's 20 characters. Names that collide within a
 /// VM, as a fork's disks do, get a hash suffix.
 fn serial(spec: &VmSpec, disk: &Name) -> String {
-    let short = |name: &Name| name.as_str().chars().take(SERIAL_CHARS).collect::<String>();
+    let short = |name: &Name| name.local().chars().take(SERIAL_CHARS).collect::<String>();
     let alike = spec
         .disks
         .iter()
@@ -288,8 +288,8 @@ fn serial(spec: &VmSpec, disk: &Name) -> String {
     if alike.count() < 2 {
         return short(disk);
     }
-    let hash = blake3::hash(disk.as_str().as_bytes()).to_hex();
-    let (hash, name) = (&hash[..SERIAL_HASH_CHARS], disk.as_str());
+    let hash = blake3::hash(disk.local().as_bytes()).to_hex();
+    let (hash, name) = (&hash[..SERIAL_HASH_CHARS], disk.local());
     format!("{}-{hash}", &name[..SERIAL_CHARS - 1 - SERIAL_HASH_CHARS])
 }
 

@@ -1,5 +1,5 @@
-//! Blocks guests from the node's loopback, whose services trust local clients, and from cloud metadata addresses, which
-//! expose the node's credentials.
+//! Blocks guests from the node's loopback and tailnet, whose services trust the node, and from cloud metadata addresses,
+//! which expose its credentials.
 //!
 //! QEMU makes connections for its guest, so the rules match the per-VM UIDs ([`super::sandbox`]). VMs outlive this
 //! process, so the rules stay when it exits.
@@ -10,8 +10,8 @@ use blixard_api::model::Generation;
 
 use super::sandbox::{self, GROUP, USERS};
 
-/// Rejects new connections except DNS, since a resolver may listen on these addresses. Replies on inbound connections
-/// pass.
+/// Rejects new connections except DNS, since a resolver may listen on these addresses. In the tailnet, only
+/// Tailscale's own resolver is open. Replies on inbound connections pass.
 fn rules() -> String {
     let (first, last) = (GROUP, GROUP + USERS);
     format!(
@@ -22,11 +22,13 @@ fn rules() -> String {
                 type filter hook output priority filter; policy accept;
                 meta skuid < {first} accept
                 meta skuid > {last} accept
-                meta l4proto {{ tcp, udp }} th dport 53 accept
+                oifname != \"tailscale*\" meta l4proto {{ tcp, udp }} th dport 53 accept
+                ip daddr 100.100.100.100 meta l4proto {{ tcp, udp }} th dport 53 accept
                 tcp flags & (syn | ack) != syn accept
                 ip daddr {{ 100.100.100.200, 127.0.0.0/8, 168.63.129.16, 169.254.0.0/16 }} meta l4proto tcp reject with tcp reset
                 ip daddr {{ 100.100.100.200, 127.0.0.0/8, 168.63.129.16, 169.254.0.0/16 }} reject
                 ip6 daddr {{ ::1, fe80::/10, fd00:ec2::254 }} reject
+                oifname \"tailscale*\" reject
             }}
         }}"
     )

@@ -28,7 +28,7 @@ impl RateLimiter {
                 .is_some()
         });
         is_admitted.then_some(()).ok_or_else(|| {
-            ApiError(
+            ApiError::new(
                 StatusCode::TOO_MANY_REQUESTS,
                 format!(
                     "a token may send {REQUESTS_PER_S} requests per second to each node; slow down"

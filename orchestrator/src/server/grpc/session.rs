@@ -71,14 +71,7 @@ impl Session {
                 String::new(),
             )
             .await?;
-        let resource = |it: Value| Resource {
-            name: it["name"]
-                .as_str()
-                .or(it["about"].as_str())
-                .unwrap_or_default()
-                .to_owned(),
-            json: it.to_string(),
-        };
+
         let resources = serde_json::from_slice::<Vec<Value>>(&body)
             .map_err(internal)?
             .into_iter()
@@ -96,6 +89,16 @@ impl Session {
 
     /// Of an image's versions, the newest.
     pub(super) async fn find(&self, kind: &str, name: &Name) -> Result<Resource> {
+        if let Some(info) = blixard_api::resource::KindInfo::find(kind) {
+            return self
+                .json(
+                    Method::GET,
+                    &format!("{}/{name}", info.path()),
+                    &Value::Null,
+                )
+                .await
+                .map(resource);
+        }
         let found = self
             .list(kind, &format!("search={name}"))
             .await?
@@ -156,11 +159,34 @@ async fn read(response: Response<Body>) -> Result<(HeaderMap, Bytes)> {
         _ => Code::Internal,
     };
     let error: Value = serde_json::from_slice(&body).unwrap_or_default();
-    Err(Status::new(
+    let mut status = Status::new(
         code,
         error["error"]["message"]
             .as_str()
             .or(error["message"].as_str())
             .unwrap_or(head.status.as_str()),
-    ))
+    );
+    if let Some(code) = error["error"]["code"]
+        .as_str()
+        .and_then(|it| it.parse().ok())
+    {
+        status.metadata_mut().insert("blixard-code", code);
+    }
+    Err(status)
+}
+
+fn resource(it: Value) -> Resource {
+    Resource {
+        name: it["name"]
+            .as_str()
+            .or(it["about"].as_str())
+            .unwrap_or_default()
+            .to_owned(),
+        namespace: it["namespace"]
+            .as_str()
+            .filter(|it| *it != blixard_api::namespace::DEFAULT)
+            .unwrap_or_default()
+            .to_owned(),
+        json: it.to_string(),
+    }
 }

@@ -62,19 +62,25 @@ pub(super) async fn watch(
     let hash = |it: &Resource| *blake3::hash(it.json.as_bytes()).as_bytes();
     loop {
         let mut all = session.list(&target.kind, &query).await?.resources;
+
         all.retain(|it| target.name.is_empty() || it.name == target.name);
-        let old_names =
-            std::mem::replace(&mut names, all.iter().map(|it| it.name.clone()).collect());
+        let old_names = std::mem::replace(
+            &mut names,
+            all.iter()
+                .map(|it| (it.name.clone(), it.namespace.clone()))
+                .collect(),
+        );
         let old = std::mem::replace(&mut sent, all.iter().map(hash).collect());
         let mut events: Vec<_> = all
             .into_iter()
             .filter(|it| !old.contains(&hash(it)))
             .map(|it| (it, false))
             .collect();
-        events.extend((&old_names - &names).into_iter().map(|name| {
+        events.extend((&old_names - &names).into_iter().map(|(name, namespace)| {
             (
                 Resource {
                     name,
+                    namespace,
                     json: String::new(),
                 },
                 true,

@@ -97,14 +97,14 @@ impl Upstreams {
                     tracing::debug!(vm = %endpoint.vm, error = ?failure.into_error(), "a proxied request failed");
                 }
                 Err(_) => {
-                    return Err(ApiError(
+                    return Err(ApiError::new(
                         StatusCode::GATEWAY_TIMEOUT,
                         format!("service `{service}` did not respond in time"),
                     ));
                 }
             }
         }
-        Err(ApiError(
+        Err(ApiError::new(
             StatusCode::BAD_GATEWAY,
             format!("service `{service}` closed the connection or sent an invalid response"),
         ))

@@ -79,13 +79,22 @@ impl State {
                 .find(|it| **it.1 == *export)
                 .map(|it| Name::clone(it.0))
         };
-        archived.or_else(renamed).unwrap_or_else(|| export.clone())
+        let hashed = || {
+            self.keys(Kind::Volume, std::ops::Bound::Unbounded)
+                .find(|it| self.export(it) == *export)
+                .cloned()
+        };
+        archived
+            .or_else(renamed)
+            .or_else(hashed)
+            .unwrap_or_else(|| export.clone())
     }
 
     fn default_export(&self, disk: &Name) -> Name {
         let is_disk = !disk.as_str().contains('.') || disk.as_str().ends_with(MEMORY_SUFFIX);
         match &self.archive.exports.drill {
             Some(drill) if is_disk => disk.numbered(drill.number),
+            _ if is_disk => disk.as_export(),
             _ => disk.clone(),
         }
     }
@@ -125,6 +134,7 @@ impl State {
 
     /// For an export that is purged.
     pub(super) fn free_export(&mut self, export: &Name) {
+        self.ledger.snapshots.remove(export);
         let Some(disk) = self.archive.exports.borrowed.remove(export) else {
             return;
         };

@@ -8,6 +8,7 @@ use blixard_api::model::{DiskSpec, Name};
 use blixard_api::recovery::RestorePoint;
 
 use super::{Saved, SavedDisk, SavedVm};
+use crate::state::quotas::Demand;
 use crate::state::{Footprint, Kind, Memory, Refused, ResourceError, State};
 
 /// What a restore creates.
@@ -68,7 +69,28 @@ impl State {
             plan.memory = memory.zip(vm.memory.as_ref().map(|it| it.0.clone()));
         }
         plan.footprint.check(self, &plan.namespace, now_ms)?;
+        if self.schema >= 11 {
+            self.check_quota(&plan.namespace, &self.demands(id, &plan))?;
+        }
         Ok(plan)
+    }
+
+    fn demands<'a>(&self, id: u64, plan: &'a Restoration) -> Vec<Demand<'a>> {
+        let mut demands = Vec::from_iter(plan.vm.as_ref().map(|it| Demand::Vm(&it.spec)));
+        if let Some((vm, (_, memory))) = plan.vm.as_ref().zip(plan.memory.as_ref()) {
+            demands.push(Demand::SavedMemory(
+                &vm.spec.name,
+                memory.bytes.div_ceil(1 << 20),
+            ));
+        }
+        for (name, disk) in &plan.disks {
+            demands.push(Demand::Disk(name, disk.size_gb));
+            // The fork of a backup has no snapshots.
+            if self.archive.held.contains_key(&id) {
+                demands.push(Demand::Snapshots(name, self.snapshots_mb(&disk.export)));
+            }
+        }
+        demands
     }
 
     fn plan_vm(
@@ -79,7 +101,7 @@ impl State {
         names: &BTreeMap<Name, Name>,
     ) -> Result<(), String> {
         let mut vm = Box::new(saved.definition.clone());
-        if vm.spec.name != *name {
+        if vm.spec.name.local() != name.local() {
             // A copy must not serve old data in the place of the original.
             (vm.spec.ports, vm.spec.labels, vm.settings.hostname) = Default::default();
         }
@@ -185,6 +207,9 @@ impl State {
         for (disk, it) in &plan.disks {
             // Only the saved class counts, whatever the disk's source has by now.
             self.ceph.volumes.remove(disk);
+            if let Some(spec) = definition.spec.disks.iter().find(|it| it.name == *disk) {
+                self.record_size(spec, it.size_gb);
+            }
             if is_renamed || saved.created.contains(&*it.name) {
                 self.vm(name)?.created.insert(disk.clone());
             } else {

@@ -1,0 +1,154 @@
+//! `blixard vm update`.
+
+use blixard_api::apply::ApplyRequest;
+use blixard_api::image::FROM_PREFIX;
+use blixard_api::model::Name;
+use blixard_manifest::Manifest;
+use clap::Args;
+use serde_json::{Value, json};
+
+use super::settings::Settings;
+use crate::wait::Wait;
+use crate::{Context, Ended, Failure, apply};
+
+/// The lists whose entries are changed one by one, each with the field that identifies an entry.
+const KEYED_LISTS: [(&str, &str); 3] =
+    [("disks", "name"), ("ports", "listen"), ("shares", "target")];
+
+#[derive(Debug, Args)]
+pub(crate) struct Update {
+    name: Name,
+    #[command(flatten)]
+    settings: Settings,
+    /// Remove a field of the VM's table or one of its entries, such as idle, env.DEBUG or ports.8080. Repeatable
+    #[arg(long, value_name = "FIELD[.KEY]")]
+    unset: Vec<String>,
+    /// Reboot the VM if it is running or suspended
+    #[arg(long)]
+    restart: bool,
+    /// Check the change and show it, without making it
+    #[arg(long)]
+    dry_run: bool,
+    #[command(flatten)]
+    wait: Wait,
+}
+
+impl Update {
+    pub(super) async fn run(&self, context: &Context) -> Ended {
+        let context = &super::locate(context, &self.name).await?;
+        let vm = super::look(context, &self.name, None).await?;
+        let mut table = json!(vm.definition());
+        for path in &self.unset {
+            unset(&mut table, path).ok_or_else(|| {
+                Failure::unusable(format!(
+                    "VM `{0}` has no `{path}`; see `blixard describe {0}`",
+                    self.name
+                ))
+            })?;
+        }
+        let mut given = self.settings.table(&vm.name)?;
+        if let Some(Value::String(image)) = given.as_object_mut().and_then(|it| it.remove("image"))
+        {
+            let root = vm.spec.disks.first().map_or(&vm.name, |it| &it.name);
+            merge(
+                &mut table,
+                &json!({"disks": [{"name": root, "from": format!("{FROM_PREFIX}{image}")}]}),
+            );
+        }
+        merge(&mut table, &given);
+        let mut options = ApplyRequest::default();
+        (options.dry_run, options.restart) = (self.dry_run, self.restart);
+        let manifest = Manifest::of_vm(self.settings.definition(table)?);
+        Box::pin(apply::reconcile(context, manifest, options, self.wait))
+            .await
+            .map(drop)
+    }
+}
+
+fn merge(table: &mut Value, given: &Value) {
+    for (field, value) in given
+        .as_object()
+        .into_iter()
+        .flatten()
+        .filter(|it| !it.1.is_null())
+    {
+        let key = KEYED_LISTS.iter().find(|it| it.0 == field).map(|it| it.1);
+        match (&mut table[field], value, key) {
+            (Value::Array(entries), Value::Array(new), Some(key)) => {
+                for entry in new {
+                    match entries.iter_mut().find(|it| it[key] == entry[key]) {
+                        Some(old) => merge(old, entry),
+                        None => entries.push(entry.clone()),
+                    }
+                }
+            }
+            (old @ Value::Object(_), ..) => {
+                // A health check keeps its timing, and has only one kind of probe.
+                for probe in ["port", "path", "command"]
+                    .into_iter()
+                    .filter(|_| field == "health")
+                {
+                    unset(old, probe);
+                }
+                merge(old, value);
+            }
+            (old, ..) => *old = value.clone(),
+        }
+    }
+}
+
+fn unset(table: &mut Value, path: &str) -> Option<Value> {
+    // The key of a label can contain dots.
+    if let Some(removed) = table.as_object_mut()?.remove(path) {
+        return Some(removed);
+    }
+    let (field, rest) = path.split_once('.')?;
+    match (
+        table.get_mut(field)?,
+        KEYED_LISTS.iter().find(|it| it.0 == field),
+    ) {
+        (Value::Array(entries), Some((_, key))) => {
+            let index = entries
+                .iter()
+                .position(|it| crate::resource::text(&it[key]) == rest)?;
+            Some(entries.remove(index))
+        }
+        (inner, _) => unset(inner, rest),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_update_changes_only_what_it_names() {
+        let mut table = json!({
+            "cpus": 1,
+            "labels": {"a.io/x": "1", "b": "2"},
+            "disks": [{"name": "root", "size_gb": 1, "from": "image:os"}],
+            "ports": [{"listen": 8080, "to": 80}],
+            "health": {"port": 80, "path": "/", "failures": 9},
+        });
+        assert_eq!(
+            ["labels.a.io/x", "ports.8080", "ports.1"].map(|it| unset(&mut table, it).is_some()),
+            [true, true, false]
+        );
+        merge(
+            &mut table,
+            &json!({"labels": {"c": "3"}, "health": {"command": ["true"]}}),
+        );
+        merge(
+            &mut table,
+            &json!({"disks": [{"name": "root", "size_gb": 2, "from": null}, {"name": "data"}]}),
+        );
+        let expected = json!({
+            "cpus": 1,
+            "labels": {"b": "2", "c": "3"},
+            "disks": [{"name": "root", "size_gb": 2, "from": "image:os"}, {"name": "data"}],
+            "ports": [],
+            "health": {"command": ["true"], "failures": 9},
+        });
+        assert_eq!(table, expected);
+    }
+}

@@ -1,0 +1,121 @@
+//! Packs a function's code and deploys it.
+
+mod code;
+
+use std::cell::RefCell;
+
+use blixard_api::function::{DeployRequest, FunctionSpec, Runtime, Version};
+use blixard_api::model::Name;
+use indicatif::HumanBytes;
+use serde_json::json;
+use tokio::io::AsyncWriteExt as _;
+
+use crate::image::{base, import, oci};
+use crate::{Cluster, ManifestError, Progress, Root};
+use code::Code;
+
+/// A checked spec with its code.
+#[derive(Debug)]
+pub struct Package {
+    pub spec: Box<FunctionSpec>,
+    /// Changes whenever a new version is needed.
+    pub(crate) digest: Name,
+    code: Option<Code>,
+    /// An OCI image to import first.
+    oci: Option<Box<import::Arguments>>,
+}
+
+impl Package {
+    /// The spec's `source` is relative to `root`.
+    pub fn new(
+        mut spec: Box<FunctionSpec>,
+        previous: &FunctionSpec,
+        root: &Root,
+    ) -> Result<Self, String> {
+        let source = spec
+            .source
+            .take()
+            .ok_or_else(|| format!("function `{}` needs a `source`", spec.name))?;
+        let (mut code, mut oci, mut content) = (None, None, source.clone());
+        if let Some(image) = source.strip_prefix("image:") {
+            (spec.runtime, spec.image) = (Some(Runtime::Image), Some(image.to_owned()));
+        } else if oci::is_source(&source) {
+            let name = format!("{:.60}-fn", spec.name)
+                .parse::<Name>()
+                .map_err(|error| error.to_string())?;
+            (spec.runtime, spec.image) = (Some(Runtime::Image), Some(name.to_string()));
+            oci.insert(Box::new(import::Arguments::new(name, source)))
+                .resolve(root)?;
+        } else {
+            let opened = Code::open(&root.resolve(source.as_ref())?, &mut spec, previous);
+            content = opened
+                .and_then(|it| code.insert(it).digest())
+                .map_err(|error| format!("{source}: {error}"))?
+                .to_string();
+        }
+        spec.check().map_err(|error| error.to_string())?;
+        let digest = blake3::hash(
+            json!([content, spec.version_settings()])
+                .to_string()
+                .as_bytes(),
+        )
+        .to_hex();
+        Ok(Self {
+            spec,
+            digest: digest[..32]
+                .parse()
+                .expect("hexadecimal digits are a valid name"),
+            code,
+            oci,
+        })
+    }
+
+    pub async fn deploy(
+        &self,
+        cluster: &impl Cluster,
+        percent: u32,
+    ) -> Result<Version, ManifestError> {
+        Box::pin(self.deploy_as(cluster, self.spec.clone(), percent)).await
+    }
+
+    /// `spec` may differ from the package's only in settings that apply to all versions.
+    pub(crate) async fn deploy_as(
+        &self,
+        cluster: &impl Cluster,
+        spec: Box<FunctionSpec>,
+        percent: u32,
+    ) -> Result<Version, ManifestError> {
+        if let Some(oci) = &self.oci {
+            Box::pin(import::run(cluster, (**oci).clone(), None)).await?;
+        } else if let Some(image) = self.spec.root_image() {
+            base::import_if_needed(cluster, &image).await?;
+        }
+        let (responses, mut node) = tokio::io::split(cluster.stream("/v1/function-deploy").await?);
+        let (name, progress) = (&self.spec.name, RefCell::new(cluster.progress()));
+        let upload = async {
+            let request = DeployRequest {
+                spec,
+                digest: self.digest.clone(),
+                percent,
+            };
+            node.write_all(format!("{}\n", json!(request)).as_bytes())
+                .await?;
+            match &self.code {
+                Some(code) => {
+                    import::send(&mut node, "", Some(code.pack()?), |bytes| {
+                        progress
+                            .borrow_mut()
+                            .update(name, format!("sending the code: {}", HumanBytes(bytes)));
+                    })
+                    .await
+                }
+                None => Ok(()),
+            }
+        };
+        tokio::select! {
+            biased;
+            outcome = import::outcome(responses, |status| progress.borrow_mut().show(name, status)) => outcome.map_err(ManifestError::Failed),
+            Err(error) = upload => Err(ManifestError::Failed(format!("cannot send the code: {error}"))),
+        }
+    }
+}

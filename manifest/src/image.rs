@@ -1,0 +1,5 @@
+//! Builds images and uploads them.
+
+pub mod base;
+pub mod import;
+pub(crate) mod oci;

@@ -1,0 +1,173 @@
+//! Converts an OCI image into an ext4 disk. skopeo downloads and verifies it, and umoci applies its layers.
+
+#![expect(clippy::disallowed_methods, reason = "other programs do the work")]
+
+mod layers;
+
+use std::fs::{self, File};
+use std::io;
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use blixard_guest::protocol::Process;
+use serde_json::Value;
+
+use super::base::run;
+
+pub(super) const ARCHIVES: [&str; 2] = ["oci-archive:", "docker-archive:"];
+/// Room for the journal, and for the guest's own files.
+const FREE_BYTES_MIN: u64 = 256 << 20;
+
+pub(crate) fn is_source(source: &str) -> bool {
+    reference(source).is_some() || ARCHIVES.iter().any(|it| source.starts_with(it))
+}
+
+fn reference(source: &str) -> Option<&str> {
+    source
+        .strip_prefix("oci://")
+        .or(source.strip_prefix("docker://"))
+}
+
+/// Replaces the file `disk` in the directory.
+pub(super) fn build(
+    source: &str,
+    is_insecure: bool,
+    directory: &Path,
+    mut show: impl FnMut(&str),
+) -> io::Result<()> {
+    show("downloading the OCI image");
+    let layout = directory.join("layout");
+    run(Command::new("skopeo")
+        .args((!has_signature_policy()).then_some("--insecure-policy"))
+        .args([
+            "copy",
+            "--quiet",
+            "--remove-signatures",
+            "--dest-compress-format=gzip",
+        ])
+        .args(
+            (is_insecure || reference(source).is_some_and(is_loopback))
+                .then_some("--src-tls-verify=false"),
+        )
+        .arg(reference(source).map_or_else(|| source.to_owned(), |it| format!("docker://{it}")))
+        .arg(format!("oci:{}:image", layout.display())))?;
+
+    show("checking the layers");
+    let blob = |descriptor: &Value| {
+        layout.join("blobs").join(
+            descriptor["digest"]
+                .as_str()
+                .unwrap_or_default()
+                .replace(':', "/"),
+        )
+    };
+    let manifest = read_json(&blob(
+        &read_json(&layout.join("index.json"))?["manifests"][0],
+    ))?;
+    let config = read_json(&blob(&manifest["config"]))?;
+    if config["os"] != "linux" || config["architecture"] != "amd64" {
+        return Err(io::Error::other(format!(
+            "the image is for {}/{}; use one for linux/amd64",
+            config["os"], config["architecture"]
+        )));
+    }
+    let mut checker = layers::Checker::default();
+    for layer in manifest["layers"].as_array().into_iter().flatten() {
+        checker.add(io::BufReader::new(File::open(blob(layer))?))?;
+    }
+
+    show("unpacking the layers");
+    File::create(directory.join("disk"))?
+        .set_len((checker.bytes + checker.bytes / 4 + FREE_BYTES_MIN).next_multiple_of(1 << 20))?;
+    let unpacked = unpack(directory, &config["config"], checker.entries);
+    // This process may lack the permission to delete the files of other users.
+    as_root(directory, "rm -rf bundle").ok();
+    unpacked
+}
+
+/// skopeo fails without a policy file, and NixOS has none by default. The file that Debian ships accepts every image.
+fn has_signature_policy() -> bool {
+    let in_home =
+        |home: std::ffi::OsString| Path::new(&home).join(".config/containers/policy.json");
+    [
+        std::env::var_os("CONTAINERS_POLICY_JSON").map(PathBuf::from),
+        std::env::var_os("XDG_CONFIG_HOME").map(|it| Path::new(&it).join("containers/policy.json")),
+        std::env::var_os("HOME").map(in_home),
+        Some("/etc/containers/policy.json".into()),
+        Some("/usr/share/containers/policy.json".into()),
+    ]
+    .into_iter()
+    .flatten()
+    // An unreadable policy counts, so that skopeo reports it.
+    .any(|it| it.try_exists().unwrap_or(true))
+}
+
+fn unpack(directory: &Path, config: &Value, entries: u64) -> io::Result<()> {
+    run(Command::new("umoci").arg("--version"))?;
+    as_root(directory, "umoci unpack --image layout:image bundle")?;
+    // umoci has resolved the user's name against the image's own files.
+    let user = read_json(&directory.join("bundle/config.json"))?["process"]["user"].take();
+    let list = |key: &str| {
+        config[key]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .filter_map(Value::as_str)
+    };
+    let process = Process {
+        command: list("Entrypoint")
+            .chain(list("Cmd"))
+            .map(str::to_owned)
+            .collect(),
+        env: list("Env")
+            .filter_map(|it| it.split_once('='))
+            .map(|(key, value)| (key.to_owned(), value.to_owned()))
+            .collect(),
+        directory: config["WorkingDir"]
+            .as_str()
+            .filter(|it| !it.is_empty())
+            .map(str::to_owned),
+        user: Some(format!("{}:{}", user["uid"], user["gid"])),
+    };
+    fs::write(directory.join("config.json"), serde_json::to_vec(&process)?)?;
+    let inodes = entries + directory.join("disk").metadata()?.len() / (16 << 10);
+    // The image may have a symbolic link of that name.
+    as_root(
+        directory,
+        &format!(
+            "rm -rf bundle/rootfs/.blixard
+        install -D -m 600 config.json bundle/rootfs/.blixard/config.json
+        mkfs.ext4 -q -F -b 4096 -m 0 -N {inodes} -d bundle/rootfs disk"
+        ),
+    )
+}
+
+/// Without root, a user namespace lets the script set file owners.
+fn as_root(directory: &Path, script: &str) -> io::Result<()> {
+    if rustix::process::geteuid().is_root() {
+        return run(Command::new("sh")
+            .args(["-ec", script])
+            .current_dir(directory));
+    }
+    run(Command::new("unshare").args(["--map-auto", "--map-root-user", "sh", "-ec", script]).current_dir(directory))
+        .map_err(|error| io::Error::other(format!("{error}; without root, this needs the uidmap package and ranges in /etc/subuid and /etc/subgid")))
+}
+
+fn is_loopback(reference: &str) -> bool {
+    let authority = reference
+        .split_once('/')
+        .and_then(|it| it.0.parse::<hyper::http::uri::Authority>().ok());
+    authority.is_some_and(|it| {
+        it.host() == "localhost"
+            || it
+                .host()
+                .trim_matches(['[', ']'])
+                .parse::<IpAddr>()
+                .is_ok_and(|it| it.is_loopback())
+    })
+}
+
+fn read_json(path: &Path) -> io::Result<Value> {
+    Ok(serde_json::from_slice(&fs::read(path)?)?)
+}

@@ -1,0 +1,111 @@
+//! Keeps one team from using up a limit of the whole cluster. Pure.
+//!
+//! A namespace other than `default` may have half of what the other namespaces leave.
+
+use std::ops::Bound;
+
+use blixard_api::model::{Name, VmSpec};
+use blixard_api::namespace::DEFAULT;
+
+use super::{
+    CephChange, Command, DeploymentChange, FunctionChange, ImageChange, Kind, NetworkChange,
+    ResourceError, RouteChange, State, deployments, functions, images, networks, services,
+};
+
+/// The node ports that teams can choose from.
+const PORTS_MAX: usize = 32_768 - 1024;
+
+impl State {
+    pub(super) fn check_shares(&self, command: &Command) -> Result<(), ResourceError> {
+        let (kind, key, limit) = match command {
+            Command::Network(NetworkChange::Put { name, .. }) => {
+                (Kind::Network, name, networks::NETWORKS_MAX)
+            }
+            Command::Route(RouteChange::PutService(it)) => {
+                (Kind::Service, &it.name, services::ROUTES_MAX)
+            }
+            Command::Function(FunctionChange::Begin { name, .. }) => {
+                (Kind::Function, name, functions::FUNCTIONS_MAX)
+            }
+            Command::Function(FunctionChange::Secret {
+                name,
+                value: Some(_),
+            }) => (Kind::Secret, name, functions::SECRETS_MAX),
+            Command::Deployment(DeploymentChange::Put(it)) => {
+                (Kind::Deployment, &it.name, deployments::DEPLOYMENTS_MAX)
+            }
+            Command::Ceph(CephChange::PutBucket { spec, .. }) => {
+                let mut secrets = spec.secrets().into_iter().flatten();
+                return secrets
+                    .try_for_each(|it| self.check_new(Kind::Secret, &it, functions::SECRETS_MAX));
+            }
+            Command::Image(ImageChange::Add(image)) => {
+                let versions = self.images().map(|it| &it.name);
+                return self.check_share(
+                    (Kind::Image, &image.name),
+                    versions,
+                    images::VERSIONS_MAX,
+                    "image versions",
+                );
+            }
+            _ => return Ok(()),
+        };
+        self.check_new(kind, key, limit)
+    }
+
+    pub(super) fn check_new(
+        &self,
+        kind: Kind,
+        key: &Name,
+        limit: usize,
+    ) -> Result<(), ResourceError> {
+        match self.contains(kind, key) {
+            true => Ok(()),
+            false => self.check_share(
+                (kind, key),
+                self.keys(kind, Bound::Unbounded),
+                limit,
+                kind.info().plural,
+            ),
+        }
+    }
+
+    pub(super) fn check_port_share(&self, spec: &VmSpec) -> Result<(), ResourceError> {
+        // Below half of the ports, no namespace can have its share.
+        match spec.ports.is_empty() || self.index.ports.len() < PORTS_MAX / 2 {
+            true => Ok(()),
+            false => self.check_share(
+                (Kind::Vm, &spec.name),
+                self.index.ports.values(),
+                PORTS_MAX,
+                "ports",
+            ),
+        }
+    }
+
+    fn check_share<'a>(
+        &self,
+        (kind, key): (Kind, &Name),
+        holders: impl Iterator<Item = &'a Name>,
+        limit: usize,
+        unit: &str,
+    ) -> Result<(), ResourceError> {
+        let namespace = self.namespace_of(kind, key);
+        if self.schema < 11 || namespace == DEFAULT {
+            return Ok(());
+        }
+        // The namespace may have been deleted since the request was checked.
+        self.require(Kind::Namespace, &self.home(kind, key))?;
+        let weighted: usize = holders
+            .map(|it| 1 + usize::from(self.namespace_of(kind, it) == namespace))
+            .sum();
+        match weighted < limit {
+            true => Ok(()),
+            false => Err(ResourceError::OverShare(
+                self.home(kind, key),
+                limit,
+                unit.to_owned(),
+            )),
+        }
+    }
+}
