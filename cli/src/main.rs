@@ -1,48 +1,34 @@
 //! `blixard`: parses arguments, calls a node's API, and prints text or JSON. All decisions are the cluster's.
 
-mod access;
-mod apply;
-mod backup;
+mod actions;
 mod cluster;
 mod connection;
-mod console;
 mod context;
-mod dashboard;
-mod deployment;
-mod dev;
-mod doctor;
-mod events;
-mod function;
-mod generic;
-mod gitops;
-mod guest;
 mod host;
-mod image;
 mod input;
-mod login;
-mod network;
 mod output;
 mod read;
-mod recovery;
 mod resource;
-mod secret;
-mod snapshot;
-mod storage;
-mod top;
-mod vm;
-mod volume;
+mod resources;
 mod wait;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use actions::{
+    apply, console, dashboard, dev, doctor, events, guest, login, recovery, snapshot, top,
+};
 use blixard_api::client::{Address, ClientError};
 use blixard_api::model::Name;
 use blixard_manifest::Root;
 use clap::{CommandFactory as _, Parser, Subcommand, ValueEnum};
 use clap_complete::Shell;
 use context::Context;
+use resources::{
+    access, backup, deployment, function, generic, gitops, image, network, secret, storage, vm,
+    volume,
+};
 /// Between two looks at something that changes by itself.
 const LOOK_EVERY: Duration = Duration::from_millis(300);
 

@@ -2,38 +2,17 @@
 //! out.
 
 mod access;
-mod activity;
+mod actions;
 mod admission;
 mod apply;
-mod audit;
-mod authorization;
-mod backups;
-mod balancer;
-mod ceph;
-mod console_lock;
-mod doctor;
-mod drill;
 mod error;
-mod failover;
-mod functions;
 mod gitops;
-mod guests;
-mod images;
 mod listing;
-mod metrics;
-mod nodes;
-mod placement;
-mod platform;
-mod rebuilds;
 mod recovery;
-mod recovery_points;
+mod reports;
 pub(crate) mod resources;
-mod snapshot_usage;
-mod snapshots;
-mod trash;
+mod sessions;
 mod views;
-mod vms;
-mod volumes;
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -49,14 +28,14 @@ use crate::cluster::identity::Identity;
 use crate::cluster::raft::Cluster;
 use crate::hypervisor::drivers::Drivers;
 use crate::state::{Command, Done, Refused, State, Vm};
-pub(crate) use authorization::Caller;
-pub(crate) use backups::VmBackup;
-pub(crate) use balancer::{Balancer, Endpoint};
-pub(crate) use console_lock::Consoles;
+pub(crate) use access::authorization::Caller;
+pub(crate) use actions::functions::FunctionService;
 pub(crate) use error::ApiError;
-pub(crate) use functions::FunctionService;
 pub(crate) use listing::{ListOptions, Page};
+pub(crate) use recovery::backups::VmBackup;
 pub(crate) use resources::ingress::certified_key;
+pub(crate) use sessions::balancer::{Balancer, Endpoint};
+pub(crate) use sessions::console_lock::Consoles;
 
 const READY_WAIT_MAX: Duration = Duration::from_secs(3);
 

@@ -8,7 +8,7 @@ use blixard_api::requests::Options;
 
 use super::{Deletion, Host, Localizer, Rules};
 use crate::clock::now_ms;
-use crate::service::backups::next_ms;
+use crate::service::recovery::backups::next_ms;
 use crate::service::{ApiError, Node, Result};
 use crate::state::{Command, Done, Kind, OperationsChange, State};
 

@@ -11,7 +11,7 @@ use super::{Deletion, Diff, Host, Link, Localizer, Rules, Visit, names};
 use crate::clock::now_ms;
 use crate::functions::NodeUsage;
 use crate::functions::triggers::cron;
-use crate::service::functions::next_version;
+use crate::service::actions::functions::next_version;
 use crate::service::{ApiError, Node, Result};
 use crate::state::{Command, Done, Footprint, FunctionChange, Kind, State};
 

@@ -6,7 +6,7 @@ use blixard_api::requests::Options;
 use serde_json::json;
 
 use super::{Deletion, Host, Localizer, Rules};
-use crate::service::functions::SECRET_BYTES_MAX;
+use crate::service::actions::functions::SECRET_BYTES_MAX;
 use crate::service::{ApiError, Node, Result};
 use crate::state::{Command, Done, FunctionChange, Kind, State};
 

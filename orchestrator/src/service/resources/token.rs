@@ -8,7 +8,7 @@ use blixard_api::model::Name;
 use blixard_api::requests::Options;
 
 use super::{Deletion, Host, Localizer, Rules};
-use crate::service::authorization::LOCAL_USER;
+use crate::service::access::authorization::LOCAL_USER;
 use crate::service::random_token;
 use crate::service::{ApiError, Caller, Node, Result};
 use crate::state::{Command, Done, State, TenancyChange};

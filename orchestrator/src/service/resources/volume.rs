@@ -9,8 +9,8 @@ use blixard_api::storage::{Backing, VolumeSpec};
 use serde_json::Value;
 
 use super::{Deletion, Diff, Host, Localizer, Rules, Visit, names};
-use crate::service::ceph::choose_backing;
-use crate::service::volumes::{check_growth, resolve_source};
+use crate::service::actions::ceph::choose_backing;
+use crate::service::actions::volumes::{check_growth, resolve_source};
 use crate::service::{Node, Result, admission};
 use crate::state::{Access, Command, Done, Footprint, Kind, State, VolumeChange, VolumeOutcome};
 

@@ -12,10 +12,10 @@ use blixard_api::recovery::backup_snapshot;
 use blixard_api::requests::Options;
 use tokio::process::Command;
 
-use super::{ApiError, Node, Result};
 use crate::clock::now_ms;
 use crate::functions::triggers::cron;
 use crate::program;
+use crate::service::{ApiError, Node, Result};
 use crate::state::{ArchiveChange, OperationsChange, State, Wanted, includes};
 pub(crate) use snapshots::VmBackup;
 
@@ -221,7 +221,7 @@ fn snapshot_name(state: &State, policy: &BackupPolicy, at_ms: u64) -> String {
 }
 
 /// What is wrong with a policy: its last run failed, or two of its times have passed without a success.
-pub(super) fn problem(status: &BackupStatus, now_ms: u64) -> Option<String> {
+pub(crate) fn problem(status: &BackupStatus, now_ms: u64) -> Option<String> {
     let name = &status.name;
     if let Some(error) = status.last.as_ref().and_then(|it| it.error.as_ref()) {
         return Some(format!("`{name}` failed: {error}"));
@@ -243,7 +243,7 @@ fn is_due(status: &BackupStatus) -> bool {
     status.requested > handled || next_ms(&status.policy, since_ms).is_ok_and(|it| it <= now_ms())
 }
 
-pub(super) fn next_ms(policy: &BackupPolicy, after_ms: u64) -> Result<u64, String> {
+pub(crate) fn next_ms(policy: &BackupPolicy, after_ms: u64) -> Result<u64, String> {
     cron::next_ms(
         &CronTrigger {
             schedule: policy.schedule.clone(),

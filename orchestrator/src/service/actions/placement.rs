@@ -7,11 +7,11 @@ use blixard_api::model::{Generation, Name};
 use blixard_api::operations::VmWarmth;
 use blixard_api::requests::{Migrate, Options};
 
-use super::resources::{authorize, resolve};
-use super::{ApiError, Node, Result};
 use crate::agent::migration;
 use crate::hypervisor::Hypervisor;
 use crate::scheduler::{self, Plan};
+use crate::service::resources::{authorize, resolve};
+use crate::service::{ApiError, Node, Result};
 use crate::state::{self, Command, Done, Phase, Refused, Vm, Wanted};
 use crate::storage::Storage;
 
@@ -26,7 +26,7 @@ impl<H: Hypervisor, S: Storage> Node<H, S> {
     /// Ranks the nodes for a VM that does not exist yet.
     pub(crate) async fn plan_new(
         &self,
-        caller: &super::Caller,
+        caller: &crate::service::Caller,
         definition: VmDefinition,
     ) -> Result<Plan> {
         let check = |state: &state::State| -> Result<_> {

@@ -6,11 +6,11 @@ use blixard_api::model::Name;
 use blixard_api::recovery::policy_of;
 use blixard_api::storage::Backing;
 
-use super::{ApiError, Node, Result};
 use crate::clock::now_ms;
+use crate::service::{ApiError, Node, Result};
 use crate::state::{Command, Footprint, Kind, ResourceError, State, TenancyChange};
 
-pub(super) const LOCAL_USER: &str = "local";
+pub(crate) const LOCAL_USER: &str = "local";
 
 #[derive(Debug, Clone)]
 pub(crate) struct Caller {

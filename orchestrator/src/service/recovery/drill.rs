@@ -4,7 +4,7 @@ use blixard_api::model::{DiskSpec, Name};
 use blixard_api::storage::Class;
 use futures_util::{StreamExt as _, stream};
 
-use super::{Node, Result, random_token};
+use crate::service::{Node, Result, random_token};
 use crate::state::State;
 use crate::storage::GlideFs;
 
@@ -12,7 +12,7 @@ const FORKS_MAX: usize = 8;
 
 impl Node {
     /// Turns the saved state into a drill's, and returns what that leaves out. `has_ceph`: its Ceph keys are available.
-    pub(super) async fn fork_for_drill(
+    pub(crate) async fn fork_for_drill(
         &self,
         state: &mut State,
         has_ceph: bool,
@@ -25,7 +25,7 @@ impl Node {
         let mut left_out =
             Vec::from_iter(state.ceph.buckets.keys().map(|it| format!("bucket {it}")));
         state.become_drill(
-            u64::from_str_radix(&token[..12], 16).map_err(super::ApiError::internal)?,
+            u64::from_str_radix(&token[..12], 16).map_err(crate::service::ApiError::internal)?,
         );
         let forks = sources.into_iter().map(|(source, disk)| {
             let (glidefs, token, class): (GlideFs, _, _) = (

@@ -9,8 +9,8 @@ use blixard_api::requests::{Options, Restart, SetState};
 use tokio::net::TcpListener;
 use tokio::time::Instant;
 
-use super::{ApiError, Caller, Node, Result, admission, views};
 use crate::hypervisor::Hypervisor;
+use crate::service::{ApiError, Caller, Node, Result, admission, views};
 use crate::state::{ArchiveChange, Change, Command, Define, Done, Kind, Refused, Wanted};
 
 /// A long poll returns the unchanged VM after this time.
@@ -138,7 +138,7 @@ impl<H: Hypervisor, S> Node<H, S> {
     }
 
     /// A suspended guest has to run, so that it can save its data while it shuts down.
-    pub(super) async fn resume_for_reboot(&self, name: &Name) -> Result<()> {
+    pub(crate) async fn resume_for_reboot(&self, name: &Name) -> Result<()> {
         if self.find_vm(name).await?.wanted != Wanted::Suspended {
             return Ok(());
         }
@@ -185,7 +185,7 @@ impl<H: Hypervisor, S> Node<H, S> {
     }
 
     /// Refuses a spec that could not work, whatever the cluster's state.
-    pub(super) async fn check_spec(
+    pub(crate) async fn check_spec(
         &self,
         VmDefinition { spec, settings }: &VmDefinition,
     ) -> Result<()> {
@@ -220,7 +220,7 @@ impl<H: Hypervisor, S> Node<H, S> {
     }
 
     /// Fails if another program on this node holds one of the ports.
-    pub(super) async fn check_ports_free(
+    pub(crate) async fn check_ports_free(
         &self,
         ports: Vec<std::num::NonZeroU16>,
         user: &str,

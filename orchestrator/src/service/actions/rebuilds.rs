@@ -7,7 +7,7 @@ use blixard_api::function::Version;
 use blixard_api::model::Name;
 use tokio::time::{Instant, sleep};
 
-use super::{ApiError, Node, Result, random_token};
+use crate::service::{ApiError, Node, Result, random_token};
 use crate::state::{Command, FunctionChange, Rebuilt};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(2);

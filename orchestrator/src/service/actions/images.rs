@@ -10,9 +10,9 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 
-use super::resources::Rules as _;
-use super::{ApiError, Node, Result, random_token};
 use crate::clock::now_ms;
+use crate::service::resources::Rules as _;
+use crate::service::{ApiError, Node, Result, random_token};
 use crate::state::{Command, ImageChange, Refused, UsageChange};
 use crate::storage::Storage as _;
 use crate::storage::images::{self, Upload};
@@ -55,7 +55,7 @@ impl Node {
     /// Stores the next version of an image. Dropping the receiver of `progress` cancels the conversion.
     pub(crate) async fn import_image(
         &self,
-        caller: &super::Caller,
+        caller: &crate::service::Caller,
         request: ImportRequest,
         body: &mut (impl AsyncRead + Unpin),
         progress: watch::Sender<String>,

@@ -12,9 +12,9 @@ use hyper::StatusCode;
 use tokio::io::{BufReader, DuplexStream};
 use tokio::time::timeout;
 
-use super::{ApiError, Endpoint, Node, Result};
 use crate::guest::{Link, Session};
 use crate::hypervisor::Hypervisor;
+use crate::service::{ApiError, Endpoint, Node, Result};
 use crate::state::{Command, Phase, Vm, Wanted};
 use crate::storage::Storage;
 
@@ -91,7 +91,7 @@ impl<H: Hypervisor, S> Node<H, S> {
 
 impl<H, S: Storage> Node<H, S> {
     /// Freezes the filesystems of a local VM that has an agent. Without a freeze, a snapshot is crash-consistent.
-    pub(super) async fn freeze(&self, vm: &Vm) -> Option<Session> {
+    pub(crate) async fn freeze(&self, vm: &Vm) -> Option<Session> {
         let link = self
             .guests
             .link(&vm.spec.name, vm.runs_at()?.1, RECONNECT_WAIT_MAX)
@@ -109,7 +109,7 @@ impl<H, S: Storage> Node<H, S> {
         }
     }
 
-    pub(super) async fn thaw(&self, vm: &Vm, frozen: Option<Session>) {
+    pub(crate) async fn thaw(&self, vm: &Vm, frozen: Option<Session>) {
         if let Some(mut session) = frozen
             && let Ok(Err(error)) = timeout(RESPONSE_WAIT_MAX, session.exit_code()).await
         {

@@ -16,19 +16,19 @@ use serde_json::{Value, json};
 use tokio::io::AsyncRead;
 use tokio::sync::watch;
 
-use super::resources::{Host, Rules as _};
-use super::{ApiError, Node, Result, random_token};
 use crate::clock::now_ms;
 use crate::functions::microvm::{MicroVms, Recipe};
 use crate::functions::triggers::jetstream::JetStream;
 use crate::functions::triggers::spool::Spool;
 use crate::functions::{Event, Functions};
+use crate::service::resources::{Host, Rules as _};
+use crate::service::{ApiError, Node, Result, random_token};
 
 use crate::state::{Command, Done, FunctionChange, State};
 use crate::storage::images::Upload;
 
 /// For one secret, and for all secrets of a function.
-pub(super) const SECRET_BYTES_MAX: usize = 64 << 10;
+pub(crate) const SECRET_BYTES_MAX: usize = 64 << 10;
 /// Logs and counters leave out a node that takes longer.
 const PEER_WAIT_MAX: Duration = Duration::from_secs(3);
 
@@ -45,7 +45,7 @@ impl Node {
     /// Builds and publishes the next version. Dropping the receiver of `progress` cancels the build.
     pub(crate) async fn deploy(
         &self,
-        caller: &super::Caller,
+        caller: &crate::service::Caller,
         request: DeployRequest,
         body: &mut (impl AsyncRead + Unpin),
         progress: watch::Sender<String>,
@@ -108,7 +108,7 @@ impl Node {
         outcome
     }
 
-    pub(super) fn recipe(
+    pub(crate) fn recipe(
         &self,
         state: &State,
         spec: Box<FunctionSpec>,
@@ -230,7 +230,7 @@ impl Node {
         Ok(records)
     }
 
-    pub(super) async fn ask_peers<T: DeserializeOwned>(&self, path: &str, body: &Value) -> Vec<T> {
+    pub(crate) async fn ask_peers<T: DeserializeOwned>(&self, path: &str, body: &Value) -> Vec<T> {
         let peers: Vec<_> = self.cluster.known().look(|state| {
             state
                 .nodes
@@ -260,7 +260,7 @@ impl Node {
 }
 
 /// The version still lacks its platform.
-pub(super) fn next_version(state: &State, spec: &FunctionSpec, id: Name, digest: Name) -> Version {
+pub(crate) fn next_version(state: &State, spec: &FunctionSpec, id: Name, digest: Name) -> Version {
     let newest = state
         .function(&spec.name)
         .ok()

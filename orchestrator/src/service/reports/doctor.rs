@@ -8,10 +8,10 @@ use blixard_api::platform::{Feature, Vmm};
 use blixard_api::requirements::{Requirement, Side};
 use blixard_api::storage::Class;
 
-use super::Node;
 use crate::agent::plan::LEASE;
 use crate::clock::now_ms;
 use crate::metrics::METRICS;
+use crate::service::Node;
 use crate::state::{ResourceError, SCHEMA, State};
 
 const GLIDEFS_WAIT_MAX: Duration = Duration::from_secs(2);
@@ -68,8 +68,8 @@ impl Node {
             report.check("nodes", silent.is_empty(), Severity::Failed, format!("no report from {silent}; start or upgrade blixardd there, or run `blixard cluster remove`"));
             report.check("version", state.schema == SCHEMA, Severity::Warning, "some nodes run an older blixardd; run `blixard cluster upgrade`");
             report.check("fence", !state.operations.is_fenced, Severity::Failed, ResourceError::Fenced);
-            report.check("CA", !state.keys.is_rotating(), Severity::Warning, super::nodes::pending_rotation(state).unwrap_or_default());
-            let problems = state.operations.backups.values().filter_map(|it| super::backups::problem(it, now_ms()));
+            report.check("CA", !state.keys.is_rotating(), Severity::Warning, crate::service::actions::nodes::pending_rotation(state).unwrap_or_default());
+            let problems = state.operations.backups.values().filter_map(|it| crate::service::recovery::backups::problem(it, now_ms()));
             let problems = Vec::from_iter(problems).join("; ");
             report.check("backups", problems.is_empty(), Severity::Warning, format!("{problems}; see `blixard backup list`"));
             let salvage = Vec::from_iter(state.salvage_notes().take(NAMED_MAX).map(|(vm, note)| format!("VM `{vm}`: {note}"))).join(". ");

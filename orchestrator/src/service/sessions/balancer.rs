@@ -11,10 +11,10 @@ use hyper::StatusCode;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout};
 
-use super::{ApiError, Node, Result};
 use crate::cluster::raft::Cluster;
 use crate::hypervisor::Hypervisor;
 use crate::network::Source;
+use crate::service::{ApiError, Node, Result};
 use crate::state::{Command, Endpoints, State};
 
 /// Clients that wait for one service on one port of a node. Further ones are refused.

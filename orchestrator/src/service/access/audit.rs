@@ -5,8 +5,8 @@ use blixard_api::model::Name;
 use blixard_api::resource::Namespaced;
 use hyper::StatusCode;
 
-use super::{Caller, Node, Result};
 use crate::clock::now_ms;
+use crate::service::{Caller, Node, Result};
 use crate::state::{Command, TenancyChange};
 
 /// The released record has no field for the namespace, so it is stored after the request's path.

@@ -11,10 +11,10 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use tokio::time::timeout;
 
-use super::{Node, views};
 use crate::agent::plan::LEASE;
 use crate::functions::NodeUsage;
 use crate::metrics::METRICS;
+use crate::service::{Node, views};
 use crate::state::{Kind, State};
 
 /// For GlideFS and Ceph. Prometheus gives up after 10 s by default.

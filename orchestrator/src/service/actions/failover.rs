@@ -4,7 +4,7 @@ use blixard_api::failover::{ClusterSettings, FailOver};
 use blixard_api::model::Name;
 use blixard_api::requests::Options;
 
-use super::{ApiError, Node, Result};
+use crate::service::{ApiError, Node, Result};
 use crate::state::{Done, FailoverChange, HealthChange, Vm};
 
 impl<H, S> Node<H, S> {
@@ -25,7 +25,7 @@ impl<H, S> Node<H, S> {
     }
 
     /// The newest writes of such a VM are on a node that cannot provide them.
-    pub(super) fn check_not_failing_over(&self, vm: &Vm) -> Result<()> {
+    pub(crate) fn check_not_failing_over(&self, vm: &Vm) -> Result<()> {
         let obstacle = self
             .cluster
             .known()

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use super::{ApiError, Node, Result};
 use crate::cluster::raft::AskError;
+use crate::service::{ApiError, Node, Result};
 use crate::state::{Change, Command, Done, HealthChange};
 
 const ADVERTISE_INTERVAL: Duration = Duration::from_secs(2);

@@ -6,11 +6,11 @@ use blixard_api::resource::Namespaced;
 use blixard_api::resources::{Invitation, LastKnown, Role};
 use hyper::Method;
 
-use super::{ApiError, Caller, Node, Result, random_token, views};
 use crate::clock::now_ms;
 use crate::cluster::identity::Identity;
 use crate::cluster::invitation;
 use crate::scheduler;
+use crate::service::{ApiError, Caller, Node, Result, random_token, views};
 use crate::state::{Command, Done, Event, Phase, Refused};
 
 const ROTATION_WAIT_MAX: std::time::Duration = std::time::Duration::from_secs(15);
@@ -141,7 +141,7 @@ impl<H, S> Node<H, S> {
     }
 
     /// `self.identity` is the one from startup, which a rotation replaces.
-    pub(super) fn current_identity(&self) -> Result<Option<Identity>> {
+    pub(crate) fn current_identity(&self) -> Result<Option<Identity>> {
         Identity::read(&self.config.data_dir).map_err(ApiError::internal)
     }
 
@@ -244,7 +244,7 @@ impl<H, S> Node<H, S> {
 }
 
 /// Why the old CA is still accepted, if it is.
-pub(super) fn pending_rotation(state: &crate::state::State) -> Option<String> {
+pub(crate) fn pending_rotation(state: &crate::state::State) -> Option<String> {
     let waiting = state
         .nodes
         .iter()

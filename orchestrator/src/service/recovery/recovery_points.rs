@@ -5,9 +5,9 @@ use blixard_api::recovery::{PointRestored, Purge, RecoveryPoint, RestorePoint};
 use blixard_api::requests::Options;
 use blixard_api::storage::Backing;
 
-use super::resources::names::{Link, Localizer};
-use super::{ApiError, Caller, Node, Result};
 use crate::clock::now_ms;
+use crate::service::resources::names::{Link, Localizer};
+use crate::service::{ApiError, Caller, Node, Result};
 use crate::state::{ArchiveChange, Done, Footprint, Memory, ResourceError, State};
 use crate::storage::Storage as _;
 

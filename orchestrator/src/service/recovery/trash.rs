@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use super::{Node, Result};
+use crate::service::{Node, Result};
 use crate::state::{ArchiveChange, Retention, State, archived_disk};
 use crate::storage::{Storage as _, has_backups};
 

@@ -11,13 +11,13 @@ use blixard_api::requests::{Options, TakeSnapshot};
 use blixard_api::resources::Snapshot;
 use blixard_api::volume::SnapshotAction;
 
-use super::{Caller, Node, Result};
 use crate::cluster::raft::AskError;
+use crate::service::{Caller, Node, Result};
 use crate::state::{Kind, State, UsageChange, mb_from_gb};
 
 impl Node {
     /// A cluster with older nodes does not count these.
-    pub(super) async fn charge(&self, change: UsageChange) -> Result<()> {
+    pub(crate) async fn charge(&self, change: UsageChange) -> Result<()> {
         match self.cluster.submit(None, change).await {
             Ok(_) | Err(AskError::TooNew) => Ok(()),
             Err(error) => Err(error.into()),

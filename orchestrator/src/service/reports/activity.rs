@@ -6,8 +6,8 @@ use blixard_api::resources::VmActivity;
 use futures_util::future::join_all;
 use hyper::Method;
 
-use super::Node;
 use crate::hypervisor::{Hypervisor, VmInstance};
+use crate::service::Node;
 
 impl<H: Hypervisor, S> Node<H, S> {
     /// Leaves out the VMs of nodes that do not respond.

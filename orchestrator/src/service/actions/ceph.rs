@@ -8,8 +8,8 @@ use blixard_api::storage::{
     VolumeSpec,
 };
 
-use super::{ApiError, Node, Result};
 use crate::ceph::{Ceph, DEFAULT_POOL, Image, JOURNAL_POOL};
+use crate::service::{ApiError, Node, Result};
 use crate::state::{
     Access, CephAccess, CephChange, Command, Done, ResourceError, State, VolumeOutcome,
 };
@@ -295,7 +295,7 @@ impl Node {
         )))
     }
 
-    pub(super) async fn assign(
+    pub(crate) async fn assign(
         &self,
         name: &Name,
         generation: Generation,
@@ -317,14 +317,14 @@ impl Node {
         self.read(|_| done).await
     }
 
-    pub(super) async fn ceph(&self) -> Result<Box<Ceph>> {
+    pub(crate) async fn ceph(&self) -> Result<Box<Ceph>> {
         self.read(|_| ()).await?;
         self.disks.ceph().await.map_err(ApiError::conflict)
     }
 }
 
 /// The backing to record for a volume, if it differs from the default.
-pub(super) fn choose_backing(state: &State, spec: &VolumeSpec) -> Result<Option<Backing>> {
+pub(crate) fn choose_backing(state: &State, spec: &VolumeSpec) -> Result<Option<Backing>> {
     let (name, parent) = (&spec.disk.name, spec.disk.parent());
     if let Ok(volume) = state.volume(name) {
         return match spec.class.is_none_or(|it| it == volume.class)

@@ -12,7 +12,7 @@ use blixard_api::volume::{SnapshotAction, VolumeStatus, VolumeUpdate};
 use futures_util::future::OptionFuture;
 use serde_json::json;
 
-use super::{ApiError, Node, Result, random_token};
+use crate::service::{ApiError, Node, Result, random_token};
 use crate::state::{
     Access, ArchiveChange, Change, Command, Done, Kind, Refused, ResourceError, State, UsageChange,
     Vm, VolumeChange, VolumeOutcome,
@@ -35,7 +35,7 @@ impl Node {
         }
         let (spec, backing) = (
             &request.disk,
-            self.read(|state| super::ceph::choose_backing(state, &request))
+            self.read(|state| crate::service::actions::ceph::choose_backing(state, &request))
                 .await??,
         );
         if let Ok(volume) = self.read(|state| state.volume(&spec.name)).await? {
@@ -201,7 +201,7 @@ impl Node {
         }
     }
 
-    pub(super) async fn resize(
+    pub(crate) async fn resize(
         &self,
         spec: &DiskSpec,
         generation: Generation,
@@ -310,7 +310,7 @@ impl Node {
     }
 
     /// The volume's VM, and a client for the node that has that VM's disks unless it is this node.
-    pub(super) async fn locate_volume(
+    pub(crate) async fn locate_volume(
         &self,
         name: &Name,
         options: &Options,
@@ -326,7 +326,7 @@ impl Node {
         .await?
     }
 
-    pub(super) async fn locked<F: Future<Output = Result<VolumeOutcome>>>(
+    pub(crate) async fn locked<F: Future<Output = Result<VolumeOutcome>>>(
         &self,
         name: &Name,
         access: Access,
@@ -347,7 +347,7 @@ impl Node {
     }
 
     /// `lock` makes the change that locks `name` with a token.
-    pub(super) async fn with_lock<F: Future<Output = Result<VolumeOutcome>>>(
+    pub(crate) async fn with_lock<F: Future<Output = Result<VolumeOutcome>>>(
         &self,
         name: &Name,
         lock: impl FnOnce(String) -> Change,
@@ -387,7 +387,7 @@ impl Node {
     }
 }
 
-pub(super) fn check_growth(volume: &VolumeStatus, size_gb: f64) -> Result<()> {
+pub(crate) fn check_growth(volume: &VolumeStatus, size_gb: f64) -> Result<()> {
     match size_gb < volume.size_gb {
         true => Err(ApiError::conflict(format!(
             "volume `{}` has {} GiB and cannot shrink; keep that size or raise it",
@@ -398,7 +398,7 @@ pub(super) fn check_growth(volume: &VolumeStatus, size_gb: f64) -> Result<()> {
 }
 
 /// Replaces an `image:` source by the snapshot that it stands for.
-pub(super) fn resolve_source(state: &State, mut spec: DiskSpec) -> Result<DiskSpec> {
+pub(crate) fn resolve_source(state: &State, mut spec: DiskSpec) -> Result<DiskSpec> {
     if let Some(image) = spec.image() {
         spec.from = Some(
             Part::Disk

@@ -10,9 +10,9 @@ use blixard_api::resources::Snapshot;
 use hyper::Method;
 use serde_json::json;
 
-use super::resources::names::Link;
-use super::{ApiError, Node, Result, random_token};
 use crate::hypervisor::{Hypervisor, Status, VmInstance};
+use crate::service::resources::names::Link;
+use crate::service::{ApiError, Node, Result, random_token};
 use crate::state::{
     ArchiveChange, Command, Define, Done, Footprint, Kind, Memory, Phase, Refused, Vm, Wanted,
 };
@@ -59,7 +59,7 @@ impl<H: Hypervisor, S: Storage> Node<H, S> {
     }
 
     /// Snapshots all of the disks at one instant, or none of them.
-    pub(super) async fn snapshot_together(
+    pub(crate) async fn snapshot_together(
         &self,
         vm: &Vm,
         disks: &[Name],
@@ -142,7 +142,7 @@ impl<H: Hypervisor, S: Storage> Node<H, S> {
     }
 
     /// Deletes a snapshot, after any backup that needs it has left the catalog.
-    pub(super) async fn remove_snapshot(&self, disk: &Name, snapshot: &str) -> Result<()> {
+    pub(crate) async fn remove_snapshot(&self, disk: &Name, snapshot: &str) -> Result<()> {
         let export = self.read(|state| {
             state
                 .archive
@@ -385,7 +385,7 @@ impl Node {
     /// Reserves the names of a fork and its disks, and returns the fork's key.
     pub(crate) async fn admit_fork(
         &self,
-        caller: &super::Caller,
+        caller: &crate::service::Caller,
         source: &Name,
         name: &Name,
     ) -> Result<Name> {

@@ -1,0 +1,6 @@
+//! Connections into guests: consoles, the agent, ports and services.
+
+pub(super) mod balancer;
+pub(super) mod console_lock;
+pub(super) mod consoles;
+pub(super) mod guests;
