@@ -8,7 +8,7 @@ mod host;
 mod input;
 mod output;
 mod read;
-mod resource;
+mod kind;
 mod resources;
 mod wait;
 

@@ -303,7 +303,7 @@ const PURE: [&str; 10] = [
 ];
 
 /// Crates that a crate may depend on, of ours.
-const OURS: [(&str, &[&str]); 12] = [
+const OURS: [(&str, &[&str]); 13] = [
     ("world", &[]),
     ("blockcache", &["world"]),
     ("volume", &["world", "blockcache"]),
@@ -323,9 +323,9 @@ const OURS: [(&str, &[&str]); 12] = [
     ("api", &["blixard-guest"]),
     (
         "orchestrator",
-        &["blixard-api", "blixard-guest", "glidefs-doors"],
+        &["blixard-api", "blixard-guest", "glidefs-doors", "blixard-manifest"],
     ),
-    ("cli", &["blixard-api", "blixard-guest"]),
+    ("manifest", &["blixard-api", "blixard-guest"]), ("cli", &["blixard-api", "blixard-guest", "blixard-manifest"]),
     (
         "tests",
         &[

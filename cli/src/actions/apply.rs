@@ -11,7 +11,7 @@ use blixard_api::resources::Wanted;
 use blixard_manifest::{Apply, Manifest, ManifestError, Observer, Root};
 use clap::Args;
 
-use crate::resource::{DEPLOYMENT, GITOPS, VM};
+use crate::kind::{DEPLOYMENT, GITOPS, VM};
 use crate::wait::{self, Goal, Wait};
 use crate::{Context, Ended, Failure, deployment, output, vm};
 

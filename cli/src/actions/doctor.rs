@@ -8,7 +8,7 @@ use hyper::Method;
 use serde_json::json;
 
 use crate::output::Table;
-use crate::resource::text;
+use crate::kind::text;
 use crate::{Context, Ended, Failure};
 
 pub(crate) async fn run(context: &Context, self_test: bool) -> Ended {

@@ -9,7 +9,7 @@ use hyper::Method;
 use serde_json::{Value, json};
 
 use crate::output::{self, Table};
-use crate::resource::{Kind, NAMESPACE, TOKEN, text};
+use crate::kind::{Kind, NAMESPACE, TOKEN, text};
 use crate::{Context, Ended, input};
 
 const AUDIT: Kind = Kind(&KindInfo::new(

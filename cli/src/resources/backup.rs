@@ -8,7 +8,7 @@ use clap::{Args, Subcommand};
 use hyper::Method;
 use serde_json::json;
 
-use crate::resource::BACKUP;
+use crate::kind::BACKUP;
 use crate::wait::{Step, with_progress};
 use crate::{Context, Ended, Failure, input, output, recovery};
 

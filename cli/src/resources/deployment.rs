@@ -5,7 +5,7 @@ use blixard_api::model::Name;
 use clap::{Args, Subcommand};
 use serde_json::json;
 
-use crate::resource::DEPLOYMENT;
+use crate::kind::DEPLOYMENT;
 use crate::wait::Step;
 use crate::{Context, Ended, Failure, input};
 

@@ -14,7 +14,7 @@ use hyper::Method;
 use serde_json::json;
 
 use crate::output::{self, Table};
-use crate::resource::FUNCTION;
+use crate::kind::FUNCTION;
 use crate::{Context, Ended, Failure, LOOK_EVERY, events};
 
 #[derive(Debug, Subcommand)]

@@ -6,7 +6,7 @@ use clap::builder::{PossibleValue, PossibleValuesParser};
 use clap::{ArgMatches, Args, FromArgMatches, Subcommand};
 use serde_json::Value;
 
-use crate::resource::{BUCKET, DEPLOYMENT, FUNCTION, IMAGE, Kind, VM, VOLUME};
+use crate::kind::{BUCKET, DEPLOYMENT, FUNCTION, IMAGE, Kind, VM, VOLUME};
 use crate::{Context, Ended, Failure, cluster, events, image, output, read, storage, vm, volume};
 
 const NODES: [&str; 3] = ["nodes", "node", "no"];

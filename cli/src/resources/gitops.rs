@@ -6,7 +6,7 @@ use clap::{Args, Subcommand};
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use crate::resource::GITOPS;
+use crate::kind::GITOPS;
 use crate::wait::{Step, Wait};
 use crate::{Context, Ended, Failure, input};
 
@@ -141,5 +141,5 @@ fn report(context: &Context, status: &GitStatus) -> Ended {
 }
 
 fn commit(hash: &Value) -> String {
-    crate::resource::cell(blixard_api::resource::Format::Commit, hash)
+    crate::kind::cell(blixard_api::resource::Format::Commit, hash)
 }

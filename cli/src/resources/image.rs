@@ -48,13 +48,13 @@ pub(crate) struct Delete {
 
 pub(crate) async fn run(context: &Context, command: Command) -> Ended {
     let (image, outcome) = match command {
-        Command::List => return crate::resource::IMAGE.list(context).await,
+        Command::List => return crate::kind::IMAGE.list(context).await,
         Command::Import(arguments) => (
             Box::pin(import::run(context, arguments, None)).await?,
             "imported",
         ),
         Command::Export { image, file, part } => {
-            let context = &crate::resource::IMAGE.locate(context, &image.name).await?;
+            let context = &crate::kind::IMAGE.locate(context, &image.name).await?;
             let image: Image = context
                 .ask(Method::GET, &format!("/v1/images/{image}"), None)
                 .await?;

@@ -8,7 +8,7 @@ use blixard_api::network::Tls;
 use clap::Subcommand;
 use serde_json::json;
 
-use crate::resource::{INGRESS, NETWORK, SERVICE};
+use crate::kind::{INGRESS, NETWORK, SERVICE};
 use crate::{Context, Ended, input};
 
 #[derive(Debug, Subcommand)]

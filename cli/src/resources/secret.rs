@@ -4,7 +4,7 @@ use blixard_api::model::Name;
 use blixard_api::resources::Done;
 use clap::Subcommand;
 
-use crate::resource::SECRET;
+use crate::kind::SECRET;
 use crate::{Context, Ended, Failure, input};
 
 #[derive(Debug, Subcommand)]

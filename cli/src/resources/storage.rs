@@ -14,7 +14,7 @@ use serde::Serialize;
 use serde_json::json;
 
 use crate::output::{self, Table};
-use crate::resource::{BUCKET, POOL};
+use crate::kind::{BUCKET, POOL};
 use crate::{Context, Ended, Failure, input, wait};
 
 #[derive(Debug, Subcommand)]

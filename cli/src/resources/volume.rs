@@ -11,7 +11,7 @@ use hyper::Method;
 use serde_json::json;
 
 use crate::output::{self, Table};
-use crate::resource::VOLUME;
+use crate::kind::VOLUME;
 use crate::wait::{self, Goal, Wait};
 use crate::{Context, Ended, Failure, input, vm};
 

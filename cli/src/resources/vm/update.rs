@@ -110,7 +110,7 @@ fn unset(table: &mut Value, path: &str) -> Option<Value> {
         (Value::Array(entries), Some((_, key))) => {
             let index = entries
                 .iter()
-                .position(|it| crate::resource::text(&it[key]) == rest)?;
+                .position(|it| crate::kind::text(&it[key]) == rest)?;
             Some(entries.remove(index))
         }
         (inner, _) => unset(inner, rest),
