@@ -14,10 +14,11 @@ let
   appendSecret = name: key: lib.optionalString (cfg.credentials.${name} != null) ''
     ${pkgs.jq}/bin/jq -Rsr '"${key} = " + (rtrimstr("\n") | tojson)' "$CREDENTIALS_DIRECTORY/${name}" >>"$config"
   '';
+  configFile = pkgs.writeText "blixard.toml" (toTOML settings);
   start = pkgs.writeShellScript "blixardd-start" ''
     set -eu
     config="$RUNTIME_DIRECTORY/blixard.toml"
-    install -m 600 ${pkgs.writeText "blixard.toml" (toTOML settings)} "$config"
+    install -m 600 ${configFile} "$config"
     ${appendSecret "glidefsToken" "glidefs.token"}
     ${appendSecret "lambdaAccessKey" "functions.lambda_access_key"}
     ${appendSecret "natsUrl" "functions.nats_url"}
@@ -25,6 +26,11 @@ let
       lib.optionalString (cfg.credentials.invitation != null) ''--join "$CREDENTIALS_DIRECTORY/invitation"''
     }
   '';
+
+  hostShutdown = step: "-${pkgs.writeShellScript "blixard-host-shutdown" ''
+    PATH=${lib.makeBinPath ([ cfg.package ] ++ requirements.toolsOf [ "shutdown" ])}:$PATH
+    ${builtins.readFile ../../packaging/host-shutdown.sh}
+  ''} ${step} ${configFile}";
 
   upgradeGlidefs = pkgs.writeShellScript "blixard-glidefs-upgrade" ''
     set -eu
@@ -171,7 +177,7 @@ in
       description = "Blixard node daemon";
       wantedBy = [ "multi-user.target" ];
       wants = [ "network-online.target" ];
-      after = [ "network-online.target" "glidefs.service" "tailscaled.service" ];
+      after = [ "network-online.target" "ceph.target" "glidefs.service" "tailscaled.service" ];
       # The package's wrapper appends the other tools, including the shell.
       path = cfg.hypervisors ++ [ config.systemd.package ]
         ++ requirements.hostTools { nix = if config.nix.enable then config.nix.package else null; }
@@ -184,6 +190,10 @@ in
       unitConfig.RequiresMountsFor = [ (builtins.toJSON settings.data_dir) ];
       serviceConfig = {
         ExecStart = start;
+        ExecStartPost = hostShutdown "undo";
+        ExecStop = hostShutdown "drain";
+        ExecStopPost = hostShutdown "publish";
+        TimeoutStopSec = "10min";
         LoadCredential = loadCredentials cfg.credentials;
         EnvironmentFile = lib.optional (cfg.environmentFile != null) cfg.environmentFile;
         # VMs, the guard and the managed GlideFS server outlive the daemon.
@@ -195,6 +205,7 @@ in
         RuntimeDirectoryMode = "0700";
         LimitNOFILE = 65536;
         OOMScoreAdjust = -900;
+        OOMPolicy = "continue";
         # VMs inherit these restrictions. The daemon needs namespaces, device nodes, kernel modules, cgroups and sysctls,
         # and QEMU's emulator needs writable executable memory. ProtectSystem, ProtectHome and similar options would give
         # each start a new mount namespace, which hides the FUSE mounts of running VMs, and would make shares read-only.

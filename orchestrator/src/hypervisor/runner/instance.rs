@@ -151,6 +151,8 @@ impl Supervised {
         if vm.launch.has_scope {
             command
                 .args(["--scope", "--collect", "--quiet", "--slice=machine"])
+                // At a host shutdown, systemd then leaves the VM running until the node has drained.
+                .arg("-pBefore=blixardd.service")
                 .args(sandbox::scope_properties(
                     vm.launch.size,
                     vm.launch.accelerator(),
