@@ -11,12 +11,16 @@ let
   host = (import ./hosts.nix { inherit nixpkgs; work = prefix "blixard"; }).managed;
   unit = host.units.blixardd;
   inherit ((import ../packages pkgs).blixard) wrappers;
-  programs = builtins.concatMap (it: it.programs) (builtins.fromTOML (builtins.readFile ../../api/requirements.toml)).feature;
+  # The stub of microvm.nix links to these. They are on no PATH.
+  runnerTools = [ { name = "cmp"; nix = "diffutils"; } { name = "socat"; nix = "socat"; } ];
+  programs = runnerTools
+    ++ builtins.concatMap (it: it.programs) (builtins.fromTOML (builtins.readFile ../../api/requirements.toml)).feature;
 in
 {
   inherit programs wrappers;
   prefixes = builtins.listToAttrs (map (name: { inherit name; value = prefix name; })
     (map (it: it.nix) programs ++ [ "blixard" "cacert" "glibc" "stdenv.cc.cc" "zlib" ]));
+  stubPath = lib.makeBinPath (map prefix (map (it: it.nix) runnerTools ++ [ "bash" "coreutils" "e2fsprogs" "qemu_kvm" ]));
   etc = builtins.mapAttrs (_: it: it.source) host.environment.etc;
   # NixOS appends these packages to the path of every service.
   unit = unit.environment // { PATH = lib.makeBinPath (unit.path ++ (with pkgs; [ coreutils findutils gnugrep gnused systemd ])); };

@@ -4,18 +4,8 @@
 # The store is S3. The argument `long` adds the guard's freezer and the pruning of the cache.
 # shellcheck source=tests/scenarios/faults.sh
 . "$(dirname "$0")/faults.sh"
-SOURCE="$(realpath "$SCENARIOS/../..")"
-export HOME="$WORK" XDG_CONFIG_HOME="$WORK/config" XDG_CACHE_HOME=/nix/cache NIX_CONF_DIR="$WORK" NIX_USER_CONF_FILES='' NIX_REMOTE=local
-echo '{"version": 2, "flakes": []}' >registry.json
-cat >nix.conf <<END
-experimental-features = nix-command flakes
-flake-registry = $WORK/registry.json
-build-users-group =
-substituters =
-sandbox = false
-fsync-metadata = false
-gc-reserved-space = 0
-END
+# shellcheck source=tests/scenarios/flake.sh
+. "$SCENARIOS/flake.sh"
 
 # The host's /nix is only a mount point. Removing it afterwards would unmount the stores of a concurrent run.
 mkdir -p /nix nix1 nix2
@@ -27,39 +17,6 @@ on() {
     BLIXARD_SOCKET="$WORK/n$1/blixard.sock" ip netns exec "n$1" \
         sh -c 'mount --bind "$0" /nix && mount --rbind /run/cgroups /sys/fs/cgroup && exec "$@"' "$WORK/nix$1" "${@:2}"
 }
-
-# The initrd of the base image boots any ext4 filesystem, even an empty one, and starts DHCP and the agent.
-strip -o agent "$BIN/blixard-guest"
-bash "$SOURCE/manifest/src/image/base/build.sh" "$BIN"/../guest-kernel/{vmlinuz,modules} agent flake
-rm flake/disk
-cp "$SOURCE/nix/templates/vm/blixard.toml" flake
-cat >flake/flake.nix <<END
-{
-  inputs.nixpkgs.url = "path:$SOURCE/nix/tests/nixpkgs-stub";
-  inputs.microvm.url = "path:$SOURCE/nix/tests/microvm-stub";
-  outputs = { self, nixpkgs, microvm }:
-    let
-      vm = options: nixpkgs.lib.nixosSystem {
-        system = "x86_64-linux";
-        modules = [ microvm.nixosModules.microvm { microvm = web // options; } ];
-      };
-      web = {
-        vcpu = 2;
-        mem = 192;
-        kernel = ./kernel;
-        initrdPath = ./initrd;
-        kernelParams = [ "quiet" ];
-        volumes = [{ image = "data.img"; size = 64; mountPoint = "/"; label = "data"; }];
-        interfaces = [{ type = "tap"; id = "web"; mac = "02:00:00:00:00:01"; }];
-      };
-    in {
-      nixosConfigurations.web = vm { };
-      nixosConfigurations.router = vm { interfaces = web.interfaces ++ web.interfaces; };
-      nixosConfigurations.shared = vm { shares = [{ source = "$WORK/flake"; mountPoint = "/mnt"; tag = "host"; }]; };
-    };
-}
-END
-in_flake() { env -C flake "$@"; }
 
 step 'a VM from a flake'
 use_s3

@@ -1,61 +1,53 @@
 #!/usr/bin/env bash
 # On a host laid out like NixOS (scripts/nixos-like): a VM with a share, an OCI image and the sample function.
-# $STEPS may also name `python` and `provided`, the other function runtimes.
-# shellcheck source=tests/scenarios/cluster.sh
-. "$(dirname "$0")/cluster.sh"
-# shellcheck source=tests/scenarios/oci.sh
-. "$SCENARIOS/oci.sh"
-SOURCE="$SCENARIOS/../.."
-export BIN NIXOS_LIKE="$WORK/nixos"
+# With the argument `long`: the other function runtimes, and a flake VM that wakes on a second such host through S3.
+# shellcheck source=tests/scenarios/faults.sh
+. "$(dirname "$0")/faults.sh"
+# shellcheck source=tests/scenarios/host-checks.sh
+. "$SCENARIOS/host-checks.sh"
+export BIN NIXOS_LIKE="$WORK/nixos1"
+NODE_CONFIG+=$'\nglidefs.program = "/etc/blixard/glidefs"'
 
 # Only the product runs on that host, so the scenario's own tools are not on its PATH.
 nixos() { "$SOURCE/scripts/nixos-like" "$@"; }
 blixard() { nixos blixard "$@"; }
+is_ready() { blixard nodes | grep "^n$1 .*ready"; }
 
-check_base() {
-    mkdir shared
-    echo content >shared/note
-    blixard vm create a --image base --memory 192 --share "$WORK/shared:/mnt"
-    prints content guest a 'cat /mnt/note'
-    guest a 'mkfs.ext4 -V'
-    blixard vm stop a
+# start_daemon N ARGUMENT...
+start_daemon() {
+    add_host "$1"
+    mkdir "n$1"
+    NIXOS_LIKE="$WORK/nixos$1" nsenter --net="/run/netns/n$1" "$SOURCE/scripts/nixos-like" blixardd -c "n$1.toml" "${@:2}" &>"n$1/blixardd.log" &
+    eventually is_ready "$1"
 }
 
-check_oci() {
-    # shellcheck disable=SC2119 # BusyBox is enough.
-    add_programs
-    echo from-oci >rootfs/etc/origin
-    pack_image image.tar --config.cmd sleep --config.cmd 1000
-    blixard image import app oci-archive:image.tar
-    blixard vm create b --image app --memory 192
-    prints from-oci guest b 'cat /etc/origin'
-    blixard vm stop b
-}
+check_flake() {
+    local runner
+    # shellcheck source=tests/scenarios/flake.sh
+    . "$SCENARIOS/flake.sh"
+    cat nix.conf >>nixos1/root/etc/nix/nix.conf
+    sed -i "s|vcpu = 2;|stubPath = $(jq .stubPath nixos1/host.json);|" flake/flake.nix
+    blixard vm create web --flake ./flake#web
+    guest web 'echo kept >/file'
+    runner=$(field web settings.runner)
+    blixard vm sleep web
+    blixard cluster invite >invitation
+    start_daemon 2 --join invitation
+    test ! -e "nixos2/root$runner"
+    blixard cluster drain n1
+    blixard vm start web
+    prints n2 field web node
+    prints kept guest web 'cat /file'
 
-check_nix() {
-    cp "$SOURCE"/nix/templates/function/* .
-    blixard apply -f blixard.toml
-    json_matches '.body == "Hello, Nix"' blixard fn invoke hello --data '{"name":"Nix"}'
-}
-
-check_python() {
-    printf 'import ssl\ndef handler(event, context):\n    return event["n"] + 1\n' >add.py
-    blixard fn deploy add add.py
-    prints 2 blixard fn invoke add --data '{"n":1}'
-}
-
-check_provided() {
-    blixard image import runtime-provided builtin:provided
-    blixard vm create c --image runtime-provided --memory 192
-    guest c 'bash -c "curl --version" && /lib64/ld-linux-x86-64.so.2 --version'
-    blixard vm stop c
+    step 'a runner with user-mode networking'
+    blixard vm stop web
+    sed -i 's/"tap"/"user"/' flake/flake.nix
+    blixard vm create user --flake ./flake#web
+    guest user 'ip address show eth0 | grep "inet "'
 }
 
 step 'the host has no files of the distribution'
 prints '/bin/sh /usr/bin /usr/bin/env' nixos /bin/sh -c 'shopt -s nullglob; echo /bin/* /lib* /sbin* /usr/* /usr/*/*'
-mkdir n1
-printf '%s\n' "data_dir = \"$WORK/n1\"" 'qemu.accelerator = "tcg"' 'glidefs.program = "/etc/blixard/glidefs"' >n1.toml
-nixos blixardd -c n1.toml &>n1/blixardd.log &
-is_ready() { blixard nodes | grep ready; }
-eventually is_ready
-run_steps base oci nix
+[[ ${1:-} != long ]] || use_s3
+start_daemon 1
+if [[ ${1:-} == long ]]; then run_steps python provided flake; else run_steps base oci nix; fi

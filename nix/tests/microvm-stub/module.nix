@@ -1,5 +1,5 @@
 # The microvm.nix options that manifest/src/nix/runner.nix reads, and a runner that starts the host's QEMU without KVM.
-# The derivations use the host's tools, so they build only with `sandbox = false`.
+# The derivations use the host's tools, from `microvm.stubPath`, so they build only with `sandbox = false`.
 { config, lib, pkgs, ... }:
 let
   build = name: environment: script: derivation (environment // {
@@ -7,9 +7,13 @@ let
     system = "x86_64-linux";
     builder = "/bin/sh";
     args = [ "-ec" script ];
-    PATH = "/usr/bin:/bin";
+    PATH = config.microvm.stubPath or "/usr/bin:/bin:/usr/sbin:/sbin";
   });
-  writeShellScript = name: text: build name { text = "#!/bin/bash\n${text}"; } "printenv text >$out; chmod +x $out";
+  tools = build "tools" { } ''
+    mkdir -p $out/bin
+    for name in bash cat cmp dd mkfs.ext4 qemu-system-x86_64 rm socat; do ln -s "$(command -v $name)" $out/bin; done
+  '';
+  writeShellScript = name: text: build name { text = "#!${tools}/bin/bash\n${text}"; } "printenv text >$out; chmod +x $out";
 
   withDefaults = name: defaults: map (entry: lib.mkMerge [ defaults entry ]) (config.microvm.${name} or [ ]);
   cfg = {
@@ -20,7 +24,7 @@ let
     volumes = withDefaults "volumes" { autoCreate = true; fsType = "ext4"; label = null; mkfsExtraArgs = [ ]; };
     shares = withDefaults "shares" { readOnly = false; };
     forwardPorts = withDefaults "forwardPorts" { from = "host"; proto = "tcp"; host.address = ""; };
-    vmHostPackages = pkgs // { inherit writeShellScript; e2fsprogs = build "e2fsprogs" { } "mkdir $out; ln -s /sbin $out/bin"; };
+    vmHostPackages = pkgs // { inherit writeShellScript; coreutils = tools; diffutils = tools; e2fsprogs = tools; };
     declaredRunner = build "microvm-qemu" { inherit run shutdown; } ''
       mkdir -p $out/bin $out/share/microvm
       ln -s $run $out/bin/microvm-run
@@ -35,7 +39,7 @@ let
     set -euo pipefail
     ${cfg.preStart}
     extra=$(${toString cfg.extraArgsScript})
-    exec /usr/bin/qemu-system-x86_64 -M ${cfg.qemu.machine},accel=tcg,memory-backend=ram -smp ${toString cfg.vcpu} \
+    exec ${tools}/bin/qemu-system-x86_64 -M ${cfg.qemu.machine},accel=tcg,memory-backend=ram -smp ${toString cfg.vcpu} \
       -object memory-backend-memfd,id=ram,size=${toString cfg.mem}M,share=on \
       -nodefaults -no-reboot -display none -serial stdio -qmp unix:${cfg.socket},server=on,wait=off \
       -kernel ${cfg.kernel} -initrd ${cfg.initrdPath} -append ${lib.escapeShellArg "console=ttyS0 panic=-1 ${toString cfg.kernelParams}"} \
@@ -44,10 +48,8 @@ let
 
   # Presses the power button and waits for QEMU to exit.
   shutdown = writeShellScript "microvm-shutdown" ''
-    exec /usr/bin/perl -MIO::Socket::UNIX -e '
-      $qmp = IO::Socket::UNIX->new("${cfg.socket}") or exit;
-      print $qmp qq({"execute": "$_"}\n) for qw(qmp_capabilities system_powerdown);
-      1 while <$qmp>'
+    printf '{"execute": "%s"}\n' qmp_capabilities system_powerdown |
+      ${tools}/bin/socat -t 600 - UNIX-CONNECT:${cfg.socket},shut-none
   '';
 in
 {

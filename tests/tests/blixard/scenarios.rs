@@ -124,6 +124,12 @@ fn vms_and_functions_run_on_a_host_laid_out_like_nixos() -> Result<()> {
     run("nixos-like", &[])
 }
 
+#[requires(cluster, "nix", "patchelf", "slirp4netns", "target/wheels")]
+#[test]
+fn long_python_and_flake_vms_run_on_hosts_laid_out_like_nixos() -> Result<()> {
+    run("nixos-like", &["long"])
+}
+
 #[requires(cluster)]
 #[test]
 fn the_self_test_passes_and_leaves_nothing() -> Result<()> {
@@ -344,6 +350,12 @@ fn long_vms_run_and_migrate_on_current_versions() -> Result<()> {
 #[test]
 fn long_functions_answer_on_current_versions() -> Result<()> {
     run_on_current_versions("functions", &["short"])
+}
+
+#[requires(cluster, "target/current-root", "target/current-wheels")]
+#[test]
+fn long_images_and_runtimes_work_on_current_versions() -> Result<()> {
+    run_on_current_versions("runtimes", &["current-wheels"])
 }
 
 #[requires(cluster, "target/current-root")]
