@@ -17,48 +17,14 @@ fi
 export INSTALL_ROOT
 # shellcheck source=tests/scenarios/cluster.sh
 . "$(dirname "$0")/cluster.sh"
+# shellcheck source=tests/scenarios/overlay-root.sh
+. "$SCENARIOS/overlay-root.sh"
 
-# Not below $WORK, whose removal would descend into the mounts.
-ROOT=/run/root
 DISK='nbd+unix:///disk?socket=/run/glidefs/nbd.sock'
 
 inside() {
     env -i HOME=/root PATH=/root/.cargo/bin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin AWS_EC2_METADATA_DISABLED=true \
         chroot "$ROOT" "$@"
-}
-
-make_root() {
-    local path
-    mkdir -p root/{boot,dev,proc,root,run,sys,tmp,var/{log,tmp}} "$ROOT"
-    chmod 1777 root/{tmp,var/tmp}
-    mount --bind root "$ROOT"
-    trap 'if unmount_root $?; then finish; else finish; fi' EXIT
-    for path in /usr /etc /var/lib/dpkg /bin /sbin /lib*; do
-        if [[ -L $path ]]; then
-            cp -P "$path" "$ROOT$path"
-        else
-            mkdir -p {"$ROOT",/run/upper,/run/work}"$path"
-            mount -t overlay overlay -o "lowerdir=$path,upperdir=/run/upper$path,workdir=/run/work$path" "$ROOT$path"
-        fi
-    done
-    for path in /dev /proc /sys; do mount --rbind "$path" "$ROOT$path"; done
-    for path in "$SOURCE" /usr/local /lib/modules /etc/dpkg/dpkg.cfg.d; do
-        [[ ! -d $ROOT$path ]] || mount -t tmpfs -o mode=755 tmpfs "$ROOT$path"
-    done
-    # The triggers of the host's packages would run programs that are about to be removed.
-    inside truncate -s 0 /var/lib/dpkg/triggers/File
-    # The kernel is where its Debian package puts it.
-    cp "$BIN/../guest-kernel/vmlinuz" "$ROOT/boot/vmlinuz-test"
-    mkdir -p "$ROOT/lib/modules/test"
-    mount --bind -o ro "$BIN/../guest-kernel/modules" "$ROOT/lib/modules/test"
-    # cluster.sh prints this directory's logs after a failure.
-    ln -s root/var/lib/blixard n1
-}
-
-# unmount_root STATUS: returns STATUS, which `finish` exits with.
-unmount_root() {
-    umount --lazy "$ROOT"
-    return "$1"
 }
 
 # Keeps the programs of essential packages, of our Depends, and of nix-bin for the function.
@@ -98,6 +64,7 @@ install_debs() { inside sh -c 'dpkg --install /root/dist/*.deb'; }
 
 step "install with $METHOD"
 make_root
+for path in /dev /proc /sys; do mount --rbind "$path" "$ROOT$path"; done
 remove_undeclared_programs
 if [[ $METHOD == deb ]]; then
     CARGO_TARGET_DIR="$ROOT/root" DPKG_DEB_COMPRESSOR_TYPE=none "$SOURCE/scripts/package" --bin-dir "$BIN"

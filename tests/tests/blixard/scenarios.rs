@@ -322,6 +322,12 @@ fn the_debian_packages_work_outside_the_checkout() -> Result<()> {
     run("install", &["deb"])
 }
 
+#[requires(cluster, "systemd-nspawn", "dpkg-shlibdeps", "nix", "/dev/fuse")]
+#[test]
+fn long_vms_survive_restarts_upgrades_and_shutdowns_under_systemd() -> Result<()> {
+    run("systemd", &[])
+}
+
 #[requires(cluster, "qemu-io")]
 #[test]
 fn the_data_of_release_0_2_0_opens() -> Result<()> {
