@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # VMs from microvm.nix flakes, on two nodes with separate Nix stores. Nix is real; nixpkgs and microvm.nix are stubs.
 # shellcheck disable=SC2016 # The tests need literal dollar signs.
-# The store is S3. The argument `long` adds the guard's freezer and the pruning of the cache.
+# The store is S3. The argument `long` adds a GlideFS crash, the guard's freezer and the pruning of the cache.
 # shellcheck source=tests/scenarios/faults.sh
 . "$(dirname "$0")/faults.sh"
 # shellcheck source=tests/scenarios/flake.sh
@@ -36,6 +36,15 @@ guest web "ip address show eth0 | grep -F 'inet $(field web address)/'"
 guest web 'echo kept >/file; sync'
 uid=$(ps -o uid= -p "$(pgrep -n qemu-system)")
 ((uid != 0)) || fail 'the hypervisor runs as root'
+# GlideFS names the export's client when it refuses a second one.
+disk=$(jq -r '"nbd+unix:///\(.disks[0].export)?socket=\(.nbd_socket)"' n1/runners/web.*/launch.json)
+connects_as_vm() { refuses "of user $((uid));" qemu-io -f raw -c 'read 0 512' "$disk"; }
+connects_as_vm
+if [[ ${1:-} == long ]]; then
+    kill -KILL "$(pgrep -f "glidefs run -c $WORK/n1/")"
+    guest web 'echo again | dd of=/reconnected conv=fsync'
+    connects_as_vm
+fi
 
 step 'waking on a node that lacks the runner'
 on 2 test ! -e "$runner"

@@ -11,13 +11,16 @@ use glidefs_doors::kernel::{self, Detacher, KernelDevice};
 use glidefs_doors::{ServeError, Source};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use tokio::net::UnixListener;
 use tokio::process::{Child, Command};
 use tokio::task::{JoinHandle, spawn_blocking};
 
-use super::instance::{Launch, POLL_INTERVAL};
+use super::instance::{Launch, POLL_INTERVAL, Supervised};
+use super::peer::{Peer, with_uid};
 use super::supervisor::{COMMAND_WAIT_MAX, ROOT, clone_device};
 use crate::hypervisor::qemu::nbd_blockdev;
 use crate::program;
+use crate::tasks::Task;
 
 /// The kernel creates devices on demand. Low numbers are left to other programs.
 const DEVICE_NUMBERS: std::ops::Range<u32> = 64..8192;
@@ -39,24 +42,31 @@ pub(super) enum Disk {
 pub(super) struct Attached {
     path: PathBuf,
     server: Server,
+    /// Connects a FUSE server to GlideFS.
+    _relay: Option<Task>,
 }
 
 enum Server {
-    Kernel(Detacher, JoinHandle<Result<(), ServeError>>),
+    Kernel(Detacher, JoinHandle<io::Result<Result<(), ServeError>>>),
     Fuse(Child),
     Loop { _open: File },
 }
 
 /// Creates `ROOT/name`.
-pub(super) async fn attach(disk: &Disk, name: &str, launch: &Launch) -> io::Result<Attached> {
+pub(super) async fn attach(disk: &Disk, name: &str, vm: &Supervised) -> io::Result<Attached> {
+    let (launch, peer) = (&*vm.launch, Peer::of(vm));
+    let mut relay = None;
     let server = match disk {
         // alioth takes a disk's size from `stat`, which gives 0 for a block device.
         Disk::Export(export) if launch.vmm != Vmm::Alioth && has_kernel_nbd().await => {
             Box::pin(hide_from_udev()).await;
-            attach_kernel(export, name, launch)?
+            attach_kernel(export, name, launch, peer)?
         }
         Disk::Export(export) => {
-            attach_fuse(nbd_blockdev(&launch.nbd_socket, export), name, launch).await?
+            let socket = PathBuf::from(format!("relay-{name}"));
+            let listener = UnixListener::bind(&socket)?;
+            relay = Some(Task::spawn(peer.relay(listener, launch.nbd_socket.clone())));
+            attach_fuse(nbd_blockdev(&socket, export), name, launch).await?
         }
 
         Disk::Blockdev(options) => attach_fuse(options.clone(), name, launch).await?,
@@ -83,6 +93,7 @@ pub(super) async fn attach(disk: &Disk, name: &str, launch: &Launch) -> io::Resu
     Ok(Attached {
         path: Path::new(ROOT).join(name),
         server,
+        _relay: relay,
     })
 }
 
@@ -112,23 +123,20 @@ async fn hide_from_udev() {
     }
 }
 
-fn attach_kernel(export: &str, name: &str, launch: &Launch) -> io::Result<Server> {
+fn attach_kernel(export: &str, name: &str, launch: &Launch, peer: Peer) -> io::Result<Server> {
     for number in DEVICE_NUMBERS.filter(|it| owner(*it).is_none()) {
         let path = PathBuf::from(format!("/dev/nbd{number}"));
-        match KernelDevice::attach(
-            Source {
-                export: export.to_owned(),
-                server: launch.nbd_socket.clone(),
-            },
-            &path,
-            0,
-        ) {
+        let source = Source {
+            export: export.to_owned(),
+            server: launch.nbd_socket.clone(),
+        };
+        match with_uid(peer.first, || KernelDevice::attach(source, &path, 0))? {
             Ok(device) => {
                 fs::write(format!("nbd-{number}"), owner(number).unwrap_or_default())?;
                 clone_device(&path, name, launch.user)?;
                 return Ok(Server::Kernel(
                     device.detacher(),
-                    spawn_blocking(|| device.wait()),
+                    spawn_blocking(move || with_uid(peer.later, || device.wait())),
                 ));
             }
             // Another supervisor was faster.

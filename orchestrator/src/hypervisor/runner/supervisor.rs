@@ -79,7 +79,7 @@ async fn supervise(vm: &Supervised, disks: &mut Vec<Attached>) -> io::Result<boo
     prepare_files(vm).await?;
     for (index, disk) in launch.disks.iter().enumerate() {
         let name = format!("disk{index}");
-        disks.push(Box::pin(disks::attach(disk, &name, launch)).await?);
+        disks.push(Box::pin(disks::attach(disk, &name, vm)).await?);
         symlink(Path::new(ROOT).join(&name), vm.work().join(name))?;
     }
     let _servers = shares::serve(&launch.shares, &vm.directory).await?;
