@@ -1,18 +1,24 @@
 // The client of the HTTP API. The types list only the fields that the dashboard reads; /openapi.json has the rest.
 
+import { route } from "./routes.js";
+
 /**
  * @typedef {{name: string, role: string, namespace: ?string}} Caller
+ * @typedef {{name: string, namespace?: string}} Named
+ * @typedef {{heading: string, pointer: string, format: string}} Column
+ * @typedef {{name: string, plural: string, is_namespaced: boolean, may_be_global: boolean, columns: Column[]}} Kind
+ * @typedef {{name: string, quota: Record<string, ?number>, used: Record<string, ?number>}} Namespace
  * @typedef {{cpus: number, memory_mb: number}} Resources
  * @typedef {Record<string, string>} Labels
  * @typedef {{name: string, role: "leads" | "votes" | "listens", resources: Resources, taken: Resources,
  *   cpu_overcommit: number, vms: number, labels: Labels, is_lost: boolean, is_draining: boolean,
  *   is_in_maintenance: boolean, conditions?: Record<string, string>}} ClusterNode
  * @typedef {Resources & {labels?: Labels, disks: {name: string, size_gb: number}[]}} VmSpec
- * @typedef {{name: string, namespace?: string, phase: string, wanted: string, why: ?string, node: ?string,
+ * @typedef {Named & {phase: string, wanted: string, why: ?string, node: ?string,
  *   moving_to: ?string, migrated_bytes?: number, address: ?string, health: ?string, placement_reason?: string,
  *   salvage?: string[], spec: VmSpec}} Vm
- * @typedef {{name: string, generation: number, busy_ms: number, written_bytes: number}} Activity
- * @typedef {{name: string, node: ?string, cached_percent: Record<string, number>}} Warmth
+ * @typedef {Named & {generation: number, busy_ms: number, written_bytes: number}} Activity
+ * @typedef {Named & {node: ?string, cached_percent: Record<string, number>}} Warmth
  * @typedef {{wanted: number, free: number}} Shortage
  * @typedef {"lost" | "drains" | {unfit?: string, label?: string, taint?: string, apart?: string, cpus?: Shortage,
  *   memory?: Shortage}} Obstacle
@@ -20,14 +26,13 @@
  *   cached_percent: number, free: Resources}} Verdict
  * @typedef {{running: number, paused: number, cold: number, resumed: number, warm: number, errors: number,
  *   throttled: number, p50_ms: ?number, p99_ms: ?number}} Usage
- * @typedef {{name: string, namespace?: string, spec: Resources & {runtime: ?string, max_instances: number},
+ * @typedef {Named & {spec: Resources & {runtime: ?string, max_instances: number},
  *   aliases: Record<string, Record<string, number>>, usage: Usage}} FunctionStatus
  * @typedef {{node: string, sequence: number, at_ms: number, version: number, start: string, duration_ms: number,
  *   error: ?string, output: string}} LogRecord
- * @typedef {{name: string, namespace?: string, size_gb: number, vm: ?string, class: string, pool: ?string}} Volume
- * @typedef {{name: string, namespace?: string, rollout: string, why: ?string, revision: number, replicas: number,
+ * @typedef {Named & {rollout: string, why: ?string, revision: number, replicas: number,
  *   ready: number, updated: number}} Deployment
- * @typedef {{at_ms: number, about: string, what: string}} ClusterEvent
+ * @typedef {{at_ms: number, namespace?: string, about: string, what: string}} ClusterEvent
  * @typedef {{node: string, check: string, result: string, advice: ?string}} Diagnosis
  * @typedef {Record<string, string | number | null | undefined>} Query
  * @typedef {{limit: number, cursor?: string, search?: string}} PageQuery
@@ -54,15 +59,32 @@ export const session = {
   onEnd() {},
 };
 
+class ApiError extends Error {
+  /**
+   * @param {string} message
+   * @param {string} [code] Stable across releases, unlike the message.
+   */
+  constructor(message, code) {
+    super(message);
+    this.code = code;
+  }
+}
+
+/** @type {(error: unknown, code: string) => boolean} */
+export const hasCode = (error, code) => error instanceof ApiError && error.code === code;
+
 /**
- * Throws the server's message unless the request succeeds. A rejected token ends the session.
+ * Throws the server's error unless the request succeeds. A rejected token ends the session.
+ * The request is confined to the selected namespace, unless `query.namespace` names another or is null.
  * @param {string} method
  * @param {string} path
  * @param {{query?: Query, body?: string}} options
  */
 export async function request(method, path, { query = {}, body } = {}) {
   const url = new URL(path, location.origin);
-  for (const [key, value] of Object.entries(query)) {
+  /** @type {Query} */
+  const parameters = { namespace: route().namespace, ...query };
+  for (const [key, value] of Object.entries(parameters)) {
     if (value || value === 0) url.searchParams.set(key, String(value));
   }
   const token = session.token();
@@ -81,7 +103,7 @@ export async function request(method, path, { query = {}, body } = {}) {
   const failure = await response.json().catch(() => ({}));
   const message = failure.error?.message ?? failure.message ?? `HTTP ${response.status}`;
   if (response.status === 401 && token === session.token()) session.end(message);
-  throw new Error(message);
+  throw new ApiError(message, failure.error?.code);
 }
 
 /**
@@ -129,9 +151,9 @@ export async function getNodes(search) {
  * Newest first. The server keeps at most 1000 events, and lists the oldest first.
  * @param {string} [search]
  */
-export async function getEvents(search) {
+export async function getEvents(search, namespace = route().namespace) {
   /** @type {ClusterEvent[]} */
-  const events = await get("/v1/events", { search });
+  const events = await get("/v1/events", { search, namespace });
   return events.reverse();
 }
 

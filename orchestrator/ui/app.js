@@ -1,30 +1,40 @@
-// Sign-in, navigation and the theme. A route is `#/SECTION` or `#/SECTION/NAME`.
+// Sign-in, navigation, the namespace switcher and the theme.
 
-/** @import {Caller} from "./api.js" */
+/** @import {Caller, Namespace} from "./api.js" */
 import { get, session } from "./api.js";
-import { functionPage, vmPage } from "./details.js";
-import { box, button, el, form, live, note } from "./dom.js";
+import { box, button, el, form, live, note, patch } from "./dom.js";
+import { loadKindSections } from "./kinds.js";
 import * as lists from "./lists.js";
+import { displayName, href, parseKey, route } from "./routes.js";
+
+/**
+ * @typedef {{id: string, title: string, list: lists.View, detail?: (signal: AbortSignal, key: string) => HTMLElement,
+ *   needsClusterToken?: boolean}} Section
+ */
 
 const THEME_KEY = "blixard-theme";
 const IDENTITY_POLL_MS = 10_000;
-// Names become part of API paths, so the pattern excludes separators and `..`.
-const ROUTE = /^#\/(\w+)(?:\/(\w[\w.-]*))?$/;
-const SECTIONS = [
+/**
+ * These open before the caller and the kinds are known, because Health has to work without a quorum.
+ * @type {Section[]}
+ */
+const CLUSTER_SECTIONS = [
   { id: "overview", title: "Overview", list: lists.overview },
   { id: "nodes", title: "Nodes", list: lists.nodes },
-  { id: "vms", title: "VMs", list: lists.vms, detail: vmPage },
-  { id: "deployments", title: "Deployments", list: lists.deployments },
-  { id: "functions", title: "Functions", list: lists.functions, detail: functionPage },
-  { id: "volumes", title: "Volumes", list: lists.volumes },
   { id: "warmth", title: "Cache warmth", list: lists.warmth },
   { id: "events", title: "Events", list: lists.events },
-  { id: "health", title: "Health", list: lists.health },
+  { id: "health", title: "Health", list: lists.health, needsClusterToken: true },
 ];
 
 const root = document.documentElement;
 const main = el("main");
-const links = new Map(SECTIONS.map(({ id, title }) => [id, el("a", { href: `#/${id}` }, title)]));
+const nav = el("nav");
+const switcher = el("select", { ariaLabel: "Namespace", onchange: switchNamespace });
+/**
+ * The parts of the token's access that have loaded.
+ * @type {{caller?: Caller, kinds?: Section[], namespaces?: Namespace[]}}
+ */
+let access = {};
 let signedIn = new AbortController();
 let page = new AbortController();
 
@@ -49,6 +59,7 @@ function reset() {
   page.abort();
   signedIn.abort();
   signedIn = new AbortController();
+  access = {};
   main.replaceChildren();
   root.classList.remove("can-operate");
 }
@@ -75,39 +86,89 @@ function showLogin(reason = "") {
 function showFrame() {
   reset();
   const { signal } = signedIn;
-  async function identity() {
-    /** @type {Caller} */
-    const { name, role, namespace } = await get("/v1/whoami");
-    signal.throwIfAborted();
-    root.classList.toggle("can-operate", role !== "viewer");
-    links.get("health")?.toggleAttribute("hidden", namespace !== null);
-    return el("div", {}, el("strong", {}, name), note(namespace ? `${role} in ${namespace}` : role));
-  }
   const signOut = button("Sign out", () => session.end());
   const sidebar = el(
     "header",
     {},
     box("brand", "Blixard"),
-    el("nav", {}, ...links.values()),
-    live(signal, identity, IDENTITY_POLL_MS),
+    switcher,
+    nav,
+    live(signal, () => loadAccess(signal), IDENTITY_POLL_MS),
     box("toolbar", button("Theme", switchTheme), signOut),
   );
   document.body.replaceChildren(sidebar, main);
 }
 
+/**
+ * Returns the caller's name and role. The requests ignore the selected namespace, which may have been deleted.
+ * @param {AbortSignal} signal
+ */
+async function loadAccess(signal) {
+  /** @type {Caller} */
+  const caller = await get("/v1/whoami", { namespace: null });
+  const { name, role, namespace } = caller;
+  const kinds = access.kinds ?? (await loadKindSections(role));
+  signal.throwIfAborted();
+  root.classList.toggle("can-operate", role !== "viewer");
+  if (!access.kinds) {
+    const wasWaiting = !currentSection();
+    access = { caller, kinds };
+    if (wasWaiting || namespace) showPage();
+    else showNavigation();
+  }
+  if (!namespace) {
+    /** @type {Namespace[]} */
+    const namespaces = await get("/v1/namespaces", { namespace: null });
+    signal.throwIfAborted();
+    access.namespaces = namespaces;
+    showNavigation();
+  }
+  return el("div", {}, el("strong", {}, name), note(namespace ? `${role} in ${namespace}` : role));
+}
+
 function showPage() {
   page.abort();
   page = new AbortController();
-  const [, id, name] = ROUTE.exec(location.hash || "#/overview") ?? [];
-  const section = SECTIONS.find((it) => it.id === id);
-  const content = name ? section?.detail?.(page.signal, name) : section?.list(page.signal);
-  const title = content ? (name ?? section?.title) : "Page not found";
+  const { section: id, key } = route();
+  const own = access.caller?.namespace;
+  // The URL may come from a user of another namespace.
+  if (own && id) history.replaceState(null, "", href(key ? `${id}/${key}` : id, own));
+  const section = currentSection();
+  const content = key ? section?.detail?.(page.signal, key) : section?.list(page.signal);
+  const fallback = access.kinds ? "Page not found" : "Loading…";
+  const title = content ? (key ? displayName(parseKey(key)) : section?.title) : fallback;
   const heading = el("h1", { tabIndex: -1 }, title);
-  for (const [target, link] of links) link.ariaCurrent = target === id ? "page" : null;
+  showNavigation();
   document.title = `${title} · Blixard`;
   main.replaceChildren(heading, content ?? "");
-  // Screen readers announce the new page, and Tab continues in its content.
-  heading.focus();
+  // Screen readers announce the new page, and Tab continues in its content. Arrow keys need the switcher to keep focus.
+  if (document.activeElement !== switcher) heading.focus();
+}
+
+function showNavigation() {
+  const { section, namespace } = route();
+  /** @param {Section} target */
+  const entry = ({ id, title }) => el("a", { href: href(id), ariaCurrent: id === section ? "page" : null }, title);
+  patch(nav, ...clusterSections().map(entry), el("hr"), ...(access.kinds ?? []).map(entry));
+
+  const names = new Set(access.namespaces?.map((it) => it.name));
+  if (namespace) names.add(namespace);
+  patch(switcher, new Option("All namespaces", ""), ...[...names].map((name) => new Option(name)));
+  if (switcher.value !== (namespace ?? "")) switcher.value = namespace ?? "";
+  switcher.hidden = !access.caller || access.caller.namespace !== null;
+}
+
+function clusterSections() {
+  return CLUSTER_SECTIONS.filter((it) => !(it.needsClusterToken && access.caller?.namespace));
+}
+
+function currentSection() {
+  return [...clusterSections(), ...(access.kinds ?? [])].find((it) => it.id === route().section);
+}
+
+/** Leaves a detail page for its list, because the same name in another namespace is an unrelated resource. */
+function switchNamespace() {
+  location.hash = href(currentSection()?.id ?? "overview", switcher.value);
 }
 
 function switchTheme() {

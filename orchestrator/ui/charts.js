@@ -3,7 +3,8 @@
 /** @import {Activity, FunctionStatus, Warmth} from "./api.js" */
 /** @import {Columns} from "./dom.js" */
 import { get, invocations } from "./api.js";
-import { box, bytes, card, el, link, live, note, number, table } from "./dom.js";
+import { box, bytes, card, el, live, note, number, table } from "./dom.js";
+import { displayName, keyOf, link, parseKey } from "./routes.js";
 
 const WINDOW_MS = 300_000;
 const WIDTH = 300;
@@ -62,33 +63,34 @@ class RateChart {
 
 /**
  * @param {AbortSignal} signal
- * @param {string} [name] One VM instead of all.
+ * @param {string} [key] One VM instead of all.
  */
-export function activityCharts(signal, name) {
+export function activityCharts(signal, key) {
+  const only = key ? parseKey(key) : undefined;
   const cpu = new RateChart("VM CPU", (busyMs) => `${(busyMs / 1000).toFixed(2)} cores`);
   const writes = new RateChart("Disk writes", (rate) => `${bytes(rate)}/s`);
   return live(signal, async () => {
     /** @type {Activity[]} */
-    const found = await get("/v1/activity", { search: name });
-    const vms = found.filter((vm) => !name || vm.name === name);
+    const found = await get("/v1/activity", only && { search: only.name, namespace: only.namespace });
+    const vms = found.filter((vm) => !only || vm.name === only.name);
     return box(
       "columns",
-      cpu.update(vms.map((vm) => [`${vm.name}/${vm.generation}`, vm.busy_ms])),
-      writes.update(vms.map((vm) => [`${vm.name}/${vm.generation}`, vm.written_bytes])),
+      cpu.update(vms.map((vm) => [`${keyOf(vm)}/${vm.generation}`, vm.busy_ms])),
+      writes.update(vms.map((vm) => [`${keyOf(vm)}/${vm.generation}`, vm.written_bytes])),
     );
   });
 }
 
 /**
  * @param {AbortSignal} signal
- * @param {string} [name] One function instead of all.
+ * @param {string} [key] One function instead of all.
  */
-export function invocationChart(signal, name) {
+export function invocationChart(signal, key) {
   const chart = new RateChart("Invocations", (rate) => `${number(rate)}/s`);
   return live(signal, async () => {
     /** @type {FunctionStatus[]} */
-    const functions = name ? [await get(`/v1/functions/${name}`)] : await get("/v1/functions");
-    return chart.update(functions.map((it) => [it.name, invocations(it.usage)]));
+    const functions = key ? [await get(`/v1/functions/${key}`)] : await get("/v1/functions");
+    return chart.update(functions.map((it) => [keyOf(it), invocations(it.usage)]));
   });
 }
 
@@ -102,7 +104,7 @@ export function usageBar(used, total, format) {
 export function heatMap(vms) {
   const nodes = new Set(vms.flatMap((vm) => Object.keys(vm.cached_percent)));
   /** @type {Columns<Warmth>} */
-  const columns = { VM: (vm) => link("vms", vm.name) };
+  const columns = { VM: (vm) => link("vms", vm, displayName(vm)) };
   for (const node of nodes) {
     columns[node] = (vm) => {
       const percent = vm.cached_percent[node] ?? 0;

@@ -1,4 +1,5 @@
 // The pages of one VM and one function. Controls in an `operator` box are hidden from viewers.
+// Each `key` includes the namespace.
 
 /** @import {FunctionStatus, LogRecord, Obstacle, Verdict, Vm} from "./api.js" */
 /** @import {Columns} from "./dom.js" */
@@ -25,6 +26,7 @@ import {
   time,
 } from "./dom.js";
 import { EVENT_COLUMNS, vmState } from "./lists.js";
+import { parseKey } from "./routes.js";
 
 const EVENT_ROWS = 8;
 const CONSOLE_POLL_MS = 500;
@@ -40,23 +42,24 @@ const VERDICT_COLUMNS = {
   Assessment: (node) => (node.why_not ? box("bad", obstacle(node.why_not)) : merits(node)),
 };
 
-/** @type {(signal: AbortSignal, name: string) => HTMLElement} */
-export function vmPage(signal, name) {
-  const actions = vmActions(name);
+/** @type {(signal: AbortSignal, key: string) => HTMLElement} */
+export function vmPage(signal, key) {
+  const actions = vmActions(key);
   const status = live(signal, async () => {
     /** @type {Vm} */
-    const vm = await get(`/v1/vms/${name}`);
+    const vm = await get(`/v1/vms/${key}`);
     actions.setState(vm);
     return vmFacts(vm);
   });
   const placement = live(signal, async () => {
     /** @type {{nodes: Verdict[]}} */
-    const { nodes } = await get(`/v1/vms/${name}/plan`);
+    const { nodes } = await get(`/v1/vms/${key}/plan`);
     actions.setTargets(nodes);
     return table(VERDICT_COLUMNS, nodes);
   });
   const history = live(signal, async () => {
-    const events = (await getEvents(name)).filter((event) => event.about === name);
+    const { name, namespace } = parseKey(key);
+    const events = (await getEvents(name, namespace)).filter((event) => event.about === name);
     return table({ Time: EVENT_COLUMNS.Time, Event: EVENT_COLUMNS.Event }, events.slice(0, EVENT_ROWS));
   });
   const ranking = note(
@@ -65,19 +68,20 @@ export function vmPage(signal, name) {
   return box(
     "stack",
     card("Status", status, actions.element),
-    activityCharts(signal, name),
+    activityCharts(signal, key),
     box("columns", card("Placement", placement, ranking), card("Events", history)),
-    vmConsole(signal, name),
+    vmConsole(signal, key),
   );
 }
 
 /** @param {Vm} vm */
 function vmFacts(vm) {
   return facts({
+    Namespace: vm.namespace ?? null,
     State: vmState(vm),
     Salvage: vm.salvage?.length ? el("div", {}, ...vm.salvage.map((line) => box("bad", line))) : null,
     Node: vm.node,
-    "Why this node": vm.placement_reason,
+    "Why this node": vm.placement_reason ?? null,
     Migration: vm.moving_to && `to ${vm.moving_to}, ${bytes(vm.migrated_bytes ?? 0)} sent`,
     Address: vm.address,
     vCPUs: vm.spec.cpus,
@@ -87,9 +91,9 @@ function vmFacts(vm) {
   });
 }
 
-/** @param {string} name */
-function vmActions(name) {
-  const path = `/v1/vms/${name}`;
+/** @param {string} key */
+function vmActions(key) {
+  const path = `/v1/vms/${key}`;
   const outcome = el("p", { role: "status" });
   /** @type {(label: string, send: () => Promise<unknown>) => HTMLButtonElement} */
   const action = (label, send) =>
@@ -143,8 +147,8 @@ function obstacle(why) {
   return why.unfit ?? JSON.stringify(why);
 }
 
-/** @type {(signal: AbortSignal, name: string) => HTMLElement} */
-function vmConsole(signal, name) {
+/** @type {(signal: AbortSignal, key: string) => HTMLElement} */
+function vmConsole(signal, key) {
   const input = el("input", {
     ariaLabel: "Console input",
     placeholder: "Type a command",
@@ -157,7 +161,7 @@ function vmConsole(signal, name) {
   let queue = Promise.resolve();
   /** @param {string} text */
   function send(text) {
-    const sent = queue.then(() => post(`/v1/vms/${name}/console`, text)).then(() => "");
+    const sent = queue.then(() => post(`/v1/vms/${key}/console`, text)).then(() => "");
     queue = report(outcome, sent);
   }
   function sendLine() {
@@ -166,24 +170,25 @@ function vmConsole(signal, name) {
   }
   const interrupt = button("Ctrl-C", () => send("\x03"));
   const controls = form(sendLine, box("toolbar", input, el("button", {}, "Send"), interrupt));
-  return card("Console", logView(signal, consoleReader(name), CONSOLE_POLL_MS), box("operator", controls, outcome));
+  return card("Console", logView(signal, consoleReader(key), CONSOLE_POLL_MS), box("operator", controls, outcome));
 }
 
-/** @type {(signal: AbortSignal, name: string) => HTMLElement} */
-export function functionPage(signal, name) {
-  const status = live(signal, async () => functionFacts(await get(`/v1/functions/${name}`)));
+/** @type {(signal: AbortSignal, key: string) => HTMLElement} */
+export function functionPage(signal, key) {
+  const status = live(signal, async () => functionFacts(await get(`/v1/functions/${key}`)));
   return box(
     "stack",
-    box("columns two-to-one", card("Status", status), invocationChart(signal, name)),
-    box("operator", invokeForm(name)),
-    card("Logs", logView(signal, functionLogReader(name))),
+    box("columns two-to-one", card("Status", status), invocationChart(signal, key)),
+    box("operator", invokeForm(key)),
+    card("Logs", logView(signal, functionLogReader(key))),
   );
 }
 
 /** @param {FunctionStatus} status */
-function functionFacts({ spec, usage, aliases }) {
+function functionFacts({ namespace, spec, usage, aliases }) {
   const versions = Object.keys(aliases.live ?? {});
   return facts({
+    Namespace: namespace ?? null,
     Runtime: spec.runtime,
     "Live version": versions.join(", "),
     Memory: mebibytes(spec.memory_mb),
@@ -197,8 +202,8 @@ function functionFacts({ spec, usage, aliases }) {
   });
 }
 
-/** @param {string} name */
-function invokeForm(name) {
+/** @param {string} key */
+function invokeForm(key) {
   const event = el("textarea", { value: "{}", rows: 3, spellcheck: false });
   const outcome = el("p", { role: "status" });
   const result = el("pre", { tabIndex: 0 });
@@ -207,7 +212,7 @@ function invokeForm(name) {
     result.replaceChildren();
     // This only checks the syntax. Encoding the value again would round large integers.
     JSON.parse(event.value);
-    const response = await request("POST", `/2015-03-31/functions/${name}/invocations`, { body: event.value });
+    const response = await request("POST", `/2015-03-31/functions/${key}/invocations`, { body: event.value });
     const { headers } = response;
     result.textContent = await response.text();
     if (headers.has("x-amz-function-error")) throw new Error("The handler failed.");
@@ -223,13 +228,13 @@ function invokeForm(name) {
   return card("Invoke", form(invokeOnce, el("label", {}, "Event (JSON)", event), submit), outcome, result);
 }
 
-/** @param {string} name */
-function functionLogReader(name) {
+/** @param {string} key */
+function functionLogReader(key) {
   /** @type {Map<string, number>} */
   const cursors = new Map();
   return async () => {
     /** @type {LogRecord[]} */
-    const records = await post(`/v1/functions/${name}/logs`, Object.fromEntries(cursors));
+    const records = await post(`/v1/functions/${key}/logs`, Object.fromEntries(cursors));
     for (const { node, sequence } of records) cursors.set(node, Math.max(sequence, cursors.get(node) ?? 0));
     return records.map(formatRecord).join("");
   };

@@ -40,9 +40,6 @@ export const card = (title, ...children) =>
 /** @type {(text: string) => HTMLElement} */
 export const note = (text) => el("p", { className: "muted" }, text);
 
-/** @type {(section: string, name: string) => HTMLElement} */
-export const link = (section, name) => el("a", { href: `#/${section}/${encodeURIComponent(name)}` }, name);
-
 /** @type {(text: string, onclick: () => unknown) => HTMLButtonElement} */
 export const button = (text, onclick) => el("button", { type: "button", onclick }, text);
 

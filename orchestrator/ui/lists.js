@@ -1,6 +1,6 @@
-// The overview and the list pages. A list loads one page at a time.
+// The overview, the cluster's lists, and custom columns for some kinds. A list loads one page at a time.
 
-/** @import {ClusterEvent, ClusterNode, Deployment, Diagnosis, FunctionStatus, Page, PageQuery, Vm, Volume} from "./api.js" */
+/** @import {ClusterEvent, ClusterNode, Deployment, Diagnosis, FunctionStatus, Namespace, Page, PageQuery, Vm} from "./api.js" */
 /** @import {Columns} from "./dom.js" */
 import { get, getEvents, getNodes, getPage, invocations } from "./api.js";
 import { activityCharts, heatMap, invocationChart, sum, usageBar } from "./charts.js";
@@ -10,7 +10,6 @@ import {
   card,
   el,
   labels,
-  link,
   live,
   mebibytes,
   milliseconds,
@@ -21,6 +20,7 @@ import {
   table,
   time,
 } from "./dom.js";
+import { displayName, href, link, route } from "./routes.js";
 
 /** @typedef {(signal: AbortSignal) => HTMLElement} View A page. Its signal aborts when the user leaves it. */
 
@@ -40,9 +40,7 @@ const NODE_COLUMNS = {
 };
 
 /** @type {Columns<Vm>} */
-const VM_COLUMNS = {
-  VM: (vm) => link("vms", vm.name),
-  Namespace: (vm) => vm.namespace,
+export const VM_COLUMNS = {
   State: (vm) => vmState(vm),
   Node: (vm) => vm.node,
   vCPUs: (vm) => vm.spec.cpus,
@@ -51,9 +49,7 @@ const VM_COLUMNS = {
 };
 
 /** @type {Columns<Deployment>} */
-const DEPLOYMENT_COLUMNS = {
-  Deployment: (it) => it.name,
-  Namespace: (it) => it.namespace,
+export const DEPLOYMENT_COLUMNS = {
   Rollout: (it) => el("div", {}, badge(it.rollout), it.why && note(it.why)),
   Ready: (it) => usageBar(it.ready, it.replicas, number),
   Updated: (it) => it.updated,
@@ -61,9 +57,7 @@ const DEPLOYMENT_COLUMNS = {
 };
 
 /** @type {Columns<FunctionStatus>} */
-const FUNCTION_COLUMNS = {
-  Function: (it) => link("functions", it.name),
-  Namespace: (it) => it.namespace,
+export const FUNCTION_COLUMNS = {
   Runtime: (it) => it.spec.runtime,
   Instances: (it) => usageBar(it.usage.running + it.usage.paused, it.spec.max_instances, number),
   Invocations: (it) => number(invocations(it.usage)),
@@ -71,20 +65,19 @@ const FUNCTION_COLUMNS = {
   p99: (it) => milliseconds(it.usage.p99_ms),
 };
 
-/** @type {Columns<Volume>} */
-const VOLUME_COLUMNS = {
-  Volume: (volume) => volume.name,
-  Namespace: (volume) => volume.namespace,
-  Size: (volume) => mebibytes(volume.size_gb * 1024),
-  Class: (volume) => volume.class,
-  Pool: (volume) => volume.pool,
-  VM: (volume) => volume.vm && link("vms", volume.vm),
+/** @type {Columns<Namespace>} */
+export const QUOTA_COLUMNS = {
+  VMs: quotaCell("vms", number),
+  Functions: quotaCell("functions", number),
+  vCPUs: quotaCell("cpus", number),
+  Memory: quotaCell("memory_mb", mebibytes),
+  Storage: quotaCell("storage_mb", mebibytes),
 };
 
 /** @type {Columns<ClusterEvent>} */
 export const EVENT_COLUMNS = {
   Time: (event) => el("time", { dateTime: new Date(event.at_ms).toISOString() }, time(event.at_ms)),
-  Resource: (event) => event.about,
+  Resource: (event) => displayName({ namespace: event.namespace, name: event.about }),
   Event: (event) => event.what,
 };
 
@@ -95,11 +88,6 @@ const CHECK_COLUMNS = {
   Result: (it) => badge(it.result),
   Advice: (it) => it.advice,
 };
-
-export const vms = resourceList("/v1/vms", VM_COLUMNS);
-export const deployments = resourceList("/v1/deployments", DEPLOYMENT_COLUMNS);
-export const functions = resourceList("/v1/functions", FUNCTION_COLUMNS);
-export const volumes = resourceList("/v1/volumes", VOLUME_COLUMNS);
 
 /** @type {View} */
 export function nodes(signal) {
@@ -123,11 +111,12 @@ export function overview(signal) {
     "stack",
     live(signal, totals),
     box("columns two-to-one", activityCharts(signal), invocationChart(signal)),
-    card("Nodes", el("a", { href: "#/nodes" }, "All nodes"), live(signal, nodeTable)),
+    card("Quota usage", el("a", { href: href("namespaces") }, "All quotas"), live(signal, quotas, SLOW_POLL_MS)),
+    card("Nodes", el("a", { href: href("nodes") }, "All nodes"), live(signal, nodeTable)),
     box(
       "columns",
-      card("Cache warmth", el("a", { href: "#/warmth" }, "All VMs"), live(signal, firstVms, SLOW_POLL_MS)),
-      card("Recent events", el("a", { href: "#/events" }, "All events"), live(signal, recentEvents, SLOW_POLL_MS)),
+      card("Cache warmth", el("a", { href: href("warmth") }, "All VMs"), live(signal, firstVms, SLOW_POLL_MS)),
+      card("Recent events", el("a", { href: href("events") }, "All events"), live(signal, recentEvents, SLOW_POLL_MS)),
     ),
   );
 }
@@ -156,6 +145,25 @@ async function totals() {
     Failed: counts.failed,
   }).map(([title, count]) => card(title, box(title === "Failed" && count ? "figure bad" : "figure", number(count))));
   return box("tiles", ...tiles);
+}
+
+async function quotas() {
+  const { namespace } = route();
+  /** @type {Namespace[]} */
+  const shown = namespace
+    ? [await get(`/v1/namespaces/${namespace}`)]
+    : await get("/v1/namespaces", { limit: PREVIEW_ROWS });
+  return table({ Namespace: (it) => link("namespaces", it), ...QUOTA_COLUMNS }, shown);
+}
+
+/** @type {(amount: string, format: (count: number) => string) => (namespace: Namespace) => HTMLElement} */
+function quotaCell(amount, format) {
+  return (namespace) => {
+    const used = namespace.used[amount] ?? 0;
+    const limit = namespace.quota[amount] ?? null;
+    if (limit === null) return box("usage", format(used), el("span", { className: "muted" }, "no limit"));
+    return box(used >= limit ? "quota bad" : "quota", usageBar(used, limit, format));
+  };
 }
 
 /** @param {Vm} vm */
@@ -196,23 +204,11 @@ function pageLocally(loadAll) {
 
 /**
  * @template T
- * @param {string} path
- * @param {Columns<T>} columns
- * @returns {View}
- */
-function resourceList(path, columns) {
-  /** @type {(query: PageQuery) => Promise<Page<T>>} */
-  const load = (query) => getPage(path, query);
-  return (signal) => pagedList(signal, load, (items) => table(columns, items));
-}
-
-/**
- * @template T
  * @param {AbortSignal} signal
  * @param {(query: PageQuery) => Promise<Page<T>>} load
  * @param {(items: T[]) => HTMLElement} render
  */
-function pagedList(signal, load, render) {
+export function pagedList(signal, load, render) {
   const search = el("input", { type: "search", placeholder: "Search by name", ariaLabel: "Search by name" });
   const previous = el("button", {}, "Previous");
   const next = el("button", { disabled: true }, "Next");

@@ -22,7 +22,7 @@ def main() -> None:
     with sync_playwright() as playwright:
         browser = playwright.chromium.launch(executable_path=shutil.which("chromium"))
         page = browser.new_page(
-            viewport={"width": 1280, "height": 880}, ignore_https_errors=True
+            viewport={"width": 1280, "height": 1020}, ignore_https_errors=True
         )
         page.set_default_timeout(TIMEOUT_MS)
         problems = watch_for_problems(page)
@@ -40,6 +40,8 @@ def main() -> None:
             markup_in_fields,
             outage,
             paging,
+            same_name,
+            kinds,
             viewer,
             namespace,
         ):
@@ -149,7 +151,7 @@ def themes(page: Page) -> None:
     page.set_viewport_size({"width": 390, "height": 800})
     assert page.evaluate("document.documentElement.scrollWidth <= innerWidth")
     screenshot(page, "narrow")
-    page.set_viewport_size({"width": 1280, "height": 880})
+    page.set_viewport_size({"width": 1280, "height": 1020})
     click(page, "Theme")
     page.reload()
     expect(body).to_have_css("background-color", light)
@@ -208,7 +210,7 @@ def faults(page: Page) -> None:
     page.unroute(node_list)
 
     vm = show_vm("web") | {"salvage": [MARKUP]}
-    vm_path = re.compile(r"/v1/vms/web(\?|$)")
+    vm_path = re.compile(r"/v1/vms/default__web(\?|$)")
     page.route(vm_path, lambda route: route.fulfill(json=vm))
     visit(page, "VMs", "web")
     expect(card(page, "Status")).to_contain_text(f"Salvage{MARKUP}")
@@ -254,12 +256,67 @@ def paging(page: Page) -> None:
     expect(card(page, "Placement").get_by_text("Lacks the label")).to_have_count(3)
 
 
+def same_name(page: Page) -> None:
+    spec = {"image": "base", "place": {"on": {"id": "none"}}}
+    for team in ("lab", "team"):
+        blixard("namespace", "create", team, "--vms", "2", "--memory", "8G")
+        for name in ("web", "api"):
+            call(page, "POST", f"/v1/vms?namespace={team}", {"name": name, **spec})
+    page.goto(f"{PROXY_ORIGIN}/ui/#/vms/api")
+    expect(card(page, "Status").get_by_role("link")).to_have_text(["lab", "team"])
+
+    visit(page, "Cache warmth")
+    page.get_by_label("Search by name").fill("web")
+    visit(page, "team/web")
+    click(page, "Stop")
+    expect(card(page, "Status")).to_contain_text("stopped")
+    assert show_vm("web")["wanted"] == "asleep"
+    assert show_vm("lab__web")["wanted"] == "running"
+    expect(card(page, "Events")).not_to_contain_text(re.compile("Loading|placed on"))
+
+    visit(page, "Volumes")
+    page.get_by_role("row").filter(has_text="lab").last.get_by_role("link").last.click()
+    expect(page).to_have_title("lab/web · Blixard")
+    switcher = page.get_by_role("combobox", name="Namespace")
+    switcher.select_option("team")
+    expect(page.locator("tbody tr")).to_contain_text(["apiteam", "webteam"])
+    visit(page, "Overview")
+    page.reload()
+    expect(card(page, "Total VMs").locator(".figure")).to_have_text("2")
+    expect(card(page, "Quota usage")).to_contain_text("2 of 2")
+    switcher.select_option("All namespaces")
+    expect(card(page, "Quota usage")).to_contain_text("lab")
+
+
+def kinds(page: Page) -> None:
+    """The server has no widgets, so that kind is added to its responses."""
+
+    blixard("backup", "create", "nightly")
+    blixard("backup", "create", "nightly", "--namespace", "team")
+    for scope in ("Cluster-wide", "team"):
+        visit(page, "Backups")
+        page.get_by_role("row").filter(has_text=scope).get_by_role("link").click()
+        expect(card(page, "Status")).to_contain_text(f"Namespace{scope}")
+
+    column = {"heading": "COLOR", "pointer": "/spec/color", "format": "unknown"}
+    widget = {"name": "knob", "spec": {"color": MARKUP}}
+    kind = {"name": "widget", "plural": "widgets", "columns": [column]}
+    page.route("**/v1/kinds", lambda route: route.fulfill(json=[kind]), times=1)
+    page.route(re.compile(r"/v1/widgets\?"), lambda route: route.fulfill(json=[widget]))
+    page.route("**/v1/widgets/knob", lambda route: route.fulfill(json=widget))
+    page.reload()
+    visit(page, "Widgets", "knob")
+    expect(card(page, "Status")).to_contain_text(f"Color{MARKUP}")
+
+
 def viewer(page: Page) -> None:
     page.goto(NODE_ORIGIN)
     sign_in(page, "wrong")
     expect(page.get_by_role("alert")).to_contain_text("token")
     sign_in(page, blixard("token", "create", "support", "--role", "viewer"))
     expect(page.get_by_role("banner")).to_contain_text("viewer")
+    page.get_by_role("combobox", name="Namespace").select_option("default")
+    expect(card(page, "Total VMs")).to_contain_text("57")
     for path in (("VMs", "web"), ("Functions", "hello")):
         visit(page, *path)
         expect(card(page, "Status")).to_contain_text("Memory")
@@ -270,17 +327,24 @@ def viewer(page: Page) -> None:
 
 
 def namespace(page: Page) -> None:
-    blixard("namespace", "create", "team")
     sign_in(
         page,
         blixard("token", "create", "ci", "--role", "operator", "--namespace", "team"),
     )
     expect(page.get_by_role("banner")).to_contain_text("operator in team")
-    expect(page.get_by_role("link", name="Health")).to_be_hidden()
+    expect(page.get_by_role("combobox", name="Namespace")).to_be_hidden()
+    sections = page.get_by_role("navigation").get_by_role("link").all_inner_texts()
+    assert not {"Health", "Tokens"} & set(sections), sections
+    assert {"Backups", "GitOps"} <= set(sections), sections
+    for section in sections:
+        visit(page, section)
+        expect(page.get_by_text("Loading")).to_have_count(0)
+        expect(page.get_by_role("main")).not_to_contain_text(
+            re.compile("worker|Cluster-wide|undefined|NaN")
+        )
     visit(page, "Overview")
-    expect(card(page, "Total VMs").locator(".figure")).to_have_text("0")
-    expect(page.get_by_text("Loading")).to_have_count(0)
-    assert "worker" not in page.inner_text("main")
+    expect(card(page, "Total VMs").locator(".figure")).to_have_text("2")
+    expect(card(page, "Quota usage")).to_contain_text("2 of 2")
     click(page, "Sign out")
     assert page.evaluate("sessionStorage.length") == 0
 

@@ -5,7 +5,7 @@ use axum::response::Redirect;
 use axum::routing::get;
 
 const SCRIPT: &str = "text/javascript; charset=utf-8";
-const FILES: [(&str, &str, &str); 8] = [
+const FILES: [(&str, &str, &str); 10] = [
     (
         "",
         "text/html; charset=utf-8",
@@ -22,6 +22,8 @@ const FILES: [(&str, &str, &str); 8] = [
     ("charts.js", SCRIPT, include_str!("../../ui/charts.js")),
     ("lists.js", SCRIPT, include_str!("../../ui/lists.js")),
     ("details.js", SCRIPT, include_str!("../../ui/details.js")),
+    ("kinds.js", SCRIPT, include_str!("../../ui/kinds.js")),
+    ("routes.js", SCRIPT, include_str!("../../ui/routes.js")),
 ];
 /// Trusted Types make the browser refuse to parse any string as HTML.
 const POLICY: &str = "default-src 'self'; img-src 'self' data:; frame-ancestors 'none'; base-uri 'none'; form-action 'none'; require-trusted-types-for 'script'";
