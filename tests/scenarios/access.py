@@ -17,9 +17,11 @@ viewer GET vms vms/_ vms/_/snapshots vms/_/plan vms/_/log vms/_/log-tail vm-coun
 viewer GET warmth activity events deployments volumes volumes/_/snapshots
 viewer GET volumes/_/mirror buckets pools images images/_ networks services ingresses
 viewer GET functions functions/_ secrets nodes nodes/_/vms whoami namespaces
-viewer GET settings recovery-points
-viewer POST plan validate dry-run functions/_/logs
-viewer* GET storage last-known doctor gitops backups /metrics
+viewer GET settings recovery-points kinds gitops gitops/_ backups backups/_ buckets/_
+viewer GET deployments/_ ingresses/_ namespaces/_ networks/_ secrets/_ services/_
+viewer GET volumes/_
+viewer POST plan validate dry-run apply functions/_/logs
+viewer* GET storage last-known doctor /metrics
 operator GET vms/_/console vms/_/agent vms/_/ports/_ images/_/_ image-import
 operator GET function-deploy
 operator POST vms vms/_/want vms/_/restart vms/_/migrate vms/_/fork vms/_/snapshots
@@ -28,16 +30,16 @@ operator POST deployments/_/rollback volumes volumes/_/snapshots volumes/_/move
 operator POST buckets networks services ingresses functions/_/rollback
 operator POST /2015-03-31/functions/_/invocations
 operator PUT vms/_ deployments volumes buckets networks services ingresses functions
-operator PUT functions/_/aliases/_ secrets/_
+operator PUT functions/_/aliases/_ secrets/_ secrets vms
 operator POST vms/_/failover recovery-points/_/restore
-operator DELETE recovery-points/_
+operator DELETE recovery-points/_ vms/_
 operator PATCH volumes/_
 operator DELETE vms/_/migrate vms/_/snapshots/_ deployments/_ volumes/_ buckets/_
 operator DELETE images/_ networks/_ services/_ ingresses/_ functions/_ secrets/_
-operator* POST gitops/_/sync
-admin GET tokens audit
+operator POST gitops/_/sync gitops/_/approve deployments secrets
+admin GET tokens tokens/_ audit
 admin POST volumes/_/mirror pools/_/peer nix-closures nodes/_/drain leave invitations
-admin POST rotate-ca restore tokens namespaces backups/_/run
+admin POST rotate-ca restore tokens namespaces backups/_/run backups gitops
 admin PUT settings storage pools namespaces gitops backups
 admin DELETE nodes/_ tokens/_ namespaces/_ gitops/_ backups/_
 """
@@ -134,6 +136,10 @@ def ingress(name, target, host, **fields):
     return {"name": name, "service": target, "host": host, **fields}
 
 
+def declare(kind, spec, **options):
+    return {"resources": [{"kind": kind, "spec": spec}], **options}
+
+
 class Tokens(unittest.TestCase):
     def test_the_policy_has_every_route(self):
         paths = Client().ok("GET", "/openapi.json")["paths"]
@@ -167,6 +173,22 @@ class Tokens(unittest.TestCase):
                         self.assertIn(
                             status, (101, 200, 400, 404, 409, 422), client.text
                         )
+
+    def test_apply_checks_the_role(self):
+        body = declare("service", service("applied"))
+        viewer.ok("POST", "apply", body | {"dry_run": True})
+        viewer.expect(403, "POST", "apply", body)
+        for kind, fields in (
+            ("namespace", {}),
+            ("token", {"role": "admin"}),
+            ("gitops", {"url": "/absent"}),
+            ("backup", {}),
+        ):
+            body = declare(kind, {"name": "applied", **fields})
+            for client in (operator, lab):
+                outcomes = client.ok("POST", "apply", body)
+                self.assertEqual(outcomes[0]["code"], "forbidden")
+        self.assertNotIn("applied", admin.names("services"))
 
     def test_expiry(self):
         deadline = time.time() + 3
@@ -214,13 +236,17 @@ class Namespaces(unittest.TestCase):
         "ingresses": ingress("private", "private", "shop.example.com"),
         "deployments": deployment("private"),
     }
-    KINDS = [*RESOURCES, "secrets", "images"]
+    KINDS = [*RESOURCES, "secrets", "images", "gitops", "backups"]
 
     @classmethod
     def setUpClass(cls):
         shop.ok("PUT", "secrets/private", "value")
         for kind, body in cls.RESOURCES.items():
             shop.ok("POST" if kind == "vms" else "PUT", kind, body)
+        source = {"name": "private", "url": "/absent"}
+        admin.ok("PUT", "gitops?namespace=shop", source)
+        policy = {"name": "private", "schedule": "0 0 29 2 *", "keep": 1}
+        admin.ok("PUT", "backups?namespace=shop", policy)
         lab.ok("POST", "vms", vm("own"))
         lab.ok("POST", "volumes", disk("spare"))
         lab.ok("POST", "services", service("own"))
@@ -235,56 +261,115 @@ class Namespaces(unittest.TestCase):
                 self.assertNotRegex(lab.text, "private|shop|earlier", path)
         lab.expect(403, "GET", "vms?namespace=shop")
 
+    def looks_absent(self, method, path, body=None):
+        """Sends the request again with a name that no namespace has, and returns the status of both."""
+
+        def rename(text):
+            return re.sub("private|earlier", "unknown", text)
+
+        status, text = lab.send(method, path, body), lab.text
+        other = lab.send(method, rename(path), json.loads(rename(json.dumps(body))))
+        self.assertEqual((status, rename(text)), (other, lab.text), f"{path} {body}")
+        return status
+
     def test_their_resources_look_absent(self):
         for (method, route), role in ROUTES.items():
             if "_" in route and route.split("/")[0] in self.KINDS and role != "admin":
-                status = 409 if (method, route) == ("PUT", "secrets/_") else 404
-                lab.expect(status, method, route.replace("_", "private"))
+                with self.subTest(method=method, route=route):
+                    status = self.looks_absent(method, route.replace("_", "private"))
+                    # These requests have no body, which a route may check first.
+                    is_write = method in ("POST", "PUT", "PATCH")
+                    self.assertIn(status, (400, 404) if is_write else (404,), lab.text)
+                    status = 400 if (method, route) == ("PUT", "secrets/_") else 404
+                    self.refuse(status, method, route.replace("_", "shop__private"))
+        self.refuse(400, "PUT", "secrets/shop__private", "value")
+        for method, path, body in (
+            ("POST", "vms/private/want", {"wanted": "stopped"}),
+            ("POST", "vms/private/fork", {"name": "copy"}),
+            ("PUT", "vms/private", vm("private")),
+            ("PATCH", "volumes/private", {"size_gb": 1}),
+        ):
+            self.assertEqual(self.looks_absent(method, path, body), 404, lab.text)
         lab.expect(404, "GET", "vms/%70rivate")
         lab.expect(404, "GET", "images/private:1")
+        lab.expect(404, "GET", "namespaces/shop")
 
-    def test_their_names_are_taken(self):
-        bodies = self.RESOURCES | {"ingresses": ingress("private", "own", "a.test")}
+    def test_names_are_per_namespace(self):
+        client = new_namespace("twin")
+        bodies = {"secrets": {"name": "private", "value": "other"}} | self.RESOURCES
+        bodies["ingresses"] = ingress("private", "private", "twin.test")
         for kind, body in bodies.items():
-            method = "POST" if kind == "vms" else "PUT"
-            lab.expect(409, method, kind, body, "another namespace")
-        lab.expect(
-            409, "POST", "vms/own/fork", {"name": "private"}, "another namespace"
-        )
+            client.ok("POST", kind, body)
+            client.expect(409, "POST", kind, body, "already_exists")
+            self.assertEqual(client.ok("GET", f"{kind}/private")["namespace"], "twin")
+            self.assertEqual(viewer.names(kind).count("private"), 2)
+            admin.expect(409, "DELETE", f"{kind}/private", text="ambiguous")
+            client.expect(400, "PUT", kind, body | {"name": "shop__private"})
+        for kind in reversed(bodies):
+            client.ok("DELETE", f"{kind}/private")
+            self.assertEqual(shop.ok("GET", f"{kind}/private")["namespace"], "shop")
+
+    def test_teams_get_only_some_node_ports(self):
+        def claims(port):
+            return {
+                "vms": vm("exposed", ports=[{"listen": port, "to": 80}]),
+                "services": service("exposed") | {"listen": port},
+                "ingresses": ingress("exposed", "own", None, listen=port),
+            }
+
+        for port in (22, 80, 443, 1023, 32768):
+            for kind, body in claims(port).items():
+                lab.expect(403, "PUT", kind, body)
+        for port in (1024, 32767):
+            lab.ok("PUT", "services", claims(port)["services"])
+        admin.ok("PUT", "services?namespace=lab", claims(1023)["services"])
+        lab.expect(403, "PUT", "ingresses", ingress("a", "own", "a.test", listen=443))
+
+    def test_their_hosts_and_shared_images_are_protected(self):
         lab.expect(409, "DELETE", "images/shared")
-        for host in ("shop.example.com", "*.example.com", None):
+        for host in ("shop.example.com", "*.example.com"):
             body = ingress("route", "own", host, path="/cart")
             lab.expect(409, "PUT", "ingresses", body, "another namespace")
 
+    def refuse(self, status, method, path, body=None):
+        self.assertEqual(self.looks_absent(method, path, body), status, lab.text)
+
     def refuse_definition(self, status, **fields):
-        lab.expect(status, "POST", "vms", vm("new", **fields))
-        lab.expect(status, "POST", "plan", vm("new", **fields))
-        lab.expect(status, "PUT", "vms/own", vm("own", **fields))
-        lab.expect(status, "POST", "vms/own/restart", {"next": vm("own", **fields)})
-        lab.expect(status, "PUT", "deployments", deployment("new", **fields))
-        self.assertTrue(lab.ok("POST", "validate", [vm("new", **fields)])[0])
+        new, own = vm("new", **fields), vm("own", **fields)
+        self.refuse(status, "POST", "vms", new)
+        self.refuse(status, "PUT", "vms", new)
+        self.refuse(status, "POST", "plan", new)
+        self.refuse(status, "PUT", "vms/own", own)
+        self.refuse(status, "POST", "vms/own/restart", {"next": own})
+        self.refuse(status, "PUT", "deployments", deployment("new", **fields))
+        self.refuse(200, "POST", "validate", [new])
+        self.assertTrue(json.loads(lab.text)[0])
+        self.refuse(200, "POST", "apply", declare("vm", new))
+        self.assertTrue(json.loads(lab.text)[0]["error"])
 
     def test_references_stay_in_the_namespace(self):
-        for source in (
-            "private",
-            "private@v1",
-            "private-root",
-            "earlier",
-            "image:private",
+        # A source that is not a volume of the namespace could be any export, which needs an admin.
+        for status, source in (
+            (403, "private"),
+            (403, "private@v1"),
+            (403, "private-root"),
+            (403, "earlier"),
+            (404, "image:private"),
         ):
-            self.refuse_definition(404, disks=[disk("copy", source)])
-            lab.expect(404, "POST", "volumes", disk("copy", source))
+            self.refuse_definition(status, disks=[disk("copy", source)])
+            self.refuse(status, "POST", "volumes", disk("copy", source))
         self.refuse_definition(404, network="private")
         self.refuse_definition(404, secrets={"KEY": "private"})
         self.refuse_definition(
-            404, shares=[{"source": "volume:private", "target": "/mnt"}]
+            409, shares=[{"source": "volume:private", "target": "/mnt"}]
         )
-        lab.expect(409, "POST", "vms", vm("new", disks=[disk("private")]))
-        lab.expect(404, "PATCH", "volumes/spare", {"attach_to": "private"})
+        self.refuse_definition(400, disks=[disk("copy", "shop__private")])
+        self.refuse(400, "POST", "vms", vm("new", disks=[disk("shop__private")]))
+        self.refuse(404, "PATCH", "volumes/spare", {"attach_to": "private"})
         admin.expect(404, "PATCH", "volumes/private", {"attach_to": "own"})
-        lab.expect(404, "PUT", "ingresses", ingress("route", "private", "a.test"))
+        self.refuse(404, "PUT", "ingresses", ingress("route", "private", "a.test"))
         function = {"name": "new", "runtime": "nix", "secrets": {"KEY": "private"}}
-        lab.expect(404, "PUT", "functions", function, "private")
+        self.refuse(404, "PUT", "functions", function | {"handler": "default.nix"})
         lab.ok("POST", "volumes", disk("of-image", "image:shared"))
         lab.ok("POST", "volumes", disk("of-volume", "spare"))
 

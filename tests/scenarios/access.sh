@@ -49,8 +49,11 @@ for name in shop lab; do
     login "$name"
 done
 remote --context shop image import private disk.raw
-refuses 'another namespace' remote image import private disk.raw
-refuses 'another namespace' remote image import shared disk.raw
+for name in private shared; do
+    remote image import "$name" disk.raw
+    json_matches "map(select(.name == \"$name\").version) == [1, 1]" blixard --json image list
+    remote image delete "$name"
+done
 refuses 'all namespaces share' remote image import base disk.raw
 prints shared names image list
 remote context use admin

@@ -47,7 +47,11 @@ requires admin Delete '{kind: "node", name: "absent"}'
 requires operator Exec '{vm: "absent", command: ["true"]}'
 requires operator Invoke '{function: "absent", payload: "{}"}'
 prints "$(sort -u checked)" grpc 192.0.2.1:8443 list blixard.v1.Blixard
-refuses InvalidArgument rpc admin List '{kind: "token"}'
+refuses InvalidArgument rpc admin List '{kind: "absent"}'
+refuses PermissionDenied rpc operator List '{kind: "token"}'
+rpc admin List '{kind: "token"}' >tokens
+prints 'admin lab operator viewer' jq -r '[.resources[].name] | sort | join(" ")' tokens
+refuses '' grep -Ff admin.token tokens
 
 step 'Apply, List, Delete and Watch'
 blixard token create watcher >watcher.token
@@ -104,7 +108,7 @@ fuzz() {
 
 step 'schemathesis on Blixard'
 # Left out: routes that take URLs or host paths, change the membership or upgrade the connection.
-excluded='^(POST|PUT) /v1/(vms|vms/.name.|vms/.name./restart|plan|validate|dry-run|deployments|functions)$'
+excluded='^(POST|PUT) /v1/(vms|vms/.name.|vms/.name./restart|plan|validate|dry-run|apply|deployments|functions)$'
 excluded+='|^(POST|PUT|DELETE) /v1/(storage|pools/|gitops|backups|nix-closures|restore|leave|rotate-ca|nodes|tokens/)'
 excluded+='|/(image-import|function-deploy|agent|console|.port.|.part.)$'
 target=(https://192.0.2.1:8443 "$(<admin.token)" --tls-verify n1/api.crt --exclude-name-regex "$excluded")

@@ -164,6 +164,11 @@ guest "$replica" 'echo precious >/note; sync'
 rm repo/deploy/volumes.nix
 : >repo/deploy/web.toml
 push 'Remove the site'
+refuses 'gitops approve' blixard gitops sync site
+prints "$replicas" web .vms
+prints 1 query length ingress list
+# The network can be pruned only after its VMs have stopped, which takes a later sync.
+blixard gitops approve site "$(git -C repo rev-parse HEAD)" --no-wait
 for kind in ingress deployment vm network; do eventually prints 0 query length "$kind" list; done
 eventually blixard gitops status site
 prints "$(jq -c '. + ["uploads"] | sort' <<<"$replicas")" query 'map(.name) | sort' volume list

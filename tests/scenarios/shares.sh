@@ -30,6 +30,23 @@ for change in 'touch new' 'echo guest >input' 'rm -f input'; do refuses 'Read-on
 prints input ls readonly
 prints host cat readonly/input
 
+step 'a guest leaves no setuid or setgid file and no device node'
+in_share() { guest a "cd '/mnt/three, four'; $1"; }
+for change in 'chmod u+s output' 'chmod 2755 output' 'mknod null c 1 3' 'mknod block b 240 0'; do
+    refuses 'not permitted' in_share "$change"
+done
+# `cp` passes the mode when it creates the file.
+in_share 'echo text >/tmp/marked; chmod 6755 /tmp/marked; cp /tmp/marked copied || true'
+prints '' find 'one, two' -type f -perm /6000 -o -type b,c
+in_share 'chmod 750 output; mkfifo pipe; mkdir directory; chmod 1777 directory'
+prints $'750\n1777' stat -c %a 'one, two'/{output,directory}
+
+step 'a write to a setuid file of the host clears the bit'
+for file in appended replaced overwritten truncated; do install -m 6755 readonly/input "one, two/$file"; done
+in_share 'echo guest >>appended; echo guest >replaced; echo guest 1<>overwritten; truncate -s 1 truncated'
+prints $'host\nguest\nguest\nguest\nh' cat 'one, two'/{appended,replaced,overwritten,truncated}
+prints '' find 'one, two' -type f -perm /6000
+
 step 'deleting the VM stops virtiofsd and keeps the files'
 blixard vm stop a
 blixard vm delete a

@@ -1,12 +1,13 @@
 #!/usr/bin/env bash
 # Blixard on real Ceph: pools, storage classes, CephFS and buckets. The argument `short` uses each storage class once, on one node.
 # STEPS selects among the checks in CHECKS. `snapshots`, `migration`, `failover` and `keys` need the VM that `boot` creates.
+# `teams` needs the gateway that `bucket` starts.
 # shellcheck disable=SC2016 # The guests expand these variables.
 # shellcheck source=tests/scenarios/cluster.sh
 . "$(dirname "$0")/cluster.sh"
 # shellcheck source=tests/scenarios/ceph.sh
 . "$SCENARIOS/ceph.sh"
-NODES=3 CHECKS=(pools volumes moves image boot snapshots migration cephfs bucket keys failover status)
+NODES=3 CHECKS=(pools volumes moves image boot snapshots migration cephfs bucket teams keys failover status)
 [[ ${1:-} != short ]] || NODES=1 CHECKS=(boot cephfs bucket keys)
 NODE_CONFIG='raft = { heartbeat_ms = 300, election_min_ms = 1500, election_max_ms = 3000 }'
 S3=http://192.0.2.254:7480
@@ -208,10 +209,34 @@ check_bucket() {
     json_matches '. == ["plain"]' ceph_admin radosgw-admin bucket list
 }
 
+# The name of a radosgw tenant cannot contain `-`, so one namespace has it.
+check_teams() {
+    local team
+    for team in shop test-lab; do
+        local -x BLIXARD_NAMESPACE=$team
+        env -u BLIXARD_NAMESPACE blixard namespace create "$team"
+        blixard bucket create plain --versioning --expire-days 30
+        blixard vm create app --image base --memory 192 --secret ID=plain-access-key --secret KEY=plain-secret-key \
+            -- sh -c 'echo "$ID:$KEY" >/run/user; sleep 3600'
+        eventually guest app 'test -s /run/user'
+        guest app 'cat /run/user' | tee s3-user "$team-user" | cut -d: -f2 >>keys
+        remove_vm app
+        refuses 404 s3 plain/note
+        s3 plain/note -X PUT -d "$team"
+        prints "$team" s3 plain/note
+    done
+    refuses 403 s3 shop%3Aplain/note
+    blixard --namespace test-lab bucket delete plain --yes
+    cp shop-user s3-user
+    prints shop s3 plain/note
+    json_matches 'sort == ["plain", "shop/plain"]' ceph_admin radosgw-admin bucket list
+}
+
 check_keys() {
     local scoped
     collect_keys
     grep -q '^rbd ' command-lines
+    refuses '' grep '^curl ' command-lines
     ps -eww -o args >>command-lines
     prints '' files_with keys command-lines n?/*.log
     ceph-authtool -p ceph/client.admin.keyring >admin-key

@@ -280,6 +280,18 @@ fn a_gitops_source_is_confined_to_its_namespace() -> Result<()> {
     run("gitops-namespace", &[])
 }
 
+#[requires(cluster)]
+#[test]
+fn two_teams_use_the_same_names() -> Result<()> {
+    run("teams", &[])
+}
+
+#[requires(cluster, "git")]
+#[test]
+fn long_namespaces_and_gitops_survive_a_rolling_upgrade() -> Result<()> {
+    run("upgrade-teams", &[])
+}
+
 #[requires(cluster, "openssl")]
 #[test]
 fn credentials_follow_the_conventions_of_the_aws_cli() -> Result<()> {
