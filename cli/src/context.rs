@@ -52,7 +52,22 @@ impl Context {
         context
     }
 
-    /// Keeps the items that `name` means, as the API would: those in `default`, or else in the only namespace that has any.
+    /// The same context in the namespace of its token, which a context that version 0.2.0 saved does not record.
+    pub(crate) async fn within_token(&self) -> Result<Self, ClientError> {
+        if self.node.namespace.is_some() || self.node.context.is_none() {
+            return Ok(self.clone());
+        }
+        let token: blixard_api::access::Token = self.ask(Method::GET, "/v1/whoami", None).await?;
+        Ok(self.within(token.namespace))
+    }
+
+    /// A permanent deletion must name a team's namespace, or repeating it would reach the next resource of that name.
+pub(crate) async fn check_purge(&self, name: &Name, home: Option<&Name>) -> Ended {
+let is_named = name.qualifier().is_some() || self.within_token().await?.node.namespace.is_some();
+match home.filter(|it| !is_named && it.as_str() != DEFAULT) {
+Some(home) => Err(Failure::refused(format!("`{name}` is in namespace `{home}`; to delete it permanently, add --namespace {home}"))), None => Ok(()) } }
+
+/// Keeps the items that `name` means, as the API would: those in `default`, or else in the only namespace that has any.
     pub(crate) fn narrow<T>(
         &self,
         items: &mut Vec<T>,

@@ -69,6 +69,7 @@ impl Kind {
 
     /// The context in the resource's namespace, so that a command's later requests cannot reach another resource of its name.
     pub(crate) async fn locate(&self, context: &Context, name: &Name) -> Result<Context, Failure> {
+        let context = &context.within_token().await?;
         if context.node.namespace.is_some() || !self.0.is_namespaced {
             return Ok(context.clone());
         }

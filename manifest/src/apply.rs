@@ -196,6 +196,10 @@ impl<'a, C: Cluster> Apply<'a, C> {
     ) -> Result<(), ManifestError> {
         let mut request = self.request(items);
         request.partial = true;
+        // The cluster must not take a port or route from a resource that is still declared.
+        if request.prune {
+            request.keep.extend(self.declared());
+        }
         let problem = |it: Outcome| {
             it.error.or(it
                 .is_left

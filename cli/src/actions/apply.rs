@@ -63,6 +63,7 @@ pub(crate) async fn run(context: &Context, root: &Root, arguments: &Arguments) -
 }
 
 pub(crate) async fn diff(context: &Context, root: &Root, mut files: Files) -> Ended {
+    let context = &context.within_token().await?;
     files.match_gitops_source(context).await;
     let (manifest, mut options) = files.load(root)?;
     options.dry_run = true;

@@ -177,7 +177,7 @@ impl Login {
         let token = read_token().map_err(|error| {
             Failure::unusable(format!("cannot read a token from standard input: {error}"))
         })?;
-        let remote = Remote {
+        let mut remote = Remote {
             urls: self.urls,
             token,
             namespace: context.node.namespace.clone(),
@@ -187,6 +187,7 @@ impl Login {
             .api(&self.name)?
             .ask(Method::GET, "/v1/whoami", None)
             .await?;
+        remote.namespace = remote.namespace.or_else(|| user.namespace.clone());
         let mut saved = Saved::load()?;
         saved.contexts.insert(self.name.clone(), remote);
         saved.current = Some(self.name.clone());

@@ -205,7 +205,7 @@ impl Command {
 
 impl Delete {
     pub(crate) async fn run(self, context: &Context) -> Ended {
-        let context = &VOLUME.locate(context, &self.name).await?;
+        let located = VOLUME.locate(context, &self.name).await?; if self.purge { context.check_purge(&self.name, located.node.namespace.as_ref()).await?; } let context = &located;
         let asks = !self.yes && std::io::stdin().is_terminal() && std::io::stderr().is_terminal();
         if asks {
             let fate = crate::recovery::fate(context, self.purge, self.name.as_str()).await;

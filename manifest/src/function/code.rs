@@ -3,7 +3,7 @@
 #![expect(clippy::disallowed_methods, reason = "BusyBox unpacks zip files")]
 
 use std::fs::{self, File};
-use std::io::{self, Seek as _};
+use std::io::{self, BufRead as _, Read as _, Seek as _};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -12,6 +12,8 @@ use blixard_api::function::{FunctionSpec, Runtime};
 
 use crate::image::base;
 
+/// How much of a Python file is searched for its handler.
+const SCANNED_BYTES_MAX: u64 = 16 << 20;
 const DEPTH_MAX: usize = 100;
 /// As much as a node accepts.
 const FILE_BYTES_MAX: u64 = 1 << 30;
@@ -61,7 +63,7 @@ impl Code {
             )?,
             Some((_, "nix")) => detected = Some((Runtime::Nix, Some(name.to_string()))),
             Some((module, "py")) => {
-                let function = if fs::read(path)?
+                let mut source = Vec::new(); File::open(path)?.take(SCANNED_BYTES_MAX).read_to_end(&mut source)?; let function = if source
                     .windows(18)
                     .any(|it| it == b"def lambda_handler")
                 {
@@ -127,14 +129,9 @@ impl Code {
 
 /// Copies a file as an executable, without its byte order mark.
 fn install(source: &Path, target: &Path) -> io::Result<()> {
-    let content = fs::read(source)?;
-    fs::write(
-        target,
-        content
-            .strip_prefix("\u{feff}".as_bytes())
-            .unwrap_or(&content),
-    )?;
-    fs::set_permissions(target, fs::Permissions::from_mode(0o755))
+    let mut content = io::BufReader::new(File::open(source)?); let mark = "\u{feff}".as_bytes();
+if content.fill_buf()?.starts_with(mark) { content.consume(mark.len()); }
+io::copy(&mut content, &mut File::create(target)?)?; fs::set_permissions(target, fs::Permissions::from_mode(0o755))
 }
 
 fn digest(path: &Path, depth: usize) -> io::Result<blake3::Hash> {

@@ -80,8 +80,8 @@ pub(super) fn check_state(state: &State, name: &Name, request: &SetState) -> Res
 }
 
 /// Applies commands to a private copy of the state.
-pub(super) fn simulate(state: &mut State, commands: Vec<Command>) -> super::Result<()> {
-    for command in commands.into_iter().map(Change::from) {
+pub(super) fn simulate(state: &mut State, commands: Vec<impl Into<Change>>) -> super::Result<()> {
+    for command in commands.into_iter().map(Into::<Change>::into) {
         if !command.is_supported(state.schema) {
             return Err(crate::cluster::raft::AskError::TooNew.into());
         }

@@ -22,6 +22,9 @@ use crate::clock::now_ms;
 use crate::cluster::raft::AskError;
 use crate::state::{Done, Kind, OwnerChange, ResourceError, State};
 
+/// Each plan may hold a copy of the whole state.
+static PLANS: tokio::sync::Semaphore = tokio::sync::Semaphore::const_new(4);
+
 pub(crate) struct Planner<'a> {
     node: &'a Node,
     caller: &'a Caller,
@@ -31,6 +34,8 @@ pub(crate) struct Planner<'a> {
     /// The state after the steps so far. It is copied at the first change.
     copy: Option<Box<State>>,
     declared: BTreeSet<(Kind, Name)>,
+    /// For each resource that a declaration refers to, one such declaration.
+    users: BTreeMap<(Kind, Name), (Kind, Name)>,
 }
 
 pub(crate) struct Step<'a> {
@@ -54,7 +59,7 @@ impl Node {
             .iter()
             .chain(&prunes)
             .any(|it| it.outcome.error.is_some());
-        if !request.dry_run && !is_refused {
+        if !request.dry_run && is_refused { self.audit(caller, "POST /v1/apply".to_owned(), &[], StatusCode::CONFLICT); } else if !request.dry_run {
             planner.take_ownership().await?;
             if planner.write_all(&mut steps).await {
                 // One that fails, such as a network whose VMs are still stopping, keeps its owner for the next apply.
@@ -71,7 +76,14 @@ impl Node {
             .collect())
     }
 
-    /// For each resource, why applying them in this order would refuse it.
+    /// Ends the ownership of a deleted resource, so that its source does not prune another that takes the name.
+pub(crate) async fn release_if_deleted(&self, kind: Kind, key: Name) {
+let Some(source) = self.cluster.known().look(|state| state.source_of(kind, &key).cloned()) else { return; };
+let is_deleted = self.read(|state| !state.contains(kind, &key) || (Operations::of(kind).is_deleting)(state, &key));
+if is_deleted.await.unwrap_or(false) && let Err(error) = self.cluster.submit(None, OwnerChange::Release { source, keys: vec![(kind, key)] }).await {
+tracing::warn!(%error, "a deleted resource keeps its owner until that source is applied again"); } }
+
+/// For each resource, why applying them in this order would refuse it.
     pub(crate) async fn dry_run(
         &self,
         caller: &Caller,
@@ -127,11 +139,12 @@ impl<'a> Planner<'a> {
             source: source.await??,
             copy: None,
             declared: BTreeSet::new(),
+            users: BTreeMap::new(),
         })
     }
 
     async fn plan_all(&mut self, declarations: Vec<&'a Declaration>) -> Vec<Step<'a>> {
-        let mut steps = Vec::new();
+        let _turn = PLANS.acquire().await; let mut steps = Vec::new();
         for declaration in declarations {
             let mut step = Step {
                 outcome: Outcome::new(&declaration.kind, declaration.name()),
@@ -147,7 +160,7 @@ impl<'a> Planner<'a> {
             steps.push(step);
             // Raft's heartbeats share this thread.
             tokio::task::yield_now().await;
-        }
+        } self.copy = None;
         steps
     }
 
@@ -181,6 +194,9 @@ impl<'a> Planner<'a> {
                 .try_for_each(|it| state.may_own(it, K::KIND, &key))?;
             K::validate(state, &spec).map(|()| (spec, footprint))
         })?;
+        for used in &footprint.uses {
+            self.users.insert(used.clone(), (K::KIND, key.clone()));
+        }
         let action = step.outcome.action;
         step.outcome.is_left = action == Action::Restart && !request.restart;
         if action == Action::None {
@@ -192,8 +208,9 @@ impl<'a> Planner<'a> {
             )
             .with_code(ErrorCode::UploadRequired));
         }
+        let release = self.displaced::<K>(&spec);
         // The write of a single resource is its own check.
-        if request.dry_run || request.resources.len() > 1 {
+        if release.is_some() || request.dry_run || request.resources.len() > 1 {
             let mut host = Host::of(node)?;
             Box::pin(K::prepare(node, &mut spec, &mut host)).await?;
             let state = self
@@ -204,11 +221,15 @@ impl<'a> Planner<'a> {
                 &footprint.defines,
                 now_ms(),
             )?;
+            super::admission::simulate(state, Vec::from_iter(release.clone()))?;
             K::simulate(state, spec, &host)?;
         }
         if !request.dry_run && !step.outcome.is_left {
             step.write = Some(Box::pin(async move {
                 let spec = node.admit_spec::<K>(caller, named, written).await?;
+                if let Some(command) = release {
+                    node.cluster.ask(None, command).await?;
+                }
                 let options = Options {
                     replace_settings: true,
                     ..Options::default()
@@ -219,7 +240,14 @@ impl<'a> Planner<'a> {
         Ok(())
     }
 
-    /// Returns the key of the declared resource.
+    /// A renamed resource takes its port or route from the one that this apply prunes.
+fn displaced<K: Rules>(&self, spec: &K::Spec) -> Option<crate::state::Command> { let request = self.request; self.look(|state| {
+let (old, command) = K::displaced(state, spec)?;
+let is_declared = request.keep.contains(&Outcome::new(K::INFO.name, old.local()).reference()) || request.resources.iter().any(|it| Kind::named(&it.kind) == Some(K::KIND) && it.name() == old.local());
+let is_owned = state.source_of(K::KIND, &old) == self.source.as_ref();
+(request.prune && is_owned && !is_declared).then_some(command) }) }
+
+/// Returns the key of the declared resource.
     fn declare<K: Rules>(&mut self, declaration: &Declaration) -> Result<Name> {
         if K::WRITER == AccessRole::Admin {
             self.caller.require_role(K::WRITER)?;

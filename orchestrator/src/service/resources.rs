@@ -62,7 +62,10 @@ pub(crate) trait Rules: Stored + Sized {
     /// The commands that record the spec. A dry run applies them to a copy of the state.
     fn commands(state: &State, spec: Self::Spec, host: &Host) -> Result<Vec<Command>>;
 
-    fn delete(
+    /// A kind that is newer than the released [`Command`] records its spec with these instead.
+fn changes(state: &State, spec: Self::Spec, host: &Host) -> Result<Vec<crate::state::Change>> { Ok(Self::commands(state, spec, host)?.into_iter().map(Into::into).collect()) }
+
+fn delete(
         node: &Node,
         key: Name,
         how: Deletion,
@@ -107,13 +110,18 @@ pub(crate) trait Rules: Stored + Sized {
         caller.sees(state, Self::KIND, key)
     }
 
+    /// Another resource of this kind that has the spec's port or route, and the command that frees it.
+    fn displaced(_state: &State, _spec: &Self::Spec) -> Option<(Name, Command)> {
+        None
+    }
+
     /// Whether an earlier request has started to delete it.
     fn is_deleting(_state: &State, _key: &Name) -> bool {
         false
     }
 
     fn simulate(state: &mut State, spec: Self::Spec, host: &Host) -> Result<()> {
-        admission::simulate(state, Self::commands(state, spec, host)?)
+        admission::simulate(state, Self::changes(state, spec, host)?)
     }
 
     /// Runs the checks that need this node, and encrypts the spec's secrets.

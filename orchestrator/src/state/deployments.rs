@@ -191,7 +191,12 @@ impl State {
             why: it.rolled_back.clone().or_else(|| {
                 self.next_replica(it, it.progress_ms)
                     .err()
-                    .filter(|_| updated < wanted)
+                    .filter(|_| {
+                        self.serving(it)
+                            .filter(|(_, member)| member.revision == it.active.number)
+                            .count()
+                            < wanted
+                    })
                     .map(|it| it.to_string())
             }),
             revision: it.active.number,

@@ -156,7 +156,9 @@ pub enum ResourceError {
     RestoreNameTaken(Kind, Name),
     #[error("{0} `{1}` belongs to source `{2}`; remove it from one of the two sources")]
     Owned(Kind, Name, Name),
-    #[error("several namespaces have a {0} named `{1}` ({2}); choose one with --namespace")]
+    #[error(
+        "several namespaces have a {0} named `{1}` ({2}); choose one with --namespace, or as NAMESPACE__{1}"
+    )]
     Ambiguous(Kind, Name, String),
     #[error(
         "namespace `{0}` has its share of the cluster's {1} {2}, which is half of what the others leave; delete some first"

@@ -28,6 +28,7 @@ pub(crate) struct Deploy {
 
 impl Deploy {
     pub(super) async fn run(self, context: &Context) -> Ended {
+        let context = &context.within_token().await?;
         // A function of this name in another namespace must not lend its settings.
         let context = &context.within(Some(blixard_api::access::default_namespace()));
         let previous = match super::get(context, &self.name).await {

@@ -84,6 +84,9 @@ impl Node {
             Some(parent) => self.locate_volume(&parent, options).await?,
             None => (None, None),
         };
+        if let Some(vm) = &source {
+            self.check_not_failing_over(vm)?;
+        }
         if let Some(other) = other {
             return Ok(other
                 .ask_with_code(
@@ -272,6 +275,11 @@ impl Node {
                 )
                 .await?);
         }
+        if let Some(vm) = vm.as_ref().filter(|it| it.memory.is_some())
+            && matches!(action, SnapshotAction::Create(_) | SnapshotAction::Delete(_))
+        {
+            Box::pin(self.reclaim_idle_disks(&vm.spec.name)).await?;
+        }
         let act = || async move {
             match action {
                 SnapshotAction::List => Ok(()),
@@ -307,6 +315,31 @@ impl Node {
             }
         }
         Ok(self.disks.list_snapshots(name).await?)
+    }
+
+    /// Takes the disks of a VM that last ran here from their owner, which may be a cache that no longer exists.
+    pub(crate) async fn reclaim_idle_disks(&self, name: &Name) -> Result<()> {
+        let (vm, node) = (Box::new(self.find_vm(name).await?), self.cluster.me);
+        let is_idle = vm.placement.is_none() && !vm.needs_a_node() && vm.last_node == Some(node);
+        if !is_idle || self.cluster.known().look(|state| state.schema < 10) {
+            return Ok(());
+        }
+        for spec in &vm.spec.disks {
+            let disk = &spec.name;
+            let lock = |token| {
+                let disk = disk.clone();
+                ArchiveChange::LockVm { disk, node, token }.into()
+            };
+            let reclaim = |generation| async move {
+                self.disks.open(disk, generation).await?;
+                self.disks.release(disk).await?;
+                Ok(VolumeOutcome::Unchanged)
+            };
+            if vm.made.contains(disk) {
+                Box::pin(self.with_lock(disk, lock, &Options::default(), reclaim)).await?;
+            }
+        }
+        Ok(())
     }
 
     /// The volume's VM, and a client for the node that has that VM's disks unless it is this node.
@@ -416,5 +449,5 @@ fn deleted_source(state: &State, spec: &DiskSpec) -> Option<String> {
         .parse()
         .ok()
         .filter(|it| !state.exists(Kind::Volume, it) && !state.exists(Kind::Volume, &spec.name))?;
-    Some(format!("{}@{}", state.deleted_disk(&volume)?, snapshot?))
+    let deleted = state.deleted_disk(&volume, &state.home(Kind::Volume, &spec.name))?; Some(format!("{deleted}@{}", snapshot?))
 }

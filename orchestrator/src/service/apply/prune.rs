@@ -8,7 +8,7 @@ use blixard_api::requests::Options;
 use super::{Planner, Step};
 use crate::service::ApiError;
 use crate::service::resources::{Deletion, Operations};
-use crate::state::{Kind, OwnerChange};
+use crate::state::{Kind, OwnerChange, ResourceError};
 
 /// Returns the steps, with dependents first, and the resources that the source only releases.
 pub(super) fn plan<'a>(planner: &Planner<'a>) -> (Vec<Step<'a>>, Vec<(Kind, Name)>) {
@@ -35,9 +35,9 @@ pub(super) fn plan<'a>(planner: &Planner<'a>) -> (Vec<Step<'a>>, Vec<(Kind, Name
                 kind == Kind::Network && key.local() == blixard_manifest::nix::DEFAULT_NETWORK;
             let is_pruned = exists && request.prune && kind.info().is_pruned && !is_implicit;
             if planner.declared.contains(&(kind, key.clone())) {
-                keeps_any |= exists;
+                keeps_any |= exists && kind.info().is_pruned;
             } else if request.keep.contains(&outcome.reference()) {
-                keeps_any |= exists;
+                keeps_any |= exists && kind.info().is_pruned;
                 outcome.action = Action::Keep;
                 steps.extend(is_pruned.then_some(Step {
                     outcome,
@@ -45,7 +45,11 @@ pub(super) fn plan<'a>(planner: &Planner<'a>) -> (Vec<Step<'a>>, Vec<(Kind, Name
                 }));
             } else if is_pruned {
                 (outcome.action, outcome.changes) = (Action::Prune, vec!["pruned".to_owned()]);
-                steps.push(delete(planner, outcome, source.clone(), (kind, key)));
+                let mut step = delete(planner, outcome, source.clone(), (kind, key.clone()));
+                if let Some((by, user)) = planner.users.get(&(kind, key.clone())).cloned() {
+                    planner.fail(&mut step, ResourceError::InUse(kind, key, by, user).into());
+                }
+                steps.push(step);
             } else {
                 released.push((kind, key));
             }
@@ -76,7 +80,13 @@ fn delete<'a>(
             purge: false,
             keep_disks: true,
         };
-        (Operations::of(kind).delete)(node, key.clone(), how, &Options::default()).await?;
+        // A concurrent apply may have pruned it.
+        if let Err(error) =
+            (Operations::of(kind).delete)(node, key.clone(), how, &Options::default()).await
+            && error.code != ErrorCode::NotFound
+        {
+            return Err(error);
+        }
         Ok(node
             .cluster
             .submit(

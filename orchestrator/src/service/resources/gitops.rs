@@ -45,15 +45,14 @@ impl Rules for kinds::Gitops {
             .for_each(|it| visit(Link::Uses, Kind::Secret, it));
     }
 
-    /// The admin can keep the repository's password outside the team's namespace.
+    /// The admin can keep the repository's password in `default`, where the team cannot read it.
     fn complete(state: &State, spec: &mut Self::Spec, _: Option<&Value>) {
         if let Some(secret) = spec
             .secret
             .as_mut()
             .filter(|it| !state.exists(Kind::Secret, it))
-            && let Ok(key) = state.find_anywhere(Kind::Secret, &secret.to_local(), now_ms())
-        {
-            *secret = key;
+            { let kept = Self::current(state, &spec.name).and_then(|it| it.secret).filter(|it| it.local() == secret.local());
+*secret = kept.unwrap_or_else(|| state.key_for(None, Kind::Secret, &secret.to_local(), now_ms()));
         }
     }
 

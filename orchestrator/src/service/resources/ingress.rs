@@ -75,6 +75,18 @@ impl Rules for kinds::Ingress {
         Diff::of::<Self>(state, &without_key(spec))
     }
 
+    fn displaced(state: &State, spec: &Self::Spec) -> Option<(Name, Command)> {
+        let route = (spec.port(), &spec.host, spec.prefix());
+        let old = state
+            .ingresses
+            .values()
+            .find(|it| (it.port(), &it.host, it.prefix()) == route)?;
+        Some((
+            old.name.clone(),
+            Command::Route(RouteChange::DeleteIngress(old.name.clone())),
+        ))
+    }
+
     async fn prepare(node: &Node, spec: &mut Self::Spec, _: &mut Host) -> Result<()> {
         node.check_ports_free(vec![spec.port()], &format!("ingress `{}`", spec.name))
             .await?;

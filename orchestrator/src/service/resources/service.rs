@@ -57,6 +57,21 @@ impl Rules for kinds::Service {
             .map_or(Ok(()), confine_port)
     }
 
+    fn displaced(state: &State, spec: &Self::Spec) -> Option<(Name, Command)> {
+        let port = spec.listen?;
+        let mut old = state
+            .services
+            .values()
+            .find(|it| it.listen == Some(port))?
+            .clone();
+        // An ingress may still use the service, so it is pruned later.
+        old.listen = None;
+        Some((
+            old.name.clone(),
+            Command::Route(RouteChange::PutService(old)),
+        ))
+    }
+
     async fn prepare(node: &Node, spec: &mut Self::Spec, _: &mut Host) -> Result<()> {
         node.check_ports_free(
             spec.listen.into_iter().collect(),

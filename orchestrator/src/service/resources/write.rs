@@ -83,10 +83,10 @@ impl Node {
         let mut commands = self
             .cluster
             .known()
-            .look(|state| K::commands(state, spec, &host))?;
+            .look(|state| K::changes(state, spec, &host))?;
         let last = commands.pop().expect("every kind has a command");
         for command in commands {
-            self.cluster.ask(None, command).await?;
+            self.cluster.submit(None, command).await?;
         }
         Ok(self
             .cluster

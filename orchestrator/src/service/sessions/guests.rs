@@ -96,9 +96,13 @@ impl<H, S: Storage> Node<H, S> {
             .guests
             .link(&vm.spec.name, vm.runs_at()?.1, RECONNECT_WAIT_MAX)
             .await?;
-        // This shortens the freeze. The snapshot reports any error.
+        // This shortens the freeze. Without the store, a freeze would block the guest until it times out.
         for disk in &vm.spec.disks {
-            self.disks.drain(&disk.name).await.ok();
+            if let Err(error) = self.disks.drain(&disk.name).await {
+                self.warn_unfrozen(vm, std::io::Error::other(error.to_string()))
+                    .await;
+                return None;
+            }
         }
         match link.open(Request::Freeze).await {
             Ok(session) => Some(session),

@@ -3,7 +3,7 @@
 use blixard_api::model::Name;
 use blixard_api::recovery::{RecoveryPoint, Source, policy_of};
 
-use super::Archive;
+use super::{Archive, Saved};
 use crate::state::State;
 
 impl Archive {
@@ -15,11 +15,14 @@ impl Archive {
         self.backups.contains_key(snapshot)
     }
 
-    /// Forgets the backups that need this snapshot of the export, or any of its snapshots.
+    /// Removes the export from the backups with this snapshot, or from all. Their other disks stay restorable.
     pub(super) fn forget_backups(&mut self, snapshot: Option<&str>, export: &Name) {
         self.backups.retain(|name, taken| {
             if snapshot.is_none_or(|it| it == name) {
-                taken.retain(|_, saved| saved.disks.iter().all(|it| *it.export != *export));
+                taken.retain(|_, saved| {
+                    saved.forget(export);
+                    !saved.disks.is_empty()
+                });
             }
             !taken.is_empty()
         });
@@ -34,6 +37,20 @@ impl Archive {
             [] => self.left_out.remove(policy),
             _ => self.left_out.insert(policy.clone(), left_out.to_vec()),
         };
+    }
+}
+
+impl Saved {
+    fn forget(&mut self, export: &Name) {
+        if self.disks.iter().all(|it| *it.export != *export) {
+            return;
+        }
+        // The memory image fits only the complete set of disks.
+        if let Some(vm) = self.vm.as_mut().filter(|it| it.memory.is_some()) {
+            (vm.memory, vm.cpu) = (None, None);
+            self.disks.pop();
+        }
+        self.disks.retain(|it| *it.export != *export);
     }
 }
 

@@ -17,6 +17,23 @@ pub(super) const EXPIRED: Retention = Retention::Expired {
 };
 
 impl Archive {
+    /// The unlisted items that hold the memory images of this item's backups.
+    fn memory_items(&self, id: u64) -> Vec<u64> {
+        let has = |saved: &Saved, export: &Name| saved.disks.iter().any(|it| *it.export == *export);
+        let disks = &self.held[&id].saved.disks;
+        let backups = self.backups.values().flat_map(BTreeMap::values);
+        let images: Vec<_> = backups
+            .filter(|saved| saved.vm.as_ref().is_some_and(|it| it.memory.is_some()))
+            .filter(|saved| disks.iter().any(|it| has(saved, &it.export)))
+            .filter_map(|saved| saved.disks.last())
+            .collect();
+        self.held
+            .iter()
+            .filter(|(_, held)| images.iter().any(|it| has(&held.saved, &it.export)))
+            .map(|it| *it.0)
+            .collect()
+    }
+
     pub(super) fn age(&mut self, seconds: u32) {
         for held in self.held.values_mut() {
             if let Retention::Trash { age_s } = &mut held.retention {
@@ -61,13 +78,13 @@ impl State {
     }
 
     /// The newest deleted disk of this name that still has its export, under its name for the storage driver.
-    pub(crate) fn deleted_disk(&self, name: &Name) -> Option<Name> {
+    pub(crate) fn deleted_disk(&self, name: &Name, namespace: &Name) -> Option<Name> {
         let mut deleted = self
             .archive
             .held
             .iter()
             .rev()
-            .filter(|it| it.1.origin.is_none());
+            .filter(|it| it.1.origin.is_none() && it.1.saved.namespace.as_ref().is_none_or(|it| it == namespace));
         deleted.find_map(|(id, held)| {
             let index = held.saved.disks.iter().position(|it| *it.name == *name)?;
             Some(archived_disk(*id, index))
@@ -219,6 +236,11 @@ impl State {
         let held = self.claim_item(id, at_ms)?;
         if held.retention != (Retention::Expired { with_backups: true }) {
             held.retention = Retention::Expired { with_backups };
+        }
+        if with_backups {
+            for memory in self.archive.memory_items(id) {
+                self.claim_item(memory, at_ms)?.retention = Retention::Expired { with_backups };
+            }
         }
         Ok(())
     }

@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use blixard_api::failover::Condition;
 use blixard_api::model::{Generation, Name};
 use blixard_api::operations::BackupPolicy;
 use blixard_api::recovery::policy_of;
@@ -15,7 +16,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::clock::now_ms;
 use crate::cluster::raft::AskError;
-use crate::service::{Node, Result};
+use crate::service::{ApiError, Node, Result};
 use crate::state::{ArchiveChange, Retention, Vm, VolumeOutcome, Wanted, archived_disk};
 use crate::storage::Storage as _;
 
@@ -50,14 +51,25 @@ impl Node {
                     .vms
                     .get(name)
                     .filter(|it| it.wanted != Wanted::Deleted)?;
-                Some(
-                    vm.disks_are_on()
-                        .filter(|id| state.nodes.get(id).is_some_and(|it| !it.is_lost)),
-                )
+                let node = vm.disks_are_on().filter(|id| {
+                    state.nodes.get(id).is_some_and(|it| {
+                        let is_healthy =
+                            it.maintenance_s.is_none() && state.conditions(*id).next().is_none();
+                        // A VM without a placement has published its writes, so any node can back it up.
+                        !it.is_lost && (is_healthy || vm.placement.is_some())
+                    })
+                });
+                let lacks_store = state.uses_glidefs(vm)
+                    && node.is_some_and(|it| state.has_condition(it, Condition::StoreUnreachable));
+                Some((node, lacks_store))
             });
-            let Some(node) = node.await? else {
+            let Some((node, lacks_store)) = node.await? else {
                 break;
             };
+            // The attempts would take minutes, and every other backup would wait for them.
+            if lacks_store {
+                return Err(ApiError::unavailable("its node cannot reach the store"));
+            }
             let taken = match self.forward_to(node, &Options::default())? {
                 Some(other) => {
                     let body = serde_json::json!(request);
