@@ -233,6 +233,8 @@ tests:
     input_series:
       - { series: 'blixard_function_errors_total{job="blixard",instance="n1",function="f"}', values: 0+4x30 126+6x40 }
       - { series: 'blixard_function_invocations_total{job="blixard",instance="n1",function="f",start="warm"}', values: 0+100x30 3100+100x40 }
+      # A healthy function of the same name in another namespace must not hide the errors.
+      - { series: 'blixard_function_invocations_total{job="blixard",instance="n1",namespace="shop",function="f",start="warm"}', values: 0+9000x71 }
     alert_rule_test:
       - { alertname: BlixardFunctionErrors, eval_time: 40m, exp_alerts: [] }
       - alertname: BlixardFunctionErrors

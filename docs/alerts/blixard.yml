@@ -116,7 +116,7 @@ groups:
 
       - alert: BlixardDeploymentDegraded
         expr: >-
-          max by (job, deployment) (blixard_deployment_replicas - blixard_deployment_ready_replicas
+          max by (job, namespace, deployment) (blixard_deployment_replicas - blixard_deployment_ready_replicas
           and on (job, instance) blixard_raft_quorum == 1) > 0
         for: 10m
         labels: { severity: page }
@@ -125,7 +125,7 @@ groups:
           runbook: docs/guides/deployments.md
 
       - alert: BlixardDeploymentRolledBack
-        expr: max by (job, deployment) (blixard_deployment_rolled_back and on (job, instance) blixard_raft_quorum == 1) == 1
+        expr: max by (job, namespace, deployment) (blixard_deployment_rolled_back and on (job, instance) blixard_raft_quorum == 1) == 1
         for: 1m
         labels: { severity: ticket }
         annotations:
@@ -134,8 +134,8 @@ groups:
 
       - alert: BlixardFunctionErrors
         expr: >-
-          sum by (job, function) (rate(blixard_function_errors_total[5m]))
-          / sum by (job, function) (rate(blixard_function_invocations_total[5m])) > 0.05
+          sum by (job, namespace, function) (rate(blixard_function_errors_total[5m]))
+          / sum by (job, namespace, function) (rate(blixard_function_invocations_total[5m])) > 0.05
         for: 10m
         labels: { severity: ticket }
         annotations:
@@ -143,7 +143,7 @@ groups:
           runbook: docs/guides/functions.md
 
       - alert: BlixardFunctionThrottled
-        expr: sum by (job, function) (rate(blixard_function_throttles_total[5m])) > 0
+        expr: sum by (job, namespace, function) (rate(blixard_function_throttles_total[5m])) > 0
         for: 10m
         labels: { severity: ticket }
         annotations:
@@ -161,7 +161,7 @@ groups:
           runbook: docs/guides/networking.md
 
       - alert: BlixardGitopsFailing
-        expr: max by (job, source) (blixard_gitops_failing and on (job, instance) blixard_raft_quorum == 1) == 1
+        expr: max by (job, namespace, source) (blixard_gitops_failing and on (job, instance) blixard_raft_quorum == 1) == 1
         for: 15m
         labels: { severity: ticket }
         annotations:
@@ -169,7 +169,7 @@ groups:
           runbook: docs/guides/gitops.md
 
       - alert: BlixardGitopsDrift
-        expr: max by (job, source) (blixard_gitops_drifted_resources and on (job, instance) blixard_raft_quorum == 1) > 0
+        expr: max by (job, namespace, source) (blixard_gitops_drifted_resources and on (job, instance) blixard_raft_quorum == 1) > 0
         for: 30m
         labels: { severity: ticket }
         annotations:
@@ -177,7 +177,7 @@ groups:
           runbook: docs/guides/gitops.md
 
       - alert: BlixardBackupFailing
-        expr: max by (job, policy) (blixard_backup_failing and on (job, instance) blixard_raft_quorum == 1) == 1
+        expr: max by (job, namespace, policy) (blixard_backup_failing and on (job, instance) blixard_raft_quorum == 1) == 1
         for: 5m
         labels: { severity: ticket }
         annotations:
@@ -186,7 +186,7 @@ groups:
 
       - alert: BlixardBackupStale
         expr: >-
-          time() - max by (job, policy) (blixard_backup_success_timestamp_seconds
+          time() - max by (job, namespace, policy) (blixard_backup_success_timestamp_seconds
           and on (job, instance) blixard_raft_quorum == 1) > 2 * 86400
         for: 15m
         labels: { severity: ticket }
