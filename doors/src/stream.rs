@@ -67,7 +67,28 @@ pub fn patch(
         .map_err(failed(to))
 }
 
+/// Reads an export at any offset. After an error, open another.
+#[derive(Debug)]
+pub struct Reader(Line);
+
+impl Reader {
+    pub fn open(from: &Source) -> Result<Self, ServeError> {
+        Line::open(from).map(Self)
+    }
+
+    /// `len` is at most 32 MiB.
+    pub fn read(&mut self, at: u64, len: u32) -> io::Result<&[u8]> {
+        self.0.ask(Command::Read, (at, len), &[])
+    }
+
+    /// Fetches a range into the server's cache.
+    pub fn prefetch(&mut self, at: u64, len: u32) -> io::Result<()> {
+        self.0.ask(Command::Cache, (at, len), &[]).map(drop)
+    }
+}
+
 /// An NBD connection with one request at a time.
+#[derive(Debug)]
 struct Line {
     stream: BufReader<UnixStream>,
     answer: Vec<u8>,

@@ -24,6 +24,7 @@ pub(crate) enum Command {
     Write = command::WRITE,
     Flush = command::FLUSH,
     Trim = command::TRIM,
+    Cache = command::CACHE,
     WriteZeroes = command::WRITE_ZEROES,
 }
 
