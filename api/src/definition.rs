@@ -220,7 +220,14 @@ impl VmSettings {
             "command and env",
             "must not contain a NUL character",
         )?;
-        require(self.hostname.as_ref().is_none_or(|it| it.qualifier().is_none()), "hostname", "must not contain `_`")?; let is_word = |text: &str| {
+        require(
+            self.hostname
+                .as_ref()
+                .is_none_or(|it| it.qualifier().is_none()),
+            "hostname",
+            "must not contain `_`",
+        )?;
+        let is_word = |text: &str| {
             (1..64).contains(&text.len())
                 && text
                     .chars()

@@ -62,12 +62,18 @@ impl Context {
     }
 
     /// A permanent deletion must name a team's namespace, or repeating it would reach the next resource of that name.
-pub(crate) async fn check_purge(&self, name: &Name, home: Option<&Name>) -> Ended {
-let is_named = name.qualifier().is_some() || self.within_token().await?.node.namespace.is_some();
-match home.filter(|it| !is_named && it.as_str() != DEFAULT) {
-Some(home) => Err(Failure::refused(format!("`{name}` is in namespace `{home}`; to delete it permanently, add --namespace {home}"))), None => Ok(()) } }
+    pub(crate) async fn check_purge(&self, name: &Name, home: Option<&Name>) -> Ended {
+        let is_named =
+            name.qualifier().is_some() || self.within_token().await?.node.namespace.is_some();
+        match home.filter(|it| !is_named && it.as_str() != DEFAULT) {
+            Some(home) => Err(Failure::refused(format!(
+                "`{name}` is in namespace `{home}`; to delete it permanently, add --namespace {home}"
+            ))),
+            None => Ok(()),
+        }
+    }
 
-/// Keeps the items that `name` means, as the API would: those in `default`, or else in the only namespace that has any.
+    /// Keeps the items that `name` means, as the API would: those in `default`, or else in the only namespace that has any.
     pub(crate) fn narrow<T>(
         &self,
         items: &mut Vec<T>,

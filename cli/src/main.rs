@@ -6,9 +6,9 @@ mod connection;
 mod context;
 mod host;
 mod input;
+mod kind;
 mod output;
 mod read;
-mod kind;
 mod resources;
 mod wait;
 

@@ -58,15 +58,32 @@ pub(crate) fn read(root: &Root, path: &Path) -> Result<Vec<File>, String> {
 /// The valid files in and below a directory.
 pub(crate) fn read_below(root: &Root, path: &Path) -> Result<Vec<File>, String> {
     let (directory, mut paths) = (root.resolve(path)?, Vec::new());
-if !directory.is_dir() { return Ok(Vec::new()); }
-find(&directory, DEPTH_MAX, &mut paths).map_err(|error| error.to_string())?;
-for path in paths.iter().filter(|it| it.extension().is_some_and(|it| it == "toml")) {
-let text = std::fs::File::open(path).ok().and_then(|it| read_limited(it).ok()).unwrap_or_default();
-let has_resources = blixard_api::kinds::ALL.iter().any(|it| text.contains(&format!("[[{}]", it.name)));
-if has_resources && let Err(why) = File::from_toml(root.clone(), &text) {
-let name = path.strip_prefix(&directory).unwrap_or(path).display();
-return Err(format!("nothing is pruned while {name} is invalid, because resources may have moved there: {why}")); } }
-Ok(read_tree(root, &directory, DEPTH_MAX)?.into_iter().flatten().collect())
+    if !directory.is_dir() {
+        return Ok(Vec::new());
+    }
+    find(&directory, DEPTH_MAX, &mut paths).map_err(|error| error.to_string())?;
+    for path in paths
+        .iter()
+        .filter(|it| it.extension().is_some_and(|it| it == "toml"))
+    {
+        let text = std::fs::File::open(path)
+            .ok()
+            .and_then(|it| read_limited(it).ok())
+            .unwrap_or_default();
+        let has_resources = blixard_api::kinds::ALL
+            .iter()
+            .any(|it| text.contains(&format!("[[{}]", it.name)));
+        if has_resources && let Err(why) = File::from_toml(root.clone(), &text) {
+            let name = path.strip_prefix(&directory).unwrap_or(path).display();
+            return Err(format!(
+                "nothing is pruned while {name} is invalid, because resources may have moved there: {why}"
+            ));
+        }
+    }
+    Ok(read_tree(root, &directory, DEPTH_MAX)?
+        .into_iter()
+        .flatten()
+        .collect())
 }
 
 /// Leaves out the code of functions, which can have the same extensions.

@@ -323,9 +323,15 @@ const OURS: [(&str, &[&str]); 13] = [
     ("api", &["blixard-guest"]),
     (
         "orchestrator",
-        &["blixard-api", "blixard-guest", "glidefs-doors", "blixard-manifest"],
+        &[
+            "blixard-api",
+            "blixard-guest",
+            "glidefs-doors",
+            "blixard-manifest",
+        ],
     ),
-    ("manifest", &["blixard-api", "blixard-guest"]), ("cli", &["blixard-api", "blixard-guest", "blixard-manifest"]),
+    ("manifest", &["blixard-api", "blixard-guest"]),
+    ("cli", &["blixard-api", "blixard-guest", "blixard-manifest"]),
     (
         "tests",
         &[

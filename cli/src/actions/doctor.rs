@@ -7,8 +7,8 @@ use blixard_api::requirements::{Requirement, Side};
 use hyper::Method;
 use serde_json::json;
 
-use crate::output::Table;
 use crate::kind::text;
+use crate::output::Table;
 use crate::{Context, Ended, Failure};
 
 pub(crate) async fn run(context: &Context, self_test: bool) -> Ended {

@@ -194,7 +194,10 @@ impl Items {
                 .map_or_else(|| self.id.unwrap_or(0).to_string(), String::from);
             return Err(not_found(source, &wanted));
         }
-        if let Some((name, point)) = self.name.as_ref().zip(points.first()) { context.check_purge(name, point.namespace.as_ref()).await?; } let asks = !self.yes && std::io::stdin().is_terminal() && std::io::stderr().is_terminal();
+        if let Some((name, point)) = self.name.as_ref().zip(points.first()) {
+            context.check_purge(name, point.namespace.as_ref()).await?;
+        }
+        let asks = !self.yes && std::io::stdin().is_terminal() && std::io::stderr().is_terminal();
         let also = if backups { " and their backups" } else { "" };
         if asks
             && !points.is_empty()

@@ -8,8 +8,8 @@ use clap::{Args, Subcommand};
 use hyper::Method;
 use serde_json::{Value, json};
 
-use crate::output::{self, Table};
 use crate::kind::{Kind, NAMESPACE, TOKEN, text};
+use crate::output::{self, Table};
 use crate::{Context, Ended, input};
 
 const AUDIT: Kind = Kind(&KindInfo::new(

@@ -13,8 +13,8 @@ use clap::Subcommand;
 use hyper::Method;
 use serde_json::json;
 
-use crate::output::{self, Table};
 use crate::kind::FUNCTION;
+use crate::output::{self, Table};
 use crate::{Context, Ended, Failure, LOOK_EVERY, events};
 
 #[derive(Debug, Subcommand)]

@@ -13,8 +13,8 @@ use indicatif::HumanBytes;
 use serde::Serialize;
 use serde_json::json;
 
-use crate::output::{self, Table};
 use crate::kind::{BUCKET, POOL};
+use crate::output::{self, Table};
 use crate::{Context, Ended, Failure, input, wait};
 
 #[derive(Debug, Subcommand)]

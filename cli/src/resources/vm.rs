@@ -415,7 +415,11 @@ pub(crate) async fn delete(context: &Context, arguments: &Delete) -> Ended {
     let raw: Value = context
         .ask(Method::GET, &format!("/v1/vms/{name}"), None)
         .await?;
-    let home = raw["namespace"].as_str().and_then(|it| it.parse().ok()); if arguments.purge { context.check_purge(name, home.as_ref()).await?; } let context = &context.within(home);
+    let home = raw["namespace"].as_str().and_then(|it| it.parse().ok());
+    if arguments.purge {
+        context.check_purge(name, home.as_ref()).await?;
+    }
+    let context = &context.within(home);
     // Version 0.1.0 of the daemon ignores `keep_disks`, and deletes every disk.
     let deletes_all = raw.get("created_disks").is_none();
     if deletes_all && arguments.keep_disks {

@@ -10,8 +10,8 @@ use clap::{Args, Subcommand};
 use hyper::Method;
 use serde_json::json;
 
-use crate::output::{self, Table};
 use crate::kind::VOLUME;
+use crate::output::{self, Table};
 use crate::wait::{self, Goal, Wait};
 use crate::{Context, Ended, Failure, input, vm};
 
@@ -205,7 +205,13 @@ impl Command {
 
 impl Delete {
     pub(crate) async fn run(self, context: &Context) -> Ended {
-        let located = VOLUME.locate(context, &self.name).await?; if self.purge { context.check_purge(&self.name, located.node.namespace.as_ref()).await?; } let context = &located;
+        let located = VOLUME.locate(context, &self.name).await?;
+        if self.purge {
+            context
+                .check_purge(&self.name, located.node.namespace.as_ref())
+                .await?;
+        }
+        let context = &located;
         let asks = !self.yes && std::io::stdin().is_terminal() && std::io::stderr().is_terminal();
         if asks {
             let fate = crate::recovery::fate(context, self.purge, self.name.as_str()).await;

@@ -63,10 +63,11 @@ impl Code {
             )?,
             Some((_, "nix")) => detected = Some((Runtime::Nix, Some(name.to_string()))),
             Some((module, "py")) => {
-                let mut source = Vec::new(); File::open(path)?.take(SCANNED_BYTES_MAX).read_to_end(&mut source)?; let function = if source
-                    .windows(18)
-                    .any(|it| it == b"def lambda_handler")
-                {
+                let mut source = Vec::new();
+                File::open(path)?
+                    .take(SCANNED_BYTES_MAX)
+                    .read_to_end(&mut source)?;
+                let function = if source.windows(18).any(|it| it == b"def lambda_handler") {
                     "lambda_handler"
                 } else {
                     "handler"
@@ -129,9 +130,13 @@ impl Code {
 
 /// Copies a file as an executable, without its byte order mark.
 fn install(source: &Path, target: &Path) -> io::Result<()> {
-    let mut content = io::BufReader::new(File::open(source)?); let mark = "\u{feff}".as_bytes();
-if content.fill_buf()?.starts_with(mark) { content.consume(mark.len()); }
-io::copy(&mut content, &mut File::create(target)?)?; fs::set_permissions(target, fs::Permissions::from_mode(0o755))
+    let mut content = io::BufReader::new(File::open(source)?);
+    let mark = "\u{feff}".as_bytes();
+    if content.fill_buf()?.starts_with(mark) {
+        content.consume(mark.len());
+    }
+    io::copy(&mut content, &mut File::create(target)?)?;
+    fs::set_permissions(target, fs::Permissions::from_mode(0o755))
 }
 
 fn digest(path: &Path, depth: usize) -> io::Result<blake3::Hash> {

@@ -110,9 +110,7 @@ impl Api {
 async fn assemble(data: &Path) -> Node {
     let (config, socket) = (Config::default(), data.join("glidefs.sock"));
     let absent = axum::Router::new().fallback(async || StatusCode::NOT_FOUND);
-    tokio::spawn(
-        axum::serve(UnixListener::bind(&socket).unwrap(), absent).into_future(),
-    );
+    tokio::spawn(axum::serve(UnixListener::bind(&socket).unwrap(), absent).into_future());
     let cluster = Cluster::open(Stored::open(data).unwrap(), Peers::new(None), config.raft)
         .await
         .unwrap();

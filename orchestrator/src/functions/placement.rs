@@ -27,7 +27,11 @@ pub(super) fn grow(
             / total.memory_mb.max(1) as f64;
         let has_snapshot = function.cached.get(&id) == Some(&version.number);
         let has_data = state
-            .labelled(&function.spec.near).filter(|it| state.namespace_of(Kind::Vm, &it.spec.name) == state.namespace_of(Kind::Function, &function.spec.name))
+            .labelled(&function.spec.near)
+            .filter(|it| {
+                state.namespace_of(Kind::Vm, &it.spec.name)
+                    == state.namespace_of(Kind::Function, &function.spec.name)
+            })
             .any(|it| it.disks_are_on() == Some(id));
         2.0 * f64::from(has_snapshot) + 2.0 * f64::from(has_data) + f64::from(id == trigger)
             - 4.0 * cpus.max(memory)

@@ -5,7 +5,6 @@ mod rate_limiter;
 use std::sync::Arc;
 use std::time::Duration;
 
-use blixard_api::namespace::DEFAULT;
 use axum::body::{Body, Bytes};
 use axum::extract::{FromRequestParts as _, Query, RawPathParams, Request, State};
 use axum::http::request::Parts;
@@ -15,12 +14,13 @@ use axum::response::{IntoResponse as _, Response};
 use blixard_api::function::FunctionRef;
 use blixard_api::image::ImageRef;
 use blixard_api::model::Name;
+use blixard_api::namespace::DEFAULT;
 use blixard_api::namespace::localize_text;
 use serde::Deserialize;
 
-use crate::service::resources::Deletion;
 use super::operation::{Access, Scope};
 use crate::metrics::METRICS;
+use crate::service::resources::Deletion;
 use crate::service::{ApiError, Caller, Node};
 use crate::state::{Kind, ResourceError};
 use rate_limiter::RateLimiter;
@@ -188,10 +188,16 @@ impl Gateway {
             let request = format!("{} {}", parts.method, parts.uri.path());
             let (actor, response) =
                 match Box::pin(self.authorize(&mut parts, access, &caller)).await {
-                    Ok(actor) => { let key = parts.extensions.get::<Key>().cloned();
-let response = next.run(Request::from_parts(parts, body.clone().into())).await;
-if let (Scope::Object(kind), Some(Key(key))) = (access.scope, key) { Box::pin(self.node.release_if_deleted(kind, key)).await; }
-(actor, response) }
+                    Ok(actor) => {
+                        let key = parts.extensions.get::<Key>().cloned();
+                        let response = next
+                            .run(Request::from_parts(parts, body.clone().into()))
+                            .await;
+                        if let (Scope::Object(kind), Some(Key(key))) = (access.scope, key) {
+                            Box::pin(self.node.release_if_deleted(kind, key)).await;
+                        }
+                        (actor, response)
+                    }
                     Err(error) => (caller.clone(), error.into_response()),
                 };
             if !caller.is_peer {
@@ -319,11 +325,19 @@ if let (Scope::Object(kind), Some(Key(key))) = (access.scope, key) { Box::pin(se
             return Err(ResourceError::NotFound(kind, name).into());
         }
         // Otherwise a repeated purge would go on to the next namespace that has the name.
-let is_purge = Query::<Deletion>::try_from_uri(&parts.uri).is_ok_and(|it| it.purge);
-let home = known.look(|state| state.home(kind, &key));
-if is_purge && !caller.is_peer && caller.namespace.is_none() && name.qualifier().is_none() && home.as_str() != DEFAULT {
-return Err(ApiError::conflict(format!("{kind} `{name}` is in namespace `{home}`; to delete it permanently, add --namespace {home}"))); }
-parts.extensions.insert(Key(key.clone()));
+        let is_purge = Query::<Deletion>::try_from_uri(&parts.uri).is_ok_and(|it| it.purge);
+        let home = known.look(|state| state.home(kind, &key));
+        if is_purge
+            && !caller.is_peer
+            && caller.namespace.is_none()
+            && name.qualifier().is_none()
+            && home.as_str() != DEFAULT
+        {
+            return Err(ApiError::conflict(format!(
+                "{kind} `{name}` is in namespace `{home}`; to delete it permanently, add --namespace {home}"
+            )));
+        }
+        parts.extensions.insert(Key(key.clone()));
         Ok(known.look(|state| caller.beside(state, kind, &key)))
     }
 }

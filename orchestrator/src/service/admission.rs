@@ -3,7 +3,7 @@
 use blixard_api::model::{Name, VmSpec};
 use blixard_api::requests::SetState;
 
-use crate::state::{Change, Command, Entry, Phase, Refused, State, Wanted};
+use crate::state::{Change, Entry, Phase, Refused, State, Wanted};
 use blixard_api::definition::VmDefinition;
 
 /// Refuses a change of an existing VM that would be accepted and then have no effect.

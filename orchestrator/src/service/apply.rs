@@ -59,7 +59,14 @@ impl Node {
             .iter()
             .chain(&prunes)
             .any(|it| it.outcome.error.is_some());
-        if !request.dry_run && is_refused { self.audit(caller, "POST /v1/apply".to_owned(), &[], StatusCode::CONFLICT); } else if !request.dry_run {
+        if !request.dry_run && is_refused {
+            self.audit(
+                caller,
+                "POST /v1/apply".to_owned(),
+                &[],
+                StatusCode::CONFLICT,
+            );
+        } else if !request.dry_run {
             planner.take_ownership().await?;
             if planner.write_all(&mut steps).await {
                 // One that fails, such as a network whose VMs are still stopping, keeps its owner for the next apply.
@@ -77,13 +84,34 @@ impl Node {
     }
 
     /// Ends the ownership of a deleted resource, so that its source does not prune another that takes the name.
-pub(crate) async fn release_if_deleted(&self, kind: Kind, key: Name) {
-let Some(source) = self.cluster.known().look(|state| state.source_of(kind, &key).cloned()) else { return; };
-let is_deleted = self.read(|state| !state.contains(kind, &key) || (Operations::of(kind).is_deleting)(state, &key));
-if is_deleted.await.unwrap_or(false) && let Err(error) = self.cluster.submit(None, OwnerChange::Release { source, keys: vec![(kind, key)] }).await {
-tracing::warn!(%error, "a deleted resource keeps its owner until that source is applied again"); } }
+    pub(crate) async fn release_if_deleted(&self, kind: Kind, key: Name) {
+        let Some(source) = self
+            .cluster
+            .known()
+            .look(|state| state.source_of(kind, &key).cloned())
+        else {
+            return;
+        };
+        let is_deleted = self.read(|state| {
+            !state.contains(kind, &key) || (Operations::of(kind).is_deleting)(state, &key)
+        });
+        if is_deleted.await.unwrap_or(false)
+            && let Err(error) = self
+                .cluster
+                .submit(
+                    None,
+                    OwnerChange::Release {
+                        source,
+                        keys: vec![(kind, key)],
+                    },
+                )
+                .await
+        {
+            tracing::warn!(%error, "a deleted resource keeps its owner until that source is applied again");
+        }
+    }
 
-/// For each resource, why applying them in this order would refuse it.
+    /// For each resource, why applying them in this order would refuse it.
     pub(crate) async fn dry_run(
         &self,
         caller: &Caller,
@@ -144,7 +172,8 @@ impl<'a> Planner<'a> {
     }
 
     async fn plan_all(&mut self, declarations: Vec<&'a Declaration>) -> Vec<Step<'a>> {
-        let _turn = PLANS.acquire().await; let mut steps = Vec::new();
+        let _turn = PLANS.acquire().await;
+        let mut steps = Vec::new();
         for declaration in declarations {
             let mut step = Step {
                 outcome: Outcome::new(&declaration.kind, declaration.name()),
@@ -160,7 +189,8 @@ impl<'a> Planner<'a> {
             steps.push(step);
             // Raft's heartbeats share this thread.
             tokio::task::yield_now().await;
-        } self.copy = None;
+        }
+        self.copy = None;
         steps
     }
 
@@ -241,13 +271,23 @@ impl<'a> Planner<'a> {
     }
 
     /// A renamed resource takes its port or route from the one that this apply prunes.
-fn displaced<K: Rules>(&self, spec: &K::Spec) -> Option<crate::state::Command> { let request = self.request; self.look(|state| {
-let (old, command) = K::displaced(state, spec)?;
-let is_declared = request.keep.contains(&Outcome::new(K::INFO.name, old.local()).reference()) || request.resources.iter().any(|it| Kind::named(&it.kind) == Some(K::KIND) && it.name() == old.local());
-let is_owned = state.source_of(K::KIND, &old) == self.source.as_ref();
-(request.prune && is_owned && !is_declared).then_some(command) }) }
+    fn displaced<K: Rules>(&self, spec: &K::Spec) -> Option<crate::state::Command> {
+        let request = self.request;
+        self.look(|state| {
+            let (old, command) = K::displaced(state, spec)?;
+            let is_declared = request
+                .keep
+                .contains(&Outcome::new(K::INFO.name, old.local()).reference())
+                || request
+                    .resources
+                    .iter()
+                    .any(|it| Kind::named(&it.kind) == Some(K::KIND) && it.name() == old.local());
+            let is_owned = state.source_of(K::KIND, &old) == self.source.as_ref();
+            (request.prune && is_owned && !is_declared).then_some(command)
+        })
+    }
 
-/// Returns the key of the declared resource.
+    /// Returns the key of the declared resource.
     fn declare<K: Rules>(&mut self, declaration: &Declaration) -> Result<Name> {
         if K::WRITER == AccessRole::Admin {
             self.caller.require_role(K::WRITER)?;

@@ -63,9 +63,14 @@ pub(crate) trait Rules: Stored + Sized {
     fn commands(state: &State, spec: Self::Spec, host: &Host) -> Result<Vec<Command>>;
 
     /// A kind that is newer than the released [`Command`] records its spec with these instead.
-fn changes(state: &State, spec: Self::Spec, host: &Host) -> Result<Vec<crate::state::Change>> { Ok(Self::commands(state, spec, host)?.into_iter().map(Into::into).collect()) }
+    fn changes(state: &State, spec: Self::Spec, host: &Host) -> Result<Vec<crate::state::Change>> {
+        Ok(Self::commands(state, spec, host)?
+            .into_iter()
+            .map(Into::into)
+            .collect())
+    }
 
-fn delete(
+    fn delete(
         node: &Node,
         key: Name,
         how: Deletion,

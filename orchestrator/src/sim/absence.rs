@@ -35,6 +35,11 @@ impl Absences {
         self.extend(node, Duration::from_secs(COLD_START_WAIT_S.into()));
     }
 
+    /// The node has acted for the cluster, so a cold start no longer waits for it.
+    pub(super) fn heard(&mut self, node: NodeId) {
+        self.0.entry(node).and_modify(|it| it.wait = TIMEOUT);
+    }
+
     /// The nodes whose disks may be fenced now.
     pub(super) fn overdue(&self) -> BTreeSet<NodeId> {
         let is_overdue = |it: &Absence| it.last - it.first >= it.wait && it.last.elapsed() < REJOIN;

@@ -84,7 +84,9 @@ impl Fleet {
             started: Instant::now(),
         };
         ALL.into_iter().for_each(|id| fleet.attach(play, id));
-        deploy(&play.able(), spec, 1).await;
+        // The leader would give a forwarded entry the real time, and the schedules have to start at 0.
+        let leader = play.able().voters().1.unwrap();
+        deploy(play.nodes[&leader].cluster.as_ref().unwrap(), spec, 1).await;
         sleep(Duration::from_secs(3)).await;
         fleet
     }

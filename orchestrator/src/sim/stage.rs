@@ -472,6 +472,7 @@ impl Here {
             things.blame(format!("{} was off, and nobody wants it", spec.name));
         }
         things.machines.insert(at, machine);
+        things.absences.heard(self.node);
         Ok(())
     }
 

@@ -98,7 +98,12 @@ async fn outcome(node: &Service, spec: &VmSpec, phase: &str, verb: &str) -> Stri
             .map_or(name_of(before.phase), |_| "migrating".to_owned()),
         phase
     );
-    if let Err(ApiError { status, message: cause, .. }) = request(node, spec, verb).await {
+    if let Err(ApiError {
+        status,
+        message: cause,
+        ..
+    }) = request(node, spec, verb).await
+    {
         assert!(
             status == 409 && cause.contains("`blixard "),
             "{verb} while {phase}: {cause}"

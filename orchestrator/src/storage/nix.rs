@@ -62,8 +62,10 @@ impl NixCache {
         let names = Vec::from_iter(closure.lines().map(narinfo_name));
         // Nix skips the paths whose `.narinfo` it finds.
         let mut present = store.describe(&names, stage.path()).await?;
-let stored = BTreeSet::from_iter(store.files("list", [""; 0], stage.path()).await?);
-for (name, _) in present.extract_if(.., |_, it| !stored.contains(&it.archive)) { std::fs::remove_file(stage.path().join(name))?; }
+        let stored = BTreeSet::from_iter(store.files("list", [""; 0], stage.path()).await?);
+        for (name, _) in present.extract_if(.., |_, it| !stored.contains(&it.archive)) {
+            std::fs::remove_file(stage.path().join(name))?;
+        }
         Box::pin(copy_to(&local_url(stage.path()), path)).await?;
         let all = store::read(&names, stage.path())?;
         let new = all.iter().filter(|it| !present.contains_key(it.0));

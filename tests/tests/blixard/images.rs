@@ -182,7 +182,16 @@ fn an_existing_disk_never_changes_its_image_version() -> Result<()> {
     expect(&cluster, "blixard image delete base:1", 1, "VM `a` uses");
     expect(
         &cluster,
-        &format!("blixard vm delete a --keep-disks; {latest}"),
+        &format!("blixard vm delete a --keep-disks; {latest}; blixard image delete base:1"),
+        1,
+        "VM `a` uses",
+    );
+    expect(
+        &cluster,
+        &format!(
+            "blixard vm stop a --now; blixard vm delete a --keep-disks; {}",
+            apply("image=\"base:2\"")
+        ),
         1,
         "comes from image `base:1`",
     );

@@ -1,5 +1,7 @@
 //! The suite that every kind passes.
 
+#![expect(non_snake_case, reason = "each test has the name of its kind")]
+
 use std::marker::PhantomData;
 
 use blixard_api::access::AccessRole;
@@ -88,7 +90,8 @@ impl<K: Rules> Suite<K> {
                     .parse()
                     .unwrap();
                 assert!(revision > std::mem::replace(&mut after, revision));
-                if list != json!([]) {
+                // An image is added first, and becomes ready with a second change.
+                if list != json!([]) && list[0]["is_ready"] != false {
                     return list;
                 }
             }

@@ -61,7 +61,7 @@ async fn no_key_reaches_a_node_that_cannot_decode_it() {
     api.refuses(
         "upgrade_required",
         "shop POST vms",
-        with(vm("web"), &json!({"hostname": "a__b"})),
+        with(vm("web"), &json!({"place": {"tolerates": ["a__b"]}})),
     )
     .await;
     api.refuses(

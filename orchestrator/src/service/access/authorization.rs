@@ -158,11 +158,14 @@ impl Node {
     pub(crate) async fn locate(&self, caller: &Caller, kind: Kind, name: &Name) -> Result<Name> {
         let known = self.cluster.known();
         let is_certain = known.look(|state| {
-            let named = name.qualifier().and_then(|it| it.parse().ok()); let key = state.key_for(named.as_ref().or(caller.namespace.as_ref()), kind, &name.to_local(), now_ms());
-            caller.is_peer
-                || state.tenancy.namespaces.is_empty()
-                || state.exists(kind, &key)
-                
+            let named = name.qualifier().and_then(|it| it.parse().ok());
+            let key = state.key_for(
+                named.as_ref().or(caller.namespace.as_ref()),
+                kind,
+                &name.to_local(),
+                now_ms(),
+            );
+            caller.is_peer || state.tenancy.namespaces.is_empty() || state.exists(kind, &key)
         });
         if !is_certain {
             Box::pin(self.cluster.current()).await.ok();

@@ -32,7 +32,8 @@ impl Node {
         request: TakeSnapshot,
         options: &Options,
     ) -> Result<TakeSnapshot> {
-        caller.may_change_snapshot(&request.name)?; Box::pin(self.reclaim_idle_disks(vm)).await?;
+        caller.may_change_snapshot(&request.name)?;
+        Box::pin(self.reclaim_idle_disks(vm)).await?;
         let taken = Box::pin(self.take_snapshot(vm, request, options)).await?;
         for disk in self.find_vm(vm).await?.spec.disks {
             if let Err(error) = Box::pin(self.count_snapshots(caller, &disk.name, true)).await {
@@ -50,7 +51,8 @@ impl Node {
         snapshot: &str,
         options: &Options,
     ) -> Result<()> {
-        caller.may_change_snapshot(snapshot)?; Box::pin(self.reclaim_idle_disks(vm)).await?;
+        caller.may_change_snapshot(snapshot)?;
+        Box::pin(self.reclaim_idle_disks(vm)).await?;
         Box::pin(self.delete_snapshot(vm, snapshot, options)).await?;
         for disk in self.find_vm(vm).await?.spec.disks {
             Box::pin(self.count_snapshots(caller, &disk.name, false)).await?;

@@ -276,7 +276,10 @@ impl Node {
                 .await?);
         }
         if let Some(vm) = vm.as_ref().filter(|it| it.memory.is_some())
-            && matches!(action, SnapshotAction::Create(_) | SnapshotAction::Delete(_))
+            && matches!(
+                action,
+                SnapshotAction::Create(_) | SnapshotAction::Delete(_)
+            )
         {
             Box::pin(self.reclaim_idle_disks(&vm.spec.name)).await?;
         }
@@ -449,5 +452,6 @@ fn deleted_source(state: &State, spec: &DiskSpec) -> Option<String> {
         .parse()
         .ok()
         .filter(|it| !state.exists(Kind::Volume, it) && !state.exists(Kind::Volume, &spec.name))?;
-    let deleted = state.deleted_disk(&volume, &state.home(Kind::Volume, &spec.name))?; Some(format!("{deleted}@{}", snapshot?))
+    let deleted = state.deleted_disk(&volume, &state.home(Kind::Volume, &spec.name))?;
+    Some(format!("{deleted}@{}", snapshot?))
 }

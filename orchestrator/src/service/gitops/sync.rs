@@ -78,7 +78,8 @@ async fn try_run(node: &Node, status: &GitStatus, sync: &mut GitSync) -> Result<
         plan = apply.plan().await?;
     }
     sync.drift = drift(&plan);
-    check(&plan, source, &head)?; known.look(|state| check_not_duplicated(state, &plan, status))?;
+    check(&plan, source, &head)?;
+    known.look(|state| check_not_duplicated(state, &plan, status))?;
     let is_due = sync.revision != sync.head || source.self_heal || status.requested > sync.handled;
     let writes = plan.extract_if(.., |it| {
         it.action != Action::Keep && (is_due || matches!(it.action, Action::None | Action::Prune))
@@ -206,13 +207,23 @@ fn check(outcomes: &[Outcome], source: &GitSource, head: &str) -> Result<()> {
 
 /// Before schema 11, a source without a namespace could manage a team's resources. It must not create them again in `default`.
 fn check_not_duplicated(state: &State, plan: &[Outcome], status: &GitStatus) -> Result<()> {
-let managed = plan.iter().filter(|it| status.source.namespace.is_none() && status.sync.managed.contains(&it.reference()));
-for (kind, key) in managed.filter_map(|it| Some((Kind::named(&it.kind)?, it.name.parse().ok()?))) {
-let own = state.key_for(None, kind, &key, crate::clock::now_ms());
-if state.exists(kind, &key) && !state.exists(kind, &own) && state.source_of(kind, &own).is_none() {
-let namespace = state.namespace_of(kind, &key);
-return Err(format!("{kind} `{key}` is in namespace `{namespace}`; move its declaration to a source with --namespace {namespace}").into());
-} } Ok(()) }
+    let managed = plan.iter().filter(|it| {
+        status.source.namespace.is_none() && status.sync.managed.contains(&it.reference())
+    });
+    for (kind, key) in
+        managed.filter_map(|it| Some((Kind::named(&it.kind)?, it.name.parse().ok()?)))
+    {
+        let own = state.key_for(None, kind, &key, crate::clock::now_ms());
+        if state.exists(kind, &key)
+            && !state.exists(kind, &own)
+            && state.source_of(kind, &own).is_none()
+        {
+            let namespace = state.namespace_of(kind, &key);
+            return Err(format!("{kind} `{key}` is in namespace `{namespace}`; move its declaration to a source with --namespace {namespace}").into());
+        }
+    }
+    Ok(())
+}
 
 fn drift(plan: &[Outcome]) -> Vec<String> {
     let changed = plan

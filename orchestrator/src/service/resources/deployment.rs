@@ -45,9 +45,14 @@ impl Rules for kinds::Deployment {
         super::vm::visit_uses(&mut spec.template, visit);
     }
 
-    fn complete(state: &State, spec: &mut Self::Spec, written: Option<&serde_json::Value>) { let old = written.and(Self::current(state, &spec.name)).map(|it| it.template); super::vm::keep_line_ends(old.as_deref(), &mut spec.template); }
+    fn complete(state: &State, spec: &mut Self::Spec, written: Option<&serde_json::Value>) {
+        let old = written
+            .and(Self::current(state, &spec.name))
+            .map(|it| it.template);
+        super::vm::keep_line_ends(old.as_deref(), &mut spec.template);
+    }
 
-fn footprint(state: &State, spec: &Self::Spec) -> Footprint {
+    fn footprint(state: &State, spec: &Self::Spec) -> Footprint {
         // A replica's disks are always new, so they are checked under names that no volume can have.
         let mut replica = (*spec.template).clone();
         replica

@@ -51,8 +51,12 @@ impl Rules for kinds::Gitops {
             .secret
             .as_mut()
             .filter(|it| !state.exists(Kind::Secret, it))
-            { let kept = Self::current(state, &spec.name).and_then(|it| it.secret).filter(|it| it.local() == secret.local());
-*secret = kept.unwrap_or_else(|| state.key_for(None, Kind::Secret, &secret.to_local(), now_ms()));
+        {
+            let kept = Self::current(state, &spec.name)
+                .and_then(|it| it.secret)
+                .filter(|it| it.local() == secret.local());
+            *secret = kept
+                .unwrap_or_else(|| state.key_for(None, Kind::Secret, &secret.to_local(), now_ms()));
         }
     }
 

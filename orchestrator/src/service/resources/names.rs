@@ -71,7 +71,8 @@ impl Caller {
         };
         let is_managed = || {
             name.qualifier().is_none()
-                && (state.exists(kind, &key) || state.deleted_disk(&key, &state.home(kind, &key)).is_some())
+                && (state.exists(kind, &key)
+                    || state.deleted_disk(&key, &state.home(kind, &key)).is_some())
         };
         if self.is_peer || link == Link::Forks && self.is_admin() && !is_managed() {
             Ok(name.clone())

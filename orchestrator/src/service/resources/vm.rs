@@ -66,7 +66,11 @@ impl Rules for kinds::Vm {
     }
 
     fn complete(state: &State, spec: &mut Self::Spec, written: Option<&Value>) {
-        keep_line_ends(written.and(Self::current(state, &spec.spec.name)).as_ref(), spec); let existing = state
+        keep_line_ends(
+            written.and(Self::current(state, &spec.spec.name)).as_ref(),
+            spec,
+        );
+        let existing = state
             .vms
             .get(&spec.spec.name)
             .map_or(&[][..], |it| &it.spec.disks);
@@ -211,8 +215,11 @@ pub(super) fn visit_uses(VmDefinition { spec, settings }: &mut VmDefinition, vis
 
 /// Earlier versions stored a file's CRLF line ends. That difference alone must not reboot a VM.
 pub(super) fn keep_line_ends(old: Option<&VmDefinition>, new: &mut VmDefinition) {
-let stored = old.and_then(|it| it.settings.user_data.as_ref());
-if stored.map(|it| it.replace("\r\n", "\n")) == new.settings.user_data { new.settings.user_data = stored.cloned(); } }
+    let stored = old.and_then(|it| it.settings.user_data.as_ref());
+    if stored.map(|it| it.replace("\r\n", "\n")) == new.settings.user_data {
+        new.settings.user_data = stored.cloned();
+    }
+}
 
 fn source_name(disk: &DiskSpec) -> Option<String> {
     let mut disk = disk.clone();

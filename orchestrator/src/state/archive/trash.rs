@@ -79,12 +79,15 @@ impl State {
 
     /// The newest deleted disk of this name that still has its export, under its name for the storage driver.
     pub(crate) fn deleted_disk(&self, name: &Name, namespace: &Name) -> Option<Name> {
-        let mut deleted = self
-            .archive
-            .held
-            .iter()
-            .rev()
-            .filter(|it| it.1.origin.is_none() && it.1.saved.namespace.as_ref().is_none_or(|it| it == namespace));
+        let mut deleted = self.archive.held.iter().rev().filter(|it| {
+            it.1.origin.is_none()
+                && it
+                    .1
+                    .saved
+                    .namespace
+                    .as_ref()
+                    .is_none_or(|it| it == namespace)
+        });
         deleted.find_map(|(id, held)| {
             let index = held.saved.disks.iter().position(|it| *it.name == *name)?;
             Some(archived_disk(*id, index))
