@@ -91,6 +91,13 @@ pub struct ClusterSettings {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     #[schema(value_type = Vec<String>)]
     pub team_subnets: Vec<ipnet::Ipv4Net>,
+    /// Nodes offer this much more memory than they have. One that runs short ends idle timeouts early.
+    #[serde(skip_serializing_if = "is_default")]
+    pub memory_overcommit_percent: u32,
+}
+
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
 }
 
 impl Default for ClusterSettings {
@@ -101,6 +108,7 @@ impl Default for ClusterSettings {
             trash_s: 24 * 60 * 60,
             cpu_model: None,
             team_subnets: Vec::new(),
+            memory_overcommit_percent: 0,
         }
     }
 }
@@ -112,6 +120,8 @@ impl ClusterSettings {
             Err("the node timeout must be from 6 seconds to 1 hour")
         } else if self.cold_start_wait_s > 86_400 {
             Err("the wait after a cold start must be at most 1 day")
+        } else if self.memory_overcommit_percent > 1000 {
+            Err("the memory overcommit must be at most 1000 percent")
         } else if self.team_subnets.len() > 64 {
             Err("grant teams at most 64 ranges")
         } else if self.trash_s > 365 * 86_400 {

@@ -11,6 +11,7 @@ pub mod guard;
 pub(crate) mod holds;
 pub mod idle;
 mod images;
+pub(crate) mod memory_volume;
 pub(crate) mod migration;
 pub mod plan;
 mod rbd_fencing;
@@ -29,6 +30,7 @@ use tokio::time::Instant;
 
 use crate::cluster::raft::{AskError, Cluster};
 use crate::hypervisor::{Hypervisor, HypervisorError, Status, VmInstance};
+use crate::memory::Paging;
 use crate::state::{
     Cause, Change, Command, FailoverChange, Found, Phase, Refused, State, Vm, Wanted,
 };
@@ -509,7 +511,17 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
             .observe(started.elapsed().as_secs_f64());
         let name = &vm.spec.name;
         self.report(name, generation, Found::Running).await?;
-        self.forget_memory(vm, generation).await;
+        let instance = VmInstance {
+            name: name.clone(),
+            generation,
+            status: Status::Runs,
+        };
+        if !matches!(
+            self.hypervisor.paging(&instance),
+            Ok(Paging::Mapped(_)) | Err(_)
+        ) {
+            self.forget_memory(vm, generation).await;
+        }
         Ok(())
     }
 
@@ -566,7 +578,11 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
                 tracing::info!(machine = %vm.spec.name, %error, "skipping the drain: this node has nothing to publish");
                 Ok(())
             }
-            drained => drained.map(drop),
+            drained => {
+                drained?;
+                self.forget_memory(vm, generation).await;
+                Ok(())
+            }
         }
     }
 

@@ -42,6 +42,9 @@ struct Arguments {
     /// Supervise the VM that has this PID file
     #[arg(long, value_name = "FILE", hide = true)]
     supervise: Option<PathBuf>,
+    /// Serve the memory image that has this directory
+    #[arg(long, value_name = "DIR", hide = true)]
+    pager: Option<PathBuf>,
     /// Stop, together with GlideFS, when the parent process exits
     #[arg(long, hide = true)]
     temporary: bool,
@@ -49,7 +52,7 @@ struct Arguments {
     #[arg(
         long,
         env = "BLIXARD_LOG",
-        default_value = "info,openraft=error,openraft::replication=off,openraft::core::raft_core=off"
+        default_value = "info,fuser=error,openraft=error,openraft::replication=off,openraft::core::raft_core=off"
     )]
     log: String,
 }
@@ -81,6 +84,9 @@ fn raise_files_max() {
 }
 
 fn run(arguments: Arguments) -> anyhow::Result<()> {
+    if let Some(directory) = &arguments.pager {
+        return Ok(crate::memory::pager::process::run(directory)?);
+    }
     if let Some(folder) = &arguments.guard {
         let mut runtime = tokio::runtime::Builder::new_current_thread();
         let runtime = runtime.enable_all().build()?;

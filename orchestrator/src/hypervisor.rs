@@ -21,6 +21,8 @@ use blixard_api::definition::{Firmware, Hardware};
 use blixard_api::model::{Generation, Name, VmSpec};
 use tokio::io::{AsyncRead, AsyncWrite};
 
+use crate::memory::{Capture, Paging};
+
 /// A VM process on this node, possibly started by an earlier daemon.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct VmInstance {
@@ -95,6 +97,10 @@ pub struct Devices {
     pub(crate) blockdevs: std::collections::BTreeMap<Name, serde_json::Value>,
     /// The export of each disk, where it has another name.
     pub(crate) exports: std::collections::BTreeMap<Name, Name>,
+    /// The RAM of an incoming instance, which then waits only for its device state.
+    pub(crate) image: Option<Box<crate::memory::pager::Image>>,
+    /// An incoming instance may have one although its source had none, but not the other way round.
+    pub(crate) has_balloon: bool,
 }
 
 impl Devices {
@@ -253,6 +259,15 @@ pub trait Hypervisor {
     /// Connects to an instance from [`Hypervisor::receive`], to send it its memory.
     async fn connect_migration(&self, _name: &Name, _generation: Generation) -> io::Result<Stream> {
         Err(io::ErrorKind::Unsupported.into())
+    }
+
+    fn paging(&self, _instance: &VmInstance) -> io::Result<Paging> {
+        Ok(Paging::Stream("its hypervisor cannot save by pages"))
+    }
+
+    /// For a paused instance whose [`Hypervisor::paging`] is not a stream.
+    async fn capture(&self, _instance: &VmInstance) -> Result<Capture, HypervisorError> {
+        Err(io::Error::from(io::ErrorKind::Unsupported).into())
     }
 
     /// Why the guest has halted although its hypervisor process runs, if the driver can tell.

@@ -29,6 +29,7 @@ pub mod daemon;
 mod functions;
 mod guest;
 pub mod hypervisor;
+pub mod memory;
 mod metrics;
 mod network;
 mod program;

@@ -16,6 +16,7 @@ mod host;
 #[path = "../../tests/src/linear.rs"]
 #[expect(unreachable_pub, reason = "tests of real processes have it too")]
 mod linear;
+mod memory;
 mod net;
 mod outages;
 mod stage;

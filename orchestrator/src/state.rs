@@ -15,6 +15,7 @@
 mod archive;
 mod ceph;
 mod change;
+mod checkpoints;
 mod command;
 mod deployments;
 mod disks;
@@ -63,6 +64,7 @@ use blixard_api::network::{IngressSpec, ServiceSpec};
 pub(crate) use ceph::Assignment;
 pub use ceph::{CephAccess, CephChange};
 pub(crate) use change::{Change, Entry};
+pub(crate) use checkpoints::{Checkpoint, CheckpointChange};
 pub use command::Define;
 pub use command::{Command, Found, Moving, Request};
 pub use deployments::{DeploymentChange, RolloutStep};
@@ -166,6 +168,12 @@ pub struct State {
     pub(crate) owners: Box<owners::Owners>,
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) ledger: Box<usage::Ledger>,
+    /// By VM and name.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) checkpoints: BTreeMap<Name, BTreeMap<String, Checkpoint>>,
+    /// The part of each node's memory that exists only by overcommit.
+    #[serde(default, skip_serializing_if = "is_default")]
+    overcommit_mb: BTreeMap<NodeId, u64>,
     #[serde(skip)]
     index: Index,
 }
@@ -360,6 +368,8 @@ impl Default for State {
             latest_ms: 0,
             owners: Box::default(),
             ledger: Box::default(),
+            checkpoints: BTreeMap::new(),
+            overcommit_mb: BTreeMap::new(),
             index: Index::default(),
         }
     }

@@ -22,6 +22,8 @@ use tokio::io::{AsyncRead, AsyncWrite};
 
 use blixard_api::model::{DiskSpec, Generation, Name};
 
+use crate::memory::Writes;
+
 /// A failed disk operation.
 #[derive(Debug, thiserror::Error)]
 #[error("disk `{disk}`: {why}")]
@@ -89,6 +91,11 @@ pub trait Storage {
         bytes: u64,
         into: impl AsyncWrite + Unpin + Send,
     ) -> Result<(), DiskError>;
+
+    /// Applies the writes to an open disk in order. The iterator may block.
+    async fn patch(&self, disk: &Name, _writes: Writes) -> Result<(), DiskError> {
+        Err(glidefs::broken(disk, &unsupported()))
+    }
 
     /// The NBD socket through which VMs reach their disks.
     fn socket(&self) -> &Path;

@@ -167,12 +167,19 @@ const ORCHESTRATOR: &Layers = &[
     ("tasks", &[]),
     ("metrics", &[]),
     ("program", &[]),
-    ("hypervisor", &["program", "tasks"]),
+    ("memory", &[]),
+    ("hypervisor", &["memory", "program", "tasks"]),
     ("state", &["controllers", "scheduler"]),
     ("scheduler", &["controllers", "state"]),
-    ("storage", &["clock", "hypervisor", "program", "scheduler"]),
+    (
+        "storage",
+        &["memory", "clock", "hypervisor", "program", "scheduler"],
+    ),
     ("cluster", &["clock", "program", "scheduler", "state"]),
-    ("ceph", &["clock", "cluster", "program", "state", "storage"]),
+    (
+        "ceph",
+        &["memory", "clock", "cluster", "program", "state", "storage"],
+    ),
     (
         "network",
         &["cluster", "hypervisor", "program", "state", "tasks"],
@@ -191,6 +198,7 @@ const ORCHESTRATOR: &Layers = &[
     (
         "agent",
         &[
+            "memory",
             "cluster",
             "guest",
             "hypervisor",
@@ -220,6 +228,7 @@ const ORCHESTRATOR: &Layers = &[
     (
         "service",
         &[
+            "memory",
             "agent",
             "ceph",
             "clock",
@@ -267,7 +276,7 @@ const ORCHESTRATOR: &Layers = &[
             "storage",
         ],
     ),
-    ("cli", &["daemon"]),
+    ("cli", &["memory", "daemon"]),
 ];
 /// Files that stand above the modules.
 const ROOTS: [&str; 5] = ["lib.rs", "main.rs", "compat.rs", "sim.rs", "sim/"];

@@ -28,6 +28,9 @@ pub(crate) struct Arguments {
     /// Ranges in which teams may choose subnets, besides 10.208.0.0/12; without a value, no others
     #[arg(long, value_name = "CIDR", value_delimiter = ',', num_args = 0..)]
     team_subnets: Option<Vec<ipnet::Ipv4Net>>,
+    /// Nodes offer this much more memory than they have, and end idle timeouts early when they run short (initially 0)
+    #[arg(long, value_name = "PERCENT")]
+    memory_overcommit: Option<u32>,
 }
 
 impl Arguments {
@@ -60,6 +63,13 @@ impl Arguments {
         table.row([
             "team-subnets".to_owned(),
             Vec::from_iter(settings.team_subnets.iter().map(ToString::to_string)).join(","),
+        ]);
+        settings.memory_overcommit_percent = self
+            .memory_overcommit
+            .unwrap_or(settings.memory_overcommit_percent);
+        table.row([
+            "memory-overcommit".to_owned(),
+            format!("{}%", settings.memory_overcommit_percent),
         ]);
         if settings != before {
             context

@@ -2,6 +2,7 @@
 
 mod create;
 mod export_flake;
+mod fork;
 mod settings;
 mod update;
 
@@ -91,8 +92,8 @@ pub(crate) enum Command {
     Failover(Failover),
     /// Create a VM from copy-on-write forks of another VM's disks
     #[command(visible_aliases = ["copy", "clone"], after_help = "Example:\n  blixard vm fork web web-2 --snapshot v1")]
-    Fork(Fork),
-    /// Create, list and delete VM snapshots
+    Fork(fork::Fork),
+    /// Create, list, restore and delete VM snapshots
     #[command(
         subcommand,
         after_help = "Example:\n  blixard vm snapshot create web v1"
@@ -126,20 +127,6 @@ pub(crate) enum Command {
     /// Connect standard input and output to a TCP port of a VM
     #[command(after_help = "Example:\n  blixard vm connect db 22")]
     Connect(guest::Connect),
-}
-
-#[derive(Debug, Args)]
-pub(crate) struct Fork {
-    name: Name,
-    new: Name,
-    /// Fork this snapshot instead of the current disks
-    #[arg(long, value_name = "SNAPSHOT")]
-    snapshot: Option<String>,
-    /// Also fork the memory, so that the new VM continues instead of booting; a running VM is suspended meanwhile
-    #[arg(long, conflicts_with = "snapshot")]
-    with_memory: bool,
-    #[command(flatten)]
-    wait: Wait,
 }
 
 #[derive(Debug, Args)]
@@ -247,7 +234,7 @@ pub(crate) async fn run(context: &Context, command: Command) -> Ended {
             .await?
         }
         Command::Failover(arguments) => Box::pin(fail_over(context, arguments)).await?,
-        Command::Fork(arguments) => return Box::pin(fork(context, arguments)).await,
+        Command::Fork(arguments) => return Box::pin(arguments.run(context)).await,
     };
     wait::report(context, &named.name, goal, named.wait).await
 }
@@ -286,42 +273,6 @@ async fn cancel_migration(context: &Context, named: Named) -> Result<Named, Clie
         )
         .await
         .map(|_| named)
-}
-
-async fn fork(
-    context: &Context,
-    Fork {
-        name,
-        new,
-        snapshot,
-        with_memory,
-        wait,
-    }: Fork,
-) -> Ended {
-    let context = &locate(context, &name).await?;
-    let suspends = with_memory && look(context, &name, None).await?.wanted != Wanted::Suspended;
-    if suspends {
-        post(context, &name, "want", json!({"wanted": Wanted::Suspended})).await?;
-    }
-    let forked = async {
-        if with_memory {
-            wait::until(context, &name, Goal::State(Wanted::Suspended), wait).await?;
-        }
-        post(
-            context,
-            &name,
-            "fork",
-            json!({"name": new, "snapshot": snapshot, "with_memory": with_memory}),
-        )
-        .await?;
-        Ended::Ok(())
-    }
-    .await;
-    if suspends {
-        post(context, &name, "want", json!({"wanted": Wanted::Running})).await?;
-    }
-    forked?;
-    wait::report(context, &new, Goal::State(Wanted::Running), wait).await
 }
 
 /// The context in the namespace of the VM.

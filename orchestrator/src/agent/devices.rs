@@ -9,6 +9,8 @@ use super::{Agent, StepError};
 use crate::cluster::raft::AskError;
 use crate::guest::cloud_init;
 use crate::hypervisor::{Devices, Hypervisor, HypervisorError};
+use crate::memory::image::Header;
+use crate::memory::pager::Image;
 use crate::state::{Command, GuestReport, State, Vm};
 use crate::storage::Storage;
 
@@ -68,10 +70,22 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         &self,
         vm: &Vm,
         generation: Generation,
+        image: Option<Header>,
     ) -> Result<(), StepError> {
         let mut devices = self
             .devices(vm, generation, vm.guest.hardware.clone())
             .await?;
+        devices.image = image.map(|header| {
+            Box::new(Image {
+                header,
+                export: self
+                    .cluster
+                    .known()
+                    .look(|state| state.export(&vm.spec.name.of_memory()))
+                    .into(),
+                server: self.disks.socket().to_owned(),
+            })
+        });
         Box::pin(self.add_ceph_volumes(vm, &mut devices)).await?;
         self.hypervisor
             .receive_with(&vm.spec, generation, &devices)
@@ -137,6 +151,8 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
                     .map(|it| (it.name.clone(), state.export(&it.name)))
                     .collect()
             }),
+            has_balloon: vm.guest.settings.shares.is_empty()
+                && self.cluster.known().look(|state| state.schema >= 11),
             ..Devices::default()
         };
         for share in &vm.guest.settings.shares {

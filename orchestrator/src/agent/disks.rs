@@ -2,10 +2,12 @@
 
 use blixard_api::model::{DiskSpec, Generation, Name};
 
+use super::memory_volume::MemoryVolume;
 use super::suspend::Cuts;
 use super::{Agent, StepError};
 use crate::cluster::raft::AskError;
 use crate::hypervisor::Hypervisor;
+use crate::state::Wanted;
 use crate::state::{ArchiveChange, Command, Found, Kind, Vm};
 use crate::storage::{DiskError, Storage, has_backups};
 
@@ -208,13 +210,24 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         }
     }
 
-    /// Purges the VM's memory image, unless it is a part of a backup.
+    /// Purges the VM's memory image, unless it is a part of a backup. Checkpoints last as long as the VM.
     pub(super) async fn discard_memory(
         &self,
         vm: &Vm,
         generation: Generation,
     ) -> Result<(), StepError> {
         let memory = vm.spec.name.of_memory();
+        if vm.wanted != Wanted::Deleted
+            && self
+                .cluster
+                .current()
+                .await?
+                .look(|state| state.checkpoints.contains_key(&vm.spec.name))
+            && self.disks.find(&memory).await?.is_some()
+        {
+            self.open_disk(vm, &memory, generation).await?;
+            return Ok(Box::pin(MemoryVolume::of(&self.disks, &vm.spec).erase()).await?);
+        }
         let export = self.cluster.known().look(|state| state.export(&memory));
         if self
             .cluster

@@ -9,6 +9,7 @@ use tokio::time::Instant;
 
 use crate::cluster::raft::{AskError, Cluster};
 use crate::hypervisor::{Activity, Hypervisor, Status, VmInstance};
+use crate::state::State;
 use crate::state::{Command, Phase, Vm, Wanted};
 
 const LOOK_EVERY: Duration = Duration::from_secs(1);
@@ -77,6 +78,7 @@ pub(crate) async fn watch_except(
         watched.retain(|name, _| {
             !active.contains(name) && candidates.iter().any(|(it, _)| it.name == *name)
         });
+        let mut idlest = None::<(Duration, VmInstance)>;
         for (machine, after) in candidates {
             // One that cannot say what it does is not idle.
             let Ok(seen) = hypervisor.activity(&machine).await else {
@@ -89,13 +91,49 @@ pub(crate) async fn watch_except(
             if known.generation != generation {
                 *known = Watch::new(generation, now, seen);
             }
-            if known.look(now, seen) >= after {
+            let idle = known.look(now, seen);
+            if idle >= after {
                 watched.remove(&machine.name);
                 rest(cluster, hypervisor, machine).await;
+            } else if idle > idlest.as_ref().map_or(SPAN, |it| it.0) {
+                idlest = Some((idle, machine));
             }
+        }
+        // One at a time: a VM frees its memory only once it has stopped.
+        let may_relieve = |state: &State| {
+            state.health.settings.memory_overcommit_percent > 0
+                && state.on(cluster.me).all(|it| it.phase != Phase::Stopping)
+        };
+        if let Some((_, instance)) = idlest
+            && cluster.known().look(may_relieve)
+            && is_short_of_memory(&std::fs::read_to_string("/proc/meminfo").unwrap_or_default())
+        {
+            cluster
+                .warn(
+                    &instance.name,
+                    "its node is short of memory, so its idle timeout ends early".to_owned(),
+                )
+                .await;
+            rest(cluster, hypervisor, instance).await;
         }
         tokio::time::sleep(LOOK_EVERY).await;
     }
+}
+
+/// Less than a tenth is available.
+fn is_short_of_memory(meminfo: &str) -> bool {
+    let field = |name| {
+        meminfo.lines().find_map(|it| {
+            it.strip_prefix(name)?
+                .split_whitespace()
+                .next()?
+                .parse::<u64>()
+                .ok()
+        })
+    };
+    field("MemAvailable:")
+        .zip(field("MemTotal:"))
+        .is_some_and(|(available, total)| available < total / 10)
 }
 
 /// One that runs here undisturbed, and may rest after so long.

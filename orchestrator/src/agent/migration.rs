@@ -59,7 +59,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
             for disk in &vm.spec.disks {
                 self.prepare_disk(vm, &disk.name).await?;
             }
-            Box::pin(self.start_incoming(vm, moves.to.generation)).await
+            Box::pin(self.start_incoming(vm, moves.to.generation, None)).await
         };
         if let Err(error) = prepared.await {
             let why = error.to_string();

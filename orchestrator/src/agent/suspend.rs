@@ -15,22 +15,18 @@ use std::time::Duration;
 use blixard_api::model::{DiskSpec, Generation, Name};
 use futures_util::future::{join, try_join};
 
+use super::memory_volume::{self, MemoryVolume, PIPE_BYTES};
 use super::{Agent, StepError};
 use crate::cluster::raft::AskError;
 use crate::hypervisor::{Hypervisor, HypervisorError, Status, VmInstance};
+use crate::memory::Paging;
 use crate::state::{Command, Found, Memory, Refused, State, Vm, Wanted};
 use crate::storage::Storage;
 
-/// Buffer size between QEMU and the memory volume.
-const PIPE_BYTES: usize = 1 << 20;
-/// Downtime limit for the final part of the memory transfer.
-const SEND_TIME: Duration = Duration::from_secs(1);
 /// Attempts to load saved memory. The backoff totals half a minute, to outlast a short store outage. The VM then boots,
 /// because unreadable memory would otherwise keep it down forever.
 const LOADS_MAX: u32 = 7;
 const LOAD_PAUSE: Duration = Duration::from_millis(500);
-/// Extra volume space for overhead such as device state. Unwritten space costs nothing.
-const MORE_MB: u64 = 512;
 
 /// Each disk's cut when it was opened. `None` if the disk has writes that are in no cut yet.
 pub(super) type Cuts = BTreeMap<Name, Option<u64>>;
@@ -88,7 +84,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
             self.still_ours()?;
             self.hypervisor.resume(machine).await?;
         }
-        // Do not delay the VM for cleanup. The memory volume is deleted before the next suspend or with the VM.
+        // Do not delay the VM for cleanup. The next suspend overwrites what this one wrote.
         Ok(())
     }
 
@@ -98,40 +94,28 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         machine: &VmInstance,
         generation: Generation,
     ) -> Result<Memory, StepError> {
-        let name = vm.spec.name.of_memory();
-        // Delete any volume left by an earlier suspend.
-        Box::pin(self.discard_memory(vm, generation)).await?;
-        let size_mb = vm.spec.memory_mb.saturating_add(MORE_MB);
-        let volume = DiskSpec {
-            name: name.clone(),
-            size_gb: size_mb as f64 / 1024.0,
-            from: None,
-            limits: None,
-        };
-        self.disks.make(&volume).await?;
-        self.disks.open(&name, generation).await?;
+        let volume = MemoryVolume::of(&self.disks, &vm.spec);
+        let _hold = self.holds.acquire(&volume.name).await;
+        let paging = memory_volume::paging(&self.cluster, &self.hypervisor, machine)?;
+        if !matches!(paging, Paging::Mapped(_)) {
+            Box::pin(self.discard_memory(vm, generation)).await?;
+        }
+        Box::pin(volume.prepare(&paging, generation)).await?;
+        if let Paging::Stream(why) = paging {
+            self.note(vm, generation, format!("saving its whole memory: {why}"))
+                .await;
+        }
         // Publish most disk data while the VM still runs.
         self.drain(vm).await?;
         // Pause first, or the transfer might never converge for a guest that keeps dirtying memory.
         self.hypervisor.pause(machine).await?;
-        let (theirs, ours) = tokio::io::duplex(PIPE_BYTES);
-        let sent = async {
-            // The VM is already paused.
-            self.hypervisor.send(machine, theirs, SEND_TIME).await?;
-            Ok(self.hypervisor.finish_sending(machine).await?)
-        };
-        let written = async { Ok::<_, StepError>(self.disks.write(&name, ours).await?) };
-        // If either fails, the other one would wait for ever.
-        let (bytes, ()) = try_join(written, sent).await?;
-        self.disks.drain(&name).await?;
-        self.drain(vm).await?;
-        let mut cuts = BTreeMap::new();
-        for disk in &vm.spec.disks {
-            let cut = self.disks.cut(&disk.name).await?;
-            let writes = || HypervisorError(format!("disk `{}` is still being written", disk.name));
-            cuts.insert(disk.name.clone(), cut.ok_or_else(writes)?);
+        let (bytes, header) = Box::pin(volume.write(&self.hypervisor, machine, &paging)).await?;
+        self.disks.drain(&volume.name).await?;
+        if let Some(header) = header {
+            volume.seal(&header).await?;
         }
-        Ok(Memory { bytes, cuts })
+        self.drain(vm).await?;
+        volume.with_cuts(bytes).await
     }
 
     /// Releases or deletes the memory volume, and returns whether the VM is suspended or asleep.
@@ -141,6 +125,10 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         generation: Generation,
     ) -> Result<Found, StepError> {
         if vm.wanted == Wanted::Suspended && vm.memory.is_some() {
+            // After a failure, the next suspend removes them.
+            Box::pin(MemoryVolume::of(&self.disks, &vm.spec).keep_newest_image())
+                .await
+                .ok();
             self.disks.release(&vm.spec.name.of_memory()).await?;
             return Ok(Found::Suspended);
         }
@@ -252,8 +240,14 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
 
     async fn load(&self, vm: &Vm, machine: &VmInstance, memory: &Memory) -> Result<(), StepError> {
         let name = vm.spec.name.of_memory();
-        self.disks.open(&name, machine.generation).await?;
-        self.start_incoming(vm, machine.generation).await?;
+        Box::pin(self.open_disk(vm, &name, machine.generation)).await?;
+        let volume = MemoryVolume::of(&self.disks, &vm.spec);
+        if let Some((header, state)) = Box::pin(volume.read_image()).await? {
+            volume.seal(&header).await?;
+            Box::pin(self.start_incoming(vm, machine.generation, Some(header))).await?;
+            return Ok(self.hypervisor.recall(machine, &state[..]).await?);
+        }
+        Box::pin(self.start_incoming(vm, machine.generation, None)).await?;
         let (theirs, ours) = tokio::io::duplex(PIPE_BYTES);
         let read = self.disks.read(&name, memory.bytes, theirs);
         let (read, runs) = join(read, self.hypervisor.recall(machine, ours)).await;
@@ -266,10 +260,11 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
 
     /// Deletes the obsolete memory volume. On failure it is deleted before the next suspend or with the VM.
     pub(super) async fn forget_memory(&self, vm: &Vm, generation: Generation) {
-        if vm.memory.is_none() {
+        if vm.memory.is_none() && !vm.guest.has_memory_volume {
             return;
         }
         let name = vm.spec.name.of_memory();
+        let _hold = self.holds.acquire(&name).await;
         if let Err(error) = Box::pin(self.discard_memory(vm, generation)).await {
             tracing::warn!(volume = %name, %error, "cannot delete an obsolete memory volume; it is deleted before the next suspend or with the VM. To delete it now, run `glidefs export delete VOLUME --purge`");
         }

@@ -145,9 +145,10 @@ fn is_used(state: &State, export: &Name) -> bool {
     let mut parts = export.as_str().split('.').map(str::parse::<Name>);
     match (parts.next(), parts.next()) {
         (Some(Ok(kind)), Some(Ok(id))) if kind.as_str() == "image" => state.image(&id).is_some(),
-        (Some(Ok(vm)), Some(Ok(part))) if part.as_str() == "memory" => {
-            state.vms.get(&vm).is_some_and(|it| it.memory.is_some())
-        }
+        (Some(Ok(vm)), Some(Ok(part))) if part.as_str() == "memory" => state
+            .vms
+            .get(&vm)
+            .is_some_and(|it| it.memory.is_some() || it.guest.has_memory_volume),
         (Some(Ok(disk)), _) => state.volume(&disk).is_ok() && state.export(&disk) == *export,
         _ => false,
     }

@@ -20,6 +20,7 @@ use tokio::sync::Semaphore;
 
 use super::{Ceph, Image};
 use crate::cluster::raft::Cluster;
+use crate::memory::Writes;
 use crate::state::{ArchiveChange, ResourceError};
 use crate::storage::{DiskError, ExistingDisk, GlideFs, Storage};
 
@@ -292,6 +293,10 @@ impl Storage for Volumes {
         into: impl AsyncWrite + Unpin + Send,
     ) -> Result<(), DiskError> {
         self.glidefs.read(&self.export(disk), bytes, into).await
+    }
+
+    async fn patch(&self, disk: &Name, writes: Writes) -> Result<(), DiskError> {
+        self.glidefs.patch(&self.export(disk), writes).await
     }
 
     fn socket(&self) -> &Path {

@@ -22,6 +22,7 @@ use super::{
     Activity, Capabilities, Devices, Fencing, Hypervisor, HypervisorError, Instance, VmInstance,
     sandbox, shares,
 };
+use crate::memory::{Capture, Paging};
 use crate::program;
 
 /// The oldest versions that the drivers work with.
@@ -300,6 +301,17 @@ impl Hypervisor for Drivers {
         self.layout(name, generation)
             .console_log_from(name, generation, offset)
             .await
+    }
+
+    fn paging(&self, vm: &VmInstance) -> io::Result<Paging> {
+        match self.runner.has(&vm.name, vm.generation) {
+            true => Ok(Paging::Stream("only QEMU saves by pages")),
+            false => self.qemu.paging(vm),
+        }
+    }
+
+    async fn capture(&self, vm: &VmInstance) -> Result<Capture> {
+        self.qemu.capture(vm).await
     }
 
     fn guest_failure(&self, vm: &VmInstance) -> Option<String> {

@@ -5,10 +5,12 @@
 
 pub(crate) mod clones;
 mod command_line;
+mod device_state;
 pub(crate) mod fencing;
 mod files;
 mod firewall;
 mod migration;
+mod pages;
 mod ports;
 mod probe;
 
@@ -26,6 +28,7 @@ use super::{
     Activity, Capabilities, Devices, Hypervisor, HypervisorError, Status, VmInstance, boot_failure,
     log, process, qmp, sandbox, shares, socket,
 };
+use crate::memory::{Capture, Paging};
 pub use blixard_api::config::Accelerator;
 use blixard_api::definition::Hardware;
 pub(super) use command_line::{CLOUD_INIT, nbd_blockdev};
@@ -174,6 +177,9 @@ impl Qemu {
     ) -> Result<(), HypervisorError> {
         let folder = self.prepare(spec, generation, devices)?;
         let servers = Box::pin(shares::serve(&devices.shares, &folder)).await?;
+        if let Some(image) = &devices.image {
+            Box::pin(self.map_image(image, &folder)).await?;
+        }
         self.launch(Machine {
             spec,
             devices,
@@ -187,6 +193,7 @@ impl Qemu {
         })
         .await?;
         servers.keep_running();
+        std::fs::remove_file(folder.join(pages::RAM_FILE)).ok();
         let held = process::of(&folder).and_then(|pid| {
             pid.map_or(Ok(()), |pid| {
                 sandbox::hold(pid, &folder, (spec.resources(), self.accelerator))
@@ -204,9 +211,13 @@ impl Qemu {
         // Socket paths are relative, because absolute paths may exceed the kernel's limit.
         command.current_dir(machine.folder);
         command.args(machine.arguments());
-        let program = self.program.clone();
+        let (program, is_mapped) = (self.program.clone(), machine.devices.image.is_some());
         // QEMU daemonizes once it is initialized, or exits with an error message.
-        let started = tokio::task::spawn_blocking(move || command.output()).await;
+        let started = tokio::task::spawn_blocking(move || match is_mapped {
+            true => pages::run_without_huge_pages(&mut command),
+            false => command.output(),
+        })
+        .await;
         let started = started.map_err(|error| HypervisorError(error.to_string()))?;
         let said = started.map_err(|error| {
             HypervisorError(format!(
@@ -294,7 +305,8 @@ impl Hypervisor for Qemu {
     }
 
     async fn connect_agent(&self, name: &Name, generation: Generation) -> std::io::Result<Stream> {
-        Ok(Box::new(
+        Ok(self.gate_agent(
+            name,
             socket::connect(&self.folder(name, generation), "agent").await?,
         ))
     }
@@ -365,6 +377,7 @@ impl Hypervisor for Qemu {
         while let Some(pid) = process::of(&folder).map_err(failed(&folder))? {
             if is_deaf || began.elapsed() > END_WAIT_MAX {
                 process::kill(pid);
+                pages::unmap(&folder);
             }
             tokio::time::sleep(LOOK_EVERY).await;
         }
@@ -437,6 +450,14 @@ impl Hypervisor for Qemu {
     ) -> std::io::Result<Stream> {
         let directory = self.folder(name, generation);
         Ok(Box::new(socket::connect(&directory, "incoming").await?))
+    }
+
+    fn paging(&self, instance: &VmInstance) -> std::io::Result<Paging> {
+        self.find_paging(instance)
+    }
+
+    async fn capture(&self, instance: &VmInstance) -> Result<Capture, HypervisorError> {
+        Box::pin(self.capture_pages(instance)).await
     }
 
     fn guest_failure(&self, machine: &VmInstance) -> Option<String> {

@@ -39,6 +39,30 @@ pub(super) async fn tell_with(
     exchange(folder, "qmp", (given, command, arguments)).await
 }
 
+/// Sends a command that opens a file. `arguments` gets the path under which QEMU finds it.
+pub(super) async fn with_file(
+    directory: &Path,
+    file: BorrowedFd<'_>,
+    command: &str,
+    arguments: impl FnOnce(String) -> Value,
+) -> Result<Value, HypervisorError> {
+    let exchange = async {
+        let mut lines = BufReader::new(socket::connect(directory, "qmp").await?);
+        say(&mut lines, "qmp_capabilities", json!({})).await?;
+        socket::give(lines.get_ref(), b"{\"execute\": \"add-fd\"}\n", file).await?;
+        let set = answer(&mut lines).await?["fdset-id"].take();
+        let response = say(&mut lines, command, arguments(format!("/dev/fdset/{set}"))).await;
+        say(&mut lines, "remove-fd", json!({"fdset-id": set}))
+            .await
+            .ok();
+        response
+    };
+    let response = tokio::time::timeout(ANSWER_WAIT_MAX, exchange).await;
+    response
+        .unwrap_or_else(|late| Err(late.into()))
+        .map_err(|error| HypervisorError(format!("{command}: {error}")))
+}
+
 /// Sends one command over a connection that has not been used yet.
 pub(super) async fn send(stream: UnixStream, command: &str) -> io::Result<Value> {
     let mut lines = BufReader::new(stream);

@@ -1,6 +1,7 @@
 //! The operations that are more than a change of a spec.
 
 pub(super) mod ceph;
+mod checkpoints;
 pub(super) mod failover;
 pub(super) mod functions;
 pub(super) mod images;

@@ -4,6 +4,7 @@
 //! A machine writes a number that grows, and remembers it. So whether it reads what it wrote is one comparison, and so is whether a
 //! memory fits its disk.
 
+mod memory;
 mod storage;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,6 +23,7 @@ use crate::agent::guard::{Instance, Ownership};
 use crate::hypervisor::{
     Activity, Capabilities, Devices, Hypervisor, HypervisorError, Status, VmInstance,
 };
+use crate::memory::{Capture, Paging};
 use storage::Volume;
 
 /// One that others hear again is not lost any more behind that.
@@ -53,6 +55,8 @@ pub(super) enum Planted {
     NoColdStartWait,
     /// A `lossless` VM fails over like any other (protocol rule 42).
     IgnoredPolicy,
+    /// A driver reports a mapped image as plain memory (protocol rule 34).
+    ForgottenMapping,
 }
 
 /// All clones are the same one.
@@ -99,6 +103,9 @@ struct Machine {
     /// It runs under a supervisor, and the guard stops it with a signal.
     is_runner: bool,
     is_blocklisted: bool,
+    /// The snapshot that backs its RAM, and what the guest had written last when that was saved.
+    mapped: Option<String>,
+    resumed_at: u64,
     /// To who gets its memory.
     line: Option<Line>,
 }
@@ -130,7 +137,7 @@ impl Things {
             true => Status::Paused,
             false => Status::Runs,
         };
-        machine.wrote = wrote;
+        (machine.wrote, machine.resumed_at) = (wrote, wrote);
         let disk = machine.disk.clone();
         let volume = self.volumes.get(&disk).cloned().unwrap_or_default();
         if (volume.owner == Some(node) || volume.is_rbd) && volume.newest != wrote {
@@ -143,6 +150,7 @@ impl Things {
 
     /// All machines write.
     fn tick(&mut self) {
+        self.check_mapped_memory();
         let now = Instant::now();
         let mut running: BTreeMap<Name, Vec<NodeId>> = BTreeMap::new();
         let mut stale = Vec::new();
@@ -457,6 +465,8 @@ impl Here {
             is_paused_by_guard: false,
             is_runner: false,
             is_blocklisted: false,
+            mapped: None,
+            resumed_at: 0,
             line: None,
         };
         let at = (spec.name.clone(), self.node);
@@ -614,6 +624,51 @@ impl Hypervisor for Here {
     async fn receive(&self, spec: &VmSpec, generation: Generation) -> Result<(), HypervisorError> {
         self.stage.take_time().await;
         self.begin(spec, generation, Status::Incoming)
+    }
+
+    async fn receive_with(
+        &self,
+        spec: &VmSpec,
+        generation: Generation,
+        devices: &Devices,
+    ) -> Result<(), HypervisorError> {
+        self.receive(spec, generation).await?;
+        let instance = VmInstance {
+            name: spec.name.clone(),
+            generation,
+            status: Status::Incoming,
+        };
+        let mapped = devices
+            .image
+            .as_ref()
+            .map(|it| it.header.snapshot())
+            .inspect(|_| self.stage.note(format!("{} maps an image", spec.name)));
+        self.change(&instance, |it| it.mapped = mapped)
+    }
+
+    /// One VM keeps the stream covered.
+    fn paging(&self, instance: &VmInstance) -> std::io::Result<Paging> {
+        let things = self.stage.lock();
+        let mapped = things
+            .machines
+            .get(&self.at(instance))
+            .ok_or(std::io::ErrorKind::NotFound)?
+            .mapped
+            .clone();
+        Ok(
+            match mapped.filter(|_| things.planted != Planted::ForgottenMapping) {
+                Some(snapshot) => Paging::Mapped(snapshot),
+                None if instance.name.as_str() == "vm-1" => Paging::Stream("it is vm-1"),
+                None => Paging::Anonymous,
+            },
+        )
+    }
+
+    async fn capture(&self, instance: &VmInstance) -> Result<Capture, HypervisorError> {
+        self.stage.take_time().await;
+        let mut capture = None;
+        self.change(instance, |it| capture = Some(it.capture()))?;
+        Ok(capture.expect("the instance exists"))
     }
 
     async fn send<L>(

@@ -5,6 +5,7 @@
 use blixard_api::namespace::SEPARATOR;
 use serde::{Deserialize, Serialize};
 
+use super::CheckpointChange;
 use super::{
     ArchiveChange, Command, FailoverChange, HealthChange, OwnerChange, Rebuilt, Refused,
     ResourceError, State, UsageChange,
@@ -40,6 +41,7 @@ pub(crate) enum Added {
     Rewind,
     Owner(OwnerChange),
     Usage(UsageChange),
+    Checkpoint(CheckpointChange),
 }
 
 /// A derived implementation could not read maps with numbers as keys.
@@ -62,7 +64,7 @@ impl Change {
             Self::Command(command) => command.schema(),
             Self::Added(Added::Rewind | Added::Rebuilt(_) | Added::NixPublished(_)) => 10,
             Self::Added(Added::Health(HealthChange::Configure(it)))
-                if !it.team_subnets.is_empty() =>
+                if !it.team_subnets.is_empty() || it.memory_overcommit_percent > 0 =>
             {
                 11
             }
@@ -78,6 +80,12 @@ impl Change {
                 | FailoverChange::Begin { .. }
                 | FailoverChange::Fenced { .. },
             )) => 10,
+            Self::Added(Added::Checkpoint(
+                CheckpointChange::Add { .. }
+                | CheckpointChange::Remove { .. }
+                | CheckpointChange::Fork { .. }
+                | CheckpointChange::Restore { .. },
+            )) => 11,
             Self::Added(Added::Archive(change)) => super::schema::of_archive(change),
             Self::Added(Added::Owner(
                 OwnerChange::Take { .. }
@@ -151,6 +159,12 @@ impl From<UsageChange> for Change {
     }
 }
 
+impl From<CheckpointChange> for Change {
+    fn from(change: CheckpointChange) -> Self {
+        Self::Added(Added::Checkpoint(change))
+    }
+}
+
 impl Entry {
     /// Converts the entry from its proposer's clock to the leader's, so that only one clock decides.
     pub(crate) fn restamp(&mut self, now_ms: u64) {
@@ -164,6 +178,9 @@ impl Entry {
 impl State {
     pub(super) fn run_added(&mut self, added: &Added, at_ms: u64) -> Result<(), Refused> {
         match added {
+            Added::Health(change @ HealthChange::Configure(_)) => self
+                .change_health(change, at_ms)
+                .map(|()| self.overcommit_all()),
             Added::Health(change) => self.change_health(change, at_ms),
             Added::Rewind => {
                 self.rewind(at_ms);
@@ -174,6 +191,9 @@ impl State {
                 self.reindexing(change.vm(), |state| state.change_failover(change, at_ms))
             }
             Added::Owner(change) => Ok(self.change_owners(change)?),
+            Added::Checkpoint(change) => {
+                self.reindexing(change.vm(), |state| state.change_checkpoints(change, at_ms))
+            }
             Added::Usage(change) => self.change_usage(change),
             Added::Archive(change) => self.change_archive(change, at_ms),
             Added::Rebuilt(rebuilt) => self.replace_snapshot(rebuilt, at_ms),

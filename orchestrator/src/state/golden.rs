@@ -100,6 +100,7 @@ fn every_command_occurs_in_a_log() {
         ("", variants::<change::Added>()),
         ("archive", variants::<ArchiveChange>()),
         ("failover", variants::<FailoverChange>()),
+        ("checkpoint", variants::<CheckpointChange>()),
         ("owner", variants::<OwnerChange>()),
         ("usage", variants::<UsageChange>()),
         ("health", variants::<HealthChange>()),

@@ -50,6 +50,9 @@ pub struct Guest {
     /// Its deletion skips the trash.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_purged: bool,
+    /// It has resumed or taken a checkpoint since it last stopped.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) has_memory_volume: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -12,6 +12,8 @@ impl State {
         // A restart does not end a drain.
         node.is_draining = self.nodes.get(&id).is_some_and(|it| it.is_draining);
         self.nodes.insert(id, node);
+        self.overcommit_mb.remove(&id);
+        self.overcommit(id);
         self.assign_node_addresses();
         self.unlock_volumes_of(id);
         self.end_function_work(id);
@@ -20,6 +22,30 @@ impl State {
             self.migrate_owners();
         }
         self.schema = self.schema.max(known_to_all.unwrap_or_default());
+    }
+
+    /// Applies the cluster's overcommit to a node that is not in the index.
+    fn overcommit(&mut self, id: NodeId) {
+        let Some(node) = self.nodes.get_mut(&id) else {
+            return;
+        };
+        let real_mb = node
+            .resources
+            .memory_mb
+            .saturating_sub(self.overcommit_mb.remove(&id).unwrap_or(0));
+        let more_mb =
+            real_mb.saturating_mul(self.health.settings.memory_overcommit_percent.into()) / 100;
+        node.resources.memory_mb = real_mb.saturating_add(more_mb);
+        self.overcommit_mb
+            .extend((more_mb > 0).then_some((id, more_mb)));
+    }
+
+    pub(super) fn overcommit_all(&mut self) {
+        for id in Vec::from_iter(self.nodes.keys().copied()) {
+            self.index.leave_node(&self.nodes, id);
+            self.overcommit(id);
+            self.index.enter_node(&self.nodes, id);
+        }
     }
 
     pub(super) fn maintain(

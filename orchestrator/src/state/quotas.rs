@@ -33,6 +33,7 @@ pub(super) enum Demand<'a> {
     /// By image ID.
     Image(&'a Name, u64),
     SavedMemory(&'a Name, u64),
+    Checkpoints(&'a Name, u64),
     /// The memory snapshots of a function's versions.
     Versions(&'a Name, u64),
 }
@@ -176,6 +177,7 @@ impl<'a> Costs<'a> {
                 }
             }
             Demand::Snapshots(name, mb) => self.raise("snapshots", name, stored(mb)),
+            Demand::Checkpoints(vm, mb) => self.raise("checkpoints", vm, stored(mb)),
             Demand::Image(id, mb) => self.raise("image", id, stored(mb)),
             Demand::SavedMemory(name, mb) => self.raise("VM", name, stored(mb)),
             Demand::Versions(name, mb) => self.raise("function", name, stored(mb)),
@@ -190,6 +192,9 @@ impl<'a> Costs<'a> {
         vm.next
             .iter()
             .for_each(|it| self.add(state, Demand::Vm(it)));
+        if let mb @ 1.. = state.checkpoints_mb(&vm.spec.name) {
+            self.add(state, Demand::Checkpoints(&vm.spec.name, mb));
+        }
         let saved_mb = vm.memory.as_ref().map(|it| it.bytes.div_ceil(1 << 20));
         if let Some(mb) = saved_mb.or((vm.wanted == Wanted::Suspended).then_some(vm.spec.memory_mb))
         {

@@ -360,10 +360,14 @@ impl State {
 
     /// Whoever tries again, or is another process, boots it: its disks may have changed since.
     pub(super) fn recall(&mut self, name: &Name, generation: Generation) -> Result<(), Refused> {
+        let may_map = self.schema >= 11;
         let vm = self.vm(name)?;
         let is_there = vm.placement.is_some_and(|it| it.generation == generation);
         match vm.memory.take_if(|_| is_there) {
-            Some(_) => Ok(()),
+            Some(_) => {
+                vm.guest.has_memory_volume = may_map;
+                Ok(())
+            }
             None => Err(Refused::Stale(name.clone())),
         }
     }
@@ -461,6 +465,7 @@ impl State {
         self.release_address(name);
         self.keep_as_volumes(name, |vm, disk| !vm.created.contains(disk));
         self.forget_replica(name);
+        self.checkpoints.remove(name);
         if let Some(vm) = self.vms.remove(name) {
             self.forget_vm_exports(&vm);
             for disk in &vm.spec.disks {
@@ -528,7 +533,7 @@ impl State {
             vm.placement = None;
             vm.moving = None;
             vm.last_node = Some(placement.node);
-            vm.must_fence = false;
+            (vm.must_fence, vm.guest.has_memory_volume) = (false, false);
         }
         if *found == Found::Running {
             vm.record_start(generation, schema);

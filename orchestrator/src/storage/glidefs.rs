@@ -16,6 +16,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use super::{DiskError, ExistingDisk, Storage, salvage};
 use crate::clock::ms_of;
 use crate::hypervisor::qemu::GROUP;
+use crate::memory::Writes;
 use crate::scheduler::warmth::CachedVolume;
 
 const GIB: f64 = 1_073_741_824.0;
@@ -419,6 +420,20 @@ impl Storage for GlideFs {
         tokio::io::copy(&mut ours, &mut into).await.ok();
         drop(ours);
         streamed(disk, read.await)
+    }
+
+    async fn patch(&self, disk: &Name, mut writes: Writes) -> Result<(), DiskError> {
+        let (to, (caller, _waiting)) = (self.source(disk), tokio::sync::oneshot::channel::<()>());
+        let written = tokio::task::spawn_blocking(move || {
+            let mut failure = None;
+            let wanted = writes.by_ref().take_while(|_| !caller.is_closed());
+            stream::patch(
+                &to,
+                wanted.map_while(|it| it.map_err(|error| failure = Some(error)).ok()),
+            )
+            .map(|()| failure)
+        });
+        streamed(disk, written.await)?.map_or(Ok(()), |error| Err(broken(disk, &error)))
     }
 
     fn socket(&self) -> &Path {

@@ -286,6 +286,18 @@ fn two_teams_use_the_same_names() -> Result<()> {
     run("teams", &[])
 }
 
+#[requires(cluster, "socat")]
+#[test]
+fn memory_is_saved_by_pages_and_forks_share_it() -> Result<()> {
+    run("memory", &[])
+}
+
+#[requires(cluster, "socat")]
+#[test]
+fn long_memory_survives_fifty_suspends_and_a_hundred_forks() -> Result<()> {
+    run("memory", &["long"])
+}
+
 #[requires(cluster, "git")]
 #[test]
 fn long_namespaces_and_gitops_survive_a_rolling_upgrade() -> Result<()> {

@@ -9,7 +9,7 @@ PATH="$PATH:/usr/sbin:/sbin"
 # In load order. ext4 needs crc32c and vfat needs the nls modules, but modules.dep does not say so.
 REQUIRED_MODULES=(virtio_pci virtio_blk virtio_console virtio_net ext4 vfat)
 OPTIONAL_MODULES=(virtio_mmio virtio_rng crc32c_generic nls_cp437 nls_ascii nls_iso8859_1 nls_utf8 af_packet button evdev
-    vmw_vsock_virtio_transport virtiofs)
+    vmw_vsock_virtio_transport virtiofs virtio_balloon)
 
 fail() {
     echo "$1" >&2

@@ -6,6 +6,7 @@ use blixard_api::config::Accelerator;
 use blixard_api::model::{Name, VmSpec};
 use serde_json::json;
 
+use super::pages::{RAM_BLOCK, RAM_FILE};
 use super::{process, sandbox};
 use crate::hypervisor::{Devices, Interface};
 use blixard_api::definition::{Firmware, Hardware};
@@ -93,12 +94,7 @@ impl Machine<'_> {
             add("-bios", firmware.display().to_string());
         }
         add("-smp", spec.cpus.to_string());
-        // QEMU 7.2 with TCG loses some guest writes during migration if the memory size is a multiple of 256 KiB.
-        let odd = match self.accelerator {
-            Accelerator::Tcg if self.devices.shares.is_empty() => 8,
-            _ => 0,
-        };
-        add("-m", format!("{}K", spec.memory_mb * 1024 + odd));
+        self.add_memory(&mut add);
         if self.beginning == StartMode::Incoming {
             add("-incoming", "unix:incoming".to_owned());
         }
@@ -127,7 +123,36 @@ impl Machine<'_> {
         add("-serial", "chardev:console".to_owned());
         self.add_devices(&mut add);
         self.add_shares(add);
+        // The device state of an image says that the guest was running.
+        arguments.extend(self.devices.image.as_ref().map(|_| "-S".to_owned()));
         arguments
+    }
+
+    fn add_memory(&self, mut add: impl FnMut(&str, String)) {
+        // QEMU 7.2 with TCG loses some guest writes during migration if the memory size is a multiple of 256 KiB.
+        let odd = match self.accelerator {
+            Accelerator::Tcg if self.devices.shares.is_empty() => 8,
+            _ => 0,
+        };
+        add("-m", format!("{}K", self.spec.memory_mb * 1024 + odd));
+        if let Some(image) = &self.devices.image {
+            add(
+                "-object",
+                format!(
+                    "memory-backend-file,id={RAM_BLOCK},size={},mem-path={RAM_FILE},share=off,x-use-canonical-path-for-ramblock-id=off",
+                    image.header.ram_bytes
+                ),
+            );
+            add("-machine", format!("memory-backend={RAM_BLOCK}"));
+        }
+        // A reported page of a mapped image gets its old content back, so a guest that relies on zeroed free pages must not
+        // report any. The fixed address leaves the other devices where they were.
+        if self.devices.has_balloon {
+            add(
+                "-device",
+                "virtio-balloon-pci,addr=0x1e.0,free-page-reporting=on,page-poison=off".to_owned(),
+            );
+        }
     }
 
     fn add_shares(&self, mut add: impl FnMut(&str, String)) {

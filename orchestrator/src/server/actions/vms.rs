@@ -48,6 +48,9 @@ pub(super) fn operations() -> Vec<Operation> {
         op("GET /v1/vms/{name}/snapshots", Viewer, VM, "List a VM's snapshots", list_snapshots).lists::<Snapshot>(),
         op("POST /v1/vms/{name}/snapshots", Operator, VM, "Snapshot a VM", take_snapshot).takes(of::<TakeSnapshot>).returns(of::<TakeSnapshot>),
         op("DELETE /v1/vms/{name}/snapshots/{snapshot}", Operator, VM, "Delete a snapshot", delete_snapshot).returns(of::<Value>),
+        op("GET /v1/vms/{name}/checkpoints", Viewer, VM, "Name the snapshots that include memory", list_checkpoints).returns(of::<Vec<String>>),
+        op("POST /v1/vms/{name}/checkpoints", Operator, VM, "Snapshot a VM with its memory", take_checkpoint).takes(of::<TakeSnapshot>).returns(of::<TakeSnapshot>),
+        op("POST /v1/vms/{name}/restore", Operator, VM, "Resume a stopped VM from a snapshot with memory", restore).takes(of::<TakeSnapshot>),
         op("GET /v1/vms/{name}/plan", Viewer, VM, "Rank the nodes for a VM", plan).returns(of::<Plan>),
         op("POST /v1/plan", Viewer, Namespace, "Rank the nodes for a new VM", plan_new).takes(of::<VmDefinition>).returns(of::<Plan>),
         op("GET /v1/vm-counts", Viewer, Namespace, "Count VMs by phase", count).returns(of::<BTreeMap<String, u64>>),
@@ -156,7 +159,54 @@ async fn fork(
         body.name =
             Box::pin(node.admit_fork(&beside(&node, &caller, &key), &key, &body.name)).await?;
     }
-    node.fork(&key, body, &options).await.map(Json)
+    match body.snapshot.as_deref().filter(|_| body.with_memory) {
+        Some(name) => Box::pin(node.fork_checkpoint(&key, name, &body, &options))
+            .await
+            .map(Json),
+        None => node.fork(&key, body, &options).await.map(Json),
+    }
+}
+
+async fn list_checkpoints(
+    node: State<Node>,
+    Extension(Key(key)): Extension<Key>,
+) -> Reply<Vec<String>> {
+    node.get_vm(&key, None).await?;
+    node.read(|state| {
+        state
+            .checkpoints
+            .get(&key)
+            .into_iter()
+            .flat_map(BTreeMap::keys)
+            .cloned()
+            .collect()
+    })
+    .await
+    .map(Json)
+}
+
+async fn take_checkpoint(
+    node: State<Node>,
+    caller: Extension<Caller>,
+    Extension(Key(key)): Extension<Key>,
+    options: Query<Options>,
+    body: Json<TakeSnapshot>,
+) -> Reply<TakeSnapshot> {
+    node.checkpoint_vm(&caller, &key, body.0, &options)
+        .await
+        .map(Json)
+}
+
+async fn restore(
+    node: State<Node>,
+    caller: Extension<Caller>,
+    Extension(Key(key)): Extension<Key>,
+    options: Query<Options>,
+    body: Json<TakeSnapshot>,
+) -> Reply<Done> {
+    node.restore_vm(&caller, &key, &body.name, &options)
+        .await
+        .map(Json)
 }
 
 async fn list_snapshots(

@@ -12,7 +12,9 @@ use blixard_api::resources::Snapshot;
 use blixard_api::volume::SnapshotAction;
 
 use crate::cluster::raft::AskError;
+use crate::service::ApiError;
 use crate::service::{Caller, Node, Result};
+use crate::state::Done;
 use crate::state::{Kind, State, UsageChange, mb_from_gb};
 
 impl Node {
@@ -24,7 +26,6 @@ impl Node {
         }
     }
 
-    /// The size is known only afterwards, so a snapshot that exceeds the quota is deleted again.
     pub(crate) async fn snapshot_vm(
         &self,
         caller: &Caller,
@@ -35,6 +36,63 @@ impl Node {
         caller.may_change_snapshot(&request.name)?;
         Box::pin(self.reclaim_idle_disks(vm)).await?;
         let taken = Box::pin(self.take_snapshot(vm, request, options)).await?;
+        self.count_new_snapshot(caller, vm, taken, options).await
+    }
+
+    pub(crate) async fn checkpoint_vm(
+        &self,
+        caller: &Caller,
+        vm: &Name,
+        request: TakeSnapshot,
+        options: &Options,
+    ) -> Result<TakeSnapshot> {
+        caller.may_change_snapshot(&request.name)?;
+        SnapshotAction::Create(request.name.clone())
+            .check()
+            .map_err(ApiError::invalid)?;
+        Box::pin(self.take_checkpoint(vm, &request, options)).await?;
+        self.count_new_snapshot(caller, vm, request, options).await
+    }
+
+    pub(crate) async fn restore_vm(
+        &self,
+        caller: &Caller,
+        vm: &Name,
+        snapshot: &str,
+        options: &Options,
+    ) -> Result<Done> {
+        if let Some(done) = self.earlier_result(options.request_id.as_deref()).await? {
+            return Ok(done);
+        }
+        let vm = Box::new(self.find_vm(vm).await?);
+        for disk in &vm.spec.disks {
+            self.check_restore_quota(caller, &disk.name).await?;
+        }
+        let done = Box::pin(self.restore_checkpoint(&vm, snapshot, options)).await?;
+        for disk in &vm.spec.disks {
+            Box::pin(self.count_snapshots(caller, &disk.name, false)).await?;
+        }
+        Ok(done)
+    }
+
+    /// A restore keeps the current content as another snapshot, which cannot be undone.
+    async fn check_restore_quota(&self, caller: &Caller, volume: &Name) -> Result<()> {
+        if self.read(|state| is_counted(state, caller, volume)).await? {
+            let mb = self.data_mb(volume, "").await?;
+            self.read(|state| state.check_snapshot_quota(volume, mb))
+                .await??;
+        }
+        Ok(())
+    }
+
+    /// The size is known only afterwards, so a snapshot that exceeds the quota is deleted again.
+    async fn count_new_snapshot(
+        &self,
+        caller: &Caller,
+        vm: &Name,
+        taken: TakeSnapshot,
+        options: &Options,
+    ) -> Result<TakeSnapshot> {
         for disk in self.find_vm(vm).await?.spec.disks {
             if let Err(error) = Box::pin(self.count_snapshots(caller, &disk.name, true)).await {
                 Box::pin(self.delete_vm_snapshot(caller, vm, &taken.name, options)).await?;
@@ -53,6 +111,7 @@ impl Node {
     ) -> Result<()> {
         caller.may_change_snapshot(snapshot)?;
         Box::pin(self.reclaim_idle_disks(vm)).await?;
+        Box::pin(self.delete_checkpoint(vm, snapshot, options)).await?;
         Box::pin(self.delete_snapshot(vm, snapshot, options)).await?;
         for disk in self.find_vm(vm).await?.spec.disks {
             Box::pin(self.count_snapshots(caller, &disk.name, false)).await?;
@@ -71,15 +130,8 @@ impl Node {
             SnapshotAction::Create(name) | SnapshotAction::Delete(name) => {
                 caller.may_change_snapshot(name)?;
             }
-            // A restore keeps the current content as another snapshot, which cannot be undone.
-            SnapshotAction::Restore(_)
-                if self.read(|state| is_counted(state, caller, volume)).await? =>
-            {
-                let mb = self.data_mb(volume, "").await?;
-                self.read(|state| state.check_snapshot_quota(volume, mb))
-                    .await??;
-            }
-            SnapshotAction::Restore(_) | SnapshotAction::List => {}
+            SnapshotAction::Restore(_) => self.check_restore_quota(caller, volume).await?,
+            SnapshotAction::List => {}
         }
         let all = Box::pin(self.volume_snapshots(volume, action, options)).await?;
         let counted = Box::pin(self.count_snapshots(

@@ -19,7 +19,7 @@ use crate::state::{
 use crate::storage::Storage;
 
 /// The longest that a snapshot keeps a VM paused.
-const PAUSE_MAX: Duration = Duration::from_secs(15);
+pub(super) const PAUSE_MAX: Duration = Duration::from_secs(15);
 
 impl<H: Hypervisor, S: Storage> Node<H, S> {
     /// Returns once the snapshot is in the store.
@@ -136,7 +136,7 @@ impl<H: Hypervisor, S: Storage> Node<H, S> {
             .ok_or_else(changed)
     }
 
-    async fn instance(&self, name: &Name) -> Result<Option<VmInstance>> {
+    pub(super) async fn instance(&self, name: &Name) -> Result<Option<VmInstance>> {
         let all = self.hypervisor.list().await.map_err(ApiError::internal)?;
         Ok(all.into_iter().find(|it| it.name == *name))
     }
@@ -324,17 +324,25 @@ impl<H: Hypervisor, S: Storage> Node<H, S> {
         }
         .await;
         if outcome.as_ref().is_err_and(|it| !it.is_indeterminate()) {
-            for disk in forked {
-                if let Err(error) = self.disks.discard_fork(&disk).await {
-                    tracing::warn!(%disk, %error, "cannot clean up the disk of a failed fork; run `glidefs export delete {disk} --purge`");
-                }
-            }
+            self.discard_failed_fork(forked).await;
         }
         outcome
     }
 
+    pub(super) async fn discard_failed_fork(&self, disks: Vec<Name>) {
+        for disk in disks {
+            if let Err(error) = self.disks.discard_fork(&disk).await {
+                tracing::warn!(%disk, %error, "cannot clean up the disk of a failed fork; run `glidefs export delete {disk} --purge`");
+            }
+        }
+    }
+
     /// Returns the VM, and a client for the node with its disks unless that is this node.
-    async fn locate_disks(&self, name: &Name, options: &Options) -> Result<(Vm, Option<Client>)> {
+    pub(super) async fn locate_disks(
+        &self,
+        name: &Name,
+        options: &Options,
+    ) -> Result<(Vm, Option<Client>)> {
         let vm = self.find_vm(name).await?;
         if vm.spec.disks.is_empty() {
             return Err(ApiError::conflict(format!(

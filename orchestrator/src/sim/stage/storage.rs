@@ -4,10 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::MutexGuard;
 
+use blixard_api::client::ClientError;
 use blixard_api::model::{DiskSpec, Generation, Name, NodeId};
+use blixard_api::resources::Snapshot;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
+use super::memory::Pages;
 use super::{Here, Planted, Things};
+use crate::memory::Writes;
 use crate::storage::{DiskError, ExistingDisk, Storage};
 
 /// Whoever drains tries again.
@@ -26,7 +30,9 @@ pub(super) struct Volume {
     /// It has no owner and no cache. Only the blocklist keeps a client from writing.
     pub(super) is_rbd: bool,
     /// Of one that holds a memory.
-    memory: Vec<u8>,
+    memory: Pages,
+    /// Oldest first.
+    pub(super) snapshots: Vec<(String, Pages)>,
 }
 
 impl Volume {
@@ -57,7 +63,25 @@ impl Things {
     }
 }
 
+fn refused(error: DiskError) -> ClientError {
+    ClientError::Refused {
+        status: hyper::StatusCode::CONFLICT,
+        message: error.why,
+    }
+}
+
 impl Here {
+    fn change_own(&self, disk: &Name, change: impl FnOnce(&mut Volume)) -> Result<(), DiskError> {
+        let mut things = self.store(disk)?;
+        let volume = things
+            .volumes
+            .get_mut(disk)
+            .filter(|it| it.owner.is_none_or(|it| it == self.node));
+        volume
+            .map(change)
+            .ok_or_else(|| Self::failed(disk, "another node has it"))
+    }
+
     fn failed(disk: &Name, why: &str) -> DiskError {
         DiskError {
             disk: disk.clone(),
@@ -199,7 +223,7 @@ impl Storage for Here {
         let volume = things.volumes.get_mut(disk);
         volume
             .ok_or_else(|| Self::failed(disk, "there is none"))?
-            .memory = memory;
+            .memory = [(0, memory)].into();
         Ok(bytes)
     }
 
@@ -212,12 +236,60 @@ impl Storage for Here {
         let memory = {
             let things = self.stage.lock();
             let volume = things.volumes.get(disk);
-            volume.map(|it| it.memory.clone()).unwrap_or_default()
+            Vec::from_iter(
+                volume
+                    .into_iter()
+                    .flat_map(|it| it.memory.range(..bytes))
+                    .flat_map(|it| it.1.clone()),
+            )
         };
         let bytes = usize::try_from(bytes).unwrap_or(0).min(memory.len());
         into.write_all(&memory[..bytes]).await.ok();
         into.shutdown().await.ok();
         Ok(())
+    }
+
+    async fn patch(&self, disk: &Name, writes: Writes) -> Result<(), DiskError> {
+        for (at, len, data) in writes.flatten() {
+            // A cancelled save stops between any two writes.
+            tokio::time::sleep(std::time::Duration::from_millis(10)).await;
+            self.change_own(disk, |it| {
+                it.memory
+                    .retain(|page, _| !(at..at + u64::from(len)).contains(page));
+                it.memory.extend(
+                    (at..)
+                        .step_by(4096)
+                        .zip(data.unwrap_or_default().chunks(4096).map(<[u8]>::to_vec)),
+                );
+            })?;
+        }
+        Ok(())
+    }
+
+    async fn take_snapshot(&self, disk: &Name, name: &str) -> Result<(), ClientError> {
+        self.change_own(disk, |it| {
+            it.snapshots.push((name.to_owned(), it.memory.clone()))
+        })
+        .map_err(refused)
+    }
+
+    async fn list_snapshots(&self, disk: &Name) -> Result<Vec<Snapshot>, ClientError> {
+        let things = self.store(disk).map_err(refused)?;
+        Ok(things
+            .volumes
+            .get(disk)
+            .into_iter()
+            .flat_map(|it| &it.snapshots)
+            .map(|it| Snapshot {
+                name: it.0.clone(),
+                taken_at: String::new(),
+            })
+            .collect())
+    }
+
+    async fn remove_snapshot(&self, disk: &Name, name: &str) -> Result<(), ClientError> {
+        self.change_own(disk, |it| it.snapshots.retain(|it| it.0 != name))
+            .map_err(refused)
     }
 
     fn socket(&self) -> &Path {

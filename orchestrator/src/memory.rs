@@ -1,0 +1,53 @@
+//! Guest RAM as a volume (protocol rule 34).
+//!
+//! ```text
+//! save:   paused guest ── changed pages ──► NAME.memory ── snapshot ──► NAME.memory@ram.ID
+//! resume: NAME.memory@ram.ID ── NBD ──► pager ── FUSE ──► private mapping in the hypervisor
+//! ```
+//!
+//! An image has a random ID and never changes, so all VMs that resume from it on one node share its clean pages.
+
+pub(crate) mod image;
+pub(crate) mod pager;
+
+use std::io;
+use std::ops::Range;
+
+pub(crate) const PAGE_BYTES: u32 = 4096;
+
+/// How the memory of a running instance can be saved.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Paging {
+    /// Only as a whole, for this reason.
+    Stream(&'static str),
+    /// By pages. Those that the guest has not written are zero.
+    Anonymous,
+    /// By pages. Those that the guest has not written are in this snapshot of its memory volume.
+    Mapped(String),
+}
+
+/// The memory of a paused instance. It is valid only while the instance stays paused.
+pub struct Capture {
+    pub(crate) ram_bytes: u64,
+    /// Everything but RAM, in the form that the driver loads.
+    pub(crate) state: Vec<u8>,
+    /// The pages that the guest has written since it booted or resumed, and has not freed.
+    pub(crate) dirty: Vec<Range<u32>>,
+    /// The pages that it needed first after its last resume.
+    pub(crate) working_set: Vec<u32>,
+    pub(crate) read: Box<dyn Fn(Range<u32>) -> io::Result<Vec<u8>> + Send>,
+}
+
+/// Each item has an offset, a length and the data, or `None` for zeros.
+pub type Writes = Box<dyn Iterator<Item = io::Result<(u64, u32, Option<Vec<u8>>)>> + Send>;
+
+impl std::fmt::Debug for Capture {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "Capture({} bytes)", self.ram_bytes)
+    }
+}
+
+pub(crate) fn offset_of(page: u32) -> u64 {
+    u64::from(page) * u64::from(PAGE_BYTES)
+}

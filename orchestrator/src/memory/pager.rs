@@ -1,0 +1,165 @@
+//! Starts and finds pagers. A pager is a process that serves the RAM of one image as a file.
+//!
+//! A failed read of a mapped file kills the hypervisor, so pagers outlive the daemon and retry for ever. Each has a
+//! directory:
+//!
+//! ```text
+//! image.json      what it serves; locked while the pager runs
+//! users/EXPORT    a link to a marker file of the VM whose memory volume this is; without any, the pager exits
+//! ram             a link to the file, whose mount is detached and so vanishes with the pager
+//! working-set     the pages that were read first
+//! ```
+
+mod fuse;
+pub(crate) mod process;
+mod readahead;
+mod sources;
+
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::{FileExt as _, symlink};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use blixard_api::volume::ExportName;
+use glidefs_doors::Source;
+use glidefs_doors::stream::Reader;
+use serde::{Deserialize, Serialize};
+
+use super::image::{self, Header};
+
+const CONFIG: &str = "image.json";
+const USERS: &str = "users";
+const FILE: &str = "ram";
+const WORKING_SET: &str = "working-set";
+const START_WAIT_MAX: Duration = Duration::from_secs(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
+const PIECE_BYTES: u32 = 4 << 20;
+
+/// An image, and one volume that has its snapshot.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Image {
+    pub(crate) header: Header,
+    pub(crate) export: ExportName,
+    pub(crate) server: PathBuf,
+}
+
+impl Image {
+    /// Returns a file with the RAM, which stays readable while `marker` exists. `pagers` has the directories of all pagers.
+    pub(crate) async fn attach(&self, pagers: &Path, marker: &Path) -> io::Result<PathBuf> {
+        let directory = pagers.join(self.header.snapshot());
+        let (image, file, marker) = (self.clone(), directory.join(FILE), marker.to_owned());
+        let config = directory.join(CONFIG);
+        tokio::task::spawn_blocking(move || image.add_user(&directory, &marker)).await??;
+        let deadline = tokio::time::Instant::now() + START_WAIT_MAX;
+        while !file.is_symlink() {
+            if tokio::time::Instant::now() > deadline || !config.exists() {
+                return Err(io::Error::other(format!(
+                    "the pager did not start; see {}.log",
+                    pagers.display()
+                )));
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        Ok(file)
+    }
+
+    fn add_user(&self, directory: &Path, marker: &Path) -> io::Result<()> {
+        let _lock = lock_all(directory)?;
+        let pagers = directory.parent().unwrap_or(directory);
+        for other in fs::read_dir(pagers)?.flatten().map(|it| it.path()) {
+            // Its pager was killed, or the host has rebooted.
+            if File::open(other.join(CONFIG)).is_ok_and(|it| it.try_lock().is_ok()) {
+                fs::remove_dir_all(other)?;
+            }
+        }
+        let (user, config) = (
+            directory.join(USERS).join(self.export.as_str()),
+            directory.join(CONFIG),
+        );
+        fs::create_dir_all(directory.join(USERS))?;
+        fs::remove_file(&user).ok();
+        symlink(marker, user)?;
+        if !config.exists() {
+            fs::write(&config, serde_json::to_vec(self)?)?;
+            let (config, log) = (
+                File::open(config)?,
+                File::options()
+                    .create(true)
+                    .append(true)
+                    .open(pagers.with_extension("log"))?,
+            );
+            config.lock()?;
+            tokio::process::Command::new("/proc/self/exe")
+                .arg0("blixardd")
+                .arg("--pager")
+                .arg(directory)
+                .stdin(config)
+                .stdout(log.try_clone()?)
+                .stderr(log)
+                .process_group(0)
+                .spawn()?;
+        }
+        Ok(())
+    }
+
+    /// Copies the RAM to a sparse file, for a node that cannot run a pager. It blocks.
+    pub(crate) fn download(&self, target: &Path) -> io::Result<()> {
+        let (mut reader, file) = (self.open(self.export.as_str())?, File::create(target)?);
+        for (at, len) in pieces(self.header.ram_bytes) {
+            for (at, _, data) in image::sparse(at, reader.read(image::RAM_AT + at, len)?) {
+                file.write_all_at(&data.unwrap_or_default(), at)?;
+            }
+        }
+        file.set_len(self.header.ram_bytes)
+    }
+
+    fn open(&self, export: &str) -> io::Result<Reader> {
+        Reader::open(&Source {
+            export: format!("{export}@{}", self.header.snapshot()),
+            server: self.server.clone(),
+        })
+        .map_err(io::Error::other)
+    }
+}
+
+pub(crate) fn is_available() -> bool {
+    rustix::process::geteuid().is_root()
+        && File::options()
+            .read(true)
+            .write(true)
+            .open("/dev/fuse")
+            .is_ok()
+}
+
+/// It is only a hint, so an error leaves it empty.
+pub(crate) fn working_set(pagers: &Path, snapshot: &str) -> Vec<u32> {
+    page_numbers(&fs::read(pagers.join(snapshot).join(WORKING_SET)).unwrap_or_default())
+}
+
+fn page_numbers(bytes: &[u8]) -> Vec<u32> {
+    bytes
+        .as_chunks()
+        .0
+        .iter()
+        .copied()
+        .map(u32::from_le_bytes)
+        .collect()
+}
+
+fn pieces(bytes: u64) -> impl Iterator<Item = (u64, u32)> {
+    (0..bytes).step_by(PIECE_BYTES as usize).map(move |at| {
+        (
+            at,
+            u32::try_from(bytes - at)
+                .unwrap_or(u32::MAX)
+                .min(PIECE_BYTES),
+        )
+    })
+}
+
+/// Keeps a pager from exiting while it gains a user.
+fn lock_all(directory: &Path) -> io::Result<File> {
+    let pagers = File::open(directory.parent().unwrap_or(directory))?;
+    pagers.lock().map(|()| pagers)
+}

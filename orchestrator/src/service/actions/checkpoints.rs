@@ -1,0 +1,441 @@
+//! Takes, forks and restores snapshots that include a VM's memory.
+
+use std::collections::BTreeMap;
+
+use blixard_api::model::{DiskSpec, Generation, Name};
+use blixard_api::requests::{Fork, Options, TakeSnapshot};
+use futures_util::future::try_join_all;
+use hyper::{Method, StatusCode};
+use serde_json::json;
+
+use super::snapshots::PAUSE_MAX;
+use crate::agent::memory_volume::{self, MemoryVolume};
+use crate::agent::plan::LEASE;
+use crate::hypervisor::{Hypervisor as _, Status, VmInstance};
+use crate::memory::image::SNAPSHOT_PREFIX;
+use crate::service::{ApiError, Node, Result, random_token};
+use crate::state::{
+    ArchiveChange, Checkpoint, CheckpointChange, Done, Phase, State, Vm, VolumeOutcome, Wanted,
+};
+use crate::storage::Storage as _;
+
+/// For one VM. Its memory volume also needs snapshots for images and backups.
+const CHECKPOINTS_MAX: usize = 32;
+
+impl Node {
+    /// Returns once the checkpoint is in the store. The caller must not cancel this.
+    pub(super) async fn take_checkpoint(
+        &self,
+        key: &Name,
+        request: &TakeSnapshot,
+        options: &Options,
+    ) -> Result<()> {
+        let (vm, other) = self.locate_disks(key, options).await?;
+        let (vm, name) = (&*Box::new(vm), &request.name);
+        self.cluster
+            .known()
+            .look(|state| check_new(state, vm, name))?;
+        if let Some(other) = other {
+            let path = format!("/v1/vms/{key}/checkpoints?passed_on=true");
+            return Ok(other
+                .ask_patiently::<TakeSnapshot>(Method::POST, &path, Some(&json!(request)))
+                .await
+                .map(drop)?);
+        }
+        let _volume = self.holds.acquire(&key.of_memory()).await;
+        if !self.snapshot_times(vm, name).await?.is_empty()
+            || self
+                .read(|state| state.checkpoint(key, name).is_some())
+                .await?
+        {
+            return Err(ApiError::conflict(format!(
+                "VM `{key}` already has a snapshot `{name}`; choose another name, or delete it first"
+            )));
+        }
+        let outcome = match vm.phase {
+            Phase::Suspended => self
+                .while_locked(vm, options, || {
+                    Box::pin(self.checkpoint_suspended(key, name))
+                })
+                .await
+                .map(drop),
+            _ => Box::pin(self.checkpoint_running(vm, name)).await,
+        };
+        if outcome.is_err()
+            && self
+                .read(|state| state.checkpoint(key, name).is_none())
+                .await?
+        {
+            for volume in volumes(vm) {
+                self.disks.remove_snapshot(&volume, name).await.ok();
+            }
+        }
+        outcome
+    }
+
+    async fn checkpoint_running(&self, vm: &Vm, name: &str) -> Result<()> {
+        let (key, volume) = (&vm.spec.name, MemoryVolume::of(&self.disks, &vm.spec));
+        let instance = VmInstance {
+            name: key.clone(),
+            generation: self.check_undisturbed(vm).await?,
+            status: Status::Paused,
+        };
+        let paging =
+            memory_volume::paging(&self.cluster, &self.hypervisor, &instance).map_err(failed)?;
+        Box::pin(volume.prepare(&paging, instance.generation))
+            .await
+            .map_err(failed)?;
+        // An interrupted deletion may have left it.
+        self.disks.remove_snapshot(&volume.name, name).await.ok();
+        // This shortens the pause.
+        try_join_all(vm.spec.disks.iter().map(|it| self.disks.drain(&it.name))).await?;
+
+        // After a failure, the agent resumes the VM when the hold ends.
+        let hold = self.holds.acquire(key).await;
+        self.check_undisturbed(vm).await?;
+        self.hypervisor.pause(&instance).await.map_err(failed)?;
+        let (bytes, _) = Box::pin(volume.write(&self.hypervisor, &instance, &paging))
+            .await
+            .map_err(failed)?;
+        let disks = try_join_all(
+            vm.spec
+                .disks
+                .iter()
+                .map(|it| self.disks.take_snapshot(&it.name, name)),
+        );
+        tokio::time::timeout(PAUSE_MAX, disks)
+            .await
+            .map_err(|_late| {
+                ApiError::unavailable("the store did not take the snapshots within 15 s")
+            })??;
+        if self.instance(key).await?.as_ref() != Some(&instance) {
+            return Err(changing(key));
+        }
+        self.check_undisturbed(vm).await?;
+        self.hypervisor.resume(&instance).await.map_err(failed)?;
+        drop(hold);
+
+        self.disks.take_snapshot(&volume.name, name).await?;
+        self.record_checkpoint(vm, name, bytes).await
+    }
+
+    async fn checkpoint_suspended(&self, key: &Name, name: &str) -> Result<()> {
+        let vm = &*Box::new(self.find_vm(key).await?);
+        let saved = vm.memory.as_ref().ok_or_else(|| changing(key))?;
+        if MemoryVolume::of(&self.disks, &vm.spec)
+            .with_cuts(saved.bytes)
+            .await
+            .map_err(failed)?
+            != *saved
+        {
+            return Err(ApiError::conflict(format!(
+                "the disks of VM `{key}` changed while it was suspended; start it first"
+            )));
+        }
+        self.disks
+            .remove_snapshot(&key.of_memory(), name)
+            .await
+            .ok();
+        for volume in volumes(vm) {
+            self.disks.take_snapshot(&volume, name).await?;
+        }
+        self.record_checkpoint(vm, name, saved.bytes).await
+    }
+
+    async fn record_checkpoint(&self, vm: &Vm, name: &str, bytes: u64) -> Result<()> {
+        let checkpoint = Box::new(Checkpoint::of(
+            vm,
+            bytes,
+            self.snapshot_times(vm, name).await?,
+        ));
+        Ok(self
+            .cluster
+            .submit(
+                None,
+                CheckpointChange::Add {
+                    name: name.to_owned(),
+                    checkpoint,
+                },
+            )
+            .await
+            .map(drop)?)
+    }
+
+    /// Deletes the memory of a snapshot, if it has any and this node has the VM's disks.
+    pub(super) async fn delete_checkpoint(
+        &self,
+        key: &Name,
+        name: &str,
+        options: &Options,
+    ) -> Result<()> {
+        let (vm, other) = self.locate_disks(key, options).await?;
+        let (vm, volume) = (&*Box::new(vm), &key.of_memory());
+        if other.is_some()
+            || self
+                .cluster
+                .known()
+                .look(|state| state.checkpoint(key, name).is_none())
+        {
+            return Ok(());
+        }
+        let _volume = self.holds.acquire(volume).await;
+        let delete = || {
+            Box::pin(async move {
+                self.cluster
+                    .submit(
+                        None,
+                        CheckpointChange::Remove {
+                            vm: key.clone(),
+                            name: name.to_owned(),
+                        },
+                    )
+                    .await?;
+                match self.disks.remove_snapshot(volume, name).await {
+                    Err(error) if !error.is_absent() => Err(error.into()),
+                    _ => Ok(()),
+                }
+            })
+        };
+        let Some(placement) = vm.placement else {
+            return self
+                .while_locked(vm, &Options::default(), delete)
+                .await
+                .map(drop);
+        };
+        // A migration leaves the volume with the old node.
+        self.disks.open(volume, placement.generation).await?;
+        delete().await
+    }
+
+    /// Any node can do this, because it reads only the store.
+    pub(crate) async fn fork_checkpoint(
+        &self,
+        key: &Name,
+        name: &str,
+        request: &Fork,
+        options: &Options,
+    ) -> Result<Done> {
+        let id = request
+            .request_id
+            .clone()
+            .or_else(|| options.request_id.clone())
+            .map_or_else(random_token, Ok)?;
+        if let Some(done) = self.earlier_result(Some(&id)).await? {
+            return Ok(done);
+        }
+        let checkpoint = Box::pin(self.find_checkpoint(key, name)).await?;
+        let mut vm = Box::new(checkpoint.vm.clone());
+        (vm.spec, vm.settings.hostname) = (
+            vm.spec
+                .fork(&request.name, Some(name))
+                .map_err(ApiError::invalid)?,
+            None,
+        );
+        self.read(|state| state.may_create(&vm)).await??;
+        let memory = DiskSpec {
+            name: request.name.of_memory(),
+            size_gb: 0.0,
+            from: Some(format!("{}@{name}", key.of_memory())),
+            limits: None,
+        };
+        let (disks, mut forked) = ([&vm.spec.disks[..], &[memory]].concat(), 0);
+        let outcome: Result<Done> = Box::pin(async {
+            for disk in &disks {
+                self.disks.fork_disk(disk, &id).await?;
+                forked += 1;
+            }
+            // A snapshot may have been replaced meanwhile.
+            if Box::pin(self.find_checkpoint(key, name)).await? != checkpoint {
+                return Err(changing(key));
+            }
+            let memory = MemoryVolume::of(&self.disks, &vm.spec)
+                .with_cuts(checkpoint.bytes)
+                .await
+                .map_err(failed)?;
+            Ok(self
+                .cluster
+                .submit(
+                    Some(id),
+                    CheckpointChange::Fork {
+                        vm,
+                        checkpoint,
+                        memory,
+                    },
+                )
+                .await?)
+        })
+        .await;
+        if outcome.as_ref().is_err_and(|it| !it.is_indeterminate()) {
+            self.discard_failed_fork(disks[..forked].iter().map(|it| it.name.clone()).collect())
+                .await;
+        }
+        outcome
+    }
+
+    /// Rolls a stopped VM back, and resumes it. Each disk keeps its current content as another snapshot.
+    pub(super) async fn restore_checkpoint(
+        &self,
+        vm: &Vm,
+        name: &str,
+        options: &Options,
+    ) -> Result<Done> {
+        let key = &vm.spec.name;
+        let restore = || {
+            Box::pin(async move {
+                let (checkpoint, now) = (
+                    Box::pin(self.find_checkpoint(key, name)).await?,
+                    Box::new(self.find_vm(key).await?),
+                );
+                if now.memory.is_some() {
+                    return Err(ApiError::conflict(format!(
+                        "VM `{key}` is suspended; discard its memory with `blixard vm stop {key} --now` first"
+                    )));
+                } else if !checkpoint.fits(&now) {
+                    return Err(ApiError::conflict(format!(
+                        "VM `{key}` has had its hardware or settings changed since `{name}`; change them back, or fork the snapshot"
+                    )));
+                }
+                let volume = MemoryVolume::of(&self.disks, &vm.spec);
+                let before = self.disks.list_snapshots(&volume.name).await?;
+                for volume in volumes(vm) {
+                    self.disks.restore_snapshot(&volume, name).await?;
+                }
+                for it in self.disks.list_snapshots(&volume.name).await? {
+                    if before.iter().all(|old| old.name != it.name) {
+                        self.disks.remove_snapshot(&volume.name, &it.name).await?;
+                    }
+                }
+                let memory = volume.with_cuts(checkpoint.bytes).await.map_err(failed)?;
+                Ok(self
+                    .cluster
+                    .submit(None, CheckpointChange::Restore { checkpoint, memory })
+                    .await
+                    .map(drop)?)
+            })
+        };
+        Box::pin(self.find_checkpoint(key, name)).await?;
+        self.while_locked(vm, options, restore).await
+    }
+
+    async fn find_checkpoint(&self, key: &Name, name: &str) -> Result<Box<Checkpoint>> {
+        let vm = Box::new(self.find_vm(key).await?);
+        let found = self
+            .cluster
+            .known()
+            .look(|state| state.checkpoint(key, name).cloned().map(Box::new));
+        let found = found.ok_or_else(|| ApiError::not_found(format!("VM `{key}` has no snapshot `{name}` with memory; see `blixard vm snapshot list {key}`")))?;
+        match found.taken_at == self.snapshot_times(&vm, name).await? {
+            true => Ok(found),
+            false => Err(ApiError::conflict(format!(
+                "a disk of `{key}@{name}` was detached, or its snapshot deleted or replaced, so the memory no longer fits; take another snapshot"
+            ))),
+        }
+    }
+
+    async fn snapshot_times(&self, vm: &Vm, name: &str) -> Result<BTreeMap<Name, String>> {
+        let mut times = BTreeMap::new();
+        for disk in &vm.spec.disks {
+            let found = self
+                .disks
+                .list_snapshots(&disk.name)
+                .await?
+                .into_iter()
+                .find(|it| it.name == name);
+            times.extend(found.map(|it| (disk.name.clone(), it.taken_at)));
+        }
+        Ok(times)
+    }
+
+    /// Returns the generation, if the VM still runs on this node and is meant to stay.
+    async fn check_undisturbed(&self, vm: &Vm) -> Result<Generation> {
+        let generation = self.read(|state| {
+            state.nodes.get(&self.cluster.me).filter(|it| !it.is_lost)?;
+            let now = state.vms.get(&vm.spec.name).filter(|it| {
+                (it.wanted, it.placement, it.moving) == (Wanted::Running, vm.placement, None)
+            })?;
+            Some(now.runs_at().filter(|it| it.0 == self.cluster.me)?.1)
+        });
+        generation
+            .await?
+            .filter(|_| self.cluster.cut_off_for() < LEASE)
+            .ok_or_else(|| changing(&vm.spec.name))
+    }
+
+    /// Opens the volumes of a VM that is on no node, and keeps it from starting meanwhile.
+    async fn while_locked<F: Future<Output = Result<()>>>(
+        &self,
+        vm: &Vm,
+        options: &Options,
+        work: impl FnOnce() -> F,
+    ) -> Result<Done> {
+        let all = &volumes(vm);
+        let lock = |token| {
+            ArchiveChange::LockVm {
+                disk: all[0].clone(),
+                node: self.cluster.me,
+                token,
+            }
+            .into()
+        };
+        let work = |generation| async move {
+            for volume in all {
+                self.disks.open(volume, generation).await?;
+            }
+            let outcome = work().await;
+            for volume in all {
+                self.disks.release(volume).await?;
+            }
+            outcome.map(|()| VolumeOutcome::Unchanged)
+        };
+        Box::pin(self.with_lock(&all[0], lock, options, work)).await
+    }
+}
+
+fn check_new(state: &State, vm: &Vm, name: &str) -> Result<()> {
+    let key = &vm.spec.name;
+    if state.schema < 11 {
+        Err(ApiError::new(
+            StatusCode::NOT_IMPLEMENTED,
+            "a snapshot with memory needs every node to be upgraded",
+        ))
+    } else if name.starts_with(SNAPSHOT_PREFIX) {
+        Err(ApiError::invalid(format!(
+            "names that start with `{SNAPSHOT_PREFIX}` are reserved; choose another"
+        )))
+    } else if let Some(why) = vm.guest.settings.suspend_obstacle() {
+        Err(ApiError::conflict(format!("`{key}`: {why}")))
+    } else if !matches!(vm.phase, Phase::Running | Phase::Suspended) {
+        Err(ApiError::conflict(format!(
+            "VM `{key}` is not running or suspended, so it has no memory; start it first"
+        )))
+    } else if state
+        .checkpoints
+        .get(key)
+        .is_some_and(|it| it.len() >= CHECKPOINTS_MAX)
+    {
+        Err(ApiError::conflict(format!(
+            "VM `{key}` has {CHECKPOINTS_MAX} snapshots with memory; delete one first"
+        )))
+    } else {
+        Ok(state.check_checkpoint_quota(key, vm.spec.memory_mb)?)
+    }
+}
+
+fn volumes(vm: &Vm) -> Vec<Name> {
+    vm.spec
+        .disks
+        .iter()
+        .map(|it| it.name.clone())
+        .chain([vm.spec.name.of_memory()])
+        .collect()
+}
+
+fn changing(vm: &Name) -> ApiError {
+    ApiError::conflict(format!(
+        "VM `{vm}` is starting, stopping or moving; try again"
+    ))
+}
+
+fn failed(error: impl std::fmt::Display) -> ApiError {
+    ApiError::conflict(error.to_string())
+}

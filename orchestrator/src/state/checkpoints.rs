@@ -1,0 +1,143 @@
+//! Checkpoints: snapshots of a VM's disks and memory volume from one instant. Pure.
+
+use std::collections::BTreeMap;
+
+use blixard_api::definition::{Hardware, VmDefinition};
+use blixard_api::model::Name;
+use serde::{Deserialize, Serialize};
+
+use super::quotas::Demand;
+use super::{Kind, Memory, Refused, State, Vm, Wanted};
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum CheckpointChange {
+    Add {
+        name: String,
+        checkpoint: Box<Checkpoint>,
+    },
+    /// Its snapshots are about to be deleted.
+    Remove { vm: Name, name: String },
+    /// Creates a VM whose disks and memory were just forked from the checkpoint.
+    Fork {
+        vm: Box<VmDefinition>,
+        checkpoint: Box<Checkpoint>,
+        memory: Memory,
+    },
+    /// Starts a locked VM whose disks and memory were just rolled back to the checkpoint.
+    Restore {
+        checkpoint: Box<Checkpoint>,
+        memory: Memory,
+    },
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Checkpoint {
+    pub(crate) vm: VmDefinition,
+    pub(crate) bytes: u64,
+    /// When each disk's snapshot was taken. A later snapshot of the same name does not fit the memory.
+    pub(crate) taken_at: BTreeMap<Name, String>,
+    hardware: Option<Hardware>,
+    cpu: Option<usize>,
+}
+
+impl Checkpoint {
+    pub(crate) fn of(vm: &Vm, bytes: u64, taken_at: BTreeMap<Name, String>) -> Self {
+        Self {
+            vm: vm.definition(),
+            bytes,
+            taken_at,
+            hardware: vm.guest.hardware.clone(),
+            cpu: vm.guest.cpu,
+        }
+    }
+
+    pub(crate) fn fits(&self, vm: &Vm) -> bool {
+        self.vm.spec.boots_like(&vm.spec) && *self.vm.settings == vm.guest.settings
+    }
+
+    fn resume_in(&self, vm: &mut Vm, memory: &Memory) {
+        (vm.memory, vm.guest.cpu) = (Some(memory.clone()), self.cpu);
+        (vm.guest.hardware, vm.guest.needs_identity) = (self.hardware.clone(), true);
+    }
+}
+
+impl CheckpointChange {
+    pub(super) fn vm(&self) -> &Name {
+        match self {
+            Self::Add { checkpoint, .. } | Self::Restore { checkpoint, .. } => {
+                &checkpoint.vm.spec.name
+            }
+            Self::Remove { vm, .. } => vm,
+            Self::Fork { vm, .. } => &vm.spec.name,
+        }
+    }
+}
+
+impl State {
+    pub(crate) fn checkpoint(&self, vm: &Name, name: &str) -> Option<&Checkpoint> {
+        self.checkpoints.get(vm)?.get(name)
+    }
+
+    pub(super) fn checkpoints_mb(&self, vm: &Name) -> u64 {
+        self.checkpoints
+            .get(vm)
+            .map_or(0, |all| all.values().map(|it| it.vm.spec.memory_mb).sum())
+    }
+
+    pub(crate) fn check_checkpoint_quota(&self, vm: &Name, memory_mb: u64) -> Result<(), Refused> {
+        Ok(self.check_quota(
+            &self.home(Kind::Vm, vm),
+            &[Demand::Checkpoints(vm, self.checkpoints_mb(vm) + memory_mb)],
+        )?)
+    }
+
+    pub(super) fn change_checkpoints(
+        &mut self,
+        change: &CheckpointChange,
+        at_ms: u64,
+    ) -> Result<(), Refused> {
+        let key = change.vm();
+        match change {
+            CheckpointChange::Add { name, checkpoint } => {
+                self.check_checkpoint_quota(key, checkpoint.vm.spec.memory_mb)?;
+                self.vm(key)?.guest.has_memory_volume = true;
+                self.checkpoints
+                    .entry(key.clone())
+                    .or_default()
+                    .insert(name.clone(), (**checkpoint).clone());
+            }
+            CheckpointChange::Remove { name, .. } => {
+                let all = self.checkpoints.entry(key.clone()).or_default();
+                all.remove(name);
+                if all.is_empty() {
+                    self.checkpoints.remove(key);
+                }
+            }
+            CheckpointChange::Fork {
+                vm,
+                checkpoint,
+                memory,
+            } => {
+                self.check_quota(
+                    &self.home(Kind::Vm, key),
+                    &[
+                        Demand::Vm(&vm.spec),
+                        Demand::SavedMemory(key, vm.spec.memory_mb),
+                    ],
+                )?;
+                self.create_fork(vm, at_ms)?;
+                checkpoint.resume_in(self.vm(key)?, memory);
+            }
+            CheckpointChange::Restore { checkpoint, memory } => {
+                let vm = self.vm(key)?;
+                if vm.placement.is_some() || !checkpoint.fits(vm) {
+                    return Err(Refused::Stale(key.clone()));
+                }
+                self.want(key, (Wanted::Running, false), at_ms)?;
+                checkpoint.resume_in(self.vm(key)?, memory);
+            }
+        }
+        Ok(())
+    }
+}
