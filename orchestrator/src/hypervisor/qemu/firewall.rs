@@ -12,6 +12,8 @@ use super::sandbox::{self, GROUP, USERS};
 
 /// Rejects new connections except DNS, since a resolver may listen on these addresses. In the tailnet, only
 /// Tailscale's own resolver is open. Replies on inbound connections pass.
+///
+/// The overlay's packets have no socket, so they match no `skuid` rule, not even the first two.
 fn rules() -> String {
     let (first, last) = (GROUP, GROUP + USERS);
     format!(
@@ -28,7 +30,7 @@ fn rules() -> String {
                 ip daddr {{ 100.100.100.200, 127.0.0.0/8, 168.63.129.16, 169.254.0.0/16 }} meta l4proto tcp reject with tcp reset
                 ip daddr {{ 100.100.100.200, 127.0.0.0/8, 168.63.129.16, 169.254.0.0/16 }} reject
                 ip6 daddr {{ ::1, fe80::/10, fd00:ec2::254 }} reject
-                oifname \"tailscale*\" reject
+                meta skuid {first}-{last} oifname \"tailscale*\" reject
             }}
         }}"
     )
