@@ -139,6 +139,20 @@ impl Line {
     }
 }
 
+/// After an unclean disconnect, the server would refuse this process once another has written to the export.
+impl Drop for Line {
+    fn drop(&mut self) {
+        let request = Request {
+            command: Command::Disconnect,
+            ..wire::NOTHING
+        };
+        self.stream
+            .get_mut()
+            .write_all(&wire::header(request, 0))
+            .ok();
+    }
+}
+
 fn failed(of: &Source) -> impl Fn(io::Error) -> ServeError {
     |why| ServeError::Export {
         of: of.clone(),

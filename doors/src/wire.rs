@@ -25,6 +25,7 @@ pub(crate) enum Command {
     Flush = command::FLUSH,
     Trim = command::TRIM,
     Cache = command::CACHE,
+    Disconnect = command::DISC,
     WriteZeroes = command::WRITE_ZEROES,
 }
 

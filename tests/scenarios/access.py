@@ -13,7 +13,7 @@ ROLES = ["viewer", "operator", "admin"]
 # The least role for each route. `*` marks routes that refuse tokens with a namespace.
 # Paths are relative to /v1, and `_` is a parameter.
 POLICY = """
-viewer GET vms vms/_ vms/_/snapshots vms/_/plan vms/_/log vms/_/log-tail vm-counts
+viewer GET vms vms/_ vms/_/checkpoints vms/_/snapshots vms/_/plan vms/_/log vms/_/log-tail vm-counts
 viewer GET warmth activity events deployments volumes volumes/_/snapshots
 viewer GET volumes/_/mirror buckets pools images images/_ networks services ingresses
 viewer GET functions functions/_ secrets nodes nodes/_/vms whoami namespaces
@@ -25,6 +25,7 @@ viewer* GET storage last-known doctor /metrics
 operator GET vms/_/console vms/_/agent vms/_/ports/_ images/_/_ image-import
 operator GET function-deploy
 operator POST vms vms/_/want vms/_/restart vms/_/migrate vms/_/fork vms/_/snapshots
+operator POST vms/_/checkpoints vms/_/restore
 operator POST vms/_/console deployments/_/restart deployments/_/scale
 operator POST deployments/_/rollback volumes volumes/_/snapshots volumes/_/move
 operator POST buckets networks services ingresses functions/_/rollback

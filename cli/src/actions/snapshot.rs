@@ -102,7 +102,7 @@ pub(crate) async fn create(
     );
     context
         .node
-        .ask_patiently(Method::POST, &path, Some(&json!({"name": name})))
+        .ask(Method::POST, &path, Some(&json!({"name": name})))
         .await
 }
 

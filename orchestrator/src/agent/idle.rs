@@ -187,6 +187,17 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_node_is_short_of_memory_below_a_tenth() {
+        let is_short = |kb| {
+            is_short_of_memory(&format!(
+                "MemTotal:  1000 kB\nMemFree: 1 kB\nMemAvailable:  {kb} kB\n"
+            ))
+        };
+        assert_eq!([99, 100].map(is_short), [true, false]);
+        assert!(!is_short_of_memory(""));
+    }
+
+    #[test]
     fn a_machine_is_idle_from_its_last_connection_work_or_write_on() {
         let began = Instant::now();
         let at = |seconds| began + Duration::from_secs(seconds);

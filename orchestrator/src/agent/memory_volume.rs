@@ -36,7 +36,7 @@ pub(crate) fn paging(
     hypervisor: &impl Hypervisor,
     instance: &VmInstance,
 ) -> Result<Paging, StepError> {
-    match hypervisor.paging(instance)? {
+    match hypervisor.paging(instance).map_err(HypervisorError::from)? {
         Paging::Anonymous if cluster.known().look(|state| state.schema < 11) => {
             Ok(Paging::Stream("not every node is upgraded"))
         }

@@ -12,8 +12,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use blixard_api::model::{DiskSpec, Generation, Name};
-use futures_util::future::{join, try_join};
+use blixard_api::model::{Generation, Name};
+use futures_util::future::join;
 
 use super::memory_volume::{self, MemoryVolume, PIPE_BYTES};
 use super::{Agent, StepError};

@@ -59,7 +59,7 @@ impl Fork {
             true => Box::pin(self.fork_temporary_snapshot(context, &names)).await?,
             false => {
                 self.create(context, &names, self.snapshot.as_deref())
-                    .await?
+                    .await?;
             }
         }
         let (is_list, mut all) = (
@@ -72,7 +72,7 @@ impl Fork {
                     wait::until(context, name, Goal::State(Wanted::Running), self.wait).await?,
                 ),
                 false => {
-                    wait::report(context, name, Goal::State(Wanted::Running), self.wait).await?
+                    wait::report(context, name, Goal::State(Wanted::Running), self.wait).await?;
                 }
             }
         }

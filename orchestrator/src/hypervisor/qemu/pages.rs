@@ -51,7 +51,7 @@ impl Qemu {
             match image.attach(&self.pagers(), &marker).await {
                 Ok(served) => return std::os::unix::fs::symlink(served, file),
                 Err(error) => {
-                    tracing::warn!(%error, "downloading the VM's whole memory before it resumes")
+                    tracing::warn!(%error, "downloading the VM's whole memory before it resumes");
                 }
             }
         }
@@ -214,7 +214,7 @@ fn dirty_pages(pagemap: &File, base: u64, bytes: u64) -> io::Result<Vec<Range<u3
         )?;
         for (page, _) in (first..)
             .zip(&entries)
-            .filter(|it| matches!(u64::from_ne_bytes(*it.1) >> 61, 0b100 | 0b010))
+            .filter(|it| matches!(u64::from_le_bytes(*it.1) >> 61, 0b100 | 0b010))
         {
             match runs.last_mut().filter(|it| it.end == page) {
                 Some(run) => run.end += 1,

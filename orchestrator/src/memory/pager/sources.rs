@@ -72,7 +72,7 @@ impl Sources {
                     return response;
                 }
                 Err(error) if !self.is_failing.swap(true, Ordering::Relaxed) => {
-                    tracing::warn!(%error, "guests wait for their memory until GlideFS and the store respond")
+                    tracing::warn!(%error, "guests wait for their memory until GlideFS and the store respond");
                 }
                 Err(_) => std::thread::sleep(RETRY_INTERVAL),
             }
