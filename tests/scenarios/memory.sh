@@ -132,6 +132,19 @@ check_checkpoints() {
     for name in first second; do blixard vm snapshot delete a "$name"; done
 }
 
+# private_mib_below N: the anonymous memory of the VM's QEMU.
+private_mib_below() { (($(awk '/^RssAnon/ { print $2 }' "/proc/$(cat "n$(home a)"/vms/a.*/pid)/status") < $1 * 1024)); }
+
+check_balloon() {
+    blixard vm suspend a
+    blixard vm resume a
+    guest a 'mkdir /b; mount -t tmpfs t /b; dd if=/dev/zero of=/b/data bs=1M count=72'
+    refuses '' private_mib_below 80
+    guest a 'umount /b'
+    eventually private_mib_below 80
+    is_intact a
+}
+
 check_reboot() {
     blixard vm suspend a
     blixard vm resume a
@@ -140,8 +153,8 @@ check_reboot() {
     blixard events --of a | refuses '' grep -E 'died|instead of resuming|whole memory'
     blixard vm stop a --now
     eventually prints 0 pagers
-    glidefs_of 1 export list --stored --json | json_matches 'all(.role == "deleted" or (.name | contains("memory") | not))' cat
+    glidefs_of 1 export list --all --json | json_matches 'all(.role == "deleted" or (.name | contains("memory") | not))' cat
 }
 
 setup
-run_steps lazy cycles migration forks checkpoints reboot
+run_steps lazy cycles migration forks checkpoints balloon reboot

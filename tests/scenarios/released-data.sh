@@ -101,7 +101,7 @@ mv released.toml n1.toml
 start_node 1
 for log in events audit; do
     blixard --json "$log" >now.json
-    prints '[]' jq -cs '.[0] - (.[1] | map(del(.namespace)))' "$log.json" now.json
+    prints '[]' jq -cs '.[0] - .[1]' "$log.json" now.json
 done
 check_resources 1
 

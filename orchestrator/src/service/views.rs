@@ -94,13 +94,13 @@ pub(super) fn events(state: &State, caller: &Caller) -> Vec<Namespaced<Event>> {
             return None;
         }
         let (names, mut event) = (Localizer { namespace, reader }, event.clone());
-        names.name(&mut event.about);
+        // Events about unqualified keys keep their released form.
+let is_qualified = event.about.qualifier().is_some(); names.name(&mut event.about);
         names.text(&mut event.what);
         Some(Namespaced::new(
             namespace
                 .and_then(|it| it.parse().ok())
-                .filter(|_| !state.tenancy.namespaces.is_empty()),
-            event,
+                .filter(|_| is_qualified), event,
         ))
     };
     state.events.iter().filter_map(present).collect()

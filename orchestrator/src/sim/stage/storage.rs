@@ -268,7 +268,7 @@ impl Storage for Here {
 
     async fn take_snapshot(&self, disk: &Name, name: &str) -> Result<(), ClientError> {
         self.change_own(disk, |it| {
-            it.snapshots.push((name.to_owned(), it.memory.clone()))
+            it.snapshots.push((name.to_owned(), it.memory.clone()));
         })
         .map_err(refused)
     }
