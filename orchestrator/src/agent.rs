@@ -1,7 +1,7 @@
-//! Makes this node be what the cluster wants of it, one step of each machine at a time.
+//! The node agent: reconciles this node's VMs with the cluster's desired state, one step per VM at a time.
 //!
-//! It looks at what is wanted here, at what really runs, and lets [`plan`] say the next step. Every step may be done twice, so that this
-//! process may end at any of them; what it knew then is found again by looking. Steps of different machines go on side by side.
+//! It compares desired and actual state, and [`plan`] picks the next step. Every step is idempotent, so the process may
+//! crash at any point and recover by observing the VMs again. Steps of different VMs run concurrently.
 
 pub(crate) mod cache_report;
 pub(crate) mod conditions;
@@ -37,13 +37,13 @@ use crate::state::{
 use crate::storage::{DiskError, Storage};
 use plan::{Here, Leg, Step};
 
-/// What runs may change without a word: a guest powers itself off.
+/// Poll interval. A VM can change state without a notification, as when its guest powers off.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 
 /// A VM whose hypervisor has not responded for this long is reported as failed.
 const SILENT_MAX: Duration = Duration::from_secs(30);
 
-/// The hands of a node.
+/// Runs the VMs that are placed on this node.
 #[derive(Debug)]
 pub struct Agent<H, D> {
     pub cluster: Cluster,
@@ -63,24 +63,24 @@ pub struct Agent<H, D> {
     pub(crate) nix: crate::storage::nix::NixCache,
 }
 
-/// What is remembered of a machine between two steps. Lost with the process, it costs some time.
+/// Per-VM state kept between steps. Losing it in a restart only causes a delay.
 #[derive(Clone, Copy, Debug, Default)]
 struct Memory {
-    /// Its power button was pressed.
+    /// When the power button was first pressed for the current shutdown.
     stopping_since: Option<Instant>,
-    /// The same, until it has ended.
+    /// When the power button was last pressed. Kept until the VM exits, even if the stop is cancelled.
     pressed_at: Option<Instant>,
-    /// It is ours, and its memory is not here, or it does not answer.
+    /// Since when a VM that this node owns has been unresponsive or waiting for its migrated memory.
     unheard_since: Option<Instant>,
     failed_at: Option<Instant>,
-    /// So often in a row its disks were not given up.
+    /// Non-retryable failures since the last successful step, such as a refusal to release a disk.
     refusals: u32,
 }
 
-/// An export counts a client that was killed for some seconds yet: what is refused more often than this will be refused for ever.
+/// An export counts a killed client as connected for a few seconds. More refusals than this are treated as permanent.
 const REFUSALS_MAX: u32 = 4;
 
-/// Why a step has to be done again.
+/// Why a step failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum StepError {
     #[error(transparent)]
@@ -89,7 +89,7 @@ pub(crate) enum StepError {
     Disk(#[from] DiskError),
     #[error(transparent)]
     Cluster(#[from] AskError),
-    /// Another node may have it.
+    /// This node lacks something that the VM requires. Another node may have it.
     #[error("this node cannot open {0}")]
     Lacks(String),
     /// The hypervisor did not start, and another node is to try.
@@ -98,7 +98,7 @@ pub(crate) enum StepError {
 }
 
 impl StepError {
-    /// Tried again here, it would be the same.
+    /// Whether a retry on this node would fail in the same way.
     fn is_unfit(&self) -> bool {
         match self {
             Self::Disk(error) => error.is_final,
@@ -110,7 +110,7 @@ impl StepError {
 
 type Ended = (Name, Step, Result<(), StepError>);
 
-/// The steps under way, and those that are over and not looked at yet.
+/// Steps in progress, and finished steps whose results are not processed yet.
 #[derive(Default)]
 struct Steps<'a> {
     running: FuturesUnordered<LocalBoxFuture<'a, Ended>>,
@@ -118,8 +118,8 @@ struct Steps<'a> {
 }
 
 impl Steps<'_> {
-    /// Waits for something while they go on. A machine talks to one at a time: a look that waits for a step's talk to end, while the
-    /// step waits for the look, would hold both until one loses patience, and a machine that moves would stand still for so long.
+    /// Awaits `work` while polling the steps. A VM's control socket serves one client at a time, so if `work` waited for
+    /// an unpolled step to release it, both would block until a timeout, and a migrating VM would stay paused that long.
     async fn beside<T>(&mut self, work: impl Future<Output = T>) -> T {
         let mut work = std::pin::pin!(work);
         loop {
@@ -132,7 +132,7 @@ impl Steps<'_> {
 }
 
 impl<H: Hypervisor, D: Storage> Agent<H, D> {
-    /// For as long as the process runs.
+    /// Runs the reconciliation loop. Never returns.
     pub async fn run(&self) {
         let (mut changes, mut holds) = (self.cluster.known().changes(), self.holds.changes());
         let mut memories: BTreeMap<Name, Memory> = BTreeMap::new();
@@ -143,7 +143,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         loop {
             match steps.beside(self.hypervisor.list()).await {
                 Ok(machines) => {
-                    // Its machines are taken from it, if they are not yet: nothing goes on here before the leader has heard it again.
+                    // A lost node's VMs are or will be evicted, so no step starts until the leader sees the node again.
                     let cut_off_for = self.cluster.cut_off_for();
                     let held_for = if self.is_lost() {
                         Duration::MAX
@@ -195,7 +195,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
                     () = tokio::time::sleep(LOOK_EVERY) => {}
                 }
             }
-            // Only now may their machines have another one: the look above may not know what came of these.
+            // These VMs may take their next step only now: the listing above may predate these results.
             while let Some((name, step, outcome)) = steps.ended.pop() {
                 busy.remove(&name);
                 let memory = memories.entry(name.clone()).or_default();
@@ -251,7 +251,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         }
     }
 
-    /// Machines that are placed here or come here, each with what runs of it. Of two, the one of the lower generation is first: it has to go.
+    /// The VMs placed on or migrating to this node, each with its instance. Of two instances, the older comes first: it must be killed.
     fn seen<'m>(&self, machines: &'m [VmInstance]) -> Vec<(Vm, Option<&'m VmInstance>)> {
         let me = self.cluster.me;
         self.cluster.known().look(|state| {
@@ -265,8 +265,8 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         })
     }
 
-    /// Machines that run here and belong elsewhere by now end. One that nobody knows is held and told of, for it may be all that is left
-    /// of something (protocol rule 40).
+    /// Kills instances of VMs that were deleted or now belong to another node. An instance unknown to the cluster is only
+    /// paused and logged, because it may hold the last copy of some data (protocol rule 40).
     async fn hold_strangers(
         &self,
         machines: impl Iterator<Item = &VmInstance>,
@@ -281,7 +281,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
                         .is_some_and(|it| it.generation == machine.generation)
                 };
                 vm.map(|vm| vm.is_on(me) || may_return(vm)).or_else(|| {
-                    // While this node was away.
+                    // The VM may have been deleted while this node was offline.
                     state
                         .has_deleted(&machine.name, machine.generation)
                         .then_some(false)
@@ -340,8 +340,8 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         (name, step, done)
     }
 
-    /// Another node is to do what this one cannot, and takes the disks by force: what only this one has of them would be lost, with
-    /// nobody told. So all of it is in the store before that is said.
+    /// Drains the disks before this node reports that it cannot handle the VM. The next node takes the disks by force,
+    /// which would silently lose any unpublished writes.
     async fn before_it_leaves(&self, vm: &Vm, why: StepError) -> Result<(), StepError> {
         let started = vm
             .placement
@@ -366,7 +366,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
                 })
                 .await
             }
-            // Or it is not this node's to bring there.
+            // The drain succeeded, or the disks are not this node's to publish.
             _ => Err(why),
         }
     }
@@ -382,7 +382,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         actual: Option<&VmInstance>,
         step: &Step,
     ) -> Result<(), StepError> {
-        // What it was decided by may be out of date: a node that comes back knows what was.
+        // The step may have been planned from stale state, as on a node that has just reconnected.
         if !self.is_current(vm).await? {
             return Ok(());
         }
@@ -426,7 +426,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
             Step::TakeAsOff => {
                 self.settle(vm, generation).await?;
                 told(Found::PoweredOff).await?;
-                // Last: that it stands still powered off is all that tells it from one that died, which would start again.
+                // Kill it last: only the powered-off instance distinguishes a shutdown from a crash, which causes a restart.
                 match actual {
                     Some(machine) => Ok(self.hypervisor.end(machine).await?),
                     None => Ok(()),
@@ -466,7 +466,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         }))
     }
 
-    /// Another node may have what this one has not.
+    /// Checks that this node meets the VM's requirements. If it does not, another node may.
     async fn able(&self, vm: &Vm) -> Result<(), StepError> {
         if let Some(runner) = &vm.guest.settings.runner {
             let keys = self.cluster.known().look(|state| state.nix_keys.clone());
@@ -483,7 +483,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
     }
 
     async fn start(&self, vm: &Vm, generation: Generation) -> Result<(), StepError> {
-        // Before its disks are taken from where they are.
+        // Check the requirements before taking the disks from their current node.
         let started = Instant::now();
         self.able(vm).await?;
         self.devices(vm, generation, None).await?;
@@ -525,7 +525,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         Ok(())
     }
 
-    /// How much of what it wrote is gone with its node.
+    /// Records an event per disk with the time span of the writes left on the lost node.
     async fn tell_loss(&self, vm: &Vm, generation: Generation, lost_ms: u64) {
         for disk in &vm.spec.disks {
             let name = &disk.name;
@@ -542,7 +542,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         }
     }
 
-    /// Nothing waits for it to be told.
+    /// Records an event for the VM. Best effort: a failure is only logged.
     async fn note(&self, vm: &Vm, generation: Generation, what: String) {
         let note = Command::Note {
             vm: vm.spec.name.clone(),
@@ -554,7 +554,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         }
     }
 
-    /// Before a machine begins: the guard would hold it, but only a moment later.
+    /// Checks the lease before a VM starts. The guard would pause the VM too, but only after it had run briefly.
     fn still_ours(&self) -> Result<(), StepError> {
         match self.cluster.cut_off_for() < plan::LEASE {
             true => Ok(()),
@@ -568,12 +568,12 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
 
     async fn settle(&self, vm: &Vm, generation: Generation) -> Result<(), StepError> {
         if vm.memory.is_some() {
-            // Its disks are where that is.
+            // The VM was suspended, so its disks are already in the store.
             self.forget_memory(vm, generation).await;
             return Ok(());
         }
         match self.drain(vm).await {
-            // It never ran here, or was taken away. To try again would not change that.
+            // The VM never ran here, or another node took its disks. A retry would not help.
             Err(StepError::Disk(error)) if error.is_final => {
                 tracing::info!(machine = %vm.spec.name, %error, "skipping the drain: this node has nothing to publish");
                 Ok(())
@@ -599,7 +599,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
             found,
         };
         match self.cluster.ask(None, report).await {
-            // Somebody else's by now: the next look shows it.
+            // The VM has been moved or deleted, which the next iteration will see.
             Ok(_) | Err(AskError::Refused(Refused::Stale(_) | Refused::NoVm(_))) => Ok(()),
             Err(error) => Err(error.into()),
         }
@@ -652,7 +652,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         self.tell_failure(name, found).await;
     }
 
-    /// Once, however often it happens.
+    /// Reports a failure, unless the same failure is already recorded.
     async fn tell_failure(&self, name: &Name, found: Found) {
         let generation = self.cluster.known().look(|state| {
             let vm = state.vms.get(name)?;
@@ -660,7 +660,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
                 Found::Failed { why } => vm.why.as_ref() != Some(why),
                 _ => true,
             };
-            // It may have left meanwhile.
+            // The VM may have left this node in the meantime.
             let here = vm.placement.filter(|it| it.node == self.cluster.me);
             Some(here.filter(|_| is_news)?.generation)
         });

@@ -18,7 +18,7 @@ use tracing_subscriber::EnvFilter;
 
 use crate::daemon;
 
-/// For what was begun on other threads.
+/// How long shutdown waits for tasks on other threads.
 const END_WAIT_MAX: Duration = Duration::from_secs(2);
 
 /// The Blixard node daemon: runs microVMs with their disks in an object store. Without a configuration file, it runs a
@@ -74,7 +74,7 @@ pub fn main() -> ExitCode {
     }
 }
 
-/// Every client of a machine's port takes two files, and a shell allows 1,024.
+/// Each connection to a VM's port takes two file descriptors, and the usual soft limit is 1,024.
 fn raise_files_max() {
     let mut files = getrlimit(Resource::Nofile);
     files.current = files.maximum;
@@ -134,7 +134,7 @@ fn run(arguments: Arguments) -> anyhow::Result<()> {
         );
     });
     let done = runtime.block_on(running);
-    // Who waits for a filesystem that does not answer keeps nobody from ending.
+    // A thread that is blocked on a hung filesystem must not prevent the exit.
     runtime.shutdown_timeout(END_WAIT_MAX);
     Ok(done?)
 }

@@ -1,4 +1,4 @@
-//! The time of day, for people to read. Nothing is decided by it.
+//! Wall-clock time, for timestamps. Node leases use the monotonic clock instead.
 
 use std::time::UNIX_EPOCH;
 
@@ -12,7 +12,7 @@ pub(crate) fn now_ms() -> u64 {
     since.map_or(0, |it| u64::try_from(it.as_millis()).unwrap_or(u64::MAX))
 }
 
-/// Of a time as `2026-12-23T22:10:04.123Z`, in ms since 1970. None for what is none.
+/// Parses a timestamp like `2026-12-23T22:10:04.123Z` into milliseconds since 1970. `None` if it is malformed.
 pub(crate) fn ms_of(text: &str) -> Option<u64> {
     let (date, time) = text.strip_suffix('Z')?.split_once('T')?;
     let number = |text: &str| text.parse::<u64>().ok();

@@ -1,6 +1,6 @@
-//! One node: its part in the cluster, its hands, and its ears.
+//! The node daemon: starts Raft, the agent and the API listeners.
 //!
-//! Machines and disks outlive it: a daemon that is killed, stopped or replaced costs nobody anything but answers.
+//! VMs and disks outlive the daemon. Killing, stopping or upgrading it only interrupts the requests that it serves.
 
 #[cfg(test)]
 mod api_tests;
@@ -43,10 +43,10 @@ use crate::service::Node;
 use crate::state::{Command, SCHEMA};
 use crate::storage::{GlideFs, ManagedError, ManagedGlideFs, Storage as _};
 
-/// Of memory, for all that is no machine.
+/// Lower bound of the default memory reserve for everything other than VMs.
 const RESERVE_MB_MIN: u64 = 512;
 
-/// Why a node does not run.
+/// Why the daemon failed.
 #[derive(Debug, thiserror::Error)]
 pub enum NodeError {
     #[error("{path}: {why}")]
@@ -73,7 +73,7 @@ pub enum NodeError {
     Disks(#[from] ManagedError),
 }
 
-/// Runs until a signal. `ready` is called with the path of its socket. An invitation lets a new node into the cluster that made it.
+/// Runs until a signal. `ready` receives the path of the API socket. With an invitation, a new node joins the issuing cluster.
 pub async fn run(
     mut config: Config,
     invitation: Option<Invitation>,
@@ -209,7 +209,7 @@ async fn maintenance_window(config: &Config, node: &Node) -> Option<lease::Grant
     granted.ok()
 }
 
-/// Holds the machines of a data folder while nobody hears its node (`agent/guard.rs`).
+/// Runs the guard process, which pauses a data directory's VMs while the node is partitioned (`agent/guard.rs`).
 pub async fn guard(data: &Path) -> Result<(), NodeError> {
     let guarded = guard::process::run(data, NodeFencing::new(data)).await;
     guarded.map_err(|error| folder_error(data, &error))
@@ -221,7 +221,7 @@ pub async fn supervise_vm(pid_file: &Path) -> std::io::Result<()> {
     crate::hypervisor::runner::supervisor::run(pid_file).await
 }
 
-/// Waits for the cluster, and does this node's part in it until a signal.
+/// Serves the API, joins the cluster, and runs the node's background tasks until a signal.
 async fn settle_in(
     config: &Config,
     data: &Path,
@@ -343,7 +343,7 @@ async fn join(
     });
     Box::pin(find_leader(cluster, place.as_ref())).await?;
     if let Some(place) = &place {
-        // It may have moved.
+        // The node's address may have changed.
         cluster.admit(place).await?;
     }
     // Joining ends the maintenance window, so the guard must have given up its long lease first.
@@ -378,7 +378,7 @@ async fn join(
     Ok(())
 }
 
-/// Takes this node's place in its cluster: the one that it was in, one that it is invited to, or a new one.
+/// Assembles the node, and rejoins its cluster, joins the invitation's cluster, or creates a new one.
 async fn come_in(
     config: &Config,
     folders: &Folders,
@@ -461,14 +461,14 @@ async fn identity(
 ) -> Result<Option<Identity>, NodeError> {
     let known = Identity::read(data)?;
     if let Some(invitation) = invitation {
-        // Two clusters before one store would take each other's disks.
+        // Two clusters that share a store would take each other's disks.
         let is_of_it = known.as_ref().map(|it| it.belongs_to(&invitation.cluster));
         if !is_of_it.unwrap_or_else(|| !stored.has_led()) {
             return Err(NodeError::ElsewhereAlready(data.to_owned()));
         }
     }
     Ok(match (known, config.listen, invitation) {
-        // It may have been away for long.
+        // The certificate may have expired while the node was offline.
         (Some(identity), ..) => Some(identity.renewed(stored.node(), data)?),
         (None, None, Some(_)) => return Err(NodeError::Unreachable),
         (None, Some(_), Some(invitation)) => {
@@ -479,7 +479,7 @@ async fn identity(
     })
 }
 
-/// Before anything else: the others lead this node only if they reach it.
+/// Starts the peer listener. This must precede joining, because the leader has to reach this node.
 async fn open_the_door(
     config: &Config,
     node: &mut Node,
@@ -514,7 +514,7 @@ struct Folders {
 impl Folders {
     fn make(data: &Path) -> Result<Self, NodeError> {
         let mut maker = std::fs::DirBuilder::new();
-        // What is in it opens every machine and disk.
+        // The directory's contents give access to every VM and disk.
         maker.recursive(true).mode(0o700);
         let made = maker.create(data).and_then(|()| data.canonicalize());
         let data = made.map_err(|error| folder_error(data, &error))?;
@@ -555,7 +555,7 @@ async fn disks(
     Ok((named, None))
 }
 
-/// In the place of one that was left behind: the cluster's file says that no other node of this folder runs.
+/// Binds the API socket, replacing a stale one. The lock on the Raft database rules out a second daemon in this directory.
 fn listen(socket: &Path) -> std::io::Result<UnixListener> {
     if socket.exists() {
         std::fs::remove_file(socket)?;
@@ -591,7 +591,7 @@ async fn told_to_stop() {
     }
 }
 
-/// KVM, if the processor has what it takes and we may use it. That there is a `/dev/kvm` says neither.
+/// KVM, if the CPU supports it and this process may use it. The existence of `/dev/kvm` proves neither.
 fn accelerator() -> Accelerator {
     match drivers::has_kvm() {
         true => Accelerator::Kvm,

@@ -1,7 +1,7 @@
-//! A cluster in one process, in time that a seed decides: the real Raft, state, scheduler, leader, agents and guards, with nodes that
-//! lose their power, their daemons and their network, and with machines and volumes that know when something is wrong ([`stage`]).
+//! Deterministic, seeded simulation of a cluster in one process. The real Raft, state, scheduler, leader, agents and guards run
+//! under power loss, daemon crashes and partitions, against simulated VMs and volumes that check invariants ([`stage`]).
 //!
-//! `BLIXARD_SEEDS=1000..2000 cargo test -p orchestrator --lib sim::` plays others than the gate does.
+//! `BLIXARD_SEEDS=1000..2000 cargo test -p orchestrator --lib sim::` runs seeds other than the default ones.
 
 #![expect(
     clippy::disallowed_types,
@@ -51,7 +51,7 @@ use stage::{Here, Planted, Stage};
 const NODES: u64 = 3;
 const MACHINES: u64 = 4;
 const STEPS: usize = 40;
-/// Once nothing is in the way any more.
+/// How long the cluster may take to converge after all faults have ended.
 const SETTLE_WAIT_MAX: Duration = Duration::from_secs(120);
 const ASK_WAIT_MAX: Duration = Duration::from_secs(8);
 
@@ -74,9 +74,9 @@ impl Chance {
 struct Node {
     disk: Disk,
     cluster: Option<Cluster>,
-    /// Its agent, what it does as a leader, and a client.
+    /// The task that runs the node's agent, its leader loop and an API client.
     works: Option<JoinHandle<()>>,
-    /// Another process, which goes on when the node does not.
+    /// Models the guard process, which outlives the daemon.
     guard: Option<JoinHandle<()>>,
     host: Option<Rc<SimHost>>,
     starts: u64,
@@ -102,7 +102,7 @@ struct Play {
     net: Net,
     stage: Stage,
     planted: Planted,
-    /// The first three, and one that comes and goes.
+    /// The three initial nodes, and one that joins and leaves.
     nodes: BTreeMap<NodeId, Node>,
     next: u64,
     /// The VMs are numbered from 0.
@@ -113,7 +113,7 @@ struct Play {
 impl Play {
     fn new(seed: u64, planted: Planted) -> Self {
         let mut chance = Chance(seed);
-        // Seeds that follow each other begin alike.
+        // Discard the first outputs, which are similar for consecutive seeds.
         for _ in 0..8 {
             chance.below(2);
         }
@@ -142,7 +142,7 @@ impl Play {
             net: self.net.clone(),
             from: id,
         });
-        // Raft draws lots with the system's chance: so there is one lot.
+        // Raft draws its election timeout from the system RNG. Allowing only one value keeps the run deterministic.
         let lot = 500 + 150 * id.0 + 7 * (node.starts % 10);
         let peers = Peers::new(Some(dialer));
         let stored = Stored::in_memory(&node.disk, id);
@@ -157,7 +157,7 @@ impl Play {
         self.net.connect(id, answers(&cluster, &here));
         node.cluster = Some(cluster.clone());
         let is_guarded = node.guard.as_ref().is_some_and(|it| !it.is_finished());
-        // Guards hide what a volume does wrong.
+        // A guard would mask the planted fencing bugs.
         let has_guard = !matches!(
             self.planted,
             Planted::NoGuard | Planted::NoFence | Planted::NoBlocklist
@@ -191,7 +191,7 @@ impl Play {
         }));
     }
 
-    /// Its machines go on. What it has not flushed is lost, as with its power: more than a kill takes.
+    /// Kills the daemon, but not its VMs. Unflushed writes are lost as in a power failure, which is harsher than a real kill.
     async fn kill(&mut self, id: NodeId) {
         self.net.disconnect(id);
         let node = self.nodes.get_mut(&id).expect("one of ours");
@@ -245,7 +245,7 @@ impl Play {
         self.stage.note(format!("{id} is heard again"));
     }
 
-    /// One more node comes, or leaves again for good.
+    /// Adds an extra node, or removes it permanently.
     async fn come_or_go(&mut self) {
         let Some(node) = self.nodes.keys().copied().find(|it| it.0 > NODES) else {
             let id = NodeId(self.next);
@@ -279,7 +279,7 @@ impl Play {
         }
     }
 
-    /// One that runs, and is heard.
+    /// Picks a running, reachable node.
     fn able(&mut self) -> Cluster {
         let able = self.nodes.iter().filter(|(id, node)| {
             let cluster = node.cluster.as_ref();
@@ -290,7 +290,7 @@ impl Play {
         self.nodes[&id].cluster.clone().expect("it runs")
     }
 
-    /// Whoever can, asks. Returns whether it is done.
+    /// Submits a command through a reachable node, and returns whether it succeeded.
     async fn ask(&mut self, command: Command) -> bool {
         let cluster = self.able();
         for number in 0..self.machines {
@@ -370,7 +370,7 @@ impl Play {
             }
             9 => {
                 Box::pin(self.kill(id)).await;
-                // Mostly it is started again before anybody misses it.
+                // Usually the daemon restarts before the node is declared lost.
                 let ms_max = self.chance.one_of(&[1500, 1500, 15_000]);
                 let downtime = Duration::from_millis(self.chance.below(ms_max));
                 sleep(downtime).await;
@@ -382,7 +382,7 @@ impl Play {
             13 => Box::pin(self.come_or_go()).await,
             10 => Box::pin(self.cut_power(id)).await,
             _ => {
-                // Mostly in the middle of something.
+                // Request a start first, so that the fault usually interrupts an operation.
                 let wanted = Wanted::Running;
                 self.ask(want(vm, wanted)).await;
                 sleep(Duration::from_millis(self.chance.below(1000))).await;
@@ -437,7 +437,7 @@ impl Play {
         self.stage.note("nothing is in the way any more".to_owned());
     }
 
-    /// None: all is as it is wanted.
+    /// How the cluster differs from its desired state, or `None` if it has converged.
     async fn missing(&self) -> Option<String> {
         let cluster = self.nodes[&NodeId(1)].cluster.as_ref().expect("all run");
         let Ok(Ok(replica)) = timeout(ASK_WAIT_MAX, cluster.current()).await else {
@@ -468,7 +468,7 @@ impl Play {
     }
 }
 
-/// Whether it may have a machine begin somewhere.
+/// Whether the command may start an instance of this VM.
 fn mentions(command: &Command, name: &Name) -> bool {
     match command {
         Command::Want { vm, .. } | Command::Restart { vm, .. } | Command::Migrate { vm, .. } => {
@@ -496,7 +496,7 @@ fn machine(number: u64) -> VmSpec {
     serde_json::from_value(document).expect("a machine")
 }
 
-/// A machine that is nowhere, for clients to write to and to read.
+/// A VM that is never placed. Clients use its spec as a read/write register.
 fn register(value: u64) -> VmSpec {
     let document = serde_json::json!({
         "name": "register", "kernel": "/k", "command_line": value.to_string(),
@@ -505,7 +505,7 @@ fn register(value: u64) -> VmSpec {
     serde_json::from_value(document).expect("a machine")
 }
 
-/// Writes and reads, as somebody who asks this node.
+/// Writes and reads the register as a client of this node.
 async fn use_api(cluster: &Cluster, stage: &Stage, reads_old: bool) {
     let name = register(0).name;
     for turn in cluster.me.0.. {
@@ -541,7 +541,7 @@ async fn use_api(cluster: &Cluster, stage: &Stage, reads_old: bool) {
     }
 }
 
-/// As `daemon` does it.
+/// Joins the cluster and runs the node's tasks, as `daemon` does.
 async fn work(cluster: &Cluster, here: Here) {
     while cluster.wait_for_a_leader().await.is_err() {}
     let join = Command::Join {
@@ -579,7 +579,7 @@ async fn work(cluster: &Cluster, here: Here) {
     );
 }
 
-/// What other nodes hear.
+/// The routes that this node serves to its peers.
 fn answers(cluster: &Cluster, here: &Here) -> Router {
     let ours = Router::new()
         .route("/cluster/incoming/{name}/{generation}", get(incoming))
@@ -596,7 +596,7 @@ async fn incoming(
     let (line, memory) = tokio::io::duplex(1 << 10);
     let number = here.stage.number(&name, here.node);
     tokio::spawn(async move {
-        // If it does not arrive, it ends.
+        // The instance exits if its memory does not arrive.
         if here.stage.arrive((&name, here.node), memory).await.is_err() {
             here.stage.vanish((&name, here.node), number);
         }
@@ -614,7 +614,7 @@ async fn take(
     }
 }
 
-/// Returns what went wrong, and all that happened.
+/// Runs one seed, and returns the invariant violations and the full trace.
 fn play(seed: u64, planted: Planted) -> (Vec<String>, Vec<String>) {
     play_script(seed, planted, Play::run)
 }

@@ -1,4 +1,4 @@
-//! All that the cluster has agreed upon: one value, the same on every node, changed by [`State::apply`] alone. Pure.
+//! The replicated state machine: one value, identical on every node, changed only by log entries ([`State::apply`]). Pure.
 //!
 //! ```text
 //!            place                    report                      report
@@ -9,8 +9,8 @@
 //!    └──────────────────────────── wanted: running ──────────────────────────── ┘
 //! ```
 //!
-//! A command that is repeated with its id has the answer that it had (protocol rule 38). Time is in the request: the same log makes
-//! the same state for ever.
+//! A command that is retried with the same ID returns its original outcome (protocol rule 38). Requests carry their
+//! timestamps, so replaying a log always gives the same state.
 
 mod archive;
 mod ceph;
@@ -91,22 +91,22 @@ pub use services::RouteChange;
 pub(crate) use usage::UsageChange;
 pub use volumes::{Access, VolumeChange, VolumeOutcome};
 
-/// Of the rules below. A log is applied by those that it was written under, and new ones count once all nodes know them.
+/// The state machine's version. Entries replay under the version that they were written with. A new one applies once all nodes support it.
 pub const SCHEMA: u32 = 11;
-/// So many answers are known by the ids of their requests, the newest.
+/// How many recent outcomes are kept by request ID, to deduplicate retries.
 const ANSWERS_MAX: usize = 1024;
-/// What happened, for people; the oldest go first.
+/// How many user-facing events are kept. The oldest are dropped first.
 const EVENTS_MAX: usize = 1000;
-/// Machines that were deleted, of which the highest placements are known.
+/// How many tombstones of deleted VMs are kept. The lowest generations are dropped first.
 const DELETED_MAX: usize = 1000;
-/// Of what a node says of a machine.
+/// Length limit for a node's note or warning about a VM.
 const NOTE_CHARS_MAX: usize = 500;
 
-/// The cluster.
+/// The replicated cluster state.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(remote = "Self")]
 pub struct State {
-    /// The rules that count now.
+    /// The state machine version in effect.
     pub(crate) schema: u32,
     /// Grows with each change.
     pub revision: u64,
@@ -115,13 +115,13 @@ pub struct State {
     pub events: VecDeque<Event>,
     answers: VecDeque<(String, Outcome)>,
     generation: Generation,
-    /// By the hash of what its holder has to know.
+    /// By the hash of the invitation's secret.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     invitations: BTreeMap<String, Invitation>,
-    /// Nodes that were let go, and when: none of them is let in again.
+    /// Removed nodes and their removal times. They cannot rejoin.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     gone: BTreeMap<NodeId, u64>,
-    /// Machines that were deleted, and their last placements: a node that was away may have one of them still.
+    /// Tombstones of deleted VMs, with their last generations. A node that was offline may still have an instance.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     deleted: BTreeMap<Name, Generation>,
     /// By image ID.
@@ -184,7 +184,7 @@ fn is_default<T: Default + PartialEq>(value: &T) -> bool {
 
 impl Serialize for State {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        // As the derived code does it, which has the same name.
+        // Calls the inherent method that `remote = "Self"` derives, so this does not recurse.
         Self::serialize(self, serializer)
     }
 }
@@ -197,15 +197,15 @@ impl<'de> Deserialize<'de> for State {
     }
 }
 
-/// To one node that is not here yet.
+/// Allows one new node to join.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Invitation {
     until_ms: u64,
-    /// Who came by it. It may ask again, and nobody else.
+    /// The node that redeemed it. Only that node may use it again.
     node: Option<NodeId>,
 }
 
-/// A machine that runs machines.
+/// A host that runs VMs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Node {
     pub name: Name,
@@ -216,19 +216,19 @@ pub struct Node {
         skip_serializing_if = "Labels::is_empty"
     )]
     pub labels: Labels,
-    /// Machines are placed on it only if they tolerate all of these.
+    /// A VM is placed here only if it tolerates all of these.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub taints: BTreeSet<Name>,
-    /// The others do not hear it. What runs there is paused by now, or will not be heard of again.
+    /// The node's heartbeats have stopped. Its VMs are subject to failover.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_lost: bool,
-    /// Its machines move away, and none comes.
+    /// Its VMs are migrated away, and it accepts no new ones.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_draining: bool,
     /// Its daemon stopped cleanly. Its VMs keep running, and are not failed over for this many seconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub maintenance_s: Option<u32>,
-    /// The rules that it knows.
+    /// The newest state machine version that it supports.
     #[serde(default = "first_schema", skip_serializing_if = "is_first_schema")]
     pub schema: u32,
 }
@@ -248,18 +248,18 @@ pub struct Vm {
     pub spec: VmSpec,
     pub wanted: Wanted,
     pub phase: Phase,
-    /// Of a phase that needs one.
+    /// The reason for the current phase, such as an error message.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub why: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub placement: Option<Placement>,
-    /// On its way to another node while it runs.
+    /// The live migration in progress.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub moving: Option<Move>,
     /// Where the cache of its disks is warm.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_node: Option<NodeId>,
-    /// Disks that it has had. One that is not there any more is lost, and no empty one takes its place.
+    /// Disks that the VM has run with. If one is missing, it counts as lost and is not recreated empty.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub made: BTreeSet<Name>,
     /// The disks that this VM created. Only these are deleted with it.
@@ -274,22 +274,22 @@ pub struct Vm {
     /// Its placement on a lost node. It gets that placement back if the node returns before another one takes the VM.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub evicted: Option<Placement>,
-    /// What it had in memory when it was suspended, until it goes on or boots.
+    /// The memory saved by a suspend. Kept until the VM resumes or boots.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub memory: Option<Memory>,
-    /// It is to stop, and then to run again.
+    /// A restart is pending: the VM starts again once it has stopped.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub restarts: bool,
-    /// And to be this by then.
+    /// The spec that takes effect at that restart.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub next: Option<Box<VmSpec>>,
-    /// Its guest is not asked: its power is cut.
+    /// Forced stop: the VM is killed without a guest shutdown.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub at_once: bool,
-    /// When it was taken from a node that is lost, until it runs again: what that had not published is lost.
+    /// When the VM was evicted from a lost node, leaving unpublished writes there. Cleared once it runs again.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lost_ms: Option<u64>,
-    /// Nodes that cannot run it, and why. Forgotten when somebody asks for something again.
+    /// Nodes that cannot run the VM, and why. Cleared by the next request that sets its desired state.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub unfit: BTreeMap<NodeId, String>,
     #[serde(default, skip_serializing_if = "Guest::is_default")]
@@ -298,41 +298,41 @@ pub struct Vm {
     pub changed: u64,
 }
 
-/// Which node may run it. Its disks are opened with the generation, so that who has an older one loses them.
+/// The node that may run a VM. The generation is a fencing token: opening the disks with it locks out older generations.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Placement {
     pub node: NodeId,
     pub generation: Generation,
-    /// There is room for what is left of it, and not for it.
+    /// The placement is for cleanup only. The node may lack the capacity to run the VM.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub to_let_go: bool,
 }
 
-/// A memory that is in the store. It fits its disks only as they were then.
+/// A memory snapshot in the store. It is valid only while the disks are unchanged.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Memory {
     pub bytes: u64,
-    /// The cut that each disk was then. One that somebody has written to since is another.
+    /// Each disk's cut at the time of the snapshot. A later write changes the cut.
     pub cuts: BTreeMap<Name, u64>,
 }
 
-/// Where a machine goes.
+/// A live migration in progress.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Move {
     pub to: Placement,
-    /// It is waited for there.
+    /// The target is ready to receive the VM.
     pub is_ready: bool,
-    /// It is to stand still for about so long at most.
+    /// Approximate limit on how long the VM is paused.
     #[serde(default = "downtime_max_ms")]
     pub downtime_max_ms: u32,
 }
 
-/// Few connections notice it.
+/// The default is short enough that few connections notice the pause.
 pub(crate) fn downtime_max_ms() -> u32 {
     300
 }
 
-/// What came of a command.
+/// The result of a command.
 pub type Outcome = Result<Done, Refused>;
 
 impl Default for State {
@@ -608,7 +608,7 @@ impl State {
         }
     }
 
-    /// What came of the request with an id, if it was made lately.
+    /// The outcome of a recent request with this ID.
     pub(crate) fn answered(&self, id: &str) -> Option<Outcome> {
         let known = self.answers.iter().find(|(known, _)| id == known);
         known.map(|(_, outcome)| outcome.clone()).or_else(|| {
@@ -618,18 +618,18 @@ impl State {
         })
     }
 
-    /// What the machines that are placed on a node take of it. By what was promised, never by what is measured (protocol rule 41).
+    /// The resources that VMs have reserved on a node. Measured usage never counts (protocol rule 41).
     pub fn taken(&self, node: NodeId) -> Resources {
         self.index.taken.get(&node).copied().unwrap_or_default()
     }
 
-    /// Machines that have a place on a node, or are to have one.
+    /// VMs that are placed on the node or are migrating to it.
     pub fn on(&self, node: NodeId) -> impl Iterator<Item = &Vm> {
         let names = self.index.on.get(&node).into_iter().flatten();
         names.filter_map(|name| self.vms.get(name))
     }
 
-    /// Machines that a node is to be found for: those behind this one first.
+    /// VMs that need a node, in name order, starting after `behind` and wrapping around.
     pub(crate) fn waiting(&self, behind: Option<&Name>) -> impl Iterator<Item = &Vm> {
         let names = &self.index.waiting;
         let from = behind.map_or(Bound::Unbounded, Bound::Excluded);
@@ -655,13 +655,13 @@ impl State {
         names.filter_map(|name| self.vms.get(name))
     }
 
-    /// Nodes that are lost, or are to be empty.
+    /// Nodes that are lost or draining.
     pub(crate) fn left(&self) -> impl Iterator<Item = (NodeId, &Node)> {
         let nodes = self.index.left.iter();
         nodes.filter_map(|id| Some((*id, self.nodes.get(id)?)))
     }
 
-    /// Nodes that were let go.
+    /// Nodes that were removed from the cluster.
     pub(crate) fn gone(&self) -> impl Iterator<Item = NodeId> {
         self.gone.keys().copied()
     }
@@ -670,23 +670,23 @@ impl State {
         self.gone.contains_key(&node)
     }
 
-    /// Whether a machine of this placement is one that was deleted.
+    /// Whether an instance of this generation belongs to a deleted VM.
     pub(crate) fn has_deleted(&self, vm: &Name, generation: Generation) -> bool {
         self.deleted.get(vm).is_some_and(|last| generation <= *last)
     }
 
-    /// Whether an invitation has this hash. It may be over, or used.
+    /// Whether an invitation has this hash, even an expired or used one.
     pub(crate) fn knows_invitation(&self, hash: &str) -> bool {
         self.invitations.contains_key(hash)
     }
 
-    /// Nodes with the memory that nobody was promised, the most first.
+    /// Nodes with their unreserved memory, in descending order.
     pub(crate) fn by_room(&self) -> impl Iterator<Item = (u64, NodeId)> {
         let nodes = self.index.room.iter().rev();
         nodes.map(|(memory_mb, Reverse(node))| (*memory_mb, *node))
     }
 
-    /// Machines that keep a node from being empty. Of one that was handed over a moment ago the memory is there still.
+    /// VMs that still depend on a node. Includes those just handed over, whose memory is still on the source.
     pub(crate) fn left_on(&self, node: NodeId) -> impl Iterator<Item = &Vm> {
         let leaves = move |vm: &&Vm| vm.phase == Phase::Starting && vm.last_node == Some(node);
         let leaving = self.vms.values().filter(leaves);
@@ -694,7 +694,7 @@ impl State {
         self.on(node).chain(leaving)
     }
 
-    /// Changes when a port comes, goes or leads elsewhere. It means nothing to another process.
+    /// Changes when a port forward is added, removed or redirected. Comparable only within this process.
     pub(crate) fn ports_digest(&self) -> u64 {
         self.index.ports_digest
     }
@@ -712,12 +712,12 @@ impl State {
         self.generation
     }
 
-    /// Whose disk this is.
+    /// The VM that the disk is attached to.
     pub(crate) fn owner(&self, disk: &Name) -> Option<&Vm> {
         self.vms.get(self.index.disks.get(disk)?)
     }
 
-    /// Machines that have all these labels; none for no labels.
+    /// VMs that have all these labels. An empty selector matches none.
     pub(crate) fn labelled(&self, labels: &Labels) -> impl Iterator<Item = &Vm> {
         let first = labels.iter().next();
         let label = first.map(|(key, value)| (key.clone(), value.clone()));
@@ -728,7 +728,7 @@ impl State {
     }
 }
 
-/// Whether all that is wanted is there.
+/// Whether `labels` contains every key and value of `wanted`.
 pub(crate) fn includes(labels: &Labels, wanted: &Labels) -> bool {
     let mut wanted = wanted.iter();
     wanted.all(|(key, value)| labels.get(key) == Some(value))

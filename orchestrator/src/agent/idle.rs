@@ -1,5 +1,5 @@
-//! Lets machines rest that nobody uses (protocol rule 37): no connection by their ports, and neither processor nor disks at work, for as
-//! long as their spec says. A guest stays awake while somebody in it has `/dev/virtio-ports/blixard.awake` open.
+//! Suspends idle VMs or puts them to sleep (protocol rule 37). Idle means no port connections and almost no CPU use or disk
+//! writes for the spec's timeout. A guest stays awake while one of its processes has `/dev/virtio-ports/blixard.awake` open.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -13,13 +13,13 @@ use crate::state::State;
 use crate::state::{Command, Phase, Vm, Wanted};
 
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// Between two looks that are compared: what a guest's kernel does by itself comes in bursts.
+/// The sampling window. It averages out the bursts of a guest kernel's background work.
 const SPAN: Duration = Duration::from_secs(4);
-/// Of a processor, in percent. A guest that waits takes 1 to 4, where it is emulated.
+/// In percent of one CPU. An idle guest uses 1 to 4 under emulation.
 const BUSY_PERCENT_MAX: u32 = 8;
 const WRITTEN_BYTES_PER_S_MAX: u64 = 64 << 10;
 
-/// How long a machine has done nothing.
+/// Tracks how long a VM has been idle.
 #[derive(Clone, Copy, Debug)]
 struct Watch {
     generation: Generation,
@@ -38,7 +38,7 @@ impl Watch {
         }
     }
 
-    /// Returns for how long it has been idle.
+    /// Records a sample, and returns how long the VM has been idle.
     fn look(&mut self, now: Instant, seen: Activity) -> Duration {
         let span = now.saturating_duration_since(self.seen_at);
         if seen.connections > 0 || seen.is_kept_awake {
@@ -56,7 +56,7 @@ impl Watch {
     }
 }
 
-/// For as long as the process runs.
+/// Applies the idle timeouts of this node's VMs. Never returns.
 pub async fn watch(cluster: &Cluster, hypervisor: &impl Hypervisor) {
     watch_except(cluster, hypervisor, BTreeSet::new).await;
 }
@@ -80,7 +80,7 @@ pub(crate) async fn watch_except(
         });
         let mut idlest = None::<(Duration, VmInstance)>;
         for (machine, after) in candidates {
-            // One that cannot say what it does is not idle.
+            // A VM whose activity cannot be read does not count as idle.
             let Ok(seen) = hypervisor.activity(&machine).await else {
                 watched.remove(&machine.name);
                 continue;
@@ -136,7 +136,7 @@ fn is_short_of_memory(meminfo: &str) -> bool {
         .is_some_and(|(available, total)| available < total / 10)
 }
 
-/// One that runs here undisturbed, and may rest after so long.
+/// The instance and idle timeout of a VM that has such a timeout, runs here and is not migrating.
 fn candidate(cluster: &Cluster, vm: &Vm) -> Option<(VmInstance, Duration)> {
     let idle = vm.spec.idle?;
     let here = vm.placement.filter(|it| it.node == cluster.me)?;
@@ -158,8 +158,8 @@ async fn rest(cluster: &Cluster, hypervisor: &impl Hypervisor, machine: VmInstan
         generation,
     };
     let rested = cluster.ask(None, rest).await;
-    // Who came between the look and that was let in, for it ran; nobody else would wake it for him. Until this node knows of it
-    // too it lets others in.
+    // A client that connected after the last sample found the VM running, so nothing else would wake the VM for it.
+    // This node accepts such clients until it has applied the command, so catch up and then check again.
     let seen = match &rested {
         Ok(_) => {
             drop(cluster.current().await);

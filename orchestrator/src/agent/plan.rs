@@ -1,4 +1,4 @@
-//! The next step of one machine on the node that it is placed on. Pure.
+//! Chooses the next reconciliation step for one VM on this node. Pure.
 
 use std::time::Duration;
 
@@ -7,85 +7,85 @@ use blixard_api::model::Generation;
 use crate::hypervisor::Status;
 use crate::state::{Found, Phase, Wanted};
 
-/// What is left of a machine's memory when it is handed over is little.
+/// Timeout for a migrated VM's remaining memory. Little is left to transfer after the handover.
 pub const ARRIVE_WAIT_MAX: Duration = Duration::from_secs(15);
-/// A node that the cluster has not led for so long holds its machines: from a little later on they may be started elsewhere.
+/// A node without quorum contact for this long pauses its VMs, because they may soon be started elsewhere.
 pub const LEASE: Duration = Duration::from_secs(4);
-/// Between two attempts at something that failed.
+/// Delay before a failed step is retried.
 pub const TRY_AGAIN: Duration = Duration::from_secs(5);
-/// Between two times that a power button is pressed.
+/// Interval between power button presses.
 const PRESS_AGAIN: Duration = Duration::from_secs(5);
-/// A guest that ends so long after its power button was pressed ends by that: some write for minutes before. After that it did not hear it.
+/// A power-off within this time of a button press is attributed to that press. Some guests write for minutes first.
 const HEARD_MAX: Duration = Duration::from_secs(600);
 
-/// What is known.
+/// The desired and observed state of one VM on this node.
 #[derive(Clone, Copy, Debug)]
 pub struct Here {
     pub wanted: Wanted,
-    /// As it was told last.
+    /// The last reported phase.
     pub phase: Phase,
     pub generation: Generation,
     pub actual: Option<(Generation, Status)>,
     pub moving: Option<Leg>,
-    /// What it has in memory is in the store.
+    /// The VM's memory is saved in the store.
     pub is_kept: bool,
-    /// So long its guest has to shut down before its power is cut. Zero: it is not even asked.
+    /// Grace period for the guest's shutdown before the VM is killed. Zero kills it at once.
     pub stop_wait: Duration,
-    /// Since its power button was pressed.
+    /// Time since the first power button press of the current shutdown.
     pub stopping_for: Option<Duration>,
-    /// The same, also where it was wanted again since.
+    /// Time since the last press, even if the stop has been cancelled.
     pub pressed_for: Option<Duration>,
-    /// Since it is ours, and waits for its memory or does not answer.
+    /// How long a VM that this node owns has been unresponsive or waiting for its migrated memory.
     pub unheard_for: Option<Duration>,
-    /// Since the last step failed.
+    /// Time since the last step failed.
     pub failed_for: Option<Duration>,
-    /// Since this node was part of a majority.
+    /// Time since this node was last part of a quorum.
     pub cut_off_for: Duration,
 }
 
-/// This node's part in a move.
+/// This node's role in a live migration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Leg {
-    /// It goes away from here, once it is waited for.
+    /// The source. It sends the VM once the target is ready.
     Away { is_ready: bool },
-    /// It comes here.
+    /// The target.
     Here { is_ready: bool },
 }
 
-/// What to do. A report belongs to what it reports.
+/// An action on a VM. A step includes reporting its own result to the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// Opens its disks, and starts it.
+    /// Opens the disks and starts the VM.
     Start,
     PowerDown,
-    /// The same again, without a word.
+    /// Presses the power button again, without a report.
     PressAgain,
     Resume,
-    /// Waits for it to come from another node.
+    /// Prepares for an incoming migration.
     Receive,
-    /// Says that it is waited for.
+    /// Reports that the migration target is ready.
     TellReady,
-    /// Sends it to the node that waits for it.
+    /// Migrates the VM to the target.
     Send,
-    /// Cuts its power, or clears away what is left of it.
+    /// Kills the instance, or cleans up after one that exited.
     End,
-    /// Its guest has ended it.
+    /// Records that the guest powered itself off.
     TakeAsOff,
-    /// Brings what it wrote into the store: it may be started elsewhere.
+    /// Publishes the VM's writes, so that it can start on another node.
     Settle,
-    /// Holds it, and brings its memory and its disks into the store.
+    /// Pauses the VM, and saves its memory and disks to the store.
     Suspend,
-    /// Lets its disks go.
+    /// Releases the VM's disks.
     Release,
-    /// Deletes its disks.
+    /// Deletes the VM's disks.
     Delete,
     Tell(Found),
 }
 
-/// None: all is as it should be, or has to be waited for.
+/// The next step, or `None` if the VM is in its desired state or the agent must wait.
 pub fn next(here: &Here) -> Option<Step> {
     if here.cut_off_for >= LEASE {
-        // What is known here may be out of date: nothing begins, and what runs is held (`guard.rs`).
+        // The local state may be stale, so start nothing. The guard pauses running VMs (`guard.rs`).
         return None;
     }
     if here.failed_for.is_some_and(|it| it < TRY_AGAIN) {
@@ -94,23 +94,23 @@ pub fn next(here: &Here) -> Option<Step> {
     if let Some(Leg::Here { is_ready }) = here.moving {
         return match here.actual {
             None => Some(Step::Receive),
-            // Left over from a time when it was here.
+            // Left over from an earlier placement on this node.
             Some((of, _)) if of != here.generation => Some(Step::End),
-            // By a process that ended before it could say so.
+            // The daemon may have exited between creating the instance and reporting it.
             Some(_) => (!is_ready).then_some(Step::TellReady),
         };
     }
     match here.actual {
-        // It has lost its disks already.
+        // An instance of an older generation has already lost its disks.
         Some((generation, _)) if generation < here.generation => Some(Step::End),
-        // It would write, and its memory would be of another time.
+        // If it ran again, its writes would make the disks inconsistent with the saved memory.
         Some(_) if here.is_kept => Some(Step::End),
         Some((_, status)) => next_of_one_that_is(here, status),
         None => match here.wanted {
             Wanted::Running if here.phase == Phase::Running => Some(Step::Tell(Found::Died)),
             Wanted::Running => Some(Step::Start),
             Wanted::Stopped => Some(Step::Settle),
-            // One that was to be suspended and died before that has no memory any more.
+            // A VM that died before it could be suspended has no memory to save.
             Wanted::Asleep | Wanted::Suspended => Some(Step::Release),
             Wanted::Deleted => Some(Step::Delete),
         },
@@ -120,7 +120,7 @@ pub fn next(here: &Here) -> Option<Step> {
 fn next_of_one_that_is(here: &Here, status: Status) -> Option<Step> {
     match (here.wanted, status) {
         (_, Status::Broken) => Some(Step::End),
-        // By the button that was pressed before somebody wanted it again.
+        // The power-off follows a stop request that has since been cancelled, so the VM must restart.
         (Wanted::Running, Status::Off) if here.pressed_for.is_some_and(|it| it < HEARD_MAX) => {
             Some(Step::End)
         }
@@ -128,38 +128,38 @@ fn next_of_one_that_is(here: &Here, status: Status) -> Option<Step> {
         (Wanted::Running, Status::Runs) if here.moving == Some(Leg::Away { is_ready: true }) => {
             Some(Step::Send)
         }
-        // It shuts down, and is started again behind that; unless it did not hear the button.
+        // Let the shutdown finish and then restart the VM, unless the guest ignores the button.
         (Wanted::Running, Status::Runs) if is_shutting_down(here) => None,
-        // Started by a process that ended before it could say so; or to be stopped, and then not.
+        // The daemon may have exited before it reported the start, or a stop was cancelled.
         (Wanted::Running, Status::Runs) => {
             (here.phase != Phase::Running).then_some(Step::Tell(Found::Running))
         }
-        // Held while the node was cut off, or by an error of a disk that may be over.
+        // Paused during a partition, or by a disk error that may have cleared.
         (Wanted::Running | Wanted::Suspended, Status::Paused) => Some(Step::Resume),
         (Wanted::Suspended, Status::Runs) => Some(Step::Suspend),
-        // What it would still write is not wanted either.
+        // A deleted VM needs no clean shutdown, because its writes are discarded.
         (_, Status::Off) | (Wanted::Deleted, _) => Some(Step::End),
-        // Its memory is on its way; if it breaks off, QEMU ends by itself, and it boots. But this may be another QEMU than the one that
-        // it was sent to, because that one ended in the middle: then nobody comes.
+        // Memory is still arriving. If the stream breaks, QEMU exits and the VM boots. The timeout covers a QEMU that
+        // replaced one that died during the migration, and so will never get a stream.
         (Wanted::Running, Status::Incoming) => {
             let waited = here.unheard_for.unwrap_or_default();
             (waited >= ARRIVE_WAIT_MAX).then_some(Step::End)
         }
-        // On a busy machine it may only be slow.
+        // On a loaded host, the hypervisor may only be slow.
         (Wanted::Running, Status::Silent) => None,
         _ if here.stop_wait.is_zero() => Some(Step::End),
-        // In a moment it can be asked to shut down.
+        // The VM may soon be able to shut down cleanly.
         (_, Status::Incoming | Status::Silent) => {
             let wait_max = ARRIVE_WAIT_MAX.max(here.stop_wait);
             let waited = here.unheard_for.unwrap_or_default();
             (waited >= wait_max).then_some(Step::End)
         }
-        // A guest that is held hears no power button.
+        // A paused guest cannot react to the power button.
         (_, Status::Paused) if here.stopping_for.is_none() => Some(Step::Resume),
         (_, Status::Runs | Status::Paused) => match here.stopping_for {
             None => Some(Step::PowerDown),
             Some(waited) if waited >= here.stop_wait => Some(Step::End),
-            // One that boots does not hear it before somebody in it listens.
+            // A booting guest misses presses until its power button handler runs.
             Some(_) => {
                 let is_due = here.pressed_for.is_some_and(|it| it >= PRESS_AGAIN);
                 is_due.then_some(Step::PressAgain)
@@ -203,14 +203,14 @@ mod tests {
             actual: runs(NEW),
             ..HERE
         };
-        // By a process that was killed before it could tell.
+        // The daemon was killed before it reported the start.
         assert_eq!(next(&started), Some(Step::Tell(Found::Running)));
         let told = Here {
             phase: Phase::Running,
             ..started
         };
         assert_eq!(next(&told), None);
-        // Killed by somebody: it is wanted, so that is told, and then it starts again.
+        // The VM was killed externally. The agent reports that, and then restarts it.
         let died = Here {
             actual: None,
             ..told
@@ -267,13 +267,13 @@ mod tests {
             ..asked
         };
         assert_eq!(next(&held), Some(Step::Resume));
-        // Its disks last: nobody may write any more.
+        // The disks are released last, when nothing can write to them.
         let ended = Here {
             actual: None,
             ..asked
         };
         assert_eq!(next(&ended), Some(Step::Release));
-        // One that has just come, or is busy, is no power cut worth.
+        // A VM that has just migrated here, or is busy, still gets its grace period.
         for status in [Status::Incoming, Status::Silent] {
             let unheard = |seconds| Here {
                 actual: Some((NEW, status)),
@@ -305,7 +305,7 @@ mod tests {
             ..off
         };
         assert_eq!(next(&waited(2)), Some(Step::End));
-        // It took its time, and was told to be running meanwhile.
+        // The shutdown was slow, and the VM was reported as running in the meantime.
         let slow = Here {
             stopping_for: None,
             ..waited(40)
@@ -317,7 +317,7 @@ mod tests {
             ..waited(2)
         };
         assert_eq!(next(&still), None);
-        // It did not hear that button, and this is another one.
+        // The guest ignored that press, so this power-off is its own.
         assert_eq!(next(&waited(3600)), Some(Step::TakeAsOff));
     }
 
@@ -373,7 +373,7 @@ mod tests {
             ..waits
         };
         assert_eq!(next(&told), None);
-        // Handed over: it arrives, or its QEMU ends and it boots.
+        // After the handover, either the memory arrives, or QEMU exits and the VM boots.
         let ours = Here {
             moving: None,
             ..waits
@@ -413,13 +413,13 @@ mod tests {
             ..held
         };
         assert_eq!(next(&back), Some(Step::Resume));
-        // It was started elsewhere meanwhile, and again here.
+        // In the meantime, the VM was placed elsewhere and then here again.
         let old = Here {
             generation: Generation(3),
             ..back
         };
         assert_eq!(next(&old), Some(Step::End));
-        // Nothing begins that may be somebody else's by now.
+        // The VM must not start, because another node may own it by now.
         let none = Here {
             actual: None,
             ..cut_off(5)

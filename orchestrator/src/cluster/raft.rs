@@ -471,7 +471,7 @@ impl Cluster {
         state.err().map(|error| error.to_string())
     }
 
-    /// For how long a node has not answered, while this one leads.
+    /// Time since a node last responded. Meaningful only on the leader.
     pub(crate) fn silent_for(&self, node: NodeId) -> Option<Duration> {
         self.peers.heard(node).map(|at| at.elapsed())
     }

@@ -1,8 +1,8 @@
-//! What is outside of Blixard in a simulation: machines that write all the time, and volumes that one node at a time may write to, by
+//! The simulated environment: VMs that write continuously, and single-writer volumes that follow
 //! the rules of GlideFS's API.
 //!
-//! A machine writes a number that grows, and remembers it. So whether it reads what it wrote is one comparison, and so is whether a
-//! memory fits its disk.
+//! Each VM writes an increasing counter and keeps it in memory. One comparison then shows whether the VM reads what it
+//! wrote, or whether a memory snapshot matches its disk.
 
 mod memory;
 mod storage;
@@ -26,24 +26,24 @@ use crate::hypervisor::{
 use crate::memory::{Capture, Paging};
 use storage::Volume;
 
-/// One that others hear again is not lost any more behind that.
+/// A node that has been reachable again for this long must not be considered lost.
 const SILENCE: Duration = Duration::from_secs(15);
 const SHUTDOWN_MS_MAX: u64 = 3000;
 /// Now and then a store or a disk takes longer than a whole failover, so an old decision takes effect late.
 const SLOW_ONE_IN: u64 = 12;
 const SLOW_MS_MAX: u64 = 18_000;
 
-/// Bugs that must be found.
+/// Injected bugs that the simulation must detect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Planted {
     Nothing,
-    /// Nodes that are cut off let their machines run (protocol rule 33).
+    /// Partitioned nodes keep running their VMs (protocol rule 33).
     NoGuard,
-    /// Volumes are given to whoever asks, also to who is out of date (protocol rule 19).
+    /// Any node can take a volume, even with a stale generation (protocol rule 19).
     NoFence,
-    /// Who asks hears what his node knows, however old that is.
+    /// Reads return the node's local state, however stale.
     OldAnswers,
-    /// Nodes say that they have an entry, and lose it with their power.
+    /// Nodes acknowledge log entries without flushing them, and lose them in a power failure.
     NoFlush,
     /// Some guards' clocks run at a third of the speed, far beyond the drift that a failover allows for (protocol rule 33).
     SlowClock,
@@ -59,7 +59,7 @@ pub(super) enum Planted {
     ForgottenMapping,
 }
 
-/// All clones are the same one.
+/// A handle to the simulated environment. Clones share its state.
 #[derive(Clone, Debug)]
 pub(super) struct Stage(Arc<Mutex<Things>>);
 
@@ -72,14 +72,14 @@ struct Things {
     /// The disks of the VMs whose policy allows no loss.
     lossless: BTreeSet<Name>,
     without_power: BTreeSet<NodeId>,
-    /// When each was last not heard.
+    /// When each node was last unreachable.
     silent: BTreeMap<NodeId, Instant>,
     /// Nodes that cannot reach the store.
     without_store: Vec<NodeId>,
     /// The duration of each operation, if a script has fixed it.
     latency_ms: Option<u64>,
     chance: Chance,
-    /// Whose guests have powered them off, and whom nobody has asked for since.
+    /// VMs that their guests powered off, and that no request has started since.
     off: BTreeMap<Name, NodeId>,
     clients: History,
     wrong: Vec<String>,
@@ -89,15 +89,15 @@ struct Things {
 #[derive(Debug)]
 #[expect(clippy::struct_excessive_bools, reason = "independent facts")]
 struct Machine {
-    /// Of all that ever were.
+    /// Unique among all instances of the run.
     number: usize,
     generation: Generation,
     status: Status,
-    /// The last that it wrote, or read when it booted.
+    /// The counter value that it last wrote, or read at boot.
     wrote: u64,
     disk: Name,
     off_at: Option<Instant>,
-    /// It was told to stop while it waited for its memory: it does not go on by itself, as QEMU.
+    /// It was paused during an incoming migration, so, like QEMU, it does not resume automatically.
     is_held: bool,
     is_paused_by_guard: bool,
     /// It runs under a supervisor, and the guard stops it with a signal.
@@ -106,7 +106,7 @@ struct Machine {
     /// The snapshot that backs its RAM, and what the guest had written last when that was saved.
     mapped: Option<String>,
     resumed_at: u64,
-    /// To who gets its memory.
+    /// The outgoing migration stream.
     line: Option<Line>,
 }
 
@@ -128,7 +128,7 @@ impl Things {
         self.wrong.push(text);
     }
 
-    /// It goes on with this in its memory, and reads its disk.
+    /// Resumes a VM with the counter `wrote` in memory, and checks it against the disk.
     fn go_on(&mut self, name: &Name, node: NodeId, wrote: u64) {
         let Some(machine) = self.machines.get_mut(&(name.clone(), node)) else {
             return;
@@ -148,7 +148,7 @@ impl Things {
         }
     }
 
-    /// All machines write.
+    /// Makes each running VM write once.
     fn tick(&mut self) {
         self.check_mapped_memory();
         let now = Instant::now();
@@ -215,7 +215,7 @@ impl Stage {
         self.lock().tick();
     }
 
-    /// Somebody mounts a disk that nobody has, and changes it.
+    /// Modifies a detached disk from outside the cluster.
     pub(super) fn meddle(&self, disk: &Name) {
         let mut things = self.lock();
         let resting = things.volumes.get_mut(disk);
@@ -226,11 +226,11 @@ impl Stage {
         }
     }
 
-    /// A guest is done, and powers itself off.
+    /// Makes a guest power itself off.
     pub(super) fn power_off(&self, name: &Name) {
         let mut things = self.lock();
         let mut machines = things.machines.iter_mut();
-        // Where the button was pressed before, nobody can tell.
+        // After a button press, this would be indistinguishable from the requested shutdown.
         let running = machines.find(|((it, _), machine)| {
             it == name && machine.status == Status::Runs && machine.off_at.is_none()
         });
@@ -243,12 +243,12 @@ impl Stage {
         things.note(format!("{name} powers itself off on {node}"));
     }
 
-    /// Somebody wants something of it: from there on it may run again.
+    /// Records a request that allows a powered-off VM to run again.
     pub(super) fn wanted(&self, name: &Name) {
         self.lock().off.remove(name);
     }
 
-    /// The processes of a machine end, wherever they are.
+    /// Kills a VM's instances on all nodes.
     pub(super) fn crash(&self, name: &Name) {
         let mut things = self.lock();
         things.off.remove(name);
@@ -256,7 +256,7 @@ impl Stage {
         things.note(format!("{name} dies"));
     }
 
-    /// What owners have goes to the store.
+    /// Publishes the writes of the volumes' owners to the store.
     pub(super) fn publish(&self) {
         let things = &mut *self.lock();
         let is_able =
@@ -305,23 +305,23 @@ impl Stage {
         self.lock().without_store = nodes.to_vec();
     }
 
-    /// Nobody hears it now.
+    /// Records that the node is unreachable now.
     pub(super) fn silence(&self, node: NodeId) {
         self.lock().silent.insert(node, Instant::now());
     }
 
-    /// The cluster takes it for lost, and its machines from it.
+    /// Records that the cluster has declared the node lost, and will evict its VMs.
     pub(super) fn is_lost(&self, node: NodeId) {
         let mut things = self.lock();
         let silent = things.silent.get(&node);
         if silent.is_none_or(|at| at.elapsed() > SILENCE) {
             things.blame(format!("{node} is lost, and all hear it"));
         }
-        // Nobody can ask it whether they were.
+        // The cluster cannot learn from a lost node which guests powered off.
         things.off.retain(|_, on| *on != node);
     }
 
-    /// Its power is cut.
+    /// Cuts the node's power.
     pub(super) fn lose(&self, node: NodeId) {
         let mut things = self.lock();
         things.without_power.insert(node);
@@ -329,14 +329,14 @@ impl Stage {
         things.off.retain(|_, on| *on != node);
     }
 
-    /// It ended by itself, unless it is another one by now.
+    /// Makes an instance exit, unless another one has replaced it.
     pub(super) fn vanish(&self, (name, node): (&Name, NodeId), number: Option<usize>) {
         if self.number(name, node) == number {
             self.lock().machines.remove(&(name.clone(), node));
         }
     }
 
-    /// Where a machine runs.
+    /// The nodes on which a VM is running.
     pub(super) fn runs(&self, name: &Name) -> Vec<NodeId> {
         let things = self.lock();
         let runs = things
@@ -352,12 +352,12 @@ impl Stage {
         things.machines.keys().any(|(it, _)| it == name)
     }
 
-    /// What clients of the API do.
+    /// Gives access to the history of API client operations.
     pub(super) fn clients<T>(&self, change: impl FnOnce(&mut History) -> T) -> T {
         change(&mut self.lock().clients)
     }
 
-    /// What went wrong, and all that happened.
+    /// The invariant violations and the full trace.
     pub(super) fn told(&self) -> (Vec<String>, Vec<String>) {
         let mut things = self.lock();
         if things.clients.answers() == 0 {
@@ -369,14 +369,14 @@ impl Stage {
         (things.wrong.clone(), things.trace.clone())
     }
 
-    /// The one that is there now: what is sent to it comes to no other.
+    /// Identifies the current instance, so that a migration stream cannot reach its replacement.
     pub(super) fn number(&self, name: &Name, node: NodeId) -> Option<usize> {
         let things = self.lock();
         let machine = things.machines.get(&(name.clone(), node));
         machine.map(|it| it.number)
     }
 
-    /// Somebody has the wrong memory if this is not what it wrote.
+    /// Receives a migrated VM's memory, which must match what the VM last wrote.
     pub(super) async fn arrive(
         &self,
         (name, node): (&Name, NodeId),
@@ -418,7 +418,7 @@ impl Stage {
     }
 }
 
-/// What one node sees of the stage.
+/// One node's view of the simulated environment.
 #[derive(Clone, Debug)]
 pub(super) struct Here {
     pub(super) stage: Stage,
@@ -477,7 +477,7 @@ impl Here {
             "{} begins on {} as {status:?}",
             spec.name, self.node
         ));
-        // One that waits for its memory does not run, and nobody sends that of one that is off.
+        // An incoming instance is exempt: it does not run yet, and a powered-off VM is never sent.
         if status == Status::Runs && things.off.remove(&spec.name).is_some() {
             things.blame(format!("{} was off, and nobody wants it", spec.name));
         }

@@ -1,4 +1,4 @@
-//! What follows from the nodes and the machines, kept so that no decision has to look at all of them. It is never stored.
+//! Indexes derived from the nodes and VMs, so that decisions need no full scan. They are never persisted.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,20 +11,20 @@ use super::{Node, Vm};
 
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Index {
-    /// Machines that have a place on a node, or are to have one.
+    /// The VMs that are placed on each node or are migrating to it.
     pub(super) on: BTreeMap<NodeId, BTreeSet<Name>>,
     pub(super) taken: BTreeMap<NodeId, Resources>,
-    /// Nodes by their memory that nobody was promised, the fullest first.
+    /// Nodes by unreserved memory, in ascending order.
     pub(super) room: BTreeSet<(u64, Reverse<NodeId>)>,
-    /// Nodes whose machines have to go elsewhere.
+    /// Nodes that are lost or draining.
     pub(super) left: BTreeSet<NodeId>,
-    /// Whose a disk is.
+    /// The VM that each disk is attached to.
     pub(super) disks: BTreeMap<Name, Name>,
     pub(super) ports: BTreeMap<NonZeroU16, Name>,
-    /// Of all ports and where they lead.
+    /// A hash of all port forwards and their targets.
     pub(super) ports_digest: u64,
     pub(super) labels: BTreeMap<(Name, Name), BTreeSet<Name>>,
-    /// Machines that a node is to be found for.
+    /// VMs that need a node.
     pub(super) waiting: BTreeSet<Name>,
     pub(super) moving: BTreeSet<Name>,
     pub(super) failing_over: BTreeSet<Name>,
@@ -44,7 +44,7 @@ impl Index {
         index
     }
 
-    /// Before a machine changes; [`Index::enter`] follows.
+    /// Removes a VM before it changes. Call [`Index::enter`] afterwards.
     pub(super) fn leave(&mut self, nodes: &Nodes, vm: &Vm) {
         let name = &vm.spec.name;
         for node in places(vm) {
@@ -94,7 +94,7 @@ impl Index {
             self.leave_node(nodes, node);
             self.on.entry(node).or_default().insert(name.clone());
             let taken = self.taken.entry(node).or_default();
-            // What a spec may say and a node may hold leaves room in both.
+            // The limits on specs and node capacity keep both sums from overflowing.
             taken.cpus += vm.spec.cpus;
             taken.memory_mb += vm.spec.memory_mb;
             self.enter_node(nodes, node);
@@ -121,7 +121,7 @@ impl Index {
         }
     }
 
-    /// Before a node changes; [`Index::enter_node`] follows.
+    /// Removes a node before it changes. Call [`Index::enter_node`] afterwards.
     pub(super) fn leave_node(&mut self, nodes: &Nodes, node: NodeId) {
         if let Some(room) = self.room_of(nodes, node) {
             self.room.remove(&room);
@@ -152,7 +152,7 @@ fn digest(vm: &Name, port: Port) -> u64 {
     hasher.finish()
 }
 
-/// One node, or two while it moves.
+/// The VM's node, and its target during a migration.
 fn places(vm: &Vm) -> impl Iterator<Item = NodeId> {
     let here = vm.placement.map(|it| it.node);
     let there = vm

@@ -1,11 +1,11 @@
-//! A machine that moves while it runs.
+//! State transitions of a live migration.
 //!
 //! ```text
-//! Migrate ─► the target waits for it (Ready) ─► its memory goes over ─► it is paused, its disks are drained
-//!    ─► HandOver: from here on only the target may run it ─► it goes on there, or boots there if its memory did not arrive
+//! Migrate ─► the target is prepared (Ready) ─► memory is copied ─► the VM is paused, its disks are drained
+//!    ─► HandOver: only the target may now run the VM ─► it resumes there, or boots if its memory did not arrive
 //! ```
 //!
-//! Whatever fails before the hand-over, it goes on where it was (protocol rule 35).
+//! After any failure before the handover, the VM continues on the source (protocol rule 35).
 
 use blixard_api::model::{Generation, Name, NodeId};
 
@@ -57,7 +57,7 @@ impl State {
         let vm = self.vm(name)?;
         let stale = || Refused::Stale(name.clone());
         if let Moving::Arrived { paused_ms } = step {
-            // By who had it before.
+            // The source reports this after the handover.
             if vm.placement.is_none_or(|it| it.generation != generation) {
                 return Err(stale());
             }
@@ -95,7 +95,7 @@ impl State {
 }
 
 impl Vm {
-    /// Whether it has a place on a node, or is to have one.
+    /// Whether the VM is placed on the node or is migrating to it.
     pub(crate) fn is_on(&self, node: NodeId) -> bool {
         let moves = self.moving.map(|it| it.to);
         [self.placement, moves]

@@ -1,10 +1,10 @@
-//! How nodes come and go.
+//! Node lifecycle: invitation, joining, maintenance, draining, loss and removal.
 
 use blixard_api::model::NodeId;
 
 use super::{Invitation, Node, Refused, State};
 
-/// The oldest are forgotten first: their certificates are over by then.
+/// How many removed nodes are remembered. The oldest are dropped first: their certificates have expired by then.
 const GONE_MAX: usize = 10_000;
 
 impl State {
@@ -72,7 +72,7 @@ impl State {
     }
 
     pub(super) fn invite(&mut self, hash: &str, until_ms: u64, at_ms: u64) -> Result<(), Refused> {
-        // Nobody comes by those any more.
+        // Drop expired invitations.
         self.invitations.retain(|_, it| it.until_ms > at_ms);
         let invitation = Invitation {
             until_ms,
@@ -98,7 +98,7 @@ impl State {
             return Ok(());
         };
         let name = known.name.clone();
-        // Two that leave at once would leave nobody.
+        // Two concurrent removals could otherwise empty the cluster.
         if self.schema >= 2 && self.nodes.len() == 1 {
             return Err(Refused::Last(name));
         }
@@ -142,7 +142,7 @@ impl State {
         let known = self.nodes.get_mut(&node).ok_or(Refused::NoNode(node))?;
         known.is_draining = is_draining;
         let name = known.name.clone();
-        // Those that could not move are to try again.
+        // Clear the errors, so that failed migrations are retried.
         for vm in self.vms.values_mut().filter(|vm| vm.is_on(node)) {
             vm.why = None;
         }

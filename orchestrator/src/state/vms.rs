@@ -1,4 +1,4 @@
-//! What may happen to a machine.
+//! State transitions of the VM lifecycle.
 
 use std::time::Duration;
 
@@ -25,7 +25,7 @@ impl State {
         Ok(())
     }
 
-    /// Whether its name and those of its disks are free.
+    /// Checks that the VM's name, disks and ports are free, and that it fits its quota.
     pub(crate) fn may_create(&self, definition: &VmDefinition) -> Result<(), Refused> {
         let spec = &definition.spec;
         if self.vms.contains_key(&spec.name) {
@@ -65,7 +65,7 @@ impl State {
         })
     }
 
-    /// Whether it is to go on with a memory that does not fit this.
+    /// Whether the VM would resume from saved memory that is incompatible with `spec`.
     pub(crate) fn outgrows_memory(&self, spec: &VmSpec) -> bool {
         let is_to_go_on = |vm: &&Vm| {
             vm.memory.is_some() && !matches!(vm.wanted, Wanted::Stopped | Wanted::Deleted)
@@ -74,8 +74,8 @@ impl State {
         vm.is_some_and(|vm| !vm.spec.boots_like(spec))
     }
 
-    /// Says what came of it. A guest finds its disks by their places: with others there, what it has in its memory of one would go to
-    /// another, and destroy both.
+    /// Applies a definition and returns the event text. A changed disk list discards the saved memory: a guest identifies
+    /// disks by position, so it would write one disk's cached data to another and corrupt both.
     fn become_spec(
         &mut self,
         name: &Name,
@@ -119,7 +119,7 @@ impl State {
         })
     }
 
-    /// A disk has one writer, so it has one machine; and so has a port.
+    /// Checks quotas and references. A disk has one writer, so it belongs to one VM, as does a port.
     fn check_shared(&self, definition: &VmDefinition) -> Result<(), Refused> {
         self.check_quota(
             &self.home(super::Kind::Vm, &definition.spec.name),
@@ -133,7 +133,7 @@ impl State {
         let spec = &definition.spec;
         self.check_network(definition)?;
         self.check_storage(definition)?;
-        // Its own are not in the index while it changes.
+        // The VM does not conflict with itself, because the index omits it during a change.
         for disk in &spec.disks {
             if let Some(image) = disk.image() {
                 self.find_image(&image)?;
@@ -173,13 +173,13 @@ impl State {
         if vm.wanted == Wanted::Deleted && wanted != Wanted::Deleted {
             return Err(Refused::Deleted(name.clone()));
         }
-        // Also of one that stops already.
+        // These apply even if the VM is already stopping.
         vm.restarts = false;
         vm.next = None;
         vm.guest.next_settings = None;
         vm.at_once = at_once;
         if forgets_at_once {
-            // Whoever asks again may have cured what was wrong there.
+            // The user may have fixed those nodes before retrying.
             vm.unfit.clear();
         }
         if vm.wanted == wanted {
@@ -196,15 +196,15 @@ impl State {
             vm.placement.take_if(|it| it.to_let_go);
         }
         if vm.placement.is_some() && wanted != Wanted::Running {
-            // From now on: who wants it again meanwhile has to wait until it runs again.
+            // Set at once, so that a client that starts the VM in the meantime waits until it really runs again.
             vm.phase = Phase::Stopping;
         }
         if vm.placement.is_none() {
             vm.phase = match (wanted, vm.phase) {
                 (Wanted::Running | Wanted::Deleted, _) => Phase::Waiting,
-                // Its disks may be on the node still: that is asked to let them go.
+                // A node may still have the disks open, and must release them.
                 (Wanted::Asleep | Wanted::Suspended, _) => Phase::Waiting,
-                // And to delete its memory.
+                // A node must delete the saved memory.
                 (Wanted::Stopped, Phase::Suspended) => Phase::Waiting,
                 (Wanted::Stopped, _) if shows_cleanup && vm.needs_a_node() => Phase::Waiting,
                 (Wanted::Stopped, Phase::Asleep) => Phase::Asleep,
@@ -222,7 +222,7 @@ impl State {
         Ok(())
     }
 
-    /// Wherever whoever asked is by then, it runs again.
+    /// Records the stop and the start together, so that the restart completes even if the client disconnects.
     pub(super) fn restart(
         &mut self,
         name: &Name,
@@ -257,7 +257,7 @@ impl State {
         Ok(())
     }
 
-    /// One that was stopped for that, and has left its node.
+    /// Completes a pending restart, once the VM has stopped and left its node.
     pub(super) fn run_again(&mut self, name: &Name, at_ms: u64) -> Result<(), Refused> {
         let waits_for_cleanup = self.schema >= 6;
         let vm = self.vm(name)?;
@@ -285,7 +285,7 @@ impl State {
                 .take()
                 .unwrap_or_default(),
         };
-        // Somebody may have taken a port or a disk meanwhile.
+        // Another VM may have taken a port or a disk in the meantime.
         let what = match self.check_shared(&next) {
             Ok(()) => self.become_spec(name, next)?.to_owned(),
             Err(why) => format!("change rejected: {why}"),
@@ -347,7 +347,7 @@ impl State {
         generation: Generation,
         memory: &Memory,
     ) -> Result<(), Refused> {
-        // Somebody may need it again, or have it shut down: it goes on where it is.
+        // A start or stop request may have cancelled the suspend. The VM then continues on its node.
         let may_be_other = self.schema < 5;
         let vm = self.vm(name)?;
         let is_there = vm.placement.is_some_and(|it| it.generation == generation);
@@ -358,7 +358,7 @@ impl State {
         Ok(())
     }
 
-    /// Whoever tries again, or is another process, boots it: its disks may have changed since.
+    /// Consumes the saved memory for a restore. A retry or a restarted daemon boots the VM, because its disks may have changed.
     pub(super) fn recall(&mut self, name: &Name, generation: Generation) -> Result<(), Refused> {
         let may_map = self.schema >= 11;
         let vm = self.vm(name)?;
@@ -372,8 +372,8 @@ impl State {
         }
     }
 
-    /// The number of a new placement. A cluster begins with the time: disks know the highest number that they were placed by,
-    /// and those of a cluster that was lost with all that it knew would obey no lower one.
+    /// The generation of a new placement. The counter starts at the current time: disks reject generations below the
+    /// highest that they have seen, and that one may come from an earlier cluster whose state was lost.
     pub(super) fn next_generation(&mut self, at_ms: u64) -> Generation {
         if self.schema >= 4 && self.generation == Generation(0) {
             self.generation.0 = at_ms;
@@ -382,7 +382,7 @@ impl State {
         self.generation
     }
 
-    /// Decided elsewhere, and checked here: two decisions may have been made for the same room.
+    /// Revalidates and applies a scheduler decision, because two decisions may have counted on the same capacity.
     pub(super) fn place(
         &mut self,
         name: &Name,
@@ -425,7 +425,7 @@ impl State {
         let keeps_time = self.schema >= 2;
         let (has_store_witness, keeps_writes) = (self.schema >= 6, self.schema >= 10);
         let vm = self.vm(name)?;
-        // It is heard again, or has been elsewhere for long.
+        // The node is reachable again, or the VM has already left it.
         if !is_lost || vm.placement.is_none_or(|it| it.node != node) {
             return Err(Refused::Stale(name.clone()));
         }
@@ -492,7 +492,7 @@ impl State {
     ) -> Result<(), Refused> {
         let (ends_moves, schema) = (self.schema >= 3, self.schema);
         let vm = self.vm(name)?;
-        // Said by a node that had it before, or twice.
+        // Reject duplicate reports and those from an earlier placement.
         let current = vm.placement.filter(|it| it.generation == generation);
         let placement = current.ok_or_else(|| Refused::Stale(name.clone()))?;
         let (phase, why) = match found {
@@ -500,7 +500,7 @@ impl State {
             Found::Stopping => (Phase::Stopping, None),
             Found::Unfit { why } => {
                 vm.placement = None;
-                // Placed where it was moving to, it would wait for its own memory there.
+                // Cancel the migration. If placed on its target, the VM would wait there for memory that nobody sends.
                 vm.moving.take_if(|_| ends_moves);
                 vm.unfit.insert(placement.node, why.clone());
                 (Phase::Waiting, Some(why.clone()))
@@ -520,7 +520,7 @@ impl State {
             }
         };
         if *found == Found::PoweredOff && vm.wanted == Wanted::Running {
-            // Its guest wants it so.
+            // A shutdown from inside the guest counts as a stop request.
             vm.wanted = Wanted::Stopped;
         }
         if matches!(
@@ -541,7 +541,7 @@ impl State {
         vm.phase = phase;
         vm.why.clone_from(&why);
         if vm.needs_a_node() {
-            // Somebody changed his mind meanwhile.
+            // The desired state changed in the meantime.
             vm.phase = Phase::Waiting;
         }
         let what = found.event();
@@ -550,7 +550,7 @@ impl State {
         self.run_again(name, at_ms)
     }
 
-    /// To be changed.
+    /// Borrows a VM mutably, and marks it as changed in this revision.
     pub(super) fn vm(&mut self, name: &Name) -> Result<&mut Vm, Refused> {
         let revision = self.revision;
         let vm = self.vms.get_mut(name);
@@ -578,7 +578,7 @@ impl Found {
 }
 
 impl Vm {
-    /// To be run, and nowhere yet.
+    /// A VM that should run and is not placed yet.
     pub fn new(spec: VmSpec, revision: u64) -> Self {
         Self {
             spec,
@@ -615,7 +615,7 @@ impl Vm {
         }
     }
 
-    /// So long its guest has to shut down.
+    /// The grace period for the guest's shutdown.
     pub(crate) fn stop_wait(&self) -> Duration {
         match self.at_once {
             true => Duration::ZERO,
@@ -629,12 +629,12 @@ impl Vm {
             .filter(|_| self.needs_a_node() || self.guest.takeover.is_some())
     }
 
-    /// Whose cache has its disks.
+    /// The node that has the VM's disks in its cache.
     pub fn disks_are_on(&self) -> Option<NodeId> {
         self.placement.map(|it| it.node).or(self.last_node)
     }
 
-    /// Whether the scheduler is to find one: to run it, or to let go of what is left of it.
+    /// Whether the scheduler must place the VM, either to run it or to clean up after it.
     pub fn needs_a_node(&self) -> bool {
         self.placement.is_none()
             && match self.wanted {
