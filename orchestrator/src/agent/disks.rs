@@ -235,6 +235,8 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
             .look(|state| state.archive.has_backups())
             && has_backups(&self.disks, &memory).await?
         {
+            self.open_disk(vm, &memory, generation).await?;
+            Box::pin(MemoryVolume::of(&self.disks, &vm.spec).keep_only_backups()).await?;
             self.disks.release(&memory).await?;
             let retire = ArchiveChange::RetireMemory {
                 vm: vm.spec.name.clone(),

@@ -177,6 +177,22 @@ impl<'a, D: Storage> MemoryVolume<'a, D> {
         self.disks.release(&self.name).await
     }
 
+    /// No instance may map the volume.
+    pub(super) async fn keep_only_backups(&self) -> Result<(), DiskError> {
+        let all = self
+            .disks
+            .list_snapshots(&self.name)
+            .await
+            .map_err(|it| self.failed(&it))?;
+        self.remove(
+            all.into_iter()
+                .map(|it| it.name)
+                .filter(|it| blixard_api::recovery::policy_of(it).is_none())
+                .collect(),
+        )
+        .await
+    }
+
     /// Oldest first.
     async fn images(&self) -> Result<Vec<String>, DiskError> {
         let all = self

@@ -124,7 +124,13 @@ impl Image {
 }
 
 pub(crate) fn is_available() -> bool {
-    rustix::process::geteuid().is_root()
+    // Without this capability, the guest's pages could not be saved again.
+    let may_trace = rustix::thread::capabilities(None).is_ok_and(|it| {
+        it.effective
+            .contains(rustix::thread::CapabilitySet::SYS_PTRACE)
+    });
+    may_trace
+        && rustix::process::geteuid().is_root()
         && File::options()
             .read(true)
             .write(true)

@@ -95,12 +95,14 @@ pub(super) fn events(state: &State, caller: &Caller) -> Vec<Namespaced<Event>> {
         }
         let (names, mut event) = (Localizer { namespace, reader }, event.clone());
         // Events about unqualified keys keep their released form.
-let is_qualified = event.about.qualifier().is_some(); names.name(&mut event.about);
+        let is_qualified = event.about.qualifier().is_some();
+        names.name(&mut event.about);
         names.text(&mut event.what);
         Some(Namespaced::new(
             namespace
                 .and_then(|it| it.parse().ok())
-                .filter(|_| is_qualified), event,
+                .filter(|_| is_qualified),
+            event,
         ))
     };
     state.events.iter().filter_map(present).collect()

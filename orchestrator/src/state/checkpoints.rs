@@ -14,6 +14,8 @@ use super::{Kind, Memory, Refused, State, Vm, Wanted};
 pub(crate) enum CheckpointChange {
     Add {
         name: String,
+        /// `None` for a suspended VM. Under another placement, the memory volume may have been purged.
+        generation: Option<blixard_api::model::Generation>,
         checkpoint: Box<Checkpoint>,
     },
     /// Its snapshots are about to be deleted.
@@ -99,7 +101,17 @@ impl State {
     ) -> Result<(), Refused> {
         let key = change.vm();
         match change {
-            CheckpointChange::Add { name, checkpoint } => {
+            CheckpointChange::Add {
+                name,
+                generation,
+                checkpoint,
+            } => {
+                let vm = self.vm(key)?;
+                if vm.wanted == Wanted::Deleted
+                    || vm.placement.map(|it| it.generation) != *generation
+                {
+                    return Err(Refused::Stale(key.clone()));
+                }
                 self.check_checkpoint_quota(key, checkpoint.vm.spec.memory_mb)?;
                 self.vm(key)?.guest.has_memory_volume = true;
                 self.checkpoints

@@ -231,6 +231,8 @@ impl State {
         }
         self.assign_node_addresses();
         self.index = Index::of(&self.nodes, &self.vms);
+        self.overcommit_mb = ours.overcommit_mb;
+        self.overcommit_all();
         Ok(())
     }
 

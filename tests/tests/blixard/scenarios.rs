@@ -378,7 +378,9 @@ fn long_vms_run_and_migrate_on_current_versions() -> Result<()> {
 
 #[requires(cluster, "target/current-root")]
 #[test]
-fn long_memory_is_saved_by_pages_on_current_versions() -> Result<()> { run_on_current_versions("memory", &[]) }
+fn long_memory_is_saved_by_pages_on_current_versions() -> Result<()> {
+    run_on_current_versions("memory", &[])
+}
 
 #[requires(cluster, "target/current-root")]
 #[test]

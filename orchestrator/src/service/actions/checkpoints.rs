@@ -1,6 +1,7 @@
 //! Takes, forks and restores snapshots that include a VM's memory.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use blixard_api::model::{DiskSpec, Generation, Name};
 use blixard_api::requests::{Fork, Options, TakeSnapshot};
@@ -21,6 +22,8 @@ use crate::storage::Storage as _;
 
 /// For one VM. Its memory volume also needs snapshots for images and backups.
 const CHECKPOINTS_MAX: usize = 32;
+/// A slower copy is given up, so that the guest continues.
+const COPY_MB_PER_S_MIN: u64 = 20;
 
 impl Node {
     /// Returns once the checkpoint is in the store. The caller must not cancel this.
@@ -94,9 +97,13 @@ impl Node {
         let hold = self.holds.acquire(key).await;
         self.check_undisturbed(vm).await?;
         self.hypervisor.pause(&instance).await.map_err(failed)?;
-        let (bytes, _) = Box::pin(volume.write(&self.hypervisor, &instance, &paging))
-            .await
-            .map_err(failed)?;
+        let write = Box::pin(volume.write(&self.hypervisor, &instance, &paging));
+        let write_max = PAUSE_MAX + Duration::from_secs(vm.spec.memory_mb / COPY_MB_PER_S_MIN);
+        let (bytes, _) = tokio::select! {
+            written = write => written.map_err(failed)?,
+            () = self.until_unwanted(key) => return Err(changing(key)),
+            () = tokio::time::sleep(write_max) => return Err(ApiError::unavailable("the memory was not saved in time; check the store")),
+        };
         let disks = try_join_all(
             vm.spec
                 .disks
@@ -117,6 +124,18 @@ impl Node {
 
         self.disks.take_snapshot(&volume.name, name).await?;
         self.record_checkpoint(vm, name, bytes).await
+    }
+
+    async fn until_unwanted(&self, key: &Name) {
+        let known = self.cluster.known();
+        let is_unwanted = |state: &State| {
+            state
+                .vms
+                .get(key)
+                .is_none_or(|it| it.wanted != Wanted::Running)
+        };
+        let mut changes = known.changes();
+        while !known.look(is_unwanted) && changes.changed().await.is_ok() {}
     }
 
     async fn checkpoint_suspended(&self, key: &Name, name: &str) -> Result<()> {
@@ -154,6 +173,7 @@ impl Node {
                 None,
                 CheckpointChange::Add {
                     name: name.to_owned(),
+                    generation: vm.placement.map(|it| it.generation),
                     checkpoint,
                 },
             )
@@ -196,6 +216,9 @@ impl Node {
                 }
             })
         };
+        if self.disks.find(volume).await?.is_none() {
+            return delete().await;
+        }
         let Some(placement) = vm.placement else {
             return self
                 .while_locked(vm, &Options::default(), delete)
@@ -297,13 +320,14 @@ impl Node {
                 }
                 let volume = MemoryVolume::of(&self.disks, &vm.spec);
                 let before = self.disks.list_snapshots(&volume.name).await?;
-                for volume in volumes(vm) {
-                    self.disks.restore_snapshot(&volume, name).await?;
-                }
+                self.disks.restore_snapshot(&volume.name, name).await?;
                 for it in self.disks.list_snapshots(&volume.name).await? {
                     if before.iter().all(|old| old.name != it.name) {
                         self.disks.remove_snapshot(&volume.name, &it.name).await?;
                     }
+                }
+                for (done, disk) in vm.spec.disks.iter().enumerate() {
+                    self.disks.restore_snapshot(&disk.name, name).await.map_err(|error| failed(format!("{error}; {done} of the VM's disks are rolled back already, so repeat this before you start it")))?;
                 }
                 let memory = volume.with_cuts(checkpoint.bytes).await.map_err(failed)?;
                 Ok(self

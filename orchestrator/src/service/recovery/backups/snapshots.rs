@@ -107,7 +107,15 @@ impl Node {
                 let work = |generation| self.back_up_offline(request, &disks, generation);
                 Box::pin(self.with_lock(first, lock, &Options::default(), work)).await?;
             }
-            None => Box::pin(self.back_up_disks(request, &vm, &disks)).await?,
+            None => {
+                Box::pin(self.back_up_disks(request, &vm, &disks)).await?;
+                if let Some((_, generation)) = vm
+                    .runs_at()
+                    .filter(|it| it.0 == self.cluster.me && vm.guest.has_memory_volume)
+                {
+                    Box::pin(self.prune_memory(&vm, generation)).await?;
+                }
+            }
         }
         Ok(disks.len() as u64)
     }
@@ -134,7 +142,16 @@ impl Node {
                     .open(&vm.spec.name.of_memory(), generation)
                     .await?;
             }
-            Box::pin(self.back_up_disks(request, &vm, &disks)).await
+            Box::pin(self.back_up_disks(request, &vm, &disks)).await?;
+            if vm.memory.is_some()
+                || self
+                    .cluster
+                    .known()
+                    .look(|state| state.checkpoints.contains_key(&request.vm))
+            {
+                Box::pin(self.prune_memory(&vm, generation)).await?;
+            }
+            Ok(())
         })
         .await;
         let mut released = Ok(());
@@ -182,6 +199,22 @@ impl Node {
                 policy.keep,
             ) {
                 self.remove_snapshot(disk, &old).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Only some backups include memory, so its snapshots expire with those of the first disk.
+    async fn prune_memory(&self, vm: &Vm, generation: Generation) -> Result<()> {
+        let volume = vm.spec.name.of_memory();
+        let Some((disk, _)) = vm.spec.disks.first().zip(self.disks.find(&volume).await?) else {
+            return Ok(());
+        };
+        let kept = self.disks.list_snapshots(&disk.name).await?;
+        for Snapshot { name, .. } in self.disks.list_snapshots(&volume).await? {
+            if policy_of(&name).is_some() && kept.iter().all(|it| it.name != name) {
+                self.disks.open(&volume, generation).await?;
+                self.remove_snapshot(&volume, &name).await?;
             }
         }
         Ok(())
