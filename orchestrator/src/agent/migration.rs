@@ -146,6 +146,14 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         machine: &VmInstance,
         moves: Move,
     ) -> Result<(), StepError> {
+        // Left open, it would give this node a stale view once the target changes it. The mapped snapshot stays readable.
+        if vm.guest.has_memory_volume {
+            let volume = vm.spec.name.of_memory();
+            let _hold = self.holds.acquire(&volume).await;
+            if let Err(error) = self.disks.release(&volume).await {
+                tracing::debug!(%error, "cannot release the memory volume");
+            }
+        }
         let mut storage;
         let mut drains = 0;
         loop {

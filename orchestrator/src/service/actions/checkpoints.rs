@@ -225,12 +225,12 @@ impl Node {
                 .await
                 .map(drop);
         };
-        // A migration leaves the volume with the old node.
+        // A failover leaves the volume with the old node.
         self.disks.open(volume, placement.generation).await?;
         delete().await
     }
 
-    /// Any node can do this, because it reads only the store.
+    /// A former owner may have a stale list of snapshots, so the node of a running source does this.
     pub(crate) async fn fork_checkpoint(
         &self,
         key: &Name,
@@ -246,6 +246,30 @@ impl Node {
         if let Some(done) = self.earlier_result(Some(&id)).await? {
             return Ok(done);
         }
+        let owner = self.cluster.known().look(|state| {
+            Some(state.vms.get(key)?.runs_at()?.0).filter(|id| {
+                state
+                    .nodes
+                    .get(id)
+                    .is_some_and(|it| !it.is_lost && it.maintenance_s.is_none())
+            })
+        });
+        if let Some(other) = self.forward_to(owner, options)? {
+            let (path, mut body) = (format!("/v1/vms/{key}/fork?passed_on=true"), json!(request));
+            body["request_id"] = json!(id);
+            return Ok(other
+                .ask_with_code(Method::POST, &path, Some(&body))
+                .await?);
+        }
+        self.create_from_checkpoint((key, name), request, id).await
+    }
+
+    async fn create_from_checkpoint(
+        &self,
+        (key, name): (&Name, &str),
+        request: &Fork,
+        id: String,
+    ) -> Result<Done> {
         let checkpoint = Box::pin(self.find_checkpoint(key, name)).await?;
         let mut vm = Box::new(checkpoint.vm.clone());
         (vm.spec, vm.settings.hostname) = (
