@@ -153,7 +153,8 @@ check_reboot() {
     blixard events --of a | refuses '' grep -E 'died|instead of resuming|whole memory'
     blixard vm stop a --now
     eventually prints 0 pagers
-    glidefs_of 1 export list --all --json | json_matches 'all(.role == "deleted" or (.name | contains("memory") | not))' cat
+    # A node drops its cache of a purged volume in the background.
+    eventually json_matches 'all(.role == "deleted" or (.name | contains("memory") | not))' glidefs_of 1 export list --all --json
 }
 
 setup
