@@ -1,10 +1,11 @@
 #!/usr/bin/env bash
-# Suspends, checkpoints and forks a guest that checksums its memory. `long` runs 50 cycles and 100 forks. STEPS selects among the checks.
+# Suspends, checkpoints and forks a guest that checksums its memory. `long` runs 50 cycles and 20 forks, because a node with two
+# cores takes eight vCPUs. STEPS selects among the checks.
 # shellcheck disable=SC2016 # The guests expand these variables.
 # shellcheck source=tests/scenarios/faults.sh
 . "$(dirname "$0")/faults.sh"
 PATIENCE=60 CYCLES=3 FORKS=3
-[[ ${1:-} != long ]] || CYCLES=50 FORKS=100
+[[ ${1:-} != long ]] || CYCLES=50 FORKS=20
 
 # store_mib sent|received: the total of all nodes.
 store_mib() {

@@ -294,7 +294,7 @@ fn memory_is_saved_by_pages_and_forks_share_it() -> Result<()> {
 
 #[requires(cluster, "socat")]
 #[test]
-fn long_memory_survives_fifty_suspends_and_a_hundred_forks() -> Result<()> {
+fn long_memory_survives_fifty_suspends_and_twenty_forks() -> Result<()> {
     run("memory", &["long"])
 }
 
