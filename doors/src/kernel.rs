@@ -23,8 +23,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::net::netlink::{GENERIC, SocketAddrNetlink};
 use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType};
 
-use crate::link;
-use crate::{ServeError, Source};
+use crate::{ServeError, Source, growth, link};
 use netlink::{Device, Family};
 
 /// How long requests wait for a reconnect before they fail. The kernel's counter has 32 bits.
@@ -99,9 +98,22 @@ impl KernelDevice {
         Detacher(Arc::clone(&self.is_stopping))
     }
 
-    /// Keeps the device connected until any process detaches it.
+    /// Keeps the device connected, and as large as its export, until any process detaches it.
     pub fn wait(self) -> Result<(), ServeError> {
         let failed = |error: io::Error| ServeError::Start(format!("cannot read netlink: {error}"));
+        let (family, index, waiting) = (self.kernel.family, self.device.index, Arc::new(()));
+        let ended = Arc::downgrade(&waiting);
+        growth::watch(
+            self.source.clone(),
+            self.device.found,
+            move || ended.strong_count() == 0,
+            move |bytes| {
+                netlink::acknowledged(
+                    family,
+                    &ask(&socket()?, &netlink::resize(family, index, bytes))?,
+                )
+            },
+        );
         loop {
             if self.is_stopping.load(Ordering::Relaxed) {
                 return self.kernel.disconnect(self.device.index).map_err(failed);

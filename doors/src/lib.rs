@@ -21,6 +21,7 @@
     reason = "processes of their own, on the real machine: their queues belong to several threads"
 )]
 
+mod growth;
 pub mod image;
 pub mod kernel;
 mod link;

@@ -76,6 +76,10 @@ impl Reader {
         Line::open(from).map(Self)
     }
 
+    pub fn size_bytes(&self) -> u64 {
+        self.0.size_bytes
+    }
+
     /// `len` is at most 32 MiB.
     pub fn read(&mut self, at: u64, len: u32) -> io::Result<&[u8]> {
         self.0.ask(Command::Read, (at, len), &[])
@@ -92,22 +96,24 @@ impl Reader {
 struct Line {
     stream: BufReader<UnixStream>,
     answer: Vec<u8>,
+    size_bytes: u64,
 }
 
 impl Line {
     fn open(to: &Source) -> Result<Self, ServeError> {
         let opened = || {
             let stream = UnixStream::connect(&to.server)?;
-            wire::open(&stream, &to.export)?;
-            Ok(stream)
+            let found = wire::open(&stream, &to.export)?;
+            Ok((stream, found.size_bytes))
         };
-        let stream = opened().map_err(|why| ServeError::Export {
+        let (stream, size_bytes) = opened().map_err(|why| ServeError::Export {
             of: to.clone(),
             why,
         })?;
         Ok(Self {
             stream: BufReader::new(stream),
             answer: Vec::new(),
+            size_bytes,
         })
     }
 

@@ -92,6 +92,13 @@ impl BlockDevice {
         let run = |queue: Queue| link::start("ublk", move || queue.run());
         device.queues = made.into_iter().map(run).collect();
         driver::start(number)?;
+        let is_stopping = Arc::clone(&device.stopper.is_stopping);
+        crate::growth::watch(
+            device.source.clone(),
+            link.found,
+            move || is_stopping.load(Ordering::Relaxed),
+            move |bytes| driver::resize(number, bytes),
+        );
         device.end.is_told_to(device.stopper.clone());
         tracing::info!(export = device.source.export, device = %device.path().display(), "block device ready");
         Ok(device)

@@ -3,7 +3,7 @@
 
 use std::io::{self, Read, Write};
 
-use glidefs_nbd::wire::option::GO;
+use glidefs_nbd::wire::option::{self, ABORT, GO};
 use glidefs_nbd::wire::reply::{ACK, INFO};
 use glidefs_nbd::wire::{
     Errno, GREETING_MAGIC, OPTION_MAGIC, OPTION_REPLY_MAGIC, REQUEST_HEADER_BYTES, RequestHeader,
@@ -74,7 +74,25 @@ pub enum OpenError {
 }
 
 /// Runs the handshake and opens the export.
-pub(crate) fn open(mut stream: impl Read + Write, export: &str) -> Result<Found, OpenError> {
+pub(crate) fn open(stream: impl Read + Write, export: &str) -> Result<Found, OpenError> {
+    negotiate(stream, GO, export)
+}
+
+/// Looks the export up without becoming its client, and ends the handshake.
+pub(crate) fn describe(mut stream: impl Read + Write, export: &str) -> Result<Found, OpenError> {
+    let found = negotiate(&mut stream, option::INFO, export)?;
+    stream.write_all(
+        &[
+            &OPTION_MAGIC.to_be_bytes()[..],
+            &ABORT.to_be_bytes(),
+            &[0; 4],
+        ]
+        .concat(),
+    )?;
+    option_reply(&mut stream).map(|_| found)
+}
+
+fn negotiate(mut stream: impl Read + Write, option: u32, export: &str) -> Result<Found, OpenError> {
     let greeting = (take_u64(&mut stream)?, take_u64(&mut stream)?);
     if greeting != (GREETING_MAGIC, OPTION_MAGIC) {
         return Err(OpenError::Foreign);
@@ -84,7 +102,7 @@ pub(crate) fn open(mut stream: impl Read + Write, export: &str) -> Result<Found,
     let name = export.as_bytes();
     let name_len = u32::try_from(name.len()).map_err(|_long| OpenError::Refused(too_long()))?;
     ask.extend_from_slice(&OPTION_MAGIC.to_be_bytes());
-    ask.extend_from_slice(&GO.to_be_bytes());
+    ask.extend_from_slice(&option.to_be_bytes());
     ask.extend_from_slice(&(name_len + 6).to_be_bytes());
     ask.extend_from_slice(&name_len.to_be_bytes());
     ask.extend_from_slice(name);

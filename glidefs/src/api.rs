@@ -137,6 +137,7 @@ impl Api {
             .route("/api/exports/{name}/metrics", get(export_metrics))
             .route("/api/exports/{name}/detach", once(post(placement::detach)))
             .route("/api/exports/{name}/confirm", post(placement::confirm))
+            .route("/api/exports/{name}/guest", post(placement::admit_guest))
             .route("/api/exports/{name}/cache", get(placement::cached))
             .route("/api/cache", get(placement::list_cached))
             .route("/api/journals", get(placement::list_journals))

@@ -17,7 +17,7 @@ use utoipa::ToSchema;
 use world::sync::oneshot;
 
 pub use durability::{DurabilityDocument, DurabilityMode, SetDurabilityDocument};
-pub use placement::{CachedDocument, ConfirmDocument, PlacementRequest};
+pub use placement::{CachedDocument, ConfirmDocument, GuestDocument, PlacementRequest};
 pub use sender::{CONTROL_QUEUE_MAX, Control};
 use world::meter::Latency;
 use world::meter::store::{StoreRequests, StoreUse};

@@ -119,6 +119,12 @@ pub(super) fn reconnect(family: Family, index: u32, socket: u32) -> Vec<u8> {
     message(family.id, NBD_RECONFIGURE, NBD_VERSION, &body)
 }
 
+pub(super) fn resize(family: Family, index: u32, size_bytes: u64) -> Vec<u8> {
+    let mut body = attribute(NBD_INDEX, &index.to_le_bytes());
+    body.extend_from_slice(&attribute(NBD_SIZE, &size_bytes.to_le_bytes()));
+    message(family.id, NBD_RECONFIGURE, NBD_VERSION, &body)
+}
+
 pub(super) fn disconnect(family: Family, index: u32) -> Vec<u8> {
     let body = attribute(NBD_INDEX, &index.to_le_bytes());
     message(family.id, NBD_DISCONNECT, NBD_VERSION, &body)

@@ -40,6 +40,8 @@ const DISCARD_SECTORS_MAX: u32 = 1 << 22;
 const USER_COPY: u64 = 1 << 7;
 /// `UBLK_F_CMD_IOCTL_ENCODE`
 const NUMBERED_AS_IOCTL: u64 = 1 << 6;
+/// `UBLK_F_UPDATE_SIZE`. Needs Linux 6.16.
+const RESIZABLE: u64 = 1 << 10;
 const READ_ONLY: u32 = 1;
 const VOLATILE_CACHE: u32 = 1 << 2;
 const HAS_BASIC: u32 = 1;
@@ -53,6 +55,7 @@ const DELETE_SOON: u32 = 0x8020_7514;
 const START: u32 = 0xc020_7506;
 const STOP: u32 = 0xc020_7507;
 const SET_PARAMETERS: u32 = 0xc020_7508;
+const UPDATE_SIZE: u32 = 0xc020_7515;
 const FETCH: u32 = 0xc010_7520;
 const COMMIT_AND_FETCH: u32 = 0xc010_7521;
 
@@ -96,7 +99,10 @@ pub(super) fn add(queues: u16) -> io::Result<Number> {
     // The driver chooses a number.
     put(12, &u32::MAX.to_le_bytes());
     put(16, &std::process::id().to_le_bytes());
-    put(24, &(USER_COPY | NUMBERED_AS_IOCTL).to_le_bytes());
+    put(
+        24,
+        &(USER_COPY | NUMBERED_AS_IOCTL | RESIZABLE).to_le_bytes(),
+    );
     tell(ADD, u32::MAX, &mut info, 0)?;
     let number = u32::from_le_bytes(*info[12..].first_chunk().expect("within it"));
     let flags = u64::from_le_bytes(*info[24..].first_chunk().expect("within it"));
@@ -134,6 +140,15 @@ pub(super) fn describe(device: Number, found: Found) -> io::Result<()> {
 /// Exposes the block device, once all its queues fetch requests.
 pub(super) fn start(device: Number) -> io::Result<()> {
     tell(START, device.0, &mut [], u64::from(std::process::id()))
+}
+
+pub(super) fn resize(device: Number, size_bytes: u64) -> io::Result<()> {
+    tell(
+        UPDATE_SIZE,
+        device.0,
+        &mut [],
+        size_bytes / u64::from(SECTOR_BYTES),
+    )
 }
 
 /// Removes the block device once no request is in flight, which ends its queues.

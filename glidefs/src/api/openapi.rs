@@ -41,6 +41,7 @@ const ROUTES: &[(&str, &str, Schema, Schema, Schema)] = &[
     ("post /api/exports/{name}/promote", "Take ownership", of::<JournalQuery>, of::<PromoteDocument>, EXPORT),
     ("post /api/exports/{name}/detach", "Drain and release", NONE, NONE, EXPORT),
     ("post /api/exports/{name}/confirm", "Confirm ownership", NONE, of::<ConfirmDocument>, of::<ConfirmDocument>),
+    ("post /api/exports/{name}/guest", "Admit the VM of an older placement", NONE, of::<GuestDocument>, of::<GuestDocument>),
     ("post /api/exports/{name}/accept-loss", "Accept missing writes", of::<JournalQuery>, of::<AcceptLossDocument>, EXPORT),
     ("get /api/exports/{name}/metrics", "Get an export's metrics", NONE, NONE, of::<MetricsDocument>),
     ("get /api/exports/{name}/cache", "Measure cached data", NONE, NONE, of::<CachedDocument>),

@@ -5,8 +5,8 @@ use axum::extract::{Path, State};
 
 use super::{Answer, Api, Body, Name, parse};
 use crate::control::{
-    CachedDocument, ConfirmDocument, DurabilityDocument, ExportDocument, PlacementRequest, Reply,
-    Request, SetDurabilityDocument,
+    CachedDocument, ConfirmDocument, DurabilityDocument, ExportDocument, GuestDocument,
+    PlacementRequest, Reply, Request, SetDurabilityDocument,
 };
 
 pub(super) async fn list_cached(State(api): State<Api>) -> Answer<Vec<CachedDocument>> {
@@ -31,6 +31,19 @@ pub(super) async fn confirm(
     let Path(name) = name?;
     let claim = parse(&body?, "{\"generation\": 7}")?;
     send(&api, |reply| PlacementRequest::Confirm(name, claim, reply)).await
+}
+
+pub(super) async fn admit_guest(
+    State(api): State<Api>,
+    name: Name,
+    body: Body,
+) -> Answer<GuestDocument> {
+    let Path(name) = name?;
+    let guest = parse(&body?, "{\"generation\": 9, \"guest_generation\": 7}")?;
+    send(&api, |reply| {
+        PlacementRequest::AdmitGuest(name, guest, reply)
+    })
+    .await
 }
 
 pub(super) async fn durability(State(api): State<Api>, name: Name) -> Answer<DurabilityDocument> {

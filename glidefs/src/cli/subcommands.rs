@@ -131,7 +131,7 @@ pub(super) enum ExportCommand {
         #[arg(long)]
         without_journal: bool,
     },
-    /// Grow an export; clients see the new size after they reconnect
+    /// Grow an export; `glidefs attach` and ublk devices follow, and other clients must reconnect
     #[command(after_help = "Example:
   glidefs export grow vm-alice 40")]
     Grow {

@@ -18,6 +18,8 @@ pub enum PlacementRequest {
     Detach(String, Reply<ExportDocument>),
     /// Check in the store that this node still owns a volume.
     Confirm(String, ConfirmDocument, Reply<ConfirmDocument>),
+    /// Lets the VM of an older placement connect to an export.
+    AdmitGuest(String, GuestDocument, Reply<GuestDocument>),
     /// Reads an export's durability, after changing it if a mode is given.
     Durability(String, Option<DurabilityMode>, Reply<DurabilityDocument>),
     /// Lists the open exports that have `ceph` durability.
@@ -36,6 +38,7 @@ impl PlacementRequest {
             Self::Cached(name, _)
             | Self::Detach(name, _)
             | Self::Confirm(name, ..)
+            | Self::AdmitGuest(name, ..)
             | Self::PromoteWithoutJournal(name, ..)
             | Self::AcceptLossWithoutJournal(name, ..)
             | Self::Durability(name, ..) => name.split('@').next(),
@@ -63,4 +66,14 @@ pub struct CachedDocument {
 #[serde(deny_unknown_fields)]
 pub struct ConfirmDocument {
     pub generation: u64,
+}
+
+/// A volume that is attached to a running VM has a newer generation than the one that the VM's UID derives from.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize, PartialEq, Eq, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct GuestDocument {
+    /// The volume's generation. Under any other, this has no effect.
+    pub generation: u64,
+    pub guest_generation: u64,
 }

@@ -41,6 +41,8 @@ const CONNECTIONS_OF_ONE_MAX: u32 = 1024;
 
 /// Delay before rejecting a stale or foreign guest, to throttle its retries.
 const REFUSED_PAUSE: Duration = Duration::from_secs(1);
+/// Per shard. Beyond this, the lowest generation is forgotten.
+const ADMITTED_GUESTS_MAX: usize = 16_384;
 
 /// Whether `make_way` had to wait for another member's export to close.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -59,6 +61,8 @@ pub struct Registry<W: World> {
     /// Read-only exports that clients connected to. One name can have several, each at its own cut.
     read_only: RefCell<Vec<std::rc::Weak<Export<W>>>>,
     prepares_on_connect: Cell<bool>,
+    /// By export and its generation: the generation of the VM that it was attached to while that ran.
+    guests: RefCell<BTreeMap<(u64, String), u64>>,
 }
 
 impl<W: World> Registry<W> {
@@ -70,6 +74,7 @@ impl<W: World> Registry<W> {
             former: Rc::new(DepartedClients::of(departed)),
             read_only: RefCell::default(),
             prepares_on_connect: Cell::new(false),
+            guests: RefCell::default(),
         }
     }
 
@@ -420,12 +425,31 @@ impl<W: World> Registry<W> {
         uid.checked_sub(first).map(u64::from)
     }
 
+    /// This is kept only in memory, so the orchestrator repeats it.
+    pub(crate) fn admit_guest(&self, name: &str, generation: u64, guest_generation: u64) {
+        let mut guests = self.guests.borrow_mut();
+        guests.insert((generation, name.to_owned()), guest_generation);
+        if guests.len() > ADMITTED_GUESTS_MAX {
+            guests.pop_first();
+        }
+    }
+
+    /// Whether the VM belongs to the export's placement. A VM's uid is derived from its placement's generation.
+    fn is_of(&self, guest: u64, name: &str, generation: u64) -> bool {
+        let admitted = self
+            .guests
+            .borrow()
+            .get(&(generation, name.to_owned()))
+            .copied();
+        guest == admitted.unwrap_or(generation) % u64::from(GUESTS_MAX)
+    }
+
     /// Whether the client is a VM of a different placement than the export's. False if either is unknown.
     fn is_anothers(&self, export: &Export<W>, peer: &Peer) -> bool {
         let published = export.root().map(|root| root.generation);
         let generation = export.orders.generation().max(published);
         let guest = self.guest(peer).zip(generation);
-        guest.is_some_and(|(guest, generation)| !is_of(guest, generation))
+        guest.is_some_and(|(guest, generation)| !self.is_of(guest, export.name(), generation))
     }
 
     /// Whether the volume has changed since this client last saw it. A client that is still connected has seen every
@@ -461,7 +485,7 @@ impl<W: World> Registry<W> {
             Seen::Root(root) => root.generation,
             Seen::Absent | Seen::Unreachable(_) | Seen::Unreadable(_) => 0,
         };
-        if guest.is_some_and(|guest| generation > 0 && !is_of(guest, generation)) {
+        if guest.is_some_and(|guest| generation > 0 && !self.is_of(guest, name, generation)) {
             return Some(anothers(name, peer));
         }
         let is_older = is_former && self.would_know_older(name, peer, seen);
@@ -646,11 +670,6 @@ impl<W: World> Exports for Registry<W> {
         names.dedup();
         names
     }
-}
-
-/// Whether the VM belongs to this placement. A VM's uid is derived from its placement's generation.
-fn is_of(guest: u64, generation: u64) -> bool {
-    guest == generation % u64::from(GUESTS_MAX)
 }
 
 fn anothers(name: &str, peer: &Peer) -> ConnectError {

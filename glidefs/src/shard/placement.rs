@@ -38,6 +38,16 @@ pub(super) async fn perform<W: World>(registry: &Rc<Registry<W>>, request: Place
         PlacementRequest::Durability(name, Some(mode), reply) => {
             send(reply, super::durability::set(registry, &name, mode).await);
         }
+        PlacementRequest::AdmitGuest(name, guest, reply) => {
+            let admit = |()| registry.admit_guest(&name, guest.generation, guest.guest_generation);
+            send(
+                reply,
+                check_name(&name)
+                    .map(admit)
+                    .map(|()| guest)
+                    .map_err(refusal),
+            );
+        }
         PlacementRequest::ListJournals(reply) => send(reply, Ok(super::durability::list(registry))),
         PlacementRequest::Detach(name, reply) => send(reply, detach(registry, &name).await),
         PlacementRequest::PromoteWithoutJournal(name, how, reply) => {
