@@ -12,6 +12,7 @@ pub(crate) mod pager;
 
 use std::io;
 use std::ops::Range;
+use std::os::unix::fs::FileExt as _;
 
 pub(crate) const PAGE_BYTES: u32 = 4096;
 
@@ -36,8 +37,10 @@ pub struct Capture {
     pub(crate) dirty: Vec<Range<u32>>,
     /// The pages that it needed first after its last resume.
     pub(crate) working_set: Vec<u32>,
-    pub(crate) read: Box<dyn Fn(Range<u32>) -> io::Result<Vec<u8>> + Send>,
+    pub(crate) read: ReadPages,
 }
+
+pub(crate) type ReadPages = Box<dyn Fn(Range<u32>) -> io::Result<Vec<u8>> + Send>;
 
 /// Each item has an offset, a length and the data, or `None` for zeros.
 pub type Writes = Box<dyn Iterator<Item = io::Result<(u64, u32, Option<Vec<u8>>)>> + Send>;
@@ -46,6 +49,15 @@ impl std::fmt::Debug for Capture {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "Capture({} bytes)", self.ram_bytes)
     }
+}
+
+/// Reads pages from a file that has the whole RAM.
+pub(crate) fn read_pages(file: std::fs::File) -> ReadPages {
+    Box::new(move |pages| {
+        let mut data = vec![0; pages.len() * PAGE_BYTES as usize];
+        file.read_exact_at(&mut data, offset_of(pages.start))
+            .map(|()| data)
+    })
 }
 
 pub(crate) fn offset_of(page: u32) -> u64 {

@@ -1,10 +1,12 @@
 //! The driver that runs instances as microVMs, from snapshots in GlideFS.
 
 mod build;
-mod cache;
+mod snapshots;
 
 use std::io;
 use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use blixard_api::function::Version;
@@ -26,7 +28,8 @@ pub(crate) use build::Recipe;
 
 /// The files of a snapshot. Each has a volume.
 const PARTS: [&str; 3] = ["disk", "memory", "state"];
-const START_WAIT_MAX: Duration = Duration::from_secs(30);
+/// An instance may have to wait for its pages.
+const START_WAIT_MAX: Duration = Duration::from_secs(60);
 /// Concurrent deploys per node. Further ones wait.
 const BUILDS_MAX: usize = 4;
 const SPARE_INTERVAL: Duration = Duration::from_secs(1);
@@ -35,13 +38,14 @@ const SPARE_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) struct MicroVms {
     pub(crate) cloner: Cloner,
     disks: GlideFs,
-    cache: cache::Cache,
+    snapshots: snapshots::Snapshots,
     builds: Semaphore,
 }
 
 #[derive(Debug)]
 struct Clone {
     vm: MicroVm,
+    snapshot: Arc<snapshots::Snapshot>,
     link: Link,
     _connection: Task,
     hostname: String,
@@ -58,7 +62,7 @@ impl MicroVms {
     ) -> io::Result<Self> {
         Ok(Self {
             cloner,
-            cache: cache::Cache::open(directory, cache_mb)?,
+            snapshots: snapshots::Snapshots::open(directory, cache_mb)?,
             disks,
             builds: Semaphore::new(BUILDS_MAX),
         })
@@ -84,17 +88,18 @@ impl MicroVms {
 impl Driver for MicroVms {
     fn start<'a>(&'a self, version: &'a Version) -> BoxFuture<'a, io::Result<Box<dyn Instance>>> {
         Box::pin(async move {
-            let snapshot = self.cache.fetch(&self.disks.socket, &version.id).await?;
+            let snapshot = self.snapshots.get(&self.disks.socket, version).await?;
             let (vm, port) = timeout(
                 START_WAIT_MAX,
                 self.cloner
-                    .restore(&version.platform, &snapshot, size(version)),
+                    .restore(&version.platform, snapshot.directory.path(), size(version)),
             )
             .await??;
             let (link, connection) = connect(port, START_WAIT_MAX).await?;
             let hostname = format!("instance-{:016x}", u64::from_le_bytes(random()));
             Ok(Box::new(Clone {
                 vm,
+                snapshot,
                 link,
                 _connection: connection,
                 hostname,
@@ -136,7 +141,9 @@ impl Instance for Clone {
                 .send_all(&event.payload[..])
                 .await
                 .map_err(not_started)?;
-            collect(session, output).await
+            collect(session, output).await?;
+            self.snapshot.was_invoked.store(true, Ordering::Relaxed);
+            Ok(())
         })
     }
 

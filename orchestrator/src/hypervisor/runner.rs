@@ -31,7 +31,8 @@ use tokio::io::AsyncRead;
 use tokio::process::Command;
 
 use super::qemu::{self, Qemu};
-use super::{Activity, Devices, HypervisorError, VmInstance, log, process, sandbox};
+use super::{Activity, Devices, HypervisorError, VmInstance, log, pages, process, sandbox};
+use crate::memory::{Capture, Paging};
 pub(super) use command_line::Start;
 use instance::Marker;
 pub(super) use instance::Supervised;
@@ -120,6 +121,12 @@ impl Runner {
             })
             .collect();
         command_line::fill(&mut launch, spec, devices, start)?;
+        if let Some(image) = &devices.image {
+            Box::pin(self.layout.map_image(image, &directory)).await?;
+            launch
+                .links
+                .insert("memory".to_owned(), directory.join(pages::RAM_FILE));
+        }
         Supervised::spawn(directory, launch, start).await?;
         Ok(())
     }
@@ -197,6 +204,20 @@ impl Runner {
         }
         // The guest believes that the writes in the host's page cache are on its disks.
         Ok(source.request(supervisor::FLUSH).await?)
+    }
+
+    pub(super) fn paging(&self, vm: &VmInstance) -> io::Result<Paging> {
+        match self.open(vm)?.launch.vmm {
+            Vmm::Firecracker => self.layout.find_paging(vm),
+            _ => Ok(Paging::Stream("only QEMU and Firecracker save by pages")),
+        }
+    }
+
+    pub(super) async fn capture(&self, vm: &VmInstance) -> Result<Capture> {
+        let source = self.open(vm)?;
+        let capture = snapshot::capture(&source, &self.layout).await?;
+        source.request(supervisor::FLUSH).await?;
+        Ok(capture)
     }
 
     pub(super) async fn finish_sending(&self, vm: &VmInstance) -> Result {

@@ -1,11 +1,11 @@
-//! Starts and finds pagers. A pager is a process that serves the RAM of one image as a file.
+//! Starts and finds pagers. A pager is a process that serves one image, such as a guest's RAM, as a file.
 //!
 //! A failed read of a mapped file kills the hypervisor, so pagers outlive the daemon and retry for ever. Each has a
 //! directory:
 //!
 //! ```text
 //! image.json      what it serves; locked while the pager runs
-//! users/EXPORT    a link to a marker file of the VM whose memory volume this is; without any, the pager exits
+//! users/EXPORT    a link to a marker file of the VM or function that owns the volume; without any, the pager exits
 //! ram             a link to the file, whose mount is detached and so vanishes with the pager
 //! working-set     the pages that were read first
 //! ```
@@ -36,18 +36,62 @@ const START_WAIT_MAX: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 const PIECE_BYTES: u32 = 4 << 20;
 
-/// An image, and one volume that has its snapshot.
+/// A range of a snapshot, and one volume that has the snapshot.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Image {
-    pub(crate) header: Header,
+    /// Images with the same name have the same content, and share a pager.
+    pub(crate) name: String,
     pub(crate) export: ExportName,
+    pub(crate) snapshot: String,
     pub(crate) server: PathBuf,
+    pub(crate) at: u64,
+    pub(crate) bytes: u64,
+    /// The offset of a header that [`image::writes`] wrote, and the size of the working set after it.
+    pub(crate) header_at: u64,
+    pub(crate) working_set_pages: u32,
+    /// The background fill starts at once, instead of after the working set is recorded.
+    pub(crate) fills_at_once: bool,
 }
 
 impl Image {
-    /// Returns a file with the RAM, which stays readable while `marker` exists. `pagers` has the directories of all pagers.
-    pub(crate) async fn attach(&self, pagers: &Path, marker: &Path) -> io::Result<PathBuf> {
-        let directory = pagers.join(self.header.snapshot());
+    /// The RAM on a VM's memory volume.
+    pub(crate) fn of_vm(header: Header, export: ExportName, server: PathBuf) -> Self {
+        Self {
+            name: header.snapshot(),
+            export,
+            snapshot: header.snapshot(),
+            server,
+            at: image::RAM_AT,
+            bytes: header.ram_bytes,
+            header_at: 0,
+            working_set_pages: header.working_set_pages,
+            fills_at_once: false,
+        }
+    }
+
+    /// Creates `file` with the image's content, which stays readable while `marker` exists. It is a link to a pager's
+    /// file, or a downloaded copy on a node that cannot run one. `pagers` has the directories of all pagers.
+    pub(crate) async fn provide(
+        &self,
+        pagers: &Path,
+        marker: &Path,
+        file: &Path,
+    ) -> io::Result<()> {
+        if can_serve() {
+            fs::create_dir_all(pagers)?;
+            match self.attach(pagers, marker).await {
+                Ok(served) => return symlink(served, file),
+                Err(error) => {
+                    tracing::warn!(%error, export = self.export.as_str(), "downloading the whole image first");
+                }
+            }
+        }
+        let (image, file) = (self.clone(), file.to_owned());
+        tokio::task::spawn_blocking(move || image.download(&file)).await?
+    }
+
+    async fn attach(&self, pagers: &Path, marker: &Path) -> io::Result<PathBuf> {
+        let directory = pagers.join(&self.name);
         let (image, file, marker) = (self.clone(), directory.join(FILE), marker.to_owned());
         let config = directory.join(CONFIG);
         tokio::task::spawn_blocking(move || image.add_user(&directory, &marker)).await??;
@@ -68,8 +112,7 @@ impl Image {
         let _lock = lock_all(directory)?;
         let pagers = directory.parent().unwrap_or(directory);
         for other in fs::read_dir(pagers)?.flatten().map(|it| it.path()) {
-            // Its pager was killed, or the host has rebooted.
-            if File::open(other.join(CONFIG)).is_ok_and(|it| it.try_lock().is_ok()) {
+            if was_killed(&other) {
                 fs::remove_dir_all(other)?;
             }
         }
@@ -103,34 +146,37 @@ impl Image {
         Ok(())
     }
 
-    /// Copies the RAM to a sparse file, for a node that cannot run a pager. It blocks.
-    pub(crate) fn download(&self, target: &Path) -> io::Result<()> {
+    /// Copies the image to a sparse file. It blocks.
+    fn download(&self, target: &Path) -> io::Result<()> {
         let (mut reader, file) = (self.open(self.export.as_str())?, File::create(target)?);
-        for (at, len) in pieces(self.header.ram_bytes) {
-            for (at, _, data) in image::sparse(at, reader.read(image::RAM_AT + at, len)?) {
+        for (at, len) in pieces(self.bytes) {
+            for (at, _, data) in image::sparse(at, reader.read(self.at + at, len)?) {
                 file.write_all_at(&data.unwrap_or_default(), at)?;
             }
         }
-        file.set_len(self.header.ram_bytes)
+        file.set_len(self.bytes)
     }
 
     fn open(&self, export: &str) -> io::Result<Reader> {
         Reader::open(&Source {
-            export: format!("{export}@{}", self.header.snapshot()),
+            export: format!("{export}@{}", self.snapshot),
             server: self.server.clone(),
         })
         .map_err(io::Error::other)
     }
 }
 
+/// Whether this node can save a guest by pages. Without the capability, it could not read them from the hypervisor.
 pub(crate) fn is_available() -> bool {
-    // Without this capability, the guest's pages could not be saved again.
     let may_trace = rustix::thread::capabilities(None).is_ok_and(|it| {
         it.effective
             .contains(rustix::thread::CapabilitySet::SYS_PTRACE)
     });
-    may_trace
-        && rustix::process::geteuid().is_root()
+    may_trace && can_serve()
+}
+
+fn can_serve() -> bool {
+    rustix::process::geteuid().is_root()
         && File::options()
             .read(true)
             .write(true)
@@ -138,9 +184,22 @@ pub(crate) fn is_available() -> bool {
             .is_ok()
 }
 
+/// Whether a file from [`Image::provide`] still has its content.
+pub(crate) fn is_intact(file: &Path) -> bool {
+    match fs::read_link(file) {
+        Ok(served) => served.is_symlink() && !was_killed(served.parent().unwrap_or(&served)),
+        Err(_) => file.exists(),
+    }
+}
+
+/// Whether the pager of this directory was killed, or the host has rebooted.
+fn was_killed(directory: &Path) -> bool {
+    File::open(directory.join(CONFIG)).is_ok_and(|it| it.try_lock_shared().is_ok())
+}
+
 /// It is only a hint, so an error leaves it empty.
-pub(crate) fn working_set(pagers: &Path, snapshot: &str) -> Vec<u32> {
-    page_numbers(&fs::read(pagers.join(snapshot).join(WORKING_SET)).unwrap_or_default())
+pub(crate) fn working_set(pagers: &Path, name: &str) -> Vec<u32> {
+    page_numbers(&fs::read(pagers.join(name).join(WORKING_SET)).unwrap_or_default())
 }
 
 fn page_numbers(bytes: &[u8]) -> Vec<u32> {

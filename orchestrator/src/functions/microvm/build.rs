@@ -42,13 +42,13 @@ pub(crate) struct Recipe {
 }
 
 impl MicroVms {
-    /// Ends with a start from the stored snapshot, which proves it and leaves a copy on this node.
+    /// Ends with a start from the stored snapshot, which proves it and leaves it mapped on this node.
     pub(crate) async fn build(&self, recipe: &Recipe, report: impl Fn(&str)) -> Result {
         let Recipe { version, image, .. } = recipe;
         report("booting");
         let (_permit, scratch, disk) = (
             self.builds.acquire().await,
-            self.cache.scratch()?,
+            self.snapshots.scratch()?,
             volume(&version.id, "disk"),
         );
         let directory = scratch.path();

@@ -1,60 +1,74 @@
-//! This node's copies of snapshots, one directory per version. With a copy, a start needs neither GlideFS nor the store.
+//! Maps the snapshots of versions into this node. Their memory and disk are files of [pagers](crate::memory::pager), so an
+//! instance fetches only the pages that it touches.
+//!
+//! After a version's first invocation, the pages that it needed are appended to its memory volume as a working set.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use blixard_api::function::volume;
+use blixard_api::function::{Version, volume};
 use blixard_api::image::SNAPSHOT;
-use blixard_api::model::{Generation, Name};
-use tokio::sync::Semaphore;
+use blixard_api::model::{DiskSpec, Generation, Name};
+use glidefs_doors::Source;
+use glidefs_doors::stream::Reader;
+use tokio::sync::OnceCell;
+use tokio::task::spawn_blocking;
+use tokio::time::timeout;
 
 use super::{MicroVms, PARTS};
 use crate::clock::now_ms;
 use crate::cluster::raft::Cluster;
 use crate::functions::lock;
+use crate::memory::image::{self, Header, RAM_AT};
+use crate::memory::pager::{self, Image};
+use crate::memory::{Capture, PAGE_BYTES, offset_of};
 use crate::state::{Command, FunctionChange};
 use crate::storage::Storage as _;
-use crate::storage::images::qemu_img::{self, Location};
 
-const DOWNLOAD_WAIT_MAX: Duration = Duration::from_secs(240);
+/// The snapshot of a memory volume that also has a working set.
+const WITH_WORKING_SET: &str = "working-set";
+/// Long enough for a node without pagers to download the files.
+const OPEN_WAIT_MAX: Duration = Duration::from_secs(240);
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(5);
-/// A copy that was used this recently stays, because an instance may be about to open it.
-const IN_USE_MS: u64 = 60_000;
+/// Each mapped version has two processes, so versions without instances are limited in number and time.
+const IDLE_VERSIONS_MAX: usize = 32;
+const IDLE_MS_MAX: u64 = 3_600_000;
 
 #[derive(Debug)]
-pub(super) struct Cache {
+pub(super) struct Snapshots {
     directory: PathBuf,
-    bytes_max: u64,
-    entries: Mutex<BTreeMap<Name, Entry>>,
+    /// For a node that cannot run pagers.
+    downloaded_bytes_max: u64,
+    /// By version ID. Instances that start together wait for one mapping.
+    mapped: Mutex<BTreeMap<Name, Arc<OnceCell<Arc<Snapshot>>>>>,
 }
 
+/// A directory with `memory`, `disk` and `state`. Dropping it ends their pagers.
 #[derive(Debug)]
-struct Entry {
-    /// Instances that start together wait for one download.
-    download: Arc<Semaphore>,
-    bytes: u64,
-    used_ms: u64,
+pub(super) struct Snapshot {
+    pub(super) directory: tempfile::TempDir,
+    memory: Image,
+    used_ms: AtomicU64,
+    pub(super) was_invoked: AtomicBool,
+    needs_working_set: AtomicBool,
 }
 
-impl Cache {
-    pub(super) fn open(directory: &Path, size_mb: u64) -> io::Result<Self> {
+impl Snapshots {
+    pub(super) fn open(directory: &Path, downloaded_mb_max: u64) -> io::Result<Self> {
         fs::create_dir_all(directory)?;
-        let mut entries = BTreeMap::new();
-        for found in fs::read_dir(directory)?.flatten() {
-            match found.file_name().to_string_lossy().parse() {
-                Ok(id) => drop(entries.insert(id, Entry::new(&found.path()))),
-                Err(_unfinished) => fs::remove_dir_all(found.path())?,
-            }
+        for found in fs::read_dir(directory)? {
+            fs::remove_dir_all(found?.path())?;
         }
         Ok(Self {
-            directory: directory.to_owned(),
-            bytes_max: size_mb.saturating_mul(1 << 20),
-            entries: Mutex::new(entries),
+            directory: std::path::absolute(directory)?,
+            downloaded_bytes_max: downloaded_mb_max.saturating_mul(1 << 20),
+            mapped: Mutex::default(),
         })
     }
 
@@ -63,112 +77,179 @@ impl Cache {
         tempfile::tempdir_in(&self.directory)
     }
 
-    pub(super) async fn fetch(&self, socket: &Path, id: &Name) -> io::Result<PathBuf> {
-        let path = self.directory.join(id.as_str());
-        let download = self.touch(id, &path);
-        let _permit = download.acquire().await;
-        if !path.exists() {
-            let scratch = self.scratch()?;
-            let directory = scratch.path();
-            let copies = PARTS.map(|part| async move {
-                qemu_img::copy(
-                    Location::Export(socket, &format!("{}@{SNAPSHOT}", volume(id, part))),
-                    Location::File(&directory.join(part)),
-                )
-                .await
-            });
-            let copied = tokio::time::timeout(
-                DOWNLOAD_WAIT_MAX,
-                futures_util::future::try_join_all(copies),
-            )
-            .await;
-            copied
-                .unwrap_or_else(|late| Err(late.into()))
-                .map_err(|error| {
-                    io::Error::other(format!("cannot download the snapshot: {error}"))
-                })?;
-            fs::rename(directory, &path)?;
-            self.touch(id, &path);
-        }
-        Ok(path)
+    pub(super) async fn get(&self, server: &Path, version: &Version) -> io::Result<Arc<Snapshot>> {
+        let cell = {
+            let mut mapped = lock(&self.mapped);
+            let cell = mapped.entry(version.id.clone()).or_default();
+            if cell
+                .get()
+                .is_some_and(|it| !it.files().all(|it| pager::is_intact(&it)))
+            {
+                *cell = Arc::default();
+            }
+            Arc::clone(cell)
+        };
+        let map = || Box::pin(self.map(server, version));
+        let snapshot = timeout(OPEN_WAIT_MAX, cell.get_or_try_init(map)).await;
+        let snapshot = snapshot
+            .unwrap_or_else(|late| Err(late.into()))
+            .map_err(|error| io::Error::other(format!("cannot open the snapshot: {error}")))?;
+        snapshot.used_ms.store(now_ms(), Ordering::Relaxed);
+        Ok(Arc::clone(snapshot))
     }
 
-    fn touch(&self, id: &Name, path: &Path) -> Arc<Semaphore> {
-        let mut entries = lock(&self.entries);
-        let entry = entries
-            .entry(id.clone())
-            .or_insert_with(|| Entry::new(path));
-        (entry.bytes, entry.used_ms) = (disk_usage(path), now_ms());
-        Arc::clone(&entry.download)
+    async fn map(&self, server: &Path, version: &Version) -> io::Result<Arc<Snapshot>> {
+        let (directory, ram_bytes) = (self.scratch()?, version.memory_mb << 20);
+        let open = |part, snapshot| opener(server, &volume(&version.id, part), snapshot);
+        let (memory, disk, state) = (
+            open("memory", WITH_WORKING_SET),
+            open("disk", SNAPSHOT),
+            open("state", SNAPSHOT),
+        );
+        let state_file = directory.path().join("state");
+        let (header, disk_bytes, state) = tokio::try_join!(
+            spawn_blocking(
+                move || Header::parse(memory().ok()?.read(ram_bytes, PAGE_BYTES).ok()?).ok()?
+            ),
+            spawn_blocking(move || disk().map(|it| it.size_bytes())),
+            spawn_blocking(move || {
+                let mut reader = state()?;
+                let len = reader
+                    .size_bytes()
+                    .min(image::INDEX_AT)
+                    .try_into()
+                    .map_err(io::Error::other)?;
+                fs::write(state_file, reader.read(0, len)?)
+            }),
+        )?;
+        state?;
+        let image = |part, bytes, header: Option<Header>| Image {
+            name: volume(&version.id, part).to_string(),
+            export: volume(&version.id, part).into(),
+            snapshot: header.map_or(SNAPSHOT, |_| WITH_WORKING_SET).to_owned(),
+            server: server.to_owned(),
+            at: 0,
+            bytes,
+            header_at: bytes,
+            working_set_pages: header.map_or(0, |it| it.working_set_pages),
+            fills_at_once: part == "memory" && header.is_none(),
+        };
+        let (memory, disk) = (
+            image("memory", ram_bytes, header),
+            image("disk", disk_bytes?, None),
+        );
+        // This path vanishes with the daemon, as its instances do.
+        let marker =
+            fs::canonicalize("/proc/self")?.join(format!("root{}", directory.path().display()));
+        let (pagers, files) = (
+            self.pagers(),
+            ["memory", "disk"].map(|it| directory.path().join(it)),
+        );
+        tokio::try_join!(
+            memory.provide(&pagers, &marker, &files[0]),
+            disk.provide(&pagers, &marker, &files[1])
+        )?;
+        Ok(Arc::new(Snapshot {
+            directory,
+            memory,
+            used_ms: now_ms().into(),
+            was_invoked: false.into(),
+            needs_working_set: header.is_none().into(),
+        }))
     }
 
-    /// Moves deleted and excess copies into a directory for the caller to drop. Running instances keep their files open.
-    fn evict(&self, exists: impl Fn(&Name) -> bool) -> io::Result<Vec<tempfile::TempDir>> {
-        let mut entries = lock(&self.entries);
-        let mut newest: Vec<(u64, u64, Name)> = entries
-            .iter()
-            .map(|(id, it)| (it.used_ms, it.bytes, id.clone()))
-            .collect();
-        newest.sort_by(|a, b| b.cmp(a));
-        let (mut total, mut evicted) = (0, Vec::new());
-        for (used_ms, bytes, id) in newest {
-            total += bytes;
-            if !exists(&id) || total > self.bytes_max && used_ms + IN_USE_MS < now_ms() {
-                let trash = self.scratch()?;
-                // A failed download has left no directory.
-                fs::rename(self.directory.join(id.as_str()), &trash).ok();
-                entries.remove(&id);
-                evicted.push(trash);
-                total -= bytes;
+    fn pagers(&self) -> PathBuf {
+        self.directory.with_file_name("pagers")
+    }
+
+    fn all(&self) -> Vec<(Name, Arc<Snapshot>)> {
+        let mapped = lock(&self.mapped);
+        Vec::from_iter(
+            mapped
+                .iter()
+                .filter_map(|(id, it)| Some((id.clone(), Arc::clone(it.get()?)))),
+        )
+    }
+
+    /// Forgets deleted versions and excess idle ones. An instance keeps its snapshot until it ends.
+    fn evict(&self, existing: &BTreeSet<Name>) -> Vec<Arc<Snapshot>> {
+        let (mut all, mut idle, mut bytes) = (self.all(), 0, 0);
+        all.sort_by_cached_key(|it| std::cmp::Reverse(it.1.used_ms.load(Ordering::Relaxed)));
+        let mut mapped = lock(&self.mapped);
+        for (id, snapshot) in &all {
+            // The map and this list hold one reference each.
+            if Arc::strong_count(snapshot) > 2 {
+                snapshot.used_ms.store(now_ms(), Ordering::Relaxed);
+                continue;
+            }
+            let downloaded = snapshot
+                .files()
+                .filter_map(|it| it.symlink_metadata().ok())
+                .filter(fs::Metadata::is_file);
+            (idle, bytes) = (
+                idle + 1,
+                bytes + downloaded.map(|it| it.blocks() * 512).sum::<u64>(),
+            );
+            let is_old = snapshot.used_ms.load(Ordering::Relaxed) + IDLE_MS_MAX < now_ms();
+            if idle > IDLE_VERSIONS_MAX || bytes > self.downloaded_bytes_max || is_old {
+                mapped.remove(id);
             }
         }
-        Ok(evicted)
+        mapped.retain(|id, _| existing.contains(id));
+        all.into_iter().map(|it| it.1).collect()
     }
 }
 
-impl Entry {
-    fn new(path: &Path) -> Self {
-        Self {
-            download: Arc::new(Semaphore::new(1)),
-            bytes: disk_usage(path),
-            used_ms: 0,
-        }
+impl Snapshot {
+    fn files(&self) -> impl Iterator<Item = PathBuf> {
+        ["memory", "disk"]
+            .into_iter()
+            .map(|it| self.directory.path().join(it))
     }
 }
 
-fn disk_usage(snapshot: &Path) -> u64 {
-    PARTS
-        .iter()
-        .filter_map(|it| snapshot.join(it).metadata().ok())
-        .map(|it| it.blocks() * 512)
-        .sum()
+/// Returns a function that connects, and blocks meanwhile.
+fn opener(server: &Path, volume: &Name, snapshot: &str) -> impl Fn() -> io::Result<Reader> + use<> {
+    let source = Source {
+        export: format!("{volume}@{snapshot}"),
+        server: server.to_owned(),
+    };
+    move || Reader::open(&source).map_err(io::Error::other)
 }
 
 impl MicroVms {
-    /// Deletes local copies that are no longer needed. The leader also deletes the volumes of deleted versions.
+    /// Stores working sets, and unmaps snapshots that are no longer needed. The steward also deletes the volumes of deleted versions.
     pub(crate) async fn clean_up(&self, cluster: &Cluster) {
         loop {
             tokio::time::sleep(CLEANUP_INTERVAL).await;
             self.cloner.sweep();
-            let (ids, garbage): (std::collections::BTreeSet<Name>, _) =
-                cluster.known().look(|state| {
-                    let versions = state
-                        .functions
-                        .all
-                        .values()
-                        .flat_map(|it| &it.versions)
-                        .map(|it| &it.id);
-                    (
-                        versions
-                            .chain(state.functions.builds.keys())
-                            .cloned()
-                            .collect(),
-                        state.functions.garbage.clone(),
-                    )
-                });
-            match self.cache.evict(|id| ids.contains(id)) {
-                Ok(trash) => drop(tokio::task::spawn_blocking(|| drop(trash)).await),
-                Err(error) => tracing::warn!(%error, "cannot delete cached function snapshots"),
+            let (ids, garbage): (BTreeSet<Name>, _) = cluster.known().look(|state| {
+                let versions = state
+                    .functions
+                    .all
+                    .values()
+                    .flat_map(|it| &it.versions)
+                    .map(|it| &it.id);
+                (
+                    versions
+                        .chain(state.functions.builds.keys())
+                        .cloned()
+                        .collect(),
+                    state.functions.garbage.clone(),
+                )
+            });
+            let snapshots = self.snapshots.evict(&ids);
+            spawn_blocking(|| drop(snapshots)).await.ok();
+            for (id, snapshot) in self.snapshots.all() {
+                let is_due = snapshot.was_invoked.load(Ordering::Relaxed)
+                    && snapshot.needs_working_set.swap(false, Ordering::Relaxed)
+                    && !cluster.known().look(|state| state.is_shared(&id));
+                // Another node may be doing the same, and then takes the volume from this one.
+                if is_due
+                    && let Err(error) = Box::pin(self.store_working_set(&snapshot.memory)).await
+                {
+                    tracing::info!(%error, version = %id, "cannot store the working set of a function version");
+                }
             }
             for id in garbage.into_iter().filter(|_| cluster.is_steward()) {
                 if let Err(error) = Box::pin(self.purge(cluster, id)).await {
@@ -176,6 +257,61 @@ impl MicroVms {
                 }
             }
         }
+    }
+
+    async fn store_working_set(
+        &self,
+        memory: &Image,
+    ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+        let (name, ram_bytes): (&Name, _) = (&memory.export, memory.bytes);
+        // The pager saves its list a few times per second.
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        let working_set = pager::working_set(&self.snapshots.pagers(), &memory.name);
+        if working_set.is_empty()
+            || self
+                .disks
+                .list_snapshots(name)
+                .await?
+                .iter()
+                .any(|it| it.name == WITH_WORKING_SET)
+        {
+            return Ok(());
+        }
+        // Not the pager's file, whose cached pages a compromised instance could have changed.
+        let reader = Mutex::new(spawn_blocking(opener(&memory.server, name, SNAPSHOT)).await??);
+        let capture = Capture {
+            ram_bytes,
+            state: Vec::new(),
+            dirty: Vec::new(),
+            working_set,
+            read: Box::new(move |pages| {
+                lock(&reader)
+                    .read(
+                        offset_of(pages.start),
+                        (pages.end - pages.start) * PAGE_BYTES,
+                    )
+                    .map(<[u8]>::to_vec)
+            }),
+        };
+        let writes = image::writes(Header::new(0, &capture)?, capture, true);
+        let writes = writes.map(move |it| it.map(|(at, len, data)| (ram_bytes + at, len, data)));
+        let size_gb = ((ram_bytes + RAM_AT) >> 20) as f64 / 1024.0;
+        self.disks.open(name, Generation(now_ms())).await?;
+        let stored = async {
+            self.disks
+                .fit(&DiskSpec {
+                    name: name.clone(),
+                    size_gb,
+                    from: None,
+                    limits: None,
+                })
+                .await?;
+            self.disks.patch(name, Box::new(writes)).await?;
+            Ok(self.disks.take_snapshot(name, WITH_WORKING_SET).await?)
+        };
+        let stored = stored.await;
+        self.disks.release(name).await?;
+        stored
     }
 
     async fn purge(&self, cluster: &Cluster, id: Name) -> io::Result<()> {

@@ -69,7 +69,7 @@ pub(crate) fn event(
                 "method": request.method.as_str(),
                 "path": path,
                 "protocol": "HTTP/1.1",
-                "sourceIp": headers.get("x-forwarded-for"),
+                "sourceIp": headers.get("x-real-ip").or(headers.get("x-forwarded-for")),
                 "userAgent": headers.get("user-agent"),
             },
         },

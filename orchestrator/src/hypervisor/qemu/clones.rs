@@ -16,7 +16,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::UnixStream;
 
 use super::command_line::{escaped, machine, run_as};
-use super::{Accelerator, Qemu, log, process, qmp, sandbox};
+use super::{Accelerator, Qemu, log, pages, process, qmp, sandbox};
 
 const FORMAT: u32 = 1;
 /// The first QEMU that can add a disk before it has built the machine.
@@ -194,7 +194,9 @@ impl Cloner {
                 escaped(&snapshot.join("memory"))
             )
         });
-        let child = tokio::process::Command::new(&program)
+        let mut command = tokio::process::Command::new(&program);
+        let runtime = tokio::runtime::Handle::current();
+        command
             .current_dir(&directory)
             .args(hardware(&self.qemu, size).split_whitespace())
             .args(arguments)
@@ -207,19 +209,21 @@ impl Cloner {
             .stdin(OwnedFd::from(monitor.1.into_std()?))
             .stdout(OwnedFd::from(agent.1.into_std()?))
             .stderr(File::create(directory.path().join("errors"))?)
-            .kill_on_drop(true)
-            .spawn()
-            .map_err(|error| {
-                io::Error::other(format!(
-                    "cannot run `{program}`: {error}; install QEMU on this node"
-                ))
-            })?;
-        let (pid, path) = (
-            child
-                .id()
-                .and_then(|it| rustix::process::Pid::from_raw(it.cast_signed())),
-            directory.path().to_owned(),
-        );
+            .kill_on_drop(true);
+        let child = pages::without_huge_pages(|| {
+            let _context = runtime.enter();
+            command.spawn()
+        })
+        .map_err(|error| {
+            io::Error::other(format!(
+                "cannot run `{program}`: {error}; install QEMU on this node"
+            ))
+        })?;
+        let pid = child
+            .id()
+            .map(u32::cast_signed)
+            .and_then(rustix::process::Pid::from_raw);
+        let path = directory.path().to_owned();
         // Joining a cgroup takes milliseconds, so it overlaps QEMU's start.
         let confining = tokio::task::spawn_blocking(move || {
             sandbox::hold(pid?, &path, (size, accelerator)).err()
@@ -238,24 +242,30 @@ impl Cloner {
 }
 
 impl MicroVm {
-    /// Gives a spare its memory and disk. It has dropped its privileges, so it can reach them only through its working directory.
+    /// Gives a spare its memory and disk. It has dropped its privileges, so it can reach them only through descriptors.
     async fn configure(&mut self, snapshot: &Path, size: Resources) -> io::Result<()> {
-        use std::os::unix::fs::PermissionsExt as _;
-        let directory = self.directory.path();
-        fs::set_permissions(directory, fs::Permissions::from_mode(0o711))?;
         // QEMU opens even a privately mapped file for writing.
-        for (name, mode) in [("memory", 0o666), ("disk", 0o644)] {
-            fs::hard_link(snapshot.join(name), directory.join(name))?;
-            fs::set_permissions(directory.join(name), fs::Permissions::from_mode(mode))?;
-        }
-        self.command("object-add", json!({"qom-type": "memory-backend-file", "id": "ram", "size": size.memory_mb << 20, "mem-path": "memory", "share": false})).await?;
+        let memory = self.pass_file(&snapshot.join("memory"), 0o666).await?;
+        let disk = self.pass_file(&snapshot.join("disk"), 0o644).await?;
+        self.command("object-add", json!({"qom-type": "memory-backend-file", "id": "ram", "size": size.memory_mb << 20, "mem-path": memory, "share": false})).await?;
         self.command(
             "qom-set",
             json!({"path": "/machine", "property": "memory-backend", "value": "/objects/ram"}),
         )
         .await?;
-        self.command("blockdev-add", json!({"driver": "file", "node-name": "disk", "read-only": true, "locking": "off", "filename": "disk"})).await?;
+        self.command("blockdev-add", json!({"driver": "file", "node-name": "disk", "read-only": true, "locking": "off", "filename": disk})).await?;
         self.command("x-exit-preconfig", json!({})).await.map(drop)
+    }
+
+    /// Returns the path under which QEMU can open the file.
+    async fn pass_file(&mut self, path: &Path, mode: u32) -> io::Result<String> {
+        let file = File::open(path)?;
+        // Only a downloaded copy has permissions.
+        if !path.is_symlink() {
+            file.set_permissions(std::os::unix::fs::PermissionsExt::from_mode(mode))?;
+        }
+        let added = qmp::add_fd(&mut self.monitor, file.as_fd()).await?;
+        Ok(format!("/proc/self/fd/{}", added["fd"]))
     }
 
     /// Writes the template's device state. It must never run again, because that would change `memory`.

@@ -125,7 +125,7 @@ impl MicroVm {
     /// Writes `memory` and `state` into the directory.
     pub(crate) async fn save(self, directory: &Path) -> io::Result<()> {
         self.0.pause().await?;
-        firecracker::snapshot(&self.0).await?;
+        firecracker::snapshot(&self.0, "Full").await?;
         self.0.request(supervisor::FLUSH).await?;
         self.0.kill().await?;
         let (mut state, mut file) = (

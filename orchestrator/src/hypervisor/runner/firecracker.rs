@@ -14,12 +14,12 @@ pub(super) async fn set_state(vm: &Supervised, state: &str) -> io::Result<()> {
         .map(drop)
 }
 
-/// The VM must be paused.
-pub(super) async fn snapshot(vm: &Supervised) -> io::Result<()> {
+/// The VM must be paused. A `Diff` has only the pages that were written since the last snapshot or restore.
+pub(super) async fn snapshot(vm: &Supervised, kind: &str) -> io::Result<()> {
     vm.api(
         "PUT",
         "/snapshot/create",
-        json!({"snapshot_path": "state", "mem_file_path": "memory"}),
+        json!({"snapshot_type": kind, "snapshot_path": "state", "mem_file_path": "memory"}),
     )
     .await
     .map(drop)
@@ -29,6 +29,8 @@ pub(super) async fn snapshot(vm: &Supervised) -> io::Result<()> {
 pub(super) async fn restore(vm: &Supervised) -> io::Result<()> {
     let request = json!({
         "snapshot_path": "state",
+        // Keeps a `Diff` small. A function instance is never saved.
+        "track_dirty_pages": !vm.launch.is_transient,
         "mem_backend": {"backend_type": "File", "backend_path": "memory"},
         "network_overrides": [{"iface_id": "eth0", "host_dev_name": vm.launch.tap_name()}],
     });

@@ -59,7 +59,7 @@ pub(super) struct Launch {
     pub(super) texts: BTreeMap<String, String>,
     /// Files to copy there.
     pub(super) copies: BTreeMap<String, PathBuf>,
-    /// Files to link there, so that VMs share their pages.
+    /// Files that the hypervisor can open there, and whose pages VMs share.
     pub(super) links: BTreeMap<String, PathBuf>,
 }
 

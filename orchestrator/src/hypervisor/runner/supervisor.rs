@@ -2,7 +2,7 @@
 
 use std::fs::{self, File, Permissions};
 use std::io::{self, Write as _};
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsRawFd as _, OwnedFd};
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown, symlink};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -99,6 +99,7 @@ async fn supervise(vm: &Supervised, disks: &mut Vec<Attached>) -> io::Result<boo
             .open(&launch.log)?,
     ));
     let requests = UnixListener::bind(SOCKET)?;
+    let links = inherit_links(vm)?;
     let mut child = as_user(vm)
         .args(
             ["/bin/sh", "-c", include_str!("user-network.sh"), "sh"]
@@ -110,6 +111,7 @@ async fn supervise(vm: &Supervised, disks: &mut Vec<Attached>) -> io::Result<boo
         .stdout(guest_side.try_clone()?)
         .stderr(guest_side.try_clone()?)
         .spawn()?;
+    drop(links);
     vm.set(Marker::Started)?;
     let orphaned = async {
         while rustix::process::getppid() == daemon {
@@ -183,11 +185,24 @@ async fn prepare_files(vm: &Supervised) -> io::Result<()> {
     if launch.vmm == Vmm::Firecracker && launch.copies.contains_key("kernel") {
         super::vmlinux::unpack(&work.join("kernel"), as_user(vm)).await?;
     }
-    for (name, path) in &launch.links {
-        fs::hard_link(path, work.join(name))?;
-    }
     fs::read_dir(work)?
         .try_for_each(|it| fs::set_permissions(it?.path(), Permissions::from_mode(0o644)))
+}
+
+/// Returns descriptors for the next child process. The VM's user can reach a pager's file in no other way.
+fn inherit_links(vm: &Supervised) -> io::Result<Vec<File>> {
+    let inherit = |(name, path)| {
+        let file = File::open(path)?;
+        rustix::io::fcntl_setfd(&file, rustix::io::FdFlags::empty())?;
+        // A pager's file has no permissions to change.
+        file.set_permissions(Permissions::from_mode(0o644)).ok();
+        symlink(
+            format!("/proc/self/fd/{}", file.as_raw_fd()),
+            vm.work().join::<&String>(name),
+        )?;
+        Ok(file)
+    };
+    vm.launch.links.iter().map(inherit).collect()
 }
 
 async fn mount(arguments: &[&str]) -> io::Result<()> {

@@ -20,8 +20,8 @@ use std::time::Duration;
 use super::fuse::{self, Read};
 use super::readahead::{BLOCK_PAGES, Faults};
 use super::sources::{Sources, lock};
-use super::{FILE, WORKING_SET, lock_all, page_numbers, pieces};
-use crate::memory::image::{INDEX_AT, RAM_AT, WORKING_SET_AT};
+use super::{FILE, Image, WORKING_SET, lock_all, page_numbers, pieces};
+use crate::memory::image::{INDEX_AT, WORKING_SET_AT};
 use crate::memory::{PAGE_BYTES, offset_of};
 
 const WORKERS: usize = 8;
@@ -72,7 +72,7 @@ fn serve(directory: &Path) -> io::Result<Option<File>> {
     let shared = Arc::clone(&pager);
     let (file, session) = fuse::mount(
         &directory.join("mount"),
-        pager.sources.image.header.ram_bytes,
+        pager.sources.image.bytes,
         move |read| {
             let id = shared.requests.fetch_add(1, Ordering::Relaxed);
             lock(&shared.pending).insert(id, read);
@@ -120,7 +120,7 @@ impl Pager {
                     .for_each(|it| _ = self.ahead.try_send(it)),
                 (None, _) => {}
             }
-            let data = hit.unwrap_or_else(|| self.sources.read(RAM_AT + at, len));
+            let data = hit.unwrap_or_else(|| self.sources.read(self.sources.image.at + at, len));
             let read = lock(&self.pending).remove(&id);
             if let Some(read) = read {
                 read.reply.data(&data);
@@ -129,13 +129,19 @@ impl Pager {
     }
 
     fn fetch_working_set(&self) -> BTreeMap<u32, Vec<u8>> {
-        let count = self.sources.image.header.working_set_pages;
+        let Image {
+            header_at,
+            working_set_pages: count,
+            ..
+        } = self.sources.image;
+        if count == 0 {
+            return BTreeMap::new();
+        }
         std::thread::scope(|scope| {
-            let reads =
-                Vec::from_iter(pieces(offset_of(count)).map(|(at, len)| {
-                    scope.spawn(move || self.sources.read(WORKING_SET_AT + at, len))
-                }));
-            let index = page_numbers(&self.sources.read(INDEX_AT, count.max(1) * 4));
+            let reads = Vec::from_iter(pieces(offset_of(count)).map(|(at, len)| {
+                scope.spawn(move || self.sources.read(header_at + WORKING_SET_AT + at, len))
+            }));
+            let index = page_numbers(&self.sources.read(header_at + INDEX_AT, count * 4));
             let pieces = Vec::from_iter(
                 reads
                     .into_iter()
@@ -155,14 +161,21 @@ impl Pager {
 
     /// Returns the lock that keeps new users away.
     fn wait_until_unused(self: &Arc<Self>) -> Option<File> {
+        let (fills_at_once, mut saved_pages) = (self.sources.image.fills_at_once, 0);
         for tick in 0..u64::MAX {
-            sleep(TICK);
-            self.release_killed();
-            if tick < RECORDING_TICKS {
-                self.save_working_set().ok();
-            } else if tick == RECORDING_TICKS {
+            if tick == if fills_at_once { 0 } else { RECORDING_TICKS } {
                 let pager = Arc::clone(self);
                 spawn(move || pager.fill());
+            }
+            sleep(TICK);
+            self.release_killed();
+            // A function's first invocation may come at any time.
+            let pages = lock(&self.faults).working_set.len();
+            if (fills_at_once || tick < RECORDING_TICKS)
+                && pages > saved_pages
+                && self.save_working_set().is_ok()
+            {
+                saved_pages = pages;
             }
             let Ok(users) = self.sources.users() else {
                 continue;
@@ -181,7 +194,7 @@ impl Pager {
     fn save_working_set(&self) -> io::Result<()> {
         let (path, ram_bytes) = (
             self.sources.directory.join(WORKING_SET),
-            self.sources.image.header.ram_bytes,
+            self.sources.image.bytes,
         );
         let pages = Vec::from_iter(
             lock(&self.faults)
@@ -208,17 +221,19 @@ impl Pager {
         }
     }
 
+    /// Without a working set, a guest waits for the store at almost every fault, so an early fill does not yield to it.
     fn fill(&self) {
         lock(self.prefetched.wait()).clear();
-        for (at, len) in pieces(self.sources.image.header.ram_bytes) {
-            for _ in 0..QUIET_WAITS_MAX {
+        let image = &self.sources.image;
+        for (at, len) in pieces(image.bytes) {
+            for _ in (0..QUIET_WAITS_MAX).filter(|_| !image.fills_at_once) {
                 let before = self.requests.load(Ordering::Relaxed);
                 sleep(QUIET);
                 if self.requests.load(Ordering::Relaxed) == before {
                     break;
                 }
             }
-            self.sources.retry(|it| it.prefetch(RAM_AT + at, len));
+            self.sources.retry(|it| it.prefetch(image.at + at, len));
         }
     }
 }
