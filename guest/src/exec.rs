@@ -30,14 +30,14 @@ pub(crate) fn run(
     mut input: Input,
     session: &Session,
 ) -> io::Result<u8> {
-    let mut command = process::command(process)?;
+    let (mut command, namespace) = process::beside_workload(process)?;
     let (mut stdin, outputs) = match terminal {
         Some(size) => attach_terminal(&mut command, size, session)?,
         None => attach_pipes(&mut command, session)?,
     };
     kernel::start_in_new_session(&mut command);
     session.send(Message::Opened)?;
-    let mut child = match command.spawn() {
+    let mut child = match kernel::spawn(&mut command, &namespace) {
         Ok(child) => child,
         Err(error) => {
             writeln!(
@@ -45,18 +45,14 @@ pub(crate) fn run(
                 "{}: {error}",
                 command.get_program().display()
             )?;
-            // The exit codes of a shell.
-            return Ok(if error.kind() == io::ErrorKind::NotFound {
-                127
-            } else {
-                126
-            });
+            return Ok(launch_code(&error));
         }
     };
     // Closes this process's copies of the child's descriptors.
     drop(command);
     let pid = Pid::from_child(&child);
     session.on_close(move || kill_process_group(pid, Signal::KILL).unwrap_or_default());
+    session.set_process_group(Some(pid));
     thread::Builder::new().spawn(move || {
         io::copy(&mut input, &mut stdin)?;
         stdin.write_all(terminal.map(|_| CTRL_D).as_slice())
@@ -64,6 +60,7 @@ pub(crate) fn run(
     let relayed = relay(outputs, &mut child);
     let status = child.wait()?;
     session.on_close(|| ());
+    session.set_process_group(None);
     relayed.map(|()| exit_code(status))
 }
 
@@ -130,7 +127,16 @@ fn relay(mut outputs: Vec<(File, Output)>, child: &mut Child) -> io::Result<()> 
     Ok(())
 }
 
-fn exit_code(status: ExitStatus) -> u8 {
+/// The exit code of a shell that cannot start a program.
+pub(crate) fn launch_code(error: &io::Error) -> u8 {
+    if error.kind() == io::ErrorKind::NotFound {
+        127
+    } else {
+        126
+    }
+}
+
+pub(crate) fn exit_code(status: ExitStatus) -> u8 {
     let code = status.code().or(status.signal().map(|signal| 128 + signal));
     code.and_then(|it| u8::try_from(it).ok()).unwrap_or(u8::MAX)
 }

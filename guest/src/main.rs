@@ -2,13 +2,16 @@
 
 #![expect(clippy::print_stderr, reason = "the console is the agent's log")]
 
+mod disks;
 mod exec;
 mod freeze;
 mod function;
 mod kernel;
 mod process;
 mod session;
+mod users;
 mod vsock;
+mod workload;
 
 use std::fs::{self, File};
 use std::io::{self, BufWriter};
@@ -19,27 +22,51 @@ use std::thread;
 use std::time::Duration;
 
 use blixard_guest::archive;
-use blixard_guest::protocol::{DATA_BYTES_MAX, Message, PORT, Request};
+use blixard_guest::protocol::{AGENT, DATA_BYTES_MAX, Message, PORT, Request, WATCH};
 use session::{Input, Session};
 
 /// The port appears a moment after its driver loads.
 const OPEN_ATTEMPTS_MAX: u32 = 600;
 const OPEN_INTERVAL: Duration = Duration::from_millis(50);
 
+const USAGE: &str = "Usage: blixard-guest [entrypoint | supervise | stop | mount [DISKS] | unmount DISKS | grow DISKS]
+Run it as root inside a Blixard VM.";
+
 fn main() -> ExitCode {
-    let outcome = match std::env::args_os().nth(1) {
-        None if vsock::has_device() => vsock::serve(),
-        None => open_port().and_then(|port| session::serve(port, handle)),
-        Some(command) if command == "entrypoint" => process::run_entrypoint(),
-        Some(_) => {
-            eprintln!("Usage: blixard-guest [entrypoint]\nRun it as root inside a Blixard VM.");
+    let arguments = Vec::from_iter(
+        std::env::args_os()
+            .skip(1)
+            .map(|it| it.to_string_lossy().into_owned()),
+    );
+    let outcome = match Vec::from_iter(arguments.iter().map(String::as_str))[..] {
+        [] => serve(),
+        ["entrypoint"] => process::run_entrypoint(),
+        ["supervise"] => workload::supervise(),
+        ["stop"] => workload::stop(),
+        ["mount"] => disks::mount_pending(),
+        ["mount", disks] => disks::mount_all(disks),
+        ["unmount", disks] => disks::unmount_all(disks),
+        ["grow", disks] => disks::grow_all(disks),
+        _ => {
+            eprintln!("{USAGE}");
             return ExitCode::from(2);
         }
     };
-    if let Err(error) = outcome {
-        eprintln!("blixard-guest: {error}");
+    match outcome {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            eprintln!("blixard-guest: {error}");
+            ExitCode::FAILURE
+        }
     }
-    ExitCode::FAILURE
+}
+
+fn serve() -> io::Result<()> {
+    kernel::allow_many_files();
+    match vsock::has_device() {
+        true => vsock::serve(),
+        false => session::serve(open_port()?, handle),
+    }
 }
 
 /// Looks in sysfs, because a small guest has no udev to create `/dev/virtio-ports`.
@@ -66,10 +93,16 @@ fn open_port() -> io::Result<File> {
 
 fn handle(request: Request, input: Input, session: &Session) -> io::Result<u8> {
     match request {
+        // A new process would need pages that a guest has to fetch after each resume.
+        Request::Exec { process, .. } if process.command == [AGENT, WATCH] => {
+            workload::watch(input, session)?;
+        }
         Request::Exec { process, terminal } => return exec::run(process, terminal, input, session),
         Request::Upload { path, name } => {
             session.send(Message::Opened)?;
-            archive::unpack(input, Path::new(&path), &name).map_err(about(&path))?;
+            let user = process::default_user()?;
+            let owner = Some((user.uid, user.gid)).filter(|it| *it != (0, 0));
+            archive::unpack_as(input, Path::new(&path), &name, owner).map_err(about(&path))?;
         }
         Request::Download { path } => {
             session.send(Message::Opened)?;
@@ -90,11 +123,11 @@ fn connect(port: u16, mut input: Input, session: &Session) -> io::Result<()> {
     let (mut writer, closer) = (stream.try_clone()?, stream.try_clone()?);
     session.on_close(move || drop(closer.shutdown(Shutdown::Both)));
     session.send(Message::Opened)?;
-    let sending = thread::Builder::new().spawn(move || {
+    let sending = session::small_thread().spawn(move || {
         io::copy(&mut input, &mut writer)?;
         writer.shutdown(Shutdown::Write)
     })?;
-    io::copy(&mut &stream, &mut session.writer(Message::Data))?;
+    io::copy(&mut &stream, &mut session.writer(Message::Data).yielding())?;
     session.send(Message::Eof)?;
     sending.join().ok();
     Ok(())

@@ -16,6 +16,13 @@ pub const DATA_BYTES_MAX: usize = 32 << 10;
 pub const WINDOW: usize = 8;
 /// Concurrent sessions per guest. Further ones are refused.
 pub const SESSIONS_MAX: usize = 256;
+/// Forwarded connections, in addition to those sessions. An agent without [`WATCH`] has no room for them.
+pub const CONNECTIONS_MAX: usize = 4096;
+/// The program of a [`Request::Exec`] that runs a subcommand of the agent. One that it lacks exits with code 2.
+pub const AGENT: &str = "/proc/self/exe";
+/// The subcommand that prints a line of JSON for each change of the workload, or `null` if there is none. Any input
+/// confirms that the last line is recorded.
+pub const WATCH: &str = "watch";
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Frame {
@@ -42,7 +49,7 @@ pub enum Message {
     /// The sender has no more data.
     Eof,
     Resize(TerminalSize),
-    /// Ends a session with an exit code.
+    /// Ends a session with an exit code. From the host, it sends the signal of that number to the session's command.
     Exit(u8),
     /// Ends a session with an error.
     Failed(String),
@@ -112,7 +119,7 @@ pub struct Process {
     pub command: Vec<String>,
     pub env: BTreeMap<String, String>,
     pub directory: Option<String>,
-    /// A name from `/etc/passwd`, `UID` or `UID:GID`.
+    /// A name from `/etc/passwd`, or a UID, and optionally `:GROUP` or `:GID`.
     pub user: Option<String>,
 }
 

@@ -9,10 +9,21 @@ use std::thread;
 use std::time::Duration;
 
 use blixard_guest::protocol::{
-    DATA_BYTES_MAX, FRAME_BYTES_MAX, Frame, Message, Request, SESSIONS_MAX, WINDOW,
+    CONNECTIONS_MAX, DATA_BYTES_MAX, FRAME_BYTES_MAX, Frame, Message, Request, SESSIONS_MAX, WINDOW,
 };
 
+use rustix::process::{Pid, Signal, kill_process_group};
+
 use crate::kernel;
+
+/// The host keeps connections from taking the places of other sessions.
+const OPEN_MAX: usize = SESSIONS_MAX + CONNECTIONS_MAX;
+/// Closed sessions are forgotten when the table has doubled, or has this size.
+const SWEEP_MIN: usize = 16;
+const SMALL_STACK_BYTES: usize = 128 << 10;
+
+/// Forwarded connections take turns here, so that only one competes with a health check or command for the port.
+static TRAFFIC: Mutex<()> = Mutex::new(());
 
 /// Serves one request and returns its exit code.
 type Handler = fn(Request, Input, &Session) -> io::Result<u8>;
@@ -32,6 +43,8 @@ struct State {
     is_closed: bool,
     input: Option<SyncSender<Vec<u8>>>,
     terminal: Option<File>,
+    /// The process group that gets the host's signals.
+    group: Option<Pid>,
     on_close: Option<Box<dyn FnOnce() + Send>>,
 }
 
@@ -44,7 +57,7 @@ pub(crate) fn serve(port: File, handler: Handler) -> io::Result<()> {
         port: Arc::clone(&port),
         shared: Arc::default(),
     };
-    let mut sessions: BTreeMap<u64, Session> = BTreeMap::new();
+    let (mut sessions, mut sweep_at) = (BTreeMap::<u64, Session>::new(), SWEEP_MIN);
     // Takes a session whenever it is free. Starting a thread is a large part of a function's latency.
     let (worker, jobs) = mpsc::sync_channel::<Job>(0);
     thread::Builder::new().spawn(move || jobs.into_iter().for_each(|job| job()))?;
@@ -77,8 +90,11 @@ pub(crate) fn serve(port: File, handler: Handler) -> io::Result<()> {
                 }
             }
             Message::Open(request) => {
-                sessions.retain(|_, it| !it.state().is_closed);
-                let started = match sessions.len() < SESSIONS_MAX {
+                if sessions.len() >= sweep_at {
+                    sessions.retain(|_, it| !it.state().is_closed);
+                    sweep_at = (2 * sessions.len()).clamp(SWEEP_MIN, OPEN_MAX);
+                }
+                let started = match sessions.len() < OPEN_MAX {
                     true => new(id).start(request, handler, &worker),
                     false => Err(io::Error::other("too many open sessions")),
                 };
@@ -110,7 +126,7 @@ impl Session {
             chunks,
             buffered: VecDeque::new(),
         };
-        let session = self.clone();
+        let (session, is_connection) = (self.clone(), matches!(request, Request::Connect { .. }));
         let job = Box::new(move || {
             let outcome = handler(request, input, &session);
             session.close();
@@ -122,7 +138,12 @@ impl Session {
         });
         if let Err(TrySendError::Full(job) | TrySendError::Disconnected(job)) = worker.try_send(job)
         {
-            thread::Builder::new().spawn(job)?;
+            if is_connection {
+                small_thread()
+            } else {
+                thread::Builder::new()
+            }
+            .spawn(job)?;
         }
         Ok(self)
     }
@@ -143,6 +164,13 @@ impl Session {
             Message::Resize(size) => {
                 drop(state.terminal.as_ref().map(|it| kernel::resize(it, size)));
             }
+            Message::Exit(number) => {
+                if let Some((group, signal)) =
+                    state.group.zip(Signal::from_named_raw(number.into()))
+                {
+                    kill_process_group(group, signal).ok();
+                }
+            }
             _ => {}
         }
     }
@@ -162,7 +190,12 @@ impl Session {
         Output {
             session: self.clone(),
             kind,
+            yields: false,
         }
+    }
+
+    pub(crate) fn set_process_group(&self, group: Option<Pid>) {
+        self.state().group = group;
     }
 
     pub(crate) fn set_terminal(&self, terminal: File) {
@@ -194,6 +227,11 @@ impl Session {
     fn state(&self) -> MutexGuard<'_, State> {
         lock(&self.shared.0)
     }
+}
+
+/// For the two threads of each forwarded connection.
+pub(crate) fn small_thread() -> thread::Builder {
+    thread::Builder::new().stack_size(SMALL_STACK_BYTES)
 }
 
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -228,6 +266,17 @@ impl Read for Input {
 pub(crate) struct Output {
     session: Session,
     kind: fn(Vec<u8>) -> Message,
+    yields: bool,
+}
+
+impl Output {
+    /// Makes other sessions go first.
+    pub(crate) fn yielding(self) -> Self {
+        Self {
+            yields: true,
+            ..self
+        }
+    }
 }
 
 impl Write for Output {
@@ -243,7 +292,10 @@ impl Write for Output {
         }
         state.unacknowledged += 1;
         drop(state);
-        let len = data.len().min(DATA_BYTES_MAX);
+        let (len, _turn) = (
+            data.len().min(DATA_BYTES_MAX),
+            self.yields.then(|| lock(&TRAFFIC)),
+        );
         self.session.send((self.kind)(data[..len].to_vec()))?;
         Ok(len)
     }

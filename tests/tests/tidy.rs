@@ -182,7 +182,14 @@ const ORCHESTRATOR: &Layers = &[
     ),
     (
         "network",
-        &["cluster", "hypervisor", "program", "state", "tasks"],
+        &[
+            "clock",
+            "cluster",
+            "hypervisor",
+            "program",
+            "state",
+            "tasks",
+        ],
     ),
     (
         "guest",
@@ -212,6 +219,7 @@ const ORCHESTRATOR: &Layers = &[
     (
         "functions",
         &[
+            "memory",
             "clock",
             "cluster",
             "guest",

@@ -25,7 +25,7 @@ const DOWNLOAD_STALL_MAX: Duration = Duration::from_secs(60);
 #[serde(deny_unknown_fields)]
 pub struct Arguments {
     pub(crate) name: Name,
-    /// A file, an http(s) URL, `-` for standard input, oci://REGISTRY/REPO:TAG, oci-archive:FILE, docker-archive:FILE or
+    /// A file or http(s) URL, which may be compressed, `-` for standard input, oci://REGISTRY/REPO:TAG, oci-archive:FILE, docker-archive:FILE or
     /// builtin:base|nix|python|provided [default: an empty disk]
     #[arg(required_unless_present = "kernel")]
     source: Option<String>,
@@ -122,15 +122,51 @@ impl Arguments {
             directory.path(),
             source.strip_prefix(base::PREFIX).unwrap_or("base"),
         )?;
-        if oci::is_source(&source) {
-            oci::build(&source, self.insecure, directory.path(), show)?;
-        }
+        let command_line = match oci::is_source(&source) {
+            true => oci::build(&source, self.insecure, directory.path(), show)?,
+            false => blixard_api::image::COMMAND_LINE.to_owned(),
+        };
         let file = |name| directory.path().join(name).display().to_string();
         self.source = Some(file("disk"));
         self.kernel.get_or_insert(file("kernel"));
         self.initrd.get_or_insert(file("initrd"));
-        self.command_line.get_or_insert("quiet".to_owned());
+        self.command_line.get_or_insert(command_line);
         Ok(Some(directory))
+    }
+}
+
+/// The image that `blixard vm create --image SOURCE` imports an OCI source as. `None` for any other text.
+pub fn name_for(source: &str) -> Option<Name> {
+    let last = source
+        .split('@')
+        .next()
+        .filter(|_| oci::is_source(source))?
+        .rsplit('/')
+        .next()?
+        .to_ascii_lowercase();
+    let words = Vec::from_iter(
+        last.split(|it: char| !it.is_ascii_alphanumeric())
+            .filter(|it| !it.is_empty()),
+    )
+    .join("-");
+    let hash = blake3::hash(source.as_bytes()).to_hex();
+    format!("{}-{}", &words[..words.len().min(40)], &hash[..8])
+        .trim_start_matches('-')
+        .parse()
+        .ok()
+}
+
+/// Imports an OCI source under [`name_for`]. An image from a registry is pulled only if the cluster lacks it.
+pub async fn pull(cluster: &impl Cluster, name: Name, source: &str) -> Result<(), ManifestError> {
+    match cluster
+        .call::<Image>(hyper::Method::GET, &format!("/v1/images/{name}"), None)
+        .await
+    {
+        Ok(_) if source.contains("://") => Ok(()),
+        Err(error) if !error.is_absent() => Err(error.into()),
+        _ => Box::pin(run(cluster, Arguments::new(name, source.to_owned()), None))
+            .await
+            .map(drop),
     }
 }
 

@@ -2,6 +2,7 @@
 
 #![expect(clippy::disallowed_methods, reason = "other programs do the work")]
 
+mod archive;
 mod layers;
 
 use std::fs::{self, File};
@@ -29,29 +30,16 @@ fn reference(source: &str) -> Option<&str> {
         .or(source.strip_prefix("docker://"))
 }
 
-/// Replaces the file `disk` in the directory.
+/// Replaces the `base` image's file `disk` in the directory, and returns the kernel command line.
 pub(super) fn build(
     source: &str,
     is_insecure: bool,
     directory: &Path,
     mut show: impl FnMut(&str),
-) -> io::Result<()> {
+) -> io::Result<String> {
     show("downloading the OCI image");
     let layout = directory.join("layout");
-    run(Command::new("skopeo")
-        .args((!has_signature_policy()).then_some("--insecure-policy"))
-        .args([
-            "copy",
-            "--quiet",
-            "--remove-signatures",
-            "--dest-compress-format=gzip",
-        ])
-        .args(
-            (is_insecure || reference(source).is_some_and(is_loopback))
-                .then_some("--src-tls-verify=false"),
-        )
-        .arg(reference(source).map_or_else(|| source.to_owned(), |it| format!("docker://{it}")))
-        .arg(format!("oci:{}:image", layout.display())))?;
+    copy(source, is_insecure, directory, &layout)?;
 
     show("checking the layers");
     let blob = |descriptor: &Value| {
@@ -78,12 +66,63 @@ pub(super) fn build(
     }
 
     show("unpacking the layers");
+    fs::rename(directory.join("disk"), directory.join("base"))?;
     File::create(directory.join("disk"))?
         .set_len((checker.bytes + checker.bytes / 4 + FREE_BYTES_MIN).next_multiple_of(1 << 20))?;
     let unpacked = unpack(directory, &config["config"], checker.entries);
     // This process may lack the permission to delete the files of other users.
     as_root(directory, "rm -rf bundle").ok();
-    unpacked
+    let volumes = config["config"]["Volumes"]
+        .as_object()
+        .into_iter()
+        .flat_map(|it| it.keys());
+    unpacked.map(|()| blixard_api::image::command_line_with(volumes))
+}
+
+fn copy(source: &str, is_insecure: bool, directory: &Path, layout: &Path) -> io::Result<()> {
+    let from = match reference(source) {
+        Some(reference) => format!("docker://{}", without_tag_beside_digest(reference)),
+        None => archive::open(source, directory)?,
+    };
+    let copied = run(Command::new("skopeo")
+        .args((!has_signature_policy()).then_some("--insecure-policy"))
+        .args([
+            "--override-os=linux",
+            "--override-arch=amd64",
+            "copy",
+            "--quiet",
+            "--remove-signatures",
+            "--dest-compress-format=gzip",
+        ])
+        .args(
+            (is_insecure || reference(source).is_some_and(is_loopback))
+                .then_some("--src-tls-verify=false"),
+        )
+        .arg(from)
+        .arg(format!("oci:{}:image", layout.display())));
+    copied.map_err(|error| {
+        let text = error.to_string().to_lowercase();
+        let is_denied = ["unauthorized", "authentication required", "denied:", "is denied", "403"].iter().any(|it| text.contains(it));
+        match reference(source).filter(|_| is_denied) {
+            Some(reference) => io::Error::other(format!("{error}. Check the image's name, or log in as this user with `skopeo login {}` or `docker login`", registry(reference))),
+            None => error,
+        }
+    })
+}
+
+/// Docker ignores the tag of `REPO:TAG@DIGEST`, and skopeo refuses it.
+fn without_tag_beside_digest(reference: &str) -> String {
+    let untagged = reference.split_once('@').and_then(|(name, digest)| {
+        let (repository, _) = name.rsplit_once(':').filter(|it| !it.1.contains('/'))?;
+        Some(format!("{repository}@{digest}"))
+    });
+    untagged.unwrap_or_else(|| reference.to_owned())
+}
+
+fn registry(reference: &str) -> &str {
+    let host = reference.split_once('/').map(|it| it.0);
+    host.filter(|it| it.contains(['.', ':']) || *it == "localhost")
+        .unwrap_or("docker.io")
 }
 
 /// skopeo fails without a policy file, and NixOS has none by default. The file that Debian ships accepts every image.
@@ -106,8 +145,6 @@ fn has_signature_policy() -> bool {
 fn unpack(directory: &Path, config: &Value, entries: u64) -> io::Result<()> {
     run(Command::new("umoci").arg("--version"))?;
     as_root(directory, "umoci unpack --image layout:image bundle")?;
-    // umoci has resolved the user's name against the image's own files.
-    let user = read_json(&directory.join("bundle/config.json"))?["process"]["user"].take();
     let list = |key: &str| {
         config[key]
             .as_array()
@@ -128,8 +165,14 @@ fn unpack(directory: &Path, config: &Value, entries: u64) -> io::Result<()> {
             .as_str()
             .filter(|it| !it.is_empty())
             .map(str::to_owned),
-        user: Some(format!("{}:{}", user["uid"], user["gid"])),
+        user: config["User"]
+            .as_str()
+            .filter(|it| !it.is_empty())
+            .map(str::to_owned),
     };
+    let mut process = serde_json::json!(process);
+    process["entrypoint"] = list("Entrypoint").collect();
+    process["stop_signal"] = config["StopSignal"].as_str().into();
     fs::write(directory.join("config.json"), serde_json::to_vec(&process)?)?;
     let inodes = entries + directory.join("disk").metadata()?.len() / (16 << 10);
     // The image may have a symbolic link of that name.
@@ -137,6 +180,7 @@ fn unpack(directory: &Path, config: &Value, entries: u64) -> io::Result<()> {
         directory,
         &format!(
             "rm -rf bundle/rootfs/.blixard
+        debugfs -R 'rdump /.blixard bundle/rootfs' base
         install -D -m 600 config.json bundle/rootfs/.blixard/config.json
         mkfs.ext4 -q -F -b 4096 -m 0 -N {inodes} -d bundle/rootfs disk"
         ),
@@ -170,4 +214,32 @@ fn is_loopback(reference: &str) -> bool {
 
 fn read_json(path: &Path) -> io::Result<Value> {
     Ok(serde_json::from_slice(&fs::read(path)?)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_digest_replaces_the_tag_but_not_the_port() {
+        for (written, pulled, host) in [
+            ("redis:7@sha256:ab", "redis@sha256:ab", "docker.io"),
+            (
+                "a.example:5000/x/y:1@sha256:ab",
+                "a.example:5000/x/y@sha256:ab",
+                "a.example:5000",
+            ),
+            (
+                "localhost:5000/y@sha256:ab",
+                "localhost:5000/y@sha256:ab",
+                "localhost:5000",
+            ),
+            ("team/app:1", "team/app:1", "docker.io"),
+        ] {
+            assert_eq!(
+                (&*without_tag_beside_digest(written), registry(written)),
+                (pulled, host)
+            );
+        }
+    }
 }

@@ -10,6 +10,8 @@ PATH="$PATH:/usr/sbin:/sbin"
 REQUIRED_MODULES=(virtio_pci virtio_blk virtio_console virtio_net ext4 vfat)
 OPTIONAL_MODULES=(virtio_mmio virtio_rng crc32c_generic nls_cp437 nls_ascii nls_iso8859_1 nls_utf8 af_packet button evdev
     vmw_vsock_virtio_transport virtiofs virtio_balloon)
+# Modules for container runtimes, as a pattern for their paths.
+CONTAINER_MODULES='/(overlay|fuse|loop|tun|veth|dummy|vxlan|macvlan|bridge|br_netfilter|binfmt_misc|[a-z]*_diag)\.ko|/net/(ipv[46]/)?netfilter/[^/]*\.ko'
 
 fail() {
     echo "$1" >&2
@@ -76,8 +78,33 @@ make_initrd() {
     (cd "$INITRD" && find . | busybox cpio -o -H newc -R 0:0) >"$WORK/initrd"
 }
 
+# Programs and modules that the init script and the agent need on any root filesystem. They take no RAM there.
+add_tools() {
+    local tools="$ROOT/.blixard/tools" mkfs libraries path loader=
+    mkfs="$(command -v mkfs.ext4)"
+    install -D "$mkfs" "$tools/lib/mkfs.ext4"
+    mapfile -t libraries < <(ldd "$mkfs" 2>/dev/null | grep -F '(0x' | grep -o '/[^ :]*')
+    for path in "${libraries[@]}"; do
+        install "$path" "$tools/lib"
+        [[ $path != */ld-* ]] || loader="/.blixard/tools/lib/${path##*/} --library-path /.blixard/tools/lib"
+    done
+    # The image's own mke2fs.conf may name features that this version lacks.
+    printf '#!/run/blixard/busybox sh\nMKE2FS_CONFIG=/nonexistent exec %s /.blixard/tools/lib/mkfs.ext4 "$@"\n' "$loader" |
+        install /dev/stdin "$tools/mkfs.ext4"
+    mkdir "$tools/modules"
+    [[ -f $MODULES/modules.dep ]] || return 0
+    { grep -E "^[^:]*($CONTAINER_MODULES)" "$MODULES/modules.dep" || true; } | tr -s ': ' '\n' | sort -u >"$WORK/modules"
+    (cd "$MODULES" && xargs cp -L --parents --no-preserve=mode -t "$tools/modules" modules.* <"$WORK/modules")
+    # BusyBox cannot read zstd.
+    if grep -q '\.zst$' "$WORK/modules"; then
+        require zstd zstd
+        zstd -qdr --rm "$tools/modules/kernel"
+        busybox sed -i 's/\.zst//g' "$tools/modules/modules.dep"
+    fi
+}
+
 make_disk() {
-    local applet size_mib=64 inodes=8192
+    local applet inodes size_mib=64
     mkdir -p "$ROOT"/{bin,dev,etc,home,mnt,proc,root,run,sys,tmp,usr/bin,usr/local/bin,var/log,var/tmp}
     chmod 1777 "$ROOT"/{tmp,var/tmp}
     chmod 700 "$ROOT/root"
@@ -88,18 +115,18 @@ make_disk() {
     ln -s /proc/mounts "$ROOT/etc/mtab"
     printf 'root:x:0:0:root:/root:/bin/sh\nnobody:x:65534:65534:nobody:/:/bin/false\n' >"$ROOT/etc/passwd"
     printf 'root:x:0:\ntty:x:5:\nnogroup:x:65534:\n' >"$ROOT/etc/group"
-    if [[ $FLAVOR != base ]]; then
+    if [[ $FLAVOR == base ]]; then
+        add_tools
+    else
         # shellcheck source=/dev/null # runtime.sh is checked separately.
         source "$SCRIPTS/runtime.sh"
         add_runtime "$FLAVOR"
     fi
     # After the runtime, whose store paths may have a symlink where this would create a directory.
     add_program mkfs.ext4 "$ROOT"
-    if [[ $FLAVOR != base ]]; then
-        # Counts 4 KiB blocks, because du reports less on a filesystem that compresses.
-        size_mib=$((size_mib + $(find "$ROOT" -printf '%s\n' | busybox awk '{ n += int($1 / 4096) + 1 } END { print int(n / 256) }')))
-        inodes=$((size_mib * 128 + $(find "$ROOT" | wc -l)))
-    fi
+    # Counts 4 KiB blocks, because du reports less on a filesystem that compresses.
+    size_mib=$((size_mib + $(find "$ROOT" -printf '%s\n' | busybox awk '{ n += int($1 / 4096) + 1 } END { print int(n / 256) }')))
+    inodes=$((size_mib * 128 + $(find "$ROOT" | wc -l)))
     # Growing keeps the journal size and the inodes per block group, so both are chosen for a larger disk.
     truncate -s "${size_mib}M" "$WORK/disk"
     mkfs.ext4 -q -F -b 4096 -I 256 -N "$inodes" -J size=16 -m 0 -E root_owner=0:0,no_copy_xattrs -d "$ROOT" "$WORK/disk"

@@ -19,7 +19,13 @@ boot() {
     [ -d /etc ] || mkdir /etc
     [ -d /tmp ] || mkdir -m 1777 /tmp
     [ -f $RUN/shares ] && mount_shares
+    is_function || prepare_for_containers
     start_network
+    # After a failure, the supervisor tries again and reports the cause.
+    [ -f $RUN/mounts.json ] && $RUN/blixard-guest mount
+    if ! is_function && { [ -e /.blixard/config.json ] || grep -qs '"command"' $RUN/process.json; }; then
+        : >$RUN/supervised
+    fi
     spawn "$0" agent </dev/null
     is_function || start_user_services
     # `wait` reaps orphans and lets traps run.
@@ -47,9 +53,25 @@ mount_shares() {
     done <$RUN/shares
 }
 
+# The kernel loads the modules of /.blixard/tools when a program first needs them.
+prepare_for_containers() {
+    local modules
+    # A volume that is mounted later then also appears in the workload's mount namespace.
+    mount --make-rshared /
+    mount -t cgroup2 cgroup2 /sys/fs/cgroup
+    mkdir -p /dev/mqueue /dev/net
+    mount -t mqueue mqueue /dev/mqueue
+    [ -e /dev/net/tun ] || mknod -m 666 /dev/net/tun c 10 200
+    [ -e /dev/fuse ] || mknod -m 666 /dev/fuse c 10 229
+    [ -e /dev/loop-control ] || mknod -m 660 /dev/loop-control c 10 237
+    modules=/lib/modules/$(uname -r)
+    [ -e "$modules" ] || { mkdir -p /lib/modules && ln -sf /.blixard/tools/modules "$modules"; }
+    echo $RUN/bin/modprobe >/proc/sys/kernel/modprobe
+}
+
 start_user_services() {
     [ -s $RUN/user-data ] && spawn "$0" user-data </dev/null
-    if [ -e /.blixard/config.json ] || grep -qs '"command"' $RUN/process.json; then
+    if [ -e $RUN/supervised ]; then
         spawn "$0" workload </dev/null
     else
         spawn cttyhack "$0" console
@@ -108,18 +130,11 @@ run_user_data() {
 }
 
 run_workload() {
-    # As in Docker, any user may open /dev/stdout, bind any port, ping and open many files.
+    # As in Docker, any user may open /dev/stdout, bind any port and ping.
     chmod 666 /dev/console
     echo 0 >/proc/sys/net/ipv4/ip_unprivileged_port_start
     echo 0 2147483647 >/proc/sys/net/ipv4/ping_group_range
-    # shellcheck disable=SC3045 # busybox supports -n.
-    ulimit -n 65536
-    # setsid keeps a workload's `kill 0` away from this loop.
-    until PATH=$USER_PATH $RUN/bin/setsid $RUN/blixard-guest entrypoint; do
-        echo "blixard: the workload exited with status $?; restarting it in 2 s"
-        sleep 2
-    done
-    echo "blixard: the workload exited with status 0; powering off"
+    PATH=$USER_PATH $RUN/blixard-guest supervise
     kill -USR2 1
 }
 
@@ -135,12 +150,13 @@ run_console() {
 # poweroff|reboot
 shut_down() {
     trap '' USR1 USR2 TERM INT
+    [ -e $RUN/supervised ] && $RUN/blixard-guest stop
     kill -TERM -1
     kill -CONT -1
     wait_for_processes 20
     kill -KILL -1
     wait_for_processes 2
-    umount -a -r -t noproc,sysfs,devtmpfs,devpts,tmpfs
+    umount -a -r -t noproc,sysfs,devtmpfs,devpts,tmpfs,cgroup2,mqueue
     "$1" -f
 }
 

@@ -46,7 +46,7 @@ cp -a /blixard/. run/blixard || fail "not enough memory for the guest agent"
 if find_seed; then
     mount -t vfat -o ro,umask=077 "$disk" /seed || fail "cannot mount the CIDATA disk"
     set --
-    for file in /seed/hostname /seed/user-data /seed/process.json /seed/shares; do [ -f $file ] && set -- "$@" $file; done
+    for file in /seed/hostname /seed/user-data /seed/process.json /seed/mounts.json /seed/shares; do [ -f $file ] && set -- "$@" $file; done
     [ $# -eq 0 ] || cp "$@" run/blixard
     umount /seed
 fi
