@@ -79,7 +79,7 @@ pub struct FunctionsConfig {
     pub lambda_access_key: Option<crate::function::SecretValue>,
     /// `nats://[USER:PASSWORD@]HOST:PORT`, for JetStream triggers and asynchronous invocations.
     pub nats_url: Option<crate::function::SecretValue>,
-    /// Disk space for this node's copies of snapshots. The least recently started are deleted first.
+    /// Disk space for unused copies of snapshots, which only a node without root or `/dev/fuse` downloads.
     pub cache_mb: u64,
     /// `qemu` or `firecracker`. By default Firecracker, where the node can run it.
     pub hypervisor: Option<crate::platform::Vmm>,
@@ -114,6 +114,8 @@ pub struct NetworkConfig {
     pub dns_servers: Option<Vec<IpAddr>>,
     /// Further ranges that guests must not reach, such as the nodes' other addresses.
     pub deny: Vec<ipnet::Ipv4Net>,
+    /// The ingress keeps the `X-Forwarded-*` headers of clients in these ranges.
+    pub trusted_proxies: Vec<ipnet::IpNet>,
 }
 
 impl Default for NetworkConfig {
@@ -122,6 +124,7 @@ impl Default for NetworkConfig {
             vxlan_port: 4789.try_into().expect("not zero"),
             dns_servers: None,
             deny: Vec::new(),
+            trusted_proxies: Vec::new(),
         }
     }
 }

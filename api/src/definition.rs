@@ -72,6 +72,20 @@ pub struct VmSettings {
     /// When the VM may restart elsewhere after its node has failed. The default is `auto`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub failover: Option<crate::failover::Failover>,
+    /// Replaces the `CMD` of an OCI image, and keeps its `ENTRYPOINT`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub args: Vec<String>,
+    /// Replaces the `USER` of an OCI image.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub user: Option<String>,
+    /// The default is `on-failure`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub restart: Option<crate::workload::RestartPolicy>,
+    /// The disk that the guest mounts at each path. An empty disk is formatted and filled from that path first.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub mounts: BTreeMap<String, Name>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub udp_ports: Vec<crate::model::Port>,
 }
 
 /// A directory that the guest mounts over virtiofs.
@@ -173,6 +187,47 @@ impl From<VmSpec> for VmDefinition {
     }
 }
 
+impl VmDefinition {
+    /// Like [`VmSpec::fork`], with the settings of this VM that a copy can share.
+    pub fn fork(&self, name: &Name, snapshot: Option<&str>) -> Result<Self, crate::model::Invalid> {
+        let mut fork = Self {
+            spec: self.spec.fork(name, snapshot)?,
+            settings: self.settings.clone(),
+        };
+        fork.settings.udp_ports.clear();
+        fork.follow_renamed_disks(&self.spec);
+        Ok(fork)
+    }
+
+    /// Points each mount at the disk that has the position of its disk in `old`.
+    pub fn follow_renamed_disks(&mut self, old: &VmSpec) {
+        for disk in self.settings.mounts.values_mut() {
+            if let Some((_, new)) = old
+                .disks
+                .iter()
+                .zip(&self.spec.disks)
+                .find(|it| it.0.name == *disk)
+            {
+                disk.clone_from(&new.name);
+            }
+        }
+    }
+
+    /// Checks the limits that parsing enforces. Call it after changing a field.
+    pub fn check(&self) -> Result<(), crate::model::Invalid> {
+        let Self { spec, settings } = self;
+        spec.check()?;
+        let checked = settings
+            .check()
+            .and(settings.check_hypervisor(spec))
+            .and(settings.check_mounts(spec))
+            .and(settings.check_udp_ports());
+        checked.map_err(|(field, must)| {
+            crate::model::Invalid::new(format_args!("VM `{}`: {field}", spec.name), must)
+        })
+    }
+}
+
 impl VmSettings {
     pub fn is_default(&self) -> bool {
         *self == Self::default()
@@ -184,7 +239,62 @@ impl VmSettings {
             || self.user_data.is_some()
             || !self.shares.is_empty()
             || !self.secrets.is_empty()
+            || self.user.is_some()
+            || self.needs_current_init()
             || !(self.ssh_keys.is_empty() && self.command.is_empty() && self.env.is_empty())
+    }
+
+    /// Whether the init script of an image from version 0.2.0 would ignore a setting.
+    pub fn needs_current_init(&self) -> bool {
+        !self.args.is_empty() || !self.mounts.is_empty() || self.restart.is_some()
+    }
+
+    fn check_mounts(&self, spec: &VmSpec) -> Result<(), Violation> {
+        let is_path = |it: &str| {
+            let mut names = it.split('/');
+            names.next() == Some("")
+                && it.len() > 1
+                && it.len() <= 1024
+                && !it.contains(char::is_control)
+                && !matches!(
+                    it.split('/').nth(1),
+                    Some("dev" | "proc" | "sys" | ".blixard")
+                )
+                && !["/run", "/run/blixard"].contains(&it)
+                && names.all(|it| !matches!(it, "" | "." | ".."))
+        };
+        require(
+            self.mounts
+                .keys()
+                .all(|it| is_path(it) && self.shares.iter().all(|share| share.target != *it)),
+            "mounts",
+            "each path must be absolute and normalized, such as /var/lib/data, and not a share, /run, or in /dev, /proc or /sys",
+        )?;
+        let mounted = spec
+            .disks
+            .iter()
+            .skip(1)
+            .filter(|disk| self.mounts.values().any(|it| *it == disk.name));
+        require(
+            mounted.count() == self.mounts.len(),
+            "mounts",
+            "each must name a different one of the VM's `disks`, and not the first",
+        )
+    }
+
+    fn check_udp_ports(&self) -> Result<(), Violation> {
+        let distinct =
+            std::collections::BTreeSet::from_iter(self.udp_ports.iter().map(|it| it.listen));
+        require(
+            self.udp_ports.len() <= 64 && distinct.len() == self.udp_ports.len(),
+            "udp_ports",
+            "use at most 64, each with its own `listen`",
+        )?;
+        require(
+            self.udp_ports.is_empty() || self.network.is_some() || !self.uses_runner_driver(),
+            "udp_ports",
+            "need a named network, unless the VM runs on QEMU without a flake",
+        )
     }
 
     pub(crate) fn check(&self) -> Result<(), Violation> {
@@ -215,6 +325,7 @@ impl VmSettings {
         require(
             self.command
                 .iter()
+                .chain(&self.args)
                 .chain(self.env.values())
                 .all(|it| !it.contains('\0')),
             "command and env",

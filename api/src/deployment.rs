@@ -75,7 +75,7 @@ impl DeploymentSpec {
             "is required, because it gates updates",
         )?;
         require(
-            self.template.spec.ports.is_empty(),
+            self.template.spec.ports.is_empty() && self.template.settings.udp_ports.is_empty(),
             "template.ports",
             "replicas cannot share a port; use a service",
         )?;
@@ -89,16 +89,11 @@ impl DeploymentSpec {
 
 /// The VM `NAME-SUFFIX`, with disks that are named after it.
 pub fn replica(template: &VmDefinition, suffix: &str) -> Result<VmDefinition, Invalid> {
-    let mut spec = template
-        .spec
-        .fork(&format!("{}-{suffix}", template.spec.name).parse()?, None)?;
-    for (disk, original) in spec.disks.iter_mut().zip(&template.spec.disks) {
+    let mut vm = template.fork(&format!("{}-{suffix}", template.spec.name).parse()?, None)?;
+    for (disk, original) in vm.spec.disks.iter_mut().zip(&template.spec.disks) {
         disk.from.clone_from(&original.from);
     }
-    Ok(VmDefinition {
-        spec,
-        settings: template.settings.clone(),
-    })
+    Ok(vm)
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]

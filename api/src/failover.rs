@@ -177,6 +177,8 @@ pub struct VmStatus {
     /// One line for each failover, until an operator restores or dismisses its writes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub salvage: Vec<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub workload: Option<Box<crate::workload::Workload>>,
 }
 
 impl From<VmDocument> for VmStatus {
@@ -184,6 +186,7 @@ impl From<VmDocument> for VmStatus {
         Self {
             vm,
             salvage: Vec::new(),
+            workload: None,
         }
     }
 }

@@ -18,6 +18,46 @@ pub const BUILT_IN: [&str; 4] = ["base", "runtime-nix", "runtime-python", "runti
 /// The largest chunk of an upload.
 pub const CHUNK_BYTES_MAX: usize = 1 << 20;
 
+/// The kernel command line of the built-in and OCI images. Those of version 0.2.0 have only `quiet`.
+pub const COMMAND_LINE: &str = "quiet blixard.init=2";
+/// Records a `VOLUME` of an OCI image in its kernel command line, which is the only free-form field of an [`Image`].
+const VOLUME_ARGUMENT: &str = "blixard.volume=";
+const VOLUME_ARGUMENTS_BYTES_MAX: usize = 512;
+
+/// The program that decompresses a file with this beginning, when it is run with `-dc`.
+pub fn decompressor(head: &[u8]) -> Option<&'static str> {
+    let formats: [(&[u8], _); 4] = [
+        (b"\x1f\x8b\x08", "gzip"),
+        (b"\xfd7zXZ\0", "xz"),
+        (b"\x28\xb5\x2f\xfd", "zstd"),
+        (b"BZh", "bzip2"),
+    ];
+    formats
+        .into_iter()
+        .find(|it| head.starts_with(it.0))
+        .map(|it| it.1)
+}
+
+/// The command line of an OCI image with these volumes.
+pub fn command_line_with<'a>(volumes: impl Iterator<Item = &'a String>) -> String {
+    let plain = volumes
+        .map(|it| it.trim_end_matches('/'))
+        .filter(|it| it.starts_with('/') && !it.contains(|it: char| it.is_control() || it == '"'));
+    let encoded = plain.map(|it| {
+        format!(
+            " {VOLUME_ARGUMENT}{}",
+            it.replace('%', "%25").replace(' ', "%20")
+        )
+    });
+    encoded.fold(COMMAND_LINE.to_owned(), |line, it| {
+        if line.len() + it.len() > VOLUME_ARGUMENTS_BYTES_MAX {
+            line
+        } else {
+            line + &it
+        }
+    })
+}
+
 /// `NAME` or `NAME:latest` for the newest version, or `NAME:VERSION`.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "String")]
@@ -114,6 +154,17 @@ pub struct Image {
     /// A digest of the declaration that `blixard apply` imported it from.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub origin: Option<Name>,
+}
+
+impl Image {
+    /// The paths that an OCI image declares with `VOLUME`.
+    pub fn volumes(&self) -> impl Iterator<Item = String> {
+        let paths = self
+            .command_line
+            .split(' ')
+            .filter_map(|it| it.strip_prefix(VOLUME_ARGUMENT));
+        paths.map(|it| it.replace("%20", " ").replace("%25", "%"))
+    }
 }
 
 impl fmt::Display for Image {

@@ -27,3 +27,4 @@ pub mod resources;
 pub mod storage;
 pub mod tailscale;
 pub mod volume;
+pub mod workload;

@@ -459,6 +459,14 @@ pub(crate) struct WrittenVm {
     #[serde(default)]
     secrets: BTreeMap<String, Name>,
     failover: Option<crate::failover::Failover>,
+    #[serde(default)]
+    args: Vec<String>,
+    user: Option<String>,
+    restart: Option<crate::workload::RestartPolicy>,
+    #[serde(default)]
+    mounts: BTreeMap<String, Name>,
+    #[serde(default)]
+    udp_ports: Vec<Port>,
 }
 
 impl WrittenVm {
@@ -595,15 +603,14 @@ impl TryFrom<WrittenVm> for VmDefinition {
             storage_class: written.storage_class,
             secrets: written.secrets,
             failover: written.failover,
+            args: written.args,
+            user: written.user,
+            restart: written.restart,
+            mounts: written.mounts,
+            udp_ports: written.udp_ports,
         });
-        spec.check()?;
-        settings
-            .check()
-            .and(settings.check_hypervisor(&spec))
-            .map_err(|(field, must)| {
-                Invalid::new(format_args!("VM `{}`: {field}", spec.name), must)
-            })?;
-        Ok(Self { spec, settings })
+        let definition = Self { spec, settings };
+        definition.check().map(|()| definition)
     }
 }
 

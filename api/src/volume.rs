@@ -18,7 +18,7 @@ pub struct VolumeStatus {
     pub pool: Option<Name>,
 }
 
-/// Attaches, detaches or grows a volume. A guest sees the change at its next boot.
+/// Attaches, detaches or grows a volume.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct VolumeUpdate {
@@ -26,6 +26,21 @@ pub struct VolumeUpdate {
     pub detach: bool,
     pub size_gb: Option<f64>,
     /// Reboot the VM if it is running.
+    pub restart: bool,
+}
+
+/// A [`VolumeUpdate`] that can also mount the volume.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[serde(default, deny_unknown_fields)]
+#[non_exhaustive]
+pub struct VolumePatch {
+    pub attach_to: Option<Name>,
+    /// The mount point in the VM of `attach_to`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub mount: Option<String>,
+    pub detach: bool,
+    pub size_gb: Option<f64>,
+    /// Reboot a running VM instead of changing it while it runs.
     pub restart: bool,
 }
 

@@ -82,7 +82,7 @@ pub(crate) async fn run(context: &Context, command: Command) -> Ended {
     match command {
         Command::Init(beginning) => {
             let ready = beginning.start(None).await?;
-            ready.say(context);
+            ready.say(context).await;
         }
         Command::Join {
             invitation,
@@ -96,7 +96,7 @@ pub(crate) async fn run(context: &Context, command: Command) -> Ended {
                         .await?
                 }
             };
-            ready.say(context);
+            ready.say(context).await;
         }
         Command::Upgrade(arguments) => arguments.run(context).await?,
         Command::Restore(arguments) => arguments.run(context).await?,

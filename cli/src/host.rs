@@ -52,13 +52,16 @@ pub(crate) struct Ready {
 }
 
 impl Ready {
-    pub(crate) fn say(&self, context: &Context) {
+    pub(crate) async fn say(&self, context: &Context) {
         let Self { socket, log } = self;
+        // Without it, the user has to name the socket, as the message then says.
+        crate::login::remember_socket(socket).await.ok();
         if context.json {
             output::json(&serde_json::json!({"socket": socket, "log": log}));
             return;
         }
-        let is_found = context.node.context.is_none() && crate::login::default_socket() == *socket;
+        let is_found = context.node.context.is_none()
+            && crate::login::default_socket().canonicalize().ok() == socket.canonicalize().ok();
         let more = match is_found {
             true => String::new(),
             false => format!(" --socket {}", socket.display()),

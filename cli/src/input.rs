@@ -1,5 +1,6 @@
 //! Parses sizes, disks, ports and paths as users of kubectl and Incus write them.
 
+use std::collections::BTreeMap;
 use std::num::NonZeroU16;
 use std::path::{Path, PathBuf};
 
@@ -50,26 +51,124 @@ pub(crate) fn seconds(text: &str) -> Result<u64, String> {
         .ok_or_else(|| format!("`{text}` is not a duration; write it as 90, 90s, 10m or 2h"))
 }
 
-/// `NAME[:SIZE][=FROM]`
-pub(crate) fn disk(text: &str) -> Result<Value, String> {
+/// `NAME[:SIZE][:/PATH][=FROM]`: an entry of `disks`, and its mount point.
+pub(crate) fn disk(text: &str) -> Result<(Value, Option<String>), String> {
     let (disk, from) = text
         .split_once('=')
         .map_or((text, None), |(disk, from)| (disk, Some(from)));
-    let (name, size) = disk.split_once(':').unwrap_or((disk, "1"));
-    let name = name.parse::<Name>().map_err(|error| error.to_string())?;
-    Ok(json!({"name": name, "size_gb": size_gb(size)?, "from": from}))
+    let (disk, path) = disk.find(":/").map_or((disk, None), |at| {
+        (&disk[..at], Some(mount_point(&disk[at + 1..])))
+    });
+    let (name, size) = disk
+        .split_once(':')
+        .map_or((disk, None), |(name, size)| (name, Some(size)));
+    let mut entry =
+        json!({"name": name.parse::<Name>().map_err(|error| error.to_string())?, "from": from});
+    if let Some(size) = size {
+        entry["size_gb"] = size_gb(size)?.into();
+    }
+    Ok((entry, path.transpose()?))
 }
 
-/// `LISTEN:TO`, or one number for both.
-pub(crate) fn port(text: &str) -> Result<Value, String> {
-    let ports = text.strip_suffix("/tcp").unwrap_or(text);
-    let (listen, to) = ports.split_once(':').unwrap_or((ports, ports));
-    match (listen.parse::<NonZeroU16>(), to.parse::<NonZeroU16>()) {
-        (Ok(listen), Ok(to)) => Ok(json!({"listen": listen, "to": to})),
-        _ => Err(format!(
-            "`{text}` is not a pair of TCP ports; write it as 8080:80"
+pub(crate) fn mount_point(text: &str) -> Result<String, String> {
+    match text.starts_with('/') && !text.ends_with(":ro") {
+        true => Ok(text
+            .trim_end_matches(":rw")
+            .trim_end_matches('/')
+            .to_owned()),
+        false => Err(format!(
+            "`{text}` is not a mount point; write an absolute path without options, such as /var/lib/data"
         )),
     }
+}
+
+/// `LISTEN:TO`, or one number for both, with an optional `/tcp` or `/udp`. Also returns whether it is UDP.
+pub(crate) fn port(text: &str) -> Result<(Value, bool), String> {
+    let (ports, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
+    let (listen, to) = ports.split_once(':').unwrap_or((ports, ports));
+    match (
+        listen.parse::<NonZeroU16>(),
+        to.parse::<NonZeroU16>(),
+        &*protocol.to_lowercase(),
+    ) {
+        (Ok(listen), Ok(to), protocol @ ("tcp" | "udp")) => {
+            Ok((json!({"listen": listen, "to": to}), protocol == "udp"))
+        }
+        _ => Err(format!(
+            "`{text}` is not a pair of ports; write it as 8080:80 or 5353:53/udp"
+        )),
+    }
+}
+
+/// The variables of a file.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct EnvFile(pub(crate) Vec<(String, String)>);
+
+pub(crate) fn env_file(path: &str) -> Result<EnvFile, String> {
+    parse_env(&text_file(path)?, |name| {
+        std::env::var_os(name)?.into_string().ok()
+    })
+}
+
+/// Accepts the files of Docker and of Compose, but expands no variable. A name alone takes its value from `inherited`.
+fn parse_env(text: &str, inherited: impl Fn(&str) -> Option<String>) -> Result<EnvFile, String> {
+    let mut variables = Vec::new();
+    for (line, number) in text
+        .lines()
+        .map(str::trim)
+        .zip(1..)
+        .filter(|it| !it.0.is_empty() && !it.0.starts_with('#'))
+    {
+        let line = line.strip_prefix("export ").unwrap_or(line);
+        let (name, value) = line.split_once('=').map_or((line, None), |(name, value)| {
+            (name.trim(), Some(value.trim_start()))
+        });
+        let value = value.map(|value| match value.chars().next() {
+            Some(quote @ ('"' | '\'')) => value[1..]
+                .rsplit_once(quote)
+                .filter(|it| it.1.is_empty() || it.1.trim_start().starts_with('#'))
+                .map(|it| it.0),
+            _ => Some(value),
+        });
+        if name.is_empty() || name.contains(char::is_whitespace) || value == Some(None) {
+            return Err(format!(
+                "line {number} is not NAME=VALUE; a quoted value must end on its line"
+            ));
+        }
+        variables.extend(
+            value
+                .flatten()
+                .map(str::to_owned)
+                .or_else(|| inherited(name))
+                .map(|it| (name.to_owned(), it)),
+        );
+    }
+    Ok(EnvFile(variables))
+}
+
+/// `--env` wins over the files, and a later file over an earlier one.
+pub(crate) fn variables(
+    files: &[EnvFile],
+    options: &[(String, String)],
+) -> BTreeMap<String, String> {
+    files
+        .iter()
+        .flat_map(|it| &it.0)
+        .chain(options)
+        .cloned()
+        .collect()
+}
+
+pub(crate) fn restart_policy(
+    text: &str,
+) -> Result<blixard_api::workload::RestartPolicy, &'static str> {
+    // Blixard never restarts a VM that was stopped.
+    serde_json::from_value(
+        text.to_lowercase()
+            .replace("unless-stopped", "always")
+            .into(),
+    )
+    .map_err(|_unknown| "write always, on-failure or never")
 }
 
 /// `KEY=VALUE`
@@ -160,10 +259,39 @@ mod tests {
     }
 
     #[test]
+    fn an_env_file_is_read_as_people_write_it() {
+        let parse = |text| {
+            parse_env(text, |it| (it == "HOME").then(|| "/h".to_owned()))
+                .map(|it| json!(variables(&[it], &[])))
+        };
+        assert_eq!(
+            parse("# note\r\nexport A=1=2\r\n\r\n B = 'x y' # why\nC=\"\"\nD=p#$q\nHOME\nUNSET\n"),
+            Ok(json!({"A": "1=2", "B": "x y", "C": "", "D": "p#$q", "HOME": "/h"}))
+        );
+        for wrong in ["A=1\nB C=2", "A=1\nKEY=\"-----BEGIN", "A=1\n=2"] {
+            assert!(parse(wrong).unwrap_err().starts_with("line 2"), "{wrong}");
+        }
+    }
+
+    #[test]
     fn a_disk_may_have_both_a_size_and_a_source() {
         assert_eq!(
             disk("a:512M=base@v1"),
-            Ok(json!({"name": "a", "size_gb": 0.5, "from": "base@v1"}))
+            Ok((
+                json!({"name": "a", "size_gb": 0.5, "from": "base@v1"}),
+                None
+            ))
+        );
+        assert_eq!(
+            disk("a:2G:/srv/x/=image:b"),
+            Ok((
+                json!({"name": "a", "size_gb": 2.0, "from": "image:b"}),
+                Some("/srv/x".into())
+            ))
+        );
+        assert_eq!(
+            disk("a:/srv"),
+            Ok((json!({"name": "a", "from": null}), Some("/srv".into())))
         );
         assert_eq!(disk("a:10"), disk("a:10G"));
         assert_eq!(port("80"), port("80:80/tcp"));

@@ -305,6 +305,13 @@ impl From<ClientError> for Failure {
             } => Self::unusable(format!(
                 "cannot reach the cluster at {error}; check the URL and --ca of `blixard login`, or pass --context local for the node on this host"
             )),
+            ClientError::Unreachable {
+                address: Address::Unix(ref socket),
+                ..
+            } if login::remembered_socket().as_ref() == Some(socket) => Self::unusable(format!(
+                "cannot reach your node at {error}; start it again with `blixard cluster init --data {}` (or with its -c)",
+                socket.parent().unwrap_or(socket).display()
+            )),
             ClientError::Unreachable { .. } => Self::unusable(format!(
                 "cannot reach a node at {error}; start it with `blixard cluster init` (add its -c or --data if it has one), or pass --socket"
             )),

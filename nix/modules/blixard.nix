@@ -115,6 +115,7 @@ in
         vxlan_port = withDefault (types.ints.between 1 65535) 4789 "UDP port of the overlay, identical on all nodes.";
         dns_servers = nullable (types.listOf types.str) "Resolvers for names outside the cluster.";
         deny = nullable (types.listOf types.str) "Further IPv4 ranges that guests must not reach.";
+        trusted_proxies = nullable (types.listOf types.str) "Ranges whose X-Forwarded-* headers the ingress keeps.";
       };
       tailscale = {
         tag = nullable types.str "ACL tag of the nodes.";
@@ -125,7 +126,7 @@ in
         hypervisor = nullable (types.enum [ "qemu" "firecracker" ]) "Defaults to Firecracker if it and KVM are available.";
         spare_processes = nullable types.ints.unsigned "Hypervisor processes started ahead of demand. Defaults to 1.";
         lambda_listen = nullable socketAddress "IP and port of the Lambda endpoint.";
-        cache_mb = nullable types.ints.unsigned "Disk space for function snapshots.";
+        cache_mb = nullable types.ints.unsigned "Disk space for function snapshots on a node without FUSE.";
         devices = nullable (types.attrsOf types.ints.unsigned) "Countable devices that instances can reserve.";
       };
     };

@@ -68,7 +68,7 @@ builtins.mapAttrs summary (template "vm" // template "cluster" // {
       raft = { heartbeat_ms = 50; election_min_ms = 200; election_max_ms = 400; };
       glidefs = { api = "http://127.0.0.1:8080"; socket = "/run/glidefs/nbd.sock"; };
       qemu = { program = "qemu-system-x86_64"; accelerator = "tcg"; };
-      network = { dns_servers = [ "127.0.0.1" ]; deny = [ "192.0.2.0/24" ]; };
+      network = { dns_servers = [ "127.0.0.1" ]; deny = [ "192.0.2.0/24" ]; trusted_proxies = [ "192.0.2.8/29" ]; };
       functions = { lambda_listen = "127.0.0.1:9001"; cache_mb = 100; devices.gpu = 2; hypervisor = "qemu"; spare_processes = 0; };
       nix.cache = "file://${work}/nix-cache";
     };

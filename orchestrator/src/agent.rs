@@ -9,6 +9,7 @@ mod devices;
 mod disks;
 pub mod guard;
 pub(crate) mod holds;
+pub(crate) mod hotplug;
 pub mod idle;
 mod images;
 pub(crate) mod memory_volume;

@@ -266,6 +266,8 @@ async fn settle_in(
             () = Box::pin(node.keep_rebuilding_functions()) => {}
             () = Box::pin(node.keep_pruning_closures()) => {}
             () = Box::pin(node.answer_restores()) => {}
+            () = Box::pin(node.keep_disks_attached()) => {}
+            () = Box::pin(server::udp::serve(node)) => {}
             () = lead(cluster) => {}
         }
         Ok(())

@@ -5,6 +5,7 @@ mod health;
 mod identity;
 mod link;
 mod session;
+mod workload;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -17,7 +18,7 @@ use crate::hypervisor::Hypervisor;
 use crate::network::Overlay;
 use crate::state::Phase;
 use crate::tasks::{self, Task};
-pub(crate) use link::{Link, random};
+pub(crate) use link::{Link, as_root, random};
 pub(crate) use session::Session;
 
 const RECONNECT_INTERVAL: Duration = Duration::from_millis(500);
@@ -27,7 +28,7 @@ const RECONNECT_INTERVAL: Duration = Duration::from_millis(500);
 pub(crate) struct Guests(watch::Sender<BTreeMap<(Name, Generation), Link>>);
 
 impl Guests {
-    /// Connects to each local VM's agent and runs its health check. Never returns.
+    /// Connects to each local VM's agent, runs its health check and watches its workload. Never returns.
     pub(crate) async fn run(
         &self,
         cluster: &Cluster,
@@ -63,18 +64,27 @@ impl Guests {
                     name: name.clone(),
                     generation,
                 };
+                let watcher = workload::Watcher {
+                    cluster: cluster.clone(),
+                    link: link.clone(),
+                    name: name.clone(),
+                    generation,
+                };
                 Task::spawn(async move {
                     let _probe = Task::spawn(async {
                         identity::set(&probe.cluster, &probe.link, &probe.name, probe.generation)
                             .await;
                         probe.run().await;
                     });
-                    loop {
-                        if let Ok(stream) = hypervisor.connect_agent(&name, generation).await {
-                            link.serve(stream).await;
+                    let serve = async {
+                        loop {
+                            if let Ok(stream) = hypervisor.connect_agent(&name, generation).await {
+                                link.serve(stream).await;
+                            }
+                            tokio::time::sleep(RECONNECT_INTERVAL).await;
                         }
-                        tokio::time::sleep(RECONNECT_INTERVAL).await;
-                    }
+                    };
+                    tokio::join!(serve, Box::pin(watcher.run(&hypervisor)));
                 })
             };
             tasks::reconcile(&mut tasks, wanted, start).await;
@@ -96,6 +106,18 @@ impl Guests {
             Some(link)
         };
         tokio::time::timeout(wait_max, connected).await.ok()?
+    }
+
+    /// The VM is not idle until the result is dropped.
+    pub(crate) fn keep_awake(
+        &self,
+        name: &Name,
+        generation: Generation,
+    ) -> Option<std::sync::Arc<()>> {
+        self.0
+            .borrow()
+            .get(&(name.clone(), generation))
+            .map(Link::keep_awake)
     }
 
     /// The VMs that have a user's session open.

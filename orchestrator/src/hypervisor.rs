@@ -4,6 +4,7 @@ mod boot_failure;
 pub(crate) mod clones;
 pub(crate) mod drivers;
 mod log;
+mod pages;
 mod process;
 pub mod qemu;
 mod qmp;
@@ -101,6 +102,8 @@ pub struct Devices {
     pub(crate) image: Option<Box<crate::memory::pager::Image>>,
     /// An incoming instance may have one although its source had none, but not the other way round.
     pub(crate) has_balloon: bool,
+    /// The hot-plug slot of each disk after the first. Without them, all disks are fixed.
+    pub(crate) slots: Option<Vec<u8>>,
 }
 
 impl Devices {
@@ -241,6 +244,11 @@ pub trait Hypervisor {
         Err(io::ErrorKind::Unsupported.into())
     }
 
+    /// Like [`Hypervisor::console_log`], for a task of its own. Empty after an error.
+    fn console_tail(&self, _name: &Name, _bytes_max: u64) -> impl Future<Output = Vec<u8>> + Send {
+        async { Vec::new() }
+    }
+
     /// The end of the console output, across all boots on this node.
     async fn console_log(&self, _name: &Name, _bytes_max: u64) -> io::Result<Vec<u8>> {
         Err(io::ErrorKind::Unsupported.into())
@@ -259,6 +267,36 @@ pub trait Hypervisor {
     /// Connects to an instance from [`Hypervisor::receive`], to send it its memory.
     async fn connect_migration(&self, _name: &Name, _generation: Generation) -> io::Result<Stream> {
         Err(io::ErrorKind::Unsupported.into())
+    }
+
+    /// Like [`Hypervisor::connect_port`], for any port. It makes one attempt.
+    async fn forward_port(
+        &self,
+        _name: &Name,
+        _generation: Generation,
+        _port: NonZeroU16,
+    ) -> io::Result<Stream> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+
+    /// The port on this host's loopback address that leads to a UDP port of the guest.
+    async fn forward_udp_port(
+        &self,
+        _name: &Name,
+        _generation: Generation,
+        _port: NonZeroU16,
+    ) -> io::Result<u16> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+
+    /// Adds, grows and removes disks until a running instance has those of `spec`. They must be open.
+    async fn change_disks(
+        &self,
+        _instance: &VmInstance,
+        _spec: &VmSpec,
+        _devices: &Devices,
+    ) -> Result<(), HypervisorError> {
+        Err(io::Error::from(io::ErrorKind::Unsupported).into())
     }
 
     fn paging(&self, _instance: &VmInstance) -> io::Result<Paging> {

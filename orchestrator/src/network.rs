@@ -8,6 +8,7 @@
 //! The kernel forwards all traffic and learns where each VM is, so traffic continues while the daemon is down. This
 //! module only makes the kernel's configuration follow the cluster state.
 
+mod activity;
 mod dhcp;
 mod dns;
 mod firewall;
@@ -23,7 +24,8 @@ use std::time::Duration;
 
 use blixard_api::config::NetworkConfig;
 use blixard_api::model::{Generation, Name};
-use tokio::net::{TcpSocket, TcpStream};
+use socket2::{Domain, Socket, Type};
+use tokio::net::{TcpSocket, TcpStream, UdpSocket};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
@@ -61,7 +63,11 @@ impl Overlay {
     /// Never returns. Start it only once the replica is current, or it would disconnect VMs that it does not know yet.
     pub(crate) async fn run(&self, cluster: &Cluster, config: &NetworkConfig) {
         let (mut links, mut servers) = (Links::new(cluster.me, config.clone()), BTreeMap::new());
-        let plan = || cluster.known().look(|state| Plan::new(state, cluster.me));
+        let plan = || {
+            cluster
+                .known()
+                .look(|state| Plan::new(state, cluster.me, crate::clock::now_ms()))
+        };
         let mut changes = cluster.known().changes();
         loop {
             let wanted = plan();
@@ -105,14 +111,7 @@ impl Overlay {
         target: SocketAddrV4,
         source: Source,
     ) -> Option<io::Result<TcpStream>> {
-        let bridge = self
-            .0
-            .borrow()
-            .bridges
-            .values()
-            .flatten()
-            .find(|it| it.subnet.contains(target.ip()))?
-            .clone();
+        let bridge = self.bridge_of(*target.ip())?;
         let source = match source {
             Source::Node => bridge.address,
             Source::Gateway => bridge.gateway,
@@ -133,9 +132,32 @@ impl Overlay {
         };
         Some(connect.await)
     }
+
+    /// Like [`Self::connect`], from this node's own address.
+    pub(crate) fn connect_udp(&self, target: SocketAddrV4) -> Option<io::Result<UdpSocket>> {
+        let bridge = self.bridge_of(*target.ip())?;
+        let connect = || {
+            let socket = Socket::new(Domain::IPV4, Type::DGRAM.nonblocking(), None)?;
+            socket.bind_device(Some(bridge.name().as_bytes()))?;
+            socket.bind(&SocketAddrV4::new(bridge.address, 0).into())?;
+            socket.connect(&target.into())?;
+            UdpSocket::from_std(socket.into())
+        };
+        Some(connect())
+    }
+
+    fn bridge_of(&self, address: Ipv4Addr) -> Option<Bridge> {
+        self.0
+            .borrow()
+            .bridges
+            .values()
+            .flatten()
+            .find(|it| it.subnet.contains(&address))
+            .cloned()
+    }
 }
 
-/// The local VMs with an idle timeout that have just received traffic from their network.
+/// The local VMs with an idle timeout that have just received traffic from their network, or owe it a response.
 pub(crate) async fn active_vms(cluster: &Cluster) -> BTreeSet<Name> {
     let mut vms: BTreeMap<Ipv4Addr, Name> = cluster.known().look(|state| {
         let watched = state.on(cluster.me).filter(|it| it.spec.idle.is_some());
@@ -145,7 +167,7 @@ pub(crate) async fn active_vms(cluster: &Cluster) -> BTreeSet<Name> {
     });
     // After an error, all of them count as active.
     if !vms.is_empty()
-        && let Ok(active) = host::active_addresses(&firewall::table(cluster.me)).await
+        && let Ok(active) = host::active_addresses(&activity::table(cluster.me)).await
     {
         vms.retain(|address, _| active.contains(address));
     }

@@ -15,6 +15,7 @@ pub(crate) mod ports;
 pub(crate) mod remote;
 mod resources;
 pub(crate) mod tailscale;
+pub(crate) mod udp;
 mod upload;
 
 use std::sync::Arc;

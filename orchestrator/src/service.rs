@@ -36,6 +36,7 @@ pub(crate) use recovery::backups::VmBackup;
 pub(crate) use resources::ingress::certified_key;
 pub(crate) use sessions::balancer::{Balancer, Endpoint};
 pub(crate) use sessions::console_lock::Consoles;
+pub(crate) use sessions::datagrams::DATAGRAM_BYTES_MAX;
 
 const READY_WAIT_MAX: Duration = Duration::from_secs(3);
 

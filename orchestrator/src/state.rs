@@ -32,6 +32,7 @@ mod images;
 mod index;
 mod keys;
 mod kind;
+mod live;
 mod moves;
 mod names;
 mod namespaces;
@@ -80,6 +81,7 @@ pub use images::ImageChange;
 use index::Index;
 pub use keys::{KeyChange, RotationPhase};
 pub use kind::Kind;
+pub(crate) use live::LiveChange;
 pub use namespaces::TenancyChange;
 pub use networks::{Network, NetworkChange};
 pub use operations::OperationsChange;
@@ -697,6 +699,13 @@ impl State {
     /// Changes when a port forward is added, removed or redirected. Comparable only within this process.
     pub(crate) fn ports_digest(&self) -> u64 {
         self.index.ports_digest
+    }
+
+    /// The forwarded UDP ports, each with its VM and the guest's port.
+    pub(crate) fn udp_ports(
+        &self,
+    ) -> &BTreeMap<std::num::NonZeroU16, (Name, std::num::NonZeroU16)> {
+        &self.index.udp_ports
     }
 
     /// Only for a private copy of the state.

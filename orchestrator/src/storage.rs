@@ -97,6 +97,21 @@ pub trait Storage {
         Err(glidefs::broken(disk, &unsupported()))
     }
 
+    /// Whether an open disk is certain never to have been written.
+    async fn is_new(&self, _disk: &Name) -> bool {
+        false
+    }
+
+    /// Lets the VM of `placement` connect to a disk that has a newer generation. A restart of the server undoes it.
+    async fn admit_guest(
+        &self,
+        _disk: &Name,
+        _generation: Generation,
+        _placement: Generation,
+    ) -> Result<(), DiskError> {
+        Ok(())
+    }
+
     /// The NBD socket through which VMs reach their disks.
     fn socket(&self) -> &Path;
 

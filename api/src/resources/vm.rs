@@ -31,7 +31,7 @@ pub struct VmDocument {
     /// The VM's address on its named network.
     #[schema(value_type = Option<String>)]
     pub address: Option<std::net::Ipv4Addr>,
-    /// Set while a VM with a health check is on a node.
+    /// Set while a VM with a health check is on a node, or while its workload is down.
     pub health: Option<Health>,
     pub spec: VmSpec,
     #[serde(default, skip_serializing_if = "VmSettings::is_default")]

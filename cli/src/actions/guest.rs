@@ -4,6 +4,7 @@ mod copy;
 mod ssh;
 
 use std::io::{self, IsTerminal as _, Read, Write};
+use std::task::{self, Poll};
 use std::time::Duration;
 
 use blixard_api::client::{ClientError, Stream};
@@ -13,7 +14,7 @@ use blixard_guest::protocol::{Message, Process, Request, TerminalSize};
 use clap::Args;
 use hyper::StatusCode;
 use tokio::io::{AsyncWrite, BufReader};
-use tokio::signal::unix::{SignalKind, signal};
+use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::time::Instant;
 
 use crate::console::{self, Raw};
@@ -26,6 +27,9 @@ pub(crate) use ssh::{Connect, Ssh};
 const JSON_OUTPUT_BYTES_MAX: usize = 64 << 20;
 /// The exit code of a process that SIGPIPE has ended.
 const EXIT_BROKEN_PIPE: u8 = 141;
+/// SIGHUP, SIGINT, SIGQUIT and SIGTERM.
+const FORWARDED_SIGNALS: [u8; 4] = [1, 2, 3, 15];
+const SIGNALS_MAX: u32 = 3;
 
 #[derive(Clone, Copy, Debug, Args)]
 struct BootWait {
@@ -36,7 +40,7 @@ struct BootWait {
 
 #[derive(Debug, Args)]
 #[command(
-    after_help = "The exit code is that of the command.\n\nExample:\n  blixard vm exec web -- ping -c1 db"
+    after_help = "The exit code is that of the command. Signals such as Ctrl-C reach it, and a third one kills it.\n\nExample:\n  blixard vm exec web -- ping -c1 db"
 )]
 pub(crate) struct Exec {
     name: Name,
@@ -58,8 +62,11 @@ pub(crate) struct Exec {
     /// Set an environment variable. Repeatable
     #[arg(short, long, value_name = "KEY=VALUE", value_parser = input::label)]
     env: Vec<(String, String)>,
-    /// A name, UID or UID:GID [default: the user of the OCI image, or root]
-    #[arg(short, long)]
+    /// Read such variables from lines of NAME=VALUE. Repeatable
+    #[arg(long, value_name = "FILE", value_parser = input::env_file)]
+    env_file: Vec<input::EnvFile>,
+    /// Names or numbers [default: the user of the OCI image, or root]
+    #[arg(short, long, value_name = "USER[:GROUP]")]
     user: Option<String>,
     /// The working directory
     #[arg(short, long, alias = "cwd", value_name = "DIR")]
@@ -78,6 +85,7 @@ impl Exec {
             no_stdin: false,
             stdin: true,
             env: Vec::new(),
+            env_file: Vec::new(),
             user: None,
             workdir: Some(directory.to_owned()),
             wait: BootWait { timeout: 300 },
@@ -96,7 +104,7 @@ impl Exec {
         let env = term
             .map(|it| ("TERM".to_owned(), it))
             .into_iter()
-            .chain(self.env)
+            .chain(input::variables(&self.env_file, &self.env))
             .collect();
         let request = Request::Exec {
             process: Process {
@@ -176,6 +184,13 @@ async fn session(
     mut stderr: impl Write,
 ) -> io::Result<u8> {
     let (reader, mut writer) = tokio::io::split(stream);
+    let signals = match request {
+        Request::Exec { .. } => FORWARDED_SIGNALS
+            .iter()
+            .map(|it| Ok((*it, signal(SignalKind::from_raw((*it).into()))?)))
+            .collect::<io::Result<_>>()?,
+        _ => Vec::new(),
+    };
     guest::write(&mut writer, Message::Open(request)).await?;
     let receive = async {
         let mut reader = BufReader::new(reader);
@@ -193,23 +208,44 @@ async fn session(
     tokio::select! {
         biased;
         code = receive => code,
-        Err(error) = send_input(input, writer) => Err(error),
+        code = send_input(input, signals, writer) => code,
     }
 }
 
+/// Returns an exit code only if the user gives up on the command. Disconnecting then kills it.
 async fn send_input(
     input: impl Read + Send + 'static,
+    mut signals: Vec<(u8, Signal)>,
     mut writer: impl AsyncWrite + Unpin,
-) -> io::Result<()> {
+) -> io::Result<u8> {
     let (mut chunks, mut resizes) = (console::chunks(input), signal(SignalKind::window_change())?);
+    let (mut has_input, mut count) = (true, 0);
+    let mut next_signal = async || {
+        let mut find = |context: &mut task::Context<'_>| {
+            signals
+                .iter_mut()
+                .find_map(|it| it.1.poll_recv(context).is_ready().then_some(it.0))
+        };
+        std::future::poll_fn(|context| find(context).map_or(Poll::Pending, Poll::Ready)).await
+    };
     loop {
         let message = tokio::select! {
-            chunk = chunks.recv() => chunk.transpose()?.map(Message::Data),
-            _ = resizes.recv() => Some(Message::Resize(terminal_size())),
+            chunk = chunks.recv(), if has_input => chunk.transpose()?.map_or(Message::Eof, Message::Data),
+            _ = resizes.recv() => Message::Resize(terminal_size()),
+            number = next_signal() => {
+                count += 1;
+                if count == SIGNALS_MAX {
+                    return Ok(128 + number);
+                }
+                Message::Exit(number)
+            }
         };
-        match message {
-            Some(message) => guest::write(&mut writer, message).await?,
-            None => return guest::write(&mut writer, Message::Eof).await,
+        has_input &= message != Message::Eof;
+        tokio::select! {
+            biased;
+            written = guest::write(&mut writer, message) => written?,
+            // A signal cannot overtake input that the command does not read.
+            number = next_signal() => return Ok(128 + number),
         }
     }
 }

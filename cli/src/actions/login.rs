@@ -21,6 +21,8 @@ use crate::{Context, Ended, Failure, input};
 const LOCAL: &str = "local";
 /// The default sockets: of a node in this directory, and of the system service.
 const SOCKETS: [&str; 2] = ["blixard-data/blixard.sock", "/var/lib/blixard/blixard.sock"];
+/// A link beside the contexts.
+const REMEMBERED_NODE: &str = "node.sock";
 
 #[derive(Debug, Args)]
 pub(crate) struct Login {
@@ -160,11 +162,35 @@ pub(crate) fn local(socket: Option<PathBuf>) -> Result<Api, Failure> {
 }
 
 pub(crate) fn default_socket() -> PathBuf {
-    SOCKETS
+    let standard = SOCKETS
         .into_iter()
-        .find(|it| Path::new(it).exists())
-        .unwrap_or(SOCKETS[0])
-        .into()
+        .map(PathBuf::from)
+        .find(|it| it.exists());
+    let has_own_node = || Path::new(SOCKETS[0]).with_file_name("").exists();
+    standard
+        .or_else(|| remembered_socket().filter(|_| !has_own_node()))
+        .unwrap_or(SOCKETS[0].into())
+}
+
+/// The socket of the node that this user has started, for as long as its data directory exists.
+pub(crate) fn remembered_socket() -> Option<PathBuf> {
+    let socket = std::fs::read_link(Saved::path()?.with_file_name(REMEMBERED_NODE)).ok()?;
+    socket.parent()?.exists().then_some(socket)
+}
+
+/// Makes commands in any directory find this node, unless they find another that is running.
+pub(crate) async fn remember_socket(socket: &Path) -> io::Result<()> {
+    let link = Saved::path()
+        .ok_or(io::ErrorKind::NotFound)?
+        .with_file_name(REMEMBERED_NODE);
+    if std::env::var_os("BLIXARD_SOCKET").is_some()
+        || blixard_api::paths::connect(&link).await.is_ok()
+    {
+        return Ok(());
+    }
+    std::fs::create_dir_all(link.with_file_name(""))?;
+    std::fs::remove_file(&link).ok();
+    std::os::unix::fs::symlink(std::path::absolute(socket)?, link)
 }
 
 impl Login {

@@ -350,6 +350,8 @@ pub(crate) async fn warn_of_reused_disks(context: &Context, name: &Name) {
         .disks
         .iter()
         .filter(|it| !vm.created_disks.contains(&it.name))
+        // A mounted disk becomes a volume, and is meant to be used again.
+        .filter(|it| it.from.is_some() || !vm.settings.mounts.values().any(|disk| *disk == it.name))
     {
         let origin = disk.from.as_ref().map_or_else(String::new, |from| {
             format!(" instead of a new copy of `{from}`")
@@ -538,6 +540,7 @@ fn print(context: &Context, vms: &Reading<Vec<Namespaced<VmStatus>>>) {
         "REASON",
     ]);
     for vm in &vms.value {
+        let workload = vm.workload.as_ref().map(ToString::to_string);
         table.row([
             vm.name.to_string(),
             phase(vm.phase).to_owned(),
@@ -550,7 +553,11 @@ fn print(context: &Context, vms: &Reading<Vec<Namespaced<VmStatus>>>) {
                 (Some(why), _) => why,
                 (None, Some(Health::Starting)) => "its health check has not passed yet",
                 (None, Some(Health::Unhealthy)) => "its health check fails",
-                (None, _) => vm.salvage.last().map_or("", String::as_str),
+                (None, _) => vm
+                    .salvage
+                    .last()
+                    .or(workload.as_ref())
+                    .map_or("", String::as_str),
             }
             .to_owned(),
         ]);

@@ -5,7 +5,7 @@ use std::io::IsTerminal as _;
 use blixard_api::model::Name;
 use blixard_api::resources::{Done, Snapshot};
 use blixard_api::storage::Class;
-use blixard_api::volume::{SnapshotAction, VolumeUpdate};
+use blixard_api::volume::{SnapshotAction, VolumePatch};
 use clap::{Args, Subcommand};
 use hyper::Method;
 use serde_json::json;
@@ -53,19 +53,22 @@ pub(crate) enum Command {
     #[command(visible_alias = "ls", after_help = "Example:\n  blixard volume list")]
     List,
     /// Add a volume to a VM as its last disk
-    #[command(after_help = "Example:\n  blixard volume attach data db --restart")]
+    #[command(after_help = "Example:\n  blixard volume attach data db --mount /var/lib/data")]
     Attach {
         #[command(flatten)]
         change: Change,
         vm: Name,
+        /// Mount it there in the guest, and format it first if it is empty
+        #[arg(long, value_name = "PATH", value_parser = input::mount_point)]
+        mount: Option<String>,
     },
     /// Remove a volume from its VM, keeping its data
     #[command(after_help = "Example:\n  blixard volume detach data")]
     Detach(Change),
-    /// Enlarge a volume
+    /// Enlarge a volume, and its filesystem if a guest has that mounted
     #[command(
         visible_alias = "resize",
-        after_help = "Example:\n  blixard volume grow data 50G --restart"
+        after_help = "Example:\n  blixard volume grow data 50G"
     )]
     Grow {
         #[command(flatten)]
@@ -112,7 +115,7 @@ pub(crate) enum SnapshotCommand {
 #[derive(Debug, Args)]
 pub(crate) struct Change {
     name: Name,
-    /// Reboot the VM if it is running or suspended
+    /// Reboot a running or suspended VM, instead of changing it while it runs
     #[arg(long)]
     restart: bool,
     #[command(flatten)]
@@ -132,8 +135,8 @@ pub(crate) struct Delete {
 
 impl Command {
     pub(crate) async fn run(self, context: &Context) -> Ended {
-        let none = VolumeUpdate::default();
-        let (change, request, outcome) = match self {
+        let mut request = VolumePatch::default();
+        let (change, outcome) = match self {
             Self::Create {
                 name,
                 size,
@@ -164,41 +167,21 @@ impl Command {
             Self::Snapshot(SnapshotCommand::List { name }) => {
                 return snapshots(context, &name, SnapshotAction::List).await;
             }
-            Self::Attach { change, vm } => (
-                change,
-                VolumeUpdate {
-                    attach_to: Some(vm),
-                    ..none
-                },
-                "attached",
-            ),
-            Self::Detach(change) => (
-                change,
-                VolumeUpdate {
-                    detach: true,
-                    ..none
-                },
-                "detached",
-            ),
-            Self::Grow { change, size } => (
-                change,
-                VolumeUpdate {
-                    size_gb: Some(size),
-                    ..none
-                },
-                "resized",
-            ),
+            Self::Attach { change, vm, mount } => {
+                (request.attach_to, request.mount) = (Some(vm), mount);
+                (change, "attached")
+            }
+            Self::Detach(change) => {
+                request.detach = true;
+                (change, "detached")
+            }
+            Self::Grow { change, size } => {
+                request.size_gb = Some(size);
+                (change, "resized")
+            }
         };
-        update(
-            context,
-            &change.name,
-            VolumeUpdate {
-                restart: change.restart,
-                ..request
-            },
-            change.wait,
-        )
-        .await?;
+        request.restart = change.restart;
+        update(context, &change.name, request, change.wait).await?;
         VOLUME.report(context, &change.name, outcome).await
     }
 }
@@ -228,7 +211,7 @@ impl Delete {
 }
 
 /// Also waits for the reboot that the update may cause.
-async fn update(context: &Context, name: &Name, request: VolumeUpdate, wait: Wait) -> Ended {
+async fn update(context: &Context, name: &Name, request: VolumePatch, wait: Wait) -> Ended {
     let context = &VOLUME.locate(context, name).await?;
     let attached_to = VOLUME
         .find(context, name)

@@ -2,13 +2,14 @@
 
 use std::path::PathBuf;
 
-use blixard_api::definition::{Firmware, Hardware, VmSettings};
-use blixard_api::model::{DiskSpec, Generation};
+use blixard_api::definition::{Firmware, Hardware};
+use blixard_api::model::{DiskSpec, Generation, Name};
+use serde_json::{Value, json};
 
 use super::{Agent, StepError};
-use crate::cluster::raft::AskError;
+use crate::cluster::raft::{AskError, Cluster};
 use crate::guest::cloud_init;
-use crate::hypervisor::{Devices, Hypervisor, HypervisorError};
+use crate::hypervisor::{Devices, Hypervisor, HypervisorError, qemu};
 use crate::memory::image::Header;
 use crate::memory::pager::Image;
 use crate::state::{Command, GuestReport, State, Vm};
@@ -38,15 +39,27 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
             generation,
             report: GuestReport::Booting(hardware.clone()),
         };
-        let mut hardware = Some(hardware);
-        if hardware != vm.guest.hardware || !is_same_cpu {
+        let (mut hardware, mut slots) = (Some(hardware), vm.guest.slots.clone());
+        let has_same_slots = self
+            .cluster
+            .known()
+            .look(|state| slots == vm.slots_at_boot(state.schema));
+        if hardware != vm.guest.hardware || !is_same_cpu || !has_same_slots {
             match self.cluster.ask(None, command).await {
                 // During an upgrade, the VM must be able to migrate to an older node.
                 Err(AskError::TooNew) => hardware = None,
                 recorded => drop(recorded?),
             }
+            slots = self
+                .cluster
+                .current()
+                .await?
+                .look(|state| state.vms.get(&vm.spec.name)?.guest.slots.clone());
         }
-        let mut devices = self.devices(vm, generation, hardware).await?;
+        let mut devices = Devices {
+            slots,
+            ..self.devices(vm, generation, hardware).await?
+        };
         Box::pin(self.add_ceph_volumes(vm, &mut devices)).await?;
         self.still_ours()?;
         self.hypervisor
@@ -76,15 +89,15 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
             .devices(vm, generation, vm.guest.hardware.clone())
             .await?;
         devices.image = image.map(|header| {
-            Box::new(Image {
+            let export = self
+                .cluster
+                .known()
+                .look(|state| state.export(&vm.spec.name.of_memory()));
+            Box::new(Image::of_vm(
                 header,
-                export: self
-                    .cluster
-                    .known()
-                    .look(|state| state.export(&vm.spec.name.of_memory()))
-                    .into(),
-                server: self.disks.socket().to_owned(),
-            })
+                export.into(),
+                self.disks.socket().to_owned(),
+            ))
         });
         Box::pin(self.add_ceph_volumes(vm, &mut devices)).await?;
         self.hypervisor
@@ -119,22 +132,6 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         Ok(())
     }
 
-    /// The VM's settings, with its secrets as environment variables.
-    async fn guest_settings(&self, vm: &Vm) -> Result<Box<VmSettings>, StepError> {
-        let mut settings = Box::new(vm.guest.settings.clone());
-        for (variable, name) in &vm.guest.settings.secrets {
-            let sealed = self
-                .cluster
-                .known()
-                .look(|state| state.functions.secrets.get(name).cloned());
-            let sealed = sealed.ok_or_else(|| StepError::Lacks(format!("the secret `{name}`")))?;
-            settings
-                .env
-                .insert(variable.clone(), self.cluster.unseal(&sealed.0).await?);
-        }
-        Ok(settings)
-    }
-
     /// Without `hardware`, this only checks that the node has the VM's network and firmware.
     pub(super) async fn devices(
         &self,
@@ -145,15 +142,9 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         let mut devices = Devices {
             vmm: vm.guest.settings.vmm(),
             runner: vm.guest.settings.runner.clone(),
-            exports: self.cluster.known().look(|state| {
-                let disks = vm.spec.disks.iter();
-                disks
-                    .map(|it| (it.name.clone(), state.export(&it.name)))
-                    .collect()
-            }),
             has_balloon: vm.guest.settings.shares.is_empty()
                 && self.cluster.known().look(|state| state.schema >= 11),
-            ..Devices::default()
+            ..disk_devices(&self.cluster, vm)
         };
         for share in &vm.guest.settings.shares {
             let path = PathBuf::from(&share.source);
@@ -194,18 +185,85 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
             })?);
         }
         if hardware.as_ref().is_some_and(|it| it.has_cloud_init_drive) {
-            let drive = cloud_init::drive(
-                &vm.spec.name,
-                &*self.guest_settings(vm).await?,
-                vm.guest.network_changes,
-            );
-            devices.cloud_init = Some(drive.map_err(|error| {
-                HypervisorError(format!("cannot build the cloud-init drive: {error}"))
-            })?);
+            devices.cloud_init =
+                Some(Box::pin(cloud_init_drive(&self.cluster, &self.disks, vm)).await?);
         }
         Ok(Devices {
             hardware,
             ..devices
         })
     }
+}
+
+/// The exports and slots of the VM's disks.
+pub(super) fn disk_devices(cluster: &Cluster, vm: &Vm) -> Devices {
+    let export = |disk: &DiskSpec| {
+        (
+            disk.name.clone(),
+            cluster.known().look(|state| state.export(&disk.name)),
+        )
+    };
+    Devices {
+        exports: vm.spec.disks.iter().map(export).collect(),
+        slots: vm.guest.slots.clone(),
+        ..Devices::default()
+    }
+}
+
+pub(super) async fn cloud_init_drive(
+    cluster: &Cluster,
+    disks: &impl Storage,
+    vm: &Vm,
+) -> Result<Vec<u8>, StepError> {
+    let mut definition = vm.definition();
+    for (variable, name) in &vm.guest.settings.secrets {
+        let sealed = cluster
+            .known()
+            .look(|state| state.functions.secrets.get(name).cloned());
+        let sealed = sealed.ok_or_else(|| StepError::Lacks(format!("the secret `{name}`")))?;
+        definition
+            .settings
+            .env
+            .insert(variable.clone(), cluster.unseal(&sealed.0).await?);
+    }
+    let mounts = guest_disks(disks, vm, vm.guest.settings.mounts.values()).await;
+    let drive = cloud_init::drive(&definition, mounts, vm.guest.network_changes);
+    Ok(drive
+        .map_err(|error| HypervisorError(format!("cannot build the cloud-init drive: {error}")))?)
+}
+
+/// Describes some of the VM's disks to its guest agent.
+pub(super) async fn guest_disks(
+    disks: &impl Storage,
+    vm: &Vm,
+    names: impl Iterator<Item = &Name>,
+) -> Vec<Value> {
+    let mut described = Vec::new();
+    for name in names {
+        let Some((index, disk)) = vm
+            .spec
+            .disks
+            .iter()
+            .enumerate()
+            .find(|it| it.1.name == *name)
+        else {
+            continue;
+        };
+        let path = vm
+            .guest
+            .settings
+            .mounts
+            .iter()
+            .find(|it| it.1 == name)
+            .map(|it| it.0);
+        described.push(json!({
+            "name": name.local(),
+            "serial": (!vm.guest.settings.uses_runner_driver()).then(|| qemu::serial(&vm.spec, name)),
+            "index": index,
+            "size_bytes": crate::state::mb_from_gb(disk.size_gb).saturating_sub(1) << 20,
+            "path": path.map_or("", String::as_str),
+            "is_new": path.is_some() && disks.is_new(name).await,
+        }));
+    }
+    described
 }

@@ -8,7 +8,7 @@ use super::{Agent, StepError};
 use crate::cluster::raft::AskError;
 use crate::hypervisor::Hypervisor;
 use crate::state::Wanted;
-use crate::state::{ArchiveChange, Command, Found, Kind, Vm};
+use crate::state::{ArchiveChange, Command, Found, Kind, Vm, VolumeChange};
 use crate::storage::{DiskError, Storage, has_backups};
 
 impl<H: Hypervisor, D: Storage> Agent<H, D> {
@@ -27,6 +27,12 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
                     .look(|state| state.volumes.contains_key(&disk.name));
             if !vm.made.contains(&disk.name) && !is_volume {
                 self.provision(vm, disk, generation).await?;
+            }
+            if !vm.made.contains(&disk.name) && vm.outlives_it(disk) {
+                let keep = VolumeChange::Keep {
+                    name: disk.name.clone(),
+                };
+                self.cluster.ask(None, Command::Volume(keep)).await?;
             }
             let cut = self.open_disk(vm, &disk.name, generation).await?;
             self.disks.fit(disk).await?;

@@ -94,7 +94,7 @@ pub(crate) async fn guard(host: &impl Host) {
             if !(disks.is_empty() || has_daemon && is_placed) && now >= store.next_request {
                 // Requests overlap, so that one slow response does not cost the lease.
                 store.next_request = now + CONFIRM_INTERVAL;
-                requests.push(confirm(host, instance.clone(), disks.to_vec()));
+                requests.push(confirm(host, instance.clone(), disks.clone()));
             }
             if roster.trusts_store && !disks.is_empty() && now < store.until {
                 confirmed.push(host.resume(instance));
@@ -136,12 +136,12 @@ impl StoreLease {
 async fn confirm(
     host: &impl Host,
     instance: Instance,
-    disks: Vec<ExportName>,
+    disks: Vec<(ExportName, Generation)>,
 ) -> (Instance, Duration, Ownership) {
     let sent_at = host.now();
     let requests = disks
         .iter()
-        .map(|disk| host.confirm(disk, instance.generation));
+        .map(|(disk, generation)| host.confirm(disk, *generation));
     let responses = timeout(LEASE, join_all(requests)).await.unwrap_or_default();
     let ownership = responses.into_iter().max().unwrap_or(Ownership::Unknown);
     (instance, sent_at, ownership)

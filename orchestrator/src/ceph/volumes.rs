@@ -189,6 +189,10 @@ impl Storage for Volumes {
             return Ok(Some(0));
         }
         self.configure_journal(disk).await?;
+        let generation = self
+            .cluster
+            .known()
+            .look(|state| state.disk_generation(disk, generation));
         self.glidefs.open(&self.export(disk), generation).await
     }
 
@@ -297,6 +301,21 @@ impl Storage for Volumes {
 
     async fn patch(&self, disk: &Name, writes: Writes) -> Result<(), DiskError> {
         self.glidefs.patch(&self.export(disk), writes).await
+    }
+
+    async fn is_new(&self, disk: &Name) -> bool {
+        self.is_glidefs(disk) && self.glidefs.is_new(&self.export(disk)).await
+    }
+
+    async fn admit_guest(
+        &self,
+        disk: &Name,
+        generation: Generation,
+        placement: Generation,
+    ) -> Result<(), DiskError> {
+        self.glidefs
+            .admit_guest(&self.export(disk), generation, placement)
+            .await
     }
 
     fn socket(&self) -> &Path {
@@ -443,6 +462,10 @@ impl Storage for Volumes {
             return Ok(Some(0));
         }
         drop(self.configure_journal(disk).await);
+        let generation = self
+            .cluster
+            .known()
+            .look(|state| state.disk_generation(disk, generation));
         self.glidefs
             .open_without_journal(&self.export(disk), generation)
             .await

@@ -5,26 +5,31 @@
 
 use std::io::{self, Cursor, Write as _};
 
-use blixard_api::definition::VmSettings;
-use blixard_api::model::Name;
-use serde_json::json;
+use blixard_api::definition::VmDefinition;
+use blixard_api::model::STOP_WAIT_S;
+use serde_json::{Value, json};
 
 /// Must stay the same for a guest that migrates between versions.
 const DRIVE_BYTES: usize = 4 << 20;
 const AGENT_BYTES_MAX: usize = DRIVE_BYTES - (512 << 10);
 
+/// `mounts` describes the disks that the agent mounts.
 pub(crate) fn drive(
-    name: &Name,
-    settings: &VmSettings,
+    vm: &VmDefinition,
+    mounts: Vec<Value>,
     network_changes: Option<u32>,
 ) -> io::Result<Vec<u8>> {
+    let (name, mounts) = (
+        &vm.spec.name,
+        (!mounts.is_empty()).then(|| ("mounts.json", Value::from(mounts).to_string())),
+    );
     let mut image = vec![0; DRIVE_BYTES];
     fatfs::format_volume(
         Cursor::new(&mut image[..]),
         fatfs::FormatVolumeOptions::new().volume_label(*b"CIDATA     "),
     )?;
     let filesystem = fatfs::FileSystem::new(Cursor::new(&mut image[..]), fatfs::FsOptions::new())?;
-    for (file, content) in files(name, settings, network_changes) {
+    for (file, content) in files(vm, network_changes).into_iter().chain(mounts) {
         filesystem
             .root_dir()
             .create_file(file)?
@@ -44,10 +49,10 @@ pub(crate) fn drive(
 }
 
 fn files(
-    name: &Name,
-    settings: &VmSettings,
+    VmDefinition { spec, settings }: &VmDefinition,
     network_changes: Option<u32>,
 ) -> [(&'static str, String); 6] {
+    let name = &spec.name;
     let hostname = settings.hostname.as_ref().unwrap_or(name).local();
     // Editors on Windows add both, and either hides the `#cloud-config` or `#!` line.
     let user_data = settings
@@ -77,7 +82,10 @@ fn files(
             it.target
         )
     });
-    let mut process = json!({"env": settings.env});
+    let mut process = json!({
+        "env": settings.env, "user": settings.user, "args": settings.args,
+        "restart": settings.restart.unwrap_or_default(), "stop_wait_s": spec.stop_wait_s.unwrap_or(STOP_WAIT_S),
+    });
     if !settings.command.is_empty() {
         process["command"] = json!(settings.command);
     }

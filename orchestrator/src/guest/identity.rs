@@ -24,6 +24,7 @@ pub(super) async fn set(cluster: &Cluster, link: &Link, name: &Name, generation:
     while let Some(command) = cluster.known().look(|state| command(state, name)) {
         let process = Process {
             command,
+            directory: Some("/".to_owned()),
             user: Some("0".to_owned()),
             ..Process::default()
         };

@@ -1,5 +1,5 @@
 #!/bin/sh
-# A cloud-init boothook that mounts shares and starts the guest agent from the NoCloud drive. It may run several times per boot.
+# A cloud-init boothook that mounts shares and volumes, and starts the guest agent from the NoCloud drive. It may run several times per boot.
 # Only mount points are written to the guest's disk, so every boot runs the agent that the node supplies.
 set -eu
 PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin
@@ -31,6 +31,10 @@ mkdir -p /run/blixard
 grep -q " /run/blixard " /proc/mounts || mount -t tmpfs -o mode=755 blixard /run/blixard
 cp "$seed/blixard-guest" "$AGENT"
 chmod 755 "$AGENT"
+if [ -f "$seed/mounts.json" ]; then
+    cp "$seed/mounts.json" /run/blixard
+    "$AGENT" mount 2>&1 | tee /dev/console >&2 || true
+fi
 
 if [ -d /run/systemd/system ]; then
     # Default dependencies would delay the agent until cloud-init's network stage ends.

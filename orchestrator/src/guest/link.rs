@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use blixard_api::client::Stream;
 use blixard_api::guest;
-use blixard_guest::protocol::{DATA_BYTES_MAX, Frame, Message, Request, SESSIONS_MAX, WINDOW};
+use blixard_guest::protocol::{
+    AGENT, CONNECTIONS_MAX, DATA_BYTES_MAX, Frame, Message, Process, Request, SESSIONS_MAX, WINDOW,
+};
 use tokio::io::{AsyncRead, AsyncWriteExt as _, BufReader};
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::time::timeout;
@@ -24,13 +26,49 @@ const OPEN_WAIT_MAX: Duration = Duration::from_secs(60);
 /// The window, plus the messages that open and end a session. A guest that exceeds it loses the session.
 const INBOX_MESSAGES_MAX: usize = WINDOW + 4;
 
+/// An agent from version 0.2.0 counts connections as sessions, so they must leave room for health checks and commands.
+const CONNECTIONS_MAX_OF_OLD_AGENT: usize = 192;
+/// Formatting a large volume takes minutes under emulation.
+const AGENT_COMMAND_WAIT_MAX: Duration = Duration::from_secs(600);
+const AGENT_ERROR_BYTES_MAX: usize = 4096;
+
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Link(watch::Sender<Routes>);
+pub(crate) struct Link(watch::Sender<Routes>, Arc<Shared>);
+
+/// Outlives each connection to the agent.
+#[derive(Debug)]
+struct Shared {
+    /// Forwarded connections take turns here, so that only one of their frames at a time delays other sessions.
+    traffic: Arc<Semaphore>,
+    /// Each clone keeps the VM awake.
+    awake: Arc<()>,
+}
+
+impl Default for Shared {
+    fn default() -> Self {
+        Self {
+            traffic: Arc::new(Semaphore::new(1)),
+            awake: Arc::default(),
+        }
+    }
+}
+
+/// Why a session is open.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Purpose {
+    /// It does not keep the VM awake.
+    Probe,
+    User,
+    Traffic,
+}
 
 #[derive(Debug, Default)]
 struct Routes {
     /// Set while the agent is connected.
     outbox: Option<mpsc::Sender<Frame>>,
+    /// The ID of the greeting that began the connection.
+    connection: u64,
+    has_room_for_connections: bool,
     sessions: BTreeMap<u64, Route>,
 }
 
@@ -38,7 +76,7 @@ struct Routes {
 struct Route {
     inbox: mpsc::Sender<Message>,
     window: Arc<Semaphore>,
-    keeps_awake: bool,
+    purpose: Purpose,
 }
 
 impl Drop for Route {
@@ -96,7 +134,8 @@ impl Link {
         // Only now, or the time could be stale when the guest reads it. The agent applies it before any session.
         outbox.send(refresh()).await.ok()?;
         let _disconnect = Disconnect(self);
-        self.0.send_modify(|it| it.outbox = Some(outbox.clone()));
+        self.0
+            .send_modify(|it| (it.outbox, it.connection) = (Some(outbox.clone()), hello.session));
         loop {
             match guest::read(reader).await.ok()? {
                 Frame {
@@ -144,32 +183,95 @@ impl Link {
             .ok();
     }
 
-    pub(super) fn is_in_use(&self) -> bool {
+    /// Returns a future that ends with the current connection.
+    pub(super) fn disconnected(&self) -> impl Future<Output = ()> + use<> {
+        let (mut routes, connection) = (self.0.subscribe(), self.0.borrow().connection);
+        async move {
+            let ended = routes.wait_for(|it| it.outbox.is_none() || it.connection != connection);
+            drop(ended.await);
+        }
+    }
+
+    /// For an agent that has [`blixard_guest::protocol::WATCH`].
+    pub(super) fn allow_all_connections(&self) {
         self.0
-            .borrow()
-            .sessions
-            .values()
-            .any(|it| it.keeps_awake && !it.inbox.is_closed())
+            .send_modify(|it| it.has_room_for_connections = it.outbox.is_some());
+    }
+
+    pub(super) fn is_in_use(&self) -> bool {
+        Arc::strong_count(&self.1.awake) > 1 || self.0.borrow().count(|it| it != Purpose::Probe) > 0
+    }
+
+    /// The VM is not idle until the result is dropped.
+    pub(super) fn keep_awake(&self) -> Arc<()> {
+        Arc::clone(&self.1.awake)
+    }
+
+    pub(crate) fn connections(&self) -> usize {
+        self.0.borrow().count(|it| it == Purpose::Traffic)
     }
 
     /// Opens a session, which keeps the VM awake.
     pub(crate) async fn open(&self, request: Request) -> io::Result<Session> {
-        self.start(request, true).await
+        let is_traffic = matches!(request, Request::Connect { .. });
+        self.start(
+            request,
+            if is_traffic {
+                Purpose::Traffic
+            } else {
+                Purpose::User
+            },
+        )
+        .await
     }
 
     /// Opens a session that does not count as activity.
     pub(super) async fn open_probe(&self, request: Request) -> io::Result<Session> {
-        self.start(request, false).await
+        self.start(request, Purpose::Probe).await
     }
 
     /// Opens a session without waiting for `Opened`, which saves a round trip.
     pub(crate) async fn open_unconfirmed(&self, request: Request) -> io::Result<Session> {
-        let session = self.register(true)?;
+        let session = self.register(Purpose::User)?;
         session.sender.send(Message::Open(request)).await?;
         Ok(session)
     }
 
-    fn register(&self, keeps_awake: bool) -> io::Result<Session> {
+    /// Runs a subcommand of the agent, and returns its message if it fails.
+    pub(crate) async fn run_agent_command(
+        &self,
+        command: &str,
+        argument: String,
+    ) -> io::Result<()> {
+        let run = async {
+            let (mut session, mut errors) = (
+                self.open(as_root([AGENT, command, &argument])).await?,
+                Vec::new(),
+            );
+            loop {
+                match session.receiver.next().await? {
+                    Message::Stderr(data) if errors.len() < AGENT_ERROR_BYTES_MAX => {
+                        errors.extend(data);
+                    }
+                    Message::Exit(0) => return Ok(()),
+                    Message::Exit(2) => {
+                        return Err(io::Error::other(format!(
+                            "its guest agent is too old to {command} a volume"
+                        )));
+                    }
+                    Message::Exit(_) => break,
+                    _ => {}
+                }
+            }
+            let errors = String::from_utf8_lossy(&errors);
+            Err(io::Error::other(guest::printable(
+                errors.rsplit("blixard-guest: ").next().unwrap_or_default(),
+            )))
+        };
+        timeout(AGENT_COMMAND_WAIT_MAX, run).await?
+    }
+
+    fn register(&self, purpose: Purpose) -> io::Result<Session> {
         let (id, window) = (
             u64::from_le_bytes(random()),
             Arc::new(Semaphore::new(WINDOW)),
@@ -178,7 +280,11 @@ impl Link {
         let mut outbox = Err("the guest agent is not running");
         self.0.send_modify(|routes| {
             routes.sessions.retain(|_, it| !it.inbox.is_closed());
-            if routes.sessions.len() >= SESSIONS_MAX {
+            let connections = routes.count(|it| it == Purpose::Traffic);
+            let connections_max = if routes.has_room_for_connections { CONNECTIONS_MAX } else { CONNECTIONS_MAX_OF_OLD_AGENT };
+            if purpose == Purpose::Traffic && connections >= connections_max {
+                outbox = Err("the guest agent forwards as many connections as it can; put the VM on a named network");
+            } else if purpose != Purpose::Traffic && routes.sessions.len() - connections >= SESSIONS_MAX {
                 outbox = Err("the guest agent has 256 open sessions; close one first");
             } else if let Some(open) = &routes.outbox {
                 outbox = Ok(open.clone());
@@ -187,7 +293,7 @@ impl Link {
                     Route {
                         inbox,
                         window: Arc::clone(&window),
-                        keeps_awake,
+                        purpose,
                     },
                 );
             }
@@ -196,6 +302,7 @@ impl Link {
             id,
             outbox: outbox.map_err(io::Error::other)?,
             window,
+            turn: (purpose == Purpose::Traffic).then(|| Arc::clone(&self.1.traffic)),
         };
         Ok(Session {
             receiver: Receiver {
@@ -206,8 +313,8 @@ impl Link {
         })
     }
 
-    async fn start(&self, request: Request, keeps_awake: bool) -> io::Result<Session> {
-        let mut session = self.register(keeps_awake)?;
+    async fn start(&self, request: Request, purpose: Purpose) -> io::Result<Session> {
+        let mut session = self.register(purpose)?;
         let opening = async {
             session.sender.send(Message::Open(request)).await?;
             session.receiver.next().await
@@ -219,6 +326,28 @@ impl Link {
                 "the guest agent does not respond; see `blixard vm logs`",
             )),
         }
+    }
+}
+
+impl Routes {
+    fn count(&self, is_wanted: impl Fn(Purpose) -> bool) -> usize {
+        self.sessions
+            .values()
+            .filter(|it| is_wanted(it.purpose) && !it.inbox.is_closed())
+            .count()
+    }
+}
+
+pub(crate) fn as_root<const N: usize>(command: [&str; N]) -> Request {
+    let process = Process {
+        command: command.map(str::to_owned).into(),
+        directory: Some("/".to_owned()),
+        user: Some("0".to_owned()),
+        ..Process::default()
+    };
+    Request::Exec {
+        process,
+        terminal: None,
     }
 }
 

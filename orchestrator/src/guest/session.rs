@@ -7,6 +7,7 @@ use std::time::Duration;
 use blixard_api::client::Stream;
 use blixard_api::guest;
 use blixard_guest::protocol::{DATA_BYTES_MAX, Frame, Message};
+use futures_util::future::OptionFuture;
 use tokio::io::{AsyncBufRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::timeout;
@@ -27,6 +28,8 @@ pub(crate) struct Sender {
     pub(super) id: u64,
     pub(super) outbox: mpsc::Sender<Frame>,
     pub(super) window: Arc<Semaphore>,
+    /// Shared by the sessions that yield to all others.
+    pub(super) turn: Option<Arc<Semaphore>>,
 }
 
 #[derive(Debug)]
@@ -53,6 +56,7 @@ impl Sender {
                 .map_err(|_closed| disconnected())?
                 .forget();
         }
+        let _turn = OptionFuture::from(self.turn.as_ref().map(|it| it.acquire())).await;
         self.outbox
             .send(Frame {
                 session: self.id,
@@ -111,8 +115,10 @@ impl Session {
     ) -> io::Result<()> {
         let to_guest = async {
             loop {
-                if let message @ (Message::Data(_) | Message::Eof | Message::Resize(_)) =
-                    guest::read(input).await?.message
+                if let message @ (Message::Data(_)
+                | Message::Eof
+                | Message::Resize(_)
+                | Message::Exit(_)) = guest::read(input).await?.message
                 {
                     // The other direction reports why the session ended.
                     self.sender.send(message).await.ok();

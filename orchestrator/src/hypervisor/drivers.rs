@@ -282,10 +282,39 @@ impl Hypervisor for Drivers {
         self.qemu.connect_port(name, generation, port).await
     }
 
+    async fn forward_port(
+        &self,
+        name: &Name,
+        generation: Generation,
+        port: NonZeroU16,
+    ) -> io::Result<Stream> {
+        self.qemu.forward_port(name, generation, port).await
+    }
+
+    async fn forward_udp_port(
+        &self,
+        name: &Name,
+        generation: Generation,
+        port: NonZeroU16,
+    ) -> io::Result<u16> {
+        self.qemu.forward_udp_port(name, generation, port).await
+    }
+
+    async fn change_disks(&self, vm: &VmInstance, spec: &VmSpec, devices: &Devices) -> Result {
+        self.qemu.change_disks(vm, spec, devices).await
+    }
+
     async fn connect_console(&self, name: &Name, generation: Generation) -> io::Result<Stream> {
         self.layout(name, generation)
             .connect_console(name, generation)
             .await
+    }
+
+    async fn console_tail(&self, name: &Name, bytes_max: u64) -> Vec<u8> {
+        self.qemu
+            .console_log(name, bytes_max)
+            .await
+            .unwrap_or_default()
     }
 
     async fn console_log(&self, name: &Name, bytes_max: u64) -> io::Result<Vec<u8>> {
@@ -305,13 +334,13 @@ impl Hypervisor for Drivers {
 
     fn paging(&self, vm: &VmInstance) -> io::Result<Paging> {
         match self.runner.has(&vm.name, vm.generation) {
-            true => Ok(Paging::Stream("only QEMU saves by pages")),
+            true => self.runner.paging(vm),
             false => self.qemu.paging(vm),
         }
     }
 
     async fn capture(&self, vm: &VmInstance) -> Result<Capture> {
-        self.qemu.capture(vm).await
+        route!(self, vm.name, vm.generation, capture(vm))
     }
 
     fn guest_failure(&self, vm: &VmInstance) -> Option<String> {

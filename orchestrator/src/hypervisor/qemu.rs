@@ -9,6 +9,7 @@ mod device_state;
 pub(crate) mod fencing;
 mod files;
 mod firewall;
+mod hotplug;
 mod migration;
 mod pages;
 mod ports;
@@ -31,6 +32,7 @@ use super::{
 use crate::memory::{Capture, Paging};
 pub use blixard_api::config::Accelerator;
 use blixard_api::definition::Hardware;
+pub(crate) use command_line::serial;
 pub(super) use command_line::{CLOUD_INIT, nbd_blockdev};
 use command_line::{Machine, StartMode};
 pub(crate) use sandbox::{GROUP, USERS};
@@ -193,7 +195,7 @@ impl Qemu {
         })
         .await?;
         servers.keep_running();
-        std::fs::remove_file(folder.join(pages::RAM_FILE)).ok();
+        std::fs::remove_file(folder.join(super::pages::RAM_FILE)).ok();
         let held = process::of(&folder).and_then(|pid| {
             pid.map_or(Ok(()), |pid| {
                 sandbox::hold(pid, &folder, (spec.resources(), self.accelerator))
@@ -214,7 +216,7 @@ impl Qemu {
         let (program, is_mapped) = (self.program.clone(), machine.devices.image.is_some());
         // QEMU daemonizes once it is initialized, or exits with an error message.
         let started = tokio::task::spawn_blocking(move || match is_mapped {
-            true => pages::run_without_huge_pages(&mut command),
+            true => pages::without_huge_pages(|| command.output()),
             false => command.output(),
         })
         .await;
@@ -377,7 +379,7 @@ impl Hypervisor for Qemu {
         while let Some(pid) = process::of(&folder).map_err(failed(&folder))? {
             if is_deaf || began.elapsed() > END_WAIT_MAX {
                 process::kill(pid);
-                pages::unmap(&folder);
+                super::pages::unmap(&folder);
             }
             tokio::time::sleep(LOOK_EVERY).await;
         }
@@ -450,6 +452,42 @@ impl Hypervisor for Qemu {
     ) -> std::io::Result<Stream> {
         let directory = self.folder(name, generation);
         Ok(Box::new(socket::connect(&directory, "incoming").await?))
+    }
+
+    async fn forward_port(
+        &self,
+        name: &Name,
+        generation: Generation,
+        port: NonZeroU16,
+    ) -> std::io::Result<Stream> {
+        let stream = Box::pin(ports::try_connect(&self.folder(name, generation), port)).await;
+        Ok(Box::new(stream.map_err(std::io::Error::other)?))
+    }
+
+    async fn forward_udp_port(
+        &self,
+        name: &Name,
+        generation: Generation,
+        port: NonZeroU16,
+    ) -> std::io::Result<u16> {
+        Box::pin(ports::forward_udp(&self.folder(name, generation), port))
+            .await
+            .map_err(std::io::Error::other)
+    }
+
+    async fn change_disks(
+        &self,
+        instance: &VmInstance,
+        spec: &VmSpec,
+        devices: &Devices,
+    ) -> Result<(), HypervisorError> {
+        Box::pin(hotplug::change_disks(
+            &self.folder_of(instance),
+            &self.disks,
+            spec,
+            devices,
+        ))
+        .await
     }
 
     fn paging(&self, instance: &VmInstance) -> std::io::Result<Paging> {

@@ -49,8 +49,7 @@ pub(super) async fn with_file(
     let exchange = async {
         let mut lines = BufReader::new(socket::connect(directory, "qmp").await?);
         say(&mut lines, "qmp_capabilities", json!({})).await?;
-        socket::give(lines.get_ref(), b"{\"execute\": \"add-fd\"}\n", file).await?;
-        let set = answer(&mut lines).await?["fdset-id"].take();
+        let set = add_fd(&mut lines, file).await?["fdset-id"].take();
         let response = say(&mut lines, command, arguments(format!("/dev/fdset/{set}"))).await;
         say(&mut lines, "remove-fd", json!({"fdset-id": set}))
             .await
@@ -99,6 +98,15 @@ pub(super) async fn give(
 ) -> io::Result<Value> {
     let command = json!({"execute": "getfd", "arguments": {"fdname": name}});
     socket::give(lines.get_ref(), format!("{command}\n").as_bytes(), file).await?;
+    answer(lines).await
+}
+
+/// The response has `fdset-id`, and QEMU's number for the descriptor as `fd`.
+pub(super) async fn add_fd(
+    lines: &mut BufReader<UnixStream>,
+    file: BorrowedFd<'_>,
+) -> io::Result<Value> {
+    socket::give(lines.get_ref(), b"{\"execute\": \"add-fd\"}\n", file).await?;
     answer(lines).await
 }
 

@@ -45,6 +45,7 @@ impl Ruleset<'_> {
         let mut text = format!(
             "add table inet {table}\ndelete table inet {table}\nadd table ip {table}\ndelete table ip {table}\nadd table bridge {table}\ndelete table bridge {table}\n"
         );
+        text += &super::activity::render(self.me, self.plan);
         if self.owns_forwarding {
             text += &format!("table ip {table} {{\n{NO_TRANSIT}\n}}\n");
         }
@@ -61,21 +62,17 @@ impl Ruleset<'_> {
 
     /// Filters frames. A tap device that is not in the plan belongs to a stale instance, and can send nothing.
     fn switching(&self) -> String {
-        let (mut chains, mut jumps, mut activity) = (String::new(), Vec::new(), String::new());
+        let (mut chains, mut jumps, mut held) = (String::new(), Vec::new(), String::new());
         for (bridge, mac) in self.plan.bridges.iter().zip(&self.bridge_macs) {
             for tap in self.taps(bridge) {
                 chains += &from_guest(tap, bridge, mac);
                 jumps.push(format!("\"{0}\" : goto {0}", tap.name()));
             }
-            let watched = list(
-                self.taps(bridge)
-                    .filter(|it| it.has_idle_timeout)
-                    .map(|it| it.address),
-            );
-            if !watched.is_empty() {
-                activity += &format!(
-                    "ip daddr {{ {watched} }} ip saddr {} ip saddr != {} update @active {{ ip daddr }}\n",
-                    bridge.subnet, bridge.gateway
+            // The client sends its SYN again. The health check comes from the gateway, and port 22 stays open for a user.
+            for tap in self.taps(bridge).filter(|it| it.holds_connections) {
+                held += &format!(
+                    "ip daddr {} ip saddr != {} tcp dport != 22 tcp flags & (syn | ack) == syn drop\n",
+                    tap.address, bridge.gateway
                 );
             }
         }
@@ -83,7 +80,6 @@ impl Ruleset<'_> {
         format!(
             "{chains}
             map taps {{ type ifname : verdict; {jumps} }}
-            set active {{ type ipv4_addr; flags dynamic, timeout; timeout 3s; size 65536; }}
             chain prerouting {{
                 type filter hook prerouting priority filter
                 iifname vmap @taps
@@ -96,7 +92,7 @@ impl Ruleset<'_> {
             chain postrouting {{
                 type filter hook postrouting priority filter
                 oifname \"bxv*\" udp dport 68 drop
-                {activity}
+                {held}
             }}"
         )
     }
@@ -254,7 +250,7 @@ fn from_guest(tap: &Tap, bridge: &Bridge, bridge_mac: &str) -> String {
     )
 }
 
-fn list(items: impl IntoIterator<Item = impl Display>) -> String {
+pub(super) fn list(items: impl IntoIterator<Item = impl Display>) -> String {
     items
         .into_iter()
         .map(|it| it.to_string())

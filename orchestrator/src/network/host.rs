@@ -106,11 +106,16 @@ pub(super) async fn flood_list(device: &str) -> io::Result<BTreeSet<IpAddr>> {
         .collect())
 }
 
+/// The addresses in the sets `active` and `requests` of [`super::activity`]. Each element starts with one.
 pub(super) async fn active_addresses(table: &str) -> io::Result<BTreeSet<Ipv4Addr>> {
-    let listed = run(&format!("nft list set bridge {table} active"), "").await?;
+    let listed = run(
+        "nft -f -",
+        &format!("list set bridge {table} active\nlist set bridge {table} requests\n"),
+    )
+    .await?;
     Ok(String::from_utf8_lossy(&listed)
-        .split_whitespace()
-        .filter_map(|it| it.trim_end_matches(',').parse().ok())
+        .split([',', '{'])
+        .filter_map(|it| it.split_whitespace().next()?.parse().ok())
         .collect())
 }
 

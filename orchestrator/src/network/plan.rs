@@ -38,12 +38,14 @@ pub(super) struct Tap {
     pub(super) address: Ipv4Addr,
     pub(super) bandwidth_mbit: Option<NonZeroU32>,
     pub(super) has_idle_timeout: bool,
+    /// Traffic has woken the VM, and its health check has not passed yet.
+    pub(super) holds_connections: bool,
     /// The addresses of the nodes that the VM has migrated from.
     pub(super) earlier_nodes: Vec<Ipv4Addr>,
 }
 
 impl Plan {
-    pub(super) fn new(state: &State, me: NodeId) -> Self {
+    pub(super) fn new(state: &State, me: NodeId, now_ms: u64) -> Self {
         let bridges = state.networks.iter().filter_map(|(name, it)| {
             Some(Bridge {
                 network: name.clone(),
@@ -60,7 +62,7 @@ impl Plan {
             bridges: bridges.collect(),
             taps: state
                 .on(me)
-                .filter_map(|vm| Tap::new(state, vm, me))
+                .filter_map(|vm| Tap::new(state, vm, me, now_ms))
                 .collect(),
             nodes: state.nodes.keys().copied().collect(),
         }
@@ -93,7 +95,7 @@ impl Bridge {
 }
 
 impl Tap {
-    fn new(state: &State, vm: &Vm, me: NodeId) -> Option<Self> {
+    fn new(state: &State, vm: &Vm, me: NodeId, now_ms: u64) -> Option<Self> {
         let name = vm.guest.settings.network.as_ref()?;
         let network = state.networks.get(name)?;
         let earlier = vm.guest.earlier_nodes.iter().filter(|it| **it != me);
@@ -108,6 +110,7 @@ impl Tap {
             address: vm.guest.address?,
             bandwidth_mbit: vm.guest.settings.bandwidth_mbit,
             has_idle_timeout: vm.spec.idle.is_some(),
+            holds_connections: vm.holds_connections(now_ms),
             earlier_nodes: earlier
                 .filter_map(|it| network.nodes.get(it).copied())
                 .collect(),

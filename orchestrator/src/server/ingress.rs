@@ -1,6 +1,6 @@
 //! The HTTP reverse proxy on one port. It reads its routes from the local replica, so it works without a quorum.
 //!
-//! Clients may speak HTTP/1.1, or HTTP/2 over TLS. Guests get HTTP/1.1. Bodies stream in both directions.
+//! Clients may speak HTTP/1.1 or HTTP/2. Guests get HTTP/1.1, or HTTP/2 without TLS for gRPC. Bodies stream in both directions.
 
 mod headers;
 mod tls;
@@ -16,7 +16,7 @@ use axum::body::Body;
 use axum::response::{IntoResponse as _, Response};
 use blixard_api::client::Stream;
 use hyper::body::Incoming;
-use hyper::header::{HeaderValue, RETRY_AFTER};
+use hyper::header::RETRY_AFTER;
 use hyper::server::conn::{http1, http2};
 use hyper::upgrade::OnUpgrade;
 use hyper::{Request, StatusCode, Version};
@@ -43,7 +43,7 @@ pub(super) struct Ingress {
 /// One client's connection.
 struct Connection {
     ingress: Arc<Ingress>,
-    address: HeaderValue,
+    address: IpAddr,
     /// Both ends of a protocol switch, such as to WebSocket.
     upgrades: mpsc::Sender<(OnUpgrade, OnUpgrade)>,
 }
@@ -72,12 +72,20 @@ impl Ingress {
                     Box::new(stream),
                 )
             }
-            None => (false, Box::new(client)),
+            None => {
+                // The preface of HTTP/2 with prior knowledge.
+                let mut start = [0; 3];
+                timeout(CLIENT_WAIT_MAX, client.peek(&mut start))
+                    .await
+                    .ok()?
+                    .ok()?;
+                (start == *b"PRI", Box::new(client))
+            }
         };
         let (upgrades, mut upgrade) = mpsc::channel(1);
         let connection = Arc::new(Connection {
             ingress: Arc::clone(self),
-            address: from.to_canonical().to_string().parse().ok()?,
+            address: from.to_canonical(),
             upgrades,
         });
         let service =
@@ -144,9 +152,10 @@ impl Connection {
             tls,
             upstreams,
         } = &*self.ingress;
+        let is_grpc = headers::is_grpc(&request);
         let authority = headers::for_guest(
             &mut request,
-            &self.address,
+            (self.address, &node.config.network.trusted_proxies),
             if tls.is_some() { "https" } else { "http" },
         )?;
         let route = node.cluster.known().look(|state| {
@@ -169,6 +178,9 @@ impl Connection {
             _ => return Err(ApiError::not_found("no ingress matches this host and path")),
         };
         let client = request.extensions_mut().remove::<OnUpgrade>();
+        if is_grpc {
+            headers::for_grpc(&mut request, authority)?;
+        }
         let mut response = upstreams.send(node, &service, request).await?;
         *response.version_mut() = Version::HTTP_11;
         if response.status() != StatusCode::SWITCHING_PROTOCOLS {

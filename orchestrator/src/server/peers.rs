@@ -30,6 +30,10 @@ pub(crate) fn routes(node: &Node) -> Routes {
     let members = Router::new()
         .route("/cluster/incoming/{name}/{generation}", get(incoming))
         .route("/cluster/ports/{name}/{generation}/{port}", get(enter))
+        .route(
+            "/cluster/udp-ports/{name}/{generation}/{port}",
+            get(tunnel_udp),
+        )
         .route("/cluster/take/{name}/{generation}", post(take))
         .route(
             "/cluster/warmth",
@@ -159,6 +163,18 @@ async fn enter(
     mut request: extract::Request,
 ) -> Result<Response, ApiError> {
     let stream = node.connect_port(&name, Generation(generation), port).await;
+    Ok(upgrade(
+        &mut request,
+        stream.map_err(|why| ApiError::conflict(format!("`{name}`: {why}")))?,
+    ))
+}
+
+async fn tunnel_udp(
+    node: State<Node>,
+    Path((name, generation, port)): Path<(Name, u64, NonZeroU16)>,
+    mut request: extract::Request,
+) -> Result<Response, ApiError> {
+    let stream = Box::pin(node.open_udp_tunnel(&name, Generation(generation), port)).await;
     Ok(upgrade(
         &mut request,
         stream.map_err(|why| ApiError::conflict(format!("`{name}`: {why}")))?,

@@ -21,13 +21,14 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 use super::ingress::Ingress;
+use crate::clock::now_ms;
 use crate::cluster::raft::{AskError, Replica};
 use crate::cluster::tls::set_keepalive;
 use crate::service::{Balancer, Endpoint, Node};
 use crate::state::{Command, State, Wanted};
 
 /// How long a connection waits for its VM to run. The VM keeps waking after the timeout.
-const WAKE_WAIT_MAX: Duration = Duration::from_secs(120);
+pub(super) const WAKE_WAIT_MAX: Duration = Duration::from_secs(120);
 /// Connections per port. Further ones wait in the listen backlog.
 const CONNECTIONS_MAX: usize = 4096;
 /// TCP keepalive interval and probe count for clients.
@@ -266,15 +267,18 @@ async fn connect(
     }
 }
 
-/// Wakes the VM if needed, and returns once it runs.
-async fn wake(node: &Node, name: &Name, port: NonZeroU16) -> Result<Endpoint, String> {
+/// Wakes the VM if needed, and returns once it runs. A woken VM must also pass its health check.
+pub(super) async fn wake(node: &Node, name: &Name, port: NonZeroU16) -> Result<Endpoint, String> {
     let mut changes = node.cluster.known().changes();
     loop {
         let found = node.cluster.known().look(|state| {
-            state
-                .vms
-                .get(name)
-                .map(|vm| (vm.wanted, vm.runs_at(), vm.guest.address))
+            state.vms.get(name).map(|vm| {
+                (
+                    vm.wanted,
+                    vm.runs_at().filter(|_| !vm.holds_connections(now_ms())),
+                    vm.guest.address,
+                )
+            })
         });
         let wanted = match found {
             None | Some((Wanted::Deleted, ..)) => return Err("VM not found".to_owned()),
@@ -302,7 +306,10 @@ async fn wake(node: &Node, name: &Name, port: NonZeroU16) -> Result<Endpoint, St
                 }
             }
         }
-        changes.changed().await.map_err(|error| error.to_string())?;
+        // The wait for a health check also ends with time.
+        tokio::time::timeout(LOOK_EVERY, changes.changed())
+            .await
+            .ok();
     }
 }
 

@@ -4,6 +4,7 @@ pub(super) mod ceph;
 mod checkpoints;
 pub(super) mod failover;
 pub(super) mod functions;
+mod hotplug;
 pub(super) mod images;
 pub(super) mod nodes;
 pub(super) mod placement;

@@ -35,6 +35,25 @@ pub(crate) fn check_change(state: &State, spec: &VmSpec) -> Result<(), String> {
     Ok(())
 }
 
+/// Refuses settings that the VM's image would ignore. Without its mounts, a workload would write to the root disk.
+pub(super) fn check_init(
+    state: &State,
+    spec: &VmSpec,
+    settings: &blixard_api::definition::VmSettings,
+) -> Result<(), String> {
+    let images = state.resolve_images(spec);
+    let image = spec
+        .disks
+        .first()
+        .and_then(|it| state.image(images.get(&it.name)?));
+    match image.filter(|it| it.command_line == "quiet" && settings.needs_current_init()) {
+        Some(image) => Err(format!(
+            "image `{image}` was built by an earlier version, which has no `mounts`, `args` or `restart`; import it again (for `base`: `blixard image import base builtin:base`), and create the VM from the new version"
+        )),
+        None => Ok(()),
+    }
+}
+
 /// Refuses a change that would discard the memory of a suspended VM.
 pub(super) fn check_fits_memory(state: &State, definition: &VmDefinition) -> Result<(), String> {
     let VmDefinition { spec, settings } = definition;

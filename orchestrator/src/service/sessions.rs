@@ -3,4 +3,5 @@
 pub(super) mod balancer;
 pub(super) mod console_lock;
 pub(super) mod consoles;
+pub(super) mod datagrams;
 pub(super) mod guests;

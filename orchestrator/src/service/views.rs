@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use blixard_api::definition::Health;
 use blixard_api::failover::VmStatus;
 use blixard_api::kinds;
 use blixard_api::model::{Name, NodeId};
@@ -16,7 +17,7 @@ use crate::state::{Kind, Phase, State, Vm};
 
 pub(crate) fn vm(state: &State, vm: &Vm) -> VmDocument {
     let name = |id: NodeId| state.nodes.get(&id).map(|it| it.name.clone());
-
+    let is_failing = vm.runs_at().is_some() && vm.has_failing_workload();
     VmDocument {
         name: vm.spec.name.clone(),
         phase: vm.phase,
@@ -25,7 +26,16 @@ pub(crate) fn vm(state: &State, vm: &Vm) -> VmDocument {
             .failover_obstacle(vm)
             .filter(|_| vm.needs_a_node())
             .or_else(|| vm.why.clone())
-            .or_else(|| obstacle(state, vm)),
+            .or_else(|| obstacle(state, vm))
+            .or_else(|| {
+                Some(
+                    vm.guest
+                        .workload
+                        .as_ref()
+                        .filter(|_| is_failing)?
+                        .to_string(),
+                )
+            }),
         created_disks: match state.schema {
             6.. => vm.created.clone(),
             // A node that is not upgraded yet deletes every disk.
@@ -42,13 +52,22 @@ pub(crate) fn vm(state: &State, vm: &Vm) -> VmDocument {
         placement_reason: vm.placement.and(vm.guest.placement_reason.clone()),
         migrated_bytes: vm.moving.and(vm.guest.migrated_bytes),
         hardware: vm.guest.hardware.clone().map(Box::new),
-        health: (vm.placement.is_some() && vm.guest.settings.health.is_some())
-            .then_some(vm.guest.health),
+        health: match is_failing {
+            true => Some(Health::Unhealthy),
+            false => (vm.placement.is_some() && vm.guest.settings.health.is_some())
+                .then_some(vm.guest.health),
+        },
     }
 }
 
-pub(super) fn vm_status(state: &State, it: &Vm) -> VmStatus {
+pub(super) fn with_workload(state: &State, it: &Vm) -> VmStatus {
     let mut status = VmStatus::from(vm(state, it));
+    status.workload.clone_from(&it.guest.workload);
+    status
+}
+
+pub(super) fn vm_status(state: &State, it: &Vm) -> VmStatus {
+    let mut status = with_workload(state, it);
     status.salvage = salvage_notes(state)
         .remove(&it.spec.name)
         .unwrap_or_default();

@@ -641,7 +641,7 @@ impl Hypervisor for Here {
         let mapped = devices
             .image
             .as_ref()
-            .map(|it| it.header.snapshot())
+            .map(|it| it.snapshot.clone())
             .inspect(|_| self.stage.note(format!("{} maps an image", spec.name)));
         self.change(&instance, |it| it.mapped = mapped)
     }

@@ -161,6 +161,9 @@ struct SavedVm {
     kernel_image: Option<Name>,
     created: BTreeSet<Name>,
     memory: Option<(Memory, Option<Hardware>)>,
+    /// The hot-plug slots that the memory has seen.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    slots: Option<Vec<u8>>,
     /// The CPU that the memory has seen.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     cpu: Option<usize>,
@@ -276,6 +279,7 @@ impl State {
                     .filter(|it| it.parts.contains_key(&Part::Kernel))
                     .map(|it| it.name.clone()),
                 created: vm.created.clone(),
+                slots: vm.guest.slots.clone().filter(|_| memory.is_some()),
                 cpu: vm.guest.cpu.filter(|_| memory.is_some()),
                 memory: memory.map(|it| (it, vm.guest.hardware.clone())),
             })),

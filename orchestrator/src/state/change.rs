@@ -5,11 +5,11 @@
 use blixard_api::namespace::SEPARATOR;
 use serde::{Deserialize, Serialize};
 
-use super::CheckpointChange;
 use super::{
     ArchiveChange, Command, FailoverChange, HealthChange, OwnerChange, Rebuilt, Refused,
     ResourceError, State, UsageChange,
 };
+use super::{CheckpointChange, LiveChange};
 
 /// Like [`super::Request`], for any change.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -42,6 +42,7 @@ pub(crate) enum Added {
     Owner(OwnerChange),
     Usage(UsageChange),
     Checkpoint(CheckpointChange),
+    Live(LiveChange),
 }
 
 /// A derived implementation could not read maps with numbers as keys.
@@ -86,6 +87,7 @@ impl Change {
                 | CheckpointChange::Fork { .. }
                 | CheckpointChange::Restore { .. },
             )) => 11,
+            Self::Added(Added::Live(LiveChange::Workload { .. } | LiveChange::Disks { .. })) => 11,
             Self::Added(Added::Archive(change)) => super::schema::of_archive(change),
             Self::Added(Added::Owner(
                 OwnerChange::Take { .. }
@@ -165,6 +167,12 @@ impl From<CheckpointChange> for Change {
     }
 }
 
+impl From<LiveChange> for Change {
+    fn from(change: LiveChange) -> Self {
+        Self::Added(Added::Live(change))
+    }
+}
+
 impl Entry {
     /// Converts the entry from its proposer's clock to the leader's, so that only one clock decides.
     pub(crate) fn restamp(&mut self, now_ms: u64) {
@@ -193,6 +201,9 @@ impl State {
             Added::Owner(change) => Ok(self.change_owners(change)?),
             Added::Checkpoint(change) => {
                 self.reindexing(change.vm(), |state| state.change_checkpoints(change, at_ms))
+            }
+            Added::Live(change) => {
+                self.reindexing(change.vm(), |state| state.change_live(change, at_ms))
             }
             Added::Usage(change) => self.change_usage(change),
             Added::Archive(change) => self.change_archive(change, at_ms),

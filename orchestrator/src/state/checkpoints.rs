@@ -41,6 +41,8 @@ pub(crate) struct Checkpoint {
     pub(crate) taken_at: BTreeMap<Name, String>,
     hardware: Option<Hardware>,
     cpu: Option<usize>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    slots: Option<Vec<u8>>,
 }
 
 impl Checkpoint {
@@ -51,6 +53,7 @@ impl Checkpoint {
             taken_at,
             hardware: vm.guest.hardware.clone(),
             cpu: vm.guest.cpu,
+            slots: vm.guest.slots.clone(),
         }
     }
 
@@ -61,6 +64,7 @@ impl Checkpoint {
     fn resume_in(&self, vm: &mut Vm, memory: &Memory) {
         (vm.memory, vm.guest.cpu) = (Some(memory.clone()), self.cpu);
         (vm.guest.hardware, vm.guest.needs_identity) = (self.hardware.clone(), true);
+        vm.guest.slots.clone_from(&self.slots);
     }
 }
 

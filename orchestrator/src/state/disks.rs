@@ -54,7 +54,7 @@ impl State {
         let guest = &unchanged
             .ok_or_else(|| Refused::Stale(source.clone()))?
             .guest;
-        let (hardware, cpu) = (guest.hardware.clone(), guest.cpu);
+        let (hardware, cpu, slots) = (guest.hardware.clone(), guest.cpu, guest.slots.clone());
         if self.schema >= 11 {
             let saved = Demand::SavedMemory(&fork.spec.name, memory.bytes.div_ceil(1 << 20));
             self.check_quota(
@@ -65,7 +65,7 @@ impl State {
         self.create_fork(fork, at_ms)?;
         let vm = self.vm(&fork.spec.name)?;
         (vm.memory, vm.guest.cpu) = (Some(memory.clone()), cpu);
-        (vm.guest.hardware, vm.guest.needs_identity) = (hardware, true);
+        (vm.guest.hardware, vm.guest.slots, vm.guest.needs_identity) = (hardware, slots, true);
         Ok(())
     }
 
@@ -81,6 +81,17 @@ impl State {
 }
 
 impl Vm {
+    /// Whether a disk that the VM creates becomes a volume. Its data would otherwise go when the VM is replaced.
+    pub(crate) fn outlives_it(&self, disk: &blixard_api::model::DiskSpec) -> bool {
+        self.guest
+            .settings
+            .mounts
+            .values()
+            .any(|it| *it == disk.name)
+            && disk.from.is_none()
+            && self.guest.deployment.is_none()
+    }
+
     /// The disks that outlive the VM.
     pub(crate) fn kept_disks(&self) -> impl Iterator<Item = &Name> {
         let disks = self.spec.disks.iter().map(|it| &it.name);

@@ -101,6 +101,7 @@ fn every_command_occurs_in_a_log() {
         ("archive", variants::<ArchiveChange>()),
         ("failover", variants::<FailoverChange>()),
         ("checkpoint", variants::<CheckpointChange>()),
+        ("live", variants::<LiveChange>()),
         ("owner", variants::<OwnerChange>()),
         ("usage", variants::<UsageChange>()),
         ("health", variants::<HealthChange>()),

@@ -1,15 +1,19 @@
 //! A VM's network and guest settings, and what its node reports about the guest. Pure.
 
+use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
 use blixard_api::definition::{Hardware, Health, VmDefinition, VmSettings};
 use blixard_api::model::{Generation, Name, NodeId};
+use blixard_api::workload::{Workload, WorkloadState};
 use serde::{Deserialize, Serialize};
 
 use super::{Phase, Refused, State, Vm, Wanted};
 
 /// An outbound connection breaks once the VM has left this many further nodes.
 const EARLIER_NODES_MAX: usize = 4;
+/// After this, a woken VM gets connections although its health check has not passed.
+const WAKE_HOLD_MS_MAX: u64 = 100_000;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -53,6 +57,17 @@ pub struct Guest {
     /// It has resumed or taken a checkpoint since it last stopped.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) has_memory_volume: bool,
+    /// The hot-plug slot of each disk after the first. `None` if the VM booted without a bridge for them.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) slots: Option<Vec<u8>>,
+    /// The disks that were attached while it ran, each with the VM's generation and the newer one that opened the disk.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) attached: BTreeMap<Name, (Generation, Generation)>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) workload: Option<Box<Workload>>,
+    /// When traffic woke it, until its health check passes.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) woken_ms: Option<u64>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -105,7 +120,28 @@ impl Vm {
     pub(crate) fn is_ready(&self) -> bool {
         self.runs_at().is_some()
             && self.guest.retired_ms.is_none()
+            && !self.has_failing_workload()
             && (self.guest.settings.health.is_none() || self.guest.health == Health::Ready)
+    }
+
+    pub(crate) fn has_failing_workload(&self) -> bool {
+        self.guest
+            .workload
+            .as_ref()
+            .is_some_and(|it| it.state != WorkloadState::Running)
+    }
+
+    /// Whether new connections must wait for the health check of a VM that traffic has woken.
+    pub(crate) fn holds_connections(&self, now_ms: u64) -> bool {
+        self.guest
+            .woken_ms
+            .is_some_and(|it| now_ms.abs_diff(it) < WAKE_HOLD_MS_MAX)
+    }
+
+    /// The slots that its disks get at a boot.
+    pub(crate) fn slots_at_boot(&self, schema: u32) -> Option<Vec<u8>> {
+        let slots = self.spec.disks.iter().skip(1).zip(1..).map(|it| it.1);
+        (schema >= 11 && !self.guest.settings.uses_runner_driver()).then(|| slots.collect())
     }
 
     pub(crate) fn wakes_on_traffic(&self) -> bool {
@@ -149,7 +185,7 @@ impl State {
         at_ms: u64,
     ) -> Result<(), Refused> {
         let node = self.vm(name)?.placement.map(|it| it.node);
-        let cpu = node.and_then(|it| self.cpu_of(it));
+        let (cpu, schema) = (node.and_then(|it| self.cpu_of(it)), self.schema);
         let vm = self.vm(name)?;
         if vm.placement.is_none_or(|it| it.generation != generation) {
             return Err(Refused::Stale(name.clone()));
@@ -157,12 +193,13 @@ impl State {
         match report {
             GuestReport::Booting(hardware) => {
                 (vm.guest.hardware, vm.guest.cpu) = (Some(hardware.clone()), cpu);
+                vm.guest.slots = vm.slots_at_boot(schema);
             }
             GuestReport::Migrated { bytes } => vm.guest.migrated_bytes = Some(*bytes),
             GuestReport::IdentitySet => vm.guest.needs_identity = false,
             _ if vm.phase != Phase::Running => return Err(Refused::Stale(name.clone())),
             GuestReport::Ready => {
-                vm.guest.health = Health::Ready;
+                (vm.guest.health, vm.guest.woken_ms) = (Health::Ready, None);
                 self.event(name, at_ms, "health check passed".to_owned());
             }
             GuestReport::Unhealthy { why } => {

@@ -21,7 +21,9 @@ pub(super) struct Index {
     /// The VM that each disk is attached to.
     pub(super) disks: BTreeMap<Name, Name>,
     pub(super) ports: BTreeMap<NonZeroU16, Name>,
-    /// A hash of all port forwards and their targets.
+    /// Each with its VM and the guest's port.
+    pub(super) udp_ports: BTreeMap<NonZeroU16, (Name, NonZeroU16)>,
+    /// A hash of all TCP port forwards and their targets.
     pub(super) ports_digest: u64,
     pub(super) labels: BTreeMap<(Name, Name), BTreeSet<Name>>,
     /// VMs that need a node.
@@ -77,6 +79,9 @@ impl Index {
             self.ports.remove(&port.listen);
             self.ports_digest ^= digest(name, *port);
         }
+        for port in &vm.guest.settings.udp_ports {
+            self.udp_ports.remove(&port.listen);
+        }
         for (key, value) in labels {
             let label = (key.clone(), value.clone());
             if let Some(known) = self.labels.get_mut(&label) {
@@ -114,6 +119,9 @@ impl Index {
         for port in &vm.spec.ports {
             self.ports.insert(port.listen, name.clone());
             self.ports_digest ^= digest(name, *port);
+        }
+        for port in &vm.guest.settings.udp_ports {
+            self.udp_ports.insert(port.listen, (name.clone(), port.to));
         }
         for (key, value) in &vm.spec.labels {
             let known = self.labels.entry((key.clone(), value.clone()));

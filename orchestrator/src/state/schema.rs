@@ -126,6 +126,7 @@ fn of_settings(settings: &VmSettings) -> u32 {
         "hypervisor" | "architecture" | "runner" | "shares" => 8,
         "storage_class" | "secrets" => 9,
         "failover" => 10,
+        "args" | "user" | "restart" | "mounts" | "udp_ports" => 11,
         _ => UNSUPPORTED,
     })
     .fold(7, u32::max)

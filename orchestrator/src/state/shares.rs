@@ -4,7 +4,8 @@
 
 use std::ops::Bound;
 
-use blixard_api::model::{Name, VmSpec};
+use blixard_api::definition::VmDefinition;
+use blixard_api::model::Name;
 use blixard_api::namespace::DEFAULT;
 
 use super::{
@@ -70,17 +71,20 @@ impl State {
         }
     }
 
-    pub(super) fn check_port_share(&self, spec: &VmSpec) -> Result<(), ResourceError> {
+    pub(super) fn check_port_share(&self, vm: &VmDefinition) -> Result<(), ResourceError> {
+        let (key, tcp, udp) = (
+            (Kind::Vm, &vm.spec.name),
+            &self.index.ports,
+            &self.index.udp_ports,
+        );
         // Below half of the ports, no namespace can have its share.
-        match spec.ports.is_empty() || self.index.ports.len() < PORTS_MAX / 2 {
-            true => Ok(()),
-            false => self.check_share(
-                (Kind::Vm, &spec.name),
-                self.index.ports.values(),
-                PORTS_MAX,
-                "ports",
-            ),
+        if !vm.spec.ports.is_empty() && tcp.len() >= PORTS_MAX / 2 {
+            self.check_share(key, tcp.values(), PORTS_MAX, "ports")?;
         }
+        if !vm.settings.udp_ports.is_empty() && udp.len() >= PORTS_MAX / 2 {
+            self.check_share(key, udp.values().map(|it| &it.0), PORTS_MAX, "UDP ports")?;
+        }
+        Ok(())
     }
 
     fn check_share<'a>(

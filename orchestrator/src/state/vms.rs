@@ -76,7 +76,7 @@ impl State {
 
     /// Applies a definition and returns the event text. A changed disk list discards the saved memory: a guest identifies
     /// disks by position, so it would write one disk's cached data to another and corrupt both.
-    fn become_spec(
+    pub(super) fn become_spec(
         &mut self,
         name: &Name,
         definition: VmDefinition,
@@ -120,12 +120,12 @@ impl State {
     }
 
     /// Checks quotas and references. A disk has one writer, so it belongs to one VM, as does a port.
-    fn check_shared(&self, definition: &VmDefinition) -> Result<(), Refused> {
+    pub(super) fn check_shared(&self, definition: &VmDefinition) -> Result<(), Refused> {
         self.check_quota(
             &self.home(super::Kind::Vm, &definition.spec.name),
             &[Demand::Vm(&definition.spec)],
         )?;
-        self.check_port_share(&definition.spec)?;
+        self.check_port_share(definition)?;
         self.check_references(definition)
     }
 
@@ -147,6 +147,14 @@ impl State {
         }
         for port in &spec.ports {
             self.check_port(port.listen, |_, _| false)?;
+        }
+        for port in definition.settings.udp_ports.iter().map(|it| it.listen) {
+            if let Some((vm, _)) = self.index.udp_ports.get(&port) {
+                return Err(Refused::PortTaken {
+                    port,
+                    vm: vm.clone(),
+                });
+            }
         }
         Ok(())
     }
@@ -177,7 +185,7 @@ impl State {
         vm.restarts = false;
         vm.next = None;
         vm.guest.next_settings = None;
-        vm.at_once = at_once;
+        (vm.at_once, vm.guest.woken_ms) = (at_once, None);
         if forgets_at_once {
             // The user may have fixed those nodes before retrying.
             vm.unfit.clear();
@@ -335,7 +343,16 @@ impl State {
         match self.vms.get(name).map(|vm| vm.wanted) {
             Some(Wanted::Running) => Ok(()),
             Some(Wanted::Asleep | Wanted::Suspended) => {
-                self.want(name, (Wanted::Running, false), at_ms)
+                self.want(name, (Wanted::Running, false), at_ms)?;
+                let (can_hold, vm) = (self.schema >= 11, self.vm(name)?);
+                // A cancelled suspend leaves the VM as ready as it was.
+                let is_ready = vm.placement.is_some()
+                    && vm.guest.health == Health::Ready
+                    && vm.memory.is_none()
+                    && vm.spec.idle.is_some_and(|it| it.then == Rest::Suspend);
+                vm.guest.woken_ms =
+                    (can_hold && vm.guest.settings.health.is_some() && !is_ready).then_some(at_ms);
+                Ok(())
             }
             _ => Err(Refused::Stale(name.clone())),
         }
@@ -406,6 +423,9 @@ impl State {
         vm.lost_ms.take_if(|_| reclaimed.is_some());
         vm.guest.health = Health::Starting;
         vm.guest.earlier_nodes.clear();
+        if reclaimed.is_none() && vm.memory.is_none() && vm.wanted == Wanted::Running {
+            vm.guest.workload = None;
+        }
         vm.placement = Some(Placement {
             node,
             generation,
@@ -610,6 +630,7 @@ impl Vm {
         self.images.retain(|disk, _| self.made.contains(disk));
         if schema >= 10 {
             self.guest.started = Some(generation);
+            self.guest.attached.retain(|_, it| it.0 == generation);
             // Those nodes may have recovered by the time of a drain or failover.
             self.unfit.clear();
         }

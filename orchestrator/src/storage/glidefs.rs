@@ -436,6 +436,26 @@ impl Storage for GlideFs {
         streamed(disk, written.await)?.map_or(Ok(()), |error| Err(broken(disk, &error)))
     }
 
+    async fn is_new(&self, disk: &Name) -> bool {
+        let export = self.ask(Method::GET, disk.as_str(), None).await;
+        export.is_ok_and(|it| {
+            it["published_seq"] == 0 && it["dirty_bytes"] == 0 && it["parent"].is_null()
+        }) && matches!(self.measure_cached(disk.as_str()).await, Ok(0))
+    }
+
+    async fn admit_guest(
+        &self,
+        disk: &Name,
+        generation: Generation,
+        placement: Generation,
+    ) -> Result<(), DiskError> {
+        let guest = json!({"generation": generation, "guest_generation": placement});
+        let admitted = self
+            .ask(Method::POST, &format!("{disk}/guest"), Some(guest))
+            .await;
+        admitted.map(drop).map_err(|error| failed(disk, &error))
+    }
+
     fn socket(&self) -> &Path {
         &self.socket
     }

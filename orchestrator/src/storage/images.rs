@@ -8,6 +8,7 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
+use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -78,8 +79,13 @@ impl Upload {
         })
     }
 
-    /// Determines a disk file's format and virtual size, and refuses one that is unsafe or incomplete. Blocks.
-    pub(crate) fn inspect_disk(mut self) -> io::Result<Self> {
+    /// Decompresses a disk file in the directory, determines its format and virtual size, and refuses one that is unsafe or incomplete. Blocks.
+    pub(crate) fn inspect_disk(mut self, directory: &Path) -> io::Result<Self> {
+        let mut head = [0; 8];
+        self.file.read_at(&mut head, 0)?;
+        if let Some(program) = blixard_api::image::decompressor(&head) {
+            self.file = Arc::new(decompress(program, &self.file, directory)?);
+        }
         (self.format, self.content.size_bytes) = image::inspect(&self.file, None)?;
         match self.content.size_bytes {
             size if size > DISK_BYTES_MAX => {
@@ -107,6 +113,46 @@ impl Upload {
             Location::Export(socket, export.as_str()),
             report,
         )
+    }
+}
+
+#[expect(clippy::disallowed_methods, reason = "the decompressor")]
+fn decompress(program: &str, compressed: &File, directory: &Path) -> io::Result<File> {
+    let (file, mut bytes) = (tempfile::tempfile_in(directory)?, 0);
+    let mut child = Command::new(program)
+        .arg("-dc")
+        .env_clear()
+        .envs(std::env::var_os("PATH").map(|it| ("PATH", it)))
+        .stdin(compressed.try_clone()?)
+        .stdout(Stdio::piped())
+        .stderr(Stdio::null())
+        .spawn()
+        .map_err(|error| io::Error::other(format!("cannot run `{program}`: {error}; install it on this node, or decompress the file first")))?;
+    let (mut output, mut chunk) = (child.stdout.take().expect("it is piped"), Vec::new());
+    let mut copy = || {
+        while io::Read::read_to_end(
+            &mut io::Read::take(&mut output, CHUNK_BYTES_MAX as u64),
+            &mut chunk,
+        )? > 0
+        {
+            write_sparse(&file, &chunk, bytes)?;
+            bytes += std::mem::take(&mut chunk).len() as u64;
+            if bytes > DISK_BYTES_MAX {
+                return Err(io::Error::other(
+                    "the decompressed file exceeds the limit of 2 TiB",
+                ));
+            }
+        }
+        file.set_len(bytes)
+    };
+    let copied = copy();
+    // A decompressor that is still writing then exits.
+    drop(output);
+    match (child.wait()?.success(), copied?) {
+        (true, ()) => Ok(file),
+        (false, ()) => Err(io::Error::other(format!(
+            "the file is truncated or damaged, according to `{program}`; download or copy it again"
+        ))),
     }
 }
 

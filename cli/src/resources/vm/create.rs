@@ -1,8 +1,10 @@
 //! `blixard vm create`.
 
+use blixard_api::definition::VmDefinition;
+use blixard_api::image::Image;
 use blixard_api::model::Name;
 use blixard_api::resources::{Done, Wanted};
-use blixard_manifest::image::base;
+use blixard_manifest::image::{base, import};
 use blixard_manifest::nix;
 use clap::Args;
 use hyper::Method;
@@ -10,7 +12,7 @@ use serde_json::json;
 
 use super::{print_plan, warn_of_reused_disks};
 use crate::wait::{self, Goal, Wait};
-use crate::{Context, Ended};
+use crate::{Context, Ended, output};
 
 #[derive(Debug, Args)]
 #[command(mut_arg("bandwidth", |it| it.requires("network")), mut_arg("initrd", |it| it.requires("kernel")))]
@@ -28,6 +30,14 @@ pub(crate) struct Create {
 impl Create {
     pub(super) async fn run(&self, context: &Context) -> Ended {
         let mut vm = Box::new(self.settings.definition(self.settings.table(&self.name)?)?);
+        match &self.settings.image {
+            Some((_, Some(_))) if self.dry_run => vm.spec.disks[0].from = None,
+            Some((image, Some(source))) => {
+                Box::pin(import::pull(context, image.name.clone(), source)).await?;
+            }
+            _ => {}
+        }
+        Box::pin(check_volumes(context, &mut vm)).await;
         for disk in &mut vm.spec.disks {
             match disk.image() {
                 Some(image) if !self.dry_run => base::import_if_needed(context, &image).await?,
@@ -68,5 +78,45 @@ impl Create {
             warn_of_reused_disks(context, &self.name).await;
         }
         Ok(())
+    }
+}
+
+/// Reports each `VOLUME` of an OCI image that would be on the root disk. If there is only one, the VM's only other disk gets it.
+async fn check_volumes(context: &Context, vm: &mut VmDefinition) {
+    let Some(wanted) = vm.spec.disks.first().and_then(|it| it.image()) else {
+        return;
+    };
+    // The create reports a missing image.
+    let Ok(image) = context
+        .ask::<Image>(Method::GET, &format!("/v1/images/{wanted}"), None)
+        .await
+    else {
+        return;
+    };
+    let settings = &mut vm.settings;
+    let mounted = || {
+        settings
+            .mounts
+            .keys()
+            .chain(settings.shares.iter().map(|it| &it.target))
+    };
+    let missing = Vec::from_iter(
+        image
+            .volumes()
+            .filter(|path| !mounted().any(|it| std::path::Path::new(path).starts_with(it))),
+    );
+    if let ([path], [_, disk], true) =
+        (&missing[..], &vm.spec.disks[..], settings.mounts.is_empty())
+    {
+        settings.mounts.insert(path.clone(), disk.name.clone());
+        return output::notice(&format!(
+            "Mounting disk `{}` at {path}, the VOLUME of image `{wanted}`.",
+            disk.name
+        ));
+    }
+    for path in missing {
+        output::notice(&format!(
+            "Image `{wanted}` declares the VOLUME {path}. Its data is on the root disk, which is deleted with the VM; to keep it, add --disk NAME:SIZE:{path}."
+        ));
     }
 }

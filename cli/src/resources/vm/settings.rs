@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use blixard_api::definition::VmDefinition;
+use blixard_api::image::ImageRef;
 use blixard_api::model::Name;
 use blixard_manifest::{Root, nix};
 use clap::Args;
@@ -13,9 +14,9 @@ use crate::{Failure, input};
 
 #[derive(Debug, Args)]
 pub(super) struct Settings {
-    /// Boot a fork of this image; `base` is built in. The disk gets the VM's name; enlarge it with `--disk NAME:SIZE`
-    #[arg(long, value_name = "IMAGE[:VERSION]")]
-    image: Option<blixard_api::image::ImageRef>,
+    /// Boot a fork of this image, or of an OCI source such as oci://redis:7; `base` is built in. The disk gets the VM's name; enlarge it with `--disk NAME:SIZE`
+    #[arg(long, value_name = "IMAGE[:VERSION]", value_parser = image)]
+    pub(super) image: Option<(ImageRef, Option<String>)>,
     /// Number of vCPUs [default: 1]
     #[arg(long, alias = "cpu", value_name = "COUNT")]
     cpus: Option<u32>,
@@ -31,12 +32,12 @@ pub(super) struct Settings {
     /// Kernel command line [default: console=ttyS0]
     #[arg(long, value_name = "TEXT")]
     command_line: Option<String>,
-    /// Add a disk. A bare SIZE is GiB. FROM is an export, EXPORT@SNAPSHOT or image:IMAGE to fork. Repeatable
-    #[arg(long = "disk", value_name = "NAME[:SIZE][=FROM]", value_parser = input::disk)]
-    disks: Vec<Value>,
-    /// Forward a TCP port of every node to the guest. Repeatable
-    #[arg(short, long = "port", value_name = "LISTEN:TO", value_parser = input::port)]
-    ports: Vec<Value>,
+    /// Add a disk. A bare SIZE is GiB. The guest mounts it at PATH, and formats it if it is empty. FROM is an export, EXPORT@SNAPSHOT or image:IMAGE to fork. Repeatable
+    #[arg(long = "disk", value_name = "NAME[:SIZE][:/PATH][=FROM]", value_parser = input::disk)]
+    disks: Vec<(Value, Option<String>)>,
+    /// Forward a TCP or UDP port of every node to the guest. Repeatable
+    #[arg(short, long = "port", value_name = "LISTEN:TO[/udp]", value_parser = input::port)]
+    ports: Vec<(Value, bool)>,
     /// Add a label. Repeatable
     #[arg(short, long = "label", value_name = "KEY=VALUE", value_parser = input::label)]
     labels: Vec<(String, String)>,
@@ -64,6 +65,18 @@ pub(super) struct Settings {
     /// Set an environment variable of the entrypoint. Repeatable
     #[arg(short, long, value_name = "KEY=VALUE", value_parser = input::label)]
     env: Vec<(String, String)>,
+    /// Read such variables from lines of NAME=VALUE. Repeatable
+    #[arg(long, value_name = "FILE", value_parser = input::env_file)]
+    env_file: Vec<input::EnvFile>,
+    /// Run the entrypoint and `vm exec` as this user [default: that of the OCI image, or root]
+    #[arg(short, long, value_name = "USER[:GROUP]")]
+    user: Option<String>,
+    /// When the entrypoint starts again after it exits: always, on-failure or never. Otherwise the VM stops [default: on-failure]
+    #[arg(long, value_name = "POLICY", value_parser = input::restart_policy)]
+    restart_policy: Option<blixard_api::workload::RestartPolicy>,
+    /// Keep the ENTRYPOINT of an OCI image, and replace only its CMD with the command, as `docker run` does
+    #[arg(long, requires = "command")]
+    keep_entrypoint: bool,
     /// Set an environment variable to the value of a secret
     #[arg(long = "secret", value_name = "KEY=SECRET", value_parser = input::label)]
     secrets: Vec<(String, String)>,
@@ -114,20 +127,30 @@ impl Settings {
             .health_cmd
             .as_ref()
             .map(|it| json!({"command": ["sh", "-c", it]}));
+        let ports = |is_udp| {
+            Vec::from_iter(
+                self.ports
+                    .iter()
+                    .filter(|it| it.1 == is_udp)
+                    .map(|it| &it.0),
+            )
+        };
         let mut table = json!({
             "hypervisor": self.hypervisor,
             "flake": self.flake,
             "allow_host_paths": self.allow_host_paths,
             "shares": self.shares,
             "name": name,
-            "image": self.image.as_ref().map(ToString::to_string),
+            "image": self.image.as_ref().map(|it| it.0.to_string()),
             "cpus": self.cpus,
             "memory_mb": self.memory,
             "kernel": self.kernel,
             "initrd": self.initrd,
             "command_line": self.command_line,
-            "disks": self.disks,
-            "ports": self.ports,
+            "disks": Vec::from_iter(self.disks.iter().map(|it| &it.0)),
+            "mounts": self.mounts()?,
+            "ports": ports(false),
+            "udp_ports": ports(true),
             "idle": self.idle_after.map(|it| json!({"after_s": it})),
             "labels": BTreeMap::from_iter(self.labels.clone()),
             "place": {"apart": BTreeMap::from_iter(self.apart.clone())},
@@ -139,17 +162,38 @@ impl Settings {
             "secrets": BTreeMap::from_iter(self.secrets.clone()),
             "storage_class": self.storage_class,
             "failover": self.failover,
-            "env": BTreeMap::from_iter(self.env.clone()),
+            "env": input::variables(&self.env_file, &self.env),
             "health": self.health.clone().or(health_command),
             "firmware": self.firmware,
             "cpu_model": self.cpu_model,
-            "command": self.command,
         });
+        table[if self.keep_entrypoint {
+            "args"
+        } else {
+            "command"
+        }] = json!(self.command);
+        (table["user"], table["restart"]) = (json!(self.user), json!(self.restart_policy));
         if let Some(fields) = table.as_object_mut() {
             fields.retain(|_, it| is_given(it));
         }
         nix::expand_flake(&mut table, &Root::working_directory()).map_err(Failure::unusable)?;
         Ok(table)
+    }
+
+    fn mounts(&self) -> Result<BTreeMap<&str, &Value>, Failure> {
+        let mut mounts = BTreeMap::new();
+        for (disk, path) in self
+            .disks
+            .iter()
+            .filter_map(|(disk, path)| Some((disk, path.as_deref()?)))
+        {
+            if mounts.insert(path, &disk["name"]).is_some() {
+                return Err(Failure::unusable(format!(
+                    "two disks have the path {path}; give each its own"
+                )));
+            }
+        }
+        Ok(mounts)
     }
 
     pub(super) fn definition(&self, mut table: Value) -> Result<VmDefinition, Failure> {
@@ -158,6 +202,23 @@ impl Settings {
             table["idle"]["then"] = "sleep".into();
         }
         serde_json::from_value(table).map_err(|error| Failure::refused(error.to_string()))
+    }
+}
+
+/// The image, and the OCI source that it is imported from.
+fn image(text: &str) -> Result<(ImageRef, Option<String>), String> {
+    match blixard_manifest::image::import::name_for(text) {
+        Some(name) => Ok((
+            ImageRef {
+                name,
+                version: None,
+            },
+            Some(text.to_owned()),
+        )),
+        None => text
+            .parse()
+            .map(|it| (it, None))
+            .map_err(|error| format!("{error}; for an image in a registry, write oci://{text}")),
     }
 }
 

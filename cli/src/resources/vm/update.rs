@@ -12,8 +12,12 @@ use crate::wait::Wait;
 use crate::{Context, Ended, Failure, apply};
 
 /// The lists whose entries are changed one by one, each with the field that identifies an entry.
-const KEYED_LISTS: [(&str, &str); 3] =
-    [("disks", "name"), ("ports", "listen"), ("shares", "target")];
+const KEYED_LISTS: [(&str, &str); 4] = [
+    ("disks", "name"),
+    ("ports", "listen"),
+    ("udp_ports", "listen"),
+    ("shares", "target"),
+];
 
 #[derive(Debug, Args)]
 pub(crate) struct Update {

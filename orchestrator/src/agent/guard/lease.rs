@@ -59,6 +59,9 @@ pub(crate) struct Roster {
     placed: BTreeSet<Generation>,
     /// The exports that a failover would fence.
     disks: BTreeMap<Generation, Vec<ExportName>>,
+    /// The exports that were attached to a running VM, each with its generation and the newer one of the export.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    attached: Vec<(ExportName, Generation, Generation)>,
 }
 
 impl Roster {
@@ -74,6 +77,10 @@ impl Roster {
             .chain(state.waiting(None))
             .chain(state.failing_over())
         {
+            let attached = vm.guest.attached.iter();
+            roster
+                .attached
+                .extend(attached.map(|(disk, it)| (state.export(disk).into(), it.0, it.1)));
             let placements = [vm.placement, vm.moving.map(|it| it.to), vm.reclaimable()];
             for placement in placements.into_iter().flatten().filter(|it| it.node == me) {
                 let disks = vm.spec.disks.iter().map(|it| it.name.clone());
@@ -96,8 +103,21 @@ impl Roster {
         generation > self.newest || self.placed.contains(&generation)
     }
 
-    pub(super) fn disks(&self, generation: Generation) -> &[ExportName] {
-        self.disks.get(&generation).map_or(&[], Vec::as_slice)
+    /// Each with the generation that its root must have.
+    pub(super) fn disks(&self, generation: Generation) -> Vec<(ExportName, Generation)> {
+        let expected = |disk: &ExportName| {
+            let attached = self
+                .attached
+                .iter()
+                .find(|it| (&it.0, it.1) == (disk, generation));
+            (disk.clone(), attached.map_or(generation, |it| it.2))
+        };
+        self.disks
+            .get(&generation)
+            .into_iter()
+            .flatten()
+            .map(expected)
+            .collect()
     }
 }
 

@@ -6,8 +6,10 @@ use blixard_api::config::Accelerator;
 use blixard_api::model::{Name, VmSpec};
 use serde_json::json;
 
-use super::pages::{RAM_BLOCK, RAM_FILE};
+use super::hotplug::{BRIDGE, Disk};
+use super::pages::RAM_BLOCK;
 use super::{process, sandbox};
+use crate::hypervisor::pages::RAM_FILE;
 use crate::hypervisor::{Devices, Interface};
 use blixard_api::definition::{Firmware, Hardware};
 
@@ -140,7 +142,7 @@ impl Machine<'_> {
                 "-object",
                 format!(
                     "memory-backend-file,id={RAM_BLOCK},size={},mem-path={RAM_FILE},share=off,x-use-canonical-path-for-ramblock-id=off",
-                    image.header.ram_bytes
+                    image.bytes
                 ),
             );
             add("-machine", format!("memory-backend={RAM_BLOCK}"));
@@ -191,16 +193,25 @@ impl Machine<'_> {
             "-device",
             format!("virtio-net-pci,netdev=network,romfile={options}"),
         );
-        for (number, disk) in spec.disks.iter().enumerate() {
-            add("-blockdev", self.blockdev(number, &disk.name));
-            let serial = serial(spec, &disk.name);
-            // With `-kernel`, the kernel takes the first boot index.
-            let boot = match spec.kernel {
-                Some(_) => String::new(),
-                None => format!(",bootindex={number}"),
-            };
-            let device = format!("virtio-blk-pci,drive=disk{number},serial={serial}");
-            add("-device", format!("{device},write-cache=on{boot}"));
+        if self.devices.slots.is_some() {
+            add(
+                "-device",
+                format!(
+                    "pci-bridge,id={BRIDGE},chassis_nr=1,addr=0x1d.0,shpc=off,io-reserve=4K,mem-reserve=2M,pref64-reserve=2M"
+                ),
+            );
+        }
+        for disk in Disk::all(self.disks, spec, self.devices) {
+            add("-blockdev", disk.source(false).to_string());
+            add("-blockdev", disk.node(false).to_string());
+            let options = disk
+                .device()
+                .into_iter()
+                .map(|(key, value)| format!(",{key}={value}"));
+            add(
+                "-device",
+                format!("virtio-blk-pci{}", options.collect::<String>()),
+            );
         }
         // Add these last: guests name their network interface after its PCI slot.
         add("-chardev", format!("null,id={AWAKE}"));
@@ -226,9 +237,18 @@ impl Machine<'_> {
                 "-blockdev",
                 format!("driver=file,node-name=seed,filename={CLOUD_INIT},read-only=on"),
             );
+            // Linux names the disks of the root bus first, and this one must be last.
+            let slot = self
+                .devices
+                .slots
+                .as_ref()
+                .map(|_| format!(",bus={BRIDGE},addr=0x1f"));
             add(
                 "-device",
-                format!("virtio-blk-pci,drive=seed,serial={CLOUD_INIT}"),
+                format!(
+                    "virtio-blk-pci,drive=seed,serial={CLOUD_INIT}{}",
+                    slot.unwrap_or_default()
+                ),
             );
         }
     }
@@ -239,17 +259,9 @@ impl Machine<'_> {
         let ways = ways.map(|port| format!(",hostfwd=tcp:127.0.0.1:0-:{}", port.to));
         format!("user,id=network{}", ways.collect::<String>())
     }
-
-    /// Passes the guest's flushes and discards through to the export.
-    fn blockdev(&self, number: usize, disk: &Name) -> String {
-        let other = self.devices.blockdevs.get(disk).cloned();
-        let mut document =
-            other.unwrap_or_else(|| nbd_blockdev(self.disks, self.devices.export(disk)));
-        document["node-name"] = format!("disk{number}").into();
-        document.to_string()
-    }
 }
 
+/// Passes the guest's flushes and discards through to the export.
 pub(crate) fn nbd_blockdev(socket: &Path, export: &str) -> serde_json::Value {
     json!({
         "driver": "nbd",
@@ -304,7 +316,7 @@ pub(super) fn machine(version: (u32, u32)) -> String {
 
 /// The disk's serial (`/dev/disk/by-id`): its name, truncated to virtio's 20 characters. Names that collide within a
 /// VM, as a fork's disks do, get a hash suffix.
-fn serial(spec: &VmSpec, disk: &Name) -> String {
+pub(crate) fn serial(spec: &VmSpec, disk: &Name) -> String {
     let short = |name: &Name| name.local().chars().take(SERIAL_CHARS).collect::<String>();
     let alike = spec
         .disks

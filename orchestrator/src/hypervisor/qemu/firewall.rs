@@ -27,6 +27,7 @@ fn rules() -> String {
                 oifname != \"tailscale*\" meta l4proto {{ tcp, udp }} th dport 53 accept
                 ip daddr 100.100.100.100 meta l4proto {{ tcp, udp }} th dport 53 accept
                 tcp flags & (syn | ack) != syn accept
+                meta l4proto udp ct direction reply accept
                 ip daddr {{ 100.100.100.200, 127.0.0.0/8, 168.63.129.16, 169.254.0.0/16 }} meta l4proto tcp reject with tcp reset
                 ip daddr {{ 100.100.100.200, 127.0.0.0/8, 168.63.129.16, 169.254.0.0/16 }} reject
                 ip6 daddr {{ ::1, fe80::/10, fd00:ec2::254 }} reject

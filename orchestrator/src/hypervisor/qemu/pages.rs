@@ -1,16 +1,13 @@
-//! Maps a memory image into QEMU, and reads the pages that its guest has written.
+//! Finds a guest's RAM in QEMU, and keeps it unchanged while it is captured.
 
 #![expect(
     clippy::disallowed_types,
     reason = "a capture ends on the thread that writes it"
 )]
 
-use std::fs::{self, File};
 use std::io;
-use std::ops::Range;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Output};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 use blixard_api::client::Stream;
@@ -24,14 +21,13 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::UnixStream;
 
 use super::{LOOK_EVERY, Qemu, device_state, process, qmp};
+use crate::hypervisor::pages::{self, Region};
 use crate::hypervisor::{HypervisorError, VmInstance};
-use crate::memory::image::{INDEX_AT, SNAPSHOT_PREFIX};
-use crate::memory::{Capture, PAGE_BYTES, Paging, offset_of, pager};
+use crate::memory::Capture;
+use crate::memory::image::INDEX_AT;
 
 /// QEMU's name for the RAM of `-m`. A mapped image keeps it, so that the VM can migrate to an instance without one.
 pub(super) const RAM_BLOCK: &str = "pc.ram";
-/// In the instance's directory, until QEMU has opened it.
-pub(super) const RAM_FILE: &str = "memory";
 const FIRMWARE_END: u64 = 1 << 32;
 const BUFFER_BYTES: usize = 64 << 10;
 
@@ -39,40 +35,6 @@ const BUFFER_BYTES: usize = 64 << 10;
 static CAPTURES: Mutex<Vec<Weak<PathBuf>>> = Mutex::new(Vec::new());
 
 impl Qemu {
-    /// Provides [`RAM_FILE`], and a marker that has the name of the image's snapshot.
-    pub(super) async fn map_image(&self, image: &pager::Image, directory: &Path) -> io::Result<()> {
-        let (marker, file) = (
-            directory.join(image.header.snapshot()),
-            directory.join(RAM_FILE),
-        );
-        fs::write(&marker, "")?;
-        if pager::is_available() {
-            fs::create_dir_all(self.pagers())?;
-            match image.attach(&self.pagers(), &marker).await {
-                Ok(served) => return std::os::unix::fs::symlink(served, file),
-                Err(error) => {
-                    tracing::warn!(%error, "downloading the VM's whole memory before it resumes");
-                }
-            }
-        }
-        let image = image.clone();
-        tokio::task::spawn_blocking(move || image.download(&file)).await?
-    }
-
-    pub(super) fn find_paging(&self, vm: &VmInstance) -> io::Result<Paging> {
-        let directory = self.folder_of(vm);
-        let snapshot = mapped_snapshot(&directory)?;
-        let has_pager = snapshot
-            .as_ref()
-            .is_some_and(|it| self.pagers().join(it).exists());
-        if has_pager || pager::is_available() && open_of_process(&directory, "mem").is_ok() {
-            return Ok(snapshot.map_or(Paging::Anonymous, Paging::Mapped));
-        }
-        Ok(Paging::Stream(
-            "saving by pages needs root, CAP_SYS_PTRACE and /dev/fuse",
-        ))
-    }
-
     pub(super) async fn capture_pages(&self, vm: &VmInstance) -> Result<Capture, HypervisorError> {
         let (directory, key) = (
             self.folder_of(vm),
@@ -88,10 +50,8 @@ impl Qemu {
             block_bytes(&blocks, RAM_BLOCK)?,
             block_bytes(&blocks, device_state::FIRMWARE_BLOCK)?.min(INDEX_AT),
         );
-        let (memory, pagemap) = (
-            open_of_process(&directory, "mem")?,
-            open_of_process(&directory, "pagemap")?,
-        );
+        let pid = process::of(&directory)?.ok_or_else(|| io::Error::other("QEMU has exited"))?;
+        let memory = pages::open(pid, "mem")?;
         let mut firmware = vec![0; firmware_bytes.try_into().map_err(io::Error::other)?];
         memory.read_exact_at(
             &mut firmware,
@@ -99,21 +59,20 @@ impl Qemu {
         )?;
         let state = Box::pin(device_state::save(&directory, &firmware)).await?;
         let base = host_address(&directory, 0).await?;
-        let dirty = tokio::task::spawn_blocking(move || dirty_pages(&pagemap, base, ram_bytes));
-        Ok(Capture {
-            ram_bytes,
-            state,
-            dirty: dirty.await.map_err(io::Error::from)??,
-            working_set: mapped_snapshot(&directory)?
-                .map(|it| pager::working_set(&self.pagers(), &it))
-                .unwrap_or_default(),
-            read: Box::new(move |pages| {
-                let (_held, mut data) = (&key, vec![0; pages.len() * PAGE_BYTES as usize]);
-                memory
-                    .read_exact_at(&mut data, base + offset_of(pages.start))
-                    .map(|()| data)
-            }),
-        })
+        let regions = vec![Region {
+            address: base,
+            offset: 0,
+            bytes: ram_bytes,
+        }];
+        let mut capture = self
+            .capture_process(&directory, pid, regions, state)
+            .await?;
+        let read = capture.read;
+        capture.read = Box::new(move |pages| {
+            let _held = &key;
+            read(pages)
+        });
+        Ok(capture)
     }
 
     /// Delays the input of the agent's port during a capture. QEMU would write it to the RAM of the paused guest.
@@ -133,21 +92,12 @@ impl Qemu {
         });
         Box::new(tokio::io::join(output, theirs))
     }
-
-    fn pagers(&self) -> PathBuf {
-        self.machines.with_file_name("pagers")
-    }
 }
 
-/// Lets the pager exit, which ends any wait of a killed QEMU for a page.
-pub(super) fn unmap(directory: &Path) {
-    if let Ok(Some(marker)) = mapped_snapshot(directory) {
-        fs::remove_file(directory.join(marker)).ok();
-    }
-}
-
-/// QEMU asks for huge pages, and the kernel would then read 4 MiB of a mapped file at each fault.
-pub(super) fn run_without_huge_pages(command: &mut Command) -> io::Result<Output> {
+/// Wraps the start of QEMU. It asks for huge pages, and the kernel would then read 4 MiB of a mapped file at each fault.
+pub(super) fn without_huge_pages<T: Send>(
+    start: impl FnOnce() -> io::Result<T> + Send,
+) -> io::Result<T> {
     let filter = || -> Result<BpfProgram, seccompiler::BackendError> {
         let is_huge = SeccompCondition::new(
             2,
@@ -167,7 +117,7 @@ pub(super) fn run_without_huge_pages(command: &mut Command) -> io::Result<Output
     let run = || {
         seccompiler::apply_filter(&filter().map_err(io::Error::other)?)
             .map_err(io::Error::other)?;
-        command.output()
+        start()
     };
     // A filter stays with its thread.
     std::thread::scope(|scope| scope.spawn(run).join().expect("the thread does not panic"))
@@ -187,42 +137,6 @@ async fn wait_for_capture(key: &Path) {
     {
         tokio::time::sleep(LOOK_EVERY).await;
     }
-}
-
-fn mapped_snapshot(directory: &Path) -> io::Result<Option<String>> {
-    let entries = fs::read_dir(directory)?.collect::<io::Result<Vec<_>>>()?;
-    Ok(entries
-        .iter()
-        .flat_map(|it| it.file_name().into_string())
-        .find(|it| it.starts_with(SNAPSHOT_PREFIX)))
-}
-
-fn open_of_process(directory: &Path, file: &str) -> io::Result<File> {
-    let pid = process::of(directory)?.ok_or_else(|| io::Error::other("QEMU has exited"))?;
-    File::open(format!("/proc/{}/{file}", pid.as_raw_nonzero()))
-}
-
-/// A page of a private mapping was written if it is present or swapped (bits 63 and 62), and not a file's (bit 61).
-fn dirty_pages(pagemap: &File, base: u64, bytes: u64) -> io::Result<Vec<Range<u32>>> {
-    let count = u32::try_from(bytes / offset_of(1)).map_err(io::Error::other)?;
-    let (mut runs, mut entries) = (Vec::<Range<u32>>::new(), vec![[0; 8]; BUFFER_BYTES / 8]);
-    for first in (0..count).step_by(entries.len()) {
-        entries.truncate((count - first) as usize);
-        pagemap.read_exact_at(
-            entries.as_flattened_mut(),
-            (base / offset_of(1) + u64::from(first)) * 8,
-        )?;
-        for (page, _) in (first..)
-            .zip(&entries)
-            .filter(|it| matches!(u64::from_le_bytes(*it.1) >> 61, 0b100 | 0b010))
-        {
-            match runs.last_mut().filter(|it| it.end == page) {
-                Some(run) => run.end += 1,
-                None => runs.push(page..page + 1),
-            }
-        }
-    }
-    Ok(runs)
 }
 
 async fn monitor(directory: &Path, command: &str) -> Result<String, HypervisorError> {

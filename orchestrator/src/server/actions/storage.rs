@@ -11,7 +11,7 @@ use blixard_api::resources::Snapshot;
 use blixard_api::storage::{
     Backing, CephConnection, MirrorAction, MirrorStatus, Peering, PoolSpec, StorageStatus,
 };
-use blixard_api::volume::{SnapshotAction, VolumeUpdate};
+use blixard_api::volume::{SnapshotAction, VolumePatch};
 
 use crate::server::Reply;
 use crate::server::gateway::Key;
@@ -26,7 +26,7 @@ const VOLUME: Scope = Object(Kind::Volume);
 #[rustfmt::skip]
 pub(super) fn operations() -> Vec<Operation> {
     vec![
-        op("PATCH /v1/volumes/{name}", Operator, VOLUME, "Attach, detach or grow a volume", update).takes(of::<VolumeUpdate>),
+        op("PATCH /v1/volumes/{name}", Operator, VOLUME, "Attach, detach or grow a volume", update).takes(of::<VolumePatch>),
         op("GET /v1/volumes/{name}/snapshots", Viewer, VOLUME, "List a volume's snapshots", list_snapshots).lists::<Snapshot>(),
         op("POST /v1/volumes/{name}/snapshots", Operator, VOLUME, "Create, delete or restore a snapshot", change_snapshots).takes(of::<SnapshotAction>).returns(list::<Snapshot>),
         op("POST /v1/volumes/{name}/move", Operator, VOLUME, "Change the class or pool", move_volume).takes(of::<Backing>),
@@ -48,7 +48,7 @@ async fn update(
     caller: Extension<Caller>,
     Extension(Key(key)): Extension<Key>,
     options: Query<Options>,
-    Json(mut body): Json<VolumeUpdate>,
+    Json(mut body): Json<VolumePatch>,
 ) -> Reply<Done> {
     if let Some(vm) = &mut body.attach_to {
         let owner = node

@@ -1,18 +1,24 @@
 //! Rewrites the headers of proxied messages. Pure.
 
+use std::net::IpAddr;
+
 use hyper::header::{
-    CONNECTION, CONTENT_LENGTH, COOKIE, FORWARDED, HOST, HeaderName, HeaderValue,
+    CONNECTION, CONTENT_LENGTH, CONTENT_TYPE, COOKIE, FORWARDED, HOST, HeaderName, HeaderValue,
     PROXY_AUTHORIZATION, TE, TRANSFER_ENCODING, UPGRADE,
 };
-use hyper::http::uri::Authority;
+use hyper::http::uri::{Authority, Scheme};
 use hyper::{HeaderMap, Method, Request, Version};
+use ipnet::IpNet;
 
 use crate::service::ApiError;
+
+const X_FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
+const X_REAL_IP: HeaderName = HeaderName::from_static("x-real-ip");
 
 /// Turns a client's request into an HTTP/1.1 request to a guest, and returns the host that it names.
 pub(super) fn for_guest<B: hyper::body::Body>(
     request: &mut Request<B>,
-    client: &HeaderValue,
+    client: (IpAddr, &[IpNet]),
     scheme: &'static str,
 ) -> Result<Authority, ApiError> {
     let authority = match (request.uri().authority(), request.headers().get(HOST)) {
@@ -70,23 +76,89 @@ pub(super) fn for_guest<B: hyper::body::Body>(
             HeaderValue::from_bytes(&cookies.join(&b"; "[..])).map_err(ApiError::invalid)?,
         );
     }
-    // These replace whatever the client claims.
-    headers.remove(FORWARDED);
-    headers.remove("x-real-ip");
-    headers.insert(
-        const { HeaderName::from_static("x-forwarded-for") },
-        client.clone(),
-    );
-    headers.insert(
-        const { HeaderName::from_static("x-forwarded-proto") },
-        HeaderValue::from_static(scheme),
-    );
-    headers.insert(
-        const { HeaderName::from_static("x-forwarded-host") },
-        host.clone(),
-    );
+    set_forwarded(headers, client, scheme, &host);
     headers.insert(HOST, host);
     Ok(authority)
+}
+
+/// Only a trusted proxy can tell where a request came from. `X-Real-IP` is then the nearest address that is not one.
+fn set_forwarded(
+    headers: &mut HeaderMap,
+    (client, proxies): (IpAddr, &[IpNet]),
+    scheme: &'static str,
+    host: &HeaderValue,
+) {
+    let is_trusted = |address: &IpAddr| proxies.iter().any(|it| it.contains(address));
+    let text =
+        |address: &IpAddr| HeaderValue::try_from(address.to_string()).expect("an address is ASCII");
+    headers.remove(X_REAL_IP);
+    if is_trusted(&client) {
+        let earlier = Vec::from_iter(
+            headers
+                .get_all(X_FORWARDED_FOR)
+                .iter()
+                .filter_map(|it| it.to_str().ok())
+                .map(str::to_owned),
+        );
+        let chain = [earlier, vec![client.to_string()]].concat().join(", ");
+        let hops = Vec::from_iter(
+            chain
+                .rsplit(',')
+                .map_while(|it| it.trim().parse::<IpAddr>().ok()),
+        );
+        headers.insert(
+            X_REAL_IP,
+            text(
+                hops.iter()
+                    .find(|it| !is_trusted(it))
+                    .or(hops.last())
+                    .unwrap_or(&client),
+            ),
+        );
+        headers.insert(
+            X_FORWARDED_FOR,
+            chain.try_into().expect("it is made of header values"),
+        );
+    } else {
+        // Some servers treat `_` as `-`.
+        let is_claim = |name: &&HeaderName| {
+            *name == FORWARDED
+                || name.as_str().starts_with('x')
+                    && name.as_str().replace('_', "-").starts_with("x-forwarded-")
+        };
+        for name in Vec::from_iter(headers.keys().filter(is_claim).cloned()) {
+            headers.remove(name);
+        }
+        headers.insert(X_FORWARDED_FOR, text(&client));
+    }
+    headers
+        .entry(const { HeaderName::from_static("x-forwarded-proto") })
+        .or_insert(HeaderValue::from_static(scheme));
+    headers
+        .entry(const { HeaderName::from_static("x-forwarded-host") })
+        .or_insert_with(|| host.clone());
+}
+
+/// gRPC-Web is plain HTTP.
+pub(super) fn is_grpc<B>(request: &Request<B>) -> bool {
+    let subtype = request
+        .headers()
+        .get(CONTENT_TYPE)
+        .and_then(|it| it.as_bytes().strip_prefix(b"application/grpc"));
+    request.version() == Version::HTTP_2 && matches!(subtype, Some([] | [b'+' | b';', ..]))
+}
+
+/// Turns the result of [`for_guest`] into an HTTP/2 request.
+pub(super) fn for_grpc<B>(request: &mut Request<B>, authority: Authority) -> Result<(), ApiError> {
+    let mut uri = request.uri().clone().into_parts();
+    (uri.scheme, uri.authority) = (Some(Scheme::HTTP), Some(authority));
+    *request.uri_mut() = uri.try_into().map_err(ApiError::invalid)?;
+    *request.version_mut() = Version::HTTP_2;
+    let headers = request.headers_mut();
+    headers.remove(HOST);
+    headers.remove(TRANSFER_ENCODING);
+    headers.insert(TE, HeaderValue::from_static("trailers"));
+    Ok(())
 }
 
 /// A guest that resolves such a segment would serve a path that no route allows.
@@ -142,6 +214,32 @@ mod tests {
     }
 
     #[test]
+    fn a_trusted_proxy_names_the_client_but_the_client_cannot() {
+        let request = Request::get("/")
+            .header("x-forwarded-for", "198.51.100.1, 203.0.113.7")
+            .header("x-forwarded-for", "192.0.2.10");
+        let mut request = request
+            .header("x-forwarded-proto", "https")
+            .header("x-real-ip", "198.51.100.1")
+            .body(String::new())
+            .unwrap();
+        for_guest(
+            &mut request,
+            ([192, 0, 2, 9].into(), &["192.0.2.8/29".parse().unwrap()]),
+            "http",
+        )
+        .unwrap();
+        assert_eq!(
+            ["x-forwarded-for", "x-real-ip", "x-forwarded-proto"].map(|it| &request.headers()[it]),
+            [
+                "198.51.100.1, 203.0.113.7, 192.0.2.10, 192.0.2.9",
+                "203.0.113.7",
+                "https"
+            ]
+        );
+    }
+
+    #[test]
     fn a_client_cannot_forge_or_remove_the_forwarding_headers() {
         let mut request = Request::get("https://a.example:8443/x?y")
             .header("host", "b.example")
@@ -149,13 +247,15 @@ mod tests {
             .header("upgrade", "h2c")
             .header("private", "1")
             .header("x-forwarded-for", "192.0.2.9")
+            .header("x-forwarded-port", "1")
+            .header("x_forwarded_for", "192.0.2.9")
             .header("cookie", "a=1")
             .header("cookie", "b=2")
             .body(String::new())
             .unwrap();
         let authority = for_guest(
             &mut request,
-            &HeaderValue::from_static("192.0.2.1"),
+            ([192, 0, 2, 1].into(), &["192.0.2.8/29".parse().unwrap()]),
             "https",
         )
         .unwrap();

@@ -14,8 +14,9 @@ use bytes::Bytes;
 use http_body_util::{Either, Empty};
 use hyper::body::{Body as _, Incoming};
 use hyper::client::conn::http1::{SendRequest, handshake};
-use hyper::{Request, Response, StatusCode};
-use hyper_util::rt::TokioIo;
+use hyper::client::conn::http2;
+use hyper::{Request, Response, StatusCode, Version};
+use hyper_util::rt::{TokioExecutor, TokioIo};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::service::{ApiError, Balancer, Endpoint, Node};
@@ -39,6 +40,8 @@ struct Pool {
     balancers: BTreeMap<Name, Arc<Balancer>>,
     /// Oldest first. A connection is here from its response's headers on, and is ready once the body has ended.
     connections: BTreeMap<Endpoint, VecDeque<(Sender, Instant)>>,
+    /// Calls share a connection only while it is new, so that long streams cannot use up the server's limit.
+    grpc: BTreeMap<Endpoint, (http2::SendRequest<Incoming>, Instant)>,
 }
 
 impl Upstreams {
@@ -48,6 +51,7 @@ impl Upstreams {
         let expire = async move {
             loop {
                 sleep(IDLE_MAX / 2).await;
+                lock(&shared).grpc.retain(|_, it| it.1.elapsed() < IDLE_MAX);
                 lock(&shared).connections.retain(|_, open| {
                     open.retain(|(_, since)| since.elapsed() < IDLE_MAX);
                     !open.is_empty()
@@ -68,6 +72,18 @@ impl Upstreams {
         request: Request<Incoming>,
     ) -> Result<Response<Incoming>, ApiError> {
         let balancer = self.balancer(node, service);
+        if request.version() == Version::HTTP_2 {
+            let mut sender = balancer
+                .connect(&node.cluster, |it| self.grpc_connection(node, it))
+                .await?;
+            // A stream's headers may come at any time, and the client has its own deadline.
+            return sender.send_request(request).await.map_err(|error| {
+                ApiError::new(
+                    StatusCode::BAD_GATEWAY,
+                    format!("service `{service}` does not respond to gRPC without TLS: {error}"),
+                )
+            });
+        }
         let (parts, body) = request.into_parts();
         let copy = (parts.method.is_safe() && body.is_end_stream()).then(|| parts.clone());
         let mut next = Some(Request::from_parts(parts, Either::Left(body)));
@@ -119,6 +135,26 @@ impl Upstreams {
             balancers.insert(service.clone(), Arc::new(Balancer::new(service.clone())));
         }
         Arc::clone(&balancers[service])
+    }
+
+    async fn grpc_connection(
+        &self,
+        node: &Node,
+        endpoint: Endpoint,
+    ) -> Result<http2::SendRequest<Incoming>, String> {
+        let pooled = lock(&self.pool).grpc.get(&endpoint).map(|it| it.0.clone());
+        if let Some(sender) = pooled.filter(|it| !it.is_closed()) {
+            return Ok(sender);
+        }
+        let stream = TokioIo::new(Box::pin(node.connect_endpoint(&endpoint)).await?);
+        let (sender, connection) = Box::pin(http2::handshake(TokioExecutor::new(), stream))
+            .await
+            .map_err(|error| error.to_string())?;
+        tokio::spawn(connection);
+        lock(&self.pool)
+            .grpc
+            .insert(endpoint, (sender.clone(), Instant::now()));
+        Ok(sender)
     }
 
     async fn connection(

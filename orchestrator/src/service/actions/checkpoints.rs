@@ -271,13 +271,13 @@ impl Node {
         id: String,
     ) -> Result<Done> {
         let checkpoint = Box::pin(self.find_checkpoint(key, name)).await?;
-        let mut vm = Box::new(checkpoint.vm.clone());
-        (vm.spec, vm.settings.hostname) = (
-            vm.spec
+        let mut vm = Box::new(
+            checkpoint
+                .vm
                 .fork(&request.name, Some(name))
                 .map_err(ApiError::invalid)?,
-            None,
         );
+        vm.settings.hostname = None;
         self.read(|state| state.may_create(&vm)).await??;
         let memory = DiskSpec {
             name: request.name.of_memory(),
@@ -395,7 +395,7 @@ impl Node {
     }
 
     /// Returns the generation, if the VM still runs on this node and is meant to stay.
-    async fn check_undisturbed(&self, vm: &Vm) -> Result<Generation> {
+    pub(super) async fn check_undisturbed(&self, vm: &Vm) -> Result<Generation> {
         let generation = self.read(|state| {
             state.nodes.get(&self.cluster.me).filter(|it| !it.is_lost)?;
             let now = state.vms.get(&vm.spec.name).filter(|it| {

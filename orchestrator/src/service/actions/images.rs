@@ -125,7 +125,8 @@ impl Node {
                 "its SHA-256 is {found}, not {expected}; download it again"
             )));
         }
-        spawn_blocking(move || upload.inspect_disk()).await?
+        let directory = self.images_dir.clone();
+        spawn_blocking(move || upload.inspect_disk(&directory)).await?
     }
 
     async fn store(

@@ -238,14 +238,10 @@ impl<H: Hypervisor, S: Storage> Node<H, S> {
                 .await;
             return forked.map_err(|error| forwarding_error(error, "blixard vm list"));
         }
-        let spec = vm
-            .spec
+        let mut fork = vm
+            .definition()
             .fork(&request.name, request.snapshot.as_deref())
             .map_err(ApiError::invalid)?;
-        let mut fork = VmDefinition {
-            spec,
-            ..vm.definition()
-        };
         fork.settings.hostname = None;
         self.read(|state| state.may_create(&fork)).await??;
         let request_id = request.request_id.map_or_else(random_token, Ok)?;

@@ -198,6 +198,10 @@ impl<H: Hypervisor, S> Node<H, S> {
             .known()
             .look(|state| admission::check_platform(state, spec, settings))
             .map_err(ApiError::conflict)?;
+        self.cluster
+            .known()
+            .look(|state| admission::check_init(state, spec, settings))
+            .map_err(ApiError::conflict)?;
         if let Some(why) = self.hypervisor.capabilities().refuse(spec) {
             return Err(ApiError::invalid(why));
         }
@@ -211,6 +215,17 @@ impl<H: Hypervisor, S> Node<H, S> {
                 "{} is a relative path; give the kernel and initrd as absolute paths on the nodes",
                 path.display()
             )));
+        }
+        for port in settings.udp_ports.iter().map(|it| it.listen) {
+            let is_new = self
+                .cluster
+                .known()
+                .look(|state| !state.udp_ports().contains_key(&port));
+            let bind = || std::net::UdpSocket::bind((self.ports_on, port.get())).map(drop);
+            if is_new && bind().is_err() {
+                tokio::time::sleep(PORT_RELEASE_WAIT_MAX).await;
+                bind().map_err(|error| ApiError::conflict(format!("cannot listen on UDP port {port} for VM `{}`: {error}; free the port or choose another", spec.name)))?;
+            }
         }
         self.check_ports_free(
             spec.ports.iter().map(|it| it.listen).collect(),

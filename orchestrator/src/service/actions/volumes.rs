@@ -3,15 +3,17 @@
 //! Most operations hold a lock in the cluster state, so the caller must not cancel them.
 
 use blixard_api::client::Client;
+use blixard_api::definition::VmDefinition;
 use blixard_api::image::Part;
 use blixard_api::model::{DiskSpec, Generation, Name};
 use blixard_api::requests::{Options, Restart};
 use blixard_api::resources::Snapshot;
 use blixard_api::storage::{Backing, VolumeSpec};
-use blixard_api::volume::{SnapshotAction, VolumeStatus, VolumeUpdate};
+use blixard_api::volume::{SnapshotAction, VolumePatch, VolumeStatus};
 use futures_util::future::OptionFuture;
 use serde_json::json;
 
+use crate::agent::hotplug;
 use crate::service::{ApiError, Node, Result, random_token};
 use crate::state::{
     Access, ArchiveChange, Change, Command, Done, Kind, Refused, ResourceError, State, UsageChange,
@@ -53,15 +55,9 @@ impl Node {
                     return Ok(kept);
                 }
             }
-            return Box::pin(self.update_volume(
-                &spec.name,
-                VolumeUpdate {
-                    size_gb: Some(spec.size_gb),
-                    ..VolumeUpdate::default()
-                },
-                options,
-            ))
-            .await;
+            let mut growth = VolumePatch::default();
+            growth.size_gb = Some(spec.size_gb);
+            return Box::pin(self.update_volume(&spec.name, growth, options)).await;
         }
         Box::pin(self.create_new_volume(request, backing, options)).await
     }
@@ -135,7 +131,7 @@ impl Node {
     pub(crate) async fn update_volume(
         &self,
         name: &Name,
-        update: VolumeUpdate,
+        update: VolumePatch,
         options: &Options,
     ) -> Result<Done> {
         if let Some(done) = self.earlier_result(options.request_id.as_deref()).await? {
@@ -147,8 +143,11 @@ impl Node {
         )
         .map_err(ApiError::invalid)?;
         check_growth(&volume, disk.size_gb)?;
+        if update.mount.is_some() && update.attach_to.is_none() {
+            return Err(ApiError::invalid("`mount` needs `attach_to`"));
+        }
         self.read(|state| state.check_volume_quota(&disk)).await??;
-        let vm = match (volume.vm, update.attach_to) {
+        let vm = match (volume.vm.clone(), update.attach_to.clone()) {
             (Some(vm), Some(other)) if vm != other => {
                 return Err(ResourceError::Attached(name.clone(), vm).into());
             }
@@ -166,26 +165,14 @@ impl Node {
                 return self.locked(name, Access::Detached, options, grow).await;
             }
         };
-        let mut next = Box::new(vm.definition());
-        match next.spec.disks.iter().position(|it| it.name == *name) {
-            Some(0) if update.detach && next.spec.kernel.is_none() => {
-                return Err(ApiError::conflict(format!(
-                    "VM `{0}` boots from volume `{name}`; to keep only the volume, run `blixard vm delete {0} --keep-disks`",
-                    vm.spec.name
-                )));
-            }
-            Some(index) if update.detach => drop(next.spec.disks.remove(index)),
-            Some(_) if disk.size_gb == volume.size_gb => {}
-            Some(index) => next.spec.disks[index].size_gb = disk.size_gb,
-            None => next.spec.disks.push(disk),
-        }
-        next.spec.check().map_err(ApiError::invalid)?;
+        let next = Box::new(with_volume(&vm, &volume, disk, &update)?);
         match (
-            vm.spec != next.spec && (vm.placement.is_some() || vm.memory.is_some()),
+            vm.definition() != *next && (vm.placement.is_some() || vm.memory.is_some()),
             update.restart,
         ) {
             (true, _) if vm.restarts => Err(Refused::Stale(vm.spec.name).into()),
             (true, true) => {
+                let options = &replacing_settings(options);
                 Box::pin(self.restart(
                     vm.spec.name,
                     Restart {
@@ -196,11 +183,22 @@ impl Node {
                 ))
                 .await
             }
-            (true, false) => Err(ApiError::conflict(format!(
-                "VM `{}` has to reboot for this change; stop it first, or add --restart",
-                vm.spec.name
-            ))),
-            (false, _) => Box::pin(self.update_vm(&vm.spec.name, *next, options)).await,
+            (true, false) => {
+                Box::pin(self.change_live_disk(&vm, *next, (name, &update), options)).await
+            }
+            // An earlier attempt may have changed only the cluster state.
+            (false, false)
+                if self
+                    .cluster
+                    .known()
+                    .look(|state| hotplug::obstacle(state, &vm, &next, name).is_none()) =>
+            {
+                Box::pin(self.change_live_disk(&vm, *next, (name, &update), options)).await
+            }
+            (false, _) => {
+                let options = &replacing_settings(options);
+                Box::pin(self.update_vm(&vm.spec.name, *next, options)).await
+            }
         }
     }
 
@@ -421,6 +419,53 @@ impl Node {
         };
         outcome.and(self.propose_release(id, Command::Volume(unlock)).await)
     }
+}
+
+/// The last mount may be the VM's only setting.
+fn replacing_settings(options: &Options) -> Options {
+    Options {
+        request_id: options.request_id.clone(),
+        replace_settings: true,
+        ..*options
+    }
+}
+
+/// The VM's definition after the update.
+fn with_volume(
+    vm: &Vm,
+    volume: &VolumeStatus,
+    disk: DiskSpec,
+    update: &VolumePatch,
+) -> Result<VmDefinition> {
+    let (mut next, name) = (vm.definition(), &volume.name);
+    match next.spec.disks.iter().position(|it| it.name == *name) {
+        Some(0) if update.detach && next.spec.kernel.is_none() => {
+            return Err(ApiError::conflict(format!(
+                "VM `{0}` boots from volume `{name}`; to keep only the volume, run `blixard vm delete {0} --keep-disks`",
+                vm.spec.name
+            )));
+        }
+        Some(index) if update.detach => {
+            next.spec.disks.remove(index);
+            next.settings.mounts.retain(|_, it| it != name);
+        }
+        Some(_) if disk.size_gb == volume.size_gb => {}
+        Some(index) => next.spec.disks[index].size_gb = disk.size_gb,
+        None => next.spec.disks.push(disk),
+    }
+    if let Some(path) = &update.mount
+        && let Some(other) = next
+            .settings
+            .mounts
+            .insert(path.clone(), name.clone())
+            .filter(|it| it != name)
+    {
+        return Err(ApiError::conflict(format!(
+            "volume `{other}` is mounted at {path}; detach it first, or choose another path"
+        )));
+    }
+    next.check().map_err(ApiError::invalid)?;
+    Ok(next)
 }
 
 pub(crate) fn check_growth(volume: &VolumeStatus, size_gb: f64) -> Result<()> {

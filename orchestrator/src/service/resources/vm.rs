@@ -23,7 +23,7 @@ impl Rules for kinds::Vm {
     ];
 
     fn statuses(state: &State, key: &Name) -> Vec<Self::Status> {
-        Vec::from_iter(state.vms.get(key).map(|it| views::vm(state, it).into()))
+        Vec::from_iter(state.vms.get(key).map(|it| views::with_workload(state, it)))
     }
 
     async fn observe(node: &Node, page: &mut [(Name, Self::Status)]) {
@@ -58,10 +58,12 @@ impl Rules for kinds::Vm {
     }
 
     fn references(spec: &mut Self::Spec, visit: Visit<'_>) {
+        let written = spec.spec.clone();
         spec.spec
             .disks
             .iter_mut()
             .for_each(|it| visit(Link::Defines, Kind::Volume, &mut it.name));
+        spec.follow_renamed_disks(&written);
         visit_uses(spec, visit);
     }
 
@@ -93,14 +95,20 @@ impl Rules for kinds::Vm {
     }
 
     fn confine(state: &State, spec: &Self::Spec) -> Result<()> {
-        let held = state
-            .vms
-            .get(&spec.spec.name)
-            .map_or(&[][..], |it| &it.spec.ports);
-        let ports = spec.spec.ports.iter().map(|it| it.listen);
-        ports
-            .filter(|port| held.iter().all(|it| it.listen != *port))
-            .try_for_each(confine_port)
+        let old = state.vms.get(&spec.spec.name);
+        let lists = [
+            (&spec.spec.ports, old.map(|it| &it.spec.ports)),
+            (
+                &spec.settings.udp_ports,
+                old.map(|it| &it.guest.settings.udp_ports),
+            ),
+        ];
+        lists.into_iter().try_for_each(|(wanted, held)| {
+            let ports = wanted.iter().map(|it| it.listen);
+            ports
+                .filter(|port| held.into_iter().flatten().all(|it| it.listen != *port))
+                .try_for_each(confine_port)
+        })
     }
 
     fn footprint(state: &State, spec: &Self::Spec) -> Footprint {

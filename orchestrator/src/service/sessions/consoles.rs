@@ -13,6 +13,8 @@ use crate::service::{ApiError, Node, Result};
 use crate::state::{Phase, Refused, Vm, Wanted};
 
 const LOG_BYTES_MAX: u64 = 1 << 20;
+/// The agent also reaches servers on the guest's loopback address, but needs two threads for each connection.
+const AGENT_CONNECTIONS_PREFERRED: usize = 16;
 const AGENT_WAIT_MAX: std::time::Duration = std::time::Duration::from_secs(1);
 
 impl<H: Hypervisor, S> Node<H, S> {
@@ -135,16 +137,16 @@ impl<H: Hypervisor, S> Node<H, S> {
         port: NonZeroU16,
     ) -> std::io::Result<Stream> {
         let found = self.cluster.known().look(|state| {
-            state.vms.get(name).map(|vm| {
-                (
-                    vm.guest.address,
-                    vm.spec.ports.iter().any(|it| it.to == port)
-                        && !vm.guest.settings.uses_runner_driver(),
-                )
-            })
+            let vm = state.vms.get(name)?;
+            let has_forwards = !vm.guest.settings.uses_runner_driver();
+            Some((
+                vm.guest.address,
+                has_forwards,
+                vm.spec.ports.iter().any(|it| it.to == port),
+            ))
         });
         match found.ok_or(std::io::ErrorKind::NotFound)? {
-            (Some(address), _) => {
+            (Some(address), ..) => {
                 let connected = self
                     .overlay
                     .connect(
@@ -154,10 +156,16 @@ impl<H: Hypervisor, S> Node<H, S> {
                     .await;
                 Ok(Box::new(connected.ok_or(std::io::ErrorKind::NetworkDown)??))
             }
-            (None, true) => self.hypervisor.connect_port(name, generation, port).await,
-            (None, false) => {
+            (None, true, true) => self.hypervisor.connect_port(name, generation, port).await,
+            (None, has_forwards, _) => {
                 let link = self.guests.link(name, generation, AGENT_WAIT_MAX).await;
                 let link = link.ok_or_else(|| std::io::Error::other("the VM has no running guest agent; publish the port, or put the VM on a named network"))?;
+                if has_forwards
+                    && link.connections() >= AGENT_CONNECTIONS_PREFERRED
+                    && let Ok(stream) = self.hypervisor.forward_port(name, generation, port).await
+                {
+                    return Ok(stream);
+                }
                 Ok(link
                     .open(Request::Connect { port: port.get() })
                     .await?

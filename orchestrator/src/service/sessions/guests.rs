@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use blixard_api::client::Stream;
 use blixard_api::guest;
+use blixard_api::image::Part;
 use blixard_api::model::{Generation, Name, NodeId};
 use blixard_api::requests::Options;
 use blixard_guest::protocol::{DATA_BYTES_MAX, Message, Request};
@@ -12,7 +13,7 @@ use hyper::StatusCode;
 use tokio::io::{BufReader, DuplexStream};
 use tokio::time::timeout;
 
-use crate::guest::{Link, Session};
+use crate::guest::{Link, Session, as_root};
 use crate::hypervisor::Hypervisor;
 use crate::service::{ApiError, Endpoint, Node, Result};
 use crate::state::{Command, Phase, Vm, Wanted};
@@ -23,6 +24,10 @@ const AGENT_WAIT_MAX: Duration = Duration::from_secs(2);
 /// For an agent that is reconnecting, just after a resume or migration.
 const RECONNECT_WAIT_MAX: Duration = Duration::from_millis(200);
 const RESPONSE_WAIT_MAX: Duration = Duration::from_secs(10);
+const CONSOLE_BYTES_MAX: u64 = 1024;
+const SSH_PORT: u16 = 22;
+/// Only the `base` image and OCI images have this BusyBox. Their workload gets 20 s to start a server of another name.
+const LACKS_SSH_SERVER: &str = r#"read -r uptime _ </proc/uptime; [ "${uptime%.*}" -ge 20 ] && ! command -v sshd && ! command -v dropbear"#;
 
 impl<H: Hypervisor, S> Node<H, S> {
     /// Returns a stream that carries the frames of one session. The client sends `Message::Open` first.
@@ -40,11 +45,12 @@ impl<H: Hypervisor, S> Node<H, S> {
                 "VM `{name}` booted under an older version and has no agent port; upgrade all nodes, then run `blixard vm restart {name}`"
             )));
         }
-        let link = self
-            .guests
-            .link(name, generation, AGENT_WAIT_MAX)
-            .await
-            .ok_or_else(|| too_early("the guest agent is not running"))?;
+        let Some(link) = self.guests.link(name, generation, AGENT_WAIT_MAX).await else {
+            return Err(too_early(&format!(
+                "the guest agent is not running; {}",
+                self.explain_missing_agent(&vm).await
+            )));
+        };
         let (ours, theirs) = tokio::io::duplex(DATA_BYTES_MAX);
         tokio::spawn(serve_client(link, ours));
         Ok(Box::new(theirs))
@@ -53,15 +59,91 @@ impl<H: Hypervisor, S> Node<H, S> {
     /// Connects to any TCP port of a guest.
     pub(crate) async fn open_port(&self, name: &Name, port: NonZeroU16) -> Result<Stream> {
         let (vm, at) = self.wake_for_client(name).await?;
+        // A user must be able to log in to a VM that fails its check.
+        if vm.holds_connections(crate::clock::now_ms()) && port.get() != SSH_PORT {
+            return Err(too_early("its health check has not passed yet"));
+        }
         let endpoint = Endpoint {
             vm: name.clone(),
             port,
             at,
             address: vm.guest.address,
         };
-        self.connect_endpoint(&endpoint)
+        match self.connect_endpoint(&endpoint).await {
+            Ok(stream) => Ok(stream),
+            Err(_) if port.get() == SSH_PORT && Box::pin(self.lacks_ssh_server(name)).await => {
+                Err(ApiError::conflict(format!(
+                    "the image of VM `{name}` has no SSH server; use `blixard vm exec {name}` instead"
+                )))
+            }
+            Err(why) if port.get() == SSH_PORT => Err(too_early(&format!(
+                "cannot connect to port {port}: {why}; the guest must run an SSH server"
+            ))),
+            Err(why) => Err(too_early(&format!("cannot connect to port {port}: {why}"))),
+        }
+    }
+
+    async fn lacks_ssh_server(&self, name: &Name) -> bool {
+        let probe = async {
+            let mut agent = BufReader::new(self.open_agent(name, &Options::default()).await.ok()?);
+            guest::write(
+                &mut agent,
+                Message::Open(as_root([
+                    "/run/blixard/busybox",
+                    "sh",
+                    "-c",
+                    LACKS_SSH_SERVER,
+                ])),
+            )
             .await
-            .map_err(|why| too_early(&format!("cannot connect to port {port}: {why}")))
+            .ok()?;
+            loop {
+                match guest::read(&mut agent).await.ok()?.message {
+                    Message::Exit(code) => return Some(code),
+                    Message::Failed(_) => return None,
+                    _ => {}
+                }
+            }
+        };
+        matches!(timeout(RESPONSE_WAIT_MAX, probe).await, Ok(Some(0)))
+    }
+
+    async fn explain_missing_agent(&self, vm: &Vm) -> String {
+        let image = self.cluster.known().look(|state| {
+            state
+                .image(vm.images.get(&vm.spec.disks.first()?.name)?)
+                .cloned()
+        });
+        let need = match image {
+            Some(image)
+                if image.parts.contains_key(&Part::Kernel)
+                    && image.command_line.starts_with("quiet") =>
+            {
+                "its image starts one during the boot"
+            }
+            _ if vm.guest.settings.runner.is_some() => "its flake needs Blixard's guest module",
+            _ if vm
+                .guest
+                .hardware
+                .as_ref()
+                .is_some_and(|it| it.has_cloud_init_drive) =>
+            {
+                "cloud-init installs it, so the guest needs cloud-init with the NoCloud source, or else must run `blixard-guest` itself"
+            }
+            _ => "a VM without an image must run `blixard-guest` itself",
+        };
+        let console = self
+            .hypervisor
+            .console_tail(&vm.spec.name, CONSOLE_BYTES_MAX)
+            .await;
+        match String::from_utf8_lossy(&console)
+            .lines()
+            .map(|it| guest::printable(it.trim()))
+            .rfind(|it| !it.is_empty())
+        {
+            Some(line) => format!("{need} (last console line: {line})"),
+            None => format!("{need} (its console is empty)"),
+        }
     }
 
     async fn wake_for_client(&self, name: &Name) -> Result<(Box<Vm>, (NodeId, Generation))> {

@@ -103,7 +103,12 @@ impl State {
         let mut vm = Box::new(saved.definition.clone());
         if vm.spec.name.local() != name.local() {
             // A copy must not serve old data in the place of the original.
-            (vm.spec.ports, vm.spec.labels, vm.settings.hostname) = Default::default();
+            (
+                vm.spec.ports,
+                vm.settings.udp_ports,
+                vm.spec.labels,
+                vm.settings.hostname,
+            ) = Default::default();
         }
         vm.spec.name = name.clone();
         for (index, disk) in vm.spec.disks.iter_mut().enumerate() {
@@ -125,6 +130,7 @@ impl State {
                 disk.from = None;
             }
         }
+        vm.follow_renamed_disks(&saved.definition.spec);
         plan.footprint = Footprint::of_vm(self, &vm, Some(&vm));
         let sources = Vec::from_iter(vm.spec.disks.iter().filter_map(DiskSpec::parent));
         plan.footprint
@@ -226,7 +232,8 @@ impl State {
         vm.images.clone_from(&plan.images);
         if let Some((memory, (_, hardware))) = memory.zip(saved.memory) {
             (vm.memory, vm.guest.cpu) = (Some(memory.clone()), saved.cpu);
-            (vm.guest.hardware, vm.guest.needs_identity) = (hardware, true);
+            (vm.guest.hardware, vm.guest.slots, vm.guest.needs_identity) =
+                (hardware, saved.slots, true);
         }
         self.event(name, at_ms, format!("restored from recovery point {id}"));
         Ok(())

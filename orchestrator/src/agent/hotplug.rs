@@ -1,0 +1,266 @@
+//! Attaches, grows and detaches the disks of a running VM.
+//!
+//! ```text
+//! attach, grow: cluster state ─► open ─► hypervisor ─► mount
+//! detach:       unmount ─► hypervisor ─► release ─► cluster state
+//! ```
+//!
+//! So the state always lists every disk that the guest can write to, and a failover fences them all. After a failure at
+//! any point, [`Hotplug::restore`] makes the instance match the state again. Callers hold the VM in [`super::holds::Holds`].
+
+use std::time::Duration;
+
+use blixard_api::definition::VmDefinition;
+use blixard_api::model::Name;
+use serde_json::Value;
+
+use super::StepError;
+use super::devices::{cloud_init_drive, disk_devices, guest_disks};
+use crate::cluster::raft::Cluster;
+use crate::guest::Guests;
+use crate::hypervisor::{Hypervisor, HypervisorError, VmInstance, qemu};
+use crate::state::{LiveChange, State, Vm};
+use crate::storage::Storage;
+
+/// For an agent that is reconnecting, or a guest that has just booted.
+const AGENT_WAIT_MAX: Duration = Duration::from_secs(60);
+/// Growing a filesystem is optional, so a guest without an agent delays it less.
+const OPTIONAL_AGENT_WAIT_MAX: Duration = Duration::from_secs(2);
+
+pub(crate) struct Hotplug<'a, H, D> {
+    pub(crate) cluster: &'a Cluster,
+    pub(crate) hypervisor: &'a H,
+    pub(crate) disks: &'a D,
+    pub(crate) guests: &'a Guests,
+    pub(crate) instance: VmInstance,
+}
+
+/// Why the VM has to reboot for a change of this disk.
+pub(crate) fn obstacle(
+    state: &State,
+    vm: &Vm,
+    next: &VmDefinition,
+    disk: &Name,
+) -> Option<&'static str> {
+    let position =
+        |vm: &blixard_api::model::VmSpec| vm.disks.iter().position(|it| it.name == *disk);
+    let mut kept = vm
+        .spec
+        .disks
+        .iter()
+        .map(|it| &it.name)
+        .filter(|it| *it != disk);
+    if vm.runs_at().is_none() {
+        Some("it is suspended, starting or stopping")
+    } else if vm.guest.settings.uses_runner_driver() {
+        Some("only QEMU without a flake can change disks while it runs")
+    } else if vm.guest.slots.is_none() {
+        Some("it booted before every node was upgraded")
+    } else if !state.backing(disk).class.is_glidefs() {
+        Some("the volume has the class rbd")
+    } else if position(&vm.spec).or(position(&next.spec)) == Some(0)
+        && position(&vm.spec) != position(&next.spec)
+    {
+        Some("the volume is its first disk")
+    } else if kept.any(|it| qemu::serial(&vm.spec, it) != qemu::serial(&next.spec, it)) {
+        Some("the names of two of its disks start with the same 20 characters")
+    } else {
+        None
+    }
+}
+
+impl<H: Hypervisor, D: Storage> Hotplug<'_, H, D> {
+    /// `next` differs from the VM's definition only in this disk. An attach that fails is undone.
+    pub(crate) async fn change(
+        &self,
+        next: VmDefinition,
+        disk: &Name,
+        request_id: Option<String>,
+    ) -> Result<(), StepError> {
+        let old = self.vm()?.definition();
+        let has_disk = |vm: &VmDefinition| vm.spec.disks.iter().any(|it| it.name == *disk);
+        if !has_disk(&next) {
+            return Box::pin(self.detach(next, disk, request_id)).await;
+        }
+        let is_mounted = next.settings.mounts.values().any(|it| it == disk);
+        self.commit(next, None).await?;
+        let outcome = Box::pin(async {
+            self.plug(&*self.vm()?).await?;
+            match is_mounted {
+                true => {
+                    self.run_in_guest("mount", [disk].into_iter(), AGENT_WAIT_MAX)
+                        .await
+                }
+                false => Ok(()),
+            }
+        })
+        .await;
+        if outcome.is_err() && !has_disk(&old) {
+            Box::pin(self.unplug(old, disk, None)).await.ok();
+        } else if outcome.is_ok()
+            && has_disk(&old)
+            && let Err(error) = self
+                .run_in_guest("grow", [disk].into_iter(), OPTIONAL_AGENT_WAIT_MAX)
+                .await
+        {
+            self.cluster
+                .warn(
+                    &self.instance.name,
+                    format!("disk `{disk}` has grown, but not its filesystem: {error}"),
+                )
+                .await;
+        }
+        outcome
+    }
+
+    /// Gives the instance the disks and mounts that the state has.
+    pub(crate) async fn restore(&self) -> Result<(), StepError> {
+        let vm = self.vm()?;
+        self.plug(&vm).await?;
+        match vm.guest.settings.mounts.is_empty() {
+            true => Ok(()),
+            false => {
+                self.run_in_guest(
+                    "mount",
+                    vm.guest.settings.mounts.values(),
+                    OPTIONAL_AGENT_WAIT_MAX,
+                )
+                .await
+            }
+        }
+    }
+
+    async fn detach(
+        &self,
+        next: VmDefinition,
+        disk: &Name,
+        request_id: Option<String>,
+    ) -> Result<(), StepError> {
+        // Linux would eject a disk that is mounted.
+        let outcome = match self
+            .run_in_guest("unmount", [disk].into_iter(), AGENT_WAIT_MAX)
+            .await
+        {
+            Ok(()) => Box::pin(self.unplug(next, disk, request_id)).await,
+            Err(error) => Err(HypervisorError(format!(
+                "{error}; stop using it in the guest, or add --restart"
+            ))
+            .into()),
+        };
+        if outcome.is_err() && self.cluster.current().await.is_ok() {
+            Box::pin(self.restore()).await.ok();
+        }
+        outcome
+    }
+
+    async fn unplug(
+        &self,
+        next: VmDefinition,
+        disk: &Name,
+        request_id: Option<String>,
+    ) -> Result<(), StepError> {
+        let mut vm = self.vm()?;
+        if let Some((slots, index)) = vm
+            .guest
+            .slots
+            .as_mut()
+            .zip(vm.spec.disks.iter().skip(1).position(|it| it.name == *disk))
+        {
+            slots.remove(index);
+        }
+        (vm.spec, vm.guest.settings) = (next.spec.clone(), (*next.settings).clone());
+        self.change_devices(&vm).await?;
+        self.disks.release(disk).await?;
+        self.commit(next, request_id).await
+    }
+
+    async fn plug(&self, vm: &Vm) -> Result<(), StepError> {
+        for disk in &vm.spec.disks {
+            self.disks
+                .open(&disk.name, self.instance.generation)
+                .await?;
+            self.disks.fit(disk).await?;
+        }
+        admit(self.disks, vm).await?;
+        self.change_devices(vm).await
+    }
+
+    async fn change_devices(&self, vm: &Vm) -> Result<(), StepError> {
+        let mut devices = disk_devices(self.cluster, vm);
+        for disk in &vm.spec.disks {
+            devices.blockdevs.extend(
+                self.disks
+                    .blockdev(&disk.name)
+                    .await?
+                    .map(|it| (disk.name.clone(), it)),
+            );
+        }
+        if vm
+            .guest
+            .hardware
+            .as_ref()
+            .is_some_and(|it| it.has_cloud_init_drive)
+        {
+            devices.cloud_init =
+                Some(Box::pin(cloud_init_drive(self.cluster, self.disks, vm)).await?);
+        }
+        Ok(Box::pin(
+            self.hypervisor
+                .change_disks(&self.instance, &vm.spec, &devices),
+        )
+        .await?)
+    }
+
+    async fn run_in_guest(
+        &self,
+        command: &str,
+        disks: impl Iterator<Item = &Name>,
+        wait_max: Duration,
+    ) -> Result<(), StepError> {
+        let link = self
+            .guests
+            .link(&self.instance.name, self.instance.generation, wait_max)
+            .await;
+        let link = link.ok_or_else(|| {
+            HypervisorError(format!(
+                "the guest agent is not running, so it cannot {command} the volume"
+            ))
+        })?;
+        let disks = Value::from(guest_disks(self.disks, &*self.vm()?, disks).await);
+        Ok(Box::pin(link.run_agent_command(command, disks.to_string()))
+            .await
+            .map_err(HypervisorError::from)?)
+    }
+
+    async fn commit(
+        &self,
+        next: VmDefinition,
+        request_id: Option<String>,
+    ) -> Result<(), StepError> {
+        let change = LiveChange::Disks {
+            vm: Box::new(next),
+            generation: self.instance.generation,
+        };
+        Ok(self.cluster.submit(request_id, change).await.map(drop)?)
+    }
+
+    fn vm(&self) -> Result<Box<Vm>, StepError> {
+        let vm = self
+            .cluster
+            .known()
+            .look(|state| state.vms.get(&self.instance.name).cloned().map(Box::new));
+        let vm = vm.filter(|it| {
+            it.placement
+                .is_some_and(|it| it.generation == self.instance.generation)
+        });
+        Ok(vm.ok_or_else(|| HypervisorError("the VM has left this node".to_owned()))?)
+    }
+}
+
+/// Lets the VM connect to the disks that were attached while it ran. Repeat it, because GlideFS forgets it at a restart.
+pub(crate) async fn admit(disks: &impl Storage, vm: &Vm) -> Result<(), StepError> {
+    for (disk, (placement, generation)) in &vm.guest.attached {
+        disks.admit_guest(disk, *generation, *placement).await?;
+    }
+    Ok(())
+}
