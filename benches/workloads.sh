@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# Compares VM creation, the ingress and the overlay with a control each: three interleaved pairs, and their median ratio.
+# Compares VM creation, bursts, the ingress and the overlay with a control each: three interleaved pairs, and their median ratio.
 #
-# Run as root: BIN=target/release bash benches/workloads.sh [create] [ingress] [overlay]
+# Run as root: BIN=target/release bash benches/workloads.sh [create] [burst] [ingress] [overlay]
 # RUN_S is the length of one load run. DATA_MB is the random data in the 10 GiB image; the rest of it is sparse.
 # Emulated guests limit the `guest` rows. In the `namespace` rows, a network namespace takes the place of each guest.
 # shellcheck source=tests/scenarios/cluster.sh
@@ -49,6 +49,21 @@ creation_ms() {
     blixard vm delete "vm-$started" >/dev/null 2>&1
 }
 
+# 1,000 connections at once. The control is a forwarded port of a VM on a named network.
+bench_burst() {
+    local CONNECTIONS=1000 RUN_S=$((RUN_S * 3)) port
+    ulimit -n 8192
+    create_guest named 1 'ports = [{ listen = 8001, to = 80 }]'
+    create_vm plain 1 servers 'ports = [{ listen = 8002, to = 80 }]'
+    blixard service create named --selector app=named --port 80 >&2
+    blixard ingress create named --service named >&2
+    for port in 80 8001 8002; do eventually curl -f -m 5 "192.0.2.1:$port/?[1-100]"; done
+    compare 'default / named network, requests/s' requests_per_s 8002 8001
+    compare 'ingress / named network, requests/s' requests_per_s 80 8001
+    for port in ingress service vm; do blixard "$port" delete named >&2; done
+    blixard vm delete plain >&2
+}
+
 bench_ingress() {
     local backend url
     create_guest web 1
@@ -80,7 +95,7 @@ bench_ingress() {
 backend_config() { nginx_config "$1" 'server { listen 80; keepalive_requests 1000000; return 200 hello; }'; }
 
 requests_per_s() {
-    wrk -t1 -c32 -d"$RUN_S" --timeout 30s "http://192.0.2.1:$1/" >wrk.log
+    wrk -t1 -c"${CONNECTIONS:-32}" -d"$RUN_S" --timeout 30s "http://192.0.2.1:$1/" >wrk.log
     prints '' sed -En '/Socket errors|Non-2xx/p' wrk.log
     awk '/^Requests/ { print $2 }' wrk.log
 }
@@ -127,7 +142,7 @@ $4
 END
 }
 
-# create_guest NAME NODE: starts a VM that runs nginx and an iperf3 server.
+# create_guest NAME NODE [TOML]: starts a VM that runs nginx and an iperf3 server.
 create_guest() {
     if [[ ! -e servers.tar ]]; then
         add_programs nginx iperf3
@@ -137,7 +152,7 @@ create_guest() {
         blixard image import servers oci-archive:servers.tar >&2
         blixard network create app --subnet 10.20.0.0/24 >&2
     fi
-    create_vm "$1" "$2" servers 'network = "app"'
+    create_vm "$1" "$2" servers "network = 'app'"$'\n'"${3:-}"
     eventually guest "$1" 'netstat -ltn | grep :80'
 }
 
@@ -157,8 +172,8 @@ END
 
 set_address() { printf 'link set eth0 mtu 1450 up\naddress add %s/24 dev eth0\n' "$2" | ip -n "$1" -batch -; }
 
-(($#)) || set -- create ingress overlay
-for part; do declare -F "bench_$part" >/dev/null || fail "unknown part '$part'; choose create, ingress or overlay"; done
+(($#)) || set -- create burst ingress overlay
+for part; do declare -F "bench_$part" >/dev/null || fail "unknown part '$part'; choose create, burst, ingress or overlay"; done
 start_cluster 2
 for part; do
     step "$part"

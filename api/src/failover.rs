@@ -94,6 +94,9 @@ pub struct ClusterSettings {
     /// Nodes offer this much more memory than they have. One that runs short ends idle timeouts early.
     #[serde(skip_serializing_if = "is_default")]
     pub memory_overcommit_percent: u32,
+    /// How many vCPUs a node offers for each of its CPUs. `None` means 4.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub vcpus_per_cpu: Option<u32>,
 }
 
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
@@ -109,6 +112,7 @@ impl Default for ClusterSettings {
             cpu_model: None,
             team_subnets: Vec::new(),
             memory_overcommit_percent: 0,
+            vcpus_per_cpu: None,
         }
     }
 }
@@ -122,6 +126,8 @@ impl ClusterSettings {
             Err("the wait after a cold start must be at most 1 day")
         } else if self.memory_overcommit_percent > 1000 {
             Err("the memory overcommit must be at most 1000 percent")
+        } else if self.vcpus_per_cpu.is_some_and(|it| !(1..=100).contains(&it)) {
+            Err("a node must offer from 1 to 100 vCPUs per CPU")
         } else if self.team_subnets.len() > 64 {
             Err("grant teams at most 64 ranges")
         } else if self.trash_s > 365 * 86_400 {

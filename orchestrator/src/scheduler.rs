@@ -30,8 +30,12 @@ const LOAD_WEIGHT: f64 = 0.75;
 /// A cache smaller than this takes one request to rebuild, and counts proportionally less.
 const WARM_BYTES_MIN: u64 = 1 << 20;
 
-/// vCPUs that a node may reserve per CPU.
+/// vCPUs that a node may reserve per CPU, unless the cluster's settings say otherwise.
 pub const CPU_OVERCOMMIT: u32 = 4;
+
+pub(crate) fn vcpus_per_cpu(state: &State) -> u32 {
+    state.health.settings.vcpus_per_cpu.unwrap_or(CPU_OVERCOMMIT)
+}
 
 /// Ranks all nodes without cache reports: the node that last had the disks counts as warm.
 pub fn plan(state: &State, vm: &Vm) -> Plan {
@@ -172,7 +176,7 @@ fn load(state: &State, vm: &Vm, node: NodeId) -> f64 {
         .map(|it| it.resources)
         .unwrap_or_default();
     let free = free_for(state, vm, node);
-    let cpus = f64::from(free.cpus) / f64::from(total.cpus.saturating_mul(CPU_OVERCOMMIT).max(1));
+    let cpus = f64::from(free.cpus) / f64::from(total.cpus.saturating_mul(vcpus_per_cpu(state)).max(1));
     1.0 - cpus.min(free.memory_mb as f64 / total.memory_mb.max(1) as f64)
 }
 
@@ -369,7 +373,7 @@ fn free_for(state: &State, vm: &Vm, node: NodeId) -> Resources {
 fn free(state: &State, node: NodeId) -> Resources {
     let has = state.nodes.get(&node).map(|it| it.resources);
     let (has, taken) = (has.unwrap_or_default(), state.taken(node));
-    let cpus = has.cpus.saturating_mul(CPU_OVERCOMMIT);
+    let cpus = has.cpus.saturating_mul(vcpus_per_cpu(state));
     Resources {
         cpus: cpus.saturating_sub(taken.cpus),
         memory_mb: has

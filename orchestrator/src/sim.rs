@@ -13,6 +13,7 @@ mod absence;
 mod failover;
 mod functions;
 mod host;
+mod hotplug;
 #[path = "../../tests/src/linear.rs"]
 #[expect(unreachable_pub, reason = "tests of real processes have it too")]
 mod linear;

@@ -50,6 +50,10 @@ blixard exec a -- sh -c 'sleep 600 & echo $! >/tmp/child; wait' &
 eventually guest a 'test -s /tmp/child'
 kill -KILL $!
 eventually guest a 'test ! -e /proc/$(cat /tmp/child)'
+blixard exec a -- sh -c 'trap "echo cleaned up; exit" TERM; echo started; sleep 600 & wait' >trapped &
+eventually grep started trapped
+kill -TERM $!
+eventually grep 'cleaned up' trapped
 
 step 'cp'
 mkdir -p 'tree/two words' tree/empty
@@ -63,6 +67,8 @@ blixard vm cp user-data a:/tmp/renamed
 blixard vm cp a:/tmp/renamed .
 cmp user-data renamed
 refuses 'No such file' blixard vm cp a:/missing .
+blixard vm cp a:/proc/version .
+prints "$(<version)" guest a 'cat /proc/version'
 
 step 'the health command'
 guest a 'rm /run/healthy'
@@ -84,8 +90,7 @@ blixard vm fork a b --snapshot v1
 prints unsynced guest b 'cat /note'
 blixard vm stop b
 
-step 'attaching a volume restarts the VM, and the log follows'
-refuses 'add --restart' blixard volume attach data a
+step 'a volume is attached with a restart, and the log follows'
 blixard volume attach data a --restart
 eventually grep 'boot 2 of alpha' console
 prints 1 grep -c 'boot 1 of alpha' console
@@ -98,7 +103,6 @@ refuses 'already exists' blixard volume create data --size 3G
 refuses '`a`' blixard volume attach data b
 refuses '`a`' blixard volume delete data --yes
 refuses 'stop' blixard volume restore data v1
-refuses 'add --restart' blixard volume detach data
 refuses 'boots from' blixard volume detach b
 blixard vm stop a
 refuses 'missing' blixard volume restore data missing

@@ -80,14 +80,18 @@ step 'apply'
 blixard apply -f app.toml --no-wait | tee -a shown
 for vm in web-1 web-2; do eventually guest "$vm" 'netstat -ltn | grep :80'; done
 
-step '256 requests wait for a VM to become ready, and further ones get 503'
-get 'web.test/?[1-260]' -Z --parallel-immediate --parallel-max 260 --no-progress-meter \
-    -w '%{stderr}status %{http_code}\n' >/dev/null 2>statuses || true &
+step '4,096 requests wait for a VM to become ready, and further ones get 503'
+clients=()
+for _ in {1..20}; do
+    get 'web.test/?[1-205]' -Z --parallel-immediate --parallel-max 205 --no-progress-meter \
+        -w '%{stderr}status %{http_code}\n' >/dev/null 2>>statuses || true &
+    clients+=($!)
+done
 eventually prints 4 grep -c 'status 503' statuses
 refuses 'retry-after: 1' get web.test -i
 guest web-1 'touch /tmp/ready'
-wait $!
-prints 256 grep -c 'status 200' statuses
+wait "${clients[@]}"
+prints 4096 grep -c 'status 200' statuses
 
 step 'balancing and service DNS'
 guest web-2 'touch /tmp/ready'

@@ -1,11 +1,11 @@
 #!/usr/bin/env bash
-# Suspends, checkpoints and forks a guest that checksums its memory. `long` runs 50 cycles and 20 forks, because a node with two
-# cores takes eight vCPUs. STEPS selects among the checks.
+# Suspends, checkpoints and forks a guest that checksums its memory. `long` runs 50 cycles and 100 forks. STEPS
+# selects among the checks.
 # shellcheck disable=SC2016 # The guests expand these variables.
 # shellcheck source=tests/scenarios/faults.sh
 . "$(dirname "$0")/faults.sh"
 PATIENCE=60 CYCLES=3 FORKS=3
-[[ ${1:-} != long ]] || CYCLES=50 FORKS=20
+[[ ${1:-} != long ]] || CYCLES=50 FORKS=100
 
 # store_mib sent|received: the total of all nodes.
 store_mib() {
@@ -91,7 +91,7 @@ check_migration() {
 check_forks() {
     local fork
     note a source
-    blixard cluster settings --memory-overcommit 300
+    blixard cluster settings --memory-overcommit 300 --vcpus-per-cpu 50
     blixard vm fork a f --with-memory --count "$FORKS" --timeout 900
     prints '[]' blixard --json vm snapshot list a
     for fork in a $(seq -f f-%g "$FORKS"); do

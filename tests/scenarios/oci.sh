@@ -32,7 +32,7 @@ pack_image() {
 # nginx_config DIRECTORY HTTP: prints the configuration of a single nginx process that writes only to this directory.
 nginx_config() {
     local kind
-    echo "daemon off; master_process off; user root; pid $1/nginx.pid; events { worker_connections 1000; }"
+    echo "daemon off; master_process off; user root; pid $1/nginx.pid; events { worker_connections 4000; }"
     echo 'http { access_log off;'
     for kind in client_body proxy fastcgi uwsgi scgi; do echo "${kind}_temp_path $1/$kind;"; done
     echo "$2 }"

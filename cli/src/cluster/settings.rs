@@ -31,6 +31,9 @@ pub(crate) struct Arguments {
     /// Nodes offer this much more memory than they have, and end idle timeouts early when they run short (initially 0)
     #[arg(long, value_name = "PERCENT")]
     memory_overcommit: Option<u32>,
+    /// Nodes offer this many vCPUs for each of their CPUs (initially 4)
+    #[arg(long, value_name = "COUNT")]
+    vcpus_per_cpu: Option<u32>,
 }
 
 impl Arguments {
@@ -71,6 +74,8 @@ impl Arguments {
             "memory-overcommit".to_owned(),
             format!("{}%", settings.memory_overcommit_percent),
         ]);
+        settings.vcpus_per_cpu = self.vcpus_per_cpu.or(settings.vcpus_per_cpu);
+        table.row(["vcpus-per-cpu".to_owned(), settings.vcpus_per_cpu.unwrap_or(4).to_string()]);
         if settings != before {
             context
                 .change::<Done>(Method::PUT, PATH, json!(settings))

@@ -124,10 +124,14 @@ impl Clients {
         }
     }
 
-    /// A connected client other than `peer`, if any.
+    /// A connected client other than `peer`, if any. A process stays the same client when it drops root, as QEMU does.
     pub(crate) fn other_than(&self, peer: &Peer) -> Option<Peer> {
         let connections = self.connections.borrow();
-        connections.keys().find(|other| *other != peer).cloned()
+        let as_root = match *peer {
+            Peer::Process { pid, .. } => Some(Peer::Process { pid, uid: 0 }),
+            _ => None,
+        };
+        connections.keys().find(|other| *other != peer && Some(*other) != as_root.as_ref()).cloned()
     }
 
     pub(crate) fn join(&self, peer: &Peer) {
@@ -168,6 +172,8 @@ mod tests {
         assert_eq!(clients.other_than(&process(7)), None);
         clients.join(&process(7));
         assert_eq!(clients.other_than(&process(8)), Some(process(7)));
+        assert_eq!(clients.other_than(&Peer::Process { pid: 7, uid: 1000 }), None);
+        assert!(clients.other_than(&Peer::Process { pid: 8, uid: 1000 }).is_some());
         clients.leave(&process(7), Instant::from_nanos(2));
         assert_eq!((clients.count(), clients.count_of(&process(7))), (1, 1));
         assert_eq!(clients.count_of(&process(8)), 0);

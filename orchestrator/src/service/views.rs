@@ -12,7 +12,7 @@ use blixard_api::resources::{Event, NodeDocument, Role, VmDocument};
 use super::Caller;
 use super::resources::Rules as _;
 use super::resources::names::Localizer;
-use crate::scheduler::CPU_OVERCOMMIT;
+use crate::scheduler::vcpus_per_cpu;
 use crate::state::{Kind, Phase, State, Vm};
 
 pub(crate) fn vm(state: &State, vm: &Vm) -> VmDocument {
@@ -170,7 +170,7 @@ pub(crate) fn nodes(state: &State, me: NodeId, role: impl Fn(NodeId) -> Role) ->
         is_asked: *id == me,
         resources: node.resources,
         taken: state.taken(*id),
-        cpu_overcommit: CPU_OVERCOMMIT,
+        cpu_overcommit: vcpus_per_cpu(state),
         vms: state.on(*id).count(),
         labels: node.labels.clone(),
         taints: node.taints.clone(),

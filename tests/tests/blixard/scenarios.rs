@@ -45,6 +45,18 @@ fn the_ingress_routes_balances_and_wakes_declared_vms() -> Result<()> {
     run("ingress", &[])
 }
 
+#[requires(cluster, "umoci", "skopeo", "nginx", "socat")]
+#[test]
+fn a_container_keeps_its_volumes_and_serves_bursts() -> Result<()> {
+    run("containers", &[])
+}
+
+#[requires(cluster, "umoci", "skopeo", "nginx", "pg_ctlcluster", "redis-server", "podman", "runc")]
+#[test]
+fn long_debian_services_and_podman_run_as_containers() -> Result<()> {
+    run("stock-images", &[])
+}
+
 #[requires(cluster)]
 #[test]
 fn nodes_find_each_other_through_a_mock_of_tailscale() -> Result<()> {
@@ -294,7 +306,7 @@ fn memory_is_saved_by_pages_and_forks_share_it() -> Result<()> {
 
 #[requires(cluster, "socat")]
 #[test]
-fn long_memory_survives_fifty_suspends_and_twenty_forks() -> Result<()> {
+fn long_memory_survives_fifty_suspends_and_a_hundred_forks() -> Result<()> {
     run("memory", &["long"])
 }
 
