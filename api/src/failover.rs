@@ -126,7 +126,10 @@ impl ClusterSettings {
             Err("the wait after a cold start must be at most 1 day")
         } else if self.memory_overcommit_percent > 1000 {
             Err("the memory overcommit must be at most 1000 percent")
-        } else if self.vcpus_per_cpu.is_some_and(|it| !(1..=100).contains(&it)) {
+        } else if self
+            .vcpus_per_cpu
+            .is_some_and(|it| !(1..=100).contains(&it))
+        {
             Err("a node must offer from 1 to 100 vCPUs per CPU")
         } else if self.team_subnets.len() > 64 {
             Err("grant teams at most 64 ranges")

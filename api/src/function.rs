@@ -16,16 +16,27 @@ use crate::network::IngressSpec;
 pub const PAYLOAD_BYTES_MAX: usize = 6 << 20;
 /// The alias that triggers and unqualified invocations use.
 pub const LIVE: &str = "live";
+/// In a deploy's archive, the directory whose subdirectories are merged into `/opt`.
+pub const LAYERS_DIRECTORY: &str = ".blixard-layers";
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(default, deny_unknown_fields)]
 #[non_exhaustive]
 pub struct FunctionSpec {
     pub name: Name,
+    /// The name as it was written, if that has capitals or underscores.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub lambda_name: Option<String>,
     /// Where the CLI finds the code. The cluster does not store it.
     #[serde(skip_serializing)]
     pub source: Option<String>,
+    /// Directories or zip files that are merged into `/opt`. Like `source`, only for the CLI.
+    #[serde(skip_serializing)]
+    pub layers: Vec<String>,
     pub runtime: Option<Runtime>,
+    /// `nodejs`, or a versioned name such as `python3.12`. `runtime` is then `python` or `provided`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub runtime_name: Option<String>,
     pub handler: Option<String>,
     /// The root filesystem. Defaults to the built-in image of the runtime.
     pub image: Option<String>,
@@ -35,6 +46,12 @@ pub struct FunctionSpec {
     pub env: BTreeMap<String, String>,
     /// Environment variables whose values are secrets, read at deploy time.
     pub secrets: BTreeMap<String, Name>,
+    /// Instances can reach its VMs, which can call the function by its name.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub network: Option<Name>,
+    /// By default, after initialization only if clones of the runtime are known to be safe.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub snapshot: Option<SnapshotMode>,
 
     // The fields below apply to all versions.
     pub min_instances: u32,
@@ -57,6 +74,9 @@ pub struct FunctionSpec {
     pub devices: BTreeMap<Name, u32>,
     /// `[HOST][:PORT][/PATH]`: creates an ingress with the function's name.
     pub http: Option<String>,
+    /// The secret that HTTP requests must send as a bearer token.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub http_token: Option<Name>,
     pub cron: Vec<CronTrigger>,
     pub jetstream: Vec<StreamTrigger>,
 }
@@ -70,6 +90,39 @@ pub enum Runtime {
     Provided,
     /// The entrypoint of an OCI image.
     Image,
+}
+
+/// When a version's snapshot is taken.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "kebab-case")]
+#[non_exhaustive]
+pub enum SnapshotMode {
+    /// Instances are clones of one initialized runtime.
+    #[default]
+    AfterInit,
+    /// Each instance starts its own runtime.
+    BeforeInit,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct SnapshotInfo {
+    pub mode: SnapshotMode,
+    pub reason: String,
+    /// Its instances may repeat random numbers, although nobody asked for this mode.
+    pub is_unsafe: bool,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct FunctionDetails {
+    /// Of its HTTP trigger, on the node that was asked.
+    pub url: Option<String>,
+    /// By version number.
+    #[schema(value_type = BTreeMap<String, SnapshotInfo>)]
+    pub snapshots: BTreeMap<u32, SnapshotInfo>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
@@ -193,8 +246,11 @@ impl Default for FunctionSpec {
     fn default() -> Self {
         Self {
             name: Name(String::new()),
+            lambda_name: None,
             source: None,
+            layers: Vec::new(),
             runtime: None,
+            runtime_name: None,
             handler: None,
             image: None,
             cpus: 1,
@@ -202,6 +258,8 @@ impl Default for FunctionSpec {
             timeout_s: 30,
             env: BTreeMap::new(),
             secrets: BTreeMap::new(),
+            network: None,
+            snapshot: None,
             min_instances: 0,
             max_instances: 10,
             pause_after_s: 5,
@@ -212,6 +270,7 @@ impl Default for FunctionSpec {
             near: Labels::new(),
             devices: BTreeMap::new(),
             http: None,
+            http_token: None,
             cron: Vec::new(),
             jetstream: Vec::new(),
         }
@@ -221,7 +280,8 @@ impl Default for FunctionSpec {
 impl FunctionSpec {
     pub fn check(&self) -> Result<(), Invalid> {
         let checked = self
-            .check_version()
+            .check_runtime()
+            .and(self.check_version())
             .and(self.check_scaling())
             .and(self.check_triggers());
         checked.map_err(|(field, must)| {
@@ -231,7 +291,7 @@ impl FunctionSpec {
 
     /// The settings whose change needs a new version.
     pub fn version_settings(&self) -> serde_json::Value {
-        serde_json::json!([
+        let released = serde_json::json!([
             self.runtime,
             self.handler,
             self.image,
@@ -240,7 +300,12 @@ impl FunctionSpec {
             self.timeout_s,
             self.env,
             self.secrets
-        ])
+        ]);
+        // The digests of existing versions must not change.
+        match (&self.runtime_name, &self.network, self.snapshot) {
+            (None, None, None) => released,
+            added => serde_json::json!([released, added]),
+        }
     }
 
     pub fn root_image(&self) -> Option<ImageRef> {
@@ -276,8 +341,26 @@ impl FunctionSpec {
             .map(|()| ingress)
     }
 
-    fn check_version(&self) -> Result<(), Violation> {
+    fn check_runtime(&self) -> Result<(), Violation> {
         require(!self.name.0.is_empty(), "name", "is missing")?;
+        require(
+            self.lambda_name.as_ref().is_none_or(|it| {
+                it.len() <= 64
+                    && crate::lambda::function_name(it)
+                        .is_ok_and(|it| it.local() == self.name.local())
+            }),
+            "lambda_name",
+            "may differ from the name only in capitals and underscores",
+        )?;
+        require(
+            self.runtime_name.as_ref().is_none_or(|name| {
+                self.image.is_some()
+                    && crate::lambda::runtime(name)
+                        .is_ok_and(|it| Some(it.0) == self.runtime && it.1.as_ref() == Some(name))
+            }),
+            "runtime_name",
+            "must be nodejs or one of Lambda's versioned names, with a matching `runtime` and an `image`",
+        )?;
         require(
             self.root_image().is_some(),
             "runtime",
@@ -285,7 +368,8 @@ impl FunctionSpec {
         )?;
         require(
             self.handler.is_some()
-                || matches!(self.runtime, Some(Runtime::Provided | Runtime::Image)),
+                || self.has_own_bootstrap()
+                || self.runtime == Some(Runtime::Image),
             "handler",
             "name one, such as app.handler or default.nix",
         )?;
@@ -293,7 +377,10 @@ impl FunctionSpec {
             self.handler.is_none() || self.runtime != Some(Runtime::Image),
             "handler",
             "an OCI image names its handler in its CMD, so omit this",
-        )?;
+        )
+    }
+
+    fn check_version(&self) -> Result<(), Violation> {
         require((1..=16).contains(&self.cpus), "cpus", "must be 1 to 16")?;
         require(
             (128..=10_240).contains(&self.memory_mb),
@@ -400,7 +487,7 @@ impl From<Name> for FunctionRef {
 impl FromStr for FunctionRef {
     type Err = Invalid;
 
-    /// Also accepts an ARN, and Lambda's `$LATEST`.
+    /// Also accepts an ARN, Lambda's `$LATEST`, and a name with capitals or underscores.
     fn from_str(text: &str) -> Result<Self, Invalid> {
         let text = text
             .split_once(":function:")
@@ -410,7 +497,7 @@ impl FromStr for FunctionRef {
             .split_once(':')
             .map_or((text, None), |(name, it)| (name, Some(it)));
         Ok(Self {
-            name: name.parse()?,
+            name: crate::lambda::function_name(name)?,
             qualifier: qualifier.map(str::parse).transpose()?,
         })
     }
@@ -444,5 +531,25 @@ impl Start {
             Self::Resumed => "resumed",
             Self::Warm => "warm",
         }
+    }
+}
+
+impl SnapshotInfo {
+    pub fn new(mode: SnapshotMode, reason: impl Into<String>) -> Self {
+        Self {
+            mode,
+            reason: reason.into(),
+            is_unsafe: false,
+        }
+    }
+}
+
+impl fmt::Display for SnapshotInfo {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mode = match self.mode {
+            SnapshotMode::AfterInit => "instances are cloned after initialization",
+            SnapshotMode::BeforeInit => "each instance initializes itself",
+        };
+        write!(f, "{mode}: {}", self.reason)
     }
 }

@@ -13,6 +13,7 @@ pub mod guest;
 pub mod hardware;
 pub mod image;
 pub mod kinds;
+pub mod lambda;
 pub mod model;
 pub mod namespace;
 pub mod network;

@@ -54,27 +54,36 @@ pub(crate) fn mount_pending() -> io::Result<()> {
 
 /// `disks` is a JSON list, with parent directories first.
 pub(crate) fn mount_all(disks: &str) -> io::Result<()> {
-    for_each(disks, |disk, device| {
-        if mounts_of(device)?
-            .iter()
-            .all(|it| fs::canonicalize(&disk.path).ok().as_deref() != Some(it.target.as_ref()))
-        {
-            disk.mount(device)?;
-        }
-        // A filesystem that cannot grow is still usable.
-        grow(device)
-            .unwrap_or_else(|error| eprintln!("blixard-guest: cannot grow {}: {error}", disk.path));
-        Ok(())
-    })
+    for_each(
+        &serde_json::from_str::<Vec<Disk>>(disks)?,
+        |disk, device| {
+            if mounts_of(device)?
+                .iter()
+                .all(|it| fs::canonicalize(&disk.path).ok().as_deref() != Some(it.target.as_ref()))
+            {
+                disk.mount(device)?;
+            }
+            // A filesystem that cannot grow is still usable.
+            grow(device).unwrap_or_else(|error| {
+                eprintln!("blixard-guest: cannot grow {}: {error}", disk.path);
+            });
+            Ok(())
+        },
+    )
 }
 
 pub(crate) fn grow_all(disks: &str) -> io::Result<()> {
-    for_each(disks, |_, device| grow(device))
+    for_each(&serde_json::from_str::<Vec<Disk>>(disks)?, |_, device| {
+        grow(device)
+    })
 }
 
 /// Fails while anything in the guest uses a disk.
 pub(crate) fn unmount_all(disks: &str) -> io::Result<()> {
-    for_each(disks, |_, device| {
+    let mut disks: Vec<Disk> = serde_json::from_str(disks)?;
+    // A disk that failed to grow can still be detached.
+    disks.iter_mut().for_each(|it| it.size_bytes = 0);
+    for_each(&disks, |_, device| {
         for mount in mounts_of(device)?.into_iter().rev() {
             match kernel::unmount(&CString::new(&*mount.target)?) {
                 // It went with another mount.
@@ -91,14 +100,12 @@ pub(crate) fn unmount_all(disks: &str) -> io::Result<()> {
     })
 }
 
-fn for_each(disks: &str, action: impl Fn(&Disk, &Path) -> io::Result<()>) -> io::Result<()> {
-    serde_json::from_str::<Vec<Disk>>(disks)?
-        .iter()
-        .try_for_each(|disk| {
-            disk.find()
-                .and_then(|device| action(disk, &device))
-                .map_err(about(&format!("volume `{}`", disk.name)))
-        })
+fn for_each(disks: &[Disk], action: impl Fn(&Disk, &Path) -> io::Result<()>) -> io::Result<()> {
+    disks.iter().try_for_each(|disk| {
+        disk.find()
+            .and_then(|device| action(disk, &device))
+            .map_err(about(&format!("volume `{}`", disk.name)))
+    })
 }
 
 impl Disk {

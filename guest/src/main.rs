@@ -22,7 +22,9 @@ use std::thread;
 use std::time::Duration;
 
 use blixard_guest::archive;
-use blixard_guest::protocol::{AGENT, DATA_BYTES_MAX, Message, PORT, Request, WATCH};
+use blixard_guest::protocol::{
+    AGENT, DATA_BYTES_MAX, Message, PORT, Request, STOP_FUNCTION, WATCH,
+};
 use session::{Input, Session};
 
 /// The port appears a moment after its driver loads.
@@ -96,6 +98,9 @@ fn handle(request: Request, input: Input, session: &Session) -> io::Result<u8> {
         // A new process would need pages that a guest has to fetch after each resume.
         Request::Exec { process, .. } if process.command == [AGENT, WATCH] => {
             workload::watch(input, session)?;
+        }
+        Request::Exec { process, .. } if process.command == [AGENT, STOP_FUNCTION] => {
+            function::stop()?;
         }
         Request::Exec { process, terminal } => return exec::run(process, terminal, input, session),
         Request::Upload { path, name } => {

@@ -99,7 +99,7 @@ pub(crate) fn default_user() -> io::Result<User> {
     user(&configured(Process::default()))
 }
 
-fn configured(request: Process) -> Process {
+pub(crate) fn configured(request: Process) -> Process {
     overlay(
         overlay(read_config(IMAGE_CONFIG), read_config(VM_CONFIG)),
         request,

@@ -23,6 +23,8 @@ pub const AGENT: &str = "/proc/self/exe";
 /// The subcommand that prints a line of JSON for each change of the workload, or `null` if there is none. Any input
 /// confirms that the last line is recorded.
 pub const WATCH: &str = "watch";
+/// The subcommand that kills a function's runtime. The next start or invocation runs the VM's own [`Process`] instead.
+pub const STOP_FUNCTION: &str = "stop-function";
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Frame {
@@ -91,6 +93,7 @@ pub enum Request {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Invocation {
     pub id: String,
+    /// Further header lines for the runtime may follow it.
     pub arn: String,
     pub deadline_ms: u64,
     /// The name of this clone.

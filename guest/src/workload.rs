@@ -3,6 +3,7 @@
 //! The supervisor is a process of its own, so the workload outlives the agent. A client of its socket reads a line of JSON
 //! for each change, and may send [`STOP`] or any other byte, which confirms the last line.
 
+mod output;
 mod policy;
 mod stop_signal;
 
@@ -59,6 +60,7 @@ struct Supervisor {
     status: Status,
     image: Options,
     vm: Options,
+    output: output::Output,
     /// Set once the guest shuts down.
     kill_at: Option<Instant>,
 }
@@ -80,10 +82,12 @@ pub(crate) fn supervise() -> io::Result<()> {
         status: Status::default(),
         image: process::read_config(IMAGE_CONFIG),
         vm: process::read_config(VM_CONFIG),
+        output: output::Output::start()?,
         kill_at: None,
     };
     loop {
         let code = supervisor.run_once()?;
+        supervisor.output.flush();
         if supervisor.kill_at.is_some() {
             return Ok(());
         }
@@ -208,6 +212,11 @@ impl Supervisor {
         });
         let (mut command, namespace) = prepared.map_err(|error| (EXIT_SETUP_FAILED, error))?;
         kernel::start_in_new_session(&mut command);
+        if matches!(namespace, Namespace::New) {
+            self.output
+                .capture(&mut command)
+                .map_err(|error| (EXIT_SETUP_FAILED, error))?;
+        }
         let child = kernel::spawn(&mut command, &namespace).map_err(|error| {
             (
                 launch_code(&error),

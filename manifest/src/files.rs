@@ -211,7 +211,11 @@ impl File {
                     tables.extend(list.into_iter().enumerate().map(|(index, written)| Table {
                         kind,
                         index,
-                        written,
+                        written: if name == "function" {
+                            crate::function::expand(written)
+                        } else {
+                            written
+                        },
                     }));
                 }
                 _ => {
@@ -249,7 +253,11 @@ impl File {
                 .clone();
             let mut error = T::deserialize(value.into_deserializer()).err()?;
             error.set_input(Some(&self.text));
-            Some(error.to_string())
+            // The text of a function may have a name or runtime that only its expanded table makes valid.
+            let is_expanded = ["lambda_name", "runtime_name"]
+                .iter()
+                .any(|it| table.written.get(it).is_some());
+            (!is_expanded).then(|| error.to_string())
         };
         T::deserialize(expanded)
             .map_err(|error| located().unwrap_or_else(|| format!("{}: {error}", table.reference())))

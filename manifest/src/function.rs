@@ -1,6 +1,9 @@
 //! Packs a function's code and deploys it.
 
 mod code;
+mod detect;
+mod runtime;
+mod zip;
 
 use std::cell::RefCell;
 
@@ -23,6 +26,8 @@ pub struct Package {
     code: Option<Code>,
     /// An OCI image to import first.
     oci: Option<Box<import::Arguments>>,
+    /// The new version gets the code of the live one.
+    keeps_code: bool,
 }
 
 impl Package {
@@ -37,6 +42,13 @@ impl Package {
             .take()
             .ok_or_else(|| format!("function `{}` needs a `source`", spec.name))?;
         let (mut code, mut oci, mut content) = (None, None, source.clone());
+        let layers = std::mem::take(&mut spec.layers)
+            .into_iter()
+            .map(|it| root.resolve(it.as_ref()))
+            .collect::<Result<Vec<_>, _>>()?;
+        if spec.image == previous.runtime_name.as_deref().map(runtime::image_name) {
+            spec.image = None;
+        }
         if let Some(image) = source.strip_prefix("image:") {
             (spec.runtime, spec.image) = (Some(Runtime::Image), Some(image.to_owned()));
         } else if oci::is_source(&source) {
@@ -49,10 +61,36 @@ impl Package {
         } else {
             let opened = Code::open(&root.resolve(source.as_ref())?, &mut spec, previous);
             content = opened
-                .and_then(|it| code.insert(it).digest())
+                .and_then(|mut it| {
+                    it.add_layers(&layers)
+                        .and_then(|()| code.insert(it).digest())
+                })
                 .map_err(|error| format!("{source}: {error}"))?
                 .to_string();
+            spec.image = spec
+                .image
+                .take()
+                .or(spec.runtime_name.as_deref().map(runtime::image_name));
         }
+        if code.is_none() && !layers.is_empty() {
+            return Err("an OCI image cannot have layers; copy their files to its /opt".to_owned());
+        }
+        Ok(Self {
+            code,
+            oci,
+            ..Self::without_code(spec, &content)?
+        })
+    }
+
+    /// For a version that differs from the `live` one only in its settings.
+    pub fn with_code_of(live: &Version, spec: Box<FunctionSpec>) -> Result<Self, String> {
+        Ok(Self {
+            keeps_code: true,
+            ..Self::without_code(spec, live.digest.as_str())?
+        })
+    }
+
+    fn without_code(spec: Box<FunctionSpec>, content: &str) -> Result<Self, String> {
         spec.check().map_err(|error| error.to_string())?;
         let digest = blake3::hash(
             json!([content, spec.version_settings()])
@@ -65,8 +103,9 @@ impl Package {
             digest: digest[..32]
                 .parse()
                 .expect("hexadecimal digits are a valid name"),
-            code,
-            oci,
+            code: None,
+            oci: None,
+            keeps_code: false,
         })
     }
 
@@ -87,10 +126,22 @@ impl Package {
     ) -> Result<Version, ManifestError> {
         if let Some(oci) = &self.oci {
             Box::pin(import::run(cluster, (**oci).clone(), None)).await?;
+        } else if let Some(name) = self
+            .spec
+            .runtime_name
+            .as_ref()
+            .filter(|it| self.spec.image == Some(runtime::image_name(it)))
+        {
+            Box::pin(runtime::import_if_needed(cluster, name)).await?;
         } else if let Some(image) = self.spec.root_image() {
             base::import_if_needed(cluster, &image).await?;
         }
-        let (responses, mut node) = tokio::io::split(cluster.stream("/v1/function-deploy").await?);
+        let path = if self.keeps_code {
+            "/v1/function-deploy?keep_code=true"
+        } else {
+            "/v1/function-deploy"
+        };
+        let (responses, mut node) = tokio::io::split(cluster.stream(path).await?);
         let (name, progress) = (&self.spec.name, RefCell::new(cluster.progress()));
         let upload = async {
             let request = DeployRequest {
@@ -118,4 +169,22 @@ impl Package {
             Err(error) = upload => Err(ManifestError::Failed(format!("cannot send the code: {error}"))),
         }
     }
+}
+
+/// Turns the name and runtime of a `[[function]]` table, as Lambda users write them, into the fields of a spec.
+pub(crate) fn expand(mut table: serde_json::Value) -> serde_json::Value {
+    let mut spec = FunctionSpec::default();
+    if table["name"]
+        .as_str()
+        .is_some_and(|it| spec.set_name(it).is_ok())
+        && spec.lambda_name.is_some()
+    {
+        (table["name"], table["lambda_name"]) = (json!(spec.name), json!(spec.lambda_name));
+    }
+    if let Some(Ok((runtime, Some(name)))) =
+        table["runtime"].as_str().map(blixard_api::lambda::runtime)
+    {
+        (table["runtime"], table["runtime_name"]) = (json!(runtime), json!(name));
+    }
+    table
 }

@@ -16,7 +16,7 @@ let
     # Without the applet links, which would shadow other tools.
     "pkgsStatic.busybox" = pkgs.linkFarm "busybox-static" { "bin/busybox" = "${pkgs.pkgsStatic.busybox}/bin/busybox"; };
     # With the Lambda runtime client, because a build cannot run pip.
-    python3 = pkgs.python3.withPackages (it: [ it.awslambdaric ]);
+    python3 = pkgs.python3.withPackages (it: [ it.awslambdaric it.boto3 ]);
   };
   resolve = overrides: map (name:
     (adjusted // overrides).${name} or (lib.getAttrFromPath (lib.splitString "." name) pkgs));

@@ -16,6 +16,7 @@ mod autoscaler;
 mod dispatch;
 mod execute;
 mod history;
+mod log_file;
 pub(crate) mod microvm;
 mod placement;
 mod pool;
@@ -26,7 +27,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use blixard_api::function::{FunctionRef, PAYLOAD_BYTES_MAX, Start, Version};
+use blixard_api::function::{FunctionRef, PAYLOAD_BYTES_MAX, SnapshotMode, Start, Version};
 use blixard_api::model::Name;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -52,11 +53,28 @@ pub(crate) struct Functions {
 
 /// Starts instances.
 pub(crate) trait Driver: std::fmt::Debug + Send + Sync {
-    fn start<'a>(&'a self, version: &'a Version) -> BoxFuture<'a, io::Result<Box<dyn Instance>>>;
+    fn start<'a>(
+        &'a self,
+        version: &'a Version,
+        setup: Setup,
+    ) -> BoxFuture<'a, io::Result<Box<dyn Instance>>>;
+}
+
+/// What an instance needs besides its snapshot.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Setup {
+    network: Option<Name>,
+    /// The snapshot has no runtime yet.
+    needs_init: bool,
 }
 
 /// Serves one invocation at a time. Dropping it stops it.
 pub(crate) trait Instance: std::fmt::Debug + Send {
+    /// Starts the runtime, unless the snapshot has it. The output says whether that failed.
+    fn initialize<'a>(&'a mut self, _: &'a mut Output) -> BoxFuture<'a, Result<(), Fault>> {
+        Box::pin(async { Ok(()) })
+    }
+
     /// Resumes the instance if it is paused. After a fault, the instance is dropped.
     fn invoke<'a>(
         &'a mut self,
@@ -75,6 +93,18 @@ pub(crate) struct Event {
     /// One JSON value.
     #[serde(skip)]
     pub(crate) payload: Bytes,
+    #[serde(default)]
+    pub(crate) origin: Origin,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Origin {
+    #[default]
+    Other,
+    /// The result must describe an HTTP response.
+    Http,
+    /// A client of the Lambda API, with its context as ASCII JSON on one line.
+    Client(String),
 }
 
 #[derive(Debug)]
@@ -135,6 +165,7 @@ impl Event {
             id: format!("{:032x}", u128::from_le_bytes(crate::guest::random())),
             function,
             payload,
+            origin: Origin::Other,
         })
     }
 }
@@ -149,6 +180,21 @@ impl Functions {
             history: Mutex::default(),
             peers: remote::Peers::default(),
             is_stopping: false.into(),
+        })
+    }
+
+    fn setup(&self, name: &Name, version: &Version) -> Setup {
+        self.cluster.known().look(|state| {
+            state.function(name).map_or_else(
+                |_| Setup::default(),
+                |function| Setup {
+                    network: function
+                        .spec_of(version.number)
+                        .and_then(|it| it.network.clone()),
+                    needs_init: state.functions.snapshot(function, version).mode
+                        == SnapshotMode::BeforeInit,
+                },
+            )
         })
     }
 

@@ -14,18 +14,20 @@ mod dns;
 mod firewall;
 pub(crate) mod host;
 mod links;
+mod members;
 mod plan;
 mod wake;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{Ipv4Addr, SocketAddrV4};
+use std::sync::Arc;
 use std::time::Duration;
 
 use blixard_api::config::NetworkConfig;
-use blixard_api::model::{Generation, Name};
+use blixard_api::model::{Generation, Name, NodeId};
 use socket2::{Domain, Socket, Type};
-use tokio::net::{TcpSocket, TcpStream, UdpSocket};
+use tokio::net::{TcpListener, TcpSocket, TcpStream, UdpSocket};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
@@ -34,6 +36,8 @@ use crate::cluster::tls::set_keepalive;
 use crate::hypervisor::Interface;
 use crate::tasks::{self, Task};
 use links::{Links, Status};
+use members::Members;
+pub(crate) use members::Membership;
 pub(crate) use plan::mac_text;
 use plan::{Bridge, Plan};
 
@@ -48,7 +52,27 @@ const KEEPALIVE_PROBES: u32 = 20;
 
 /// A handle to this node's side of all networks.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Overlay(watch::Sender<Status>);
+pub(crate) struct Overlay(watch::Sender<Status>, Arc<Members>);
+
+/// Where the VMs of a network call its functions.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct FunctionEndpoint(Bridge);
+
+impl FunctionEndpoint {
+    pub(crate) fn network(&self) -> &Name {
+        &self.0.network
+    }
+
+    pub(crate) fn listen(&self) -> io::Result<TcpListener> {
+        let socket = host::bind(
+            &self.0.name(),
+            Type::STREAM,
+            (self.0.gateway, firewall::FUNCTION_PORT).into(),
+        )?;
+        socket.listen(4096)?;
+        TcpListener::from_std(socket.into())
+    }
+}
 
 /// The source address of a connection to a guest.
 #[derive(Clone, Copy, Debug)]
@@ -62,7 +86,10 @@ pub(crate) enum Source {
 impl Overlay {
     /// Never returns. Start it only once the replica is current, or it would disconnect VMs that it does not know yet.
     pub(crate) async fn run(&self, cluster: &Cluster, config: &NetworkConfig) {
-        let (mut links, mut servers) = (Links::new(cluster.me, config.clone()), BTreeMap::new());
+        let (mut links, mut servers) = (
+            Links::new(cluster.me, config.clone(), Arc::clone(&self.1)),
+            BTreeMap::new(),
+        );
         let plan = || {
             cluster
                 .known()
@@ -103,6 +130,45 @@ impl Overlay {
             Ok(Ok(status)) => status.taps[&generation].clone(),
             _ => Err("its tap device was not created in time".to_owned()),
         }
+    }
+
+    /// Puts the function instance whose hypervisor has this UID on a network.
+    pub(crate) async fn join(
+        &self,
+        me: NodeId,
+        network: &Name,
+        user: Option<u32>,
+    ) -> io::Result<Membership> {
+        let fail = |why: &str| {
+            io::Error::other(format!("cannot join network `{}`: {why}", network.local()))
+        };
+        let user = user.ok_or_else(|| fail("blixardd must run as root"))?;
+        let mut status = self.0.subscribe();
+        let bridge = match timeout(
+            TAP_WAIT_MAX,
+            status.wait_for(|it| it.bridges.contains_key(network)),
+        )
+        .await
+        {
+            Ok(Ok(status)) => status.bridges[network]
+                .as_ref()
+                .map_err(|why| fail(why))?
+                .name(),
+            _ => return Err(fail("it was deleted, or has no address for this node")),
+        };
+        Box::pin(self.1.add(firewall::table(me), user, bridge)).await
+    }
+
+    pub(crate) fn function_endpoints(&self) -> BTreeSet<FunctionEndpoint> {
+        let status = self.0.borrow();
+        status
+            .bridges
+            .values()
+            .flatten()
+            .filter(|it| it.has_functions)
+            .cloned()
+            .map(FunctionEndpoint)
+            .collect()
     }
 
     /// Returns `None` if this node is not connected to the address's network.

@@ -34,7 +34,11 @@ const WARM_BYTES_MIN: u64 = 1 << 20;
 pub const CPU_OVERCOMMIT: u32 = 4;
 
 pub(crate) fn vcpus_per_cpu(state: &State) -> u32 {
-    state.health.settings.vcpus_per_cpu.unwrap_or(CPU_OVERCOMMIT)
+    state
+        .health
+        .settings
+        .vcpus_per_cpu
+        .unwrap_or(CPU_OVERCOMMIT)
 }
 
 /// Ranks all nodes without cache reports: the node that last had the disks counts as warm.
@@ -176,7 +180,8 @@ fn load(state: &State, vm: &Vm, node: NodeId) -> f64 {
         .map(|it| it.resources)
         .unwrap_or_default();
     let free = free_for(state, vm, node);
-    let cpus = f64::from(free.cpus) / f64::from(total.cpus.saturating_mul(vcpus_per_cpu(state)).max(1));
+    let cpus =
+        f64::from(free.cpus) / f64::from(total.cpus.saturating_mul(vcpus_per_cpu(state)).max(1));
     1.0 - cpus.min(free.memory_mb as f64 / total.memory_mb.max(1) as f64)
 }
 

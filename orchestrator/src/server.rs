@@ -6,7 +6,7 @@ mod actions;
 mod dashboard;
 pub(crate) mod gateway;
 mod grpc;
-mod ingress;
+pub(crate) mod ingress;
 pub(crate) mod lambda;
 mod openapi;
 mod operation;

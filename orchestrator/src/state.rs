@@ -73,7 +73,7 @@ pub(crate) use failover::{Cause, FailoverChange};
 pub(crate) use footprint::Footprint;
 pub use functions::FunctionChange;
 pub(crate) use functions::Rebuilt;
-pub(crate) use functions::{Function, Tick};
+pub(crate) use functions::{Function, SnapshotTaken, Tick};
 pub use grants::{FunctionHost, GrantChange};
 pub use guests::{Guest, GuestReport};
 pub(crate) use health::HealthChange;

@@ -1,6 +1,7 @@
 //! Runs one task per key, for controllers that follow the cluster state.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 
 use tokio::task::JoinHandle;
 
@@ -39,4 +40,32 @@ pub(crate) async fn reconcile<K: Ord>(
     for key in wanted {
         tasks.entry(key).or_insert_with_key(&start);
     }
+}
+
+/// Runs work that blocks between its requests on a thread of its own. Dropping the future stops it at its next `await`.
+pub(crate) async fn on_thread<T: Send + 'static, F: Future<Output = T>>(
+    name: &str,
+    work: impl FnOnce() -> F + Send + 'static,
+) -> io::Result<T> {
+    let (mut sender, receiver) = tokio::sync::oneshot::channel();
+    let run = move || {
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build();
+        let outcome = runtime.and_then(|it| {
+            it.block_on(async {
+                tokio::select! {
+                    biased;
+                    () = sender.closed() => Err(io::ErrorKind::Interrupted.into()),
+                    outcome = Box::pin(work()) => Ok(outcome),
+                }
+            })
+        });
+        sender.send(outcome).ok();
+    };
+    std::thread::Builder::new()
+        .name(name.to_owned())
+        .stack_size(8 << 20)
+        .spawn(run)?;
+    receiver.await.map_err(io::Error::other)?
 }

@@ -37,6 +37,7 @@ check_process() {
     prints cgroup2 guest app 'awk "\$2 == \"/sys/fs/cgroup\" { print \$3 }" /proc/mounts'
     blixard vm cp app.env app:/tmp
     prints web guest app 'stat -c %U /tmp/app.env'
+    prints fifo guest app 'stat -Lc %F /proc/1/fd/1'
 }
 
 check_traffic() {
@@ -82,8 +83,10 @@ check_volumes() {
     as_root 'echo unsynced >>/extra/note; kill $(cat /tmp/holder)'
     eventually blixard volume detach extra
     prints '' as_root 'ls /extra'
-    blixard volume attach extra app --mount /again
-    prints 'kept moved unsynced' as_root 'xargs </again/note'
+    blixard volume attach extra app --mount /again/deep
+    blixard volume create parent --size 1G
+    refuses 'would hide' blixard volume attach parent app --mount /again
+    prints 'kept moved unsynced' as_root 'xargs </again/deep/note'
     prints "$booted" boot_id
 }
 

@@ -109,3 +109,7 @@ prints 1 api STREAM.INFO.ORDERS '.state.subjects[]' '{"subjects_filter":"orders.
 redelivered=$(consumer ".delivered.consumer_seq - $deliveries - $EVENTS")
 ((redelivered > 0)) || fail 'the killed node had no unacknowledged event'
 step "$EVENTS events: $redelivered redelivered, $(attempts '[0-9]*') handler runs"
+
+step 'removing the trigger removes its consumer'
+blixard fn update orders --clear-triggers
+eventually prints 0 api CONSUMER.LIST.ORDERS .total

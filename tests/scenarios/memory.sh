@@ -98,6 +98,7 @@ check_forks() {
         eventually prints "$fork $(field "$fork" address)" guest "$fork" 'echo $(hostname) $(ip -o -4 address show eth0 | tr / " " | awk "{ print \$4 }")'
         guest "$fork" 'cat /sys/class/net/eth0/address /proc/sys/kernel/random/uuid'
     done >identities
+    prints "$(field f-1 address)" guest f-1 'hostname -i'
     sort -u identities | prints $((2 * FORKS + 2)) wc -l
     # Forks on one node share a pager, and with it the page cache.
     prints "$(blixard --json vm list | jq 'map(select(.name != "a").node) | unique | length')" pagers
@@ -111,6 +112,7 @@ check_forks() {
 
 check_checkpoints() {
     note a first
+    guest a 'ip address add 10.99.0.1/32 dev eth0'
     blixard vm snapshot create a first --with-memory
     note a second
     refuses 'already has' blixard vm snapshot create a first --with-memory
@@ -125,6 +127,7 @@ check_checkpoints() {
         has_note a "$name"
     done
     is_intact a
+    guest a 'ip address show eth0 | grep 10.99.0.1'
 
     step 'memory does not fit a disk snapshot that was replaced'
     blixard volume snapshot delete a first

@@ -224,6 +224,7 @@ const ORCHESTRATOR: &Layers = &[
             "cluster",
             "guest",
             "hypervisor",
+            "network",
             "state",
             "storage",
             "tasks",

@@ -75,7 +75,10 @@ impl Arguments {
             format!("{}%", settings.memory_overcommit_percent),
         ]);
         settings.vcpus_per_cpu = self.vcpus_per_cpu.or(settings.vcpus_per_cpu);
-        table.row(["vcpus-per-cpu".to_owned(), settings.vcpus_per_cpu.unwrap_or(4).to_string()]);
+        table.row([
+            "vcpus-per-cpu".to_owned(),
+            settings.vcpus_per_cpu.unwrap_or(4).to_string(),
+        ]);
         if settings != before {
             context
                 .change::<Done>(Method::PUT, PATH, json!(settings))

@@ -37,6 +37,9 @@ pub(crate) enum TokenCommand {
         /// Lifetime, such as 12h or 30d [default: until it is revoked]
         #[arg(long, visible_alias = "ttl", value_name = "DURATION", value_parser = input::seconds)]
         expires: Option<u64>,
+        /// Print it as credentials for clients of the AWS Lambda API
+        #[arg(long)]
+        aws: bool,
     },
     /// List tokens, without their secrets
     #[command(visible_alias = "ls", after_help = "Example:\n  blixard token list")]
@@ -53,6 +56,7 @@ impl TokenCommand {
                 name,
                 role,
                 expires,
+                aws,
             } => {
                 let expires_ms = expires
                     .map(|it| crate::context::now_ms().saturating_add(it.saturating_mul(1000)));
@@ -62,7 +66,17 @@ impl TokenCommand {
                     .await?;
                 token["token"] = secret.clone().into();
                 output::notice("Store this token now. It cannot be shown again.");
-                context.print(&token, &secret)
+                if !aws {
+                    return context.print(&token, &secret);
+                }
+                let id = blixard_api::lambda::access_key(&secret);
+                token["aws_access_key_id"] = id.clone().into();
+                context.print(
+                    &token,
+                    &format!(
+                        "export AWS_ACCESS_KEY_ID={id}\nexport AWS_SECRET_ACCESS_KEY={secret}"
+                    ),
+                )
             }
             Self::List => TOKEN.list(context).await,
             Self::Revoke { name } => TOKEN.delete(context, &name).await,

@@ -2,11 +2,11 @@
 
 mod deploy;
 mod invoke;
+mod logs;
 mod options;
 
-use std::collections::BTreeMap;
-
-use blixard_api::function::{FunctionStatus, LogRecord, Weights};
+use blixard_api::function::{FunctionDetails, FunctionStatus, Weights};
+use blixard_api::lambda::function_name;
 use blixard_api::model::Name;
 use blixard_api::resources::Done;
 use clap::Subcommand;
@@ -15,7 +15,7 @@ use serde_json::json;
 
 use crate::kind::FUNCTION;
 use crate::output::{self, Table};
-use crate::{Context, Ended, Failure, LOOK_EVERY, events};
+use crate::{Context, Ended, Failure, events};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -33,6 +33,7 @@ pub(crate) enum Command {
         after_help = "Example:\n  blixard fn update hello --min-instances 1"
     )]
     Update {
+        #[arg(value_parser = function_name)]
         name: Name,
         #[command(flatten)]
         options: Box<options::Policy>,
@@ -45,18 +46,23 @@ pub(crate) enum Command {
         visible_alias = "describe",
         after_help = "Example:\n  blixard fn show hello"
     )]
-    Show { name: Name },
+    Show {
+        #[arg(value_parser = function_name)]
+        name: Name,
+    },
     /// Print recent invocations with their output
     #[command(alias = "log", after_help = "Example:\n  blixard fn logs hello -f")]
     Logs {
+        #[arg(value_parser = function_name)]
         name: Name,
-        /// Keep printing new invocations
+        /// Keep printing new invocations, and the output of those that run
         #[arg(short, long)]
         follow: bool,
     },
     /// Point an alias at versions; triggers use the alias `live`
     #[command(after_help = "Example:\n  blixard fn alias hello live 3=90 4=10")]
     Alias {
+        #[arg(value_parser = function_name)]
         name: Name,
         alias: Name,
         #[arg(value_name = "VERSION[=PERCENT]", required_unless_present = "delete", value_delimiter = ',', value_parser = weight)]
@@ -67,13 +73,19 @@ pub(crate) enum Command {
     },
     /// Send all traffic back to the previous version
     #[command(after_help = "Example:\n  blixard fn rollback hello")]
-    Rollback { name: Name },
+    Rollback {
+        #[arg(value_parser = function_name)]
+        name: Name,
+    },
     /// Delete a function with its versions and ingress routes
     #[command(
         visible_alias = "rm",
         after_help = "Example:\n  blixard fn delete hello"
     )]
-    Delete { name: Name },
+    Delete {
+        #[arg(value_parser = function_name)]
+        name: Name,
+    },
 }
 
 impl Command {
@@ -87,7 +99,7 @@ impl Command {
             Self::Invoke(arguments) => return Box::pin(arguments.run(context)).await,
             Self::List => return FUNCTION.list(context).await,
             Self::Show { name } => return show(context, &name).await,
-            Self::Logs { name, follow } => return logs(context, &name, follow).await,
+            Self::Logs { name, follow } => return logs::print(context, &name, follow).await,
             Self::Delete { name } => return FUNCTION.delete(context, &name).await,
             Self::Update { name, options } => {
                 let mut spec = get(context, &name).await?.spec;
@@ -189,52 +201,25 @@ async fn show(context: &Context, name: &Name) -> Ended {
         ]);
     }
     table.print();
+    let details = details(context, name).await;
+    for (number, snapshot) in details.snapshots {
+        output::line(&format!("Version {number}: {snapshot}"));
+    }
+    details
+        .url
+        .iter()
+        .for_each(|it| output::line(&format!("\nURL: {it}")));
     output::line(&format!("\nAliases: {}\n", aliases(&function)));
     events::list(context, Some(name)).await
 }
 
-/// With `--json`, prints one record per line.
-async fn logs(context: &Context, name: &Name, follow: bool) -> Ended {
-    let mut cursors = BTreeMap::<String, u64>::new();
-    loop {
-        for it in context
-            .ask::<Vec<LogRecord>>(
-                Method::POST,
-                &format!("{}/{name}/logs", FUNCTION.path()),
-                Some(&json!(cursors)),
-            )
-            .await?
-        {
-            let LogRecord {
-                id,
-                node,
-                version,
-                duration_ms,
-                ..
-            } = &it;
-            let (time, start, result) = (
-                output::time(it.at_ms),
-                it.start.as_str(),
-                it.error.as_deref().unwrap_or("ok"),
-            );
-            let lines: String = it
-                .output
-                .lines()
-                .map(|line| format!("\n  {line}"))
-                .collect();
-            match context.json {
-                true => output::line(&json!(it).to_string()),
-                false => output::line(&format!(
-                    "{time} {id} version {version} on {node}, {start}, {duration_ms:.1} ms: {result}{lines}"
-                )),
-            }
-            cursors.insert(it.node, it.sequence);
-        }
-        if !follow || !output::has_reader() {
-            return Ok(());
-        }
-        tokio::time::sleep(LOOK_EVERY).await;
-    }
+/// Empty from a node of an earlier release.
+async fn details(context: &Context, name: &Name) -> FunctionDetails {
+    let path = format!("{}/{name}/details", FUNCTION.path());
+    context
+        .ask(Method::GET, &path, None)
+        .await
+        .unwrap_or_default()
 }
 
 /// Such as `live: 3=90% 4=10%, beta: 4`.

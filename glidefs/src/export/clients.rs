@@ -131,7 +131,10 @@ impl Clients {
             Peer::Process { pid, .. } => Some(Peer::Process { pid, uid: 0 }),
             _ => None,
         };
-        connections.keys().find(|other| *other != peer && Some(*other) != as_root.as_ref()).cloned()
+        connections
+            .keys()
+            .find(|other| *other != peer && Some(*other) != as_root.as_ref())
+            .cloned()
     }
 
     pub(crate) fn join(&self, peer: &Peer) {
@@ -172,8 +175,15 @@ mod tests {
         assert_eq!(clients.other_than(&process(7)), None);
         clients.join(&process(7));
         assert_eq!(clients.other_than(&process(8)), Some(process(7)));
-        assert_eq!(clients.other_than(&Peer::Process { pid: 7, uid: 1000 }), None);
-        assert!(clients.other_than(&Peer::Process { pid: 8, uid: 1000 }).is_some());
+        assert_eq!(
+            clients.other_than(&Peer::Process { pid: 7, uid: 1000 }),
+            None
+        );
+        assert!(
+            clients
+                .other_than(&Peer::Process { pid: 8, uid: 1000 })
+                .is_some()
+        );
         clients.leave(&process(7), Instant::from_nanos(2));
         assert_eq!((clients.count(), clients.count_of(&process(7))), (1, 1));
         assert_eq!(clients.count_of(&process(8)), 0);

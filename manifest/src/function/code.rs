@@ -1,40 +1,30 @@
-//! Finds a function's code, detects its runtime and handler, and packs it.
+//! Finds a function's code and layers, and packs them.
 
-#![expect(clippy::disallowed_methods, reason = "BusyBox unpacks zip files")]
+#![expect(clippy::disallowed_methods, reason = "cp copies directories")]
 
 use std::fs::{self, File};
-use std::io::{self, BufRead as _, Read as _, Seek as _};
+use std::io::{self, BufRead as _, Seek as _};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use blixard_api::function::{FunctionSpec, Runtime};
+use blixard_api::function::{FunctionSpec, LAYERS_DIRECTORY, Runtime};
+use blixard_api::lambda;
 
+use super::{detect, zip};
 use crate::image::base;
 
-/// How much of a Python file is searched for its handler.
-const SCANNED_BYTES_MAX: u64 = 16 << 20;
 const DEPTH_MAX: usize = 100;
 /// As much as a node accepts.
 const FILE_BYTES_MAX: u64 = 1 << 30;
-
-/// A file that identifies a runtime, with the default handler.
-const CONVENTIONS: [(&str, Runtime, Option<&str>); 4] = [
-    ("bootstrap", Runtime::Provided, None),
-    (
-        "lambda_function.py",
-        Runtime::Python,
-        Some("lambda_function.lambda_handler"),
-    ),
-    ("app.py", Runtime::Python, Some("app.handler")),
-    ("default.nix", Runtime::Nix, Some("default.nix")),
-];
+/// As in Lambda.
+const LAYERS_MAX: usize = 5;
 
 /// The directory that becomes `/var/task`.
 #[derive(Debug)]
 pub(super) struct Code {
     directory: PathBuf,
-    _scratch: tempfile::TempDir,
+    scratch: tempfile::TempDir,
 }
 
 impl Code {
@@ -48,71 +38,69 @@ impl Code {
             base::work_directory()?,
             path.file_name().unwrap_or_default().to_string_lossy(),
         );
-        let (mut directory, mut detected) = (scratch.path().to_owned(), None);
-        match name.rsplit_once('.') {
-            _ if path.metadata()?.is_dir() => path.clone_into(&mut directory),
-            _ if path.metadata()?.len() > FILE_BYTES_MAX => {
-                return Err(io::Error::other("the file exceeds the limit of 1 GiB"));
-            }
-            Some((_, "zip")) => base::run(
-                Command::new("busybox")
-                    .args(["unzip", "-q"])
-                    .arg(path)
-                    .arg("-d")
-                    .arg(&directory),
-            )?,
-            Some((_, "nix")) => detected = Some((Runtime::Nix, Some(name.to_string()))),
-            Some((module, "py")) => {
-                let mut source = Vec::new();
-                File::open(path)?
-                    .take(SCANNED_BYTES_MAX)
-                    .read_to_end(&mut source)?;
-                let function = if source.windows(18).any(|it| it == b"def lambda_handler") {
-                    "lambda_handler"
-                } else {
-                    "handler"
-                };
-                let kept = previous.handler.clone().filter(|it| {
-                    it.starts_with(&format!("{module}."))
-                        && previous.runtime == Some(Runtime::Python)
-                });
-                detected = Some((
-                    Runtime::Python,
-                    kept.or(Some(format!("{module}.{function}"))),
-                ));
-            }
-            _ => detected = Some((Runtime::Provided, None)),
-        }
-        if let Some((runtime, _)) = detected {
+        let (mut directory, mut single) = (scratch.path().join("task"), None);
+        if path.metadata()?.is_dir() {
+            path.clone_into(&mut directory);
+        } else if path.metadata()?.len() > FILE_BYTES_MAX {
+            return Err(io::Error::other("the file exceeds the limit of 1 GiB"));
+        } else if is_zip(path) {
+            zip::unpack(path, &directory)?;
+            directory = without_wrapper(
+                directory,
+                spec.handler.as_deref().or(previous.handler.as_deref()),
+            )?;
+        } else {
+            fs::create_dir(&directory)?;
+            let is_nix = path.extension().is_some_and(|it| it == "nix");
+            let is_source = is_nix || detect::language(&name).is_some();
             install(
                 path,
-                &directory.join(if runtime == Runtime::Provided {
-                    "bootstrap"
-                } else {
-                    &name
-                }),
+                &directory.join(if is_source { &name } else { "bootstrap" }),
             )?;
+            let kept = previous.handler.clone().filter(|it| {
+                name.rsplit_once('.')
+                    .is_some_and(|file| it.starts_with(&format!("{}.", file.0)))
+            });
+            single = match detect::in_file(&directory, &name, None)
+                .or_else(|| detect::in_file(&directory, &name, Some("handler")))
+            {
+                Some((runtime, handler)) => Some((runtime, kept.or(handler))),
+                None if is_nix => Some(("nix", Some(name.to_string()))),
+                None => Some(("provided", None)),
+            };
         }
-        let kept = previous
-            .runtime
-            .filter(|it| *it != Runtime::Image)
-            .map(|it| (it, previous.handler.clone()));
-        let conventional = CONVENTIONS
-            .into_iter()
-            .filter(|it| directory.join(it.0).exists())
-            .map(|it| (it.1, it.2.map(str::to_owned)));
-        if let Some((runtime, handler)) = detected
-            .into_iter()
-            .chain(kept)
-            .chain(conventional)
-            .find(|it| spec.runtime.is_none_or(|wanted| wanted == it.0))
-        {
-            (spec.runtime, spec.handler) = (Some(runtime), spec.handler.take().or(handler));
+        choose(spec, previous, single, &directory)?;
+        Ok(Self { directory, scratch })
+    }
+
+    /// The guest merges them, so that a link in one cannot redirect another's files on this host.
+    pub(super) fn add_layers(&mut self, layers: &[PathBuf]) -> io::Result<()> {
+        if layers.len() > LAYERS_MAX {
+            return Err(io::Error::other("a function has at most 5 layers"));
         }
-        Ok(Self {
-            directory,
-            _scratch: scratch,
-        })
+        let copy = |from: &Path, to: &Path| {
+            base::run(Command::new("cp").arg("-a").arg(from.join(".")).arg(to))
+        };
+        for (number, layer) in layers.iter().enumerate() {
+            if number == 0 {
+                let own = self.scratch.path().join("layered");
+                copy(&self.directory, &own)?;
+                fs::create_dir(own.join(LAYERS_DIRECTORY))?;
+                self.directory = own;
+            }
+            let target = self
+                .directory
+                .join(LAYERS_DIRECTORY)
+                .join(number.to_string());
+            let added = if layer.is_dir() {
+                copy(layer, &target)
+            } else {
+                zip::unpack(layer, &target)
+            };
+            added
+                .map_err(|error| io::Error::other(format!("layer {}: {error}", layer.display())))?;
+        }
+        Ok(())
     }
 
     pub(super) fn pack(&self) -> io::Result<File> {
@@ -126,6 +114,68 @@ impl Code {
     pub(super) fn digest(&self) -> io::Result<blake3::Hash> {
         digest(&self.directory.canonicalize()?, 0)
     }
+}
+
+fn is_zip(path: &Path) -> bool {
+    path.extension()
+        .is_some_and(|it| it.eq_ignore_ascii_case("zip") || it == "jar")
+}
+
+/// Enters the one top-level directory that `zip -r code.zip src` leaves, unless the handler is inside it by that name.
+fn without_wrapper(directory: PathBuf, handler: Option<&str>) -> io::Result<PathBuf> {
+    let entries = fs::read_dir(&directory)?
+        .take(2)
+        .collect::<io::Result<Vec<_>>>()?;
+    Ok(match &entries[..] {
+        [only]
+            if only.file_type()?.is_dir()
+                && handler
+                    .is_none_or(|it| it.split(['/', '.']).next() != only.file_name().to_str()) =>
+        {
+            only.path()
+        }
+        _ => directory,
+    })
+}
+
+/// A version that was asked for, now or before, stays if the code has its language.
+fn choose(
+    spec: &mut FunctionSpec,
+    previous: &FunctionSpec,
+    single: Option<detect::Found>,
+    directory: &Path,
+) -> io::Result<()> {
+    let language = |it: &FunctionSpec| match it.runtime? {
+        Runtime::Nix => Some("nix"),
+        Runtime::Python => Some("python"),
+        Runtime::Provided if it.has_own_bootstrap() => Some("provided"),
+        Runtime::Provided if it.runtime_name.as_ref()?.starts_with(lambda::NODEJS) => {
+            Some(lambda::NODEJS)
+        }
+        Runtime::Provided => Some("other"),
+        Runtime::Image => None,
+    };
+    let kept = language(previous).map(|it| (it, previous.handler.clone()));
+    let mut candidates = single
+        .into_iter()
+        .chain(kept)
+        .chain(detect::candidates(directory, spec.handler.as_deref()));
+    let Some((found, handler)) =
+        candidates.find(|it| spec.runtime.is_none() || language(spec) == Some(it.0))
+    else {
+        return spec
+            .runtime
+            .map(drop)
+            .ok_or_else(|| io::Error::other(detect::SEARCHED));
+    };
+    if spec.runtime.is_none() && language(previous) == Some(found) {
+        (spec.runtime, spec.runtime_name) = (previous.runtime, previous.runtime_name.clone());
+    } else if spec.runtime.is_none() {
+        let (runtime, name) = lambda::runtime(found).map_err(io::Error::other)?;
+        (spec.runtime, spec.runtime_name) = (Some(runtime), name);
+    }
+    spec.handler = spec.handler.take().or(handler);
+    Ok(())
 }
 
 /// Copies a file as an executable, without its byte order mark.

@@ -15,7 +15,8 @@ use crate::{Cluster, ManifestError};
 
 pub(crate) const PREFIX: &str = "builtin:";
 
-const SCRIPTS: [(&str, &str); 5] = [
+const SCRIPTS: [(&str, &str); 6] = [
+    ("bootstrap.cjs", include_str!("base/bootstrap.cjs")),
     ("runtime.sh", include_str!("base/runtime.sh")),
     ("bootstrap.py", include_str!("base/bootstrap.py")),
     ("build.sh", include_str!("base/build.sh")),

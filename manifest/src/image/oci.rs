@@ -110,6 +110,23 @@ fn copy(source: &str, is_insecure: bool, directory: &Path, layout: &Path) -> io:
     })
 }
 
+/// The digest that a tag in a registry has now.
+pub(crate) fn digest(reference: &str) -> io::Result<String> {
+    let file = tempfile::NamedTempFile::new()?;
+    run(Command::new("skopeo")
+        .args([
+            "--override-os=linux",
+            "--override-arch=amd64",
+            "inspect",
+            "--no-tags",
+            "--format={{.Digest}}",
+        ])
+        .args(is_loopback(reference).then_some("--tls-verify=false"))
+        .arg(format!("docker://{reference}"))
+        .stdout(file.reopen()?))?;
+    Ok(fs::read_to_string(file.path())?.trim().to_owned())
+}
+
 /// Docker ignores the tag of `REPO:TAG@DIGEST`, and skopeo refuses it.
 fn without_tag_beside_digest(reference: &str) -> String {
     let untagged = reference.split_once('@').and_then(|(name, digest)| {

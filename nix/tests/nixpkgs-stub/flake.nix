@@ -24,7 +24,7 @@
             stdenv = { hostPlatform.system = "x86_64-linux"; cc.cc = prefix "stdenv.cc.cc"; };
             glibc.bin = prefix "glibc.bin";
             OVMF.fd = prefix "OVMF.fd";
-            python3.withPackages = select: builtins.deepSeq (select { awslambdaric = null; }) (prefix "python3");
+            python3.withPackages = select: builtins.deepSeq (select { awslambdaric = null; boto3 = null; }) (prefix "python3");
             qemu_kvm = { outPath = prefix "qemu_kvm"; override = fake "qemu"; };
             linuxPackages.kernel = fake "linux" { } // { modDirVersion = "0"; };
             aggregateModules = fake "modules";

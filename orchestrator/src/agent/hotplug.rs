@@ -50,7 +50,16 @@ pub(crate) fn obstacle(
         .iter()
         .map(|it| &it.name)
         .filter(|it| *it != disk);
-    if vm.runs_at().is_none() {
+    let (old, paths) = (&vm.guest.settings, next.settings.mounts.keys());
+    let mut added = paths.filter(|it| !old.mounts.contains_key(*it));
+    let mounted = || {
+        old.mounts
+            .keys()
+            .chain(old.shares.iter().map(|it| &it.target))
+    };
+    if added.any(|new| mounted().any(|it| std::path::Path::new(it).starts_with(new))) {
+        Some("the volume would hide another one that is mounted below that path")
+    } else if vm.runs_at().is_none() {
         Some("it is suspended, starting or stopping")
     } else if vm.guest.settings.uses_runner_driver() {
         Some("only QEMU without a flake can change disks while it runs")
@@ -169,6 +178,8 @@ impl<H: Hypervisor, D: Storage> Hotplug<'_, H, D> {
             slots.remove(index);
         }
         (vm.spec, vm.guest.settings) = (next.spec.clone(), (*next.settings).clone());
+        // Another disk that cannot grow must not keep this one attached.
+        vm.spec.disks.iter_mut().for_each(|it| it.size_gb = 0.0);
         self.change_devices(&vm).await?;
         self.disks.release(disk).await?;
         self.commit(next, request_id).await

@@ -40,6 +40,7 @@ impl NodeParts {
         let hypervisor = Box::pin(Drivers::new(hypervisor))
             .await
             .map_err(|error| folder_error(data, &error))?;
+        let overlay = crate::network::Overlay::default();
         Ok(Node {
             nix: crate::storage::nix::NixCache::new(config, data),
             functions: functions::assemble(
@@ -47,7 +48,7 @@ impl NodeParts {
                 data,
                 &cluster,
                 (&hypervisor, &hypervisor.platform),
-                &disks,
+                (&disks, &overlay),
             )
             .await?,
             hypervisor,
@@ -63,7 +64,7 @@ impl NodeParts {
                 .unwrap_or(Ipv4Addr::LOCALHOST.into()),
             consoles: crate::service::Consoles::default(),
             holds: crate::agent::holds::Holds::default(),
-            overlay: crate::network::Overlay::default(),
+            overlay,
             guests: crate::guest::Guests::default(),
             is_ready: watch::Sender::new(false),
             identity,

@@ -17,6 +17,7 @@ use crate::functions::triggers::jetstream::JetStream;
 use crate::functions::triggers::spool::Spool;
 use crate::hypervisor::clones::Cloner;
 use crate::hypervisor::qemu::Qemu;
+use crate::network::Overlay;
 use crate::service::{FunctionService, Node};
 use crate::state::FunctionHost;
 use crate::storage::GlideFs;
@@ -27,7 +28,7 @@ pub(super) async fn assemble(
     data: &Path,
     cluster: &Cluster,
     (qemu, platform): (&Qemu, &Platform),
-    disks: &GlideFs,
+    (disks, overlay): (&GlideFs, &Overlay),
 ) -> Result<FunctionService, NodeError> {
     let directory = data.join("functions");
     let assembled = async {
@@ -40,6 +41,7 @@ pub(super) async fn assemble(
         let microvms = Arc::new(MicroVms::new(
             cloner,
             disks.clone(),
+            (cluster.me, overlay.clone()),
             &directory.join("snapshots"),
             config.cache_mb,
         )?);
@@ -98,8 +100,11 @@ pub(super) async fn start(
     spool
         .recover()
         .map_err(|error| folder_error(&data.join("functions/queue"), &error))?;
+    let logs = data.join("functions/logs.jsonl");
     Ok(Box::pin(async move {
         tokio::join!(
+            Box::pin(runner.keep_logs(&logs)),
+            Box::pin(crate::server::ingress::serve_networks(node)),
             runner.autoscale(),
             microvms.keep_spares(&node.cluster),
             cron::run(runner, crate::clock::now_ms),
@@ -134,7 +139,7 @@ pub(crate) async fn unused(data: &Path, cluster: &Cluster) -> FunctionService {
         data,
         cluster,
         (&qemu, &Platform::default()),
-        &disks,
+        (&disks, &Overlay::default()),
     )
     .await
     .unwrap()

@@ -8,12 +8,12 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use blixard_api::function::Version;
+use blixard_api::function::{Start, Version};
 use blixard_api::model::Name;
 use tokio::time::{Instant, sleep};
 
 use super::pool::{Lease, Place, Pool, Slots};
-use super::{Functions, lock, placement};
+use super::{Functions, Output, lock, placement};
 use crate::cluster::raft::AskError;
 use crate::state::{Command, Function, GrantChange, State};
 
@@ -124,7 +124,11 @@ impl Functions {
         if slots.instances() < floor && slots.retry_at <= now {
             let lease = pool.lease(&mut slots, Place::Local, None);
             drop(slots);
-            tokio::spawn(Arc::clone(self).prestart(lease, main.clone()));
+            tokio::spawn(Arc::clone(self).prestart(
+                lease,
+                function.spec.name.clone(),
+                main.clone(),
+            ));
             return None;
         }
         if needed >= grant || slots.grant_used.0 != grant {
@@ -146,8 +150,19 @@ impl Functions {
             })
     }
 
-    async fn prestart(self: Arc<Self>, lease: Lease, version: Version) {
-        match self.driver.start(&version).await {
+    async fn prestart(self: Arc<Self>, lease: Lease, name: Name, version: Version) {
+        let (mut output, started) = (Output::new(version.number, Start::Cold), Instant::now());
+        let outcome = match self.start_instance(&name, &version, &mut output).await {
+            Ok(Some(instance)) => Ok(instance),
+            failed => Err(output.conclude(failed.map(drop)).unwrap_or_default()),
+        };
+        self.record_init(
+            &name,
+            &output,
+            started.elapsed(),
+            outcome.as_ref().err().cloned(),
+        );
+        match outcome {
             Ok(instance) => lease.finish(instance, version),
             Err(error) => {
                 tracing::warn!(%error, version = %version.id, "cannot start an instance for `min_instances`");

@@ -1,7 +1,7 @@
 //! Runs one invocation on an instance of this node, and enforces its limits.
 
 use std::io;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use axum::body::Body;
@@ -9,18 +9,21 @@ use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use blixard_api::function::{LogRecord, PAYLOAD_BYTES_MAX, Start, Version};
 use blixard_api::guest::printable;
+use blixard_api::model::Name;
 use blixard_guest::protocol::Outcome;
 use serde_json::json;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout};
 
 use super::pool::Lease;
-use super::{Event, Functions, Head, InvokeError, Reply, lock};
+use super::triggers::http;
+use super::{Event, Functions, Head, Instance, InvokeError, Origin, Reply, history, lock};
 use crate::clock::now_ms;
 
 /// Only the end of an invocation's output is kept.
 const LOG_BYTES_MAX: usize = 64 << 10;
 const LOG_TAIL_BYTES: usize = 4096;
+pub(super) const INIT_WAIT_MAX: Duration = Duration::from_secs(120);
 
 /// Why an instance cannot finish an invocation.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -36,6 +39,10 @@ pub(crate) enum Fault {
     TimedOut(u32),
     #[error("the response exceeds the limit of 6 MiB; stream it, or return a reference")]
     TooLarge,
+    #[error("it did not request an event from the Lambda Runtime API within 120 s")]
+    InitTimedOut,
+    #[error("the result is not a valid HTTP response: {0}")]
+    InvalidResponse(String),
 }
 
 /// Collects what a function produces. A streamed response goes to the caller at once.
@@ -43,11 +50,15 @@ pub(crate) enum Fault {
 pub(crate) struct Output {
     head: Head,
     outcome: Option<Outcome>,
-    body: Vec<u8>,
-    log: Vec<u8>,
+    pub(super) body: Vec<u8>,
+    log: Log,
     caller: Option<oneshot::Sender<Result<Reply, InvokeError>>>,
     stream: Option<mpsc::Sender<io::Result<Vec<u8>>>>,
 }
+
+/// The end of a function's output. The history reads it while the function runs.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Log(Arc<Mutex<Vec<u8>>>);
 
 #[derive(Default, serde::Deserialize)]
 #[serde(default, rename_all = "camelCase")]
@@ -90,8 +101,10 @@ impl Functions {
         event: Event,
         mut output: Output,
     ) {
-        let (started, at_ms) = (Instant::now(), now_ms());
-        let outcome = self.run_instance(lease, version, &event, &mut output).await;
+        let (started, mut record) = (Instant::now(), self.new_record(event.id.clone(), &output));
+        lock(&self.history).begin(&event.function.name, record.clone(), output.log.clone());
+        let mut outcome = self.run_instance(lease, version, &event, &mut output).await;
+        lock(&self.history).end(&output.log);
         if let Err(fault @ Fault::NotStarted(_)) = outcome {
             tracing::warn!(function = %event.function, "{fault}");
             return output.reply(Err(InvokeError::NotStarted(format!(
@@ -99,27 +112,20 @@ impl Functions {
                 self.cluster.node_name()
             ))));
         }
+        if event.origin == Origin::Http && output.outcome == Some(Outcome::Success) {
+            outcome =
+                outcome.and_then(|()| http::check(&output.body).map_err(Fault::InvalidResponse));
+        }
         let error = output
             .conclude(outcome)
             .map(|it| printable(&it.replace('\n', " ")));
-        let duration_ms = started.elapsed().as_secs_f64() * 1000.0;
-        let record = LogRecord {
-            id: event.id,
-            node: self.cluster.node_name(),
-            sequence: 0,
-            at_ms,
-            version: output.head.version,
-            start: output.head.start,
-            duration_ms,
-            error: error.clone(),
-            output: output.log_text(),
-        };
+        record.duration_ms = started.elapsed().as_secs_f64() * 1000.0;
+        (record.error, record.output) = (error.clone(), output.log_text());
         lock(&self.history).record(&event.function.name, record);
         if let Some((stream, error)) = output.stream.take().zip(error) {
             stream.send(Err(io::Error::other(error))).await.ok();
         }
-        output.head.log_tail =
-            BASE64_STANDARD.encode(&output.log[output.log.len().saturating_sub(LOG_TAIL_BYTES)..]);
+        output.head.log_tail = output.log.tail();
         let reply = Reply {
             head: output.head.clone(),
             body: std::mem::take(&mut output.body).into(),
@@ -136,11 +142,13 @@ impl Functions {
     ) -> Result<(), Fault> {
         let mut instance = match lease.instance.take() {
             Some(idle) => idle.instance,
-            None => self
-                .driver
-                .start(&version)
-                .await
-                .map_err(|error| Fault::NotStarted(error.to_string()))?,
+            None => match self
+                .start_instance(&event.function.name, &version, output)
+                .await?
+            {
+                Some(instance) => instance,
+                None => return Ok(()),
+            },
         };
         let invoked = timeout(
             Duration::from_secs(version.timeout_s.into()),
@@ -150,6 +158,71 @@ impl Functions {
         invoked.unwrap_or(Err(Fault::TimedOut(version.timeout_s)))?;
         lease.finish(instance, version);
         Ok(())
+    }
+
+    /// Returns `None` if the function failed to initialize. The output then has its error.
+    pub(super) async fn start_instance(
+        &self,
+        name: &Name,
+        version: &Version,
+        output: &mut Output,
+    ) -> Result<Option<Box<dyn Instance>>, Fault> {
+        let started = self.driver.start(version, self.setup(name, version)).await;
+        let mut instance = started.map_err(|error| Fault::NotStarted(error.to_string()))?;
+        timeout(INIT_WAIT_MAX, instance.initialize(output))
+            .await
+            .unwrap_or(Err(Fault::InitTimedOut))?;
+        Ok((output.outcome != Some(Outcome::Error)).then_some(instance))
+    }
+
+    /// Logs an initialization that was not a part of an invocation, if it has anything to say.
+    pub(crate) fn record_init(
+        &self,
+        name: &Name,
+        output: &Output,
+        took: Duration,
+        error: Option<String>,
+    ) {
+        let mut record = self.new_record(history::INIT_ID.to_owned(), output);
+        (record.duration_ms, record.error, record.output) =
+            (took.as_secs_f64() * 1000.0, error, output.log_text());
+        if record.error.is_some() || !record.output.is_empty() {
+            lock(&self.history).record(name, record);
+        }
+    }
+
+    fn new_record(&self, id: String, output: &Output) -> LogRecord {
+        LogRecord {
+            id,
+            node: self.cluster.node_name(),
+            sequence: 0,
+            at_ms: now_ms(),
+            version: output.head.version,
+            start: output.head.start,
+            duration_ms: 0.0,
+            error: None,
+            output: String::new(),
+        }
+    }
+}
+
+impl Log {
+    /// Without escape codes. Lambda runtimes separate the lines of one message by carriage returns.
+    pub(super) fn text(&self) -> String {
+        plain(
+            &String::from_utf8_lossy(&lock(&self.0))
+                .replace("\r\n", "\n")
+                .replace('\r', "\n"),
+        )
+    }
+
+    pub(super) fn is(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.0, &other.0)
+    }
+
+    fn tail(&self) -> String {
+        let log = lock(&self.0);
+        BASE64_STANDARD.encode(&log[log.len().saturating_sub(LOG_TAIL_BYTES)..])
     }
 }
 
@@ -165,7 +238,7 @@ impl Output {
             },
             outcome: None,
             body: Vec::new(),
-            log: Vec::new(),
+            log: Log::default(),
             caller: None,
             stream: None,
         }
@@ -207,18 +280,14 @@ impl Output {
     }
 
     pub(super) fn log(&mut self, data: &[u8]) {
-        self.log.extend(data);
-        self.log
-            .drain(..self.log.len().saturating_sub(LOG_BYTES_MAX));
+        let mut log = lock(&self.log.0);
+        log.extend(data);
+        let excess = log.len().saturating_sub(LOG_BYTES_MAX);
+        log.drain(..excess);
     }
 
-    /// The output without escape codes. Lambda runtimes separate the lines of one message by carriage returns.
     pub(super) fn log_text(&self) -> String {
-        plain(
-            &String::from_utf8_lossy(&self.log)
-                .replace("\r\n", "\n")
-                .replace('\r', "\n"),
-        )
+        self.log.text()
     }
 
     /// Turns a fault into an error response, with the error types of AWS Lambda. Returns the error, if there is one.
@@ -227,7 +296,8 @@ impl Output {
             let kind = match fault {
                 Fault::NotStarted(_) | Fault::Exited(_) => "Runtime.ExitError",
                 Fault::OutOfMemory => "Runtime.OutOfMemory",
-                Fault::TimedOut(_) => "Sandbox.Timedout",
+                Fault::TimedOut(_) | Fault::InitTimedOut => "Sandbox.Timedout",
+                Fault::InvalidResponse(_) => "Function.InvalidResponse",
                 Fault::TooLarge => "Function.ResponseSizeTooLarge",
             };
             self.body = json!({"errorType": kind, "errorMessage": fault.to_string()})

@@ -1,4 +1,4 @@
-//! The logs and counters of this node's invocations. They are kept in memory only.
+//! The logs and counters of this node's invocations. [`super::log_file`] saves the logs.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -6,26 +6,31 @@ use blixard_api::function::{LogRecord, Start, Usage};
 use blixard_api::model::Name;
 use serde::{Deserialize, Serialize};
 
+use super::execute::Log;
 use super::{Functions, lock};
 use crate::state::State;
 
 /// For one function, and for all. Beyond the second limit, the function with the most logs loses its oldest.
 const FUNCTION_LOG_BYTES_MAX: usize = 2 << 20;
-const LOG_BYTES_MAX: usize = 16 << 20;
+pub(super) const LOG_BYTES_MAX: usize = 16 << 20;
 const RECORD_OVERHEAD_BYTES: usize = 512;
 const LATENCY_SAMPLES_MAX: usize = 200;
+/// The ID of a record that is not about an invocation.
+pub(super) const INIT_ID: &str = "init";
 
 #[derive(Debug, Default)]
 pub(super) struct History {
     functions: BTreeMap<Name, Entry>,
     bytes: usize,
-    sequence: u64,
+    pub(super) sequence: u64,
+    running: Vec<(Name, LogRecord, Log)>,
 }
 
 #[derive(Debug, Default)]
 struct Entry {
     counts: Usage,
     records: VecDeque<LogRecord>,
+    latencies_ms: VecDeque<f64>,
     bytes: usize,
 }
 
@@ -50,12 +55,46 @@ impl History {
         self.sequence = (self.sequence + 1).max(record.at_ms * 1000);
         record.sequence = self.sequence;
         let entry = self.functions.entry(name.clone()).or_default();
-        *match record.start {
-            Start::Cold => &mut entry.counts.cold,
-            Start::Resumed => &mut entry.counts.resumed,
-            Start::Warm => &mut entry.counts.warm,
-        } += 1;
-        entry.counts.errors += u64::from(record.error.is_some());
+        if record.id != INIT_ID {
+            *match record.start {
+                Start::Cold => &mut entry.counts.cold,
+                Start::Resumed => &mut entry.counts.resumed,
+                Start::Warm => &mut entry.counts.warm,
+            } += 1;
+            entry.counts.errors += u64::from(record.error.is_some());
+            entry.latencies_ms.push_front(record.duration_ms);
+            entry.latencies_ms.truncate(LATENCY_SAMPLES_MAX);
+        }
+        self.keep(name, record);
+    }
+
+    pub(super) fn begin(&mut self, name: &Name, record: LogRecord, log: Log) {
+        self.running.push((name.clone(), record, log));
+    }
+
+    pub(super) fn end(&mut self, log: &Log) {
+        self.running.retain(|it| !it.2.is(log));
+    }
+
+    /// The records after this sequence number.
+    pub(super) fn since(&self, sequence: u64) -> Vec<(Name, LogRecord)> {
+        let all = self.functions.iter().flat_map(|(name, entry)| {
+            let new = entry
+                .records
+                .iter()
+                .rev()
+                .take_while(move |it| it.sequence > sequence);
+            new.map(|it| (name.clone(), it.clone()))
+        });
+        let mut records = Vec::from_iter(all);
+        records.sort_by_key(|it| it.1.sequence);
+        records
+    }
+
+    /// Adds a record without counting it.
+    pub(super) fn keep(&mut self, name: &Name, record: LogRecord) {
+        self.sequence = self.sequence.max(record.sequence);
+        let entry = self.functions.entry(name.clone()).or_default();
         entry.bytes += size(&record);
         self.bytes += size(&record);
         entry.records.push_back(record);
@@ -70,9 +109,12 @@ impl History {
     }
 
     pub(super) fn forget_deleted(&mut self, state: &State) {
+        let is_deploying = |name: &Name| state.functions.builds.values().any(|it| it.0 == *name);
         self.bytes -= self
             .functions
-            .extract_if(.., |name, _| !state.functions.all.contains_key(name))
+            .extract_if(.., |name, _| {
+                !state.functions.all.contains_key(name) && !is_deploying(name)
+            })
             .map(|it| it.1.bytes)
             .sum::<usize>();
     }
@@ -106,16 +148,21 @@ impl Functions {
             .collect()
     }
 
+    /// The invocations in progress, with their output so far.
+    pub(crate) fn running(&self, name: &Name) -> Vec<LogRecord> {
+        let history = lock(&self.history);
+        let own = history.running.iter().filter(|it| it.0 == *name);
+        own.map(|(_, record, log)| LogRecord {
+            output: log.text(),
+            ..record.clone()
+        })
+        .collect()
+    }
+
     pub(crate) fn usage(&self) -> BTreeMap<Name, NodeUsage> {
         let summarize = |entry: &Entry| NodeUsage {
             counts: entry.counts.clone(),
-            latencies_ms: entry
-                .records
-                .iter()
-                .rev()
-                .take(LATENCY_SAMPLES_MAX)
-                .map(|it| it.duration_ms)
-                .collect(),
+            latencies_ms: entry.latencies_ms.clone().into(),
         };
         let mut all: BTreeMap<Name, NodeUsage> = lock(&self.history)
             .functions

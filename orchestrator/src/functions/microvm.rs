@@ -1,6 +1,8 @@
 //! The driver that runs instances as microVMs, from snapshots in GlideFS.
 
 mod build;
+mod environment;
+mod mode;
 mod snapshots;
 
 use std::io;
@@ -10,21 +12,22 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use blixard_api::function::Version;
-use blixard_api::model::Resources;
-use blixard_guest::protocol::{Invocation, Message, Request};
+use blixard_api::model::{NodeId, Resources};
+use blixard_guest::protocol::{Invocation, Message, Process, Request};
 use futures_util::future::BoxFuture;
 use tokio::net::UnixStream;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-use super::{Driver, Event, Fault, Instance, Output};
+use super::{Driver, Event, Fault, Instance, Origin, Output, Setup};
 use crate::clock::now_ms;
 use crate::guest::{Link, Session, random};
+use crate::network::{Membership, Overlay};
 use crate::storage::GlideFs;
 use crate::tasks::Task;
 
 use crate::hypervisor::clones::{Cloner, MicroVm};
-pub(crate) use build::Recipe;
+pub(crate) use build::{Built, Recipe};
 
 /// The files of a snapshot. Each has a volume.
 const PARTS: [&str; 3] = ["disk", "memory", "state"];
@@ -40,6 +43,7 @@ pub(crate) struct MicroVms {
     disks: GlideFs,
     snapshots: snapshots::Snapshots,
     builds: Semaphore,
+    overlay: (NodeId, Overlay),
 }
 
 #[derive(Debug)]
@@ -48,6 +52,8 @@ struct Clone {
     snapshot: Arc<snapshots::Snapshot>,
     link: Link,
     _connection: Task,
+    _membership: Option<Membership>,
+    needs_init: bool,
     hostname: String,
     timeout_s: u32,
     is_paused: bool,
@@ -57,6 +63,7 @@ impl MicroVms {
     pub(crate) fn new(
         cloner: Cloner,
         disks: GlideFs,
+        overlay: (NodeId, Overlay),
         directory: &Path,
         cache_mb: u64,
     ) -> io::Result<Self> {
@@ -65,7 +72,20 @@ impl MicroVms {
             snapshots: snapshots::Snapshots::open(directory, cache_mb)?,
             disks,
             builds: Semaphore::new(BUILDS_MAX),
+            overlay,
         })
+    }
+
+    async fn join(
+        &self,
+        network: Option<&blixard_api::model::Name>,
+        user: Option<u32>,
+    ) -> io::Result<Option<Membership>> {
+        let (me, overlay) = &self.overlay;
+        match network {
+            Some(network) => Box::pin(overlay.join(*me, network, user)).await.map(Some),
+            None => Ok(None),
+        }
     }
 
     /// Never returns.
@@ -86,7 +106,11 @@ impl MicroVms {
 }
 
 impl Driver for MicroVms {
-    fn start<'a>(&'a self, version: &'a Version) -> BoxFuture<'a, io::Result<Box<dyn Instance>>> {
+    fn start<'a>(
+        &'a self,
+        version: &'a Version,
+        setup: Setup,
+    ) -> BoxFuture<'a, io::Result<Box<dyn Instance>>> {
         Box::pin(async move {
             let snapshot = self.snapshots.get(&self.disks.socket, version).await?;
             let (vm, port) = timeout(
@@ -95,13 +119,18 @@ impl Driver for MicroVms {
                     .restore(&version.platform, snapshot.directory.path(), size(version)),
             )
             .await??;
-            let (link, connection) = connect(port, START_WAIT_MAX).await?;
+            let ((link, connection), membership) = tokio::try_join!(
+                connect(port, START_WAIT_MAX),
+                self.join(setup.network.as_ref(), vm.user())
+            )?;
             let hostname = format!("instance-{:016x}", u64::from_le_bytes(random()));
             Ok(Box::new(Clone {
                 vm,
                 snapshot,
                 link,
                 _connection: connection,
+                _membership: membership,
+                needs_init: setup.needs_init,
                 hostname,
                 timeout_s: version.timeout_s,
                 is_paused: false,
@@ -111,6 +140,25 @@ impl Driver for MicroVms {
 }
 
 impl Instance for Clone {
+    fn initialize<'a>(&'a mut self, output: &'a mut Output) -> BoxFuture<'a, Result<(), Fault>> {
+        Box::pin(async move {
+            if !self.needs_init {
+                return Ok(());
+            }
+            // The guest has the runtime's process as its own.
+            let request = Request::StartFunction {
+                process: Process::default(),
+                is_nix: false,
+            };
+            let session = self.link.open_unconfirmed(request).await;
+            collect(
+                session.map_err(|error| Fault::NotStarted(error.to_string()))?,
+                output,
+            )
+            .await
+        })
+    }
+
     fn invoke<'a>(
         &'a mut self,
         event: &'a Event,
@@ -121,12 +169,13 @@ impl Instance for Clone {
                 self.vm.set_running(true);
                 self.link.refresh();
             }
+            let mut arn = format!("{}{}", blixard_api::lambda::ARN_PREFIX, event.function);
+            if let Origin::Client(context) = &event.origin {
+                arn.extend(["\r\nLambda-Runtime-Client-Context: ", context]);
+            }
             let invocation = Invocation {
                 id: event.id.clone(),
-                arn: format!(
-                    "arn:aws:lambda:us-east-1:000000000000:function:{}",
-                    event.function
-                ),
+                arn,
                 deadline_ms: now_ms() + u64::from(self.timeout_s) * 1000,
                 hostname: self.hostname.clone(),
             };

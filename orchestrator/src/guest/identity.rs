@@ -11,7 +11,12 @@ use crate::state::{Command, GuestReport, State};
 
 const SCRIPT_WAIT_MAX: Duration = Duration::from_secs(30);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-const SCRIPT: &str = r#"echo "$1" >/proc/sys/kernel/hostname
+const SCRIPT: &str = r#"read -r old </proc/sys/kernel/hostname
+echo "$1" >/proc/sys/kernel/hostname
+address=${3:-10.0.2.15}
+# The marked line is from the init script of `base`.
+sed -i -E "s/^[0-9.]+( $old # blixard)$/${address%/*}\1/; s/([[:space:]])$old([[:space:]]|$)/\1$1\2/g" /etc/hosts || :
+[ ! -w /etc/hostname ] || echo "$1" >/etc/hostname || :
 [ $# -gt 1 ] || exit 0
 for path in /sys/bus/virtio/drivers/virtio_net/*/net/*; do device=${path##*/}; done
 ip link set "$device" address "$2"

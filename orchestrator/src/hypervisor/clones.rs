@@ -143,6 +143,14 @@ impl MicroVm {
         }
     }
 
+    /// The UID of its hypervisor, unless that is the daemon's.
+    pub(crate) fn user(&self) -> Option<u32> {
+        match self {
+            Self::Qemu(vm) => vm.user,
+            Self::Firecracker(vm) => Some(vm.user()),
+        }
+    }
+
     pub(crate) fn set_running(&mut self, runs: bool) {
         match self {
             Self::Qemu(vm) => vm.set_running(runs),

@@ -1,4 +1,4 @@
-//! Resolves the VMs and services of one network, and forwards other queries to the node's resolvers.
+//! Resolves the VMs, services and functions of one network, and forwards other queries to the node's resolvers.
 //!
 //! A service resolves to one healthy VM, at random. Guests then connect directly, so their connections survive the
 //! migration of either end. A list of addresses would not balance, because glibc sorts it.
@@ -184,10 +184,15 @@ fn lookup(state: &State, bridge: &Bridge, name: &hickory_proto::rr::Name, choice
     let (host, wants_all) = host
         .strip_prefix("all.")
         .map_or((host, false), |it| (it, true));
-    let Some(mut addresses) = host
-        .parse()
-        .ok()
-        .and_then(|it| addresses(state, &bridge.network, &it))
+    let function = |name| {
+        state
+            .function_on(&bridge.network, name)
+            .map(|_| vec![bridge.gateway])
+    };
+    let name = host.parse::<Name>().ok();
+    let Some(mut addresses) = name
+        .as_ref()
+        .and_then(|it| addresses(state, &bridge.network, it).or_else(|| function(it)))
     else {
         return Lookup::Missing;
     };

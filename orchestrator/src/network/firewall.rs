@@ -22,6 +22,8 @@ const NO_TRANSIT: &str = "chain transit {
 }";
 /// Outbound connections per VM, so that one guest cannot fill the node's connection tracking table.
 const CONNECTIONS_MAX: u32 = 16_384;
+/// Port 80 of a gateway leads here, because the ingress may have port 80 of every address.
+pub(super) const FUNCTION_PORT: u16 = 780;
 
 pub(super) struct Ruleset<'a> {
     pub(super) me: NodeId,
@@ -117,9 +119,11 @@ impl Ruleset<'_> {
             list(bridges.iter().map(|it| it.vni))
         );
         let hypervisors = format!("meta skuid {GROUP}-{}", GROUP + USERS);
+        let subnets = list(bridges.iter().map(|it| it.subnet));
         format!(
             "set nodes4 {{ type ipv4_addr; {nodes4} }}
             set nodes6 {{ type ipv6_addr; {nodes6} }}
+            map members {{ type uid : verdict; }}
             chain deny {{
                 meta l4proto tcp ct state new reject with tcp reset
                 ct state new reject
@@ -144,7 +148,9 @@ impl Ruleset<'_> {
             chain output {{
                 type filter hook output priority filter
                 {hypervisors} udp dport {port} drop
+                meta skuid vmap @members
                 {hypervisors} oifname {{ {names} }} goto deny
+                {hypervisors} ip daddr {{ {subnets} }} goto deny
             }}
             "
         )
@@ -167,8 +173,25 @@ impl Ruleset<'_> {
         let migrated: String = migrated
             .map(|(vm, node)| format!("ip saddr {vm} dup to {node}\n"))
             .collect();
+        let gateways = self
+            .plan
+            .bridges
+            .iter()
+            .filter(|it| it.has_functions)
+            .map(|it| it.gateway);
+        let to_functions: String = gateways
+            .map(|it| format!("ip daddr {it} tcp dport 80 dnat to {it}:{FUNCTION_PORT}\n"))
+            .collect();
         format!(
-            "set connections {{ type ipv4_addr; flags dynamic; size 65536; }}
+            "chain prerouting {{
+                type nat hook prerouting priority dstnat
+                {to_functions}
+            }}
+            chain output {{
+                type nat hook output priority -100
+                {to_functions}
+            }}
+            set connections {{ type ipv4_addr; flags dynamic; size 65536; }}
             chain outbound {{
                 ct status snat accept
                 ct state new add @connections {{ ip saddr ct count over {CONNECTIONS_MAX} }} drop
@@ -196,12 +219,14 @@ impl Ruleset<'_> {
             .map(|it| format!("ip daddr {} goto deny\n", it.trunc()))
             .collect();
         let internal = if bridge.internal { "goto deny" } else { "" };
+        let (gateway, ttl) = (bridge.gateway, super::members::TTL);
 
         format!(
             "chain input-{name} {{
                 ct state established,related accept
                 udp dport 67 accept
                 ip daddr {subnet} meta l4proto {{ tcp, udp }} th dport 53 accept
+                ip daddr {gateway} tcp dport {FUNCTION_PORT} accept
                 ip daddr {subnet} icmp type echo-request accept
                 goto deny
             }}
@@ -215,6 +240,13 @@ impl Ruleset<'_> {
                 ip daddr @nodes4 goto deny
                 ct status dnat goto deny
                 udp dport {port} goto deny
+            }}
+            chain instance-{name} {{
+                oifname \"{name}\" ip ttl set {ttl} accept
+                ip daddr {gateway} meta l4proto {{ tcp, udp }} th dport {{ 53, {FUNCTION_PORT} }} accept
+                oifname \"lo\" goto deny
+                meta nfproto ipv6 goto deny
+                goto forward-{name}
             }}\n"
         )
     }

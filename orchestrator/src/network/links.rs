@@ -3,11 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use blixard_api::model::{Generation, Name, NodeId};
 
 use super::firewall::{self, Ruleset};
 use super::host::{self, Link, run};
+use super::members::Members;
 use super::plan::{Bridge, Plan, Tap, group, mac_text};
 use crate::hypervisor::Interface;
 
@@ -30,15 +32,21 @@ pub(super) struct Links {
     /// The VXLAN IDs of the networks that this process has configured for the current `nodes`.
     configured: BTreeSet<u32>,
     rules: String,
+    members: Arc<Members>,
     /// The node has no networks, and nothing is left to delete.
     is_clean: bool,
 }
 
 impl Links {
-    pub(super) fn new(me: NodeId, config: blixard_api::config::NetworkConfig) -> Self {
+    pub(super) fn new(
+        me: NodeId,
+        config: blixard_api::config::NetworkConfig,
+        members: Arc<Members>,
+    ) -> Self {
         Self {
             me,
             config,
+            members,
             ..Self::default()
         }
     }
@@ -111,7 +119,11 @@ impl Links {
         }
         .render();
         if rules != self.rules || !self.has_rules().await {
-            run("nft -f -", &rules).await?;
+            Box::pin(
+                self.members
+                    .install(&firewall::table(self.me), &rules, plan),
+            )
+            .await?;
             self.rules = rules;
         }
         if plan.bridges.iter().any(|it| !it.internal) && std::fs::read(FORWARDING)? != b"1\n" {

@@ -23,6 +23,7 @@ pub(super) struct Bridge {
     pub(super) subnet: Ipv4Net,
     pub(super) mtu: u16,
     pub(super) internal: bool,
+    pub(super) has_functions: bool,
     /// The same on every node.
     pub(super) gateway: Ipv4Addr,
     /// Unique to this node.
@@ -46,6 +47,14 @@ pub(super) struct Tap {
 
 impl Plan {
     pub(super) fn new(state: &State, me: NodeId, now_ms: u64) -> Self {
+        let functions = state
+            .functions
+            .all
+            .values()
+            .take_while(|_| !state.networks.is_empty());
+        let with_functions = std::collections::BTreeSet::from_iter(
+            functions.filter_map(|it| it.spec.network.as_ref()),
+        );
         let bridges = state.networks.iter().filter_map(|(name, it)| {
             Some(Bridge {
                 network: name.clone(),
@@ -53,6 +62,7 @@ impl Plan {
                 subnet: it.subnet,
                 mtu: it.mtu,
                 internal: it.internal,
+                has_functions: with_functions.contains(name),
                 gateway: it.gateway(),
                 address: *it.nodes.get(&me)?,
                 index: 0,

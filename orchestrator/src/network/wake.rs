@@ -83,7 +83,8 @@ fn decide(state: &State, bridge: &Bridge, me: NodeId, frame: &[u8]) -> Option<Ac
         frame[12..14] == IPV4 && bridge.subnet.contains(&source) && source != bridge.gateway;
     let (opens, has_data) = intent(&frame[14..])?;
     // A node's proxy wakes a VM before it connects, so its SYN here is a late retransmission.
-    let is_request = has_data || opens && vm(source).is_some();
+    let is_request =
+        has_data || opens && (vm(source).is_some() || frame[22] == super::members::TTL);
     (is_from_network && is_request && target.wakes_on_traffic())
         .then(|| Action::Wake(target.spec.name.clone()))
 }

@@ -30,6 +30,8 @@ const ANONYMOUS_BYTES_MAX: usize = 16 << 10;
 const ERROR_BYTES_MAX: usize = 64 << 10;
 const REVOCATION_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const BODY_WAIT_MAX: Duration = Duration::from_secs(30);
+/// On the socket, a bearer token of this prefix and a secret gives up all rights but those of that token.
+pub(super) const AS_TOKEN: &str = "as-token:";
 pub(super) const REQUEST_ID_BYTES_MAX: usize = 256;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -131,7 +133,7 @@ pub(super) async fn limit_anonymous(
     next.run(request).await
 }
 
-fn bearer(headers: &axum::http::HeaderMap) -> Option<&str> {
+pub(super) fn bearer(headers: &axum::http::HeaderMap) -> Option<&str> {
     let (scheme, secret) = headers
         .get(header::AUTHORIZATION)?
         .to_str()
@@ -214,10 +216,12 @@ impl Gateway {
     }
 
     async fn identify(&self, parts: &Parts, scope: Scope) -> Result<Caller, ApiError> {
+        let prefixed = |prefix| bearer(&parts.headers).and_then(|it| it.strip_prefix(prefix));
         let mut caller = match self.trust {
-            Trust::Socket => match bearer(&parts.headers)
-                .and_then(|it| it.strip_prefix(blixard_api::access::OPERATOR_OF))
-            {
+            Trust::Socket if prefixed(AS_TOKEN).is_some() => {
+                self.authenticate(prefixed(AS_TOKEN), scope).await?
+            }
+            Trust::Socket => match prefixed(blixard_api::access::OPERATOR_OF) {
                 Some(namespace) => {
                     Caller::local_operator(namespace.parse().map_err(ApiError::invalid)?)
                 }
@@ -227,7 +231,7 @@ impl Gateway {
                 is_peer: true,
                 ..Caller::local()
             },
-            Trust::Token => self.authenticate(parts, scope).await?,
+            Trust::Token => self.authenticate(bearer(&parts.headers), scope).await?,
         };
         let Query(query) =
             Query::<Parameters>::try_from_uri(&parts.uri).map_err(ApiError::invalid)?;
@@ -263,11 +267,11 @@ impl Gateway {
     }
 
     /// The read is linearizable, so a revocation takes effect on all nodes at once.
-    async fn authenticate(&self, parts: &Parts, scope: Scope) -> Result<Caller, ApiError> {
+    async fn authenticate(&self, secret: Option<&str>, scope: Scope) -> Result<Caller, ApiError> {
         let refused = || {
             ApiError::new(StatusCode::UNAUTHORIZED, "the token is missing, expired or revoked; get one from `blixard token create`, and run `blixard login`".to_owned())
         };
-        let secret = bearer(&parts.headers).ok_or_else(refused)?;
+        let secret = secret.ok_or_else(refused)?;
         let known = self
             .node
             .cluster

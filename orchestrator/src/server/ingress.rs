@@ -3,6 +3,7 @@
 //! Clients may speak HTTP/1.1 or HTTP/2. Guests get HTTP/1.1, or HTTP/2 without TLS for gRPC. Bodies stream in both directions.
 
 mod headers;
+mod private;
 mod tls;
 mod upstream;
 
@@ -27,6 +28,7 @@ use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 
 use crate::service::{ApiError, Node};
+pub(crate) use private::serve_networks;
 use upstream::Upstreams;
 
 /// For the TLS handshake, and for each request's headers. This also closes idle connections.
@@ -38,6 +40,8 @@ pub(super) struct Ingress {
     port: NonZeroU16,
     tls: Option<TlsAcceptor>,
     upstreams: Upstreams,
+    /// It serves the functions of this network by name, instead of the routes of its port.
+    network: Option<blixard_api::model::Name>,
 }
 
 /// One client's connection.
@@ -56,6 +60,7 @@ impl Ingress {
             port,
             tls,
             upstreams: Upstreams::new(),
+            network: None,
         })
     }
 
@@ -151,6 +156,7 @@ impl Connection {
             port,
             tls,
             upstreams,
+            network,
         } = &*self.ingress;
         let is_grpc = headers::is_grpc(&request);
         let authority = headers::for_guest(
@@ -158,10 +164,13 @@ impl Connection {
             (self.address, &node.config.network.trusted_proxies),
             if tls.is_some() { "https" } else { "http" },
         )?;
-        let route = node.cluster.known().look(|state| {
-            state
+        let route = node.cluster.known().look(|state| match network {
+            Some(network) => {
+                private::route(state, network, authority.host()).map(|it| (None, Some(it)))
+            }
+            None => state
                 .route(*port, authority.host(), request.uri().path())
-                .map(|it| (it.service.clone(), it.function.clone()))
+                .map(|it| (it.service.clone(), it.function.clone())),
         });
         let service = match route {
             Some((Some(service), _)) => service,

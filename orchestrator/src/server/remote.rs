@@ -47,7 +47,7 @@ pub(crate) async fn start(node: &Node, listen: SocketAddr) -> io::Result<Task> {
         TcpListener::bind(listen).await?,
     );
     let (routes, room) = (
-        super::public_routes(node, Trust::Token),
+        super::lambda::beside(super::public_routes(node, Trust::Token), node),
         Arc::new(Semaphore::new(CONNECTIONS_MAX)),
     );
     Ok(Task::spawn(async move {

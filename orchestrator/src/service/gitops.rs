@@ -81,30 +81,13 @@ impl Node {
         if Box::pin(self.notice_fence()).await.unwrap_or(false) {
             return Ok(status.sync);
         }
-        let (node, (mut sender, receiver)) = (self.clone(), tokio::sync::oneshot::channel());
-        let work = move || {
-            let runtime = tokio::runtime::Builder::new_current_thread()
-                .enable_all()
-                .build();
-            let synced = runtime.and_then(|it| {
-                it.block_on(async {
-                    tokio::select! {
-                        biased;
-                        () = sender.closed() => Err(io::ErrorKind::Interrupted.into()),
-                        synced = Box::pin(sync::run(&node, &status)) => Ok(synced),
-                    }
-                })
-            });
-            sender.send(synced).ok();
-        };
-        std::thread::Builder::new()
-            .name("gitops".to_owned())
-            .stack_size(8 << 20)
-            .spawn(work)?;
-        let synced = tokio::time::timeout(APPLY_WAIT_MAX, receiver).await;
-        synced
+        let node = self.clone();
+        let syncing = tasks::on_thread("gitops", move || async move {
+            Box::pin(sync::run(&node, &status)).await
+        });
+        tokio::time::timeout(APPLY_WAIT_MAX, Box::pin(syncing))
+            .await
             .map_err(|_late| io::Error::other("the sync did not finish within an hour"))?
-            .map_err(io::Error::other)?
     }
 
     async fn follow(self, name: Name) {

@@ -29,7 +29,11 @@ struct FakeDriver(NodeId, Arc<Mutex<Record>>);
 struct FakeInstance(Arc<Mutex<Record>>);
 
 impl Driver for FakeDriver {
-    fn start<'a>(&'a self, _: &'a Version) -> BoxFuture<'a, std::io::Result<Box<dyn Instance>>> {
+    fn start<'a>(
+        &'a self,
+        _: &'a Version,
+        _: crate::functions::Setup,
+    ) -> BoxFuture<'a, std::io::Result<Box<dyn Instance>>> {
         let mut record = self.1.lock().unwrap();
         record.instances += 1;
         record.instances_max = record.instances_max.max(record.instances);

@@ -9,7 +9,10 @@ async fn used_volume(play: &mut Play) -> VmSpec {
     let (spec, name) = (machine(100), machine(100).name);
     assert!(play.ask(Command::Create { spec: spec.clone() }).await);
     play.wait(10, &[]).await;
-    assert!(play.ask(Command::Volume(VolumeChange::Keep { name: name.clone() })).await);
+    assert!(
+        play.ask(Command::Volume(VolumeChange::Keep { name: name.clone() }))
+            .await
+    );
     assert!(play.ask(want(name, Wanted::Deleted)).await);
     play.wait(15, &[]).await;
     spec
@@ -22,13 +25,28 @@ fn an_attached_disk_is_confirmed_without_a_quorum_and_fenced_by_a_failover() {
             play.stage.set_latency(Some(20));
             Box::pin(play.set_up()).await;
             play.wait(10, &[]).await;
-            let (disk, name) = (Box::pin(used_volume(play)).await.disks.remove(0), machine(0).name);
+            let (disk, name) = (
+                Box::pin(used_volume(play)).await.disks.remove(0),
+                machine(0).name,
+            );
             let cluster = play.able();
-            let (mut vm, (node, generation)) = cluster.known().look(|state| (Box::new(state.vms[&name].definition()), state.vms[&name].runs_at().unwrap()));
-            let here = Here { stage: play.stage.clone(), node };
+            let (mut vm, (node, generation)) = cluster.known().look(|state| {
+                (
+                    Box::new(state.vms[&name].definition()),
+                    state.vms[&name].runs_at().unwrap(),
+                )
+            });
+            let here = Here {
+                stage: play.stage.clone(),
+                node,
+            };
             vm.spec.disks.push(disk.clone());
-            Box::pin(cluster.submit(None, LiveChange::Disks { vm, generation })).await.unwrap();
-            let opened_by = cluster.known().look(|state| state.disk_generation(&disk.name, generation));
+            Box::pin(cluster.submit(None, LiveChange::Disks { vm, generation }))
+                .await
+                .unwrap();
+            let opened_by = cluster
+                .known()
+                .look(|state| state.disk_generation(&disk.name, generation));
             here.open(&disk.name, generation).await.unwrap_err();
             here.open(&disk.name, opened_by).await.unwrap();
             play.wait(3, &[]).await;
@@ -46,7 +64,10 @@ fn an_attached_disk_is_confirmed_without_a_quorum_and_fenced_by_a_failover() {
 
             play.net.cut(&[node]);
             play.wait(400, &[node]).await;
-            assert!(matches!(play.stage.runs(&name)[..], [now] if now != node), "seed {seed}");
+            assert!(
+                matches!(play.stage.runs(&name)[..], [now] if now != node),
+                "seed {seed}"
+            );
             here.open(&disk.name, opened_by).await.unwrap_err();
             play.net.cut(&[]);
         });

@@ -219,6 +219,15 @@ impl State {
     }
 
     pub(super) fn check_secret_unused(&self, name: &Name) -> Result<(), ResourceError> {
+        let mut all = self.functions.all.iter();
+        if let Some((user, _)) = all.find(|it| it.1.spec.http_token.as_ref() == Some(name)) {
+            return Err(ResourceError::InUse(
+                Kind::Secret,
+                name.clone(),
+                Kind::Function,
+                user.clone(),
+            ));
+        }
         let functions = self
             .functions
             .all

@@ -9,7 +9,7 @@ use super::{
     ArchiveChange, Command, FailoverChange, HealthChange, OwnerChange, Rebuilt, Refused,
     ResourceError, State, UsageChange,
 };
-use super::{CheckpointChange, LiveChange};
+use super::{CheckpointChange, LiveChange, SnapshotTaken};
 
 /// Like [`super::Request`], for any change.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -43,6 +43,7 @@ pub(crate) enum Added {
     Usage(UsageChange),
     Checkpoint(CheckpointChange),
     Live(LiveChange),
+    SnapshotTaken(SnapshotTaken),
 }
 
 /// A derived implementation could not read maps with numbers as keys.
@@ -65,7 +66,9 @@ impl Change {
             Self::Command(command) => command.schema(),
             Self::Added(Added::Rewind | Added::Rebuilt(_) | Added::NixPublished(_)) => 10,
             Self::Added(Added::Health(HealthChange::Configure(it)))
-                if !it.team_subnets.is_empty() || it.memory_overcommit_percent > 0 || it.vcpus_per_cpu.is_some() =>
+                if !it.team_subnets.is_empty()
+                    || it.memory_overcommit_percent > 0
+                    || it.vcpus_per_cpu.is_some() =>
             {
                 11
             }
@@ -88,6 +91,7 @@ impl Change {
                 | CheckpointChange::Restore { .. },
             )) => 11,
             Self::Added(Added::Live(LiveChange::Workload { .. } | LiveChange::Disks { .. })) => 11,
+            Self::Added(Added::SnapshotTaken(_)) => 11,
             Self::Added(Added::Archive(change)) => super::schema::of_archive(change),
             Self::Added(Added::Owner(
                 OwnerChange::Take { .. }
@@ -122,6 +126,12 @@ impl Change {
 impl From<Rebuilt> for Change {
     fn from(rebuilt: Rebuilt) -> Self {
         Self::Added(Added::Rebuilt(rebuilt))
+    }
+}
+
+impl From<SnapshotTaken> for Change {
+    fn from(taken: SnapshotTaken) -> Self {
+        Self::Added(Added::SnapshotTaken(taken))
     }
 }
 
@@ -205,6 +215,7 @@ impl State {
             Added::Live(change) => {
                 self.reindexing(change.vm(), |state| state.change_live(change, at_ms))
             }
+            Added::SnapshotTaken(taken) => self.functions.record_snapshot(taken),
             Added::Usage(change) => self.change_usage(change),
             Added::Archive(change) => self.change_archive(change, at_ms),
             Added::Rebuilt(rebuilt) => self.replace_snapshot(rebuilt, at_ms),

@@ -43,6 +43,9 @@ pub(crate) struct Checkpoint {
     cpu: Option<usize>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     slots: Option<Vec<u8>>,
+    /// The guest still had the host name and address of the VM that it was forked from.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    needs_identity: bool,
 }
 
 impl Checkpoint {
@@ -54,6 +57,7 @@ impl Checkpoint {
             hardware: vm.guest.hardware.clone(),
             cpu: vm.guest.cpu,
             slots: vm.guest.slots.clone(),
+            needs_identity: vm.guest.needs_identity,
         }
     }
 
@@ -63,7 +67,7 @@ impl Checkpoint {
 
     fn resume_in(&self, vm: &mut Vm, memory: &Memory) {
         (vm.memory, vm.guest.cpu) = (Some(memory.clone()), self.cpu);
-        (vm.guest.hardware, vm.guest.needs_identity) = (self.hardware.clone(), true);
+        (vm.guest.hardware, vm.guest.needs_identity) = (self.hardware.clone(), self.needs_identity);
         vm.guest.slots.clone_from(&self.slots);
     }
 }
@@ -144,6 +148,7 @@ impl State {
                 )?;
                 self.create_fork(vm, at_ms)?;
                 checkpoint.resume_in(self.vm(key)?, memory);
+                self.vm(key)?.guest.needs_identity = true;
             }
             CheckpointChange::Restore { checkpoint, memory } => {
                 let vm = self.vm(key)?;

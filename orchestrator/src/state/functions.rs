@@ -4,7 +4,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use blixard_api::function::{CronTrigger, FunctionSpec, LIVE, SecretValue, Version, Weights};
+use blixard_api::function::{
+    CronTrigger, FunctionSpec, LIVE, Runtime, SecretValue, SnapshotInfo, Version, Weights,
+};
 use blixard_api::model::{Name, NodeId};
 use serde::{Deserialize, Serialize};
 
@@ -86,6 +88,13 @@ pub(crate) struct Rebuilt {
     pub(crate) platform: String,
 }
 
+/// Records how the snapshot of the build `id` was taken.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct SnapshotTaken {
+    pub(crate) id: Name,
+    pub(crate) info: SnapshotInfo,
+}
+
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Catalog {
     pub(crate) all: BTreeMap<Name, Function>,
@@ -94,6 +103,9 @@ pub(crate) struct Catalog {
     pub(crate) garbage: BTreeSet<Name>,
     pub(crate) secrets: BTreeMap<Name, SecretValue>,
     pub(crate) hosts: BTreeMap<NodeId, Host>,
+    /// By version ID. Older releases did not record these.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    snapshots: BTreeMap<Name, SnapshotInfo>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -128,6 +140,28 @@ pub(crate) struct Tick {
 impl Catalog {
     pub(super) fn is_empty(&self) -> bool {
         *self == Self::default()
+    }
+
+    pub(crate) fn snapshot(&self, function: &Function, version: &Version) -> SnapshotInfo {
+        self.snapshots.get(&version.id).cloned().unwrap_or_else(|| {
+            let mut info = SnapshotInfo::default();
+            let runtime = function.spec_of(version.number).unwrap_or(&function.spec).runtime;
+            info.is_unsafe = matches!(runtime, Some(Runtime::Provided | Runtime::Image));
+            let reason = match info.is_unsafe {
+                true => "an earlier release deployed it, so its instances may repeat random numbers; deploy it again",
+                false => "an earlier release deployed it",
+            };
+            reason.clone_into(&mut info.reason);
+            info
+        })
+    }
+
+    pub(super) fn record_snapshot(&mut self, taken: &SnapshotTaken) -> Result<(), Refused> {
+        if !self.builds.contains_key(&taken.id) {
+            return Err(Refused::Stale(taken.id.clone()));
+        }
+        self.snapshots.insert(taken.id.clone(), taken.info.clone());
+        Ok(())
     }
 
     pub(super) fn get_mut(&mut self, name: &Name) -> Result<&mut Function, ResourceError> {
@@ -168,6 +202,18 @@ impl Function {
             .filter(|it| it.number == number)
             .map(|_| &self.spec);
         newest.or(self.earlier_specs.get(&number)).map(|it| &**it)
+    }
+
+    /// The networks of the newest version and of those that an alias names.
+    pub(crate) fn networks(&self) -> impl Iterator<Item = &Name> {
+        let aliased = self
+            .aliases
+            .values()
+            .flat_map(|it| it.keys())
+            .filter_map(|it| self.spec_of(*it));
+        aliased
+            .chain([&*self.spec])
+            .filter_map(|it| it.network.as_ref())
     }
 
     pub(crate) fn is_live(&self, number: u32) -> bool {
@@ -240,9 +286,19 @@ impl State {
         if let Some(secret) = spec
             .secrets
             .values()
+            .chain(&spec.http_token)
             .find(|it| !self.functions.secrets.contains_key(it))
         {
             return Err(ResourceError::NotFound(Kind::Secret, secret.clone()).into());
+        }
+        spec.network
+            .iter()
+            .try_for_each(|it| self.network(it).map(drop))?;
+        // `Send_Mail` and `SEND_MAIL` have the same key, and one must not replace the other.
+        if spec.lambda_name.is_some()
+            && existing.is_some_and(|it| it.spec.lambda_name != spec.lambda_name)
+        {
+            return Err(ResourceError::Exists(Kind::Function, spec.name.clone()).into());
         }
         let is_foreign = self
             .ingresses
@@ -299,6 +355,7 @@ impl State {
             FunctionChange::Delete { name } => self.delete_function(&name, now_ms)?,
             FunctionChange::Purged { id } => {
                 catalog.garbage.remove(&id);
+                catalog.snapshots.remove(&id);
             }
             FunctionChange::Tick {
                 name,

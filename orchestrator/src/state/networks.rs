@@ -79,6 +79,20 @@ impl State {
             .ok_or_else(|| ResourceError::NotFound(Kind::Network, name.clone()))
     }
 
+    /// The function that a VM on the network calls by this name.
+    pub(crate) fn function_on(&self, network: &Name, name: &Name) -> Option<&super::Function> {
+        let key = self.key_for(
+            Some(&self.home(Kind::Network, network)),
+            Kind::Function,
+            name,
+            u64::MAX,
+        );
+        self.functions
+            .all
+            .get(&key)
+            .filter(|it| it.spec.network.as_ref() == Some(network))
+    }
+
     pub(super) fn change_network(&mut self, change: &NetworkChange) -> Result<(), ResourceError> {
         match change.clone() {
             NetworkChange::Put {
@@ -125,6 +139,16 @@ impl State {
                         name,
                         Kind::Vm,
                         vm.clone(),
+                    ));
+                }
+                let mut functions = self.functions.all.iter();
+                if let Some((user, _)) = functions.find(|it| it.1.networks().any(|it| *it == name))
+                {
+                    return Err(ResourceError::InUse(
+                        Kind::Network,
+                        name,
+                        Kind::Function,
+                        user.clone(),
                     ));
                 }
                 self.networks.remove(&name);

@@ -154,6 +154,15 @@ fn of_guest(report: &GuestReport) -> u32 {
 
 fn of_function(change: &FunctionChange) -> u32 {
     match change {
+        FunctionChange::Publish { spec, .. } | FunctionChange::Configure(spec)
+            if spec.lambda_name.is_some()
+                || spec.runtime_name.is_some()
+                || spec.network.is_some()
+                || spec.snapshot.is_some()
+                || spec.http_token.is_some() =>
+        {
+            11
+        }
         FunctionChange::Begin { .. }
         | FunctionChange::Abort { .. }
         | FunctionChange::Publish { .. }
@@ -285,6 +294,11 @@ mod tests {
             ("storage_class", json!("replicated"), 9),
             ("secrets", json!({"A": "a"}), 9),
             ("failover", json!("manual"), 10),
+            ("args", json!(["a"]), 11),
+            ("user", json!("a"), 11),
+            ("restart", json!("never"), 11),
+            ("mounts", json!({"/a": "a"}), 11),
+            ("udp_ports", json!([{"listen": 1, "to": 1}]), 11),
         ];
         for (key, value, schema) in &settings {
             let one = serde_json::from_value(json!({*key: value})).expect(key);

@@ -51,7 +51,16 @@ fn a_container_keeps_its_volumes_and_serves_bursts() -> Result<()> {
     run("containers", &[])
 }
 
-#[requires(cluster, "umoci", "skopeo", "nginx", "pg_ctlcluster", "redis-server", "podman", "runc")]
+#[requires(
+    cluster,
+    "umoci",
+    "skopeo",
+    "nginx",
+    "pg_ctlcluster",
+    "redis-server",
+    "podman",
+    "runc"
+)]
 #[test]
 fn long_debian_services_and_podman_run_as_containers() -> Result<()> {
     run("stock-images", &[])
@@ -104,6 +113,18 @@ fn long_no_event_is_lost_in_a_node_failure_and_a_deploy() -> Result<()> {
 #[test]
 fn the_aws_cli_invokes_a_lambda_handler() -> Result<()> {
     run("lambda", &["short"])
+}
+
+#[requires(cluster, "aws", "target/wheels", "node", "socat")]
+#[test]
+fn python_and_nodejs_functions_reach_a_private_database() -> Result<()> {
+    run("function-apps", &[])
+}
+
+#[requires(cluster, "target/frameworks", "pg_ctlcluster", "docker-registry")]
+#[test]
+fn long_frameworks_and_versioned_runtimes_work_unchanged() -> Result<()> {
+    run("frameworks", &[])
 }
 
 #[requires(cluster, "aws", "target/wheels", "umoci", "skopeo")]

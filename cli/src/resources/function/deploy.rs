@@ -1,18 +1,19 @@
 //! `blixard fn deploy`.
 
 use blixard_api::function::Runtime;
-use blixard_api::model::Name;
+use blixard_api::lambda::function_name;
 use blixard_manifest::Root;
 use blixard_manifest::function::Package;
 use clap::Args;
 
 use super::options::{Build, Policy};
-use crate::{Context, Ended, Failure};
+use crate::{Context, Ended, Failure, output};
 
 #[derive(Debug, Args)]
 pub(crate) struct Deploy {
-    name: Name,
-    /// A .nix or .py file, a directory, a .zip, an executable, oci://REGISTRY/REPO:TAG or image:IMAGE
+    #[arg(value_parser = |it: &str| function_name(it).map(|_| it.to_owned()))]
+    name: String,
+    /// A .nix, .py or .js file, a directory, a .zip, an executable, oci://REGISTRY/REPO:TAG or image:IMAGE
     source: String,
     /// The new version's share of the traffic
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(0..=100))]
@@ -31,7 +32,9 @@ impl Deploy {
         let context = &context.within_token().await?;
         // A function of this name in another namespace must not lend its settings.
         let context = &context.within(Some(blixard_api::access::default_namespace()));
-        let previous = match super::get(context, &self.name).await {
+        let invalid = |error: blixard_api::model::Invalid| Failure::unusable(error.to_string());
+        let name = &function_name(&self.name).map_err(invalid)?;
+        let previous = match super::get(context, name).await {
             Ok(function) if !self.reset => function.spec,
             Err(error) if !error.is_absent() => return Err(error.into()),
             _ => Box::default(),
@@ -39,7 +42,8 @@ impl Deploy {
         let mut spec = previous.clone();
         spec.image
             .take_if(|_| previous.runtime == Some(Runtime::Image));
-        (spec.name, spec.source) = (self.name.clone(), Some(self.source));
+        spec.set_name(&self.name).map_err(invalid)?;
+        spec.source = Some(self.source);
         self.build.apply(&mut spec)?;
         self.policy.apply(&mut spec)?;
         let version = Package::new(spec, &previous, &Root::working_directory())
@@ -48,9 +52,18 @@ impl Deploy {
             .await?;
         super::report(
             context,
-            &self.name,
+            name,
             &format!("deployed version {}", version.number),
         )
-        .await
+        .await?;
+        let details = super::details(context, name).await;
+        if let Some(snapshot) = details.snapshots.get(&version.number) {
+            output::notice(&format!("Snapshot: {snapshot}."));
+        }
+        details
+            .url
+            .iter()
+            .for_each(|it| output::notice(&format!("URL: {it}")));
+        Ok(())
     }
 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use blixard_api::function::{CronTrigger, FunctionSpec, Runtime, StreamTrigger};
+use blixard_api::model::Name;
 use clap::Args;
 use serde_json::json;
 
@@ -11,12 +12,21 @@ use crate::{Ended, Failure, input};
 // The settings that belong to a version.
 #[derive(Debug, Default, PartialEq, Args)]
 pub(crate) struct Build {
-    /// nix, python, provided (an executable named `bootstrap`) or image [default: detected from the source]
-    #[arg(long, value_parser = runtime)]
-    runtime: Option<Runtime>,
-    /// MODULE.FUNCTION for Python, or the file for Nix
+    /// nix, python, nodejs, provided (an executable named `bootstrap`), image, or one of Lambda's, such as python3.12 [default: detected from the source]
+    #[arg(long, value_parser = blixard_api::lambda::runtime)]
+    runtime: Option<(Runtime, Option<String>)>,
+    /// MODULE.FUNCTION, or the file for Nix
     #[arg(long)]
     handler: Option<String>,
+    /// Merge a directory or a .zip into /opt. Like the source, give it at each deploy. Repeatable
+    #[arg(long = "layer", value_name = "PATH")]
+    layers: Vec<String>,
+    /// Put the instances on this network; `none` takes them off it
+    #[arg(long)]
+    network: Option<Name>,
+    /// Clone instances after-init, which is faster, or before-init [default: auto, which is after-init where that is known to be safe]
+    #[arg(long, value_name = "WHEN", value_parser = ["auto", "after-init", "before-init"])]
+    snapshot: Option<String>,
     /// Memory of each instance [default: 256M]
     #[arg(long, value_name = "SIZE", value_parser = input::memory_mb)]
     memory: Option<u64>,
@@ -61,6 +71,9 @@ pub(crate) struct Policy {
     /// Route these HTTP requests to the function
     #[arg(long, value_name = "[HOST][:PORT][/PATH]")]
     http: Option<String>,
+    /// HTTP requests must send this secret as a bearer token; `none` admits all again
+    #[arg(long, value_name = "SECRET")]
+    http_token: Option<Name>,
     /// Invoke on this schedule, such as '*/5 * * * *'. Repeatable
     #[arg(long, value_name = "SCHEDULE")]
     cron: Vec<String>,
@@ -80,7 +93,13 @@ pub(crate) struct Policy {
 
 impl Build {
     pub(super) fn apply(self, spec: &mut FunctionSpec) -> Ended {
-        spec.runtime = self.runtime;
+        (spec.runtime, spec.runtime_name) =
+            self.runtime.map_or((None, None), |it| (Some(it.0), it.1));
+        spec.layers = self.layers;
+        set_or_clear(&mut spec.network, self.network);
+        if let Some(mode) = self.snapshot {
+            spec.snapshot = serde_json::from_value(mode.into()).ok();
+        }
         spec.handler = self.handler;
         spec.memory_mb = self.memory.unwrap_or(spec.memory_mb);
         spec.cpus = self.cpus.unwrap_or(spec.cpus);
@@ -102,6 +121,7 @@ impl Policy {
         spec.stop_after_s = self.stop_after.unwrap_or(spec.stop_after_s);
         spec.queue_max = self.queue_max.unwrap_or(spec.queue_max);
         spec.retries = self.retries.unwrap_or(spec.retries);
+        set_or_clear(&mut spec.http_token, self.http_token);
         if !self.on.is_empty() {
             spec.on =
                 blixard_api::model::labels(json!(BTreeMap::from_iter(self.on))).map_err(invalid)?;
@@ -134,11 +154,10 @@ impl Policy {
     }
 }
 
-/// Also accepts AWS's names, such as `python3.12` and `provided.al2023`.
-fn runtime(text: &str) -> Result<Runtime, &'static str> {
-    serde_json::from_value(text.split(['.', '3']).next().into()).map_err(
-        |_unknown| "write nix, python, provided or image; other languages run from an OCI image",
-    )
+fn set_or_clear(field: &mut Option<Name>, option: Option<Name>) {
+    if let Some(name) = option {
+        *field = Some(name).filter(|it| it.as_str() != "none");
+    }
 }
 
 fn seconds(text: &str) -> Result<u32, String> {

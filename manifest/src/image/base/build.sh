@@ -136,7 +136,7 @@ make_disk() {
 
 [[ $# -eq 4 || $# -eq 5 ]] || fail "usage: build.sh KERNEL_FILE MODULES_DIR AGENT_BINARY OUT_DIR [FLAVOR]"
 KERNEL="$1" MODULES="$2" AGENT="$3" OUT="$4" FLAVOR="${5:-base}" SCRIPTS="$(dirname "$0")"
-[[ $FLAVOR =~ ^(base|provided|python|nix)$ ]] || fail "unknown flavor $FLAVOR: use base, provided, python or nix"
+[[ $FLAVOR =~ ^(base|provided|python|nodejs|nix)$ ]] || fail "unknown flavor $FLAVOR: use base, provided, python, nodejs or nix"
 if [[ -n ${BLIXARD_IMAGES:-} && -d $BLIXARD_IMAGES/$FLAVOR && -z ${BLIXARD_GUEST_KERNEL:-} ]]; then
     mkdir -p "$OUT"
     exec cp --sparse=always --no-preserve=mode "$BLIXARD_IMAGES/$FLAVOR"/{kernel,initrd,disk} "$OUT"

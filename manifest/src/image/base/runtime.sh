@@ -2,9 +2,11 @@
 # Sourced by build.sh: adds a function runtime to $ROOT, from the programs on PATH and their closures.
 
 PYTHON_PACKAGES=(awslambdaric==3.1.1 simplejson==4.3.0 snapshot-restore-py==1.0.0)
+# Lambda's Python has these. An index or a directory of wheels may lack them.
+AWS_SDK_PACKAGES=(boto3==1.45.11 botocore==1.45.11 jmespath==1.1.0 python-dateutil==4.0.0 s3transfer==0.19.5 urllib3==2.8.1)
 CA_BUNDLE=/etc/ssl/certs/ca-certificates.crt
 
-# provided|python|nix
+# provided|python|nodejs|nix
 add_runtime() {
     local libc
     require ldconfig libc-bin
@@ -15,6 +17,7 @@ add_runtime() {
     add_system_libraries "${libc%/*}"
     add_locale "${libc%/*}"
     add_certificates
+    [[ $1 == nix ]] || add_time_zones
     # The loader needs a cache to find libraries outside its default directories.
     {
         find "$ROOT" -path "$ROOT/nix" -prune -o -name 'lib*.so.*' -printf '/%P\n'
@@ -97,6 +100,33 @@ add_certificates() {
     ln -s "$CA_BUNDLE" "$ROOT/etc/pki/tls/certs/ca-bundle.crt"
 }
 
+add_time_zones() {
+    local directory
+    for directory in "${TZDIR:-}" /usr/share/zoneinfo /etc/zoneinfo; do
+        [[ -e $directory/UTC ]] || continue
+        mkdir -p "$ROOT/usr/share/zoneinfo"
+        tar -C "$directory/" -ch --mode=u+w --exclude={posix,right,localtime} . | tar -C "$ROOT/usr/share/zoneinfo" -x --no-same-owner
+        return
+    done
+}
+
+add_nodejs_runtime() {
+    local node directory library
+    require node nodejs
+    # node may be a version manager's shim.
+    node="$(node -p 'fs.realpathSync(process.execPath)')"
+    add_command "$node" node
+    # Debian keeps some of Node's own modules outside the program.
+    if library="$(ldd "$node" | grep -o '/[^ ]*libnode[^ ]*')"; then
+        for directory in $(grep -aoE '/usr/share/nodejs/[A-Za-z0-9_./-]+js' "$library" | sed 's|/[^/]*$||' | sort -u); do
+            [[ ! -d $directory ]] || cp -rL --parents "$directory" "$ROOT"
+        done
+    fi
+    install -D "$SCRIPTS/bootstrap.cjs" "$ROOT/var/runtime/bootstrap"
+    # ES modules ignore NODE_PATH.
+    ln -s /opt/nodejs/node_modules "$ROOT/node_modules"
+}
+
 # AWS's sample `bootstrap` uses bash and curl.
 add_provided_runtime() {
     local name program
@@ -150,8 +180,9 @@ add_python_packages() {
     fi
     # pip may belong to another version of Python.
     version="$("$1" -I -c 'import platform; print(platform.python_version())')"
-    PIP_USER=0 PIP_REQUIRE_VIRTUALENV=0 PIP_ROOT_USER_ACTION=ignore "${pip[@]}" install --quiet --disable-pip-version-check \
-        --no-compile --no-deps --only-binary :all: --python-version "$version" --target "$ROOT/var/runtime" "${PYTHON_PACKAGES[@]}" >&2 ||
+    pip=(env PIP_USER=0 PIP_REQUIRE_VIRTUALENV=0 PIP_ROOT_USER_ACTION=ignore "${pip[@]}" install --quiet --disable-pip-version-check
+        --no-compile --no-deps --only-binary :all: --python-version "$version" --target "$ROOT/var/runtime")
+    "${pip[@]}" "${PYTHON_PACKAGES[@]}" "${AWS_SDK_PACKAGES[@]}" &>/dev/null || "${pip[@]}" "${PYTHON_PACKAGES[@]}" >&2 ||
         fail "pip could not install ${PYTHON_PACKAGES[*]} for Python $version: without a package index, set PIP_NO_INDEX=1 and PIP_FIND_LINKS to a directory of wheels"
     rm -rf "$ROOT/var/runtime/simplejson/tests"
 }

@@ -3,28 +3,40 @@
 use std::collections::BTreeMap;
 use std::error::Error;
 use std::fs::File;
+use std::io::{self, Write as _};
 use std::path::Path;
 use std::time::Duration;
 
-use blixard_api::function::{FunctionSpec, Runtime, Start, Version, volume};
+use blixard_api::function::{
+    FunctionSpec, LAYERS_DIRECTORY, Runtime, SnapshotInfo, SnapshotMode, Start, Version, volume,
+};
 use blixard_api::guest::printable;
 use blixard_api::image::{Image, Part, SNAPSHOT};
 use blixard_api::model::{DiskSpec, Generation, Name};
-use blixard_guest::protocol::{Process, Request};
-use tokio::time::timeout;
+use blixard_guest::protocol::{AGENT, Process, Request, STOP_FUNCTION};
+use tokio::time::{Instant, timeout};
 
-use super::{MicroVms, PARTS, collect, connect, size};
-use crate::functions::{Driver as _, Output};
+use super::{MicroVms, PARTS, collect, connect, environment, mode, size};
+use crate::functions::execute::INIT_WAIT_MAX;
+use crate::functions::{Driver as _, Fault, Output, Setup};
 use crate::guest::Link;
 use crate::storage::Storage as _;
 use crate::storage::images::Upload;
 use crate::storage::images::qemu_img::{self, Location};
 
 const BOOT_WAIT_MAX: Duration = Duration::from_secs(120);
-const INIT_WAIT_MAX: Duration = Duration::from_secs(120);
 const INSTALL_WAIT_MAX: Duration = Duration::from_secs(900);
 /// A tar entry of 1 KiB may need an inode and the 16 KiB of disk that come with it. Unused space costs nothing.
 const DISK_BYTES_PER_CODE_BYTE: u64 = 16;
+/// Merges the layers in `$1` into /opt. One of them may have the `bootstrap`.
+const UNPACK_LAYERS: &str = r#"[ -d "$1" ] || exit 0
+mkdir -p /opt
+for layer in "$1"/*; do cp -af "$layer/." /opt; done
+rm -rf "$1"
+[ -e /var/task/bootstrap ] || [ ! -e /opt/bootstrap ] || ln -s /opt/bootstrap /var/task"#;
+/// Removes what a runtime has left, and makes its process the guest's own.
+const RESET: &str =
+    "umount /tmp; mount -t tmpfs tmpfs /tmp; rm -rf /dev/shm/*; cat >/run/blixard/process.json";
 /// All instances share the disk, so only /tmp stays writable, as in AWS Lambda.
 const SEAL: &str = "mount -t tmpfs tmpfs /tmp; mount -o remount,ro /; sync";
 
@@ -39,11 +51,20 @@ pub(crate) struct Recipe {
     pub(crate) code: Option<Upload>,
     /// For a rebuild: the earlier build, whose disk has the code.
     pub(crate) source: Option<Name>,
+    /// The guest's /etc/resolv.conf, if the function has a network.
+    pub(crate) resolver: Option<String>,
+}
+
+pub(crate) struct Built {
+    pub(crate) snapshot: SnapshotInfo,
+    /// Of the initialization.
+    pub(crate) output: Output,
+    pub(crate) took: Duration,
 }
 
 impl MicroVms {
     /// Ends with a start from the stored snapshot, which proves it and leaves it mapped on this node.
-    pub(crate) async fn build(&self, recipe: &Recipe, report: impl Fn(&str)) -> Result {
+    pub(crate) async fn build(&self, recipe: &Recipe, report: impl Fn(&str)) -> Result<Built> {
         let Recipe { version, image, .. } = recipe;
         report("booting");
         let (_permit, scratch, disk) = (
@@ -72,15 +93,11 @@ impl MicroVms {
             return Err(format!("image `{image}` did not start its guest agent within {BOOT_WAIT_MAX:?}; check the image, or give the function more memory. {}", printable(console.trim().lines().next_back().unwrap_or_default())).into());
         };
         report("initializing");
-        timeout(INSTALL_WAIT_MAX, install(&link, recipe)).await??;
-        run(
-            &link,
-            Request::StartFunction {
-                process: process(recipe),
-                is_nix: recipe.spec.runtime == Some(Runtime::Nix),
-            },
-        )
-        .await?;
+        let _membership = self
+            .join(recipe.spec.network.as_ref(), template.user())
+            .await?;
+        timeout(INSTALL_WAIT_MAX, Box::pin(install(&link, recipe))).await??;
+        let built = Box::pin(initialize(&link, recipe)).await?;
         timeout(BOOT_WAIT_MAX, template.save(directory)).await??;
 
         report("storing the snapshot");
@@ -98,11 +115,11 @@ impl MicroVms {
             self.disks.take_snapshot(&name, SNAPSHOT).await?;
         }
         report("testing the snapshot");
-        self.start(version).await?;
+        self.start(version, Setup::default()).await?;
         for part in PARTS {
             self.disks.release(&volume(&version.id, part)).await?;
         }
-        Ok(())
+        Ok(built)
     }
 
     /// Downloads the image's kernel and initrd, and forks its disk.
@@ -126,6 +143,8 @@ impl MicroVms {
             .await?;
             File::options().write(true).open(path)?.set_len(len)?;
         }
+        let initrd = directory.join(Part::Initrd.to_string());
+        tokio::task::spawn_blocking(move || add_agent(&initrd)).await??;
         let code_bytes = recipe.code.as_ref().map_or(0, |it| it.content.size_bytes);
         let (len, from) = match &recipe.source {
             // A fork is never smaller than its source.
@@ -152,24 +171,45 @@ impl MicroVms {
     }
 }
 
-async fn install(link: &Link, recipe: &Recipe) -> Result {
-    let shell = |script: &str| {
-        let command = ["/run/blixard/busybox", "sh", "-ec", script]
-            .map(str::to_owned)
-            .into();
-        let env = [("PATH".to_owned(), "/run/blixard/bin".to_owned())].into();
-        Request::Exec {
-            process: Process {
-                command,
-                env,
-                directory: Some("/".to_owned()),
-                user: Some("0".to_owned()),
-            },
-            terminal: None,
-        }
+/// Replaces the image's agent by this node's, which may be newer. The kernel unpacks one cpio archive after another.
+fn add_agent(initrd: &Path) -> io::Result<()> {
+    const NAME: &str = "blixard/blixard-guest\0";
+    let Some(agent) = blixard_api::guest::executable() else {
+        return Ok(());
     };
+    let (agent, mut file) = (
+        std::fs::read(agent)?,
+        File::options().append(true).open(initrd)?,
+    );
+    let fields = [
+        0,
+        0o100_755,
+        0,
+        0,
+        1,
+        0,
+        agent.len(),
+        0,
+        0,
+        0,
+        0,
+        NAME.len(),
+        0,
+    ];
+    let header = fields
+        .iter()
+        .fold("070701".to_owned(), |text, it| text + &format!("{it:08x}"))
+        + NAME;
+    for part in [&[], header.as_bytes(), &agent] {
+        file.write_all(part)?;
+        file.set_len(file.metadata()?.len().next_multiple_of(4))?;
+    }
+    Ok(())
+}
+
+async fn install(link: &Link, recipe: &Recipe) -> Result {
     if let Some(code) = &recipe.code {
-        run(link, shell("mkdir -p /var/task")).await?;
+        shell(link, &["mkdir -p /var/task"], "").await?;
         let mut session = link
             .open(Request::Upload {
                 path: "/var".to_owned(),
@@ -181,78 +221,85 @@ async fn install(link: &Link, recipe: &Recipe) -> Result {
             Err(error) = session.sender.send_all(&*code.file) => return Err(error.into()),
             ended = session.receiver.next() => drop(ended?),
         }
+        shell(
+            link,
+            &[
+                UNPACK_LAYERS,
+                "sh",
+                &format!("/var/task/{LAYERS_DIRECTORY}"),
+            ],
+            "",
+        )
+        .await?;
     }
-    run(link, shell(SEAL)).await
+    if let Some(resolver) = &recipe.resolver {
+        shell(link, &["cat >/etc/resolv.conf"], resolver).await?;
+    }
+    shell(link, &[SEAL], "").await.map(drop)
 }
 
-/// The error includes the guest's output.
-async fn run(link: &Link, request: Request) -> Result {
-    let mut output = Output::new(0, Start::Cold);
-    let error = match timeout(
-        INIT_WAIT_MAX,
-        collect(link.open_unconfirmed(request).await?, &mut output),
-    )
-    .await
-    {
-        Ok(outcome) => output.conclude(outcome),
-        Err(_) => {
-            Some("it did not request an event from the Lambda Runtime API within 120 s".to_owned())
-        }
+/// Starts the runtime. If it must not be cloned, this stops it again: it has been tested, and its files are cached.
+async fn initialize(link: &Link, recipe: &Recipe) -> Result<Built> {
+    let (started, spec) = (Instant::now(), &recipe.spec);
+    let request = Request::StartFunction {
+        process: environment::process(recipe, mode::may_clone(spec)),
+        is_nix: spec.runtime == Some(Runtime::Nix),
     };
-    error.map_or(Ok(()), |error| {
-        Err(
-            format!("it failed to initialize. {error}\n{}", output.log_text())
-                .trim()
-                .into(),
+    let output = run(link, request, "", recipe.version.number).await?;
+    let took = started.elapsed();
+    let snapshot = mode::decide(spec, &shell(link, &[mode::PROBE], "").await?);
+    if snapshot.mode == SnapshotMode::BeforeInit {
+        run(link, as_root(&[AGENT, STOP_FUNCTION]), "", 0).await.map_err(|error| {
+            format!("cannot stop its runtime; install `blixard-guest` on this node, or import image `{}` again: {error}", recipe.image)
+        })?;
+        shell(
+            link,
+            &[RESET],
+            &serde_json::to_string(&environment::process(recipe, false))?,
         )
+        .await?;
+    }
+    Ok(Built {
+        snapshot,
+        output,
+        took,
     })
 }
 
-/// The runtime's command, with the environment that AWS documents for Lambda.
-fn process(
-    Recipe {
-        spec,
-        version,
-        secrets,
-        ..
-    }: &Recipe,
-) -> Process {
-    let standard = [
-        ("_HANDLER", spec.handler.as_deref().unwrap_or_default()),
-        ("AWS_LAMBDA_FUNCTION_NAME", spec.name.local()),
-        ("AWS_LAMBDA_FUNCTION_VERSION", &version.number.to_string()),
-        (
-            "AWS_LAMBDA_FUNCTION_MEMORY_SIZE",
-            &spec.memory_mb.to_string(),
+/// Returns the script's output.
+async fn shell(link: &Link, script: &[&str], input: &str) -> Result<String> {
+    let request = as_root(&[&["/run/blixard/busybox", "sh", "-ec"], script].concat());
+    Ok(String::from_utf8_lossy(&run(link, request, input, 0).await?.body).into_owned())
+}
+
+fn as_root(command: &[&str]) -> Request {
+    Request::Exec {
+        process: Process {
+            command: command.iter().map(|it| (*it).to_owned()).collect(),
+            env: [("PATH".to_owned(), "/run/blixard/bin".to_owned())].into(),
+            directory: Some("/".to_owned()),
+            user: Some("0".to_owned()),
+        },
+        terminal: None,
+    }
+}
+
+/// The error includes the guest's output.
+async fn run(link: &Link, request: Request, input: &str, version: u32) -> Result<Output> {
+    let (mut output, session) = (
+        Output::new(version, Start::Cold),
+        link.open_unconfirmed(request).await?,
+    );
+    if !input.is_empty() {
+        session.sender.send_all(input.as_bytes()).await?;
+    }
+    let outcome = timeout(INIT_WAIT_MAX, Box::pin(collect(session, &mut output))).await;
+    match output.conclude(outcome.unwrap_or(Err(Fault::InitTimedOut))) {
+        Some(error) => Err(
+            format!("it failed to initialize. {error}\n{}", output.log_text())
+                .trim()
+                .into(),
         ),
-        ("AWS_LAMBDA_LOG_GROUP_NAME", spec.name.local()),
-        ("AWS_LAMBDA_LOG_STREAM_NAME", version.id.as_str()),
-        ("AWS_EC2_METADATA_DISABLED", "true"),
-        ("AWS_REGION", "us-east-1"),
-        (
-            "AWS_DEFAULT_REGION",
-            spec.env
-                .get("AWS_REGION")
-                .map_or("us-east-1", String::as_str),
-        ),
-        ("LAMBDA_RUNTIME_DIR", "/var/runtime"),
-        ("LAMBDA_TASK_ROOT", "/var/task"),
-        ("LANG", "C.UTF-8"),
-    ];
-    let program = match spec.runtime {
-        Some(Runtime::Python) => Some("/var/runtime/bootstrap"),
-        Some(Runtime::Provided) => Some("/var/task/bootstrap"),
-        _ => None,
-    };
-    Process {
-        command: program.into_iter().map(str::to_owned).collect(),
-        env: standard
-            .map(|(name, value)| (name.to_owned(), value.to_owned()))
-            .into_iter()
-            .chain(spec.env.clone())
-            .chain(secrets.clone())
-            .collect(),
-        directory: program.map(|_| "/var/task".to_owned()),
-        user: None,
+        None => Ok(output),
     }
 }

@@ -100,6 +100,7 @@ async fn deliver(functions: Arc<Functions>, name: Name, tick: Tick) {
             id,
             function: name.clone().into(),
             payload: payload.to_string().into(),
+            origin: crate::functions::Origin::Other,
         })
         .await
     {

@@ -46,6 +46,22 @@ enum Source {
     Trigger(Name, StreamTrigger, usize),
 }
 
+impl Source {
+    /// Its stream, and the name of its durable consumer.
+    fn consumer(&self) -> (String, String) {
+        match self {
+            Self::Queue => (QUEUE.0.to_owned(), "blixard".to_owned()),
+            Self::Trigger(name, trigger, _) => {
+                let hash = blake3::hash(trigger.subject.as_deref().unwrap_or_default().as_bytes());
+                (
+                    trigger.stream.clone(),
+                    format!("blixard-{name}-{}", &hash.to_hex()[..8]),
+                )
+            }
+        }
+    }
+}
+
 impl JetStream {
     /// Connects in the background, so a node starts while NATS is down.
     pub(crate) async fn new(functions: Arc<Functions>, url: &str) -> Result<Arc<Self>> {
@@ -88,7 +104,7 @@ impl JetStream {
 
     /// Never returns.
     pub(crate) async fn run(self: &Arc<Self>) {
-        let mut consumers = BTreeMap::new();
+        let (mut consumers, mut known) = (BTreeMap::new(), BTreeSet::new());
         loop {
             let mut sources = BTreeSet::from([Source::Queue]);
             self.functions.cluster.known().look(|state| {
@@ -102,12 +118,33 @@ impl JetStream {
                     }));
                 }
             });
+            let wanted = BTreeSet::from_iter(sources.iter().map(Source::consumer));
             tasks::reconcile(&mut consumers, sources, |it| {
                 Task::spawn(Arc::clone(self).keep_consuming(it.clone()))
             })
             .await;
+            // Every node deletes it, because one that is behind may have created it again.
+            for removed in &known - &wanted {
+                if matches!(
+                    timeout(RETRY_INTERVAL, Box::pin(self.delete_consumer(&removed))).await,
+                    Ok(true)
+                ) {
+                    known.remove(&removed);
+                }
+            }
+            known.extend(wanted);
             sleep(RETRY_INTERVAL / 4).await;
         }
+    }
+
+    /// Returns whether NATS has responded. The consumer or its stream may be gone already.
+    async fn delete_consumer(&self, (stream, durable): &(String, String)) -> bool {
+        let subject = format!("CONSUMER.DELETE.{stream}.{durable}");
+        let response = self
+            .context
+            .request::<_, _, serde_json::Value>(subject, &serde_json::json!({}))
+            .await;
+        response.is_ok_and(|it| it["error"].is_null() || it["error"]["code"] == 404)
     }
 
     async fn keep_consuming(self: Arc<Self>, source: Source) {
@@ -183,7 +220,8 @@ impl JetStream {
             max_ack_pending: -1,
             ..pull::Config::default()
         };
-        let (stream, durable) = match source {
+        let (stream, durable) = source.consumer();
+        match source {
             Source::Queue => {
                 for ((name, prefix), retention) in [
                     (QUEUE, stream::RetentionPolicy::WorkQueue),
@@ -197,19 +235,11 @@ impl JetStream {
                     };
                     self.context.get_or_create_stream(config).await?;
                 }
-                (QUEUE.0, "blixard".to_owned())
             }
-            Source::Trigger(name, trigger, _) => {
+            Source::Trigger(_, trigger, _) => {
                 config.filter_subject = trigger.subject.clone().unwrap_or_default();
-                (
-                    &*trigger.stream,
-                    format!(
-                        "blixard-{name}-{}",
-                        &blake3::hash(config.filter_subject.as_bytes()).to_hex()[..8]
-                    ),
-                )
             }
-        };
+        }
         config.durable_name = Some(durable.clone());
         Ok(self
             .context

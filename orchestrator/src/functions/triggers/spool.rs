@@ -152,6 +152,7 @@ fn parse(file: &str) -> Option<Event> {
         id: id.to_owned(),
         function: function.parse().ok()?,
         payload: bytes::Bytes::new(),
+        origin: crate::functions::Origin::Other,
     })
 }
 

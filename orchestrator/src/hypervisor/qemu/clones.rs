@@ -42,6 +42,7 @@ pub(crate) struct MicroVm {
     _child: tokio::process::Child,
     monitor: BufReader<UnixStream>,
     directory: tempfile::TempDir,
+    pub(crate) user: Option<u32>,
 }
 
 impl Cloner {
@@ -175,18 +176,13 @@ impl Cloner {
             machines,
             ..
         } = self.qemu.clone();
-        let (directory, monitor, agent) = (
-            tempfile::Builder::new()
-                .prefix("function-")
-                .tempdir_in(machines)?,
-            UnixStream::pair()?,
-            UnixStream::pair()?,
-        );
+        let directory = tempfile::TempDir::with_prefix_in("function-", machines)?;
+        let (monitor, agent) = (UnixStream::pair()?, UnixStream::pair()?);
 
         let mut random = [0; 8];
         aws_lc_rs::rand::fill(&mut random).map_err(io::Error::other)?;
-        let user =
-            sandbox::user(Generation(u64::from_le_bytes(random))).map(|it| run_as(version, it));
+        let user = sandbox::user(Generation(u64::from_le_bytes(random)));
+        let run_as = user.map(|it| run_as(version, it));
         let memory = memory.map(|(snapshot, share)| {
             format!(
                 "memory-backend-file,id=ram,size={}M,share={share},mem-path={}",
@@ -200,7 +196,7 @@ impl Cloner {
             .current_dir(&directory)
             .args(hardware(&self.qemu, size).split_whitespace())
             .args(arguments)
-            .args(user.iter().flat_map(|(option, value)| [*option, value]))
+            .args(run_as.iter().flat_map(|(option, value)| [*option, value]))
             .args(memory.as_deref().map_or(vec!["-preconfig"], |it| {
                 vec!["-machine", "memory-backend=ram", "-object", it]
             }))
@@ -232,6 +228,7 @@ impl Cloner {
             _child: child,
             monitor: BufReader::new(monitor.0),
             directory,
+            user,
         };
         vm.command("qmp_capabilities", json!({})).await?;
         if let Some(error) = confining.await? {

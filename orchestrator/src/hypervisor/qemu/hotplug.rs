@@ -145,7 +145,17 @@ impl Monitor<'_> {
     async fn grow(&self, disk: &Disk) -> Result {
         let node = format!("disk{}", disk.number);
         let old_bytes = self.size(&node).await?.unwrap_or(0);
-        if disk.options["driver"] != "nbd" || disk.size_bytes <= old_bytes as f64 {
+        if disk.options["driver"] != "nbd" {
+            return Ok(());
+        }
+        if disk.size_bytes <= old_bytes as f64 {
+            // After an interrupted change and a resume, QEMU has the new size, but the guest has not been told.
+            self.run(
+                "block_resize",
+                json!({"node-name": node, "size": old_bytes}),
+            )
+            .await
+            .ok();
             return Ok(());
         }
         // QEMU refuses to delete the one that is in use.

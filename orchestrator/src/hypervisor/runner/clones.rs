@@ -138,6 +138,10 @@ impl MicroVm {
         fs::rename(self.0.work().join("memory"), directory.join("memory"))
     }
 
+    pub(crate) fn user(&self) -> u32 {
+        self.0.launch.user
+    }
+
     pub(crate) fn console(&self) -> String {
         crate::program::last_lines(&self.0.console_tail())
     }

@@ -6,7 +6,7 @@ use axum::extract::{Path, Query, Request, State};
 use axum::response::Response;
 use axum::{Extension, Json};
 use blixard_api::access::AccessRole::{Operator, Viewer};
-use blixard_api::function::{FunctionSpec, LogRecord, SecretValue, Weights};
+use blixard_api::function::{FunctionDetails, FunctionSpec, LogRecord, SecretValue, Weights};
 use blixard_api::kinds;
 use blixard_api::model::Name;
 use blixard_api::requests::Options;
@@ -25,6 +25,15 @@ use crate::state::{FunctionChange, Kind};
 
 const FUNCTION: Scope = Object(Kind::Function);
 
+#[derive(Default, serde::Deserialize)]
+#[serde(default)]
+struct Flags {
+    /// Logs are those of the invocations in progress.
+    running: bool,
+    /// A deploy sends no code.
+    keep_code: bool,
+}
+
 #[rustfmt::skip]
 pub(super) fn operations() -> Vec<Operation> {
     vec![
@@ -32,6 +41,7 @@ pub(super) fn operations() -> Vec<Operation> {
         op("PUT /v1/functions", Operator, Namespace, "Change scaling and triggers", configure).takes(of::<FunctionSpec>),
         op("PUT /v1/functions/{name}/aliases/{alias}", Operator, FUNCTION, "Set an alias", set_alias).takes(of::<BTreeMap<String, u32>>),
         op("POST /v1/functions/{name}/rollback", Operator, FUNCTION, "Return to the previous version", roll_back),
+        op("GET /v1/functions/{name}/details", Viewer, FUNCTION, "Get its URL and snapshot modes", details).returns(of::<FunctionDetails>),
         op("POST /v1/functions/{name}/logs", Viewer, FUNCTION, "Read logs after a cursor per node", logs).takes(of::<BTreeMap<String, u64>>).returns(list::<LogRecord>),
         op("POST /2015-03-31/functions/{name}/invocations", Operator, FUNCTION, "Invoke a function", lambda::invoke).takes(of::<Value>).sends(Output::Bytes).unaudited(),
         op("PUT /v1/secrets/{name}", Operator, Namespace, "Set a secret", set_secret).takes(of::<SecretValue>),
@@ -75,12 +85,20 @@ async fn roll_back(
         .map(Json)
 }
 
+async fn details(node: State<Node>, Extension(Key(key)): Extension<Key>) -> Reply<FunctionDetails> {
+    node.function_details(&key).await.map(Json)
+}
+
 async fn logs(
     node: State<Node>,
     Extension(Key(key)): Extension<Key>,
     options: Query<Options>,
+    flags: Query<Flags>,
     body: Json<BTreeMap<String, u64>>,
 ) -> Reply<Vec<LogRecord>> {
+    if flags.running {
+        return Ok(Json(node.running_invocations(&key, &options).await));
+    }
     node.function_logs(&key, &body, &options).await.map(Json)
 }
 
@@ -102,8 +120,16 @@ async fn set_secret(
 }
 
 /// The upload authorizes and audits the name in its stream.
-async fn deploy(node: State<Node>, request: Request) -> Response {
+async fn deploy(node: State<Node>, flags: Query<Flags>, request: Request) -> Response {
+    if flags.keep_code {
+        return upload::start(node.0, request, |node, caller, header, _, progress| {
+            Box::pin(async move {
+                node.deploy(caller, header, None::<&mut tokio::io::Empty>, progress)
+                    .await
+            })
+        });
+    }
     upload::start(node.0, request, |node, caller, header, input, progress| {
-        Box::pin(node.deploy(caller, header, input, progress))
+        Box::pin(node.deploy(caller, header, Some(input), progress))
     })
 }

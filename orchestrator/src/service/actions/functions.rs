@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use blixard_api::function::{
-    DeployRequest, FunctionSpec, LIVE, LogRecord, Runtime, Version, Weights,
+    DeployRequest, FunctionDetails, FunctionSpec, LIVE, LogRecord, Runtime, Version, Weights,
 };
 use blixard_api::image::Part;
 use blixard_api::kinds;
@@ -17,14 +17,15 @@ use tokio::io::AsyncRead;
 use tokio::sync::watch;
 
 use crate::clock::now_ms;
-use crate::functions::microvm::{MicroVms, Recipe};
+use crate::cluster::raft::AskError;
+use crate::functions::microvm::{Built, MicroVms, Recipe};
 use crate::functions::triggers::jetstream::JetStream;
 use crate::functions::triggers::spool::Spool;
 use crate::functions::{Event, Functions};
 use crate::service::resources::{Host, Rules as _};
 use crate::service::{ApiError, Node, Result, random_token};
 
-use crate::state::{Command, Done, FunctionChange, State};
+use crate::state::{Command, Done, FunctionChange, SnapshotTaken, State};
 use crate::storage::images::Upload;
 
 /// For one secret, and for all secrets of a function.
@@ -42,12 +43,12 @@ pub(crate) struct FunctionService {
 }
 
 impl Node {
-    /// Builds and publishes the next version. Dropping the receiver of `progress` cancels the build.
+    /// Builds and publishes the next version. Without a `body`, it gets the code of the live one. Dropping the receiver of `progress` cancels the build.
     pub(crate) async fn deploy(
         &self,
         caller: &crate::service::Caller,
         request: DeployRequest,
-        body: &mut (impl AsyncRead + Unpin),
+        body: Option<&mut (impl AsyncRead + Unpin)>,
         progress: watch::Sender<String>,
     ) -> Result<Version> {
         let DeployRequest {
@@ -62,9 +63,10 @@ impl Node {
         if percent > 100 {
             return Err(ApiError::invalid("`percent` must be 0 to 100"));
         }
-        let code = match spec.runtime {
-            Some(Runtime::Image) => None,
-            _ => Some(
+        let keeps_code = body.is_none();
+        let code = match body.filter(|_| spec.runtime != Some(Runtime::Image)) {
+            None => None,
+            Some(body) => Some(
                 Upload::receive(body, Part::Initrd, &self.images_dir)
                     .await
                     .map_err(|error| {
@@ -87,9 +89,12 @@ impl Node {
         let outcome = Box::pin(async {
             let begin = FunctionChange::Begin { name: name.clone(), id: id.clone(), node: self.cluster.me };
             self.cluster.ask(Some(format!("{id}-begin")), Command::Function(begin)).await?;
-            let recipe = Recipe { code, ..self.read(|state| self.recipe(state, spec, id.clone(), digest)).await?? };
+            let mut recipe = Recipe { code, ..self.read(|state| self.recipe(state, spec, id.clone(), digest)).await?? };
+            if keeps_code {
+                recipe.source = Some(self.cluster.known().look(|state| live_code(state, &recipe.spec))?);
+            }
             tokio::select! {
-                built = Box::pin(self.functions.microvms.build(&recipe, |it| drop(progress.send_replace(it.to_owned())))) => built.map_err(|error| ApiError::invalid(format!("function `{name}` was not deployed: {error}")))?,
+                built = Box::pin(self.build(&recipe, |it| drop(progress.send_replace(it.to_owned())))) => built?,
                 () = progress.closed() => return Err(ApiError::invalid("the client disconnected")),
             }
             let publish = FunctionChange::Publish { spec: recipe.spec, version: Box::new(recipe.version.clone()), percent };
@@ -106,6 +111,62 @@ impl Node {
             .ok();
         }
         outcome
+    }
+
+    /// Builds a snapshot, and records how it was taken.
+    pub(super) async fn build(&self, recipe: &Recipe, report: impl Fn(&str)) -> Result<()> {
+        let (name, id) = (&recipe.spec.name, recipe.version.id.clone());
+        let built = Box::pin(self.functions.microvms.build(recipe, report)).await;
+        let Built {
+            snapshot,
+            output,
+            took,
+        } = built.map_err(|error| {
+            ApiError::invalid(format!("function `{name}` was not deployed: {error}"))
+        })?;
+        self.functions.runner.record_init(name, &output, took, None);
+        match Box::pin(self.cluster.submit(
+            Some(format!("{id}-snapshot")),
+            SnapshotTaken { id, info: snapshot },
+        ))
+        .await
+        {
+            // Until every node is upgraded, the guest agent starts the runtime at the first invocation.
+            Ok(_) | Err(AskError::TooNew) => Ok(()),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    pub(crate) async fn function_details(&self, name: &Name) -> Result<FunctionDetails> {
+        let own = match (self.ports_on, &self.address) {
+            (ip, Some(address)) if ip.is_unspecified() => address
+                .rsplit_once(':')
+                .map_or(&**address, |it| it.0)
+                .to_owned(),
+            (std::net::IpAddr::V6(ip), _) => format!("[{ip}]"),
+            (ip, _) => ip.to_string(),
+        };
+        self.read(|state| {
+            let (function, mut details) = (state.function(name)?, FunctionDetails::default());
+            details.snapshots = function
+                .versions
+                .iter()
+                .map(|it| (it.number, state.functions.snapshot(function, it)))
+                .collect();
+            details.url = function.spec.ingress().map(|it| {
+                let port = Some(it.port())
+                    .filter(|it| it.get() != 80)
+                    .map(|it| format!(":{it}"))
+                    .unwrap_or_default();
+                format!(
+                    "http://{}{port}{}",
+                    it.host.unwrap_or(own),
+                    it.path.as_deref().unwrap_or("/")
+                )
+            });
+            Ok(details)
+        })
+        .await?
     }
 
     pub(crate) fn recipe(
@@ -146,6 +207,11 @@ impl Node {
             )?
             .clone();
         Ok(Recipe {
+            resolver: spec
+                .network
+                .as_ref()
+                .map(|it| resolver(state, it))
+                .transpose()?,
             version: Version {
                 platform: self.functions.microvms.cloner.platform.clone(),
                 ..next_version(state, &spec, id, digest)
@@ -230,6 +296,29 @@ impl Node {
         Ok(records)
     }
 
+    /// The invocations in progress. An older node ignores `running`, so its cursor is past all of its records.
+    pub(crate) async fn running_invocations(
+        &self,
+        name: &Name,
+        options: &Options,
+    ) -> Vec<LogRecord> {
+        let mut records = self.functions.runner.running(name);
+        if !options.passed_on {
+            let cursors = self.cluster.known().look(|state| {
+                json!(BTreeMap::from_iter(
+                    state.nodes.values().map(|it| (&it.name, u64::MAX))
+                ))
+            });
+            let path = format!("/v1/functions/{name}/logs?passed_on=true&running=true");
+            records.extend(
+                self.ask_peers::<Vec<LogRecord>>(&path, &cursors)
+                    .await
+                    .concat(),
+            );
+        }
+        records
+    }
+
     pub(crate) async fn ask_peers<T: DeserializeOwned>(&self, path: &str, body: &Value) -> Vec<T> {
         let peers: Vec<_> = self.cluster.known().look(|state| {
             state
@@ -257,6 +346,40 @@ impl Node {
             .flatten()
             .collect()
     }
+}
+
+/// The ID of the live version, whose disk has its code and its runtime.
+fn live_code(state: &State, spec: &FunctionSpec) -> Result<Name> {
+    let function = state.function(&spec.name)?;
+    let runtime = |it: &FunctionSpec| {
+        (
+            it.runtime,
+            it.runtime_name.clone(),
+            it.root_image().map(|it| it.to_string()),
+        )
+    };
+    let live = function
+        .main_version()
+        .filter(|it| function.spec_of(it.number).map(runtime) == Some(runtime(spec)));
+    Ok(live
+        .ok_or_else(|| ApiError::conflict("a new runtime needs the code again; deploy it"))?
+        .id
+        .clone())
+}
+
+/// The /etc/resolv.conf of an instance on this network.
+fn resolver(state: &State, name: &Name) -> Result<String> {
+    let network = state.network(name)?;
+    if network.overlaps(ipnet::Ipv4Net::new_assert([10, 0, 2, 0].into(), 24)) {
+        return Err(ApiError::invalid(
+            "a function cannot join a network that overlaps 10.0.2.0/24, which its instances use; choose another subnet",
+        ));
+    }
+    Ok(format!(
+        "search {}.internal\nnameserver {}\n",
+        name.local(),
+        network.gateway()
+    ))
 }
 
 /// The version still lacks its platform.

@@ -13,14 +13,20 @@ use crate::state::{Command, FunctionChange, Rebuilt};
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// A node that fits the snapshot may only be starting.
 const STRANDED_MIN: Duration = Duration::from_secs(10);
+/// Further ones would push other events out. `fn show` has them all.
+const WARNINGS_MAX: usize = 100;
 const RETRY_INTERVAL: Duration = Duration::from_secs(300);
 
 impl Node {
     /// Never returns.
     pub(crate) async fn keep_rebuilding_functions(&self) {
         let mut due = BTreeMap::<Name, Instant>::new();
+        let mut has_warned = false;
         loop {
             sleep(POLL_INTERVAL).await;
+            if self.cluster.is_leader() && !std::mem::replace(&mut has_warned, true) {
+                Box::pin(self.warn_of_unsafe_versions()).await;
+            }
             let stranded = self.cluster.known().look(|state| {
                 let all = state.to_rebuild(self.cluster.me).into_iter();
                 Vec::from_iter(
@@ -49,6 +55,24 @@ impl Node {
         }
     }
 
+    async fn warn_of_unsafe_versions(&self) {
+        let warnings = self.cluster.known().look(|state| {
+            let live = state.functions.all.iter().filter_map(|(name, function)| {
+                let version = function.main_version()?;
+                let info =
+                    Some(state.functions.snapshot(function, version)).filter(|it| it.is_unsafe)?;
+                Some((
+                    name.clone(),
+                    format!("function version {}: {}", version.number, info.reason),
+                ))
+            });
+            Vec::from_iter(live.take(WARNINGS_MAX))
+        });
+        for (name, text) in warnings {
+            self.cluster.warn(&name, text).await;
+        }
+    }
+
     async fn rebuild(&self, name: &Name, old: &Version) -> Result<()> {
         let id: Name = random_token()?[..16].parse().map_err(ApiError::internal)?;
         let outcome = Box::pin(async {
@@ -72,9 +96,7 @@ impl Node {
             });
             let mut recipe = recipe.await??;
             (recipe.version.number, recipe.source) = (old.number, Some(old.id.clone()));
-            Box::pin(self.functions.microvms.build(&recipe, |_| {}))
-                .await
-                .map_err(ApiError::internal)?;
+            Box::pin(self.build(&recipe, |_| {})).await?;
             let rebuilt = Rebuilt {
                 old: old.id.clone(),
                 id: id.clone(),

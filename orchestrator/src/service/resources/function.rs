@@ -63,7 +63,11 @@ impl Rules for kinds::Function {
     fn references(spec: &mut Self::Spec, visit: Visit<'_>) {
         spec.secrets
             .values_mut()
+            .chain(&mut spec.http_token)
             .for_each(|it| visit(Link::Uses, Kind::Secret, it));
+        spec.network
+            .iter_mut()
+            .for_each(|it| visit(Link::Uses, Kind::Network, it));
         if let Some(image) = &mut spec.image {
             names::visit_within(image, "", |it| visit(Link::Uses, Kind::Image, it));
         }

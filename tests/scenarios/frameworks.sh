@@ -1,0 +1,135 @@
+#!/usr/bin/env bash
+# Functions with their usual libraries, which `scripts/test full` installs. STEPS selects among:
+#   postgres   Django with psycopg, and Express with pg, connect at import to a private PostgreSQL VM that scales to zero
+#   libraries  Powertools parses the event, and Pillow's image survives the ingress
+#   uuids      INSTANCES instances of each runtime (default 100) return different UUIDs
+#   versions   a versioned runtime comes from a registry, and stays at its digest
+# shellcheck disable=SC2016 # The guests expand these variables.
+# shellcheck source=tests/scenarios/cluster.sh
+. "$(dirname "$0")/cluster.sh"
+# shellcheck source=tests/scenarios/oci.sh
+. "$SCENARIOS/oci.sh"
+export LC_ALL=C PIP_NO_INDEX=1 PIP_FIND_LINKS="$BIN/../wheels"
+PATIENCE=600 INSTANCES=${INSTANCES:-100} LIBRARIES="$BIN/../frameworks"
+
+get() { curl -sS --fail-with-body -m 300 -H "Host: $1.test" "192.0.2.1${2:-/}" "${@:3}"; }
+deploy() { blixard fn deploy "$@" --http "$1.test" --memory 512 --timeout 120 --layer "$LIBRARIES"; }
+is_at_zero() { json_matches 'all(.usage.running + .usage.paused == 0)' blixard --json fn list; }
+
+# initdb is slow under emulation, so it runs on the host.
+create_database() {
+    local bin version
+    bin=$(dirname "$(printf '%s\n' /usr/lib/postgresql/*/bin/postgres | sort -V | tail -n 1)") version=${bin%/bin}
+    add_programs "$bin/postgres"
+    mkdir -p "rootfs$bin" "rootfs$version/lib"
+    mv rootfs/bin/postgres "rootfs$bin"
+    cp -rL --parents "${version/lib/share}/timezonesets" /usr/share/zoneinfo/UTC rootfs
+    install -d -o nobody /run/data
+    env -C / setpriv --reuid nobody "$bin/initdb" -E UTF8 --no-sync --auth trust --username postgres --wal-segsize 1 /run/data >/dev/null
+    mv /run/data rootfs
+    echo 'host all postgres samenet trust' >rootfs/data/pg_hba.conf
+    printf '%s\n' "listen_addresses = '*'" "unix_socket_directories = ''" 'shared_buffers = 16MB' >rootfs/data/postgresql.conf
+    chown -R 1000:1000 rootfs/data
+    pack_image postgres.tar --config.cmd "$bin/postgres" --config.env PGDATA=/data --config.user web
+    blixard network create app
+    blixard vm create db --image oci-archive:postgres.tar --memory 256 --network app --health 5432 --idle-after 10
+}
+
+check_postgres() {
+    local name
+    create_database
+    cat >app.py <<'END'
+from apig_wsgi import make_lambda_handler
+from django.conf import settings
+from django.core.wsgi import get_wsgi_application
+from django.db import connection
+from django.http import HttpResponse
+from django.urls import path
+
+database = {"ENGINE": "django.db.backends.postgresql", "HOST": "db", "USER": "postgres", "NAME": "postgres", "CONN_MAX_AGE": None}
+settings.configure(ROOT_URLCONF=__name__, ALLOWED_HOSTS=["*"], DATABASES={"default": database})
+lambda_handler = make_lambda_handler(get_wsgi_application())
+connection.connect()
+urlpatterns = [path("", lambda it: HttpResponse(connection.cursor().execute("SELECT %s", [it.POST["word"]]).fetchone()[0]))]
+END
+    cat >index.js <<'END'
+const express = require("express");
+const database = new (require("pg").Client)({ host: "db", user: "postgres" });
+const connected = database.connect();
+const app = express().use(express.urlencoded()).post("/", async (request, response) => {
+    await connected;
+    response.send((await database.query("SELECT $1::text AS word", [request.body.word])).rows[0].word);
+});
+exports.handler = require("serverless-http")(app);
+END
+    deploy django app.py --network app --stop-after 1
+    deploy express index.js --network app --stop-after 1
+    for name in django express; do
+        eventually prints suspended field db phase
+        eventually is_at_zero
+        prints "from $name" get "$name" / -d "word=from+$name"
+    done
+}
+
+check_libraries() {
+    cat >handler.py <<'END'
+import base64, io
+from aws_lambda_powertools.utilities.parser import parse
+from aws_lambda_powertools.utilities.parser.models import LambdaFunctionUrlModel
+from PIL import Image
+
+def hello(event, context):
+    request, output = parse(event=event, model=LambdaFunctionUrlModel), io.BytesIO()
+    Image.open(io.BytesIO(base64.b64decode(request.body))).resize((3, 2)).save(output, "PNG")
+    return {"statusCode": 200, "isBase64Encoded": True, "body": base64.b64encode(output.getvalue()).decode()}
+END
+    deploy resize handler.py
+    printf 'P5 1 1 255 \x80' | get resize / -H 'Content-Type: image/x-portable-graymap' --data-binary @- >resized
+    prints '00 00 00 03 00 00 00 02' xargs < <(od -An -tx1 -j16 -N8 resized)
+}
+
+check_uuids() {
+    local name number
+    echo 'import random, uuid; handler = lambda *_: [str(uuid.uuid4()), random.random()]' >uuids.py
+    echo 'exports.handler = async () => [require("crypto").randomUUID(), Math.random()]' >uuids.js
+    for name in py js; do
+        blixard fn deploy "$name" "uuids.$name" --stop-after 1
+        for ((number = 0; number < INSTANCES; number++)); do
+            eventually is_at_zero
+            blixard fn invoke "$name"
+        done >values
+        prints $((2 * INSTANCES)) jq -s 'flatten | unique | length' values
+    done
+}
+
+# publish VERSION: pushes an image with the layout of AWS's.
+publish() {
+    rm -rf rootfs layout
+    add_programs curl
+    install -D /dev/stdin rootfs/var/runtime/bootstrap <<END
+#!/bin/sh
+api=http://\$AWS_LAMBDA_RUNTIME_API/2018-06-01/runtime/invocation
+while id=\$(curl -so /dev/null -w '%header{lambda-runtime-aws-request-id}' \$api/next); do
+    curl -s \$api/\$id/response -d "\"$1 \$AWS_EXECUTION_ENV \$_HANDLER \$(ls /var/task)\""
+done
+END
+    pack_image base.tar --config.entrypoint /lambda-entrypoint.sh --config.workingdir /var/task
+    skopeo copy --quiet --dest-tls-verify=false oci-archive:base.tar docker://127.0.0.1:5000/lambda/python:3.12
+}
+
+check_versions() {
+    printf 'version: 0.1\nstorage: { filesystem: { rootdirectory: %s } }\nhttp: { addr: "127.0.0.1:5000" }\n' "$WORK/registry" >registry.yml
+    docker-registry serve registry.yml >registry.log 2>&1 &
+    eventually curl -f 127.0.0.1:5000/v2/
+    export BLIXARD_LAMBDA_REGISTRY=127.0.0.1:5000/lambda
+    echo 'def handler(event, context): pass' >pinned.py
+    refuses 'needs the image 127.0.0.1:5000/lambda/python:3.12' blixard fn deploy pinned pinned.py --runtime python3.12
+    publish first
+    blixard fn deploy pinned pinned.py --runtime python3.12
+    publish second
+    blixard fn deploy pinned pinned.py
+    prints '"first AWS_Lambda_python3.12 pinned.handler pinned.py"' blixard fn invoke pinned
+}
+
+start_cluster 1
+run_steps postgres libraries uuids versions
