@@ -27,6 +27,7 @@ END
 }
 
 create() { blixard vm create app --memory 160 --disk data:1G:/data -p 8000:80 -p 5353:5353/udp --health 80 "$@"; }
+image() { blixard --json image list | jq -r '.[0].name'; }
 as_root() { blixard exec app -u root -- sh -ec "$1"; }
 boot_id() { guest app 'cat /proc/sys/kernel/random/boot_id'; }
 size_gb() { guest app "df -Pm $1" | awk 'END { printf "%.0f", $2 / 1024 }'; }
@@ -93,12 +94,12 @@ check_volumes() {
 check_replacement() {
     blixard vm stop app
     blixard vm delete app
-    create --image app --keep-entrypoint -- other
+    create --image "$(image)" --keep-entrypoint -- other
     prints $'stopped by USR1\n1 web  other' guest app 'tail -n 2 /data/log'
 }
 
 check_job() {
-    blixard vm create job --image app --memory 128 --restart-policy never --no-wait -- sh -c 'echo result; exit 3' 2>created
+    blixard vm create job --image "$(image)" --memory 128 --restart-policy never --no-wait -- sh -c 'echo result; exit 3' 2>created
     grep 'declares the VOLUME /data' created
     eventually json_matches '.phase == "stopped" and .workload.exit_code == 3' blixard --json vm show job
 }

@@ -173,5 +173,5 @@ client = botocore.session.get_session().create_client("lambda", endpoint_url="ht
 print(b"".join(it["PayloadChunk"]["Payload"] for it in chunks).decode(), end["InvokeComplete"].get("ErrorCode"))'
 }
 
-if [[ ${STEPS:-} == api ]]; then NODE_CONFIG='api.listen = "0.0.0.0:8443"' start_cluster 2; else setup; fi
+setup
 run_steps database network nodejs api

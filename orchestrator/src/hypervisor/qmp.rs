@@ -101,11 +101,8 @@ pub(super) async fn give(
     answer(lines).await
 }
 
-/// The response has `fdset-id`, and QEMU's number for the descriptor as `fd`.
-pub(super) async fn add_fd(
-    lines: &mut BufReader<UnixStream>,
-    file: BorrowedFd<'_>,
-) -> io::Result<Value> {
+/// The response has `fdset-id`.
+async fn add_fd(lines: &mut BufReader<UnixStream>, file: BorrowedFd<'_>) -> io::Result<Value> {
     socket::give(lines.get_ref(), b"{\"execute\": \"add-fd\"}\n", file).await?;
     answer(lines).await
 }

@@ -108,11 +108,11 @@ pub(super) async fn flood_list(device: &str) -> io::Result<BTreeSet<IpAddr>> {
 
 /// The addresses in the sets `active` and `requests` of [`super::activity`]. Each element starts with one.
 pub(super) async fn active_addresses(table: &str) -> io::Result<BTreeSet<Ipv4Addr>> {
-    let listed = run(
-        "nft -f -",
-        &format!("list set bridge {table} active\nlist set bridge {table} requests\n"),
-    )
-    .await?;
+    let mut listed = Vec::new();
+    // nft 1.0.6 cannot list two sets in one run.
+    for set in ["active", "requests"] {
+        listed.extend(run(&format!("nft list set bridge {table} {set}"), "").await?);
+    }
     Ok(String::from_utf8_lossy(&listed)
         .split([',', '{'])
         .filter_map(|it| it.split_whitespace().next()?.parse().ok())

@@ -239,11 +239,11 @@ impl Cloner {
 }
 
 impl MicroVm {
-    /// Gives a spare its memory and disk. It has dropped its privileges, so it can reach them only through descriptors.
+    /// Gives a spare its memory and disk.
     async fn configure(&mut self, snapshot: &Path, size: Resources) -> io::Result<()> {
-        // QEMU opens even a privately mapped file for writing.
-        let memory = self.pass_file(&snapshot.join("memory"), 0o666).await?;
-        let disk = self.pass_file(&snapshot.join("disk"), 0o644).await?;
+        let holder = self.hold_files(snapshot)?;
+        let [memory, disk] =
+            [1, 2].map(|fd| format!("/proc/{}/fd/{fd}", holder.id().unwrap_or_default()));
         self.command("object-add", json!({"qom-type": "memory-backend-file", "id": "ram", "size": size.memory_mb << 20, "mem-path": memory, "share": false})).await?;
         self.command(
             "qom-set",
@@ -254,15 +254,27 @@ impl MicroVm {
         self.command("x-exit-preconfig", json!({})).await.map(drop)
     }
 
-    /// Returns the path under which QEMU can open the file.
-    async fn pass_file(&mut self, path: &Path, mode: u32) -> io::Result<String> {
-        let file = File::open(path)?;
-        // Only a downloaded copy has permissions.
-        if !path.is_symlink() {
-            file.set_permissions(std::os::unix::fs::PermissionsExt::from_mode(mode))?;
+    /// A spare has dropped its privileges, and takes no descriptors before it has built its machine. So a process of its
+    /// user holds `memory` as standard output and `disk` as standard error, and QEMU opens them through /proc.
+    fn hold_files(&self, snapshot: &Path) -> io::Result<tokio::process::Child> {
+        let open = |name, mode| {
+            let path = snapshot.join(name);
+            // Only a downloaded copy has permissions.
+            if !path.is_symlink() {
+                fs::set_permissions(&path, std::os::unix::fs::PermissionsExt::from_mode(mode))?;
+            }
+            File::open(path)
+        };
+        let mut command = tokio::process::Command::new("cat");
+        if let Some(user) = self.user {
+            command.uid(user).gid(sandbox::GROUP);
         }
-        let added = qmp::add_fd(&mut self.monitor, file.as_fd()).await?;
-        Ok(format!("/proc/self/fd/{}", added["fd"]))
+        // QEMU opens even a privately mapped file for writing.
+        command
+            .stdin(std::process::Stdio::piped())
+            .stdout(open("memory", 0o666)?)
+            .stderr(open("disk", 0o644)?);
+        command.kill_on_drop(true).spawn()
     }
 
     /// Writes the template's device state. It must never run again, because that would change `memory`.
