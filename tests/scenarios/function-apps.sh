@@ -69,7 +69,8 @@ setup() {
     write_handlers
     blixard network create app --internal
     blixard vm create db --image base --memory 128 --network app --health 7000 --idle-after 10 -- nc -ll -p 7000 -e cat
-    deploys 'no after-restore hook' py app.py --network app --http py.test --timeout 120
+    # Its connections cross the overlay.
+    deploys 'no after-restore hook' py app.py --network app --on "id=$(field db node | tr 12 21)" --http py.test --timeout 120
     grep -x 'URL: http://py.test/' deployed
     deploys 'could repeat random numbers' Node_App js --layer layer --network app --http node.test --timeout 120
 }

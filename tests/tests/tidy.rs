@@ -258,9 +258,11 @@ const ORCHESTRATOR: &Layers = &[
         "server",
         &[
             "agent",
+            "clock",
             "cluster",
             "functions",
             "metrics",
+            "network",
             "program",
             "service",
             "state",

@@ -14,6 +14,8 @@ use blixard_api::config::Accelerator;
 /// the disk socket.
 pub(crate) const GROUP: u32 = 0x7000_0000;
 pub(crate) const USERS: u32 = 0x0fff_0000;
+/// The packet mark of what a function instance sends to its network. VXLAN keeps such a packet's mark and its owner.
+pub(crate) const OVERLAY_MARK: u32 = 0xbd;
 
 const CGROUPS: &str = "/sys/fs/cgroup";
 /// Where a host with cgroup v1 also mounts v2.

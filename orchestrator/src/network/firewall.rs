@@ -8,6 +8,7 @@ use blixard_api::model::NodeId;
 
 use super::plan::{Bridge, Plan, Tap, group, mac_text};
 use crate::hypervisor::qemu::{GROUP, USERS};
+use crate::hypervisor::sandbox::OVERLAY_MARK;
 
 /// Cloud metadata services: Alibaba's, Azure's platform address, and the link-local range that the others use.
 const METADATA: &str = "100.100.100.200, 168.63.129.16, 169.254.0.0/16";
@@ -147,6 +148,7 @@ impl Ruleset<'_> {
             }}
             chain output {{
                 type filter hook output priority filter
+                meta mark {OVERLAY_MARK} udp dport {port} accept
                 {hypervisors} udp dport {port} drop
                 meta skuid vmap @members
                 {hypervisors} oifname {{ {names} }} goto deny
@@ -242,7 +244,7 @@ impl Ruleset<'_> {
                 udp dport {port} goto deny
             }}
             chain instance-{name} {{
-                oifname \"{name}\" ip ttl set {ttl} accept
+                oifname \"{name}\" ip ttl set {ttl} meta mark set {OVERLAY_MARK} accept
                 ip daddr {gateway} meta l4proto {{ tcp, udp }} th dport {{ 53, {FUNCTION_PORT} }} accept
                 oifname \"lo\" goto deny
                 meta nfproto ipv6 goto deny

@@ -128,7 +128,9 @@ async function load(name) {
   const base = path.resolve(env.LAMBDA_TASK_ROOT ?? ".", path.dirname(name), file);
   const found = [".js", ".mjs", ".cjs", "/index.js"].map((it) => base + it).find(fs.existsSync);
   if (!found) {
-    throw Object.assign(new Error(`${base}.js, .mjs and .cjs do not exist; check --handler`), { name: "Runtime.ImportModuleError" });
+    throw Object.assign(new Error(`${base}.js, .mjs and .cjs do not exist; check --handler`), {
+      name: "Runtime.ImportModuleError",
+    });
   }
   let exported;
   try {
@@ -139,7 +141,9 @@ async function load(name) {
   exported ??= await import(pathToFileURL(found).href);
   const handler = keys.reduce((it, key) => it?.[key], exported);
   if (typeof handler !== "function") {
-    throw Object.assign(new Error(`${found} does not export ${keys.join(".")}; check --handler`), { name: "Runtime.HandlerNotFound" });
+    throw Object.assign(new Error(`${found} does not export ${keys.join(".")}; check --handler`), {
+      name: "Runtime.HandlerNotFound",
+    });
   }
   return handler;
 }

@@ -25,7 +25,11 @@ def main() -> None:
         prepare_for_snapshot()
     os.chdir(TASK_ROOT)
     version = f"python{sys.version_info.major}.{sys.version_info.minor}"
-    sys.path[:0] = [TASK_ROOT, f"/opt/python/lib/{version}/site-packages", "/opt/python"]
+    sys.path[:0] = [
+        TASK_ROOT,
+        f"/opt/python/lib/{version}/site-packages",
+        "/opt/python",
+    ]
     # The command-line entry point, because nixpkgs may have another major version than pip installs.
     runtime.main([sys.argv[0], os.environ["_HANDLER"]])
 
@@ -33,7 +37,9 @@ def main() -> None:
 def prepare_for_snapshot() -> None:
     """Wrap the first call that waits. The snapshot is taken during it, and it returns in every clone."""
     client = import_module("awslambdaric.lambda_runtime_client").LambdaRuntimeClient
-    names = [it for it in ("restore_next", "wait_next_invocation") if hasattr(client, it)]
+    names = [
+        it for it in ("restore_next", "wait_next_invocation") if hasattr(client, it)
+    ]
     originals = {name: getattr(client, name) for name in names}
 
     def wrap(name: str) -> None:
@@ -69,7 +75,10 @@ def has_generator(path: str) -> bool:
     """Whether a native library of the function may keep random state that `reseed` cannot reach."""
     if ".so" not in path:
         return False
-    with open(path, "rb") as file, mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ) as data:
+    with (
+        open(path, "rb") as file,
+        mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ) as data,
+    ):
         return any(data.find(it) >= 0 for it in GENERATOR_MARKS)
 
 

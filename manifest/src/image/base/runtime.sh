@@ -118,9 +118,9 @@ add_nodejs_runtime() {
     add_command "$node" node
     # Debian keeps some of Node's own modules outside the program.
     if library="$(ldd "$node" | grep -o '/[^ ]*libnode[^ ]*')"; then
-        for directory in $(grep -aoE '/usr/share/nodejs/[A-Za-z0-9_./-]+js' "$library" | sed 's|/[^/]*$||' | sort -u); do
+        while read -r directory; do
             [[ ! -d $directory ]] || cp -rL --parents "$directory" "$ROOT"
-        done
+        done < <(grep -aoE '/usr/share/nodejs/[A-Za-z0-9_./-]+js' "$library" | sed 's|/[^/]*$||' | sort -u)
     fi
     install -D "$SCRIPTS/bootstrap.cjs" "$ROOT/var/runtime/bootstrap"
     # ES modules ignore NODE_PATH.
