@@ -90,7 +90,7 @@ END
 
 check_uuids() {
     local name number
-    echo 'import random, uuid; handler = lambda *_: [str(uuid.uuid4()), random.random()]' >uuids.py
+    printf '%s\n' 'import random, uuid' 'handler = lambda *_: [str(uuid.uuid4()), random.random()]' >uuids.py
     echo 'exports.handler = async () => [require("crypto").randomUUID(), Math.random()]' >uuids.js
     for name in py js; do
         blixard fn deploy "$name" "uuids.$name" --stop-after 1

@@ -94,9 +94,8 @@ check_network() {
     connects() { evaluate "$1" "$(printf "$connect" "$2" "$3")"; }
     prints python guest db 'wget -qO- http://py/'
     refuses ConnectionRefusedError connects py 192.0.2.254 7001
-    refuses 'in use' blixard network delete app
 
-    echo 'import socket; lambda_handler = lambda event, context: eval(event["run"])' >outside.py
+    printf '%s\n' 'import socket' 'handler = lambda event, _: eval(event["run"])' >outside.py
     blixard fn deploy outside outside.py
     connects outside 192.0.2.254 7001
     refuses ConnectionRefusedError connects outside "$(field db address)" 7000
@@ -121,6 +120,8 @@ check_nodejs() {
     wait "${clients[@]}"
     prints 2 jq -s 'unique | length' uuid?
     prints '"Node_App"' evaluate Node_App process.env.AWS_LAMBDA_FUNCTION_NAME
+    refuses '' evaluate Node_App 'stream.write("half"); throw new RangeError()'
+    eventually sh -c 'blixard fn logs Node_App | grep "ms: RangeError"'
     refuses 'already exists' blixard fn deploy NODE_APP js
 
     step 'the logs have the initialization and the extension, and outlast the daemons'

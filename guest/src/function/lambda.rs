@@ -200,9 +200,8 @@ impl Runtime {
                     self.wait(&[it.as_fd()], session).map(drop)
                 })?;
             if let Some(kind) = trailers.get("lambda-runtime-function-error-type") {
-                return Err(io::Error::other(format!(
-                    "the response stream ended with {kind}"
-                )));
+                let error = serde_json::json!({"errorType": kind, "errorMessage": "the response stream is incomplete"});
+                super::respond(session, Outcome::Error, error.to_string().as_bytes())?;
             }
             connection
                 .respond("202 Accepted", "", br#"{"status":"OK"}"#)

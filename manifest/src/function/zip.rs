@@ -38,9 +38,11 @@ pub(super) fn unpack(path: &Path, directory: &Path) -> io::Result<()> {
             links.push((io::read_to_string(entry.take(LINK_BYTES_MAX))?, target));
             continue;
         }
-        // Windows, and many libraries, store no permissions.
-        let is_program =
-            entry.unix_mode().is_none_or(|it| it & 0o111 != 0) || target.ends_with("bootstrap");
+        // Many libraries store no permissions, and neither does Windows, whose files read as 664.
+        let is_program = entry
+            .unix_mode()
+            .is_none_or(|it| it & 0o111 != 0 || it & 0o777 == 0o664)
+            || target.ends_with("bootstrap");
         let mut file = File::options()
             .write(true)
             .create(true)

@@ -269,7 +269,12 @@ impl Output {
     }
 
     pub(crate) async fn write(&mut self, data: Vec<u8>) -> Result<(), Fault> {
-        match &self.stream {
+        // The error that ends a stream is not a part of it.
+        match self
+            .stream
+            .as_ref()
+            .filter(|_| self.outcome != Some(Outcome::Error))
+        {
             Some(stream) => drop(stream.send(Ok(data)).await),
             None if self.body.len() + data.len() > PAYLOAD_BYTES_MAX => {
                 return Err(Fault::TooLarge);

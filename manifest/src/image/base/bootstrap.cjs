@@ -56,7 +56,7 @@ function describe(error, type) {
   const known = error instanceof Error ? error : undefined;
   return {
     errorType: type ?? known?.name ?? typeof error,
-    errorMessage: known?.message ?? String(error),
+    errorMessage: String(Object(error).message ?? error),
     trace: known?.stack?.split("\n") ?? [],
   };
 }
@@ -166,19 +166,26 @@ function contextOf(headers) {
 }
 
 /**
- * Resolves with what the handler's promise or callback gives, or with nothing once it has no work left.
+ * Resolves with what the handler's promise gives. As in Lambda, a callback's value waits until no work is left.
  * @param {Function} handler
  * @param {unknown} event
- * @param {object} context
+ * @param {{callbackWaitsForEmptyEventLoop: boolean}} context
  */
 function result(handler, event, context) {
   let onIdle = () => {};
   return new Promise((resolve, reject) => {
     /** @type {(error: unknown, value?: unknown) => void} */
     const done = (error, value) => (error === null || error === undefined ? resolve(value) : reject(error));
-    onIdle = () => setImmediate(resolve);
+    /** @type {unknown} */
+    let kept;
+    /** @type {typeof done} */
+    const callback = (error, value) => {
+      kept = value;
+      if (error || !context.callbackWaitsForEmptyEventLoop) done(error, value);
+    };
+    onIdle = () => setImmediate(resolve, kept);
     process.once("beforeExit", onIdle);
-    const returned = handler(event, Object.assign(context, { done, succeed: resolve, fail: reject }), done);
+    const returned = handler(event, Object.assign(context, { done, succeed: resolve, fail: reject }), callback);
     if (typeof returned?.then === "function") returned.then(resolve, reject);
   }).finally(() => process.off("beforeExit", onIdle));
 }
@@ -197,9 +204,6 @@ async function stream(handler, event, context) {
     const { errorType } = describe(error);
     body.started.request.addTrailers({ "Lambda-Runtime-Function-Error-Type": errorType.replace(/[^\w.]/g, "") });
     body.started.request.end();
-    // The API closes the connection after a failed stream.
-    body.started.response.catch(() => {});
-    return;
   }
   await body.start().response;
 }
