@@ -138,8 +138,8 @@ deploy() { blixard fn deploy "$1" "$2" --http "$1.test" --max-instances 1 >deplo
 update_all() { for runtime in "${runtimes[@]}"; do blixard fn update "$runtime" "$@" >/dev/null; done; }
 all_functions() { blixard --json fn list | jq -e "all($1)"; }
 is_at_zero() { all_functions '.grants == {}' && prints '' instances; }
-# An instance maps its snapshot's memory file, and a spare process does not.
-instances() { { grep -lsE '/memory( \(deleted\))?$' /proc/[0-9]*/maps || true; } | cut -d/ -f3 | sort -n; }
+# An instance maps its snapshot's memory, and a spare process does not. A pager's file shows as `/`.
+instances() { { grep -lsE ' rw-p .* (/|/.*/memory)$' /proc/[0-9]*/maps || true; } | cut -d/ -f3 | sort -n; }
 spare_count() { echo $(($(pgrep -c -r R,S,D qemu-system || true) - $(instances | wc -l))); }
 anonymous_kib() { awk '/^Anonymous/ { print $2 }' "/proc/$1/smaps_rollup"; }
 daemon_kib() { anonymous_kib "$(pgrep -f "blixardd --data $WORK/n$1 ")"; }

@@ -7,11 +7,13 @@
 . "$SCENARIOS/oci.sh"
 
 setup() {
-    start_cluster 2
+    NODE_CONFIG='network.trusted_proxies = ["192.0.2.254/32"]' start_cluster 2
     add_programs nginx socat
     install -d -o 1000 -g 1000 -m 750 rootfs/data
     echo seed | install -o 1000 /dev/stdin rootfs/data/seed
-    nginx_config /tmp 'server { listen 80; return 200 "$http_x_forwarded_for"; }' >rootfs/etc/nginx.conf
+    # SSI removes Content-Length, after which curl would not wait for trailers.
+    nginx_config /tmp 'server { listen 80; return 200 "$http_x_forwarded_for"; }
+        server { listen 81 http2; ssi on; ssi_types *; add_trailer grpc-status 0; return 200 "$server_protocol $http_te "; }' >rootfs/etc/nginx.conf
     add_script start <<'END'
 trap 'echo "stopped by USR1" >>/data/log; exit' USR1
 echo "$$ $(id -un) $COLOR $*" >>/data/log
@@ -26,7 +28,7 @@ END
     create --image oci-archive:app.tar.zst --env-file app.env
 }
 
-create() { blixard vm create app --memory 160 --disk data:1G:/data -p 8000:80 -p 5353:5353/udp --health 80 "$@"; }
+create() { blixard vm create app --memory 160 -l app=app --disk data:1G:/data -p 8000:80 -p 5353:5353/udp --health 80 "$@"; }
 image() { blixard --json image list | jq -r '.[0].name'; }
 as_root() { blixard exec app -u root -- sh -ec "$1"; }
 boot_id() { guest app 'cat /proc/sys/kernel/random/boot_id'; }
@@ -48,6 +50,17 @@ check_traffic() {
             prints 200 grep -c 200
         eventually prints HELLO socat -t 2 - "UDP:192.0.2.$node:5353" < <(echo hello)
     done
+}
+
+check_ingress() {
+    local port
+    for port in 80 81; do
+        blixard service create "port-$port" --selector app=app --port "$port"
+        blixard ingress create "port-$port" --service "port-$port" --path "/$port"
+    done
+    eventually prints '198.51.100.7, 192.0.2.254' curl -fsS -m 60 -H 'X-Forwarded-For: 198.51.100.7' 192.0.2.2/80
+    curl -s -m 60 -Z --parallel-immediate --parallel-max 200 -w ' %{http_code}\n' '192.0.2.1/80?[1-200]' 2>/dev/null | prints 200 grep -c ' 200$'
+    curl -fsS -m 60 -D - --http2-prior-knowledge -H 'Content-Type: application/grpc' 192.0.2.2/81 | grep 'HTTP/2.0 trailers grpc-status: 0'
 }
 
 check_restarts() {
@@ -105,4 +118,4 @@ check_job() {
 }
 
 setup
-run_steps process traffic restarts volumes replacement job
+run_steps process traffic ingress restarts volumes replacement job

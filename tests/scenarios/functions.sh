@@ -24,8 +24,8 @@ reply() { blixard --json fn invoke "$1" --data '{"type":"x"}' | jq -r ".$2"; }
 status() { blixard --json fn show "$1" | jq -c "$2"; }
 logged() { blixard fn logs "$1" | grep "$2"; }
 http() { curl -s -m 60 -w ' %{http_code}' -H 'Host: py.example.com' "$@" http://192.0.2.2:8080/; }
-# An instance maps its snapshot's memory file, and a spare process does not.
-instances() { grep -lsE '/memory( \(deleted\))?$' /proc/[0-9]*/maps || true; }
+# An instance maps its snapshot's memory, and a spare process does not. A pager's file shows as `/`.
+instances() { grep -lsE ' rw-p .* (/|/.*/memory)$' /proc/[0-9]*/maps || true; }
 qemu_count() { pgrep -c -r R,S,D qemu || true; }
 placement() { evaluate 1 >/dev/null && status py '.grants | keys'; }
 

@@ -110,7 +110,7 @@ fn a_bad_image_is_refused_and_leaves_nothing_behind() -> Result<()> {
     for (make, cause) in [
         ("touch bad", "empty"),
         ("echo '<html>' >bad", "not a disk image"),
-        ("gzip <disk.qcow2 >bad", "unpack"),
+        ("gzip <disk.qcow2 | head -c -9 >bad", "gzip"),
         (
             "qemu-img convert -O vmdk disk.raw bad",
             "only raw and qcow2",
