@@ -99,7 +99,7 @@ check_network() {
     blixard fn deploy outside outside.py
     connects outside 192.0.2.254 7001
     refuses ConnectionRefusedError connects outside "$(field db address)" 7000
-    refuses ConnectionRefusedError connects outside "$(guest db "awk '/nameserver/ { print \$2 }' /etc/resolv.conf")" 80
+    refuses ConnectionRefusedError connects outside "$(guest db "awk '/nameserver/ { print \$2; exit }' /etc/resolv.conf")" 80
 
     echo open-sesame | blixard secret set door
     blixard fn update py --http-token door

@@ -53,7 +53,8 @@ fn a_kernels_filesystem_survives_kill_9_and_moves_to_another_node() -> Result<()
     let found = guest.run(FOUND)?;
     ensure!(found == meant, "the same node reads something else");
     let size = serde_json::json!({"size_gb": 3});
-    site.server.ask_for_success("PUT", "/api/exports/ext4", Some(&size))?;
+    site.server
+        .ask_for_success("PUT", "/api/exports/ext4", Some(&size))?;
     guest.run(
         "until [ $(blockdev --getsize64 /dev/nbd0) = $((3 << 30)) ]; do sleep 0.1; done
         dd if=/dev/zero of=/dev/nbd0 bs=1M seek=3071 count=1 conv=fsync",

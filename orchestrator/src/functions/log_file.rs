@@ -64,8 +64,18 @@ impl Functions {
     /// A deploy logs its initialization before the version exists.
     fn version_id(&self, name: &Name, record: &LogRecord) -> Option<Name> {
         self.cluster.known().look(|state| {
-            let published = state.function(name).ok().and_then(|it| it.version(record.version));
-            let building = || state.functions.builds.iter().find(|it| it.1.0 == *name).map(|it| it.0);
+            let published = state
+                .function(name)
+                .ok()
+                .and_then(|it| it.version(record.version));
+            let building = || {
+                state
+                    .functions
+                    .builds
+                    .iter()
+                    .find(|it| it.1.0 == *name)
+                    .map(|it| it.0)
+            };
             published.map(|it| &it.id).or_else(building).cloned()
         })
     }

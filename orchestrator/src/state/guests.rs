@@ -138,9 +138,10 @@ impl Vm {
             .is_some_and(|it| now_ms.abs_diff(it) < WAKE_HOLD_MS_MAX)
     }
 
-    /// The slots that its disks get at a boot.
+    /// The slots that its disks get at a boot. If there are any, that of the cloud-init drive follows.
     pub(crate) fn slots_at_boot(&self, schema: u32) -> Option<Vec<u8>> {
         let slots = self.spec.disks.iter().skip(1).zip(1..).map(|it| it.1);
+        let slots = slots.chain((self.spec.disks.len() > 1).then_some(super::live::SEED_SLOT));
         (schema >= 11 && !self.guest.settings.uses_runner_driver()).then(|| slots.collect())
     }
 

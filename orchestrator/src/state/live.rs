@@ -10,8 +10,9 @@ use serde::{Deserialize, Serialize};
 
 use super::{NOTE_CHARS_MAX, Refused, ResourceError, State, Wanted};
 
-/// The bridge's last slot holds the cloud-init drive.
 const SLOTS: std::ops::RangeInclusive<u8> = 1..=30;
+/// For the cloud-init drive.
+pub(super) const SEED_SLOT: u8 = 31;
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -113,7 +114,12 @@ impl State {
             .filter(|_| is_steady)
             .ok_or_else(|| Refused::Stale(name.clone()))?;
         // After the last slot, if possible, because a guest that reboots names its disks in that order.
-        let last = old_slots.iter().max().copied().unwrap_or(0);
+        let last = old_slots
+            .iter()
+            .copied()
+            .filter(|it| *it != SEED_SLOT)
+            .max()
+            .unwrap_or(0);
         let mut free = SLOTS
             .filter(|it| *it > last)
             .chain(SLOTS.filter(|it| *it < last && !old_slots.contains(it)));
@@ -130,6 +136,7 @@ impl State {
             added.extend(kept.is_none().then(|| disk.clone()));
             slots.extend(kept.or_else(|| free.next()));
         }
+        slots.extend(old_slots.iter().filter(|it| **it == SEED_SLOT));
         for disk in &added {
             if self.volume_locks.contains_key(disk) {
                 return Err(ResourceError::Locked(disk.clone()).into());

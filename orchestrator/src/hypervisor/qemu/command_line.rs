@@ -237,12 +237,11 @@ impl Machine<'_> {
                 "-blockdev",
                 format!("driver=file,node-name=seed,filename={CLOUD_INIT},read-only=on"),
             );
-            // Linux names the disks of the root bus first, and this one must be last.
-            let slot = self
-                .devices
-                .slots
-                .as_ref()
-                .map(|_| format!(",bus={BRIDGE},addr=0x1f"));
+            // Linux names the disks of the root bus first, so this one follows the others onto the bridge to stay last.
+            let slots = self.devices.slots.as_deref().unwrap_or_default();
+            let slot = slots
+                .get(self.spec.disks.len().saturating_sub(1))
+                .map(|it| format!(",bus={BRIDGE},addr={it:#x}"));
             add(
                 "-device",
                 format!(
