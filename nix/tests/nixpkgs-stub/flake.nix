@@ -10,7 +10,7 @@
         text = builtins.toJSON arguments;
       };
       tools = [
-        "bash" "cacert" "cargo" "ceph" "clippy" "coreutils" "curl" "diffutils" "e2fsprogs" "findutils" "fio" "gitMinimal"
+        "bash" "cacert" "cargo" "ceph" "clippy" "coreutils" "curl" "diffutils" "e2fsprogs" "findutils" "fio" "gitMinimal" "gzip"
         "gnugrep" "gnused" "gnutar" "iproute2" "jq" "kmod" "libnbd" "lz4" "makeWrapper" "nftables" "nix" "openssh" "rustc"
         "rustfmt" "shellcheck" "skopeo" "slirp4netns" "systemd" "umoci" "util-linux" "virtiofsd" "xz" "zlib" "zstd"
       ];

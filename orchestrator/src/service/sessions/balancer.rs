@@ -17,8 +17,9 @@ use crate::network::Source;
 use crate::service::{ApiError, Node, Result};
 use crate::state::{Command, Endpoints, State};
 
-/// Clients that wait for one service on one port of a node. Further ones are refused.
-const QUEUE_MAX: usize = 4096;
+/// Clients that wait for one service on one port of a node. Further ones are refused, so that other services on that port
+/// still get connections.
+const QUEUE_MAX: usize = 2048;
 const WAIT_MAX: Duration = Duration::from_secs(120);
 /// For a VM that is not booting, and refuses connections.
 const REFUSED_WAIT_MAX: Duration = Duration::from_secs(5);
