@@ -134,7 +134,7 @@ report() {
     done
 }
 
-deploy() { blixard fn deploy "$1" "$2" --http "$1.test" --max-instances 1 >deploy.log 2>&1 || fail "$(<deploy.log)"; }
+deploy() { blixard fn deploy "$1" "$2" --snapshot after-init --http "$1.test" --max-instances 1 >deploy.log 2>&1 || fail "$(<deploy.log)"; }
 update_all() { for runtime in "${runtimes[@]}"; do blixard fn update "$runtime" "$@" >/dev/null; done; }
 all_functions() { blixard --json fn list | jq -e "all($1)"; }
 is_at_zero() { all_functions '.grants == {}' && prints '' instances; }

@@ -24,7 +24,7 @@ deploys() {
 write_handlers() {
     mkdir -p js layer/{extensions,nodejs/node_modules/greeting}
     cat >app.py <<'END'
-import importlib, os, socket, snapshot_restore_py
+import importlib.util, os, socket, snapshot_restore_py
 
 def connect():
     global database

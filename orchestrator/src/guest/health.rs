@@ -126,12 +126,17 @@ impl Probe {
             };
         };
         let stream: Stream = match address {
-            Some(address) => Box::new(
-                self.overlay
+            Some(address) => loop {
+                let connected = self
+                    .overlay
                     .connect(SocketAddrV4::new(address, port), Source::Gateway)
-                    .await
-                    .ok_or("the network is down")??,
-            ),
+                    .await;
+                match connected.ok_or("the network is down")? {
+                    // A burst may have filled the guest's listen queue. The check has its own timeout.
+                    Err(error) if error.kind() == std::io::ErrorKind::TimedOut => {}
+                    connected => break Box::new(connected?),
+                }
+            },
             None => self
                 .link
                 .open_probe(Request::Connect { port })

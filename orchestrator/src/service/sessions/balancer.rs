@@ -41,6 +41,8 @@ pub(crate) struct Balancer {
     next: AtomicUsize,
     /// The newest generation that has accepted a connection. Only a later one may still be booting.
     accepted: AtomicU64,
+    /// Counts connections. While it grows, a failure only means that a burst has filled a listen queue.
+    successes: AtomicU64,
     queue: Semaphore,
     /// One client proposes the wake for all that wait.
     waking: Semaphore,
@@ -59,6 +61,7 @@ impl Balancer {
             service,
             next: AtomicUsize::new(0),
             accepted: AtomicU64::new(0),
+            successes: AtomicU64::new(0),
             queue: Semaphore::new(QUEUE_MAX),
             waking: Semaphore::new(1),
         }
@@ -70,12 +73,10 @@ impl Balancer {
         cluster: &Cluster,
         connect: impl Fn(Endpoint) -> F,
     ) -> Result<T> {
-        let (service, started, first) = (
-            &self.service,
-            Instant::now(),
-            self.next.fetch_add(1, Ordering::Relaxed),
-        );
+        let (service, started) = (&self.service, Instant::now());
+        let first = self.next.fetch_add(1, Ordering::Relaxed);
         let (mut attempts, mut place, mut cause) = (0, None, None);
+        let mut progress = (self.successes.load(Ordering::Relaxed), started);
         while started.elapsed() < WAIT_MAX {
             let choice = cluster
                 .known()
@@ -88,17 +89,16 @@ impl Balancer {
                     match (endpoint.at.1.0, connect(endpoint).await) {
                         (generation, Ok(connected)) => {
                             self.accepted.fetch_max(generation, Ordering::Relaxed);
+                            self.successes.fetch_add(1, Ordering::Relaxed);
                             return Ok(connected);
                         }
                         _ if attempts < count => continue,
                         (generation, Err(why))
                             if generation <= self.accepted.load(Ordering::Relaxed)
-                                && started.elapsed() > REFUSED_WAIT_MAX =>
+                                && self.stalled_for(&mut progress) > REFUSED_WAIT_MAX =>
                         {
-                            return Err(ApiError::new(
-                                StatusCode::BAD_GATEWAY,
-                                format!("cannot connect to service `{service}`: {why}"),
-                            ));
+                            let why = format!("cannot connect to service `{service}`: {why}");
+                            return Err(ApiError::new(StatusCode::BAD_GATEWAY, why));
                         }
                         (_, Err(why)) => cause = Some(why),
                     }
@@ -131,6 +131,15 @@ impl Balancer {
                 cause.as_deref().unwrap_or("no VM became ready")
             ),
         ))
+    }
+
+    /// `progress` is the count of successes that the caller last saw, and since when.
+    fn stalled_for(&self, progress: &mut (u64, Instant)) -> Duration {
+        let successes = self.successes.load(Ordering::Relaxed);
+        if successes != progress.0 {
+            *progress = (successes, Instant::now());
+        }
+        progress.1.elapsed()
     }
 
     fn choose(&self, state: &State, index: usize) -> Option<Choice> {
