@@ -82,16 +82,17 @@ for vm in web-1 web-2; do eventually guest "$vm" 'netstat -ltn | grep :80'; done
 
 step '2,048 requests wait for a VM to become ready, and further ones get 503'
 clients=()
-for _ in {1..12}; do
+statuses() { grep -h '^status' statuses-* | sort | uniq -c | xargs; }
+for client in {1..12}; do
     get 'web.test/?[1-171]' -Z --parallel-immediate --parallel-max 171 --no-progress-meter \
-        -w '%{stderr}status %{http_code}\n' >/dev/null 2>>statuses || true &
+        -w '%{stderr}status %{http_code}\n' >/dev/null 2>"statuses-$client" || true &
     clients+=($!)
 done
-eventually prints 4 grep -c 'status 503' statuses
+eventually prints '4 status 503' statuses
 refuses 'retry-after: 1' get web.test -i
 guest web-1 'touch /tmp/ready'
 wait "${clients[@]}"
-prints 2048 grep -c 'status 200' statuses
+prints '2048 status 200 4 status 503' statuses
 
 step 'balancing and service DNS'
 guest web-2 'touch /tmp/ready'
