@@ -127,7 +127,7 @@ check_nodejs() {
     step 'the logs have the initialization and the extension, and outlast the daemons'
     sleep 1
     for number in 1 2; do kill_daemon "$number"; done
-    start_node 1 &
+    eventually start_node 1 &
     eventually start_node 2
     eventually sh -c 'blixard fn logs Node_App >logs && grep -A1 " init " logs | grep connected && grep INVOKE logs'
 }
@@ -147,7 +147,7 @@ check_api() {
     zip_handler 'context.client_context.custom'
     prints Send_Mail lambda create-function --function-name Send_Mail --runtime python --role unused --handler app.lambda_handler \
         --zip-file fileb://code.zip --query FunctionName
-    prints '{"a": "é"}' invoke --client-context "$(printf '{"custom":{"a":"é"}}' | base64)"
+    prints '{"a": "\u00e9"}' invoke --client-context "$(printf '{"custom":{"a":"é"}}' | base64)"
     zip_handler 'os.environ.get("COLOR")'
     prints 2 lambda update-function-code --function-name Send_Mail --zip-file fileb://code.zip --query Version
     lambda update-function-configuration --function-name Send_Mail --environment 'Variables={COLOR=red}'
