@@ -114,7 +114,8 @@ for path in fd stdin stdout stderr; do echo "seen: $(readlink /dev/$path)"; done
 END
     import probe --config.entrypoint describe --config.cmd 'two words' --config.user web --config.workingdir /missing --config.env COLOR=red
     umoci unpack --image layout:latest bundle
-    jq '.process.terminal = false | del(.linux.resources) | .mounts |= map(select(.type != "cgroup"))' bundle/config.json >config.json
+    # Unlike umoci, Docker and containerd also make the primary group a supplementary one.
+    jq '.process.terminal = false | .process.user.additionalGids += [.process.user.gid] | del(.linux.resources) | .mounts |= map(select(.type != "cgroup"))' bundle/config.json >config.json
     mv config.json bundle
     blixard vm create probe --image probe --memory 128 --no-wait
     eventually prints stopped field probe phase
