@@ -20,6 +20,7 @@ is_at_zero() { json_matches 'all(.usage.running + .usage.paused == 0)' blixard -
 create_database() {
     local bin version
     bin=$(dirname "$(printf '%s\n' /usr/lib/postgresql/*/bin/postgres | sort -V | tail -n 1)") version=${bin%/bin}
+    rm -rf rootfs layout
     add_programs "$bin/postgres"
     mkdir -p "rootfs$bin" "rootfs$version/lib"
     mv rootfs/bin/postgres "rootfs$bin"
