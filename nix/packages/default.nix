@@ -42,7 +42,7 @@ let
       BLIXARD_IMAGE_CLOSURE = "${pkgs.closureInfo { rootPaths = map lib.getBin programs; }}/store-paths";
       BLIXARD_IMAGE_LIBRARIES = functionLibraries;
     } ''
-    export PATH=${lib.makeBinPath (requirements.toolsOf ([ "images" ] ++ lib.optional (flavor != "base") "functions"))}
+    export PATH=${lib.makeBinPath (programs ++ requirements.toolsOf ([ "images" ] ++ lib.optional (flavor != "base") "functions"))}
     export SSL_CERT_FILE=${pkgs.cacert}/etc/ssl/certs/ca-bundle.crt
     bash ${../../manifest/src/image/base}/build.sh ${guestKernel}/vmlinuz ${guestKernel}/modules ${agent}/bin/blixard-guest $out ${flavor}
   '';
@@ -60,6 +60,7 @@ rec {
         nix = blixard-nix-image;
         provided = blixard-provided-image;
         python = blixard-python-image;
+        sandbox = blixard-sandbox-image;
       };
       # The arguments of wrapProgram. scripts/nixos-like also applies them.
       wrappers = {
@@ -88,4 +89,6 @@ rec {
   blixard-nix-image = buildImage blixard-guest "nix" [ pkgs.nix ];
   blixard-provided-image = buildImage blixard-guest "provided" [ pkgs.bash pkgs.curl ];
   blixard-python-image = buildImage blixard-guest "python" [ requirements.python3 ];
+  blixard-sandbox-image = buildImage blixard-guest "sandbox"
+    (with pkgs; [ bashInteractive curl gitMinimal iproute2 ncurses procps (python3.withPackages (it: [ it.pip ])) ]);
 }

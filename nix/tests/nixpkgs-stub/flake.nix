@@ -10,8 +10,8 @@
         text = builtins.toJSON arguments;
       };
       tools = [
-        "bash" "cacert" "cargo" "ceph" "clippy" "coreutils" "curl" "diffutils" "e2fsprogs" "findutils" "fio" "gitMinimal" "gzip"
-        "gnugrep" "gnused" "gnutar" "iproute2" "jq" "kmod" "libnbd" "lz4" "makeWrapper" "nftables" "nix" "openssh" "rustc"
+        "bash" "bashInteractive" "cacert" "cargo" "ceph" "clippy" "coreutils" "curl" "diffutils" "e2fsprogs" "findutils" "fio" "gitMinimal" "gzip"
+        "gnugrep" "gnused" "gnutar" "iproute2" "jq" "kmod" "libnbd" "lz4" "makeWrapper" "ncurses" "nftables" "nix" "openssh" "procps" "rustc"
         "rustfmt" "shellcheck" "skopeo" "slirp4netns" "systemd" "umoci" "util-linux" "virtiofsd" "xz" "zlib" "zstd"
       ];
       # `prefix` maps the attribute path of a package to its directory.
@@ -24,7 +24,7 @@
             stdenv = { hostPlatform.system = "x86_64-linux"; cc.cc = prefix "stdenv.cc.cc"; };
             glibc.bin = prefix "glibc.bin";
             OVMF.fd = prefix "OVMF.fd";
-            python3.withPackages = select: builtins.deepSeq (select { awslambdaric = null; boto3 = null; }) (prefix "python3");
+            python3.withPackages = select: builtins.deepSeq (select { awslambdaric = null; boto3 = null; pip = null; }) (prefix "python3");
             qemu_kvm = { outPath = prefix "qemu_kvm"; override = fake "qemu"; };
             linuxPackages.kernel = fake "linux" { } // { modDirVersion = "0"; };
             aggregateModules = fake "modules";

@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Builds the `base` image from the busybox and e2fsprogs on PATH: OUT_DIR/{kernel,initrd,disk}. Does not need root.
-# The kernel and initrd also boot the root filesystems of OCI images. Flavors other than `base` add a function runtime to the disk.
+# The kernel and initrd also boot the root filesystems of OCI images. The flavor `sandbox` adds development tools to the
+# disk, and the other flavors add a function runtime.
 # A directory $BLIXARD_IMAGES/FLAVOR, as the Nix package provides it, is copied instead.
 set -euo pipefail
 umask 022
@@ -117,6 +118,12 @@ make_disk() {
     printf 'root:x:0:\ntty:x:5:\nnogroup:x:65534:\n' >"$ROOT/etc/group"
     if [[ $FLAVOR == base ]]; then
         add_tools
+    elif [[ $FLAVOR == sandbox ]]; then
+        # shellcheck source=/dev/null # sandbox.sh is checked separately.
+        source "$SCRIPTS/sandbox.sh"
+        add_runtime sandbox
+        # Last, to keep the tools' private libraries out of the loader's cache.
+        add_tools
     else
         # shellcheck source=/dev/null # runtime.sh is checked separately.
         source "$SCRIPTS/runtime.sh"
@@ -132,11 +139,12 @@ make_disk() {
     mkfs.ext4 -q -F -b 4096 -I 256 -N "$inodes" -J size=16 -m 0 -E root_owner=0:0,no_copy_xattrs -d "$ROOT" "$WORK/disk"
     find "$ROOT" -printf 'set_inode_field "/%P" uid 0\nset_inode_field "/%P" gid 0\n' |
         debugfs -w -f - "$WORK/disk" &>/dev/null || fail "debugfs could not make root the owner of the image's files"
+    [[ $FLAVOR != sandbox ]] || set_sandbox_permissions "$WORK/disk"
 }
 
 [[ $# -eq 4 || $# -eq 5 ]] || fail "usage: build.sh KERNEL_FILE MODULES_DIR AGENT_BINARY OUT_DIR [FLAVOR]"
 KERNEL="$1" MODULES="$2" AGENT="$3" OUT="$4" FLAVOR="${5:-base}" SCRIPTS="$(dirname "$0")"
-[[ $FLAVOR =~ ^(base|provided|python|nodejs|nix)$ ]] || fail "unknown flavor $FLAVOR: use base, provided, python, nodejs or nix"
+[[ $FLAVOR =~ ^(base|sandbox|provided|python|nodejs|nix)$ ]] || fail "unknown flavor $FLAVOR: use base, sandbox, provided, python, nodejs or nix"
 if [[ -n ${BLIXARD_IMAGES:-} && -d $BLIXARD_IMAGES/$FLAVOR && -z ${BLIXARD_GUEST_KERNEL:-} ]]; then
     mkdir -p "$OUT"
     exec cp --sparse=always --no-preserve=mode "$BLIXARD_IMAGES/$FLAVOR"/{kernel,initrd,disk} "$OUT"

@@ -23,7 +23,7 @@ boot() {
     start_network
     # After a failure, the supervisor tries again and reports the cause.
     [ -f $RUN/mounts.json ] && $RUN/blixard-guest mount
-    if ! is_function && { [ -e /.blixard/config.json ] || grep -qs '"command"' $RUN/process.json; }; then
+    if ! is_function && ! is_sandbox && { [ -e /.blixard/config.json ] || grep -qs '"command"' $RUN/process.json; }; then
         : >$RUN/supervised
     fi
     spawn "$0" agent </dev/null
@@ -36,10 +36,15 @@ boot() {
 }
 
 # A function instance runs only the network and the agent, which starts the function's runtime.
-is_function() {
+is_function() { has_kernel_argument blixard_function=1; }
+
+# A sandbox has no workload and no console shell: the agent starts its processes.
+is_sandbox() { has_kernel_argument blixard_sandbox=1; }
+
+has_kernel_argument() {
     local arguments
     read -r arguments </proc/cmdline
-    case " $arguments " in *' blixard_function=1 '*) ;; *) return 1 ;; esac
+    case " $arguments " in *" $1 "*) ;; *) return 1 ;; esac
 }
 
 # Each line is `TAG ro|rw TARGET`. Without its share, a workload would write to the root disk, so a failure is fatal.
@@ -73,7 +78,7 @@ start_user_services() {
     [ -s $RUN/user-data ] && spawn "$0" user-data </dev/null
     if [ -e $RUN/supervised ]; then
         spawn "$0" workload </dev/null
-    else
+    elif ! is_sandbox; then
         spawn cttyhack "$0" console
     fi
 }

@@ -6,12 +6,12 @@ PYTHON_PACKAGES=(awslambdaric==3.1.1 simplejson==4.3.0 snapshot-restore-py==1.0.
 AWS_SDK_PACKAGES=(boto3==1.45.11 botocore==1.45.11 jmespath==1.1.0 python-dateutil==4.0.0 s3transfer==0.19.5 urllib3==2.8.1)
 CA_BUNDLE=/etc/ssl/certs/ca-certificates.crt
 
-# provided|python|nodejs|nix
+# provided|python|nodejs|nix|sandbox
 add_runtime() {
     local libc
     require ldconfig libc-bin
     libc="$(ldd "$BASH" | grep -o '/[^ ]*/libc\.so\.6')" || fail "$BASH does not use glibc, which the function runtimes need"
-    mkdir -p "$ROOT/var/task"
+    [[ $1 == sandbox ]] || mkdir -p "$ROOT/var/task"
     # First, because a store path is copied only if the image has no part of it.
     "add_$1_runtime"
     add_system_libraries "${libc%/*}"
