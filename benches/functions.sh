@@ -4,6 +4,7 @@
 # Run as root, after `scripts/test wheels`: BIN=target/release bash benches/functions.sh [PART...]
 #   cold, paused, warm   latency by the state of the instance; `cold` starts at zero, so it includes a grant through Raft
 #   spare                like `cold`, but with the default of one spare QEMU process per node, which only `cold` turns off
+#   network              like `spare`, with the same versions on a network and off it in turn
 #   memory               private memory of an instance after 50 requests
 #   cache                the first start on each of the other nodes; the store is a local directory
 #   zero                 blixardd's memory growth for FUNCTIONS copies of a function at zero; not run by default
@@ -20,6 +21,21 @@ declare -A SOURCES=([native]=bootstrap [python]=app.py [nix]=handler.nix)
 bench_cold() { measure_starts cold is_at_zero; }
 bench_spare() { measure_starts cold is_at_zero; }
 
+bench_network() {
+    local round network
+    blixard network create app >/dev/null
+    for ((round = 0; round < STARTS; round++)); do
+        for network in app none; do
+            update_all --network "$network"
+            start_each is_at_zero >>"samples.$network"
+        done
+    done
+    mv samples.app samples
+    report cold
+    mv samples.none samples
+    part=without report cold
+}
+
 bench_paused() {
     update_all --pause-after 1 --stop-after 1h
     for runtime in "${runtimes[@]}"; do request "$runtime" 1 5 >/dev/null; done
@@ -29,14 +45,17 @@ bench_paused() {
 # measure_starts START CONDITION...: waits for the condition before each round.
 measure_starts() {
     local round
-    for ((round = 0; round < STARTS; round++)); do
-        eventually "${@:2}"
-        for runtime in "${runtimes[@]}"; do
-            [[ $part != spare ]] || wait_for_spares
-            request "$runtime" 1 1
-        done
-    done >samples
+    for ((round = 0; round < STARTS; round++)); do start_each "${@:2}"; done >samples
     report "$1"
+}
+
+# start_each CONDITION...
+start_each() {
+    eventually "$@"
+    for runtime in "${runtimes[@]}"; do
+        if [[ $part =~ spare|network ]]; then wait_for_spares; fi
+        request "$runtime" 1 1
+    done
 }
 
 bench_warm() {
@@ -211,9 +230,9 @@ int main(void) {
 END
 }
 
-(($#)) || set -- cold spare paused warm memory cache
+(($#)) || set -- cold spare network paused warm memory cache
 for part; do
-    declare -F "bench_$part" >/dev/null || fail "unknown part '$part'; choose cold, spare, paused, warm, memory, cache or zero"
+    declare -F "bench_$part" >/dev/null || fail "unknown part '$part'; choose cold, spare, network, paused, warm, memory, cache or zero"
 done
 [[ $* != zero ]] || runtimes=(native)
 write_handlers

@@ -58,6 +58,7 @@ pub struct ApiConfig {
     /// PEM. Without a certificate and key, the node creates the self-signed `api.crt` in its data directory.
     pub certificate_file: Option<PathBuf>,
     pub key_file: Option<PathBuf>,
+    pub sandboxes: Option<crate::sandbox::SandboxConfig>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
@@ -282,6 +283,9 @@ impl Config {
                 "[api] needs both `certificate_file` and `key_file`, or neither".to_owned(),
             ));
         }
+        if let Some(sandboxes) = &config.api.sandboxes {
+            sandboxes.check().map_err(|why| wrong(why.to_owned()))?;
+        }
         let functions = &config.functions;
         if functions
             .lambda_listen
@@ -326,6 +330,12 @@ impl Config {
             &mut self.api.key_file,
         ]
         .into_iter()
+        .chain(
+            self.api
+                .sandboxes
+                .iter_mut()
+                .flat_map(|it| [&mut it.certificate_file, &mut it.key_file]),
+        )
         .flatten()
         {
             *path = paths::expand_home(path)?;

@@ -86,6 +86,9 @@ pub struct VmSettings {
     pub mounts: BTreeMap<String, Name>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub udp_ports: Vec<crate::model::Port>,
+    /// A change applies at once, without a restart.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub egress: Option<Box<crate::egress::Egress>>,
 }
 
 /// A directory that the guest mounts over virtiofs.
@@ -221,7 +224,13 @@ impl VmDefinition {
             .check()
             .and(settings.check_hypervisor(spec))
             .and(settings.check_mounts(spec))
-            .and(settings.check_udp_ports());
+            .and(settings.check_udp_ports())
+            .and(
+                settings
+                    .egress
+                    .iter()
+                    .try_for_each(|it| it.check().map_err(|why| ("egress", why))),
+            );
         checked.map_err(|(field, must)| {
             crate::model::Invalid::new(format_args!("VM `{}`: {field}", spec.name), must)
         })
@@ -231,6 +240,15 @@ impl VmDefinition {
 impl VmSettings {
     pub fn is_default(&self) -> bool {
         *self == Self::default()
+    }
+
+    /// Whether a running guest could have either of them.
+    pub fn boots_like(&self, other: &Self) -> bool {
+        *self
+            == Self {
+                egress: self.egress.clone(),
+                ..other.clone()
+            }
     }
 
     /// Whether a setting reaches the guest on the cloud-init drive.

@@ -77,6 +77,9 @@ pub struct FunctionSpec {
     /// The secret that HTTP requests must send as a bearer token.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub http_token: Option<Name>,
+    /// A change applies at once, without a restart.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub egress: Option<Box<crate::egress::Egress>>,
     pub cron: Vec<CronTrigger>,
     pub jetstream: Vec<StreamTrigger>,
 }
@@ -271,6 +274,7 @@ impl Default for FunctionSpec {
             devices: BTreeMap::new(),
             http: None,
             http_token: None,
+            egress: None,
             cron: Vec::new(),
             jetstream: Vec::new(),
         }
@@ -283,7 +287,12 @@ impl FunctionSpec {
             .check_runtime()
             .and(self.check_version())
             .and(self.check_scaling())
-            .and(self.check_triggers());
+            .and(self.check_triggers())
+            .and(
+                self.egress
+                    .iter()
+                    .try_for_each(|it| it.check().map_err(|why| ("egress", why))),
+            );
         checked.map_err(|(field, must)| {
             Invalid::new(format_args!("function `{}`: {field}", self.name), must)
         })

@@ -467,6 +467,7 @@ pub(crate) struct WrittenVm {
     mounts: BTreeMap<String, Name>,
     #[serde(default)]
     udp_ports: Vec<Port>,
+    egress: Option<Box<crate::egress::Egress>>,
 }
 
 impl WrittenVm {
@@ -608,6 +609,7 @@ impl TryFrom<WrittenVm> for VmDefinition {
             restart: written.restart,
             mounts: written.mounts,
             udp_ports: written.udp_ports,
+            egress: written.egress,
         });
         let definition = Self { spec, settings };
         definition.check().map(|()| definition)

@@ -26,8 +26,8 @@ use clap::{CommandFactory as _, Parser, Subcommand, ValueEnum};
 use clap_complete::Shell;
 use context::Context;
 use resources::{
-    access, backup, deployment, function, generic, gitops, image, network, secret, storage, vm,
-    volume,
+    access, backup, deployment, function, generic, gitops, image, network, sandbox, secret,
+    storage, vm, volume,
 };
 /// Between two looks at something that changes by itself.
 const LOOK_EVERY: Duration = Duration::from_millis(300);
@@ -124,6 +124,9 @@ enum Command {
     /// Deploy, invoke and scale functions
     #[command(subcommand, aliases = ["function", "functions"], after_help = "Example:\n  blixard fn deploy hello serverless-function.nix")]
     Fn(function::Command),
+    /// Connect the E2B SDKs to the cluster
+    #[command(subcommand, after_help = "Example:\n  blixard sandbox env")]
+    Sandbox(sandbox::Command),
     /// Store secrets for VMs, functions and GitOps
     #[command(
         subcommand,
@@ -416,6 +419,7 @@ async fn answer(context: &Context, root: &Root, command: Command) -> Ended {
         Command::Storage(command) => Box::pin(command.run(context)).await,
         Command::Bucket(command) => Box::pin(command.run(context)).await,
         Command::Fn(command) => Box::pin(command.run(context)).await,
+        Command::Sandbox(command) => Box::pin(command.run(context)).await,
         Command::Secret(command) => command.run(context).await,
         Command::Network(command) => command.run(context).await,
         Command::Service(command) => command.run(context).await,

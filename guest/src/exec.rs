@@ -12,7 +12,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Pid, Signal, kill_process_group};
 use rustix::pty::{OpenptFlags, ioctl_tiocgptpeer, openpt, unlockpt};
 
-use crate::session::{Input, Output, Session};
+use crate::session::{Input, Session};
 use crate::{kernel, process};
 
 const EXIT_CHECK_INTERVAL: Timespec = Timespec {
@@ -31,11 +31,10 @@ pub(crate) fn run(
     session: &Session,
 ) -> io::Result<u8> {
     let (mut command, namespace) = process::beside_workload(process)?;
-    let (mut stdin, outputs) = match terminal {
-        Some(size) => attach_terminal(&mut command, size, session)?,
-        None => attach_pipes(&mut command, session)?,
-    };
-    kernel::start_in_new_session(&mut command);
+    let (mut stdin, mut outputs) = open_streams(&mut command, terminal)?;
+    if terminal.is_some() {
+        session.set_terminal(stdin.try_clone()?);
+    }
     session.send(Message::Opened)?;
     let mut child = match kernel::spawn(&mut command, &namespace) {
         Ok(child) => child,
@@ -57,18 +56,35 @@ pub(crate) fn run(
         io::copy(&mut input, &mut stdin)?;
         stdin.write_all(terminal.map(|_| CTRL_D).as_slice())
     })?;
-    let relayed = relay(outputs, &mut child);
+    let relayed = relay(&mut outputs, Some(&mut child), |is_stderr, data| {
+        session
+            .writer(if is_stderr {
+                Message::Stderr
+            } else {
+                Message::Data
+            })
+            .write_all(data)
+    });
+    drop(outputs);
     let status = child.wait()?;
     session.on_close(|| ());
     session.set_process_group(None);
     relayed.map(|()| exit_code(status))
 }
 
-fn attach_terminal(
+/// Returns the command's input, and its outputs with whether each is stderr. The command gets a new session.
+pub(crate) fn open_streams(
     command: &mut Command,
-    size: TerminalSize,
-    session: &Session,
-) -> io::Result<(File, Vec<(File, Output)>)> {
+    terminal: Option<TerminalSize>,
+) -> io::Result<(File, Vec<(File, bool)>)> {
+    kernel::start_in_new_session(command);
+    let Some(size) = terminal else {
+        let (stdin, stdout, stderr) = (io::pipe()?, io::pipe()?, io::pipe()?);
+        command.stdin(stdin.0).stdout(stdout.1).stderr(stderr.1);
+        let outputs =
+            [(stdout.0, false), (stderr.0, true)].map(|it| (OwnedFd::from(it.0).into(), it.1));
+        return Ok((OwnedFd::from(stdin.1).into(), outputs.into()));
+    };
     let flags = OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC;
     let ours = File::from(openpt(flags)?);
     unlockpt(&ours)?;
@@ -78,39 +94,26 @@ fn attach_terminal(
         .stdin(theirs.try_clone()?)
         .stdout(theirs.try_clone()?)
         .stderr(theirs);
-    session.set_terminal(ours.try_clone()?);
-    Ok((
-        ours.try_clone()?,
-        vec![(ours, session.writer(Message::Data))],
-    ))
+    Ok((ours.try_clone()?, vec![(ours, false)]))
 }
 
-fn attach_pipes(
-    command: &mut Command,
-    session: &Session,
-) -> io::Result<(File, Vec<(File, Output)>)> {
-    let (stdin, stdout, stderr) = (io::pipe()?, io::pipe()?, io::pipe()?);
-    command.stdin(stdin.0).stdout(stdout.1).stderr(stderr.1);
-    let output = |pipe, kind| (OwnedFd::from(pipe).into(), session.writer(kind));
-    Ok((
-        OwnedFd::from(stdin.1).into(),
-        vec![
-            output(stdout.0, Message::Data),
-            output(stderr.0, Message::Stderr),
-        ],
-    ))
-}
-
-/// Copies output until the command has exited, even if a background process keeps the pipes open.
-fn relay(mut outputs: Vec<(File, Output)>, child: &mut Child) -> io::Result<()> {
+/// Copies output until it ends or the child has exited. Leaves the pipes that a background process keeps open.
+pub(crate) fn relay(
+    outputs: &mut Vec<(File, bool)>,
+    mut child: Option<&mut Child>,
+    mut write: impl FnMut(bool, &[u8]) -> io::Result<()>,
+) -> io::Result<()> {
     let (mut buffer, mut final_reads) = (vec![0; DATA_BYTES_MAX], 0);
+    let interval = child.as_ref().map(|_| EXIT_CHECK_INTERVAL);
     while !outputs.is_empty() && final_reads < FINAL_READS_MAX {
-        final_reads += usize::from(child.try_wait()?.is_some());
+        if let Some(child) = &mut child {
+            final_reads += usize::from(child.try_wait()?.is_some());
+        }
         let mut polled: Vec<PollFd<'_>> = outputs
             .iter()
             .map(|it| PollFd::new(&it.0, PollFlags::IN))
             .collect();
-        if rustix::io::retry_on_intr(|| poll(&mut polled, Some(&EXIT_CHECK_INTERVAL)))? == 0
+        if rustix::io::retry_on_intr(|| poll(&mut polled, interval.as_ref()))? == 0
             && final_reads > 0
         {
             break;
@@ -120,7 +123,7 @@ fn relay(mut outputs: Vec<(File, Output)>, child: &mut Child) -> io::Result<()> 
             // A terminal reports its end as an error.
             match outputs[index].0.read(&mut buffer).unwrap_or(0) {
                 0 => drop(outputs.remove(index)),
-                len => outputs[index].1.write_all(&buffer[..len])?,
+                len => write(outputs[index].1, &buffer[..len])?,
             }
         }
     }

@@ -8,6 +8,7 @@ mod freeze;
 mod function;
 mod kernel;
 mod process;
+mod serve;
 mod session;
 mod users;
 mod vsock;
@@ -15,7 +16,7 @@ mod workload;
 
 use std::fs::{self, File};
 use std::io::{self, BufWriter};
-use std::net::{Ipv4Addr, Shutdown, TcpStream};
+use std::net::{Ipv4Addr, Ipv6Addr, Shutdown, TcpStream};
 use std::path::Path;
 use std::process::ExitCode;
 use std::thread;
@@ -102,6 +103,9 @@ fn handle(request: Request, input: Input, session: &Session) -> io::Result<u8> {
         Request::Exec { process, .. } if process.command == [AGENT, STOP_FUNCTION] => {
             function::stop()?;
         }
+        Request::Exec { process, .. } if serve::is_call(&process) => {
+            return serve::run(process, input, session);
+        }
         Request::Exec { process, terminal } => return exec::run(process, terminal, input, session),
         Request::Upload { path, name } => {
             session.send(Message::Opened)?;
@@ -123,7 +127,9 @@ fn handle(request: Request, input: Input, session: &Session) -> io::Result<u8> {
 }
 
 fn connect(port: u16, mut input: Input, session: &Session) -> io::Result<()> {
-    let stream = TcpStream::connect((Ipv4Addr::LOCALHOST, port))?;
+    // A server that binds `localhost` may listen only on IPv6.
+    let stream = TcpStream::connect((Ipv4Addr::LOCALHOST, port))
+        .or_else(|error| TcpStream::connect((Ipv6Addr::LOCALHOST, port)).or(Err(error)))?;
     stream.set_nodelay(true)?;
     let (mut writer, closer) = (stream.try_clone()?, stream.try_clone()?);
     session.on_close(move || drop(closer.shutdown(Shutdown::Both)));

@@ -51,6 +51,14 @@ pub(crate) fn resolve(wanted: &str, passwd: &str, group: &str) -> Result<User, S
     })
 }
 
+/// The name of a user or group in its file, or else the number.
+pub(crate) fn name(id: u32, file: &str) -> String {
+    let id = id.to_string();
+    records(file)
+        .find(|it| it[2] == id)
+        .map_or(id, |it| it[0].to_owned())
+}
+
 fn records(file: &str) -> impl Iterator<Item = Vec<&str>> {
     file.lines()
         .map(|it| Vec::from_iter(it.trim().split(':')))

@@ -233,16 +233,7 @@ async fn settle_in(
     // Before there is a quorum, so that the operator can see which nodes are missing.
     let listener = listen(&socket).map_err(|error| folder_error(&socket, &error))?;
     let cluster = &node.cluster;
-    let _remote =
-        match config.api.listen {
-            Some(listen) => Some(server::remote::start(node, listen).await.map_err(|error| {
-                NodeError::Port {
-                    listen,
-                    why: error.to_string(),
-                }
-            })?),
-            None => None,
-        };
+    let _listeners = listen_for_clients(node).await?;
     let work = async {
         join(config, node, has_lease).await?;
         let functions = functions::start(&config.functions, data, node).await?;
@@ -278,6 +269,31 @@ async fn settle_in(
         () = told_to_stop() => tracing::info!("stopping; VMs and GlideFS keep running"),
     }
     Ok(())
+}
+
+async fn listen_for_clients(node: &Node) -> Result<Vec<crate::tasks::Task>, NodeError> {
+    let failed = |listen| {
+        move |error: std::io::Error| NodeError::Port {
+            listen,
+            why: error.to_string(),
+        }
+    };
+    let mut listeners = Vec::new();
+    if let Some(listen) = node.config.api.listen {
+        listeners.push(
+            server::remote::start(node, listen)
+                .await
+                .map_err(failed(listen))?,
+        );
+    }
+    if let Some(config) = &node.config.api.sandboxes {
+        listeners.push(
+            server::ingress::serve_sandboxes(node, config)
+                .await
+                .map_err(failed(config.listen))?,
+        );
+    }
+    Ok(listeners)
 }
 
 /// Runs this node's VMs, and looks after its disks. Never returns.

@@ -63,7 +63,8 @@ pub(crate) trait Driver: std::fmt::Debug + Send + Sync {
 /// What an instance needs besides its snapshot.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Setup {
-    network: Option<Name>,
+    /// `None` if the function was just deleted.
+    network: Option<crate::network::egress::Instance>,
     /// The snapshot has no runtime yet.
     needs_init: bool,
 }
@@ -188,9 +189,14 @@ impl Functions {
             state.function(name).map_or_else(
                 |_| Setup::default(),
                 |function| Setup {
-                    network: function
-                        .spec_of(version.number)
-                        .and_then(|it| it.network.clone()),
+                    network: Some(crate::network::egress::Instance {
+                        function: name.clone(),
+                        network: function
+                            .spec_of(version.number)
+                            .and_then(|it| it.network.clone()),
+                        policy: function.spec.egress.as_deref().cloned(),
+                        is_build: false,
+                    }),
                     needs_init: state.functions.snapshot(function, version).mode
                         == SnapshotMode::BeforeInit,
                 },

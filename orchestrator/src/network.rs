@@ -11,6 +11,7 @@
 mod activity;
 mod dhcp;
 mod dns;
+pub(crate) mod egress;
 mod firewall;
 pub(crate) mod host;
 mod links;
@@ -52,7 +53,7 @@ const KEEPALIVE_PROBES: u32 = 20;
 
 /// A handle to this node's side of all networks.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Overlay(watch::Sender<Status>, Arc<Members>);
+pub(crate) struct Overlay(watch::Sender<Status>, Arc<Members>, egress::Enforcer);
 
 /// Where the VMs of a network call its functions.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -86,6 +87,17 @@ pub(crate) enum Source {
 impl Overlay {
     /// Never returns. Start it only once the replica is current, or it would disconnect VMs that it does not know yet.
     pub(crate) async fn run(&self, cluster: &Cluster, config: &NetworkConfig) {
+        tokio::join!(
+            Box::pin(self.keep_links(cluster, config)),
+            Box::pin(self.2.run(cluster, config))
+        );
+    }
+
+    pub(crate) fn egress(&self) -> &egress::Enforcer {
+        &self.2
+    }
+
+    async fn keep_links(&self, cluster: &Cluster, config: &NetworkConfig) {
         let (mut links, mut servers) = (
             Links::new(cluster.me, config.clone(), Arc::clone(&self.1)),
             BTreeMap::new(),

@@ -4,6 +4,7 @@
 
 mod actions;
 mod dashboard;
+mod e2b;
 pub(crate) mod gateway;
 mod grpc;
 pub(crate) mod ingress;

@@ -11,6 +11,7 @@ mod listing;
 mod recovery;
 mod reports;
 pub(crate) mod resources;
+pub(crate) mod sandboxes;
 mod sessions;
 mod views;
 
@@ -35,6 +36,7 @@ pub(crate) use listing::{ListOptions, Page};
 pub(crate) use recovery::backups::VmBackup;
 pub(crate) use resources::ingress::certified_key;
 pub(crate) use sessions::balancer::{Balancer, Endpoint};
+pub(crate) use sessions::calls::{GuestCall, JobOutput, Output};
 pub(crate) use sessions::console_lock::Consoles;
 pub(crate) use sessions::datagrams::DATAGRAM_BYTES_MAX;
 

@@ -2,6 +2,8 @@
 # Functions with their usual libraries, which `scripts/test full` installs. STEPS selects among:
 #   postgres   Django with psycopg, and Express with pg, connect at import to a private PostgreSQL VM that scales to zero
 #   libraries  Powertools parses the event, and Pillow's image survives the ingress
+#   isolation  two namespaces use the same names, and their functions and VMs reach only their own
+#   callbacks  a Node.js callback handler runs from a zip file with Windows paths
 #   uuids      INSTANCES instances of each runtime (default 100) return different UUIDs
 #   versions   a versioned runtime comes from a registry, and stays at its digest
 # shellcheck disable=SC2016 # The guests expand these variables.
@@ -84,9 +86,82 @@ def hello(event, context):
     Image.open(io.BytesIO(base64.b64decode(request.body))).resize((3, 2)).save(output, "PNG")
     return {"statusCode": 200, "isBase64Encoded": True, "body": base64.b64encode(output.getvalue()).decode()}
 END
-    deploy resize handler.py
+    deploy resize handler.py --stop-after 1
     printf 'P5 1 1 255 \x80' | get resize / -H 'Content-Type: image/x-portable-graymap' --data-binary @- >resized
     prints '00 00 00 03 00 00 00 02' xargs < <(od -An -tx1 -j16 -N8 resized)
+}
+
+# fetch NAMESPACE HOST: the namespace's function sends a request.
+fetch() { blixard --namespace "$1" fn invoke api --data "{\"host\": \"$2\"}" | jq -r '.errorType // .'; }
+# inside NAMESPACE SCRIPT
+inside() { blixard --namespace "$1" vm exec "$1-web" -- sh -ec "$2"; }
+
+check_isolation() {
+    local team other host
+    local -A addresses gateways
+    cat >api.py <<'END'
+import http.client, os
+
+def handler(event, context):
+    if "host" not in event:
+        return {"statusCode": 200, "body": os.environ["TEAM"]}
+    connection = http.client.HTTPConnection(event["host"], timeout=30)
+    connection.request("GET", "/", headers={"Host": "api"})
+    return connection.getresponse().read().decode()
+END
+    for team in shop lab; do
+        blixard namespace create "$team"
+        blixard --namespace "$team" network create private
+        blixard --namespace "$team" vm create "$team-web" --image base --memory 128 --network private --health 80 \
+            -- sh -c "printf $team >/run/index.html; exec httpd -f -h /run"
+        blixard --namespace "$team" fn deploy api api.py --network private --env "TEAM=$team" --timeout 60
+        addresses[$team]=$(field "$team-web" address)
+        gateways[$team]=$(inside "$team" "awk '/nameserver/ { print \$2; exit }' /etc/resolv.conf")
+    done
+    other=lab
+    for team in shop lab; do
+        for host in api "$team-web"{,.private.internal} "${addresses[$team]}" "${gateways[$team]}"; do
+            prints "$team" fetch "$team" "$host"
+        done
+        prints "$team" inside "$team" 'wget -qO- http://api/'
+        refuses gaierror fetch "$team" "$other-web.private.internal"
+        for host in "${addresses[$other]}" "${gateways[$other]}"; do
+            refuses ConnectionRefusedError fetch "$team" "$host"
+            refuses refused inside "$team" "wget -qO- --header 'Host: api' http://$host/"
+        done
+        other=$team
+    done
+    for team in shop lab; do
+        blixard --namespace "$team" fn delete api
+        blixard --namespace "$team" vm delete "$team-web" --purge
+    done
+}
+
+# run_callback CODE
+run_callback() { blixard fn invoke legacy --data "$(jq -n --arg run "$1" '{$run}')"; }
+
+check_callbacks() {
+    python3 - <<'END'
+import zipfile
+with zipfile.ZipFile("windows.zip", "w") as archive:
+    for name, text in {
+        "src\\lib\\": "",
+        "src\\lib\\state.js": "exports.word = 'first'",
+        "src\\index.js": "const state = require('./lib/state'); exports.handler = (event, context, callback) => eval(event.run)",
+    }.items():
+        entry = zipfile.ZipInfo(name)
+        entry.create_system, entry.external_attr = 0, 0x20  # MS-DOS attributes, without permissions
+        archive.writestr(entry, text)
+END
+    blixard fn deploy legacy windows.zip
+    # The response waits for the timer.
+    prints '"first"' run_callback 'callback(null, state.word); setTimeout(() => state.word = "second", 2000)'
+    prints '"second"' run_callback 'setTimeout(callback, 10, null, state.word)'
+    prints null run_callback '"never calls back"'
+    refuses RangeError run_callback 'callback(new RangeError())'
+    prints 1 run_callback 'setInterval(() => {}, 1000); context.callbackWaitsForEmptyEventLoop = false; callback(null, 1)'
+    prints 2 run_callback 'context.succeed(2)'
+    blixard fn delete legacy
 }
 
 check_uuids() {
@@ -133,4 +208,4 @@ check_versions() {
 }
 
 start_cluster 1
-run_steps postgres libraries uuids versions
+run_steps postgres libraries isolation callbacks uuids versions

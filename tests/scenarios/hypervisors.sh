@@ -6,7 +6,7 @@
 # shellcheck disable=SC2016 # The guests expand these variables.
 # shellcheck source=tests/scenarios/cluster.sh
 . "$(dirname "$0")/cluster.sh"
-ALL_STEPS='boot console network adoption suspend flush fencing migration stop unavailable'
+ALL_STEPS='boot console network adoption suspend pages flush fencing migration stop unavailable'
 STEPS=${STEPS:-$ALL_STEPS} PATIENCE=${PATIENCE:-300}
 NODE_CONFIG="raft = { heartbeat_ms = 500, election_min_ms = 3000, election_max_ms = 5000 }
 ${NODE_CONFIG:-}"
@@ -114,6 +114,33 @@ check_suspend() {
     fi
 }
 
+# memory.sh covers QEMU.
+check_pages() {
+    local round
+    [[ $hypervisor == firecracker ]] || return 0
+    for round in 1 2; do
+        run "head -c 1000000 /dev/urandom >/run/data$round; md5sum /run/data$round >>/run/sums"
+        check_suspend
+        run 'md5sum -c /run/sums'
+        is_paged
+    done
+    step "$hypervisor: checkpoint and fork"
+    run 'echo before | tee /run/note /run/data3 >/note; md5sum /run/data3 >>/run/sums'
+    blixard vm snapshot create "$hypervisor" saved --with-memory
+    run 'echo after | tee /run/note >/note'
+    vm suspend
+    vm fork copy --snapshot saved --with-memory
+    eventually prints 'copy before before' guest copy 'md5sum -cs /run/sums; echo $(hostname) $(cat /run/note /note)'
+    if is_selected network; then hypervisor=copy eventually check_network; fi
+    blixard vm delete copy --purge
+    vm resume
+    expect_same_boot
+    prints 'after after' run 'md5sum -cs /run/sums; echo $(cat /run/note /note)'
+}
+
+# Firecracker maps a pager's file, which shows as `/`.
+is_paged() { grep -E ' rw-p .* /$' "/proc/$(pgrep -nx firecracker)/maps"; }
+
 # The host's page cache survives the kill, so only the counter shows that the hypervisor passes flushes on.
 check_flush() {
     local before after
@@ -175,9 +202,9 @@ check_unavailable() {
 
 function_status() { blixard --json fn show probe | jq -e "$1"; }
 
-# invoke START: appends the instance's random bytes to the file `random`.
+# invoke START [HOST]: appends the instance's random bytes to the file `random`.
 invoke() {
-    blixard --json fn invoke probe >reply
+    blixard --json fn invoke probe --data "\"${2:-192.0.2.254}\"" >reply
     prints "$1" jq -r .start reply
     grep -oE 'hello-[0-9a-f]{16}' reply >>random || fail "unexpected response: $(<reply)"
 }
@@ -188,10 +215,11 @@ check_functions() {
 #!/bin/sh
 set -eu
 api="http://$AWS_LAMBDA_RUNTIME_API/2018-06-01/runtime/invocation"
-while curl -fsS -o /dev/null -D /tmp/headers "$api/next"; do
+while curl -fsS -o /tmp/event -D /tmp/headers "$api/next"; do
     id=$(grep -Fi Lambda-Runtime-Aws-Request-Id /tmp/headers | tr -d '[:space:]' | cut -d: -f2)
     random=$(xxd -l8 -p /dev/urandom)
-    curl -sS "$api/$id/response" -d "\"$(wget -qO- http://192.0.2.254:8000)-$random\""
+    host=$(tr -d '"' </tmp/event)
+    curl -sS "$api/$id/response" -d "\"$(wget -qO- "http://$host:8000")-$random\""
 done
 END
     blixard fn deploy probe bootstrap --memory 192 --timeout 120 --on id=n1 --pause-after 1h --stop-after 1
@@ -205,6 +233,14 @@ END
     step 'functions: resume'
     eventually function_status '.usage.paused == 1'
     invoke resumed
+    is_paged
+    step 'functions: a network'
+    blixard vm create web --image runtime-provided --hypervisor firecracker --memory 192 --network app --timeout "$PATIENCE"
+    eventually guest web 'printf hello >/run/index.html; /run/blixard/busybox httpd -p 8000 -h /run'
+    refuses 'unexpected response' invoke resumed "$(field web address)"
+    blixard fn update probe --network app
+    invoke cold web
+    blixard vm delete web --purge
     blixard fn delete probe
     eventually prints '' vm_processes
 }

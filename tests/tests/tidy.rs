@@ -285,6 +285,7 @@ const ORCHESTRATOR: &Layers = &[
             "service",
             "state",
             "storage",
+            "tasks",
         ],
     ),
     ("cli", &["memory", "daemon"]),

@@ -1,6 +1,7 @@
 //! `blixard vm exec`, and the connection to a guest that it shares with `cp` and `ssh`.
 
 mod copy;
+pub(crate) mod jobs;
 mod ssh;
 
 use std::io::{self, IsTerminal as _, Read, Write};
@@ -30,6 +31,8 @@ const EXIT_BROKEN_PIPE: u8 = 141;
 /// SIGHUP, SIGINT, SIGQUIT and SIGTERM.
 const FORWARDED_SIGNALS: [u8; 4] = [1, 2, 3, 15];
 const SIGNALS_MAX: u32 = 3;
+/// The error of standard input when the user leaves a detached command.
+const DETACHED: io::ErrorKind = io::ErrorKind::ConnectionAborted;
 
 #[derive(Clone, Copy, Debug, Args)]
 struct BootWait {
@@ -47,6 +50,9 @@ pub(crate) struct Exec {
     /// The command and its arguments
     #[arg(trailing_var_arg = true, default_value = "sh")]
     command: Vec<String>,
+    /// Print the PID and return. The command outlives a suspend and a migration; see `vm attach`. It reads input only with -i or -t
+    #[arg(short, long)]
+    detach: bool,
     /// Allocate a terminal [default: if standard input and output are terminals]
     #[arg(short, long)]
     tty: bool,
@@ -80,6 +86,7 @@ impl Exec {
         Self {
             name,
             command,
+            detach: false,
             tty: false,
             no_tty: false,
             no_stdin: false,
@@ -95,7 +102,7 @@ impl Exec {
     /// Runs the command, and fails with its exit code.
     pub(crate) async fn run(self, context: &Context) -> Ended {
         let stream = self.wait.open(context, &self.name, "agent").await?;
-        let is_typed = io::stdin().is_terminal() && !self.no_stdin && !context.json;
+        let is_typed = io::stdin().is_terminal() && !self.no_stdin && !context.json && !self.detach;
         let terminal = (self.tty || is_typed && io::stdout().is_terminal() && !self.no_tty)
             .then(terminal_size);
         let term = std::env::var_os("TERM")
@@ -106,26 +113,62 @@ impl Exec {
             .into_iter()
             .chain(input::variables(&self.env_file, &self.env))
             .collect();
-        let request = Request::Exec {
-            process: Process {
-                command: self.command,
-                env,
-                directory: self.workdir,
-                user: self.user,
-            },
-            terminal,
+        let process = Process {
+            command: self.command,
+            env,
+            directory: self.workdir,
+            user: self.user,
         };
+        if self.detach {
+            let start = blixard_guest::calls::Call::Start {
+                tag: None,
+                has_stdin: self.stdin,
+                terminal,
+            };
+            let pid = jobs::call(stream, start, process)
+                .await?
+                .pop()
+                .unwrap_or_default()
+                .pid;
+            return context.print(&serde_json::json!({"pid": pid}), &pid.to_string());
+        }
         let stdin = io::stdin().take(if self.no_stdin { 0 } else { u64::MAX });
         let _raw = (is_typed && terminal.is_some()).then(Raw::set);
-        let code = match context.json {
-            true => capture(stream, request, stdin).await,
-            false => session(stream, request, stdin, io::stdout(), io::stderr()).await,
-        };
-        match code {
-            Ok(code) => Failure::unless_zero(code),
-            Err(_) if !output::has_reader() => Failure::unless_zero(EXIT_BROKEN_PIPE),
-            Err(error) => Err(Failure::refused(format!("VM `{}`: {error}", self.name))),
-        }
+        interact(
+            context,
+            &self.name,
+            stream,
+            Request::Exec { process, terminal },
+            stdin,
+        )
+        .await
+    }
+}
+
+/// Connects a command to the standard streams, and fails with its exit code.
+async fn interact(
+    context: &Context,
+    name: &Name,
+    stream: Stream,
+    request: Request,
+    stdin: impl Read + Send + 'static,
+) -> Ended {
+    let code = match context.json {
+        true => collect(stream, request, stdin)
+            .await
+            .map(|(code, [stdout, stderr])| {
+                output::json(
+                    &serde_json::json!({"exit_code": code, "stdout": stdout, "stderr": stderr}),
+                );
+                code
+            }),
+        false => session(stream, request, stdin, io::stdout(), io::stderr()).await,
+    };
+    match code {
+        Ok(code) => Failure::unless_zero(code),
+        Err(error) if error.kind() == DETACHED && error.raw_os_error().is_none() => Ok(()),
+        Err(_) if !output::has_reader() => Failure::unless_zero(EXIT_BROKEN_PIPE),
+        Err(error) => Err(Failure::refused(format!("VM `{name}`: {error}"))),
     }
 }
 
@@ -156,11 +199,12 @@ impl BootWait {
     }
 }
 
-async fn capture(
+/// Returns the exit code, stdout and stderr.
+async fn collect(
     stream: Stream,
     request: Request,
     stdin: impl Read + Send + 'static,
-) -> io::Result<u8> {
+) -> io::Result<(u8, [String; 2])> {
     let [mut stdout, mut stderr] =
         [(); 2].map(|()| io::Cursor::new(vec![0; JSON_OUTPUT_BYTES_MAX].into_boxed_slice()));
     let code = session(stream, request, stdin, &mut stdout, &mut stderr)
@@ -171,8 +215,7 @@ async fn capture(
         })?;
     let [stdout, stderr] = [&stdout, &stderr]
         .map(|it| String::from_utf8_lossy(&it.get_ref()[..it.position().try_into().unwrap_or(0)]));
-    output::json(&serde_json::json!({"exit_code": code, "stdout": stdout, "stderr": stderr}));
-    Ok(code)
+    Ok((code, [stdout.into(), stderr.into()]))
 }
 
 /// Runs one request of the agent, and returns its exit code.

@@ -1,5 +1,7 @@
 //! `blixard image`: import, list, export and delete images.
 
+mod build;
+
 use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
@@ -20,6 +22,8 @@ pub(crate) enum Command {
     /// Import a raw or qcow2 disk, an OCI image or a kernel as the next version of an image
     #[command(after_help = "Example:\n  blixard image import debian ./debian.qcow2")]
     Import(import::Arguments),
+    /// Build a Dockerfile in a VM, as an image and as a sandbox template
+    Build(build::Build),
     /// List all image versions
     #[command(visible_alias = "ls", after_help = "Example:\n  blixard image list")]
     List,
@@ -48,6 +52,7 @@ pub(crate) struct Delete {
 
 pub(crate) async fn run(context: &Context, command: Command) -> Ended {
     let (image, outcome) = match command {
+        Command::Build(arguments) => return arguments.run(context).await,
         Command::List => return crate::kind::IMAGE.list(context).await,
         Command::Import(arguments) => (
             Box::pin(import::run(context, arguments, None)).await?,

@@ -118,6 +118,12 @@ pub(crate) enum Command {
     /// Run a command in a VM through its guest agent
     #[command(visible_alias = "shell")]
     Exec(guest::Exec),
+    /// List a VM's detached commands
+    Ps(guest::jobs::List),
+    /// Connect to a detached command
+    Attach(guest::jobs::Attach),
+    /// Show or replace a VM's egress policy, without a reboot
+    Egress(super::egress::Change),
     /// Copy a file or directory to or from a VM through its guest agent
     #[command(after_help = "Example:\n  blixard vm cp ./site web:/srv")]
     Cp(guest::Copy),
@@ -191,6 +197,9 @@ pub(crate) async fn run(context: &Context, command: Command) -> Ended {
             return Box::pin(console::talk(context.node.open(&path).await?, &name)).await;
         }
         Command::Log(arguments) => return log(context, &arguments).await,
+        Command::Ps(arguments) => return Box::pin(arguments.run(context)).await,
+        Command::Attach(arguments) => return Box::pin(arguments.run(context)).await,
+        Command::Egress(arguments) => return Box::pin(arguments.run(context)).await,
         Command::Exec(arguments) => return Box::pin(arguments.run(context)).await,
         Command::Cp(arguments) => return Box::pin(arguments.run(context)).await,
         Command::Ssh(arguments) => return arguments.run(context),
@@ -276,7 +285,7 @@ async fn cancel_migration(context: &Context, named: Named) -> Result<Named, Clie
 }
 
 /// The context in the namespace of the VM.
-async fn locate(context: &Context, name: &Name) -> Result<Context, ClientError> {
+pub(super) async fn locate(context: &Context, name: &Name) -> Result<Context, ClientError> {
     let vm: Value = context
         .ask(Method::GET, &format!("/v1/vms/{name}"), None)
         .await?;

@@ -156,9 +156,19 @@ fn choose(
         Runtime::Image => None,
     };
     let kept = language(previous).map(|it| (it, previous.handler.clone()));
+    let detected = detect::candidates(
+        directory,
+        spec.handler.as_deref().or(previous.handler.as_deref()),
+    );
+    // The handler of another runtime may be in any file or layer, so nothing shows that it has gone.
+    let is_replaced = |it: &detect::Found| {
+        ["python", lambda::NODEJS].contains(&it.0)
+            && !detected.is_empty()
+            && detected.iter().all(|found| found.0 != it.0)
+    };
     let mut candidates = single
         .into_iter()
-        .chain(kept)
+        .chain(kept.filter(|it| spec.runtime.is_some() || !is_replaced(it)))
         .chain(detect::candidates(directory, spec.handler.as_deref()));
     let Some((found, handler)) =
         candidates.find(|it| spec.runtime.is_none() || language(spec) == Some(it.0))

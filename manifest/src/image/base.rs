@@ -15,7 +15,8 @@ use crate::{Cluster, ManifestError};
 
 pub(crate) const PREFIX: &str = "builtin:";
 
-const SCRIPTS: [(&str, &str); 6] = [
+const SCRIPTS: [(&str, &str); 7] = [
+    ("sandbox.sh", include_str!("base/sandbox.sh")),
     ("bootstrap.cjs", include_str!("base/bootstrap.cjs")),
     ("runtime.sh", include_str!("base/runtime.sh")),
     ("bootstrap.py", include_str!("base/bootstrap.py")),

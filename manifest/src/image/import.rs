@@ -26,7 +26,7 @@ const DOWNLOAD_STALL_MAX: Duration = Duration::from_secs(60);
 pub struct Arguments {
     pub(crate) name: Name,
     /// A file or http(s) URL, which may be compressed, `-` for standard input, oci://REGISTRY/REPO:TAG, oci-archive:FILE, docker-archive:FILE or
-    /// builtin:base|nix|python|nodejs|provided [default: an empty disk]
+    /// builtin:base|nix|python|nodejs|provided|sandbox [default: an empty disk]
     #[arg(required_unless_present = "kernel")]
     source: Option<String>,
     /// Refuse the disk unless it has this checksum

@@ -160,6 +160,13 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
             }
             devices.shares.push(share.clone());
         }
+        if vm.guest.settings.egress.is_some() {
+            self.overlay
+                .egress()
+                .sync()
+                .await
+                .map_err(|error| StepError::Lacks(error.to_string()))?;
+        }
         if let Some(network) = &vm.guest.settings.network {
             let interface = self.overlay.interface(generation).await;
             devices.interface = Some(

@@ -79,6 +79,7 @@ fn missing(cluster: &Cluster, last: &mut Option<Name>) -> Vec<Change> {
             .into_iter()
             .chain(evacuations)
             .chain(commands)
+            .chain(state.expiries(now_ms).map(Change::from))
             .collect()
     })
 }

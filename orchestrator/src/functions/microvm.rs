@@ -22,7 +22,7 @@ use tokio::time::timeout;
 use super::{Driver, Event, Fault, Instance, Origin, Output, Setup};
 use crate::clock::now_ms;
 use crate::guest::{Link, Session, random};
-use crate::network::{Membership, Overlay};
+use crate::network::{Membership, Overlay, egress};
 use crate::storage::GlideFs;
 use crate::tasks::Task;
 
@@ -52,12 +52,15 @@ struct Clone {
     snapshot: Arc<snapshots::Snapshot>,
     link: Link,
     _connection: Task,
-    _membership: Option<Membership>,
+    _membership: Connectivity,
     needs_init: bool,
     hostname: String,
     timeout_s: u32,
     is_paused: bool,
 }
+
+/// An instance's entries in the node's firewall.
+type Connectivity = (Option<egress::Registration>, Option<Membership>);
 
 impl MicroVms {
     pub(crate) fn new(
@@ -78,13 +81,17 @@ impl MicroVms {
 
     async fn join(
         &self,
-        network: Option<&blixard_api::model::Name>,
+        instance: &egress::Instance,
         user: Option<u32>,
-    ) -> io::Result<Option<Membership>> {
+    ) -> io::Result<Connectivity> {
         let (me, overlay) = &self.overlay;
-        match network {
-            Some(network) => Box::pin(overlay.join(*me, network, user)).await.map(Some),
-            None => Ok(None),
+        let policy = overlay.egress().register(user, instance).await?;
+        match &instance.network {
+            Some(network) => Ok((
+                policy,
+                Some(Box::pin(overlay.join(*me, network, user)).await?),
+            )),
+            None => Ok((policy, None)),
         }
     }
 
@@ -113,16 +120,21 @@ impl Driver for MicroVms {
     ) -> BoxFuture<'a, io::Result<Box<dyn Instance>>> {
         Box::pin(async move {
             let snapshot = self.snapshots.get(&self.disks.socket, version).await?;
-            let (vm, port) = timeout(
+            let network = setup
+                .network
+                .as_ref()
+                .ok_or_else(|| io::Error::other("the function was deleted"))?;
+            let (vm, port, membership) = timeout(
                 START_WAIT_MAX,
-                self.cloner
-                    .restore(&version.platform, snapshot.directory.path(), size(version)),
+                self.cloner.restore(
+                    &version.platform,
+                    snapshot.directory.path(),
+                    size(version),
+                    |user| self.join(network, user),
+                ),
             )
             .await??;
-            let ((link, connection), membership) = tokio::try_join!(
-                connect(port, START_WAIT_MAX),
-                self.join(setup.network.as_ref(), vm.user())
-            )?;
+            let (link, connection) = connect(port, START_WAIT_MAX).await?;
             let hostname = format!("instance-{:016x}", u64::from_le_bytes(random()));
             Ok(Box::new(Clone {
                 vm,

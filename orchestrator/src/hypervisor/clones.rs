@@ -85,23 +85,26 @@ impl Cloner {
         }
     }
 
-    pub(crate) async fn restore(
+    /// `prepare` gets the hypervisor's UID, and finishes before the guest runs.
+    pub(crate) async fn restore<T, F: Future<Output = io::Result<T>>>(
         &self,
         platform: &str,
         snapshot: &Path,
         size: Resources,
-    ) -> io::Result<(MicroVm, UnixStream)> {
+        prepare: impl FnOnce(Option<u32>) -> F,
+    ) -> io::Result<(MicroVm, UnixStream, T)> {
         match platform == self.qemu.platform {
-            true => Box::pin(self.qemu.restore(snapshot, size))
+            true => Box::pin(self.qemu.restore(snapshot, size, prepare))
                 .await
-                .map(|(vm, port)| (MicroVm::Qemu(Box::new(vm)), port)),
+                .map(|(vm, port, it)| (MicroVm::Qemu(Box::new(vm)), port, it)),
             false => Box::pin(firecracker::MicroVm::restore(
                 &self.qemu.qemu,
                 snapshot,
                 size,
+                prepare,
             ))
             .await
-            .map(|(vm, port)| (MicroVm::Firecracker(vm), port)),
+            .map(|(vm, port, it)| (MicroVm::Firecracker(vm), port, it)),
         }
     }
 

@@ -16,6 +16,8 @@ pub(crate) const GROUP: u32 = 0x7000_0000;
 pub(crate) const USERS: u32 = 0x0fff_0000;
 /// The packet mark of what a function instance sends to its network. VXLAN keeps such a packet's mark and its owner.
 pub(crate) const OVERLAY_MARK: u32 = 0xbd;
+/// The packet mark of a DNS query that an egress policy has redirected to the node.
+pub(crate) const RESOLVER_MARK: u32 = 0xbe;
 
 const CGROUPS: &str = "/sys/fs/cgroup";
 /// Where a host with cgroup v1 also mounts v2.
@@ -31,14 +33,17 @@ const THREADS: u32 = 128;
 
 /// The VM's UID, unique on this node. `None` if this process cannot switch to it.
 pub(crate) fn user(generation: Generation) -> Option<u32> {
-    let number = u32::try_from(generation.0 % u64::from(USERS)).ok()?;
     let is_root = rustix::process::geteuid().is_root();
     // In a container, the user namespace may not map this range.
     let has_them = ["/proc/self/uid_map", "/proc/self/gid_map"].map(|map| {
         let map = std::fs::read_to_string(map).unwrap_or_default();
         map.lines().any(has_users)
     });
-    (is_root && has_them == [true; 2]).then_some(GROUP + 1 + number)
+    (is_root && has_them == [true; 2]).then_some(uid(generation))
+}
+
+pub(crate) fn uid(generation: Generation) -> u32 {
+    GROUP + 1 + u32::try_from(generation.0 % u64::from(USERS)).expect("below USERS")
 }
 
 /// Whether an ID map line (`INSIDE OUTSIDE COUNT`) covers the VM range.

@@ -19,13 +19,17 @@ use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
+use super::egress::{self, Profile};
 use super::host;
 use super::plan::Bridge;
 use crate::cluster::raft::Cluster;
 use crate::state::{Endpoints, Kind, State};
+use crate::tasks::Task;
 
 const PORT: u16 = 53;
 const TTL_S: u32 = 1;
+/// A guest that has moved must resolve an allowed name again, because that opens its addresses on the new node.
+const ALLOWED_TTL_S_MAX: u32 = 5;
 /// Forwarded queries, and separately TCP connections per network. Further ones are dropped, and the guest retries.
 const PENDING_MAX: usize = 256;
 const UPSTREAM_WAIT_MAX: Duration = Duration::from_secs(2);
@@ -34,9 +38,18 @@ const DATAGRAM_BYTES_MAX: usize = 4096;
 
 struct Server {
     cluster: Cluster,
-    bridge: Bridge,
+    bridge: Option<Bridge>,
+    /// That of all its clients. Otherwise a client's address tells its VM.
+    profile: Option<Profile>,
     upstreams: Option<Vec<IpAddr>>,
     pending: Arc<Semaphore>,
+}
+
+/// Where a resolver listens on the loopback address.
+#[derive(Clone, Copy)]
+pub(super) struct Ports {
+    pub(super) udp: u16,
+    pub(super) tcp: u16,
 }
 
 pub(super) async fn serve(
@@ -44,26 +57,68 @@ pub(super) async fn serve(
     bridge: &Bridge,
     config: &NetworkConfig,
 ) -> io::Result<()> {
-    let server = Arc::new(Server {
-        cluster: cluster.clone(),
-        bridge: bridge.clone(),
-        upstreams: config.dns_servers.clone(),
-        pending: Arc::new(Semaphore::new(PENDING_MAX)),
-    });
-    tokio::try_join!(
-        server.udp(bridge.gateway),
-        server.udp(bridge.address),
-        server.tcp(bridge.gateway),
-        server.tcp(bridge.address)
-    )
-    .map(drop)
+    let server = &Server::new(cluster, Some(bridge.clone()), None, config);
+    let on = |address: Ipv4Addr| async move {
+        let bind = |kind| host::bind(&bridge.name(), kind, (address, PORT).into());
+        let listener = bind(Type::STREAM)?;
+        listener.listen(128)?;
+        let (socket, listener) = (
+            Arc::new(UdpSocket::from_std(bind(Type::DGRAM)?.into())?),
+            TcpListener::from_std(listener.into())?,
+        );
+        tokio::try_join!(server.udp(socket), server.tcp(&listener))
+    };
+    tokio::try_join!(on(bridge.gateway), on(bridge.address)).map(drop)
+}
+
+/// Starts the resolver of the guests that have an egress policy and user-mode networking.
+pub(super) async fn start_for(
+    cluster: &Cluster,
+    profile: &Profile,
+    config: &NetworkConfig,
+) -> io::Result<(Ports, Task)> {
+    let (server, any) = (
+        Server::new(
+            cluster,
+            profile.bridge.clone(),
+            Some(profile.clone()),
+            config,
+        ),
+        (Ipv4Addr::LOCALHOST, 0),
+    );
+    let (socket, listener) = (
+        Arc::new(UdpSocket::bind(any).await?),
+        TcpListener::bind(any).await?,
+    );
+    let ports = Ports {
+        udp: socket.local_addr()?.port(),
+        tcp: listener.local_addr()?.port(),
+    };
+    let serve = async move {
+        while tokio::try_join!(server.udp(Arc::clone(&socket)), server.tcp(&listener)).is_err() {
+            tokio::time::sleep(UPSTREAM_WAIT_MAX).await;
+        }
+    };
+    Ok((ports, Task::spawn(serve)))
 }
 
 impl Server {
-    async fn udp(self: &Arc<Self>, address: Ipv4Addr) -> io::Result<()> {
-        let socket = Arc::new(UdpSocket::from_std(
-            host::bind(&self.bridge.name(), Type::DGRAM, (address, PORT).into())?.into(),
-        )?);
+    fn new(
+        cluster: &Cluster,
+        bridge: Option<Bridge>,
+        profile: Option<Profile>,
+        config: &NetworkConfig,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            cluster: cluster.clone(),
+            bridge,
+            profile,
+            upstreams: config.dns_servers.clone(),
+            pending: Arc::new(Semaphore::new(PENDING_MAX)),
+        })
+    }
+
+    async fn udp(self: &Arc<Self>, socket: Arc<UdpSocket>) -> io::Result<()> {
         let mut buffer = vec![0; DATAGRAM_BYTES_MAX];
         loop {
             let (len, client) = socket.recv_from(&mut buffer).await?;
@@ -80,20 +135,21 @@ impl Server {
                 tokio::spawn(async move {
                     let _permit = permit;
                     socket
-                        .send_to(&server.forward(&query, Type::DGRAM).await, client)
+                        .send_to(
+                            &server.resolve(&query, client.ip(), Type::DGRAM).await,
+                            client,
+                        )
                         .await
                 });
             }
         }
     }
 
-    async fn tcp(self: &Arc<Self>, address: Ipv4Addr) -> io::Result<()> {
-        let socket = host::bind(&self.bridge.name(), Type::STREAM, (address, PORT).into())?;
-        socket.listen(128)?;
+    async fn tcp(self: &Arc<Self>, listener: &TcpListener) -> io::Result<()> {
         let connections = Arc::new(Semaphore::new(PENDING_MAX));
-        let listener = TcpListener::from_std(socket.into())?;
+
         loop {
-            let (mut stream, _) = listener.accept().await?;
+            let (mut stream, client) = listener.accept().await?;
             let (server, permit) = (
                 Arc::clone(self),
                 Arc::clone(&connections).try_acquire_owned(),
@@ -104,7 +160,7 @@ impl Server {
                 {
                     let response = match server.answer(&query) {
                         Some(response) => encode(&response, u16::MAX),
-                        None => server.forward(&query, Type::STREAM).await,
+                        None => server.resolve(&query, client.ip(), Type::STREAM).await,
                     };
                     write_framed(&mut stream, &response).await?;
                 }
@@ -115,20 +171,20 @@ impl Server {
 
     /// Returns `None` if the query has to be forwarded.
     fn answer(&self, query: &Message) -> Option<Message> {
-        let question = query.queries.first()?;
+        let (question, bridge) = (query.queries.first()?, self.bridge.as_ref()?);
         let mut random = [0; 2];
         aws_lc_rs::rand::fill(&mut random).ok();
         let lookup = self.cluster.known().look(|state| {
             lookup(
                 state,
-                &self.bridge,
+                bridge,
                 question.name(),
                 u16::from_le_bytes(random).into(),
             )
         });
         let (code, records) = match lookup {
             Lookup::Found(records) => (ResponseCode::NoError, records),
-            Lookup::External if !self.bridge.internal => return None,
+            Lookup::External if !bridge.internal => return None,
             Lookup::External | Lookup::Missing => (ResponseCode::NXDomain, Vec::new()),
         };
         let mut response = response(query, code);
@@ -138,6 +194,69 @@ impl Server {
         response
             .add_answers(matching.map(|it| Record::from_rdata(question.name().clone(), TTL_S, it)));
         Some(response)
+    }
+
+    /// Forwards a query if the client's egress policy permits its name.
+    async fn resolve(&self, query: &Message, client: IpAddr, transport: Type) -> Vec<u8> {
+        let Some(Profile {
+            namespace, policy, ..
+        }) = self.profile.clone().or_else(|| self.profile_of(client))
+        else {
+            return self.forward(query, transport).await;
+        };
+        let name = query.queries[0].name().to_lowercase().to_ascii();
+        let name = name.trim_end_matches('.');
+        if !policy.may_resolve(name) {
+            return encode(&response(query, ResponseCode::NXDomain), u16::MAX);
+        }
+        let bytes = self.forward(query, transport).await;
+        let (Some(domain), Ok(mut found)) = (
+            policy.allow.iter().find(|it| it.matches(name)),
+            Message::from_vec(&bytes),
+        ) else {
+            return bytes;
+        };
+        let mut addresses = std::collections::BTreeSet::new();
+        for record in &mut found.answers {
+            record.ttl = record.ttl.min(ALLOWED_TTL_S_MAX);
+            if let RData::A(A(address)) = record.data {
+                addresses.insert(address);
+            }
+        }
+        if !addresses.is_empty()
+            && let Err(error) =
+                Box::pin(egress::open(self.cluster.me, &namespace, domain, addresses)).await
+        {
+            tracing::debug!(%error, %domain, "cannot open the addresses of an allowed domain");
+            found = response(query, ResponseCode::ServFail);
+        }
+        encode(
+            &found,
+            if transport == Type::DGRAM {
+                query.max_payload()
+            } else {
+                u16::MAX
+            },
+        )
+    }
+
+    /// The VM may be on another node.
+    fn profile_of(&self, client: IpAddr) -> Option<Profile> {
+        let IpAddr::V4(address) = client else {
+            return None;
+        };
+        self.cluster.known().look(|state| {
+            let key = state
+                .networks
+                .get(&self.bridge.as_ref()?.network)?
+                .vms
+                .get(&address)?;
+            Some(Profile {
+                policy: *state.vms.get(key)?.guest.settings.egress.clone()?,
+                namespace: state.home(Kind::Vm, key),
+                bridge: None,
+            })
+        })
     }
 
     async fn forward(&self, query: &Message, transport: Type) -> Vec<u8> {

@@ -8,7 +8,7 @@ use blixard_api::model::NodeId;
 
 use super::plan::{Bridge, Plan, Tap, group, mac_text};
 use crate::hypervisor::qemu::{GROUP, USERS};
-use crate::hypervisor::sandbox::OVERLAY_MARK;
+use crate::hypervisor::sandbox::{OVERLAY_MARK, RESOLVER_MARK};
 
 /// Cloud metadata services: Alibaba's, Azure's platform address, and the link-local range that the others use.
 const METADATA: &str = "100.100.100.200, 168.63.129.16, 169.254.0.0/16";
@@ -150,6 +150,7 @@ impl Ruleset<'_> {
                 type filter hook output priority filter
                 meta mark {OVERLAY_MARK} udp dport {port} accept
                 {hypervisors} udp dport {port} drop
+                meta mark {RESOLVER_MARK} accept
                 meta skuid vmap @members
                 {hypervisors} oifname {{ {names} }} goto deny
                 {hypervisors} ip daddr {{ {subnets} }} goto deny

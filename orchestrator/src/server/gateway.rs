@@ -267,7 +267,11 @@ impl Gateway {
     }
 
     /// The read is linearizable, so a revocation takes effect on all nodes at once.
-    async fn authenticate(&self, secret: Option<&str>, scope: Scope) -> Result<Caller, ApiError> {
+    pub(super) async fn authenticate(
+        &self,
+        secret: Option<&str>,
+        scope: Scope,
+    ) -> Result<Caller, ApiError> {
         let refused = || {
             ApiError::new(StatusCode::UNAUTHORIZED, "the token is missing, expired or revoked; get one from `blixard token create`, and run `blixard login`".to_owned())
         };
@@ -375,7 +379,7 @@ async fn path_name(parts: &mut Parts, kind: Kind) -> Result<Name, ApiError> {
     }
 }
 
-async fn read_body(body: Body) -> Result<Bytes, ApiError> {
+pub(super) async fn read_body(body: Body) -> Result<Bytes, ApiError> {
     match tokio::time::timeout(BODY_WAIT_MAX, axum::body::to_bytes(body, BODY_BYTES_MAX)).await {
         Ok(read) => read.map_err(|error| {
             ApiError::new(
@@ -391,7 +395,7 @@ async fn read_body(body: Body) -> Result<Bytes, ApiError> {
 }
 
 /// Removes the caller's own namespace from the keys in an error.
-async fn reword(response: Response, caller: &Caller) -> Response {
+pub(super) async fn reword(response: Response, caller: &Caller) -> Response {
     match (response.extensions().get::<ApiError>(), &caller.namespace) {
         (Some(error), Some(namespace)) => ApiError {
             message: localize_text(&error.message, namespace),
@@ -403,7 +407,7 @@ async fn reword(response: Response, caller: &Caller) -> Response {
 }
 
 /// axum rejects a malformed request in plain text. Clients look for the cause in the JSON error.
-async fn as_json_error(response: Response) -> Response {
+pub(super) async fn as_json_error(response: Response) -> Response {
     let content_type = response.headers().get(header::CONTENT_TYPE);
     let is_text = content_type.is_some_and(|it| it.as_bytes().starts_with(b"text/plain"));
     let status = response.status();

@@ -4,6 +4,7 @@
 
 mod headers;
 mod private;
+mod sandboxes;
 mod tls;
 mod upstream;
 
@@ -29,6 +30,7 @@ use tokio_rustls::TlsAcceptor;
 
 use crate::service::{ApiError, Node};
 pub(crate) use private::serve_networks;
+pub(crate) use sandboxes::serve_sandboxes;
 use upstream::Upstreams;
 
 /// For the TLS handshake, and for each request's headers. This also closes idle connections.
@@ -42,6 +44,8 @@ pub(super) struct Ingress {
     upstreams: Upstreams,
     /// It serves the functions of this network by name, instead of the routes of its port.
     network: Option<blixard_api::model::Name>,
+    /// It serves sandboxes instead.
+    sandboxes: Option<super::e2b::E2b>,
 }
 
 /// One client's connection.
@@ -61,6 +65,7 @@ impl Ingress {
             tls,
             upstreams: Upstreams::new(),
             network: None,
+            sandboxes: None,
         })
     }
 
@@ -157,6 +162,7 @@ impl Connection {
             tls,
             upstreams,
             network,
+            sandboxes,
         } = &*self.ingress;
         let is_grpc = headers::is_grpc(&request);
         let authority = headers::for_guest(
@@ -164,6 +170,13 @@ impl Connection {
             (self.address, &node.config.network.trusted_proxies),
             if tls.is_some() { "https" } else { "http" },
         )?;
+        let client = request.extensions_mut().remove::<OnUpgrade>();
+        if let Some(sandboxes) = sandboxes {
+            return Ok(self.relay(
+                client,
+                Box::pin(sandboxes.respond(authority.host(), request.map(Body::new))).await,
+            ));
+        }
         let route = node.cluster.known().look(|state| match network {
             Some(network) => {
                 private::route(state, network, authority.host()).map(|it| (None, Some(it)))
@@ -186,11 +199,20 @@ impl Connection {
             }
             _ => return Err(ApiError::not_found("no ingress matches this host and path")),
         };
-        let client = request.extensions_mut().remove::<OnUpgrade>();
+
         if is_grpc {
             headers::for_grpc(&mut request, authority)?;
         }
-        let mut response = upstreams.send(node, &service, request).await?;
+        Ok(self.relay(
+            client,
+            upstreams
+                .send(node, &service, request)
+                .await?
+                .map(Body::new),
+        ))
+    }
+
+    fn relay(&self, client: Option<OnUpgrade>, mut response: Response) -> Response {
         *response.version_mut() = Version::HTTP_11;
         if response.status() != StatusCode::SWITCHING_PROTOCOLS {
             headers::remove_hop_by_hop(response.headers_mut());
@@ -199,6 +221,6 @@ impl Connection {
                 .try_send((client, hyper::upgrade::on(&mut response)))
                 .ok();
         }
-        Ok(response.map(Body::new))
+        response
     }
 }

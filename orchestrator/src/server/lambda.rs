@@ -98,7 +98,7 @@ async fn authorize(
 }
 
 /// Hashes compare in constant time.
-fn is_same(secret: &str, sent: &str) -> bool {
+pub(super) fn is_same(secret: &str, sent: &str) -> bool {
     blake3::hash(secret.as_bytes()) == blake3::hash(sent.as_bytes())
 }
 
@@ -346,6 +346,6 @@ fn error_response(
         .into_response()
 }
 
-fn text<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
+pub(super) fn text<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
     headers.get(name)?.to_str().ok()
 }

@@ -47,6 +47,17 @@ pub(crate) fn routes(node: &Node) -> Routes {
             "/cluster/doctor",
             post(async |node: State<Node>, Json(now_ms)| Json(node.diagnose_node(now_ms).await)),
         )
+        .route(
+            "/cluster/fork",
+            post(
+                async |node: State<Node>, extract::Query(options), Json(offshoot)| {
+                    super::to_completion(async move {
+                        Box::pin(node.fork_into(offshoot, &options)).await
+                    })
+                    .await
+                },
+            ),
+        )
         .route("/cluster/backup", post(back_up))
         .route(
             "/cluster/function-usage",

@@ -2,12 +2,14 @@
 
 use std::io;
 use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
 use blixard_api::config::Config;
 use blixard_api::network::Tls;
+use futures_util::future::BoxFuture;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
 use hyper_util::service::TowerToHyperService;
@@ -34,7 +36,27 @@ const CONNECTION_AGE_MAX: Duration = Duration::from_secs(120);
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 pub(crate) async fn start(node: &Node, listen: SocketAddr) -> io::Result<Task> {
-    let key = certified_key(&certificate(&node.config, listen)?).map_err(io::Error::other)?;
+    let [certificate, key] = certificate(&node.config, listen)?;
+    let (tls, routes) = (
+        acceptor(&certificate, &key)?,
+        super::lambda::beside(super::public_routes(node, Trust::Token), node),
+    );
+    Ok(accept(
+        TcpListener::bind(listen).await?,
+        move |stream, _| Box::pin(serve(stream, tls.clone(), routes.clone())),
+    ))
+}
+
+pub(super) fn acceptor(certificate: &Path, key: &Path) -> io::Result<TlsAcceptor> {
+    let read = |path: &Path| {
+        std::fs::read_to_string(path)
+            .map_err(|error| io::Error::other(format!("{}: {error}", path.display())))
+    };
+    let key = certified_key(&Tls {
+        certificate: read(certificate)?,
+        key: read(key)?,
+    })
+    .map_err(io::Error::other)?;
     let builder = ServerConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()
         .map_err(io::Error::other)?;
@@ -42,24 +64,25 @@ pub(crate) async fn start(node: &Node, listen: SocketAddr) -> io::Result<Task> {
         .with_no_client_auth()
         .with_cert_resolver(Arc::new(SingleCertAndKey::from(key)));
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-    let (tls, listener) = (
-        TlsAcceptor::from(Arc::new(config)),
-        TcpListener::bind(listen).await?,
-    );
-    let (routes, room) = (
-        super::lambda::beside(super::public_routes(node, Trust::Token), node),
-        Arc::new(Semaphore::new(CONNECTIONS_MAX)),
-    );
-    Ok(Task::spawn(async move {
+    Ok(Arc::new(config).into())
+}
+
+/// Serves each connection in a task of its own.
+pub(super) fn accept(
+    listener: TcpListener,
+    serve: impl Fn(TcpStream, SocketAddr) -> BoxFuture<'static, Option<()>> + Send + 'static,
+) -> Task {
+    let room = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+    Task::spawn(async move {
         while let Ok(permit) = Arc::clone(&room).acquire_owned().await {
-            let Ok((stream, _)) = listener.accept().await else {
+            let Ok((stream, from)) = listener.accept().await else {
                 tokio::time::sleep(ACCEPT_PAUSE).await;
                 continue;
             };
-            let serving = Box::pin(serve(stream, tls.clone(), routes.clone()));
+            let serving = serve(stream, from);
             tokio::spawn(async move { (serving.await, permit).0 });
         }
-    }))
+    })
 }
 
 async fn serve(stream: TcpStream, tls: TlsAcceptor, routes: Router) -> Option<()> {
@@ -84,7 +107,7 @@ async fn serve(stream: TcpStream, tls: TlsAcceptor, routes: Router) -> Option<()
 }
 
 /// A self-signed certificate is created once, for this host's name and addresses.
-fn certificate(config: &Config, listen: SocketAddr) -> io::Result<Tls> {
+fn certificate(config: &Config, listen: SocketAddr) -> io::Result<[PathBuf; 2]> {
     let [certificate, key] = [
         (&config.api.certificate_file, "api.crt"),
         (&config.api.key_file, "api.key"),
@@ -124,12 +147,5 @@ fn certificate(config: &Config, listen: SocketAddr) -> io::Result<Tls> {
         write_private(&key, &pair.serialize_pem())?;
         write_private(&certificate, &signed.pem())?;
     }
-    let read = |path: &std::path::Path| {
-        std::fs::read_to_string(path)
-            .map_err(|error| io::Error::other(format!("{}: {error}", path.display())))
-    };
-    Ok(Tls {
-        certificate: read(&certificate)?,
-        key: read(&key)?,
-    })
+    Ok([certificate, key])
 }

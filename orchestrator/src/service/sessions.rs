@@ -1,6 +1,7 @@
 //! Connections into guests: consoles, the agent, ports and services.
 
 pub(super) mod balancer;
+pub(super) mod calls;
 pub(super) mod console_lock;
 pub(super) mod consoles;
 pub(super) mod datagrams;

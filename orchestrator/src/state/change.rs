@@ -9,7 +9,7 @@ use super::{
     ArchiveChange, Command, FailoverChange, HealthChange, OwnerChange, Rebuilt, Refused,
     ResourceError, State, UsageChange,
 };
-use super::{CheckpointChange, LiveChange, SnapshotTaken};
+use super::{CheckpointChange, LiveChange, SandboxChange, SnapshotTaken};
 
 /// Like [`super::Request`], for any change.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -44,6 +44,7 @@ pub(crate) enum Added {
     Checkpoint(CheckpointChange),
     Live(LiveChange),
     SnapshotTaken(SnapshotTaken),
+    Sandbox(SandboxChange),
 }
 
 /// A derived implementation could not read maps with numbers as keys.
@@ -92,6 +93,14 @@ impl Change {
             )) => 11,
             Self::Added(Added::Live(LiveChange::Workload { .. } | LiveChange::Disks { .. })) => 11,
             Self::Added(Added::SnapshotTaken(_)) => 11,
+            Self::Added(Added::Sandbox(
+                SandboxChange::Create { .. }
+                | SandboxChange::Timeout { .. }
+                | SandboxChange::Retain { .. }
+                | SandboxChange::Expire { .. }
+                | SandboxChange::Seal { .. }
+                | SandboxChange::Tag { .. },
+            )) => 11,
             Self::Added(Added::Archive(change)) => super::schema::of_archive(change),
             Self::Added(Added::Owner(
                 OwnerChange::Take { .. }
@@ -183,6 +192,12 @@ impl From<LiveChange> for Change {
     }
 }
 
+impl From<SandboxChange> for Change {
+    fn from(change: SandboxChange) -> Self {
+        Self::Added(Added::Sandbox(change))
+    }
+}
+
 impl Entry {
     /// Converts the entry from its proposer's clock to the leader's, so that only one clock decides.
     pub(crate) fn restamp(&mut self, now_ms: u64) {
@@ -214,6 +229,9 @@ impl State {
             }
             Added::Live(change) => {
                 self.reindexing(change.vm(), |state| state.change_live(change, at_ms))
+            }
+            Added::Sandbox(change) => {
+                self.reindexing(change.vm(), |state| state.change_sandbox(change, at_ms))
             }
             Added::SnapshotTaken(taken) => self.functions.record_snapshot(taken),
             Added::Usage(change) => self.change_usage(change),

@@ -62,7 +62,7 @@ impl Checkpoint {
     }
 
     pub(crate) fn fits(&self, vm: &Vm) -> bool {
-        self.vm.spec.boots_like(&vm.spec) && *self.vm.settings == vm.guest.settings
+        self.vm.spec.boots_like(&vm.spec) && self.vm.settings.boots_like(&vm.guest.settings)
     }
 
     fn resume_in(&self, vm: &mut Vm, memory: &Memory) {

@@ -102,6 +102,7 @@ fn every_command_occurs_in_a_log() {
         ("failover", variants::<FailoverChange>()),
         ("checkpoint", variants::<CheckpointChange>()),
         ("live", variants::<LiveChange>()),
+        ("sandbox", variants::<SandboxChange>()),
         ("owner", variants::<OwnerChange>()),
         ("usage", variants::<UsageChange>()),
         ("health", variants::<HealthChange>()),

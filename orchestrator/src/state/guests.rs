@@ -68,6 +68,8 @@ pub struct Guest {
     /// When traffic woke it, until its health check passes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) woken_ms: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) role: Option<super::Role>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -146,7 +148,12 @@ impl Vm {
     }
 
     pub(crate) fn wakes_on_traffic(&self) -> bool {
-        matches!(self.wanted, Wanted::Asleep | Wanted::Suspended)
+        match self.guest.role {
+            None => self.is_paused(),
+            Some(_) => {
+                self.wanted == Wanted::Suspended && self.sandbox().is_some_and(|it| it.auto_resume)
+            }
+        }
     }
 }
 

@@ -30,6 +30,11 @@ pub(super) struct Index {
     pub(super) waiting: BTreeSet<Name>,
     pub(super) moving: BTreeSet<Name>,
     pub(super) failing_over: BTreeSet<Name>,
+    /// By ID.
+    pub(super) sandboxes: BTreeMap<String, Name>,
+    /// By name.
+    pub(super) templates: BTreeMap<String, BTreeSet<Name>>,
+    pub(super) expiries: BTreeSet<(u64, Name)>,
 }
 
 type Nodes = BTreeMap<NodeId, Node>;
@@ -66,6 +71,15 @@ impl Index {
         self.waiting.remove(name);
         self.moving.remove(name);
         self.failing_over.remove(name);
+        if vm.sandbox().is_some() {
+            self.sandboxes.remove(name.local());
+        }
+        if let Some(template) = vm.template() {
+            remove_from(&mut self.templates, &template.name, name);
+        }
+        if let Some(at_ms) = vm.expires_ms() {
+            self.expiries.remove(&(at_ms, name.clone()));
+        }
         let VmSpec {
             disks,
             ports,
@@ -83,13 +97,7 @@ impl Index {
             self.udp_ports.remove(&port.listen);
         }
         for (key, value) in labels {
-            let label = (key.clone(), value.clone());
-            if let Some(known) = self.labels.get_mut(&label) {
-                known.remove(name);
-                if known.is_empty() {
-                    self.labels.remove(&label);
-                }
-            }
+            remove_from(&mut self.labels, &(key.clone(), value.clone()), name);
         }
     }
 
@@ -103,6 +111,18 @@ impl Index {
             taken.cpus += vm.spec.cpus;
             taken.memory_mb += vm.spec.memory_mb;
             self.enter_node(nodes, node);
+        }
+        self.sandboxes.extend(
+            vm.sandbox()
+                .map(|_| (name.local().to_owned(), name.clone())),
+        );
+        self.expiries
+            .extend(vm.expires_ms().map(|it| (it, name.clone())));
+        if let Some(template) = vm.template() {
+            self.templates
+                .entry(template.name.clone())
+                .or_default()
+                .insert(name.clone());
         }
         if vm.needs_a_node() {
             self.waiting.insert(name.clone());
@@ -151,6 +171,15 @@ impl Index {
         let has = nodes.get(&node)?.resources.memory_mb;
         let taken = self.taken.get(&node).map_or(0, |it| it.memory_mb);
         Some((has.saturating_sub(taken), Reverse(node)))
+    }
+}
+
+fn remove_from<K: Ord>(groups: &mut BTreeMap<K, BTreeSet<Name>>, key: &K, name: &Name) {
+    if groups
+        .get_mut(key)
+        .is_some_and(|it| it.remove(name) && it.is_empty())
+    {
+        groups.remove(key);
     }
 }
 

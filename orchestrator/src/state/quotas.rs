@@ -189,6 +189,17 @@ impl<'a> Costs<'a> {
             11.. => state.disk_gb(vm, disk),
             _ => state.new_disk_gb(disk),
         });
+        // A template never runs, so only its storage counts.
+        if vm.template().is_some() {
+            self.0.remove(&("VM", &vm.spec.name));
+        }
+        // Reserved, so that a quota never keeps an expired sandbox running.
+        if vm
+            .sandbox()
+            .is_some_and(|it| it.then == Some(Wanted::Suspended))
+        {
+            self.add(state, Demand::SavedMemory(&vm.spec.name, vm.spec.memory_mb));
+        }
         vm.next
             .iter()
             .for_each(|it| self.add(state, Demand::Vm(it)));

@@ -132,6 +132,14 @@ pub enum ResourceError {
         "this cluster is fenced, because its state was restored on another cluster; join its nodes to that one with empty data directories"
     )]
     Fenced,
+    #[error("VM `{0}` is a template, which can only be deleted; create a sandbox from it instead")]
+    Template(Name),
+    #[error("a build has at most {0} tags; remove one first")]
+    TooManyTags(usize),
+    #[error(
+        "an egress policy would cut VM `{0}` off from its rbd volume; put the VM on a named network"
+    )]
+    EgressWithRbd(Name),
     #[error(
         "VM `{0}` is not on a lost or broken node; move it with `blixard vm migrate` or `blixard vm restart`"
     )]

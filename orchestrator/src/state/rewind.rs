@@ -18,6 +18,11 @@ impl State {
         for invitation in self.invitations.values_mut() {
             invitation.until_ms = invitation.until_ms.saturating_sub(lead_ms);
         }
+        for (_, key) in self.index.expiries.clone() {
+            self.reindexing(&key, |state| {
+                state.vms.get_mut(&key).map(|it| it.rewind_expiry(now_ms))
+            });
+        }
         let backups = self.operations.backups.values_mut().flat_map(|it| {
             let started_ms = it.last.as_mut().map(|it| &mut it.started_ms);
             [

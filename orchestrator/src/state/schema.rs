@@ -126,7 +126,7 @@ fn of_settings(settings: &VmSettings) -> u32 {
         "hypervisor" | "architecture" | "runner" | "shares" => 8,
         "storage_class" | "secrets" => 9,
         "failover" => 10,
-        "args" | "user" | "restart" | "mounts" | "udp_ports" => 11,
+        "args" | "user" | "restart" | "mounts" | "udp_ports" | "egress" => 11,
         _ => UNSUPPORTED,
     })
     .fold(7, u32::max)
@@ -159,7 +159,8 @@ fn of_function(change: &FunctionChange) -> u32 {
                 || spec.runtime_name.is_some()
                 || spec.network.is_some()
                 || spec.snapshot.is_some()
-                || spec.http_token.is_some() =>
+                || spec.http_token.is_some()
+                || spec.egress.is_some() =>
         {
             11
         }
@@ -298,6 +299,7 @@ mod tests {
             ("user", json!("a"), 11),
             ("restart", json!("never"), 11),
             ("mounts", json!({"/a": "a"}), 11),
+            ("egress", json!({"deny": ["all"]}), 11),
             ("udp_ports", json!([{"listen": 1, "to": 1}]), 11),
         ];
         for (key, value, schema) in &settings {

@@ -7,7 +7,8 @@ use blixard_api::model::{Generation, Name, NodeId, Rest, STOP_WAIT_S, VmSpec};
 
 use super::quotas::Demand;
 use super::{
-    DELETED_MAX, Found, Memory, NOTE_CHARS_MAX, Phase, Placement, Refused, State, Vm, Wanted,
+    DELETED_MAX, Found, Memory, NOTE_CHARS_MAX, Phase, Placement, Refused, ResourceError, State,
+    Vm, Wanted,
 };
 use crate::scheduler;
 
@@ -43,6 +44,14 @@ impl State {
         self.check_shared(definition)?;
         let vm = self.vm(&spec.name)?;
         if vm.spec == *spec && vm.guest.settings == **settings {
+            return Ok(());
+        }
+        if vm.template().is_some() {
+            return Err(ResourceError::Template(spec.name.clone()).into());
+        }
+        if vm.changes_live_to(definition) {
+            vm.guest.settings.egress.clone_from(&settings.egress);
+            self.event(&spec.name, at_ms, "egress policy changed".to_owned());
             return Ok(());
         }
         if vm.placement.is_some() || vm.must_fence {
@@ -133,6 +142,19 @@ impl State {
         let spec = &definition.spec;
         self.check_network(definition)?;
         self.check_storage(definition)?;
+        // QEMU connects to Ceph as the same user as for its guest.
+        let is_rbd = |name| {
+            self.ceph
+                .volumes
+                .get(name)
+                .is_some_and(|it| it.backing.class == blixard_api::storage::Class::Rbd)
+        };
+        if definition.settings.egress.is_some()
+            && definition.settings.network.is_none()
+            && spec.disks.iter().any(|it| is_rbd(&it.name))
+        {
+            return Err(ResourceError::EgressWithRbd(spec.name.clone()).into());
+        }
         // The VM does not conflict with itself, because the index omits it during a change.
         for disk in &spec.disks {
             if let Some(image) = disk.image() {
@@ -196,6 +218,7 @@ impl State {
         if wanted == Wanted::Suspended && vm.phase != Phase::Running {
             return Err(Refused::NotRunning(name.clone()));
         }
+        vm.update_expiry(wanted, at_ms)?;
         vm.wanted = wanted;
         vm.why = None;
         vm.unfit.clear();
@@ -622,6 +645,13 @@ impl Vm {
             guest: Box::default(),
             changed: revision,
         }
+    }
+
+    /// Whether the definition differs only in what needs no reboot.
+    pub(crate) fn changes_live_to(&self, definition: &VmDefinition) -> bool {
+        self.next.is_none()
+            && self.spec == definition.spec
+            && self.guest.settings.boots_like(&definition.settings)
     }
 
     fn record_start(&mut self, generation: Generation, schema: u32) {

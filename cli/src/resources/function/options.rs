@@ -74,6 +74,11 @@ pub(crate) struct Policy {
     /// HTTP requests must send this secret as a bearer token; `none` admits all again
     #[arg(long, value_name = "SECRET")]
     http_token: Option<Name>,
+    #[command(flatten)]
+    egress: crate::resources::egress::Rules,
+    /// Remove the egress policy
+    #[arg(long, conflicts_with = "deny")]
+    clear_egress: bool,
     /// Invoke on this schedule, such as '*/5 * * * *'. Repeatable
     #[arg(long, value_name = "SCHEDULE")]
     cron: Vec<String>,
@@ -122,6 +127,10 @@ impl Policy {
         spec.queue_max = self.queue_max.unwrap_or(spec.queue_max);
         spec.retries = self.retries.unwrap_or(spec.retries);
         set_or_clear(&mut spec.http_token, self.http_token);
+        spec.egress = self
+            .egress
+            .policy()
+            .or(spec.egress.take().filter(|_| !self.clear_egress));
         if !self.on.is_empty() {
             spec.on =
                 blixard_api::model::labels(json!(BTreeMap::from_iter(self.on))).map_err(invalid)?;

@@ -17,6 +17,8 @@ pub(super) struct Settings {
     /// Boot a fork of this image, or of an OCI source such as oci://redis:7; `base` is built in. The disk gets the VM's name; enlarge it with `--disk NAME:SIZE`
     #[arg(long, value_name = "IMAGE[:VERSION]", value_parser = image)]
     pub(super) image: Option<(ImageRef, Option<String>)>,
+    #[command(flatten)]
+    egress: crate::resources::egress::Rules,
     /// Number of vCPUs [default: 1]
     #[arg(long, alias = "cpu", value_name = "COUNT")]
     cpus: Option<u32>,
@@ -172,6 +174,7 @@ impl Settings {
         } else {
             "command"
         }] = json!(self.command);
+        table["egress"] = json!(self.egress.policy());
         (table["user"], table["restart"]) = (json!(self.user), json!(self.restart_policy));
         if let Some(fields) = table.as_object_mut() {
             fields.retain(|_, it| is_given(it));

@@ -86,6 +86,13 @@ impl MicroVms {
             ),
         )
         .await??;
+        let network = crate::network::egress::Instance {
+            function: recipe.spec.name.clone(),
+            network: recipe.spec.network.clone(),
+            policy: recipe.spec.egress.as_deref().cloned(),
+            is_build: true,
+        };
+        let _membership = self.join(&network, template.user()).await?;
         let Ok((link, _connection)) = connect(port, BOOT_WAIT_MAX).await else {
             let console = timeout(BOOT_WAIT_MAX, template.console())
                 .await?
@@ -93,9 +100,7 @@ impl MicroVms {
             return Err(format!("image `{image}` did not start its guest agent within {BOOT_WAIT_MAX:?}; check the image, or give the function more memory. {}", printable(console.trim().lines().next_back().unwrap_or_default())).into());
         };
         report("initializing");
-        let _membership = self
-            .join(recipe.spec.network.as_ref(), template.user())
-            .await?;
+
         timeout(INSTALL_WAIT_MAX, Box::pin(install(&link, recipe))).await??;
         let built = Box::pin(initialize(&link, recipe)).await?;
         timeout(BOOT_WAIT_MAX, template.save(directory)).await??;

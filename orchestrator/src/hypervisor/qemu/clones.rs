@@ -99,11 +99,12 @@ impl Cloner {
     }
 
     /// Starts a clone from `memory`, `state` and `disk` in the directory. Its disk is read-only.
-    pub(crate) async fn restore(
+    pub(crate) async fn restore<T, F: Future<Output = io::Result<T>>>(
         &self,
         snapshot: &Path,
         size: Resources,
-    ) -> io::Result<(MicroVm, UnixStream)> {
+        prepare: impl FnOnce(Option<u32>) -> F,
+    ) -> io::Result<(MicroVm, UnixStream, T)> {
         let disk = format!(
             "driver=file,node-name=disk,read-only=on,locking=off,filename={}",
             escaped(&snapshot.join("disk"))
@@ -120,9 +121,12 @@ impl Cloner {
             }
         };
         let state = fs::read(snapshot.join("state"))?;
-        clone.transfer("migrate-incoming", &state).await?;
+        let (prepared, _) = tokio::try_join!(
+            prepare(clone.user),
+            clone.transfer("migrate-incoming", &state)
+        )?;
         clone.command("cont", json!({})).await?;
-        Ok((clone, agent))
+        Ok((clone, agent, prepared))
     }
 
     async fn use_spare(&self, snapshot: &Path, size: Resources) -> Option<(MicroVm, UnixStream)> {

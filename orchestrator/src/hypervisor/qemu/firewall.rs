@@ -8,7 +8,7 @@ use std::io;
 
 use blixard_api::model::Generation;
 
-use super::sandbox::{self, GROUP, OVERLAY_MARK, USERS};
+use super::sandbox::{self, GROUP, OVERLAY_MARK, RESOLVER_MARK, USERS};
 
 /// Rejects new connections except DNS, since a resolver may listen on these addresses. In the tailnet, only
 /// Tailscale's own resolver is open. Replies on inbound connections pass.
@@ -24,7 +24,7 @@ fn rules() -> String {
                 type filter hook output priority filter; policy accept;
                 meta skuid < {first} accept
                 meta skuid > {last} accept
-                meta mark {OVERLAY_MARK} accept
+                meta mark {{ {OVERLAY_MARK}, {RESOLVER_MARK} }} accept
                 oifname != \"tailscale*\" meta l4proto {{ tcp, udp }} th dport 53 accept
                 ip daddr 100.100.100.100 meta l4proto {{ tcp, udp }} th dport 53 accept
                 tcp flags & (syn | ack) != syn accept

@@ -52,11 +52,12 @@ impl MicroVm {
         vm.with_agent().await
     }
 
-    pub(crate) async fn restore(
+    pub(crate) async fn restore<T, F: Future<Output = io::Result<T>>>(
         node: &Qemu,
         directory: &Path,
         size: Resources,
-    ) -> io::Result<(Self, UnixStream)> {
+        prepare: impl FnOnce(Option<u32>) -> F,
+    ) -> io::Result<(Self, UnixStream, T)> {
         let mut vm = Self::new(node, size, Disk::Immutable(directory.join("disk")))?;
         vm.0.launch.command = format!("firecracker {}", command_line::FIRECRACKER)
             .split(' ')
@@ -78,9 +79,10 @@ impl MicroVm {
         )?;
         vm.0.launch.links.insert("state".to_owned(), "state".into());
         Supervised::spawn(vm.0.directory.clone(), vm.0.launch.clone(), Start::Incoming).await?;
-        firecracker::restore(&vm.0).await?;
+        let (prepared, _) =
+            tokio::try_join!(prepare(Some(vm.user())), firecracker::restore(&vm.0))?;
         firecracker::set_state(&vm.0, "Resumed").await?;
-        vm.with_agent().await
+        vm.with_agent().await.map(|(vm, port)| (vm, port, prepared))
     }
 
     fn new(node: &Qemu, size: Resources, disk: Disk) -> io::Result<Self> {

@@ -25,6 +25,7 @@ pub(super) fn operations() -> Vec<Operation> {
         op("GET /v1/images/{name}", Viewer, IMAGE, "Show an image", show).returns(of::<Image>),
         op("DELETE /v1/images/{name}", Operator, IMAGE, "Delete an image version", delete).returns(of::<Image>),
         op("GET /v1/images/{name}/{part}", Operator, IMAGE, "Download an image", export).sends(Output::Upgrade),
+        op("GET /v1/image-build", Operator, Namespace, "Build an image and a sandbox template", build).sends(Output::Upgrade),
         op("GET /v1/image-import", Operator, Namespace, "Upload an image", import).sends(Output::Upgrade).unaudited(),
         op("POST /v1/nix-closures", Admin, Cluster, "Publish a Nix store path", publish_closure).takes(of::<String>),
     ]
@@ -86,6 +87,12 @@ async fn publish_closure(node: State<Node>, body: Json<String>) -> Reply<Done> {
 }
 
 /// The upload authorizes and audits the name in its stream.
+async fn build(node: State<Node>, request: Request) -> Response {
+    upload::start(node.0, request, |node, caller, header, input, progress| {
+        Box::pin(node.build_upload(caller, header, input, progress))
+    })
+}
+
 async fn import(node: State<Node>, request: Request) -> Response {
     upload::start(node.0, request, |node, caller, header, input, progress| {
         Box::pin(node.import_image(caller, header, input, progress))

@@ -6,6 +6,7 @@ use axum::extract::{Path, Query, State};
 use axum::{Extension, Json};
 use blixard_api::access::AccessRole::{Operator, Viewer};
 use blixard_api::definition::VmDefinition;
+use blixard_api::egress::Egress;
 use blixard_api::failover::{FailOver, VmStatus};
 use blixard_api::kinds;
 use blixard_api::model::Name;
@@ -51,6 +52,8 @@ pub(super) fn operations() -> Vec<Operation> {
         op("GET /v1/vms/{name}/checkpoints", Viewer, VM, "Name the snapshots that include memory", list_checkpoints).returns(of::<Vec<String>>),
         op("POST /v1/vms/{name}/checkpoints", Operator, VM, "Snapshot a VM with its memory", take_checkpoint).takes(of::<TakeSnapshot>).returns(of::<TakeSnapshot>),
         op("POST /v1/vms/{name}/restore", Operator, VM, "Resume a stopped VM from a snapshot with memory", restore).takes(of::<TakeSnapshot>),
+        op("GET /v1/vms/{name}/egress", Viewer, VM, "Show a VM's egress policy, once its node enforces it", egress).returns(of::<Egress>),
+        op("POST /v1/sandbox-environment", Operator, Namespace, "Prepare the default template, and show the variables for the E2B SDKs", sandbox_environment).returns(of::<BTreeMap<String, String>>),
         op("GET /v1/vms/{name}/plan", Viewer, VM, "Rank the nodes for a VM", plan).returns(of::<Plan>),
         op("POST /v1/plan", Viewer, Namespace, "Rank the nodes for a new VM", plan_new).takes(of::<VmDefinition>).returns(of::<Plan>),
         op("GET /v1/vm-counts", Viewer, Namespace, "Count VMs by phase", count).returns(of::<BTreeMap<String, u64>>),
@@ -243,6 +246,21 @@ async fn delete_snapshot(
     node.delete_vm_snapshot(&caller, &key, &snapshot, &options)
         .await
         .map(Json)
+}
+
+async fn egress(
+    node: State<Node>,
+    Extension(Key(key)): Extension<Key>,
+    options: Query<Options>,
+) -> Reply<Egress> {
+    node.enforced_egress(&key, &options).await.map(Json)
+}
+
+async fn sandbox_environment(
+    node: State<Node>,
+    caller: Extension<Caller>,
+) -> Reply<BTreeMap<&'static str, String>> {
+    node.sandbox_environment(&caller).await.map(Json)
 }
 
 async fn plan(node: State<Node>, Extension(Key(key)): Extension<Key>) -> Reply<Plan> {

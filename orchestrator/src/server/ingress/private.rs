@@ -44,6 +44,7 @@ async fn serve(node: Node, endpoint: FunctionEndpoint) {
         node,
         port: NonZeroU16::MIN,
         tls: None,
+        sandboxes: None,
         upstreams: Upstreams::new(),
         network: Some(endpoint.network().clone()),
     });

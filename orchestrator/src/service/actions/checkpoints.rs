@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use blixard_api::model::{DiskSpec, Generation, Name};
+use blixard_api::model::{DiskSpec, Generation, Name, VmSpec};
 use blixard_api::requests::{Fork, Options, TakeSnapshot};
-use futures_util::future::try_join_all;
+use futures_util::future::{join_all, try_join_all};
 use hyper::{Method, StatusCode};
 use serde_json::json;
 
@@ -16,7 +16,8 @@ use crate::hypervisor::{Hypervisor as _, Status, VmInstance};
 use crate::memory::image::SNAPSHOT_PREFIX;
 use crate::service::{ApiError, Node, Result, random_token};
 use crate::state::{
-    ArchiveChange, Checkpoint, CheckpointChange, Done, Phase, State, Vm, VolumeOutcome, Wanted,
+    ArchiveChange, Checkpoint, CheckpointChange, Done, Memory, Phase, State, Vm, VolumeOutcome,
+    Wanted,
 };
 use crate::storage::Storage as _;
 
@@ -46,7 +47,7 @@ impl Node {
                 .map(drop)?);
         }
         let _volume = self.holds.acquire(&key.of_memory()).await;
-        if !self.snapshot_times(vm, name).await?.is_empty()
+        if !self.snapshot_times(&vm.spec, name).await?.is_empty()
             || self
                 .read(|state| state.checkpoint(key, name).is_some())
                 .await?
@@ -165,7 +166,7 @@ impl Node {
         let checkpoint = Box::new(Checkpoint::of(
             vm,
             bytes,
-            self.snapshot_times(vm, name).await?,
+            self.snapshot_times(&vm.spec, name).await?,
         ));
         Ok(self
             .cluster
@@ -278,43 +279,68 @@ impl Node {
                 .map_err(ApiError::invalid)?,
         );
         vm.settings.hostname = None;
+        vm.settings.egress = self.find_vm(key).await?.guest.settings.egress;
         self.read(|state| state.may_create(&vm)).await??;
-        let memory = DiskSpec {
-            name: request.name.of_memory(),
-            size_gb: 0.0,
-            from: Some(format!("{}@{name}", key.of_memory())),
-            limits: None,
-        };
-        let (disks, mut forked) = ([&vm.spec.disks[..], &[memory]].concat(), 0);
-        let outcome: Result<Done> = Box::pin(async {
-            for disk in &disks {
-                self.disks.fork_disk(disk, &id).await?;
-                forked += 1;
-            }
-            // A snapshot may have been replaced meanwhile.
-            if Box::pin(self.find_checkpoint(key, name)).await? != checkpoint {
-                return Err(changing(key));
-            }
-            let memory = MemoryVolume::of(&self.disks, &vm.spec)
-                .with_cuts(checkpoint.bytes)
-                .await
-                .map_err(failed)?;
+        let (vm, id) = (&vm, &id);
+        let create = |forked: Option<_>| async move {
+            let (checkpoint, memory) = forked
+                .filter(|it: &(_, _)| it.0 == checkpoint)
+                .ok_or_else(|| changing(key))?;
             Ok(self
                 .cluster
                 .submit(
-                    Some(id),
+                    Some(id.clone()),
                     CheckpointChange::Fork {
-                        vm,
+                        vm: vm.clone(),
                         checkpoint,
                         memory,
                     },
                 )
                 .await?)
+        };
+        Box::pin(self.fork_volumes(&vm.spec, Some((key, name)), id, create)).await
+    }
+
+    /// Forks the disks of a new VM, and the memory of a source's checkpoint. Deletes them unless `create` records the VM.
+    pub(in crate::service) async fn fork_volumes<F: Future<Output = Result<Done>>>(
+        &self,
+        spec: &VmSpec,
+        from: Option<(&Name, &str)>,
+        id: &str,
+        create: impl FnOnce(Option<(Box<Checkpoint>, Memory)>) -> F,
+    ) -> Result<Done> {
+        let mut disks = spec.disks.clone();
+        disks.extend(from.map(|(key, name)| DiskSpec {
+            name: spec.name.of_memory(),
+            size_gb: 0.0,
+            from: Some(format!("{}@{name}", key.of_memory())),
+            limits: None,
+        }));
+        let forks = join_all(disks.iter().map(|it| self.disks.fork_disk(it, id))).await;
+        let forked = Vec::from_iter(
+            disks
+                .into_iter()
+                .zip(&forks)
+                .filter(|it| it.1.is_ok())
+                .map(|it| it.0.name),
+        );
+        let outcome = Box::pin(async {
+            forks.into_iter().collect::<Result<(), _>>()?;
+            let mut memory = None;
+            if let Some((key, name)) = from {
+                // After the forks, because a snapshot may have been replaced meanwhile.
+                let checkpoint = Box::pin(self.find_checkpoint(key, name)).await?;
+                let saved = MemoryVolume::of(&self.disks, spec)
+                    .with_cuts(checkpoint.bytes)
+                    .await
+                    .map_err(failed)?;
+                memory = Some((checkpoint, saved));
+            }
+            Box::pin(create(memory)).await
         })
         .await;
         if outcome.as_ref().is_err_and(|it| !it.is_indeterminate()) {
-            self.discard_failed_fork(disks[..forked].iter().map(|it| it.name.clone()).collect())
-                .await;
+            self.discard_failed_fork(forked).await;
         }
         outcome
     }
@@ -372,7 +398,7 @@ impl Node {
             .known()
             .look(|state| state.checkpoint(key, name).cloned().map(Box::new));
         let found = found.ok_or_else(|| ApiError::not_found(format!("VM `{key}` has no snapshot `{name}` with memory; see `blixard vm snapshot list {key}`")))?;
-        match found.taken_at == self.snapshot_times(&vm, name).await? {
+        match found.taken_at == self.snapshot_times(&vm.spec, name).await? {
             true => Ok(found),
             false => Err(ApiError::conflict(format!(
                 "a disk of `{key}@{name}` was detached, or its snapshot deleted or replaced, so the memory no longer fits; take another snapshot"
@@ -380,9 +406,13 @@ impl Node {
         }
     }
 
-    async fn snapshot_times(&self, vm: &Vm, name: &str) -> Result<BTreeMap<Name, String>> {
+    pub(in crate::service) async fn snapshot_times(
+        &self,
+        vm: &VmSpec,
+        name: &str,
+    ) -> Result<BTreeMap<Name, String>> {
         let mut times = BTreeMap::new();
-        for disk in &vm.spec.disks {
+        for disk in &vm.disks {
             let found = self
                 .disks
                 .list_snapshots(&disk.name)

@@ -105,6 +105,70 @@ impl Node {
         })
     }
 
+    /// Stores the next version of an image from a VM's snapshot [`SNAPSHOT`], with the kernel of the VM's own image.
+    pub(crate) async fn store_as_image(
+        &self,
+        caller: &crate::service::Caller,
+        vm: &Name,
+        name: &Name,
+    ) -> Result<()> {
+        let name = self
+            .admit_spec::<kinds::Image>(caller, name.clone().into(), None)
+            .await?
+            .name;
+        let vm = Box::new(self.find_vm(vm).await?);
+        let root = &vm.spec.disks[0];
+        let base = self
+            .read(|state| state.image(vm.images.get(&root.name)?).cloned())
+            .await?
+            .ok_or_else(|| Refused::NoImage(root.name.to_string()))?;
+        let id: &Name = &random_token()?[..16].parse().map_err(ApiError::internal)?;
+        let mut image = Image {
+            id: id.clone(),
+            name,
+            origin: None,
+            ..base.clone()
+        };
+        image.parts.insert(
+            Part::Disk,
+            Content {
+                size_bytes: crate::state::mb_from_gb(root.size_gb) * MIB,
+                sha256: String::new(),
+            },
+        );
+        self.change_image(ImageChange::Add(image)).await?;
+        let stored = Box::pin(async {
+            let mut bytes = 0;
+            for &part in base.parts.keys() {
+                let source = if part == Part::Disk {
+                    root.name.clone()
+                } else {
+                    part.volume(&base.id)
+                };
+                let fork = DiskSpec {
+                    name: part.volume(id),
+                    size_gb: 0.0,
+                    from: Some(format!("{source}@{SNAPSHOT}")),
+                    limits: None,
+                };
+                self.disks.fork_disk(&fork, id.as_str()).await?;
+                self.seal_volume(&fork.name).await?;
+                bytes += self
+                    .disks
+                    .measure_cached(part.snapshot(id).as_str())
+                    .await?;
+            }
+            self.charge_image(id, bytes).await?;
+            self.change_image(ImageChange::Ready { id: id.clone() })
+                .await
+        })
+        .await;
+        if stored.is_err() {
+            Box::pin(self.purge_image(id)).await.ok();
+        }
+        stored
+    }
+
     async fn receive(
         &self,
         request: &ImportRequest,

@@ -127,7 +127,10 @@ impl Rules for kinds::Vm {
                     && (!vm.spec.boots_like(&spec.spec) || vm.guest.settings != *spec.settings)
         };
         match diff.action == Action::Update
-            && state.vms.get(&spec.spec.name).is_some_and(needs_reboot)
+            && state
+                .vms
+                .get(&spec.spec.name)
+                .is_some_and(|it| !it.changes_live_to(spec) && needs_reboot(it))
         {
             true => Diff {
                 action: Action::Restart,

@@ -138,7 +138,8 @@ impl<H: Hypervisor, S> Node<H, S> {
     ) -> std::io::Result<Stream> {
         let found = self.cluster.known().look(|state| {
             let vm = state.vms.get(name)?;
-            let has_forwards = !vm.guest.settings.uses_runner_driver();
+            // Only the agent reaches a server on a sandbox's loopback address.
+            let has_forwards = !vm.guest.settings.uses_runner_driver() && vm.sandbox().is_none();
             Some((
                 vm.guest.address,
                 has_forwards,

@@ -1,0 +1,161 @@
+//! Where sandboxes are served, and how their templates are built. Pure.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+
+use serde::{Deserialize, Serialize};
+
+use crate::model::Name;
+
+/// The built-in image with bash, Python and the account `user`.
+pub const IMAGE: &str = "sandbox";
+
+/// The listener for the E2B SDKs.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct SandboxConfig {
+    pub listen: SocketAddr,
+    /// Clients reach the listener as `*.DOMAIN`. It includes their port, unless that is the scheme's default.
+    pub domain: Option<String>,
+    /// PEM. Without a certificate and key, the listener serves plain HTTP.
+    pub certificate_file: Option<PathBuf>,
+    pub key_file: Option<PathBuf>,
+}
+
+/// Builds a template. In an upload, an archive follows for each [`Step::Copy`], like the parts of an image.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+#[non_exhaustive]
+pub struct Recipe {
+    pub name: String,
+    pub tags: Vec<String>,
+    /// An image of the cluster.
+    pub from: String,
+
+    pub steps: Vec<Step>,
+    /// The index of the first step that runs even if it is cached.
+    pub uncached_from: Option<usize>,
+    /// A shell command that succeeds once the template's command is ready.
+    pub ready: Option<String>,
+    pub cpus: Option<u32>,
+    pub memory_mb: Option<u64>,
+    /// Disk space in addition to the size of the base.
+    pub free_gb: Option<u32>,
+    /// Private ranges that the steps may reach.
+    pub allow: Vec<crate::egress::Destination>,
+    /// Also stores the disk as the next version of this image.
+    pub image: Option<Name>,
+}
+
+/// As in a Dockerfile. Values and paths may refer to variables; see [`expand`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum Step {
+    Run {
+        command: Vec<String>,
+        user: Option<String>,
+    },
+    /// `source` is a path or pattern in the tar archive whose content has this digest.
+    Copy {
+        digest: String,
+        source: String,
+        target: String,
+        owner: String,
+        mode: String,
+    },
+    Env(BTreeMap<String, String>),
+    /// Variables that only later steps see.
+    Arg(BTreeMap<String, String>),
+    Workdir(String),
+    User(String),
+    Entrypoint(Vec<String>),
+    Cmd(Vec<String>),
+    StopSignal(String),
+}
+
+impl SandboxConfig {
+    pub fn domain(&self) -> String {
+        self.domain.as_ref().map_or_else(
+            || format!("localhost:{}", self.listen.port()),
+            |it| it.to_ascii_lowercase(),
+        )
+    }
+
+    pub(crate) fn check(&self) -> Result<(), &'static str> {
+        let is_host = |it: &String| {
+            it.starts_with(char::is_alphanumeric)
+                && it
+                    .chars()
+                    .all(|it| it.is_ascii_alphanumeric() || ".-:".contains(it))
+        };
+        if self.certificate_file.is_some() != self.key_file.is_some() {
+            Err("[api.sandboxes] needs both `certificate_file` and `key_file`, or neither")
+        } else if !self.domain.iter().all(is_host) {
+            Err("write `api.sandboxes.domain` as sandboxes.example.com, without a scheme or `*.`")
+        } else {
+            Ok(())
+        }
+    }
+}
+
+/// Replaces `$NAME`, `${NAME}`, `${NAME:-DEFAULT}` and `${NAME:+VALUE}`. `\$` is a dollar sign.
+pub fn expand(text: &str, variables: &BTreeMap<String, String>) -> Result<String, String> {
+    const BYTES_MAX: usize = 64 << 10;
+    let split_name = |text: &str| {
+        text.find(|it: char| !it.is_ascii_alphanumeric() && it != '_')
+            .unwrap_or(text.len())
+    };
+    let value = |name: &str| variables.get(name).map_or("", String::as_str);
+    let unsupported = || {
+        format!(
+            "cannot expand `{text}`: use $NAME, ${{NAME}}, ${{NAME:-DEFAULT}} or ${{NAME:+VALUE}}, without nested braces, for up to 64 KiB"
+        )
+    };
+    let (mut expanded, mut rest) = (String::new(), text);
+    while let Some((before, after)) = rest.split_once('$') {
+        expanded += before;
+        rest = after;
+        if expanded.len() > BYTES_MAX {
+            return Err(unsupported());
+        } else if before.ends_with('\\') {
+            expanded.replace_range(expanded.len() - 1.., "$");
+        } else if let Some(braced) = after.strip_prefix('{') {
+            let inner;
+            (inner, rest) = braced.split_once('}').ok_or_else(unsupported)?;
+            let (name, modifier) = inner.split_at(split_name(inner));
+            match (
+                modifier.split_at_checked(2).unwrap_or((modifier, "")),
+                value(name).is_empty(),
+            ) {
+                ((":-", other), true) | ((":+", other), false) => {
+                    expanded += &expand(other, variables)?;
+                }
+                (("" | ":-" | ":+", other), _) if !other.contains("${") => expanded += value(name),
+                _ => return Err(unsupported()),
+            }
+        } else {
+            let name;
+            (name, rest) = after.split_at(split_name(after));
+            expanded += if name.is_empty() { "$" } else { value(name) };
+        }
+    }
+    Ok(expanded + rest)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn variables_expand_as_in_a_dockerfile() {
+        let variables = [("A".to_owned(), "$B".to_owned())].into();
+        let text = r"$A:${A}x $B. ${B:-$A} ${A:+y}${B:+n} \$A 5$";
+        assert_eq!(expand(text, &variables).unwrap(), "$B:$Bx . $B y $A 5$");
+        for text in ["${A", "${A%x}", "${A:-${B}}"] {
+            assert!(expand(text, &variables).is_err(), "{text}");
+        }
+    }
+}

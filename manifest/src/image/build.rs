@@ -1,0 +1,92 @@
+//! Sends a Dockerfile and its files to a node, which runs the steps in a VM.
+
+mod context;
+mod dockerfile;
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use blixard_api::image::{Image, ImageRef};
+use blixard_api::model::Name;
+use blixard_api::sandbox::{IMAGE, Recipe, Step};
+use hyper::Method;
+use tokio::io::AsyncWriteExt as _;
+
+use super::{base, import};
+use crate::{Cluster, ManifestError, Progress as _};
+
+/// The node reads a header of this size.
+const RECIPE_BYTES_MAX: usize = 64 << 10;
+
+/// Adds the Dockerfile's base and steps to the recipe, builds it, and returns the template's VM.
+pub async fn run(
+    cluster: &impl Cluster,
+    mut recipe: Recipe,
+    (directory, file): (&Path, &Path),
+    arguments: &BTreeMap<String, String>,
+) -> Result<Name, ManifestError> {
+    let invalid =
+        |why: &dyn std::fmt::Display| ManifestError::Input(format!("{}: {why}", file.display()));
+    let (name, text): (Name, _) = (
+        recipe.name.parse().map_err(|it| invalid(&it))?,
+        crate::read_text(file).map_err(|it| invalid(&it))?,
+    );
+    dockerfile::read(&text, arguments, &mut recipe).map_err(|it| invalid(&it))?;
+    let mut archives = Vec::new();
+    for step in &mut recipe.steps {
+        if let Step::Copy { digest, source, .. } = step {
+            let packed = context::pack(directory, source)
+                .map_err(|why| invalid(&format_args!("COPY {source}: {why}")))?;
+            *digest = packed.0;
+            archives.push(packed.1);
+        }
+    }
+    recipe.from = Box::pin(import_base(cluster, &recipe.from)).await?;
+    let header = format!("{}\n", serde_json::json!(recipe));
+    if header.len() > RECIPE_BYTES_MAX {
+        return Err(invalid(
+            &"its steps exceed 64 KiB; move long scripts into files",
+        ));
+    }
+    let (responses, mut node) = tokio::io::split(cluster.stream("/v1/image-build").await?);
+    let progress = RefCell::new(cluster.progress());
+    let show = |status| progress.borrow_mut().show(&name, status);
+    let upload = async {
+        node.write_all(header.as_bytes()).await?;
+        for archive in archives {
+            show("sending files".to_owned());
+            import::send(&mut node, "", Some(archive), |_| ()).await?;
+        }
+        Ok::<(), Box<dyn std::error::Error>>(node.flush().await?)
+    };
+    tokio::select! {
+        biased;
+        outcome = import::outcome(responses, show) => outcome.map_err(ManifestError::Failed),
+        Err(why) = upload => Err(ManifestError::Failed(why.to_string())),
+    }
+}
+
+/// Returns the image for a `FROM`: the cluster's or a built-in one of that name, or else a copy from its registry.
+pub async fn import_base(cluster: &impl Cluster, from: &str) -> Result<String, ManifestError> {
+    if let Ok(image) = from.parse::<ImageRef>() {
+        match cluster
+            .call::<Image>(Method::GET, &format!("/v1/images/{image}"), None)
+            .await
+        {
+            Err(error) if error.is_absent() && [IMAGE, "base"].contains(&from) => {
+                return Box::pin(import::run(cluster, base::arguments(&image), None))
+                    .await
+                    .map(|it| it.to_string());
+            }
+            Err(error) if error.is_absent() => {}
+            found => return Ok(found.map(|_| from.to_owned())?),
+        }
+    }
+    let source = format!("oci://{from}");
+    let name = import::name_for(&source)
+        .ok_or_else(|| ManifestError::Input(format!("`{from}` is not the name of an image")))?;
+    import::pull(cluster, name.clone(), &source)
+        .await
+        .map(|()| name.into())
+}
