@@ -50,7 +50,7 @@ impl List {
         .await?;
         let mut table = Table::new(&["PID", "COMMAND"]);
         jobs.iter().for_each(|it| {
-            table.row([it.pid.to_string(), printable(&it.process.command.join(" "))])
+            table.row([it.pid.to_string(), printable(&it.process.command.join(" "))]);
         });
         context.print_table(&jobs, &table)
     }
