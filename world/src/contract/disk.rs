@@ -91,7 +91,7 @@ async fn bytes<W: World>(world: &W, path: &Path) {
     let pages: Vec<u8> = (0..=250).cycle().take(3 * PAGE_BYTES).collect();
     write(&file, 0, &pages).await;
     assert_eq!(&*read(&file, 0, pages.len()).await, &pages[..]);
-    // Any offset, any length.
+    // Unaligned offsets and lengths work too.
     assert_eq!(&*read(&file, 5, 5000).await, &pages[5..5005]);
     write(&file, 4000, b"over the edge of a page, and further").await;
     assert_eq!(&*read(&file, 4000, 13).await, b"over the edge");

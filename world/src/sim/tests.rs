@@ -362,7 +362,7 @@ fn a_file_is_open_once_until_its_process_dies() {
         assert_eq!(busy.expect_err("open").kind, DiskErrorKind::Busy);
         sim.kill(one.pid());
         let again = open(&other).await;
-        // The dead handle must not unlock what another process holds.
+        // Dropping a killed process's handle must not release another process's lock.
         drop(kept);
         let third = sim.process(host).open(path, OpenMode::Existing).await;
         assert_eq!(third.expect_err("open").kind, DiskErrorKind::Busy);

@@ -437,7 +437,7 @@ impl Walk<'_> {
                         key,
                         size: size_of_file(&stat),
                     }),
-                    // Deleted since.
+                    // The file was deleted after the directory was read.
                     Err(Errno::NOENT) => {}
                     Err(errno) => return Err(errno),
                 }
