@@ -66,7 +66,7 @@ pub struct CacheConfig {
     pub index_wait: Duration,
     /// The chunk size of a new log. `None` derives it from the cache size.
     pub chunk_bytes: Option<u32>,
-    /// A rule broken on purpose, for the simulation to find.
+    /// A deliberate bug for the simulation to find.
     #[cfg(feature = "planted")]
     pub planted: Option<Planted>,
 }
@@ -237,7 +237,7 @@ pub struct CacheStats {
     pub is_remembered: bool,
     /// Recovery is still indexing published data.
     pub is_indexing: bool,
-    /// Writes that wait now.
+    /// Writes that are currently waiting.
     pub writers_waiting: u32,
     /// The file could not grow to its size: the disk is full.
     pub disk_full: bool,
@@ -295,7 +295,7 @@ struct Shared<W: World> {
     is_closed: std::cell::Cell<bool>,
     /// The reclaimer is running, so a chunk may be reused at any time.
     is_reclaiming: std::cell::Cell<bool>,
-    /// Writers that wait now.
+    /// Writers that are currently waiting.
     writers_waiting: std::cell::Cell<u32>,
     /// The waiting writers that are blocked by a dirty limit.
     writers_at_bound: std::cell::Cell<u32>,

@@ -177,7 +177,7 @@ pub(crate) struct Log {
     pub(crate) contention: Contention,
     /// Chunks relocated since an append last got space or a publish completed. More than one pass gains nothing.
     pub(crate) relocated: usize,
-    /// Rule 2 is broken on purpose.
+    /// Injects a violation of rule 2, for the simulation to find.
     #[cfg(feature = "planted")]
     pub(crate) superseded_is_free: bool,
     /// Like [`Staged::needed_lsn`], over all appended records.

@@ -82,7 +82,7 @@ struct Model {
     store: Image,
     store_cut: Seq,
     store_nonce: Id,
-    /// Every later write.
+    /// All writes after `store_cut`.
     writes: BTreeMap<Seq, Write>,
     /// Recovery must find or report these writes: all acknowledged ones, or only flushed ones after a power failure.
     answered: Seq,

@@ -168,7 +168,7 @@ fn a_disk_that_gives_no_space_for_a_write_stops_the_log() {
         let volume = cache.attach(opened(Seq(0))).await.expect("attaches");
         write(&volume, 0..5).await;
         volume.flush().await.expect("sound");
-        // A copy-on-write file system can do that, however much was allocated before.
+        // A copy-on-write filesystem can return ENOSPC even for preallocated space.
         inside.set_disk_faults(
             host,
             DiskFaults {
@@ -1233,7 +1233,7 @@ fn zeros_ahead_of_commits_take_none_that_was_flushed() {
 /// The log also pre-zeroes ahead of short unflushed appends.
 #[test]
 fn zeros_ahead_of_short_appends_take_none_that_was_answered() {
-    // Each new chunk costs a flush, so in small ones there would be no zeros.
+    // Use large chunks. Each new chunk causes a flush, so small ones would never trigger pre-zeroing.
     let config = || CacheConfig {
         chunk_bytes: Some(1 << 20),
         ..CacheConfig::new("/cache", 32 << 20)

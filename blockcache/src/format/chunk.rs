@@ -41,7 +41,7 @@ pub(crate) struct Superblock {
     /// Write chunks with lower ordinals are evicted. Persisted before any of them is overwritten, so that recovery can
     /// tell eviction from loss.
     pub(crate) oldest_live: u64,
-    /// A write or fsync failed; memory and disk may differ (rule 8).
+    /// A write or fsync failed, so the page cache and the disk may differ (rule 8).
     pub(crate) stopped: bool,
     /// Recovery found durable records missing and has not yet recorded that for each volume.
     pub(crate) damaged: bool,

@@ -125,7 +125,7 @@ impl Log {
         let by_stage = u64::from(STAGE_PAGES - building.pages);
         let fit = pages.min(by_header).min(by_chunk).min(by_stage);
         match fit {
-            // The footer of a shorter record may be a page less.
+            // Retry with one page: a shorter record may need one footer page fewer.
             0 if pages > 1 => self.fit(fixed, each, 1),
             0 => None,
             fit => Some(fit),

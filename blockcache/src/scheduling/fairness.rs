@@ -48,7 +48,7 @@ impl Contention {
         self.requests.is_some_and(|it| it < NEIGHBOURS_GONE_AFTER)
     }
 
-    /// Whether a volume with this lead may append once more.
+    /// Whether a volume that has already queued `lead` may append another write.
     pub(crate) fn admits(&self, lead: Lead) -> bool {
         let are_short = lead.pages <= SHORT_PAGES_MAX * lead.writes;
         let is_alone = self.requests.is_none_or(|it| it >= ALONE_AFTER);

@@ -12,7 +12,7 @@ use std::ops::Range;
 
 use crate::log::ChunkNo;
 
-/// Pages of one stretch: one commit in a hundred waits for it.
+/// Pages zeroed at a time. About one commit in a hundred has to wait for this.
 const STRETCH_PAGES: u32 = 256;
 /// Maximum pages between fdatasyncs for zeroing to pay off.
 const SMALL_PAGES_MAX: u32 = 24;
@@ -26,7 +26,7 @@ const PAVED_PAGES_MAX: u32 = 5;
 /// the device.
 const UNFLUSHED_STRETCHES_MIN: u32 = 8;
 
-/// Which blocks of the file were never written, and whether that matters now.
+/// Tracks the file's unwritten extents, and whether the current workload benefits from zeroing them.
 #[derive(Debug, Default)]
 pub(crate) struct Prezero {
     /// Unfilled chunks that this process added, each with its first unzeroed page.
