@@ -56,45 +56,44 @@ pub enum Actor {
     Forker,
 }
 
-/// A rule broken on purpose.
+/// A deliberate protocol bug that the checker must find.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, clap::ValueEnum)]
 pub enum Mistake {
-    /// The members are cut one after the other, and writes are answered in between.
+    /// Members are cut one at a time, and writes are acknowledged in between.
     CutsApart,
-    /// The bound of a cut counts for each member by itself.
+    /// A cut's size limit applies to each member separately.
     BoundsApart,
-    /// Each member's part of the root is published by a swap of its own.
+    /// Each member's entry in the root is published by a separate CAS.
     CommitsApart,
-    /// Each member has a log of its own: a power cut takes another end from each.
+    /// Each member has its own log, so a power loss truncates them at different points.
     LogsApart,
-    /// Somebody opens one member, and becomes the owner of that one alone.
+    /// A node that opens one member takes ownership of only that member.
     TakesOne,
-    /// Whoever opens the group raises the epoch of the member that was asked for, and of no other.
+    /// Opening the group raises the epoch of only the requested member.
     EpochOfOne,
-    /// Rule 13: a swap that failed is made again on the new root.
+    /// Rule 13: a failed CAS is retried on top of the new root.
     RepeatsBlindly,
-    /// A publish of before a crash turns out to have landed, and holds more than the cut on its way: that is
-    /// published all the same.
+    /// A pending cut is published although a publish from before a crash has succeeded with more writes.
     KeepsOlderCut,
-    /// The group is given up once the first member is drained.
+    /// The group is released as soon as its first member is drained.
     DetachesHalf,
-    /// A reader asks for the group once for each member.
+    /// A reader reads the group's root separately for each member.
     ReadsApart,
-    /// A reader does not look at the group again behind its pins.
+    /// A reader does not reread the group's root after writing its pins.
     ReaderTrustsFirstLook,
-    /// Each member's snapshot goes with a publish of its own.
+    /// Each member's snapshot is published separately.
     SnapshotsApart,
     /// One member alone is restored.
     RestoresOne,
-    /// A fork asks for the group once for each member.
+    /// A fork reads the group's root separately for each member.
     ForksApart,
-    /// A fork of the group has a pin in the first member's folder alone.
+    /// A group fork pins only the first member.
     PinsOne,
-    /// Whoever cleans up after a forker burns a member of the fork before the fork's own root says that it is over.
+    /// Cleanup of an unfinished fork tombstones a member before it dissolves the fork's group.
     BurnsUndissolved,
-    /// The collector takes for garbage what the group names still, and will not name once a cut on its way is in.
+    /// The collector deletes a segment that the root still references, because a pending cut will replace it.
     DropsPrepared,
-    /// The sweep of the own epoch does not ask what was uploaded for a cut on its way.
+    /// A sweep of the current epoch does not spare the uploads of a pending cut.
     SweepsPrepared,
 }
 

@@ -27,32 +27,32 @@ pub use steps::{ReaderStep, Step};
 use crate::check;
 use state::{Group, Root, Session};
 
-/// A rule broken on purpose.
+/// A deliberate protocol bug that the checker must find.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, clap::ValueEnum)]
 pub enum Mistake {
-    /// The group is formed of roots that were read, and their volumes are told behind that.
+    /// The group is committed before its members' roots reference it.
     CommitsFirst,
-    /// Whoever finds a group that is forming opens the member by its own root, and lets the group be.
+    /// A node opens a member of a forming group from the member's own root, without aborting the group.
     OpensForming,
-    /// A group that is forming is given up whatever it is by then.
+    /// A group that was seen forming is aborted unconditionally, even if it has formed since.
     GivesUpBlindly,
-    /// A group that is not there is taken for one that was not formed yet.
+    /// A missing group is treated as still forming.
     GoneIsForming,
-    /// A group that was given up before it was formed is deleted once no root names it.
+    /// An aborted group is deleted once no root references it.
     DeletesGivenUp,
-    /// A dissolved group is deleted once one of its members has a root of its own.
+    /// A dissolved group is deleted while one member's root still references it.
     DeletesEarly,
-    /// A member of a dissolved group is opened as it was when it came in.
+    /// A member of a dissolved group is opened with the state that it had when it joined.
     OpensAsItCame,
-    /// Whoever saw a member while its group was forming swaps that, whatever became of the group by then.
+    /// A node updates a member from a root read during forming, although the group has since formed and dissolved.
     SwapsWhatWasForming,
-    /// A member is told of the group as it is by then, which may be over.
+    /// A member's root gets the group reference without an epoch check, so it may rejoin a dissolved group.
     TellsWhatIsOver,
-    /// What was seen of a member while its group was forming is taken for what the same root stands for since it was formed.
+    /// A sweep trusts a member's state from before the group formed, because the member's own root is unchanged.
     SweepsWhatWasForming,
-    /// Where a member's own root is to count, it is not looked at again behind the group's.
+    /// A member's own root is trusted without rereading it after the group's root.
     LooksOnce,
-    /// Calls of one request create the group with the same bytes, so with the same ETag.
+    /// All attempts of one request create the group with the same bytes, and so the same ETag.
     CreatesAlike,
 }
 

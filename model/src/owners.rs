@@ -12,30 +12,30 @@ pub use steps::Step;
 use crate::check;
 use state::Role;
 
-/// A rule broken on purpose.
+/// A deliberate protocol bug that the checker must find.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, clap::ValueEnum)]
 pub enum Mistake {
-    /// Rule 11: local records stay valid, whoever published meanwhile.
+    /// Rule 11: local records stay valid even after another node has published.
     KeepsRecords,
-    /// Rule 11: what was never published, and is no part of the volume any more, is thrown away.
+    /// Rule 11: unpublished writes that a takeover superseded are discarded instead of kept as salvage.
     DropsUnpublished,
-    /// Rule 11: intents are not written down before the request.
+    /// Rule 11: a publish intent is not made durable before its request is sent.
     IntentsInMemory,
-    /// Rule 13: an own swap that landed unheard is taken for somebody else's.
+    /// Rule 13: after a lost response, a node mistakes its own successful CAS for another node's.
     OwnConflictFences,
-    /// Rule 13: a swap that failed is made again on the new root.
+    /// Rule 13: a failed CAS is retried on top of the new root.
     RepeatsBlindly,
     /// Rule 15: a volume that has an owner is promoted without force.
     PromotesOwned,
     /// A detach before everything is published.
     DetachUndrained,
-    /// Writes are answered while a detach may still land.
+    /// Writes are acknowledged while a detach may still take effect.
     WritesWhileDetaching,
-    /// A restart does not know that a detach was asked for.
+    /// A restarted node forgets that it sent a detach.
     ForgetsDetach,
     /// Rule 19: an open with an old generation is not refused.
     IgnoresGeneration,
-    /// An open keeps the epoch, and who has that epoch believes to be the owner.
+    /// An open does not raise the epoch, so every node with that epoch acts as the owner.
     EpochReuse,
 }
 

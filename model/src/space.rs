@@ -45,40 +45,40 @@ pub enum Actor {
     DeleteForks,
 }
 
-/// A rule broken on purpose.
+/// A deliberate protocol bug that the checker must find.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, clap::ValueEnum)]
 pub enum Mistake {
-    /// Rule 20: a fork reads the root first, and pins then.
+    /// Rule 20: a fork reads the parent's root before writing its pin.
     PinAfterRoot,
-    /// Rule 20: the collector lists pins, and drops what it deletes in a later root.
+    /// Rule 20: the collector lists pins before it publishes the root that drops the segments to delete.
     ListBeforePublish,
-    /// Rule 20: a pin whose child is not there holds nothing.
+    /// Rule 20: the collector ignores a pin whose child has no root yet.
     AbsentChildFrees,
-    /// A pin whose child is gone, or flat, by the time its root is read holds nothing in that round.
+    /// The collector ignores a pin whose child turns out to be deleted or flattened, instead of listing pins again.
     GoneChildFrees,
-    /// The collector asks which snapshots hold when it decides, and not of the root that it published.
+    /// The collector uses the current snapshots, instead of those of the root from before it listed pins.
     SnapshotsTooLate,
-    /// Rule 20: a fork of a fork pins the fork alone.
+    /// Rule 20: a fork of a fork pins only its parent, and not the original volume.
     PinOnlyChild,
     /// Rule 20: a fork of a fork does not read the fork's root again after it pinned.
     TrustsFirstLook,
-    /// A fork lets its pin go before it holds everything by itself.
+    /// A fork removes its pin before it is flattened.
     UnpinBeforeFlat,
-    /// Cleaning up after a dead forker removes the pin, and leaves nothing that stops a late create.
+    /// Cleanup of a crashed fork removes the pin, but writes no tombstone to block a delayed create.
     UnpinUnburned,
-    /// The same, with a tombstone that goes away at once.
+    /// Cleanup of a crashed fork writes a tombstone, but deletes it immediately.
     PurgeAtOnce,
-    /// Rule 21: what no root names is swept, whatever its epoch (an age is no better).
+    /// Rule 21: every unreferenced segment is swept, regardless of its epoch. A minimum age would be no safer.
     SweepByAge,
-    /// Rule 21: the sweep asks what is being uploaded after it read the root, and not before.
+    /// Rule 21: the sweep checks for uploads in flight after reading the root, instead of before.
     InFlightTooLate,
-    /// Rule 14: the own epoch is swept before the first publish after a restart.
+    /// Rule 14: a restarted node sweeps the current epoch before a publish has proved its ownership.
     SweepUnproved,
-    /// A takeover keeps the epoch, and who has that epoch believes to be the owner.
+    /// A takeover does not raise the epoch, so every node with that epoch acts as the owner.
     EpochReuse,
-    /// Rule 22: a snapshot is an object of its own, beside the root.
+    /// Rule 22: a snapshot is stored in a separate object instead of in the root.
     SnapshotApart,
-    /// A restore leaves what it names again among the garbage.
+    /// A restore leaves the restored segments on the garbage list.
     RestoreKeepsGarbage,
 }
 
