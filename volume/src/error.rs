@@ -13,7 +13,7 @@ pub enum VolumeError {
     /// The store failed, after all retries that are safe.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// Another epoch exists: stop, keep the log (rule 13).
+    /// Another owner has raised the epoch. The caller must stop publishing and keep its log (rule 13).
     #[error("volume `{name}` is fenced: epoch {ours} is stale, epoch {theirs} belongs to {owner}")]
     Fenced {
         name: String,

@@ -16,7 +16,7 @@ use crate::{Volume, VolumeError};
 
 #[derive(Clone, Debug, Default)]
 pub struct Audit {
-    /// Keys of all objects that the content needs, also those of other volumes.
+    /// Keys of all objects that the volume's data references, including those of other volumes.
     pub needed: BTreeSet<String>,
     /// Keys of the volume's own objects that are known to be dead.
     pub dead: BTreeSet<String>,

@@ -267,7 +267,7 @@ impl Nodes {
         self.kept.borrow_mut().put(key, node, bytes + ENTRY_BYTES);
     }
 
-    /// The stored bytes of a leaf that came with its directory.
+    /// A leaf's stored bytes, if they were fetched together with its directory.
     fn brought(&self, row: &LeafRow) -> Option<Bytes> {
         let Node::Leaves(leaves) = self.kept.borrow_mut().get(leaves_key(row.object.id))? else {
             return None;

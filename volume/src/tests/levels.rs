@@ -24,7 +24,7 @@ enum Op {
     },
     Publish,
     Compact,
-    /// Folds and merges whatever there is, so that few writes reach all levels.
+    /// Folds and merges regardless of thresholds, so that a few writes are enough to reach every level.
     CompactAll,
     Reopen,
     Collect,
