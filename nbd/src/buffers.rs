@@ -22,7 +22,7 @@ const SLOT_BYTES: RangeInclusive<usize> = (256 << 10)..=(1 << 20);
 const SLOTS_MAX: usize = 10;
 
 thread_local! {
-    /// The newest last.
+    /// Free buffers, most recently returned last.
     static KEPT: RefCell<Pool> = RefCell::default();
     static SLOTS: RefCell<Slots> = RefCell::default();
     /// Newest last. Includes pages in use, because a drop notification would cost an allocation.
@@ -213,7 +213,7 @@ impl Drop for Long {
 /// The slots of one thread.
 #[derive(Debug, Default)]
 struct Slots {
-    /// The newest last.
+    /// Free slots, most recently returned last.
     free: Pool,
     taken: usize,
 }

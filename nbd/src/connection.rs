@@ -88,7 +88,7 @@ impl End {
     }
 }
 
-/// The text of an error may differ from one attempt to the next; its kind does not.
+/// The error's key for log throttling. Unlike the message, it is the same for every retry.
 fn kind_of(why: &ConnectError) -> &'static str {
     match why {
         ConnectError::Unknown(_) => "unknown",

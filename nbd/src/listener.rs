@@ -102,7 +102,7 @@ enum Who {
 }
 
 impl Who {
-    /// Returns `None` for root, which could do worse harm anyway.
+    /// The key for limiting pending handshakes. Root is exempt (`None`), because it could do worse harm anyway.
     fn of(peer: &Peer) -> Option<Self> {
         match peer {
             Peer::Process { uid: 0, .. } | Peer::Hidden { uid: 0, .. } => None,

@@ -24,7 +24,7 @@ use crate::wire::{RequestHeader, command};
 
 /// Replies per vectored write. Each takes two iovecs, and `IOV_MAX` is 1024.
 pub(super) const GATHERED_REPLIES_MAX: usize = 512;
-/// Bytes after which no more replies are gathered.
+/// A vectored write takes no further replies once it has this many bytes.
 const GATHERED_BYTES_MAX: usize = 4 << 20;
 /// Retry interval for requests waiting for memory that other connections hold.
 pub(super) const CROWDED_PAUSE: Duration = Duration::from_millis(5);

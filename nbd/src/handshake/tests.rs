@@ -302,7 +302,7 @@ proptest! {
     ) {
         let mut handshake = structured();
         for (kind, data) in options {
-            // Small bytes make lengths and counts that are sometimes right.
+            // Small byte values make the length and count fields valid some of the time.
             match handshake.option(kind, Some(&data)) {
                 Ok(Action::Reply(bytes) | Action::Leave(bytes)) => drop(parse(&bytes)),
                 Ok(_) | Err(Violation::ExportName(_)) => {}
