@@ -1,10 +1,9 @@
-//! The HTTP API: JSON in, JSON out, errors too. Documented in `docs/reference/http-api.md`.
+//! The HTTP API. Requests, responses and errors are JSON. See `docs/reference/http-api.md`.
 //!
-//! It runs on the edge runtime and holds no state of exports: each request becomes a message to
-//! the shard ([`crate::control`]). Bodies, connections and requests in flight are bounded. A body
-//! is read as JSON whatever its content type says, because `curl -d` says "form"; so that no web
-//! page can use that, requests that carry an `Origin` (browsers send one, tools do not) may change
-//! nothing.
+//! It runs on the tokio runtime and holds no export state: each request becomes a message to the shard
+//! ([`crate::control`]). Body sizes, connections and requests in flight are bounded. A body is parsed as JSON
+//! regardless of its content type, because `curl -d` labels it as a form. To prevent cross-site request forgery,
+//! requests with an `Origin` header (browsers send one, tools do not) may change nothing.
 
 mod answered;
 mod error;
@@ -46,9 +45,9 @@ use crate::metrics;
 
 /// A body larger than this is refused: the largest legal one has under 100 bytes.
 pub const BODY_BYTES_MAX: usize = 64 * 1024;
-/// `/healthz` answers "not healthy" if the shard has not answered for so long.
+/// `/healthz` fails if the shard does not respond within this time.
 const HEALTH_WAIT_MAX: Duration = Duration::from_secs(5);
-/// Exactly what the OpenMetrics text says of itself.
+/// The content type that OpenMetrics specifies.
 const METRICS_CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
 /// What the handlers share.
@@ -56,13 +55,13 @@ const METRICS_CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0;
 pub struct Api {
     control: Control,
     token: Option<Secret>,
-    /// True from the first signal on.
+    /// True once a shutdown signal has arrived.
     stopping: watch::Receiver<bool>,
     /// While set, the health check fails with this text.
     fault: watch::Sender<Option<String>>,
     slots: guard::Slots,
     answered: answered::Answered,
-    /// None where this process cannot be replaced.
+    /// `None` if this process does not support live upgrades.
     upgrades: Option<Upgrades>,
     upgrades_done: u32,
 }
@@ -105,7 +104,7 @@ impl Api {
         }
     }
 
-    /// With a way to be replaced by another program; `done`: how often that has happened.
+    /// Enables live upgrades. `done` is the number of upgrades so far.
     #[must_use]
     pub fn upgradable(mut self, upgrades: Upgrades, done: u32) -> Self {
         (self.upgrades, self.upgrades_done) = (Some(upgrades), done);
@@ -117,9 +116,9 @@ impl Api {
         self.fault.clone()
     }
 
-    /// All routes, with their guards.
+    /// All routes, with their middleware.
     pub fn router(self) -> Router {
-        // What is asked again with the same id gets the answer that was given.
+        // A retry with the same request ID gets the original response.
         let once = |routes: MethodRouter<Self>| {
             routes.layer(middleware::from_fn_with_state(self.clone(), answered::once))
         };
@@ -181,7 +180,7 @@ impl Api {
             .route("/api/metrics", get(meters))
             .route("/metrics", get(all_metrics))
             .layer(middleware::from_fn_with_state(self.clone(), guard::admit));
-        // Outside the guards: a busy or locked server is still alive.
+        // These bypass authentication and the request limit, so that probes work without a token and under load.
         Router::new()
             .route("/healthz", get(health))
             .route("/health", get(earlier_health))
@@ -584,7 +583,7 @@ async fn earlier_health(State(api): State<Api>) -> impl IntoResponse {
 }
 
 impl Api {
-    /// Why no new work should come here; none if it may.
+    /// Why the server should get no new work, or `None` if it is healthy.
     async fn unhealthy(&self) -> Option<String> {
         if *self.stopping.borrow() {
             return Some("shutting down".into());
@@ -605,7 +604,7 @@ impl Api {
     }
 }
 
-/// An empty body asks for nothing special.
+/// Parses a JSON body. An empty body gives the defaults.
 fn parse_or_default<T: DeserializeOwned + Default>(
     body: &[u8],
     example: &str,
@@ -618,7 +617,7 @@ fn parse_or_default<T: DeserializeOwned + Default>(
 }
 
 fn parse<T: DeserializeOwned>(body: &[u8], example: &str) -> Result<T, ApiError> {
-    // An array would be taken as the fields in their order.
+    // serde would accept an array as positional fields.
     if body.trim_ascii_start().first() != Some(&b'{') {
         let text = format!("body: not an object; send for example {example}");
         return Err(ApiError::invalid(text));

@@ -1039,7 +1039,7 @@ async fn shard(exports: Vec<ExportDocument>, mut requests: Receiver<Request>) {
     while let Some(request) = requests.recv().await {
         let _sent = match request {
             Request::List(reply) => reply.send(Ok(exports.clone())).is_ok(),
-            // Three pages of one.
+            // Three pages with one export each.
             Request::ListStored(after, _, reply) => {
                 let all = ["stored-a", "stored-b"].map(|name| export(name, 0));
                 let mut all = [&exports[..], &all].concat();

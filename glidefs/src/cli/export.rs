@@ -16,7 +16,7 @@ use crate::control::{
 use crate::program::text::{bytes_text, duration_text, table};
 use crate::program::{Failure, output};
 
-/// Pages of a list of everything.
+/// Maximum pages to fetch for `list --all`.
 const PAGES_MAX: u32 = 1000;
 
 pub(super) fn run(command: ExportCommand) -> Result<ExitCode, Failure> {
@@ -123,7 +123,7 @@ fn get(named: &Named) -> Result<(), Failure> {
     Ok(())
 }
 
-/// `all`: also those that are only in the store.
+/// Lists the server's exports and, with `all`, the volumes that are only in the store.
 fn listed(remote: &Remote, all: bool) -> Result<Vec<ExportDocument>, Failure> {
     let client = Client::new(remote)?;
     if all {
@@ -178,7 +178,7 @@ fn grow(named: &Named, size_gb: f64) -> Result<(), Failure> {
 }
 
 fn create(named: &Named, size_gb: f64) -> Result<(), Failure> {
-    // The name of one that was purged is free.
+    // A purged volume's name can be reused.
     if let Some(found) = find(named)?.filter(|found| found.role != "deleted") {
         return Err(Failure::refused(format!(
             "export `{}` already exists with size {}; resize it with `glidefs export grow`",
@@ -226,7 +226,7 @@ fn delete_query(how: &DeleteQuery) -> String {
     query
 }
 
-/// What goes along with a request.
+/// Serializes a request body.
 fn json(document: &impl Serialize) -> String {
     serde_json::to_string(document).expect("our documents are JSON")
 }
@@ -277,7 +277,7 @@ fn list_text(exports: &[ExportDocument]) -> String {
     table(columns, &rows)
 }
 
-/// Of an export that is closed here the store alone knows its group, which a list does not ask.
+/// A closed export's group is recorded only in the store, which a listing does not read.
 fn listed_group_text(export: &ExportDocument) -> String {
     match export.role.as_str() {
         "closed" if export.group.is_none() => "unknown".to_owned(),

@@ -4,7 +4,7 @@ use world::linux::{AddressingStyle, ClientOptionError, StoreOptions};
 
 use super::{Source, StoreAccess, StoreKind};
 
-/// Their objects must be restored before they can be read.
+/// Archive storage classes, whose objects must be restored before they can be read.
 const ARCHIVE_CLASSES: [(StoreKind, &str); 3] = [
     (StoreKind::S3, "GLACIER"),
     (StoreKind::S3, "DEEP_ARCHIVE"),

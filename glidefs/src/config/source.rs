@@ -177,7 +177,7 @@ impl<'a> Source<'a> {
         Some(FoundSecret { secret, file: None })
     }
 
-    /// A secret in a file that the text names.
+    /// Reads a secret from the file that the setting `file_key` names.
     pub(super) fn secret_in_file(&mut self, file_key: &str) -> Option<FoundSecret> {
         let path = self.path(file_key)?;
         match self.environment.secret_file(Path::new(&path)) {
@@ -328,7 +328,7 @@ impl<'a> Source<'a> {
         self.report(span, key, wrong.into(), remedy);
     }
 
-    /// Whether the key is in the text.
+    /// Whether the configuration file sets this key.
     pub(super) fn has(&self, key: &str) -> bool {
         self.lookup(key).is_some()
     }

@@ -99,7 +99,7 @@ async fn check(bucket: &Bucket<LinuxWorld>, target: &str) -> Result<VerifyReport
         if let Some(pin) = volume.pin_to_read("glidefs verify").await? {
             let progress = output::progress(root.size_bytes);
             let report = Box::pin(volume.verify(&|offset| progress.set_position(offset))).await;
-            // A pin that stays expires in a week.
+            // A pin that is not removed expires after a week.
             pin.release().await.ok();
             return Ok(report?);
         }

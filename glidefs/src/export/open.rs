@@ -1,12 +1,11 @@
-//! Opening a volume: asks the store, decides ([`decide`]), performs.
+//! Opens a volume: reads its root from the store, chooses a plan ([`decide`]) and executes it.
 //!
-//! The order of effects is the argument: stale records are dropped before anything can be attached
-//! over them; the intent to take a volume is durable before the compare-and-swap; the new
-//! epoch is durable in the log before the first write can be answered. A crash between any two
-//! leaves a root that names this cache as owner, and the next open takes it again.
+//! Crash safety depends on the order. Stale records are dropped before the volume is attached in the log. The intent to
+//! take ownership is durable before the compare-and-swap. The new epoch is durable in the log before the first write is
+//! acknowledged. If a crash leaves a root that names this cache as owner, the next open takes ownership again.
 //!
-//! What is published together is opened together (rule 30): of a group each step is done for all members before the
-//! next one, and there is one take of all. A volume in no group is one of one.
+//! A group's members are opened together (rule 30): each step completes for all members before the next begins, and one
+//! compare-and-swap takes them all. A standalone volume is a group of one.
 
 pub(crate) mod confirm;
 pub(crate) mod decide;
@@ -36,14 +35,15 @@ use decide::{Joint, Ours, Plan, Records, Refusal, Seen, decide, join};
 use options::{OpenOptions, Purpose};
 use refusals::{check_named, refused, unavailable, unfit_text};
 
-/// How often an open that lost a race looks again.
+/// Attempts to open a volume whose root keeps changing concurrently.
 const OPEN_ATTEMPTS_MAX: u32 = 4;
 
-/// What became of an open.
+/// The result of an open.
 pub(super) enum Opening<W: World> {
-    /// All that are published together, the one that was asked for first.
+    /// All members of the group, starting with the requested one.
     Opened(Vec<Rc<Export<W>>>),
-    /// Nothing was done: others are opened with it, whose doors are needed too. And what was seen.
+    /// Nothing was opened: the caller must first lock all these member names. Includes the store's response, for the
+    /// retry.
     Needs(Vec<String>, Box<Asked<Members<W>>>),
 }
 
@@ -51,11 +51,11 @@ pub(super) enum Opening<W: World> {
 enum Attempted<W: World> {
     /// In any order.
     Opened(Vec<Rc<Export<W>>>),
-    /// Somebody else changed the root meanwhile: look again.
+    /// The root changed concurrently and must be reread.
     Raced,
 }
 
-/// What a wake does as soon as it has the root. A guest waits for it, so each round trip counts.
+/// Decides which requests an open starts as soon as it has the root. A guest is waiting, so each round trip counts.
 struct Waking<'a, W: World> {
     context: &'a ShardContext<W>,
     options: OpenOptions,
@@ -67,12 +67,12 @@ impl<W: World> Beside for Waking<'_, W> {
         !self.goes_on && boot::is_wanted(&self.context.cache, boot)
     }
 
-    /// Where the log knows anything of the name, that is looked at first.
+    /// Takes ownership early only if the log has no volume of this name, whose state would need checking first.
     fn taker(&self, root: &RootView) -> Option<Taker> {
         let (context, options) = (self.context, self.options);
         let is_free = root.state == VolumeState::Detached && root.owner.is_none();
         let is_known = !context.local_volumes(&root.name, Some(root)).is_empty();
-        // Nothing is noted of it before it is taken.
+        // This path takes ownership without first logging an intent, so the log must be intact and have room.
         let may_not =
             context.cache.check_room_for_volume().is_err() || context.cache.has_forgotten();
         if !is_free || is_known || may_not || options.purpose == Purpose::Prepare {
@@ -90,8 +90,9 @@ impl<W: World> Beside for Waking<'_, W> {
 }
 
 impl<W: World> ShardContext<W> {
-    /// Opens a volume with all that is published with it, read-write if it may be, and starts their sync task. `together`
-    /// are names whose doors the caller has, and for which there is room; `asked` is what was seen just now, if it was.
+    /// Opens a volume and the rest of its group, read-write if possible, and starts their sync task. The caller has
+    /// locked the names in `together` and ensured capacity for them. `asked` is a fresh store response to reuse, if
+    /// there is one.
     pub(super) async fn open(
         self: &Rc<Self>,
         name: &str,
@@ -99,7 +100,7 @@ impl<W: World> ShardContext<W> {
         together: &[String],
         mut asked: Option<Asked<Members<W>>>,
     ) -> Result<Opening<W>, ConnectError> {
-        // The store cannot know it yet.
+        // An unpublished fork exists only in the log.
         if let Some(local) = self.pending_fork(name) {
             let fork = self.open_fork(local, options)?;
             return Ok(Opening::Opened(vec![fork]));
@@ -112,7 +113,8 @@ impl<W: World> ShardContext<W> {
                     let beside = Waking {
                         context: self,
                         options,
-                        // A guest that goes on over a restart of this server, or that moves here, does not begin anew.
+                        // A guest that outlives a server restart or migrates here is not booting, so it needs no boot
+                        // object.
                         goes_on: self.local_volume(name, None).is_some_and(|it| it.attached)
                             || options.prepared && options.purpose == Purpose::Promote,
                     };
@@ -140,12 +142,12 @@ impl<W: World> ShardContext<W> {
         Err(ConnectError::Unavailable(text))
     }
 
-    /// What the log knows under a name: the volume of the root, if there are several.
+    /// The log's volume with this name. If there are several, prefers the one that `root` belongs to.
     pub(crate) fn local_volume(&self, name: &str, root: Option<&RootView>) -> Option<LocalVolume> {
         self.local_volumes(name, root).into_iter().next()
     }
 
-    /// All that the log knows under a name, the volume of the root first.
+    /// All the log's volumes with this name, starting with the one that `root` belongs to.
     pub(crate) fn local_volumes(&self, name: &str, root: Option<&RootView>) -> Vec<LocalVolume> {
         let mut found: Vec<LocalVolume> = self.cache.volumes();
         let id = root.map(|root| root.volume);
@@ -155,14 +157,14 @@ impl<W: World> ShardContext<W> {
         found
     }
 
-    /// What the log knows of a fork that is to come into the store under this name.
+    /// The log's state of the fork with this name, if it is waiting to be published.
     pub(crate) fn pending_fork(&self, name: &str) -> Option<LocalVolume> {
         let known = self.cache.volumes().into_iter();
         let mut pending = known.filter(|local| local.base.is_some() && local.attached);
         pending.find(|local| local.name == name)
     }
 
-    /// Opens a fork that is here and not in the store. Its sync task brings it there.
+    /// Opens a fork that exists only in the log. Its sync task publishes it.
     fn open_fork(
         self: &Rc<Self>,
         local: LocalVolume,
@@ -206,7 +208,7 @@ impl<W: World> ShardContext<W> {
         Ok(export)
     }
 
-    /// What opening would mean now.
+    /// Decides how the volume would be opened now, without side effects.
     pub(crate) fn plan(&self, name: &str, options: OpenOptions, seen: &Seen) -> Plan {
         let root = match seen {
             Seen::Root(root) => Some(root),
@@ -234,7 +236,7 @@ impl<W: World> ShardContext<W> {
         if root.epoch != force {
             return plan;
         }
-        // By force: as if its owner had let go of it.
+        // A forced open treats the volume as if its owner had released it.
         let unowned = RootView {
             owner: None,
             ..root.clone()
@@ -274,7 +276,7 @@ impl<W: World> ShardContext<W> {
         }
     }
 
-    /// In all attempts the roots are of one moment.
+    /// Makes one attempt to open. All members' roots are from the same point in time.
     async fn perform(
         &self,
         name: &str,
@@ -288,13 +290,13 @@ impl<W: World> ShardContext<W> {
         if members.asked().is_ours() {
             return self.took(members.volumes(), vec![root], None).await;
         }
-        // Before anything is dropped or taken.
+        // Check before dropping records or taking ownership.
         options.floor.check(name, root.epoch, root.cut)?;
         let options = options.placed_on(&root)?;
         for volume in members.volumes() {
             let root = volume.root();
             self.learn(&root).await?;
-            // A live fork that has the name of another member is not over by this: the group is refused.
+            // Keep an unpublished fork that has the same name as another member. Opening the group fails instead.
             if self.pending_fork(&root.name).is_none() {
                 self.retire_namesakes(&root).await?;
             }
@@ -315,7 +317,8 @@ impl<W: World> ShardContext<W> {
             }
             Joint::Damaged => Ok(Attempted::Opened(self.damaged(&members, &records))),
             Joint::Resume => self.resume(&members, &records).await,
-            // Not over writes that were kept of a loss: they would stay here, and a reader see the volume without them.
+            // If the log has writes that survived an accepted loss, take ownership instead. Otherwise they would stay
+            // unpublished, and readers would not see them.
             Joint::Take if options.purpose == Purpose::Prepare && !self.is_ahead(&members) => {
                 self.read_only(members, Role::Prepared).await
             }
@@ -327,7 +330,7 @@ impl<W: World> ShardContext<W> {
         }
     }
 
-    /// Where there is no root to go by.
+    /// Handles an open when the root is absent, unreachable or unreadable.
     async fn perform_unseen(
         &self,
         name: &str,
@@ -336,7 +339,7 @@ impl<W: World> ShardContext<W> {
     ) -> Result<Attempted<W>, ConnectError> {
         let plan = self.plan(name, options, seen);
         let local = self.local_volume(name, None);
-        // Where the store cannot be asked, the log speaks for it.
+        // While the store is unreachable, check the epoch and cut that the log recorded.
         if let (Seen::Unreachable(_), Some(local)) = (seen, &local) {
             options.floor.check(name, local.epoch, local.published)?;
         }
@@ -348,7 +351,7 @@ impl<W: World> ShardContext<W> {
         }
     }
 
-    /// What opening each would mean. The force that ends the epoch of the one that was asked for ends those of all.
+    /// The plan for each member. Forcing a takeover of the requested member forces it for all.
     fn plans(&self, members: &Members<W>, options: OpenOptions) -> Vec<Plan> {
         let is_forced = options.force == Some(members.asked().root().epoch);
         let plans = members.volumes().iter().map(|volume| {
@@ -360,13 +363,13 @@ impl<W: World> ShardContext<W> {
         plans.collect()
     }
 
-    /// Whether the log has writes of one of them that its root has not.
+    /// Whether the log has writes to any member that are newer than its root's cut.
     pub(super) fn is_ahead(&self, members: &Members<W>) -> bool {
         let mut roots = members.volumes().iter().map(Volume::root);
         roots.any(|root| self.local_of(&root).is_some_and(|it| it.last > root.cut))
     }
 
-    /// What the log knows of the volume of a root.
+    /// The log's state of the volume that `root` belongs to.
     fn local_of(&self, root: &RootView) -> Option<LocalVolume> {
         let found = self.local_volume(&root.name, Some(root));
         found.filter(|local| local.id == root.volume)
@@ -375,7 +378,7 @@ impl<W: World> ShardContext<W> {
     async fn create(&self, name: &str, size_bytes: u64) -> Result<Attempted<W>, ConnectError> {
         self.check_log(name, false)?;
         check_named(name, &self.cache.volumes())?;
-        // A live fork, perhaps, of which the store does not know yet.
+        // Another shard may have an unpublished fork with this name.
         if self.siblings.is_elsewhere(name) {
             return Err(ConnectError::Elsewhere(name.to_owned()));
         }
@@ -392,14 +395,15 @@ impl<W: World> ShardContext<W> {
                 Err(ConnectError::Refused(error.to_string()))
             }
             Err(error) => {
-                // Another creator may have won, and our own lost answer may have been a success:
-                // the root says which.
+                // Another node may have created it first, or our request succeeded and its response was lost. The root
+                // shows which.
                 let root = bucket.root(name).await;
                 let may_be_ours = match &root {
                     Ok(root) => root.as_ref().is_some_and(|it| it.nonce == nonce),
                     Err(_) => true,
                 };
-                // The next attempt takes it: a second write of a root that was just written (rule 29).
+                // The next attempt rewrites this new root to take ownership, so respect the store's write rate limit
+                // (rule 29).
                 if may_be_ours {
                     let interval = self.config.sync.publish_interval_min;
                     self.world.sleep(interval).await;
@@ -412,8 +416,8 @@ impl<W: World> ShardContext<W> {
         }
     }
 
-    /// Goes on with the epochs that log and roots agree on. Intents whose requests may still be on
-    /// their way stay known: one that lands later is then ours, and not a stranger's.
+    /// Resumes the epochs on which the log and the roots agree. Keeps the intents of requests that may still be in
+    /// flight, so that a late publish is recognized as this node's own.
     async fn resume(
         &self,
         members: &Members<W>,
@@ -441,7 +445,7 @@ impl<W: World> ShardContext<W> {
                 return Ok(Attempted::Raced);
             };
             adopt(&held, local, &root);
-            // The one that was open before may have ended because this very root was not there for a moment.
+            // The previous export may have been fenced only because this root was briefly missing.
             held.unfence();
             let role = Role::ReadWrite;
             exports.push(self.export(role, opened(&root), Some(held), Some(volume)));
@@ -461,7 +465,7 @@ impl<W: World> ShardContext<W> {
             options.if_journal_lost,
         ))
         .await?;
-        // One for all: by that the log knows who belongs together.
+        // All members share one nonce, by which the log recognizes them as a group.
         let nonce = journal::nonce(&self.world, self.journal.mode_of(members.volumes()));
         for (volume, records) in members.volumes().iter().zip(records) {
             self.intend_take(&volume.root(), *records, nonce).await?;
@@ -489,7 +493,7 @@ impl<W: World> ShardContext<W> {
             .await
     }
 
-    /// The store says that these are ours; now the log learns it.
+    /// Records in the log that this node has taken ownership of these volumes in the store.
     async fn took(
         &self,
         volumes: &[Volume<W>],
@@ -505,8 +509,9 @@ impl<W: World> ShardContext<W> {
         Ok(Attempted::Opened(exports))
     }
 
-    /// What is stale goes, and the new epoch is intended: of a member of a group also where the log knew nothing of it, so
-    /// that a start in an outage that finds another one alone knows that it is not (`shard/forks.rs`).
+    /// Drops stale records and logs the intent to take ownership. A group member gets an intent even if it is new to
+    /// the log, so that a restart during a store outage does not mistake another member for a standalone volume
+    /// (`shard/forks.rs`).
     pub(super) async fn intend_take(
         &self,
         before: &RootView,
@@ -520,7 +525,7 @@ impl<W: World> ShardContext<W> {
         if let Some(local) = local.filter(|_| records == Records::Drop) {
             self.forget(&local).await?;
         }
-        // Should we die between the two: the next start knows that the new epoch is its own.
+        // After a crash between the compare-and-swap and the attach, this intent proves that the new epoch is ours.
         let intent = Opened {
             nonce,
             ..opened(before)
@@ -529,8 +534,8 @@ impl<W: World> ShardContext<W> {
         intended.map_err(|error| self.cache_failed(&before.name, &error))
     }
 
-    /// All that the log may go on with. Where it does not know all members, the rest is closed until the store answers, and
-    /// then nothing is published by these alone (`sync/prove.rs`).
+    /// Resumes, without the store, every member that the log can serve. Any other members stay closed until the store
+    /// responds, and an incomplete group never publishes (`sync/prove.rs`).
     fn resume_unasked(&self, local: &LocalVolume) -> Attempted<W> {
         let mut exports = Vec::new();
         for local in self.known_together(local) {
@@ -566,7 +571,7 @@ impl<W: World> ShardContext<W> {
         Ok(export)
     }
 
-    /// What is left of volumes of which, or of one of which, unpublished writes are missing.
+    /// Opens the remaining data of a group in which at least one member has lost unpublished writes.
     fn damaged(&self, members: &Members<W>, records: &[Records]) -> Vec<Rc<Export<W>>> {
         let each = members.volumes().iter().zip(records);
         let exports = each.map(|(volume, records)| {
@@ -574,7 +579,7 @@ impl<W: World> ShardContext<W> {
             let local = self.local_of(&root);
             let held = match records {
                 Records::Keep => local.as_ref().and_then(|local| self.cache.volume(local.id)),
-                // The store has more than that.
+                // The store has newer data than the log.
                 Records::Drop => None,
             };
             if let Some(local) = local.filter(|local| local.damage.is_some()) {
@@ -586,7 +591,7 @@ impl<W: World> ShardContext<W> {
     }
 
     fn say_damaged(&self, name: &str, local: &LocalVolume) {
-        // Each client that connects opens it anew.
+        // Rate-limited, because every client connection reopens the volume.
         if let Some(held_back) = self.news("damaged", name) {
             tracing::error!(export = %name, damage = local.damage, kept_seq = local.kept.0, held_back, "opened read-only: unpublished writes are missing; inspect the remaining data, then accept the loss with `glidefs export accept-loss` (docs/runbooks/fsync-failed.md)");
         }
@@ -617,7 +622,7 @@ impl<W: World> ShardContext<W> {
         })
     }
 
-    /// As `ReadOnly` or `Prepared`.
+    /// Opens the members without taking ownership. `role` is `ReadOnly` or `Prepared`.
     async fn read_only(
         &self,
         members: Members<W>,
@@ -678,7 +683,7 @@ impl<W: World> ShardContext<W> {
         })
     }
 
-    /// A snapshot that was opened, as an export. It can be read to the end, also if it is deleted meanwhile.
+    /// Wraps an open snapshot in an export. A pin keeps it readable even if the snapshot is deleted.
     pub(crate) async fn snapshot_export(
         &self,
         name: &str,
@@ -707,7 +712,8 @@ impl<W: World> ShardContext<W> {
         ConnectError::Unavailable(format!("`{name}` cannot be opened: {error}"))
     }
 
-    /// Before a volume is taken: one that this log cannot have would be kept from those that can.
+    /// Checks that the log can hold a volume. Taking ownership without that would lock out the nodes that could serve
+    /// it.
     fn check_log(&self, name: &str, is_known: bool) -> Result<(), ConnectError> {
         let checked = match is_known {
             true => self.cache.check(),
@@ -716,7 +722,7 @@ impl<W: World> ShardContext<W> {
         checked.map_err(|error| self.cache_failed(name, &error))
     }
 
-    /// Rule 11: what somebody else's publish made stale is never read again.
+    /// Drops records that another node's publish made stale, so that they are never read again (rule 11).
     async fn forget(&self, local: &LocalVolume) -> Result<(), ConnectError> {
         let forgotten = self.cache.forget(local.id).await;
         forgotten.map_err(|error| self.cache_failed(&local.name, &error))?;
@@ -725,8 +731,8 @@ impl<W: World> ShardContext<W> {
     }
 }
 
-/// Notes in the log what the root says of a publish or growth whose answer the log did not see.
-/// Only if there is one: noting it forgets the intents that can still land.
+/// Records in the log a publish or resize that the root shows but whose response was lost. Does nothing otherwise,
+/// because recording a publish discards intents that may still take effect.
 pub(crate) fn adopt<W: World>(held: &CacheVolume<W>, local: &LocalVolume, root: &RootView) {
     if root.nonce != local.nonce {
         held.published(root.cut, root.nonce);

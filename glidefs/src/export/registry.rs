@@ -61,7 +61,7 @@ pub struct Registry<W: World> {
     /// Read-only exports that clients connected to. One name can have several, each at its own cut.
     read_only: RefCell<Vec<std::rc::Weak<Export<W>>>>,
     prepares_on_connect: Cell<bool>,
-    /// By export and its generation: the generation of the VM that it was attached to while that ran.
+    /// For hot-plugged disks: maps an export's generation and name to the generation of the VM that may connect.
     guests: RefCell<BTreeMap<(u64, String), u64>>,
 }
 
@@ -425,7 +425,8 @@ impl<W: World> Registry<W> {
         uid.checked_sub(first).map(u64::from)
     }
 
-    /// This is kept only in memory, so the orchestrator repeats it.
+    /// Lets a VM of an older generation connect to the export. Kept only in memory, so the orchestrator repeats the
+    /// request.
     pub(crate) fn admit_guest(&self, name: &str, generation: u64, guest_generation: u64) {
         let mut guests = self.guests.borrow_mut();
         guests.insert((generation, name.to_owned()), guest_generation);

@@ -1,4 +1,4 @@
-//! Answers to the operator's requests, each in a task of its own.
+//! Handles control requests, each in its own task.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -33,14 +33,14 @@ use crate::shard::{
     salvage, snapshots, warm,
 };
 
-/// Requests being answered at a time; more wait for their turn.
+/// Requests handled concurrently. Further requests wait.
 const ANSWERS_MAX: usize = 32;
-/// So many, with those that wait. Who asks beyond that hears that nobody answers.
+/// Limit on running and waiting requests. Further requests are dropped, so their callers get an error.
 const ASKED_MAX: usize = 1024;
 const GIB: f64 = 1_073_741_824.0;
 /// Volumes are whole pages.
 const PAGE: u64 = blockcache::PAGE_BYTES;
-/// The largest volume that can be asked for: 2^53 bytes, up to which a float counts exactly.
+/// The largest volume size: 2^53 bytes, up to which an `f64` represents every integer.
 const VOLUME_BYTES_MAX: f64 = 9_007_199_254_740_992.0;
 
 pub(super) type Answer<T> = Result<T, ControlError>;
@@ -61,8 +61,8 @@ impl<W: World> Answers<W> {
         }
     }
 
-    /// Has it answered. Never waits itself: a store that says nothing holds up whoever asks for what it alone knows for minutes, and
-    /// a service manager that hears nothing for so long ends the server.
+    /// Spawns a task for the request and never waits. An unresponsive store can stall requests for minutes, and the
+    /// service manager would kill the server if watchdog checks queued behind them.
     pub(super) fn answer(&self, request: Request) {
         // A VM is paused if its lease renewal queues behind drains.
         let is_quick = waits_for_nothing(&request)
@@ -90,7 +90,7 @@ impl<W: World> Answers<W> {
     }
 }
 
-/// Answered from what the shard knows.
+/// Whether the shard can respond from memory.
 fn waits_for_nothing(request: &Request) -> bool {
     matches!(
         request,
@@ -184,7 +184,7 @@ fn operation<W: World>(registry: &Registry<W>, id: &str) -> Answer<OperationDocu
 }
 
 pub(super) fn send<T>(reply: Reply<T>, answer: Answer<T>) {
-    // Who asked may have gone; that changes nothing here.
+    // The caller may have disconnected, which is harmless.
     drop(reply.send(answer));
 }
 
@@ -193,7 +193,7 @@ pub(super) fn list<W: World>(registry: &Registry<W>) -> Vec<ExportDocument> {
     let exports = registry.exports();
     let mut documents: Vec<ExportDocument> = exports.iter().map(|e| of_export(e)).collect();
     let mut known: BTreeSet<String> = documents.iter().map(|d| d.name.clone()).collect();
-    // Of one that was deleted here the log holds the name alone.
+    // For a volume that was deleted here, the log keeps only the name.
     let is_over = |local: &LocalVolume| local.epoch == Epoch(0) && local.last == Seq(0);
     let locals = registry.context().cache.volumes().into_iter();
     for local in locals.filter(|local| local.attached || !is_over(local)) {
@@ -217,7 +217,7 @@ async fn get<W: World>(registry: &Registry<W>, name: &str) -> Answer<ExportDocum
     closed(registry, name, &seen)
 }
 
-/// A volume that is not open here.
+/// Describes a volume that is not open on this node.
 pub(super) fn closed<W: World>(
     registry: &Registry<W>,
     name: &str,
@@ -235,7 +235,7 @@ pub(super) fn closed<W: World>(
     Ok(of_parts(name, local.as_ref(), root))
 }
 
-/// Fails unless the store has said what there is of a volume.
+/// Fails unless the store returned the root or confirmed that there is none.
 pub(super) fn check_seen(seen: &Seen) -> Answer<()> {
     match seen {
         Seen::Unreachable(why) => Err(unavailable(format!("the store is unavailable: {why}"))),
@@ -288,9 +288,9 @@ async fn put<W: World>(
     Ok(of_export(&export))
 }
 
-/// Returns once they are published, and hold.
+/// Sets the rate limits, and returns once they are published and in effect.
 async fn limit<W: World>(export: &Export<W>, limits: Limits) -> Result<(), String> {
-    // An order that was not answered well waits still, and would be carried out behind this answer.
+    // Limits from an earlier failed request may still be pending, and would take effect after this response.
     let is_so = export.root().is_some_and(|root| root.limits == limits);
     if is_so && export.orders.limits().is_none() {
         return Ok(());
@@ -309,7 +309,7 @@ async fn grow<W: World>(export: &Export<W>, size_bytes: u64) -> Result<(), Strin
         ));
     }
     if size_bytes == export.size_bytes() {
-        // Nor more, as somebody may have wanted who got no answer.
+        // Cancel any larger size that is still pending from an earlier request.
         export.orders.grown(u64::MAX);
         return Ok(());
     }
@@ -345,7 +345,7 @@ pub(super) async fn wait_for<W: World>(
     }
 }
 
-/// Drains and detaches now, with all that were opened together with it.
+/// Drains and detaches the export now, along with the rest of its group.
 pub(super) async fn leave<W: World>(registry: &Registry<W>, export: &Rc<Export<W>>) -> Answer<()> {
     if registry.context().closing.get() {
         return Err(unavailable("the server is shutting down".to_owned()));
@@ -360,7 +360,7 @@ pub(super) async fn leave<W: World>(registry: &Registry<W>, export: &Rc<Export<W
     }
     let drained = group::drain(&together).await;
     drained.map_err(unavailable)?;
-    // It would wait for ever behind a fork that a stopped log keeps from being published.
+    // A stopped log cannot publish a pending fork, so the detach would wait for it forever.
     let checked = registry.context().cache.check();
     checked.map_err(|error| unavailable(error.to_string()))?;
     let failures = export.orders.failures();
@@ -369,7 +369,7 @@ pub(super) async fn leave<W: World>(registry: &Registry<W>, export: &Rc<Export<W
     left.await.map_err(unavailable)
 }
 
-/// Refused while somebody is connected to it, or to one that was opened together with it, with the numbers of all.
+/// Fails if the export or another member of its group has clients. The error includes every member's status.
 pub(super) fn check_unused<W: World>(export: &Rc<Export<W>>) -> Answer<()> {
     if !export.is_used() {
         return Ok(());
@@ -389,7 +389,7 @@ pub(super) fn check_unused<W: World>(export: &Rc<Export<W>>) -> Answer<()> {
     Err(conflict(export, &text))
 }
 
-/// Returns when everything that was answered before the call is in the store: of a group, by any member of it.
+/// Returns once all writes acknowledged before the call are published, including those of other group members.
 pub(super) async fn drain<W: World>(registry: &Registry<W>, name: &str) -> Answer<ExportDocument> {
     check_name(name).map_err(refusal)?;
     let context = registry.context();
@@ -406,13 +406,14 @@ pub(super) async fn drain<W: World>(registry: &Registry<W>, name: &str) -> Answe
     }
     let opened = open(registry, name, OpenOptions::default()).await;
     let (door, export) = opened.map_err(|mut error| {
-        // A conflict says that it is not this node's to drain, and an orchestrator would move on without what is left.
+        // A conflict would mean that another node owns the volume, and an orchestrator would proceed without the writes
+        // left here.
         if local().is_some_and(|it| it.damage.is_some()) {
             error.kind = ControlErrorKind::Unavailable;
         }
         error
     })?;
-    // Others may connect meanwhile.
+    // Unlock the name, so that clients can connect during the drain.
     drop(door);
     if let (Role::ReadOnly | Role::Prepared, Some(root)) = (export.role(), export.root()) {
         return Err(ControlError {
@@ -443,7 +444,7 @@ pub(super) async fn explicit_drain<W: World>(
     Ok(drained)
 }
 
-/// The same, and then what the guest read first is in the store too, as far as that takes no long wait.
+/// Runs [`explicit_drain`], then waits a limited time for the boot object to be stored.
 pub(super) async fn drain_with_boot<W: World>(
     registry: &Registry<W>,
     name: &str,
@@ -455,7 +456,8 @@ pub(super) async fn drain_with_boot<W: World>(
     Ok(drained)
 }
 
-/// Nothing of it is here that the store does not have. What another node has is another matter.
+/// The result of a drain when this node has no unpublished writes. Fails if the volume is open, because its owner may
+/// have some.
 fn drained_already<W: World>(
     registry: &Registry<W>,
     name: &str,
@@ -472,7 +474,7 @@ fn drained_already<W: World>(
     }
 }
 
-/// Whoever hears that a volume is drained may throw its owner away.
+/// The error for a drain on a non-owner. Reporting success could lead the caller to destroy the owner's node.
 fn drain_there(name: &str, root: &RootView) -> String {
     let owner = owner_text(root.owner.as_ref());
     format!("`{name}` is owned by {owner}, which may have unpublished writes; drain it there")
@@ -484,8 +486,8 @@ pub(super) async fn open<W: World>(
     options: OpenOptions,
 ) -> Answer<(Door, Rc<Export<W>>)> {
     check_name(name).map_err(refusal)?;
-    // Who is told "read-write" lets a guest run here. In front of the door: clients that come back to an export that is
-    // open must not wait for the store behind it.
+    // Confirm ownership, because a caller that sees "read-write" starts a guest here. Do so before locking the name, so
+    // that clients reconnecting to the open export do not wait for the store.
     let owned = registry
         .get(name)
         .filter(|it| options.purpose != Purpose::Serve && it.role() == Role::ReadWrite);
@@ -501,8 +503,8 @@ pub(super) async fn open<W: World>(
     Ok((door, export.map_err(refusal)?))
 }
 
-/// Returns when everything that was answered before the call is in the store, however long that
-/// takes; what can never be published (fenced, stopped), or not before a person has acted, is not waited for.
+/// Waits, with no timeout, until all writes acknowledged before the call are published. Skips exports that can never
+/// publish (fenced or stopped) or that need an operator's action first.
 pub(super) async fn drain_all<W: World>(registry: &Registry<W>) -> Vec<ExportDocument> {
     let exports = registry.exports();
     for export in &exports {
@@ -511,8 +513,8 @@ pub(super) async fn drain_all<W: World>(registry: &Registry<W>) -> Vec<ExportDoc
         }
     }
     for export in &exports {
-        // Each turn of the loop is one failed attempt, which the sync task spaces out. A fork whose parent does not come
-        // back before somebody has acted is here at the next start as it is now.
+        // Each iteration is one failed attempt, and the sync task handles the backoff. A fork whose parent needs an
+        // operator's action stays in the log unchanged for the next start.
         let is_hopeless = || export.halted().is_some() || export.orders.is_stuck();
         while export.drain().await.is_err() && !is_hopeless() {}
     }
@@ -534,7 +536,7 @@ pub(super) fn server<W: World>(registry: &Registry<W>) -> ServerDocument {
     }
 }
 
-/// GiB as a person writes them to whole pages.
+/// Converts GiB to bytes, rounded up to whole pages.
 fn bytes_from_gib(gib: f64) -> Answer<u64> {
     let bytes = (gib * GIB).ceil();
     if !(1.0..=VOLUME_BYTES_MAX).contains(&bytes) {
@@ -559,7 +561,7 @@ pub(super) fn conflict<W: World>(export: &Rc<Export<W>>, what: &str) -> ControlE
     }
 }
 
-/// The numbers of all that were opened together with an export; of one alone its own are enough.
+/// The status of every member of the export's group. Empty for a standalone export.
 fn members<W: World>(export: &Rc<Export<W>>) -> Vec<ExportDocument> {
     match export.has_fellows() {
         true => export.together().iter().map(|it| of_export(it)).collect(),
@@ -567,8 +569,8 @@ fn members<W: World>(export: &Rc<Export<W>>) -> Vec<ExportDocument> {
     }
 }
 
-/// What a request makes gets ids that follow from all that it asks for, so that the same request makes the same
-/// thing, and no other request does: not even one that carries the same text by mistake.
+/// Derives the IDs of a new resource from the request ID and all parameters. A retry thus creates the same resource,
+/// but a different request never does, even if it reuses the request ID by mistake.
 pub(super) fn ids_of_request(asked: &[&str], request: &str) -> Answer<[Id; 2]> {
     if request.is_empty() {
         let text = "`request_id` is empty; omit it, or use a unique value for each request";
@@ -589,7 +591,7 @@ pub(super) fn ids_of_request(asked: &[&str], request: &str) -> Answer<[Id; 2]> {
     Ok([half(first), half(second)])
 }
 
-/// Of a change of the store that was asked for with a request id.
+/// Converts the error of a store update that the client can retry with the same request ID.
 pub(super) fn volume_failure(error: &VolumeError) -> ControlError {
     let kind = match error {
         VolumeError::Vanished { .. } => ControlErrorKind::NotFound,

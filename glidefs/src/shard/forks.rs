@@ -1,4 +1,4 @@
-//! Forks, as an operator asks for them.
+//! Control requests that create and list forks.
 
 use std::rc::Rc;
 
@@ -20,14 +20,14 @@ use crate::export::open::options::OpenOptions;
 use crate::export::registry::{Registry, check_name};
 use crate::export::{Export, Role};
 
-/// Forks in one answer. Who wants more asks again, from the last id on.
+/// Forks per page. The client requests the next page with the last ID.
 const PAGE_MAX: usize = 200;
 
-/// The state of the export at one moment between question and answer, where this node has it; of one that another node
-/// has, what that node had published.
+/// Forks an export. If this node owns it, the fork has its state at one instant between request and response. Otherwise
+/// the fork has the last published state.
 ///
-/// Where it is open for writing here, and nobody waits for more, the answer is that the fork is in this node's log,
-/// beside its parent, whatever the store does; else that it is in the store.
+/// With [`ForkWait::Local`] and a parent that is writable here, this can return once the fork is in the local log, even
+/// during a store outage. Otherwise it returns once the fork is in the store.
 pub(super) async fn fork<W: World>(
     registry: &Registry<W>,
     name: &str,
@@ -42,7 +42,7 @@ pub(super) async fn fork<W: World>(
     let ids = ids(registry, name, wanted)?;
     let is_local = wanted.wait == Some(ForkWait::Local) && wanted.snapshot.is_none();
     let siblings = &context.siblings;
-    // Where its parent is, so that they share what is cached of it. One that is not in the store yet can be nowhere else.
+    // Prefer the parent's shard, so that they share cached data. An unpublished fork must be on that shard.
     if is_local || !siblings.is_crowded() {
         siblings.remember(&wanted.name);
     }
@@ -54,7 +54,7 @@ pub(super) async fn fork<W: World>(
     }
     let [id, nonce] = ids;
     if let Some(pending) = pending(registry, id) {
-        // Asked for before, and now it is to be waited for.
+        // An earlier request created this fork locally. This retry waits until it is published.
         drain(registry, &wanted.name).await?;
         return Ok(local_document(name, &pending, true));
     }
@@ -71,7 +71,7 @@ pub(super) async fn fork<W: World>(
     let fork = Fork::new(name, snapshot, &wanted.name, id, nonce).map_err(failed)?;
     let fork = fork.inheriting_journal(context.journal.store.is_some());
     if is_taken {
-        // By this very fork perhaps, which has an id of its own in the place of one that was purged.
+        // The name may belong to this same fork, which gets a different ID when it replaces a purged volume.
         let bucket = context.lazy_bucket.bucket().await.map_err(failed)?;
         let made = bucket.made(&fork).await.map_err(failed)?;
         let child = made.ok_or_else(|| taken(&wanted.name))?;
@@ -88,12 +88,12 @@ pub(super) async fn fork<W: World>(
     }
     let bucket = context.lazy_bucket.bucket().await.map_err(failed)?;
     if wanted.request_id.is_some() {
-        // The answer may be lost, and the fork be made all the same.
+        // The store may create the fork even if its response is lost.
         context.lineage.sent(id);
     }
     let child = Box::pin(bucket.fork(&fork)).await;
     let child = child.map_err(|error| match error {
-        // Nobody here has seen it either.
+        // The parent is in neither the store nor the log.
         VolumeError::Vanished { .. } if context.local_volume(name, None).is_none() => {
             no_export(name)
         }
@@ -103,8 +103,9 @@ pub(super) async fn fork<W: World>(
     Ok(document(name, wanted, child))
 }
 
-/// Of a snapshot that is not there no fork is begun, where this node knows that without asking: its pin would stay, and keep
-/// what the parent lets go for an hour. One that was made before the snapshot was deleted is the answer.
+/// Fails early if this node already knows that the snapshot does not exist. Starting the fork would leave a pin that
+/// retains the parent's garbage for an hour. Returns the fork if an earlier attempt created it before the snapshot was
+/// deleted.
 async fn made_of<W: World>(
     registry: &Registry<W>,
     name: &str,
@@ -136,14 +137,16 @@ async fn made_of<W: World>(
     Err(ControlError::new(ControlErrorKind::Conflict, text))
 }
 
-/// What is only here would hide the fork from who connects here. What is left of one that was purged does not.
+/// Whether another local volume with this name would hide the fork from this node's clients. Remnants of a purged
+/// volume do not count.
 fn is_taken<W: World>(registry: &Registry<W>, name: &str, id: Id) -> bool {
     let stays = |local: &LocalVolume| local.attached || local.last > local.published;
     let mut known = registry.context().cache.volumes().into_iter();
     known.any(|local| local.name == name && local.id != id && stays(&local))
 }
 
-/// Another volume of this name was open here once, and may be in the store still: who connects to it would get the fork.
+/// Whether another volume with this name was ever open here. It may still be in the store, and its clients would get
+/// the fork instead.
 fn was_here<W: World>(registry: &Registry<W>, name: &str, id: Id) -> bool {
     let mut known = registry.context().cache.volumes().into_iter();
     known.any(|local| local.name == name && local.id != id && local.epoch > Epoch(0))
@@ -156,14 +159,14 @@ fn pending<W: World>(registry: &Registry<W>, id: Id) -> Option<LocalVolume> {
     state.filter(|_| cache.is_pending_fork(id))
 }
 
-/// A fork that is here and never came into the store.
+/// Whether the fork is in the log but failed before it was published.
 fn is_lost<W: World>(registry: &Registry<W>, id: Id) -> bool {
     let cache = &registry.context().cache;
     let state = cache.volume(id).and_then(|volume| volume.state());
     state.is_some_and(|state| state.base.is_some()) && !cache.is_pending_fork(id)
 }
 
-/// One of its forks that is not in the store, and does not get there before somebody accepts a loss.
+/// The name of a fork of `parent` that cannot be published until an operator accepts its lost writes.
 pub(super) fn damaged<W: World>(registry: &Registry<W>, parent: &Export<W>) -> Option<String> {
     let cache = &registry.context().cache;
     let forks = parent.local_state()?.forks;
@@ -174,7 +177,7 @@ pub(super) fn damaged<W: World>(registry: &Registry<W>, parent: &Export<W>) -> O
     })
 }
 
-/// Its cut and its snapshot would have to wait for its own root.
+/// Rejects forking an unpublished fork, which cannot publish a cut or snapshot until its own root exists.
 fn not_pending<W: World>(registry: &Registry<W>, name: &str) -> Answer<()> {
     let open = registry.get(name);
     if open.is_some_and(|export| export.is_pending_fork()) {
@@ -185,7 +188,7 @@ fn not_pending<W: World>(registry: &Registry<W>, name: &str) -> Answer<()> {
     Ok(())
 }
 
-/// Notes the fork in the log and opens it. None: it has to go through the store.
+/// Records the fork in the log and opens it. Returns `None` if it must be created through the store instead.
 async fn fork_live<W: World>(
     registry: &Registry<W>,
     name: &str,
@@ -193,13 +196,13 @@ async fn fork_live<W: World>(
     id: Id,
 ) -> Answer<Option<ForkDocument>> {
     let context = registry.context();
-    // One at a time: the second of two equal requests finds what the first has made.
+    // Lock the name, so that a duplicate request finds the fork that the first one created.
     let mut door = registry.door(&wanted.name).await;
     if context.closing.get() {
         return Err(refusal(ConnectError::ShuttingDown));
     }
     if let Some(made) = pending(registry, id) {
-        // The first request may have failed as it made this durable.
+        // The first request may have failed while making the fork durable.
         let checked = context.cache.check();
         checked.map_err(|error| unavailable(error.to_string()))?;
         return Ok(Some(local_document(name, &made, false)));
@@ -213,19 +216,19 @@ async fn fork_live<W: World>(
     let is_known = is_known || context.siblings.is_elsewhere(&wanted.name);
     let is_known = is_known || was_here(registry, &wanted.name, id);
     if is_known || is_taken(registry, &wanted.name, id) || registry.get(&wanted.name).is_some() {
-        // The store tells what was made before from what is in the way.
+        // Only the store can distinguish a retry from a name conflict.
         return Ok(None);
     }
     let Some(local) = parent.local() else {
         return Ok(None);
     };
-    // Until it is noted, which the sync task of the parent must live to publish.
+    // Keep the parent's sync task alive until the fork is recorded, because that task must publish the fork's cut.
     let forking = parent.orders.forking();
     if parent.role() != Role::ReadWrite {
         return Ok(None);
     }
-    // Not the one that follows from the request: should this fork be lost and the request come again, what the store makes
-    // of it then is not what this log holds (rule 11).
+    // Use a random nonce, not one derived from the request. If this fork is lost, a retry creates one in the store with
+    // different content, which must not match this log's records (rule 11).
     let nonce = Id(context.world.random_id());
     let new = NewFork {
         child: id,
@@ -241,8 +244,8 @@ async fn fork_live<W: World>(
         }
         Err(error) => return Err(unavailable(format!("`{name}` cannot be forked: {error}"))),
     };
-    // From here on it is there, whether this very answer arrives or not. Should it be published and then given up here,
-    // the same request finds it in the store.
+    // The fork now exists even if this response is lost. If it is later published and removed from this node, a retry
+    // must look for it in the store.
     if wanted.request_id.is_some() {
         context.lineage.sent(id);
     }
@@ -259,9 +262,8 @@ async fn fork_live<W: World>(
     }))
 }
 
-/// Whether the log can hold the cut as long as the store does not answer. Not that of a member of a group: what a start
-/// finds of one may have to be cut at once, where the order of its writes is not known any more, and a fork that begins in
-/// the middle of that would bound each cut of the group for ever.
+/// Whether the log can hold the fork's cut throughout a store outage. Never true for a group member: recovered writes
+/// whose order is unknown must go into a single cut, and a fork point among them would block the group's cuts forever.
 fn may_be_live<W: World>(registry: &Registry<W>, parent: &Export<W>) -> bool {
     // The flushes of a journaled fork would wait for its root anyway.
     let is_journaled = |it: &(Rc<Journal<W>>, u8)| it.0.mode() == DurabilityMode::Ceph;
@@ -272,7 +274,7 @@ fn may_be_live<W: World>(registry: &Registry<W>, parent: &Export<W>) -> bool {
         return false;
     };
     let volume = parent.frames().volume();
-    // Resumed in an outage, by itself: the log may know others of its group that it cannot go on with.
+    // A volume that was resumed alone during an outage may have group members that the log could not resume.
     if volume.is_none() && registry.context().cache.together_with(state.id).len() > 1 {
         return false;
     }
@@ -336,7 +338,7 @@ pub(super) async fn list<W: World>(
         error: fork.error,
     };
     let forks = forks.map_err(failed)?;
-    // A name that was misspelt has none either.
+    // An empty list may also mean that the volume does not exist.
     let is_asked = forks.is_empty() && after.is_none();
     if is_asked && Box::pin(bucket.root(name)).await.map_err(failed)?.is_none() {
         return Err(no_export(name));
@@ -344,7 +346,7 @@ pub(super) async fn list<W: World>(
     Ok(forks.into_iter().map(document).collect())
 }
 
-/// As ids are shown.
+/// Parses an ID from its 32 hex digits.
 pub(super) fn parsed(hex: &str) -> Option<Id> {
     let is_id = hex.len() == 32 && hex.bytes().all(|byte| byte.is_ascii_hexdigit());
     let number = u128::from_str_radix(hex, 16).ok().filter(|_| is_id);

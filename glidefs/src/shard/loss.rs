@@ -1,5 +1,5 @@
-//! What an operator gives up: unpublished writes that are not there any more, and those that can
-//! never be published. Nothing of either goes without a request that names it.
+//! Handles unpublished writes that are missing or can never be published. Either kind is abandoned only on an
+//! operator's explicit request.
 
 use world::World;
 
@@ -16,9 +16,9 @@ use crate::export::open::options::{IfJournalLost, OpenOptions};
 use crate::export::open::refusals::refused;
 use crate::export::registry::{Registry, check_name};
 
-/// Accepts that the writes of a damaged volume after `kept_seq` are lost, and opens it with those
-/// before (rule 8). Refused if something else is left than who asks has seen. Of a group it is accepted for all members,
-/// which go back to what was published last (rule 30). A Ceph journal has every flushed write, so it replaces the log.
+/// Accepts the loss of a damaged volume's writes after `kept_seq`, and opens it with the earlier ones (rule 8). Fails
+/// if the remaining writes do not end at the `kept_seq` that the operator saw. In a group, all members roll back to the
+/// last published cut (rule 30). A Ceph journal has every flushed write, so it replaces the log.
 pub(super) async fn accept_loss<W: World>(
     registry: &Registry<W>,
     name: &str,
@@ -48,7 +48,7 @@ pub(super) async fn accept_loss<W: World>(
     };
     match context.plan(name, OpenOptions::default(), &seen) {
         Plan::Damaged { .. } => {}
-        // Of a fork that is not in the store the log alone decides.
+        // An unpublished fork has no root, so only the log's state matters.
         Plan::Refuse(Refusal::Damaged(_)) if is_fork => {}
         Plan::Refuse(refusal) => return Err(super::answer::refusal(refused(name, refusal))),
         _ => {
@@ -78,7 +78,7 @@ pub(super) async fn accept_loss<W: World>(
         has_journal,
         "the operator accepted the loss of writes after `kept_seq`; publishing the earlier writes, or those in the journal"
     );
-    // Who looked at it while it was damaged connects again. So do those of the others of its group: the loss is theirs too.
+    // Clients of the damaged export must reconnect, as must those of the other members, which share the loss.
     for name in door.together() {
         if let Some(export) = registry.get(name) {
             export.end(Role::Closed);
@@ -86,7 +86,8 @@ pub(super) async fn accept_loss<W: World>(
         registry.remove(name);
     }
     let opened = Box::pin(registry.opened(&mut door, name, OpenOptions::default())).await;
-    // Nobody may ever connect, and what was kept is on a disk that has lost something.
+    // Retry a failed open in the background: no client may ever connect, and the surviving writes are on a disk that
+    // has already lost data.
     let opened = opened.inspect_err(|_| context.lineage.want(name));
     let export = opened.map_err(super::answer::refusal)?;
     Ok(of_export(&export))
@@ -126,13 +127,14 @@ async fn discard_log<W: World>(
     Ok(())
 }
 
-/// Writes were answered here that the store does not have: they are in the log, or missing from it.
+/// Whether this node acknowledged writes that are unpublished, including any that the log has lost.
 pub(super) fn is_ahead(local: &LocalVolume) -> bool {
     local.last > local.published || local.damage.is_some()
 }
 
-/// Whether this node has more of the volume of a root than the store, or may have had: where the log has lost a part of itself,
-/// opening a volume that is this cache's tells. Writes to an earlier volume of the name are none of this one.
+/// Whether this node has, or may have lost, unpublished writes to the volume of `root`. After a partial loss of the
+/// log, only opening a volume that this cache owns can tell. Writes to an earlier volume with the same name do not
+/// count.
 pub(super) fn has_more<W: World>(registry: &Registry<W>, root: &RootView) -> bool {
     let context = registry.context();
     let local = context.cache.volume(root.volume).and_then(|it| it.state());
@@ -142,8 +144,8 @@ pub(super) fn has_more<W: World>(registry: &Registry<W>, root: &RootView) -> boo
     may_be_forgotten || local.is_some_and(|it| is_ahead(&it))
 }
 
-/// Whether the newest state of a volume is this node's, so that a fork of it waits for a drain. A reader must not become the owner by
-/// that, and salvage is no state of the volume.
+/// Whether this node has the volume's newest state, so that a fork must drain it first. False for a reader, which a
+/// drain must not turn into the owner, and for salvage, which is no longer part of the volume.
 pub(super) async fn has_newest<W: World>(
     registry: &Registry<W>,
     name: &str,
@@ -162,12 +164,12 @@ pub(super) async fn has_newest<W: World>(
         (Plan::ReadOnly | Plan::Refuse(Refusal::Salvage(_)), _) | (_, Seen::Absent) => false,
         (Plan::Resume { .. }, _) => true,
         (_, Seen::Root(root)) => has_more(registry, root),
-        // The drain says that nobody knows.
+        // The state is unknown, so let the drain report the error.
         (_, Seen::Unreachable(_) | Seen::Unreadable(_)) => true,
     }
 }
 
-/// What this node holds can never be drained: dropping it is a loss that somebody must accept.
+/// Whether this node's writes can never be drained, so that dropping them requires an operator to accept the loss.
 pub(super) fn is_loss(plan: &Plan) -> bool {
     matches!(
         plan,
@@ -181,7 +183,7 @@ pub(super) fn is_loss(plan: &Plan) -> bool {
     )
 }
 
-/// The refusal of a DELETE that would drop it, and what goes with it of others.
+/// The error for a DELETE that would drop unpublished writes. It also lists those of the other group members.
 pub(super) fn not_accepted(
     name: &str,
     local: &LocalVolume,

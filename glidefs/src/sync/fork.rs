@@ -102,7 +102,7 @@ struct Way {
 }
 
 impl ForksDue {
-    /// For a publish of exactly this cut.
+    /// The fork snapshots to add and drop when publishing exactly `cut`.
     fn at(cut: Seq, forks: &[PendingFork], late: Late, is_pending: impl Fn(Id) -> bool) -> Self {
         let mut due = Self::default();
         for fork in forks {

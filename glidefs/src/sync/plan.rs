@@ -48,7 +48,7 @@ pub struct FramePlan {
 pub enum FrameKind {
     /// The cut holds every byte.
     Whole,
-    /// Some page is to be completed from the published map below the cut.
+    /// At least one page is partly written, and needs its remaining bytes from the published data.
     Completed,
     /// Zeros: an entry without bytes, of any length.
     Zero,

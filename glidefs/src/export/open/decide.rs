@@ -84,7 +84,7 @@ pub(crate) enum Refusal {
     /// The volume is in the log but not in the store. It must never be recreated implicitly (promise 7).
     Vanished,
     Deleted,
-    /// Pending or suspended: states of a later version.
+    /// The root is pending or suspended, and this version cannot open those states.
     NotInThisVersion,
     Unavailable(String),
     /// The root or an object it references is unreadable (promise 7). The message gives the object and cause.
