@@ -444,7 +444,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
                 told(self.release_memory(vm, generation).await?).await
             }
             Step::Delete => Box::pin(self.delete(vm, generation)).await,
-            // The start may have been interrupted before it recorded them.
+            // The start may have been interrupted before it recorded the disks' clients.
             Step::Tell(Found::Running) => {
                 Box::pin(self.record_clients(vm, generation)).await?;
                 told(Found::Running).await

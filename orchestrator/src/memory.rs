@@ -20,11 +20,11 @@ pub(crate) const PAGE_BYTES: u32 = 4096;
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Paging {
-    /// Only as a whole, for this reason.
+    /// Only as one complete stream. The text says why.
     Stream(&'static str),
-    /// By pages. Those that the guest has not written are zero.
+    /// Page by page. Pages that the guest has not written are zero.
     Anonymous,
-    /// By pages. Those that the guest has not written are in this snapshot of its memory volume.
+    /// Page by page. Pages that the guest has not written are in this snapshot of its memory volume.
     Mapped(String),
 }
 

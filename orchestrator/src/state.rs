@@ -583,7 +583,7 @@ impl State {
         }
     }
 
-    /// The keys of a kind in order, from a bound on.
+    /// The sorted keys of one resource kind, starting at `from`.
     pub(crate) fn keys<'a>(&'a self, kind: Kind, from: Bound<&Name>) -> kind::Keys<'a> {
         use kind::{keys_of, merged, sorted};
         match kind {

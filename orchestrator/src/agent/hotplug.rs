@@ -122,7 +122,7 @@ impl<H: Hypervisor, D: Storage> Hotplug<'_, H, D> {
         outcome
     }
 
-    /// Gives the instance the disks and mounts that the state has.
+    /// Makes the instance's disks and mounts match the cluster state.
     pub(crate) async fn restore(&self) -> Result<(), StepError> {
         let vm = self.vm()?;
         self.plug(&vm).await?;

@@ -125,7 +125,7 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
         generation: Generation,
     ) -> Result<Found, StepError> {
         if vm.wanted == Wanted::Suspended && vm.memory.is_some() {
-            // After a failure, the next suspend removes them.
+            // If this fails, the next suspend removes the older memory images.
             Box::pin(MemoryVolume::of(&self.disks, &vm.spec).keep_newest_image())
                 .await
                 .ok();

@@ -79,7 +79,8 @@ impl<H: Hypervisor, D: Storage> Agent<H, D> {
                 };
             match self.despite_salvage(vm, disk, open).await {
                 Ok(_) => is_fenced = true,
-                // Its fork must be of the last cut that the old node could publish.
+                // Fence every disk first: the salvage fork must start from the last cut that the old node could
+                // publish.
                 Err(error) if vm.guest.takeover.is_some() && !error.is_unfit() => {
                     return Err(error);
                 }

@@ -277,7 +277,7 @@ impl Identity {
     }
 }
 
-/// Whether a certificate is this node's.
+/// Whether the certificate was issued for `node`.
 pub(crate) fn is_of(certificate: &CertificateDer<'_>, node: NodeId) -> bool {
     let parsed = ParsedCertificate::try_from(certificate);
     let name = ServerName::try_from(host(node));

@@ -19,7 +19,7 @@ type Key = [u8; 32];
 
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub(crate) struct Keyring {
-    /// The last one seals. Earlier ones still open what they sealed.
+    /// The last key encrypts new secrets. Earlier keys only decrypt.
     pub(crate) keys: Vec<Key>,
     /// The CA of the latest rotation.
     pub(crate) authority: Option<Authority>,

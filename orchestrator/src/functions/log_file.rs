@@ -13,7 +13,7 @@ use tokio::task::spawn_blocking;
 use super::history::LOG_BYTES_MAX;
 use super::{Functions, lock};
 
-/// A restart loses the records of this long.
+/// Interval between saves. A restart loses the records since the last one.
 const SAVE_INTERVAL: Duration = Duration::from_millis(250);
 
 /// A function, the ID of the version, and a record. The ID tells it from a deleted function of the same name.

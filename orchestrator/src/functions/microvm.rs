@@ -145,7 +145,7 @@ impl Instance for Clone {
             if !self.needs_init {
                 return Ok(());
             }
-            // The guest has the runtime's process as its own.
+            // The guest's own configuration already specifies the runtime's process.
             let request = Request::StartFunction {
                 process: Process::default(),
                 is_nix: false,

@@ -24,7 +24,7 @@ ip -4 address flush dev "$device"
 ip address add "$3" dev "$device"
 ip route replace default via "$4""#;
 
-/// Until then, the firewall drops the guest's packets as spoofed.
+/// Sets the guest's network identity. Until that succeeds, the firewall drops its packets as spoofed.
 pub(super) async fn set(cluster: &Cluster, link: &Link, name: &Name, generation: Generation) {
     while let Some(command) = cluster.known().look(|state| command(state, name)) {
         let process = Process {

@@ -28,7 +28,7 @@ pub(crate) struct Sender {
     pub(super) id: u64,
     pub(super) outbox: mpsc::Sender<Frame>,
     pub(super) window: Arc<Semaphore>,
-    /// Shared by the sessions that yield to all others.
+    /// Serializes the sends of low-priority sessions, so that other sessions go first.
     pub(super) turn: Option<Arc<Semaphore>>,
 }
 

@@ -16,7 +16,7 @@ pub(crate) struct Cloner {
     qemu: qemu::Cloner,
     vmm: Vmm,
     spares: usize,
-    /// Snapshots can be restored where this is the same.
+    /// A compatibility key: a snapshot can be restored on any node with the same value.
     pub(crate) platform: String,
 }
 

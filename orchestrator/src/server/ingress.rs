@@ -40,7 +40,7 @@ pub(super) struct Ingress {
     port: NonZeroU16,
     tls: Option<TlsAcceptor>,
     upstreams: Upstreams,
-    /// It serves the functions of this network by name, instead of the routes of its port.
+    /// If set, this listener serves the network's functions by name, instead of the port's routes.
     network: Option<blixard_api::model::Name>,
 }
 

@@ -306,7 +306,7 @@ pub(super) async fn wake(node: &Node, name: &Name, port: NonZeroU16) -> Result<E
                 }
             }
         }
-        // The wait for a health check also ends with time.
+        // Poll as well, because the wait for a health check can expire without a state change.
         tokio::time::timeout(LOOK_EVERY, changes.changed())
             .await
             .ok();

@@ -239,7 +239,7 @@ impl<'a> Planner<'a> {
             .with_code(ErrorCode::UploadRequired));
         }
         let release = self.displaced::<K>(&spec);
-        // The write of a single resource is its own check.
+        // A single resource needs no simulation, because the write itself validates it.
         if release.is_some() || request.dry_run || request.resources.len() > 1 {
             let mut host = Host::of(node)?;
             Box::pin(K::prepare(node, &mut spec, &mut host)).await?;

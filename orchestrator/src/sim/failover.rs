@@ -69,7 +69,7 @@ impl Play {
         let all = Vec::from_iter(self.nodes.keys().copied());
         self.stage
             .absences(|it| all.iter().for_each(|id| it.cold_start(*id)));
-        // The guests write on, and the store misses that.
+        // The guests keep writing, but their writes are not published.
         self.stage.cut_store(&all);
         for id in &all {
             Box::pin(self.kill(*id)).await;

@@ -1,4 +1,4 @@
-//! Wires between the nodes of a simulation: bytes that take their time, and wait where the network is cut.
+//! The simulated network between nodes. It adds latency, and holds back data during a partition.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -17,32 +17,32 @@ use tokio::sync::watch;
 
 const LATENCY: Duration = Duration::from_millis(1);
 const LOOK_EVERY: Duration = Duration::from_millis(20);
-/// Who dials into a cut network hears so after so long.
+/// Timeout for connecting across a partition.
 const DIAL_WAIT_MAX: Duration = Duration::from_secs(3);
 const PIPE_BYTES: usize = 64 << 10;
 
-/// The network. All clones are the same one.
+/// The simulated network. Clones share its state.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Net(Arc<Mutex<Links>>);
 
 #[derive(Debug, Default)]
 struct Links {
-    /// What each node answers, and what tells when it is gone.
+    /// Each running node's router, and a channel that closes when the node stops.
     up: BTreeMap<NodeId, (Router, watch::Sender<()>)>,
-    /// These hear each other, and the others hear each other.
+    /// One side of the partition. Nodes reach only those on their own side.
     cut: BTreeSet<NodeId>,
     known: BTreeSet<NodeId>,
 }
 
 impl Net {
-    /// From here on it answers.
+    /// Starts accepting connections to `node`.
     pub(super) fn connect(&self, node: NodeId, answers: Router) {
         let alive = watch::Sender::new(());
         self.lock().known.insert(node);
         self.lock().up.insert(node, (answers, alive));
     }
 
-    /// Its connections end, as those of a process that is killed.
+    /// Closes the node's connections, as if its process were killed.
     pub(super) fn disconnect(&self, node: NodeId) {
         self.lock().up.remove(&node);
     }
@@ -129,7 +129,7 @@ async fn pass(net: &Net, (one, other): (NodeId, NodeId)) {
     }
 }
 
-/// Returns when a node is gone. One that is not up yet has nothing that could end.
+/// Returns when the node stops. Never returns for a node that was not up yet.
 async fn over(alive: Option<watch::Receiver<()>>) {
     match alive {
         Some(mut alive) => while alive.changed().await.is_ok() {},

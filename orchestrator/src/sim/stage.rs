@@ -646,7 +646,7 @@ impl Hypervisor for Here {
         self.change(&instance, |it| it.mapped = mapped)
     }
 
-    /// One VM keeps the stream covered.
+    /// One VM saves its memory as a stream, so that the simulation also covers that path.
     fn paging(&self, instance: &VmInstance) -> std::io::Result<Paging> {
         let things = self.stage.lock();
         let mapped = things

@@ -161,10 +161,10 @@ struct SavedVm {
     kernel_image: Option<Name>,
     created: BTreeSet<Name>,
     memory: Option<(Memory, Option<Hardware>)>,
-    /// The hot-plug slots that the memory has seen.
+    /// The VM's hot-plug slots when its memory was saved.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     slots: Option<Vec<u8>>,
-    /// The CPU that the memory has seen.
+    /// The VM's CPU when its memory was saved.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     cpu: Option<usize>,
 }

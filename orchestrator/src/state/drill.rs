@@ -32,7 +32,7 @@ impl State {
     /// Gives every disk a new export, stops the VMs, and removes everything that acts by itself or shares Ceph data.
     /// `number` must be unique in the store.
     pub(crate) fn become_drill(&mut self, number: u64) {
-        // Its forks have no snapshots.
+        // A drill's disks are forks, which lack the checkpoints' snapshots.
         self.checkpoints.clear();
         let versions = self.functions.all.values().flat_map(|it| &it.versions);
         let shared = self

@@ -69,7 +69,7 @@ impl State {
             what,
         });
         if self.events.len() > EVENTS_MAX {
-            // A team with half of the events displaces only its own.
+            // A namespace with more than half of all events evicts only its own.
             let is_own = |it: &Event| it.about.qualifier() == about.qualifier();
             let is_noisy = about.qualifier().is_some()
                 && self.events.iter().filter(|it| is_own(it)).count() > EVENTS_MAX / 2;

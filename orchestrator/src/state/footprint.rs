@@ -58,7 +58,7 @@ impl Footprint {
         self
     }
 
-    /// Host paths that `previous` already has may stay.
+    /// The footprint of a VM definition. Host paths that `previous` already uses remain allowed.
     pub(crate) fn of_vm(state: &State, vm: &VmDefinition, previous: Option<&VmDefinition>) -> Self {
         let shares: Vec<Name> = vm
             .settings

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::index::Index;
 use super::{Command, Kind, Phase, ResourceError, State, Wanted};
 
-/// Of each: GitOps sources and backup policies.
+/// The limit on GitOps sources, and separately on backup policies.
 const ENTRIES_MAX: usize = 100;
 /// More placements than the old cluster can have made since its backup, so the new cluster's always win.
 const GENERATION_LEAD: u64 = 1 << 27;

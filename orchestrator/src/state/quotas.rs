@@ -25,7 +25,7 @@ type Cost = [u64; 5];
 /// Something that counts toward a quota. The numbers are MiB, except for a disk's GiB.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Demand<'a> {
-    /// With the disks that it has yet to create.
+    /// A VM, including the disks that it has yet to create.
     Vm(&'a VmSpec),
     Function(&'a FunctionSpec),
     Disk(&'a Name, f64),

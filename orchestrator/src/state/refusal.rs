@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Kind;
 
-/// Why it is not done.
+/// Why the state machine rejected a command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[serde(rename_all = "snake_case")]
 pub enum Refused {
@@ -37,7 +37,7 @@ pub enum Refused {
         "the invitation has expired or was already used; create another with `blixard cluster invite`"
     )]
     NotInvited,
-    /// The world has moved on since it was decided.
+    /// The state changed after the command was decided.
     #[error("`{0}` was changed concurrently; try again")]
     Stale(Name),
     #[error(

@@ -77,7 +77,7 @@ impl State {
             &self.index.ports,
             &self.index.udp_ports,
         );
-        // Below half of the ports, no namespace can have its share.
+        // Skip the scan while fewer than half of the ports are in use: no namespace can have reached its limit.
         if !vm.spec.ports.is_empty() && tcp.len() >= PORTS_MAX / 2 {
             self.check_share(key, tcp.values(), PORTS_MAX, "ports")?;
         }

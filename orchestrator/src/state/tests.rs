@@ -46,7 +46,7 @@ fn cluster(nodes: &[(NodeId, &str, u64)]) -> State {
     state
 }
 
-/// Does what is missing, until nothing is.
+/// Applies the commands that the reconciler currently proposes.
 fn settle(state: &mut State) {
     for command in missing(state) {
         ask(state, command).expect("as decided");
@@ -91,7 +91,7 @@ fn a_machine_runs_sleeps_and_wakes_where_it_is_warm() {
     .expect("created");
     settle(&mut state);
     let vm = &state.vms[&name("web")];
-    // The other one has more room.
+    // Node B has more free memory.
     assert_eq!(vm.placement.map(|it| it.node), Some(B));
     assert_eq!(vm.phase, Phase::Starting);
     report(&mut state, "web", Found::Running).expect("it runs");
@@ -102,7 +102,7 @@ fn a_machine_runs_sleeps_and_wakes_where_it_is_warm() {
     assert_eq!((vm.placement, vm.last_node), (None, Some(B)));
     assert_eq!(state.taken(B), Resources::default());
 
-    // Now the one with less room is warm.
+    // Give the warm cache to the node with less free memory.
     state.vms.get_mut(&name("web")).expect("there").last_node = Some(A);
     want(&mut state, "web", Wanted::Running).expect("it wakes");
     settle(&mut state);
@@ -119,7 +119,7 @@ fn a_fork_goes_where_the_machine_is_that_it_begins_as() {
     let fork = web.fork(&name("fork"), None).expect("a fork");
     ask(&mut state, create(fork)).expect("created");
     settle(&mut state);
-    // The other one has more room by now.
+    // The fork joins its parent on B, although A now has more free memory.
     let fork = &state.vms[&name("fork")];
     assert_eq!(fork.placement.map(|it| it.node), Some(B));
 }
@@ -131,7 +131,7 @@ fn a_node_is_never_promised_twice() {
         let spec = spec(text, 600);
         ask(&mut state, Command::Create { spec }).expect("created");
     }
-    // Each was decided without the other.
+    // Two placements that were decided independently.
     let place = |text| Command::Place {
         vm: name(text),
         node: A,
@@ -152,7 +152,7 @@ fn a_node_is_never_promised_twice() {
     assert!(state.vms[&name("two")].placement.is_some());
 }
 
-/// All of them wait at once, and one node has the most room.
+/// All VMs await placement at once, and must not all go to the node with the most free memory.
 #[test]
 fn machines_that_come_together_are_spread() {
     let mut state = cluster(&[(A, "a", 5000), (B, "b", 4900)]);
@@ -223,7 +223,7 @@ fn a_disk_has_one_machine_and_goes_with_it() {
     want(&mut state, "web", Wanted::Deleted).expect("it may");
     let back = want(&mut state, "web", Wanted::Running);
     assert_eq!(back, Err(Refused::Deleted(name("web"))));
-    // A node has to let go of what it has of it, though it never ran.
+    // A node must clean up the VM's resources, even though it never ran.
     settle(&mut state);
     report(&mut state, "web", Found::Gone).expect("deleted");
     assert!(state.vms.is_empty());
@@ -272,7 +272,7 @@ fn a_machine_that_restarts_runs_again_also_when_its_node_is_lost_meanwhile() {
         let web = &state.vms[&name("web")];
         assert_eq!((web.wanted, web.phase), (Wanted::Running, Phase::Waiting));
     }
-    // Who stops one that restarts means it.
+    // A stop overrides a restart in progress.
     settle(&mut state);
     ask(&mut state, restart).expect("it may");
     want(&mut state, "web", Wanted::Stopped).expect("it may");
@@ -296,9 +296,9 @@ fn a_machine_that_restarts_is_another_by_then_if_nobody_has_taken_what_it_needs(
         next: Some(Box::new(next.clone())),
     };
     ask(&mut state, restart(&larger)).expect("it may");
-    // Its memory is promised as it is, for as long as it runs.
+    // The old memory reservation stays while the VM is still running.
     assert_eq!(state.taken(A).memory_mb, 1000);
-    // Sleep was on its way before.
+    // A sleep that began before the restart completes now.
     report(&mut state, "web", Found::Asleep).expect("it has ended");
     let web = &state.vms[&name("web")];
     assert_eq!((&web.spec, web.phase), (&larger, Phase::Waiting));
@@ -324,7 +324,7 @@ fn what_keeps_a_machine_on_a_node_that_is_to_be_empty_is_said() {
     settle(&mut state);
     report(&mut state, "web", Found::Running).expect("it runs");
     let web = &state.vms[&name("web")];
-    // What it takes itself is not in its way.
+    // The VM's own reservation does not count against it.
     let there = plan(&state, web).nodes[0].clone();
     assert_eq!((there.node, there.why_not), (A, None));
     let why = scheduler::stuck(&state, web).expect("there is no room");
@@ -358,7 +358,7 @@ fn an_invitation_is_for_one_node_and_for_a_while() {
         Err(Refused::NotInvited)
     );
     state.apply(&at(3, admit(&hash, A))).expect("invited");
-    // Its answer was lost.
+    // The same node retries after a lost response.
     state.apply(&at(4, admit(&hash, A))).expect("the same one");
     assert_eq!(
         state.apply(&at(5, admit(&hash, B))),
@@ -389,7 +389,7 @@ fn a_lost_node_loses_its_machines_and_one_that_is_heard_does_not() {
     settle(&mut state);
     let placement = state.vms[&vm].placement.expect("placed again");
     assert_eq!((placement.node, placement.generation), (B, Generation(2)));
-    // The other one is lost too, and nobody is left.
+    // Node B fails too, which leaves no node for the VM.
     ask(&mut state, hear(B, true)).expect("silent");
     settle(&mut state);
     assert_eq!(missing(&state), []);
@@ -474,7 +474,7 @@ fn a_machine_that_moves_has_room_on_both_and_ends_on_one() {
     let placement = state.vms[&vm].placement.expect("placed");
     assert_eq!((placement.node, placement.generation), (B, Generation(2)));
     assert_eq!(state.taken(A), Resources::default());
-    // Whoever failed behind that has not lost the machine for the other one.
+    // A failure reported after the handover does not take the VM from the target.
     let late = moving(&mut state, 2, Moving::Failed { why: String::new() });
     assert_eq!(late, Err(Refused::Stale(vm)));
 }
@@ -568,7 +568,7 @@ fn suspended(state: &mut State) -> Memory {
     memory
 }
 
-/// It would wait until all of its memory has gone to the store and come back.
+/// Otherwise the VM would wait for all its memory to be uploaded and downloaded again.
 #[test]
 fn one_that_is_needed_again_is_not_suspended_any_more() {
     let mut state = running(&[(A, "a", 1024)]);
@@ -596,12 +596,12 @@ fn a_node_that_was_away_learns_which_of_its_machines_were_deleted() {
     report(&mut state, "web", Found::Gone).expect("it is");
     assert!(state.has_deleted(&name("web"), here.generation));
     assert!(!state.has_deleted(&name("other"), here.generation));
-    // Not one of a cluster that knows more than this one does.
+    // A generation that this state has never issued does not count as deleted.
     let later = Generation(here.generation.0 + 1000);
     assert!(!state.has_deleted(&name("web"), later));
 }
 
-/// Whoever comes second boots it: the first one may have written.
+/// A second attempt to resume must boot instead, because the first may have written to the disks.
 #[test]
 fn a_memory_is_called_back_once_and_only_where_its_machine_is() {
     let mut state = running(&[(A, "a", 1024)]);
@@ -647,7 +647,7 @@ fn who_comes_wakes_a_machine_that_rests_and_none_that_was_stopped() {
     assert_eq!(ask(&mut state, wake()), Err(Refused::Stale(name("web"))));
 }
 
-/// It was placed there without a look at what is free.
+/// A placement that only releases disks skips the capacity check, so the VM must not start on it.
 #[test]
 fn a_place_to_let_go_is_no_place_to_run() {
     let mut state = running(&[(A, "a", 1024)]);
@@ -802,8 +802,8 @@ fn any_command(state: &State, pick: &mut impl FnMut(u64) -> u64) -> Command {
     }
 }
 
-/// Whatever happens: what is kept beside the machines is what follows from them, and who is chosen quickly is who a look at all nodes
-/// would choose.
+/// After any sequence of commands, the index matches one rebuilt from the VMs, and the scheduler's fast path picks the
+/// same node as a full scan.
 #[test]
 fn the_index_is_what_follows_from_the_state() {
     let mut chance = 1_u64;
@@ -819,7 +819,7 @@ fn the_index_is_what_follows_from_the_state() {
     let mut chosen = 0;
     for step in 0..20_000 {
         if step % 500 == 0 {
-            // Those that have left.
+            // Rejoin the nodes that have left.
             let back = cluster(&nodes);
             for (node, it) in back.nodes {
                 let join = Command::Join {
@@ -866,7 +866,7 @@ fn the_last_node_does_not_leave() {
     assert_eq!(last, Err(Refused::Last(name("b"))));
 }
 
-/// A log is applied by all nodes alike, so none may go by rules that another one does not know.
+/// All nodes must apply the log identically, so a schema takes effect only once every node supports it.
 #[test]
 fn new_rules_count_once_all_nodes_know_them() {
     let mut state = State::default();
@@ -885,11 +885,11 @@ fn new_rules_count_once_all_nodes_know_them() {
     assert_eq!(join(A, 1), 1);
     assert_eq!(join(B, 2), 1);
     assert_eq!(join(A, 3), 2);
-    // It was let in by somebody, and will end: what was decided stays.
+    // An outdated node that was admitted anyway will exit. The schema is never lowered.
     assert_eq!(join(NodeId(9), 1), 2);
 }
 
-/// As with a kernel on a file system that is mounted late: the user has cured it, and says so by asking again.
+/// For example, the kernel's filesystem was not mounted yet. The user fixes that and repeats the request.
 #[test]
 fn a_machine_is_tried_again_where_it_could_not_run_once_somebody_asks() {
     let mut state = cluster(&[(A, "a", 1000)]);
@@ -910,7 +910,7 @@ fn a_machine_is_tried_again_where_it_could_not_run_once_somebody_asks() {
     }
 }
 
-/// Its guest would write what it has in memory of one disk to the other.
+/// A resumed guest would write one disk's cached data to the other.
 #[test]
 fn a_machine_that_rests_boots_if_its_disks_change_places() {
     let mut state = cluster(&[(A, "a", 1000)]);

@@ -103,7 +103,7 @@ impl Roster {
         generation > self.newest || self.placed.contains(&generation)
     }
 
-    /// Each with the generation that its root must have.
+    /// The disks of a placement, each with the generation that its root must have.
     pub(super) fn disks(&self, generation: Generation) -> Vec<(ExportName, Generation)> {
         let expected = |disk: &ExportName| {
             let attached = self

@@ -13,7 +13,7 @@ use tokio::sync::{Semaphore, mpsc, oneshot};
 use super::Types;
 use crate::state::{Entry, Outcome};
 
-/// Commands of one entry.
+/// Maximum commands per Raft entry.
 const BATCH_MAX: usize = 256;
 /// Queued commands; further callers block.
 const QUEUE_MAX: usize = 4096;

@@ -181,7 +181,7 @@ impl Log {
             work(self.file.begin_write()?, &mut journal)
         };
         match Handle::current().runtime_flavor() {
-            // A test, or a simulation.
+            // Tests and the simulation use a single-threaded runtime, where `block_in_place` would panic.
             RuntimeFlavor::CurrentThread => work(),
             _ => tokio::task::block_in_place(work),
         }

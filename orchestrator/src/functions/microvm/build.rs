@@ -57,7 +57,7 @@ pub(crate) struct Recipe {
 
 pub(crate) struct Built {
     pub(crate) snapshot: SnapshotInfo,
-    /// Of the initialization.
+    /// The output of the function's initialization.
     pub(crate) output: Output,
     pub(crate) took: Duration,
 }

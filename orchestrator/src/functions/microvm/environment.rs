@@ -6,7 +6,7 @@ use blixard_guest::protocol::Process;
 
 use super::Recipe;
 
-/// An OCI image and Nix keep their own.
+/// Default search paths. OCI images and Nix functions keep their own.
 const PATHS: [(&str, &str); 3] = [
     (
         "PATH",

@@ -28,11 +28,11 @@ const EMULATED_CPU: &str = "qemu64,+ssse3,+sse4.1,+sse4.2,+popcnt";
 
 #[derive(Clone, Debug)]
 pub(crate) struct Cloner {
-    /// Its `machines` directory is apart from that of the VMs.
+    /// A driver with its own `machines` directory, separate from that of ordinary VMs.
     pub(crate) qemu: Qemu,
     /// Processes that wait to be told their snapshot.
     spares: tokio::sync::watch::Sender<Vec<(Resources, MicroVm, UnixStream)>>,
-    /// Snapshots can be restored where this is the same.
+    /// A compatibility key: a snapshot can be restored on any node with the same value.
     pub(crate) platform: String,
 }
 

@@ -125,7 +125,7 @@ impl Machine<'_> {
         add("-serial", "chardev:console".to_owned());
         self.add_devices(&mut add);
         self.add_shares(add);
-        // The device state of an image says that the guest was running.
+        // Start paused, because a memory image's device state would resume the guest immediately.
         arguments.extend(self.devices.image.as_ref().map(|_| "-S".to_owned()));
         arguments
     }

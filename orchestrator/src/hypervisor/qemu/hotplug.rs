@@ -26,7 +26,7 @@ const EJECT_WAIT_MAX: Duration = Duration::from_secs(30);
 type Result<T = ()> = std::result::Result<T, HypervisorError>;
 
 pub(super) struct Disk {
-    /// Its slot, or else its position.
+    /// The disk's hot-plug slot, or its index if it has none.
     number: usize,
     is_on_bridge: bool,
     boot_index: Option<usize>,
@@ -158,7 +158,7 @@ impl Monitor<'_> {
             .ok();
             return Ok(());
         }
-        // QEMU refuses to delete the one that is in use.
+        // Try to delete both source nodes. QEMU refuses for the one that is in use.
         for is_second in [false, true] {
             self.delete_node(source_name(disk.number, is_second))
                 .await
@@ -219,7 +219,7 @@ impl Monitor<'_> {
             .collect())
     }
 
-    /// Each with its size.
+    /// The name and size of each QEMU block node.
     async fn nodes(&self) -> Result<Vec<(String, u64)>> {
         let nodes = self
             .run("query-named-block-nodes", json!({"flat": true}))

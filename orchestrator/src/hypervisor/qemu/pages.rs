@@ -119,7 +119,7 @@ pub(super) fn without_huge_pages<T: Send>(
             .map_err(io::Error::other)?;
         start()
     };
-    // A filter stays with its thread.
+    // Use a temporary thread, because a seccomp filter cannot be removed from a thread.
     std::thread::scope(|scope| scope.spawn(run).join().expect("the thread does not panic"))
 }
 

@@ -19,7 +19,7 @@ use crate::hypervisor::{Devices, process};
 #[derive(Debug)]
 pub(crate) struct MicroVm(Supervised);
 
-/// Snapshots can be restored where this is the same.
+/// A compatibility key: a snapshot can be restored on any node with the same value.
 pub(crate) async fn snapshot_format() -> io::Result<String> {
     let version = crate::program::run(
         tokio::process::Command::new("firecracker").arg("--snapshot-version"),
@@ -65,7 +65,7 @@ impl MicroVm {
         vm.0.launch
             .links
             .insert("memory".to_owned(), directory.join("memory"));
-        // The volume that held `state` has padded it.
+        // Strip the padding that `state` got from being stored in a volume.
         let padded = fs::read(directory.join("state"))?;
         let state = padded
             .split_first_chunk()

@@ -65,7 +65,7 @@ pub(super) fn mount(
 
 impl Filesystem for Ram {
     fn init(&mut self, _: &Request, config: &mut KernelConfig) -> io::Result<()> {
-        // Less than a page turns it off.
+        // A limit below one page disables the kernel's read-ahead.
         config.set_max_readahead(1).ok();
         Ok(())
     }

@@ -52,7 +52,7 @@ pub(crate) fn run(directory: &Path) -> io::Result<()> {
 }
 
 fn serve(directory: &Path) -> io::Result<Option<File>> {
-    // Its guests would die with it.
+    // Exempt the pager from the OOM killer, because its guests would die with it.
     fs::write("/proc/self/oom_score_adj", "-1000").ok();
     let ((queue, requests), (ahead, blocks)) = (sync_channel(QUEUE_MAX), sync_channel(QUEUE_MAX));
     let pager = Arc::new(Pager {

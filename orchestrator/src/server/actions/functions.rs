@@ -28,9 +28,9 @@ const FUNCTION: Scope = Object(Kind::Function);
 #[derive(Default, serde::Deserialize)]
 #[serde(default)]
 struct Flags {
-    /// Logs are those of the invocations in progress.
+    /// Return the logs of the invocations in progress.
     running: bool,
-    /// A deploy sends no code.
+    /// The deploy reuses the existing code instead of uploading any.
     keep_code: bool,
 }
 

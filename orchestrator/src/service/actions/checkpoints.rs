@@ -88,7 +88,7 @@ impl Node {
         Box::pin(volume.prepare(&paging, instance.generation))
             .await
             .map_err(failed)?;
-        // An interrupted deletion may have left it.
+        // An interrupted deletion may have left a snapshot with this name.
         self.disks.remove_snapshot(&volume.name, name).await.ok();
         // This shortens the pause.
         try_join_all(vm.spec.disks.iter().map(|it| self.disks.drain(&it.name))).await?;

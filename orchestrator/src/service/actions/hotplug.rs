@@ -19,7 +19,7 @@ use crate::state::{Done, Refused, Vm};
 const ADMIT_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Node {
-    /// The caller must not cancel it.
+    /// Changes a disk of a running VM. Not cancellation-safe.
     pub(super) async fn change_live_disk(
         &self,
         vm: &Vm,

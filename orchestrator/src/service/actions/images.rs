@@ -142,7 +142,7 @@ impl Node {
         self.charge_image(id, blocks.sum::<u64>() * 512).await?;
         let mut bytes = 0;
         if !uploads.contains_key(&Part::Disk) {
-            // VMs then fork an empty disk.
+            // An image without a disk gets an empty one for VMs to fork.
             self.seal_volume(&self.create_volume(id, Part::Disk, MIB).await?)
                 .await?;
         }

@@ -11,7 +11,7 @@ use crate::service::{ApiError, Node, Result, random_token};
 use crate::state::{Command, FunctionChange, Rebuilt};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
-/// A node that fits the snapshot may only be starting.
+/// Delay before a rebuild, because a node that can restore the snapshot may still be starting.
 const STRANDED_MIN: Duration = Duration::from_secs(10);
 /// Further ones would push other events out. `fn show` has them all.
 const WARNINGS_MAX: usize = 100;

@@ -18,7 +18,7 @@ use crate::state::Done;
 use crate::state::{Kind, State, UsageChange, mb_from_gb};
 
 impl Node {
-    /// A cluster with older nodes does not count these.
+    /// Records a change in quota usage. Does nothing while the cluster has nodes too old to track it.
     pub(crate) async fn charge(&self, change: UsageChange) -> Result<()> {
         match self.cluster.submit(None, change).await {
             Ok(_) | Err(AskError::TooNew) => Ok(()),

@@ -26,7 +26,7 @@ const LEFT_OUT_MAX: usize = 1000;
 /// A run may take this long before its policy counts as overdue.
 const OVERDUE_MS: u64 = 10 * 60 * 1000;
 
-/// What a policy backs up as one.
+/// The unit of a backup: a whole VM or a single volume.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Subject {
     Vm(Name),

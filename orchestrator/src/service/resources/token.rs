@@ -58,7 +58,7 @@ impl Rules for kinds::Token {
         Ok(())
     }
 
-    /// No secret has a hash of this length.
+    /// Uses a placeholder hash, whose length ensures that it matches no secret.
     fn commands(_: &State, spec: Self::Spec, host: &Host) -> Result<Vec<Command>> {
         Ok(vec![Command::Tenancy(TenancyChange::CreateToken {
             token: spec,

@@ -49,7 +49,7 @@ pub(crate) struct Balancer {
 }
 
 enum Choice {
-    /// With the number of ready VMs.
+    /// The chosen endpoint, and the number of ready VMs.
     Connect(Endpoint, usize),
     Wake(Name),
     Wait,

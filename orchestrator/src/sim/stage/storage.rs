@@ -14,22 +14,22 @@ use super::{Here, Planted, Things};
 use crate::memory::Writes;
 use crate::storage::{DiskError, ExistingDisk, Storage};
 
-/// Whoever drains tries again.
+/// One in this many drains fails, which the caller must retry.
 const DRAIN_FAILS_ONE_IN: u64 = 8;
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Volume {
     pub(super) generation: Generation,
     pub(super) owner: Option<NodeId>,
-    /// What the store has.
+    /// The last counter value published to the store.
     pub(super) published: u64,
-    /// What its owner has.
+    /// The newest counter value, in the owner's cache.
     pub(super) newest: u64,
     /// The writes that fenced owners still have.
     pub(super) stranded: BTreeMap<NodeId, u64>,
     /// It has no owner and no cache. Only the blocklist keeps a client from writing.
     pub(super) is_rbd: bool,
-    /// Of one that holds a memory.
+    /// The contents, if this is a memory volume.
     memory: Pages,
     /// Oldest first.
     pub(super) snapshots: Vec<(String, Pages)>,
@@ -296,7 +296,7 @@ impl Storage for Here {
         Path::new("/dev/null")
     }
 
-    /// Ceph forgets the clients that it does not hear.
+    /// Like Ceph, omits clients that are unreachable.
     async fn clients(&self, disk: &Name) -> Result<BTreeSet<String>, DiskError> {
         if !self
             .stage

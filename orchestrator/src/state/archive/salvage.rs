@@ -114,7 +114,7 @@ impl State {
         })
     }
 
-    /// For a node that leaves. One that is able to save its writes has to do so first.
+    /// Abandons the salvage of a node that leaves the cluster. A node that can still save its writes must do so first.
     pub(in crate::state) fn give_up_salvage(
         &mut self,
         node: NodeId,
