@@ -50,7 +50,7 @@ pub async fn write(to: &mut (impl AsyncWrite + Unpin), message: Message) -> io::
         message,
     }
     .encode();
-    // The node replaces the session number by a longer one.
+    // Leave room for the node to replace the session ID with a longer one.
     if bytes.len() as u64 + 16 > FRAME_BYTES_MAX {
         return Err(io::Error::other(
             "the command and its environment exceed 256 KiB",

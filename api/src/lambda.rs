@@ -91,7 +91,7 @@ pub fn is_access_key(id: &str) -> bool {
     })
 }
 
-/// The token of an [`access_key`], if one of these is its hash.
+/// Recovers the token from an [`access_key`], if the token's hash is among `hashes`.
 pub fn token<'a>(id: &str, mut hashes: impl Iterator<Item = &'a str>) -> Option<String> {
     let digits = id
         .strip_prefix(ACCESS_KEY_PREFIX)

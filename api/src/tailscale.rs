@@ -80,7 +80,7 @@ impl TailscaleConfig {
             ));
         }
         let tag = format!("tag:{}", self.tag.trim_start_matches("tag:"));
-        // The minimum is the IPv4 address, if the device has one.
+        // IPv4 addresses sort first, so `min` prefers them.
         let address = |it: Device| {
             it.addresses
                 .filter(|_| it.tags.is_some_and(|tags| tags.contains(&tag)))?
