@@ -105,7 +105,7 @@ fn append_file(
         header.set_size(data.len() as u64);
         return archive.append_data(&mut header, name, &data[..]);
     }
-    // This leaves the holes out.
+    // Archive a sparse file without its holes.
     if metadata.blocks() * 512 + GENERATED_BYTES_MAX < metadata.len() {
         return archive.append_file(name, &mut file);
     }

@@ -86,7 +86,7 @@ pub(crate) fn unmount_all(disks: &str) -> io::Result<()> {
     for_each(&disks, |_, device| {
         for mount in mounts_of(device)?.into_iter().rev() {
             match kernel::unmount(&CString::new(&*mount.target)?) {
-                // It went with another mount.
+                // Already unmounted along with another mount.
                 Err(error) if error.kind() == io::ErrorKind::InvalidInput => {}
                 unmounted => unmounted.map_err(about(&mount.target))?,
             }
@@ -139,7 +139,8 @@ impl Disk {
         ))
     }
 
-    /// A marker on the root disk tells an interrupted format from a user's data.
+    /// Mounts the disk, formatting it if blank. A marker file on the root disk distinguishes an interrupted format from
+    /// user data.
     fn mount(&self, device: &Path) -> io::Result<()> {
         fs::create_dir_all(&self.path).map_err(about(&self.path))?;
         let (seed, marker) = (

@@ -236,7 +236,7 @@ pub(crate) fn spawn(command: &mut Command, namespace: &Namespace) -> io::Result<
         }
         command.spawn()
     };
-    // Every later child of that thread would be in the PID namespace too.
+    // Use a temporary thread, because all its later children would also be in the PID namespace.
     std::thread::scope(|scope| {
         std::thread::Builder::new()
             .spawn_scoped(scope, spawn)?

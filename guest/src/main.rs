@@ -95,7 +95,7 @@ fn open_port() -> io::Result<File> {
 
 fn handle(request: Request, input: Input, session: &Session) -> io::Result<u8> {
     match request {
-        // A new process would need pages that a guest has to fetch after each resume.
+        // Handle this in-process. A new process would touch pages that the guest has to fetch after each resume.
         Request::Exec { process, .. } if process.command == [AGENT, WATCH] => {
             workload::watch(input, session)?;
         }

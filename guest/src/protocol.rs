@@ -18,7 +18,7 @@ pub const WINDOW: usize = 8;
 pub const SESSIONS_MAX: usize = 256;
 /// Forwarded connections, in addition to those sessions. An agent without [`WATCH`] has no room for them.
 pub const CONNECTIONS_MAX: usize = 4096;
-/// The program of a [`Request::Exec`] that runs a subcommand of the agent. One that it lacks exits with code 2.
+/// The program of a [`Request::Exec`] that runs a subcommand of the agent. An unknown subcommand exits with code 2.
 pub const AGENT: &str = "/proc/self/exe";
 /// The subcommand that prints a line of JSON for each change of the workload, or `null` if there is none. Any input
 /// confirms that the last line is recorded.
@@ -93,7 +93,7 @@ pub enum Request {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Invocation {
     pub id: String,
-    /// Further header lines for the runtime may follow it.
+    /// The function's ARN, optionally followed by more HTTP header lines for the runtime.
     pub arn: String,
     pub deadline_ms: u64,
     /// The name of this clone.

@@ -16,7 +16,7 @@ use rustix::process::{Pid, Signal, kill_process_group};
 
 use crate::kernel;
 
-/// The host keeps connections from taking the places of other sessions.
+/// The total limit. The host ensures that forwarded connections leave room for other sessions.
 const OPEN_MAX: usize = SESSIONS_MAX + CONNECTIONS_MAX;
 /// Closed sessions are forgotten when the table has doubled, or has this size.
 const SWEEP_MIN: usize = 16;
@@ -58,7 +58,7 @@ pub(crate) fn serve(port: File, handler: Handler) -> io::Result<()> {
         shared: Arc::default(),
     };
     let (mut sessions, mut sweep_at) = (BTreeMap::<u64, Session>::new(), SWEEP_MIN);
-    // Takes a session whenever it is free. Starting a thread is a large part of a function's latency.
+    // A reusable thread runs a session whenever it is idle. Starting a thread is a large part of a function's latency.
     let (worker, jobs) = mpsc::sync_channel::<Job>(0);
     thread::Builder::new().spawn(move || jobs.into_iter().for_each(|job| job()))?;
     new(0).send(Message::Started)?;
@@ -213,7 +213,7 @@ impl Session {
 
     fn close(&self) {
         let mut state = self.state();
-        // Before the input ends, so that a process does not take half of its input for all of it.
+        // Interrupt the handler before closing its input, so that a process does not treat truncated input as complete.
         if let Some(action) = state.on_close.take() {
             action();
         }

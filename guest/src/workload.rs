@@ -30,7 +30,7 @@ use crate::{about, disks};
 use policy::{Restart, STABLE_AFTER, Status};
 
 const SOCKET: &str = "/run/blixard/supervisor.sock";
-/// The init script creates it before it starts the agent.
+/// Marks a guest that has a supervisor. The init script creates this file before it starts the agent.
 const EXPECTED: &str = "/run/blixard/supervised";
 const STOP: u8 = b's';
 const CLIENTS_MAX: usize = 8;
@@ -160,7 +160,8 @@ impl Supervisor {
             Some(Instant::now() + STABLE_AFTER),
         );
         loop {
-            // A command in the container ends with it, which would keep a user from examining a crash loop.
+            // During a crash loop, `exec` runs outside the container. Otherwise each exit would kill the user's
+            // debugging command.
             if is_container && !self.status.is_crash_looping() {
                 fs::write(CONTAINER_PID, child.id().to_string())?;
             }

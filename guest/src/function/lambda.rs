@@ -27,7 +27,7 @@ pub(super) struct Runtime {
     /// The extensions and the runtime, each with a descriptor that becomes readable when it exits.
     children: Vec<(Child, OwnedFd)>,
     output: PipeReader,
-    /// Also keeps `output` from ending.
+    /// The write end of `output`. Keeping it open also prevents EOF.
     output_writer: io::PipeWriter,
     listener: TcpListener,
     connections: Vec<Connection>,

@@ -14,7 +14,7 @@ use crate::process;
 use crate::session::Session;
 
 const LOAD: &str = r#"if builtins.isFunction handler then "" else throw "the file must be a function: { event, context }: ...""#;
-/// Valid only as a line of its own.
+/// Parses only as a complete REPL input, so it turns a preceding incomplete input into a syntax error.
 const RESET: &str = r#"assert true; "an imported file ends unexpectedly""#;
 const CALL: &str = "builtins.toJSON (handler (builtins.fromJSON (builtins.readFile /tmp/.event)))";
 const HANDLER: &str = r#"import (/var/task + "/${builtins.getEnv "_HANDLER"}")"#;
