@@ -17,7 +17,7 @@ use crate::{Cluster, Manifest, ManifestError, nix};
 pub struct Apply<'a, C> {
     cluster: &'a C,
     manifest: Manifest,
-    /// Without resources.
+    /// The request's options. Its resource list is unused.
     options: ApplyRequest,
 }
 
@@ -133,7 +133,7 @@ impl<'a, C: Cluster> Apply<'a, C> {
             failed.extend(outcome.error.is_some().then(|| outcome.reference()));
         }
         if self.options.source.is_some() {
-            // The source also owns what it did not have to change.
+            // The source also takes ownership of the resources that needed no change.
             let is_settled = |it: &&Outcome| {
                 it.error.is_none() && (it.changes.is_empty() || it.action == Action::Upload)
             };

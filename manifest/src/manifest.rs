@@ -151,7 +151,8 @@ impl Item {
                 nix::expand_flake(template, root)?;
             }
             if written["replicas"].is_null() && written["min_available"].is_u64() {
-                // Only the cluster knows the number of replicas, so it checks this.
+                // A placeholder that passes local validation. Only the cluster knows the replica count, so it checks
+                // `min_available`.
                 written["replicas"] = written["min_available"].clone();
             }
             let mut deployment: DeploymentSpec = file.parse(table, &written)?;

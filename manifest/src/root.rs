@@ -24,7 +24,7 @@ impl Root {
         }
     }
 
-    /// For a team's files that are read on a node.
+    /// A root that no path may leave, for a tenant's files that are read on a node.
     pub fn confined(directory: PathBuf) -> Self {
         Self {
             boundary: Some(directory.clone()),
@@ -32,7 +32,7 @@ impl Root {
         }
     }
 
-    /// For a command line.
+    /// The root for paths given on the command line.
     pub fn working_directory() -> Self {
         Self {
             is_interactive: true,
@@ -40,7 +40,7 @@ impl Root {
         }
     }
 
-    /// For the paths in this file.
+    /// The root for relative paths that appear in `file`.
     pub(crate) fn beside(&self, file: &Path) -> Self {
         Self {
             directory: file.with_file_name("."),

@@ -73,7 +73,8 @@ impl Code {
         Ok(Self { directory, scratch })
     }
 
-    /// The guest merges them, so that a link in one cannot redirect another's files on this host.
+    /// Copies each layer separately. The guest merges them, so that a symlink in one cannot redirect another's files on
+    /// this host.
     pub(super) fn add_layers(&mut self, layers: &[PathBuf]) -> io::Result<()> {
         if layers.len() > LAYERS_MAX {
             return Err(io::Error::other("a function has at most 5 layers"));
@@ -138,7 +139,8 @@ fn without_wrapper(directory: PathBuf, handler: Option<&str>) -> io::Result<Path
     })
 }
 
-/// A version that was asked for, now or before, stays if the code has its language.
+/// Chooses the runtime and handler. Keeps a runtime version from `spec` or `previous` if it matches the code's
+/// language.
 fn choose(
     spec: &mut FunctionSpec,
     previous: &FunctionSpec,

@@ -31,7 +31,7 @@ pub(super) const SEARCHED: &str = "found no handler: looked for `bootstrap`, def
 /// A runtime as a user would write it, and a handler.
 pub(super) type Found = (&'static str, Option<String>);
 
-/// The likeliest comes first. With `handler`, only its file counts.
+/// Guesses the runtime and handler, likeliest first. If `handler` is given, only its source file is considered.
 pub(super) fn candidates(directory: &Path, handler: Option<&str>) -> Vec<Found> {
     let exists = |name: &str| directory.join(name).symlink_metadata().is_ok();
     let mut found = Vec::from_iter(exists("bootstrap").then_some(("provided", None)));
@@ -68,7 +68,7 @@ pub(super) fn candidates(directory: &Path, handler: Option<&str>) -> Vec<Found> 
     found
 }
 
-/// `usual` wins if the file defines it or no other handler.
+/// Finds a file's runtime and handler. Picks `usual` if the file defines it, or defines no other handler.
 pub(super) fn in_file(directory: &Path, name: &str, usual: Option<&str>) -> Option<Found> {
     let (runtime, path, mut source) = (language(name)?, directory.join(name), Vec::new());
     // A link could lead to any file of this host.

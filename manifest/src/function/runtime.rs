@@ -59,7 +59,8 @@ fn pin(runtime: &str, image: &str) -> Result<(String, String), ManifestError> {
             format!("oci://{reference}@{digest}"),
             format!("using {reference}@{digest}"),
         )),
-        // Release 0.2.0 deployed these without a registry, and they name no language version.
+        // Fall back to this host's libraries. `provided` runtimes name no language version, and release 0.2.0 deployed
+        // them without a registry.
         Err(error) if runtime.starts_with("provided") => Ok((
             format!("{}provided", base::PREFIX),
             format!("using this host's libraries instead of {reference}: {error}"),
