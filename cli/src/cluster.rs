@@ -1,4 +1,4 @@
-//! Nodes that begin, come and go.
+//! `blixard cluster`: creates a cluster, and adds, drains and removes nodes.
 
 mod settings;
 mod upgrade;
@@ -172,7 +172,7 @@ async fn stop(context: &Context, force: bool) -> Ended {
     Ok(())
 }
 
-/// A node by its name, or its id where others have that too.
+/// Starts or cancels a drain. `node` is a name, or an ID if the name is ambiguous.
 async fn drain(context: &Context, node: &str, is_draining: bool) -> Result<Done, Failure> {
     let path = format!("/v1/nodes/{node}/drain");
     let body = serde_json::json!({"is_draining": is_draining});
@@ -195,9 +195,9 @@ async fn leave(context: &Context) -> Ended {
         let text = "this is the only node in the cluster; stop it with `blixard cluster stop`. Deleting its data directory deletes the cluster";
         return Err(Failure::refused(text));
     }
-    // None: somebody has let it go, and its vote may count still.
+    // If this node is not listed, it was already removed, but it may still be a Raft voter.
     if let Some(me) = nodes.iter().find(|it| it.is_asked) {
-        // Others may have its name.
+        // Use the ID, because node names need not be unique.
         drain(context, &me.id.to_string(), true).await?;
     }
     let left = context.node.ask::<()>(Method::POST, "/v1/leave", None);
@@ -212,7 +212,7 @@ async fn leave(context: &Context) -> Ended {
     Ok(())
 }
 
-/// Waits until no machine is on a node, and says how many are.
+/// Waits until the node has no VMs, and prints how many remain.
 async fn empty(context: &Context, node: &str) -> Ended {
     let path = format!("/v1/nodes/{node}/vms");
     let (mut told, mut started) = (usize::MAX, Some(tokio::time::Instant::now()));
@@ -232,7 +232,7 @@ async fn empty(context: &Context, node: &str) -> Ended {
                 "Still waiting. A replica moves only while its deployment has `min_available` ready; see `blixard deployment list`.",
             );
         }
-        // While others move, there may be room for these.
+        // Fail only when all VMs are stuck: capacity may still appear while others are migrating.
         let is_stuck = |vm: &VmDocument| vm.moving_to.is_none() && vm.why.is_some();
         if there.iter().all(is_stuck) {
             let vms = there.iter().map(|vm| {

@@ -52,7 +52,7 @@ impl Context {
         context
     }
 
-    /// The same context in the namespace of its token, which a context that version 0.2.0 saved does not record.
+    /// This context in its token's namespace. Contexts saved by version 0.2.0 do not record that namespace.
     pub(crate) async fn within_token(&self) -> Result<Self, ClientError> {
         if self.node.namespace.is_some() || self.node.context.is_none() {
             return Ok(self.clone());

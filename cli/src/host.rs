@@ -1,4 +1,4 @@
-//! The `blixardd` of this machine, for who has no service manager that runs it.
+//! Starts and stops `blixardd` on a host where no service manager runs it.
 
 #![expect(
     clippy::disallowed_methods,
@@ -26,12 +26,12 @@ use tokio::time::Instant;
 
 use crate::{Context, Failure, LOOK_EVERY, output};
 
-/// Its GlideFS reads its cache first, and a cluster may elect.
+/// Allows for GlideFS to recover its cache and for a leader election.
 const START_WAIT_MAX: Duration = Duration::from_secs(120);
 const STOP_WAIT_MAX: Duration = Duration::from_secs(30);
-/// It says so once it takes longer.
+/// A start that takes longer than this prints a notice.
 const PATIENCE: Duration = Duration::from_secs(2);
-/// Of what it said before it ended.
+/// How much of the log's tail to show if the daemon exits during startup.
 const SAID_BYTES_MAX: u64 = 2000;
 
 #[derive(Debug, Args)]
@@ -92,7 +92,7 @@ impl Beginning {
         saved.map_err(|error| Failure::unusable(format!("cannot save the invitation: {error}")))
     }
 
-    /// Starts it, and waits until it answers.
+    /// Starts `blixardd` and waits until it responds.
     pub(crate) async fn start(&self, invitation: Option<&Path>) -> Result<Ready, Failure> {
         let config = match &self.config {
             Some(path) => Config::read(path).map_err(|it| Failure::unusable(it.to_string()))?,
@@ -150,7 +150,7 @@ impl Beginning {
             let path = path.display().to_string();
             move |error: std::io::Error| Failure::unusable(format!("{path}: {error}"))
         };
-        // What is in it opens every machine and disk.
+        // The data directory's contents give access to every VM and disk.
         let mut maker = std::fs::DirBuilder::new();
         let made = maker.recursive(true).mode(0o700).create(data);
         made.map_err(wrong(data))?;
@@ -166,14 +166,14 @@ impl Beginning {
             command.arg("--join").arg(invitation);
         }
         let out = log_file.try_clone().map_err(wrong(log))?;
-        // It is not of this terminal: what is typed here does not end it.
+        // A separate process group, so that Ctrl-C in this terminal does not stop the daemon.
         command.process_group(0).stdin(Stdio::null());
         let started = command.stdout(out).stderr(log_file).spawn();
         started.map_err(wrong(&program))
     }
 }
 
-/// That of the same build, or the one that is installed.
+/// The `blixardd` next to this executable, or else the one on `PATH`.
 fn program() -> PathBuf {
     let own = std::env::current_exe().unwrap_or_default();
     let beside = own.with_file_name("blixardd");
@@ -192,7 +192,7 @@ fn end_of(log: &Path) -> std::io::Result<String> {
     Ok(String::from_utf8_lossy(&said).into_owned())
 }
 
-/// Stops the process behind a socket, and returns the socket once it has ended.
+/// Stops the daemon that listens on the client's socket, waits for it to exit, and returns the socket's path.
 pub(crate) async fn stop(node: &Client) -> Result<PathBuf, Failure> {
     let Address::Unix(socket) = &node.address else {
         return Err(Failure::unusable("only a node on this host can be stopped"));
@@ -207,7 +207,7 @@ pub(crate) async fn stop(node: &Client) -> Result<PathBuf, Failure> {
     let behind = line.peer_cred().map_err(|it| wrong(&it))?.pid();
     let pid = behind.and_then(Pid::from_raw);
     let pid = pid.ok_or_else(|| wrong(&"blixardd runs in another container"))?;
-    // Its socket is closed before its files are, which the next one waits for.
+    // Wait for the process to exit: it closes its socket before the files that the next daemon needs.
     let process = pidfd_open(pid, PidfdFlags::empty()).map_err(|it| wrong(&it))?;
     kill_process(pid, Signal::TERM).map_err(|it| wrong(&it))?;
     let mut ended = [PollFd::new(&process, PollFlags::IN)];

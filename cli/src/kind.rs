@@ -30,7 +30,7 @@ pub(crate) const TOKEN: Kind = Kind(&kinds::Token::INFO);
 pub(crate) const VM: Kind = Kind(&kinds::Vm::INFO);
 pub(crate) const VOLUME: Kind = Kind(&kinds::Volume::INFO);
 
-/// Pools are only listed like a kind.
+/// Ceph pools are not a resource kind, but reuse the code that lists one.
 pub(crate) const POOL: Kind = Kind(&KindInfo::new(
     "pool",
     "pools",

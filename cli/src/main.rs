@@ -29,7 +29,7 @@ use resources::{
     access, backup, deployment, function, generic, gitops, image, network, secret, storage, vm,
     volume,
 };
-/// Between two looks at something that changes by itself.
+/// Polling interval.
 const LOOK_EVERY: Duration = Duration::from_millis(300);
 
 const EXIT_CODES: &str = "\

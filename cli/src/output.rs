@@ -8,7 +8,7 @@ use blixard_api::model::Name;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use serde::Serialize;
 
-/// Rows under headings, as wide as they must be.
+/// A table whose columns are sized to fit their contents.
 #[derive(Debug)]
 pub(crate) struct Table {
     rows: Vec<Vec<String>>,
@@ -44,7 +44,7 @@ impl Table {
         }
     }
 
-    /// In colours, where a person looks who has not set `NO_COLOR` (<https://no-color.org>).
+    /// Prints the table, in colour if stdout is a terminal and `NO_COLOR` is not set (<https://no-color.org>).
     pub(crate) fn print(&self) {
         let is_plain = std::env::var_os("NO_COLOR").is_some_and(|it| !it.is_empty());
         let colour = match std::io::stdout().is_terminal() && !is_plain {
@@ -78,7 +78,7 @@ impl Table {
     }
 }
 
-/// Of a word that says how something is: green, red or yellow.
+/// The ANSI colour code for a status word: green, red or yellow.
 fn colour(cell: &str) -> Option<u8> {
     match cell {
         "running" | "ready" | "chosen" => Some(32),
@@ -88,18 +88,18 @@ fn colour(cell: &str) -> Option<u8> {
     }
 }
 
-/// A result.
+/// Prints a line to stdout.
 pub(crate) fn line(text: &str) {
     bytes(format!("{text}\n").as_bytes());
 }
 
-/// A result that is no text of ours. A closed pipe (`| head`) is no error: whoever read has seen enough.
+/// Writes raw bytes to stdout. A closed pipe (`| head`) is not an error.
 pub(crate) fn bytes(bytes: &[u8]) {
     let mut out = std::io::stdout().lock();
     out.write_all(bytes).and_then(|()| out.flush()).ok();
 }
 
-/// Whether somebody may still read results. One who has gone (`| head`) is not noticed by writing, where nothing is left to be written.
+/// Whether stdout still has a reader. Detects a closed pipe (`| head`) even when there is nothing to write.
 pub(crate) fn has_reader() -> bool {
     let out = std::io::stdout();
     let mut looked = [PollFd::new(&out, PollFlags::empty())];
@@ -110,12 +110,12 @@ pub(crate) fn has_reader() -> bool {
     }
 }
 
-/// A result for programs.
+/// Prints JSON to stdout.
 pub(crate) fn json(value: &impl Serialize) {
     line(&serde_json::to_string_pretty(value).expect("our documents are JSON"));
 }
 
-/// Something for people beside the result.
+/// Prints a message for the user to stderr.
 pub(crate) fn notice(text: &str) {
     eprintln!("{text}");
 }
@@ -164,7 +164,7 @@ fn date(days: u64) -> (u64, u64, u64) {
     let of_year = of_era - (365 * year + year / 4 - year / 100);
     let month = (5 * of_year + 2) / 153;
     let day = of_year - (153 * month + 2) / 5 + 1;
-    // The year begins in March there.
+    // The algorithm's year begins in March.
     match month {
         0..10 => (era * 400 + year, month + 3, day),
         _ => (era * 400 + year + 1, month - 9, day),

@@ -148,7 +148,7 @@ impl Files {
 
     /// Takes the settings of the GitOps source that `--source` names, or that follows these files.
     async fn match_gitops_source(&mut self, context: &Context) {
-        // Without a node, the dry run reports that.
+        // Ignore errors: if no node is reachable, the dry run reports it.
         let all: Vec<GitStatus> = context
             .node
             .ask(hyper::Method::GET, &GITOPS.path(), None)

@@ -1,4 +1,4 @@
-//! A machine's serial line in this terminal.
+//! Attaches this terminal to a VM's serial console.
 
 use std::io::{IsTerminal as _, Read};
 
@@ -11,13 +11,13 @@ use tokio::sync::mpsc;
 
 use crate::{Ended, Failure, output};
 
-/// Ctrl-], as telnet has it.
+/// Ctrl-], as in telnet.
 const LEAVE: u8 = 0x1d;
 const BYTES: usize = blixard_guest::protocol::DATA_BYTES_MAX;
-/// Pieces that were typed and not sent yet.
+/// Maximum chunks of input waiting to be sent.
 const PIECES_MAX: usize = 16;
 
-/// Until somebody leaves: who types, or the machine.
+/// Relays the console until the user detaches or the VM closes the connection.
 pub(crate) async fn talk(line: TokioIo<Upgraded>, name: &Name) -> Ended {
     let stdin = std::io::stdin();
     let raw = stdin.is_terminal().then(Raw::set).transpose();
@@ -35,7 +35,7 @@ pub(crate) async fn talk(line: TokioIo<Upgraded>, name: &Name) -> Ended {
                 return;
             }
         }
-        // A script that has said all it has to say still wants to hear.
+        // Keep printing output after a script's input has ended.
         std::future::pending::<()>().await;
     };
     let hear = async {
@@ -77,7 +77,7 @@ pub(crate) fn chunks(
     typed
 }
 
-/// Every key goes to the machine, until it is dropped.
+/// Keeps the terminal in raw mode until dropped, so that every key goes to the VM.
 pub(crate) struct Raw {
     before: Termios,
 }

@@ -21,7 +21,7 @@ use crate::{Context, Ended, Failure, input};
 const LOCAL: &str = "local";
 /// The default sockets: of a node in this directory, and of the system service.
 const SOCKETS: [&str; 2] = ["blixard-data/blixard.sock", "/var/lib/blixard/blixard.sock"];
-/// A link beside the contexts.
+/// A symlink to the remembered node's socket, next to the contexts file.
 const REMEMBERED_NODE: &str = "node.sock";
 
 #[derive(Debug, Args)]

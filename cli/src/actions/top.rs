@@ -1,4 +1,4 @@
-//! What machines do now.
+//! Shows the current CPU and disk activity of VMs.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use crate::output::{self, Table};
 use crate::{Context, Ended};
 
-/// What is compared is so far apart.
+/// Interval between samples.
 const SPAN: Duration = Duration::from_secs(1);
 
 pub(crate) async fn run(context: &Context, watch: bool) -> Ended {
@@ -43,12 +43,12 @@ async fn look(context: &Context) -> Result<Vec<VmActivity>, ClientError> {
 
 struct Rate {
     of: VmActivity,
-    /// Of one processor, in percent.
+    /// CPU usage, in percent of one CPU.
     busy: u64,
     written_per_s: u64,
 }
 
-/// The busiest first. Of machines that were not there before, nothing is known yet.
+/// Rates between two samples, busiest VM first. A VM that is not in `before` gets zero rates.
 fn rates(before: &[VmActivity], now: &[VmActivity], span: Duration) -> Vec<Rate> {
     let ms = u64::try_from(span.as_millis()).unwrap_or(u64::MAX).max(1);
     let rates = now.iter().map(|of| {

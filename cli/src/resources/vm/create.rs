@@ -41,7 +41,7 @@ impl Create {
         for disk in &mut vm.spec.disks {
             match disk.image() {
                 Some(image) if !self.dry_run => base::import_if_needed(context, &image).await?,
-                // No node has it cached, so an empty disk gets the same plan.
+                // No node has cached an image that is not imported yet, so the dry run can plan with an empty disk.
                 Some(image) if base::is_needed(context, &image).await? => disk.from = None,
                 _ => {}
             }
@@ -86,7 +86,7 @@ async fn check_volumes(context: &Context, vm: &mut VmDefinition) {
     let Some(wanted) = vm.spec.disks.first().and_then(|it| it.image()) else {
         return;
     };
-    // The create reports a missing image.
+    // Ignore errors: the create request reports a missing image.
     let Ok(image) = context
         .ask::<Image>(Method::GET, &format!("/v1/images/{wanted}"), None)
         .await
