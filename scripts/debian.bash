@@ -1,11 +1,10 @@
-# Debian's packages, unpacked and not installed: for scripts that make what the tests' guests boot.
+# Downloads and unpacks Debian packages without installing them, for the scripts that build test guests.
 #
-# The machine's own package sources are not touched: apt-get works on a list and folders of its own, in $WORK, which whoever
-# sources this has made.
+# apt-get uses a private source list and directories in $WORK, so the host's stay unchanged. The caller must create $WORK.
 
 MIRROR="${DEBIAN_MIRROR:-http://deb.debian.org/debian}"
 KEYRING=/usr/share/keyrings/debian-archive-keyring.gpg
-# Exit code of a script whose packages are not to be had: no Debian, no x86-64, or no mirror that has them.
+# Exit code if the packages are unavailable: the host is not Debian on x86-64, or no mirror has them.
 NO_PACKAGE=3
 
 fail() {
@@ -13,14 +12,14 @@ fail() {
     exit "${2:-1}"
 }
 
-# A guest's tools are those of this machine.
+# Guests run programs copied from this host, so the architectures must match.
 look_for_debian() {
     [[ "$(uname -m)" == x86_64 ]] || fail "guests are x86-64, and this machine is not" "$NO_PACKAGE"
     command -v apt-get >/dev/null || fail "no apt-get here: Debian's packages are not to be had" "$NO_PACKAGE"
     [[ -e $KEYRING ]] || fail "no $KEYRING: Debian's packages are not to be had" "$NO_PACKAGE"
 }
 
-# Installs programs that are not there: PACKAGE:FILE, with a file that tells that it is.
+# Installs each package whose file is missing: PACKAGE:FILE...
 install_tools() {
     local entry missing=() as_root=()
     for entry in "$@"; do
@@ -38,7 +37,7 @@ install_tools() {
     [[ ${FUNCNAME[1]} == install_tools ]] || install_tools "$@"
 }
 
-# An apt tool on lists and folders of our own. As whoever we are: the user `_apt` cannot write to our folder.
+# Runs an apt tool on the private directories. It stays the current user, because `_apt` cannot write there.
 own_apt() {
     local tool="$1"
     shift
@@ -47,7 +46,7 @@ own_apt() {
         -o APT::Sandbox::User="$(id -un)" "$@"
 }
 
-# From now on `own_apt` knows the packages of one release: SUITE COMPONENTS
+# Points `own_apt` at one release: SUITE COMPONENTS
 ask_suite() {
     rm -rf "$WORK/lists" "$WORK/cache"
     mkdir -p "$WORK/lists/partial" "$WORK/cache/archives/partial"

@@ -50,7 +50,7 @@ const HEALTH_WAIT_MAX: Duration = Duration::from_secs(5);
 /// The content type that OpenMetrics specifies.
 const METRICS_CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
-/// What the handlers share.
+/// State shared by the handlers.
 #[derive(Clone, Debug)]
 pub struct Api {
     control: Control,
@@ -66,18 +66,18 @@ pub struct Api {
     upgrades_done: u32,
 }
 
-/// The answer of `/healthz`.
+/// The response of `/healthz`.
 #[derive(Clone, Debug, Serialize, Deserialize, PartialEq, ToSchema)]
 pub struct HealthDocument {
-    /// `ok`, or why not.
+    /// `ok`, or the reason why the server is unhealthy.
     pub status: String,
     pub version: String,
-    /// How often this process was replaced by another program while clients stayed connected.
+    /// The number of live upgrades that this process has completed.
     #[serde(default)]
     pub upgrades: u32,
 }
 
-/// The answer of `/api/exports/{name}/metrics`.
+/// The response of `/api/exports/{name}/metrics`.
 #[derive(Clone, Debug, Serialize, Deserialize, PartialEq, ToSchema)]
 pub struct MetricsDocument {
     pub name: String,
@@ -209,14 +209,14 @@ type Body = Result<Bytes, BytesRejection>;
 /// An export, and a snapshot of it.
 type Names = Result<Path<(String, String)>, PathRejection>;
 
-/// What may stand behind the `?` of a list.
+/// Query parameters for listing exports.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct ListQuery {
-    /// Also what is only in the store, a page at a time.
+    /// Include volumes that exist only in the store. The list is then paginated.
     #[serde(default)]
     stored: bool,
-    /// The page of the names behind this one.
+    /// Return the page that follows this name.
     after: Option<String>,
 }
 
@@ -311,22 +311,22 @@ async fn accept_loss(
     Ok(Json(answer.await?))
 }
 
-/// What may stand behind the `?` of a change that takes as long as a drain does.
+/// Query parameters for a change that can take as long as a drain.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct WaitQuery {
-    /// False: the answer is an operation.
+    /// If false, return an operation instead of waiting.
     wait: Option<bool>,
 }
 
 type Wait = Result<Query<WaitQuery>, QueryRejection>;
 
-/// The same of a drain.
+/// Query parameters for a drain.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct DrainQuery {
     wait: Option<bool>,
-    /// False: what the guest read first is not laid out.
+    /// If false, skip building the boot object.
     boot: Option<bool>,
 }
 
@@ -437,11 +437,11 @@ async fn renew_data(State(api): State<Api>, name: Name, body: Body) -> Answer<Da
     Ok(Json(api.control.ask(request).await?))
 }
 
-/// What may stand behind the `?` of a list of forks.
+/// Query parameters for listing forks.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct ForksQuery {
-    /// The page of the ids behind this one.
+    /// Return the page that follows this id.
     #[serde(default)]
     after: String,
 }
@@ -489,7 +489,7 @@ async fn list_salvage(State(api): State<Api>) -> Answer<Vec<SalvageDocument>> {
     Ok(Json(api.control.ask(Request::Salvage).await?))
 }
 
-/// What may stand behind the `?` of a list of salvaged ranges.
+/// Query parameters for listing salvaged ranges.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct RangesQuery {
@@ -507,7 +507,7 @@ async fn salvage_ranges(
     Ok(Json(api.control.ask(request).await?))
 }
 
-/// Which salvaged bytes are asked for.
+/// The byte range of salvaged data to read.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct DataQuery {

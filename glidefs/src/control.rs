@@ -123,22 +123,23 @@ pub type Reply<T> = oneshot::Sender<Result<T, ControlError>>;
 /// The error message when the shard has stopped.
 const STOPPING: &str = "the server is shutting down";
 
-/// One export, for people and programs. Sizes in bytes; times in RFC 3339.
+/// The status of an export. Sizes are in bytes and times in RFC 3339.
 #[derive(Clone, Debug, Serialize, Deserialize, PartialEq, ToSchema)]
 pub struct ExportDocument {
     pub name: String,
-    /// The volume's id, by which it is told from an earlier or a later one of the name; empty where it is not known.
+    /// The volume's id, which distinguishes volumes that reuse a name. Empty if unknown.
     #[serde(default)]
     pub volume: String,
     pub size_bytes: u64,
-    /// `read-write`, `read-only`, `prepared` (announced writable; writes wait for a promotion), `fenced`, `vanished`, `closed` (known to the store or the log, not
-    /// open), `unreadable` (in the store, with a root that is not to be had).
+    /// `read-write`, `read-only`, `prepared` (advertised as writable, but writes wait for a promote), `fenced`,
+    /// `damaged`, `vanished` (root missing), `deleted` (purged), `closed` (in the store or the log, but not open) or
+    /// `unreadable` (in the store, but its root cannot be read).
     pub role: String,
     pub epoch: u64,
-    /// Of the newest placement by an orchestrator that was carried out; 0: none.
+    /// The generation of the newest placement that an orchestrator applied, or 0 if there is none.
     #[serde(default)]
     pub generation: u64,
-    /// The owner in the root, for people: host name and cache id.
+    /// The host name and cache id of the owner recorded in the root, for display.
     pub owner: String,
     /// The export that it was forked from.
     #[serde(default)]
@@ -146,23 +147,23 @@ pub struct ExportDocument {
     /// The group that it is a member of, as far as this node knows.
     #[serde(default)]
     pub group: Option<GroupNameDocument>,
-    /// It is in the store. False: a fork that only this node has so far.
+    /// Whether the volume is in the store. False for a live fork that exists only on this node.
     #[serde(default = "is_published")]
     pub published: bool,
     pub clients: u32,
-    /// Unpublished bytes in the log of this node, and the age of the oldest: since it was written, or
-    /// since a start found it. What another owner holds is not known here.
+    /// Unpublished bytes in this node's log, excluding those on any other node. `dirty_age_ms` is the time since the
+    /// oldest of them was written, or recovered at startup.
     pub dirty_bytes: u64,
     pub dirty_age_ms: u64,
-    /// Bytes of it that the cache log of this node holds, dirty ones too; without what was fetched from the store, which exports share.
+    /// The export's bytes in this node's log, including dirty ones. Excludes fetched frames, which exports share.
     #[serde(default)]
     pub cached_bytes: u64,
-    /// The cut that the store holds: its seq and when it was published.
+    /// The sequence number of the published cut.
     pub published_seq: u64,
     pub published_at: String,
     pub last_seq: u64,
-    /// Bytes of the export's own objects in the store, and of those that are dead and not deleted yet, as far as
-    /// this node knows; 0 where it has not opened the export.
+    /// The size of the volume's own objects in the store, as far as this node knows. `dead_bytes` is the unreferenced
+    /// part that awaits deletion. Both are 0 unless this node has opened the export.
     #[serde(default)]
     pub stored_bytes: u64,
     #[serde(default)]
@@ -170,32 +171,31 @@ pub struct ExportDocument {
     /// Set while unpublished writes are missing from the cache and nobody has accepted the loss.
     #[serde(default)]
     pub damage: Option<DamageDocument>,
-    /// Of one that is prepared, or that an operator wants to be warm: how warm it is.
+    /// Prefetch progress, after a prepare or warm request.
     #[serde(default)]
     pub warm: Option<WarmDocument>,
-    /// What its clients are held to here: the lower of the volume's own and of this server's. None: nothing.
+    /// The effective rate limits: the lower of the volume's and this server's. Null if unlimited.
     #[serde(default)]
     pub limits: Option<LimitsDocument>,
     pub io: IoDocument,
 }
 
-/// A group as its members name it.
+/// Identifies the group of an export.
 #[derive(Clone, Debug, Serialize, Deserialize, PartialEq, Eq, ToSchema)]
 pub struct GroupNameDocument {
     pub id: String,
     pub name: String,
 }
 
-/// How far an export's way into the cache is. Bytes are those that the cache spends on it: with
-/// each frame comes a page that says what it is.
+/// Prefetch progress. Sizes are in cache space, which includes one header page per frame.
 #[derive(Clone, Debug, Serialize, Deserialize, PartialEq, Eq, ToSchema)]
 pub struct WarmDocument {
     pub state: WarmState,
-    /// What was asked for, or what the cache has room for.
+    /// The requested size, capped by the available cache space.
     pub bytes_max: u64,
-    /// What of it is in the cache: fetched for this, or there before.
+    /// Bytes cached so far, including those that were cached before the request.
     pub bytes: u64,
-    /// Why it is over before all is there.
+    /// Why prefetching ended early.
     pub note: Option<String>,
 }
 
@@ -203,9 +203,9 @@ pub struct WarmDocument {
 #[serde(rename_all = "snake_case")]
 pub enum WarmState {
     Running,
-    /// All that was asked for is there, or all that there is.
+    /// The requested amount is cached, or all the data if there is less.
     Done,
-    /// Not all; asking again goes on.
+    /// Incomplete. Repeat the request to continue.
     Stopped,
 }
 
@@ -213,17 +213,17 @@ fn is_published() -> bool {
     true
 }
 
-/// How fast the clients of an export may be, together.
+/// Rate limits, shared by all clients of an export.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize, PartialEq, Eq, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct LimitsDocument {
-    /// Requests a second, but for flushes. None: no bound.
+    /// Requests per second, excluding flushes. Unlimited if omitted.
     #[serde(default)]
     pub iops_max: Option<u64>,
-    /// Bytes read and written a second. None: no bound.
+    /// Bytes read and written per second. Unlimited if omitted.
     #[serde(default)]
     pub bytes_per_s_max: Option<u64>,
-    /// What may come at once behind a pause, in milliseconds at the full rate. None: 100.
+    /// The burst allowed after an idle period, in milliseconds at the full rate. Defaults to 100.
     #[serde(default)]
     pub burst_ms: Option<u64>,
 }
@@ -232,7 +232,7 @@ pub struct LimitsDocument {
 #[derive(Clone, Debug, Serialize, Deserialize, PartialEq, Eq, ToSchema)]
 pub struct DamageDocument {
     pub what: String,
-    /// The last write of the unbroken run that is left.
+    /// The sequence number of the last write before the first missing one.
     pub kept_seq: u64,
 }
 
@@ -245,21 +245,20 @@ pub struct IoDocument {
     pub written_bytes: u64,
     pub flushes: u64,
     pub zeroes: u64,
-    /// Pages read that the cache held, and that came from the store.
+    /// Pages read from the cache. `miss_pages` counts those read from the store.
     pub hit_pages: u64,
     pub miss_pages: u64,
     pub errors: u64,
-    /// Publishes of a cut, segments and bytes uploaded for them.
+    /// Cuts published.
     pub syncs: u64,
     pub sync_errors: u64,
     pub uploaded_segments: u64,
-    /// Bytes of those objects: compressed, sealed, with their index.
+    /// The size of the uploaded segments after compression and encryption, including their indexes.
     pub uploaded_bytes: u64,
-    /// Bytes of the frames in them before compression.
+    /// The size of the uploaded frames before compression.
     #[serde(default)]
     pub packed_bytes: u64,
-    /// Bytes of segments that were moved because most of what lay beside them was dead, and objects that were
-    /// deleted in the store.
+    /// Live bytes that garbage collection copied out of partly dead segments.
     #[serde(default)]
     pub repacked_bytes: u64,
     /// Bytes copied from the volumes that it was forked from.
@@ -269,19 +268,19 @@ pub struct IoDocument {
     pub collected_objects: u64,
     #[serde(default)]
     pub collected_bytes: u64,
-    /// Bytes fetched into the cache before anybody read them, because the export was prepared or was to be warm.
+    /// Bytes prefetched for prepare and warm requests.
     #[serde(default)]
     pub warmed_bytes: u64,
-    /// Requests that waited because of the export's limits, and how long in all.
+    /// Requests delayed by the export's rate limits. `limited_us` is their total delay.
     #[serde(default)]
     pub limited_requests: u64,
     #[serde(default)]
     pub limited_us: u64,
-    /// The same, because a client reads in order and will ask for them next.
+    /// Bytes prefetched by sequential read-ahead.
     #[serde(default)]
     pub ahead_bytes: u64,
-    /// Bytes that the guest read first last time, and that came into the cache in one piece, with a boot object; and bytes of boot
-    /// objects that were uploaded.
+    /// Bytes prefetched from a boot object, which holds the data that the guest read first at its last boot.
+    /// `boot_bytes` is the size of the boot objects uploaded.
     #[serde(default)]
     pub woken_bytes: u64,
     #[serde(default)]
@@ -301,25 +300,25 @@ pub struct MetersDocument {
     pub exports_left_out: u64,
 }
 
-/// What the cache did since the server started.
+/// Cache metrics. Counters start at 0 when the server starts.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, PartialEq, Eq, ToSchema)]
 pub struct CacheDocument {
     /// Chunks of the log that were evicted.
     pub evicted_chunks: u64,
-    /// Published pages of 4 KiB that were appended to the log again, so that they stay.
+    /// Published 4 KiB pages that were appended to the log again to keep them cached.
     #[serde(default)]
     pub copied_pages: u64,
-    /// Calls of fdatasync, each for all who waited for one.
+    /// Calls to `fdatasync`. Concurrent flushes share one call.
     pub persists: u64,
     pub throttled_writes: u64,
-    /// Writes that wait for room now.
+    /// Writes currently waiting for cache space.
     pub writers_waiting: u64,
-    /// Frames from the store that are kept, and memory of the index.
+    /// Fetched frames in the cache. `index_bytes` is the memory used by the cache index.
     pub kept_frames: u64,
     pub index_bytes: u64,
-    /// The disk is full, so the cache stays smaller than it may be.
+    /// The disk is full, so the cache cannot grow to its configured size.
     pub disk_full: bool,
-    /// A start after a crash has yet to index published pages; reads of them go to the store meanwhile.
+    /// Crash recovery is still indexing published pages. Reads of those pages go to the store meanwhile.
     #[serde(default)]
     pub indexing: bool,
 }
@@ -369,59 +368,59 @@ pub struct ServerDocument {
     pub clients: u64,
     /// Set once the log has stopped after a failed write or fsync.
     pub stopped: Option<String>,
-    /// A part of the log is lost, and the store has not said yet which exports that was about.
+    /// Part of the log is lost, and the server still needs the store to identify the affected exports.
     #[serde(default)]
     pub forgotten: bool,
 }
 
-/// What is not named stays as it is.
+/// Creates or changes an export. Omitted fields keep their values.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, PartialEq, ToSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct PutDocument {
-    /// GiB (2^30 bytes), may have a fraction. With it the export is created where there is none.
+    /// The size in GiB (2^30 bytes), which may be fractional. Creates the export if it does not exist.
     pub size_gb: Option<f64>,
-    /// The volume's own; `{}`: none.
+    /// Rate limits to store with the volume. `{}` clears them.
     pub limits: Option<LimitsDocument>,
 }
 
 #[derive(Clone, Copy, Debug, Serialize, Deserialize, PartialEq, Eq, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct AcceptLossDocument {
-    /// As the export's `damage` tells: writes after it are lost.
+    /// Must equal the export's `damage.kept_seq`. Later writes are lost, unless a Ceph journal has them.
     pub kept_seq: u64,
 }
 
-/// What may stand behind the `?` of a DELETE.
+/// Query parameters for deleting an export.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, PartialEq, Eq, ToSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct DeleteQuery {
     /// Unpublished writes that can never be published may be dropped.
     pub accept_loss: bool,
-    /// Delete the volume in the store too. The answer is an operation then.
+    /// Also delete the volume from the store, and return an operation.
     pub purge: bool,
-    /// False: the answer is an operation. A purge always is one.
+    /// If false, return an operation instead of waiting. A purge always returns one.
     pub wait: Option<bool>,
-    /// Of a purge: repeated, it is the same operation, as long as this server runs.
+    /// Idempotency key for a purge. A retry returns the same operation until the server restarts.
     pub request_id: Option<String>,
-    /// Of a purge: only if the name is that of this volume (`volume` of the export's document). With it a purge may be
-    /// repeated at any time, by any node, and never deletes what has the name by then.
+    /// Purge only if the export's `volume` is this id. A retry, at any time and on any node, then cannot delete a newer
+    /// volume of the same name.
     pub volume: Option<String>,
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize, PartialEq, Eq, ToSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct PrepareDocument {
-    /// Bring at most so many bytes into the cache, what was written last first; 0: none. Without it: 256 MiB.
+    /// The maximum bytes to prefetch, newest data first. Defaults to 256 MiB, and 0 disables prefetching.
     pub warm_bytes: Option<u64>,
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize, PartialEq, Eq, ToSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct WarmUpDocument {
-    /// Only what lies from this offset on, up to `to`. Without either, what was written last comes first.
+    /// Prefetch only the byte range between `from` and `to`. Without either, the newest data comes first.
     pub from: Option<u64>,
     pub to: Option<u64>,
-    /// At most so many bytes of the cache. Without it: as many as it may give.
+    /// The maximum cache space to use, in bytes. Defaults to all the space available for prefetching.
     pub bytes: Option<u64>,
 }
 
@@ -430,10 +429,11 @@ pub struct WarmUpDocument {
 pub struct PromoteDocument {
     pub force: bool,
     pub expected_epoch: Option<u64>,
-    /// Of the placement by an orchestrator: a newer one takes the volume from whoever has it, an older one is refused (rule 19).
+    /// An orchestrator's placement generation. A higher one than the root's forces a takeover, and a lower one is
+    /// refused (rule 19).
     pub generation: Option<u64>,
-    /// The least that the root must hold to be taken (rule 24): whoever saw newer knows that it was
-    /// rolled back, which a node that is new to the volume cannot.
+    /// Refuse a root that is older than `min_epoch` or `min_seq`. A node that has never seen the volume cannot
+    /// otherwise detect a rollback (rule 24).
     pub min_epoch: Option<u64>,
     pub min_seq: Option<u64>,
 }
@@ -445,7 +445,7 @@ pub struct SnapshotDocument {
     pub name: String,
     pub id: String,
     pub size_bytes: u64,
-    /// The write up to which it holds everything.
+    /// The snapshot includes all writes up to this sequence number.
     pub cut_seq: u64,
     /// RFC 3339, by the clock of the node that took it.
     pub taken_at: String,
@@ -454,43 +454,43 @@ pub struct SnapshotDocument {
 #[derive(Clone, Debug, Default, Serialize, Deserialize, PartialEq, Eq, ToSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct TakeSnapshotDocument {
-    /// Without it: the date.
+    /// Defaults to a timestamp.
     pub name: Option<String>,
-    /// Asked again with the same one, the answer is the same snapshot and not a second one.
+    /// Idempotency key. A retry returns the same snapshot.
     pub request_id: Option<String>,
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize, PartialEq, Eq, ToSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct RenewDataDocument {
-    /// Asked again with the same one, the answer is the same data key and not a second one.
+    /// Idempotency key. A retry returns the same data key.
     pub request_id: Option<String>,
-    /// Only if the name is that of this volume (`volume` of the export's document).
+    /// Renew the key only if the export's `volume` is this id.
     pub volume: Option<String>,
 }
 
-/// The data key under which a volume is sealed from now on.
+/// The data key that encrypts a volume's new uploads.
 #[derive(Clone, Debug, Serialize, Deserialize, PartialEq, Eq, ToSchema)]
 pub struct DataKeyDocument {
-    /// Of the export.
+    /// The export's name.
     pub name: String,
     pub id: String,
-    /// The epoch in which it begins to seal.
+    /// The first epoch that uses this key.
     pub from_epoch: u64,
-    /// Data keys that the volume has, and how many more it can be given.
+    /// The number of data keys that the volume has. `left` is how many more can be added.
     pub keys: usize,
     pub left: usize,
 }
 
-/// What may stand behind the `?` when several snapshots are deleted: at least one of the two.
+/// Query parameters for pruning snapshots. Requires `keep`, `older_than_s` or both.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize, PartialEq, Eq, ToSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct PruneQuery {
-    /// Also those that somebody gave a name to. Without it only those that are called by their date.
+    /// Also delete snapshots that a user named. By default, only those named by timestamp are deleted.
     pub named: bool,
-    /// So many of the newest stay.
+    /// Keep this many of the newest snapshots.
     pub keep: Option<usize>,
-    /// Younger ones stay, by the clock of the node that answers.
+    /// Keep snapshots younger than this many seconds, by this server's clock.
     pub older_than_s: Option<u64>,
 }
 
@@ -498,36 +498,36 @@ pub struct PruneQuery {
 #[serde(deny_unknown_fields)]
 pub struct RestoreDocument {
     pub snapshot: String,
-    /// The name under which the state until now is kept; without it: `before-` and the date.
+    /// The name of the snapshot that saves the current state. Defaults to `before-` and a timestamp.
     #[serde(default)]
     pub before: Option<String>,
-    /// Asked again with the same one, it is not restored a second time.
+    /// Idempotency key. A retry does not restore again.
     #[serde(default)]
     pub request_id: Option<String>,
 }
 
-/// Answered writes in this node's log that were never published, of a volume that is not its own any more.
+/// Acknowledged but unpublished writes in this node's log, for a volume that the node no longer owns.
 #[derive(Clone, Debug, Serialize, Deserialize, PartialEq, Eq, ToSchema)]
 pub struct SalvageDocument {
-    /// Of the volume.
+    /// The volume's id.
     pub id: String,
     pub export: String,
     pub size_bytes: u64,
-    /// Under which they were written.
+    /// The epoch in which the writes were made.
     pub epoch: u64,
     pub first_seq: u64,
     pub last_seq: u64,
     pub dirty_bytes: u64,
-    /// Some of them are not readable: what, for people.
+    /// Describes the damage if some of the writes are unreadable.
     pub damage: Option<String>,
 }
 
-/// Where the salvaged bytes belong, in order.
+/// A page of the byte ranges that have salvaged writes, in offset order.
 #[derive(Clone, Debug, Serialize, Deserialize, PartialEq, Eq, ToSchema)]
 pub struct SalvageRanges {
     pub salvage: SalvageDocument,
     pub ranges: Vec<SalvageRange>,
-    /// From where to ask for more.
+    /// Pass this as `from` to get the next page.
     pub next: Option<u64>,
 }
 
@@ -546,36 +546,36 @@ pub enum SalvageKind {
     Zero,
 }
 
-/// What is to be given back.
+/// A garbage collection request.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, PartialEq, Eq, ToSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct GcDocument {
-    /// Without it: all that are open here for writing.
+    /// Defaults to all exports that are open for writing on this node.
     pub export: Option<String>,
-    /// Nothing is changed.
+    /// Only report the space that would be reclaimed.
     pub dry_run: bool,
-    /// What the export shares with the volumes that it was forked from is copied, so that it needs them no more.
+    /// Copy the data that a fork shares with its ancestors, so that it no longer depends on them.
     pub flatten: bool,
-    /// Asked again with the same one, it is the same operation.
+    /// Idempotency key. A retry returns the same operation.
     pub request_id: Option<String>,
 }
 
-/// Something that takes longer than an answer should.
+/// A long-running request that continues in the background.
 #[derive(Clone, Debug, Serialize, Deserialize, PartialEq, Eq, ToSchema)]
 pub struct OperationDocument {
     pub id: String,
     pub kind: String,
     pub state: OperationState,
     pub dry_run: bool,
-    /// Exports that are done, or were given up, of so many; and the one that it is at. Of a purge: objects that are deleted, and 0.
-    /// Of a drain, a delete, a restore: writes that came into the store, of those that it lacked.
+    /// Progress towards `total`. Garbage collection counts finished or failed exports, and `at` names the current one.
+    /// A purge counts deleted objects, with a `total` of 0. A drain, delete or restore counts published writes.
     pub done: u64,
     pub total: u64,
     pub at: String,
     /// RFC 3339.
     pub started_at: String,
     pub ended_at: Option<String>,
-    /// What failed last. Other exports may be done all the same.
+    /// The most recent error. Other exports may still have succeeded.
     pub error: Option<String>,
     pub exports: Vec<CollectedDocument>,
 }
@@ -588,50 +588,50 @@ pub enum OperationState {
     Failed,
 }
 
-/// What was given back of one export, or would be.
+/// The result of garbage collection for one export, or the estimate from a dry run.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, PartialEq, Eq, ToSchema)]
 pub struct CollectedDocument {
     pub export: String,
-    /// Written anew, because most of what lay beside it was dead.
+    /// Live bytes copied out of partly dead segments.
     pub repacked_bytes: u64,
     /// Copied from the volumes that the export was forked from.
     pub flattened_bytes: u64,
-    /// Nothing named them any more.
+    /// Objects deleted because they were no longer referenced.
     pub deleted_objects: u64,
     pub deleted_bytes: u64,
-    /// Only snapshots and forks need them.
+    /// Objects kept only for snapshots, forks or remote readers.
     pub held_objects: u64,
     pub held_bytes: u64,
-    /// Nothing ever named them: interrupted uploads.
+    /// Objects deleted because they were never referenced, as after an interrupted upload.
     pub swept_objects: u64,
     pub swept_bytes: u64,
-    /// In the store afterwards, and what of it is in use.
+    /// The volume's size in the store afterwards. `live_bytes` is the part in use.
     pub stored_bytes: u64,
     pub live_bytes: u64,
     pub note: Option<String>,
 }
 
-/// A fork that was made.
+/// A newly created fork.
 #[derive(Clone, Debug, Serialize, Deserialize, PartialEq, Eq, ToSchema)]
 pub struct ForkDocument {
     pub name: String,
     pub parent: String,
     pub snapshot: Option<String>,
     pub size_bytes: u64,
-    /// The parent's write up to which it holds everything.
+    /// The fork includes all of the parent's writes up to this sequence number.
     pub cut_seq: u64,
-    /// It is in the store. False: only this node has it, which is on its way to publish it.
+    /// Whether the fork is in the store. If false, it exists only on this node, which is publishing it.
     pub published: bool,
 }
 
-/// A fork as the volume knows it that it was made of.
+/// An entry in a volume's list of descendants.
 #[derive(Clone, Debug, Serialize, Deserialize, PartialEq, Eq, ToSchema)]
 pub struct ForkedDocument {
     pub name: String,
     pub id: String,
-    /// False: it is a fork of a fork.
+    /// False for a fork of a fork.
     pub direct: bool,
-    /// Why nothing but its id is known: what the volume's folder has of it cannot be read.
+    /// Set if the fork's pin cannot be read, in which case only its id is known.
     #[serde(default)]
     pub error: Option<String>,
 }
@@ -639,35 +639,35 @@ pub struct ForkedDocument {
 #[derive(Clone, Debug, Default, Serialize, Deserialize, PartialEq, Eq, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct MakeForkDocument {
-    /// Of the fork.
+    /// The fork's name.
     pub name: String,
-    /// Without it: the export as it is now.
+    /// The snapshot to fork. Defaults to the export's current state.
     #[serde(default)]
     pub snapshot: Option<String>,
-    /// Asked again with the same one, the answer is the same fork and not an error.
+    /// Idempotency key. A retry returns the same fork instead of an error.
     #[serde(default)]
     pub request_id: Option<String>,
     #[serde(default)]
     pub wait: Option<ForkWait>,
 }
 
-/// For what the answer waits.
+/// When a fork request returns.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize, PartialEq, Eq, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum ForkWait {
-    /// The fork is in the store. The same without a word.
+    /// Once the fork is in the store. This is the default.
     Published,
-    /// One of an export that is open here for writing answers before that: it is here, and survives a crash as what was
-    /// flushed does. Of any other, the same as `Published`.
+    /// Once the fork is as durable on this node as a flushed write. Acts like `Published` unless the parent is open for
+    /// writing on this node.
     Local,
 }
 
-/// Exports that are cut, published, taken and given up together, so that the order of writes between them is kept.
+/// Exports that are cut, published, acquired and released together, which preserves write order across them.
 #[derive(Clone, Debug, Serialize, Deserialize, PartialEq, ToSchema)]
 pub struct GroupDocument {
     pub id: String,
     pub name: String,
-    /// `forming`, `formed`, `dissolved` (and not tidied up after), `given-up` (before it was formed).
+    /// `forming`, `formed`, `dissolved` (not yet cleaned up) or `given-up` (aborted while forming).
     pub state: String,
     /// In the group's order.
     pub members: Vec<ExportDocument>,
@@ -677,37 +677,37 @@ pub struct GroupDocument {
 #[serde(deny_unknown_fields)]
 pub struct FormGroupDocument {
     pub name: String,
-    /// Exports.
+    /// The names of the exports.
     pub members: Vec<String>,
-    /// Asked again with the same one, it is the same group.
+    /// Idempotency key. A retry refers to the same group.
     #[serde(default)]
     pub request_id: Option<String>,
 }
 
-/// What may stand behind the `?` of a DELETE of a group.
+/// Query parameters for dissolving a group.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, PartialEq, Eq, ToSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct EndGroupQuery {
-    /// Repeated, it is the same operation, as long as this server runs.
+    /// Idempotency key. A retry returns the same operation until the server restarts.
     pub request_id: Option<String>,
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize, PartialEq, Eq, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ForkGroupDocument {
-    /// Of the new group.
+    /// The new group's name.
     pub name: String,
-    /// Of each member the name of its fork.
+    /// Maps each member's name to the name of its fork.
     pub members: BTreeMap<String, String>,
-    /// Without it: the group as it is now.
+    /// The snapshot to fork. Defaults to the group's current state.
     #[serde(default)]
     pub snapshot: Option<String>,
-    /// Asked again with the same one, the answer is the same group and not an error.
+    /// Idempotency key. A retry returns the same group instead of an error.
     #[serde(default)]
     pub request_id: Option<String>,
 }
 
-/// A snapshot of all members, of one moment.
+/// A snapshot of all members of a group at one instant.
 #[derive(Clone, Debug, Serialize, Deserialize, PartialEq, Eq, ToSchema)]
 pub struct GroupSnapshotDocument {
     /// The group's name.
@@ -715,20 +715,20 @@ pub struct GroupSnapshotDocument {
     pub name: String,
     pub id: String,
     pub taken_at: String,
-    /// Of each member, in the group's order.
+    /// Each member's snapshot, in the group's order.
     pub members: Vec<SnapshotDocument>,
 }
 
-/// A refusal or a failure, with the HTTP status that fits it.
+/// A refused or failed request. `kind` determines the HTTP status.
 #[derive(Clone, Debug, Serialize, Deserialize, PartialEq, thiserror::Error, ToSchema)]
 #[error("{message}")]
 pub struct ControlError {
     pub kind: ControlErrorKind,
     /// What is wrong and what to do.
     pub message: String,
-    /// The numbers that a refusal rests on.
+    /// The status of the export that caused the refusal.
     pub export: Option<Box<ExportDocument>>,
-    /// Of a member of a group: those of all members.
+    /// The status of all members, if the export is in a group.
     #[serde(default)]
     pub members: Vec<ExportDocument>,
 }

@@ -11,25 +11,25 @@ use serde_json::{Value, json};
 #[derive(Debug, Parser)]
 #[command(name = "model", about = "Explores the model of a volume's protocol")]
 struct Arguments {
-    /// Only scenes whose name contains this.
+    /// Check only the scenes whose name contains this text.
     #[arg(long, default_value = "")]
     scene: String,
-    /// Only the scenes as they should be.
+    /// Check only the correct protocol, without deliberate mistakes.
     #[arg(long, conflicts_with = "only_mistakes")]
     no_mistakes: bool,
-    /// Only with rules broken on purpose.
+    /// Check only that each deliberate mistake is detected.
     #[arg(long)]
     only_mistakes: bool,
-    /// Threads that explore.
+    /// Number of model checker threads.
     #[arg(long, default_value_t = 2)]
     threads: usize,
-    /// States of one scene at most: the memory is a few hundred bytes for each.
+    /// Maximum states per scene. Each takes a few hundred bytes of memory.
     #[arg(long, default_value_t = 40_000_000)]
     states_max: usize,
-    /// One JSON document instead of tables.
+    /// Print JSON instead of tables.
     #[arg(long)]
     json: bool,
-    /// The steps that show each mistake.
+    /// Print the counterexample for each mistake.
     #[arg(long)]
     steps: bool,
 }

@@ -16,7 +16,7 @@ pub struct ApiError {
     body: ErrorBody,
 }
 
-/// The outer object.
+/// The body of an error response.
 #[derive(Clone, Debug, Serialize, Deserialize, PartialEq, ToSchema)]
 pub struct ErrorDocument {
     pub error: ErrorBody,
@@ -24,15 +24,15 @@ pub struct ErrorDocument {
 
 #[derive(Clone, Debug, Serialize, Deserialize, PartialEq, ToSchema)]
 pub struct ErrorBody {
-    /// For programs: `not_found`, `invalid`, `conflict`, `unavailable`, `failed`, or of the API
-    /// itself `unauthorized`, `forbidden`, `method_not_allowed`, `too_large`, `busy`.
+    /// A machine-readable code: `not_found`, `invalid`, `conflict`, `unavailable` or `failed`. The HTTP layer adds
+    /// `unauthorized`, `forbidden`, `method_not_allowed`, `too_large` and `busy`.
     pub kind: String,
-    /// For people: what is wrong and what to do.
+    /// A human-readable description of the problem and its fix.
     pub message: String,
-    /// The export whose numbers a refusal rests on.
+    /// The status of the export that caused the refusal.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub export: Option<Box<ExportDocument>>,
-    /// Of a member of a group: all members.
+    /// The status of all members, if the export is in a group.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub members: Vec<ExportDocument>,
 }

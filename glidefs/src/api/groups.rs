@@ -11,11 +11,11 @@ use crate::control::{
     EndGroupQuery, GroupDocument, GroupRequest, GroupSnapshotDocument, OperationDocument, Request,
 };
 
-/// What may stand behind the `?` of a list of groups.
+/// Query parameters for listing groups.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct ListQuery {
-    /// The page of the ids behind this one.
+    /// Return the page that follows this id.
     #[serde(default)]
     after: String,
 }

@@ -12,12 +12,12 @@ use crate::control::{ControlError, ControlErrorKind, Reply};
 /// Sends upgrade requests to the daemon, which replies before it replaces the process.
 pub type Upgrades = Sender<Reply<UpgradeDocument>>;
 
-/// The answer of `POST /api/upgrade`.
+/// The response of `POST /api/upgrade`.
 #[derive(Clone, Debug, Serialize, Deserialize, PartialEq, Eq, ToSchema)]
 pub struct UpgradeDocument {
-    /// Of the program that goes on.
+    /// The version of the new binary.
     pub version: String,
-    /// What `/healthz` will tell as soon as it does.
+    /// The value of `upgrades` in `/healthz` once the new binary is running.
     pub upgrades: u32,
 }
 
