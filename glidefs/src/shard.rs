@@ -196,6 +196,7 @@ impl<W: World> Shard<W> {
             uploads: UploadLimiter::new(sync.uploads_total_min, sync.uploads_total_max),
             start_sync: crate::sync::start,
             packing: Semaphore::new(PACKING_MAX),
+            urgency: Default::default(),
             cuts: Default::default(),
             tidying: Semaphore::new(TIDYING_MAX),
             turns: FetchScheduler::new(),

@@ -60,6 +60,7 @@ const FORBIDDEN: [Rule; 14] = [
         except: &[
             "world/src/linux/ring.rs",
             "world/src/linux/heap.rs",
+            "world/src/linux/idle.rs",
             "world/src/linux/store/rados/binding.rs",
             "doors/src/kernel/multicast.rs",
             "doors/src/ublk/driver.rs",

@@ -584,13 +584,47 @@ impl<W: World> Volume<W> {
     /// Compresses and seals frames as one segment. The frames must be disjoint, and within
     /// [`SEGMENT_ENTRIES_MAX`] and [`SEGMENT_BYTES_MAX`].
     pub async fn seal(&self, frames: Vec<PlainFrame>, loan: Loan) -> (Sealed, Loan) {
+        (
+            self.inner
+                .bucket
+                .world()
+                .compute(self.sealing(frames, &loan))
+                .await,
+            loan,
+        )
+    }
+
+    /// Like [`Volume::seal`], but uses only idle CPU time until `is_urgent`.
+    pub async fn seal_when_idle(
+        &self,
+        frames: Vec<PlainFrame>,
+        loan: Loan,
+        is_urgent: impl Fn() -> bool,
+    ) -> (Sealed, Loan) {
+        match self
+            .inner
+            .bucket
+            .world()
+            .compute_when_idle(|| self.sealing(frames.clone(), &loan), is_urgent)
+            .await
+        {
+            Some(sealed) => (sealed, loan),
+            None => self.seal(frames, loan).await,
+        }
+    }
+
+    /// Each call takes a new object name, so an abandoned run shares no key with the next.
+    fn sealing(
+        &self,
+        frames: Vec<PlainFrame>,
+        loan: &Loan,
+    ) -> impl FnOnce() -> Sealed + Send + use<W> {
         assert!(!frames.is_empty(), "a segment without frames");
         let maker = self.maker(&self.inner.state.borrow());
         let (name, compression) = (maker.fresh_name(), maker.compression());
         let key = maker.key();
         let room = loan.room();
-        let sealing = move || format::segment::seal(name, key.as_ref(), compression, frames, room);
-        (self.inner.bucket.world().compute(sealing).await, loan)
+        move || format::segment::seal(name, key.as_ref(), compression, frames, room)
     }
 
     /// Uploads a segment, with bounded retries of transient errors. The id of a failed upload is not reused.

@@ -73,6 +73,16 @@ pub trait World: Clone + Debug + 'static {
         work: impl FnOnce() -> T + Send + 'static,
     ) -> impl Future<Output = T>;
 
+    /// Runs the work that `prepare` returns on a CPU that is otherwise idle. Returns `None` as soon as `is_urgent`, or if
+    /// that is not possible. The caller then repeats the work with [`World::compute`], while the first run may continue.
+    fn compute_when_idle<T: Send + 'static, F: FnOnce() -> T + Send + 'static>(
+        &self,
+        _prepare: impl FnOnce() -> F,
+        _is_urgent: impl Fn() -> bool,
+    ) -> impl Future<Output = Option<T>> {
+        std::future::ready(None)
+    }
+
     /// Opens a file. Depending on `mode`, creates it and its parent directories.
     fn open(
         &self,

@@ -13,6 +13,7 @@ mod create;
 mod direct;
 mod disk;
 mod heap;
+mod idle;
 mod net;
 mod outbox;
 mod resident;
@@ -155,6 +156,27 @@ impl World for LinuxWorld {
                 Ok(panic) => std::panic::resume_unwind(panic),
                 Err(error) => panic!("the edge runtime ended before its shards: {error}"),
             },
+        }
+    }
+
+    async fn compute_when_idle<T: Send + 'static, F: FnOnce() -> T + Send + 'static>(
+        &self,
+        prepare: impl FnOnce() -> F,
+        is_urgent: impl Fn() -> bool,
+    ) -> Option<T> {
+        use futures_util::future::{Either, select};
+        let mut output = (!is_urgent()).then(|| idle::submit(prepare()))?;
+        loop {
+            match select(
+                &mut output,
+                std::pin::pin!(self.sleep(idle::CHECK_INTERVAL)),
+            )
+            .await
+            {
+                Either::Left((output, _)) => return output.ok(),
+                Either::Right(_) if is_urgent() => return None,
+                Either::Right(_) => {}
+            }
         }
     }
 

@@ -89,6 +89,11 @@ pub trait Store: Clone + fmt::Debug + 'static {
     /// if the implementation and its settings allow that. The check and the write are not atomic.
     fn enable_check_before_replace(&self) {}
 
+    /// Switches to a cheaper checksum for uploads, if the store proves to verify it. May overwrite the object at `key`.
+    fn probe_checksums(&self, _key: &str) -> impl Future<Output = ()> {
+        std::future::ready(())
+    }
+
     /// If true, a caller must never delete an object that a delayed replace may still reach.
     fn checks_before_replace(&self) -> bool {
         false

@@ -5,6 +5,7 @@ pub mod lazy_bucket;
 pub mod shard_map;
 mod sync_config;
 pub(crate) mod upload_limiter;
+mod urgency;
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -52,6 +53,7 @@ pub struct ShardContext<W: World> {
     pub(crate) uploads: UploadLimiter,
     /// Limits how many of those segments are being read and sealed.
     pub(crate) packing: Semaphore,
+    pub(crate) urgency: urgency::Urgency,
     pub(crate) cuts: CutBudget,
     /// Limits concurrent map and segment maintenance. Each pass holds up to 16 MiB of data in memory, both compressed
     /// and uncompressed.

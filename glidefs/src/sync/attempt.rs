@@ -333,6 +333,7 @@ impl<W: World> Syncer<W> {
         cuts: &[Option<Cut<W>>],
     ) -> Result<(), SyncError> {
         let failure = RefCell::new(None);
+        let _watched = Vec::from_iter(self.members.iter().map(Member::watch_urgency));
         let parts = self.members.iter().zip(&attempt.parts).zip(cuts);
         let open = parts.flat_map(|((member, part), cut)| {
             let open = part.segments.iter().filter(|it| !it.is_uploaded());

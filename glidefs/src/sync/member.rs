@@ -80,6 +80,18 @@ impl<W: World> Member<W> {
         self.is_late() || !self.is_writable() || self.is_ordered(&self.state())
     }
 
+    /// Until the result is dropped, this member can end the shard's wait for idle CPU time.
+    pub(super) fn watch_urgency(&self) -> Rc<dyn Fn() -> bool> {
+        let member = Self {
+            context: Rc::clone(&self.context),
+            export: Rc::clone(&self.export),
+            local: self.local.clone(),
+        };
+        self.context
+            .urgency
+            .watch(move || member.is_urgent() || member.is_awaited() || member.local.pressed())
+    }
+
     /// Whether the oldest unpublished write has waited longer than busy clients may delay it.
     pub(super) fn is_late(&self) -> bool {
         self.state().dirty_age >= 2 * self.context.config.sync.delay
@@ -281,7 +293,9 @@ impl<W: World> Member<W> {
         let volume = self.volume();
         let loan = volume.loan();
         let (frames, bytes) = self.read(cut, plan).await?;
-        let sealed = Box::pin(volume.seal(frames, loan)).await;
+        let sealed =
+            Box::pin(volume.seal_when_idle(frames, loan, || self.context.urgency.is_raised()))
+                .await;
         drop(packing);
         let asked = self.context.world.now();
         let uploaded = Box::pin(volume.put(sealed)).await;

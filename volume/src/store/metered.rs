@@ -108,6 +108,10 @@ impl<W: World> Store for Metered<W> {
         self.count(asked, request, |()| 0).await
     }
 
+    async fn probe_checksums(&self, key: &str) {
+        self.store.probe_checksums(key).await;
+    }
+
     fn enable_check_before_replace(&self) {
         self.store.enable_check_before_replace();
     }

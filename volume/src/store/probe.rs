@@ -53,6 +53,9 @@ pub(crate) async fn probe<W: World>(world: &W, store: &impl Store) -> Result<Pro
     Box::pin(super::foreign::refuse_earlier_format(world, store)).await?;
     let key = format!("probe/{}", blockcache::Id(world.random_id()));
     let outcome = Box::pin(abilities(world, store, &key)).await;
+    if matches!(outcome, Ok(None)) {
+        Box::pin(store.probe_checksums(&key)).await;
+    }
     // A store that asked for a pause gets no further request. A leftover probe object is harmless.
     if !outcome.as_ref().is_err_and(|it| it.retry_after.is_some()) {
         drop(store.delete(&key).await);

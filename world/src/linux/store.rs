@@ -13,6 +13,7 @@
 
 mod aws_credentials;
 mod aws_profile;
+mod checksum;
 mod clients;
 mod cloud;
 mod downloads;
@@ -318,6 +319,19 @@ impl Store for LinuxStore {
             Backend::Rados(rados) => rados.request(move |it| it.delete(&name)),
         };
         self.request("delete", key, request).await
+    }
+
+    async fn probe_checksums(&self, key: &str) {
+        if let Backend::Cloud(cloud) = &self.backend {
+            let (cloud, name) = (Arc::clone(cloud), key.to_owned());
+            self.request(
+                "probe",
+                key,
+                Request::Cloud(Box::pin(async move { cloud.probe_checksums(&name).await })),
+            )
+            .await
+            .ok();
+        }
     }
 
     fn enable_check_before_replace(&self) {

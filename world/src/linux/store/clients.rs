@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use object_store::aws::{AmazonS3, AmazonS3Builder, S3ConditionalPut};
+use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey, S3ConditionalPut};
 use object_store::azure::{MicrosoftAzure, MicrosoftAzureBuilder};
 use object_store::gcp::{GoogleCloudStorage, GoogleCloudStorageBuilder};
 use object_store::list::PaginatedListStore;
@@ -15,6 +15,7 @@ use reqwest::Certificate;
 use url::Url;
 
 use super::aws_credentials::CredentialChain;
+use super::checksum::Checksummed;
 use super::keys::RenewedKeys;
 use super::options::canonical_key;
 use super::retry_after::Connector;
@@ -43,7 +44,11 @@ pub(super) const LIBRARY_CREDENTIALS: [&str; 4] = [
     "aws_metadata_endpoint",
 ];
 
-type Client = (Arc<dyn ObjectStore>, Option<Arc<dyn PaginatedListStore>>);
+type Client = (
+    Arc<dyn ObjectStore>,
+    Option<Arc<dyn PaginatedListStore>>,
+    Option<Checksummed>,
+);
 
 pub(super) fn build(
     config: &StoreConfig,
@@ -75,11 +80,11 @@ pub(super) fn build(
                 ..connector(config)
             };
             let builder = s3_location(config, options, bucket).map_err(invalid)?;
-            s3(builder, config, options, connector).map(paginated)
+            s3(builder, config, options, connector).and_then(|it| s3_clients(it, options))
         }
         "gs" => gcs(config, options, bucket).map(paginated),
         "az" => azure(config, options, bucket).map(paginated),
-        "memory" => return Ok((Arc::new(InMemory::new()), None)),
+        "memory" => return Ok((Arc::new(InMemory::new()), None, None)),
         other => {
             return Err(invalid(format!(
                 "unknown scheme `{other}`; use s3, gs, az, file or memory"
@@ -94,7 +99,7 @@ pub(super) fn build(
 
 fn paginated(store: impl ObjectStore + PaginatedListStore) -> Client {
     let store = Arc::new(store);
-    (store.clone(), Some(store))
+    (store.clone(), Some(store), None)
 }
 
 #[expect(clippy::disallowed_methods, reason = "part of the configuration")]
@@ -142,7 +147,7 @@ fn s3(
     config: &StoreConfig,
     options: &StoreOptions,
     connector: Connector,
-) -> object_store::Result<AmazonS3> {
+) -> object_store::Result<AmazonS3Builder> {
     let keys = config
         .access_key_id
         .as_ref()
@@ -188,13 +193,29 @@ fn s3(
             settings.remove("aws_metadata_endpoint"),
         )?)),
     };
-    builder
+    Ok(builder
         .with_allow_http(config.allow_http)
         .with_http_connector(connector)
         .with_retry(no_retries())
         .with_conditional_put(S3ConditionalPut::ETagMatch)
-        .with_disable_bulk_delete(true)
-        .build()
+        .with_disable_bulk_delete(true))
+}
+
+/// The user's own choice of a signature or checksum applies to every upload.
+fn s3_clients(builder: AmazonS3Builder, options: &StoreOptions) -> object_store::Result<Client> {
+    let may_switch = builder
+        .get_config_value(&AmazonS3ConfigKey::UnsignedPayload)
+        .is_some_and(|it| it == "false")
+        && builder
+            .get_config_value(&AmazonS3ConfigKey::Checksum)
+            .is_none()
+        && !options.client.contains_key("aws_unsigned_payload");
+    let client = builder.clone().build()?;
+    let checksummed = may_switch
+        .then(|| Checksummed::new(builder.with_credentials(Arc::clone(client.credentials()))))
+        .transpose()?;
+    let (store, pages, _) = paginated(client);
+    Ok((store, pages, checksummed))
 }
 
 fn gcs(

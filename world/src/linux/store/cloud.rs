@@ -28,6 +28,7 @@ pub(super) struct Cloud {
     store: Arc<dyn ObjectStore>,
     /// `None` for memory.
     pages: Option<Arc<dyn PaginatedListStore>>,
+    checksummed: Option<super::checksum::Checksummed>,
     is_azure: bool,
     storage_class: Option<String>,
     is_strict: bool,
@@ -65,10 +66,11 @@ impl Cloud {
         }
         let prefix = Path::from_url_path(url.path()).map_err(|error| bad_url(error.to_string()))?;
 
-        let (store, pages) = clients::build(config, options, &url)?;
+        let (store, pages, checksummed) = clients::build(config, options, &url)?;
         Ok(Self {
             store,
             pages,
+            checksummed,
             is_azure: url.scheme() == "az",
             storage_class: options.storage_class.clone(),
             is_strict: options.strict_conditional_writes,
@@ -176,6 +178,13 @@ impl Cloud {
         })
     }
 
+    pub(super) async fn probe_checksums(&self, key: &str) -> Result<(), Failure> {
+        if let Some(checksummed) = &self.checksummed {
+            checksummed.probe(&self.path(key)?).await;
+        }
+        Ok(())
+    }
+
     pub(super) async fn create(&self, key: &str, body: Bytes) -> Result<ETag, Failure> {
         let path = self.path(key)?;
         let mut options = PutOptions::from(PutMode::Create);
@@ -184,7 +193,12 @@ impl Cloud {
                 .attributes
                 .insert(Attribute::StorageClass, class.clone().into());
         }
-        match self.store.put_opts(&path, body.into(), options).await {
+        let client = self
+            .checksummed
+            .as_ref()
+            .and_then(|it| it.client_for(body.len()))
+            .unwrap_or(&*self.store);
+        match client.put_opts(&path, body.into(), options).await {
             Ok(put) => self.etag_of(put),
             Err(error) => {
                 let failure = Failure::of(Access::Write, &error);

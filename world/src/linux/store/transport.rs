@@ -81,6 +81,7 @@ impl Transport {
         &self,
         mut request: HttpRequest,
     ) -> Result<HttpResponse, HttpError> {
+        super::checksum::damage_if_probe(&mut request);
         if self.is_minio.load(Ordering::Relaxed)
             && request.method() == hyper::Method::PUT
             && request.body().content_length() < MINIO_SILENT_CLOSE_BYTES
