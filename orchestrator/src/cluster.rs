@@ -1,5 +1,6 @@
 //! Consensus, membership and authenticated connections between nodes.
 
+pub(crate) mod encoding;
 pub mod identity;
 pub mod invitation;
 pub(crate) mod keyring;

@@ -48,6 +48,7 @@ mod sandboxes;
 mod schema;
 mod services;
 mod shares;
+mod totals;
 mod usage;
 mod vms;
 mod volumes;
@@ -97,6 +98,10 @@ pub use volumes::{Access, VolumeChange, VolumeOutcome};
 
 /// The state machine's version. Entries replay under the version that they were written with. A new one applies once all nodes support it.
 pub const SCHEMA: u32 = 11;
+/// The supported size of a cluster, including sleeping VMs, sandboxes and templates.
+const VMS_MAX: usize = 1_000_000;
+/// Debug assertions that scan every VM stop at this number.
+const CHECKED_VMS_MAX: usize = 50;
 /// How many recent outcomes are kept by request ID, to deduplicate retries.
 const ANSWERS_MAX: usize = 1024;
 /// How many user-facing events are kept. The oldest are dropped first.
@@ -180,6 +185,8 @@ pub struct State {
     overcommit_mb: BTreeMap<NodeId, u64>,
     #[serde(skip)]
     index: Index,
+    #[serde(skip)]
+    totals: Box<totals::Totals>,
 }
 
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
@@ -196,7 +203,7 @@ impl Serialize for State {
 impl<'de> Deserialize<'de> for State {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let mut state = Self::deserialize(deserializer)?;
-        state.index = Index::of(&state.nodes, &state.vms);
+        state.rebuild_indexes();
         Ok(state)
     }
 }
@@ -375,6 +382,7 @@ impl Default for State {
             checkpoints: BTreeMap::new(),
             overcommit_mb: BTreeMap::new(),
             index: Index::default(),
+            totals: Box::default(),
         }
     }
 }
@@ -388,12 +396,17 @@ impl State {
     }
 
     pub(crate) fn apply_entry(&mut self, entry: &Entry) -> Outcome {
-        self.once(entry.id.as_ref(), entry.at_ms, |state| {
+        let outcome = self.once(entry.id.as_ref(), entry.at_ms, |state| {
             match &entry.command {
                 Change::Command(command) => state.run(command, entry.at_ms),
                 Change::Added(added) => state.run_added(added, entry.at_ms),
             }
-        })
+        });
+        debug_assert!(
+            self.vms.len() > CHECKED_VMS_MAX || *self.totals == self.recount(),
+            "{entry:?}"
+        );
+        outcome
     }
 
     /// Makes a change, unless its ID already has an outcome.
@@ -410,9 +423,14 @@ impl State {
         if self.schema >= 10 {
             self.latest_ms = self.latest_ms.max(at_ms);
         }
+        let schema = self.schema;
         let outcome = change(self).map(|()| Done {
             revision: self.revision,
         });
+        if self.schema != schema {
+            self.rebuild_indexes();
+        }
+
         if let Some(id) = id {
             self.answers.push_back((id.clone(), outcome.clone()));
             if self.answers.len() > ANSWERS_MAX
@@ -437,18 +455,6 @@ impl State {
         if let Some(node) = node {
             self.index.enter_node(&self.nodes, node);
             self.take_back(node, at_ms);
-        }
-        outcome
-    }
-
-    /// Runs a change that may create, alter or remove this VM. The index omits the VM meanwhile.
-    fn reindexing<T>(&mut self, name: &Name, change: impl FnOnce(&mut Self) -> T) -> T {
-        if let Some(vm) = self.vms.get(name) {
-            self.index.leave(&self.nodes, vm);
-        }
-        let outcome = change(self);
-        if let Some(vm) = self.vms.get(name) {
-            self.index.enter(&self.nodes, vm);
         }
         outcome
     }
@@ -693,7 +699,7 @@ impl State {
     /// VMs that still depend on a node. Includes those just handed over, whose memory is still on the source.
     pub(crate) fn left_on(&self, node: NodeId) -> impl Iterator<Item = &Vm> {
         let leaves = move |vm: &&Vm| vm.phase == Phase::Starting && vm.last_node == Some(node);
-        let leaving = self.vms.values().filter(leaves);
+        let leaving = self.nodes.keys().flat_map(|it| self.on(*it)).filter(leaves);
         let leaving = leaving.filter(move |vm| !vm.is_on(node));
         self.on(node).chain(leaving)
     }
@@ -701,6 +707,21 @@ impl State {
     /// Changes when a port forward is added, removed or redirected. Comparable only within this process.
     pub(crate) fn ports_digest(&self) -> u64 {
         self.index.ports_digest
+    }
+
+    /// The forwarded TCP ports, each with its VM.
+    pub(crate) fn tcp_ports(&self) -> impl Iterator<Item = (&blixard_api::model::Port, &Name)> {
+        self.index.ports.iter().filter_map(|(port, vm)| {
+            Some((
+                self.vms
+                    .get(vm)?
+                    .spec
+                    .ports
+                    .iter()
+                    .find(|it| it.listen == *port)?,
+                vm,
+            ))
+        })
     }
 
     /// The forwarded UDP ports, each with its VM and the guest's port.
@@ -713,9 +734,7 @@ impl State {
     /// Only for a private copy of the state.
     pub(crate) fn remove_for_dry_run(&mut self, name: &Name) {
         self.release_address(name);
-        if let Some(vm) = self.vms.remove(name) {
-            self.index.leave(&self.nodes, &vm);
-        }
+        self.reindexing(name, |state| state.vms.remove(name));
     }
 
     /// The highest generation issued so far.

@@ -177,6 +177,7 @@ impl Cluster {
             heartbeat_interval: timeouts.heartbeat_ms,
             election_timeout_min: timeouts.election_min_ms,
             election_timeout_max: timeouts.election_max_ms,
+            snapshot_policy: openraft::SnapshotPolicy::Never,
             ..Config::default()
         };
         let config = Arc::new(config.validate().map_err(|error| raft_error(&error))?);
@@ -184,6 +185,7 @@ impl Cluster {
         let raft = raft.map_err(|error| raft_error(&error))?;
         let led = QuorumContact::new();
         tokio::spawn(led.clone().follow(raft.metrics(), me));
+        tokio::spawn(keep_compacting(raft.clone(), Arc::clone(&replica)));
         peers.know(led.clone());
         Ok(Self {
             batches: Batches::new(raft.clone()),
@@ -379,8 +381,13 @@ impl Cluster {
     /// state comes from the whole local log, whose last entries may never be committed.
     pub(crate) async fn last_known(&self) -> crate::state::State {
         use openraft::RaftLogReader as _;
-        let applied = self.raft.metrics().borrow().last_applied;
-        let mut state = self.replica.look(Clone::clone);
+        let (applied, mut state) = self
+            .replica
+            .scan(|state| {
+                let applied = self.raft.metrics().borrow().last_applied;
+                (applied, state.clone())
+            })
+            .await;
         if self.led_at().is_none() {
             let next = applied.map_or(0, |it| it.index + 1);
             for entry in self
@@ -506,6 +513,23 @@ async fn is_between_leaders(to: &ForwardToLeader<NodeId, BasicNode>, began: Inst
         tokio::time::sleep(LOOK_EVERY).await;
     }
     is_between
+}
+
+/// A snapshot's cost grows with the VMs, so the entries between two do as well. Returns when Raft stops.
+async fn keep_compacting(raft: Raft<Types>, replica: Arc<Replica>) {
+    const ENTRIES_MIN: u64 = 5000;
+    let (mut metrics, mut requested) = (raft.data_metrics(), 0);
+    while metrics.changed().await.is_ok() {
+        let [applied, saved] = {
+            let now = metrics.borrow();
+            [now.last_applied, now.snapshot].map(|it| it.map_or(0, |it| it.index))
+        };
+        let entries = applied.saturating_sub(saved.max(requested));
+        if entries >= ENTRIES_MIN && entries >= replica.look(|state| state.vms.len() as u64 / 20) {
+            requested = applied;
+            raft.trigger().snapshot().await.ok();
+        }
+    }
 }
 
 #[cfg(test)]

@@ -149,12 +149,9 @@ async fn keep_open(
 }
 
 fn ways(state: &State) -> BTreeMap<NonZeroU16, PortTarget> {
-    let ports = state.vms.values().flat_map(|vm| {
-        vm.spec
-            .ports
-            .iter()
-            .map(|it| (it.listen, PortTarget::Vm(vm.spec.name.clone(), it.to)))
-    });
+    let ports = state
+        .tcp_ports()
+        .map(|(it, vm)| (it.listen, PortTarget::Vm(vm.clone(), it.to)));
     ports.chain(shared_ports(state)).collect()
 }
 

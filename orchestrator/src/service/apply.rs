@@ -243,9 +243,15 @@ impl<'a> Planner<'a> {
         if release.is_some() || request.dry_run || request.resources.len() > 1 {
             let mut host = Host::of(node)?;
             Box::pin(K::prepare(node, &mut spec, &mut host)).await?;
-            let state = self
-                .copy
-                .get_or_insert_with(|| Box::new(node.cluster.known().look(State::clone)));
+            let state = match &mut self.copy {
+                Some(copy) => copy,
+                none => none.insert(
+                    node.cluster
+                        .known()
+                        .scan(|state| Box::new(state.clone()))
+                        .await,
+                ),
+            };
             state.claim(
                 &caller.check(state, &footprint)?,
                 &footprint.defines,

@@ -186,9 +186,9 @@ pub(super) fn vms(state: &State) -> Vec<VmDocument> {
     state.vms.values().map(|it| vm(state, it)).collect()
 }
 
-pub(super) fn count_phases<'a>(vms: impl Iterator<Item = &'a Vm>) -> [(&'static str, usize); 8] {
+pub(super) fn count_phases(state: &State, namespace: Option<&Name>) -> [(&'static str, u64); 8] {
     // In the order of `Phase`.
-    let mut counts = [
+    let names = [
         "waiting",
         "starting",
         "running",
@@ -197,8 +197,7 @@ pub(super) fn count_phases<'a>(vms: impl Iterator<Item = &'a Vm>) -> [(&'static 
         "asleep",
         "suspended",
         "failed",
-    ]
-    .map(|it| (it, 0));
-    vms.for_each(|vm| counts[vm.phase as usize].1 += 1);
-    counts
+    ];
+    let counts = state.phase_counts(namespace);
+    std::array::from_fn(|at| (names[at], counts[at]))
 }

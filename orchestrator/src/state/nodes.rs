@@ -143,8 +143,8 @@ impl State {
         known.is_draining = is_draining;
         let name = known.name.clone();
         // Clear the errors, so that failed migrations are retried.
-        for vm in self.vms.values_mut().filter(|vm| vm.is_on(node)) {
-            vm.why = None;
+        for name in self.index.on.get(&node).into_iter().flatten() {
+            self.vms.entry(name.clone()).and_modify(|it| it.why = None);
         }
         let what = match is_draining {
             true => "node drain requested",

@@ -215,6 +215,7 @@ impl State {
             (vm.moving, vm.evicted, vm.last_node, vm.why) = (None, None, None, None);
             vm.unfit.clear();
             vm.guest.earlier_nodes.clear();
+            vm.spare_after_restore(now_ms);
             vm.guest.takeover = None;
             (vm.wanted, vm.phase) = match vm.wanted {
                 Wanted::Suspended if vm.memory.is_some() => (Wanted::Suspended, Phase::Suspended),
@@ -230,7 +231,7 @@ impl State {
             (it.created_ms, it.requested, it.last) = (now_ms, 0, None);
         }
         self.assign_node_addresses();
-        self.index = Index::of(&self.nodes, &self.vms);
+        self.rebuild_indexes();
         self.overcommit_mb = ours.overcommit_mb;
         self.overcommit_all();
         Ok(())
@@ -256,6 +257,6 @@ impl State {
         }
         self.functions.all.clear();
         self.functions.garbage.clear();
-        self.index = Index::of(&self.nodes, &self.vms);
+        self.rebuild_indexes();
     }
 }

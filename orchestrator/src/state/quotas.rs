@@ -3,7 +3,8 @@
 //! Every change that can raise the usage passes its demands to [`State::check_quota`], which compares the resulting
 //! usage with the quota.
 
-use std::collections::BTreeMap;
+use std::borrow::Borrow;
+use std::collections::{BTreeMap, BTreeSet};
 
 use blixard_api::access::Amounts;
 use blixard_api::function::FunctionSpec;
@@ -20,7 +21,7 @@ const UNITS: [&str; 5] = [
 ];
 
 /// In the order of [`UNITS`].
-type Cost = [u64; 5];
+pub(super) type Cost = [u64; 5];
 
 /// Something that counts toward a quota. The numbers are MiB, except for a disk's GiB.
 #[derive(Clone, Copy, Debug)]
@@ -44,7 +45,8 @@ struct Costs<'a>(BTreeMap<(&'static str, &'a Name), Cost>);
 
 impl State {
     pub(crate) fn usage(&self, namespace: &Name) -> Amounts {
-        let [vms, functions, cpus, memory_mb, storage_mb] = self.costs(namespace).total().map(Some);
+        let [vms, functions, cpus, memory_mb, storage_mb] =
+            self.costs(namespace, &[]).total().map(Some);
         Amounts {
             vms,
             functions,
@@ -79,10 +81,17 @@ impl State {
         else {
             return Ok(());
         };
-        let mut costs = self.costs(namespace);
+        let mut costs = self.costs(namespace, demands);
         let before = costs.total();
         demands.iter().for_each(|it| costs.add(self, *it));
         let after = costs.total();
+        debug_assert!(
+            self.vms.len() > super::CHECKED_VMS_MAX || {
+                let mut all = self.costs_of(namespace, self.vms.values());
+                demands.iter().for_each(|it| all.add(self, *it));
+                all.total() == after
+            }
+        );
         let limits = [
             quota.vms,
             quota.functions,
@@ -103,10 +112,58 @@ impl State {
         Ok(())
     }
 
-    fn costs(&self, namespace: &Name) -> Costs<'_> {
+    /// Lists only the VMs that share an item with a demand, a volume or a snapshot. The others come from the totals.
+    fn costs<'a>(&'a self, namespace: &'a Name, demands: &[Demand<'_>]) -> Costs<'a> {
+        let (mut vms, mut disks) = (BTreeSet::from_iter(&self.totals.uncounted), Vec::new());
+        for demand in demands {
+            match *demand {
+                Demand::Vm(spec) => {
+                    vms.insert(&spec.name);
+                    disks.extend(spec.disks.iter().map(|it| &it.name));
+                }
+                Demand::SavedMemory(vm, _) | Demand::Checkpoints(vm, _) => _ = vms.insert(vm),
+                Demand::Disk(disk, _) | Demand::Snapshots(disk, _) => disks.push(disk),
+                Demand::Function(_) | Demand::Image(..) | Demand::Versions(..) => {}
+            }
+        }
+        let pending = vms.iter().filter_map(|it| self.vms.get(*it)?.next.as_ref());
+        disks.extend(pending.flat_map(|it| &it.disks).map(|it| &it.name));
+        disks.extend(self.volumes.keys().chain(self.volume_locks.keys()));
+        disks.extend(
+            self.ledger
+                .snapshots
+                .keys()
+                .chain(self.renamed_disks())
+                .map(Borrow::<Name>::borrow),
+        );
+        vms.extend(disks.into_iter().filter_map(|it| self.index.disks.get(it)));
+        vms.retain(|it| self.namespace_of(Kind::Vm, it) == namespace.as_str());
+        let listed = vms.iter().filter_map(|it| self.vms.get(*it));
+        let counted = listed
+            .clone()
+            .filter(|it| !self.totals.uncounted.contains(&it.spec.name));
+        let others = counted
+            .map(|it| self.own_cost(it))
+            .fold(self.counted_cost(namespace), |sum, it| {
+                std::array::from_fn(|at| sum[at].saturating_sub(it[at]))
+            });
+        let mut costs = self.costs_of(namespace, listed);
+        costs.raise("other VMs", namespace, others);
+        costs
+    }
+
+    /// Without its disks' snapshots.
+    pub(super) fn own_cost(&self, vm: &Vm) -> Cost {
+        let mut costs = Costs::default();
+        costs.add_existing(self, vm);
+        costs.0.retain(|item, _| item.0 != "snapshots");
+        costs.total()
+    }
+
+    fn costs_of<'a>(&'a self, namespace: &Name, vms: impl Iterator<Item = &'a Vm>) -> Costs<'a> {
         let has = |kind, key| self.namespace_of(kind, key) == namespace.as_str();
         let mut costs = Costs::default();
-        for vm in self.vms.values().filter(|it| has(Kind::Vm, &it.spec.name)) {
+        for vm in vms.filter(|it| has(Kind::Vm, &it.spec.name)) {
             costs.add_existing(self, vm);
         }
         for (name, it) in self

@@ -137,6 +137,10 @@ pub enum ResourceError {
     #[error("a build has at most {0} tags; remove one first")]
     TooManyTags(usize),
     #[error(
+        "the cluster has {0} VMs, which is its limit; delete some, or add a second cluster (docs/guides/scale.md)"
+    )]
+    ClusterFull(usize),
+    #[error(
         "an egress policy would cut VM `{0}` off from its rbd volume; put the VM on a named network"
     )]
     EgressWithRbd(Name),

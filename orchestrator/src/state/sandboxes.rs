@@ -173,6 +173,18 @@ impl Vm {
         Ok(())
     }
 
+    /// The backup may predate a pause or a longer timeout, so a restored sandbox pauses instead of being deleted.
+    pub(super) fn spare_after_restore(&mut self, now_ms: u64) {
+        match &mut self.guest.role {
+            Some(Role::Sandbox(it)) if !it.template.is_empty() => {
+                it.then.get_or_insert(Wanted::Asleep);
+                it.renew(now_ms);
+            }
+            Some(Role::Template(it)) => it.tagged_ms = now_ms,
+            _ => {}
+        }
+    }
+
     /// Undoes the effect of a clock that was ahead.
     pub(super) fn rewind_expiry(&mut self, now_ms: u64) {
         match &mut self.guest.role {

@@ -32,6 +32,9 @@ impl State {
         if self.vms.contains_key(&spec.name) {
             return Err(Refused::Exists(spec.name.clone()));
         }
+        if self.schema >= 11 && self.vms.len() >= super::VMS_MAX {
+            return Err(ResourceError::ClusterFull(super::VMS_MAX).into());
+        }
         self.check_shared(definition)
     }
 

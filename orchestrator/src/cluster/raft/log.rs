@@ -112,9 +112,15 @@ impl Log {
 
     /// Reads a metadata value.
     pub(super) fn fact<T: DeserializeOwned>(&self, name: &str) -> Result<Option<T>, redb::Error> {
+        self.raw_fact(name)?
+            .map(|it| decode(&it))
+            .transpose()
+            .map_err(redb::Error::Io)
+    }
+
+    pub(super) fn raw_fact(&self, name: &str) -> Result<Option<Vec<u8>>, redb::Error> {
         let facts = self.file.begin_read()?.open_table(FACTS)?;
-        let fact = facts.get(name)?.map(|it| decode(it.value()));
-        fact.transpose().map_err(redb::Error::Io)
+        Ok(facts.get(name)?.map(|it| it.value().to_vec()))
     }
 
     pub(super) fn has_voted_for(&self, node: NodeId) -> bool {
@@ -180,11 +186,7 @@ impl Log {
             let mut journal = self.journal.lock().unwrap_or_else(PoisonError::into_inner);
             work(self.file.begin_write()?, &mut journal)
         };
-        match Handle::current().runtime_flavor() {
-            // Tests and the simulation use a single-threaded runtime, where `block_in_place` would panic.
-            RuntimeFlavor::CurrentThread => work(),
-            _ => tokio::task::block_in_place(work),
-        }
+        blocking(work)
     }
 
     fn entries(&self, range: impl RangeBounds<u64>) -> Result<Vec<Entry<Types>>, redb::Error> {
@@ -351,6 +353,15 @@ fn known<T: DeserializeOwned>(
     let facts = change.open_table(FACTS)?;
     let fact = facts.get(name)?.map(|it| decode(it.value()));
     fact.transpose().map_err(redb::Error::Io)
+}
+
+/// Runs long work on this thread, while tokio moves its other tasks elsewhere.
+pub(super) fn blocking<T>(work: impl FnOnce() -> T) -> T {
+    match Handle::current().runtime_flavor() {
+        // Tests and the simulation use a single-threaded runtime, where `block_in_place` would panic.
+        RuntimeFlavor::CurrentThread => work(),
+        _ => tokio::task::block_in_place(work),
+    }
 }
 
 pub(super) fn encode(value: &impl Serialize) -> Vec<u8> {

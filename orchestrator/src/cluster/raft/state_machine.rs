@@ -18,7 +18,8 @@ use tokio::sync::watch;
 
 use super::Types;
 use super::batch::Batch;
-use super::log::{Log, SNAPSHOT, encode};
+use super::log::{Log, SNAPSHOT, blocking};
+use crate::cluster::encoding;
 use crate::state::{Outcome, SCHEMA, State};
 
 type Stored<T> = Result<T, StorageError<NodeId>>;
@@ -29,6 +30,8 @@ type Membership = StoredMembership<NodeId, BasicNode>;
 pub struct Replica {
     state: RwLock<State>,
     revision: watch::Sender<u64>,
+    /// Held by a scan or an update. An update that waited for the lock itself would block every reader.
+    turn: tokio::sync::Semaphore,
 }
 
 impl Replica {
@@ -36,12 +39,19 @@ impl Replica {
         Self {
             revision: watch::Sender::new(state.revision),
             state: RwLock::new(state),
+            turn: tokio::sync::Semaphore::new(1),
         }
     }
 
     /// Reads the state under a lock that blocks updates, so the closure must be short.
     pub fn look<T>(&self, look: impl FnOnce(&State) -> T) -> T {
         look(&self.state.read().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    /// Like [`Self::look`], for work that grows with the cluster. Updates wait meanwhile, but readers and heartbeats do not.
+    pub(crate) async fn scan<T>(&self, scan: impl FnOnce(&State) -> T) -> T {
+        let _turn = self.turn.acquire().await;
+        blocking(|| self.look(scan))
     }
 
     /// Subscribes to revision changes.
@@ -74,9 +84,9 @@ pub(super) struct StateMachine {
 
 /// A snapshot, as stored and as sent to a lagging node.
 #[derive(Serialize, Deserialize)]
-struct Stand {
+struct Stand<S = State> {
     meta: SnapshotMeta<NodeId, BasicNode>,
-    state: State,
+    state: S,
 }
 
 /// The cluster's schema is too new: applying further entries would make this replica diverge.
@@ -104,8 +114,8 @@ impl Stand {
 impl StateMachine {
     /// Loads the latest snapshot; Raft replays the later entries.
     pub(super) fn open(log: Log) -> Result<Self, String> {
-        let stand: Option<Stand> = log.fact(SNAPSHOT).map_err(|error| error.to_string())?;
-        let stand = stand.map(Stand::known).transpose();
+        let stored = log.raw_fact(SNAPSHOT).map_err(|error| error.to_string())?;
+        let stand = stored.as_deref().map(read).transpose();
         let stand = stand.map_err(|error| error.to_string())?;
         let (meta, state) = stand.map_or_else(Default::default, |it| (it.meta, it.state));
         Ok(Self {
@@ -133,7 +143,7 @@ impl RaftStateMachine<Types> for StateMachine {
         I: IntoIterator<Item = Entry<Types>> + Send,
         I::IntoIter: Send,
     {
-        let mut outcomes = Vec::new();
+        let (mut outcomes, _turn) = (Vec::new(), self.replica.turn.acquire().await);
         for entry in entries {
             self.applied = Some(entry.log_id);
             outcomes.push(match entry.payload {
@@ -157,17 +167,28 @@ impl RaftStateMachine<Types> for StateMachine {
     }
 
     async fn get_snapshot_builder(&mut self) -> SnapshotWriter {
-        let last = self.applied.map_or(0, |it| it.index);
+        let meta = SnapshotMeta {
+            last_log_id: self.applied,
+            last_membership: self.membership.clone(),
+            snapshot_id: self.applied.map_or(0, |it| it.index).to_string(),
+        };
+        let stored = |state: &State| {
+            encoding::encode(
+                &Stand {
+                    meta: meta.clone(),
+                    state,
+                },
+                state,
+            )
+        };
         SnapshotWriter {
             log: self.log.clone(),
-            stand: Stand {
-                meta: SnapshotMeta {
-                    last_log_id: self.applied,
-                    last_membership: self.membership.clone(),
-                    snapshot_id: last.to_string(),
-                },
-                state: self.replica.look(Clone::clone),
-            },
+            bytes: self
+                .replica
+                .scan(stored)
+                .await
+                .expect("the state is serializable"),
+            meta,
         }
     }
 
@@ -187,18 +208,29 @@ impl RaftStateMachine<Types> for StateMachine {
         let stand = stand.inspect_err(|_| self.log.give_up_snapshot())?;
         self.applied = meta.last_log_id;
         self.membership = meta.last_membership.clone();
-        self.replica.change(|state| *state = stand.state);
+        let _turn = self.replica.turn.acquire().await;
+        blocking(|| {
+            drop(
+                self.replica
+                    .change(|state| std::mem::replace(state, stand.state)),
+            )
+        });
         Ok(())
     }
 
     async fn get_current_snapshot(&mut self) -> Stored<Option<Snapshot<Types>>> {
-        let stand: Option<Stand> = self
+        let failed = |error| StorageIOError::read_snapshot(None, error);
+        let Some(bytes) = self
             .log
-            .fact(SNAPSHOT)
-            .map_err(|error| StorageIOError::read_snapshot(None, AnyError::new(&error)))?;
-        Ok(stand.map(|stand| Snapshot {
-            snapshot: Box::new(encode(&stand)),
-            meta: stand.meta,
+            .raw_fact(SNAPSHOT)
+            .map_err(|it| failed(AnyError::new(&it)))?
+        else {
+            return Ok(None);
+        };
+        let meta = read_meta(&bytes).map_err(|it| failed(AnyError::new(&it)))?;
+        Ok(Some(Snapshot {
+            meta,
+            snapshot: Box::new(bytes),
         }))
     }
 }
@@ -207,28 +239,32 @@ impl RaftStateMachine<Types> for StateMachine {
 #[derive(Debug)]
 pub(super) struct SnapshotWriter {
     log: Log,
-    stand: Stand,
-}
-
-impl std::fmt::Debug for Stand {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "Stand({})", self.meta)
-    }
+    meta: SnapshotMeta<NodeId, BasicNode>,
+    bytes: Vec<u8>,
 }
 
 impl RaftSnapshotBuilder<Types> for SnapshotWriter {
     async fn build_snapshot(&mut self) -> Stored<Snapshot<Types>> {
-        let bytes = encode(&self.stand);
-        keep(&self.log, &self.stand.meta, bytes.clone()).await?;
+        keep(&self.log, &self.meta, self.bytes.clone()).await?;
         Ok(Snapshot {
-            meta: self.stand.meta.clone(),
-            snapshot: Box::new(bytes),
+            meta: self.meta.clone(),
+            snapshot: Box::new(self.bytes.clone()),
         })
     }
 }
 
+/// Every version writes `meta` first, so the state need not be parsed.
+fn read_meta(snapshot: &[u8]) -> std::io::Result<SnapshotMeta<NodeId, BasicNode>> {
+    let mut json = encoding::json(snapshot)?;
+    std::io::BufRead::skip_until(&mut json, b':')?;
+    Ok(Deserialize::deserialize(
+        &mut serde_json::Deserializer::from_reader(json),
+    )?)
+}
+
 fn read(snapshot: &[u8]) -> Result<Stand, AnyError> {
-    let stand: Stand = serde_json::from_slice(snapshot).map_err(|error| AnyError::new(&error))?;
+    let stand: Stand =
+        blocking(|| encoding::decode(snapshot)).map_err(|error| AnyError::new(&error))?;
     stand.known().map_err(|error| AnyError::new(&error))
 }
 

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 use crate::hypervisor::Hypervisor;
 use crate::service::{ApiError, Caller, Node, Result, admission, views};
-use crate::state::{ArchiveChange, Change, Command, Define, Done, Kind, Refused, Wanted};
+use crate::state::{ArchiveChange, Change, Command, Define, Done, Refused, Wanted};
 
 /// A long poll returns the unchanged VM after this time.
 const CHANGE_WAIT_MAX: Duration = Duration::from_secs(20);
@@ -25,17 +25,9 @@ impl<H: Hypervisor, S> Node<H, S> {
     pub(crate) async fn count_vms(
         &self,
         caller: &Caller,
-    ) -> Result<std::collections::BTreeMap<&'static str, usize>> {
-        self.read(|state| {
-            views::count_phases(
-                state
-                    .vms
-                    .values()
-                    .filter(|it| caller.sees(state, Kind::Vm, &it.spec.name)),
-            )
-            .into()
-        })
-        .await
+    ) -> Result<std::collections::BTreeMap<&'static str, u64>> {
+        self.read(|state| views::count_phases(state, caller.namespace.as_ref()).into())
+            .await
     }
 
     /// With `after`, waits for a change after that revision.

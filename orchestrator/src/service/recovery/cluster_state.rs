@@ -17,6 +17,7 @@ use serde_json::Value;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep};
 
+use crate::cluster::encoding;
 use crate::cluster::keyring::Keyring;
 use crate::cluster::{invitation, keys};
 use crate::metrics::METRICS;
@@ -166,21 +167,30 @@ impl Node {
                 .unwrap_or_default(),
             authority: None,
         };
-        let state = self.read(|state| Box::new(state.clone())).await?;
-        let revision = state.revision;
         let members = self
             .current_identity()?
             .map(|it| (it.cluster, self.cluster.addresses()));
-        let json = tokio::task::spawn_blocking(|| {
-            serde_json::to_vec(&Backup {
-                keyring,
+        let encode = |state: &State| {
+            encoding::encode(
+                &Backup {
+                    keyring,
+                    state,
+                    members,
+                },
                 state,
-                members,
-            })
-        })
-        .await
-        .map_err(ApiError::internal)?
-        .map_err(ApiError::internal)?;
+            )
+            .map(|it| (it, state.revision))
+        };
+        let cluster = self.cluster.clone();
+        // In a task of its own, because the daemon's other loops share this one.
+        let encoded = tokio::spawn(async move {
+            Box::pin(cluster.current())
+                .await?
+                .scan(encode)
+                .await
+                .map_err(ApiError::internal)
+        });
+        let (json, revision) = encoded.await.map_err(ApiError::internal)??;
         Box::pin(self.open_state_volume(&name, Generation(revision))).await?;
         let (snapshot, mut older) = (
             format!("r{revision:020}"),
@@ -446,7 +456,7 @@ impl Node {
             )
             .await?;
         let backup: Backup<Box<State>> =
-            serde_json::from_slice(bytes.get(8..8 + len as usize).unwrap_or_default())
+            encoding::decode(bytes.get(8..8 + len as usize).unwrap_or_default())
                 .map_err(|error| unreadable(&error))?;
         Some(backup)
             .filter(|it| it.state.schema <= SCHEMA)

@@ -309,7 +309,7 @@ fn workload_metrics(scrape: &mut Scrape, state: &State) {
     scrape.gauges(
         "vms",
         "VMs in the cluster",
-        views::count_phases(state.vms.values())
+        views::count_phases(state, None)
             .map(|(phase, count)| (label("phase", phase), count as f64)),
     );
     scrape.gauge(

@@ -49,6 +49,11 @@ impl State {
         }
     }
 
+    /// The disks whose export is not the default one.
+    pub(in crate::state) fn renamed_disks(&self) -> impl Iterator<Item = &ExportName> {
+        self.archive.exports.mapped.keys()
+    }
+
     /// The disk and its source, under the names of their exports.
     pub(crate) fn as_export(&self, disk: &DiskSpec) -> DiskSpec {
         DiskSpec {
@@ -90,7 +95,7 @@ impl State {
             .unwrap_or_else(|| export.clone())
     }
 
-    fn default_export(&self, disk: &Name) -> Name {
+    pub(in crate::state) fn default_export(&self, disk: &Name) -> Name {
         let is_disk = !disk.as_str().contains('.') || disk.as_str().ends_with(MEMORY_SUFFIX);
         match &self.archive.exports.drill {
             Some(drill) if is_disk => disk.numbered(drill.number),
