@@ -1,10 +1,9 @@
-//! The HTTP API: JSON in, JSON out, errors too. Documented in `docs/reference/http-api.md`.
+//! The HTTP API. Requests, responses and errors are JSON. See `docs/reference/http-api.md`.
 //!
-//! It runs on the edge runtime and holds no state of exports: each request becomes a message to
-//! the shard ([`crate::control`]). Bodies, connections and requests in flight are bounded. A body
-//! is read as JSON whatever its content type says, because `curl -d` says "form"; so that no web
-//! page can use that, requests that carry an `Origin` (browsers send one, tools do not) may change
-//! nothing.
+//! It runs on the tokio runtime and holds no export state: each request becomes a message to the shard
+//! ([`crate::control`]). Body sizes, connections and requests in flight are bounded. A body is parsed as JSON
+//! regardless of its content type, because `curl -d` labels it as a form. To prevent cross-site request forgery,
+//! requests with an `Origin` header (browsers send one, tools do not) may change nothing.
 
 mod answered;
 mod error;
@@ -46,39 +45,39 @@ use crate::metrics;
 
 /// A body larger than this is refused: the largest legal one has under 100 bytes.
 pub const BODY_BYTES_MAX: usize = 64 * 1024;
-/// `/healthz` answers "not healthy" if the shard has not answered for so long.
+/// `/healthz` fails if the shard does not respond within this time.
 const HEALTH_WAIT_MAX: Duration = Duration::from_secs(5);
-/// Exactly what the OpenMetrics text says of itself.
+/// The content type that OpenMetrics specifies.
 const METRICS_CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
-/// What the handlers share.
+/// State shared by the handlers.
 #[derive(Clone, Debug)]
 pub struct Api {
     control: Control,
     token: Option<Secret>,
-    /// True from the first signal on.
+    /// True once a shutdown signal has arrived.
     stopping: watch::Receiver<bool>,
     /// While set, the health check fails with this text.
     fault: watch::Sender<Option<String>>,
     slots: guard::Slots,
     answered: answered::Answered,
-    /// None where this process cannot be replaced.
+    /// `None` if this process does not support live upgrades.
     upgrades: Option<Upgrades>,
     upgrades_done: u32,
 }
 
-/// The answer of `/healthz`.
+/// The response of `/healthz`.
 #[derive(Clone, Debug, Serialize, Deserialize, PartialEq, ToSchema)]
 pub struct HealthDocument {
-    /// `ok`, or why not.
+    /// `ok`, or the reason why the server is unhealthy.
     pub status: String,
     pub version: String,
-    /// How often this process was replaced by another program while clients stayed connected.
+    /// The number of live upgrades that this process has completed.
     #[serde(default)]
     pub upgrades: u32,
 }
 
-/// The answer of `/api/exports/{name}/metrics`.
+/// The response of `/api/exports/{name}/metrics`.
 #[derive(Clone, Debug, Serialize, Deserialize, PartialEq, ToSchema)]
 pub struct MetricsDocument {
     pub name: String,
@@ -105,7 +104,7 @@ impl Api {
         }
     }
 
-    /// With a way to be replaced by another program; `done`: how often that has happened.
+    /// Enables live upgrades. `done` is the number of upgrades so far.
     #[must_use]
     pub fn upgradable(mut self, upgrades: Upgrades, done: u32) -> Self {
         (self.upgrades, self.upgrades_done) = (Some(upgrades), done);
@@ -117,9 +116,9 @@ impl Api {
         self.fault.clone()
     }
 
-    /// All routes, with their guards.
+    /// All routes, with their middleware.
     pub fn router(self) -> Router {
-        // What is asked again with the same id gets the answer that was given.
+        // A retry with the same request ID gets the original response.
         let once = |routes: MethodRouter<Self>| {
             routes.layer(middleware::from_fn_with_state(self.clone(), answered::once))
         };
@@ -181,7 +180,7 @@ impl Api {
             .route("/api/metrics", get(meters))
             .route("/metrics", get(all_metrics))
             .layer(middleware::from_fn_with_state(self.clone(), guard::admit));
-        // Outside the guards: a busy or locked server is still alive.
+        // These bypass authentication and the request limit, so that probes work without a token and under load.
         Router::new()
             .route("/healthz", get(health))
             .route("/health", get(earlier_health))
@@ -210,14 +209,14 @@ type Body = Result<Bytes, BytesRejection>;
 /// An export, and a snapshot of it.
 type Names = Result<Path<(String, String)>, PathRejection>;
 
-/// What may stand behind the `?` of a list.
+/// Query parameters for listing exports.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct ListQuery {
-    /// Also what is only in the store, a page at a time.
+    /// Include volumes that exist only in the store. The list is then paginated.
     #[serde(default)]
     stored: bool,
-    /// The page of the names behind this one.
+    /// Return the page that follows this name.
     after: Option<String>,
 }
 
@@ -312,22 +311,22 @@ async fn accept_loss(
     Ok(Json(answer.await?))
 }
 
-/// What may stand behind the `?` of a change that takes as long as a drain does.
+/// Query parameters for a change that can take as long as a drain.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct WaitQuery {
-    /// False: the answer is an operation.
+    /// If false, return an operation instead of waiting.
     wait: Option<bool>,
 }
 
 type Wait = Result<Query<WaitQuery>, QueryRejection>;
 
-/// The same of a drain.
+/// Query parameters for a drain.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct DrainQuery {
     wait: Option<bool>,
-    /// False: what the guest read first is not laid out.
+    /// If false, skip building the boot object.
     boot: Option<bool>,
 }
 
@@ -438,11 +437,11 @@ async fn renew_data(State(api): State<Api>, name: Name, body: Body) -> Answer<Da
     Ok(Json(api.control.ask(request).await?))
 }
 
-/// What may stand behind the `?` of a list of forks.
+/// Query parameters for listing forks.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct ForksQuery {
-    /// The page of the ids behind this one.
+    /// Return the page that follows this id.
     #[serde(default)]
     after: String,
 }
@@ -490,7 +489,7 @@ async fn list_salvage(State(api): State<Api>) -> Answer<Vec<SalvageDocument>> {
     Ok(Json(api.control.ask(Request::Salvage).await?))
 }
 
-/// What may stand behind the `?` of a list of salvaged ranges.
+/// Query parameters for listing salvaged ranges.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct RangesQuery {
@@ -508,7 +507,7 @@ async fn salvage_ranges(
     Ok(Json(api.control.ask(request).await?))
 }
 
-/// Which salvaged bytes are asked for.
+/// The byte range of salvaged data to read.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct DataQuery {
@@ -584,7 +583,7 @@ async fn earlier_health(State(api): State<Api>) -> impl IntoResponse {
 }
 
 impl Api {
-    /// Why no new work should come here; none if it may.
+    /// Why the server should get no new work, or `None` if it is healthy.
     async fn unhealthy(&self) -> Option<String> {
         if *self.stopping.borrow() {
             return Some("shutting down".into());
@@ -605,7 +604,7 @@ impl Api {
     }
 }
 
-/// An empty body asks for nothing special.
+/// Parses a JSON body. An empty body gives the defaults.
 fn parse_or_default<T: DeserializeOwned + Default>(
     body: &[u8],
     example: &str,
@@ -618,7 +617,7 @@ fn parse_or_default<T: DeserializeOwned + Default>(
 }
 
 fn parse<T: DeserializeOwned>(body: &[u8], example: &str) -> Result<T, ApiError> {
-    // An array would be taken as the fields in their order.
+    // serde would accept an array as positional fields.
     if body.trim_ascii_start().first() != Some(&b'{') {
         let text = format!("body: not an object; send for example {example}");
         return Err(ApiError::invalid(text));

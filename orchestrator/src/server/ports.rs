@@ -149,12 +149,9 @@ async fn keep_open(
 }
 
 fn ways(state: &State) -> BTreeMap<NonZeroU16, PortTarget> {
-    let ports = state.vms.values().flat_map(|vm| {
-        vm.spec
-            .ports
-            .iter()
-            .map(|it| (it.listen, PortTarget::Vm(vm.spec.name.clone(), it.to)))
-    });
+    let ports = state
+        .tcp_ports()
+        .map(|(it, vm)| (it.listen, PortTarget::Vm(vm.clone(), it.to)));
     ports.chain(shared_ports(state)).collect()
 }
 
@@ -306,7 +303,7 @@ pub(super) async fn wake(node: &Node, name: &Name, port: NonZeroU16) -> Result<E
                 }
             }
         }
-        // The wait for a health check also ends with time.
+        // Poll as well, because the wait for a health check can expire without a state change.
         tokio::time::timeout(LOOK_EVERY, changes.changed())
             .await
             .ok();

@@ -239,13 +239,19 @@ impl<'a> Planner<'a> {
             .with_code(ErrorCode::UploadRequired));
         }
         let release = self.displaced::<K>(&spec);
-        // The write of a single resource is its own check.
+        // A single resource needs no simulation, because the write itself validates it.
         if release.is_some() || request.dry_run || request.resources.len() > 1 {
             let mut host = Host::of(node)?;
             Box::pin(K::prepare(node, &mut spec, &mut host)).await?;
-            let state = self
-                .copy
-                .get_or_insert_with(|| Box::new(node.cluster.known().look(State::clone)));
+            let state = match &mut self.copy {
+                Some(copy) => copy,
+                none => none.insert(
+                    node.cluster
+                        .known()
+                        .scan(|state| Box::new(state.clone()))
+                        .await,
+                ),
+            };
             state.claim(
                 &caller.check(state, &footprint)?,
                 &footprint.defines,

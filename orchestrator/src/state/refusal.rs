@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Kind;
 
-/// Why it is not done.
+/// Why the state machine rejected a command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[serde(rename_all = "snake_case")]
 pub enum Refused {
@@ -37,7 +37,7 @@ pub enum Refused {
         "the invitation has expired or was already used; create another with `blixard cluster invite`"
     )]
     NotInvited,
-    /// The world has moved on since it was decided.
+    /// The state changed after the command was decided.
     #[error("`{0}` was changed concurrently; try again")]
     Stale(Name),
     #[error(
@@ -136,6 +136,10 @@ pub enum ResourceError {
     Template(Name),
     #[error("a build has at most {0} tags; remove one first")]
     TooManyTags(usize),
+    #[error(
+        "the cluster has {0} VMs, which is its limit; delete some, or add a second cluster (docs/guides/scale.md)"
+    )]
+    ClusterFull(usize),
     #[error(
         "an egress policy would cut VM `{0}` off from its rbd volume; put the VM on a named network"
     )]
