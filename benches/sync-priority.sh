@@ -1,0 +1,168 @@
+#!/usr/bin/env bash
+# Measures NBD clients during a sync, beside `nbdkit file`, for each glidefs binary in turn.
+#
+# Run as root: BIN=target/release bash benches/sync-priority.sh [GLIDEFS...]
+# PARTS selects among these, and defaults to the first:
+#   table         each of ROWS on a new server, for RUN_S seconds from the start of the sync of a 1 GiB fill
+#   lag           the age of unpublished data under a 20 MB/s writer for LAG_S seconds, then a drain, with every core busy
+#   regressions   warm random reads with no sync; for the SSD, see `glidefs-bench --only "beside the disk"`
+# Figures are medians of ROUNDS rounds, and ratios are taken within a round. No GlideFS server exists while the control runs.
+# `outlasted` counts the rounds in which the fill's sync was still running at the end. Lower RUN_S if a short row has too few.
+# CPU time is per request, and includes the sync's work in the window.
+# shellcheck source=tests/scenarios/faults.sh
+. "$(dirname "$0")/../tests/scenarios/faults.sh"
+shopt -s inherit_errexit
+export LC_ALL=C GLIDEFS_API=http://127.0.0.1:8080
+ROUNDS=${ROUNDS:-3} RUN_S=${RUN_S:-2} LAG_S=${LAG_S:-60}
+declare -A LOADS=(
+    [read]='--rw=randread --iodepth=64'
+    [mix]='--rw=randrw --rwmixread=70 --iodepth=64'
+    [seq-write]='--rw=write --bs=1M --iodepth=8'
+    [p99-read]='--rw=randread'
+    [p99-write]='--rw=randwrite'
+    [write]='--rw=randwrite --iodepth=64'
+    [seq-read]='--rw=read --bs=1M --iodepth=8'
+    [flush]='--rw=randwrite --fsync=1'
+    [sustained]='--rw=randwrite --iodepth=64 --runtime=40'
+    [warm-read]='--rw=randread --iodepth=32'
+)
+
+bench_table() {
+    local row
+    for row in ${ROWS:-read mix seq-write p99-read p99-write write seq-read flush sustained}; do compare "$row" wait_for_sync; done
+}
+
+bench_regressions() { compare warm-read drain_and_warm; }
+
+bench_lag() {
+    local binary core spinners writer started
+    for binary in "${binaries[@]}"; do
+        start_server "$binary"
+        spinners=()
+        for ((core = 0; core < $(nproc); core++)); do
+            timeout $((LAG_S + 300)) sha256sum /dev/zero &
+            spinners+=($!)
+        done
+        run_fio glidefs --rw=write --bs=64k --rate=20000000 --refill_buffers --time_based --runtime="$LAG_S" &
+        writer=$!
+        while [[ -d /proc/$writer ]]; do metric dirty_age_seconds && sleep 0.2; done >ages
+        wait "$writer"
+        started=${EPOCHREALTIME/./}
+        drain
+        printf 'lag: drain %d ms, maximum age %.1f s at %.1f MB/s  %s\n' $(((${EPOCHREALTIME/./} - started) / 1000)) \
+            "$(jq -s max ages)" "$(jq '.write.bw_bytes / 1e6' job.json)" "$binary"
+        kill "${spinners[@]}"
+        stop_server
+    done
+}
+
+# compare ROW PREPARATION: the order of the binaries rotates with each round.
+compare() {
+    local round turn index control before
+    for ((round = 0; round < ROUNDS; round++)); do
+        run_load control "$1"
+        control=$(<job.json)
+        for turn in "${!binaries[@]}"; do
+            index=$(((turn + round) % ${#binaries[@]}))
+            start_server "${binaries[index]}"
+            fill_export glidefs
+            "$2"
+            before=$(cpu_us)
+            run_load glidefs "$1"
+            echo "[$(<job.json), $control, $before, $(cpu_us), $(metric syncs_total)]" >>"$1.$index"
+            stop_server
+        done
+    done
+    for index in "${!binaries[@]}"; do report "$1" "${binaries[index]}" <"$1.$index"; done
+}
+
+# report ROW BINARY
+report() {
+    jq -rs --arg row "$1" --arg binary "$2" '
+        def is_latency: $row | startswith("p99");
+        def figure: [.read, .write | if is_latency then (.lat_ns.percentile."99.000000" // 0) / 1000 else .iops end] | add;
+        def rounded: . * 100 | round / 100;
+        def median(f): map(f) | sort[length / 2 | floor] | rounded;
+        def ratio: (.[0] | figure) / (.[1] | figure) | rounded;
+        def cpu($of): median((.[3][$of] - .[2][$of]) / (.[0] | .read.total_ios + .write.total_ios));
+        "\($row): \(median(ratio))x \(map(ratio)), \(median(.[0] | figure) | round) / \(median(.[1] | figure) | round)"
+        + " \(if is_latency then "us" else "IOPS" end), CPU us: shard \(cpu("shard")), process \(cpu("process"))"
+        + ", outlasted \(map(select(.[4] == 0)) | length)/\(length)  \($binary)"'
+}
+
+start_server() {
+    sync -f .
+    "$1" run -c glidefs.toml >glidefs.log 2>&1 &
+    server=$!
+    (PATIENCE=15 eventually glidefs export create bench 1) || fail "$(tail glidefs.log)"
+}
+
+stop_server() {
+    { kill -KILL "$server" && wait "$server"; } 2>/dev/null || true
+    # The S3 server may still be writing the last upload.
+    sleep 0.3
+    eventually rm -rf cache "s3/${STORE_URL#s3://}"
+    sync -f .
+}
+
+# The dirty limit can start the sync before the delay does.
+wait_for_sync() {
+    for _ in {1..400}; do
+        if metric '(dirty_age_seconds|packed_bytes_total)' | awk '$1 >= 8 { found = 1 } END { exit !found }'; then
+            prints 0 metric syncs_total
+            return
+        fi
+        sleep 0.05
+    done
+    fail "no sync started"
+}
+
+# run_fio TARGET OPTION...: writes job.json.
+run_fio() {
+    timeout $((LAG_S + 300)) fio --output-format=json --output=fio.json --name=bench --size=1G --randrepeat=0 --lat_percentiles=1 \
+        --ioengine=nbd --uri="nbd+unix:///bench?socket=$1.sock" "${@:2}" >/dev/null
+    sed -n '/^{/,$p' fio.json | jq -c '.jobs[0]' >job.json
+}
+
+# run_load TARGET ROW
+run_load() {
+    local options
+    read -ra options <<<"${LOADS[$2]:?unknown row}"
+    run_fio "$1" --bs=4k --time_based --norandommap --runtime="$RUN_S" "${options[@]}"
+}
+
+cpu_us() {
+    { cat "/proc/$server/stat" "/proc/$server"/task/*/stat 2>/dev/null || true; } | awk -v hz="$(getconf CLK_TCK)" '
+        { us = ($14 + $15) * 1e6 / hz } NR == 1 { process = us } $2 ~ /^\(shard-/ { shard += us }
+        END { printf "{\"shard\": %.0f, \"process\": %.0f}", shard, process }'
+}
+
+fill_export() { run_fio "$1" --rw=write --bs=1M --iodepth=8 --end_fsync=1 --refill_buffers --buffer_compress_percentage=50; }
+metric() { curl -fsS -m 30 "$GLIDEFS_API/metrics" | awk -v name="^glidefs_export_$1[{]" '$1 ~ name { print $2 + 0 }'; }
+drain() { timeout 240 glidefs export drain bench >/dev/null; }
+
+drain_and_warm() {
+    drain
+    sync -f .
+    # At the memory limit, only a second read keeps a page in memory.
+    run_fio glidefs --rw=read --bs=1M --iodepth=8 --loops=2
+}
+
+paths=$(cd "$OLDPWD" && realpath -e "${@:-$BIN/glidefs}")
+mapfile -t binaries <<<"$paths"
+use_s3
+# The relay of use_s3 would compete for the cores.
+AWS_ENDPOINT_URL=$(jq -r .endpoint s3.json)
+cat >glidefs.toml <<END
+cache = { dir = "$WORK/cache", disk_size_gb = 16 }
+storage = { url = "$STORE_URL", encryption_password = "a password for tests" }
+servers.api.address = "127.0.0.1:8080"
+servers.nbd.unix_socket = "$WORK/glidefs.sock"
+END
+truncate -s 1G control.img
+nbdkit --unix "$WORK/control.sock" file control.img
+fill_export control
+for part in ${PARTS:-table}; do
+    step "$part"
+    "bench_$part"
+done
