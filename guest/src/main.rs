@@ -32,7 +32,7 @@ use session::{Input, Session};
 const OPEN_ATTEMPTS_MAX: u32 = 600;
 const OPEN_INTERVAL: Duration = Duration::from_millis(50);
 
-const USAGE: &str = "Usage: blixard-guest [entrypoint | supervise | stop | mount [DISKS] | unmount DISKS | grow DISKS]
+const USAGE: &str = "Usage: blixard-guest [entrypoint | start-command | supervise | stop | mount [DISKS] | unmount DISKS | grow DISKS]
 Run it as root inside a Blixard VM.";
 
 fn main() -> ExitCode {
@@ -44,6 +44,7 @@ fn main() -> ExitCode {
     let outcome = match Vec::from_iter(arguments.iter().map(String::as_str))[..] {
         [] => serve(),
         ["entrypoint"] => process::run_entrypoint(),
+        ["start-command"] => process::run_start_command(),
         ["supervise"] => workload::supervise(),
         ["stop"] => workload::stop(),
         ["mount"] => disks::mount_pending(),

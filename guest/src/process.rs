@@ -33,7 +33,24 @@ pub(crate) fn read_config<T: DeserializeOwned + Default>(path: &str) -> T {
 
 /// Replaces this process by the VM's workload. Returns only on failure.
 pub(crate) fn run_entrypoint() -> io::Result<()> {
-    let mut command = command(Process::default())?;
+    replace_with(Process::default())
+}
+
+/// Runs a template's start command, if it has one, in a sandbox that has booted instead of resuming.
+pub(crate) fn run_start_command() -> io::Result<()> {
+    let command = configured(Process::default()).command;
+    if command.is_empty() {
+        return Ok(());
+    }
+    replace_with(Process {
+        command,
+        directory: Some(String::new()),
+        ..Process::default()
+    })
+}
+
+fn replace_with(process: Process) -> io::Result<()> {
+    let mut command = command(process)?;
     let error = command.exec();
     Err(about(&command.get_program().to_string_lossy())(error))
 }

@@ -246,6 +246,11 @@ pub(crate) struct Input {
 }
 
 impl Input {
+    /// The host closed the session, so the input may be incomplete.
+    pub(crate) fn is_aborted(&self) -> bool {
+        self.session.state().is_closed
+    }
+
     pub(crate) fn ends_within(&self, timeout: Duration) -> bool {
         self.chunks.recv_timeout(timeout) == Err(RecvTimeoutError::Disconnected)
     }

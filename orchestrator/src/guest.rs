@@ -72,9 +72,19 @@ impl Guests {
                 };
                 Task::spawn(async move {
                     let _probe = Task::spawn(async {
-                        identity::set(&probe.cluster, &probe.link, &probe.name, probe.generation)
-                            .await;
-                        probe.run().await;
+                        let (cluster, link, name) = (
+                            probe.cluster.clone(),
+                            probe.link.clone(),
+                            probe.name.clone(),
+                        );
+                        identity::set(
+                            &cluster,
+                            &link,
+                            &name,
+                            probe.generation,
+                            Box::pin(probe.run()),
+                        )
+                        .await;
                     });
                     let serve = async {
                         loop {

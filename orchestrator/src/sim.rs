@@ -20,6 +20,7 @@ mod linear;
 mod memory;
 mod net;
 mod outages;
+mod sandboxes;
 mod stage;
 mod verbs;
 

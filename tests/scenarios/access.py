@@ -19,13 +19,13 @@ viewer GET volumes/_/mirror buckets pools images images/_ networks services ingr
 viewer GET functions functions/_ secrets nodes nodes/_/vms whoami namespaces
 viewer GET settings recovery-points kinds gitops gitops/_ backups backups/_ buckets/_
 viewer GET deployments/_ ingresses/_ namespaces/_ networks/_ secrets/_ services/_
-viewer GET volumes/_ functions/_/details
+viewer GET volumes/_ functions/_/details vms/_/egress
 viewer POST plan validate dry-run apply functions/_/logs
 viewer* GET storage last-known doctor /metrics
 operator GET vms/_/console vms/_/agent vms/_/ports/_ images/_/_ image-import
-operator GET function-deploy
+operator GET function-deploy image-build
 operator POST vms vms/_/want vms/_/restart vms/_/migrate vms/_/fork vms/_/snapshots
-operator POST vms/_/checkpoints vms/_/restore
+operator POST vms/_/checkpoints vms/_/restore sandbox-environment
 operator POST vms/_/console deployments/_/restart deployments/_/scale
 operator POST deployments/_/rollback volumes volumes/_/snapshots volumes/_/move
 operator POST buckets networks services ingresses functions/_/rollback

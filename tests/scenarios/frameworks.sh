@@ -92,7 +92,7 @@ END
 }
 
 # fetch NAMESPACE HOST: the namespace's function sends a request.
-fetch() { blixard --namespace "$1" fn invoke api --data "{\"host\": \"$2\"}" | jq -r '.errorType // .'; }
+fetch() { blixard --namespace "$1" fn invoke api --data "{\"host\": \"$2\"}" | jq -r .; }
 # inside NAMESPACE SCRIPT
 inside() { blixard --namespace "$1" vm exec "$1-web" -- sh -ec "$2"; }
 
@@ -168,14 +168,14 @@ check_uuids() {
     local name number
     printf '%s\n' 'import random, uuid' 'handler = lambda *_: [str(uuid.uuid4()), random.random()]' >uuids.py
     echo 'exports.handler = async () => [require("crypto").randomUUID(), Math.random()]' >uuids.js
-    for name in py js; do
-        blixard fn deploy "$name" "uuids.$name" --stop-after 1
-        for ((number = 0; number < INSTANCES; number++)); do
-            eventually is_at_zero
-            blixard fn invoke "$name"
-        done >values
-        prints $((2 * INSTANCES)) jq -s 'flatten | unique | length' values
+    for name in py js; do blixard fn deploy "$name" "uuids.$name" --stop-after 1; done
+    for ((number = 0; number < INSTANCES; number++)); do
+        eventually is_at_zero
+        blixard fn invoke py >>values.py &
+        blixard fn invoke js >>values.js
+        wait $!
     done
+    prints $((4 * INSTANCES)) jq -s 'flatten | unique | length' values.{py,js}
 }
 
 # publish VERSION: pushes an image with the layout of AWS's.

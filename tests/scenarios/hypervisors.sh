@@ -238,7 +238,7 @@ END
     blixard vm create web --image runtime-provided --hypervisor firecracker --memory 192 --network app --timeout "$PATIENCE"
     eventually guest web 'printf hello >/run/index.html; /run/blixard/busybox httpd -p 8000 -h /run'
     refuses 'unexpected response' invoke resumed "$(field web address)"
-    blixard fn update probe --network app
+    blixard fn deploy probe bootstrap --network app
     invoke cold web
     blixard vm delete web --purge
     blixard fn delete probe

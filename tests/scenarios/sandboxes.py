@@ -142,9 +142,7 @@ def files(name):
     eventually(lambda: "new/seen" in [it.name for it in watch.get_new_events()])
     watch.stop()
 
-    # In the single-port mode, a signed URL does not name its sandbox.
-    headers = {"E2b-Sandbox-Id": name} if "E2B_SANDBOX_URL" in os.environ else {}
-    web = httpx.Client(headers=headers, timeout=60)
+    web = httpx.Client(timeout=60)
     upload = box.upload_url("tree/sent", use_signature_expiration=600)
     download = box.download_url("tree/sent", use_signature_expiration=600)
     expired = box.download_url("tree/sent", use_signature_expiration=-600)

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
-use std::io::{self, BufReader, ErrorKind, Read, Write};
+use std::io::{self, BufReader, ErrorKind, Write};
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, chown, fchown};
 use std::path::{Path, PathBuf};
 
@@ -79,12 +79,13 @@ impl Files {
         &self,
         name: &str,
         wanted: &BTreeMap<String, String>,
-        input: impl Read,
+        mut input: crate::session::Input,
     ) -> io::Result<Entry> {
         let path = &self.resolve(name);
-        let write = || {
+        let mut write = || {
             self.create_parents(path)?;
             let is_new = !path.exists();
+            let staged = stage(path, &mut input)?;
             let mut file = open(
                 path,
                 File::options().write(true).create(true).truncate(true),
@@ -92,10 +93,13 @@ impl Files {
             if is_new {
                 fchown(&file, Some(self.user.uid), Some(self.user.gid))?;
             }
-            io::copy(
-                &mut BufReader::with_capacity(DATA_BYTES_MAX, input),
-                &mut file,
-            )?;
+            match staged {
+                Some(mut staged) => io::copy(&mut staged, &mut file)?,
+                None => io::copy(
+                    &mut BufReader::with_capacity(DATA_BYTES_MAX, &mut input),
+                    &mut file,
+                )?,
+            };
             for key in attributes(path).keys() {
                 rustix::fs::fremovexattr(&file, format!("{ATTRIBUTE_PREFIX}{key}"))?;
             }
@@ -240,6 +244,34 @@ fn open(path: &Path, options: &mut OpenOptions) -> io::Result<File> {
         .is_file()
         .then_some(file)
         .ok_or_else(|| invalid("not a regular file"))
+}
+
+/// Receives the new content of an existing file first, so that a failed upload keeps the old. A rename would break hard
+/// links and hide the write from watchers. `None` if there is nothing to keep, or the root filesystem has no temporary files.
+fn stage(path: &Path, input: &mut crate::session::Input) -> io::Result<Option<File>> {
+    let has_content = path.metadata().is_ok_and(|it| it.is_file() && it.len() > 0);
+    let create = || {
+        File::options()
+            .read(true)
+            .write(true)
+            .custom_flags(libc::O_TMPFILE)
+            .open("/")
+    };
+    let Some(Ok(mut staged)) = has_content.then(create) else {
+        return Ok(None);
+    };
+    let len = io::copy(
+        &mut BufReader::with_capacity(DATA_BYTES_MAX, &mut *input),
+        &mut staged,
+    )?;
+    let space = rustix::fs::statvfs(path)?;
+    if input.is_aborted() {
+        return Err(invalid("the upload was interrupted"));
+    } else if space.f_blocks > 0 && space.f_bavail * space.f_frsize + path.metadata()?.len() < len {
+        return Err(ErrorKind::StorageFull.into());
+    }
+    io::Seek::rewind(&mut staged)?;
+    Ok(Some(staged))
 }
 
 fn attributes(path: &Path) -> BTreeMap<String, String> {

@@ -132,9 +132,13 @@ pub(super) fn find(selector: &Selector) -> io::Result<Arc<Job>> {
     };
     let found = lock(&JOBS).iter().rfind(matches).cloned();
     found.ok_or_else(|| {
+        let which = match selector {
+            Selector::Pid(pid) => format!("command with PID {pid}"),
+            _ => "such command".to_owned(),
+        };
         io::Error::new(
             ErrorKind::NotFound,
-            "no such command; it may have exited, or the VM rebooted",
+            format!("no {which}; it may have exited, or the VM rebooted"),
         )
     })
 }

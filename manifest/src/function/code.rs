@@ -223,3 +223,34 @@ fn digest(path: &Path, depth: usize) -> io::Result<blake3::Hash> {
     }
     Ok(hasher.finalize())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_redeploy_changes_the_runtime_only_if_the_language_has_changed() {
+        let named = || serde_json::from_str::<FunctionSpec>(r#"{"name": "f"}"#).unwrap();
+        let mut previous = named();
+        (previous.runtime, previous.handler) =
+            (Some(Runtime::Python), Some("app.handler".to_owned()));
+        let directory = tempfile::tempdir().unwrap();
+        for (file, code, runtime) in [
+            (
+                "index.js",
+                "exports.handler = async () => 1",
+                Runtime::Provided,
+            ),
+            (
+                "app.py",
+                "def handler(event, context): return 1",
+                Runtime::Python,
+            ),
+        ] {
+            fs::write(directory.path().join(file), code).unwrap();
+            let mut spec = named();
+            choose(&mut spec, &previous, None, directory.path()).unwrap();
+            assert_eq!(spec.runtime, Some(runtime), "{file}");
+        }
+    }
+}

@@ -4,12 +4,16 @@ use std::time::Duration;
 
 use blixard_api::model::{Generation, Name};
 use blixard_guest::protocol::{Process, Request};
+use futures_util::future::maybe_done;
+use tokio::time::{sleep, timeout};
 
 use super::Link;
 use crate::cluster::raft::Cluster;
 use crate::state::{Command, GuestReport, State};
 
-const SCRIPT_WAIT_MAX: Duration = Duration::from_secs(30);
+const AGENT_WAIT_MAX: Duration = Duration::from_secs(30);
+const SCRIPT_WAIT_MAX: Duration = Duration::from_secs(120);
+const ATTEMPTS_MAX: usize = 10;
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const SCRIPT: &str = r#"read -r old </proc/sys/kernel/hostname
 echo "$1" >/proc/sys/kernel/hostname
@@ -24,43 +28,60 @@ ip -4 address flush dev "$device"
 ip address add "$3" dev "$device"
 ip route replace default via "$4""#;
 
-/// Sets the guest's network identity. Until that succeeds, the firewall drops its packets as spoofed.
-pub(super) async fn set(cluster: &Cluster, link: &Link, name: &Name, generation: Generation) {
-    while let Some(command) = cluster.known().look(|state| command(state, name)) {
-        let process = Process {
-            command,
-            directory: Some("/".to_owned()),
-            user: Some("0".to_owned()),
-            ..Process::default()
-        };
-        let run = async {
-            link.connected().await;
-            link.open_probe(Request::Exec {
-                process,
+/// Sets the guest's network identity, and runs `next`. Until it is set, the firewall drops the guest's packets as spoofed.
+pub(super) async fn set(
+    cluster: &Cluster,
+    link: &Link,
+    name: &Name,
+    generation: Generation,
+    next: impl Future<Output = ()>,
+) {
+    let pending = || cluster.known().look(|state| command(state, name));
+    let Some(command) = pending() else {
+        return next.await;
+    };
+    let mut script = Box::pin(maybe_done(run(link, command)));
+    if timeout(AGENT_WAIT_MAX, link.connected()).await.is_ok() {
+        timeout(SCRIPT_WAIT_MAX, &mut script).await.ok();
+    }
+    if script.as_mut().output_mut() != Some(&mut true) {
+        cluster.warn(name, "the fork still has the host name and address of its source; changing them needs a reboot, or the guest agent, `sh` and `ip`".to_owned()).await;
+    }
+    let report = Command::Guest {
+        vm: name.clone(),
+        generation,
+        report: GuestReport::IdentitySet,
+    };
+    while pending().is_some() && cluster.ask(None, report.clone()).await.is_err() {
+        sleep(RETRY_INTERVAL).await;
+    }
+    // A slow guest may respond yet.
+    tokio::join!(script, next);
+}
+
+/// The script is idempotent, so it is repeated if its session fails.
+async fn run(link: &Link, command: Vec<String>) -> bool {
+    let process = Process {
+        command,
+        directory: Some("/".to_owned()),
+        user: Some("0".to_owned()),
+        ..Process::default()
+    };
+    for _ in 0..ATTEMPTS_MAX {
+        link.connected().await;
+        if let Ok(mut session) = link
+            .open_probe(Request::Exec {
+                process: process.clone(),
                 terminal: None,
             })
-            .await?
-            .exit_code()
             .await
-        };
-        if !matches!(tokio::time::timeout(SCRIPT_WAIT_MAX, run).await, Ok(Ok(0))) {
-            cluster.warn(name, "the fork keeps the host name and address of its source until it reboots; changing them needs the guest agent, `sh` and `ip`".to_owned()).await;
-        }
-        match cluster
-            .ask(
-                None,
-                Command::Guest {
-                    vm: name.clone(),
-                    generation,
-                    report: GuestReport::IdentitySet,
-                },
-            )
-            .await
+            && let Ok(code) = session.exit_code().await
         {
-            Ok(_) => return,
-            Err(_) => tokio::time::sleep(RETRY_INTERVAL).await,
+            return code == 0;
         }
+        sleep(RETRY_INTERVAL).await;
     }
+    false
 }
 
 fn command(state: &State, name: &Name) -> Option<Vec<String>> {

@@ -243,15 +243,7 @@ impl<'a> Planner<'a> {
         if release.is_some() || request.dry_run || request.resources.len() > 1 {
             let mut host = Host::of(node)?;
             Box::pin(K::prepare(node, &mut spec, &mut host)).await?;
-            let state = match &mut self.copy {
-                Some(copy) => copy,
-                none => none.insert(
-                    node.cluster
-                        .known()
-                        .scan(|state| Box::new(state.clone()))
-                        .await,
-                ),
-            };
+            let state = self.simulated().await;
             state.claim(
                 &caller.check(state, &footprint)?,
                 &footprint.defines,
@@ -274,6 +266,19 @@ impl<'a> Planner<'a> {
             }));
         }
         Ok(())
+    }
+
+    async fn simulated(&mut self) -> &mut State {
+        match &mut self.copy {
+            Some(copy) => copy,
+            none => none.insert(
+                self.node
+                    .cluster
+                    .known()
+                    .scan(|state| Box::new(state.clone()))
+                    .await,
+            ),
+        }
     }
 
     /// A renamed resource takes its port or route from the one that this apply prunes.

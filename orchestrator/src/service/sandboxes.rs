@@ -62,7 +62,7 @@ impl Node {
     ) -> Result<()> {
         let _hold = self.holds.acquire(&id.numbered(0)).await;
         if let Ok((vm, _)) = self.find_sandbox(caller, id.as_str()) {
-            return self.wait_for_agent(&vm.spec.name).await.map(drop);
+            return Box::pin(self.resume_sandbox(&vm, sandbox.timeout_s, true)).await;
         }
         if let Some(template) = template.template() {
             sandbox.env = template
@@ -108,7 +108,7 @@ impl Node {
         self.commit(SandboxChange::Timeout {
             vm,
             seconds,
-            may_shorten: true,
+            may_shorten: false,
         })
         .await
     }
@@ -145,7 +145,7 @@ impl Node {
         self.commit(SandboxChange::Timeout {
             vm: key.clone(),
             seconds,
-            may_shorten: was_paused,
+            may_shorten: false,
         })
         .await
     }
@@ -172,7 +172,14 @@ impl Node {
         self.wait_for_vm(key, |it| {
             !it.is_paused() || matches!(it.phase, Phase::Suspended | Phase::Asleep)
         })
-        .await
+        .await?;
+        self.cluster
+            .known()
+            .look(|it| it.vms.get(key).is_some_and(Vm::is_paused))
+            .then_some(())
+            .ok_or_else(|| {
+                ApiError::conflict("the sandbox was resumed or killed before its pause completed")
+            })
     }
 
     pub(crate) async fn set_sandbox_egress(&self, vm: &Vm, egress: Egress) -> Result<()> {

@@ -8,7 +8,6 @@ use blixard_api::operations::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::index::Index;
 use super::{Command, Kind, Phase, ResourceError, State, Wanted};
 
 /// The limit on GitOps sources, and separately on backup policies.

@@ -89,6 +89,8 @@ pub(crate) struct Sandbox {
     pub(crate) started_ms: u64,
     /// When it expires, or when it was paused.
     pub(crate) ends_ms: u64,
+    #[serde(skip_serializing_if = "is_default")]
+    pub(crate) provisional: Option<Provisional>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -109,6 +111,14 @@ pub(crate) struct Template {
     pub(crate) tagged_ms: u64,
 }
 
+/// Why a sandbox has an expiry that no client has set. The first client to connect replaces it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Provisional {
+    Started,
+    Restored,
+}
+
 impl SandboxChange {
     pub(super) fn vm(&self) -> &Name {
         match self {
@@ -125,6 +135,7 @@ impl SandboxChange {
 impl Sandbox {
     fn renew(&mut self, at_ms: u64) {
         self.ends_ms = after(at_ms, self.timeout_s.max(START_S));
+        self.provisional = Some(Provisional::Started);
     }
 }
 
@@ -177,8 +188,8 @@ impl Vm {
     pub(super) fn spare_after_restore(&mut self, now_ms: u64) {
         match &mut self.guest.role {
             Some(Role::Sandbox(it)) if !it.template.is_empty() => {
-                it.then.get_or_insert(Wanted::Asleep);
                 it.renew(now_ms);
+                it.provisional = Some(Provisional::Restored);
             }
             Some(Role::Template(it)) => it.tagged_ms = now_ms,
             _ => {}
@@ -261,7 +272,10 @@ impl State {
                     return Err(Refused::NotRunning(key.clone()));
                 }
                 let sandbox = self.sandbox_mut(key)?;
-                if *may_shorten || after(at_ms, *seconds) > sandbox.ends_ms {
+                if sandbox.provisional.take().is_some()
+                    || *may_shorten
+                    || after(at_ms, *seconds) > sandbox.ends_ms
+                {
                     (sandbox.timeout_s, sandbox.ends_ms) = (*seconds, after(at_ms, *seconds));
                 }
             }
@@ -368,7 +382,10 @@ impl State {
         let vm = due.ok_or_else(|| Refused::Stale(key.clone()))?;
         let wanted = match vm
             .sandbox()
-            .and_then(|it| it.then)
+            .and_then(|it| {
+                it.then
+                    .or((it.provisional == Some(Provisional::Restored)).then_some(Wanted::Asleep))
+            })
             .filter(|_| !vm.is_paused())
         {
             Some(_) if vm.wanted == Wanted::Stopped => Wanted::Asleep,

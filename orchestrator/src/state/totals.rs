@@ -46,7 +46,7 @@ impl State {
 
     pub(super) fn rebuild_indexes(&mut self) {
         self.index = Index::of(&self.nodes, &self.vms);
-        self.totals = Box::new(self.recount());
+        *self.totals = self.recount();
     }
 
     pub(super) fn recount(&self) -> Totals {

@@ -331,6 +331,18 @@ fn long_memory_survives_fifty_suspends_and_a_hundred_forks() -> Result<()> {
     run("memory", &["long"])
 }
 
+#[requires(cluster, "target/e2b", "socat", "dnsmasq", "node")]
+#[test]
+fn the_e2b_sdks_run_sandboxes() -> Result<()> {
+    run("sandboxes", &[])
+}
+
+#[requires(cluster, "target/e2b", "socat", "dnsmasq", "node")]
+#[test]
+fn long_sandboxes_build_templates_and_survive_faults() -> Result<()> {
+    run("sandboxes", &["long"])
+}
+
 #[requires(cluster, "git")]
 #[test]
 fn long_namespaces_and_gitops_survive_a_rolling_upgrade() -> Result<()> {

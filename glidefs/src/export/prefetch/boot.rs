@@ -353,9 +353,9 @@ async fn laid_out<W: World>(
     if before.is_some_and(|boot| stays(boot, bytes, Guest::of(export))) {
         return Ok(None);
     }
+    let _urgent = context.urgency.watch(|| true);
     // As for segments, these permits bound the memory of pending uploads.
     let _turn = context.uploads.turn().await;
-    let _urgent = context.urgency.watch(|| true);
     let packing = context.packing.acquire().await.expect("never closed");
     let boot = packed(context, export, volume, &layout).await?;
     // After a long run, the cache may hold less of the working set than the old object does.

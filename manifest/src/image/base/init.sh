@@ -41,6 +41,9 @@ is_function() { has_kernel_argument blixard_function=1; }
 # A sandbox has no workload and no console shell: the agent starts its processes.
 is_sandbox() { has_kernel_argument blixard_sandbox=1; }
 
+# A build starts its own command after its steps, and must not run that of its base.
+is_template_build() { grep -q '^t-' $RUN/hostname; }
+
 has_kernel_argument() {
     local arguments
     read -r arguments </proc/cmdline
@@ -80,6 +83,8 @@ start_user_services() {
         spawn "$0" workload </dev/null
     elif ! is_sandbox; then
         spawn cttyhack "$0" console
+    elif ! is_template_build; then
+        spawn env PATH=$USER_PATH $RUN/blixard-guest start-command </dev/null
     fi
 }
 

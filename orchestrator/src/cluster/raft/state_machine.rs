@@ -213,7 +213,7 @@ impl RaftStateMachine<Types> for StateMachine {
             drop(
                 self.replica
                     .change(|state| std::mem::replace(state, stand.state)),
-            )
+            );
         });
         Ok(())
     }

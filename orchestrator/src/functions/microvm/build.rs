@@ -120,7 +120,14 @@ impl MicroVms {
             self.disks.take_snapshot(&name, SNAPSHOT).await?;
         }
         report("testing the snapshot");
-        self.start(version, Setup::default()).await?;
+        self.start(
+            version,
+            Setup {
+                network: Some(network),
+                ..Setup::default()
+            },
+        )
+        .await?;
         for part in PARTS {
             self.disks.release(&volume(&version.id, part)).await?;
         }

@@ -24,6 +24,8 @@ use super::{FILE, Image, WORKING_SET, lock_all, page_numbers, pieces};
 use crate::memory::image::{INDEX_AT, WORKING_SET_AT};
 use crate::memory::{PAGE_BYTES, offset_of};
 
+/// Faults cluster, so a miss has GlideFS fetch this much around it in one round trip to the store.
+const WINDOW_BYTES: u32 = 512 << 10;
 const WORKERS: usize = 8;
 const QUEUE_MAX: usize = 4096;
 const TICK: Duration = Duration::from_millis(250);
@@ -40,6 +42,7 @@ struct Pager {
     faults: Mutex<Faults>,
     pending: Mutex<BTreeMap<u64, Read>>,
     requests: AtomicU64,
+    windows: Mutex<std::collections::BTreeSet<u64>>,
     /// Blocks to read into the page cache.
     ahead: SyncSender<u32>,
 }
@@ -61,6 +64,7 @@ fn serve(directory: &Path) -> io::Result<Option<File>> {
         faults: Mutex::default(),
         pending: Mutex::default(),
         requests: AtomicU64::new(0),
+        windows: Mutex::default(),
         ahead,
     });
     for (pager, requests) in std::iter::repeat_n(
@@ -120,12 +124,21 @@ impl Pager {
                     .for_each(|it| _ = self.ahead.try_send(it)),
                 (None, _) => {}
             }
-            let data = hit.unwrap_or_else(|| self.sources.read(self.sources.image.at + at, len));
+            let data = hit.unwrap_or_else(|| self.fetch(at, len));
             let read = lock(&self.pending).remove(&id);
             if let Some(read) = read {
                 read.reply.data(&data);
             }
         }
+    }
+
+    fn fetch(&self, at: u64, len: u32) -> Vec<u8> {
+        let (image, start) = (&self.sources.image, at - at % u64::from(WINDOW_BYTES));
+        if start + u64::from(WINDOW_BYTES) <= image.bytes && lock(&self.windows).insert(start) {
+            self.sources
+                .retry(|it| it.prefetch(image.at + start, WINDOW_BYTES));
+        }
+        self.sources.read(image.at + at, len)
     }
 
     fn fetch_working_set(&self) -> BTreeMap<u32, Vec<u8>> {

@@ -228,7 +228,10 @@ fn paced(body: Chunks<'static>, unparsed: Arc<AtomicUsize>) -> Chunks<'static> {
                 .ok_or_else(|| ApiError::invalid("the form has over 4 MiB outside its files"))
         }
     };
-    body.and_then(count).boxed()
+    // multer 3.1 reports an incomplete form if it meets the first boundary and the end in one poll.
+    body.chain(stream::iter([Ok(Bytes::new())]))
+        .and_then(count)
+        .boxed()
 }
 
 /// Each `write` produces at most the decoder's buffer, whatever the compression ratio.
@@ -269,4 +272,27 @@ fn invalid_signature() -> ApiError {
         StatusCode::UNAUTHORIZED,
         "the signature is missing, or is not that of a running sandbox",
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_form_may_arrive_in_one_chunk() {
+        let body = stream::iter([Ok(
+            "--b\r\nContent-Disposition: form-data; name=\"file\"\r\n\r\ntext\r\n--b--\r\n".into(),
+        )]);
+        let mut form = multer::Multipart::new(paced(body.boxed(), Arc::default()), "b");
+        assert_eq!(
+            form.next_field()
+                .await
+                .unwrap()
+                .unwrap()
+                .text()
+                .await
+                .unwrap(),
+            "text"
+        );
+    }
 }

@@ -455,9 +455,12 @@ impl Node {
                 &mut bytes,
             )
             .await?;
-        let backup: Backup<Box<State>> =
+        let backup: Backup<Box<State>> = tokio::task::spawn_blocking(move || {
             encoding::decode(bytes.get(8..8 + len as usize).unwrap_or_default())
-                .map_err(|error| unreadable(&error))?;
+        })
+        .await
+        .map_err(ApiError::internal)?
+        .map_err(|error| unreadable(&error))?;
         Some(backup)
             .filter(|it| it.state.schema <= SCHEMA)
             .ok_or_else(|| unreadable(&"its schema is newer"))

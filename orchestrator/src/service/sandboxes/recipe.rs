@@ -161,6 +161,7 @@ pub(super) fn describe(step: &Step) -> String {
                 .join(" ")
         ),
         Step::Copy { source, target, .. } => format!("COPY {source} {target}"),
+        Step::Workdir(path) if path.is_empty() => "FROM".to_owned(),
         Step::Workdir(path) => format!("WORKDIR {path}"),
         Step::User(name) => format!("USER {name}"),
         Step::Env(pairs) | Step::Arg(pairs) => {

@@ -44,9 +44,14 @@ copy() {
     case $target in /*) ;; *) target=${7:-$(account "$6" 6)}/$target ;; esac
     mkdir "$stage"
     cd "$stage" || exit
-    tar -xf "$1"
+    # Not every BusyBox detects compression.
+    if [ "$(od -An -N2 -tx1 "$1")" = ' 1f 8b' ]; then tar -xzf "$1"; else tar -xf "$1"; fi
     rm "$1"
+    # chown clears these bits.
+    find . -type f -perm -4000 -print0 >"$1.u"
+    find . -type f -perm -2000 -print0 >"$1.g"
     chown -Rh "$(with_group "$owner")" .
+    for source in u g; do xargs -0r chmod $source+s <"$1.$source" && rm "$1.$source"; done
     [ -z "$5" ] || find . ! -type l -exec chmod "$5" {} +
     # shellcheck disable=SC2086 # It is a pattern. The shell's do not match a leading dot.
     if [ -e "./$pattern" ]; then set -- "./$pattern"; elif [ "${pattern##*/}" = '*' ]; then set -- ./$pattern ./${pattern%?}.[!.]*; else set -- ./$pattern; fi

@@ -18,6 +18,7 @@ use object_store::{
 };
 use url::Url;
 
+use super::checksum::Upload;
 use super::downloads::Downloads;
 use super::failure::{Access, Failure, http_status};
 use super::{StoreConfig, StoreConfigError, StoreOptions, clients};
@@ -193,12 +194,24 @@ impl Cloud {
                 .attributes
                 .insert(Attribute::StorageClass, class.clone().into());
         }
-        let client = self
-            .checksummed
-            .as_ref()
-            .and_then(|it| it.client_for(body.len()))
-            .unwrap_or(&*self.store);
-        match client.put_opts(&path, body.into(), options).await {
+        let upload = match &self.checksummed {
+            Some(it) => Box::pin(it.put(&path, &body, &options)).await,
+            None => Upload::NeedsSignature,
+        };
+        let outcome = match upload {
+            Upload::Done(outcome) => outcome,
+            Upload::NeedsSignature => self.store.put_opts(&path, body.into(), options).await,
+            Upload::Unconfirmed(put) => {
+                // A failure is final, because a repeated create would find the object and trust it.
+                return Box::pin(self.replace(key, &self.etag_of(put)?, body))
+                    .await
+                    .map_err(|it| Failure {
+                        kind: StoreErrorKind::Refused,
+                        ..it
+                    });
+            }
+        };
+        match outcome {
             Ok(put) => self.etag_of(put),
             Err(error) => {
                 let failure = Failure::of(Access::Write, &error);

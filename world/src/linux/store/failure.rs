@@ -79,7 +79,7 @@ pub(super) enum Access {
 
 impl Access {
     /// The error kind for a request that may or may not have reached the store.
-    fn unclear(self) -> StoreErrorKind {
+    pub(super) fn unclear(self) -> StoreErrorKind {
         match self {
             Self::Read => StoreErrorKind::Retry,
             Self::Write => StoreErrorKind::Unknown,
@@ -136,6 +136,8 @@ fn kind_of_status(access: Access, status: u16, message: &str) -> StoreErrorKind 
         200..=299 => access.unclear(),
         304 | 412 => StoreErrorKind::Conflict,
         400 if says(&["RequestTimeout"]) => access.unclear(),
+        // The body was damaged in transit.
+        400 if says(&["BadDigest", "XAmzContentSHA256Mismatch"]) => StoreErrorKind::Retry,
         // A proxy, a missing bucket or a wrong path also gives 404, which says nothing about the object (protocol
         // rule 16).
         404 if says(&["NoSuchKey", "BlobNotFound"]) => StoreErrorKind::NotFound,

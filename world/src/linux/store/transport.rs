@@ -82,6 +82,7 @@ impl Transport {
         mut request: HttpRequest,
     ) -> Result<HttpResponse, HttpError> {
         super::checksum::damage_if_probe(&mut request);
+        let checksum = request.headers().get(super::checksum::HEADER).cloned();
         if self.is_minio.load(Ordering::Relaxed)
             && request.method() == hyper::Method::PUT
             && request.body().content_length() < MINIO_SILENT_CLOSE_BYTES
@@ -102,7 +103,12 @@ impl Transport {
         });
         let response = self.client.execute(request.try_into().map_err(http_error)?);
         let response = self.until_stalled(response, &last_progress).await?;
-        let response: hyper::Response<reqwest::Body> = response.map_err(http_error)?.into();
+        let mut response: hyper::Response<reqwest::Body> = response.map_err(http_error)?.into();
+        if checksum.is_some()
+            && checksum.as_ref() == response.headers().get(super::checksum::HEADER)
+        {
+            response.extensions_mut().insert(super::checksum::Confirmed);
+        }
         if response
             .headers()
             .get(SERVER)
