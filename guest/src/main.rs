@@ -44,7 +44,7 @@ fn main() -> ExitCode {
     let outcome = match Vec::from_iter(arguments.iter().map(String::as_str))[..] {
         [] => serve(),
         ["entrypoint"] => process::run_entrypoint(),
-        ["start-command"] => process::run_start_command(),
+        ["start-command"] => serve::run_start_command(),
         ["supervise"] => workload::supervise(),
         ["stop"] => workload::stop(),
         ["mount"] => disks::mount_pending(),

@@ -36,20 +36,7 @@ pub(crate) fn run_entrypoint() -> io::Result<()> {
     replace_with(Process::default())
 }
 
-/// Runs a template's start command, if it has one, in a sandbox that has booted instead of resuming.
-pub(crate) fn run_start_command() -> io::Result<()> {
-    let command = configured(Process::default()).command;
-    if command.is_empty() {
-        return Ok(());
-    }
-    replace_with(Process {
-        command,
-        directory: Some(String::new()),
-        ..Process::default()
-    })
-}
-
-fn replace_with(process: Process) -> io::Result<()> {
+pub(crate) fn replace_with(process: Process) -> io::Result<()> {
     let mut command = command(process)?;
     let error = command.exec();
     Err(about(&command.get_program().to_string_lossy())(error))

@@ -48,6 +48,21 @@ pub(crate) fn run(mut process: Process, input: Input, session: &Session) -> io::
     })
 }
 
+/// Runs a template's start command, if it has one, in a sandbox that has booted instead of resuming.
+pub(crate) fn run_start_command() -> io::Result<()> {
+    let command = crate::process::configured(Process::default()).command;
+    if command.is_empty() {
+        return Ok(());
+    }
+    let mut process = Process {
+        command,
+        directory: Some(String::new()),
+        ..Process::default()
+    };
+    Files::new(&process)?.complete(&mut process);
+    crate::process::replace_with(process)
+}
+
 fn dispatch(call: Call, process: Process, input: Input, output: &mut impl Write) -> io::Result<()> {
     let files = || Files::new(&process);
     match call {

@@ -1,5 +1,6 @@
 """The Python client of sandboxes.sh. Usage: sandboxes.py FUNCTION ARGUMENT..."""
 
+import asyncio
 import http.client
 import json
 import os
@@ -110,19 +111,28 @@ def commands(name):
     equal(cat.wait().stdout, "input")
 
     # A timeout ends only the connection.
-    sleep = box.commands.run("sleep 600", background=True, timeout=3)
+    sleep = box.commands.run("set -m; sleep 600 & wait", background=True, timeout=3)
     with raises(e2b.TimeoutException):
         sleep.wait()
     assert sleep.pid in [it.pid for it in box.commands.list()]
     assert sleep.kill()
     eventually(lambda: sleep.pid not in [it.pid for it in box.commands.list()])
+    eventually(lambda: "sleep 600" not in output(box, "ps -o args"))
     assert not box.commands.kill(99999)
+    with raises(e2b.TimeoutException):
+        asyncio.run(outlast_timeout(name))
 
     terminal, screen = box.pty.create(PtySize(rows=24, cols=80)), bytearray()
     box.pty.resize(terminal.pid, PtySize(rows=31, cols=101))
     box.pty.send_stdin(terminal.pid, b"stty size; exit\n")
     terminal.wait(on_pty=screen.extend)
     assert b"31 101" in screen, screen
+
+
+async def outlast_timeout(name):
+    """Unlike the synchronous client, this one leaves the timeout to the server."""
+    box = await e2b.AsyncSandbox.connect(name, timeout=LIFETIME)
+    await box.commands.run("sleep 30", timeout=1)
 
 
 def files(name):
@@ -150,6 +160,9 @@ def files(name):
     equal(web.get(download).text, "signed")
     for url in upload, expired, download.replace("sent", "other"):
         equal(web.get(url).status_code, 401)
+    with raises(ZeroDivisionError):
+        web.post(upload, content=(b"x" * (1_000_000 // it) for it in (1, 0)))
+    equal(box.files.read("tree/sent"), "signed")
     box.files.remove("tree")
     assert not box.files.exists("tree")
 
@@ -340,6 +353,10 @@ def templates():
     equal([it in first for it in changed], [True, False])
     _, fresh = build_server("two", skip_cache=True)
     equal([it in changed for it in fresh], [False, False])
+
+    with Sandbox.create("server") as box:
+        subprocess.run(["blixard", "vm", "restart", box.sandbox_id], check=True)
+        eventually(lambda: get(box, 8000) == (200, b"two"))
 
     child = Template().from_template("server").run_cmd("id -u >/built", user="root")
     build(child, "child")

@@ -90,6 +90,31 @@ pub(super) fn start(
     Ok(info)
 }
 
+/// The process and its descendants, parents first.
+fn process_tree(root: Pid) -> Vec<Pid> {
+    let with_parent = |entry: fs::DirEntry| {
+        let pid = Pid::from_raw(entry.file_name().to_str()?.parse().ok()?)?;
+        let stat = fs::read_to_string(entry.path().join("stat")).ok()?;
+        Some((
+            pid,
+            Pid::from_raw(stat.rsplit_once(") ")?.1.split(' ').nth(1)?.parse().ok()?)?,
+        ))
+    };
+    let mut others = Vec::from_iter(
+        fs::read_dir("/proc")
+            .into_iter()
+            .flatten()
+            .flatten()
+            .filter_map(with_parent),
+    );
+    let (mut tree, mut at) = (vec![root], 0);
+    while let Some(&parent) = tree.get(at) {
+        tree.extend(others.extract_if(.., |it| it.1 == parent).map(|it| it.0));
+        at += 1;
+    }
+    tree
+}
+
 fn make_room(jobs: &mut Vec<Arc<Job>>) -> io::Result<()> {
     let is_collected = |job: &Job| lock(&job.state).is_collected;
     let excess = jobs
@@ -232,6 +257,15 @@ impl Job {
     pub(super) fn signal(&self, number: u8) -> io::Result<()> {
         let signal =
             Signal::from_named_raw(number.into()).ok_or_else(|| invalid("unknown signal"))?;
+        // A shell with job control gives each child a group of its own.
+        let tree = if signal == Signal::KILL {
+            process_tree(self.group)
+        } else {
+            Vec::new()
+        };
+        for pid in tree {
+            rustix::process::kill_process(pid, signal).ok();
+        }
         match kill_process_group(self.group, signal) {
             Err(rustix::io::Errno::SRCH) => Ok(()),
             sent => Ok(sent?),

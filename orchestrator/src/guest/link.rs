@@ -184,7 +184,7 @@ impl Link {
     }
 
     /// Returns a future that ends with the current connection.
-    pub(super) fn disconnected(&self) -> impl Future<Output = ()> + use<> {
+    pub(crate) fn disconnected(&self) -> impl Future<Output = ()> + use<> {
         let (mut routes, connection) = (self.0.subscribe(), self.0.borrow().connection);
         async move {
             let ended = routes.wait_for(|it| it.outbox.is_none() || it.connection != connection);

@@ -14,6 +14,7 @@ mod command_line;
 mod disks;
 mod firecracker;
 mod instance;
+mod loop_device;
 mod peer;
 mod snapshot;
 pub(crate) mod supervisor;

@@ -61,6 +61,8 @@ struct Guest {
     vm: Name,
     sandbox: Box<Sandbox>,
     user: Option<String>,
+    /// How long the client wants a stream to last.
+    timeout_ms: Option<u64>,
 }
 
 /// A JSON body. An option that `T` lacks is refused by name, unless it is empty.
@@ -176,6 +178,9 @@ impl E2b {
             vm: vm.spec.name,
             sandbox,
             user: basic_user(request.headers()),
+            timeout_ms: text(request.headers(), "connect-timeout-ms")
+                .and_then(|it| it.parse().ok())
+                .filter(|it| *it > 0),
         };
         let path = request.uri().path().to_owned();
         let served = match path.rsplit_once('/').unwrap_or_default() {

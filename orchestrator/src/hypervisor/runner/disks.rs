@@ -71,18 +71,11 @@ pub(super) async fn attach(disk: &Disk, name: &str, vm: &Supervised) -> io::Resu
 
         Disk::Blockdev(options) => attach_fuse(options.clone(), name, launch).await?,
         Disk::Immutable(file) => {
-            let device = program::run(
-                Command::new("losetup")
-                    .args(["--read-only", "--find", "--show"])
-                    .arg(file),
-                "",
-                COMMAND_WAIT_MAX,
-            )
-            .await?;
-            let open = clone_device(device.trim().as_ref(), name, launch.user).and_then(File::open);
+            let device = super::loop_device::attach(file)?;
+            let open = clone_device(device.as_ref(), name, launch.user).and_then(File::open);
             // The kernel defers this until the device is closed.
             program::run(
-                Command::new("losetup").args(["--detach", device.trim()]),
+                Command::new("losetup").args(["--detach", &device]),
                 "",
                 COMMAND_WAIT_MAX,
             )

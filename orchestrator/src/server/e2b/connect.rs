@@ -118,10 +118,20 @@ pub(super) fn stream<F: Future<Output = Result<()>> + Send + 'static>(
     let ((sender, frames), guest) = (mpsc::channel(1), guest.clone());
     let work = Box::pin(work(Sender(sender.clone())));
     let task = Task::spawn(async move {
-        let end = work.await.map_or_else(
-            |it| json!({"error": error(&guest.explain(it))}),
-            |()| json!({}),
-        );
+        let end = match timeout(
+            guest
+                .timeout_ms
+                .map_or(Duration::MAX, Duration::from_millis),
+            work,
+        )
+        .await
+        {
+            Ok(Ok(())) => json!({}),
+            Ok(Err(it)) => json!({"error": error(&guest.explain(it))}),
+            Err(_late) => {
+                json!({"error": {"code": "deadline_exceeded", "message": "the stream reached its timeout"}})
+            }
+        };
         sender.send(frame(END_OF_STREAM, &end)).await.ok();
     });
     let body = futures_util::stream::unfold((frames, frame(0, keepalive), task), |mut it| async {

@@ -26,6 +26,8 @@ const CHECKPOINTS_MAX: usize = 32;
 /// A slower copy is given up, so that the guest continues.
 const COPY_MB_PER_S_MIN: u64 = 20;
 
+const RESET_WAIT_MAX: Duration = Duration::from_secs(5);
+
 impl Node {
     /// Returns once the checkpoint is in the store. The caller must not cancel this.
     pub(super) async fn take_checkpoint(
@@ -122,9 +124,25 @@ impl Node {
         self.check_undisturbed(vm).await?;
         self.hypervisor.resume(&instance).await.map_err(failed)?;
         drop(hold);
+        self.refresh_guest(vm, &instance).await;
 
         self.disks.take_snapshot(&volume.name, name).await?;
         self.record_checkpoint(vm, name, bytes).await
+    }
+
+    /// Corrects the guest's clock after the pause. A Firecracker snapshot also resets vsock, which the host notices only at a write.
+    async fn refresh_guest(&self, vm: &Vm, instance: &VmInstance) {
+        if let Some(link) = self
+            .guests
+            .link(&instance.name, instance.generation, Duration::ZERO)
+            .await
+        {
+            let ended = link.disconnected();
+            link.refresh();
+            if vm.guest.settings.vmm() == blixard_api::platform::Vmm::Firecracker {
+                tokio::time::timeout(RESET_WAIT_MAX, ended).await.ok();
+            }
+        }
     }
 
     async fn until_unwanted(&self, key: &Name) {
