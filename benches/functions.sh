@@ -4,7 +4,7 @@
 # Run as root, after `scripts/test wheels`: BIN=target/release bash benches/functions.sh [PART...]
 #   cold, paused, warm   latency by the state of the instance; `cold` starts at zero, so it includes a grant through Raft
 #   spare                like `cold`, but with the default of one spare QEMU process per node, which only `cold` turns off
-#   network              like `spare`, with the same versions on a network and off it in turn
+#   network              like `spare`, alternating between each function and a copy of it on a network
 #   memory               private memory of an instance after 50 requests
 #   cache                the first start on each of the other nodes; the store is a local directory
 #   zero                 blixardd's memory growth for FUNCTIONS copies of a function at zero; not run by default
@@ -22,18 +22,15 @@ bench_cold() { measure_starts cold is_at_zero; }
 bench_spare() { measure_starts cold is_at_zero; }
 
 bench_network() {
-    local round network
+    local plain=("${runtimes[@]}") runtimes=()
     blixard network create app >/dev/null
-    for ((round = 0; round < STARTS; round++)); do
-        for network in app none; do
-            update_all --network "$network"
-            start_each is_at_zero >>"samples.$network"
-        done
+    for runtime in "${plain[@]}"; do
+        deploy "$runtime-net" "${SOURCES[$runtime]}" --network app
+        runtimes+=("$runtime" "$runtime-net")
     done
-    mv samples.app samples
-    report cold
-    mv samples.none samples
-    part=without report cold
+    reset_to_zero
+    measure_starts cold is_at_zero
+    for runtime in "${plain[@]}"; do blixard fn delete "$runtime-net" >/dev/null; done
 }
 
 bench_paused() {
@@ -45,17 +42,14 @@ bench_paused() {
 # measure_starts START CONDITION...: waits for the condition before each round.
 measure_starts() {
     local round
-    for ((round = 0; round < STARTS; round++)); do start_each "${@:2}"; done >samples
+    for ((round = 0; round < STARTS; round++)); do
+        eventually "${@:2}"
+        for runtime in "${runtimes[@]}"; do
+            [[ ! $part =~ spare|network ]] || wait_for_spares
+            request "$runtime" 1 1
+        done
+    done >samples
     report "$1"
-}
-
-# start_each CONDITION...
-start_each() {
-    eventually "$@"
-    for runtime in "${runtimes[@]}"; do
-        if [[ $part =~ spare|network ]]; then wait_for_spares; fi
-        request "$runtime" 1 1
-    done
 }
 
 bench_warm() {
@@ -69,7 +63,7 @@ bench_memory() {
     update_all --stop-after 1h
     for runtime in "${runtimes[@]}"; do
         request "$runtime" 1 50 >/dev/null
-        printf '%-7s %-7s %d MiB private\n' memory "$runtime" $(($(anonymous_kib "$(instances | tail -n1)") / 1024))
+        printf '%-7s %-10s %d MiB private\n' memory "$runtime" $(($(anonymous_kib "$(instances | tail -n1)") / 1024))
     done
 }
 
@@ -147,13 +141,13 @@ report() {
             $2 == start { ms[++n] = $3 * 1000 }
             END {
                 if (!n) exit 1
-                printf "%-7s %-7s p50 %7.1f ms, p99 %7.1f ms, %d samples", part, runtime, percentile(50), percentile(99), n
+                printf "%-7s %-10s p50 %7.1f ms, p99 %7.1f ms, %d samples", part, runtime, percentile(50), percentile(99), n
                 print n == NR ? "" : ", without " NR - n " that were not " start
             }' || fail "no start of $runtime was $1"
     done
 }
 
-deploy() { blixard fn deploy "$1" "$2" --snapshot after-init --http "$1.test" --max-instances 1 >deploy.log 2>&1 || fail "$(<deploy.log)"; }
+deploy() { blixard fn deploy "$@" --snapshot after-init --http "$1.test" --max-instances 1 >deploy.log 2>&1 || fail "$(<deploy.log)"; }
 update_all() { for runtime in "${runtimes[@]}"; do blixard fn update "$runtime" "$@" >/dev/null; done; }
 all_functions() { blixard --json fn list | jq -e "all($1)"; }
 is_at_zero() { all_functions '.grants == {}' && prints '' instances; }

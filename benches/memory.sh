@@ -33,6 +33,7 @@ next_node() {
     blixard cluster invite >invitation
     on "$nodes" "${wrapper[@]}" blixard cluster join invitation -c "n$nodes.toml" >/dev/null
     blixard cluster drain "n$((nodes - 1))" >/dev/null
+    eventually store_bytes sent "$nodes"
 }
 
 respond() { blixard vm resume a && guest a true; }
