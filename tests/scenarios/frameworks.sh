@@ -127,8 +127,9 @@ END
         refuses gaierror fetch "$team" "$other-web.private.internal"
         for host in "${addresses[$other]}" "${gateways[$other]}"; do
             refuses ConnectionRefusedError fetch "$team" "$host"
-            refuses refused inside "$team" "wget -qO- --header 'Host: api' http://$host/"
         done
+        refuses refused inside "$team" "nc -w5 ${addresses[$other]} 80"
+        refuses 'timed out' inside "$team" "nc -w5 ${gateways[$other]} 80"
         other=$team
     done
     for team in shop lab; do
