@@ -77,6 +77,7 @@ async fn context(world: &SimWorld) -> Rc<ShardContext<SimWorld>> {
     let bucket = BucketConfig::new(Compression::Lz4);
     let config = config();
     Rc::new(ShardContext {
+        urgency: Default::default(),
         journal: Default::default(),
         replaying: Semaphore::new(1),
         owner: Owner {

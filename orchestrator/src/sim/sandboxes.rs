@@ -4,9 +4,7 @@ use super::*;
 use crate::state::{Role, Sandbox, SandboxChange};
 
 async fn change(play: &mut Play, change: SandboxChange) -> bool {
-    Box::pin(play.able().replicate(None, change.into()))
-        .await
-        .is_ok()
+    Box::pin(play.able().submit(None, change)).await.is_ok()
 }
 
 #[test]
@@ -21,7 +19,7 @@ fn expiry_survives_a_leader_change_and_spares_an_extended_sandbox() {
             Box::pin(play.set_up()).await;
             for (name, then, _) in cases {
                 let vm = serde_json::from_value(
-                    serde_json::json!({"name": name, "memory_mb": 100, "kernel": "/k"}),
+                    serde_json::json!({"name": name, "memory_mb": 100, "kernel": "/k", "disks": [{"name": name}]}),
                 )
                 .unwrap();
                 let role = Role::Sandbox(Box::new(Sandbox {

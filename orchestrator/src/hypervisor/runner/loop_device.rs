@@ -17,6 +17,8 @@ const ATTEMPTS_MAX: usize = 64;
 /// Returns the device's path.
 pub(super) fn attach(path: &Path) -> io::Result<String> {
     let (file, control) = (File::open(path)?, File::open("/dev/loop-control")?);
+    // The kernel learns the size of a FUSE file at its first stat.
+    file.metadata()?;
     for _ in 0..ATTEMPTS_MAX {
         let device = format!("/dev/loop{}", request(&control, LOOP_CTL_GET_FREE, 0)?);
         match request(&File::open(&device)?, LOOP_SET_FD, file.as_raw_fd()) {
