@@ -47,8 +47,7 @@ catch_up() {
 
 restart() {
     kill_daemon "$1"
-    eventually refuses '' pgrep -f "blixardd --data $WORK/n$1 "
-    start_node "$1"
+    eventually start_node "$1"
 }
 
 start_cluster 1

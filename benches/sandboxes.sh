@@ -60,7 +60,7 @@ time_boot() {
 bench_start() {
     local round name
     echo 'def handler(event, context): return {"statusCode": 200}' >app.py
-    blixard fn deploy python app.py --memory 512 --snapshot after-init --http python.test --pause-after 1h --stop-after 1 >&2
+    blixard fn deploy python app.py --memory 512 --snapshot after-init --http python.test:8080 --pause-after 1h --stop-after 1 >&2
     for ((round = 0; round <= STARTS; round++)); do
         wait_for_zero
         curl -fsS -m 60 -o /dev/null -w '%{time_total}\n' -H 'Host: python.test' http://192.0.2.1:8080/ >>function
