@@ -90,8 +90,9 @@ pub trait Store: Clone + fmt::Debug + 'static {
     fn enable_check_before_replace(&self) {}
 
     /// Switches to a cheaper checksum for uploads, if the store proves to verify it. May overwrite the object at `key`.
-    fn probe_checksums(&self, _key: &str) -> impl Future<Output = ()> {
-        std::future::ready(())
+    /// Returns the number of PUT requests that it sent.
+    fn probe_checksums(&self, _key: &str) -> impl Future<Output = u32> {
+        std::future::ready(0)
     }
 
     /// If true, a caller must never delete an object that a delayed replace may still reach.

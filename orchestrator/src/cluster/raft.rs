@@ -428,7 +428,7 @@ impl Cluster {
         let [_, index, _] = self.position();
         self.raft.trigger().snapshot().await.ok();
         self.raft
-            .wait(Some(LEADER_WAIT_MAX))
+            .wait(Some(LEADER_WAIT_MAX + self.known().look(batch::allowance)))
             .metrics(
                 |it| it.snapshot.is_some_and(|it| it.index >= index),
                 "a snapshot",

@@ -108,8 +108,19 @@ impl<W: World> Store for Metered<W> {
         self.count(asked, request, |()| 0).await
     }
 
-    async fn probe_checksums(&self, key: &str) {
-        self.store.probe_checksums(key).await;
+    async fn probe_checksums(&self, key: &str) -> u32 {
+        let started = self.world.now();
+        let requests = self.store.probe_checksums(key).await;
+        for _ in 0..requests {
+            // A rejection is an expected result of the probe.
+            self.meter.call(Kind::Replace, None).ends(Done {
+                outcome: Outcome::Ok,
+                took: (self.world.now() - started) / requests,
+                sent_bytes: 0,
+                received_bytes: 0,
+            });
+        }
+        requests
     }
 
     fn enable_check_before_replace(&self) {

@@ -321,17 +321,18 @@ impl Store for LinuxStore {
         self.request("delete", key, request).await
     }
 
-    async fn probe_checksums(&self, key: &str) {
-        if let Backend::Cloud(cloud) = &self.backend {
-            let (cloud, name) = (Arc::clone(cloud), key.to_owned());
-            self.request(
-                "probe",
-                key,
-                Request::Cloud(Box::pin(async move { cloud.probe_checksums(&name).await })),
-            )
-            .await
-            .ok();
-        }
+    async fn probe_checksums(&self, key: &str) -> u32 {
+        let Backend::Cloud(cloud) = &self.backend else {
+            return 0;
+        };
+        let (cloud, name) = (Arc::clone(cloud), key.to_owned());
+        self.request(
+            "probe",
+            key,
+            Request::Cloud(Box::pin(async move { cloud.probe_checksums(&name).await })),
+        )
+        .await
+        .unwrap_or(0)
     }
 
     fn enable_check_before_replace(&self) {

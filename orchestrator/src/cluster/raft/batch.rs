@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
 use super::Types;
-use crate::state::{Entry, Outcome};
+use crate::state::{Change, Command, Entry, OperationsChange, Outcome, State};
 
 /// Maximum commands per Raft entry.
 const BATCH_MAX: usize = 256;
@@ -22,6 +22,22 @@ const ENTRIES_MAX: usize = 2;
 
 /// A write may never complete if the leader steps down and receives a snapshot in place of the entry.
 const WRITE_WAIT_MAX: Duration = Duration::from_secs(20);
+
+/// The additional time allowed for work on a whole state.
+pub(super) fn allowance(state: &State) -> Duration {
+    Duration::from_millis(state.vms.len() as u64)
+}
+
+fn write_wait_max(entries: &[Entry]) -> Duration {
+    entries
+        .iter()
+        .fold(WRITE_WAIT_MAX, |sum, it| match &it.command {
+            Change::Command(Command::Operations(OperationsChange::Restore(state))) => {
+                sum + allowance(state)
+            }
+            _ => sum,
+        })
+}
 
 /// The commands of one entry. Older logs have a single command per entry.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -74,8 +90,9 @@ async fn write(raft: Raft<Types>, mut waiting: mpsc::Receiver<(Entry, Answer)>) 
         let raft = raft.clone();
         tokio::spawn(async move {
             let (requests, answers): (Vec<_>, Vec<_>) = batch.into_iter().unzip();
+            let wait_max = write_wait_max(&requests);
             let written = raft.client_write(Batch(requests));
-            let written = tokio::time::timeout(WRITE_WAIT_MAX, Box::pin(written)).await;
+            let written = tokio::time::timeout(wait_max, Box::pin(written)).await;
             drop(place);
             // A failed send only means that the caller is gone.
             match written {
@@ -99,6 +116,23 @@ async fn write(raft: Raft<Types>, mut waiting: mpsc::Receiver<(Entry, Answer)>) 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_restore_may_take_longer_than_other_writes() {
+        let entry = |change| {
+            [Entry {
+                id: None,
+                at_ms: 0,
+                command: Command::Operations(change).into(),
+            }]
+        };
+        let state = serde_json::from_str(crate::state::golden::LOGS[10].1).unwrap();
+        assert!(write_wait_max(&entry(OperationsChange::Restore(state))) > WRITE_WAIT_MAX);
+        assert_eq!(
+            write_wait_max(&entry(OperationsChange::Fence)),
+            WRITE_WAIT_MAX
+        );
+    }
 
     #[test]
     fn every_golden_command_can_be_read_back_from_an_entry() {

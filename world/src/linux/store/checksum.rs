@@ -48,18 +48,20 @@ impl Checksummed {
         })
     }
 
-    /// Overwrites the object. A store that does not know the algorithm may reject both requests.
-    pub(super) async fn probe(&self, path: &Path) {
+    /// Overwrites the object, and returns the number of requests. A store that lacks the algorithm may reject an intact body too.
+    pub(super) async fn probe(&self, path: &Path) -> u32 {
         let put = |options| self.client.put_opts(path, "checksum".into(), options);
         let mut damaged = PutOptions::default();
         damaged.extensions.insert(Damage);
-        let is_verified = put(PutOptions::default())
+        let is_accepted = put(PutOptions::default())
             .await
-            .is_ok_and(|it| is_confirmed(&it))
+            .is_ok_and(|it| is_confirmed(&it));
+        let is_verified = is_accepted
             && put(damaged)
                 .await
                 .is_err_and(|it| http_status(&it) == Some(400));
         self.is_verified.store(is_verified, Ordering::Relaxed);
+        1 + u32::from(is_accepted)
     }
 
     /// After one response that casts doubt on the store's support, all later uploads need a signature.

@@ -179,11 +179,11 @@ impl Cloud {
         })
     }
 
-    pub(super) async fn probe_checksums(&self, key: &str) -> Result<(), Failure> {
-        if let Some(checksummed) = &self.checksummed {
-            checksummed.probe(&self.path(key)?).await;
+    pub(super) async fn probe_checksums(&self, key: &str) -> Result<u32, Failure> {
+        match &self.checksummed {
+            Some(it) => Ok(it.probe(&self.path(key)?).await),
+            None => Ok(0),
         }
-        Ok(())
     }
 
     pub(super) async fn create(&self, key: &str, body: Bytes) -> Result<ETag, Failure> {
