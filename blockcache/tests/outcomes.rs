@@ -907,6 +907,50 @@ fn a_device_that_cannot_read_is_no_crash_and_no_data() {
 }
 
 #[test]
+fn a_corrupt_page_in_the_open_chunk_costs_no_later_write() {
+    for (published, crash) in [
+        (0, Crash::Process),
+        (0, Crash::Power),
+        (1, Crash::Process),
+        (1, Crash::Power),
+    ] {
+        let (sim, host) = sim(7);
+        on(&sim, host, move |world| async move {
+            let cache = open(world.clone()).await.expect("opens");
+            let volume = cache.attach(opened(Seq(0))).await.expect("attaches");
+            write(&volume, 1..2).await;
+            volume.flush().await.expect("flushes");
+            if published > 0 {
+                publish(&world, &volume).await;
+            }
+            write(&volume, 2..4).await;
+            volume.flush().await.expect("flushes");
+        });
+        sim.crash(host, crash);
+        scribble(&sim, host, find(&sim, host, &page(1)), vec![0xff; PAGE]);
+        // The second recovery reads the footer that the first wrote.
+        for _ in 0..2 {
+            on(&sim, host, move |world| async move {
+                let cache = open(world).await.expect("opens");
+                assert_eq!(cache.volumes()[0].damage, None);
+                let volume = cache
+                    .attach(opened(Seq(published)))
+                    .await
+                    .expect("attaches");
+                expect(&volume, 2..4).await;
+                let read = volume.read(PageRange::new(1, 2), &mut [0; PAGE]).await;
+                match published {
+                    0 => assert!(matches!(read, Err(CacheError::Damaged { .. })), "{read:?}"),
+                    _ => assert_eq!(read.expect("a cache miss")[0].pages, PageRange::new(1, 2)),
+                }
+            });
+            sim.crash(host, crash);
+        }
+        sim.end();
+    }
+}
+
+#[test]
 fn a_flipped_bit_is_an_error_while_unpublished_and_a_fetch_after() {
     let (sim, host) = sim(7);
     written(&sim, host, 30);

@@ -202,7 +202,7 @@ impl<W: World> Reader<'_, W> {
             .read(self.start(no), self.chunk_pages() as usize * PAGE)
             .await
             .ok()?;
-        let batch_at = |page: u32| sound_batch(&chunk, page as usize, life).map(|it| it.0);
+        let batch_at = |page: u32| sound_batch(&chunk, page as usize, life, 0).map(|it| it.0);
         Some(
             std::iter::successors(Some(batch_at(1)?), |it| batch_at(it.page + it.pages()))
                 .collect(),
@@ -220,29 +220,32 @@ impl<W: World> Reader<'_, W> {
     ) -> Result<Scanned, CacheError> {
         let len = usize::try_from(self.chunk_bytes).expect("bounded");
         let chunk = self.read_what_can_be(self.start(no), len).await?;
-        let mut scanned = Scanned::default();
+        // Valid headers after a break still record what was durable when they were written.
+        let heads = chunk
+            .chunks_exact(PAGE)
+            .filter_map(|page| open_batch(page, life));
+        let durable_lsn = heads.map(|(head, _)| head.durable_lsn).max().unwrap_or(0);
+        let mut scanned = Scanned {
+            durable_lsn,
+            ..Scanned::default()
+        };
         let mut next = expected;
         let mut page = 1;
         if expected.is_none()
-            && let Some(later) = headless(&chunk, life)
+            && let Some(later) = headless(&chunk, life, durable_lsn)
         {
             page = later;
             scanned.is_headless = true;
         }
-        while let Some((batch, durable_lsn, descriptors)) = sound_batch(&chunk, page, life) {
+        while let Some((batch, descriptors)) = sound_batch(&chunk, page, life, durable_lsn) {
             if next.is_some_and(|next| next != batch.lsn) || batch.lsn > last_lsn_max {
                 break;
             }
             next = Some(batch.lsn + 1);
             page += batch.pages() as usize;
             scanned.footer.add(batch.lsn, batch.page, descriptors);
-            scanned.durable_lsn = scanned.durable_lsn.max(durable_lsn);
             scanned.batches.push(batch);
         }
-        // Valid headers after the break still record what was durable when they were written.
-        let beyond = (page..len / PAGE).filter_map(|page| open_batch(&chunk[page * PAGE..], life));
-        let durable = beyond.map(|(head, _)| head.durable_lsn).max().unwrap_or(0);
-        scanned.durable_lsn = scanned.durable_lsn.max(durable);
         Ok(scanned)
     }
 }
@@ -264,22 +267,17 @@ pub(crate) struct Scanned {
 }
 
 /// The page of the first valid batch, if an earlier one was durable but is corrupt. A torn tail cannot cause that.
-fn headless(chunk: &[u8], life: Id) -> Option<usize> {
-    if sound_batch(chunk, 1, life).is_some() {
-        return None;
-    }
-    let pages = 2..chunk.len() / PAGE;
-    let (page, first) = pages.clone().find_map(|page| {
-        let (batch, ..) = sound_batch(chunk, page, life)?;
-        Some((page, batch.lsn))
-    })?;
-    let heads = pages.filter_map(|page| open_batch(&chunk[page * PAGE..], life));
-    let durable = heads.map(|(head, _)| head.durable_lsn).max();
-    durable.is_some_and(|lsn| lsn + 1 >= first).then_some(page)
+fn headless(chunk: &[u8], life: Id, durable_lsn: u64) -> Option<usize> {
+    let (first, _) =
+        (1..chunk.len() / PAGE).find_map(|page| sound_batch(chunk, page, life, durable_lsn))?;
+    (first.page > 1 && durable_lsn + 1 >= first.lsn).then_some(first.page as usize)
 }
 
-/// The batch whose header is at `page`, if header and every data page are as they were written.
-fn sound_batch(chunk: &[u8], page: usize, life: Id) -> Option<(Batch, u64, &[u8])> {
+/// The batch whose header is at `page` and its descriptors, unless the header is corrupt or the batch may be torn.
+///
+/// A batch up to `durable_lsn` cannot be torn. As in a sealed chunk, its data is verified when it is read, so a
+/// corrupt page does not cost the later writes of every volume.
+fn sound_batch(chunk: &[u8], page: usize, life: Id, durable_lsn: u64) -> Option<(Batch, &[u8])> {
     let header = chunk.get(page * PAGE..(page + 1) * PAGE)?;
     let (head, descriptors) = open_batch(header, life)?;
     let batch = Batch {
@@ -293,12 +291,13 @@ fn sound_batch(chunk: &[u8], page: usize, life: Id) -> Option<(Batch, u64, &[u8]
         for (n, crc) in crcs.iter().enumerate() {
             let at = (first as usize + n) * PAGE;
             let page = chunk.get(at..at + PAGE)?;
-            if page_crc(page) != *crc && !(is_moved && is_decayed(page)) {
+            if batch.lsn > durable_lsn && page_crc(page) != *crc && !(is_moved && is_decayed(page))
+            {
                 return None;
             }
         }
     }
-    Some((batch, head.durable_lsn, descriptors))
+    Some((batch, descriptors))
 }
 
 /// A chunk's state after recovery.
