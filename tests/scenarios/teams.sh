@@ -46,6 +46,16 @@ check_names() {
     refuses --namespace blixard vm stop web
 }
 
+# A conflict names its owner only within a namespace.
+check_conflicts() {
+    shop service create first --selector app=web --port 80 --listen 8081
+    refuses first shop service create second --selector app=web --port 80 --listen 8081
+    refuses 'another namespace' lab service create second --selector app=web --port 80 --listen 8081
+    refuses 'another namespace' lab vm create second --image base --port 8081:80
+    refuses 'another namespace' lab network create second --subnet "$(query shop '.[0].subnet' network list)"
+    shop service delete first
+}
+
 check_generic() {
     local resource
     for resource in vm/web volume/web network/app service/site secret/password; do
@@ -143,4 +153,4 @@ check_revocation() {
 }
 
 setup
-run_steps names generic moves update restores quota tailnet revocation
+run_steps names conflicts generic moves update restores quota tailnet revocation

@@ -157,6 +157,7 @@ fn code_of(why: &Refused) -> ErrorCode {
             | E::PortTaken(..)
             | E::RouteTaken(_)
             | E::HostTaken
+            | E::TakenElsewhere(_)
             | E::Overlaps(_)
             | E::Attached(..),
         ) => ErrorCode::InUse,

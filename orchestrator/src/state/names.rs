@@ -135,6 +135,12 @@ impl State {
         })
     }
 
+    /// Whether an error about one resource may name another. Before schema 11, some nodes cannot decode the anonymous error.
+    pub(super) fn may_name(&self, about: (Kind, &Name), other: (Kind, &Name)) -> bool {
+        self.schema < 11
+            || self.namespace_of(about.0, about.1) == self.namespace_of(other.0, other.1)
+    }
+
     /// Whether the placement rules of one VM see the labels of another.
     pub(crate) fn are_neighbors(&self, a: &Name, b: &Name) -> bool {
         self.schema < 11 || self.namespace_of(Kind::Vm, a) == self.namespace_of(Kind::Vm, b)

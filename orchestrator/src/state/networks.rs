@@ -113,7 +113,14 @@ impl State {
                     return Err(ResourceError::TooMany(Kind::Network, NETWORKS_MAX));
                 }
                 if let Some((other, _)) = self.networks.iter().find(|(_, it)| it.overlaps(subnet)) {
-                    return Err(ResourceError::Overlaps(other.clone()));
+                    return Err(
+                        match self.may_name((Kind::Network, &name), (Kind::Network, other)) {
+                            true => ResourceError::Overlaps(other.clone()),
+                            false => {
+                                ResourceError::TakenElsewhere(format!("a part of subnet {subnet}"))
+                            }
+                        },
+                    );
                 }
                 while self.networks.values().any(|it| it.vni == vni) {
                     vni = vni % 0xff_ffff + 1;

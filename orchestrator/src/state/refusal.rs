@@ -176,4 +176,6 @@ pub enum ResourceError {
         "namespace `{0}` has its share of the cluster's {1} {2}, which is half of what the others leave; delete some first"
     )]
     OverShare(Name, usize, String),
+    #[error("{0} is in use in another namespace; choose another")]
+    TakenElsewhere(String),
 }

@@ -59,7 +59,7 @@ impl State {
         match change {
             RouteChange::PutService(service) => {
                 if let Some(port) = service.listen {
-                    self.check_port(port, |kind, name| {
+                    self.check_port(port, (Kind::Service, &service.name), |kind, name| {
                         kind == Kind::Service && *name == service.name
                     })?;
                 }
@@ -110,7 +110,7 @@ impl State {
 
     /// Routes can share a port if all or none of them use TLS.
     pub(super) fn check_ingress(&self, new: &IngressSpec) -> Result<(), Refused> {
-        self.check_port(new.port(), |kind, name| {
+        self.check_port(new.port(), (Kind::Ingress, &new.name), |kind, name| {
             kind == Kind::Ingress
                 && (*name == new.name || self.ingresses[name].tls.is_some() == new.tls.is_some())
         })?;
@@ -130,34 +130,51 @@ impl State {
         }
     }
 
-    /// Fails if the port belongs to a VM, or to a service or ingress that `may_share` does not accept.
-    pub(crate) fn check_port(
+    /// Fails if the TCP port has an owner that `may_share` does not accept.
+    pub(super) fn check_port(
         &self,
         port: NonZeroU16,
+        requester: (Kind, &Name),
         may_share: impl Fn(Kind, &Name) -> bool,
     ) -> Result<(), Refused> {
-        if let Some(vm) = self.index.ports.get(&port) {
-            return Err(Refused::PortTaken {
-                port,
-                vm: vm.clone(),
-            });
-        }
+        self.port_owners(port)
+            .find(|(kind, name)| !may_share(*kind, name))
+            .map_or(Ok(()), |owner| {
+                Err(self.port_conflict(port, requester, owner))
+            })
+    }
+
+    /// The VM, service or ingresses that listen on a TCP port.
+    pub(crate) fn port_owners(&self, port: NonZeroU16) -> impl Iterator<Item = (Kind, &Name)> {
+        let vm = self.index.ports.get(&port).map(|it| (Kind::Vm, it));
         let services = self
             .services
             .values()
-            .filter(|it| it.listen == Some(port))
+            .filter(move |it| it.listen == Some(port))
             .map(|it| (Kind::Service, &it.name));
         let ingresses = self
             .ingresses
             .values()
-            .filter(|it| it.port() == port)
+            .filter(move |it| it.port() == port)
             .map(|it| (Kind::Ingress, &it.name));
-        match services
-            .chain(ingresses)
-            .find(|(kind, name)| !may_share(*kind, name))
-        {
-            Some((kind, name)) => Err(ResourceError::PortTaken(port, kind, name.clone()).into()),
-            None => Ok(()),
+        vm.into_iter().chain(services).chain(ingresses)
+    }
+
+    pub(super) fn port_conflict(
+        &self,
+        port: NonZeroU16,
+        requester: (Kind, &Name),
+        owner: (Kind, &Name),
+    ) -> Refused {
+        match owner {
+            _ if !self.may_name(requester, owner) => {
+                ResourceError::TakenElsewhere(format!("port {port}")).into()
+            }
+            (Kind::Vm, vm) => Refused::PortTaken {
+                port,
+                vm: vm.clone(),
+            },
+            (kind, name) => ResourceError::PortTaken(port, kind, name.clone()).into(),
         }
     }
 

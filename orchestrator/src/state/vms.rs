@@ -171,14 +171,15 @@ impl State {
             }
         }
         for port in &spec.ports {
-            self.check_port(port.listen, |_, _| false)?;
+            self.check_port(port.listen, (super::Kind::Vm, &spec.name), |_, _| false)?;
         }
         for port in definition.settings.udp_ports.iter().map(|it| it.listen) {
             if let Some((vm, _)) = self.index.udp_ports.get(&port) {
-                return Err(Refused::PortTaken {
+                return Err(self.port_conflict(
                     port,
-                    vm: vm.clone(),
-                });
+                    (super::Kind::Vm, &spec.name),
+                    (super::Kind::Vm, vm),
+                ));
             }
         }
         Ok(())

@@ -238,7 +238,7 @@ impl<H: Hypervisor, S> Node<H, S> {
             while self
                 .cluster
                 .known()
-                .look(|state| state.check_port(port, |_, _| false).is_ok())
+                .look(|state| state.port_owners(port).next().is_none())
             {
                 let Err(error) = TcpListener::bind((address, port.get())).await else {
                     break;
