@@ -123,7 +123,7 @@ pub(crate) async fn run(context: &Context, command: Command) -> Ended {
             output::json(&invitation);
         }
         Command::Drain { name, undo } => {
-            let done = drain(context, name.as_str(), !undo).await?;
+            let done = drain(context, name.as_str(), &name, !undo).await?;
             let is = if undo { "accepts VMs again" } else { "drained" };
             match context.json {
                 true => output::json(&done),
@@ -173,13 +173,18 @@ async fn stop(context: &Context, force: bool) -> Ended {
 }
 
 /// Starts or cancels a drain. `node` is a name, or an ID if the name is ambiguous.
-async fn drain(context: &Context, node: &str, is_draining: bool) -> Result<Done, Failure> {
+async fn drain(
+    context: &Context,
+    node: &str,
+    name: &Name,
+    is_draining: bool,
+) -> Result<Done, Failure> {
     let path = format!("/v1/nodes/{node}/drain");
     let body = serde_json::json!({"is_draining": is_draining});
     let asked = context.ask(Method::POST, &path, Some(&body));
     let done: Done = asked.await?;
     if is_draining {
-        empty(context, node).await?;
+        empty(context, node, name).await?;
     }
     Ok(done)
 }
@@ -198,7 +203,7 @@ async fn leave(context: &Context) -> Ended {
     // If this node is not listed, it was already removed, but it may still be a Raft voter.
     if let Some(me) = nodes.iter().find(|it| it.is_asked) {
         // Use the ID, because node names need not be unique.
-        drain(context, &me.id.to_string(), true).await?;
+        drain(context, &me.id.to_string(), &me.name, true).await?;
     }
     let left = context.node.ask::<()>(Method::POST, "/v1/leave", None);
     left.await?;
@@ -213,14 +218,14 @@ async fn leave(context: &Context) -> Ended {
 }
 
 /// Waits until the node has no VMs, and prints how many remain.
-async fn empty(context: &Context, node: &str) -> Ended {
+async fn empty(context: &Context, node: &str, name: &Name) -> Ended {
     let path = format!("/v1/nodes/{node}/vms");
     let (mut told, mut started) = (usize::MAX, Some(tokio::time::Instant::now()));
     loop {
         let there: Vec<VmDocument> = context.ask(Method::GET, &path, None).await?;
-        if there.len() != told {
+        if there.len() != told && !there.is_empty() {
             told = there.len();
-            output::notice(&format!("{node}: {told} VMs remaining"));
+            output::notice(&format!("{name}: {told} VMs remaining"));
         }
         if there.is_empty() {
             return Ok(());
@@ -237,7 +242,7 @@ async fn empty(context: &Context, node: &str) -> Ended {
         if there.iter().all(is_stuck) {
             let vms = there.iter().map(|vm| {
                 let why = vm.why.as_deref().unwrap_or_default();
-                format!("`{}` stays on {node}: {why}\n", vm.name)
+                format!("`{}` stays on {name}: {why}\n", vm.name)
             });
             let again =
                 format!("Run `blixard cluster drain {node}` to retry, or add --undo to cancel.");

@@ -41,7 +41,7 @@ use crate::server;
 use crate::server::ports;
 use crate::service::Node;
 use crate::state::{Command, SCHEMA};
-use crate::storage::{GlideFs, ManagedError, ManagedGlideFs, Storage as _};
+use crate::storage::{GlideFs, LEFT_MARKER, ManagedError, ManagedGlideFs, Storage as _};
 
 /// Lower bound of the default memory reserve for everything other than VMs.
 const RESERVE_MB_MIN: u64 = 512;
@@ -87,8 +87,10 @@ pub async fn run(
     // Before anything slow: another node may have taken the VMs by now.
     guard.ensure_running();
     let is_walled = Qemu::wall_off().await;
+
     let mut own = None;
     let opened = async {
+        refuse_if_left(&folders.data)?;
         listen_on_tailnet(&mut config).await?;
         let glidefs;
         (glidefs, own) = disks(&config, &folders).await?;
@@ -113,9 +115,7 @@ pub async fn run(
             node.hypervisor.end(&vm).await.ok();
         }
     }
-    own.iter_mut()
-        .filter(|_| config.is_temporary)
-        .for_each(ManagedGlideFs::discard);
+    retire_glidefs(&config, &folders, own.as_mut()).await;
     drop(stop_renewing);
     match (renewing.await, window) {
         (Ok(mut guard), Some(grant)) => drop(guard.grant(grant, &node.disks.api)),
@@ -130,6 +130,25 @@ pub async fn run(
     match ended {
         Some(why) => Err(NodeError::Cluster(OpenError::Raft(why))),
         None => Ok(()),
+    }
+}
+
+fn refuse_if_left(data: &Path) -> Result<(), NodeError> {
+    if !data.join(LEFT_MARKER).exists() {
+        return Ok(());
+    }
+    Err(NodeError::Folder { path: data.to_owned(), why: "this node has left its cluster; to rejoin, use an empty data directory and a new invitation".to_owned() })
+}
+
+/// Stops the GlideFS of a node that will not start again.
+async fn retire_glidefs(config: &Config, folders: &Folders, own: Option<&mut ManagedGlideFs>) {
+    let Some(own) = own else { return };
+    if config.is_temporary {
+        own.discard();
+    } else if folders.data.join(LEFT_MARKER).exists()
+        && let Err(error) = own.stop().await
+    {
+        tracing::warn!(%error, "GlideFS has not exited yet; keep the data directory until it has");
     }
 }
 

@@ -17,6 +17,7 @@ pub use glidefs::GlideFs;
 pub(crate) use glidefs::RELOAD;
 pub(crate) use glidefs::confirm_owner;
 pub(crate) use health::LocalExport;
+pub(crate) use managed::LEFT_MARKER;
 pub use managed::{ManagedError, ManagedGlideFs};
 use tokio::io::{AsyncRead, AsyncWrite};
 

@@ -67,6 +67,8 @@ check_lossless() {
     power_off "$node"
     restore_store
     eventually shows 'policy is lossless' field db why
+    refuses 'policy is lossless' blixard cluster drain "n$node"
+    blixard cluster drain "n$node" --undo
     refuses --accept-loss blixard vm failover db
     blixard vm failover db --accept-loss
     eventually has_records db "$published"

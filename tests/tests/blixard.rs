@@ -248,6 +248,19 @@ fn nodes_begin_join_leave_and_stop_by_the_command_line() -> Result<()> {
     cluster.ask(1, &["cluster", "leave"])?;
     ensure!(names(0)? == ["node-0"], "{:?}", names(0));
     ensure!(names(1).is_err(), "it runs still");
+    ensure!(
+        cluster.glidefs(1, &["export", "list"]).is_err(),
+        "its GlideFS still runs"
+    );
+    let refused = format!(
+        "{:#}",
+        cluster.begin(1, &["init"]).expect_err("it has left")
+    );
+    ensure!(refused.contains("has left its cluster"), "{refused}");
+    std::fs::remove_dir_all(cluster.data(1))?;
+    let invitation = cluster.invite(0, 1)?;
+    cluster.begin(1, &["join", invitation.to_str().context("a path")?])?;
+    cluster.ask(1, &["cluster", "leave"])?;
     // And the one that led until now, of two.
     let invitation = cluster.invite(0, 2)?;
     cluster.begin(2, &["join", invitation.to_str().context("a path")?])?;

@@ -76,7 +76,8 @@ impl Upgrade {
                 nodes.len()
             ));
             Box::pin(self.upgrade(context, node)).await.map_err(|failure| {
-                Failure::refused(format!("{}\nThe upgrade stopped at {name}. Fix the cause, run `blixard cluster drain {name} --undo`, and repeat the command for: {}", failure.message, names[index..].join(" "), name = node.name))
+                let undo = match self.no_drain { true => String::new(), false => format!(" run `blixard cluster drain {} --undo`,", node.name) };
+Failure::refused(format!("{}\nThe upgrade stopped at {name}. Fix the cause,{undo} and repeat the command for: {}", failure.message, names[index..].join(" "), name = node.name))
             })?;
         }
         context.print(
@@ -91,7 +92,7 @@ impl Upgrade {
         if !self.no_drain {
             tokio::time::timeout(
                 Duration::from_secs(self.timeout),
-                Box::pin(super::drain(context, &id, true)),
+                Box::pin(super::drain(context, &id, &node.name, true)),
             )
             .await
             .map_err(|_late| Failure::refused("the drain did not finish in time"))??;
@@ -120,7 +121,7 @@ impl Upgrade {
         }))
         .await?;
         if !self.no_drain && !node.is_draining {
-            super::drain(context, &id, false).await?;
+            super::drain(context, &id, &node.name, false).await?;
         }
         Ok(())
     }

@@ -278,14 +278,18 @@ impl State {
         Ok(true)
     }
 
-    /// Removing a node ends every wait for it, so that needs the same consent as a failover.
-    pub(super) fn check_not_awaited(&self, node: NodeId) -> Result<(), ResourceError> {
-        let waits = |vm: &&Vm| {
+    /// The VMs whose failover policy makes them wait for a lost node.
+    pub(crate) fn waiting_for(&self, node: NodeId) -> impl Iterator<Item = &Vm> {
+        self.failing_over().filter(move |vm| {
             vm.guest.takeover.is_some_and(|it| it.home == node)
                 && vm.guest.settings.failover.unwrap_or_default() != Failover::Auto
                 && self.failover_obstacle(vm).is_some()
-        };
-        self.failing_over().find(waits).map_or(Ok(()), |vm| {
+        })
+    }
+
+    /// Removing a node ends every wait for it, so that needs the same consent as a failover.
+    pub(super) fn check_not_awaited(&self, node: NodeId) -> Result<(), ResourceError> {
+        self.waiting_for(node).next().map_or(Ok(()), |vm| {
             Err(ResourceError::NodeAwaited(vm.spec.name.clone()))
         })
     }

@@ -15,7 +15,8 @@ use std::time::Duration;
 use blixard_api::client::{Address, Client, ClientError};
 use blixard_api::config::GlideFsConfig;
 use hyper::Method;
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::process::{Pid, PidfdFlags, Signal, kill_process, pidfd_open};
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -23,6 +24,10 @@ use super::GlideFs;
 use crate::hypervisor::qemu::GROUP;
 
 const CONFIG: &str = "glidefs.toml";
+/// Exists in the data directory of a node that has left its cluster, and so needs no server any more.
+pub(crate) const LEFT_MARKER: &str = "left";
+/// Shorter than the CLI's wait for the daemon.
+const STOP_WAIT_MAX: Duration = Duration::from_secs(20);
 /// The range searched for a free API port.
 const PORTS_FROM: u16 = 20_000;
 const PORTS_COUNT: u16 = 12_000;
@@ -129,6 +134,16 @@ impl ManagedGlideFs {
             folder: folder.to_owned(),
             child: None,
         };
+        if is_new && let Some(pid) = own.listener().await {
+            drop(std::fs::remove_file(&config));
+            return Err(ManagedError::File {
+                file: folder.display().to_string(),
+                why: format!(
+                    "the GlideFS of an earlier node in this directory is still running; stop it with `kill {}`",
+                    pid.as_raw_nonzero()
+                ),
+            });
+        }
         if is_there(&own.glidefs).await {
             tracing::info!("GlideFS is already running");
         } else if let Err(error) = own.run().await {
@@ -148,6 +163,34 @@ impl ManagedGlideFs {
         {
             kill_process(Pid::from_child(child), Signal::TERM).ok();
         }
+    }
+
+    /// Asks GlideFS to drain and exit, whichever daemon started it, and waits a while for that.
+    pub(crate) async fn stop(&self) -> std::io::Result<()> {
+        let Some(pid) = self.listener().await else {
+            return Ok(());
+        };
+        let process = pidfd_open(pid, PidfdFlags::empty())?;
+        kill_process(pid, Signal::TERM)?;
+        let exit = async {
+            while poll(
+                &mut [PollFd::new(&process, PollFlags::IN)],
+                Some(&Timespec::default()),
+            )? == 0
+            {
+                tokio::time::sleep(LOOK_EVERY).await;
+            }
+            Ok(())
+        };
+        tokio::time::timeout(STOP_WAIT_MAX, exit).await?
+    }
+
+    /// The process that listens on the NBD socket.
+    async fn listener(&self) -> Option<Pid> {
+        let stream = blixard_api::paths::connect(&self.glidefs.socket)
+            .await
+            .ok()?;
+        Pid::from_raw(stream.peer_cred().ok()?.pid()?)
     }
 
     /// Kills the server of a temporary node, whose data is about to be deleted, and removes its socket directory.

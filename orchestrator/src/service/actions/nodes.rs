@@ -100,7 +100,11 @@ impl<H, S> Node<H, S> {
                     .take_if(|_| scheduler::evacuation_cause(state, id, vm).is_some());
                 view
             });
-            views::present_vms(state, caller, remaining.collect())
+            let waiting = state
+                .waiting_for(id)
+                .filter(|vm| vm.needs_a_node())
+                .map(|vm| views::vm(state, vm));
+            views::present_vms(state, caller, remaining.chain(waiting).collect())
         }))
     }
 
@@ -212,9 +216,15 @@ impl<H, S> Node<H, S> {
             other.ok_or_else(|| ApiError::conflict("this is the only node in the cluster"))?;
         let (other, path) = (self.cluster.client(other)?, format!("/v1/nodes/{me}"));
         match other.ask(Method::DELETE, &path, None).await {
-            Err(error) if is_gone && (error.is_absent() || error.is_forbidden()) => Ok(()),
-            removed => Ok(removed?),
+            Err(error) if is_gone && (error.is_absent() || error.is_forbidden()) => {}
+            removed => removed?,
         }
+        if let Err(error) =
+            std::fs::write(self.config.data_dir.join(crate::storage::LEFT_MARKER), "")
+        {
+            tracing::warn!(%error, "cannot record that this node left; stop its GlideFS with SIGTERM");
+        }
+        Ok(())
     }
 
     /// Finds a node by its name or ID.
