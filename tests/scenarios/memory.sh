@@ -134,6 +134,15 @@ check_checkpoints() {
     blixard volume snapshot create a first
     refuses 'no longer fits' blixard vm fork a stale --snapshot first --with-memory
     for name in first second; do blixard vm snapshot delete a "$name"; done
+
+    step "an attached volume's own snapshot is not the VM's"
+    blixard volume create extra --size 16M
+    blixard volume snapshot create extra own
+    blixard volume attach extra a
+    refuses 'volume `extra` already has' blixard vm snapshot create a own --with-memory
+    refuses own blixard vm snapshot delete a own
+    json_matches 'map(.name) == ["own"]' blixard --json volume snapshot list extra
+    blixard volume detach extra
 }
 
 # private_mib_below N: the anonymous memory of the VM's QEMU.

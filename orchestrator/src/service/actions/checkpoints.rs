@@ -1,6 +1,5 @@
 //! Takes, forks and restores snapshots that include a VM's memory.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use blixard_api::model::{DiskSpec, Generation, Name, VmSpec};
@@ -49,10 +48,10 @@ impl Node {
                 .map(drop)?);
         }
         let _volume = self.holds.acquire(&key.of_memory()).await;
-        if !self.snapshot_times(&vm.spec, name).await?.is_empty()
-            || self
-                .read(|state| state.checkpoint(key, name).is_some())
-                .await?
+        self.check_snapshot_name(vm, name).await?;
+        if self
+            .read(|state| state.checkpoint(key, name).is_some())
+            .await?
         {
             return Err(ApiError::conflict(format!(
                 "VM `{key}` already has a snapshot `{name}`; choose another name, or delete it first"
@@ -422,24 +421,6 @@ impl Node {
                 "a disk of `{key}@{name}` was detached, or its snapshot deleted or replaced, so the memory no longer fits; take another snapshot"
             ))),
         }
-    }
-
-    pub(in crate::service) async fn snapshot_times(
-        &self,
-        vm: &VmSpec,
-        name: &str,
-    ) -> Result<BTreeMap<Name, String>> {
-        let mut times = BTreeMap::new();
-        for disk in &vm.disks {
-            let found = self
-                .disks
-                .list_snapshots(&disk.name)
-                .await?
-                .into_iter()
-                .find(|it| it.name == name);
-            times.extend(found.map(|it| (disk.name.clone(), it.taken_at)));
-        }
-        Ok(times)
     }
 
     /// Returns the generation, if the VM still runs on this node and is meant to stay.

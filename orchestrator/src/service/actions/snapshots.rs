@@ -1,10 +1,11 @@
 //! Snapshots and forks of VMs. Both run on the node that has the VM's disks.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use blixard_api::client::{Client, ClientError};
 use blixard_api::definition::VmDefinition;
-use blixard_api::model::{DiskSpec, Name};
+use blixard_api::model::{DiskSpec, Name, VmSpec};
 use blixard_api::requests::{Fork, Options, TakeSnapshot};
 use blixard_api::resources::Snapshot;
 use hyper::Method;
@@ -38,24 +39,42 @@ impl<H: Hypervisor, S: Storage> Node<H, S> {
                 .await;
             return taken.map_err(|error| forwarding_error(error, "blixard vm snapshot list"));
         }
-        // An older snapshot of one disk would pass for a part of the new one.
-        for disk in &vm.spec.disks {
-            if self
-                .disks
-                .list_snapshots(&disk.name)
-                .await?
-                .iter()
-                .any(|it| it.name == *snapshot)
-            {
-                return Err(ApiError::conflict(format!(
-                    "disk `{}` already has a snapshot `{snapshot}`; choose another name, or run `blixard vm snapshot delete {name} {snapshot}` first",
-                    disk.name
-                )));
-            }
-        }
+        self.check_snapshot_name(&vm, snapshot).await?;
         let disks = Vec::from_iter(vm.spec.disks.iter().map(|it| it.name.clone()));
         Box::pin(self.snapshot_together(&vm, &disks, snapshot)).await?;
         Ok(request)
+    }
+
+    pub(in crate::service) async fn snapshot_times(
+        &self,
+        vm: &VmSpec,
+        name: &str,
+    ) -> Result<BTreeMap<Name, String>> {
+        let mut times = BTreeMap::new();
+        for disk in &vm.disks {
+            let found = self
+                .disks
+                .list_snapshots(&disk.name)
+                .await?
+                .into_iter()
+                .find(|it| it.name == name);
+            times.extend(found.map(|it| (disk.name.clone(), it.taken_at)));
+        }
+        Ok(times)
+    }
+
+    /// An older snapshot of one disk would pass for a part of the new one.
+    pub(super) async fn check_snapshot_name(&self, vm: &Vm, snapshot: &str) -> Result<()> {
+        let taken = self.snapshot_times(&vm.spec, snapshot).await?;
+        let (kind, name) = match taken.keys().next() {
+            None => return Ok(()),
+            Some(_) if taken.len() == vm.spec.disks.len() => ("VM", &vm.spec.name),
+            Some(disk) => ("volume", disk),
+        };
+        Err(ApiError::conflict(format!(
+            "{kind} `{name}` already has a snapshot `{snapshot}`; choose another name, or run `blixard {} snapshot delete {name} {snapshot}` first",
+            kind.to_lowercase()
+        )))
     }
 
     /// Snapshots all of the disks at one instant, or none of them.
@@ -194,8 +213,21 @@ impl<H: Hypervisor, S: Storage> Node<H, S> {
             let path = format!("/v1/vms/{name}/snapshots/{snapshot}?passed_on=true");
             return Ok(other.ask(Method::DELETE, &path, None).await?);
         }
+        // Every snapshot of the VM includes its first disk, which is therefore deleted last. Without that one, an
+        // attached volume's snapshot of this name is the volume's own.
+        let mut disks = vm.spec.disks.clone();
+        if let [first, _, ..] = &vm.spec.disks[..]
+            && self
+                .disks
+                .list_snapshots(&first.name)
+                .await?
+                .iter()
+                .all(|it| it.name != snapshot)
+        {
+            disks.retain(|it| it.name == first.name || vm.created.contains(&it.name));
+        }
         let (mut missing, mut has_deleted) = (None, false);
-        for disk in &vm.spec.disks {
+        for disk in disks.iter().rev() {
             match self.remove_snapshot(&disk.name, snapshot).await {
                 Ok(()) => has_deleted = true,
                 // An interrupted attempt may have deleted it from some disks.
