@@ -37,6 +37,7 @@ check_pools() {
     ceph_matches '.size == 2 and .pg_autoscale_mode == "on" and .crush_rule == "blixard.osd.ssd"' osd pool get fast all
     ceph_matches '.steps[0].item_name == "default~ssd"' osd crush rule dump blixard.osd.ssd
     ceph_matches .active balancer status
+    refuses 'failure domains' blixard storage pool create wide --erasure 4+2 --failure-domain osd
     create_erasure_pool
     refuses 'cannot change' blixard storage pool set bulk --erasure 4+2
     json_matches 'map(.name) == ["blixard-journal", "blixard-rbd", "bulk", "fast"]' blixard --json storage pool list
@@ -96,8 +97,18 @@ check_image() {
     blixard volume move copy --pool bulk
     blixard vm start copy
     prints $'written\nwritten' guest copy 'mount /dev/vdb /mnt; cat /note /mnt/note'
+
+    step 'a new volume is formatted without a scan, and a written one is left alone'
+    blixard volume create large --class rbd --size 200G
+    blixard volume attach large copy --mount /large --restart
+    guest copy 'grep /large /proc/mounts'
+    blixard volume create written --class rbd --size 16M
+    rbd_io blixard-rbd/written 'write -P 7 8M 4k'
+    blixard volume attach written copy --mount /written --restart
+    guest copy '! grep /written /proc/mounts'
     remove_vm copy
-    blixard volume delete cloned --purge
+    rbd_io blixard-rbd/written 'read -P 0 0 1M'
+    for volume in cloned large written; do blixard volume delete "$volume" --purge; done
 }
 
 check_boot() {

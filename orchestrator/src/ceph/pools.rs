@@ -55,6 +55,9 @@ impl Ceph {
         );
         if let Some(erasure) = spec.erasure {
             let (data, k, m) = (data_pool(name), erasure.data_chunks, erasure.coding_chunks);
+            // Ceph's default `min_size`. With fewer chunks, all I/O blocks.
+            self.require_domains(domain, usize::from(k) + usize::from(m > 1))
+                .await?;
             lines.extend([
                 format!("ceph osd erasure-code-profile set {data} k={k} m={m} crush-failure-domain={domain} crush-device-class={class}"),
                 format!("ceph osd pool create {data} --pool_type erasure --erasure_code_profile {data} {PLACEMENT_GROUPS}"),
@@ -79,6 +82,20 @@ impl Ceph {
             self.run(&line).await?;
         }
         Ok(())
+    }
+
+    async fn require_domains(&self, domain: &str, needed: usize) -> io::Result<()> {
+        let tree = self.json("ceph osd tree").await?;
+        let found = items(&tree["nodes"])
+            .iter()
+            .filter(|it| it["type"] == domain)
+            .count();
+        if found >= needed {
+            return Ok(());
+        }
+        Err(io::Error::other(format!(
+            "this erasure code needs at least {needed} failure domains of type {domain}, but Ceph has {found}; use fewer chunks or another --failure-domain"
+        )))
     }
 
     pub(crate) async fn status(&self) -> io::Result<StorageStatus> {

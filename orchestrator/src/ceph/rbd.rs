@@ -42,6 +42,17 @@ impl Ceph {
         }))
     }
 
+    /// Whether the image certainly has no data, neither its own nor a parent's.
+    pub(super) async fn is_image_empty(&self, image: &Image) -> bool {
+        matches!(
+            self.find_image(image).await,
+            Ok(Some(ExistingDisk { parent: None, .. }))
+        ) && self
+            .json(&format!("rbd diff --whole-object {image}"))
+            .await
+            .is_ok_and(|extents| extents == json!([]))
+    }
+
     pub(super) async fn create_image(&self, image: &Image, size_gb: f64) -> io::Result<()> {
         self.run(&format!("rbd create {image} --size {}B", bytes_of(size_gb)))
             .await

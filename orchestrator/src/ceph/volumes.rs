@@ -304,7 +304,11 @@ impl Storage for Volumes {
     }
 
     async fn is_new(&self, disk: &Name) -> bool {
-        self.is_glidefs(disk) && self.glidefs.is_new(&self.export(disk)).await
+        match self.locate(disk).await {
+            Ok(Location::GlideFs) => self.glidefs.is_new(&self.export(disk)).await,
+            Ok(Location::Rbd(ceph, image)) => ceph.is_image_empty(&image).await,
+            Ok(Location::CephFs(_)) | Err(_) => false,
+        }
     }
 
     async fn admit_guest(
