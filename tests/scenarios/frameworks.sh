@@ -195,9 +195,7 @@ END
 }
 
 check_versions() {
-    printf 'version: 0.1\nstorage: { filesystem: { rootdirectory: %s } }\nhttp: { addr: "127.0.0.1:5000" }\n' "$WORK/registry" >registry.yml
-    docker-registry serve registry.yml >registry.log 2>&1 &
-    eventually curl -f 127.0.0.1:5000/v2/
+    start_registry
     export BLIXARD_LAMBDA_REGISTRY=127.0.0.1:5000/lambda
     echo 'def handler(event, context): pass' >pinned.py
     refuses 'needs the image 127.0.0.1:5000/lambda/python:3.12' blixard fn deploy pinned pinned.py --runtime python3.12

@@ -37,3 +37,10 @@ nginx_config() {
     for kind in client_body proxy fastcgi uwsgi scgi; do echo "${kind}_temp_path $1/$kind;"; done
     echo "$2 }"
 }
+
+# Serves an empty registry on 127.0.0.1:5000.
+start_registry() {
+    printf 'version: 0.1\nstorage: { filesystem: { rootdirectory: %s } }\nhttp: { addr: "127.0.0.1:5000" }\n' "$WORK/registry" >registry.yml
+    docker-registry serve registry.yml >registry.log 2>&1 &
+    eventually curl -f 127.0.0.1:5000/v2/
+}

@@ -4,6 +4,8 @@
 # shellcheck disable=SC2016 # The guests expand these variables.
 # shellcheck source=tests/scenarios/faults.sh
 . "$(dirname "$0")/faults.sh"
+# shellcheck source=tests/scenarios/oci.sh
+. "$SCENARIOS/oci.sh"
 unset "${!E2B_@}"
 export PIP_NO_INDEX=1 PIP_FIND_LINKS="$BIN/../wheels"
 PLAIN_HTTP='{ listen = "0.0.0.0:3000" }'
@@ -11,7 +13,7 @@ NODE_CONFIG+=$'\n'"api.sandboxes = $PLAIN_HTTP"
 PATIENCE=60 NODES=2 CHECKS=(commands files port detach access egress lifecycle expiry npm)
 if [[ ${1:-} == long ]]; then
     NODES=3
-    CHECKS+=(auto_pause templates image_build interpreter websocket tls migration restart vm_egress function_egress quota leader_change node_loss)
+    CHECKS+=(auto_pause templates image_build registry interpreter websocket tls migration restart vm_egress function_egress quota leader_change node_loss)
 fi
 # The scenario's own addresses, with the names one.test, *.two.test and private.test.
 ONE=198.51.100.1 TWO=203.0.113.1 PRIVATE=10.99.0.1
@@ -243,6 +245,21 @@ END
     "${build[@]}" --no-cache 2>&1 | refuses '' grep CACHED
     printf 'FROM sandbox\nRUN expr 6000 + 42; false\n' >site/Broken
     refuses 6042 blixard image build broken site -f site/Broken
+}
+
+check_registry() {
+    local version
+    start_registry
+    add_programs bash
+    mkdir moved
+    printf 'FROM 127.0.0.1:5000/moved:1\nARG WANTED\nRUN test "$VERSION" = "$WANTED"\n' >moved/Dockerfile
+    for version in first second; do
+        rm -rf layout
+        pack_image moved.tar --config.env "VERSION=$version"
+        skopeo copy --quiet --dest-tls-verify=false oci-archive:moved.tar docker://127.0.0.1:5000/moved:1
+        blixard image build moved moved --no-cache --build-arg "WANTED=$version"
+    done
+    blixard image build moved moved --build-arg WANTED=second
 }
 
 # certificate NAME OPTION...

@@ -45,13 +45,7 @@ while read -r line; do
 done
 END
 pack_image web.tar --config.entrypoint /bin/start --config.user web
-cat >registry.yml <<END
-version: 0.1
-storage: { filesystem: { rootdirectory: $WORK/registry } }
-http: { addr: "127.0.0.1:5000" }
-END
-docker-registry serve registry.yml >registry.log 2>&1 &
-eventually curl -f 127.0.0.1:5000/v2/
+start_registry
 skopeo copy --quiet --dest-tls-verify=false oci-archive:web.tar docker://127.0.0.1:5000/web:1
 blixard image import web oci://127.0.0.1:5000/web:1
 

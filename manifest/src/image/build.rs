@@ -42,7 +42,12 @@ pub async fn run(
             archives.push(packed.1);
         }
     }
-    recipe.from = Box::pin(import_base(cluster, &recipe.from)).await?;
+    recipe.from = Box::pin(import_base(
+        cluster,
+        &recipe.from,
+        recipe.uncached_from == Some(0),
+    ))
+    .await?;
     let header = format!("{}\n", serde_json::json!(recipe));
     if header.len() > RECIPE_BYTES_MAX {
         return Err(invalid(
@@ -68,7 +73,12 @@ pub async fn run(
 }
 
 /// Returns the image for a `FROM`: the cluster's or a built-in one of that name, or else a copy from its registry.
-pub async fn import_base(cluster: &impl Cluster, from: &str) -> Result<String, ManifestError> {
+/// With `refresh`, that copy is pulled again, because its tag may have moved.
+pub async fn import_base(
+    cluster: &impl Cluster,
+    from: &str,
+    refresh: bool,
+) -> Result<String, ManifestError> {
     if let Ok(image) = from.parse::<ImageRef>() {
         match cluster
             .call::<Image>(Method::GET, &format!("/v1/images/{image}"), None)
@@ -86,6 +96,15 @@ pub async fn import_base(cluster: &impl Cluster, from: &str) -> Result<String, M
     let source = format!("oci://{from}");
     let name = import::name_for(&source)
         .ok_or_else(|| ManifestError::Input(format!("`{from}` is not the name of an image")))?;
+    if refresh {
+        return Box::pin(import::run(
+            cluster,
+            import::Arguments::new(name, source),
+            None,
+        ))
+        .await
+        .map(|it| it.to_string());
+    }
     import::pull(cluster, name.clone(), &source)
         .await
         .map(|()| name.into())

@@ -337,7 +337,16 @@ fn the_e2b_sdks_run_sandboxes() -> Result<()> {
     run("sandboxes", &[])
 }
 
-#[requires(cluster, "target/e2b", "socat", "dnsmasq", "node")]
+#[requires(
+    cluster,
+    "target/e2b",
+    "socat",
+    "dnsmasq",
+    "node",
+    "docker-registry",
+    "skopeo",
+    "umoci"
+)]
 #[test]
 fn long_sandboxes_build_templates_and_survive_faults() -> Result<()> {
     run("sandboxes", &["long"])

@@ -21,7 +21,7 @@ pub(crate) struct Build {
     /// Set an ARG. Repeatable
     #[arg(long, value_name = "KEY=VALUE", value_parser = input::label)]
     build_arg: Vec<(String, String)>,
-    /// Run every step again
+    /// Pull an OCI base image and run every step again
     #[arg(long)]
     no_cache: bool,
     /// Save the template once this shell command succeeds [default: the HEALTHCHECK]

@@ -276,7 +276,7 @@ async fn start(
                 }
                 None => {
                     build.recipe.from = node
-                        .import_base_image(&caller, build.recipe.from.clone())
+                        .import_base_image(&caller, build.recipe.from.clone(), definition.force)
                         .await?;
                 }
             }

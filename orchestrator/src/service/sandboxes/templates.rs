@@ -84,7 +84,12 @@ impl Node {
     }
 
     /// Returns the cluster's image for the `FROM` of a build, and imports it if it is missing.
-    pub(crate) async fn import_base_image(&self, caller: &Caller, from: String) -> Result<String> {
+    pub(crate) async fn import_base_image(
+        &self,
+        caller: &Caller,
+        from: String,
+        refresh: bool,
+    ) -> Result<String> {
         let namespace = if from == IMAGE {
             Caller::local().home()
         } else {
@@ -95,7 +100,7 @@ impl Node {
             token: Some(format!("{}{namespace}", blixard_api::access::OPERATOR_OF)),
         };
         let import = move || async move {
-            blixard_manifest::image::build::import_base(&client, &from).await
+            blixard_manifest::image::build::import_base(&client, &from, refresh).await
         };
         crate::tasks::on_thread("import", import)
             .await
@@ -106,7 +111,9 @@ impl Node {
     async fn build_built_in(&self, name: &str) -> Result<()> {
         let (caller, mut recipe) = (Caller::local(), Recipe::default());
         (recipe.name, recipe.steps) = (name.to_owned(), vec![Step::User("user".to_owned())]);
-        recipe.from = self.import_base_image(&caller, IMAGE.to_owned()).await?;
+        recipe.from = self
+            .import_base_image(&caller, IMAGE.to_owned(), false)
+            .await?;
         if name != BUILT_IN[0] {
             recipe.steps.push(Step::Cmd(vec![
                 "python3".to_owned(),
