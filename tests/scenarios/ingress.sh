@@ -100,6 +100,7 @@ for node in 1 2; do
     for url in web.test/ web.test:8080/; do NODE=$node eventually prints 'web-1 web-2' responders "$url"; done
 done
 prints "$({ field web-1 address && field web-2 address; } | sort)" resolve all.web.app.internal
+prints "$(resolve all.web.app.internal)" resolve all.web.
 prints 192.0.2.254 resolve outside.test
 
 step 'the process, routing and TLS'

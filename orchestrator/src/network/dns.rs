@@ -297,6 +297,14 @@ fn lookup(state: &State, bridge: &Bridge, name: &hickory_proto::rr::Name, choice
     let host = match text.strip_suffix(&format!(".{}", bridge.domain())) {
         Some(host) => host,
         None if text == bridge.domain() => return Lookup::Found(Vec::new()),
+        // Resolvers try a name with a dot before the search domain, and `all.app` may exist in the public DNS.
+        None if text
+            .strip_prefix("all.")
+            .and_then(|it| addresses(state, &bridge.network, &it.parse().ok()?))
+            .is_some() =>
+        {
+            text
+        }
         None if text.contains('.') => return Lookup::External,
         None => text,
     };
