@@ -144,6 +144,7 @@ edit 's/v2.tar/broken.tar/; s/timeout_s = 300/timeout_s = 20/'
 push 'Break the image'
 await_commit
 refuses 'rolled back' blixard deployment status web --timeout "$PATIENCE"
+refuses 'rolled back' blixard apply -f repo/deploy
 blixard gitops sync site
 prints rolled_back web .rollout
 prints "$replicas" web .vms

@@ -118,7 +118,7 @@ pub(crate) async fn reconcile(
         );
     }
     let result = match (writes, is_dry) {
-        (true, _) => "do not match their declaration",
+        (true, _) => "are not in the requested state",
         (false, true) => "would be refused",
         (false, false) => "would be refused, so nothing was changed",
     };
@@ -239,6 +239,10 @@ impl Reporter<'_> {
             .name
             .parse()
             .expect("the cluster has accepted the name");
+        if !wait.no_wait && planned.action == Action::None && planned.kind == DEPLOYMENT.0.name {
+            // A repeated apply must not report success for an update that was rolled back.
+            return deployment::verdict(&DEPLOYMENT.get(context, name).await?);
+        }
         if wait.no_wait || planned.is_left || planned.action == Action::None {
             return Ok(write.await?);
         }
