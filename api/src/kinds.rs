@@ -15,7 +15,7 @@ use crate::recovery::PolicyStatus;
 use crate::resource::Format::{Commit, Count, Flag, Gib, Text, Time};
 use crate::resource::{KindInfo, ResourceKind};
 use crate::storage::{BucketSpec, VolumeSpec};
-use crate::volume::VolumeStatus;
+use crate::volume::VolumeDetails;
 
 /// Calls a macro with the one list of kinds. The replicated state sorts by this order, so append new kinds.
 #[macro_export]
@@ -135,7 +135,7 @@ impl ResourceKind for Ingress {
 
 impl ResourceKind for Volume {
     type Spec = VolumeSpec;
-    type Status = VolumeStatus;
+    type Status = VolumeDetails;
     const INFO: KindInfo = KindInfo {
         stage: 4,
         kept_fields: &["size_gb"],

@@ -18,6 +18,25 @@ pub struct VolumeStatus {
     pub pool: Option<Name>,
 }
 
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct VolumeDetails {
+    #[serde(flatten)]
+    pub status: VolumeStatus,
+    /// Its name in GlideFS or Ceph, unless that is `NAME` or `NAMESPACE__NAME`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub export: Option<String>,
+}
+
+impl From<VolumeStatus> for VolumeDetails {
+    fn from(status: VolumeStatus) -> Self {
+        Self {
+            status,
+            export: None,
+        }
+    }
+}
+
 /// Attaches, detaches or grows a volume.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]
 #[serde(default, deny_unknown_fields)]

@@ -25,6 +25,7 @@ check_trash() {
     blixard volume snapshot create scratch one
     blixard volume delete scratch
     blixard volume create scratch --size 32M
+    shows scratch. blixard describe volume scratch
     prints '' names volume snapshot list scratch
     blixard trash restore scratch --as old
     prints one names volume snapshot list old
@@ -40,6 +41,7 @@ check_policy() {
     blixard backup create typo --schedule "$NEVER" --selector app=database
     refuses 'covers no volume' blixard backup run typo
     shows typo blixard doctor
+    blixard backup create typo --schedule "$NEVER" --keep 2 2>&1 | grep 'keep: 7 -> 2'
     blixard backup delete typo
 }
 

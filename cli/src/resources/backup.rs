@@ -6,7 +6,7 @@ use blixard_api::model::Name;
 use blixard_api::recovery::{ClusterRestored, PolicyStatus, Source};
 use clap::{Args, Subcommand};
 use hyper::Method;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::kind::BACKUP;
 use crate::wait::{Step, with_progress};
@@ -76,7 +76,7 @@ impl Command {
                 selector,
                 copy_to,
             } => {
-                BACKUP.put(context, json!({"name": name, "schedule": schedule, "keep": keep, "selector": BTreeMap::from_iter(selector), "copy_to": copy_to})).await?;
+                replace(context, &name, json!({"name": name, "schedule": schedule, "keep": keep, "selector": BTreeMap::from_iter(selector), "copy_to": copy_to})).await?;
                 BACKUP.report(context, &name, "scheduled").await
             }
             Self::Run { name, timeout } => run_now(context, &name, timeout).await,
@@ -84,6 +84,25 @@ impl Command {
             Self::Restore(arguments) => Box::pin(arguments.run(context, Source::Backup)).await,
         }
     }
+}
+
+/// Prints what changes in an existing policy, because an omitted option returns to its default.
+async fn replace(context: &Context, name: &Name, policy: Value) -> Ended {
+    let before = BACKUP.find(context, name).await.ok().flatten();
+    BACKUP.put(context, policy.clone()).await?;
+    let Some(before) = before else { return Ok(()) };
+    for field in ["schedule", "keep", "selector", "copy_to"] {
+        let (old, new) = (&before["policy"][field], &policy[field]);
+        if old != new {
+            output::notice(&format!("backup {name}: {field}: {old} -> {new}"));
+        }
+    }
+    if policy["keep"].as_u64() < before["policy"]["keep"].as_u64() {
+        output::notice(
+            "The next run deletes the older backups. To keep them, repeat this command with a higher --keep.",
+        );
+    }
+    Ok(())
 }
 
 async fn run_now(context: &Context, name: &Name, timeout: u64) -> Ended {

@@ -19,10 +19,17 @@ impl Rules for kinds::Volume {
     const SAMPLE: [&str; 2] = [r#"{"size_gb": 1}"#, r#"{"size_gb": 2}"#];
 
     fn statuses(state: &State, key: &Name) -> Vec<Self::Status> {
-        Vec::from_iter(state.volume(key))
+        Vec::from_iter(state.volume(key).map(|it| {
+            let mut details = Self::Status::from(it);
+            details.export = Some(state.export(key))
+                .filter(|it| it != key)
+                .map(String::from);
+            details
+        }))
     }
 
-    fn localize(status: &mut Self::Status, names: &Localizer<'_>) {
+    fn localize(details: &mut Self::Status, names: &Localizer<'_>) {
+        let status = &mut details.status;
         status
             .vm
             .iter_mut()
