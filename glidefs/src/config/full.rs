@@ -222,6 +222,23 @@ mod tests {
     }
 
     #[test]
+    fn the_table_of_tls_clients_may_be_empty_but_not_missing() {
+        let tls = |clients| {
+            parse(&format!(
+                "servers.nbd.addresses = ['127.0.0.1:1']\nservers.nbd.tls = {{ certificate_file = 'c', key_file = 'k', client_ca_file = 'a' {clients} }}"
+            ))
+        };
+        tls(", clients = {}").unwrap();
+        for clients in ["", ", clients = []"] {
+            let error = tls(clients).unwrap_err().to_string();
+            assert!(
+                error.contains("not a table") && !error.contains("unknown"),
+                "{error}"
+            );
+        }
+    }
+
+    #[test]
     fn a_refused_key_gets_its_reason() {
         for (line, reason) in [
             ("aws.timeout = \"5s\"", "manages its connections"),

@@ -305,6 +305,12 @@ impl<'a> Source<'a> {
             .collect()
     }
 
+    /// Marks the key and everything below it as read.
+    pub(super) fn is_table(&mut self, key: &str) -> bool {
+        self.value(key)
+            .is_some_and(|it| it.get_ref().as_table().is_some())
+    }
+
     /// Leaves a key to be reported as unknown.
     pub(super) fn reject(&mut self, key: &str) {
         self.asked.remove(key);

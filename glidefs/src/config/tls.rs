@@ -55,10 +55,11 @@ impl TlsSettings {
             }
             clients.insert(client, patterns);
         }
-        if source.has(NBD) && clients.is_empty() {
+        // An empty table admits no client, so that the last one can be revoked.
+        if source.has(NBD) && clients.is_empty() && !source.is_table(CLIENTS) {
             source.problem(
                 CLIENTS,
-                "is missing or empty",
+                "is missing or not a table",
                 "list each client's exports, as in \"node-a\" = [\"vm-*\"]",
             );
         }
