@@ -79,7 +79,7 @@ impl<'a, C: Cluster> Apply<'a, C> {
         self.manifest.items.iter().map(Item::reference).collect()
     }
 
-    /// Checks all resources and changes nothing. One whose file has only moved to a subdirectory is not pruned.
+    /// A dry run. A resource is not pruned while a file in a subdirectory still declares it.
     pub async fn plan(&mut self) -> Result<Vec<Outcome>, ManifestError> {
         let mut request = self.request(&self.manifest.items);
         (request.dry_run, request.keep) = (true, BTreeSet::new());

@@ -207,7 +207,8 @@ fn check(file: &File, table: &Table) -> Result<(), String> {
     Ok(())
 }
 
-/// Removes the defaults that parsing gave to fields that operators manage. A declared volume has its declared size.
+/// Removes the parser's defaults for omitted fields such as `replicas`, so that an apply keeps their current values.
+/// A disk that a `[[volume]]` declares takes that size.
 fn restore_omissions(spec: &mut Value, table: &Table, volume_sizes: &BTreeMap<&str, &Value>) {
     if let Some(fields) = spec.as_object_mut() {
         fields.retain(|name, _| {

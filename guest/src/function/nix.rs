@@ -31,7 +31,7 @@ pub(super) struct Evaluator {
 impl Evaluator {
     /// Returns `None` after it has reported that the handler does not load.
     pub(super) fn start(process: Process, session: &Session) -> io::Result<Option<Self>> {
-        // Not in the REPL, which takes a file that ends too early for input that will continue.
+        // Check the handler with `nix eval` first: given a truncated file, the REPL would wait for more input.
         let loaded = nix(&process, "eval")?
             .args([
                 "--impure",

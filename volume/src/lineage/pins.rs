@@ -332,8 +332,8 @@ impl<W: World> Bucket<W> {
         }
     }
 
-    /// Prevents the child from ever being created, by writing a tombstone or a new version of the tombstone that the
-    /// child was to replace.
+    /// Aborts an unfinished fork by making its conditional root write fail. Writes a tombstone under its name, or
+    /// rewrites the existing one to change its `ETag`.
     async fn burn(
         &self,
         name: &VolumeName,

@@ -77,7 +77,7 @@ struct Open {
     /// in-flight direct writes finish, and some kernels (6.6) complete those writes on the blocked thread.
     changes: Semaphore,
     direct_reads: DirectReads,
-    /// The kernel also blocks buffered writes during direct I/O, and supports [`UNCACHED`] reads.
+    /// A buffered write blocks while direct I/O is in flight. Kernels that do this also support [`UNCACHED`] reads.
     short_writes_wait: bool,
     long_reads: Semaphore,
     resident: RefCell<Resident>,

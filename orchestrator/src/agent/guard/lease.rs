@@ -51,7 +51,8 @@ impl Lease<Instant> {
 /// The instances that may run on this node, by generation.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Roster {
-    /// Every node waits after fencing, so the store counts as a witness. False during an upgrade from schema 5.
+    /// A VM may keep running while the store confirms that this node owns its disks. That is safe from schema 6, in
+    /// which a new owner waits for this lease to expire after fencing.
     pub(super) trusts_store: bool,
     /// A higher generation was placed after this roster was made.
     newest: Generation,
