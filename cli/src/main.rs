@@ -315,6 +315,12 @@ impl From<ClientError> for Failure {
                 "cannot reach your node at {error}; start it again with `blixard cluster init --data {}` (or with its -c)",
                 socket.parent().unwrap_or(socket).display()
             )),
+            ClientError::Unreachable {
+                address: Address::Unix(ref socket),
+                ..
+            } if login::is_forbidden(socket) => Self::unusable(format!(
+                "cannot use the node at {error}; use sudo, or `blixard login` with a token"
+            )),
             ClientError::Unreachable { .. } => Self::unusable(format!(
                 "cannot reach a node at {error}; start it with `blixard cluster init` (add its -c or --data if it has one), or pass --socket"
             )),
@@ -355,7 +361,8 @@ fn run(arguments: Arguments) -> Ended {
         return Ok(());
     }
     if let Command::Man { folder } = &arguments.command {
-        let written = clap_mangen::generate_to(Arguments::command(), folder);
+        let written = std::fs::create_dir_all(folder)
+            .and_then(|()| clap_mangen::generate_to(Arguments::command(), folder));
         return written
             .map_err(|error| Failure::unusable(format!("{}: {error}", folder.display())));
     }

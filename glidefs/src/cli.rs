@@ -480,7 +480,8 @@ fn dispatch(
         ),
         Command::Import(transfer) => transfer.import(environment),
         Command::Dump { transfer, length } => transfer.dump(length, environment),
-        Command::Man { directory } => clap_mangen::generate_to(Arguments::command(), &directory)
+        Command::Man { directory } => std::fs::create_dir_all(&directory)
+            .and_then(|()| clap_mangen::generate_to(Arguments::command(), &directory))
             .map(|()| ExitCode::SUCCESS)
             .map_err(|error| Failure::unusable(format!("{}: {error}", directory.display()))),
         Command::Completions { shell } => {

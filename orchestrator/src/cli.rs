@@ -68,10 +68,20 @@ pub fn main() -> ExitCode {
     match run(arguments) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            eprintln!("blixardd: {error:#}");
+            eprintln!("blixardd: {}", describe(&error));
             ExitCode::from(2)
         }
     }
+}
+
+/// The error and its causes, except those that its message already includes.
+fn describe(error: &anyhow::Error) -> String {
+    error.chain().fold(error.to_string(), |text, cause| {
+        match text.contains(&cause.to_string()) {
+            true => text,
+            false => format!("{text}: {cause}"),
+        }
+    })
 }
 
 /// Each connection to a VM's port takes two file descriptors, and the usual soft limit is 1,024.

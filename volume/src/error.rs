@@ -42,7 +42,7 @@ pub enum VolumeError {
     Exists { name: String },
     /// A volume of this name was deleted, and the name is not free yet.
     #[error(
-        "volume `{name}` was deleted but is still needed by {by}: its name can be reused once those are deleted too"
+        "volume `{name}` was deleted but is still needed by {by}: choose another name, or try again when nothing needs it"
     )]
     Needed { name: String, by: String },
     /// The fork's source or target name changed concurrently. A retry sees the new state.

@@ -169,7 +169,15 @@ pub(crate) fn default_socket() -> PathBuf {
     let has_own_node = || Path::new(SOCKETS[0]).with_file_name("").exists();
     standard
         .or_else(|| remembered_socket().filter(|_| !has_own_node()))
+        .or_else(|| {
+            Some(PathBuf::from(SOCKETS[1])).filter(|it| !has_own_node() && is_forbidden(it))
+        })
         .unwrap_or(SOCKETS[0].into())
+}
+
+/// Whether the socket's permissions, or those of its directory, exclude this user.
+pub(crate) fn is_forbidden(socket: &Path) -> bool {
+    rustix::fs::access(socket, rustix::fs::Access::WRITE_OK) == Err(rustix::io::Errno::ACCESS)
 }
 
 /// The socket of the node that this user has started, for as long as its data directory exists.

@@ -73,7 +73,7 @@ pub(crate) struct Point {
     /// The one with this ID [default: the newest]
     #[arg(long)]
     id: Option<u64>,
-    /// The newest at or before this time, in UTC, such as 2026-12-31 or '2026-12-31 03:00'
+    /// The newest up to the end of this day or minute, in UTC, such as 2026-12-31 or '2026-12-31 03:00'
     #[arg(long, value_name = "TIME", conflicts_with = "id", value_parser = time)]
     at: Option<String>,
     /// Restore under another name [default: the same, or NAME-salvage for salvage]
@@ -247,7 +247,7 @@ impl Items {
         let ids = Vec::from_iter(points.iter().map(|it| it.id));
         context.print(
             &json!({"purged": ids}),
-            &format!("purged {} items", ids.len()),
+            &format!("purged {} from the trash", ids.len()),
         )
     }
 }

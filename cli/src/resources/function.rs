@@ -19,7 +19,7 @@ use crate::{Context, Ended, Failure, events};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Build a new version and send traffic to it; options that are left out keep their values
+    /// Build a new version and send traffic to it; options that are left out keep their values, except --layer
     #[command(
         after_help = "Example:\n  blixard fn deploy resize ./src --runtime python --handler app.handler --http resize.example.com"
     )]

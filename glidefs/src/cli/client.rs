@@ -10,7 +10,7 @@ use hyper_util::rt::TokioIo;
 use serde::de::DeserializeOwned;
 
 use super::Remote;
-use crate::api::ErrorDocument;
+use crate::api::{ErrorDocument, HealthDocument};
 use crate::control::ExportDocument;
 use crate::program::Failure;
 
@@ -160,10 +160,12 @@ impl<'a> Client<'a> {
             .body(Full::new(Bytes::from(body)))
             .map_err(|error| Failure::unusable(format!("cannot request {path}: {error}")))?;
         let answer = async move {
-            let response = sender
-                .send_request(request)
-                .await
-                .map_err(|error| broken(&error))?;
+            let response =
+                sender.send_request(request).await.map_err(|error| {
+                    match error.is_parse() && self.tls.is_none() {
+true => self.unreachable("the response is not HTTP (with `servers.api.tls`, use an https:// URL)"),
+false => broken(&error) }
+                })?;
             let status = response.status();
             let body = Limited::new(response.into_body(), ANSWER_BYTES_MAX)
                 .collect()
@@ -197,7 +199,10 @@ fn refusal(status: StatusCode, bytes: &[u8]) -> Refusal {
         },
         Err(_not_ours) => Refusal {
             status,
-            message: format!("{status}: {}", String::from_utf8_lossy(bytes)),
+            message: match serde_json::from_slice::<HealthDocument>(bytes) {
+                Ok(health) => format!("the server is unhealthy: {}", health.status),
+                Err(_) => format!("{status}: {}", String::from_utf8_lossy(bytes)),
+            },
             export: None,
             members: Vec::new(),
         },

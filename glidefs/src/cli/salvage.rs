@@ -30,7 +30,7 @@ pub(super) fn run(command: SalvageCommand) -> Result<ExitCode, Failure> {
                 output::json(&found);
             } else if found.is_empty() {
                 output::line(
-                    "nothing to salvage: all writes acknowledged by this server are published or waiting to be published",
+                    "nothing to salvage: no takeover has left unpublished writes on this server",
                 );
             } else {
                 output::line(list_text(&found));

@@ -30,7 +30,11 @@ pub enum JoinError {
 pub(crate) async fn accept(invitation: &Invitation, me: NodeId) -> Result<Identity, JoinError> {
     let client = stranger(&invitation.cluster, invitation.node, &invitation.address)?;
     let body = json!({"secret": invitation.secret, "node": me});
-    Ok(client.ask(Method::POST, "/join", Some(&body)).await?)
+    let mut joined = client.ask(Method::POST, "/join", Some(&body)).await;
+    if let Err(ClientError::Unreachable { why, .. }) = &mut joined {
+        why.push_str("; check that the inviting node is reachable. After `cluster rotate-ca` or a node's removal, create a new invitation");
+    }
+    Ok(joined?)
 }
 
 /// A client without a certificate, for a node of the cluster with this CA.

@@ -27,6 +27,10 @@ pub(super) struct Link {
     mtu: u32,
 }
 
+pub(crate) fn check_tun() -> io::Result<()> {
+    std::fs::File::open("/dev/net/tun").map(drop).map_err(|error| io::Error::other(format!("/dev/net/tun: {error}; run `modprobe tun`, or pass the device to the node's container")))
+}
+
 pub(crate) fn check_privileges() -> Result<(), &'static str> {
     match rustix::process::geteuid().is_root() {
         true => Ok(()),

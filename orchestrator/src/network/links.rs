@@ -306,6 +306,7 @@ impl Links {
     async fn ensure_tap(&self, tap: &Tap, bridge: &Bridge) -> io::Result<Interface> {
         let (name, master, mtu) = (tap.name(), bridge.name(), bridge.mtu);
         if !self.existing.contains_key(&name) {
+            host::check_tun()?;
             run(
                 "ip -batch -",
                 &format!(

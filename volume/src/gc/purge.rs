@@ -245,7 +245,10 @@ impl<W: World> Bucket<W> {
         Ok(Some(match (forks.is_empty(), held.blocked_by) {
             (false, _) => format!("its forks: {}", forks.join(", ")),
             (true, Some(pin)) => format!("`{pin}`, an unresolved pin"),
-            (true, None) => "a reader on another node".to_owned(),
+            (true, None) => {
+                "a reader on another node, which keeps it open for a while after its last client"
+                    .to_owned()
+            }
         }))
     }
 

@@ -55,9 +55,12 @@ impl Floor {
         if epoch >= self.epoch && cut >= self.seq {
             return Ok(());
         }
-        let Self { epoch: min, seq } = self;
+        let minimum = match epoch < self.epoch {
+            true => format!("epoch {}", self.epoch),
+            false => format!("cut {}", self.seq),
+        };
         Err(ConnectError::Refused(format!(
-            "`{name}` is at epoch {epoch} and cut {cut}, older than the requested epoch {min} and cut {seq}: its root `nbd/{name}/root` was rolled back or belongs to another volume; restore the newer root, or request a lower minimum"
+            "`{name}` is at epoch {epoch} and cut {cut}, older than the requested {minimum}: its owner has not drained, or its root `nbd/{name}/root` was rolled back or belongs to another volume; drain the owner, restore the newer root, or request a lower minimum"
         )))
     }
 }

@@ -190,6 +190,15 @@ impl Node {
             "some cannot be decrypted; start a node that has the keys, or set the secrets again",
         );
         self.check_programs(report, &used);
+        if used.contains(&"networks") {
+            let tun = crate::network::host::check_tun();
+            report.check(
+                "tun device",
+                tun.is_ok(),
+                Severity::Failed,
+                tun.err().map(|it| it.to_string()).unwrap_or_default(),
+            );
+        }
         let outdated = self.hypervisor.outdated.join(". ");
         report.check(
             "hypervisor versions",

@@ -121,7 +121,9 @@ impl<H: Hypervisor, S> Node<H, S> {
             {
                 "its image starts one during the boot"
             }
-            _ if vm.guest.settings.runner.is_some() => "its flake needs Blixard's guest module",
+            _ if vm.guest.settings.runner.is_some() => {
+                "it starts during the boot if the flake has Blixard's guest module"
+            }
             _ if vm
                 .guest
                 .hardware

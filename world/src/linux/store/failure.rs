@@ -187,6 +187,9 @@ pub(super) fn words_of(error: &(dyn Error + 'static)) -> String {
             words.push_str(&cause);
         }
     }
+    if words.contains("invalid peer certificate") {
+        words.push_str("; for a private CA, set `aws.ca_bundle` or SSL_CERT_FILE");
+    }
     words
 }
 
