@@ -187,6 +187,7 @@ pub(crate) async fn replay<W: World>(
     if missing.is_some() || known.damaged || is_nameless {
         accepting.adopt_nameless(log);
     }
+    accepting.mark_corrupt(log);
     let durable_lsn = accepting.tail.durable;
     // After a loss, finding the affected volumes requires all their records.
     if !lost.tail && lost.chunk.is_none() {

@@ -908,6 +908,12 @@ fn a_device_that_cannot_read_is_no_crash_and_no_data() {
 
 #[test]
 fn a_corrupt_page_in_the_open_chunk_costs_no_later_write() {
+    let neighbor = || Opened {
+        id: Id([2; 16]),
+        name: "other".into(),
+        nonce: Id([2; 16]),
+        ..opened(Seq(0))
+    };
     for (published, crash) in [
         (0, Crash::Process),
         (0, Crash::Power),
@@ -918,26 +924,37 @@ fn a_corrupt_page_in_the_open_chunk_costs_no_later_write() {
         on(&sim, host, move |world| async move {
             let cache = open(world.clone()).await.expect("opens");
             let volume = cache.attach(opened(Seq(0))).await.expect("attaches");
+            let other = cache.attach(neighbor()).await.expect("attaches");
             write(&volume, 1..2).await;
             volume.flush().await.expect("flushes");
             if published > 0 {
                 publish(&world, &volume).await;
             }
-            write(&volume, 2..4).await;
+            write(&volume, 2..3).await;
+            write(&other, 3..4).await;
+            other.flush().await.expect("flushes");
             volume.flush().await.expect("flushes");
         });
         sim.crash(host, crash);
         scribble(&sim, host, find(&sim, host, &page(1)), vec![0xff; PAGE]);
         // The second recovery reads the footer that the first wrote.
-        for _ in 0..2 {
+        for round in 0..2 {
             on(&sim, host, move |world| async move {
                 let cache = open(world).await.expect("opens");
-                assert_eq!(cache.volumes()[0].damage, None);
+                expect(&cache.attach(neighbor()).await.expect("intact"), 3..4).await;
+                let local = cache
+                    .volume(Id([1; 16]))
+                    .and_then(|it| it.state())
+                    .expect("known");
+                assert_eq!(local.damage.is_some(), (published, round) == (0, 0));
+                if local.damage.is_some() {
+                    cache.accept_loss(local.id, Seq(2)).await.expect("accepted");
+                }
                 let volume = cache
                     .attach(opened(Seq(published)))
                     .await
                     .expect("attaches");
-                expect(&volume, 2..4).await;
+                expect(&volume, 2..3).await;
                 let read = volume.read(PageRange::new(1, 2), &mut [0; PAGE]).await;
                 match published {
                     0 => assert!(matches!(read, Err(CacheError::Damaged { .. })), "{read:?}"),

@@ -7,7 +7,7 @@ use super::moved::Moved;
 use super::{Known, Moments, Outcome, Place, Plan};
 use crate::cache::{Reader, recovered};
 use crate::format::chunk::{Batch, ChunkHeader, FooterBuilder};
-use crate::format::record::{Record, VolumeState};
+use crate::format::record::{Record, Stamp, VolumeState};
 use crate::index::VolumeIndex;
 use crate::log::{ChunkNo, Log, Volume};
 use crate::{CacheError, Id, Seq};
@@ -34,6 +34,8 @@ pub(super) struct Accepting<'a> {
     before: u64,
     /// The ordinal of the last chunk whose valid batches directly follow lost ones.
     pub(super) headless: Option<u64>,
+    /// Scanned writes with a corrupt page, each with its LSN.
+    corrupt: Vec<(u64, Stamp)>,
 }
 
 /// What precedes a chunk in the log.
@@ -60,6 +62,7 @@ impl<'a> Accepting<'a> {
             writers: Writers::default(),
             before: plan.live_from.saturating_sub(1),
             headless: None,
+            corrupt: Vec::new(),
         }
     }
 
@@ -98,6 +101,7 @@ impl<'a> Accepting<'a> {
                 let expected = expected.map(|lsn| lsn.max(header.accepted_lsn + 1));
                 let scanned = reader.scan(no, header.life, expected, end).await?;
                 self.tail.durable = self.tail.durable.max(scanned.durable_lsn);
+                self.corrupt.extend(scanned.corrupt);
                 if scanned.is_headless {
                     // Treat the lost batches as a separate, missing chunk.
                     self.headless = Some(header.ordinal);
@@ -183,6 +187,21 @@ impl<'a> Accepting<'a> {
             let mut volume = Volume::new(state);
             volume.damage = Some("the volume's metadata is not readable".to_owned());
             log.volumes.insert(id, volume);
+        }
+    }
+
+    /// Marks the volumes with a corrupt unpublished page as damaged. They keep all their writes. Accepting the loss
+    /// restores the page if the volume has a Ceph journal.
+    pub(super) fn mark_corrupt(&self, log: &mut Log) {
+        for (lsn, Stamp { volume, seq, .. }) in &self.corrupt {
+            if let Some(volume) = log.volumes.get_mut(volume)
+                && *seq > volume.state.published
+                && volume.state.counts(*lsn, *seq)
+            {
+                volume
+                    .damage
+                    .get_or_insert_with(|| format!("write {seq} has a corrupt page"));
+            }
         }
     }
 

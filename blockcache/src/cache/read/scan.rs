@@ -10,7 +10,7 @@ use crate::format::chunk::{
     Batch, ChunkHeader, ChunkKind, FooterBuilder, SUPERBLOCK_BYTES, Trailer, open_footer,
 };
 use crate::format::codec::page_crc;
-use crate::format::record::{PAGE, Record, is_decayed, open_batch, records};
+use crate::format::record::{PAGE, Record, Stamp, is_decayed, open_batch, records};
 use crate::log::{Chunk, ChunkState};
 use crate::recover::ChunkScan;
 use crate::{CacheError, Id};
@@ -244,6 +244,10 @@ impl<W: World> Reader<'_, W> {
             next = Some(batch.lsn + 1);
             page += batch.pages() as usize;
             scanned.footer.add(batch.lsn, batch.page, descriptors);
+            if batch.lsn <= durable_lsn {
+                let stamps = corrupt_records(&chunk, &batch).filter_map(Record::stamp);
+                scanned.corrupt.extend(stamps.map(|it| (batch.lsn, it)));
+            }
             scanned.batches.push(batch);
         }
         Ok(scanned)
@@ -264,6 +268,8 @@ pub(crate) struct Scanned {
     pub(crate) durable_lsn: u64,
     /// The chunk's first batches were durable but are lost.
     pub(crate) is_headless: bool,
+    /// The writes in `batches` that have a corrupt page, each with its LSN.
+    pub(crate) corrupt: Vec<(u64, Stamp)>,
 }
 
 /// The page of the first valid batch, if an earlier one was durable but is corrupt. A torn tail cannot cause that.
@@ -275,8 +281,8 @@ fn headless(chunk: &[u8], life: Id, durable_lsn: u64) -> Option<usize> {
 
 /// The batch whose header is at `page` and its descriptors, unless the header is corrupt or the batch may be torn.
 ///
-/// A batch up to `durable_lsn` cannot be torn. As in a sealed chunk, its data is verified when it is read, so a
-/// corrupt page does not cost the later writes of every volume.
+/// A batch up to `durable_lsn` cannot be torn. It stays valid despite a corrupt data page, which would otherwise
+/// cost every volume its later writes. Reads verify each page again.
 fn sound_batch(chunk: &[u8], page: usize, life: Id, durable_lsn: u64) -> Option<(Batch, &[u8])> {
     let header = chunk.get(page * PAGE..(page + 1) * PAGE)?;
     let (head, descriptors) = open_batch(header, life)?;
@@ -285,19 +291,26 @@ fn sound_batch(chunk: &[u8], page: usize, life: Id, durable_lsn: u64) -> Option<
         page: u32::try_from(page).ok()?,
         records: records(descriptors)?,
     };
-    for (first, record) in batch.placed() {
-        let is_moved = matches!(record, Record::Moved(_));
-        let crcs = record.crcs();
-        for (n, crc) in crcs.iter().enumerate() {
-            let at = (first as usize + n) * PAGE;
-            let page = chunk.get(at..at + PAGE)?;
-            if batch.lsn > durable_lsn && page_crc(page) != *crc && !(is_moved && is_decayed(page))
-            {
-                return None;
-            }
-        }
-    }
-    Some((batch, descriptors))
+    chunk.get(..(page + batch.pages() as usize) * PAGE)?;
+    let is_complete = batch.lsn <= durable_lsn || corrupt_records(chunk, &batch).next().is_none();
+    is_complete.then_some((batch, descriptors))
+}
+
+/// The records with a data page that is not as it was written. A relocated record appears as its original.
+fn corrupt_records<'a>(chunk: &'a [u8], batch: &'a Batch) -> impl Iterator<Item = &'a Record> {
+    batch.placed().filter_map(|(first, record)| {
+        let (record, is_moved) = match record {
+            Record::Moved(original) => (&**original, true),
+            _ => (record, false),
+        };
+        let mut pages = chunk
+            .chunks_exact(PAGE)
+            .skip(first as usize)
+            .zip(record.crcs());
+        pages
+            .any(|(page, crc)| page_crc(page) != *crc && !(is_moved && is_decayed(page)))
+            .then_some(record)
+    })
 }
 
 /// A chunk's state after recovery.
