@@ -92,7 +92,8 @@ bench_ingress() {
     blixard vm delete web >&2
 }
 
-backend_config() { nginx_config "$1" 'server { listen 80; keepalive_requests 1000000; return 200 hello; }'; }
+# A burst overflows nginx's default backlog of 511, and the guest may then reset connections.
+backend_config() { nginx_config "$1" 'server { listen 80 backlog=4096; keepalive_requests 1000000; return 200 hello; }'; }
 
 requests_per_s() {
     wrk -t1 -c"${CONNECTIONS:-32}" -d"$RUN_S" --timeout 30s "http://192.0.2.1:$1/" >wrk.log
