@@ -76,8 +76,11 @@ impl Upgrade {
                 nodes.len()
             ));
             Box::pin(self.upgrade(context, node)).await.map_err(|failure| {
-                let undo = match self.no_drain { true => String::new(), false => format!(" run `blixard cluster drain {} --undo`,", node.name) };
-Failure::refused(format!("{}\nThe upgrade stopped at {name}. Fix the cause,{undo} and repeat the command for: {}", failure.message, names[index..].join(" "), name = node.name))
+                let undo = match self.no_drain {
+                    true => String::new(),
+                    false => format!(" run `blixard cluster drain {} --undo`,", node.name),
+                };
+                Failure::refused(format!("{}\nThe upgrade stopped at {name}. Fix the cause,{undo} and repeat the command for: {}", failure.message, names[index..].join(" "), name = node.name))
             })?;
         }
         context.print(

@@ -160,12 +160,14 @@ impl<'a> Client<'a> {
             .body(Full::new(Bytes::from(body)))
             .map_err(|error| Failure::unusable(format!("cannot request {path}: {error}")))?;
         let answer = async move {
-            let response =
-                sender.send_request(request).await.map_err(|error| {
-                    match error.is_parse() && self.tls.is_none() {
-true => self.unreachable("the response is not HTTP (with `servers.api.tls`, use an https:// URL)"),
-false => broken(&error) }
-                })?;
+            let response = sender.send_request(request).await.map_err(|error| {
+                match error.is_parse() && self.tls.is_none() {
+                    true => self.unreachable(
+                        "the response is not HTTP (with `servers.api.tls`, use an https:// URL)",
+                    ),
+                    false => broken(&error),
+                }
+            })?;
             let status = response.status();
             let body = Limited::new(response.into_body(), ANSWER_BYTES_MAX)
                 .collect()
