@@ -3,23 +3,30 @@
 let
   inherit (lib) types;
   inherit (import ./settings.nix lib)
-    firewallInterface loadCredentials nullable onInterface portsOf required runtimePath socketAddress toTOML withDefault;
+    firewallInterface generatedToken loadCredentials nullable onInterface portsOf required runtimePath socketAddress toTOML withDefault;
   cfg = config.services.blixard;
   inherit (cfg) settings;
   requirements = import ../packages/requirements.nix pkgs;
   usesTailscale = settings.tailscale.tag != null;
   usesNftables = config.networking.nftables.enable;
+  standalone = config.services.glidefs or { enable = false; };
+  usesStandalone = standalone.enable && settings.glidefs.api != null
+    && (settings.glidefs.socket == standalone.settings.servers.nbd.unix_socket
+      || settings.glidefs.api == "http://${standalone.settings.servers.api.address}");
+  usesGeneratedToken = usesStandalone && cfg.credentials.glidefsToken == null;
 
   # blixardd has no `_file` keys for these secrets, so they go into a private copy of the configuration in /run.
-  appendSecret = name: key: lib.optionalString (cfg.credentials.${name} != null) ''
-    ${pkgs.jq}/bin/jq -Rsr '"${key} = " + (rtrimstr("\n") | tojson)' "$CREDENTIALS_DIRECTORY/${name}" >>"$config"
+  appendFile = file: key: ''
+    ${pkgs.jq}/bin/jq -Rsr '"${key} = " + (rtrimstr("\n") | tojson)' "${file}" >>"$config"
   '';
+  appendSecret = name: key: lib.optionalString (cfg.credentials.${name} != null) (appendFile "$CREDENTIALS_DIRECTORY/${name}" key);
   configFile = pkgs.writeText "blixard.toml" (toTOML settings);
   start = pkgs.writeShellScript "blixardd-start" ''
     set -eu
     config="$RUNTIME_DIRECTORY/blixard.toml"
     install -m 600 ${configFile} "$config"
     ${appendSecret "glidefsToken" "glidefs.token"}
+    ${lib.optionalString usesGeneratedToken "[ ! -e ${generatedToken} ] || ${appendFile generatedToken "glidefs.token"}"}
     ${appendSecret "lambdaAccessKey" "functions.lambda_access_key"}
     ${appendSecret "natsUrl" "functions.nats_url"}
     exec ${cfg.package}/bin/blixardd -c "$config" ${
@@ -66,7 +73,7 @@ in
     environmentFile = nullable runtimePath "File with the `AWS_*` variables for the managed GlideFS server.";
     credentials = {
       invitation = nullable runtimePath "File from `blixard cluster invite`. If null, a new node creates its own cluster.";
-      glidefsToken = nullable runtimePath "File with the API token of an external GlideFS server.";
+      glidefsToken = nullable runtimePath "File with the API token of an external GlideFS server, unless `services.glidefs` generated it.";
       lambdaAccessKey = nullable runtimePath "File with the access key ID of the Lambda endpoint.";
       natsUrl = nullable runtimePath "File with the NATS URL, which may contain a password.";
     };
@@ -106,6 +113,11 @@ in
         encryption_password_file = nullable runtimePath "Password file. Set it before the first start.";
         api = nullable types.str "API URL of an external server.";
         socket = nullable runtimePath "NBD socket of an external server.";
+      };
+      cache = {
+        disk_size_gb = nullable types.numbers.positive "The managed server's cache in GiB. A new node defaults to half of the free space.";
+        memory_size_gb = nullable types.numbers.positive "Approximate page cache limit in GiB.";
+        shards = nullable (types.ints.between 1 64) "Serving threads. The default for a new cache depends on the host.";
       };
       qemu = {
         program = nullable types.str "QEMU binary.";
@@ -177,7 +189,7 @@ in
     systemd.services.blixardd = {
       description = "Blixard node daemon";
       wantedBy = [ "multi-user.target" ];
-      wants = [ "network-online.target" ];
+      wants = [ "network-online.target" ] ++ lib.optional usesGeneratedToken "glidefs.service";
       after = [ "network-online.target" "ceph.target" "glidefs.service" "tailscaled.service" ];
       # The package's wrapper appends the other tools, including the shell.
       path = cfg.hypervisors ++ [ config.systemd.package ]
@@ -204,7 +216,7 @@ in
         # Not /run/blixard, which has the NBD socket and must survive a stop.
         RuntimeDirectory = "blixardd";
         RuntimeDirectoryMode = "0700";
-        LimitNOFILE = 65536;
+        LimitNOFILE = 524288;
         OOMScoreAdjust = -900;
         OOMPolicy = "continue";
         # VMs inherit these restrictions. The daemon needs namespaces, device nodes, kernel modules, cgroups and sysctls,

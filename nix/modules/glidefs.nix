@@ -3,7 +3,7 @@
 let
   inherit (lib) types;
   inherit (import ./settings.nix lib)
-    firewallInterface loadCredentials nullable onInterface portsOf required runtimePath socketAddress toTOML withDefault;
+    firewallInterface generatedToken loadCredentials nullable onInterface portsOf required runtimePath socketAddress toTOML withDefault;
   cfg = config.services.glidefs;
   inherit (cfg.settings.servers) api nbd;
   usesCeph = cfg.settings.ceph.pool != null || lib.hasPrefix "rados://" cfg.settings.storage.url;
@@ -22,10 +22,47 @@ let
   };
 
   credential = name: if cfg.credentials.${name} == null then null else "\${CREDENTIALS_DIRECTORY}/${name}";
-  configFile = pkgs.writeText "glidefs.toml" (toTOML cfg.settings + toTOML {
+  hasOwnToken = cfg.credentials.apiToken != null;
+  mayGenerateToken = !hasOwnToken && cfg.generateApiToken != false;
+  writeConfig = usesGeneratedToken: pkgs.writeText "glidefs.toml" (toTOML cfg.settings + toTOML {
     storage.encryption_password_file = credential "encryptionPassword";
-    servers.api.token_file = credential "apiToken";
+    servers.api.token_file = if mayGenerateToken && usesGeneratedToken then generatedToken else credential "apiToken";
   });
+  # Evaluation cannot see whether the host is new, so `start` chooses between two files. A server that predates generated
+  # tokens rereads glidefs.toml at each reload, so that file has the token only on request.
+  configFile = writeConfig (cfg.generateApiToken == true);
+  protectedConfigFile = writeConfig true;
+  # The CLI finds the token through this file. It ignores a token file that is missing.
+  clientConfigFile = pkgs.writeText "api.toml" (toTOML {
+    servers.api = {
+      inherit (api) address;
+      token_file = if hasOwnToken then builtins.replaceStrings [ "$" ] [ "$$" ] cfg.credentials.apiToken else generatedToken;
+    };
+  });
+
+  # Generates a token unless the host has already served without one. The markers preserve that decision if the host
+  # loses either the cache or /var/lib/glidefs.
+  prepareToken = lib.optional mayGenerateToken "+${pkgs.writeShellScript "glidefs-prepare-token" ''
+    set -eu
+    cache=${lib.escapeShellArg cfg.settings.cache.dir} state=${dirOf generatedToken}
+    mkdir -p -m 0700 "$state" "$cache"
+    ${lib.optionalString (cfg.generateApiToken == null) ''
+      if [[ ! -e ${generatedToken} && ! -e $cache/api-protected && ( -e $cache/log || -e $state/api-open ) ]]; then
+        touch "$state/api-open"
+        exit
+      fi
+    ''}
+    rm -f "$state/api-open"
+    touch "$cache/api-protected"
+    set -- ${generatedToken}
+    ${builtins.readFile ../../packaging/create-token.sh}
+  ''}";
+
+  start = pkgs.writeShellScript "glidefs-start" ''
+    config=/etc/glidefs/glidefs.toml
+    ${lib.optionalString mayGenerateToken "[[ -e ${dirOf generatedToken}/api-open && ! -e ${generatedToken} ]] || config=/etc/glidefs/protected.toml"}
+    exec /etc/glidefs/glidefs run -c "$config"
+  '';
 
   directories = [ cfg.settings.cache.dir ]
     ++ lib.optional (lib.hasPrefix "file://" cfg.settings.storage.url) (lib.removePrefix "file://" cfg.settings.storage.url);
@@ -33,10 +70,11 @@ let
 
   upgrade = pkgs.writeShellScript "glidefs-upgrade" ''
     set -eu
-    ${lib.optionalString (cfg.credentials.apiToken != null) ''
-      GLIDEFS_API_TOKEN="$(<"$CREDENTIALS_DIRECTORY/apiToken")"
+    token=${if hasOwnToken then ''"$CREDENTIALS_DIRECTORY/apiToken"'' else generatedToken}
+    if [[ -e $token ]]; then
+      GLIDEFS_API_TOKEN="$(<"$token")"
       export GLIDEFS_API_TOKEN
-    ''}
+    fi
     exec ${cfg.package}/bin/glidefs upgrade ${lib.escapeShellArgs (
       [ "--api" (if cfg.reload.apiUrl == null then "http://${api.address}" else cfg.reload.apiUrl) ]
       ++ lib.optionals (cfg.reload.caFile != null) [ "--ca-file" cfg.reload.caFile ]
@@ -53,6 +91,10 @@ in
       encryptionPassword = nullable runtimePath "File with the encryption password. Set it before the first start.";
       apiToken = nullable runtimePath "File with the bearer token of the HTTP API.";
     };
+    generateApiToken = nullable types.bool ''
+      Without `credentials.apiToken`, whether the API requires a random token, kept in ${generatedToken}.
+      If null, it does unless this host has already run the service without a generated token.
+    '';
     reload = {
       apiUrl = nullable (types.strMatching "https://.+") "With TLS, this server's API under a name in its certificate.";
       caFile = nullable runtimePath "The CA of that certificate, unless the system trusts it.";
@@ -60,7 +102,7 @@ in
     firewall = {
       interface = firewallInterface;
       openNbd = withDefault types.bool false "Open the NBD ports. Only `servers.nbd.tls` authenticates clients.";
-      openApi = withDefault types.bool false "Open the port of the HTTP API. Requires `credentials.apiToken`.";
+      openApi = withDefault types.bool false "Open the port of the HTTP API. Requires `credentials.apiToken` or `generateApiToken = true`.";
     };
     settings = {
       cache = {
@@ -68,7 +110,7 @@ in
         disk_size_gb = nullable size "Cache size in GiB.";
         dirty_max_gb = nullable size "GiB of unpublished data at which writes are throttled.";
         memory_size_gb = nullable size "Approximate page cache limit in GiB.";
-        shards = nullable (types.ints.between 1 64) "Serving threads.";
+        shards = nullable (types.ints.between 1 64) "Serving threads. The default for a new cache depends on the host.";
       };
       storage = {
         url = required types.str "The object store, such as `s3://bucket/prefix`.";
@@ -146,8 +188,8 @@ in
         message = "services.glidefs: `ceph` durability requires `settings.ceph.pool`";
       }
       {
-        assertion = cfg.firewall.openApi -> cfg.credentials.apiToken != null;
-        message = "services.glidefs: `firewall.openApi` requires `credentials.apiToken`";
+        assertion = cfg.firewall.openApi -> hasOwnToken || cfg.generateApiToken == true;
+        message = "services.glidefs: `firewall.openApi` requires `credentials.apiToken` or `generateApiToken = true`";
       }
       {
         assertion = (api.tls.certificate_file == null) == (cfg.reload.apiUrl == null);
@@ -164,6 +206,8 @@ in
     environment.etc = {
       "glidefs/glidefs".source = "${cfg.package}/bin/glidefs";
       "glidefs/glidefs.toml".source = configFile;
+      "glidefs/protected.toml".source = protectedConfigFile;
+      "glidefs/api.toml".source = clientConfigFile;
     } // lib.optionalAttrs usesCeph { "glidefs/lib".source = "${lib.getLib cfg.ceph.package}/lib"; };
 
     networking.firewall = onInterface cfg.firewall.interface {
@@ -183,14 +227,16 @@ in
       environment.LD_LIBRARY_PATH = "/etc/glidefs/lib";
       startLimitIntervalSec = 60;
       startLimitBurst = 30;
-      unitConfig.RequiresMountsFor = map builtins.toJSON directories;
+      unitConfig.RequiresMountsFor = map builtins.toJSON (directories ++ lib.optional mayGenerateToken (dirOf generatedToken));
       serviceConfig = {
         Type = "notify";
         # No StateDirectory: `systemctl clean` would delete unpublished writes.
         ExecStartPre = map (path: "+${pkgs.coreutils}/bin/mkdir -p -m 0700 ${builtins.toJSON path}") directories
-          ++ map (path: "+${pkgs.coreutils}/bin/mkdir -p -m 0711 ${builtins.toJSON path}") socketDirectories;
-        ExecStart = "/etc/glidefs/glidefs run -c /etc/glidefs/glidefs.toml";
-        ExecReload = upgrade;
+          ++ map (path: "+${pkgs.coreutils}/bin/mkdir -p -m 0711 ${builtins.toJSON path}") socketDirectories
+          ++ prepareToken;
+        ExecStart = start;
+        SyslogIdentifier = "glidefs";
+        ExecReload = prepareToken ++ [ upgrade ];
         LoadCredential = loadCredentials cfg.credentials;
         EnvironmentFile = lib.optional (cfg.environmentFile != null) cfg.environmentFile;
         TimeoutStartSec = "5min";
@@ -205,7 +251,7 @@ in
         RuntimeDirectory = "glidefs";
         RuntimeDirectoryPreserve = true;
         RuntimeDirectoryMode = "0711";
-        LimitNOFILE = 65536;
+        LimitNOFILE = 524288;
         OOMScoreAdjust = -900;
         # librados needs the network and read access to its configuration and keyring.
         NoNewPrivileges = true;

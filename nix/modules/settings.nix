@@ -32,6 +32,9 @@ rec {
     merge = lib.mergeEqualOption;
   };
 
+  # services.glidefs creates this file, and services.blixard reads it.
+  generatedToken = "/var/lib/glidefs/api-token";
+
   loadCredentials = files: lib.mapAttrsToList (name: file: "${name}:${file}") (withoutNulls files);
 
   # The port of an optional address, as a list.

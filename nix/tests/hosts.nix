@@ -32,6 +32,22 @@ let
     errors = map (it: it.message) (builtins.filter (it: !it.assertion) (config.assertions or [ ]));
   };
   secret = "${work}/secret";
+  # Both services on one host, without credentials.
+  combined = generateApiToken: (host "glidefs" {
+    inherit generateApiToken;
+    settings = { cache = { dir = "${work}/combined-cache"; disk_size_gb = 1; }; storage.url = "file://${work}/combined-store"; };
+  }).extendModules {
+    modules = [
+      (withBinaries "blixard" blixard.nixosModules.blixard)
+      {
+        services.blixard.enable = true;
+        services.blixard.settings = {
+          name = "combined"; data_dir = "${work}/combined";
+          glidefs = { api = "http://localhost:8080"; socket = "/run/glidefs/nbd.sock"; };
+        };
+      }
+    ];
+  };
 in
 builtins.mapAttrs summary (template "vm" // template "cluster" // {
   storage = host "glidefs" {
@@ -53,8 +69,15 @@ builtins.mapAttrs summary (template "vm" // template "cluster" // {
     };
   };
 
+  automatic = combined null;
+  protected = combined true;
+  open = combined false;
+
   managed = host "blixard" {
-    settings = { name = "managed"; data_dir = "${work}/managed"; glidefs.program = "${work}/etc/blixard/glidefs"; };
+    settings = {
+      name = "managed"; data_dir = "${work}/managed";
+      cache = { disk_size_gb = 2; memory_size_gb = 0.5; shards = 2; };
+    };
   };
 
   external = host "blixard" {

@@ -6,10 +6,8 @@ self: {
     imports = [ self.nixosModules.default ];
     virtualisation = { cores = 2; memorySize = 3072; diskSize = 16384; };
     system.switch.enable = true;
-    systemd.tmpfiles.rules = [ "f /run/token 0600 root root - token-for-the-test" ];
     services.glidefs = {
       enable = true;
-      credentials.apiToken = "/run/token";
       settings = { cache.disk_size_gb = 1; storage.url = "file:///var/lib/glidefs/store"; };
     };
     services.blixard = { enable = true; settings.qemu.accelerator = "tcg"; };
@@ -27,6 +25,8 @@ self: {
         return machine.wait_until_succeeds("blixard vm exec web -- cat /proc/sys/kernel/random/boot_id </dev/null")
 
     machine.wait_for_unit("glidefs.service")
+    machine.succeed("glidefs status")
+    machine.fail("runuser -u nobody -- glidefs status")
     machine.wait_until_succeeds("blixard nodes | grep ready")
     machine.succeed("blixard vm create web --image base")
     guest, glidefs, blixardd = boot_id(), main_pid("glidefs"), main_pid("blixardd")

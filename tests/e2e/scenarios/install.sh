@@ -47,6 +47,7 @@ check_files() {
         fish/vendor_completions.d/{glidefs,blixard}.fish glidefs/glidefs.toml blixard/blixard.toml; do
         inside test -s "$1/share/$file" || fail "$1/share/$file is missing"
     done
+    inside test -x "$1/lib/glidefs/create-token"
     for file in glidefs blixardd; do
         grep -q "^ExecStart=$1/bin/$file " "$ROOT$1/lib/systemd/system/$file.service"
         lacks .symtab readelf --sections "$ROOT$1/bin/$file"
@@ -73,12 +74,15 @@ if [[ $METHOD == deb ]]; then
     check_files /usr
 else
     install -D -t "$ROOT/root/.cargo/bin" "$INSTALL_ROOT"/bin/{glidefs,blixard,blixardd,blixard-guest}
+    "$SOURCE/packaging/create-token.sh" "$ROOT/etc/glidefs/token"
 fi
 chmod 700 "$ROOT/root"
 
 step 'GlideFS serves a disk'
 install -D -m 600 "$SOURCE/packaging/glidefs.toml" "$ROOT/etc/glidefs/glidefs.toml"
 start_glidefs
+prints '600 root' inside stat -c '%a %U' /etc/glidefs/token
+refuses token inside glidefs export list --token wrong
 inside glidefs export create disk 1
 inside qemu-io -f raw -c 'write -P 0x5a 0 1M' "$DISK"
 check_disk

@@ -95,6 +95,20 @@ upgrade() {
     prints "$server" main_pid glidefs
 }
 
+api_status() { inside curl -so /dev/null -w '%{http_code}' http://127.0.0.1:8080/api/exports; }
+
+# The unit creates a missing token, as it must for a tarball. A configuration without a token keeps its open API.
+check_token() {
+    local config=/etc/glidefs/glidefs.toml
+    inside sed -i.sample /^token_file/d "$config"
+    inside sh -ec 'dpkg --install /root/dist/glidefs_*.deb; systemctl restart glidefs; systemctl reload glidefs'
+    prints 200 api_status
+    inside mv "$config.sample" "$config"
+    inside sh -ec 'rm /etc/glidefs/token; systemctl restart glidefs; systemctl reload glidefs'
+    prints 401 api_status
+    inside glidefs status
+}
+
 check_restart() {
     survives inside systemctl restart blixardd
     survives inside systemctl daemon-reexec
@@ -172,4 +186,4 @@ inside blixard vm create plain --image base --memory 128
 in_flake blixard vm create runner --flake .#web
 eventually boot_ids
 grep -q 'machine.slice/.*scope/runner$' "/proc/$(pgrep -n qemu-system)/cgroup"
-run_steps restart crash upgrade firewall reboot cluster
+run_steps token restart crash upgrade firewall reboot cluster
