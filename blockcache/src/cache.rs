@@ -19,6 +19,7 @@ use world::{DiskError, ETag, Instant, World};
 
 use crate::format::chunk::Superblock;
 use crate::format::record::{INTENTS_MAX, TEXT_BYTES_MAX, VolumeState};
+use crate::log::usage::Tenant;
 use crate::log::{Log, Open, Spare, Volume};
 use crate::scheduling::prezero::Prezero;
 use crate::watermark::Watermark;
@@ -248,6 +249,8 @@ pub struct CacheStats {
 /// The log-structured cache of one shard: a cheap handle.
 pub struct Cache<W: World> {
     shared: Rc<Shared<W>>,
+    /// The frames that this handle reads are charged to it.
+    tenant: Tenant,
 }
 
 /// One volume in the cache: a cheap handle. All offsets and lengths are multiples of 512 bytes.
@@ -291,6 +294,7 @@ struct Shared<W: World> {
     unpinned: Notify,
     /// Wakes the copier when chunks are reused, which brings others closer to eviction.
     turned: Notify,
+    pacing: evict::copier::Pacing,
     /// [`Cache::close`] was called, and no client has written since.
     is_closed: std::cell::Cell<bool>,
     /// The reclaimer is running, so a chunk may be reused at any time.
@@ -345,6 +349,7 @@ impl<W: World> Clone for Cache<W> {
     fn clone(&self) -> Self {
         Self {
             shared: Rc::clone(&self.shared),
+            tenant: self.tenant,
         }
     }
 }
@@ -378,6 +383,15 @@ impl<W: World> Cache<W> {
         self.shared.superblock.borrow().cache
     }
 
+    /// A handle whose reads of frames count towards this volume's share of the cache.
+    #[must_use]
+    pub fn for_volume(&self, volume: Id) -> Self {
+        Self {
+            tenant: Tenant::of(volume),
+            ..self.clone()
+        }
+    }
+
     /// Every volume that the log knows, by name.
     pub fn volumes(&self) -> Vec<LocalVolume> {
         let log = self.shared.log.borrow();
@@ -386,6 +400,22 @@ impl<W: World> Cache<W> {
         let mut volumes: Vec<LocalVolume> = volumes.map(|volume| local(volume, now)).collect();
         volumes.sort_by(|a, b| a.name.cmp(&b.name));
         volumes
+    }
+
+    /// The volumes with this name. Unlike [`Self::volumes`], this does not visit the others.
+    pub fn volumes_named(&self, name: &str) -> Vec<LocalVolume> {
+        let (log, now) = (self.shared.log.borrow(), self.shared.world.now());
+        log.named(name).map(|volume| local(volume, now)).collect()
+    }
+
+    /// The volumes that have lost unpublished writes.
+    pub fn damaged_volumes(&self) -> Vec<LocalVolume> {
+        let (log, now) = (self.shared.log.borrow(), self.shared.world.now());
+        log.volumes
+            .values()
+            .filter(|it| it.damage.is_some())
+            .map(|it| local(it, now))
+            .collect()
     }
 
     /// Whether a write is waiting for space. Optional work should then use none.
@@ -431,7 +461,7 @@ impl<W: World> Cache<W> {
                 + log
                     .chunks
                     .iter()
-                    .map(|chunk| chunk.crcs.len() as u64 * 4)
+                    .map(|chunk| (size_of_val(&*chunk.crcs) + size_of_val(&*chunk.usage)) as u64)
                     .sum::<u64>(),
             volumes: log.volumes.len() as u64,
             fills: log.fills.len() as u64,

@@ -5,4 +5,5 @@ pub(crate) mod chunk;
 pub(crate) mod codec;
 #[cfg(test)]
 mod golden;
+pub(crate) mod predecessors;
 pub(crate) mod record;

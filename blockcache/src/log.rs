@@ -13,11 +13,13 @@
 mod append;
 mod chunks;
 mod dirty;
+mod names;
 mod staging;
 mod together;
+pub(crate) mod usage;
 mod volume;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -90,7 +92,7 @@ pub(crate) struct Volume {
     pub(crate) rolls_back: bool,
     /// Another epoch exists. Writers must not wait for space, because no publish will free any.
     pub(crate) fenced: bool,
-    /// Signals the first unpublished write.
+    /// Signals the first unpublished write, and that the volume is nearing its own dirty limit.
     pub(crate) dirtied: Rc<Notify>,
     pub(crate) turns: Rc<WriteOrder>,
     /// Stale once `last_lsn` has reached the kernel.
@@ -158,6 +160,8 @@ pub(crate) struct Log {
     pub(crate) run: Run,
     pub(crate) chunks: Chunks,
     pub(crate) volumes: BTreeMap<Id, Volume>,
+    /// The volumes by the hash of their name. Entries of dropped or renamed volumes are removed lazily.
+    names: BTreeSet<(u32, Id)>,
     pub(crate) fills: FillIndex,
     pub(crate) open: Option<Open>,
     pub(crate) ready: VecDeque<ChunkNo>,
@@ -189,6 +193,7 @@ pub(crate) struct Log {
     spare: Vec<Buf>,
     /// Scratch buffer for encoding a record.
     descriptor: Vec<u8>,
+    predecessors: crate::format::predecessors::Predecessors,
 }
 
 /// The seq and batch of an appended record.
@@ -205,6 +210,7 @@ impl Log {
             run,
             chunks: Chunks::default(),
             volumes: BTreeMap::new(),
+            names: BTreeSet::new(),
             fills: FillIndex::default(),
             open: None,
             ready: VecDeque::new(),
@@ -230,6 +236,7 @@ impl Log {
             staged_pages: 0,
             spare: Vec::new(),
             descriptor: Vec::new(),
+            predecessors: Default::default(),
         }
     }
 
@@ -266,6 +273,18 @@ impl Log {
             u32::try_from(chunk).expect("a chunk number"),
             u32::try_from(page).expect("below 2^32"),
         )
+    }
+
+    /// Changes the usage of `count` pages of one chunk. `change` gets each page's offset from `at`.
+    pub(crate) fn update_usage(
+        &mut self,
+        at: Position,
+        count: u64,
+        change: impl Fn(usize, usage::Usage) -> usage::Usage,
+    ) {
+        let (chunk, page) = self.place_of(at);
+        let end = page as usize + usize::try_from(count).expect("within a chunk");
+        self.chunks.update_usage(chunk, page as usize..end, change);
     }
 
     /// Gives a free chunk a new life ID. The caller must make the returned header durable before [`Log::prepared`].

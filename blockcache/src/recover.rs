@@ -5,14 +5,18 @@
 //!    it may have held newer versions of their pages (rule 1). Volumes that may have lost unpublished records are
 //!    marked damaged and reported by name.
 //! 3. A chunk without a footer is scanned batch by batch. The first gap in the batch numbers (LSNs) is the torn tail,
-//!    and later batches are discarded (rules 3, 4). If the missing batch was provably durable, the gap is damage.
+//!    and later batches are discarded (rules 3, 4). If the missing batch was provably durable, the gap is damage
+//!    to the volumes that may have had records in it, and the scan continues.
 //! 4. Fills, and chunks before the first unpublished record, go to the [`Backlog`] and are indexed later.
+
+use std::collections::BTreeSet;
 
 use futures_util::{StreamExt, stream};
 use world::{Instant, World};
 
 use crate::cache::{READS_MAX, Reader, is_fill};
 use crate::format::chunk::{ChunkHeader, FooterBuilder};
+use crate::format::predecessors::{Tag, tag};
 use crate::format::record::{Record, Stamp};
 use crate::index::{Overlay, Position};
 use crate::log::{ChunkNo, Dirty, Log, Volume, Written};
@@ -174,6 +178,7 @@ pub(crate) async fn replay<W: World>(
     let last = accepting.last_ordinal();
     let missing = plan.missing(last).max(accepting.headless);
     let lost = Lost {
+        gaps: std::mem::take(&mut accepting.gaps),
         tail: accepting.tail.is_damaged() || known.damaged,
         // If no batch follows the lost chunk, no volume is provably intact.
         chunk: missing.map(|ordinal| {
@@ -190,15 +195,15 @@ pub(crate) async fn replay<W: World>(
     accepting.mark_corrupt(log);
     let durable_lsn = accepting.tail.durable;
     // After a loss, finding the affected volumes requires all their records.
-    if !lost.tail && lost.chunk.is_none() {
+    if !lost.is_any() {
         accepting.put_off_published(log);
     }
     let mut moments = Moments::new(now);
     let mut outcome = accepting.install(log, reader, &mut moments).await?;
     outcome.next_ordinal = plan.live_from.max(last.max(missing.unwrap_or(0)) + 1);
     outcome.durable_lsn = durable_lsn;
-    outcome.forgot = lost.tail || lost.chunk.is_some() || is_nameless;
-    outcome.damaged = finish(log, moments, lost);
+    outcome.forgot = lost.is_any() || is_nameless;
+    outcome.damaged = finish(log, moments, &lost);
     Ok(outcome)
 }
 
@@ -292,22 +297,49 @@ fn written(record: &Record, at: Position) -> Option<(Stamp, Written)> {
 }
 
 /// Data that was durable and is now missing.
-#[derive(Clone, Copy, Debug)]
+#[derive(Debug)]
 struct Lost {
+    gaps: Vec<Gap>,
     /// Batches at the end of the log.
     tail: bool,
     /// A lost chunk's ordinal, and the LSN of the first batch after it.
     chunk: Option<(u64, u64)>,
 }
 
+/// Lost batches that valid ones follow.
+#[derive(Debug)]
+struct Gap {
+    /// The LSN after them.
+    resumed_at: u64,
+    /// The volumes that had records in them, if known.
+    volumes: Option<BTreeSet<Tag>>,
+}
+
+impl Lost {
+    fn is_any(&self) -> bool {
+        self.tail || self.chunk.is_some() || !self.gaps.is_empty()
+    }
+
+    /// The LSN after the last gap or lost chunk in which the volume may have had records.
+    fn resumed_at(&self, volume: Id) -> Option<u64> {
+        let gaps = self.gaps.iter().filter(|gap| {
+            gap.volumes
+                .as_ref()
+                .is_none_or(|it| it.contains(&tag(volume)))
+        });
+        gaps.map(|gap| gap.resumed_at)
+            .chain(self.chunk.map(|(_, lsn)| lsn))
+            .max()
+    }
+}
+
 /// Marks damaged volumes and drops clean data after a loss. Returns whether a volume is newly damaged.
-fn finish(log: &mut Log, mut moments: Moments, lost: Lost) -> bool {
-    let drop_clean = lost.tail || lost.chunk.is_some();
-    if drop_clean {
+fn finish(log: &mut Log, mut moments: Moments, lost: &Lost) -> bool {
+    if lost.is_any() {
         moments.not_certain();
     }
     moments.settle(log);
-    if drop_clean {
+    if lost.is_any() {
         tracing::error!(
             ?lost,
             "the cache log is damaged: cached data that the store also holds is dropped; replace the disk of `cache.dir` if this recurs (docs/runbooks/fsync-failed.md)"
@@ -321,7 +353,7 @@ fn finish(log: &mut Log, mut moments: Moments, lost: Lost) -> bool {
     log.spread_damage();
     let mut damaged = false;
     for volume in log.volumes.values_mut() {
-        if drop_clean || volume.damage.is_some() {
+        if lost.tail || lost.resumed_at(volume.state.id).is_some() || volume.damage.is_some() {
             // Omit records after a gap, so that a damaged volume reads as a consistent prefix of its writes.
             let kept = volume.kept();
             volume.rebuild_index(kept);
@@ -332,7 +364,7 @@ fn finish(log: &mut Log, mut moments: Moments, lost: Lost) -> bool {
 }
 
 /// Why a volume may have lost unpublished records. The replay has already detected gaps between surviving records.
-fn damage(volume: &Volume, lost: Lost) -> Option<String> {
+fn damage(volume: &Volume, lost: &Lost) -> Option<String> {
     let state = &volume.state;
     if state.damaged {
         return Some("an earlier start found unpublished writes missing".to_owned());
@@ -346,8 +378,8 @@ fn damage(volume: &Volume, lost: Lost) -> Option<String> {
         return Some("durable records at the end of the log are missing".to_owned());
     }
     // A record after the lost chunk shows how many writes preceded it.
-    let silent_since = |(_, resumed_at)| volume.last_lsn < resumed_at;
-    if concerned && lost.chunk.is_some_and(silent_since) {
+    let silent_since = |resumed_at| volume.last_lsn < resumed_at;
+    if concerned && lost.resumed_at(state.id).is_some_and(silent_since) {
         return Some("a part of the log is not readable, and it may have held writes".to_owned());
     }
     None

@@ -238,10 +238,10 @@ fn left_of_hot(count: u32) -> usize {
 }
 
 #[test]
-fn frames_that_are_read_outlive_newer_ones_in_a_third_of_the_cache_at_most() {
+fn frames_that_are_read_outlive_newer_ones_and_never_keep_them_out() {
     assert_eq!(left_of_hot(6), 6);
-    let left = left_of_hot(22);
-    assert!((6..=10).contains(&left), "{left} in 32 chunks");
+    assert_eq!(left_of_hot(22), 22);
+    assert_eq!(left_of_hot(60), 60, "only their first pages take space");
 }
 
 #[test]

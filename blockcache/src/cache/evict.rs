@@ -1,4 +1,6 @@
 //! Saves the data that must outlive the oldest chunk before that chunk is reused.
 
+pub(crate) mod copier;
+mod hot_frames;
 pub(crate) mod relocate;
-pub(crate) mod second_chance;
+mod second_chance;

@@ -102,6 +102,7 @@ impl<W: World> Cache<W> {
         let shared = Shared::new(world, file.clone(), config, superblock);
         let cache = Self {
             shared: Rc::new(shared),
+            tenant: Default::default(),
         };
         let backlog = Box::pin(cache.recover(&reader, (plan, remembered), count)).await?;
         if !fresh {
@@ -406,6 +407,7 @@ impl<W: World> Shared<W> {
             dirty_grown: Notify::new(),
             unpinned: Notify::new(),
             turned: Notify::new(),
+            pacing: Default::default(),
             answered_lsn: 0.into(),
             is_closed: false.into(),
             is_reclaiming: false.into(),

@@ -11,7 +11,9 @@ use super::Shared;
 use super::read::pages::Reading;
 use super::tasks::{READY_CHUNKS_MAX, READY_CHUNKS_MIN, READY_SHARE};
 use crate::index::{Base, Found, Position, Runs};
+use crate::log::usage::Tenant;
 use crate::log::{ChunkNo, ChunkState, Spare};
+use crate::scheduling::dirty_budget;
 use crate::watermark::Watermark;
 use crate::{CacheError, Id, PageRange};
 
@@ -121,6 +123,15 @@ impl<W: World> Shared<W> {
     /// Whether a writer is waiting for a publish, as opposed to the disk.
     pub(super) fn awaits_publish(&self) -> bool {
         self.writers_at_bound.get() > 0 || self.is_full.get() && self.writers_waiting.get() > 0
+    }
+
+    /// Whether all dirty volumes should sync now.
+    pub(super) fn is_pressed(&self) -> bool {
+        self.awaits_publish()
+            || dirty_budget::pressed(self.log.borrow().dirty_bytes, self.dirty_bytes_max()) && {
+                let (dirty, max) = self.publishable(Look::Recent);
+                dirty_budget::pressed(dirty, max)
+            }
     }
 
     /// Raises the target of ready chunks after a writer found no space. Preparing chunks takes a disk flush, and the
@@ -274,6 +285,7 @@ impl<W: World> Shared<W> {
                 chunks.push(chunk);
                 if is_used {
                     self.expect_read(at, count);
+                    log.update_usage(at, count, |_, page| page.read_by(Tenant::of(id)));
                 }
             };
             match found {
@@ -288,9 +300,7 @@ impl<W: World> Shared<W> {
             }
         }
         for no in &chunks {
-            let chunk = log.chunk_mut(*no);
-            chunk.pins += 1;
-            chunk.is_read |= is_used;
+            log.chunk_mut(*no).pins += 1;
         }
         drop(log);
         (

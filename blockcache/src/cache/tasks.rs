@@ -5,7 +5,7 @@
 //!   live: the kernel reports an error only once, so a concurrent call could succeed although its data was lost;
 //! - *sealer*: writes the footer of a full chunk once its records are durable (rule 4);
 //! - *reclaimer*: keeps chunks ready by using free ones, growing the file, or evicting;
-//! - *copier*: copies hot published pages forward before the reclaimer evicts them (`second_chance.rs`).
+//! - *copier*: copies hot published pages forward before the reclaimer evicts them (`evict/copier.rs`).
 //!
 //! All end when the log stops (promise 8).
 
@@ -16,8 +16,8 @@ use std::time::Duration;
 use futures_util::future::select;
 use world::{Buf, DiskError, DiskErrorKind, File, World};
 
+use super::evict::copier::copier;
 use super::evict::relocate::{is_held_by_cuts, lacks_room};
-use super::evict::second_chance::{copier, next_fills};
 use super::open::{put_superblock, write_superblock};
 use super::{Cache, Shared, Spare};
 use crate::format::chunk::{ChunkKind, Superblock, Trailer, open_footer};
@@ -49,6 +49,7 @@ const FULL_DISK_WAIT: Duration = Duration::from_secs(10);
 
 impl<W: World> Cache<W> {
     pub(super) fn start_log(&self) {
+        self.shared.log.borrow_mut().index_all_names();
         let world = &self.shared.world;
         world.spawn(committer(Rc::clone(&self.shared)));
         world.spawn(flusher(Rc::clone(&self.shared)));
@@ -668,16 +669,17 @@ fn newest_clean(log: &Log) -> Option<ChunkNo> {
 }
 
 /// The next chunk to evict: the oldest write chunk if it is evictable (no later one may precede it, rule 1), or the
-/// next fill chunk if that is older or the write chunk must stay.
+/// next fill chunk if that is older or the write chunk must stay. A chunk that the copier has yet to examine goes last.
 fn victim(log: &Log) -> Option<ChunkNo> {
     let write = log
         .chunks
         .oldest_writes()
         .filter(|(_, chunk)| chunk.state == ChunkState::Sealed && chunk.dirty == 0)
-        .filter(|(_, chunk)| chunk.cuts == 0)
-        .map(|(no, chunk)| (chunk.age, no));
-    let fill = next_fills(log).map(|it| (it.age, it.chunk));
-    write.into_iter().chain(fill).min().map(|(_, no)| no)
+        .filter(|(_, chunk)| chunk.cuts == 0);
+    let candidates = write.into_iter().chain(log.chunks.fills().next());
+    candidates
+        .min_by_key(|(no, it)| (it.awaits_copier(), it.age, *no))
+        .map(|(no, _)| no)
 }
 
 /// Like [`forget_record`], for a whole chunk whose records are unknown.

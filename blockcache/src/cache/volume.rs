@@ -123,7 +123,7 @@ impl<W: World> CacheVolume<W> {
         let shared = self.shared();
         shared.is_closed.set(false);
         let turn = self.take_turn()?;
-        let mut delayed = false;
+        let (mut delayed, mut is_paced) = (false, false);
         let mut throttled = None;
         let since = |throttled: &mut Option<Instant>| {
             throttled.get_or_insert_with(|| shared.world.now());
@@ -140,7 +140,7 @@ impl<W: World> CacheVolume<W> {
             match verdict {
                 Verdict::After(delay) if !delayed => {
                     delayed = true;
-                    shared.dirty_grown.notify_waiters();
+                    self.signal_pressure();
                     shared.world.sleep(delay).await;
                     continue;
                 }
@@ -156,6 +156,12 @@ impl<W: World> CacheVolume<W> {
                     continue;
                 }
                 Verdict::Go | Verdict::After(_) => {}
+            }
+            if !is_paced && let Some(until) = shared.paced_until(Some(self.id), pages) {
+                is_paced = true;
+                since(&mut throttled);
+                shared.world.sleep_until(until).await;
+                continue;
             }
             if shared.log.borrow().has_room(pages, Spare::States) {
                 if let Err(lsn) = self.take_lead(pages) {
@@ -177,16 +183,20 @@ impl<W: World> CacheVolume<W> {
             shared.waiting(shared.space_freed.notified()).await;
         }
         if let Some(since) = throttled {
-            shared.counters.borrow_mut().throttled += 1;
-            if let Some(volume) = shared.log.borrow_mut().volumes.get_mut(&self.id) {
-                volume.counts.throttled += 1;
-                volume.counts.throttled_for += shared.world.now() - since;
-            }
+            self.count_throttled(shared.world.now() - since);
         }
         if shared.is_low() {
             shared.space_wanted.notify_one();
         }
         Ok(turn)
+    }
+
+    fn count_throttled(&self, wait: Duration) {
+        self.shared().counters.borrow_mut().throttled += 1;
+        if let Some(volume) = self.shared().log.borrow_mut().volumes.get_mut(&self.id) {
+            volume.counts.throttled += 1;
+            volume.counts.throttled_for += wait;
+        }
     }
 
     fn take_turn(&self) -> Result<WritePermit, CacheError> {
@@ -255,7 +265,7 @@ impl<W: World> CacheVolume<W> {
         let shared = self.shared();
         shared.commit_wanted.notify_one();
         if self.pressed() {
-            shared.dirty_grown.notify_waiters();
+            self.signal_pressure();
         }
         shared.reached(&shared.committed, appended.lsn).await?;
         Ok(appended.seq)
@@ -588,12 +598,25 @@ impl<W: World> CacheVolume<W> {
 
     /// Returns once [`CacheVolume::pressed`].
     pub async fn wait_pressed(&self) {
-        loop {
-            let next = self.shared().dirty_grown.notified();
-            if self.pressed() {
-                return;
-            }
-            next.await;
+        let own = self
+            .shared()
+            .log
+            .borrow()
+            .volumes
+            .get(&self.id)
+            .map(|it| Rc::clone(&it.dirtied))
+            .unwrap_or_default();
+        while !self.pressed() {
+            world::race::race(self.shared().dirty_grown.notified(), own.notified()).await;
+        }
+    }
+
+    /// Wakes this volume's sync, and the others only if the pressure concerns them. There may be thousands.
+    fn signal_pressure(&self) {
+        if self.shared().is_pressed() {
+            self.shared().dirty_grown.notify_waiters();
+        } else if let Some(volume) = self.shared().log.borrow().volumes.get(&self.id) {
+            volume.dirtied.notify_waiters();
         }
     }
 
@@ -631,12 +654,8 @@ impl<W: World> CacheVolume<W> {
             .get(&self.id)
             .map_or(0, |volume| volume.dirty_bytes);
         own > 0
-            && (shared.awaits_publish()
-                || dirty_budget::pressed(own, shared.config.volume_dirty_bytes_max)
-                || dirty_budget::pressed(log.dirty_bytes, shared.dirty_bytes_max()) && {
-                    let (dirty, max) = shared.publishable(Look::Recent);
-                    dirty_budget::pressed(dirty, max)
-                })
+            && (dirty_budget::pressed(own, shared.config.volume_dirty_bytes_max)
+                || shared.is_pressed())
     }
 }
 

@@ -8,6 +8,7 @@ use smallvec::SmallVec;
 use world::ETag;
 
 use super::codec::{Put, Take, crc32c};
+use super::predecessors::Predecessors;
 use crate::cache::{FillKey, ForkBase, Intent, PendingFork};
 use crate::{Epoch, Id, PageNo, PageRange, Seq};
 
@@ -170,6 +171,14 @@ impl Record {
             Self::Partial { .. } => 1,
             Self::Zero { .. } | Self::State(_) => 0,
             Self::Moved(record) => record.data_pages(),
+        }
+    }
+
+    pub(crate) fn volume(&self) -> Option<Id> {
+        match self {
+            Self::State(state) => Some(state.id),
+            Self::Moved(record) => record.volume(),
+            _ => self.stamp().map(|it| it.volume),
         }
     }
 
@@ -449,6 +458,17 @@ pub(crate) struct BatchHead {
 
 /// Completes a header page whose descriptors are at `BATCH_HEAD_BYTES..used`.
 pub(crate) fn seal_batch(page: &mut [u8], used: usize, head: BatchHead, life: Id) {
+    seal_batch_after(page, used, head, life, &Predecessors::default());
+}
+
+/// Like [`seal_batch`], and describes the preceding batches in the rest of the page.
+pub(crate) fn seal_batch_after(
+    page: &mut [u8],
+    used: usize,
+    head: BatchHead,
+    life: Id,
+    predecessors: &Predecessors,
+) {
     let mut fixed = &mut page[..BATCH_HEAD_BYTES];
     fixed.put_u32(BATCH_MAGIC);
     fixed.put_u32(0);
@@ -457,6 +477,7 @@ pub(crate) fn seal_batch(page: &mut [u8], used: usize, head: BatchHead, life: Id
     fixed.put_u32(head.data_pages);
     fixed.put_u32(u32::try_from(used).expect("within one page"));
     page[used..PAGE].fill(0);
+    predecessors.encode(head.lsn, &mut page[used..PAGE]);
     let crc = crc32c(&[&life.0, &page[8..PAGE]]);
     page[4..8].copy_from_slice(&crc.to_le_bytes());
 }

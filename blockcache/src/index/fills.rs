@@ -35,6 +35,23 @@ impl FillKey {
         })
     }
 
+    /// Like [`Self::part`], but this key may already be that of a partial frame, to which `pages` are then relative.
+    pub(crate) fn narrow(self, pages: &Range<u32>) -> Option<Self> {
+        if self.frame & PART == 0 {
+            return self.part(pages);
+        }
+        let (own, whole) = (
+            self.pages(),
+            Self {
+                frame: (self.frame & !PART) >> LOW_BITS,
+                ..self
+            },
+        );
+        whole
+            .part(&(own.start + pages.start..own.start + pages.end))
+            .filter(|_| own.start + pages.end <= own.end)
+    }
+
     /// The pages that a partial frame's key encodes.
     fn pages(self) -> Range<u32> {
         let low = PAGES_MAX - 1;

@@ -129,6 +129,7 @@ impl Log {
 
     /// Appends the volume's state record and returns its LSN.
     pub(crate) fn append_state(&mut self, id: Id) -> u64 {
+        self.index_name(id);
         let volume = self.volumes.get_mut(&id).expect("the caller knows it");
         volume.state.last = volume.last;
         volume.state.damaged = volume.damage.is_some();

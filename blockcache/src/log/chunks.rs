@@ -5,6 +5,7 @@
 use std::collections::BTreeSet;
 use std::ops::{Index, IndexMut};
 
+use super::usage::{HotPages, Usage};
 use crate::Id;
 use crate::format::chunk::ChunkKind;
 
@@ -31,8 +32,12 @@ pub(crate) struct Chunk {
     pub(crate) ordinal: u64,
     /// Logical time at which the chunk was opened, counted in chunks. Lower is older.
     pub(crate) age: u64,
-    /// Logical time of the last frame read, comparable to `age`; 0 if this process has read none.
-    pub(crate) read_age: u64,
+    /// Reads by page, since the chunk was reused or the server started. Pages beyond its length have none.
+    pub(crate) usage: Vec<Usage>,
+    /// The decay period in which `usage` began.
+    pub(crate) period: u64,
+    /// The copier has reinserted the hot pages.
+    pub(crate) is_examined: bool,
     /// The number of leading pages that have reached the kernel.
     pub(crate) written: u32,
     /// Unpublished records in the chunk. They prevent eviction (promise 6).
@@ -41,8 +46,7 @@ pub(crate) struct Chunk {
     pub(crate) pins: u32,
     /// Cuts that will read the chunk. They also prevent reuse, but last long, so eviction does not wait for them.
     pub(crate) cuts: u32,
-    /// A client has read from the chunk since it was last reused or the server started.
-    pub(crate) is_read: bool,
+
     /// The CRC of each data page, by page of the chunk.
     pub(crate) crcs: Vec<u32>,
 }
@@ -55,18 +59,21 @@ impl Chunk {
             life: Id::default(),
             ordinal: 0,
             age: 0,
-            read_age: 0,
+            usage: Vec::new(),
+            period: 0,
+            is_examined: false,
             written: 0,
             dirty: 0,
             pins: 0,
             cuts: 0,
-            is_read: false,
+
             crcs: Vec::new(),
         }
     }
 
-    fn is_clean_writes(&self) -> bool {
-        self.kind == ChunkKind::Writes && self.state == ChunkState::Sealed && self.dirty == 0
+    /// Whether evicting the chunk now may lose pages that the copier would keep.
+    pub(crate) fn awaits_copier(&self) -> bool {
+        !self.is_examined && !self.usage.is_empty()
     }
 
     pub(crate) fn set_crcs(&mut self, first_page: u32, crcs: &[u32]) {
@@ -86,9 +93,12 @@ impl Chunk {
 pub(crate) struct Chunks {
     all: Vec<Chunk>,
     orders: Orders,
+    pub(crate) hot: HotPages,
+    /// The current decay period.
+    pub(crate) period: u64,
 }
 
-/// Indexes derived from each chunk's state, kind, ordinal, age and dirty count.
+/// Indexes derived from each chunk's state, kind, ordinal and age.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Orders {
     free: BTreeSet<ChunkNo>,
@@ -97,8 +107,6 @@ struct Orders {
     /// Sealed fill chunks, by age.
     fills: BTreeSet<(u64, ChunkNo)>,
     sealed_writes: usize,
-    /// Sealed write chunks without unpublished records.
-    clean_writes: usize,
 }
 
 impl Chunks {
@@ -137,7 +145,34 @@ impl Chunks {
     }
 
     pub(crate) fn set(&mut self, no: ChunkNo, chunk: Chunk) {
+        self.clear_usage(no);
         self.change(no, |it| *it = chunk);
+    }
+
+    pub(crate) fn update_usage(
+        &mut self,
+        no: ChunkNo,
+        pages: std::ops::Range<usize>,
+        change: impl Fn(usize, Usage) -> Usage,
+    ) {
+        let chunk = &mut self.all[no as usize];
+        if chunk.usage.is_empty() {
+            chunk.period = self.period;
+        }
+        if chunk.usage.len() < pages.end {
+            chunk
+                .usage
+                .resize(pages.end.next_power_of_two(), Usage::default());
+        }
+        for (at, page) in chunk.usage[pages].iter_mut().enumerate() {
+            self.hot.replace(page, change(at, *page));
+        }
+    }
+
+    pub(crate) fn clear_usage(&mut self, no: ChunkNo) {
+        for mut page in std::mem::take(&mut self.all[no as usize].usage) {
+            self.hot.replace(&mut page, Usage::default());
+        }
     }
 
     pub(crate) fn set_state(&mut self, no: ChunkNo, state: ChunkState) {
@@ -146,16 +181,12 @@ impl Chunks {
 
     /// Counts one more unpublished record in the chunk.
     pub(crate) fn dirtied(&mut self, no: ChunkNo) {
-        let chunk = &mut self.all[no as usize];
-        self.orders.clean_writes -= usize::from(chunk.is_clean_writes());
-        chunk.dirty += 1;
+        self.all[no as usize].dirty += 1;
     }
 
     /// Counts one fewer unpublished record in the chunk.
     pub(crate) fn cleaned(&mut self, no: ChunkNo) {
-        let chunk = &mut self.all[no as usize];
-        chunk.dirty -= 1;
-        self.orders.clean_writes += usize::from(chunk.is_clean_writes());
+        self.all[no as usize].dirty -= 1;
     }
 
     /// Whether the indexes match the chunks. Scans every chunk, so it is meant for `debug_assert!`.
@@ -172,11 +203,6 @@ impl Chunks {
 
     pub(crate) fn sealed_writes_count(&self) -> usize {
         self.orders.sealed_writes
-    }
-
-    /// The number of sealed chunks of either kind without unpublished records.
-    pub(crate) fn clean_count(&self) -> usize {
-        self.orders.clean_writes + self.orders.fills.len()
     }
 
     /// Free chunks, in file order.
@@ -227,7 +253,7 @@ impl Orders {
             (ChunkState::Free, _) => self.free.insert(no),
             (state, ChunkKind::Writes) => {
                 self.sealed_writes += usize::from(state == ChunkState::Sealed);
-                self.clean_writes += usize::from(chunk.is_clean_writes());
+
                 self.writes.insert((chunk.ordinal, no))
             }
             (ChunkState::Sealed, ChunkKind::Fills) => self.fills.insert((chunk.age, no)),
@@ -240,7 +266,7 @@ impl Orders {
             (ChunkState::Free, _) => self.free.remove(&no),
             (state, ChunkKind::Writes) => {
                 self.sealed_writes -= usize::from(state == ChunkState::Sealed);
-                self.clean_writes -= usize::from(chunk.is_clean_writes());
+
                 self.writes.remove(&(chunk.ordinal, no))
             }
             (ChunkState::Sealed, ChunkKind::Fills) => self.fills.remove(&(chunk.age, no)),
@@ -279,9 +305,9 @@ mod tests {
         assert_eq!(numbers(chunks.fills()), [4, 1]);
         (0..2).for_each(|_| chunks.dirtied(3));
         chunks.cleaned(3);
-        assert_eq!((chunks.sealed_writes_count(), chunks.clean_count()), (1, 2));
+        assert_eq!((chunks.sealed_writes_count(), chunks[3].dirty), (1, 1));
         chunks.cleaned(3);
-        assert_eq!(chunks.clean_count(), 3);
+        assert_eq!(chunks[3].dirty, 0);
 
         chunks.set_state(4, ChunkState::Evicting);
         [2, 3]

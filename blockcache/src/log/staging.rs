@@ -6,7 +6,7 @@ use world::{Buf, Loan};
 
 use super::{ChunkNo, ChunkState, Log, Open, STAGED_PAGES_MAX, Sealing, Spare};
 use crate::format::chunk::{FooterBuilder, footer_cost};
-use crate::format::record::{BATCH_HEAD_BYTES, BatchHead, PAGE, Record, Stamp, seal_batch};
+use crate::format::record::{BATCH_HEAD_BYTES, BatchHead, PAGE, Record, Stamp, seal_batch_after};
 use crate::index::Position;
 use crate::scheduling::fairness::SHORT_PAGES_MAX;
 
@@ -205,6 +205,9 @@ impl Log {
         if record.stamp().is_none_or(|stamp| stamp.seq != Stamp::COPY) {
             self.needed_lsn = batch.lsn;
         }
+        if let Some(volume) = record.volume() {
+            self.predecessors.note(batch.lsn, volume);
+        }
         let first = u32::from(batch.used == BATCH_HEAD_BYTES);
         let descriptor = &mut self.descriptor;
         descriptor.clear();
@@ -247,7 +250,7 @@ impl Log {
         let page = &mut building.buf[batch.at..batch.at + PAGE];
         open.footer
             .add(batch.lsn, batch.page, &page[BATCH_HEAD_BYTES..batch.used]);
-        seal_batch(page, batch.used, head, life);
+        seal_batch_after(page, batch.used, head, life, &self.predecessors);
     }
 
     /// Queues the current buffer for the disk.

@@ -4,7 +4,7 @@ use world::World;
 
 use super::backlog::Writers;
 use super::moved::Moved;
-use super::{Known, Moments, Outcome, Place, Plan};
+use super::{Gap, Known, Moments, Outcome, Place, Plan};
 use crate::cache::{Reader, recovered};
 use crate::format::chunk::{Batch, ChunkHeader, FooterBuilder};
 use crate::format::record::{Record, Stamp, VolumeState};
@@ -34,6 +34,8 @@ pub(super) struct Accepting<'a> {
     before: u64,
     /// The ordinal of the last chunk whose valid batches directly follow lost ones.
     pub(super) headless: Option<u64>,
+    /// Lost batches between valid ones.
+    pub(super) gaps: Vec<Gap>,
     /// Scanned writes with a corrupt page, each with its LSN.
     corrupt: Vec<(u64, Stamp)>,
 }
@@ -62,6 +64,7 @@ impl<'a> Accepting<'a> {
             writers: Writers::default(),
             before: plan.live_from.saturating_sub(1),
             headless: None,
+            gaps: Vec::new(),
             corrupt: Vec::new(),
         }
     }
@@ -111,7 +114,9 @@ impl<'a> Accepting<'a> {
             }
         };
         self.tail.follows_blank |= footer.is_some() && batches.is_empty();
-        if before == Before::Chunk && self.tail.jumps(&batches) {
+        let is_explained =
+            Box::pin(self.note_gaps(reader, (no, header.life), &batches, before)).await?;
+        if before == Before::Chunk && self.tail.jumps(&batches) && !is_explained {
             // This chunk's footer or header proves that the missing batches were durable. If the log ended here, every
             // recovery would drop the writes made after the gap, until the gap is evicted.
             self.headless = Some(header.ordinal);
@@ -136,6 +141,32 @@ impl<'a> Accepting<'a> {
         let unsealed = footer.map(|footer| (no, footer));
         self.outcome.unsealed.extend(unsealed);
         Ok(())
+    }
+
+    /// Records the gaps in a chunk's LSNs. A footer keeps them, so every recovery finds them until the chunk is evicted.
+    /// Returns whether batches before the first are lost, and their volumes are known.
+    async fn note_gaps<W: World>(
+        &mut self,
+        reader: &Reader<'_, W>,
+        (no, life): (ChunkNo, Id),
+        batches: &[Batch],
+        before: Before,
+    ) -> Result<bool, CacheError> {
+        let (mut expected, mut is_explained) = (
+            self.tail.expected.filter(|_| before == Before::Chunk),
+            false,
+        );
+        for (at, batch) in batches.iter().enumerate() {
+            if let Some(first_lost) = expected.replace(batch.lsn + 1).filter(|it| *it < batch.lsn) {
+                let volumes = reader.volumes_of(no, life, first_lost..batch.lsn).await?;
+                is_explained |= at == 0 && volumes.is_some();
+                self.gaps.push(Gap {
+                    resumed_at: batch.lsn,
+                    volumes,
+                });
+            }
+        }
+        Ok(is_explained)
     }
 
     /// Keeps empty chunks that precede a valid one, as sealed chunks without records.

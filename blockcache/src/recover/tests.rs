@@ -174,7 +174,8 @@ impl Paper {
             );
         }
         moved.replay_rest(&mut log, &mut moments);
-        let lost = Lost {
+        let lost = &Lost {
+            gaps: Vec::new(),
             tail: false,
             chunk: lost.map(|at| (at as u64, u64::MAX)),
         };

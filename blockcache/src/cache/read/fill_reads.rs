@@ -61,7 +61,21 @@ impl<W: World> Cache<W> {
 
     /// Marks a frame as recently read, for callers that use an in-memory copy.
     pub fn renew(&self, key: FillKey) {
-        self.find(key, &(0..1));
+        self.note_read(key, &(0..1));
+    }
+
+    /// Counts a read of these pages that was served from memory before the frame was cached.
+    pub fn note_read(&self, key: FillKey, pages: &Range<u32>) {
+        if let Some(found) = self.find(key, pages) {
+            self.count(found);
+        }
+    }
+
+    fn count(&self, Found { at, end, .. }: Found) {
+        self.shared
+            .log
+            .borrow_mut()
+            .update_usage(at, end.0 - at.0, |_, page| page.read_by(self.tenant));
     }
 
     /// Copies `pages` (relative to the frame) into `out`. Returns false if the frame is missing or damaged.
@@ -69,6 +83,7 @@ impl<W: World> Cache<W> {
         let Some(found) = self.find(key, &pages) else {
             return false;
         };
+        self.count(found);
         let _pins = Pins::of(&self.shared, found.chunk);
         let read = self.shared.read_log(found.at, out).await;
         read.inspect_err(|error| self.lose(found, error)).is_ok()
@@ -77,7 +92,9 @@ impl<W: World> Cache<W> {
     /// Like [`Self::filled`], but succeeds only if the pages are in memory.
     pub fn filled_now(&self, key: FillKey, pages: &Range<u32>, out: &mut [u8]) -> bool {
         self.find(key, pages)
-            .is_some_and(|found| self.shared.read_now(found.at, out))
+            .filter(|found| self.shared.read_now(found.at, out))
+            .map(|found| self.count(found))
+            .is_some()
     }
 
     /// Batch form of [`Self::filled`]. Returns the indices of the reads that missed, in any order.
@@ -91,7 +108,7 @@ impl<W: World> Cache<W> {
         for (number, FillRead { key, pages, to }) in reads.enumerate() {
             let to = to..to + pages.len() * PAGE;
             steps.before(&shared.world, to.len()).await;
-            match self.find(key, &pages) {
+            match self.find(key, &pages).inspect(|found| self.count(*found)) {
                 None => lacking.push(number),
                 Some(found) if shared.read_now(found.at, &mut out[to.clone()]) => {}
                 Some(found) => waiting.push(Waiting {
@@ -154,8 +171,7 @@ impl<W: World> Cache<W> {
         let mut log = self.shared.log.borrow_mut();
         log.flush_predictor.read();
         let (key, at) = log.fills.find(key, pages)?;
-        let (chunk, now) = (log.place_of(at).0, log.next_age);
-        log.chunk_mut(chunk).read_age = now;
+        let chunk = log.place_of(at).0;
         let count = pages.len() as u64;
         self.shared.expect_read(at, count);
         Some(Found {

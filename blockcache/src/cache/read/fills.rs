@@ -31,18 +31,20 @@ const SHORT_WRITES_MAX: u32 = 256;
 
 /// How frames are written to disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Way {
+pub(crate) enum Way {
     /// Through the page cache. This blocks the shard, so it is limited to the largest frame size.
     Short,
     /// Up to one huge page, bypassing the page cache if large enough.
     Long,
+    /// Like `Short`, for the copier. The frames replace their cached versions.
+    Copy,
 }
 
 impl Way {
     /// Maximum size of one write, excluding its header.
     fn bytes_max(self) -> usize {
         match self {
-            Self::Short => 128 << 10,
+            Self::Short | Self::Copy => 128 << 10,
             Self::Long => (2 << 20) - PAGE,
         }
     }
@@ -66,7 +68,7 @@ impl Filling {
 
     async fn turn(&self, way: Way) -> [Option<SemaphorePermit<'_>>; 2] {
         let (passed, turns) = match way {
-            Way::Short => (None, 1),
+            Way::Short | Way::Copy => (None, 1),
             Way::Long => (self.gate.acquire().await.ok(), SHORT_WRITES_MAX),
         };
         [self.turns.acquire_many(turns).await.ok(), passed]
@@ -102,7 +104,9 @@ impl<W: World> Cache<W> {
         patience: &mut Duration,
         gives_up: impl Fn() -> bool,
     ) -> bool {
-        self.fill_all(frames, Way::Short, patience, gives_up).await;
+        self.shared
+            .fill_all(frames, Way::Short, patience, gives_up)
+            .await;
         frames.iter().all(|(key, _)| self.keeps(*key))
     }
 
@@ -111,12 +115,15 @@ impl<W: World> Cache<W> {
     /// meanwhile.
     pub async fn fill_together(&self, frames: &[(FillKey, Bytes)], mut patience: Duration) {
         let gives_up = || self.shared.writers_waiting.get() > 0;
-        self.fill_all(frames, Way::Long, &mut patience, gives_up)
+        self.shared
+            .fill_all(frames, Way::Long, &mut patience, gives_up)
             .await;
     }
+}
 
-    async fn fill_all(
-        &self,
+impl<W: World> Shared<W> {
+    pub(crate) async fn fill_all(
+        self: &Rc<Self>,
         mut frames: &[(FillKey, Bytes)],
         way: Way,
         patience: &mut Duration,
@@ -124,23 +131,33 @@ impl<W: World> Cache<W> {
     ) {
         while !frames.is_empty() {
             // Page cache writes never yield, so a series of them would block clients for milliseconds.
-            self.shared.world.yield_now().await;
-            match self.shared.fill_some(frames, way).await {
+            self.world.yield_now().await;
+            match self.fill_some(frames, way).await {
                 0 if patience.is_zero() || gives_up() => return,
                 0 => {
                     *patience = patience.saturating_sub(ROOM_PAUSE);
-                    self.shared.world.sleep(ROOM_PAUSE).await;
+                    self.world.sleep(ROOM_PAUSE).await;
                 }
-                done => frames = &frames[done..],
+                done => {
+                    let pages = frames[..done]
+                        .iter()
+                        .map(|(_, data)| (data.len() / PAGE) as u64)
+                        .sum();
+                    if way != Way::Copy
+                        && let Some(until) = self.paced_until(None, pages)
+                    {
+                        self.world.sleep_until(until).await;
+                    }
+                    frames = &frames[done..];
+                }
             }
         }
     }
-}
 
-impl<W: World> Shared<W> {
     /// Writes as many leading frames as fit in one chunk and buffer. Returns the number consumed, which is zero only if
     /// space is lacking. Failed writes count as consumed, because each retry would use more space.
     async fn fill_some(self: &Rc<Self>, frames: &[(FillKey, Bytes)], way: Way) -> usize {
+        let replaces = way == Way::Copy;
         // The index of a boot object may be longer than any frame.
         let is_longer = frames[0].1.len() > Way::Short.bytes_max();
         let way = if is_longer { Way::Long } else { way };
@@ -148,11 +165,14 @@ impl<W: World> Shared<W> {
         let mut bytes = 0;
         let wanted = frames.iter().take_while(|frame| {
             bytes += frame.1.len();
-            bytes <= way.bytes_max() && self.wants(frame)
+            bytes <= way.bytes_max() && (self.wants(frame) || replaces && !self.is_over())
         });
         let frames = &frames[..wanted.count()];
         if frames.is_empty() {
             return 1;
+        }
+        if !replaces && self.must_defer_fills() {
+            return 0;
         }
         let Some(count) = self.room_for_fills(frames) else {
             self.space_wanted.notify_one();
@@ -187,6 +207,9 @@ impl<W: World> Shared<W> {
             for ((key, data), loan) in frames.iter().zip(&loans) {
                 let at = Position(first + (loan.at / PAGE) as u64);
                 let pages = pages_of(data);
+                if let Some(old) = log.fills.get(*key).filter(|_| replaces) {
+                    log.fills.remove(*key, old.at);
+                }
                 log.fills.insert(*key, FillAt { at, pages });
             }
         }

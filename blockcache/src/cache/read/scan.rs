@@ -1,6 +1,7 @@
 //! Reads chunks during recovery: headers, footers, and whole chunks that have no footer.
 
 use std::cell::Cell;
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use world::{Buf, DiskErrorKind, File, Instant, World};
@@ -10,7 +11,10 @@ use crate::format::chunk::{
     Batch, ChunkHeader, ChunkKind, FooterBuilder, SUPERBLOCK_BYTES, Trailer, open_footer,
 };
 use crate::format::codec::page_crc;
-use crate::format::record::{PAGE, Record, Stamp, is_decayed, open_batch, records};
+use crate::format::predecessors::{Tag, volumes_of};
+use crate::format::record::{
+    BATCH_HEAD_BYTES, PAGE, Record, Stamp, is_decayed, open_batch, records,
+};
 use crate::log::{Chunk, ChunkState};
 use crate::recover::ChunkScan;
 use crate::{CacheError, Id};
@@ -209,8 +213,28 @@ impl<W: World> Reader<'_, W> {
         )
     }
 
-    /// Scans a chunk without a footer while its batches are valid and numbered consecutively from `expected`. Without
-    /// `expected`, the scan skips a corrupt first batch if a later one proves that it was durable.
+    /// The volumes with records in the `lost` batches, if a header in this chunk names them.
+    pub(crate) async fn volumes_of(
+        &self,
+        no: u32,
+        life: Id,
+        lost: std::ops::Range<u64>,
+    ) -> Result<Option<BTreeSet<Tag>>, CacheError> {
+        let chunk = self
+            .read_what_can_be(self.start(no), self.chunk_pages() as usize * PAGE)
+            .await?;
+        Ok(chunk.chunks_exact(PAGE).find_map(|page| {
+            let (head, descriptors) = open_batch(page, life)?;
+            volumes_of(
+                &lost,
+                head.lsn,
+                &page[BATCH_HEAD_BYTES + descriptors.len()..],
+            )
+        }))
+    }
+
+    /// Scans a chunk without a footer while its batches are valid and numbered consecutively from `expected`. The scan
+    /// skips corrupt batches if a later one proves that they were durable.
     pub(crate) async fn scan(
         &self,
         no: u32,
@@ -237,12 +261,17 @@ impl<W: World> Reader<'_, W> {
             page = later;
             scanned.is_headless = true;
         }
-        while let Some((batch, descriptors)) = sound_batch(&chunk, page, life, durable_lsn) {
-            if next.is_some_and(|next| next != batch.lsn) || batch.lsn > last_lsn_max {
+        while let Some((batch, descriptors)) =
+            (page..len / PAGE).find_map(|page| sound_batch(&chunk, page, life, durable_lsn))
+        {
+            let is_next = batch.page as usize == page && next.is_none_or(|next| next == batch.lsn);
+            let follows_loss =
+                next.is_some_and(|next| next < batch.lsn) && batch.lsn <= durable_lsn + 1;
+            if !is_next && !follows_loss || batch.lsn > last_lsn_max {
                 break;
             }
             next = Some(batch.lsn + 1);
-            page += batch.pages() as usize;
+            page = (batch.page + batch.pages()) as usize;
             scanned.footer.add(batch.lsn, batch.page, descriptors);
             if batch.lsn <= durable_lsn {
                 let stamps = corrupt_records(&chunk, &batch).filter_map(Record::stamp);
