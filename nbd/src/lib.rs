@@ -41,7 +41,7 @@ pub use connection::Handed;
 pub use listener::{Server, Visitor};
 
 /// Concurrent connections. Further ones are closed as soon as they are accepted.
-pub const CONNECTIONS_MAX: usize = 4096;
+pub const CONNECTIONS_MAX: usize = 32_768;
 /// In-flight requests per connection. At the limit, no request starts until one completes.
 pub const REQUESTS_IN_FLIGHT_MAX: usize = 256;
 /// In-flight read and write bytes per connection, including stalled writes (protocol rule 10). At the limit no further

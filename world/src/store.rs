@@ -114,6 +114,16 @@ pub struct StoreError {
     pub retry_after: Option<Duration>,
 }
 
+/// Starts the message of a [`StoreError`] that is due to a rate limit. The released type cannot gain a field for that.
+pub(crate) const THROTTLED: &str = "throttled by the store";
+
+impl StoreError {
+    /// Whether the store is working, but asks for fewer requests.
+    pub fn is_throttling(&self) -> bool {
+        self.message.starts_with(THROTTLED)
+    }
+}
+
 /// Errors, classified by what the caller must do.
 #[derive(Clone, Copy, Debug, thiserror::Error, PartialEq, Eq)]
 pub enum StoreErrorKind {

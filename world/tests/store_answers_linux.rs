@@ -323,12 +323,30 @@ fn a_wait_that_the_store_asks_for_is_passed_on_with_the_rest_of_its_answer() {
         for error in [read, written] {
             let told = error.retry_after.map(|wait| wait.as_secs());
             assert_eq!(told, wait, "{number} {headers}");
+            assert_eq!(error.is_throttling(), number != 500);
             let said = &error.message;
             assert!(said.contains(&number.to_string()), "{said}");
             assert!(said.contains("SlowDown: m"), "{said}");
         }
         assert_eq!(heads.len(), 2, "the library repeats nothing");
     }
+}
+
+#[test]
+fn a_redirect_names_the_region_of_the_bucket() {
+    let answers = vec![with(
+        301,
+        "x-amz-bucket-region: eu-west-3\r\n",
+        &code("PermanentRedirect"),
+    )];
+    let (error, _) = told(answers, |store: LinuxStore| async move {
+        store.get("key", Part::All).await.unwrap_err()
+    });
+    assert_eq!(error.kind, StoreErrorKind::Refused);
+    assert!(
+        error.message.contains("region eu-west-3; set `aws.region`"),
+        "{error}"
+    );
 }
 
 #[test]

@@ -14,7 +14,7 @@ use crate::sync::oneshot;
 
 /// How often a waiting caller checks whether its work has become urgent.
 pub(super) const CHECK_INTERVAL: std::time::Duration = std::time::Duration::from_millis(10);
-const THREADS_MAX: usize = 8;
+const THREADS_MAX: usize = 32;
 /// Further callers use normal priority. This also bounds the memory of abandoned jobs.
 const JOBS_PER_THREAD: usize = 4;
 

@@ -48,8 +48,21 @@ pub use options::{AddressingStyle, ClientOptionError, StoreOptions};
 use rados::objects::Rados;
 pub use rados::{RadosConfig, RadosJournal};
 
-/// Maximum requests in flight through one [`LinuxStore`] and its clones. Further requests wait.
-const REQUESTS_MAX: usize = 256;
+/// Requests of one lane never wait for those of another, so a backlog of uploads cannot delay a lease confirmation.
+#[derive(Clone, Copy)]
+enum Lane {
+    /// Ranged reads.
+    Data,
+    /// Listings, and reads of whole objects such as roots.
+    Metadata,
+    Put,
+    Delete,
+}
+
+/// For each [`Lane`], the requests in flight through one [`LinuxStore`] and its clones. Further requests wait.
+const CLOUD_REQUESTS_MAX: [usize; 4] = [256, 512, 512, 128];
+/// Each request to a directory or to RADOS occupies a thread.
+const BLOCKING_REQUESTS_MAX: [usize; 4] = [128, 32, 64, 32];
 
 /// The location of a store, and how to connect to it.
 #[derive(Clone)]
@@ -138,7 +151,7 @@ pub struct LinuxStore {
     url: Arc<str>,
     backend: Backend,
     edge: Handle,
-    requests: Arc<Semaphore>,
+    lanes: Arc<[Semaphore; 4]>,
 }
 
 #[derive(Clone)]
@@ -171,23 +184,28 @@ impl LinuxStore {
         } else {
             Backend::Cloud(Arc::new(Cloud::open(config, options)?))
         };
+        let limits = match backend {
+            Backend::Cloud(_) => CLOUD_REQUESTS_MAX,
+            Backend::Files(_) | Backend::Rados(_) => BLOCKING_REQUESTS_MAX,
+        };
         Ok(Self {
             url: config.url.as_str().into(),
             backend,
             edge,
-            requests: Arc::new(Semaphore::new(REQUESTS_MAX)),
+            lanes: Arc::new(limits.map(Semaphore::new)),
         })
     }
 
     /// Runs a request on the edge runtime, and adds the operation and key to its error.
     async fn request<T: Send + 'static>(
         &self,
+        lane: Lane,
         operation: &'static str,
         key: &str,
         request: Request<T>,
     ) -> Result<T, StoreError> {
         // The semaphore is never closed, and an error would only bypass the limit.
-        let permit = Arc::clone(&self.requests).acquire_owned().await.ok();
+        let permit = self.lanes[lane as usize].acquire().await.ok();
         let task = match (request, &self.backend) {
             (Request::Cloud(future), _) => self.edge.spawn(future),
             (Request::Files(work), Backend::Files(files)) => {
@@ -246,6 +264,11 @@ impl<T> Drop for GivenUpOnDrop<T> {
 
 impl Store for LinuxStore {
     async fn get(&self, key: &str, part: Part) -> Result<Object, StoreError> {
+        let lane = if part == Part::All {
+            Lane::Metadata
+        } else {
+            Lane::Data
+        };
         let name = key.to_owned();
         let request = match &self.backend {
             Backend::Cloud(cloud) => {
@@ -255,7 +278,7 @@ impl Store for LinuxStore {
             Backend::Files(_) => Request::Files(Box::new(move |files| files.get(&name, &part))),
             Backend::Rados(rados) => rados.request(move |it| it.get(&name, &part)),
         };
-        self.request("get", key, request).await
+        self.request(lane, "get", key, request).await
     }
 
     async fn create(&self, key: &str, body: Bytes) -> Result<ETag, StoreError> {
@@ -268,7 +291,7 @@ impl Store for LinuxStore {
             Backend::Files(_) => Request::Files(Box::new(move |files| files.create(&name, &body))),
             Backend::Rados(rados) => rados.request(move |it| it.create(&name, &body)),
         };
-        self.request("create", key, request).await
+        self.request(Lane::Put, "create", key, request).await
     }
 
     async fn replace(&self, key: &str, seen: &ETag, body: Bytes) -> Result<ETag, StoreError> {
@@ -284,7 +307,7 @@ impl Store for LinuxStore {
             }
             Backend::Rados(rados) => rados.request(move |it| it.replace(&name, &seen, &body)),
         };
-        self.request("replace", key, request).await
+        self.request(Lane::Put, "replace", key, request).await
     }
 
     async fn list(
@@ -305,7 +328,7 @@ impl Store for LinuxStore {
             }
             Backend::Rados(rados) => rados.request(move |it| it.list(&under, &after, count_max)),
         };
-        self.request("list", prefix, request).await
+        self.request(Lane::Metadata, "list", prefix, request).await
     }
 
     async fn delete(&self, key: &str) -> Result<(), StoreError> {
@@ -318,7 +341,7 @@ impl Store for LinuxStore {
             Backend::Files(_) => Request::Files(Box::new(move |files| files.delete(&name))),
             Backend::Rados(rados) => rados.request(move |it| it.delete(&name)),
         };
-        self.request("delete", key, request).await
+        self.request(Lane::Delete, "delete", key, request).await
     }
 
     async fn probe_checksums(&self, key: &str) -> u32 {
@@ -327,6 +350,7 @@ impl Store for LinuxStore {
         };
         let (cloud, name) = (Arc::clone(cloud), key.to_owned());
         self.request(
+            Lane::Put,
             "probe",
             key,
             Request::Cloud(Box::pin(async move { cloud.probe_checksums(&name).await })),

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::{Histogram, Latency};
 
 /// Maximum volumes with their own counters. Further volumes count only towards the totals.
-const VOLUMES_MAX: usize = 4096;
+const VOLUMES_MAX: usize = 16_384;
 
 /// The request type, which determines billing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -190,7 +190,7 @@ impl SimStore {
                 self.fail(sim.shared.config.delays.store, &request, refusal, reply);
             }
             Fate::Throttled => {
-                let refusal = Refusal(StoreErrorKind::Retry, "503 slow down");
+                let refusal = Refusal(StoreErrorKind::Retry, crate::store::THROTTLED);
                 self.fail(sim.shared.config.delays.store, &request, refusal, reply);
             }
             Fate::AsksToWait(asked) => self.ask_to_wait(asked, &request, reply),

@@ -42,7 +42,10 @@ impl Failure {
     }
 
     pub(super) fn of(access: Access, error: &object_store::Error) -> Self {
-        let message = words_of(error);
+        let mut message = words_of(error);
+        if is_throttling(http_status(error), &message) {
+            message = format!("{}: {message}", crate::store::THROTTLED);
+        }
         Self {
             kind: kind_of(access, error, &message),
             message: shown(&message).chars().take(MESSAGE_CHARS_MAX).collect(),
@@ -96,6 +99,9 @@ fn kind_of(access: Access, error: &object_store::Error, message: &str) -> StoreE
             StoreErrorKind::Refused
         };
     }
+    if find::<super::retry_after::WrongRegion>(error).is_some() {
+        return StoreErrorKind::Refused;
+    }
     if let Some(status) = http_status(error) {
         return kind_of_status(access, status, message);
     }
@@ -127,6 +133,15 @@ fn kind_of(access: Access, error: &object_store::Error, message: &str) -> StoreE
         _ if message.contains("non-partial response") => StoreErrorKind::Unsupported,
         _ => access.unclear(),
     }
+}
+
+/// GCS and R2 throttle with 429, S3 with 503 `SlowDown` and Azure with 503 `ServerBusy`. Any other 503 is an outage.
+fn is_throttling(status: Option<u16>, message: &str) -> bool {
+    status == Some(429)
+        || status == Some(503)
+            && ["<Code>SlowDown<", "<Code>ServerBusy<"]
+                .iter()
+                .any(|code| message.contains(code))
 }
 
 fn kind_of_status(access: Access, status: u16, message: &str) -> StoreErrorKind {

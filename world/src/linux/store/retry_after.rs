@@ -1,4 +1,4 @@
-//! Passes a store's `Retry-After` header to the caller.
+//! Passes a store's `Retry-After` and region headers to the caller.
 //!
 //! The library discards the headers of error responses. This module wraps its HTTP client and converts a response with
 //! `Retry-After` into an error that the library propagates. Other responses pass through unchanged.
@@ -33,6 +33,11 @@ pub(super) struct Told {
     pub(super) wait: Duration,
     body: String,
 }
+
+/// S3's redirect for a bucket in another region, which names that region only in a header.
+#[derive(Debug, thiserror::Error)]
+#[error("the bucket is in the region {0}; set `aws.region` or AWS_REGION to it")]
+pub(super) struct WrongRegion(String);
 
 /// Builds the HTTP client that the library sends its requests through.
 #[derive(Debug)]
@@ -69,6 +74,14 @@ impl HttpService for Wrapped {
         Box::pin(async move {
             let answer = self.0.execute(request).await?;
             let status = answer.status().as_u16();
+            if let Some(region) =
+                header(answer.headers(), "x-amz-bucket-region").filter(|_| status == 301)
+            {
+                return Err(HttpError::new(
+                    HttpErrorKind::Unknown,
+                    WrongRegion(region.to_owned()),
+                ));
+            }
             let Some(wait) = wait_of(status, answer.headers()) else {
                 return Ok(answer);
             };
