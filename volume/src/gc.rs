@@ -3,9 +3,12 @@
 pub(crate) mod audit;
 pub(crate) mod cache_transfer;
 pub(crate) mod collect;
+pub(crate) mod defragment;
+pub(crate) mod detached;
 pub(crate) mod ledger;
 pub(crate) mod ledger_store;
 pub(crate) mod maintenance;
 pub(crate) mod purge;
 pub(crate) mod repack;
+pub(crate) mod space;
 pub(crate) mod sweep;

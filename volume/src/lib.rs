@@ -88,6 +88,7 @@ pub use gc::ledger::Totals;
 pub use gc::maintenance::{MaintenanceConfig, MaintenanceReport};
 pub use gc::purge::Purged;
 pub use gc::repack::Repacked;
+pub use gc::space::Space;
 pub use gc::sweep::{KeptAll, Scope, Swept};
 pub use group::fork::GroupFork;
 pub use group::members::Members;
@@ -111,6 +112,7 @@ pub use store::bucket::{Bucket, BucketConfig, FoundName, Looked, Prefix, version
 pub use store::files::Files;
 pub use store::metered::Metered;
 pub use store::publish::Published;
+pub use store::repair::{LostWrites, Repair, RepairReport};
 pub use store::verify::{DamagedRange, VerifyReport};
 
 pub use format::container::ObjectRef;
@@ -215,6 +217,8 @@ struct Inner<W: World> {
     /// One round of the collector at a time.
     collecting: Semaphore,
     pins: PinCache,
+    /// Repacking skips the segments that existed at this cut, because a snapshot or pin would keep them beside the copy.
+    held_until: Cell<Option<u64>>,
     /// Objects that this handle created or is creating, and that no root is known to reference.
     fresh: Fresh,
     /// One pass of [`Volume::tidy`] at a time.
@@ -406,6 +410,7 @@ impl<W: World> Volume<W> {
             aside: Rc::default(),
             collecting: Semaphore::new(1),
             pins: PinCache::default(),
+            held_until: Cell::new(None),
             fresh: Fresh::default(),
             tidying: Semaphore::new(1),
             wake: RefCell::default(),

@@ -1,5 +1,6 @@
 //! Snapshots and forks, and the pins that protect the data they share.
 
+pub(crate) mod ancestry;
 pub(crate) mod flatten;
 pub(crate) mod fork;
 pub(crate) mod pins;

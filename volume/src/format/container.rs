@@ -308,6 +308,26 @@ pub(crate) fn volume_of(end: &[u8]) -> Option<Id> {
     (is_whole && said.starts_with(&MAGIC)).then_some(Id(volume))
 }
 
+/// Rebuilds the reference to an object of this kind and size from its trailer, for a repair.
+pub(crate) fn reference_of(end: &[u8], kind: Kind, bytes: u64) -> Option<ObjectRef> {
+    let trailer = end
+        .last_chunk::<TRAILER_BYTES>()
+        .filter(|it| it[10] == kind.byte())?;
+    let word = |at: usize| trailer[at..].first_chunk().copied().map(u32::from_le_bytes);
+    let reference = ObjectRef {
+        volume: volume_of(end)?.0,
+        id: *trailer[32..].first_chunk()?,
+        epoch: u64::from_le_bytes(*trailer[48..].first_chunk()?),
+        bytes,
+        offset: word(56)?,
+        stored: word(60)?,
+        plain: word(64)?,
+        codec: trailer[11],
+        hash: *trailer[72..].first_chunk()?,
+    };
+    reference.check().ok().map(|()| reference)
+}
+
 /// Verifies, decrypts and decompresses a frame. Empty `keys` means unencrypted. The hash is checked first, so that
 /// corruption is never mistaken for a wrong key.
 pub(crate) fn open(

@@ -49,18 +49,22 @@ pub(crate) fn seal(
         .iter()
         .map(|frame| place(&mut sealer, name, frame))
         .collect();
-    let mut index = Vec::with_capacity(4 + extents.len() * ROW_BYTES);
-    let count = u32::try_from(extents.len()).expect("bounded above");
-    index.extend_from_slice(&count.to_le_bytes());
-    for extent in &extents {
-        row::put(&mut index, extent, 0);
-    }
-    let (body, reference) = sealer.finish(&index);
+    let (body, reference) = sealer.finish(&index(&extents));
     Sealed {
         body,
         reference,
         extents,
     }
+}
+
+pub(crate) fn index(extents: &[Extent]) -> Vec<u8> {
+    let mut index = Vec::with_capacity(4 + extents.len() * ROW_BYTES);
+    let count = u32::try_from(extents.len()).expect("at most SEGMENT_ENTRIES_MAX");
+    index.extend_from_slice(&count.to_le_bytes());
+    for extent in extents {
+        row::put(&mut index, extent, 0);
+    }
+    index
 }
 
 /// The object's size if nothing compresses.

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 
+use futures_util::{StreamExt as _, TryStreamExt as _};
 use world::World;
 
 use super::ledger::{CHUNK_ENTRIES_MAX, Chunk, Dead, Ledger, News, ObjectId, RECENT_MAX, Table};
@@ -255,4 +256,36 @@ fn report<W: World>(maker: &Maker<W>, wrong: usize) {
             "the ledger has inconsistent reference counts; these objects will never be garbage collected; check the export with `glidefs gc run --dry-run` and report this"
         );
     }
+}
+
+/// The tables of the `wanted` chunks, read a few at a time. A lost chunk counts as empty.
+pub(crate) fn tables<'a, W: World>(
+    reader: &'a Reader<W>,
+    ledger: &'a Ledger,
+    wanted: fn(&crate::Totals) -> bool,
+) -> impl futures_util::Stream<Item = Result<Table, VolumeError>> + 'a {
+    const READS_MAX: usize = 8;
+    let chunks = ledger
+        .chunks
+        .iter()
+        .enumerate()
+        .filter(move |(_, it)| wanted(&it.totals));
+    futures_util::stream::iter(chunks)
+        .map(move |(at, chunk)| async move {
+            Ok(known(load(reader, chunk, ledger.next(at)).await)?.unwrap_or_default())
+        })
+        .buffered(READS_MAX)
+}
+
+/// All readable entries of a ledger.
+pub(crate) async fn entries<W: World>(
+    reader: &Reader<W>,
+    ledger: &Ledger,
+) -> Result<Table, VolumeError> {
+    let (mut all, mut tables) = (ledger.recent.clone(), tables(reader, ledger, |_| true));
+    while let Some(table) = tables.try_next().await? {
+        all.live.extend(table.live);
+        all.dead.extend(table.dead);
+    }
+    Ok(all)
 }

@@ -14,6 +14,9 @@ use crate::map::compact::{CompactionThresholds, Hidden};
 use crate::map::runs::LEVEL_RUNS_MAX;
 use crate::{Volume, VolumeError};
 
+/// Compacting this many map entries takes about a megabyte.
+const LIGHT_ENTRIES_MAX: u64 = 8 << 10;
+
 /// Maintenance thresholds. A share is a divisor of the live bytes: 8 means one eighth.
 ///
 /// While maintenance keeps up, space amplification is at most 1 + 1/`waste_share` + 1/`hidden_share` + 1/`dead_share`,
@@ -132,6 +135,14 @@ impl<W: World> Volume<W> {
             Ok(_turn) => Box::pin(self.pass(tidy)).await,
             Err(_busy) => Ok(MaintenanceReport::default()),
         }
+    }
+
+    /// Whether the next pass may need tens of megabytes, because it copies data or rewrites a large part of the map.
+    pub fn has_heavy_maintenance(&self, tidy: &MaintenanceConfig) -> bool {
+        let state = self.inner.state.borrow();
+        tidy.is_wasteful(&state.map.ledger.totals())
+            || state.stored.root.volumes.len() > tidy.chain_max
+            || self.entries_to_compact(tidy.patience()) > LIGHT_ENTRIES_MAX
     }
 
     /// Like [`Self::tidy`], but waits for a running pass to finish first.

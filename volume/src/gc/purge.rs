@@ -18,6 +18,7 @@ use blockcache::{Epoch, Id};
 use futures_util::{StreamExt, TryStreamExt};
 use world::{Listed, World};
 
+use super::detached::is_maintained;
 use super::sweep::parse;
 use crate::VolumeError;
 use crate::format::name::VolumeName;
@@ -51,6 +52,7 @@ impl<W: World> Bucket<W> {
     /// group, or if the name now belongs to another volume, which guards against delayed requests. Idempotent. Also
     /// aborts a group fork that never finished forming.
     pub async fn entomb(&self, name: &str, volume: Id) -> Result<(), VolumeError> {
+        self.parents().forget(name);
         let name = VolumeName::parse(name)?;
         let base = self.read_root(&name).await?;
         let base = base.ok_or_else(|| vanished(&name))?;
@@ -74,6 +76,9 @@ impl<W: World> Bucket<W> {
             Swapped::Landed(_) => Ok(()),
             Swapped::Lost(now) if now.root.volume != volume.0 => Err(another(&name)),
             Swapped::Lost(now) if now.root.state == State::Deleted => Ok(()),
+            Swapped::Lost(now) if is_maintained(&base.root, &now.root) => {
+                Box::pin(self.entomb(name.as_str(), volume)).await
+            }
             Swapped::Lost(now) => Err(outrun(&now.root)),
         }
     }

@@ -23,7 +23,7 @@ use futures_util::StreamExt;
 use world::World;
 
 use super::ledger::{Entry, Ledger, ObjectId};
-use super::ledger_store::{known, load};
+use super::ledger_store::tables;
 use super::maintenance::MaintenanceConfig;
 use crate::format::container::{Frame, Hash, Kind, Target};
 use crate::format::extent::{Extent, FRAME_PAGES_MAX, ObjectName};
@@ -48,8 +48,8 @@ pub(crate) const PAGES_MAX: u64 = if cfg!(test) { 64 } else { 128 << 10 };
 const MOVED_SHARE: u64 = 12;
 /// Maximum stored bytes fetched into memory per batch.
 const GROUP_BYTES_MAX: u64 = 16 << 20;
-/// Segments that are read at a time.
-const READS_MAX: usize = 4;
+/// Segments that are read at a time. The batch size bounds their memory.
+const READS_MAX: usize = 16;
 /// Pages of one new segment.
 const SEGMENT_PAGES: u64 = if cfg!(test) { 16 } else { 25 * FRAME_PAGES_MAX };
 
@@ -104,7 +104,7 @@ impl<W: World> Volume<W> {
         let Some(_taken) = self.inner.aside.take(&runs) else {
             return Ok(Repacked::default());
         };
-        let victims = choose(&reader, &ledger, tidy).await?;
+        let victims = choose(&reader, &ledger, tidy, self.inner.held_until.get()).await?;
         if runs.is_empty() || victims.segments.is_empty() && victims.parts.is_empty() {
             return Ok(Repacked::default());
         }
@@ -184,6 +184,7 @@ async fn choose<W: World>(
     reader: &Reader<W>,
     ledger: &Ledger,
     tidy: &MaintenanceConfig,
+    held_until: Option<u64>,
 ) -> Result<Victims, VolumeError> {
     let mut victims = Victims::default();
     let mut add = |live: &[Entry]| {
@@ -199,10 +200,13 @@ async fn choose<W: World>(
         }
     };
     add(&ledger.recent.live);
-    for (at, chunk) in ledger.chunks.iter().enumerate() {
-        let table = known(load(reader, chunk, ledger.next(at)).await)?;
-        add(&table.unwrap_or_default().live);
+    let mut tables = tables(reader, ledger, |_| true);
+    while let Some(table) = tables.next().await {
+        add(&table?.live);
     }
+    victims
+        .segments
+        .retain(|it| held_until.is_none_or(|cut| it.birth > cut));
     let share =
         |it: &Entry| u128::from(it.live) * u128::from(u32::MAX) / u128::from(it.whole.max(1));
     victims

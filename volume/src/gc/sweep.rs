@@ -227,6 +227,9 @@ impl<W: World> Volume<W> {
         // Wait for a running maintenance pass, which may create more objects.
         let turn = self.inner.tidying.acquire().await;
         let _turn = turn.expect("nobody closes the semaphore");
+        if self.inner.fresh.borrow().is_empty() {
+            return Ok(());
+        }
         // A publish may have succeeded without a response, while its retry planned different objects.
         let Named::All(named) = Box::pin(self.named()).await? else {
             return Ok(());
@@ -234,13 +237,12 @@ impl<W: World> Volume<W> {
         let mut fresh = std::mem::take(&mut *self.inner.fresh.borrow_mut());
         fresh.retain(|id, _| !named.ids.contains(id));
         let (bucket, name) = (&self.inner.bucket, &self.inner.name);
-        for object in fresh.into_values() {
-            for folder in FOLDERS {
-                let key = object_key(name.as_str(), folder, object.epoch, object.id);
-                retry::delete(bucket.world(), bucket.store(), &key).await?;
-            }
-        }
-        Ok(())
+        let keys = fresh.into_values().flat_map(|object| {
+            FOLDERS.map(|folder| object_key(name.as_str(), folder, object.epoch, object.id))
+        });
+        let deleted = futures_util::stream::iter(keys)
+            .map(async |key| retry::delete(bucket.world(), bucket.store(), &key).await);
+        Ok(deleted.buffer_unordered(DELETES_MAX).try_collect().await?)
     }
 
     /// Deletes the uploaded segments of a cut that will not be published.
@@ -267,6 +269,18 @@ impl<W: World> Volume<W> {
         if let Err(error) = deleted.await {
             tracing::info!(export = %name, %error, "objects from a failed map compaction remain in the store until the volume is released");
         }
+    }
+
+    /// The size of each object in the volume's directory.
+    pub(crate) async fn stored_objects(
+        &self,
+    ) -> Result<std::collections::BTreeMap<ObjectId, u64>, VolumeError> {
+        Ok(self
+            .found(Scope::All, &mut Place::default(), usize::MAX)
+            .await?
+            .iter()
+            .map(|it| (it.id, it.bytes))
+            .collect())
     }
 
     /// Lists the next batch of objects and advances `place`.

@@ -14,6 +14,7 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use blockcache::Id;
+use futures_util::future::{join_all, try_join_all};
 use world::World;
 
 use super::membership::{check_members, check_room, over};
@@ -123,8 +124,9 @@ impl<W: World> Bucket<W> {
 
     /// The group, if an earlier call made it. Its members may have been opened and written since.
     async fn made_group(&self, fork: &GroupFork) -> Result<Option<GroupView>, VolumeError> {
-        for fork in &fork.forks {
-            let Some(there) = self.read_root(&fork.child).await? else {
+        let children = try_join_all(fork.forks.iter().map(|it| self.read_root(&it.child))).await?;
+        for (fork, child) in fork.forks.iter().zip(children) {
+            let Some(there) = child else {
                 continue;
             };
             let is_ours = fork.is_of(&there.root) || there.root.volume == fork.id.0;
@@ -154,13 +156,11 @@ impl<W: World> Bucket<W> {
         for member in &fork.forks {
             source(member, parent_of(&group, member)?)?;
         }
-        let mut making = Vec::with_capacity(fork.forks.len());
-        for member in &fork.forks {
-            making.push(Box::pin(self.making(member)).await?);
-        }
-        for Making { fork, .. } in &making {
-            self.put_pin(fork.parent.as_str(), &fork.pin(None)).await?;
-        }
+        let making = try_join_all(fork.forks.iter().map(|member| self.making(member))).await?;
+        try_join_all(making.iter().map(async |Making { fork, .. }| {
+            self.put_pin(fork.parent.as_str(), &fork.pin(None)).await
+        }))
+        .await?;
         let parents = Box::pin(self.read_pinned(fork, &making)).await?;
         let mut members = Vec::with_capacity(making.len());
         for Making { fork: member, tomb } in &making {
@@ -218,13 +218,14 @@ impl<W: World> Bucket<W> {
     ) -> Result<Rc<StoredGroup>, VolumeError> {
         let first = self.forkable_group(fork).await?;
         let mut pinned = BTreeSet::new();
-        let mut found = Ok(());
+        let mut pins = Vec::new();
         for Making { fork, .. } in making {
             let parent = parent_of(&first, fork)?;
             let needed = fork.needs(parent).map(|it| (fork.id.0, it.volume));
             pinned.extend(needed);
-            found = found.and(Box::pin(self.pin_ancestors(fork, parent)).await);
+            pins.push(async move { self.pin_ancestors(fork, parent, &Default::default()).await });
         }
+        let found: Result<(), _> = join_all(pins).await.into_iter().collect();
         if pinned.is_empty() {
             return Ok(first);
         }

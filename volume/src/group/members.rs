@@ -288,6 +288,44 @@ impl<W: World> Members<W> {
         let roots = roots.collect::<Result<Vec<Root>, _>>()?;
         #[cfg(feature = "planted")]
         let roots = self.raised(&bases, roots);
+        Box::pin(self.enter_epoch(bases, roots)).await
+    }
+
+    /// Starts an epoch for maintenance, in which the volumes stay detached (rule 46). Fails if any of them is not detached.
+    pub async fn claim_detached(&self) -> Result<(), VolumeError> {
+        self.check_whole("maintained")?;
+        for volume in self.volumes() {
+            volume
+                .inner
+                .held_until
+                .set(Box::pin(volume.newest_held_cut()).await?);
+        }
+        let _turns = self.turns().await;
+        let bases: Vec<Stored> = self.volumes.iter().map(Volume::stored_now).collect();
+        // Changing a member would abort a forming group.
+        let is_free =
+            |it: &Stored| it.root.state == State::Detached && !matches!(it.home, Home::Forming(_));
+        if let Some(used) = bases.iter().find(|it| !is_free(it)) {
+            return Err(owned(&used.root));
+        }
+        let nonce = self.asked().inner.bucket.world().random_id();
+        let roots = bases
+            .iter()
+            .map(|Stored { root, .. }| Root {
+                predecessor: Some(root.as_predecessor()),
+                epoch: root.epoch + 1,
+                nonce,
+                ..root.clone()
+            })
+            .collect();
+        Box::pin(self.enter_epoch(bases, roots)).await.map(drop)
+    }
+
+    async fn enter_epoch(
+        &self,
+        bases: Vec<Stored>,
+        roots: Vec<Root>,
+    ) -> Result<Vec<RootView>, VolumeError> {
         match Box::pin(self.swap(&bases, roots)).await? {
             SwappedAll::Landed(now) => {
                 for (base, now) in bases.iter().zip(&now) {

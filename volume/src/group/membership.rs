@@ -304,6 +304,9 @@ impl<W: World> Bucket<W> {
                 ..next
             }),
             SwappedOwn::Lost(now) if now.state == State::Open => Err(in_use(&now)),
+            SwappedOwn::Lost(now) if crate::gc::detached::is_maintained(&base.root, &now) => {
+                Box::pin(self.tell(member, epoch, forming)).await
+            }
             SwappedOwn::Lost(_) => Err(changed(&name)),
         }
     }

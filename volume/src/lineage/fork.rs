@@ -11,13 +11,13 @@
 //! its ancestors were pinned. See `docs/internals/model.md`: `pin-after-root`, `pin-only-child`, `trusts-first-look`.
 
 use std::cell::Cell;
-use std::collections::BTreeSet;
 
 use blockcache::Id;
 use bytes::Bytes;
 use world::store::Part;
 use world::{StoreErrorKind, World};
 
+use super::pins::PIN_READS_MAX;
 use super::snapshots::fork_snapshot;
 use crate::format::name::VolumeName;
 use crate::format::pin::Pin;
@@ -57,6 +57,8 @@ pub struct Fork {
     /// The server that already has the fork open. If `None`, the first to open it becomes the owner.
     owner: Option<Owner>,
     pub(crate) inherits_journal: bool,
+    /// The parent already has a pin for `id`.
+    pub(super) is_pinned: bool,
 }
 
 /// Outcome of storing a live fork, which is open before its root exists.
@@ -94,6 +96,7 @@ impl Fork {
             request: id,
             owner: None,
             inherits_journal: true,
+            is_pinned: false,
         })
     }
 
@@ -125,7 +128,15 @@ impl Fork {
             id: half(id),
             nonce: half(nonce),
             over: Some(tomb),
+            is_pinned: false,
             ..self.clone()
+        }
+    }
+
+    pub(super) fn source_name(&self) -> String {
+        match &self.snapshot {
+            Some(snapshot) => format!("{}@{snapshot}", self.parent),
+            None => self.parent.to_string(),
         }
     }
 
@@ -154,7 +165,7 @@ impl Fork {
 }
 
 impl<W: World> Bucket<W> {
-    /// Forks the parent's published state. Costs three requests regardless of size, plus a few per ancestor. The child
+    /// Forks the parent's published state. Costs three requests regardless of size, plus two concurrent ones per ancestor. The child
     /// is detached, so the first node to open it becomes its owner. Does not check that the child's directory is empty
     /// (`docs/internals/volumes.md`).
     ///
@@ -317,7 +328,7 @@ impl<W: World> Bucket<W> {
 
     /// Makes one attempt to create the child in place of `tomb`. If `None`, the name must be unused.
     async fn fork_as(&self, fork: &Fork, tomb: Option<Stored>) -> Result<Stored, VolumeError> {
-        self.check_parent(fork).await?;
+        let ancestry = self.check_parent(fork).await?;
         #[cfg(feature = "planted")]
         let early = if self.is_planted(crate::Planted::PinAfterRoot) {
             let early = Box::pin(self.forkable(fork)).await?;
@@ -330,39 +341,24 @@ impl<W: World> Bucket<W> {
         } else {
             None
         };
-        self.put_pin(fork.parent.as_str(), &fork.pin(None)).await?;
-        let first = self.forkable(fork).await?;
+        let stored = Box::pin(self.pin_lineage(fork, &ancestry)).await?;
         #[cfg(feature = "planted")]
-        let first = early.unwrap_or(first);
-        let pinned: BTreeSet<[u8; 16]> = fork.needs(&first.root).map(|it| it.volume).collect();
-        let stored = if pinned.is_empty() {
-            first
-        } else {
-            let found = Box::pin(self.pin_ancestors(fork, &first.root)).await;
-            let again = self.forkable(fork).await?;
-            let is_same = again.root.volume == first.root.volume;
-            let needed: Vec<_> = fork.needs(&again.root).map(|it| it.volume).collect();
-            let is_known = is_same && needed.iter().all(|it| pinned.contains(it));
-            let is_less = needed.len() < pinned.len();
-            match found {
-                Ok(()) if is_known => {}
-                // If fewer ancestors are needed now, the failing one may have just been dropped: report a change.
-                Err(error) if is_known && !is_less => return Err(error),
-                _ => return Err(changed(fork)),
-            }
-            again
-        };
+        let stored = early
+            .filter(|it| fork.needs(&it.root).next().is_none())
+            .unwrap_or(stored);
         let root = self.forked(fork, &stored.root)?;
-        match tomb {
+        let child = match tomb {
             None => Box::pin(self.create_root(&fork.child, root)).await,
             Some(tomb) => {
                 let root = root.over(&tomb.root);
                 Box::pin(self.reuse(&fork.child, &tomb, root)).await
             }
-        }
+        }?;
+        self.parents().opened(&child.root);
+        Ok(child)
     }
 
-    /// Lists up to `count_max` forks with ids after `after`. For operator commands: each costs a LIST and a GET. An
+    /// Lists up to `count_max` forks with ids after `after`. For operator commands: each costs a GET. An
     /// undecodable pin does not stop the listing, but it does block garbage collection.
     pub async fn forks_after(
         &self,
@@ -374,93 +370,51 @@ impl<W: World> Bucket<W> {
         let folder = format!("{}pins/", parent.prefix());
         let mut after = after.map(|id| format!("{folder}{id}"));
         let mut forks = Vec::new();
-        while forks.len() < count_max
-            && let Some(key) = self.first_key(&folder, after.as_deref()).await?
-        {
-            if key[folder.len()..].starts_with('~') {
-                // A collector's marker, which sorts after all pins.
+        while forks.len() < count_max {
+            let (world, store, wanted) = (
+                self.world(),
+                self.store(),
+                (count_max - forks.len()).min(PIN_READS_MAX),
+            );
+            let mut page = retry::list(world, store, &folder, after.as_deref(), wanted).await?;
+            // A collector's markers sort after all pins.
+            page.retain(|it| !it.key[folder.len()..].starts_with('~'));
+            let objects = futures_util::future::join_all(
+                page.iter()
+                    .map(|it| retry::get(world, store, &it.key, Part::All)),
+            )
+            .await;
+            for (world::Listed { key, .. }, object) in page.iter().zip(objects) {
+                match object {
+                    Ok(object) => {
+                        let pin = Pin::decode(key, &object.bytes, self.root_mac());
+                        forks.extend(pinned_fork(&key[folder.len()..], pin));
+                    }
+                    // Removed meanwhile.
+                    Err(error) if error.kind == StoreErrorKind::NotFound => {}
+                    Err(error) => return Err(error.into()),
+                }
+            }
+            if page.len() < wanted {
                 break;
             }
-            let object = retry::get(self.world(), self.store(), &key, Part::All).await;
-            match object {
-                Ok(object) => {
-                    let pin = Pin::decode(&key, &object.bytes, self.root_mac());
-                    forks.extend(pinned_fork(&key[folder.len()..], pin));
-                }
-                // Removed meanwhile.
-                Err(error) if error.kind == StoreErrorKind::NotFound => {}
-                Err(error) => return Err(error.into()),
-            }
-            after = Some(key);
+            after = page.pop().map(|it| it.key);
         }
         Ok(forks)
     }
 
-    /// Avoids pinning a nonexistent volume or snapshot: such a pin is indistinguishable from a fork in progress.
-    /// Successful checks are cached.
-    async fn check_parent(&self, fork: &Fork) -> Result<(), VolumeError> {
-        if self.has_seen(&fork.parent, fork.snapshot.as_deref()) {
-            return Ok(());
-        }
-        let stored = self.forkable(fork).await?;
-        source(fork, &stored.root).map(drop)
-    }
-
     /// Reads the parent's root and checks that it can be forked.
-    async fn forkable(&self, fork: &Fork) -> Result<Stored, VolumeError> {
+    pub(super) async fn forkable(&self, fork: &Fork) -> Result<Stored, VolumeError> {
         let stored = self.read_root(&fork.parent).await?;
         let stored = stored.ok_or_else(|| vanished(&fork.parent))?;
         match stored.root.state {
-            State::Open | State::Detached => {
-                if source(fork, &stored.root).is_ok() {
-                    self.saw(&fork.parent, fork.snapshot.clone());
-                }
-                Ok(stored)
-            }
+            State::Open | State::Detached => Ok(stored),
             State::Pending | State::Suspended | State::Deleted => {
                 let state = crate::VolumeState::from(stored.root.state);
                 let text = format!("volume `{}` cannot be forked: it is {state:?}", fork.parent);
                 Err(VolumeError::Invalid(text))
             }
         }
-    }
-
-    /// Pins each needed ancestor at the cut from which the parent's lineage forked it.
-    pub(crate) async fn pin_ancestors(&self, fork: &Fork, root: &Root) -> Result<(), VolumeError> {
-        let parent = root.parent.as_ref();
-        for named in fork.needs(root) {
-            let cut = match parent.filter(|parent| parent.volume == named.volume) {
-                Some(parent) => (parent.cut_epoch, parent.cut_seq),
-                None => self.pinned_cut(named, root).await?,
-            };
-            self.put_pin(&named.name, &fork.pin(Some(cut))).await?;
-        }
-        Ok(())
-    }
-
-    /// The cut recorded in the parent's own pin on an ancestor.
-    async fn pinned_cut(
-        &self,
-        named: &NamedVolume,
-        root: &Root,
-    ) -> Result<(u64, u64), VolumeError> {
-        let wanted = Pin {
-            child: root.volume,
-            name: root.name.clone(),
-            cut: None,
-            over: None,
-            reader: None,
-        };
-        let key = wanted.key(&named.name);
-        let missing = || VolumeError::damaged(&key, "it is missing, but a fork needs it");
-        let object = match retry::get(self.world(), self.store(), &key, Part::All).await {
-            Ok(object) => object,
-            Err(error) if error.kind == StoreErrorKind::NotFound => return Err(missing()),
-            Err(error) => return Err(error.into()),
-        };
-        let pin = Pin::decode(&key, &object.bytes, self.root_mac())?;
-        pin.cut
-            .ok_or_else(|| VolumeError::damaged(&key, "it does not record its cut"))
     }
 
     pub(crate) async fn put_pin(&self, of: &str, pin: &Pin) -> Result<(), VolumeError> {

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use blockcache::Id;
+use futures_util::{StreamExt, stream};
 use world::store::Part;
 use world::{Instant, StoreErrorKind, World};
 
@@ -22,6 +23,9 @@ const MARKER: &str = "~";
 const SHOWN_MAX: usize = 8;
 /// Keys per LIST page.
 const PAGE: usize = 1000;
+
+/// Pins that are read concurrently.
+pub(super) const PIN_READS_MAX: usize = 32;
 /// Maximum childless pins tracked per shard.
 const CHILDLESS_MAX: usize = 4096;
 
@@ -75,6 +79,8 @@ pub(crate) struct Held {
     pub(crate) cuts: BTreeSet<u64>,
     /// The cuts pinned by readers.
     pub(crate) read_cuts: BTreeSet<u64>,
+    /// The cut of each pin, with the name of its fork if the pin was read in this listing.
+    pub(crate) pins: Vec<(u64, Option<String>)>,
     /// Names of some of the pinning forks.
     pub(crate) forks: BTreeSet<String>,
     /// Forks of an earlier volume of this name, whose root was lost, need objects in this directory.
@@ -87,6 +93,7 @@ pub(crate) struct Held {
 impl Held {
     fn add(&mut self, cut: u64, fork: Option<String>) {
         self.cuts.insert(cut);
+        self.pins.push((cut, fork.clone()));
         if self.forks.len() < SHOWN_MAX {
             self.forks.extend(fork);
         }
@@ -175,16 +182,25 @@ impl<W: World> Bucket<W> {
                 retry::delete(self.world(), self.store(), key).await?;
             }
         }
-        for key in &seen {
-            if key[folder.len()..].starts_with(MARKER) {
-                continue;
+        let mut unknown = Vec::new();
+        for key in seen
+            .iter()
+            .filter(|key| !key[folder.len()..].starts_with(MARKER))
+        {
+            match book.held.borrow().get(key) {
+                Some(cut) => held.add(*cut, None),
+                None => unknown.push(key),
             }
-            let cut = book.held.borrow().get(key).copied();
-            if let Some(cut) = cut {
-                held.cuts.insert(cut);
-                continue;
-            }
-            match Box::pin(self.pinned(key, (name, volume), cleans)).await? {
+        }
+        let resolved = stream::iter(unknown).map(async |key| {
+            (
+                key,
+                Box::pin(self.pinned(key, (name, volume), cleans)).await,
+            )
+        });
+        let mut resolved = resolved.buffered(PIN_READS_MAX);
+        while let Some((key, pinned)) = resolved.next().await {
+            match pinned? {
                 Pinned::Cut(cut, fork) => {
                     held.add(cut, Some(fork));
                     book.held.borrow_mut().insert(key.clone(), cut);

@@ -11,6 +11,7 @@ use world::World;
 
 use crate::format::container::{Kind, ObjectRef};
 use crate::format::root::{Home, Root, SNAPSHOTS_MAX, Snapshot, State, Stored, TailSegment};
+use crate::gc::detached::is_maintained;
 use crate::gc::ledger::{Dead, ObjectId, Table};
 use crate::gc::ledger_store::{self, begin, load_all};
 use crate::group::{self, GroupView, Phase, StoredGroup};
@@ -52,6 +53,9 @@ impl<W: World> Bucket<W> {
             Swapped::Landed(now) => Ok(now.view()),
             // The swap succeeded but its response was lost, and the volume has been opened since.
             Swapped::Lost(now) if was_restored(&now.root, wanted.id) => Ok(now.view()),
+            Swapped::Lost(now) if is_maintained(&base.root, &now.root) => {
+                Box::pin(self.restore(name.as_str(), wanted)).await
+            }
             Swapped::Lost(now) => Err(outrun(&now.root)),
         }
     }
@@ -95,12 +99,16 @@ impl<W: World> Bucket<W> {
         }
         check_is_of_group(&base, &wanted.snapshot)?;
         let moment = RestoreStamp::new(self.world());
-        let mut roots = Vec::with_capacity(base.group.members.len());
-        for member in base.of_all() {
-            let name = VolumeName::parse(&member.root.name)?;
-            let root = self.restored(&name, &member, wanted, moment);
-            roots.push(Box::pin(root).await?);
-        }
+        let roots = base.of_all().into_iter().map(async |member| {
+            Box::pin(self.restored(
+                &VolumeName::parse(&member.root.name)?,
+                &member,
+                wanted,
+                moment,
+            ))
+            .await
+        });
+        let roots = futures_util::future::try_join_all(roots).await?;
         let next = base.group.with(&roots, moment.nonce.0);
         if !next.has_room() {
             return Err(VolumeError::Invalid(format!(
@@ -112,6 +120,14 @@ impl<W: World> Bucket<W> {
             SwappedAll::Landed(now) => now,
             SwappedAll::Lost(now) => match now.first() {
                 Some(first) if was_restored(&first.root, wanted.id) => now,
+                Some(first)
+                    if base
+                        .of_all()
+                        .iter()
+                        .any(|it| is_maintained(&it.root, &first.root)) =>
+                {
+                    return Box::pin(self.restore_group(id, wanted)).await;
+                }
                 Some(first) => return Err(outrun(&first.root)),
                 None => return Err(no_group(id)),
             },

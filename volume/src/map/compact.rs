@@ -147,6 +147,19 @@ impl<W: World> Volume<W> {
         }
     }
 
+    /// Estimates how many entries the next compaction rewrites at most.
+    pub(crate) fn entries_to_compact(&self, patience: CompactionThresholds) -> u64 {
+        let state = self.inner.state.borrow();
+        let mut runs = state.shape().0.runs;
+        if !hides_too_much(&state, &runs, &patience) {
+            // A fold may first add a run to the level.
+            let plan = plan_merge(&runs, patience.level_runs, &self.aside(&runs))
+                .or_else(|| plan_merge(&runs, patience.level_runs - 1, &self.aside(&runs)));
+            runs = plan.map(|it| it.inputs).unwrap_or_default();
+        }
+        state.tail.extents_count() as u64 + runs.iter().map(|run| run.entries()).sum::<u64>()
+    }
+
     /// Runs currently excluded from merges.
     fn aside(&self, runs: &[Rc<Run>]) -> BTreeSet<[u8; 16]> {
         self.inner.aside.of(runs, self.inner.bucket.world().now())
@@ -258,18 +271,11 @@ impl<W: World> Volume<W> {
         }
         let long = tail.segments().count() >= patience.tail_segments.min(segments_max)
             || tail.extents_count() >= patience.tail_extents;
-        let hides = || {
-            let bytes: u64 = tail.segments().map(|it| it.object.bytes).sum();
-            // Cap trimmed bytes at the stored size: guests mostly trim space that was already free.
-            let there = state.map.ledger.totals().live_bytes.saturating_add(bytes);
-            let trimmed = tail.trimmed_bytes().min(there);
-            let max = hidden_bytes_max(&state, &runs, &patience);
-            let trimmed = trimmed.saturating_mul(TRIMMED_WEIGHT);
-            let hidden = bytes.saturating_add(trimmed);
-            bytes > 0 && hidden.saturating_add(hidden_bytes(&runs)) > max
-        };
+
         // While a full merge is impossible, folding would add a useless run per publish.
-        let hides = self.aside(&runs).is_empty() && hides();
+        let hides = self.aside(&runs).is_empty()
+            && tail.segments().count() > 0
+            && hides_too_much(&state, &runs, &patience);
         (long || hides).then(|| FoldWork {
             segments: tail.segments().copied().collect(),
             extents: tail.extents(),
@@ -282,6 +288,26 @@ impl<W: World> Volume<W> {
 /// Whether another run fits without using the last slot.
 fn has_room(runs: &[Rc<Run>]) -> bool {
     runs.len() + 1 < RUNS_MAX
+}
+
+/// Whether the tail and the newer runs may shadow enough data to justify a full merge.
+pub(crate) fn hides_too_much(
+    state: &Now,
+    runs: &[Rc<Run>],
+    patience: &CompactionThresholds,
+) -> bool {
+    let bytes: u64 = state.tail.segments().map(|it| it.object.bytes).sum();
+    // Cap trimmed bytes at the stored size: guests mostly trim space that was already free.
+    let stored = state.map.ledger.totals().live_bytes.saturating_add(bytes);
+    let trimmed = state
+        .tail
+        .trimmed_bytes()
+        .min(stored)
+        .saturating_mul(TRIMMED_WEIGHT);
+    bytes
+        .saturating_add(trimmed)
+        .saturating_add(hidden_bytes(runs))
+        > hidden_bytes_max(state, runs, patience)
 }
 
 fn hidden_bytes_max(state: &Now, runs: &[Rc<Run>], patience: &CompactionThresholds) -> u64 {

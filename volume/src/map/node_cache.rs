@@ -1,6 +1,7 @@
 //! A bounded cache of map nodes (directories and leaves), shared by all volumes of a shard. Reads try memory, then the
 //! SSD ([`ssd`]), then the store. Concurrent misses for one node share a read.
 
+mod indexes;
 mod search;
 mod ssd;
 
@@ -37,8 +38,8 @@ const WHOLE_BYTES_MAX: u32 = 256 << 10;
 
 /// Maximum concurrent reads of whole nodes from the SSD. Further reads wait.
 const SSD_READS_MAX: usize = 16;
-/// Maximum node writes in flight to the SSD. Further writes are dropped.
-const SSD_WRITES_MAX: usize = 64;
+/// Pages of nodes that may wait for the SSD. Further writes are dropped.
+const SSD_WRITE_PAGES_MAX: usize = 2048;
 /// A shorter leaf is read from the SSD as a whole.
 const EXCERPT_FROM_BYTES: u32 = 12 << 10;
 /// While memory is full, one in this many short lookups caches its whole leaf, so hot leaves are eventually admitted.
@@ -56,6 +57,8 @@ enum Node {
     Leaf(Rc<Leaf>),
     /// The stored bytes that precede a small part's directory.
     Leaves(Bytes),
+    /// The decoded index of a segment or a map.
+    Index(Bytes),
 }
 
 #[derive(Debug)]
@@ -75,7 +78,7 @@ impl Nodes {
             kept: RefCell::new(Lru::new(bytes_max)),
             flights: RefCell::default(),
             ssd_reads: Semaphore::new(SSD_READS_MAX),
-            ssd_writes: Arc::new(Semaphore::new(SSD_WRITES_MAX)),
+            ssd_writes: Arc::new(Semaphore::new(SSD_WRITE_PAGES_MAX)),
             excerpts: Cell::new(0),
         }
     }
@@ -89,7 +92,7 @@ impl Nodes {
     pub(crate) fn directory_now(&self, part: &Part) -> Option<Rc<Directory>> {
         match self.kept.borrow_mut().get(directory_key(part))? {
             Node::Directory(directory) => Some(directory),
-            Node::Leaf(_) | Node::Leaves(_) => None,
+            Node::Leaf(_) | Node::Leaves(_) | Node::Index(_) => None,
         }
     }
 
@@ -171,7 +174,7 @@ impl Nodes {
     pub(crate) fn leaf_now(&self, row: &LeafRow) -> Option<Rc<Leaf>> {
         match self.kept.borrow_mut().get(leaf_key(row))? {
             Node::Leaf(leaf) => Some(leaf),
-            Node::Directory(_) | Node::Leaves(_) => None,
+            Node::Directory(_) | Node::Leaves(_) | Node::Index(_) => None,
         }
     }
 

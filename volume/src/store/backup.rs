@@ -9,15 +9,21 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use blockcache::Id;
 use bytes::Bytes;
+use futures_util::TryStreamExt as _;
 use futures_util::{StreamExt, stream};
 use serde::Serialize;
 use world::store::Part;
 use world::{Listed, Object, Store, StoreErrorKind, World};
 
+use super::bucket::load_map;
+use super::reader::{Reader, Volumes};
 use super::retry;
 use crate::crypto::keyring::Keyring;
+use crate::format::container::Kind;
+use crate::format::name::object_key;
 use crate::format::name::{KEYRING, VOLUMES, VolumeName};
 use crate::format::root::{Home, Root, State};
+use crate::gc::ledger_store::entries;
 use crate::group::{self, GROUPS, Group};
 use crate::{Bucket, VolumeError};
 
@@ -87,12 +93,15 @@ impl<W: World> Bucket<W> {
         // The bulk goes first, so that the volumes are listed and copied close together in time.
         Box::pin(backup.copy_objects(VOLUMES)).await?;
         let mut volumes = BTreeMap::new();
-        for name in list(self.world(), self.store(), VOLUMES)
+        let names = list(self.world(), self.store(), VOLUMES)
             .await?
-            .iter()
-            .filter_map(|it| root_name(&it.key))
-        {
-            match Box::pin(self.read_root(&name)).await {
+            .into_iter()
+            .filter_map(|it| root_name(&it.key));
+        let mut roots = stream::iter(names)
+            .map(async |name| (Box::pin(self.read_root(&name)).await, name))
+            .buffered(COPIES_MAX);
+        while let Some((root, name)) = roots.next().await {
+            match root {
                 Ok(stored) => volumes.extend(
                     stored
                         .filter(|it| it.root.state != State::Pending)
@@ -214,12 +223,15 @@ impl<W: World, T: Store> Backup<'_, W, T> {
                 Home::Group(it) => it.group.roots().map(released).collect(),
                 Home::Own | Home::Forming(_) => vec![released(&stored.root)],
             };
+            let mut complete = Ok(());
             for root in &roots {
                 Box::pin(self.copy_objects(&format!("{VOLUMES}{}/", root.name))).await?;
+                complete = complete.and(Box::pin(self.check_complete(root)).await);
             }
             if !read().await?.is_same_as(&stored) {
                 continue;
             }
+            complete?;
             if let Home::Group(it) = &stored.home {
                 let bytes = it
                     .group
@@ -238,6 +250,65 @@ impl<W: World, T: Store> Backup<'_, W, T> {
         Err(VolumeError::Invalid(
             "it changes faster than it can be copied; run the backup at a quieter time".to_owned(),
         ))
+    }
+
+    /// Fails if the source has lost an object of `root`, whose copy may be the only one left. Also keeps the copies of the
+    /// older objects that a snapshot or fork may need.
+    async fn check_complete(&mut self, root: &Root) -> Result<(), VolumeError> {
+        let (source, name) = (self.source, VolumeName::parse(&root.name)?);
+        let (prefix, pins) = (name.prefix(), format!("{}pins/", name.prefix()));
+        let has_pins = self
+            .present
+            .range(pins.clone()..)
+            .take_while(|it| it.0.starts_with(&pins))
+            .any(|(_, (_, seen))| *seen);
+        if root.state == State::Deleted {
+            let copies = self
+                .present
+                .range_mut(prefix.clone()..)
+                .take_while(|it| it.0.starts_with(&prefix));
+            copies
+                .filter(|it| has_pins && !it.0.starts_with(&pins))
+                .for_each(|(_, (_, seen))| *seen = true);
+            return Ok(());
+        }
+        let reader = Reader {
+            bucket: source.clone(),
+            volumes: Volumes::new(root, source.prefix_keys())?.into(),
+            cache: None,
+        };
+        let ledger = load_map(&reader, root.content.map.as_ref()).await?.ledger;
+        let table = entries(&reader, &ledger).await?;
+        let key = |kind: Kind, epoch, id| {
+            object_key(&root.name, kind.folder(), blockcache::Epoch(epoch), Id(id))
+        };
+        let snapshots = root.snapshots.iter().map(|it| it.content.cut_seq).collect();
+        for dead in table
+            .dead
+            .iter()
+            .filter(|it| has_pins || it.is_held(&snapshots))
+        {
+            self.present
+                .entry(key(dead.kind, dead.epoch, dead.id))
+                .and_modify(|(_, seen)| *seen = true);
+        }
+        let tail = root
+            .content
+            .tail
+            .iter()
+            .map(|it| (Kind::Segment, it.object))
+            .filter(|it| it.1.volume == root.volume);
+        let named = tail
+            .chain(ledger.chunks.iter().map(|it| (Kind::Ledger, it.object)))
+            .map(|(kind, it)| key(kind, it.epoch, it.id));
+        let mut needed = named.chain(table.live.iter().map(|it| key(it.kind, it.epoch, it.id)));
+        match needed.find(|key| self.present.get(key).is_none_or(|(_, seen)| !seen)) {
+            Some(key) => Err(VolumeError::Missing {
+                key,
+                root: name.root_key(),
+            }),
+            None => Ok(()),
+        }
     }
 
     async fn copy_objects(&mut self, prefix: &str) -> Result<(), VolumeError> {
@@ -295,11 +366,16 @@ impl<W: World, T: Store> Backup<'_, W, T> {
 
     /// Fails if a server or another backup has written the object since [`Self::inspect_target`].
     async fn put(&mut self, key: &str, bytes: Bytes) -> Result<(), VolumeError> {
-        let etag = match self.mutable.get(key) {
-            Some(old) if old.bytes == bytes => return Ok(()),
-            Some(old) => self.target.replace(key, &old.etag, bytes.clone()).await?,
-            None => self.target.create(key, bytes.clone()).await?,
-        };
+        let old = self.mutable.get(key);
+        if old.is_some_and(|it| it.bytes == bytes) {
+            return Ok(());
+        }
+        // Repeating a conditional write is safe: if the first one arrived, the second fails.
+        let etag = retry::read(self.source.world(), async || match old {
+            Some(old) => self.target.replace(key, &old.etag, bytes.clone()).await,
+            None => self.target.create(key, bytes.clone()).await,
+        })
+        .await?;
         self.mutable.insert(
             key.to_owned(),
             Object {
@@ -321,12 +397,14 @@ impl<W: World, T: Store> Backup<'_, W, T> {
         {
             return Ok(());
         }
-        for (key, _) in self
+        let obsolete = self
             .present
             .iter()
-            .filter(|(key, (_, seen))| !seen && key.starts_with(VOLUMES))
-        {
-            retry::delete(self.source.world(), self.target, key).await?;
+            .filter(|(key, (_, seen))| !seen && key.starts_with(VOLUMES));
+        let mut deletes = stream::iter(obsolete)
+            .map(|(key, _)| retry::delete(self.source.world(), self.target, key))
+            .buffer_unordered(COPIES_MAX);
+        while deletes.try_next().await?.is_some() {
             self.report.deleted_objects += 1;
         }
         Ok(())

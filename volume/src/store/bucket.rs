@@ -1,7 +1,6 @@
 //! Opens the store prefix and its keyring, and lists, creates and opens volumes.
 
 use std::cell::RefCell;
-use std::collections::BTreeSet;
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
 
@@ -31,6 +30,7 @@ use crate::format::root::{
 use crate::format::{envelope, root, segment};
 use crate::gc::ledger::Ledger;
 use crate::group::GROUPS;
+use crate::lineage::ancestry::KnownParents;
 use crate::lineage::pins::Childless;
 use crate::map::lookup::READS_MAX;
 use crate::map::node_cache::{NODES_BYTES_MAX, Nodes};
@@ -39,12 +39,9 @@ use crate::map::tail::Tail;
 use crate::prefetch::boot::{BootReader, ROOM_MIB};
 use crate::{Limits, Owner, RootView, Volume, VolumeError};
 
-/// Maximum volumes listed by [`Bucket::names`], which is for interactive use.
-const NAMES_MAX: usize = 100_000;
 /// Recommended retention of noncurrent versions: long enough to undo an accidental deletion.
 const OLD_VERSION_DAYS: u32 = 7;
-/// Capacity of the cache of known fork parents. It is cleared when full.
-const PARENTS_MAX: usize = 1024;
+const TAIL_AT_ONCE_BYTES_MAX: u64 = 2 << 20;
 
 /// The prefix in the object store: the keyring and all volumes. A cheap handle; one per shard.
 #[derive(Clone, Debug)]
@@ -52,6 +49,8 @@ pub struct Bucket<W: World> {
     world: W,
     store: Metered<W>,
     shared: Rc<Shared>,
+    /// Caches the indexes that an open reads.
+    pub(crate) cache: Option<blockcache::Cache<W>>,
     /// Boot object fetches in progress.
     pub(crate) wakes: Rc<RefCell<Vec<Weak<BootReader<W>>>>>,
 }
@@ -158,8 +157,7 @@ struct Shared {
     /// Memory budget for boot objects, one permit per MiB.
     waking: Arc<Semaphore>,
     childless: Childless,
-    /// Volumes and snapshots already forked, so that later forks can skip the existence check.
-    parents: RefCell<BTreeSet<(VolumeName, Option<String>)>>,
+    parents: KnownParents,
     #[cfg(feature = "planted")]
     planted: Option<crate::Planted>,
 }
@@ -204,7 +202,7 @@ impl<W: World> Bucket<W> {
             bodies: Rc::default(),
             waking: Arc::new(Semaphore::new(ROOM_MIB)),
             childless: Childless::default(),
-            parents: RefCell::default(),
+            parents: KnownParents::default(),
             #[cfg(feature = "planted")]
             planted: config.planted,
         });
@@ -212,6 +210,7 @@ impl<W: World> Bucket<W> {
             world,
             store,
             shared,
+            cache: None,
             wakes: Rc::default(),
         })
     }
@@ -257,11 +256,21 @@ impl<W: World> Bucket<W> {
             bodies: Rc::default(),
             waking: Arc::clone(&self.shared.waking),
             childless: Childless::default(),
-            parents: RefCell::default(),
+            parents: KnownParents::default(),
             #[cfg(feature = "planted")]
             planted: self.shared.planted,
         });
         self
+    }
+
+    /// Keeps map indexes and segment indexes in `cache` as they are written or read, so that reopening a volume, or
+    /// opening its forks and snapshots, fetches only the root.
+    #[must_use]
+    pub fn caching_metadata(self, cache: &blockcache::Cache<W>) -> Self {
+        Self {
+            cache: Some(cache.clone()),
+            ..self
+        }
     }
 
     pub fn world(&self) -> &W {
@@ -305,18 +314,8 @@ impl<W: World> Bucket<W> {
         self.shared.keys.as_ref()
     }
 
-    /// Whether this volume or snapshot was already read as a fork parent.
-    pub(crate) fn has_seen(&self, parent: &VolumeName, snapshot: Option<&str>) -> bool {
-        let parents = self.shared.parents.borrow();
-        parents.contains(&(parent.clone(), snapshot.map(str::to_owned)))
-    }
-
-    pub(crate) fn saw(&self, parent: &VolumeName, snapshot: Option<String>) {
-        let mut parents = self.shared.parents.borrow_mut();
-        if parents.len() == PARENTS_MAX {
-            parents.clear();
-        }
-        parents.insert((parent.clone(), snapshot));
+    pub(crate) fn parents(&self) -> &KnownParents {
+        &self.shared.parents
     }
 
     pub(crate) fn root_mac(&self) -> Option<&Secret> {
@@ -327,55 +326,6 @@ impl<W: World> Bucket<W> {
     pub async fn root(&self, name: &str) -> Result<Option<RootView>, VolumeError> {
         let stored = self.read_root(&VolumeName::parse(name)?).await?;
         Ok(stored.map(|stored| stored.root.view(&stored.etag)))
-    }
-
-    /// Sorted names of all volumes that are not purged. Costs one small LIST per volume, plus a GET for each that has
-    /// only a root. For interactive use, never for steady-state operation.
-    pub async fn names(&self) -> Result<Vec<String>, VolumeError> {
-        let mut names = Vec::new();
-        for found in self.names_after("", NAMES_MAX).await? {
-            let is_purged = found.is_bare && self.is_deleted(&found.name).await;
-            names.extend((!is_purged).then(|| found.name.to_string()));
-        }
-        names.sort_unstable();
-        Ok(names)
-    }
-
-    /// Lists up to `count_max` names after `after`, in key order, including purged volumes.
-    pub async fn names_after(
-        &self,
-        after: &str,
-        count_max: usize,
-    ) -> Result<Vec<FoundName>, VolumeError> {
-        let mut names = Vec::new();
-        // `~` sorts after every character in our keys, so this skips the volume's objects.
-        let past = |name: &str| format!("{VOLUMES}{name}/~");
-        let mut after = (!after.is_empty()).then(|| past(after));
-        while names.len() < count_max {
-            let keys = retry::list(&self.world, &self.store, VOLUMES, after.as_deref(), 2).await?;
-            let mut keys = keys.into_iter().map(|listed| listed.key);
-            let Some(key) = keys.next() else {
-                break;
-            };
-            let name = key.strip_prefix(VOLUMES).unwrap_or(&key);
-            let name = name.split('/').next().unwrap_or(name);
-            if let Ok(volume) = VolumeName::parse(name) {
-                let next = keys.next();
-                let has_more = next.is_some_and(|next| next.starts_with(&volume.prefix()));
-                names.push(FoundName {
-                    is_bare: key == volume.root_key() && !has_more,
-                    name: volume,
-                });
-            }
-            after = Some(past(name).max(key));
-        }
-        Ok(names)
-    }
-
-    /// An unreadable root counts as not deleted, so the volume stays listed.
-    async fn is_deleted(&self, name: &VolumeName) -> bool {
-        let stored = self.read_root(name).await;
-        stored.is_ok_and(|it| it.is_some_and(|it| it.root.state == State::Deleted))
     }
 
     pub(crate) async fn first_key(
@@ -545,6 +495,7 @@ impl<W: World> Bucket<W> {
     }
 
     pub(crate) async fn load(&self, stored: Stored) -> Result<Loaded, VolumeError> {
+        self.parents().opened(&stored.root);
         let volumes = Rc::new(Volumes::new(&stored.root, self.shared.keys.as_ref())?);
         let reader = Reader {
             bucket: self.clone(),
@@ -573,7 +524,11 @@ pub(crate) async fn load_map<W: World>(
     let Some(map) = map else {
         return Ok(Map::default());
     };
-    let bytes = reader.index(Kind::MapIndex, map).await?;
+    let bytes = reader
+        .bucket
+        .nodes()
+        .index(reader, Kind::MapIndex, map)
+        .await?;
     let index =
         MapIndex::parse(&bytes).map_err(|what| reader.damaged(Kind::MapIndex, map.name(), what))?;
     let is_own = map.volume == reader.volumes.own().0;
@@ -590,7 +545,7 @@ pub(crate) async fn load_map<W: World>(
     })
 }
 
-/// Loads a root's tail a few segment indexes at a time, dropping each once it is merged.
+/// Loads a root's tail. Its indexes are read at once, unless they are too large to hold together.
 async fn load_tail<W: World>(
     reader: &Reader<W>,
     tail: &[TailSegment],
@@ -599,7 +554,13 @@ async fn load_tail<W: World>(
         let extents = load_segment(reader, &segment.object).await?;
         Ok::<_, VolumeError>((*segment, extents))
     });
-    let mut reads = futures_util::stream::iter(reads).buffered(READS_MAX);
+    let bytes: u64 = tail.iter().map(|it| u64::from(it.object.plain)).sum();
+    let concurrency = if bytes <= TAIL_AT_ONCE_BYTES_MAX {
+        tail.len().max(1)
+    } else {
+        READS_MAX
+    };
+    let mut reads = futures_util::stream::iter(reads).buffered(concurrency);
     let mut tail = Tail::default();
     while let Some((segment, extents)) = reads.try_next().await? {
         tail.push(segment, &extents);
@@ -612,7 +573,11 @@ pub(crate) async fn load_segment<W: World>(
     reader: &Reader<W>,
     reference: &ObjectRef,
 ) -> Result<Vec<Extent>, VolumeError> {
-    let bytes = reader.index(Kind::Segment, reference).await?;
+    let bytes = reader
+        .bucket
+        .nodes()
+        .index(reader, Kind::Segment, reference)
+        .await?;
     segment::parse(reference.name(), &bytes)
         .map_err(|what| reader.damaged(Kind::Segment, reference.name(), what))
 }

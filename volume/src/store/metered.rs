@@ -15,6 +15,7 @@ pub struct Metered<W: World> {
     world: W,
     store: W::Store,
     meter: Rc<StoreMeter>,
+    throttled_until: Rc<std::cell::Cell<world::Instant>>,
 }
 
 /// One request.
@@ -39,7 +40,13 @@ impl<W: World> Metered<W> {
             world,
             store,
             meter: Rc::default(),
+            throttled_until: Rc::default(),
         }
+    }
+
+    /// The end of the last pause that the store asked for by throttling a request.
+    pub fn throttled_until(&self) -> world::Instant {
+        self.throttled_until.get()
     }
 
     pub fn meter(&self) -> &StoreMeter {
@@ -55,6 +62,10 @@ impl<W: World> Metered<W> {
         let call = self.meter.call(asked.kind, volume_of(asked.key));
         let started = self.world.now();
         let answer = request.await;
+        if let Some(error) = answer.as_ref().err().filter(|it| it.is_throttling()) {
+            self.throttled_until
+                .update(|it| it.max(self.world.now() + error.retry_after.unwrap_or_default()));
+        }
         let (outcome, sent, received) = match &answer {
             Ok(found) => (Outcome::Ok, asked.sent_bytes, received_bytes(found)),
             Err(error) => (Outcome::Error(error.kind), 0, 0),

@@ -57,8 +57,10 @@ pub(crate) async fn probe<W: World>(world: &W, store: &impl Store) -> Result<Pro
         Box::pin(store.probe_checksums(&key)).await;
     }
     // A store that asked for a pause gets no further request. A leftover probe object is harmless.
-    if !outcome.as_ref().is_err_and(|it| it.retry_after.is_some()) {
-        drop(store.delete(&key).await);
+    if !outcome.as_ref().is_err_and(|it| it.retry_after.is_some())
+        && store.delete(&key).await.is_err_and(|it| it.is_throttling())
+    {
+        drop(retry::delete(world, store, &key).await);
     }
     let keeps_versions = store.keeps_versions();
     match outcome.map_err(as_temporary)? {
@@ -90,6 +92,24 @@ async fn abilities<W: World>(
         }
         created => created?,
     };
+    let (lack, is_sorted) = futures_util::future::join(
+        Box::pin(preconditions(world, store, key, first)),
+        Box::pin(lists_in_order(world, store, key)),
+    )
+    .await;
+    match lack? {
+        None => Ok((!is_sorted?).then_some(Lack::ListOrder)),
+        lack => Ok(lack),
+    }
+}
+
+/// Checks conditional writes and consistency on the probe object, whose version is `first`.
+async fn preconditions<W: World>(
+    world: &W,
+    store: &impl Store,
+    key: &str,
+    first: ETag,
+) -> Result<Option<Lack>, StoreError> {
     match retry::read(world, || store.create(key, Bytes::from_static(b"again"))).await {
         Err(error) if error.kind == StoreErrorKind::Conflict => {}
         Err(error) => return Err(error),
@@ -114,9 +134,7 @@ async fn abilities<W: World>(
     if let Some(lack) = retry::read(world, || part(store, key, &second)).await? {
         return Ok(Some(lack));
     }
-    if !lists_in_order(world, store, key).await? {
-        return Ok(Some(Lack::ListOrder));
-    }
+
     makes_again(world, store, key, &second).await
 }
 
@@ -184,7 +202,9 @@ async fn makes_again<W: World>(
 /// Whether a LIST shows the key just written. Starts right before the key, to skip leftovers of other probes.
 async fn is_listed<S: Store>(store: &S, key: &str) -> Result<bool, StoreError> {
     let before = &key[..key.len() - 1];
-    let rows = store.list(before, Some(before), 1).await?;
+    let rows = store
+        .list(before, Some(before), 1 + ORDER_SUFFIXES.len())
+        .await?;
     let size = u64::try_from(FIRST.len()).expect("short");
     Ok(rows.iter().any(|row| row.key == key && row.size == size))
 }

@@ -42,6 +42,25 @@ pub struct Published {
     fresh: Vec<(TailSegment, Rc<[Extent]>)>,
 }
 
+impl Publish {
+    /// Publishes `cut` and the finished map edits, and changes nothing else.
+    pub(crate) fn of_cut(nonce: Id, cut: blockcache::Seq) -> Self {
+        Self {
+            nonce,
+            ours: vec![nonce],
+            cut,
+            segments: Vec::new(),
+            size_bytes: None,
+            state: None,
+            limits: None,
+            generation: None,
+            snapshots: Vec::new(),
+            data_key: None,
+            boot: None,
+        }
+    }
+}
+
 /// The root that a publish will write, and its map.
 pub(crate) struct Plan {
     pub(crate) root: Root,
@@ -276,7 +295,9 @@ impl<W: World> Volume<W> {
         let keeps_index = {
             let state = self.inner.state.borrow();
             state.flattening.apply(&mut root);
-            tallies.is_empty() && !state.flattening.needs_index(&base.root)
+            // No later publish of this handle would drop the deleted objects from a detached volume's ledger.
+            let has_deleted = base.root.state == State::Detached && !state.gone.is_empty();
+            tallies.is_empty() && !has_deleted && !state.flattening.needs_index(&base.root)
         };
         let map = if keeps_index {
             self.inner.state.borrow().map.clone()
@@ -338,7 +359,9 @@ impl<W: World> Volume<W> {
             runs: runs.iter().map(|run| Run::clone(run)).collect(),
             ledger: kept.ledger.clone(),
         };
-        let index = maker.put_index(Kind::MapIndex, index.encode()).await?;
+        let plain = index.encode();
+        let index = maker.put_index(Kind::MapIndex, plain.clone()).await?;
+        maker.bucket.keep_index(&index, || plain);
         named.push(index.id);
         let map = Map {
             birth: cut,
@@ -399,7 +422,12 @@ impl<W: World> Volume<W> {
         for segment in unknown {
             let mut known = change.segments.iter();
             let extents = match known.find(|it| it.reference == segment.object) {
-                Some(known) => Rc::clone(&known.extents),
+                Some(known) => {
+                    reader.bucket.keep_index(&segment.object, || {
+                        crate::format::segment::index(&known.extents)
+                    });
+                    Rc::clone(&known.extents)
+                }
                 None => load_segment(&reader, &segment.object).await?.into(),
             };
             fresh.push((segment, extents));

@@ -9,6 +9,8 @@ use world::{Listed, Object, Store, StoreError, StoreErrorKind, World};
 
 /// Attempts per request, including the first. Further retries are up to the caller.
 pub(crate) const ATTEMPTS_MAX: u32 = 5;
+/// A request that gets nothing but throttling responses for this long is treated as in an outage.
+const THROTTLED_MAX: Duration = Duration::from_secs(180);
 const WAIT_MIN: Duration = Duration::from_millis(50);
 const WAIT_MAX: Duration = Duration::from_secs(2);
 
@@ -73,7 +75,7 @@ pub(crate) async fn create<W: World>(
         if conflict && holds(world, store, key, &body).await? {
             return Ok(());
         }
-        if !conflict && !may_repeat(&error, attempt) || attempt + 1 == ATTEMPTS_MAX {
+        if !conflict && !may_repeat(&error, attempt) || is_last(&error, attempt) {
             return Err(error);
         }
         back_off(world, attempt, error.retry_after).await;
@@ -116,10 +118,14 @@ pub(crate) fn may_repeat(error: &StoreError, attempt: u32) -> bool {
     temporary && !is_last(error, attempt)
 }
 
-/// Whether to stop retrying after `attempt` failed with `error`. A requested delay above [`WAIT_MAX`] goes straight to
-/// the caller in the error, since the caller knows its deadline. Waiting here would delay startup once per export.
+/// Whether to stop retrying after `attempt` failed with `error`. Throttling is waited out. In an outage, a requested
+/// delay above [`WAIT_MAX`] goes straight to the caller, which knows its deadline.
 pub(crate) fn is_last(error: &StoreError, attempt: u32) -> bool {
-    error.retry_after > Some(WAIT_MAX) || attempt + 1 >= ATTEMPTS_MAX
+    if error.is_throttling() {
+        return WAIT_MAX.max(error.retry_after.unwrap_or_default()) * attempt >= THROTTLED_MAX;
+    }
+    // Throttled attempts may have raised the count beyond the limit.
+    error.retry_after > Some(WAIT_MAX) || (attempt + 1).is_multiple_of(ATTEMPTS_MAX)
 }
 
 /// Deletes an object, succeeding if it is absent. Names are never reused, so a delayed DELETE is harmless.

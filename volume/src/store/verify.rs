@@ -41,7 +41,7 @@ impl VerifyReport {
         report
     }
 
-    fn add(&mut self, pages: PageRange, error: &VolumeError) {
+    pub(super) fn add(&mut self, pages: PageRange, error: &VolumeError) {
         let range = DamagedRange {
             offset: pages.start.byte(),
             length: pages.bytes(),
@@ -85,7 +85,7 @@ impl<W: World> Volume<W> {
         Ok(report)
     }
 
-    fn first_mapped(&self, pages: PageRange) -> Option<u64> {
+    pub(super) fn first_mapped(&self, pages: PageRange) -> Option<u64> {
         let now = self.inner.state.borrow();
         let in_tail = now
             .tail
@@ -111,15 +111,7 @@ impl<W: World> Volume<W> {
                 Source::Zero => None,
             })
             .collect();
-        let frames = in_place(data.iter().map(|it| it.1.clone()).collect());
-        let mut rest = &frames[..];
-        let spans =
-            std::iter::from_fn(|| rest.first().and_then(|_| rest.split_off(..together(rest))));
-        let damaged = stream::iter(spans)
-            .map(|span| Box::pin(self.damaged_frames(span)))
-            .buffered(READS_MAX)
-            .try_concat()
-            .await?;
+        let damaged = Box::pin(self.read_frames(&data, |_, _| ())).await?;
         for (pages, frame) in data {
             match damaged.get(&(frame.segment, frame.number)) {
                 Some(error) => report.add(pages, error),
@@ -129,9 +121,27 @@ impl<W: World> Volume<W> {
         Ok(())
     }
 
+    /// Passes each intact frame to `intact`, and returns the errors of the others.
+    pub(super) async fn read_frames(
+        &self,
+        data: &[(PageRange, FrameRef)],
+        intact: impl Fn(&FrameRef, bytes::Bytes),
+    ) -> Result<BTreeMap<(Id, u32), VolumeError>, VolumeError> {
+        let frames = in_place(data.iter().map(|it| it.1.clone()).collect());
+        let mut rest = &frames[..];
+        let spans =
+            std::iter::from_fn(|| rest.first().and_then(|_| rest.split_off(..together(rest))));
+        stream::iter(spans)
+            .map(|span| Box::pin(self.damaged_frames(span, &intact)))
+            .buffered(READS_MAX)
+            .try_concat()
+            .await
+    }
+
     async fn damaged_frames(
         &self,
         frames: &[FrameRef],
+        intact: &impl Fn(&FrameRef, bytes::Bytes),
     ) -> Result<BTreeMap<(Id, u32), VolumeError>, VolumeError> {
         let results = match self.span(frames).await {
             Ok(span) => self.opened(frames, &span, frames).await,
@@ -144,10 +154,12 @@ impl<W: World> Volume<W> {
             }
             Err(error) => vec![Err(error); frames.len()],
         };
-        let failed = frames
-            .iter()
-            .zip(results)
-            .filter_map(|(frame, result)| Some(((frame.segment, frame.number), result.err()?)));
+        let failed = frames.iter().zip(results).filter_map(|(frame, result)| {
+            Some((
+                (frame.segment, frame.number),
+                result.map(|plain| intact(frame, plain)).err()?,
+            ))
+        });
         failed
             .map(|it| {
                 if it.1.is_unreadable() {

@@ -124,7 +124,8 @@ fn what_forks_need_stays_until_the_last_of_them_is_purged() {
         let holder = done[0].held_by.clone().expect("held");
         assert!(holder.contains(by), "{holder}");
     };
-    held(purge(&node, "a"), "b, c");
+    // Purged elsewhere, so this node still takes it for a valid parent.
+    held(purge(&Node::new(3, &store, Some("geheim")), "a"), "b, c");
     let wanted = create(&node, "a").expect_err("its forks need it");
     assert!(matches!(wanted, VolumeError::Needed { .. }), "{wanted}");
     held(purge(&node, "b"), "its forks: c");

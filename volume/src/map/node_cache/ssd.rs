@@ -128,7 +128,8 @@ pub(super) fn keep<W: World>(
     key: &Key,
     plain: Vec<u8>,
 ) {
-    let room = Arc::clone(&bucket.nodes().ssd_writes).try_acquire_owned();
+    let pages = u32::try_from(plain.len().div_ceil(PAGE_BYTES)).unwrap_or(u32::MAX);
+    let room = Arc::clone(&bucket.nodes().ssd_writes).try_acquire_many_owned(pages);
     if let (Some(cache), Ok(room)) = (cache, room) {
         let place = OnSsd::new(cache, key);
         bucket.world().spawn(async move {

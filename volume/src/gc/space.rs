@@ -1,0 +1,177 @@
+//! Attributes a volume's overwritten data to the snapshots and forks that keep them. Reads only.
+
+use std::collections::BTreeMap;
+use std::ops::ControlFlow;
+
+use world::World;
+
+use super::ledger::{Dead, ObjectId};
+use super::ledger_store::entries;
+use super::repack::walk;
+use crate::format::container::{Kind, TRAILER_BYTES};
+use crate::lineage::pins::PinCache;
+use crate::map::lookup::gaps;
+use crate::{Extent, Volume, VolumeError};
+
+/// What keeps a volume's stored bytes, by the rules of the collector.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Space {
+    pub stored_bytes: u64,
+    /// For each snapshot, the bytes that nothing else keeps.
+    pub snapshots: BTreeMap<String, u64>,
+    /// The same for each fork.
+    pub forks: BTreeMap<String, u64>,
+    /// Kept by several snapshots or forks, or by a reader.
+    pub shared_bytes: u64,
+    /// Kept by nothing, so garbage collection frees it.
+    pub unheld_bytes: u64,
+}
+
+/// An estimate of what a segment spends on a frame besides its data.
+const ROW_BYTES: u64 = crate::format::row::ROW_BYTES as u64;
+
+enum Holder {
+    Snapshot(String),
+    Fork(String),
+    Reader,
+}
+
+impl<W: World> Volume<W> {
+    /// Reads the map, the ledger and the pins, and lists the objects. Works on any node.
+    pub async fn space(&self) -> Result<Space, VolumeError> {
+        let volume = self.frozen();
+        let (root, ledger, reader) = {
+            let state = volume.inner.state.borrow();
+            (
+                state.stored.root.clone(),
+                std::rc::Rc::clone(&state.map.ledger),
+                self.reader(&state),
+            )
+        };
+        let (holders, stored, live, table) = Box::pin(futures_util::future::try_join4(
+            volume.holders(),
+            volume.stored_objects(),
+            volume.live_bytes(),
+            entries(&reader, &ledger),
+        ))
+        .await?;
+        // The overwritten part of a segment would die with the next publish at the earliest.
+        let now = root.content.cut_seq;
+        let tail = root
+            .content
+            .tail
+            .iter()
+            .map(|it| Dead::of(Kind::Segment, &it.object, it.birth, now));
+        let segments = table
+            .live
+            .iter()
+            .filter(|it| it.kind == Kind::Segment)
+            .map(|it| it.into_dead(now))
+            .chain(tail);
+        let waste = segments.map(|it| Dead {
+            bytes: it.bytes.saturating_sub(
+                live.get(&it.id)
+                    .map_or(0, |live| live + 2 * TRAILER_BYTES as u64),
+            ),
+            ..it
+        });
+
+        let mut space = Space {
+            stored_bytes: stored.values().sum(),
+            ..Space::default()
+        };
+        holders
+            .iter()
+            .for_each(|(_, holder)| space.charge(holder, 0));
+        // The ledger lists a deleted object until the map next changes.
+        waste
+            .chain(table.dead.iter().copied())
+            .filter(|it| stored.contains_key(&it.id))
+            .for_each(|it| space.add(&it, &holders));
+        Ok(space)
+    }
+
+    /// The size of the volume's own objects, from a listing.
+    pub async fn stored_bytes(&self) -> Result<u64, VolumeError> {
+        Ok(self.stored_objects().await?.values().sum())
+    }
+
+    /// The newest cut that a snapshot or pin holds. Rewriting data from before it would store that data twice.
+    pub async fn newest_held_cut(&self) -> Result<Option<u64>, VolumeError> {
+        Ok(self.holders().await?.last().map(|(cut, _)| *cut))
+    }
+
+    /// Sorted by cut.
+    async fn holders(&self) -> Result<Vec<(u64, Holder)>, VolumeError> {
+        let held = Box::pin(self.inner.bucket.held(
+            &self.inner.name,
+            self.root().volume,
+            &PinCache::default(),
+            None,
+        ))
+        .await?;
+        let pins = held
+            .pins
+            .into_iter()
+            .map(|(cut, fork)| (cut, fork.map_or(Holder::Reader, Holder::Fork)));
+        let state = self.inner.state.borrow();
+        let snapshots = state
+            .stored
+            .root
+            .snapshots
+            .iter()
+            .map(|it| (it.content.cut_seq, Holder::Snapshot(it.name.clone())));
+        let mut holders: Vec<_> = snapshots.chain(pins).collect();
+        holders.sort_by_key(|(cut, _)| *cut);
+        Ok(holders)
+    }
+
+    /// The stored size of the current data in each segment. The ledger knows it only after a full merge.
+    async fn live_bytes(&self) -> Result<BTreeMap<ObjectId, u64>, VolumeError> {
+        let (reader, runs, tail) = {
+            let state = self.inner.state.borrow();
+            (
+                self.reader(&state),
+                state.map.runs.clone(),
+                state.tail.clone(),
+            )
+        };
+        let mut live = BTreeMap::new();
+        let mut count = |extent: &Extent, pages: u64| {
+            if let Some(spot) = extent.spot {
+                *live.entry(spot.segment.id.0).or_default() +=
+                    (u64::from(spot.stored) + ROW_BYTES) * pages / u64::from(spot.frame_pages);
+            }
+        };
+        tail.since(0).for_each(|it| count(&it, it.pages.pages()));
+        walk(&reader, &runs, 0, |extent| {
+            gaps(&[extent.pages], &Vec::from_iter(tail.within(extent.pages)))
+                .iter()
+                .for_each(|it| count(extent, it.pages()));
+            ControlFlow::Continue(())
+        })
+        .await?;
+        Ok(live)
+    }
+}
+
+impl Space {
+    /// `holders` is sorted by cut.
+    fn add(&mut self, dead: &Dead, holders: &[(u64, Holder)]) {
+        let holders = &holders[holders.partition_point(|(cut, _)| *cut < dead.birth)..];
+        match &holders[..holders.partition_point(|(cut, _)| *cut <= dead.last)] {
+            [] => self.unheld_bytes += dead.bytes,
+            [(_, only)] => self.charge(only, dead.bytes),
+            _ => self.shared_bytes += dead.bytes,
+        }
+    }
+
+    fn charge(&mut self, holder: &Holder, bytes: u64) {
+        *match holder {
+            Holder::Snapshot(name) => self.snapshots.entry(name.clone()).or_default(),
+            Holder::Fork(name) => self.forks.entry(name.clone()).or_default(),
+            Holder::Reader => &mut self.shared_bytes,
+        } += bytes;
+    }
+}
