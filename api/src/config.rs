@@ -32,6 +32,7 @@ pub struct Config {
     /// Memory reserved for the OS, GlideFS and QEMU overhead. Defaults to 10%, and at least 512 MB.
     pub reserve_mb: Option<u64>,
     pub glidefs: GlideFsConfig,
+
     pub qemu: QemuConfig,
     /// After a clean stop of `blixardd`, the node keeps its VMs for this many seconds. 0 turns the window off.
     pub maintenance_window_s: u32,
@@ -189,6 +190,33 @@ pub struct GlideFsConfig {
     pub token: Option<String>,
 }
 
+/// The cache of the managed GlideFS server. A change takes effect when that server next starts.
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+#[non_exhaustive]
+pub struct CacheConfig {
+    /// Size in GiB. A new node defaults to half of the free space under `data_dir`, between 1 and 1,024 GiB.
+    pub disk_size_gb: Option<f64>,
+    /// GiB of the cache to keep in the kernel's page cache.
+    pub memory_size_gb: Option<f64>,
+    /// Serving threads, which divide the cache among them.
+    pub shards: Option<std::num::NonZeroU8>,
+}
+
+impl CacheConfig {
+    fn check(&self) -> Result<(), &'static str> {
+        let is_size = |gib: f64| gib.is_finite() && gib > 0.0;
+        match [self.disk_size_gb, self.memory_size_gb]
+            .into_iter()
+            .flatten()
+            .all(is_size)
+        {
+            true => Ok(()),
+            false => Err("`cache.disk_size_gb` and `cache.memory_size_gb` must be more than 0"),
+        }
+    }
+}
+
 /// Hypervisor settings.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields, default)]
@@ -219,6 +247,7 @@ impl Default for Config {
             taints: BTreeSet::new(),
             reserve_mb: None,
             glidefs: GlideFsConfig::default(),
+
             qemu: QemuConfig::default(),
             maintenance_window_s: 300,
             raft: RaftConfig::default(),
@@ -266,13 +295,25 @@ pub struct ConfigError {
 impl Config {
     /// Reads and validates a TOML file.
     pub fn read(path: &Path) -> Result<Self, ConfigError> {
+        Self::read_with_cache(path).map(|(config, _)| config)
+    }
+
+    /// Like [`Self::read`], and also returns the `[cache]` table, for which this released type cannot gain a field.
+    pub fn read_with_cache(path: &Path) -> Result<(Self, CacheConfig), ConfigError> {
         let wrong = |why: String| ConfigError {
             file: path.display().to_string(),
             why,
         };
         let text = std::fs::read_to_string(path).map_err(|error| wrong(error.to_string()))?;
-        let mut config: Self = toml::from_str(&text).map_err(|error| wrong(error.to_string()))?;
-        config.raft.check().map_err(|why| wrong(why.to_owned()))?;
+        let (mut config, cache) = parse(&text).map_err(|mut error| {
+            error.set_input(Some(&text));
+            wrong(error.to_string())
+        })?;
+        config
+            .raft
+            .check()
+            .and(cache.check())
+            .map_err(|why| wrong(why.to_owned()))?;
         if config.maintenance_window_s > 86_400 {
             return Err(wrong(
                 "`maintenance_window_s` must be at most 86400 (one day)".to_owned(),
@@ -316,7 +357,7 @@ impl Config {
             let why = "`listen` requires a store that all nodes share; set `glidefs.store`, for example \"s3://bucket/prefix\"";
             return Err(wrong(why.to_owned()));
         }
-        Ok(config)
+        Ok((config, cache))
     }
 
     fn expand_paths(&mut self) -> Result<(), String> {
@@ -349,6 +390,21 @@ impl Config {
     }
 }
 
+fn parse(text: &str) -> Result<(Config, CacheConfig), toml::de::Error> {
+    let mut root = toml::de::DeTable::parse(text)?;
+    let cache = root
+        .get_mut()
+        .remove("cache")
+        .map(toml::de::ValueDeserializer::from);
+    Ok((
+        Config::deserialize(toml::Deserializer::from(root))?,
+        cache
+            .map(CacheConfig::deserialize)
+            .transpose()?
+            .unwrap_or_default(),
+    ))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -357,6 +413,22 @@ mod tests {
         let file = tempfile::NamedTempFile::new().expect("a file");
         std::fs::write(file.path(), text).expect("written");
         Config::read(file.path())
+    }
+
+    #[test]
+    fn the_cache_table_is_read_and_checked() {
+        assert_eq!(
+            parse("[cache]\ndisk_size_gb = 500").unwrap().1.disk_size_gb,
+            Some(500.0)
+        );
+        for (text, cause) in [
+            ("cache.size = 1", "line 1"),
+            ("cache.shards = 0", "nonzero"),
+            ("cache.disk_size_gb = -1", "more than 0"),
+        ] {
+            let error = read(text).unwrap_err().to_string();
+            assert!(error.contains(cause), "{error}");
+        }
     }
 
     #[test]

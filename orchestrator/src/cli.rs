@@ -116,10 +116,12 @@ fn run(arguments: Arguments) -> anyhow::Result<()> {
         std::env::consts::ARCH
     );
     raise_files_max();
-    let mut config = match &arguments.config {
-        Some(path) => Config::read(path)?,
-        None => Config::default(),
-    };
+    let (mut config, cache) = arguments
+        .config
+        .as_deref()
+        .map(Config::read_with_cache)
+        .transpose()?
+        .unwrap_or_default();
     if let Some(data) = arguments.data {
         config.data_dir = blixard_api::paths::data_dir(&data).map_err(anyhow::Error::msg)?;
     }
@@ -137,7 +139,7 @@ fn run(arguments: Arguments) -> anyhow::Result<()> {
         None => None,
     };
     let runtime = tokio::runtime::Runtime::new()?;
-    let running = daemon::run(config, invitation, |socket| {
+    let running = daemon::run_with_cache(config, cache, invitation, |socket| {
         eprintln!(
             "This node is ready. Connect with `blixard --socket {}`.",
             socket.display()

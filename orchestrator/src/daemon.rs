@@ -13,6 +13,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use blixard_api::client::{Address, Client, Dial};
+use blixard_api::config::CacheConfig;
 use blixard_api::config::Config;
 use blixard_api::model::{Name, Resources, is_plain_label};
 #[doc(hidden)]
@@ -75,7 +76,22 @@ pub enum NodeError {
 
 /// Runs until a signal. `ready` receives the path of the API socket. With an invitation, a new node joins the issuing cluster.
 pub async fn run(
+    config: Config,
+    invitation: Option<Invitation>,
+    ready: impl FnOnce(&Path),
+) -> Result<(), NodeError> {
+    Box::pin(run_with_cache(
+        config,
+        CacheConfig::default(),
+        invitation,
+        ready,
+    ))
+    .await
+}
+
+pub(crate) async fn run_with_cache(
     mut config: Config,
+    cache: CacheConfig,
     invitation: Option<Invitation>,
     ready: impl FnOnce(&Path),
 ) -> Result<(), NodeError> {
@@ -93,7 +109,7 @@ pub async fn run(
         refuse_if_left(&folders.data)?;
         listen_on_tailnet(&mut config).await?;
         let glidefs;
-        (glidefs, own) = disks(&config, &folders).await?;
+        (glidefs, own) = disks(&config, cache, &folders).await?;
         Box::pin(come_in(&config, &folders, stored, invitation, glidefs)).await
     };
     let node = Box::pin(opened)
@@ -570,6 +586,7 @@ impl Folders {
 
 async fn disks(
     config: &Config,
+    cache: CacheConfig,
     folders: &Folders,
 ) -> Result<(GlideFs, Option<ManagedGlideFs>), NodeError> {
     let named = config
@@ -578,7 +595,7 @@ async fn disks(
         .as_ref()
         .zip(config.glidefs.socket.as_ref());
     let Some((api, socket)) = named else {
-        let own = ManagedGlideFs::start(&folders.data, &config.glidefs).await?;
+        let own = ManagedGlideFs::start_with_cache(&folders.data, &config.glidefs, cache).await?;
         return Ok((own.glidefs.clone(), Some(own)));
     };
     let address = api.trim_start_matches("http://").trim_end_matches('/');

@@ -14,7 +14,7 @@ pub(crate) mod process;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use blixard_api::model::{Generation, Name};
+use blixard_api::model::Generation;
 use blixard_api::volume::ExportName;
 use futures_util::StreamExt as _;
 use futures_util::future::join_all;
@@ -45,7 +45,8 @@ pub(crate) const fn with_drift(duration: Duration) -> Duration {
 }
 
 /// What the store says about the owner of a disk, from best to worst.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, serde::Deserialize)]
+#[serde(rename_all = "lowercase")]
 pub(crate) enum Ownership {
     Confirmed,
     Unknown,
@@ -59,8 +60,9 @@ pub(crate) trait Host {
     /// The latest lease, by that clock, and a roster that is at least as new.
     fn lease(&self) -> (Lease<Duration>, Roster);
     fn instances(&self) -> Vec<Instance>;
-    /// Reads a disk's root from the store. This also makes the disk publish its writes without delay.
-    async fn confirm(&self, disk: &Name, generation: Generation) -> Ownership;
+    /// Reads the disks' roots from the store, and returns the outcomes in order. This also makes the disks publish their
+    /// writes without delay.
+    async fn confirm(&self, disks: &[(ExportName, Generation)]) -> Vec<Ownership>;
     async fn pause(&self, instance: &Instance);
     /// Resumes an instance only if [`Host::pause`] is the sole reason why it is paused.
     async fn resume(&self, instance: &Instance);
@@ -86,7 +88,7 @@ pub(crate) async fn guard(host: &impl Host) {
         leases.retain(|it, _| instances.contains(it));
         let has_daemon =
             lease.holds_at(now + CONFIRM_AHEAD) && !matches!(lease, Lease::Maintenance(_));
-        let (mut expired, mut confirmed) = (Vec::new(), Vec::new());
+        let (mut expired, mut confirmed, mut due) = (Vec::new(), Vec::new(), Vec::new());
         for instance in &instances {
             let store = leases.entry(instance.clone()).or_default();
             let is_placed = roster.is_placed(instance.generation);
@@ -94,13 +96,16 @@ pub(crate) async fn guard(host: &impl Host) {
             if !(disks.is_empty() || has_daemon && is_placed) && now >= store.next_request {
                 // Requests overlap, so that one slow response does not cost the lease.
                 store.next_request = now + CONFIRM_INTERVAL;
-                requests.push(confirm(host, instance.clone(), disks.clone()));
+                due.push((instance.clone(), disks.clone()));
             }
             if roster.trusts_store && !disks.is_empty() && now < store.until {
                 confirmed.push(host.resume(instance));
             } else if !(is_placed && lease.holds_at(now)) {
                 expired.push(host.pause(instance));
             }
+        }
+        if !due.is_empty() {
+            requests.push(confirm(host, due));
         }
         let mut pass = Box::pin(async {
             let actions = async { tokio::join!(join_all(expired), join_all(confirmed)) };
@@ -114,7 +119,7 @@ pub(crate) async fn guard(host: &impl Host) {
             tokio::select! {
                 biased;
                 () = &mut pass => break,
-                Some((instance, sent_at, ownership)) = requests.next() => {
+                Some((sent_at, outcomes)) = requests.next() => for (instance, ownership) in outcomes {
                     leases.entry(instance).or_default().record(sent_at, ownership);
                 }
             }
@@ -132,17 +137,21 @@ impl StoreLease {
     }
 }
 
-/// Returns the time before the first request was sent, and the worst response.
+/// Confirms all disks in one batch. Returns the time before it was sent, and each instance's worst outcome.
 async fn confirm(
     host: &impl Host,
-    instance: Instance,
-    disks: Vec<(ExportName, Generation)>,
-) -> (Instance, Duration, Ownership) {
+    due: Vec<(Instance, Vec<(ExportName, Generation)>)>,
+) -> (Duration, Vec<(Instance, Ownership)>) {
     let sent_at = host.now();
-    let requests = disks
-        .iter()
-        .map(|(disk, generation)| host.confirm(disk, *generation));
-    let responses = timeout(LEASE, join_all(requests)).await.unwrap_or_default();
-    let ownership = responses.into_iter().max().unwrap_or(Ownership::Unknown);
-    (instance, sent_at, ownership)
+    let disks = Vec::from_iter(due.iter().flat_map(|(_, disks)| disks).cloned());
+    let outcomes = timeout(LEASE, host.confirm(&disks))
+        .await
+        .unwrap_or_default();
+    let mut outcomes = outcomes
+        .into_iter()
+        .chain(std::iter::repeat(Ownership::Unknown));
+    let worst = due.into_iter().filter_map(|(instance, disks)| {
+        Some((instance, outcomes.by_ref().take(disks.len()).max()?))
+    });
+    (sent_at, worst.collect())
 }

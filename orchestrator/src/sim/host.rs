@@ -3,7 +3,8 @@
 use std::cell::RefCell;
 use std::time::Duration;
 
-use blixard_api::model::{Generation, Name};
+use blixard_api::model::Generation;
+use blixard_api::volume::ExportName;
 use tokio::time::Instant;
 
 use super::stage::Here;
@@ -49,8 +50,13 @@ impl Host for SimHost {
         self.here.instances()
     }
 
-    async fn confirm(&self, disk: &Name, generation: Generation) -> Ownership {
-        self.here.read_root(disk, generation).await
+    async fn confirm(&self, disks: &[(ExportName, Generation)]) -> Vec<Ownership> {
+        futures_util::future::join_all(
+            disks
+                .iter()
+                .map(|(disk, generation)| self.here.read_root(disk, *generation)),
+        )
+        .await
     }
 
     async fn pause(&self, instance: &Instance) {

@@ -35,9 +35,6 @@ pub struct GlideFs {
     pub socket: PathBuf,
 }
 
-/// GlideFS refuses a fifth concurrent operation, and its garbage collection is one of them.
-static PURGES: tokio::sync::Semaphore = tokio::sync::Semaphore::const_new(3);
-
 impl GlideFs {
     pub(super) fn source(&self, disk: &Name) -> Source {
         Source {
@@ -394,7 +391,7 @@ impl Storage for GlideFs {
         // The volume id guards against reuse of the name. Unpublished writes are discarded too.
         let volume = ours["volume"].as_str().unwrap_or_default();
         let path = format!("{disk}?purge=true&accept_loss=true&volume={volume}");
-        let _turn = PURGES.acquire().await;
+
         done(disk, self.ask(Method::DELETE, &path, None).await)
     }
 

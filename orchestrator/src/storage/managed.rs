@@ -1,6 +1,8 @@
 //! Runs a GlideFS server when no external one is configured. It keeps its files in the data directory and, like the
 //! VMs, outlives the daemon.
 
+mod cache;
+
 use std::fs::Permissions;
 use std::io::Write as _;
 use std::net::{SocketAddr, TcpListener};
@@ -13,6 +15,7 @@ use std::process::{Child, Stdio};
 use std::time::Duration;
 
 use blixard_api::client::{Address, Client, ClientError};
+use blixard_api::config::CacheConfig;
 use blixard_api::config::GlideFsConfig;
 use hyper::Method;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -103,6 +106,7 @@ pub struct ManagedGlideFs {
     pub glidefs: GlideFs,
     program: String,
     folder: PathBuf,
+    cache: CacheConfig,
     /// Set if this process started the server.
     child: Option<Child>,
 }
@@ -110,6 +114,14 @@ pub struct ManagedGlideFs {
 impl ManagedGlideFs {
     /// Adopts the running server, or starts one.
     pub async fn start(folder: &Path, named: &GlideFsConfig) -> Result<Self, ManagedError> {
+        Self::start_with_cache(folder, named, CacheConfig::default()).await
+    }
+
+    pub(crate) async fn start_with_cache(
+        folder: &Path,
+        named: &GlideFsConfig,
+        cache: CacheConfig,
+    ) -> Result<Self, ManagedError> {
         let config = folder.join(CONFIG);
         let file_error = |why: &dyn std::fmt::Display| ManagedError::File {
             file: config.display().to_string(),
@@ -132,6 +144,7 @@ impl ManagedGlideFs {
             },
             program: named.program.clone(),
             folder: folder.to_owned(),
+            cache,
             child: None,
         };
         if is_new && let Some(pid) = own.listener().await {
@@ -212,6 +225,10 @@ impl ManagedGlideFs {
                 why: error.to_string(),
             })?;
         }
+        cache::apply(&self.folder, &self.cache).map_err(|error| ManagedError::File {
+            file: self.folder.join(CONFIG).display().to_string(),
+            why: error.to_string(),
+        })?;
         let log = self.folder.join("glidefs.log");
         let child = spawn(&self.program, &self.folder.join(CONFIG), &log);
         let child = child.map_err(|error| ManagedError::Program {
@@ -376,6 +393,7 @@ fn socket_path(folder: &Path, token: &str) -> PathBuf {
 
 fn write(folder: &Path, config: &Path, named: &GlideFsConfig) -> std::io::Result<()> {
     let address = free_address()?;
+    let cache_gib = cache::default_gib(folder)?;
     let mut token = [0; 16];
     rustix::rand::getrandom(&mut token, rustix::rand::GetRandomFlags::empty())?;
     let token: String = token.iter().map(|byte| format!("{byte:02x}")).collect();
@@ -412,7 +430,7 @@ fn write(folder: &Path, config: &Path, named: &GlideFsConfig) -> std::io::Result
 # `glidefs.encryption_password_file` in the blixardd configuration must match this file.
 [cache]
 dir = {cache}
-disk_size_gb = 10.0
+disk_size_gb = {cache_gib}.0
 
 [storage]
 # Must be the same on all nodes. For S3 credentials, set the standard AWS_* environment variables or see docs/reference/configuration.md.

@@ -11,8 +11,10 @@ use std::process::{Child, Stdio};
 use std::time::Duration;
 
 use blixard_api::client::{Address, Client};
-use blixard_api::model::{Generation, Name};
+use blixard_api::model::Generation;
 use blixard_api::paths::SocketPath;
+use blixard_api::volume::ExportName;
+use futures_util::future::join_all;
 use rustix::fs::FlockOperation;
 use rustix::time::{ClockId, clock_gettime};
 use serde::{Deserialize, Serialize};
@@ -242,17 +244,19 @@ impl<F: Fencing> Host for LocalHost<F> {
         self.fencing.instances()
     }
 
-    async fn confirm(&self, disk: &Name, generation: Generation) -> Ownership {
+    async fn confirm(&self, disks: &[(ExportName, Generation)]) -> Vec<Ownership> {
         let address = Address::Tcp(self.orders.borrow().address.clone());
         let glidefs = Client {
             address,
             token: self.orders.borrow().token.clone(),
         };
-        match storage::confirm_owner(&glidefs, disk, generation).await {
-            Ok(()) => Ownership::Confirmed,
-            Err(error) if error.is_conflict() => Ownership::Fenced,
-            Err(_) => Ownership::Unknown,
-        }
+        join_all(
+            disks
+                .chunks(CLAIMS_MAX)
+                .map(|batch| confirm_batch(&glidefs, batch)),
+        )
+        .await
+        .concat()
     }
 
     async fn pause(&self, instance: &Instance) {
@@ -281,6 +285,37 @@ fn parse_lease(message: &[u8]) -> Option<Lease<Duration>> {
 /// All processes share this clock, and it keeps running while the host is suspended.
 fn clock() -> Duration {
     Duration::try_from(clock_gettime(ClockId::Boottime)).unwrap_or_default()
+}
+
+/// The claims that fit into one request to GlideFS.
+const CLAIMS_MAX: usize = 500;
+
+async fn confirm_batch(glidefs: &Client, disks: &[(ExportName, Generation)]) -> Vec<Ownership> {
+    let claims = Vec::from_iter(disks.iter().map(
+        |(disk, generation)| serde_json::json!({"name": disk.as_str(), "generation": generation}),
+    ));
+    match glidefs
+        .ask::<Vec<Ownership>>(
+            hyper::Method::POST,
+            "/api/confirm",
+            Some(&serde_json::json!({"exports": claims})),
+        )
+        .await
+    {
+        Ok(outcomes) if outcomes.len() == disks.len() => outcomes,
+        // GlideFS 0.3.0 and earlier confirm one export per request.
+        Err(error) if error.is_absent() => {
+            join_all(disks.iter().map(async |(disk, generation)| {
+                match storage::confirm_owner(glidefs, disk, *generation).await {
+                    Ok(()) => Ownership::Confirmed,
+                    Err(error) if error.is_conflict() => Ownership::Fenced,
+                    Err(_) => Ownership::Unknown,
+                }
+            }))
+            .await
+        }
+        _ => vec![Ownership::Unknown; disks.len()],
+    }
 }
 
 #[cfg(test)]
